@@ -6,8 +6,8 @@ fn main() {
     // Reproducible builds set the time. Otherwise it is taken once per build directory, which is
     // precise enough for a lower bound.
     println!("cargo:rerun-if-env-changed=SOURCE_DATE_EPOCH");
-    let named = std::env::var("SOURCE_DATE_EPOCH").ok();
-    let seconds = named.and_then(|text| text.parse().ok()).unwrap_or_else(|| {
+    let epoch = std::env::var("SOURCE_DATE_EPOCH").ok();
+    let seconds = epoch.and_then(|text| text.parse().ok()).unwrap_or_else(|| {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         now.map_or(0, |since| since.as_secs())
     });

@@ -32,7 +32,7 @@ const RECORD_BYTES_MAX: u64 = 16 << 20;
 /// Maximum recursion depth of a removal. Each level uses two file descriptors and some stack.
 const DEPTH_MAX: usize = 64;
 /// Flags for opening a directory that is to be emptied.
-const FOLDER: OFlags = OFlags::RDONLY
+const DIR_FLAGS: OFlags = OFlags::RDONLY
     .union(OFlags::DIRECTORY)
     .union(OFlags::NOFOLLOW)
     .union(OFlags::CLOEXEC);
@@ -41,27 +41,27 @@ const RECORD_MODE: u32 = 0o600;
 
 /// Atomically replaces the file at `path` with `bytes`.
 pub(crate) fn write(path: &Path, bytes: &[u8], durability: Durability) -> Result<()> {
-    let staged = path.with_extension("new");
-    let written = stage(&staged, bytes, durability)
-        .and_then(|()| fs::rename(&staged, path))
+    let temp_path = path.with_extension("new");
+    let written = write_temp(&temp_path, bytes, durability)
+        .and_then(|()| fs::rename(&temp_path, path))
         .and_then(|()| match (durability, path.parent()) {
-            (Durability::Synced, Some(folder)) => sync_folder(folder),
+            (Durability::Synced, Some(dir)) => sync_dir(dir),
             _ => Ok(()),
         });
     if written.is_err() {
         // Remove the temporary file: the disk may have just run out of space.
-        let _ = fs::remove_file(&staged);
+        let _ = fs::remove_file(&temp_path);
     }
-    written.map_err(|e| failure("write", path, &e))
+    written.map_err(|e| io_error("write", path, &e))
 }
 
-fn stage(staged: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
+fn write_temp(temp_path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
     let mut file = fs::OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(RECORD_MODE)
-        .open(staged)?;
+        .open(temp_path)?;
     file.write_all(bytes)?;
     if durability == Durability::Synced {
         file.sync_data()?;
@@ -70,8 +70,8 @@ fn stage(staged: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> 
 }
 
 /// Fsyncs a directory, which makes its entries durable.
-pub(crate) fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
+pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
 }
 
 /// Atomically writes a record to `path`.
@@ -96,20 +96,20 @@ pub(crate) fn read_record<T: DeserializeOwned>(path: &Path) -> Result<Option<T>>
     let file = match File::open(path) {
         Ok(file) => file,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(failure("read", path, &e)),
+        Err(e) => return Err(io_error("read", path, &e)),
     };
     let mut bytes = Vec::new();
     file.take(RECORD_BYTES_MAX)
         .read_to_end(&mut bytes)
-        .map_err(|e| failure("read", path, &e))?;
+        .map_err(|e| io_error("read", path, &e))?;
     decode(&bytes)
         .map(Some)
-        .map_err(|why| Error::internal(format!("{}: {why}", path.display())))
+        .map_err(|reason| Error::internal(format!("{}: {reason}", path.display())))
 }
 
 /// Like [`read_record`], for records that the node can run without. An unreadable file is renamed
 /// to `*.damaged` for inspection, and `remedy` is logged.
-pub(crate) fn read_or_put_aside<T: DeserializeOwned>(
+pub(crate) fn read_or_quarantine<T: DeserializeOwned>(
     path: &Path,
     remedy: &str,
 ) -> Result<Option<T>> {
@@ -117,9 +117,9 @@ pub(crate) fn read_or_put_aside<T: DeserializeOwned>(
         Err(error) => error,
         read => return read,
     };
-    let aside = path.with_extension("damaged");
-    fs::rename(path, &aside).map_err(|e| failure("rename", path, &e))?;
-    log::error!("{error}; now {}: {remedy}", aside.display());
+    let quarantined = path.with_extension("damaged");
+    fs::rename(path, &quarantined).map_err(|e| io_error("rename", path, &e))?;
+    log::error!("{error}; now {}: {remedy}", quarantined.display());
     Ok(None)
 }
 
@@ -144,44 +144,44 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
 /// process's descriptors or stack, so directories below `DEPTH_MAX` are first moved to the top of
 /// the tree.
 pub(crate) fn remove_tree(path: &Path) -> io::Result<()> {
-    let top = rustix::fs::open(path, FOLDER, Mode::empty())?;
+    let top = rustix::fs::open(path, DIR_FLAGS, Mode::empty())?;
     let mut moved = 0;
     loop {
         let before = moved;
-        empty(&top, &top, 0, &mut moved)?;
+        empty_dir(&top, &top, 0, &mut moved)?;
         if moved == before {
             return fs::remove_dir(path);
         }
     }
 }
 
-fn empty(folder: &OwnedFd, top: &OwnedFd, depth: usize, moved: &mut u64) -> io::Result<()> {
-    for entry in Dir::read_from(folder)? {
+fn empty_dir(dir: &OwnedFd, top: &OwnedFd, depth: usize, moved: &mut u64) -> io::Result<()> {
+    for entry in Dir::read_from(dir)? {
         let entry = entry?;
         let name = entry.file_name();
         if matches!(name.to_bytes(), b"." | b"..") {
             continue;
         }
-        match rustix::fs::unlinkat(folder, name, AtFlags::empty()) {
+        match rustix::fs::unlinkat(dir, name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => continue,
             Err(Errno::ISDIR | Errno::PERM) => {}
             Err(e) => return Err(e.into()),
         }
         if depth == DEPTH_MAX {
-            move_up(folder, name, top, moved)?;
+            move_up(dir, name, top, moved)?;
             continue;
         }
-        let inner = rustix::fs::openat(folder, name, FOLDER, Mode::empty())?;
-        empty(&inner, top, depth + 1, moved)?;
-        rustix::fs::unlinkat(folder, name, AtFlags::REMOVEDIR)?;
+        let inner = rustix::fs::openat(dir, name, DIR_FLAGS, Mode::empty())?;
+        empty_dir(&inner, top, depth + 1, moved)?;
+        rustix::fs::unlinkat(dir, name, AtFlags::REMOVEDIR)?;
     }
     Ok(())
 }
 
-fn move_up(folder: &OwnedFd, name: &CStr, top: &OwnedFd, moved: &mut u64) -> io::Result<()> {
+fn move_up(dir: &OwnedFd, name: &CStr, top: &OwnedFd, moved: &mut u64) -> io::Result<()> {
     loop {
         *moved += 1;
-        match rustix::fs::renameat(folder, name, top, format!(".deep-{moved}")) {
+        match rustix::fs::renameat(dir, name, top, format!(".deep-{moved}")) {
             // The name is left over from an interrupted removal.
             Err(Errno::EXIST | Errno::NOTEMPTY) => {}
             done => return Ok(done?),
@@ -190,7 +190,7 @@ fn move_up(folder: &OwnedFd, name: &CStr, top: &OwnedFd, moved: &mut u64) -> io:
 }
 
 /// Formats an I/O error as Docker's daemon would.
-pub(crate) fn failure(action: &str, path: &Path, error: &io::Error) -> Error {
+pub(crate) fn io_error(action: &str, path: &Path, error: &io::Error) -> Error {
     let text = error.to_string();
     let reason = match error.raw_os_error().map(Errno::from_raw_os_error) {
         Some(Errno::DQUOT) => "disk quota exceeded".to_owned(),
@@ -242,40 +242,40 @@ mod tests {
 
     #[test]
     fn io_errors_use_dockers_wording() {
-        for (errno, words) in [
+        for (errno, text) in [
             (Errno::NOSPC, "no space left on device"),
             (Errno::ROFS, "read-only file system"),
             (Errno::NOENT, "no such file or directory"),
         ] {
             let error = io::Error::from_raw_os_error(errno.raw_os_error());
-            let told = failure("write", Path::new("/d/x"), &error);
-            assert_eq!(told.message, format!("write /d/x: {words}"));
+            let converted = io_error("write", Path::new("/d/x"), &error);
+            assert_eq!(converted.message, format!("write /d/x: {text}"));
         }
     }
 
     #[test]
     fn removes_a_tree_deeper_than_path_max() {
-        let folder = std::env::temp_dir().join(format!("skep-deep-{}", std::process::id()));
-        fs::create_dir_all(&folder).expect("temporary folder");
-        let mut at = OwnedFd::from(File::open(&folder).expect("opens"));
+        let dir = std::env::temp_dir().join(format!("skep-deep-{}", std::process::id()));
+        fs::create_dir_all(&dir).expect("temporary directory");
+        let mut at = OwnedFd::from(File::open(&dir).expect("opens"));
         for _ in 0..3000 {
             rustix::fs::mkdirat(&at, "d", Mode::RWXU).expect("makes");
             rustix::fs::symlinkat("/", &at, "link").expect("links");
-            at = rustix::fs::openat(&at, "d", FOLDER, Mode::empty()).expect("opens");
+            at = rustix::fs::openat(&at, "d", DIR_FLAGS, Mode::empty()).expect("opens");
         }
         drop(at);
-        fs::create_dir_all(folder.join(".deep-1/left")).expect("makes");
-        remove_tree(&folder).expect("removes");
-        assert!(!folder.exists());
-        let gone = remove_tree(&folder).expect_err("is gone");
+        fs::create_dir_all(dir.join(".deep-1/left")).expect("makes");
+        remove_tree(&dir).expect("removes");
+        assert!(!dir.exists());
+        let gone = remove_tree(&dir).expect_err("is gone");
         assert_eq!(gone.kind(), io::ErrorKind::NotFound);
     }
 
     #[test]
     fn write_replaces_the_file_and_leaves_no_temporary_file() {
-        let folder = std::env::temp_dir().join(format!("skep-disk-{}", std::process::id()));
-        fs::create_dir_all(&folder).expect("temporary folder");
-        let path = folder.join("record");
+        let dir = std::env::temp_dir().join(format!("skep-disk-{}", std::process::id()));
+        fs::create_dir_all(&dir).expect("temporary directory");
+        let path = dir.join("record");
         for text in ["first", "second"] {
             write_record(&path, &text, Durability::Synced).expect("writes");
         }
@@ -283,8 +283,8 @@ mod tests {
             read_record::<String>(&path).expect("reads"),
             Some("second".into())
         );
-        assert_eq!(fs::read_dir(&folder).expect("lists").count(), 1);
-        assert!(write(&folder.join("no/such"), b"x", Durability::Cached).is_err());
-        let _ = fs::remove_dir_all(&folder);
+        assert_eq!(fs::read_dir(&dir).expect("lists").count(), 1);
+        assert!(write(&dir.join("no/such"), b"x", Durability::Cached).is_err());
+        let _ = fs::remove_dir_all(&dir);
     }
 }

@@ -62,8 +62,8 @@ impl Error {
     }
 
     /// Prefixes the message with context.
-    pub(crate) fn within(mut self, place: impl fmt::Display) -> Self {
-        self.message = format!("{place}: {}", self.message);
+    pub(crate) fn context(mut self, context: impl fmt::Display) -> Self {
+        self.message = format!("{context}: {}", self.message);
         self
     }
 }
@@ -98,10 +98,10 @@ impl From<skep_images::Error> for Error {
     }
 }
 
-impl From<skep_control::engine::Refusal> for Error {
-    fn from(refusal: skep_control::engine::Refusal) -> Self {
+impl From<skep_control::engine::ApiError> for Error {
+    fn from(error: skep_control::engine::ApiError) -> Self {
         use skep_control::engine::Kind as Why;
-        let kind = match refusal.kind {
+        let kind = match error.kind {
             Why::Invalid => Kind::Invalid,
             Why::NotFound => Kind::NotFound,
             Why::Conflict => Kind::Conflict,
@@ -111,7 +111,7 @@ impl From<skep_control::engine::Refusal> for Error {
         };
         Self {
             kind,
-            message: refusal.message,
+            message: error.message,
         }
     }
 }

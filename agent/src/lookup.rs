@@ -16,27 +16,27 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
 /// The number of attempts per name. Multicast over Wi-Fi is not retransmitted.
-const QUERIES: usize = 4;
+const ATTEMPTS: usize = 4;
 /// The response timeout of each attempt.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(450);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(450);
 
 /// Resolves `HOST:PORT`. Blocks.
-pub(crate) fn address(text: &str) -> io::Result<Vec<SocketAddr>> {
+pub(crate) fn resolve_address(text: &str) -> io::Result<Vec<SocketAddr>> {
     let split = text.rsplit_once(':').filter(|(name, _)| is_mdns_name(name));
     match split.and_then(|(name, port)| Some((name, port.parse().ok()?))) {
-        Some((name, port)) => host(name, port),
+        Some((name, port)) => resolve_host(name, port),
         None => text.to_socket_addrs().map(Vec::from_iter),
     }
 }
 
 /// Resolves a host name or an IP address. Blocks.
-pub(crate) fn host(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+pub(crate) fn resolve_host(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     let by_system = || (name, port).to_socket_addrs().map(Vec::from_iter);
     let name = name.trim_end_matches('.');
     if !is_mdns_name(name) || is_in_hosts_file(name) {
         return by_system();
     }
-    match smol::block_on(query(name)) {
+    match smol::block_on(query_mdns(name)) {
         Ok(found) if !found.is_empty() => {
             Ok(found.into_iter().map(|ip| (ip, port).into()).collect())
         }
@@ -53,20 +53,22 @@ fn is_mdns_name(name: &str) -> bool {
     labels.is_some_and(|(first, rest)| !first.is_empty() && rest.eq_ignore_ascii_case("local"))
 }
 
-async fn query(name: &str) -> io::Result<Vec<IpAddr>> {
+async fn query_mdns(name: &str) -> io::Result<Vec<IpAddr>> {
     // From a port other than 5353, so that responders answer by unicast.
     let socket = mdns::open(0)?;
-    for _ in 0..QUERIES {
+    for _ in 0..ATTEMPTS {
         // Send one question per packet, since some responders read only the first.
         for kind in [TYPE::A, TYPE::AAAA] {
-            mdns::send(&socket, &mdns::interfaces(), |_| question(name, kind)).await;
+            mdns::send(&socket, &mdns::interfaces(), |_| build_query(name, kind)).await;
         }
         let mut found = Vec::new();
-        let late = async {
-            Timer::after(ANSWER_TIMEOUT).await;
+        let timeout = async {
+            Timer::after(RESPONSE_TIMEOUT).await;
             Ok(())
         };
-        collect(&socket, name, &mut found).or(late).await?;
+        collect_addresses(&socket, name, &mut found)
+            .or(timeout)
+            .await?;
         if !found.is_empty() {
             found.sort_by_key(IpAddr::is_ipv6);
             return Ok(found);
@@ -76,11 +78,15 @@ async fn query(name: &str) -> io::Result<Vec<IpAddr>> {
 }
 
 /// Collects addresses until an IPv4 address arrives.
-async fn collect(socket: &UdpSocket, name: &str, found: &mut Vec<IpAddr>) -> io::Result<()> {
+async fn collect_addresses(
+    socket: &UdpSocket,
+    name: &str,
+    found: &mut Vec<IpAddr>,
+) -> io::Result<()> {
     let mut packet = [0; mdns::PACKET_MAX];
     while !found.iter().any(IpAddr::is_ipv4) {
         let (length, _) = socket.recv_from(&mut packet).await?;
-        for ip in answers(packet.get(..length).unwrap_or_default(), name) {
+        for ip in parse_answers(packet.get(..length).unwrap_or_default(), name) {
             if !found.contains(&ip) {
                 found.push(ip);
             }
@@ -89,7 +95,7 @@ async fn collect(socket: &UdpSocket, name: &str, found: &mut Vec<IpAddr>) -> io:
     Ok(())
 }
 
-fn question(name: &str, kind: TYPE) -> Option<Vec<u8>> {
+fn build_query(name: &str, kind: TYPE) -> Option<Vec<u8>> {
     let mut packet = Packet::new_query(0);
     let question = Question::new(Name::new(name).ok()?, kind.into(), CLASS::IN.into(), false);
     packet.questions.push(question);
@@ -98,8 +104,9 @@ fn question(name: &str, kind: TYPE) -> Option<Vec<u8>> {
 
 /// Returns the addresses of `name` in a response. Omits link-local IPv6 addresses, which are
 /// unusable without their interface.
-fn answers(bytes: &[u8], name: &str) -> Vec<IpAddr> {
-    let Some(packet) = mdns::parse(bytes).filter(|of| of.has_flags(PacketFlag::RESPONSE)) else {
+fn parse_answers(bytes: &[u8], name: &str) -> Vec<IpAddr> {
+    let Some(packet) = mdns::parse(bytes).filter(|parsed| parsed.has_flags(PacketFlag::RESPONSE))
+    else {
         return Vec::new();
     };
     let records = packet.answers.iter().chain(&packet.additional_records);
@@ -146,7 +153,7 @@ mod tests {
                 data,
             ));
         }
-        let found = answers(&packet.build_bytes_vec().unwrap(), "pi.local");
+        let found = parse_answers(&packet.build_bytes_vec().unwrap(), "pi.local");
         assert_eq!(found, [IpAddr::from([192, 0, 2, 1])]);
     }
 }

@@ -48,8 +48,8 @@ enum Role {
     Client,
 }
 
-fn role(called_as: Option<&OsStr>, first: Option<&OsStr>) -> Role {
-    let name = called_as.and_then(|path| Path::new(path).file_name());
+fn select_role(argv0: Option<&OsStr>, first: Option<&OsStr>) -> Role {
+    let name = argv0.and_then(|path| Path::new(path).file_name());
     match first.and_then(OsStr::to_str) {
         _ if name == Some(OsStr::new("docker")) => Role::Client,
         _ if name == Some(OsStr::new(shim::INIT_NAME)) => Role::Shim,
@@ -62,8 +62,8 @@ fn role(called_as: Option<&OsStr>, first: Option<&OsStr>) -> Role {
 fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
     let first = args.get(1).map(OsString::as_os_str);
-    skep_images::registry::resolve_with(lookup::host);
-    match role(args.first().map(OsString::as_os_str), first) {
+    skep_images::registry::set_resolver(lookup::resolve_host);
+    match select_role(args.first().map(OsString::as_os_str), first) {
         Role::Agent => daemon::main(args.get(1..).unwrap_or_default()),
         Role::Shim => shim::main(&args),
         Role::Client => cli::main(args, <daemon::Flags as clap::CommandFactory>::command),
@@ -82,18 +82,21 @@ fn require_root() {
 mod tests {
     use super::*;
 
-    fn of(called_as: &str, first: Option<&str>) -> Role {
-        role(Some(OsStr::new(called_as)), first.map(OsStr::new))
+    fn role_for(argv0: &str, first: Option<&str>) -> Role {
+        select_role(Some(OsStr::new(argv0)), first.map(OsStr::new))
     }
 
     #[test]
     fn executable_name_and_first_argument_select_the_role() {
-        assert_eq!(of("/usr/bin/skep", Some("agent")), Role::Agent);
-        assert_eq!(of("skep", Some("shim")), Role::Shim);
-        assert_eq!(of("/sbin/docker-init", Some("--")), Role::Shim);
-        assert_eq!(of("skep", Some("ps")), Role::Client);
-        assert_eq!(of("skep", None), Role::Client);
-        assert_eq!(of("/usr/local/bin/docker", Some("agent")), Role::Client);
-        assert_eq!(role(None, None), Role::Client);
+        assert_eq!(role_for("/usr/bin/skep", Some("agent")), Role::Agent);
+        assert_eq!(role_for("skep", Some("shim")), Role::Shim);
+        assert_eq!(role_for("/sbin/docker-init", Some("--")), Role::Shim);
+        assert_eq!(role_for("skep", Some("ps")), Role::Client);
+        assert_eq!(role_for("skep", None), Role::Client);
+        assert_eq!(
+            role_for("/usr/local/bin/docker", Some("agent")),
+            Role::Client
+        );
+        assert_eq!(select_role(None, None), Role::Client);
     }
 }

@@ -14,7 +14,7 @@ const GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
 pub(crate) const PORT: u16 = 5353;
 /// The IP TTL. Per RFC 6762, 255 shows that a packet crossed no router.
-const HOPS: u32 = 255;
+const HOP_LIMIT: u32 = 255;
 /// Largest packet that is read, in bytes.
 pub(crate) const PACKET_MAX: usize = 1500;
 /// The maximum number of network interfaces used.
@@ -23,21 +23,21 @@ const INTERFACES_MAX: usize = 16;
 /// Opens a socket for both IP families. Other programs may share its port.
 pub(crate) fn open(port: u16) -> io::Result<UdpSocket> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let of =
+    let open_socket =
         |family| rustix::net::socket_with(family, SocketType::DGRAM, flags, Some(ipproto::UDP));
-    let (socket, is_v4) = match of(AddressFamily::INET6) {
+    let (socket, is_v4) = match open_socket(AddressFamily::INET6) {
         // A kernel without IPv6.
-        Err(Errno::AFNOSUPPORT) => (of(AddressFamily::INET)?, true),
+        Err(Errno::AFNOSUPPORT) => (open_socket(AddressFamily::INET)?, true),
         socket => (socket?, false),
     };
     sockopt::set_socket_reuseaddr(&socket, true)?;
     sockopt::set_socket_reuseport(&socket, true)?;
-    sockopt::set_ip_multicast_ttl(&socket, HOPS)?;
+    sockopt::set_ip_multicast_ttl(&socket, HOP_LIMIT)?;
     if is_v4 {
         rustix::net::bind(&socket, &SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, port))?;
     } else {
         sockopt::set_ipv6_v6only(&socket, false)?;
-        sockopt::set_ipv6_multicast_hops(&socket, HOPS)?;
+        sockopt::set_ipv6_multicast_hops(&socket, HOP_LIMIT)?;
         let all = SocketAddrV6::new(Ipv6Addr::UNSPECIFIED, port, 0, 0);
         rustix::net::bind(&socket, &all)?;
     }
@@ -49,24 +49,24 @@ pub(crate) fn open(port: u16) -> io::Result<UdpSocket> {
 pub(crate) fn interfaces() -> Vec<u32> {
     // This file lists the multicast-capable interfaces in this network namespace.
     let text = std::fs::read_to_string("/proc/self/net/igmp").unwrap_or_default();
-    listed(&text)
+    parse_interfaces(&text)
 }
 
-pub(crate) fn listed(text: &str) -> Vec<u32> {
-    let of_line = |line: &str| {
-        let mut words = line.split_whitespace();
-        let index = words.next()?.parse().ok()?;
-        let name = words.next()?.trim_end_matches(':');
-        let is_inside = name == "lo" || name.starts_with("veth") || name.starts_with("br-");
-        (!is_inside).then_some(index)
+pub(crate) fn parse_interfaces(text: &str) -> Vec<u32> {
+    let parse_line = |line: &str| {
+        let mut fields = line.split_whitespace();
+        let index = fields.next()?.parse().ok()?;
+        let name = fields.next()?.trim_end_matches(':');
+        let is_internal = name == "lo" || name.starts_with("veth") || name.starts_with("br-");
+        (!is_internal).then_some(index)
     };
     // Each interface is followed by its groups, which are indented.
     let lines = text.lines().filter(|line| !line.starts_with([' ', '\t']));
-    lines.filter_map(of_line).take(INTERFACES_MAX).collect()
+    lines.filter_map(parse_line).take(INTERFACES_MAX).collect()
 }
 
 /// Joins the mDNS multicast groups on these interfaces. Idempotent.
-pub(crate) fn join(socket: &UdpSocket, interfaces: &[u32]) {
+pub(crate) fn join_groups(socket: &UdpSocket, interfaces: &[u32]) {
     let any = Ipv4Addr::UNSPECIFIED;
     for index in interfaces {
         let _ = sockopt::set_ip_add_membership_with_ifindex(socket, &GROUP, &any, *index);
@@ -82,7 +82,7 @@ pub(crate) async fn send(
     packet: impl Fn(u32) -> Option<Vec<u8>>,
 ) {
     // Join again, because interfaces can appear at any time.
-    join(socket, interfaces);
+    join_groups(socket, interfaces);
     let any = Ipv4Addr::UNSPECIFIED;
     let is_v4 = socket.local_addr().is_ok_and(|addr| addr.is_ipv4());
     let to_v4: IpAddr = match is_v4 {
@@ -93,8 +93,8 @@ pub(crate) async fn send(
         let Some(packet) = packet(*index) else {
             continue;
         };
-        let chosen = sockopt::set_ip_multicast_if_with_ifindex(socket, &GROUP, &any, *index);
-        if chosen.is_ok() {
+        let selected = sockopt::set_ip_multicast_if_with_ifindex(socket, &GROUP, &any, *index);
+        if selected.is_ok() {
             let _ = socket.send_to(&packet, (to_v4, PORT)).await;
         }
         if !is_v4 {
@@ -116,7 +116,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<Packet<'_>> {
         Some(usize::from(u16::from_be_bytes(bytes.try_into().ok()?)))
     };
     let records = count(6)? + count(8)? + count(10)?;
-    let least = count(4)? * QUESTION_BYTES_MIN + records * RECORD_BYTES_MIN;
-    let fits = least <= bytes.len();
+    let min_length = count(4)? * QUESTION_BYTES_MIN + records * RECORD_BYTES_MIN;
+    let fits = min_length <= bytes.len();
     fits.then(|| Packet::parse(bytes).ok()).flatten()
 }

@@ -11,16 +11,16 @@ use std::path::{Path, PathBuf};
 /// The mount points that exist, and those that `/etc/fstab` lists.
 pub(crate) struct Mounts {
     mounted: BTreeSet<PathBuf>,
-    listed: Vec<PathBuf>,
+    fstab: Vec<PathBuf>,
 }
 
 impl Mounts {
     pub(crate) fn read() -> Self {
-        let points = |file: &str| mount_points(&std::fs::read(file).unwrap_or_default());
-        let listed = points("/etc/fstab").into_iter();
+        let points = |file: &str| parse_mount_points(&std::fs::read(file).unwrap_or_default());
+        let entries = points("/etc/fstab").into_iter();
         Self {
             mounted: points("/proc/self/mounts").into_iter().collect(),
-            listed: listed.map(|point| resolved(&point)).collect(),
+            fstab: entries.map(|point| resolve_symlinks(&point)).collect(),
         }
     }
 
@@ -28,22 +28,22 @@ impl Mounts {
         point == Path::new("/") || self.mounted.contains(point)
     }
 
-    /// Returns the mount point that a [`resolved`] path is on now, unless that is `/`.
-    pub(crate) fn point_of<'a>(&self, path: &'a Path) -> Option<&'a Path> {
+    /// Returns the mount point that a [`resolve_symlinks`] path is on now, unless that is `/`.
+    pub(crate) fn mount_point_of<'a>(&self, path: &'a Path) -> Option<&'a Path> {
         let point = path.ancestors().find(|point| self.is_mounted(point))?;
         point.parent().map(|_| point)
     }
 
-    /// Returns a mount point above a [`resolved`] path that is in `/etc/fstab` and not
+    /// Returns a mount point above a [`resolve_symlinks`] path that is in `/etc/fstab` and not
     /// mounted.
-    pub(crate) fn missing(&self, path: &Path) -> Option<&Path> {
-        let mut listed = self.listed.iter().map(PathBuf::as_path);
-        listed.find(|point| path.starts_with(point) && !self.is_mounted(point))
+    pub(crate) fn missing_mount(&self, path: &Path) -> Option<&Path> {
+        let mut entries = self.fstab.iter().map(PathBuf::as_path);
+        entries.find(|point| path.starts_with(point) && !self.is_mounted(point))
     }
 }
 
 /// Returns a path with its symbolic links resolved, as far as it exists.
-pub(crate) fn resolved(path: &Path) -> PathBuf {
+pub(crate) fn resolve_symlinks(path: &Path) -> PathBuf {
     let mut ancestors = path.ancestors();
     let real =
         ancestors.find_map(|top| Some(top.canonicalize().ok()?.join(path.strip_prefix(top).ok()?)));
@@ -51,7 +51,7 @@ pub(crate) fn resolved(path: &Path) -> PathBuf {
 }
 
 /// Returns the second field of each line of a table in the format of fstab(5).
-fn mount_points(table: &[u8]) -> Vec<PathBuf> {
+fn parse_mount_points(table: &[u8]) -> Vec<PathBuf> {
     let points = table.split(|byte| *byte == b'\n').filter_map(|line| {
         let mut fields = line
             .split(u8::is_ascii_whitespace)
@@ -60,12 +60,12 @@ fn mount_points(table: &[u8]) -> Vec<PathBuf> {
         fields.next().filter(|point| point.starts_with(b"/"))
     });
     points
-        .map(|point| OsString::from_vec(unescaped(point)).into())
+        .map(|point| OsString::from_vec(unescape(point)).into())
         .collect()
 }
 
 /// Decodes octal escapes, such as `\040` for a space.
-fn unescaped(mut field: &[u8]) -> Vec<u8> {
+fn unescape(mut field: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     while let Some((&first, rest)) = field.split_first() {
         let digits = rest.get(..3).filter(|_| first == b'\\');
@@ -88,19 +88,19 @@ mod tests {
         let fstab = b"# /dev/a /old ext4\n/dev/b / ext4\n/dev/c none swap\nLABEL=x  /mnt/my\\040disk ext4 nofail\n";
         let mut mounts = Mounts {
             mounted: BTreeSet::new(),
-            listed: mount_points(fstab),
+            fstab: parse_mount_points(fstab),
         };
         let (disk, below) = (Path::new("/mnt/my disk"), Path::new("/mnt/my disk/data"));
         assert_eq!(
-            (mounts.missing(below), mounts.point_of(below)),
+            (mounts.missing_mount(below), mounts.mount_point_of(below)),
             (Some(disk), None)
         );
         for other in ["/mnt", "/mnt/my disk2", "/old/x"] {
-            assert_eq!(mounts.missing(Path::new(other)), None);
+            assert_eq!(mounts.missing_mount(Path::new(other)), None);
         }
         mounts.mounted.insert(disk.to_owned());
         assert_eq!(
-            (mounts.missing(below), mounts.point_of(below)),
+            (mounts.missing_mount(below), mounts.mount_point_of(below)),
             (None, Some(disk))
         );
     }

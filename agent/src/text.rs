@@ -10,19 +10,19 @@ use std::fs;
 use std::ops::Range;
 
 /// Drops the program's code and constant pages with `MADV_DONTNEED`.
-pub(crate) fn let_go() {
+pub(crate) fn release_pages() {
     let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
-    for place in places(&maps, let_go as fn() as usize) {
+    for range in releasable_ranges(&maps, release_pages as fn() as usize) {
         // SAFETY: the range is one whole private mapping of this program's file that was never
         // written to, so its contents are identical to the file's.
-        let done = unsafe {
+        let ret = unsafe {
             libc::madvise(
-                place.start as *mut libc::c_void,
-                place.len(),
+                range.start as *mut libc::c_void,
+                range.len(),
                 libc::MADV_DONTNEED,
             )
         };
-        if done != 0 {
+        if ret != 0 {
             let error = std::io::Error::last_os_error();
             log::debug!("failed to release unused code pages: {error}");
         }
@@ -32,40 +32,41 @@ pub(crate) fn let_go() {
 /// A file mapping, parsed from a line of `/proc/PID/maps`.
 struct Mapping<'a> {
     range: Range<usize>,
-    rights: &'a str,
+    perms: &'a str,
     offset: usize,
     /// Device and inode.
     file: (&'a str, &'a str),
 }
 
-/// Returns the code and constant ranges of the program that contains the address `here`.
+/// Returns the code and constant ranges of the program that contains the address `address`.
 ///
 /// Constants are the read-only mapping at file offset 0. Data relocated by the loader (RELRO) may
 /// also be read-only, but is never at offset 0.
-fn places(maps: &str, here: usize) -> Vec<Range<usize>> {
-    let files: Vec<Mapping<'_>> = maps.lines().filter_map(mapping).collect();
-    let is_code = |of: &&Mapping<'_>| of.rights == "r-xp" && of.range.contains(&here);
+fn releasable_ranges(maps: &str, address: usize) -> Vec<Range<usize>> {
+    let files: Vec<Mapping<'_>> = maps.lines().filter_map(parse_mapping).collect();
+    let is_code =
+        |mapping: &&Mapping<'_>| mapping.perms == "r-xp" && mapping.range.contains(&address);
     let Some(code) = files.iter().find(is_code) else {
         return Vec::new();
     };
-    let constants = files
-        .iter()
-        .filter(|of| of.file == code.file && of.rights == "r--p" && of.offset == 0);
-    let places = constants.chain([code]);
-    places.map(|of| of.range.clone()).collect()
+    let constants = files.iter().filter(|mapping| {
+        mapping.file == code.file && mapping.perms == "r--p" && mapping.offset == 0
+    });
+    let ranges = constants.chain([code]);
+    ranges.map(|mapping| mapping.range.clone()).collect()
 }
 
-fn mapping(line: &str) -> Option<Mapping<'_>> {
-    let mut words = line.split_whitespace();
+fn parse_mapping(line: &str) -> Option<Mapping<'_>> {
+    let mut fields = line.split_whitespace();
     let number = |hex| usize::from_str_radix(hex, 16).ok();
-    let (start, end) = words.next()?.split_once('-')?;
+    let (start, end) = fields.next()?.split_once('-')?;
     let mapping = Mapping {
         range: number(start)?..number(end)?,
-        rights: words.next()?,
-        offset: number(words.next()?)?,
-        file: (words.next()?, words.next()?),
+        perms: fields.next()?,
+        offset: number(fields.next()?)?,
+        file: (fields.next()?, fields.next()?),
     };
-    words.next()?.starts_with('/').then_some(mapping)
+    fields.next()?.starts_with('/').then_some(mapping)
 }
 
 #[cfg(test)]
@@ -89,7 +90,7 @@ mod tests {
     #[test]
     fn selects_only_the_programs_code_and_constants() {
         let own = [0x100_0000..0x12a_0000, 0x12a_0000..0x1ad_b000];
-        assert_eq!(places(MAPS, 0x12a_0010), own);
+        assert_eq!(releasable_ranges(MAPS, 0x12a_0010), own);
         let elsewhere = [
             0x100_0000,
             0x1ad_b000,
@@ -98,17 +99,17 @@ mod tests {
             0x7fff_19d5_a000,
             0,
         ];
-        for here in elsewhere {
-            assert!(places(MAPS, here).is_empty(), "{here:x}");
+        for address in elsewhere {
+            assert!(releasable_ranges(MAPS, address).is_empty(), "{address:x}");
         }
-        assert!(places("", 0).is_empty());
+        assert!(releasable_ranges("", 0).is_empty());
     }
 
     #[test]
     fn the_program_keeps_running_after_its_pages_are_dropped() {
         let maps = fs::read_to_string("/proc/self/maps").unwrap();
-        assert!(!places(&maps, let_go as fn() as usize).is_empty());
-        let_go();
-        let_go();
+        assert!(!releasable_ranges(&maps, release_pages as fn() as usize).is_empty());
+        release_pages();
+        release_pages();
     }
 }

@@ -17,19 +17,19 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// Maximum number of pool threads.
-const WAITING_MAX: usize = 500;
+const THREADS_MAX: usize = 500;
 /// Queued jobs per idle thread before another thread is started. Most jobs take less time than
 /// starting a thread.
 const QUEUED_PER_IDLE: usize = 5;
 /// An idle pool thread exits after this time.
-const IDLE_FOR: Duration = Duration::from_millis(500);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay between attempts to create a thread after the OS refused one.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Minimum interval between warnings about failed thread creation.
-const SAY_EVERY: Duration = Duration::from_secs(60);
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 static EXECUTOR: Executor<'_> = Executor::new();
-static WORK: Executor<'_> = Executor::new();
+static BLOCKING_JOBS: Executor<'_> = Executor::new();
 static POOL: Mutex<Pool> = Mutex::new(Pool::new());
 static MORE_WORK: Condvar = Condvar::new();
 
@@ -44,13 +44,13 @@ pub(crate) fn spawn<T: Send + 'static>(
     STARTED.call_once(|| {
         let thread = thread::Builder::new().name("futures".into());
         thread
-            .spawn(run)
+            .spawn(run_executor)
             .expect("failed to start the executor thread");
     });
     EXECUTOR.spawn(future)
 }
 
-fn run() {
+fn run_executor() {
     loop {
         // In tests, a panicking future must not stop the others.
         let all = || smol::future::block_on(EXECUTOR.run(pending::<()>()));
@@ -61,7 +61,7 @@ fn run() {
 /// Runs blocking work, mostly disk I/O, on a pool thread. Dropping the returned task cancels the
 /// work if it has not started.
 pub(crate) fn unblock<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
-    let task = WORK.spawn(async move { work() });
+    let task = BLOCKING_JOBS.spawn(async move { work() });
     let mut pool = pool();
     pool.queued += 1;
     MORE_WORK.notify_one();
@@ -71,49 +71,51 @@ pub(crate) fn unblock<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 
 /// State of the blocking thread pool.
 struct Pool {
-    all: usize,
+    threads: usize,
     /// Threads that are idle or still starting.
     idle: usize,
     /// Jobs that no thread has taken yet.
     queued: usize,
-    /// The last thread creation failed, and [`try_again`] is retrying.
-    is_short: bool,
+    /// The last thread creation failed, and [`retry_spawn`] is retrying.
+    spawn_failed: bool,
     /// When that failure was last logged.
-    said: Option<Instant>,
+    last_warning: Option<Instant>,
 }
 
 impl Pool {
     const fn new() -> Self {
         Self {
-            all: 0,
+            threads: 0,
             idle: 0,
             queued: 0,
-            is_short: false,
-            said: None,
+            spawn_failed: false,
+            last_warning: None,
         }
     }
 
     /// Starts another thread if the queue is too long for the idle ones.
     fn grow(&mut self) {
         let is_enough = self.queued <= self.idle * QUEUED_PER_IDLE;
-        if is_enough || self.is_short || self.all >= WAITING_MAX {
+        if is_enough || self.spawn_failed || self.threads >= THREADS_MAX {
             return;
         }
-        if let Err(error) = self.add() {
-            self.is_short = true;
-            let is_news = self.said.is_none_or(|said| said.elapsed() > SAY_EVERY);
-            if is_news {
+        if let Err(error) = self.spawn_thread() {
+            self.spawn_failed = true;
+            let should_warn = self
+                .last_warning
+                .is_none_or(|last| last.elapsed() > WARN_INTERVAL);
+            if should_warn {
                 log::warn!("the system refuses threads, and some work waits: {error}");
-                self.said = Some(Instant::now());
+                self.last_warning = Some(Instant::now());
             }
-            spawn(try_again()).detach();
+            spawn(retry_spawn()).detach();
         }
     }
 
-    fn add(&mut self) -> io::Result<()> {
+    fn spawn_thread(&mut self) -> io::Result<()> {
         let thread = thread::Builder::new().name("waiting".into());
-        thread.spawn(work)?;
-        self.all += 1;
+        thread.spawn(run_worker)?;
+        self.threads += 1;
         self.idle += 1;
         Ok(())
     }
@@ -124,7 +126,7 @@ fn pool() -> MutexGuard<'static, Pool> {
 }
 
 /// Main loop of a pool thread.
-fn work() {
+fn run_worker() {
     let mut pool = pool();
     loop {
         if pool.queued > 0 {
@@ -133,17 +135,17 @@ fn work() {
             pool.grow();
             drop(pool);
             // A panic propagates to the job's caller.
-            WORK.try_tick();
+            BLOCKING_JOBS.try_tick();
             pool = self::pool();
             pool.idle += 1;
             continue;
         }
-        let waited = MORE_WORK.wait_timeout(pool, IDLE_FOR);
+        let waited = MORE_WORK.wait_timeout(pool, IDLE_TIMEOUT);
         let (after, time) = waited.unwrap_or_else(PoisonError::into_inner);
         pool = after;
         if time.timed_out() && pool.queued == 0 {
             pool.idle -= 1;
-            pool.all -= 1;
+            pool.threads -= 1;
             return;
         }
     }
@@ -151,32 +153,32 @@ fn work() {
 
 /// Retries thread creation until it succeeds, because all running jobs may be waiting for a queued
 /// one.
-async fn try_again() {
+async fn retry_spawn() {
     loop {
-        smol::Timer::after(RETRY_PAUSE).await;
-        if grows_again() {
+        smol::Timer::after(RETRY_DELAY).await;
+        if try_spawn() {
             return;
         }
     }
 }
 
-fn grows_again() -> bool {
+fn try_spawn() -> bool {
     let mut pool = pool();
-    pool.is_short = pool.add().is_err();
-    !pool.is_short
+    pool.spawn_failed = pool.spawn_thread().is_err();
+    !pool.spawn_failed
 }
 
 /// Drops its value on a pool thread. For values that a future owns and whose destructor blocks on
 /// the disk.
-pub(crate) struct EndsElsewhere<T: Send + 'static>(Option<T>);
+pub(crate) struct BackgroundDrop<T: Send + 'static>(Option<T>);
 
-impl<T: Send + 'static> EndsElsewhere<T> {
+impl<T: Send + 'static> BackgroundDrop<T> {
     pub(crate) fn new(owned: T) -> Self {
         Self(Some(owned))
     }
 }
 
-impl<T: Send + 'static> Drop for EndsElsewhere<T> {
+impl<T: Send + 'static> Drop for BackgroundDrop<T> {
     fn drop(&mut self) {
         let owned = self.0.take();
         unblock(move || drop(owned)).detach();
@@ -189,14 +191,14 @@ mod tests {
 
     #[test]
     fn ends_elsewhere_drops_its_value_on_another_thread() {
-        struct Ends(std::sync::mpsc::Sender<thread::ThreadId>);
-        impl Drop for Ends {
+        struct DropProbe(std::sync::mpsc::Sender<thread::ThreadId>);
+        impl Drop for DropProbe {
             fn drop(&mut self) {
                 let _ = self.0.send(thread::current().id());
             }
         }
         let (to, ended) = std::sync::mpsc::channel();
-        drop(EndsElsewhere::new(Ends(to)));
+        drop(BackgroundDrop::new(DropProbe(to)));
         assert_ne!(ended.recv().unwrap(), thread::current().id());
     }
 
@@ -216,11 +218,11 @@ mod tests {
         // Queue more jobs than the idle threads accept. Each but the last waits for the next.
         let (mut to, from) = smol::channel::bounded(1);
         for _ in 0..4 * QUEUED_PER_IDLE {
-            let (next, waits) = smol::channel::bounded(1);
+            let (next, pending) = smol::channel::bounded(1);
             let to = std::mem::replace(&mut to, next);
             unblock(move || {
-                let heard = waits.recv_blocking();
-                let _ = heard.map(|word: u8| to.send_blocking(word));
+                let received = pending.recv_blocking();
+                let _ = received.map(|value: u8| to.send_blocking(value));
             })
             .detach();
         }
@@ -230,9 +232,9 @@ mod tests {
 
     #[test]
     fn queued_work_runs_after_a_failed_thread_creation() {
-        pool().is_short = true;
-        let waits = unblock(|| 7);
-        spawn(try_again()).detach();
-        assert_eq!(smol::future::block_on(waits), 7);
+        pool().spawn_failed = true;
+        let pending = unblock(|| 7);
+        spawn(retry_spawn()).detach();
+        assert_eq!(smol::future::block_on(pending), 7);
     }
 }

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
-const INTERFACES: &str = "/sys/class/net";
+const SYS_CLASS_NET: &str = "/sys/class/net";
 
 pub(crate) fn is_wireless(interface: &str) -> bool {
-    let directory = Path::new(INTERFACES).join(interface);
+    let directory = Path::new(SYS_CLASS_NET).join(interface);
     ["wireless", "phy80211"]
         .iter()
         .any(|name| directory.join(name).exists())
@@ -14,7 +14,7 @@ pub(crate) fn is_wireless(interface: &str) -> bool {
 
 /// Returns the wireless interfaces that are not down.
 pub(crate) fn active() -> Vec<String> {
-    let entries = std::fs::read_dir(INTERFACES)
+    let entries = std::fs::read_dir(SYS_CLASS_NET)
         .into_iter()
         .flatten()
         .flatten();
@@ -27,7 +27,7 @@ pub(crate) fn active() -> Vec<String> {
 }
 
 /// Returns whether power saving is on, or `None` if `iw` does not report it.
-pub(crate) fn saves_power(interface: &str) -> Option<bool> {
+pub(crate) fn is_power_saving(interface: &str) -> Option<bool> {
     // Debian keeps it outside the PATH of ordinary users.
     let output = ["iw", "/usr/sbin/iw"].into_iter().find_map(|iw| {
         let mut command = Command::new(iw);

@@ -4,14 +4,14 @@
 //! the services and addresses that it assigned to each worker, and they drop any other claims of
 //! that worker.
 //!
-//! [`Bulletin`] cannot gain a field, because format 1 stores it in the middle of a batch of
-//! records. The restrictions are sent as one entry of [`Bulletin::measured`], with a prefix that no
+//! [`ClusterInfo`] cannot gain a field, because format 1 stores it in the middle of a batch of
+//! records. The restrictions are sent as one entry of [`ClusterInfo::measured`], with a prefix that no
 //! service ID has. Older versions store and ignore that entry.
 
 use crate::model::*;
-use crate::routes::Said;
+use crate::routes::NodeRouteInfo;
 use crate::state::State;
-use crate::wire::Bulletin;
+use crate::wire::ClusterInfo;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -49,63 +49,68 @@ impl Restrictions {
         }
     }
 
-    /// Encodes the restrictions as a bulletin entry. Returns `None` if workers have full access.
+    /// Encodes the restrictions as an entry of the cluster info. Returns `None` if workers have full access.
     pub(crate) fn encode(state: &State) -> Option<ServiceId> {
         let access = state.cluster()?.worker_access();
-        let mut all = (access != WorkerAccess::Full).then(|| Self::new(access))?;
+        let mut restrictions = (access != WorkerAccess::Full).then(|| Self::new(access))?;
         for node in state.nodes() {
-            let grant = all.grants.entry(node.id.clone()).or_default();
-            let live = state.assignments_on(&node.id).filter(|of| of.is_live());
-            grant.services.extend(live.map(|of| of.service.clone()));
-            let of_tasks = state.assignments_on(&node.id).flat_map(|of| &of.addresses);
-            for address in of_tasks.chain(&node.addresses) {
-                let on = grant.addresses.entry(address.network.clone());
-                on.or_default().insert(address.ip);
+            let grant = restrictions.grants.entry(node.id.clone()).or_default();
+            let live = state.assignments_on(&node.id).filter(|item| item.is_live());
+            grant.services.extend(live.map(|item| item.service.clone()));
+            let task_addresses = state
+                .assignments_on(&node.id)
+                .flat_map(|item| &item.addresses);
+            for address in task_addresses.chain(&node.addresses) {
+                let ips = grant.addresses.entry(address.network.clone());
+                ips.or_default().insert(address.ip);
             }
         }
-        let bytes = crate::disk::encode(&all);
+        let bytes = crate::disk::encode(&restrictions);
         Some(ServiceId(format!("{PREFIX}{}", STANDARD.encode(bytes))))
     }
 
-    /// Decodes the restrictions in a bulletin. An invalid entry grants nothing.
-    pub(crate) fn decode(bulletin: &Bulletin) -> Option<Self> {
-        let text = bulletin.measured.last()?.as_str().strip_prefix(PREFIX)?;
+    /// Decodes the restrictions in the cluster info. An invalid entry grants nothing.
+    pub(crate) fn decode(info: &ClusterInfo) -> Option<Self> {
+        let text = info.measured.last()?.as_str().strip_prefix(PREFIX)?;
         let bytes = STANDARD.decode(text).unwrap_or_default();
-        let mut all = postcard::from_bytes(&bytes).unwrap_or(Self::new(WorkerAccess::None));
-        let overlays = bulletin.networks.iter().filter(|of| of.is_overlay());
-        all.overlays = overlays.map(|network| network.id.clone()).collect();
-        let names = bulletin.directory.iter().flat_map(|entry| &entry.names);
+        let mut restrictions =
+            postcard::from_bytes(&bytes).unwrap_or(Self::new(WorkerAccess::None));
+        let overlays = info.networks.iter().filter(|item| item.is_overlay());
+        restrictions.overlays = overlays.map(|network| network.id.clone()).collect();
+        let names = info.directory.iter().flat_map(|entry| &entry.names);
         let names = names.flat_map(|(_, names)| names);
-        all.service_names = names.map(|name| name.to_ascii_lowercase()).collect();
-        Some(all)
+        restrictions.service_names = names.map(|name| name.to_ascii_lowercase()).collect();
+        Some(restrictions)
     }
 
     /// Removes the claims of a worker that the leader has not granted.
-    pub(crate) fn filter(&self, node: &NodeId, said: &mut Said) {
+    pub(crate) fn filter(&self, node: &NodeId, claims: &mut NodeRouteInfo) {
         let Some(grant) = self.grants.get(node) else {
-            *said = Said::default();
+            *claims = NodeRouteInfo::default();
             return;
         };
         // On other networks, such as macvlan, nodes choose addresses themselves.
-        let is_granted = |of: &Address| {
-            let granted = grant.addresses.get(&of.network);
-            !self.overlays.contains(&of.network) || granted.is_some_and(|ips| ips.contains(&of.ip))
+        let is_granted = |item: &Address| {
+            let granted = grant.addresses.get(&item.network);
+            !self.overlays.contains(&item.network)
+                || granted.is_some_and(|ips| ips.contains(&item.ip))
         };
-        said.running.retain(|task| {
+        claims.running.retain(|task| {
             grant.services.contains(&task.service) && task.addresses.iter().all(is_granted)
         });
-        said.addresses
+        claims
+            .addresses
             .retain(|addresses| addresses.iter().all(is_granted));
-        if let Some(place) = &mut said.place {
-            place.addresses.retain(is_granted);
+        if let Some(location) = &mut claims.route {
+            location.addresses.retain(is_granted);
         }
-        for container in &mut said.names {
-            container.names.retain(|name| !self.is_of_a_service(name));
+        for container in &mut claims.names {
+            container.names.retain(|name| !self.is_service_name(name));
         }
     }
 
     /// Returns whether a DNS name belongs to a service or its tasks.
-    fn is_of_a_service(&self, name: &str) -> bool {
+    fn is_service_name(&self, name: &str) -> bool {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let name = name.strip_prefix("tasks.").unwrap_or(&name);
         let prefixes = name.match_indices('.').map(|(at, _)| &name[..at]);

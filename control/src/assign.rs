@@ -1,5 +1,4 @@
-//! Derives from the cluster state what the leader sends to nodes: each node's assignments, and the
-//! bulletin that all nodes get.
+//! Derives from the cluster state what the leader sends to nodes: each node's assignments, and the cluster info that all nodes get.
 //!
 //! The leader's per-task decisions reach the container as environment variables: generic resources
 //! as Docker's `DOCKER_RESOURCE_<KIND>`, and the fencing token as `SKEP_FENCE`. A service without a
@@ -7,11 +6,11 @@
 //! have.
 
 use crate::access::Restrictions;
-use crate::limits::{NODE_SPEC_BYTES_MAX, weight};
+use crate::limits::{NODE_SPEC_BYTES_MAX, estimated_size};
 use crate::model::*;
 use crate::state::{Change, State};
-use crate::touched::Touched;
-use crate::wire::{Bulletin, Contact, DirectoryEntry, ManagerEntry};
+use crate::touched::DirtyNodes;
+use crate::wire::{ClusterInfo, Contact, DirectoryEntry, ManagerEntry};
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,21 +20,23 @@ use std::sync::Arc;
 pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
     let defaults = state.cluster().map(|cluster| &cluster.spec.task_defaults);
     let log_driver = defaults.and_then(|defaults| defaults.log_driver.as_ref());
-    let assigned = sendable(state, node).into_iter().filter_map(|assignment| {
-        let revision = state.revision(&assignment.service, assignment.revision)?;
-        Some(Assigned {
-            id: assignment.id.clone(),
-            service: assignment.service.clone(),
-            service_name: revision.service_name.clone(),
-            service_labels: revision.service_labels.clone(),
-            slot: assignment.slot,
-            born: assignment.born,
-            desired: assignment.desired,
-            task: task(assignment, revision, log_driver),
-            ports: revision.ports.clone(),
-            addresses: assignment.addresses.clone(),
-        })
-    });
+    let assigned = sendable_assignments(state, node)
+        .into_iter()
+        .filter_map(|assignment| {
+            let revision = state.revision(&assignment.service, assignment.revision)?;
+            Some(NodeAssignment {
+                id: assignment.id.clone(),
+                service: assignment.service.clone(),
+                service_name: revision.service_name.clone(),
+                service_labels: revision.service_labels.clone(),
+                slot: assignment.slot,
+                born: assignment.born,
+                desired: assignment.desired,
+                task: task_spec(assignment, revision, log_driver),
+                ports: revision.ports.clone(),
+                addresses: assignment.addresses.clone(),
+            })
+        });
     AssignmentSet {
         node: node.clone(),
         generation: state.version(),
@@ -46,18 +47,18 @@ pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
 
 /// Returns as many of a node's assignments as fit in one message. Only a Raft log written by an
 /// older version can have more; then the oldest live ones are preferred.
-fn sendable<'a>(state: &'a State, node: &NodeId) -> Vec<&'a Assignment> {
+fn sendable_assignments<'a>(state: &'a State, node: &NodeId) -> Vec<&'a Assignment> {
     let mut all: Vec<&Assignment> = state.assignments_on(node).collect();
-    let mut weights = BTreeMap::new();
-    let mut bytes_of = |of: &'a Assignment| {
-        let known = weights.entry((&of.service, of.revision));
-        *known.or_insert_with(|| weight(&state.revision(&of.service, of.revision)))
+    let mut sizes = BTreeMap::new();
+    let mut bytes_of = |item: &'a Assignment| {
+        let entry = sizes.entry((&item.service, item.revision));
+        *entry.or_insert_with(|| estimated_size(&state.revision(&item.service, item.revision)))
     };
     let mut left = 2 * NODE_SPEC_BYTES_MAX;
-    if all.iter().map(|of| bytes_of(of)).sum::<u64>() > left {
-        all.sort_by_key(|of| (!of.is_live(), of.born));
-        all.retain(|of| {
-            left.checked_sub(bytes_of(of))
+    if all.iter().map(|item| bytes_of(item)).sum::<u64>() > left {
+        all.sort_by_key(|item| (!item.is_live(), item.born));
+        all.retain(|item| {
+            left.checked_sub(bytes_of(item))
                 .inspect(|rest| left = *rest)
                 .is_some()
         });
@@ -65,7 +66,11 @@ fn sendable<'a>(state: &'a State, node: &NodeId) -> Vec<&'a Assignment> {
     all
 }
 
-fn task(assignment: &Assignment, revision: &Revision, log_driver: Option<&Driver>) -> TaskSpec {
+fn task_spec(
+    assignment: &Assignment,
+    revision: &Revision,
+    log_driver: Option<&Driver>,
+) -> TaskSpec {
     let mut task = revision.task.clone();
     task.log_driver = task.log_driver.or_else(|| log_driver.cloned());
     if revision.job.is_some() {
@@ -76,9 +81,9 @@ fn task(assignment: &Assignment, revision: &Revision, log_driver: Option<&Driver
         }
     }
     if let Some(privileges) = &mut task.container_spec.privileges {
-        privileges.keep_first();
+        privileges.strip_to_log_v1();
     }
-    let claims = resources(&assignment.generic_resources);
+    let claims = group_resources(&assignment.generic_resources);
     let named = claims
         .into_iter()
         .map(|(kind, values)| format!("DOCKER_RESOURCE_{kind}={}", values.join(",")));
@@ -91,13 +96,13 @@ fn task(assignment: &Assignment, revision: &Revision, log_driver: Option<&Driver
 }
 
 /// Groups the counts or names of generic resources by upper-case kind.
-fn resources(claims: &[GenericResource]) -> BTreeMap<String, Vec<String>> {
+fn group_resources(claims: &[GenericResource]) -> BTreeMap<String, Vec<String>> {
     let mut kinds: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for claim in claims {
         let counted = claim.discrete_resource_spec.as_ref();
-        let counted = counted.map(|of| (&of.kind, of.value.to_string()));
+        let counted = counted.map(|item| (&item.kind, item.value.to_string()));
         let named = claim.named_resource_spec.as_ref();
-        let named = named.map(|of| (&of.kind, of.value.clone()));
+        let named = named.map(|item| (&item.kind, item.value.clone()));
         if let Some((kind, value)) = counted.or(named) {
             kinds.entry(kind.to_uppercase()).or_default().push(value);
         }
@@ -107,14 +112,14 @@ fn resources(claims: &[GenericResource]) -> BTreeMap<String, Vec<String>> {
 
 /// Builds the cluster information that all nodes need, at the current state version. The sender
 /// fills in the term and the recipient's role and addresses.
-pub(crate) fn bulletin(state: &State) -> Bulletin {
+pub(crate) fn cluster_info(state: &State) -> ClusterInfo {
     let Some(cluster) = state.cluster() else {
-        return Bulletin::default();
+        return ClusterInfo::default();
     };
     let services = state.services();
     let measured = services.filter(|service| service.spec.autoscale().is_some());
     let measured = measured.map(|service| service.id.clone());
-    Bulletin {
+    ClusterInfo {
         term: 0,
         version: state.version(),
         cluster: cluster.id.clone(),
@@ -123,7 +128,7 @@ pub(crate) fn bulletin(state: &State) -> Bulletin {
         removed: Arc::new(state.removed().cloned().collect()),
         ca_certs_pem: cluster.ca_certs_pem(),
         networks: Arc::new(state.networks().cloned().collect()),
-        directory: Arc::new(state.services().map(entry).collect()),
+        directory: Arc::new(state.services().map(directory_entry).collect()),
         addresses: Vec::new(),
         attachments: Arc::new(state.attachments().cloned().collect()),
         data_path_port: cluster.data_path_port,
@@ -140,16 +145,17 @@ pub(crate) fn managers(state: &State) -> impl Iterator<Item = ManagerEntry> {
             contact: Contact {
                 node: node.id.clone(),
                 // A manager is a Raft member even if its address is invalid.
-                addr: node.addr.parse().unwrap_or(NOWHERE),
+                addr: node.addr.parse().unwrap_or(UNSPECIFIED_ADDR),
             },
         })
     })
 }
 
 /// Placeholder for a node address that cannot be parsed.
-pub(crate) const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+pub(crate) const UNSPECIFIED_ADDR: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-fn entry(service: &Service) -> DirectoryEntry {
+fn directory_entry(service: &Service) -> DirectoryEntry {
     let endpoint = service.spec.endpoint_spec.as_ref();
     let ports = service.ports.iter().filter(|port| port.is_ingress());
     let networks = service.spec.task_template.networks.iter();
@@ -168,51 +174,51 @@ fn entry(service: &Service) -> DirectoryEntry {
         prefers_local: service
             .spec
             .labels
-            .get(BALANCE)
-            .is_some_and(|how| how == "local"),
+            .get(BALANCE_LABEL)
+            .is_some_and(|policy| policy == "local"),
     }
 }
 
 /// Service label that selects the load balancing policy. `local` prefers tasks on the client's
 /// node.
-const BALANCE: &str = "skep.balance";
+const BALANCE_LABEL: &str = "skep.balance";
 
 /// The nodes and data that a Raft log entry affects.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Concerned {
+pub(crate) struct AffectedNodes {
     /// The nodes whose assignments changed.
     pub(crate) nodes: BTreeSet<NodeId>,
     /// The assignments of all nodes changed.
     pub(crate) all: bool,
-    /// The bulletin may have changed.
-    pub(crate) bulletin: bool,
-    /// The bulletin's services or networks may have changed. This update can be delayed.
+    /// The cluster info may have changed.
+    pub(crate) cluster_info: bool,
+    /// The cluster info's services or networks may have changed. This update can be delayed.
     pub(crate) directory: bool,
     /// The nodes whose records changed.
-    pub(crate) rows: Touched,
+    pub(crate) node_records: DirtyNodes,
 }
 
-impl Concerned {
+impl AffectedNodes {
     /// Marks everything as affected, for when the changes are unknown.
-    pub(crate) fn everybody() -> Self {
+    pub(crate) fn everything() -> Self {
         Self {
             nodes: BTreeSet::new(),
             all: true,
-            bulletin: true,
+            cluster_info: true,
             directory: true,
-            rows: Touched::all(),
+            node_records: DirtyNodes::all(),
         }
     }
 
     /// Adds the effects of `change`. `state` is the state before it is applied.
-    pub(crate) fn by(&mut self, state: &State, change: &Change) {
-        // Under restricted access, the bulletin also lists each node's tasks.
+    pub(crate) fn add_change(&mut self, state: &State, change: &Change) {
+        // Under restricted access, the cluster info also lists each node's tasks.
         self.directory |= state
             .cluster()
-            .is_some_and(|of| of.worker_access() != WorkerAccess::Full);
+            .is_some_and(|item| item.worker_access() != WorkerAccess::Full);
         match change {
             Change::PutAssignment(assignment) => {
-                self.node_of(state, &assignment.id);
+                self.add_node_of(state, &assignment.id);
                 self.nodes.extend(assignment.node.clone());
             }
             Change::Bind { node, .. } => {
@@ -221,29 +227,29 @@ impl Concerned {
             Change::SetDesired { assignment, .. }
             | Change::RemoveAssignment(assignment)
             | Change::ReleaseAddresses(assignment) => {
-                self.node_of(state, assignment);
+                self.add_node_of(state, assignment);
             }
             Change::PutCluster(after) => {
                 let before = state.cluster().map(Cluster::history_limit);
                 self.all |= before != Some(after.history_limit());
-                self.bulletin = true;
+                self.cluster_info = true;
             }
             Change::PutNode(node) => {
-                let manages = |node: &Node| node.raft_id.is_some();
-                self.bulletin |= manages(node)
-                    || state.node(&node.id).is_some_and(manages)
+                let is_manager = |node: &Node| node.raft_id.is_some();
+                self.cluster_info |= is_manager(node)
+                    || state.node(&node.id).is_some_and(is_manager)
                     || state.is_removed(&node.id);
-                self.rows.nodes.insert(node.id.clone());
+                self.node_records.nodes.insert(node.id.clone());
             }
             Change::RemoveNode(node) => {
-                self.bulletin = true;
-                self.rows.nodes.insert(node.clone());
+                self.cluster_info = true;
+                self.node_records.nodes.insert(node.clone());
             }
             Change::PutService(_)
             | Change::RemoveService(_)
             | Change::PutNetwork(_)
             | Change::RemoveNetwork(_) => self.directory = true,
-            Change::PutAttachment(_) | Change::RemoveAttachment(..) => self.bulletin = true,
+            Change::PutAttachment(_) | Change::RemoveAttachment(..) => self.cluster_info = true,
             Change::PutRevision(_)
             | Change::SetUpdateStatus { .. }
             | Change::SetUnlockKey(_)
@@ -254,10 +260,10 @@ impl Concerned {
         }
     }
 
-    fn node_of(&mut self, state: &State, assignment: &AssignmentId) {
-        let known = state.assignment(assignment);
+    fn add_node_of(&mut self, state: &State, assignment: &AssignmentId) {
+        let entry = state.assignment(assignment);
         self.nodes
-            .extend(known.and_then(|known| known.node.clone()));
+            .extend(entry.and_then(|entry| entry.node.clone()));
     }
 }
 
@@ -289,13 +295,13 @@ mod tests {
         let mut revision = Revision::default();
         let labels = &mut revision.service_labels;
         labels.insert(FENCE_LABEL.into(), "true".into());
-        let task = task(&assignment, &revision, None);
-        let wanted = [
+        let task = task_spec(&assignment, &revision, None);
+        let expected = [
             "DOCKER_RESOURCE_GPU=a,b",
             "DOCKER_RESOURCE_SLOT=2",
             "SKEP_FENCE=7",
         ];
-        assert_eq!(task.container_spec.env, wanted);
+        assert_eq!(task.container_spec.env, expected);
     }
 
     #[test]
@@ -307,9 +313,9 @@ mod tests {
             credential_spec: Some(CredentialSpec::default()),
             ..Privileges::default()
         });
-        let task = task(&Assignment::default(), &revision, None);
+        let task = task_spec(&Assignment::default(), &revision, None);
         let privileges = task.container_spec.privileges.unwrap();
-        assert!(privileges.no_new_privileges && privileges.is_of_first());
+        assert!(privileges.no_new_privileges && privileges.fits_log_v1());
     }
 
     #[test]
@@ -320,12 +326,12 @@ mod tests {
         };
         let mut revision = Revision::default();
         let default = driver("journald");
-        let of = |revision: &Revision| {
-            let task = task(&Assignment::default(), revision, Some(&default));
+        let item = |revision: &Revision| {
+            let task = task_spec(&Assignment::default(), revision, Some(&default));
             task.log_driver.map(|driver| driver.name)
         };
-        assert_eq!(of(&revision).as_deref(), Some("journald"));
+        assert_eq!(item(&revision).as_deref(), Some("journald"));
         revision.task.log_driver = Some(driver("none"));
-        assert_eq!(of(&revision).as_deref(), Some("none"));
+        assert_eq!(item(&revision).as_deref(), Some("none"));
     }
 }

@@ -10,17 +10,17 @@ use serde::de::{Error, Visitor};
 use serde::{Deserializer, Serializer};
 use std::fmt;
 
-pub(crate) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_bytes(bytes)
+pub(crate) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
 }
 
-pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
-    from.deserialize_byte_buf(Whole)
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+    deserializer.deserialize_byte_buf(BytesVisitor)
 }
 
-struct Whole;
+struct BytesVisitor;
 
-impl Visitor<'_> for Whole {
+impl Visitor<'_> for BytesVisitor {
     type Value = Vec<u8>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -37,13 +37,13 @@ mod tests {
     use serde::{Deserialize, Serialize};
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    enum Listed {
+    enum AsSeq {
         One(Vec<u8>),
         Two { first: Vec<u8>, second: u32 },
     }
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    enum Whole {
+    enum AsBytes {
         One(#[serde(with = "crate::bytes")] Vec<u8>),
         Two {
             #[serde(with = "crate::bytes")]
@@ -57,12 +57,12 @@ mod tests {
         for length in [0, 1, 200, 70_000] {
             let bytes: Vec<u8> = (0..length).map(|number: u32| number as u8).collect();
             let (first, second) = (bytes.clone(), 7);
-            let listed = [Listed::One(bytes.clone()), Listed::Two { first, second }];
+            let as_seq = [AsSeq::One(bytes.clone()), AsSeq::Two { first, second }];
             let first = bytes.clone();
-            let whole = [Whole::One(bytes), Whole::Two { first, second }];
-            let written = postcard::to_allocvec(&listed).unwrap();
-            assert_eq!(postcard::to_allocvec(&whole).unwrap(), written);
-            assert_eq!(postcard::from_bytes(&written), Ok(whole));
+            let as_bytes = [AsBytes::One(bytes), AsBytes::Two { first, second }];
+            let written = postcard::to_allocvec(&as_seq).unwrap();
+            assert_eq!(postcard::to_allocvec(&as_bytes).unwrap(), written);
+            assert_eq!(postcard::from_bytes(&written), Ok(as_bytes));
         }
     }
 }

@@ -8,14 +8,14 @@ use crate::model::*;
 /// One parsed constraint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Constraint {
-    subject: Subject,
+    attribute: Attribute,
     is_equal: bool,
     value: String,
 }
 
 /// The node attribute that a constraint tests.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Subject {
+enum Attribute {
     Id,
     Hostname,
     Address,
@@ -42,14 +42,14 @@ impl Constraint {
             return Err("constraint expected one operator from ==, !=".to_owned());
         };
         let (key, value) = (key.trim(), value.trim());
-        if !is_key(key) {
+        if !is_valid_key(key) {
             return Err(format!("key '{key}' is invalid"));
         }
-        if value.contains("==") || value.contains("!=") || !is_value(value) {
+        if value.contains("==") || value.contains("!=") || !is_valid_value(value) {
             return Err(format!("value '{value}' is invalid"));
         }
         Ok(Self {
-            subject: Subject::of(key),
+            attribute: Attribute::from_key(key),
             is_equal: operator == "==",
             value: value.to_owned(),
         })
@@ -57,7 +57,7 @@ impl Constraint {
 
     /// Returns the constraints of a placement. Skips invalid ones, which request validation has
     /// already rejected.
-    pub(crate) fn of(placement: Option<&Placement>) -> Vec<Self> {
+    pub(crate) fn from_placement(placement: Option<&Placement>) -> Vec<Self> {
         let texts = placement.map_or(&[][..], |placement| &placement.constraints);
         texts
             .iter()
@@ -68,27 +68,27 @@ impl Constraint {
     /// Returns true if `node` satisfies the constraint. Unknown keys never match, a missing label
     /// counts as empty, and values are compared case-insensitively.
     pub(crate) fn is_met_by(&self, node: &Node) -> bool {
-        let about = &node.description;
-        match &self.subject {
-            Subject::Id => self.accepts(node.id.as_str()),
-            Subject::Hostname => self.accepts(&about.hostname),
-            Subject::Address => self.accepts_address(&node.addr),
-            Subject::Role => self.accepts(match node.spec.role {
+        let description = &node.description;
+        match &self.attribute {
+            Attribute::Id => self.accepts(node.id.as_str()),
+            Attribute::Hostname => self.accepts(&description.hostname),
+            Attribute::Address => self.accepts_address(&node.addr),
+            Attribute::Role => self.accepts(match node.spec.role {
                 NodeRole::Worker => "worker",
                 NodeRole::Manager => "manager",
             }),
-            Subject::Os => self.accepts(&about.platform.os),
-            Subject::Architecture => {
-                let raw = about.platform.architecture.as_str();
-                let wanted = normal_arch(&self.value);
-                let is_it = self.value.eq_ignore_ascii_case(raw)
-                    || wanted.eq_ignore_ascii_case(raw)
-                    || wanted.eq_ignore_ascii_case(arch_family(raw));
-                is_it == self.is_equal
+            Attribute::Os => self.accepts(&description.platform.os),
+            Attribute::Architecture => {
+                let raw = description.platform.architecture.as_str();
+                let expected = normalize_arch(&self.value);
+                let is_match = self.value.eq_ignore_ascii_case(raw)
+                    || expected.eq_ignore_ascii_case(raw)
+                    || expected.eq_ignore_ascii_case(arch_family(raw));
+                is_match == self.is_equal
             }
-            Subject::NodeLabel(label) => self.accepts_label(&node.spec.labels, label),
-            Subject::EngineLabel(label) => self.accepts_label(&about.engine.labels, label),
-            Subject::Unknown => false,
+            Attribute::NodeLabel(label) => self.accepts_label(&node.spec.labels, label),
+            Attribute::EngineLabel(label) => self.accepts_label(&description.engine.labels, label),
+            Attribute::Unknown => false,
         }
     }
 
@@ -104,16 +104,16 @@ impl Constraint {
     fn accepts_address(&self, addr: &str) -> bool {
         let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
         let ip = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
-        let Some((base, bits)) = block(&self.value) else {
+        let Some((base, bits)) = parse_cidr(&self.value) else {
             return false;
         };
-        let is_within = ip.is_ok_and(|ip| is_in_block(base, bits, ip));
+        let is_within = ip.is_ok_and(|ip| cidr_contains(base, bits, ip));
         is_within == self.is_equal
     }
 }
 
-impl Subject {
-    fn of(key: &str) -> Self {
+impl Attribute {
+    fn from_key(key: &str) -> Self {
         let lower = key.to_ascii_lowercase();
         let label = |prefix: &str| {
             let rest = lower.strip_prefix(prefix)?;
@@ -127,7 +127,7 @@ impl Subject {
             "node.role" => Self::Role,
             "node.platform.os" => Self::Os,
             "node.platform.arch" => Self::Architecture,
-            _ => match (label(NODE_LABELS), label(ENGINE_LABELS)) {
+            _ => match (label(NODE_LABEL_PREFIX), label(ENGINE_LABEL_PREFIX)) {
                 (Some(label), _) => Self::NodeLabel(label),
                 (_, Some(label)) => Self::EngineLabel(label),
                 (None, None) => Self::Unknown,
@@ -136,8 +136,8 @@ impl Subject {
     }
 }
 
-const NODE_LABELS: &str = "node.labels.";
-const ENGINE_LABELS: &str = "engine.labels.";
+const NODE_LABEL_PREFIX: &str = "node.labels.";
+const ENGINE_LABEL_PREFIX: &str = "engine.labels.";
 
 /// Decides which nodes may run a service's tasks, regardless of the resources in use there.
 #[derive(Clone, Debug, Default)]
@@ -148,42 +148,44 @@ pub(crate) struct Eligibility {
 }
 
 impl Eligibility {
-    pub(crate) fn of(placement: Option<&Placement>) -> Self {
+    pub(crate) fn from_placement(placement: Option<&Placement>) -> Self {
         Self {
-            constraints: Constraint::of(placement),
-            platforms: placement.map_or_else(Vec::new, |of| of.platforms.clone()),
+            constraints: Constraint::from_placement(placement),
+            platforms: placement.map_or_else(Vec::new, |spec| spec.platforms.clone()),
         }
     }
 
     /// Returns true if `node` passes all checks. The planner runs them one by one to report which
     /// one excludes a node.
     pub(crate) fn includes(&self, node: &Node) -> bool {
-        node.takes_tasks() && self.are_constraints_met_by(node) && self.has_variant_for(node)
+        node.takes_tasks() && self.are_constraints_met_by(node) && self.supports_platform(node)
     }
 
     pub(crate) fn are_constraints_met_by(&self, node: &Node) -> bool {
-        self.constraints.iter().all(|of| of.is_met_by(node))
+        self.constraints
+            .iter()
+            .all(|constraint| constraint.is_met_by(node))
     }
 
     /// Returns true if the image supports the node's platform.
-    pub(crate) fn has_variant_for(&self, node: &Node) -> bool {
+    pub(crate) fn supports_platform(&self, node: &Node) -> bool {
         let own = &node.description.platform;
         // Docker's client sends an empty architecture for `arm`. If no platform names an
         // architecture, empty matches any node. Otherwise it means ARM.
-        let names_one = self.platforms.iter().any(|of| !of.architecture.is_empty());
+        let has_named_arch = self.platforms.iter().any(|it| !it.architecture.is_empty());
         let family = arch_family(&own.architecture);
         let is_arm = matches!(family, "arm" | "arm64");
-        let is_own = |arch: &str| match arch {
-            "" => !names_one || is_arm,
+        let is_compatible = |arch: &str| match arch {
+            "" => !has_named_arch || is_arm,
             // 64-bit nodes also run 32-bit images.
             "arm" => is_arm,
             "386" => matches!(family, "386" | "amd64"),
-            arch => arch == family || arch == normal_arch(&own.architecture),
+            arch => arch == family || arch == normalize_arch(&own.architecture),
         };
         self.platforms.is_empty()
             || self.platforms.iter().any(|platform| {
-                let is_arch =
-                    own.architecture.is_empty() || is_own(normal_arch(&platform.architecture));
+                let is_arch = own.architecture.is_empty()
+                    || is_compatible(normalize_arch(&platform.architecture));
                 let is_os = platform.os.is_empty() || own.os.is_empty() || platform.os == own.os;
                 is_arch && is_os
             })
@@ -192,16 +194,23 @@ impl Eligibility {
 
 /// A spread preference: the label whose values tasks are spread across.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Spread(Subject);
+pub(crate) struct Spread(Attribute);
 
 impl Spread {
     /// Returns the spread preferences that name a label. Others are ignored, as in Docker.
-    pub(crate) fn of(placement: Option<&Placement>) -> Vec<Self> {
+    pub(crate) fn from_placement(placement: Option<&Placement>) -> Vec<Self> {
         let preferences = placement.map_or(&[][..], |placement| &placement.preferences);
-        let spreads = preferences.iter().filter_map(|of| of.spread.as_ref());
+        let spreads = preferences
+            .iter()
+            .filter_map(|preference| preference.spread.as_ref());
         spreads
-            .map(|spread| Subject::of(&spread.spread_descriptor))
-            .filter(|subject| matches!(subject, Subject::NodeLabel(_) | Subject::EngineLabel(_)))
+            .map(|spread| Attribute::from_key(&spread.spread_descriptor))
+            .filter(|attribute| {
+                matches!(
+                    attribute,
+                    Attribute::NodeLabel(_) | Attribute::EngineLabel(_)
+                )
+            })
             .map(Self)
             .collect()
     }
@@ -209,8 +218,8 @@ impl Spread {
     /// Returns the node's value for the label, or an empty string.
     pub(crate) fn value<'a>(&self, node: &'a Node) -> &'a str {
         let found = match &self.0 {
-            Subject::NodeLabel(label) => node.spec.labels.get(label),
-            Subject::EngineLabel(label) => node.description.engine.labels.get(label),
+            Attribute::NodeLabel(label) => node.spec.labels.get(label),
+            Attribute::EngineLabel(label) => node.description.engine.labels.get(label),
             _ => None,
         };
         found.map_or("", String::as_str)
@@ -218,7 +227,7 @@ impl Spread {
 }
 
 /// Parses an IP address or CIDR block into its base address and prefix length.
-fn block(text: &str) -> Option<(std::net::IpAddr, u32)> {
+fn parse_cidr(text: &str) -> Option<(std::net::IpAddr, u32)> {
     let (base, bits) = match text.split_once('/') {
         Some((base, bits)) => (base, bits.parse::<u32>().ok()?),
         None => (text, 128),
@@ -226,7 +235,7 @@ fn block(text: &str) -> Option<(std::net::IpAddr, u32)> {
     Some((base.parse().ok()?, bits))
 }
 
-fn is_in_block(base: std::net::IpAddr, bits: u32, ip: std::net::IpAddr) -> bool {
+fn cidr_contains(base: std::net::IpAddr, bits: u32, ip: std::net::IpAddr) -> bool {
     let (one, other, width) = match (base, ip) {
         (std::net::IpAddr::V4(a), std::net::IpAddr::V4(b)) => {
             (u128::from(a.to_bits()), u128::from(b.to_bits()), 32)
@@ -235,12 +244,12 @@ fn is_in_block(base: std::net::IpAddr, bits: u32, ip: std::net::IpAddr) -> bool 
         _ => return false,
     };
     let ignored = width - bits.min(width);
-    let cut = |bits: u128| bits.checked_shr(ignored).unwrap_or(0);
-    cut(one) == cut(other)
+    let prefix = |bits: u128| bits.checked_shr(ignored).unwrap_or(0);
+    prefix(one) == prefix(other)
 }
 
 /// Converts the kernel's architecture name to the one that Go and images use.
-fn normal_arch(arch: &str) -> &str {
+fn normalize_arch(arch: &str) -> &str {
     match arch {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -252,18 +261,18 @@ fn normal_arch(arch: &str) -> &str {
 fn arch_family(arch: &str) -> &str {
     match arch {
         "armv6l" | "armv7l" | "armv8l" => "arm",
-        other => normal_arch(other),
+        other => normalize_arch(other),
     }
 }
 
-fn is_key(key: &str) -> bool {
-    let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
-    key.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') && key.chars().all(inner)
+fn is_valid_key(key: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
+    key.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') && key.chars().all(is_allowed)
 }
 
-fn is_value(value: &str) -> bool {
-    let inner = |c: char| c.is_ascii_alphanumeric() || " -_:.*()?+[]\\^$|/@".contains(c);
-    !value.is_empty() && value.chars().all(inner)
+fn is_valid_value(value: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || " -_:.*()?+[]\\^$|/@".contains(c);
+    !value.is_empty() && value.chars().all(is_allowed)
 }
 
 #[cfg(test)]
@@ -307,9 +316,9 @@ mod tests {
             ("node.nothing!=x", false),
             ("node.labels.==x", false),
         ];
-        for (text, wanted) in table {
+        for (text, expected) in table {
             let constraint = Constraint::parse(text).unwrap();
-            assert_eq!(constraint.is_met_by(&node()), wanted, "{text}");
+            assert_eq!(constraint.is_met_by(&node()), expected, "{text}");
         }
     }
 
@@ -323,13 +332,13 @@ mod tests {
             ("armv7l", "armv6l", false),
             ("armv7l", "arm64", false),
         ];
-        for (own, named, wanted) in table {
+        for (own, named, expected) in table {
             let mut node = node();
             node.description.platform.architecture = own.into();
-            for (operator, wanted) in [("==", wanted), ("!=", !wanted)] {
+            for (operator, expected) in [("==", expected), ("!=", !expected)] {
                 let text = format!("node.platform.arch{operator}{named}");
                 let constraint = Constraint::parse(&text).unwrap();
-                assert_eq!(constraint.is_met_by(&node), wanted, "{own}: {text}");
+                assert_eq!(constraint.is_met_by(&node), expected, "{own}: {text}");
             }
         }
     }
@@ -346,7 +355,7 @@ mod tests {
             (&["linux/386"], [false, false, true, true]),
             (&["windows/amd64"], [false; 4]),
         ];
-        for (image, wanted) in table {
+        for (image, expected) in table {
             let platforms = image.iter().filter_map(|text| text.split_once('/'));
             let platforms = platforms.map(|(os, architecture)| Platform {
                 architecture: architecture.into(),
@@ -356,12 +365,12 @@ mod tests {
                 platforms: platforms.collect(),
                 ..Eligibility::default()
             };
-            let told = machines.map(|machine| {
+            let actual = machines.map(|machine| {
                 let mut node = node();
                 node.description.platform.architecture = machine.into();
-                eligibility.has_variant_for(&node)
+                eligibility.supports_platform(&node)
             });
-            assert_eq!(told, wanted, "{image:?}");
+            assert_eq!(actual, expected, "{image:?}");
         }
     }
 
@@ -372,8 +381,8 @@ mod tests {
             ("node role==x", "key 'node role' is invalid"),
             ("node.role==", "value '' is invalid"),
         ];
-        for (text, wanted) in table {
-            assert_eq!(Constraint::parse(text).unwrap_err(), wanted);
+        for (text, expected) in table {
+            assert_eq!(Constraint::parse(text).unwrap_err(), expected);
         }
     }
 }

@@ -20,39 +20,39 @@ mod unresolved;
 mod work;
 
 pub use crate::gossip::{Condition, Images, Keys, Load};
-pub use crate::journal::{Corrupt, Log, Older, Unreadable, Write};
+pub use crate::journal::{Corrupt, Log, OldLogPolicy, Unreadable, Write};
 pub use crate::model::{Event, Millis, NodeDescription, WallTime};
 pub use crate::refusal::WAS_REMOVED;
 pub use crate::request::{
-    Answer, CaRotate, Founding, Joined, Kind, NodeJoin, Refusal, Request, SwarmInit,
+    ApiError, BootstrapCa, CaRotate, JoinAccepted, Kind, NodeJoin, Request, RequestReply, SwarmInit,
 };
 pub use crate::routes::Routes;
 pub use crate::seal::{KEY_BYTES, LogKey, LogKeys};
 pub use crate::view::View;
-pub use crate::wire::{Contact, Heard, Message, Peer};
+pub use crate::wire::{Contact, Message, Peer, TransportEvent};
 pub use crate::worker::{Observation, Step};
 pub use gossip_input::KeySource;
 
 use crate::access::Restrictions;
 use crate::consensus::{Consensus as Quorum, Record};
-use crate::disk::Disk;
+use crate::disk::WriteQueue;
 use crate::gossip::Gossip;
-use crate::limits::NodeRoom;
+use crate::limits::NodeLimits;
 use crate::model::*;
 use crate::outages::Outages;
 use crate::random::Random;
-use crate::reach::Reach;
+use crate::reach::Liveness;
 use crate::report::Reporter;
-use crate::routes::{Routing, Running};
+use crate::routes::{RouteBuilder, RunningTask};
 use crate::state::State;
-use crate::touched::Touched;
-use crate::wire::Bulletin;
+use crate::touched::DirtyNodes;
+use crate::wire::ClusterInfo;
 use crate::worker::{Moment, NodeRecord, Worker};
 use manager::Manager;
-use node_session::Led;
-use raft_membership::Leaving;
+use node_session::KnownLeader;
+use raft_membership::PendingLeave;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use work::Waiting;
+use work::DeferredWork;
 
 /// The node log is compacted once it exceeds this many bytes and is several times its compacted
 /// size.
@@ -66,7 +66,7 @@ pub struct Config {
     /// The `ip:port` at which other nodes reach this one, unless `swarm init` specifies an address.
     pub listen_addr: String,
     /// The membership in this node's certificate. `None` if the node is not in a cluster.
-    pub member: Option<Member>,
+    pub member: Option<NodeMembership>,
     /// The encryption keys of the Raft log. `None` until the unlock key is supplied (see
     /// [`Engine::unlock`]).
     pub log_keys: Option<LogKeys>,
@@ -74,7 +74,7 @@ pub struct Config {
 
 /// The identity in a node's certificate, and the addresses that it needs to connect.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
+pub struct NodeMembership {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub role: NodeRole,
@@ -119,7 +119,7 @@ pub enum Input {
     /// This node's description. Sent at startup and on every change.
     Describe(NodeDescription),
     /// This node has joined a cluster, and its certificate is durable.
-    Joined(Box<Member>),
+    Joined(Box<NodeMembership>),
     /// This node has a new certificate with this role.
     Certified(NodeRole),
     /// Re-encrypt the entire Raft log with this key, which is already durable.
@@ -139,12 +139,12 @@ pub enum Input {
     /// The names of this node's standalone containers. Sent at startup and on every change.
     Named(Vec<ContainerNames>),
     /// A transport event, such as a message or a disconnect.
-    Heard(Heard),
+    Heard(TransportEvent),
 }
 
 /// A message for another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Send {
+pub struct OutgoingMessage {
     pub to: Contact,
     pub message: Message,
 }
@@ -180,9 +180,9 @@ pub struct Effects {
     pub writes: Vec<Write>,
     /// The number to pass to `Stored`. Meaningful only if there are writes.
     pub stored: u64,
-    pub answers: Vec<(Ticket, Result<Answer, Refusal>)>,
+    pub answers: Vec<(Ticket, Result<RequestReply, ApiError>)>,
     pub events: Vec<Event>,
-    pub sends: Vec<Send>,
+    pub sends: Vec<OutgoingMessage>,
     pub datagrams: Vec<Datagram>,
     pub trust: Option<Trust>,
     /// How this node's secrets must be protected on disk, if that may have changed. Ignore a value
@@ -196,9 +196,9 @@ pub struct Effects {
 
 /// Why a node is excluded from its cluster although it still has a member certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcast {
+enum Eviction {
     /// The node at this address has the same key and had it first.
-    Double(std::net::SocketAddr),
+    Duplicate(std::net::SocketAddr),
     /// This node was removed from the cluster.
     Removed,
 }
@@ -209,29 +209,29 @@ pub struct Engine {
     now: Millis,
     random: Random,
     listen_addr: String,
-    about: NodeDescription,
+    description: NodeDescription,
     condition: Condition,
     names: Vec<ContainerNames>,
     state: State,
     /// This node's ID, while it is in a cluster.
     node: Option<NodeId>,
     /// The membership in this node's certificate.
-    member: Option<Member>,
+    member: Option<NodeMembership>,
     /// The latest cluster information from a leader.
-    bulletin: Option<Box<Bulletin>>,
-    /// Decoded from the bulletin; `None`: workers have full access.
+    cluster_info: Option<Box<ClusterInfo>>,
+    /// Decoded from the cluster information; `None`: workers have full access.
     restrictions: Option<Restrictions>,
     /// Since when this node has received messages only from managers that it does not know.
     orphaned_since: Option<Millis>,
     /// A leader has sent this node an update since startup.
-    is_told: bool,
-    led: Led,
+    has_leader_update: bool,
+    known_leader: KnownLeader,
     /// When a leader's message last arrived, or when this node started listening.
-    led_at: Millis,
+    leader_contact_at: Millis,
     /// The newest Raft log format version that this node can read.
-    reads: u16,
+    max_log_version: u16,
     /// The log format version that this node lacks and needs in order to act as a manager.
-    behind: Option<u16>,
+    required_log_version: Option<u16>,
     /// The damage found in the Raft log at startup.
     damage: Option<String>,
     /// The agent is about to exit, so another manager should be leader.
@@ -239,9 +239,9 @@ pub struct Engine {
     /// The agent will restart soon after it exits.
     is_back_soon: bool,
     /// A pending leave, which completes once the cluster no longer needs this node.
-    leaving: Option<Leaving>,
+    leaving: Option<PendingLeave>,
     reporter: Reporter,
-    reach: Reach,
+    liveness: Liveness,
     outages: Outages,
     keys: Option<KeySource>,
     gossip: Option<Gossip>,
@@ -249,39 +249,39 @@ pub struct Engine {
     is_record_stale: bool,
     /// Why this node is excluded from its cluster. An excluded node does no cluster work and sends
     /// no messages.
-    outcast: Option<Outcast>,
+    eviction: Option<Eviction>,
     /// Since when managers have rejected this node as a duplicate without sending it any other
     /// message.
-    doubted_since: Option<Millis>,
+    duplicate_since: Option<Millis>,
     /// Responses to other nodes, queued for the next effects.
-    replies: Vec<Send>,
-    refusals: Vec<(Ticket, Result<Answer, Refusal>)>,
-    trusted: Option<Trust>,
+    replies: Vec<OutgoingMessage>,
+    immediate_responses: Vec<(Ticket, Result<RequestReply, ApiError>)>,
+    last_trust: Option<Trust>,
     is_trust_stale: bool,
     manager: Option<Manager>,
     worker: Worker,
-    seen: BTreeMap<AssignmentId, Seen>,
+    observed: BTreeMap<AssignmentId, Observed>,
 
-    consensus_disk: Disk<Record>,
+    raft_log: WriteQueue<Record>,
     /// The still encrypted Raft log of a locked manager.
-    locked: Option<Vec<u8>>,
+    locked_log: Option<Vec<u8>>,
     /// The lock setting last emitted in `Effects::lock`.
-    lock_told: Option<Lock>,
-    node_disk: Disk<NodeRecord>,
+    last_lock: Option<Lock>,
+    node_log: WriteQueue<NodeRecord>,
     /// Number of the last effects with writes.
-    writes: u64,
-    waiting: Waiting,
+    last_write: u64,
+    waiting: DeferredWork,
     /// Pending leave requests. The Raft log is erased only after the node log has recorded the
     /// leave. Otherwise a crash in between would leave the node running its old assignments.
-    erasing: Option<Vec<Ticket>>,
+    pending_erases: Option<Vec<Ticket>>,
     /// Responses that wait for `Stored`.
-    answers: VecDeque<(u64, Ticket, Answer)>,
-    routing: Routing,
+    pending_responses: VecDeque<(u64, Ticket, RequestReply)>,
+    routing: RouteBuilder,
     /// The networks that the routes cover.
-    near: BTreeSet<NetworkId>,
+    routed_networks: BTreeSet<NetworkId>,
     /// Nodes whose routing information may have changed.
-    stale_routes: Touched,
-    routes_rest_until: Millis,
+    stale_routes: DirtyNodes,
+    routes_throttled_until: Millis,
 }
 
 impl Engine {
@@ -291,28 +291,30 @@ impl Engine {
         let at = Moment { now, wall };
         let mut effects = Effects::default();
         self.now = now;
-        self.tick(now);
+        self.tick_raft(now);
         match input {
-            Input::Request { ticket, request } => self.request(at, ticket, request, &mut effects),
+            Input::Request { ticket, request } => {
+                self.handle_request(at, ticket, request, &mut effects)
+            }
             Input::Observed(observation) => self.worker.observe(at, observation),
-            Input::Stored(number) => self.stored(number, &mut effects),
+            Input::Stored(number) => self.on_stored(number, &mut effects),
             Input::Wake => self.wake(at),
-            Input::Describe(about) => self.describe(about),
-            Input::Joined(member) => self.joined(*member),
-            Input::Certified(role) => self.certified(role),
+            Input::Describe(description) => self.set_description(description),
+            Input::Joined(member) => self.on_joined(*member),
+            Input::Certified(role) => self.on_certified(role),
             Input::Rekey(key) => self.rekey(&key),
-            Input::Moved(addr) => self.moved(now, addr),
-            Input::Removed => self.removed(at),
+            Input::Moved(addr) => self.on_address_changed(now, addr),
+            Input::Removed => self.on_removed(at),
             Input::Stopping => {
                 self.is_stopping = true;
-                self.waiting.hurry(now);
+                self.waiting.expedite(now);
                 self.worker.renew_before_end();
-                self.hand_over();
+                self.transfer_leadership();
             }
             Input::BackSoon => {
                 self.is_back_soon = true;
                 self.is_record_stale = true;
-                self.waiting.hurry(now);
+                self.waiting.expedite(now);
                 self.worker.renew_before_end();
             }
             Input::Condition(condition) => {
@@ -326,7 +328,7 @@ impl Engine {
                 self.is_record_stale |= self.names != names;
                 self.names = names;
             }
-            Input::Heard(heard) => self.heard(at, heard),
+            Input::Heard(event) => self.on_transport_event(at, event),
         }
         self.settle(at, &mut effects);
         effects
@@ -343,25 +345,25 @@ impl Engine {
     pub fn view(&self) -> View<'_> {
         static NONE: BTreeMap<ServiceId, Unplaced> = BTreeMap::new();
         let manager = self.manager.as_ref();
-        let is_lost = !self.is_told && self.state.cluster().is_none();
+        let is_lost = !self.has_leader_update && self.state.cluster().is_none();
         View {
             state: &self.state,
-            seen: &self.seen,
-            pending: manager.map_or(&NONE, Manager::pending),
-            reach: &self.reach,
-            everywhere: self,
+            observed: &self.observed,
+            pending: manager.map_or(&NONE, Manager::unplaced),
+            liveness: &self.liveness,
+            all_routes: self,
             gossip: self.gossip.as_ref(),
             node: self.node.as_ref().filter(|_| self.is_in_cluster()),
-            bulletin: self.bulletin.as_deref(),
+            cluster_info: self.cluster_info.as_deref(),
             access: self
                 .restrictions
                 .as_ref()
-                .map_or(WorkerAccess::Full, |of| of.access),
+                .map_or(WorkerAccess::Full, |it| it.access),
             leader_wait_ms: self.leader_wait_ms(self.now),
-            behind: self.behind,
-            damage: self.damage.as_deref().filter(|_| is_lost),
-            voters: manager.map(|manager| manager.quorum.voters()),
-            is_leader: self.leads(),
+            required_version: self.required_log_version,
+            corruption: self.damage.as_deref().filter(|_| is_lost),
+            voters: manager.map(|manager| manager.raft.voters()),
+            is_leader: self.is_leader(),
             leader: self.leader(),
         }
     }
@@ -374,23 +376,23 @@ impl Engine {
     /// Returns the leader, as far as this node knows.
     fn leader(&self) -> Option<&NodeId> {
         match &self.manager {
-            Some(manager) if manager.lead.is_some() => self.node.as_ref(),
+            Some(manager) if manager.leader_state.is_some() => self.node.as_ref(),
             // A manager uses its Raft state, which shows a lost or new leader before any update
             // from that leader arrives.
             Some(manager) => {
-                let own = manager.quorum.raft_id();
-                let raft_id = manager.quorum.leader().filter(|id| *id != own)?;
+                let own = manager.raft.raft_id();
+                let raft_id = manager.raft.leader().filter(|id| *id != own)?;
                 let mut managers = self.state.nodes_managing();
                 let named = managers.find(|node| node.raft_id == Some(raft_id));
                 let named = named.map(|node| &node.id);
-                self.unless_down(named.or(self.led.node.as_ref())?)
+                self.unless_down(named.or(self.known_leader.node.as_ref())?)
             }
-            None => self.unless_down(self.led.node.as_ref()?),
+            None => self.unless_down(self.known_leader.node.as_ref()?),
         }
     }
 
     fn unless_down<'a>(&self, node: &'a NodeId) -> Option<&'a NodeId> {
-        (!self.reach.is_down(node)).then_some(node)
+        (!self.liveness.is_down(node)).then_some(node)
     }
 
     fn wake(&mut self, at: Moment) {
@@ -398,94 +400,111 @@ impl Engine {
         if let Some(gossip) = &mut self.gossip {
             gossip.wake(at.now);
         }
-        self.seek(at.now);
-        if self.reach.wake(at.now) {
-            self.reach_changed();
+        self.find_leader(at.now);
+        if self.liveness.expire(at.now) {
+            self.on_liveness_changed();
         }
-        let lead = self.manager.as_mut().and_then(|of| of.lead.as_mut());
-        let is_linked = |node: &NodeId| self.reach.is_linked(node);
-        let silent = lead.map_or_else(Vec::new, |lead| lead.told.wake(at.now, is_linked));
+        let leader_state = self
+            .manager
+            .as_mut()
+            .and_then(|it| it.leader_state.as_mut());
+        let is_linked = |node: &NodeId| self.liveness.is_connected(node);
+        let silent = leader_state.map_or_else(Vec::new, |leader_state| {
+            leader_state.dispatcher.expire_timers(at.now, is_linked)
+        });
         for node in silent {
-            self.reach.note_silent(at.now, &node, true);
-            self.reach_changed();
+            self.liveness.set_silent(at.now, &node, true);
+            self.on_liveness_changed();
         }
         if let Some(manager) = &mut self.manager {
             manager.wake(at.now);
         }
     }
 
-    fn describe(&mut self, about: NodeDescription) {
-        self.worker.set_room(NodeRoom::of(&about));
-        self.about = about;
-        self.reporter.note_about();
+    fn set_description(&mut self, description: NodeDescription) {
+        self.worker.set_limits(NodeLimits::for_node(&description));
+        self.description = description;
+        self.reporter.mark_description();
         self.is_record_stale = true;
         if let Some(manager) = &mut self.manager {
             manager.replan();
         }
     }
 
-    fn stored(&mut self, number: u64, effects: &mut Effects) {
-        if self.consensus_disk.stored(number)
+    fn on_stored(&mut self, number: u64, effects: &mut Effects) {
+        if self.raft_log.acknowledge(number)
             && let Some(manager) = &mut self.manager
         {
-            manager.stored();
+            manager.on_stored();
         }
-        if self.node_disk.stored(number) {
-            self.waiting.done += 1;
+        if self.node_log.acknowledge(number) {
+            self.waiting.completed_writes += 1;
         }
-        while let Some((_, ticket, answer)) = self
-            .answers
+        while let Some((_, ticket, response)) = self
+            .pending_responses
             .pop_front_if(|(waits_for, _, _)| *waits_for <= number)
         {
-            effects.answers.push((ticket, Ok(answer)));
+            effects.answers.push((ticket, Ok(response)));
         }
     }
 
     /// Runs all subsystems until none makes progress, then collects their effects.
     fn settle(&mut self, at: Moment, effects: &mut Effects) {
-        if self.lead().and_then(leader::Lead::directory_due).is_some() {
-            self.concern(at, &crate::assign::Concerned::default());
+        if self
+            .leader_state()
+            .and_then(leader::LeaderState::directory_due)
+            .is_some()
+        {
+            self.schedule_updates(at, &crate::assign::AffectedNodes::default());
         }
         loop {
-            self.renew(at);
-            let committed = self.manage(at, effects);
-            let worked = self.collect();
-            let is_other = self.take_part() || self.go_on_leaving(at, effects);
-            let heard = self.hear(at, effects);
-            if !committed && !worked && !is_other && !heard {
+            self.renew_lease(at);
+            let committed = self.run_manager(at, effects);
+            let worked = self.collect_worker_output();
+            let has_membership_changes =
+                self.sync_raft_membership() || self.advance_leave(at, effects);
+            let has_gossip_changes = self.process_gossip(at, effects);
+            if !committed && !worked && !has_membership_changes && !has_gossip_changes {
                 break;
             }
         }
-        self.tick(at.now);
-        effects.answers.append(&mut self.refusals);
-        self.tell(at.now, effects);
+        self.tick_raft(at.now);
+        effects.answers.append(&mut self.immediate_responses);
+        self.send_updates(at.now, effects);
         effects.sends.append(&mut self.replies);
-        self.report(at.now, effects);
-        self.trust(effects);
-        self.route(at.now, effects);
-        self.release(effects);
-        self.keep_bulletin(at.now);
-        self.flush(effects);
-        self.tell_lock(effects);
-        effects.wake_at = self.due().into_iter().chain(self.plan_due(at.now)).min();
+        self.send_report(at.now, effects);
+        self.emit_trust(effects);
+        self.update_routes(at.now, effects);
+        self.release_steps(effects);
+        self.persist_cluster_info(at.now);
+        self.flush_logs(effects);
+        self.emit_lock(effects);
+        effects.wake_at = self
+            .next_deadline()
+            .into_iter()
+            .chain(self.plan_due(at.now))
+            .min();
     }
 
     /// Returns the earliest timer deadline.
-    fn due(&self) -> Option<Millis> {
+    fn next_deadline(&self) -> Option<Millis> {
         let manager = self.manager.as_ref();
-        let manager = manager.and_then(|manager| manager.due(self.is_stopping));
-        let told = self.lead().and_then(|lead| lead.told.due());
-        let report = self.reporter.due().filter(|_| !self.leads());
+        let manager = manager.and_then(|manager| manager.next_deadline(self.is_stopping));
+        let dispatch = self
+            .leader_state()
+            .and_then(|leader_state| leader_state.dispatcher.next_deadline());
+        let report = self.reporter.next_retry().filter(|_| !self.is_leader());
         let all = [
             self.worker.due(),
             manager,
-            told,
-            self.lead().and_then(leader::Lead::directory_due),
+            dispatch,
+            self.leader_state()
+                .and_then(leader::LeaderState::directory_due),
             report,
-            self.reach.due(),
-            self.leaving_due(),
+            self.liveness.next_deadline(),
+            self.leave_deadline(),
             self.routes_due(),
-            self.waiting.bulletin_due,
+            self.waiting.info_write_due,
             self.gossip.as_ref().and_then(Gossip::due),
         ];
         all.into_iter().flatten().min()
@@ -493,48 +512,52 @@ impl Engine {
 
     /// Renews the lease of fenced tasks when due. A leader with a quorum grants its own lease, and
     /// any other node requests it from the leader.
-    fn renew(&mut self, at: Moment) {
+    fn renew_lease(&mut self, at: Moment) {
         if !self.worker.renews(at.now) {
             return;
         }
         if self.has_lease() {
             self.worker.confirmed(at, at.now);
         } else {
-            self.reporter.note_told();
+            self.reporter.mark_versions();
         }
     }
 
-    fn flush(&mut self, effects: &mut Effects) {
-        let number = self.writes + 1;
-        if self.node_disk.is_idle()
-            && let Some(tickets) = self.erasing.take()
+    fn flush_logs(&mut self, effects: &mut Effects) {
+        let number = self.last_write + 1;
+        if self.node_log.is_idle()
+            && let Some(tickets) = self.pending_erases.take()
         {
-            effects.writes.push(self.consensus_disk.erase(number));
-            let answers = tickets.into_iter();
-            let answers = answers.map(|ticket| (number, ticket, Answer::Done));
-            self.answers.extend(answers);
+            effects.writes.push(self.raft_log.erase(number));
+            let responses = tickets.into_iter();
+            let responses = responses.map(|ticket| (number, ticket, RequestReply::Done));
+            self.pending_responses.extend(responses);
         }
-        if self.consensus_disk.is_ready()
+        if self.raft_log.is_ready()
             && let Some(manager) = &mut self.manager
         {
             let state = &self.state;
-            let disk = &mut self.consensus_disk;
-            manager.writing();
+            let disk = &mut self.raft_log;
+            manager.on_write_started();
             let all = || manager.compact(state);
-            let write = disk.write(number, &mut self.random, all);
+            let write = disk.next_write(number, &mut self.random, all);
             effects.writes.push(write);
         }
-        if self.node_disk.is_ready() {
-            let bulletin = &self.bulletin;
+        if self.node_log.is_ready() {
+            let cluster_info = &self.cluster_info;
             let all = || {
-                let told = bulletin.iter().cloned().map(NodeRecord::Bulletin);
-                self.worker.all_records().into_iter().chain(told).collect()
+                let info_records = cluster_info.iter().cloned().map(NodeRecord::Bulletin);
+                self.worker
+                    .all_records()
+                    .into_iter()
+                    .chain(info_records)
+                    .collect()
             };
-            let write = self.node_disk.write(number, &mut self.random, all);
+            let write = self.node_log.next_write(number, &mut self.random, all);
             effects.writes.push(write);
         }
         if !effects.writes.is_empty() {
-            self.writes = number;
+            self.last_write = number;
             effects.stored = number;
         }
     }

@@ -3,7 +3,7 @@
 
 use crate::model::*;
 use crate::state::{Change, State};
-use crate::touched::Touched;
+use crate::touched::DirtyNodes;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time that a manager needs to discover every node after it starts or has been without a leader
@@ -12,10 +12,10 @@ const SETTLE_MS: u64 = 10_000;
 
 /// A manager without a leader for this many milliseconds may have been isolated itself, and
 /// considers live nodes down until it reaches them again. Most elections finish sooner.
-const CUT_OFF_MS: u64 = 2_000;
+const ISOLATION_MS: u64 = 2_000;
 
 /// Returns the event for a change, if it has one.
-pub(crate) fn event(before: &State, change: &Change, time: WallTime) -> Option<Event> {
+pub(crate) fn event_for_change(before: &State, change: &Change, time: WallTime) -> Option<Event> {
     let make = |kind, action, id: &str, attributes| {
         Some(Event {
             kind,
@@ -29,17 +29,27 @@ pub(crate) fn event(before: &State, change: &Change, time: WallTime) -> Option<E
         Change::PutService(after) => {
             let old = before.service(&after.id);
             let action = if old.is_some() { "update" } else { "create" };
-            make("service", action, after.id.as_str(), service(old, after))
+            make(
+                "service",
+                action,
+                after.id.as_str(),
+                service_attributes(old, after),
+            )
         }
         Change::RemoveService(id) => {
             let old = before.service(id)?;
-            make("service", "remove", id.as_str(), named(&old.spec.name))
+            make(
+                "service",
+                "remove",
+                id.as_str(),
+                name_attribute(&old.spec.name),
+            )
         }
         Change::SetUpdateStatus { service, status } => {
             let old = before.service(service)?;
-            let mut attributes = named(&old.spec.name);
+            let mut attributes = name_attribute(&old.spec.name);
             let was = old.update_status.as_ref();
-            changed(
+            record_change(
                 &mut attributes,
                 "updatestate",
                 was.map_or("", |was| was.state.as_str()),
@@ -50,20 +60,30 @@ pub(crate) fn event(before: &State, change: &Change, time: WallTime) -> Option<E
         Change::PutNode(after) => {
             let old = before.node(&after.id);
             let action = if old.is_some() { "update" } else { "create" };
-            make("node", action, after.id.as_str(), node(old, after))
+            make(
+                "node",
+                action,
+                after.id.as_str(),
+                node_attributes(old, after),
+            )
         }
         Change::RemoveNode(id) => {
             let old = before.node(id)?;
-            make("node", "remove", id.as_str(), named(name(old)))
+            make(
+                "node",
+                "remove",
+                id.as_str(),
+                name_attribute(node_name(old)),
+            )
         }
         Change::PutNetwork(after) => {
-            let mut attributes = named(&after.spec.name);
+            let mut attributes = name_attribute(&after.spec.name);
             attributes.insert("type".into(), after.spec.driver.clone());
             make("network", "create", after.id.as_str(), attributes)
         }
         Change::RemoveNetwork(id) => {
             let old = before.network(id)?;
-            let mut attributes = named(&old.spec.name);
+            let mut attributes = name_attribute(&old.spec.name);
             attributes.insert("type".into(), old.spec.driver.clone());
             make("network", "remove", id.as_str(), attributes)
         }
@@ -73,12 +93,12 @@ pub(crate) fn event(before: &State, change: &Change, time: WallTime) -> Option<E
                 Some(_) => "update",
                 None => "create",
             };
-            let attributes = named(&after.spec.name);
+            let attributes = name_attribute(&after.spec.name);
             make(after.kind.noun(), action, after.id.as_str(), attributes)
         }
         Change::RemoveFile(id) => {
             let old = before.file(id).filter(|old| !old.is_login())?;
-            let attributes = named(&old.spec.name);
+            let attributes = name_attribute(&old.spec.name);
             make(old.kind.noun(), "remove", id.as_str(), attributes)
         }
         _ => None,
@@ -88,76 +108,76 @@ pub(crate) fn event(before: &State, change: &Change, time: WallTime) -> Option<E
 /// Tracks the node states and the leader that this manager has reported as events. Every manager
 /// does this, so that a new leader does not repeat events.
 #[derive(Debug)]
-pub(crate) struct Sightings {
+pub(crate) struct NodeEventTracker {
     /// The last reported state of each node.
     states: BTreeMap<NodeId, NodeState>,
     leader: Option<NodeId>,
     /// Since when no leader has been known.
-    unled_since: Option<Millis>,
+    leaderless_since: Option<Millis>,
     settled_at: Millis,
     /// Nodes that appeared down when a leader was found again, but may be up. They cause no events
-    /// until `doubts_until`.
-    doubted: BTreeSet<NodeId>,
-    doubts_until: Millis,
+    /// until `suppressed_until`.
+    suppressed: BTreeSet<NodeId>,
+    suppressed_until: Millis,
     /// Nodes whose state may differ from the reported one.
-    touched: Touched,
+    dirty: DirtyNodes,
 }
 
-impl Sightings {
+impl NodeEventTracker {
     pub(crate) fn new() -> Self {
         Self {
             states: BTreeMap::new(),
             leader: None,
-            unled_since: None,
+            leaderless_since: None,
             settled_at: Millis::default(),
-            doubted: BTreeSet::new(),
-            doubts_until: Millis::default(),
-            touched: Touched::all(),
+            suppressed: BTreeSet::new(),
+            suppressed_until: Millis::default(),
+            dirty: DirtyNodes::all(),
         }
     }
 
     /// Marks the state of `nodes` as possibly changed.
-    pub(crate) fn touch(&mut self, nodes: &Touched) {
-        self.touched.add(nodes);
+    pub(crate) fn mark_dirty(&mut self, nodes: &DirtyNodes) {
+        self.dirty.merge(nodes);
     }
 
-    /// Returns the new events. `seen` gives a node's current state. Returns none without a leader,
+    /// Returns the new events. `state_of` gives a node's current state. Returns none without a leader,
     /// because this manager may be the isolated one.
-    pub(crate) fn look(
+    pub(crate) fn poll(
         &mut self,
         (now, time): (Millis, WallTime),
         state: &State,
         leader: Option<&NodeId>,
-        seen: impl Fn(&NodeId) -> NodeState,
+        state_of: impl Fn(&NodeId) -> NodeState,
     ) -> Vec<Event> {
         let Some(leader) = leader else {
-            self.unled_since = self.unled_since.or(Some(now));
+            self.leaderless_since = self.leaderless_since.or(Some(now));
             return Vec::new();
         };
-        let unled_since = self.unled_since.take();
-        let unled_ms = unled_since.map_or(0, |since| now.since(since));
-        if self.leader.is_none() || unled_ms >= SETTLE_MS {
+        let leaderless_since = self.leaderless_since.take();
+        let leaderless_ms = leaderless_since.map_or(0, |since| now.since(since));
+        if self.leader.is_none() || leaderless_ms >= SETTLE_MS {
             self.settled_at = now.plus(SETTLE_MS);
             self.states.clear();
-            self.doubted.clear();
-            self.touched = Touched::all();
-        } else if unled_ms >= CUT_OFF_MS {
-            let touched = self.touched.among(state.nodes().map(|node| &node.id));
-            let gone = touched.filter(|id| seen(id) == NodeState::Down);
-            self.doubted.extend(gone.cloned());
-            self.doubts_until = now.plus(SETTLE_MS);
+            self.suppressed.clear();
+            self.dirty = DirtyNodes::all();
+        } else if leaderless_ms >= ISOLATION_MS {
+            let dirty = self.dirty.iter_among(state.nodes().map(|node| &node.id));
+            let down = dirty.filter(|id| state_of(id) == NodeState::Down);
+            self.suppressed.extend(down.cloned());
+            self.suppressed_until = now.plus(SETTLE_MS);
         }
-        if self.doubts_until <= now && !self.doubted.is_empty() {
-            let nodes = std::mem::take(&mut self.doubted);
-            self.touched.add(&Touched { all: false, nodes });
+        if self.suppressed_until <= now && !self.suppressed.is_empty() {
+            let nodes = std::mem::take(&mut self.suppressed);
+            self.dirty.merge(&DirtyNodes { all: false, nodes });
         }
-        let mut events = self.follow(time, state, leader);
-        events.extend(self.compare((now, time), state, seen));
+        let mut events = self.leader_events(time, state, leader);
+        events.extend(self.state_events((now, time), state, state_of));
         events
     }
 
     /// Returns the events for a leader change. The first leader that is seen causes none.
-    fn follow(&mut self, time: WallTime, state: &State, leader: &NodeId) -> Vec<Event> {
+    fn leader_events(&mut self, time: WallTime, state: &State, leader: &NodeId) -> Vec<Event> {
         if self.leader.as_ref() == Some(leader) {
             return Vec::new();
         }
@@ -165,40 +185,40 @@ impl Sightings {
             return Vec::new();
         };
         let both = [(&before, "true", "false"), (leader, "false", "true")];
-        let told = both.into_iter().filter_map(|(id, old, new)| {
+        let emitted = both.into_iter().filter_map(|(id, old, new)| {
             let node = state.node(id)?;
-            Some(sighting(node, time, &[("leader", old, new)]))
+            Some(node_event(node, time, &[("leader", old, new)]))
         });
-        told.collect()
+        emitted.collect()
     }
 
-    fn compare(
+    fn state_events(
         &mut self,
         (now, time): (Millis, WallTime),
         state: &State,
-        seen: impl Fn(&NodeId) -> NodeState,
+        state_of: impl Fn(&NodeId) -> NodeState,
     ) -> Vec<Event> {
-        let touched = std::mem::take(&mut self.touched);
+        let dirty = std::mem::take(&mut self.dirty);
         let mut events = Vec::new();
-        if touched.all {
+        if dirty.all {
             self.states.retain(|id, _| state.node(id).is_some());
         }
-        let touched = touched.among(state.nodes().map(|node| &node.id));
-        for id in touched.filter(|id| !self.doubted.contains(*id)) {
+        let dirty = dirty.iter_among(state.nodes().map(|node| &node.id));
+        for id in dirty.filter(|id| !self.suppressed.contains(*id)) {
             let Some(node) = state.node(id) else {
                 self.states.remove(id);
                 continue;
             };
             let old = self.states.get(id).copied().unwrap_or_default();
-            let new = seen(id);
-            let is_other = match new {
+            let new = state_of(id);
+            let has_changed = match new {
                 NodeState::Ready => old != new,
                 // A node that was never seen up causes no down event.
                 NodeState::Down => old == NodeState::Ready,
                 // Transitional states: the node soon becomes ready or down.
                 NodeState::Unknown | NodeState::Disconnected => false,
             };
-            if !is_other {
+            if !has_changed {
                 continue;
             }
             self.states.insert(id.clone(), new);
@@ -213,17 +233,17 @@ impl Sightings {
                 Some(_) => &both[..],
                 None => &both[..1],
             };
-            events.push(sighting(node, time, changes));
+            events.push(node_event(node, time, changes));
         }
         events
     }
 }
 
 /// Builds a node update event from (attribute, old value, new value) triples.
-fn sighting(node: &Node, time: WallTime, changes: &[(&str, &str, &str)]) -> Event {
-    let mut attributes = named(name(node));
-    for (what, old, new) in changes {
-        changed(&mut attributes, what, old, new);
+fn node_event(node: &Node, time: WallTime, changes: &[(&str, &str, &str)]) -> Event {
+    let mut attributes = name_attribute(node_name(node));
+    for (key, old, new) in changes {
+        record_change(&mut attributes, key, old, new);
     }
     Event {
         kind: "node",
@@ -244,42 +264,42 @@ fn reachability(state: NodeState) -> &'static str {
 }
 
 /// Returns the name in the node's spec, or else its hostname.
-fn name(node: &Node) -> &str {
+fn node_name(node: &Node) -> &str {
     match node.spec.name.as_str() {
         "" => node.description.hostname.as_str(),
         name => name,
     }
 }
 
-fn named(name: &str) -> Labels {
+fn name_attribute(name: &str) -> Labels {
     Labels::from([("name".to_owned(), name.to_owned())])
 }
 
-fn changed(attributes: &mut Labels, what: &str, old: &str, new: &str) {
+fn record_change(attributes: &mut Labels, key: &str, old: &str, new: &str) {
     if old == new {
         return;
     }
     if !old.is_empty() {
-        attributes.insert(format!("{what}.old"), old.to_owned());
+        attributes.insert(format!("{key}.old"), old.to_owned());
     }
-    attributes.insert(format!("{what}.new"), new.to_owned());
+    attributes.insert(format!("{key}.new"), new.to_owned());
 }
 
-fn service(old: Option<&Service>, new: &Service) -> Labels {
-    let mut attributes = named(&new.spec.name);
+fn service_attributes(old: Option<&Service>, new: &Service) -> Labels {
+    let mut attributes = name_attribute(&new.spec.name);
     let Some(old) = old else { return attributes };
-    let image = |of: &Service| of.spec.task_template.container_spec.image.clone();
-    changed(&mut attributes, "image", &image(old), &image(new));
+    let image = |it: &Service| it.spec.task_template.container_spec.image.clone();
+    record_change(&mut attributes, "image", &image(old), &image(new));
     if !new.spec.mode.is_global() && !new.spec.mode.is_job() {
-        let replicas = |of: &Service| of.spec.mode.replicas().to_string();
-        changed(&mut attributes, "replicas", &replicas(old), &replicas(new));
-        let reason = |of: &Service| Some(of.update_status.as_ref()?.scaled()?.to_owned());
+        let replicas = |it: &Service| it.spec.mode.replicas().to_string();
+        record_change(&mut attributes, "replicas", &replicas(old), &replicas(new));
+        let reason = |it: &Service| Some(it.update_status.as_ref()?.scaled()?.to_owned());
         let reason_now = reason(new).filter(|now| reason(old).as_ref() != Some(now));
-        attributes.extend(reason_now.map(|why| ("reason".to_owned(), why)));
+        attributes.extend(reason_now.map(|text| ("reason".to_owned(), text)));
     }
-    let state = |of: &Service| of.update_status.as_ref().map_or("", |of| of.state.as_str());
+    let state = |it: &Service| it.update_status.as_ref().map_or("", |it| it.state.as_str());
     if let Some(status) = &new.update_status {
-        changed(
+        record_change(
             &mut attributes,
             "updatestate",
             state(old),
@@ -289,25 +309,25 @@ fn service(old: Option<&Service>, new: &Service) -> Labels {
     attributes
 }
 
-fn node(old: Option<&Node>, new: &Node) -> Labels {
-    let mut attributes = named(name(new));
+fn node_attributes(old: Option<&Node>, new: &Node) -> Labels {
+    let mut attributes = name_attribute(node_name(new));
     let Some(old) = old else { return attributes };
-    let availability = |of: &Node| match of.spec.availability {
+    let availability = |it: &Node| match it.spec.availability {
         Availability::Active => "active",
         Availability::Pause => "pause",
         Availability::Drain => "drain",
     };
-    changed(
+    record_change(
         &mut attributes,
         "availability",
         availability(old),
         availability(new),
     );
-    let role = |of: &Node| match of.certified_role() {
+    let role = |it: &Node| match it.certified_role() {
         NodeRole::Worker => "worker",
         NodeRole::Manager => "manager",
     };
-    changed(&mut attributes, "role", role(old), role(new));
+    record_change(&mut attributes, "role", role(old), role(new));
     attributes
 }
 
@@ -316,43 +336,47 @@ mod tests {
     use super::*;
 
     const UP: NodeState = NodeState::Ready;
-    const GONE: NodeState = NodeState::Down;
+    const DOWN: NodeState = NodeState::Down;
 
     /// A manager that observes itself, another manager and a worker.
-    struct Watch {
+    struct Observer {
         state: State,
-        sightings: Sightings,
+        tracker: NodeEventTracker,
         now: Millis,
     }
 
-    impl Watch {
+    impl Observer {
         /// Returns an observer that has seen all nodes up and is past its settling time.
         fn settled() -> Self {
-            let rows = vec![row("m1", Some(1)), row("m2", Some(2)), row("w", None)];
+            let rows = vec![
+                put_node("m1", Some(1)),
+                put_node("m2", Some(2)),
+                put_node("w", None),
+            ];
             let mut state = State::default();
             state.apply(1, WallTime(1), rows);
-            let mut watch = Self {
+            let mut observer = Self {
                 state,
-                sightings: Sightings::new(),
+                tracker: NodeEventTracker::new(),
                 now: Millis(1),
             };
-            watch.tells_nothing(Some("m1"), [UP; 3]);
-            watch.now = watch.now.plus(SETTLE_MS);
-            watch
+            observer.assert_no_events(Some("m1"), [UP; 3]);
+            observer.now = observer.now.plus(SETTLE_MS);
+            observer
         }
 
         /// Returns the events emitted for this leader and these states of the three nodes.
-        fn tells(&mut self, leader: Option<&str>, states: [NodeState; 3]) -> Vec<String> {
-            self.sightings.touch(&Touched::all());
+        fn events(&mut self, leader: Option<&str>, states: [NodeState; 3]) -> Vec<String> {
+            self.tracker.mark_dirty(&DirtyNodes::all());
             let leader = leader.map(NodeId::from);
-            let seen = |id: &NodeId| match id.as_str() {
+            let state_of = |id: &NodeId| match id.as_str() {
                 "m1" => states[0],
                 "m2" => states[1],
                 _ => states[2],
             };
             let (time, leader) = ((self.now, WallTime(2)), leader.as_ref());
-            let news = self.sightings.look(time, &self.state, leader, seen);
-            let lines = news.into_iter().map(|event| {
+            let events = self.tracker.poll(time, &self.state, leader, state_of);
+            let lines = events.into_iter().map(|event| {
                 let attributes = event.attributes.iter();
                 let attributes = attributes.map(|(name, value)| format!(" {name}={value}"));
                 event.id + &attributes.collect::<String>()
@@ -360,12 +384,12 @@ mod tests {
             lines.collect()
         }
 
-        fn tells_nothing(&mut self, leader: Option<&str>, states: [NodeState; 3]) {
-            assert_eq!(self.tells(leader, states), [""; 0]);
+        fn assert_no_events(&mut self, leader: Option<&str>, states: [NodeState; 3]) {
+            assert_eq!(self.events(leader, states), [""; 0]);
         }
     }
 
-    fn row(id: &str, raft_id: Option<u64>) -> Change {
+    fn put_node(id: &str, raft_id: Option<u64>) -> Change {
         let mut node = Node {
             id: id.into(),
             raft_id,
@@ -378,70 +402,82 @@ mod tests {
     #[test]
     fn the_role_event_is_emitted_when_a_manager_loses_its_raft_id() {
         let mut state = State::default();
-        state.apply(1, WallTime(1), vec![row("m", Some(1))]);
-        let out = row("m", None);
-        let told = event(&state, &out, WallTime(2)).unwrap().attributes;
-        let wanted = [
+        state.apply(1, WallTime(1), vec![put_node("m", Some(1))]);
+        let out = put_node("m", None);
+        let emitted = event_for_change(&state, &out, WallTime(2))
+            .unwrap()
+            .attributes;
+        let expected = [
             ("name", "host-m"),
             ("role.new", "worker"),
             ("role.old", "manager"),
         ];
-        let wanted = wanted.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        assert_eq!(told, Labels::from(wanted));
+        let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        assert_eq!(emitted, Labels::from(expected));
     }
 
     #[test]
     fn a_node_going_down_and_returning_emits_one_event_each() {
-        let (mut watch, leader) = (Watch::settled(), Some("m1"));
+        let (mut observer, leader) = (Observer::settled(), Some("m1"));
         // The node is `Unknown` first.
-        watch.tells_nothing(leader, [UP, UP, NodeState::Unknown]);
-        let gone = "w name=host-w state.new=down state.old=ready";
-        assert_eq!(watch.tells(leader, [UP, UP, GONE]), [gone]);
-        watch.tells_nothing(leader, [UP, UP, GONE]);
+        observer.assert_no_events(leader, [UP, UP, NodeState::Unknown]);
+        let down = "w name=host-w state.new=down state.old=ready";
+        assert_eq!(observer.events(leader, [UP, UP, DOWN]), [down]);
+        observer.assert_no_events(leader, [UP, UP, DOWN]);
         let back = "w name=host-w state.new=ready state.old=down";
-        assert_eq!(watch.tells(leader, [UP; 3]), [back]);
+        assert_eq!(observer.events(leader, [UP; 3]), [back]);
         let removed = vec![Change::RemoveNode("w".into())];
-        watch.state.apply(2, WallTime(2), removed);
-        watch.tells_nothing(leader, [UP; 3]);
-        watch.state.apply(3, WallTime(2), vec![row("w", None)]);
+        observer.state.apply(2, WallTime(2), removed);
+        observer.assert_no_events(leader, [UP; 3]);
+        observer
+            .state
+            .apply(3, WallTime(2), vec![put_node("w", None)]);
         let joined = "w name=host-w state.new=ready state.old=unknown";
-        assert_eq!(watch.tells(leader, [UP; 3]), [joined]);
+        assert_eq!(observer.events(leader, [UP; 3]), [joined]);
     }
 
     #[test]
     fn a_leader_change_emits_events_without_repeating_known_states() {
-        let mut watch = Watch::settled();
-        assert_eq!(watch.tells(Some("m1"), [UP, UP, GONE]).len(), 1);
-        watch.tells_nothing(None, [GONE, UP, GONE]);
-        watch.now = watch.now.plus(CUT_OFF_MS / 2);
-        let wanted = [
+        let mut observer = Observer::settled();
+        assert_eq!(observer.events(Some("m1"), [UP, UP, DOWN]).len(), 1);
+        observer.assert_no_events(None, [DOWN, UP, DOWN]);
+        observer.now = observer.now.plus(ISOLATION_MS / 2);
+        let expected = [
             "m1 leader.new=false leader.old=true name=host-m1",
             "m2 leader.new=true leader.old=false name=host-m2",
             "m1 name=host-m1 reachability.new=unreachable reachability.old=reachable state.new=down state.old=ready",
         ];
-        assert_eq!(watch.tells(Some("m2"), [GONE, UP, GONE]), wanted);
+        assert_eq!(observer.events(Some("m2"), [DOWN, UP, DOWN]), expected);
     }
 
     #[test]
     fn a_briefly_isolated_manager_delays_down_events() {
-        let (mut watch, leader) = (Watch::settled(), Some("m1"));
-        watch.tells_nothing(None, [GONE, UP, GONE]);
-        watch.now = watch.now.plus(CUT_OFF_MS);
-        watch.tells_nothing(leader, [UP, UP, GONE]);
-        assert_eq!(watch.tells(leader, [UP, GONE, GONE]).len(), 1, "just now");
-        watch.tells_nothing(leader, [UP, GONE, UP]);
-        watch.now = watch.now.plus(SETTLE_MS);
-        assert_eq!(watch.tells(leader, [UP, GONE, GONE]).len(), 1, "it is gone");
+        let (mut observer, leader) = (Observer::settled(), Some("m1"));
+        observer.assert_no_events(None, [DOWN, UP, DOWN]);
+        observer.now = observer.now.plus(ISOLATION_MS);
+        observer.assert_no_events(leader, [UP, UP, DOWN]);
+        assert_eq!(
+            observer.events(leader, [UP, DOWN, DOWN]).len(),
+            1,
+            "just now"
+        );
+        observer.assert_no_events(leader, [UP, DOWN, UP]);
+        observer.now = observer.now.plus(SETTLE_MS);
+        assert_eq!(
+            observer.events(leader, [UP, DOWN, DOWN]).len(),
+            1,
+            "it is gone"
+        );
     }
 
     #[test]
     fn a_manager_emits_no_down_events_after_a_long_isolation() {
-        let (mut watch, leader) = (Watch::settled(), Some("m1"));
-        watch.tells_nothing(None, [GONE, UP, GONE]);
-        watch.now = watch.now.plus(SETTLE_MS);
+        let (mut observer, leader) = (Observer::settled(), Some("m1"));
+        observer.assert_no_events(None, [DOWN, UP, DOWN]);
+        observer.now = observer.now.plus(SETTLE_MS);
         // It rediscovers the nodes one by one, and then the worker really goes down.
-        watch.tells_nothing(leader, [UP, UP, GONE]);
-        watch.tells_nothing(leader, [UP; 3]);
-        assert_eq!(watch.tells(leader, [UP, UP, GONE]).len(), 1);
+        observer.assert_no_events(leader, [UP, UP, DOWN]);
+        observer.assert_no_events(leader, [UP; 3]);
+        assert_eq!(observer.events(leader, [UP, UP, DOWN]).len(), 1);
     }
 }

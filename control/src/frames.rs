@@ -9,7 +9,7 @@
 //! Numbers are big-endian. The format version is that of the connection.
 //!
 //! Invariants: a frame is decoded exactly as it was written, or not at all. A sender can
-//! make the reader buffer at most [`FRAMES_IN_PIECES`] frames. This module neither inspects
+//! make the reader buffer at most [`PARTIAL_FRAMES_MAX`] frames. This module neither inspects
 //! frames nor authorizes senders.
 
 use std::borrow::Cow;
@@ -23,16 +23,16 @@ pub const HEADER: usize = 4;
 
 /// Maximum number of partly received frames per peer. Datagrams are reordered only slightly, so an
 /// older frame has lost a fragment.
-pub const FRAMES_IN_PIECES: usize = 4;
+pub const PARTIAL_FRAMES_MAX: usize = 4;
 
 /// Header size of a fragment, in bytes.
-const PIECE_HEADER: usize = HEADER + 4;
+const FRAGMENT_HEADER: usize = HEADER + 4;
 /// Maximum fragments per frame. Enough for the largest frame in QUIC's smallest datagrams of about
 /// 1,150 bytes.
-const PIECES_MAX: usize = 64;
+const FRAGMENTS_MAX: usize = 64;
 
-const WHOLE: u8 = 1;
-const PIECE: u8 = 2;
+const KIND_FRAME: u8 = 1;
+const KIND_FRAGMENT: u8 = 2;
 
 /// An Ethernet frame and the VNI of its network.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,45 +46,45 @@ pub struct Frame<'a> {
 #[error("datagram does not contain a valid frame")]
 pub struct Malformed;
 
-/// Encodes a frame as datagrams of at most `room` bytes, usually one. `number` distinguishes it
-/// from the connection's recent frames. Yields nothing if the frame exceeds [`FRAME_MAX`] or `room`
+/// Encodes a frame as datagrams of at most `max_size` bytes, usually one. `number` distinguishes it
+/// from the connection's recent frames. Yields nothing if the frame exceeds [`FRAME_MAX`] or `max_size`
 /// is too small for it.
 pub fn datagrams(
     vni: u32,
     frame: &[u8],
     number: u16,
-    room: usize,
+    max_size: usize,
 ) -> impl Iterator<Item = Vec<u8>> {
-    let is_whole = HEADER + frame.len() <= room;
-    let share = match is_whole {
+    let fits = HEADER + frame.len() <= max_size;
+    let size = match fits {
         true => frame.len(),
-        false => even_share(frame.len(), room.saturating_sub(PIECE_HEADER)),
+        false => fragment_size(frame.len(), max_size.saturating_sub(FRAGMENT_HEADER)),
     };
-    let pieces = frame.chunks(share.max(1));
-    let count = pieces.len();
-    let is_possible = frame.len() <= FRAME_MAX && (is_whole || count <= PIECES_MAX);
+    let fragments = frame.chunks(size.max(1));
+    let count = fragments.len();
+    let is_possible = frame.len() <= FRAME_MAX && (fits || count <= FRAGMENTS_MAX);
     let [_, network @ ..] = vni.to_be_bytes();
-    pieces
+    fragments
         .filter(move |_| is_possible)
         .enumerate()
-        .map(move |(index, piece)| {
-            let mut datagram = Vec::with_capacity(PIECE_HEADER + piece.len());
-            datagram.push(if is_whole { WHOLE } else { PIECE });
+        .map(move |(index, fragment)| {
+            let mut datagram = Vec::with_capacity(FRAGMENT_HEADER + fragment.len());
+            datagram.push(if fits { KIND_FRAME } else { KIND_FRAGMENT });
             datagram.extend(network);
-            if !is_whole {
+            if !fits {
                 datagram.extend(number.to_be_bytes());
-                // Both are below `PIECES_MAX`, so they fit in a byte.
+                // Both are below `FRAGMENTS_MAX`, so they fit in a byte.
                 datagram.extend([index as u8, (count - 1) as u8]);
             }
-            datagram.extend(piece);
+            datagram.extend(fragment);
             datagram
         })
 }
 
 /// Returns the size of every fragment but the last. Fragments are about equal, so that none is more
 /// likely to be lost.
-fn even_share(length: usize, room: usize) -> usize {
-    let count = length.div_ceil(room.max(1));
+fn fragment_size(length: usize, max_size: usize) -> usize {
+    let count = length.div_ceil(max_size.max(1));
     length.div_ceil(count.max(1))
 }
 
@@ -92,16 +92,16 @@ fn even_share(length: usize, room: usize) -> usize {
 #[derive(Debug, Default)]
 pub struct Reader {
     /// Incomplete frames, oldest first.
-    partial: VecDeque<Partial>,
+    partial: VecDeque<PartialFrame>,
 }
 
 /// A partly received frame.
 #[derive(Debug)]
-struct Partial {
+struct PartialFrame {
     vni: u32,
     number: u16,
     /// The fragments by index. `None` if not received yet.
-    pieces: Vec<Option<Vec<u8>>>,
+    fragments: Vec<Option<Vec<u8>>>,
 }
 
 impl Reader {
@@ -113,42 +113,43 @@ impl Reader {
         let (&[kind, a, b, c], rest) = datagram.split_first_chunk().ok_or(Malformed)?;
         let vni = u32::from_be_bytes([0, a, b, c]);
         match kind {
-            WHOLE if rest.len() <= FRAME_MAX => Ok(Some(Frame {
+            KIND_FRAME if rest.len() <= FRAME_MAX => Ok(Some(Frame {
                 vni,
                 bytes: Cow::Borrowed(rest),
             })),
-            PIECE => {
-                let (&[high, low, index, last], piece) =
+            KIND_FRAGMENT => {
+                let (&[high, low, index, last], fragment) =
                     rest.split_first_chunk().ok_or(Malformed)?;
                 let number = u16::from_be_bytes([high, low]);
-                self.take(vni, number, (index.into(), last.into()), piece)
+                self.add_fragment(vni, number, (index.into(), last.into()), fragment)
             }
             _ => Err(Malformed),
         }
     }
 
-    fn take(
+    fn add_fragment(
         &mut self,
         vni: u32,
         number: u16,
         (index, last): (usize, usize),
-        piece: &[u8],
+        fragment: &[u8],
     ) -> Result<Option<Frame<'static>>, Malformed> {
-        if index > last || last >= PIECES_MAX || piece.is_empty() {
+        if index > last || last >= FRAGMENTS_MAX || fragment.is_empty() {
             return Err(Malformed);
         }
-        let is_it =
-            |of: &Partial| (of.vni, of.number) == (vni, number) && of.pieces.len() == last + 1;
-        let at = match self.partial.iter().position(is_it) {
+        let is_same_frame = |entry: &PartialFrame| {
+            (entry.vni, entry.number) == (vni, number) && entry.fragments.len() == last + 1
+        };
+        let at = match self.partial.iter().position(is_same_frame) {
             Some(at) => at,
             None => {
-                if self.partial.len() >= FRAMES_IN_PIECES {
+                if self.partial.len() >= PARTIAL_FRAMES_MAX {
                     self.partial.pop_front();
                 }
-                self.partial.push_back(Partial {
+                self.partial.push_back(PartialFrame {
                     vni,
                     number,
-                    pieces: vec![None; last + 1],
+                    fragments: vec![None; last + 1],
                 });
                 self.partial.len() - 1
             }
@@ -156,20 +157,25 @@ impl Reader {
         let Some(partial) = self.partial.get_mut(at) else {
             return Ok(None);
         };
-        if let Some(place) = partial.pieces.get_mut(index) {
-            *place = Some(piece.to_vec());
+        if let Some(slot) = partial.fragments.get_mut(index) {
+            *slot = Some(fragment.to_vec());
         }
-        let held = partial.pieces.iter().flatten().map(Vec::len).sum::<usize>();
-        if held > FRAME_MAX {
+        let buffered = partial
+            .fragments
+            .iter()
+            .flatten()
+            .map(Vec::len)
+            .sum::<usize>();
+        if buffered > FRAME_MAX {
             self.partial.remove(at);
             return Err(Malformed);
         }
-        if partial.pieces.iter().any(Option::is_none) {
+        if partial.fragments.iter().any(Option::is_none) {
             return Ok(None);
         }
-        let whole = self.partial.remove(at);
-        let pieces = whole.into_iter().flat_map(|whole| whole.pieces);
-        let bytes: Vec<u8> = pieces.flatten().flatten().collect();
+        let complete = self.partial.remove(at);
+        let fragments = complete.into_iter().flat_map(|complete| complete.fragments);
+        let bytes: Vec<u8> = fragments.flatten().flatten().collect();
         Ok(Some(Frame {
             vni,
             bytes: Cow::Owned(bytes),
@@ -197,15 +203,15 @@ mod tests {
     fn frames_round_trip() {
         let mut reader = Reader::default();
         for length in [0, 1, 60, 1146, 1147, 1464, 1514, 9014, FRAME_MAX] {
-            for room in [1150, 1416, 70_000] {
+            for max_size in [1150, 1416, 70_000] {
                 let frame = frame(length);
-                let datagrams: Vec<_> = datagrams(0xab_cdef, &frame, 7, room).collect();
-                assert!(datagrams.iter().all(|datagram| datagram.len() <= room));
-                let is_whole = length + HEADER <= room;
+                let datagrams: Vec<_> = datagrams(0xab_cdef, &frame, 7, max_size).collect();
+                assert!(datagrams.iter().all(|datagram| datagram.len() <= max_size));
+                let fits = length + HEADER <= max_size;
                 assert_eq!(
                     datagrams.len() == 1,
-                    is_whole && length > 0,
-                    "{length} in {room}"
+                    fits && length > 0,
+                    "{length} in {max_size}"
                 );
                 let expected: Vec<_> = (length > 0)
                     .then_some((0xab_cdef, frame))
@@ -216,7 +222,11 @@ mod tests {
             }
         }
         assert_eq!(datagrams(1, &frame(FRAME_MAX + 1), 1, 1400).count(), 0);
-        assert_eq!(datagrams(1, &frame(100), 1, 5).count(), 0, "no such room");
+        assert_eq!(
+            datagrams(1, &frame(100), 1, 5).count(),
+            0,
+            "the datagram size is too small"
+        );
     }
 
     #[test]
@@ -236,9 +246,9 @@ mod tests {
         // With more incomplete frames than the limit, the oldest is dropped.
         let halves: Vec<Vec<u8>> = (10..15).map(|number| of(number)[0].clone()).collect();
         assert!(read(&mut reader, &halves).is_empty());
-        assert_eq!(reader.partial.len(), FRAMES_IN_PIECES);
+        assert_eq!(reader.partial.len(), PARTIAL_FRAMES_MAX);
         let rest: Vec<Vec<u8>> = (10..15).map(|number| of(number)[1].clone()).collect();
-        assert_eq!(read(&mut reader, &rest[1..]).len(), FRAMES_IN_PIECES);
+        assert_eq!(read(&mut reader, &rest[1..]).len(), PARTIAL_FRAMES_MAX);
         assert!(read(&mut reader, &rest[..1]).is_empty());
     }
 
@@ -258,11 +268,11 @@ mod tests {
             assert_eq!(reader.read(datagram), Err(Malformed), "{datagram:?}");
         }
         // Fragments that together exceed `FRAME_MAX`.
-        let mut piece = vec![2, 0, 0, 1, 0, 1, 0, 1];
-        piece.resize(FRAME_MAX, 0);
-        assert_eq!(reader.read(&piece), Ok(None));
-        piece[6] = 1;
-        assert_eq!(reader.read(&piece), Err(Malformed));
+        let mut fragment = vec![2, 0, 0, 1, 0, 1, 0, 1];
+        fragment.resize(FRAME_MAX, 0);
+        assert_eq!(reader.read(&fragment), Ok(None));
+        fragment[6] = 1;
+        assert_eq!(reader.read(&fragment), Err(Malformed));
     }
 }
 
@@ -272,9 +282,9 @@ mod compat {
 
     #[test]
     fn reads_format_1() {
-        let whole = datagrams(0x010203, b"frame", 0x0405, 1200);
+        let complete = datagrams(0x010203, b"frame", 0x0405, 1200);
         let fragments = datagrams(0x010203, b"a fragmented frame", 0x0405, 16);
-        let all: Vec<Vec<u8>> = whole.chain(fragments).collect();
+        let all: Vec<Vec<u8>> = complete.chain(fragments).collect();
         skep_compat::bytes("overlay-datagrams", &all.concat());
     }
 }

@@ -32,7 +32,7 @@ const ALIGN: usize = 8;
 pub enum Log {
     /// `DATA/consensus/log`: the replicated log and its snapshot.
     Consensus,
-    /// `DATA/node/log`: this node's last assignments and bulletin, and its task attempts.
+    /// `DATA/node/log`: this node's last assignments and cluster info, and its task attempts.
     Node,
 }
 
@@ -60,14 +60,14 @@ pub enum Write {
     Replace {
         log: Log,
         bytes: Vec<u8>,
-        older: Older,
+        older: OldLogPolicy,
     },
 }
 
 /// What a replacement does with previous log files, which are kept beside the log for manual
 /// recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Older {
+pub enum OldLogPolicy {
     /// Leave them unchanged.
     Stay,
     /// Keep this many. The file being replaced becomes the newest.
@@ -106,8 +106,8 @@ impl Unreadable {
     /// Returns the affected log.
     pub fn log(&self) -> Log {
         match self {
-            Self::Corrupt(of) => of.log,
-            Self::WrongKey(of) => of.log,
+            Self::Corrupt(error) => error.log,
+            Self::WrongKey(error) => error.log,
         }
     }
 }
@@ -121,7 +121,7 @@ pub struct Journal {
     /// The log's size after the last replacement, which estimates its compacted size. For a
     /// recovered log, this is the size of its first frame. Otherwise a log that is reopened before
     /// it quadruples would grow forever.
-    compact: u64,
+    compacted_len: u64,
 }
 
 /// The result of reading a log file.
@@ -143,7 +143,7 @@ impl Journal {
             log,
             seq: 0,
             offset: 0,
-            compact: 0,
+            compacted_len: 0,
         }
     }
 
@@ -172,7 +172,7 @@ impl Journal {
             }
             if at == 0 {
                 recovery.first_seq = frame.seq;
-                recovery.journal.compact = frame.end as u64;
+                recovery.journal.compacted_len = frame.end as u64;
             }
             recovery.payloads.push(frame.payload);
             at = frame.end;
@@ -187,7 +187,7 @@ impl Journal {
         let reason = if at == 0 {
             // The first frame is written by an atomic replacement, so it cannot be torn.
             "the file does not begin with a whole frame"
-        } else if follows(file, at, recovery.journal.seq) {
+        } else if has_later_frame(file, at, recovery.journal.seq) {
             "a frame does not read, but later ones do"
         } else {
             return (recovery, None);
@@ -211,7 +211,7 @@ impl Journal {
             self.offset > 0,
             "a log must be initialized with a replacement before appending"
         );
-        let bytes = frame(self.seq, payload);
+        let bytes = encode_frame(self.seq, payload);
         let offset = self.offset;
         self.seq = self.seq.wrapping_add(1);
         self.offset += bytes.len() as u64;
@@ -227,15 +227,15 @@ impl Journal {
         self.seq = first_seq;
         let mut bytes = Vec::new();
         for payload in payloads {
-            bytes.extend_from_slice(&frame(self.seq, payload));
+            bytes.extend_from_slice(&encode_frame(self.seq, payload));
             self.seq = self.seq.wrapping_add(1);
         }
         self.offset = bytes.len() as u64;
-        self.compact = self.offset;
+        self.compacted_len = self.offset;
         Write::Replace {
             log: self.log,
             bytes,
-            older: Older::Stay,
+            older: OldLogPolicy::Stay,
         }
     }
 
@@ -245,7 +245,7 @@ impl Journal {
         Write::Replace {
             log: self.log,
             bytes: Vec::new(),
-            older: Older::Go,
+            older: OldLogPolicy::Go,
         }
     }
 
@@ -263,8 +263,8 @@ impl Journal {
     pub fn is_bloated(&self, floor_bytes: u64) -> bool {
         /// Compaction rewrites everything once. At a factor of four, it adds a third to the bytes
         /// written.
-        const FACTOR: u64 = 4;
-        self.offset > floor_bytes && self.offset > self.compact.saturating_mul(FACTOR)
+        const BLOAT_FACTOR: u64 = 4;
+        self.offset > floor_bytes && self.offset > self.compacted_len.saturating_mul(BLOAT_FACTOR)
     }
 }
 
@@ -278,10 +278,10 @@ struct Frame<'a> {
 impl<'a> Frame<'a> {
     fn read(file: &'a [u8], at: usize) -> Option<Self> {
         let header = file.get(at..at.checked_add(HEADER_BYTES)?)?;
-        if word(header, 0)? != MAGIC {
+        if read_u32(header, 0)? != MAGIC {
             return None;
         }
-        let len = word(header, 8)? as usize;
+        let len = read_u32(header, 8)? as usize;
         if len > PAYLOAD_BYTES_MAX {
             return None;
         }
@@ -293,7 +293,7 @@ impl<'a> Frame<'a> {
             return None;
         }
         let checksum = crc32c::crc32c_append(crc32c::crc32c(header.get(8..)?), payload);
-        (checksum == word(header, 4)?).then_some(Self {
+        (checksum == read_u32(header, 4)?).then_some(Self {
             seq: u64::from_le_bytes(header.get(16..24)?.try_into().ok()?),
             payload,
             end,
@@ -301,7 +301,7 @@ impl<'a> Frame<'a> {
     }
 }
 
-fn frame(seq: u64, payload: &[u8]) -> Vec<u8> {
+fn encode_frame(seq: u64, payload: &[u8]) -> Vec<u8> {
     assert!(
         payload.len() <= PAYLOAD_BYTES_MAX,
         "journal payload too large"
@@ -321,7 +321,7 @@ fn frame(seq: u64, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Returns true if a valid frame with a sequence number above `seq` starts after `at`.
-fn follows(file: &[u8], at: usize, seq: u64) -> bool {
+fn has_later_frame(file: &[u8], at: usize, seq: u64) -> bool {
     let mut next = at + ALIGN;
     while next + HEADER_BYTES <= file.len() {
         if let Some(frame) = Frame::read(file, next) {
@@ -336,7 +336,7 @@ fn follows(file: &[u8], at: usize, seq: u64) -> bool {
     false
 }
 
-fn word(bytes: &[u8], at: usize) -> Option<u32> {
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
     let four = bytes.get(at..at + 4)?;
     Some(u32::from_le_bytes(four.try_into().ok()?))
 }
@@ -348,7 +348,7 @@ mod tests {
     const SECTOR: usize = 512;
 
     /// Applies a write to an in-memory file.
-    fn put(file: &mut Vec<u8>, write: &Write) {
+    fn apply_write(file: &mut Vec<u8>, write: &Write) {
         match write {
             Write::At { offset, bytes, .. } => {
                 let (start, end) = (*offset as usize, *offset as usize + bytes.len());
@@ -375,7 +375,7 @@ mod tests {
             } else {
                 journal.append(&payload)
             };
-            put(&mut file, &write);
+            apply_write(&mut file, &write);
             payloads.push(payload);
             ends.push(journal.len() as usize);
         }
@@ -417,8 +417,8 @@ mod tests {
             let recovery = Journal::recover(Log::Node, &torn).unwrap();
             let read = recovery.payloads.len();
             assert_eq!(recovery.payloads, payloads[..read], "cut at {cut}");
-            let whole = ends.iter().filter(|end| **end <= cut).count();
-            assert!(read >= whole, "lost an acknowledged frame at {cut}");
+            let complete = ends.iter().filter(|end| **end <= cut).count();
+            assert!(read >= complete, "lost an acknowledged frame at {cut}");
         }
     }
 
@@ -456,13 +456,13 @@ mod tests {
 
     #[test]
     fn a_frame_inside_a_payload_is_not_taken_for_a_frame() {
-        let inner = frame(12, b"posing");
+        let inner = encode_frame(12, b"posing");
         let mut journal = Journal::new(Log::Consensus);
         let mut file = Vec::new();
-        put(&mut file, &journal.replace(1 << 40, &[b"first"]));
-        let whole = journal.len() as usize;
-        put(&mut file, &journal.append(&inner));
-        file[whole] ^= 1;
+        apply_write(&mut file, &journal.replace(1 << 40, &[b"first"]));
+        let complete = journal.len() as usize;
+        apply_write(&mut file, &journal.append(&inner));
+        file[complete] ^= 1;
         let recovery = Journal::recover(Log::Consensus, &file).unwrap();
         assert!(recovery.is_torn);
         assert_eq!(recovery.payloads, [b"first"]);
@@ -477,13 +477,13 @@ mod tests {
             (word >> 8) % bound
         };
         for _ in 0..2000 {
-            let mut strange = file.clone();
+            let mut corrupted = file.clone();
             for _ in 0..1 + below(8) {
-                let at = below(strange.len());
-                strange[at] = below(256) as u8;
+                let at = below(corrupted.len());
+                corrupted[at] = below(256) as u8;
             }
-            strange.truncate(below(strange.len()));
-            let _ = Journal::recover(Log::Node, &strange);
+            corrupted.truncate(below(corrupted.len()));
+            let _ = Journal::recover(Log::Node, &corrupted);
         }
     }
 }

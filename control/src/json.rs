@@ -168,11 +168,11 @@ impl Value {
 
     /// Returns the field at `path`, creating it if it is missing.
     pub fn at_mut(&mut self, path: &str) -> &mut Self {
-        let mut place = self;
+        let mut current = self;
         for key in path.split('.') {
-            place = place.field_mut(key);
+            current = current.field_mut(key);
         }
-        place
+        current
     }
 
     fn field_mut(&mut self, key: &str) -> &mut Self {
@@ -290,13 +290,13 @@ impl Serialize for Value {
 
 impl<'de> Deserialize<'de> for Value {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Reader)
+        deserializer.deserialize_any(ValueVisitor)
     }
 }
 
-struct Reader;
+struct ValueVisitor;
 
-impl<'de> Visitor<'de> for Reader {
+impl<'de> Visitor<'de> for ValueVisitor {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

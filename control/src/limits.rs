@@ -19,7 +19,7 @@ const TASK_BYTES: u64 = 1536 << 10;
 const NODE_TASKS_MAX: u64 = 2_000;
 /// A node keeps about eight copies of a task's spec; they may take a quarter of
 /// its memory.
-const NODE_SPEC_SHARE: u64 = 32;
+const NODE_SPEC_DIVISOR: u64 = 32;
 /// Maximum total size of one node's task specs, in bytes. They are sent in one message.
 pub(crate) const NODE_SPEC_BYTES_MAX: u64 = 16 << 20;
 
@@ -28,9 +28,9 @@ pub(crate) const NODE_SPEC_BYTES_MAX: u64 = 16 << 20;
 const MANAGED_TASK_BYTES: u64 = 16 << 10;
 /// Writing a snapshot makes about four copies of all objects; they may take a
 /// quarter of a manager's memory.
-const OBJECT_SHARE: u64 = 16;
+const OBJECT_DIVISOR: u64 = 16;
 /// The leader may have to send the specs of all placed tasks at once.
-const PLACED_SHARE: u64 = 4;
+const PLACED_DIVISOR: u64 = 4;
 
 /// Maximum published ports per service. Every node opens two sockets for each.
 pub(crate) const PORTS_MAX: usize = 16_384;
@@ -39,17 +39,17 @@ pub(crate) const SMALL_SPEC_BYTES_MAX: u64 = 1 << 20;
 
 /// How many tasks a node can take, and how large their specs may be together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NodeRoom {
+pub(crate) struct NodeLimits {
     tasks: u64,
     spec_bytes: u64,
 }
 
-impl NodeRoom {
-    pub(crate) fn of(node: &NodeDescription) -> Self {
+impl NodeLimits {
+    pub(crate) fn for_node(node: &NodeDescription) -> Self {
         let memory = memory_bytes(node);
         Self {
             tasks: (memory / TASK_BYTES).min(NODE_TASKS_MAX),
-            spec_bytes: (memory / NODE_SPEC_SHARE).min(NODE_SPEC_BYTES_MAX),
+            spec_bytes: (memory / NODE_SPEC_DIVISOR).min(NODE_SPEC_BYTES_MAX),
         }
     }
 
@@ -62,14 +62,14 @@ impl NodeRoom {
     }
 
     /// Returns whether `tasks` tasks with specs of `spec_bytes` in total fit.
-    pub(crate) fn holds(self, tasks: u64, spec_bytes: u64) -> bool {
+    pub(crate) fn fits(self, tasks: u64, spec_bytes: u64) -> bool {
         tasks <= self.tasks && spec_bytes <= self.spec_bytes
     }
 }
 
 /// Swarm-wide limits, derived from the manager with the least memory.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SwarmRoom {
+pub(crate) struct SwarmLimits {
     pub(crate) memory_bytes: u64,
     /// Maximum replicas of all services together.
     pub(crate) tasks: u64,
@@ -80,16 +80,16 @@ pub(crate) struct SwarmRoom {
     pub(crate) placed_bytes: u64,
 }
 
-impl SwarmRoom {
-    pub(crate) fn of<'a>(managers: impl Iterator<Item = &'a Node>) -> Self {
+impl SwarmLimits {
+    pub(crate) fn for_managers<'a>(managers: impl Iterator<Item = &'a Node>) -> Self {
         let managers = managers.filter(|node| node.spec.role == NodeRole::Manager);
-        let least = managers.map(|node| memory_bytes(&node.description)).min();
-        let memory_bytes = least.unwrap_or(u64::MAX);
+        let min_memory = managers.map(|node| memory_bytes(&node.description)).min();
+        let memory_bytes = min_memory.unwrap_or(u64::MAX);
         Self {
             memory_bytes,
             tasks: memory_bytes / MANAGED_TASK_BYTES,
-            object_bytes: memory_bytes / OBJECT_SHARE,
-            placed_bytes: memory_bytes / PLACED_SHARE,
+            object_bytes: memory_bytes / OBJECT_DIVISOR,
+            placed_bytes: memory_bytes / PLACED_DIVISOR,
         }
     }
 }
@@ -104,13 +104,13 @@ fn memory_bytes(node: &NodeDescription) -> u64 {
 
 /// Estimates the memory that a value takes, in bytes: its encoded size, and a word
 /// for each field, as an empty string is encoded in one byte.
-pub(crate) fn weight(value: &impl Serialize) -> u64 {
-    postcard::serialize_with_flavor(value, Weight(0)).unwrap_or(u64::MAX)
+pub(crate) fn estimated_size(value: &impl Serialize) -> u64 {
+    postcard::serialize_with_flavor(value, SizeEstimator(0)).unwrap_or(u64::MAX)
 }
 
-struct Weight(u64);
+struct SizeEstimator(u64);
 
-impl Flavor for Weight {
+impl Flavor for SizeEstimator {
     type Output = u64;
 
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
@@ -135,13 +135,15 @@ mod tests {
     fn the_label_overrides_a_nodes_memory() {
         let mut node = NodeDescription::default();
         node.resources.memory_bytes = 512 << 20;
-        assert!(NodeRoom::of(&node).holds(341, 0) && !NodeRoom::of(&node).holds(342, 0));
+        assert!(
+            NodeLimits::for_node(&node).fits(341, 0) && !NodeLimits::for_node(&node).fits(342, 0)
+        );
         node.engine.labels.insert(MEMORY_LABEL.into(), "64g".into());
-        assert_eq!(NodeRoom::of(&node).tasks, NODE_TASKS_MAX);
+        assert_eq!(NodeLimits::for_node(&node).tasks, NODE_TASKS_MAX);
     }
 
     #[test]
     fn empty_strings_count_toward_the_weight() {
-        assert!(weight(&vec![String::new(); 1_000]) > 16_000);
+        assert!(estimated_size(&vec![String::new(); 1_000]) > 16_000);
     }
 }

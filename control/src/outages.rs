@@ -20,7 +20,7 @@ const STEADY_SILENCE_MS: u64 = 4_500;
 const STALL_FACTOR: u64 = 3;
 const STALLING_SILENCE_MS: RangeInclusive<u64> = 10_000..=30_000;
 /// Time for other nodes to report when they last received a datagram from the silent node, in ms.
-const WITNESS_MS: u64 = 500;
+const PEER_REPORT_MS: u64 = 500;
 /// Extra time for a node that sends datagrams again to rejoin gossip, in ms.
 const REJOIN_MS: u64 = 2_000;
 /// A gap in all incoming datagrams after which this node's own link is taken to
@@ -34,16 +34,16 @@ const NODES_MAX: usize = 16_384;
 struct Outage {
     down_at: Millis,
     /// The latest time at which the silence can have begun.
-    began: Millis,
+    started_at: Millis,
     /// Identifies the node's process.
-    life: u32,
+    incarnation: u32,
     /// When this node's own link last recovered during the outage.
     recovered_at: Option<Millis>,
 }
 
 /// How a node's last outage ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Return {
+pub(crate) struct OutageEnd {
     pub(crate) silence_ms: u64,
     pub(crate) has_restarted: bool,
     /// The link stalled, and this node's own link did not.
@@ -56,7 +56,7 @@ pub(crate) struct Outages {
     current: BTreeMap<NodeId, Outage>,
     stalls: BTreeMap<NodeId, Stalls>,
     /// The stalls of all links combined.
-    any_stalls: Stalls,
+    combined_stalls: Stalls,
     received_at: Option<Millis>,
     recovered_at: Option<Millis>,
 }
@@ -64,16 +64,16 @@ pub(crate) struct Outages {
 impl Outages {
     /// Notes a datagram from any node. Returns true if it ends a stall of this
     /// node's own link, which restarts the deadlines (Lifeguard's local health).
-    pub(crate) fn received(&mut self, now: Millis) -> bool {
-        let Some(before) = self.received_at.replace(now) else {
+    pub(crate) fn on_datagram(&mut self, now: Millis) -> bool {
+        let Some(previous) = self.received_at.replace(now) else {
             return false;
         };
-        if !(LOCAL_STALL_MS..=STALL_MS_MAX).contains(&now.since(before)) {
+        if !(LOCAL_STALL_MS..=STALL_MS_MAX).contains(&now.since(previous)) {
             return false;
         }
         self.recovered_at = Some(now);
         for outage in self.current.values_mut() {
-            if outage.down_at >= before && outage.recovered_at.is_none() {
+            if outage.down_at >= previous && outage.recovered_at.is_none() {
                 outage.recovered_at = Some(now);
             }
         }
@@ -81,25 +81,39 @@ impl Outages {
     }
 
     /// Begins an outage that gossip took at least `detection_ms` to notice.
-    pub(crate) fn begin(&mut self, now: Millis, node: &NodeId, life: u32, detection_ms: u64) {
+    pub(crate) fn begin(
+        &mut self,
+        now: Millis,
+        node: &NodeId,
+        incarnation: u32,
+        detection_ms: u64,
+    ) {
         if self.current.len() >= NODES_MAX {
             self.current.pop_first();
         }
-        let began = Millis(now.0.saturating_sub(detection_ms));
+        let started_at = Millis(now.0.saturating_sub(detection_ms));
         let outage = Outage {
             down_at: now,
-            began,
-            life,
-            recovered_at: self.recovered_at.filter(|at| *at > began),
+            started_at,
+            incarnation,
+            recovered_at: self.recovered_at.filter(|at| *at > started_at),
         };
         self.current.insert(node.clone(), outage);
     }
 
     /// Ends the outage of a node that is up again.
-    pub(crate) fn end(&mut self, now: Millis, node: &NodeId, life: u32) -> Option<Return> {
+    pub(crate) fn end(
+        &mut self,
+        now: Millis,
+        node: &NodeId,
+        incarnation: u32,
+    ) -> Option<OutageEnd> {
         let outage = self.current.remove(node)?;
-        let (silence_ms, has_restarted) = (now.since(outage.began), life != outage.life);
-        let is_stall = !has_restarted && self.any_stalls.record(now, silence_ms);
+        let (silence_ms, has_restarted) = (
+            now.since(outage.started_at),
+            incarnation != outage.incarnation,
+        );
+        let is_stall = !has_restarted && self.combined_stalls.record(now, silence_ms);
         if is_stall {
             if self.stalls.len() >= NODES_MAX {
                 self.stalls.pop_first();
@@ -107,41 +121,41 @@ impl Outages {
             let stalls = self.stalls.entry(node.clone()).or_default();
             stalls.record(now, silence_ms);
         }
-        Some(Return {
+        Some(OutageEnd {
             silence_ms,
             has_restarted,
             is_remote_stall: is_stall && outage.recovered_at.is_none(),
         })
     }
 
-    pub(crate) fn forget(&mut self, node: &NodeId) {
+    pub(crate) fn remove(&mut self, node: &NodeId) {
         self.current.remove(node);
         self.stalls.remove(node);
     }
 
     /// Returns a lower bound on how long a node has been silent, in ms.
     pub(crate) fn silence_ms(&self, now: Millis, node: &NodeId) -> Option<u64> {
-        Some(now.since(self.current.get(node)?.began))
+        Some(now.since(self.current.get(node)?.started_at))
     }
 
     /// Returns whether any link has stalled recently.
     pub(crate) fn has_stalls(&self, now: Millis) -> bool {
-        self.any_stalls.longest_ms(now).is_some()
+        self.combined_stalls.longest_ms(now).is_some()
     }
 
     /// Returns the nodes that keep their tasks for now, and until when.
-    /// `last_heard` gives the time of a node's last datagram to any member.
+    /// `last_seen` gives the time of a node's last datagram to any member.
     pub(crate) fn deadlines(
         &self,
         now: Millis,
-        last_heard: impl Fn(&NodeId) -> Option<Millis>,
+        last_seen: impl Fn(&NodeId) -> Option<Millis>,
     ) -> Vec<(NodeId, Millis)> {
-        let is_recent = |of: &&Outage| now.since(of.down_at) <= STALL_MS_MAX;
+        let is_recent = |it: &&Outage| now.since(it.down_at) <= STALL_MS_MAX;
         let is_single = self.current.values().filter(is_recent).count() == 1;
         let all = self.current.iter().map(|(node, outage)| {
             let stalls = self.stalls.get(node);
             let longest = stalls.and_then(|stalls| stalls.longest_ms(outage.down_at));
-            (node, outage.deadline(longest, last_heard(node), is_single))
+            (node, outage.deadline(longest, last_seen(node), is_single))
         });
         let future = all.filter(|(_, until)| *until > now);
         future.map(|(node, until)| (node.clone(), until)).collect()
@@ -150,21 +164,30 @@ impl Outages {
 
 impl Outage {
     /// Returns when the node loses its tasks. `is_single` means that no other node is silent, so
-    /// every witness can report.
-    fn deadline(&self, stall_ms: Option<u64>, heard: Option<Millis>, is_single: bool) -> Millis {
-        let (least, most) = STALLING_SILENCE_MS.into_inner();
+    /// every other node can report on it.
+    fn deadline(
+        &self,
+        stall_ms: Option<u64>,
+        last_seen_at: Option<Millis>,
+        is_single: bool,
+    ) -> Millis {
+        let (min, max) = STALLING_SILENCE_MS.into_inner();
         let allowed = stall_ms.map_or(STEADY_SILENCE_MS, |longest| {
-            (STALL_FACTOR * longest).clamp(least, most)
+            (STALL_FACTOR * longest).clamp(min, max)
         });
-        let began = match (self.recovered_at, heard) {
+        let started_at = match (self.recovered_at, last_seen_at) {
             (Some(recovered_at), _) => recovered_at,
             // The first failed probe can come seconds late, as targets are random.
             // The node's own probes are regular, so the last one dates the silence.
-            (None, Some(heard)) if is_single => self.began.min(heard.plus(PROBE_MS)),
-            (None, _) => self.began,
+            (None, Some(last_seen_at)) if is_single => {
+                self.started_at.min(last_seen_at.plus(PROBE_MS))
+            }
+            (None, _) => self.started_at,
         };
-        let deadline = began.plus(allowed).max(self.down_at.plus(WITNESS_MS));
-        match heard.is_some_and(|heard| heard > self.down_at) {
+        let deadline = started_at
+            .plus(allowed)
+            .max(self.down_at.plus(PEER_REPORT_MS));
+        match last_seen_at.is_some_and(|last_seen_at| last_seen_at > self.down_at) {
             true => deadline.plus(REJOIN_MS),
             false => deadline,
         }
@@ -177,9 +200,9 @@ mod tests {
 
     const DETECTION_MS: u64 = 2_250;
 
-    fn deadline(outages: &Outages, now: u64, node: &str, heard: u64) -> Option<u64> {
-        let all = outages.deadlines(Millis(now), |_| Some(Millis(heard)));
-        let found = all.into_iter().find(|(of, _)| of.as_str() == node);
+    fn deadline(outages: &Outages, now: u64, node: &str, last_seen_at: u64) -> Option<u64> {
+        let all = outages.deadlines(Millis(now), |_| Some(Millis(last_seen_at)));
+        let found = all.into_iter().find(|(id, _)| id.as_str() == node);
         found.map(|(_, until)| until.0)
     }
 
@@ -195,22 +218,25 @@ mod tests {
 
     #[test]
     fn a_stall_extends_the_next_deadline_and_a_restart_does_not() {
-        for (life, wanted) in [(1, 112_000), (2, 104_500)] {
+        for (incarnation, expected) in [(1, 112_000), (2, 104_500)] {
             let (mut outages, node) = (Outages::default(), NodeId::from("a"));
             outages.begin(Millis(12_250), &node, 1, DETECTION_MS);
-            let back = outages.end(Millis(14_000), &node, life).unwrap();
-            assert_eq!((back.silence_ms, back.is_remote_stall), (4_000, life == 1));
-            outages.begin(Millis(102_250), &node, life, DETECTION_MS);
-            assert_eq!(deadline(&outages, 102_250, "a", 100_000), Some(wanted));
+            let ended = outages.end(Millis(14_000), &node, incarnation).unwrap();
+            assert_eq!(
+                (ended.silence_ms, ended.is_remote_stall),
+                (4_000, incarnation == 1)
+            );
+            outages.begin(Millis(102_250), &node, incarnation, DETECTION_MS);
+            assert_eq!(deadline(&outages, 102_250, "a", 100_000), Some(expected));
         }
     }
 
     #[test]
     fn a_local_link_stall_is_not_counted_against_other_nodes() {
         let (mut outages, node) = (Outages::default(), NodeId::from("a"));
-        assert!(!outages.received(Millis(10_000)));
+        assert!(!outages.on_datagram(Millis(10_000)));
         outages.begin(Millis(12_250), &node, 1, DETECTION_MS);
-        assert!(outages.received(Millis(14_000)));
+        assert!(outages.on_datagram(Millis(14_000)));
         assert_eq!(deadline(&outages, 14_000, "a", 10_000), Some(18_500));
         assert!(
             !outages

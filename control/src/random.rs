@@ -31,13 +31,13 @@ impl Random {
         bytes
     }
 
-    pub(crate) fn word(&mut self) -> u64 {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
 
     /// Returns a number below `bound`. The modulo bias is negligible as long as `bound` is much
     /// smaller than 2^64.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
-        (self.word() % bound.max(1) as u64) as usize
+        (self.next_u64() % bound.max(1) as u64) as usize
     }
 }

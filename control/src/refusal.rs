@@ -20,7 +20,7 @@ pub const WAS_REMOVED: &str = "This node was removed from its swarm. Use \"docke
 pub const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" to unlock it.";
 
 /// Returns the message for a manager that cannot read the Raft log, which needs format `version`.
-pub(crate) fn upgrade(version: u16) -> String {
+pub(crate) fn upgrade_message(version: u16) -> String {
     format!(
         "the managers' log needs version {version}, which this node's skep does not read: upgrade this node; until then it has no part as a manager"
     )
@@ -28,7 +28,7 @@ pub(crate) fn upgrade(version: u16) -> String {
 
 /// Returns the message for a manager whose log is corrupt, shown until the other managers have
 /// resent the state.
-pub(crate) fn damaged(damage: &impl fmt::Display) -> String {
+pub(crate) fn corrupt_log_message(damage: &impl fmt::Display) -> String {
     format!(
         "the {damage}: this node will fetch the state again from the other managers; if \
          there are none, restore a backup, or truncate the log at that byte (see \"Back \
@@ -72,7 +72,7 @@ impl Kind {
 /// The error for a rejected request, which changed nothing. Uses Docker's wording where Docker has
 /// one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct ApiError {
     pub kind: Kind,
     pub message: String,
 }
@@ -85,7 +85,7 @@ macro_rules! constructors {
     )*};
 }
 
-impl Refusal {
+impl ApiError {
     constructors! {
         invalid => Invalid;
         not_found => NotFound;
@@ -97,10 +97,10 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for ApiError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for ApiError {}

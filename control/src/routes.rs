@@ -23,7 +23,7 @@ pub struct Backend {
 
 /// A service's name on one network, and its other names there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Names {
+pub struct ServiceNames {
     pub network: NetworkId,
     /// Service name first, then aliases. For each NAME there is also
     /// `tasks.NAME`.
@@ -44,7 +44,7 @@ pub struct Endpoint {
 
 /// The information that other nodes need to reach a node's containers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodePlace {
+pub struct NodeRoute {
     pub node: NodeId,
     /// The node's tunnel endpoint address.
     pub data_path: IpAddr,
@@ -62,7 +62,7 @@ pub struct NodePlace {
 /// Derives a locally administered MAC address from an IP address: `02:42` followed by the four
 /// bytes of an IPv4 address, as in Docker, or by a hash of an IPv6 address. A container with
 /// several addresses on a network uses the lowest.
-pub fn mac_of(ip: IpAddr) -> [u8; 6] {
+pub fn mac_for_ip(ip: IpAddr) -> [u8; 6] {
     let tail = match ip {
         IpAddr::V4(ip) => ip.octets(),
         // FNV-1a, 32 bits.
@@ -102,7 +102,7 @@ pub struct ServiceRoute {
     pub is_dnsrr: bool,
     /// Ports in `ingress` mode, which every node publishes and forwards to any backend.
     pub ports: Vec<PortConfig>,
-    pub names: Vec<Names>,
+    pub names: Vec<ServiceNames>,
     /// Sorted by slot and task.
     pub backends: Vec<Backend>,
     /// Connections go to backends on the client's own node, if there are any.
@@ -125,15 +125,15 @@ pub struct Routes {
     /// Every live container on a network of the cluster, this node's included.
     pub endpoints: Endpoints,
     /// Every node that is not known to be down, including this one, sorted by id.
-    pub nodes: Vec<NodePlace>,
+    pub nodes: Vec<NodeRoute>,
     /// Other nodes' containers that have their own DNS names, sorted.
     pub containers: Vec<NamedContainer>,
 }
 
 impl Routes {
     /// Returns the number of entries, as a measure of the cost of applying the routes.
-    pub(crate) fn weight(&self) -> usize {
-        let backends = self.services.iter().map(|of| 1 + of.backends.len());
+    pub(crate) fn entry_count(&self) -> usize {
+        let backends = self.services.iter().map(|it| 1 + it.backends.len());
         backends.sum::<usize>() + self.nodes.len() + self.endpoints.iter().count()
     }
 }
@@ -172,7 +172,7 @@ impl<'a> IntoIterator for &'a Endpoints {
     type IntoIter = Box<dyn Iterator<Item = &'a Endpoint> + 'a>;
 
     fn into_iter(self) -> Self::IntoIter {
-        Box::new(self.0.values().flat_map(|of| of.iter()))
+        Box::new(self.0.values().flat_map(|it| it.iter()))
     }
 }
 
@@ -183,8 +183,8 @@ impl FromIterator<Endpoint> for Endpoints {
             nodes.entry(one.node.clone()).or_default().push(one);
         }
         let mut endpoints = Self::default();
-        for (node, of) in nodes {
-            endpoints.replace(&node, of);
+        for (node, it) in nodes {
+            endpoints.replace(&node, it);
         }
         endpoints
     }
@@ -193,10 +193,10 @@ impl FromIterator<Endpoint> for Endpoints {
 /// Maintains the routes incrementally, so that an update from one node touches only that node's
 /// tasks.
 #[derive(Debug, Default)]
-pub(crate) struct Routing {
+pub(crate) struct RouteBuilder {
     routes: Routes,
     /// For each node, the services that have backends on it.
-    on: BTreeMap<NodeId, BTreeSet<ServiceId>>,
+    services_by_node: BTreeMap<NodeId, BTreeSet<ServiceId>>,
     /// The cluster's overlay networks. Addresses on other networks are node-local and ignored.
     overlays: BTreeSet<NetworkId>,
     /// Endpoints of standalone containers, as received from the leader.
@@ -206,25 +206,25 @@ pub(crate) struct Routing {
 
 /// The routing information that one node reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Said {
-    pub(crate) running: Vec<Running>,
+pub(crate) struct NodeRouteInfo {
+    pub(crate) running: Vec<RunningTask>,
     /// The addresses of each live container, whether or not it is a backend.
     pub(crate) addresses: Vec<Vec<Address>>,
     /// `None` if the node is down.
-    pub(crate) place: Option<NodePlace>,
+    pub(crate) route: Option<NodeRoute>,
     /// The DNS names of its containers. Empty for this node, which resolves its own containers
     /// locally.
     pub(crate) names: Vec<ContainerNames>,
 }
 
-impl Routing {
-    /// Builds the routes from the service directory and `said`, the reports of all nodes including
+impl RouteBuilder {
+    /// Builds the routes from the service directory and `info`, the reports of all nodes including
     /// this one.
-    pub(crate) fn of(
+    pub(crate) fn new(
         directory: &[DirectoryEntry],
         networks: &[Network],
         attachments: &[Attachment],
-        said: impl Iterator<Item = (NodeId, Said)>,
+        info: impl Iterator<Item = (NodeId, NodeRouteInfo)>,
     ) -> Self {
         let overlays = networks.iter().filter(|network| network.is_overlay());
         let mut routing = Self {
@@ -232,32 +232,38 @@ impl Routing {
             attachments: attachments.to_vec(),
             ..Self::default()
         };
-        let mut by_service: BTreeMap<ServiceId, Vec<Running>> = BTreeMap::new();
+        let mut by_service: BTreeMap<ServiceId, Vec<RunningTask>> = BTreeMap::new();
         let mut all = Vec::new();
-        for (node, said) in said {
-            let named = routing.named(&node, said.names, &said.running);
+        for (node, info) in info {
+            let named = routing.named_containers(&node, info.names, &info.running);
             routing.routes.containers.extend(named);
-            for one in said.running {
-                by_service.entry(one.service.clone()).or_default().push(one);
+            for task in info.running {
+                by_service
+                    .entry(task.service.clone())
+                    .or_default()
+                    .push(task);
             }
-            all.extend(endpoints(&node, said.addresses, &routing.overlays));
-            routing.routes.nodes.extend(said.place);
+            all.extend(overlay_endpoints(&node, info.addresses, &routing.overlays));
+            routing.routes.nodes.extend(info.route);
         }
         routing.routes.containers.sort();
         let attached = attachments.iter();
-        let attached = attached.flat_map(|of| container(&of.node, &of.addresses));
+        let attached = attached.flat_map(|it| container_endpoints(&it.node, &it.addresses));
         routing.attached = attached.collect();
         let attached = routing.attached.iter().cloned();
         routing.routes.endpoints = all.into_iter().chain(attached).collect();
         let nodes = &mut routing.routes.nodes;
-        nodes.sort_by(|one, other| one.node.cmp(&other.node));
+        nodes.sort_by(|task, other| task.node.cmp(&other.node));
         for entry in directory {
             let running = by_service.remove(&entry.service).unwrap_or_default();
-            for one in &running {
-                let on = routing.on.entry(one.node.clone()).or_default();
-                on.insert(entry.service.clone());
+            for task in &running {
+                let services = routing
+                    .services_by_node
+                    .entry(task.node.clone())
+                    .or_default();
+                services.insert(entry.service.clone());
             }
-            let route = Arc::new(route(entry, running));
+            let route = Arc::new(service_route(entry, running));
             routing.routes.services.push(route);
         }
         routing
@@ -268,45 +274,45 @@ impl Routing {
     }
 
     /// Replaces the routing information of the given nodes. Returns true if the routes changed.
-    pub(crate) fn renew(&mut self, said: Vec<(NodeId, Said)>) -> bool {
-        let mut is_news = false;
+    pub(crate) fn update(&mut self, info: Vec<(NodeId, NodeRouteInfo)>) -> bool {
+        let mut is_changed = false;
         let mut nodes = BTreeSet::new();
-        let mut running: BTreeMap<ServiceId, Vec<Running>> = BTreeMap::new();
-        for (node, said) in said {
-            is_news |= self.place(&node, said.place);
-            is_news |= self.reach(&node, said.addresses);
-            is_news |= self.call(&node, said.names, &said.running);
-            for service in self.on.remove(&node).unwrap_or_default() {
+        let mut running: BTreeMap<ServiceId, Vec<RunningTask>> = BTreeMap::new();
+        for (node, info) in info {
+            is_changed |= self.update_node(&node, info.route);
+            is_changed |= self.update_endpoints(&node, info.addresses);
+            is_changed |= self.update_names(&node, info.names, &info.running);
+            for service in self.services_by_node.remove(&node).unwrap_or_default() {
                 running.entry(service).or_default();
             }
-            for one in said.running {
-                running.entry(one.service.clone()).or_default().push(one);
+            for task in info.running {
+                running.entry(task.service.clone()).or_default().push(task);
             }
             nodes.insert(node);
         }
-        self.serve(&nodes, running) || is_news
+        self.update_backends(&nodes, running) || is_changed
     }
 
     /// Matches a node's container names with addresses. A standalone container's addresses come
     /// from the leader, so a node cannot claim another node's address.
-    fn named(
+    fn named_containers(
         &self,
         node: &NodeId,
         names: Vec<ContainerNames>,
-        running: &[Running],
+        running: &[RunningTask],
     ) -> Vec<NamedContainer> {
         let named = names.into_iter().filter_map(|names| {
             let mut attached = self.attachments.iter();
-            let attachment = attached.find(|of| {
-                of.node == *node && of.container == names.container && of.network == names.network
+            let attachment = attached.find(|it| {
+                it.node == *node && it.container == names.container && it.network == names.network
             });
             let mut tasks = running.iter();
             let addresses = match attachment {
                 Some(attachment) => &attachment.addresses,
-                None => &tasks.find(|of| of.container == names.container)?.addresses,
+                None => &tasks.find(|it| it.container == names.container)?.addresses,
             };
-            let here = addresses.iter().filter(|of| of.network == names.network);
-            let addresses: Vec<IpAddr> = here.map(|address| address.ip).collect();
+            let on_network = addresses.iter().filter(|it| it.network == names.network);
+            let addresses: Vec<IpAddr> = on_network.map(|address| address.ip).collect();
             Some(NamedContainer {
                 node: node.clone(),
                 names,
@@ -316,77 +322,83 @@ impl Routing {
         named.collect()
     }
 
-    fn call(&mut self, node: &NodeId, names: Vec<ContainerNames>, running: &[Running]) -> bool {
-        let mut new = self.named(node, names, running);
+    fn update_names(
+        &mut self,
+        node: &NodeId,
+        names: Vec<ContainerNames>,
+        running: &[RunningTask],
+    ) -> bool {
+        let mut new = self.named_containers(node, names, running);
         new.sort();
         let all = &mut self.routes.containers;
-        if all.iter().filter(|of| of.node == *node).eq(&new) {
+        if all.iter().filter(|it| it.node == *node).eq(&new) {
             return false;
         }
-        all.retain(|of| of.node != *node);
+        all.retain(|it| it.node != *node);
         all.append(&mut new);
         all.sort();
         true
     }
 
-    fn place(&mut self, node: &NodeId, place: Option<NodePlace>) -> bool {
+    fn update_node(&mut self, node: &NodeId, route: Option<NodeRoute>) -> bool {
         let nodes = &mut self.routes.nodes;
-        let at = nodes.binary_search_by(|of| of.node.cmp(node));
-        match (at, place) {
-            (Ok(at), Some(place)) if nodes[at] == place => return false,
-            (Ok(at), Some(place)) => nodes[at] = place,
-            (Ok(at), None) => drop(nodes.remove(at)),
-            (Err(at), Some(place)) => nodes.insert(at, place),
+        let index = nodes.binary_search_by(|it| it.node.cmp(node));
+        match (index, route) {
+            (Ok(index), Some(route)) if nodes[index] == route => return false,
+            (Ok(index), Some(route)) => nodes[index] = route,
+            (Ok(index), None) => drop(nodes.remove(index)),
+            (Err(index), Some(route)) => nodes.insert(index, route),
             (Err(_), None) => return false,
         }
         true
     }
 
-    fn reach(&mut self, node: &NodeId, addresses: Vec<Vec<Address>>) -> bool {
-        let attached = self.attached.iter().filter(|of| of.node == *node);
-        let own = endpoints(node, addresses, &self.overlays);
+    fn update_endpoints(&mut self, node: &NodeId, addresses: Vec<Vec<Address>>) -> bool {
+        let attached = self.attached.iter().filter(|it| it.node == *node);
+        let own = overlay_endpoints(node, addresses, &self.overlays);
         let new = own.chain(attached.cloned()).collect();
         self.routes.endpoints.replace(node, new)
     }
 
     /// Replaces the backends on `nodes`. `running` has all their tasks by service, with an empty
     /// list for a service that no longer runs there. Returns true if anything changed.
-    fn serve(
+    fn update_backends(
         &mut self,
         nodes: &BTreeSet<NodeId>,
-        mut running: BTreeMap<ServiceId, Vec<Running>>,
+        mut running: BTreeMap<ServiceId, Vec<RunningTask>>,
     ) -> bool {
-        let mut is_news = false;
+        let mut is_changed = false;
         for service in &mut self.routes.services {
             let Some(running) = running.remove(&service.service) else {
                 continue;
             };
             for one in &running {
-                let on = self.on.entry(one.node.clone()).or_default();
-                on.insert(service.service.clone());
+                let services = self.services_by_node.entry(one.node.clone()).or_default();
+                services.insert(service.service.clone());
             }
             let running = running.into_iter();
-            let mut new: Vec<Backend> = running.map(|one| backend(&service.name, one)).collect();
-            new.sort_by(|one, other| rank(one).cmp(&rank(other)));
-            let is_there = |of: &&Backend| nodes.contains(&of.node);
-            if service.backends.iter().filter(is_there).eq(&new) {
+            let mut new: Vec<Backend> =
+                running.map(|one| new_backend(&service.name, one)).collect();
+            new.sort_by(|one, other| sort_key(one).cmp(&sort_key(other)));
+            let is_affected = |it: &&Backend| nodes.contains(&it.node);
+            if service.backends.iter().filter(is_affected).eq(&new) {
                 continue;
             }
-            is_news = true;
+            is_changed = true;
             let service = Arc::make_mut(service);
-            service.backends.retain(|of| !is_there(&of));
+            service.backends.retain(|it| !is_affected(&it));
             service.backends.extend(new);
             service
                 .backends
-                .sort_by(|one, other| rank(one).cmp(&rank(other)));
+                .sort_by(|one, other| sort_key(one).cmp(&sort_key(other)));
         }
-        is_news
+        is_changed
     }
 }
 
 /// A task that is running, healthy and desired to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Running {
+pub(crate) struct RunningTask {
     pub(crate) service: ServiceId,
     pub(crate) slot: u64,
     pub(crate) task: TaskId,
@@ -395,10 +407,14 @@ pub(crate) struct Running {
     pub(crate) addresses: Vec<Address>,
 }
 
-impl Running {
+impl RunningTask {
     /// Returns the assignment's latest attempt if it should receive traffic.
-    pub(crate) fn of(assigned: &Assigned, seen: &Seen, node: &NodeId) -> Option<Self> {
-        let attempt = seen.latest()?;
+    pub(crate) fn from_attempt(
+        assigned: &NodeAssignment,
+        observed: &Observed,
+        node: &NodeId,
+    ) -> Option<Self> {
+        let attempt = observed.latest()?;
         let is_up = attempt.status.state == TaskState::Running
             && matches!(attempt.health, Health::None | Health::Healthy);
         let container = attempt.status.container.as_ref();
@@ -407,49 +423,50 @@ impl Running {
             slot: assigned.slot,
             task: attempt.task.clone(),
             node: node.clone(),
-            container: container.map_or_else(ContainerId::default, |of| of.container.clone()),
+            container: container.map_or_else(ContainerId::default, |it| it.container.clone()),
             addresses: attempt.addresses.clone(),
         })
     }
 }
 
-fn endpoints<'a>(
+fn overlay_endpoints<'a>(
     node: &'a NodeId,
     containers: Vec<Vec<Address>>,
     overlays: &'a BTreeSet<NetworkId>,
 ) -> impl Iterator<Item = Endpoint> + 'a {
     let all = containers.into_iter();
-    let all = all.flat_map(move |addresses| container(node, &addresses).collect::<Vec<_>>());
-    all.filter(|of| overlays.contains(&of.address.network))
+    let all =
+        all.flat_map(move |addresses| container_endpoints(node, &addresses).collect::<Vec<_>>());
+    all.filter(|it| overlays.contains(&it.address.network))
 }
 
 /// Returns the endpoints of one container.
-fn container(node: &NodeId, addresses: &[Address]) -> impl Iterator<Item = Endpoint> {
+fn container_endpoints(node: &NodeId, addresses: &[Address]) -> impl Iterator<Item = Endpoint> {
     addresses.iter().filter_map(|address| {
         Some(Endpoint {
             address: address.clone(),
             node: node.clone(),
-            mac: mac_on(addresses, &address.network)?,
+            mac: mac_on_network(addresses, &address.network)?,
         })
     })
 }
 
 /// Returns the MAC address on `network` of the container with these addresses.
-pub fn mac_on(addresses: &[Address], network: &NetworkId) -> Option<[u8; 6]> {
-    let here = addresses.iter().filter(|of| of.network == *network);
+pub fn mac_on_network(addresses: &[Address], network: &NetworkId) -> Option<[u8; 6]> {
+    let on_network = addresses.iter().filter(|it| it.network == *network);
     // IPv4 sorts before IPv6.
-    here.map(|of| of.ip).min().map(mac_of)
+    on_network.map(|it| it.ip).min().map(mac_for_ip)
 }
 
-fn route(entry: &DirectoryEntry, running: Vec<Running>) -> ServiceRoute {
-    let names = entry.names.iter().map(|(network, names)| Names {
+fn service_route(entry: &DirectoryEntry, running: Vec<RunningTask>) -> ServiceRoute {
+    let names = entry.names.iter().map(|(network, names)| ServiceNames {
         network: network.clone(),
         names: names.clone(),
         virtual_ips: virtual_ips(entry, network),
     });
     let running = running.into_iter();
-    let mut backends: Vec<Backend> = running.map(|one| backend(&entry.name, one)).collect();
-    backends.sort_by(|one, other| rank(one).cmp(&rank(other)));
+    let mut backends: Vec<Backend> = running.map(|one| new_backend(&entry.name, one)).collect();
+    backends.sort_by(|one, other| sort_key(one).cmp(&sort_key(other)));
     ServiceRoute {
         service: entry.service.clone(),
         name: entry.name.clone(),
@@ -463,27 +480,27 @@ fn route(entry: &DirectoryEntry, running: Vec<Running>) -> ServiceRoute {
 
 fn virtual_ips(entry: &DirectoryEntry, network: &NetworkId) -> Vec<IpAddr> {
     let all = entry.virtual_ips.iter();
-    let here = all.filter(|address| address.network == *network);
-    here.map(|address| address.ip).collect()
+    let on_network = all.filter(|address| address.network == *network);
+    on_network.map(|address| address.ip).collect()
 }
 
-fn rank(backend: &Backend) -> (u64, &TaskId) {
+fn sort_key(backend: &Backend) -> (u64, &TaskId) {
     (backend.slot, &backend.task)
 }
 
-fn backend(service: &str, mut one: Running) -> Backend {
-    let mut name = task_name(service, one.slot, Some(&one.node), &one.task);
+fn new_backend(service: &str, mut task: RunningTask) -> Backend {
+    let mut name = task_name(service, task.slot, Some(&task.node), &task.task);
     // Every node stores one of these per relevant task, and spare capacity would be a fifth of its
     // size.
     name.shrink_to_fit();
-    one.addresses.shrink_to_fit();
+    task.addresses.shrink_to_fit();
     Backend {
         name,
-        task: one.task,
-        slot: one.slot,
-        node: one.node,
-        container: one.container,
-        addresses: one.addresses,
+        task: task.task,
+        slot: task.slot,
+        node: task.node,
+        container: task.container,
+        addresses: task.addresses,
     }
 }
 
@@ -498,49 +515,51 @@ mod tests {
             ip: ip.parse().unwrap(),
             prefix_len: 64,
         };
-        let of = [
+        let it = [
             address("a", "fd00::7"),
             address("a", "10.0.0.7"),
             address("b", "fd00::8"),
         ];
-        let macs: Vec<[u8; 6]> = container(&"n".into(), &of).map(|of| of.mac).collect();
+        let macs: Vec<[u8; 6]> = container_endpoints(&"n".into(), &it)
+            .map(|it| it.mac)
+            .collect();
         assert_eq!(macs[0], [2, 0x42, 10, 0, 0, 7]);
         assert_eq!(macs[1], macs[0]);
-        assert_eq!(macs[2], mac_of(of[2].ip));
+        assert_eq!(macs[2], mac_for_ip(it[2].ip));
     }
 
     #[test]
     fn a_task_name_resolves_to_its_address_on_the_named_network() {
-        let on = |network: &str, last: u8| Address {
+        let services = |network: &str, last: u8| Address {
             network: network.into(),
             ip: [10, 0, 0, last].into(),
             prefix_len: 24,
         };
-        let called = |container: &str| ContainerNames {
+        let names_of = |container: &str| ContainerNames {
             container: container.into(),
             network: "n".into(),
             names: vec!["kafka-1".into()],
         };
-        let said = Said {
-            running: vec![Running {
+        let info = NodeRouteInfo {
+            running: vec![RunningTask {
                 service: "kafka".into(),
                 slot: 1,
                 task: "t".into(),
                 node: "n1".into(),
                 container: "c".into(),
-                addresses: vec![on("m", 8), on("n", 7)],
+                addresses: vec![services("m", 8), services("n", 7)],
             }],
-            names: vec![called("c"), called("another")],
-            ..Said::default()
+            names: vec![names_of("c"), names_of("another")],
+            ..NodeRouteInfo::default()
         };
-        let said = std::iter::once((NodeId::from("n1"), said));
-        let routing = Routing::of(&[], &[], &[], said);
-        let wanted = NamedContainer {
+        let info = std::iter::once((NodeId::from("n1"), info));
+        let routing = RouteBuilder::new(&[], &[], &[], info);
+        let expected = NamedContainer {
             node: "n1".into(),
-            names: called("c"),
+            names: names_of("c"),
             addresses: vec![[10, 0, 0, 7].into()],
         };
-        assert_eq!(routing.routes().containers, [wanted]);
+        assert_eq!(routing.routes().containers, [expected]);
     }
 
     #[test]
@@ -551,10 +570,10 @@ mod tests {
             ..DirectoryEntry::default()
         };
         let directory = ["a", "b", "c"].map(entry);
-        let mut word = 7u64;
+        let mut state = 7u64;
         let mut below = |bound: u64| {
-            word = word.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-            (word >> 33) % bound
+            state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
+            (state >> 33) % bound
         };
         let networks = ["n", "m"].map(|id| Network {
             id: id.into(),
@@ -565,7 +584,7 @@ mod tests {
             },
             ..Network::default()
         });
-        let called = |container: u64, name: u64| ContainerNames {
+        let names_of = |container: u64, name: u64| ContainerNames {
             container: ["db", "other"][container as usize].into(),
             network: "n".into(),
             names: vec![["db", "data"][name as usize].to_owned()],
@@ -580,21 +599,22 @@ mod tests {
                 prefix_len: 24,
             }],
         }];
-        let mut all: BTreeMap<NodeId, Said> = BTreeMap::new();
-        let mut routing = Routing::of(&directory, &networks, &attachments, std::iter::empty());
+        let mut all: BTreeMap<NodeId, NodeRouteInfo> = BTreeMap::new();
+        let mut routing =
+            RouteBuilder::new(&directory, &networks, &attachments, std::iter::empty());
         for _ in 0..300 {
             let node = NodeId::from(["n1", "n2", "n3"][below(3) as usize]);
             let count = below(4);
-            let running = (0..count).map(|at| Running {
+            let running = (0..count).map(|index| RunningTask {
                 // Service `d` is not in the directory.
                 service: ["a", "b", "c", "d"][below(4) as usize].into(),
                 slot: 1 + below(3),
-                task: format!("{node}{at}").as_str().into(),
+                task: format!("{node}{index}").as_str().into(),
                 node: node.clone(),
                 container: ContainerId::default(),
                 addresses: Vec::new(),
             });
-            let running: Vec<Running> = running.collect();
+            let running: Vec<RunningTask> = running.collect();
             let count = below(4);
             let addresses = (0..count).map(|_| Address {
                 // One network is node-local.
@@ -602,14 +622,16 @@ mod tests {
                 ip: [10, 0, 0, below(9) as u8].into(),
                 prefix_len: 24,
             });
-            let mut said = Said {
+            let mut info = NodeRouteInfo {
                 running,
                 addresses: addresses.map(|one| vec![one]).collect(),
-                place: None,
+                route: None,
                 // Names reported for another node's containers must be ignored.
-                names: (0..below(3)).map(|at| called(at, below(2))).collect(),
+                names: (0..below(3))
+                    .map(|index| names_of(index, below(2)))
+                    .collect(),
             };
-            said.place = (below(4) > 0).then(|| NodePlace {
+            info.route = (below(4) > 0).then(|| NodeRoute {
                 node: node.clone(),
                 data_path: [192, 168, 0, below(3) as u8].into(),
                 port: 2377,
@@ -617,16 +639,17 @@ mod tests {
                 link_mtu: [None, Some(1400)][below(2) as usize],
                 addresses: Vec::new(),
             });
-            all.insert(node.clone(), said.clone());
+            all.insert(node.clone(), info.clone());
             let before = routing.routes().clone();
-            let is_news = routing.renew(vec![(node, said)]);
-            let whole = Routing::of(&directory, &networks, &attachments, all.clone().into_iter());
-            assert_eq!(routing.routes(), whole.routes());
-            assert_eq!(is_news, before != *routing.routes());
+            let is_changed = routing.update(vec![(node, info)]);
+            let rebuilt =
+                RouteBuilder::new(&directory, &networks, &attachments, all.clone().into_iter());
+            assert_eq!(routing.routes(), rebuilt.routes());
+            assert_eq!(is_changed, before != *routing.routes());
             let mut containers = routing.routes().containers.iter();
-            assert!(containers.all(|of| of.node.as_str() == "n2" && of.addresses.len() == 1));
+            assert!(containers.all(|it| it.node.as_str() == "n2" && it.addresses.len() == 1));
             let mut endpoints = routing.routes().endpoints.iter();
-            assert!(endpoints.all(|of| of.address.network.as_str() != "own"));
+            assert!(endpoints.all(|it| it.address.network.as_str() != "own"));
         }
     }
 }

@@ -20,12 +20,12 @@ use std::fmt;
 /// Key length in bytes.
 pub const KEY_BYTES: usize = 32;
 
-const NAME_BYTES: usize = 8;
+const KEY_ID_BYTES: usize = 8;
 const NONCE_BYTES: usize = 12;
-const HEAD_BYTES: usize = NAME_BYTES + NONCE_BYTES;
+const HEADER_BYTES: usize = KEY_ID_BYTES + NONCE_BYTES;
 
 /// The nonce reserved for deriving the key id. No payload nonce can equal it.
-const NAME_NONCE: [u8; NONCE_BYTES] = [0xff; NONCE_BYTES];
+const KEY_ID_NONCE: [u8; NONCE_BYTES] = [0xff; NONCE_BYTES];
 
 /// The encryption key of a log. Its `Debug` output hides it.
 #[derive(Clone, PartialEq, Eq)]
@@ -65,47 +65,47 @@ impl From<LogKey> for LogKeys {
 
 /// Why a payload cannot be decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Closed {
+pub(crate) enum DecryptError {
     /// It was encrypted with another key.
     WrongKey,
     /// It is corrupt, or belongs to another frame.
-    Damaged,
+    Corrupt,
 }
 
 /// The cipher and nonce state for one key.
-pub(crate) struct Seal {
+pub(crate) struct LogCipher {
     key: LogKey,
     cipher: ChaCha20Poly1305,
-    name: [u8; NAME_BYTES],
-    start: u64,
-    count: u32,
+    key_id: [u8; KEY_ID_BYTES],
+    nonce_prefix: u64,
+    nonce_counter: u32,
 }
 
-impl fmt::Debug for Seal {
+impl fmt::Debug for LogCipher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Seal(…)")
+        f.write_str("LogCipher(…)")
     }
 }
 
-impl Seal {
+impl LogCipher {
     pub(crate) fn new(key: &LogKey, random: &mut Random) -> Self {
         let cipher = ChaCha20Poly1305::new(&key.0.into());
-        let whole = Payload {
+        let empty = Payload {
             msg: &[],
             aad: b"the name of a skep log key",
         };
         // In-memory encryption fails only beyond 256 GB.
-        let tag = cipher.encrypt(&Nonce::from(NAME_NONCE), whole);
-        let mut name = [0; NAME_BYTES];
-        for (to, from) in name.iter_mut().zip(tag.unwrap_or_default()) {
+        let tag = cipher.encrypt(&Nonce::from(KEY_ID_NONCE), empty);
+        let mut key_id = [0; KEY_ID_BYTES];
+        for (to, from) in key_id.iter_mut().zip(tag.unwrap_or_default()) {
             *to = from;
         }
         Self {
             key: key.clone(),
             cipher,
-            name,
-            start: fresh(random),
-            count: 0,
+            key_id,
+            nonce_prefix: new_nonce_prefix(random),
+            nonce_counter: 0,
         }
     }
 
@@ -114,95 +114,100 @@ impl Seal {
     }
 
     /// Encrypts `payload` for frame number `seq`.
-    pub(crate) fn seal(&mut self, seq: u64, payload: &[u8], random: &mut Random) -> Vec<u8> {
+    pub(crate) fn encrypt(&mut self, seq: u64, payload: &[u8], random: &mut Random) -> Vec<u8> {
         let mut nonce = [0; NONCE_BYTES];
-        nonce[..8].copy_from_slice(&self.start.to_le_bytes());
-        nonce[8..].copy_from_slice(&self.count.to_le_bytes());
-        self.count = self.count.wrapping_add(1);
-        if self.count == 0 {
-            self.start = fresh(random);
+        nonce[..8].copy_from_slice(&self.nonce_prefix.to_le_bytes());
+        nonce[8..].copy_from_slice(&self.nonce_counter.to_le_bytes());
+        self.nonce_counter = self.nonce_counter.wrapping_add(1);
+        if self.nonce_counter == 0 {
+            self.nonce_prefix = new_nonce_prefix(random);
         }
         let aad = seq.to_le_bytes();
         let payload = Payload {
             msg: payload,
             aad: &aad,
         };
-        let sealed = self.cipher.encrypt(&Nonce::from(nonce), payload);
-        let mut bytes = self.name.to_vec();
+        let encrypted = self.cipher.encrypt(&Nonce::from(nonce), payload);
+        let mut bytes = self.key_id.to_vec();
         bytes.extend_from_slice(&nonce);
-        bytes.extend(sealed.unwrap_or_default());
+        bytes.extend(encrypted.unwrap_or_default());
         bytes
     }
 
     /// Decrypts the payload of frame number `seq`.
-    pub(crate) fn open(&self, seq: u64, sealed: &[u8]) -> Result<Vec<u8>, Closed> {
-        let (head, body) = sealed.split_at_checked(HEAD_BYTES).ok_or(Closed::Damaged)?;
-        let (name, nonce) = head.split_at(NAME_BYTES);
-        if name != self.name {
-            return Err(Closed::WrongKey);
+    pub(crate) fn decrypt(&self, seq: u64, encrypted: &[u8]) -> Result<Vec<u8>, DecryptError> {
+        let (header, body) = encrypted
+            .split_at_checked(HEADER_BYTES)
+            .ok_or(DecryptError::Corrupt)?;
+        let (key_id, nonce) = header.split_at(KEY_ID_BYTES);
+        if key_id != self.key_id {
+            return Err(DecryptError::WrongKey);
         }
-        let nonce: [u8; NONCE_BYTES] = nonce.try_into().map_err(|_| Closed::Damaged)?;
+        let nonce: [u8; NONCE_BYTES] = nonce.try_into().map_err(|_| DecryptError::Corrupt)?;
         let aad = seq.to_le_bytes();
         let payload = Payload {
             msg: body,
             aad: &aad,
         };
-        let opened = self.cipher.decrypt(&Nonce::from(nonce), payload);
-        opened.map_err(|_| Closed::Damaged)
+        let decrypted = self.cipher.decrypt(&Nonce::from(nonce), payload);
+        decrypted.map_err(|_| DecryptError::Corrupt)
     }
 }
 
-fn fresh(random: &mut Random) -> u64 {
-    // Clear the lowest bit, so that the nonce can never equal `NAME_NONCE`.
-    random.word() & !1
+fn new_nonce_prefix(random: &mut Random) -> u64 {
+    // Clear the lowest bit, so that the nonce can never equal `KEY_ID_NONCE`.
+    random.next_u64() & !1
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn seal(key: u8) -> (Seal, Random) {
+    fn new_cipher(key: u8) -> (LogCipher, Random) {
         let mut random = Random::new([key; 32]);
-        let seal = Seal::new(&LogKey::new([key; KEY_BYTES]), &mut random);
-        (seal, random)
+        let cipher = LogCipher::new(&LogKey::new([key; KEY_BYTES]), &mut random);
+        (cipher, random)
     }
 
     #[test]
     fn a_payload_decrypts_only_intact_and_at_its_frame_number() {
-        let (mut sealing, mut random) = seal(1);
-        let sealed = sealing.seal(7, b"tables", &mut random);
-        assert!(!sealed.windows(6).any(|window| window == b"tables"));
-        assert_eq!(sealing.open(7, &sealed).unwrap(), b"tables");
-        assert_eq!(sealing.open(8, &sealed), Err(Closed::Damaged));
-        for at in NAME_BYTES..sealed.len() {
-            let mut damaged = sealed.clone();
-            damaged[at] ^= 1;
-            assert_eq!(sealing.open(7, &damaged), Err(Closed::Damaged));
+        let (mut cipher, mut random) = new_cipher(1);
+        let encrypted = cipher.encrypt(7, b"tables", &mut random);
+        assert!(!encrypted.windows(6).any(|window| window == b"tables"));
+        assert_eq!(cipher.decrypt(7, &encrypted).unwrap(), b"tables");
+        assert_eq!(cipher.decrypt(8, &encrypted), Err(DecryptError::Corrupt));
+        for at in KEY_ID_BYTES..encrypted.len() {
+            let mut corrupt = encrypted.clone();
+            corrupt[at] ^= 1;
+            assert_eq!(cipher.decrypt(7, &corrupt), Err(DecryptError::Corrupt));
         }
-        for len in 0..sealed.len() {
-            assert!(sealing.open(7, &sealed[..len]).is_err());
+        for len in 0..encrypted.len() {
+            assert!(cipher.decrypt(7, &encrypted[..len]).is_err());
         }
     }
 
     #[test]
     fn a_wrong_key_is_not_reported_as_corruption() {
-        let (mut sealing, mut random) = seal(1);
-        let sealed = sealing.seal(7, b"tables", &mut random);
-        assert_eq!(seal(2).0.open(7, &sealed), Err(Closed::WrongKey));
+        let (mut cipher, mut random) = new_cipher(1);
+        let encrypted = cipher.encrypt(7, b"tables", &mut random);
+        assert_eq!(
+            new_cipher(2).0.decrypt(7, &encrypted),
+            Err(DecryptError::WrongKey)
+        );
     }
 
     #[test]
     fn nonces_never_repeat() {
-        let (mut sealing, mut random) = seal(1);
+        let (mut cipher, mut random) = new_cipher(1);
         let mut seen = std::collections::BTreeSet::new();
         for _ in 0..3 {
             for _ in 0..100 {
-                let sealed = sealing.seal(1, b"", &mut random);
-                assert!(seen.insert(sealed[NAME_BYTES..HEAD_BYTES].to_vec()));
+                let encrypted = cipher.encrypt(1, b"", &mut random);
+                assert!(seen.insert(encrypted[KEY_ID_BYTES..HEADER_BYTES].to_vec()));
             }
             // Make the counter wrap around.
-            sealing.count = u32::MAX - 20;
-            sealing.start = fresh(&mut random);
+            cipher.nonce_counter = u32::MAX - 20;
+            cipher.nonce_prefix = new_nonce_prefix(&mut random);
         }
         assert_eq!(format!("{:?}", LogKey::new([1; 32])), "LogKey(…)");
     }

@@ -14,33 +14,39 @@ const NANOS_PER_MS: i64 = SECOND / 1_000;
 pub(crate) struct Skew(i64);
 
 impl Skew {
-    /// Corrects the times in `seen`. `known` is the previous report of the same task.
+    /// Corrects the times in `observed`. `previous` is the previous report of the same task.
     /// With the leader's `clocks`, the skew is measured again first.
     pub(crate) fn correct(
         &mut self,
-        seen: &mut Seen,
-        known: Option<&Seen>,
+        observed: &mut Observed,
+        previous: Option<&Observed>,
         clocks: Option<(Millis, WallTime)>,
     ) {
         if let Some((now, wall)) = clocks {
-            self.measure(now, wall, seen, known);
+            self.measure(now, wall, observed, previous);
         }
-        self.apply(seen, known);
+        self.apply(observed, previous);
     }
 
     /// Measures the skew from an attempt that has just started or ended, because that event has
-    /// both a monotonic and a wall time. The monotonic times in `seen` are already on the leader's
+    /// both a monotonic and a wall time. The monotonic times in `observed` are already on the leader's
     /// clock.
-    fn measure(&mut self, now: Millis, wall: WallTime, seen: &Seen, known: Option<&Seen>) {
-        for attempt in &seen.attempts {
+    fn measure(
+        &mut self,
+        now: Millis,
+        wall: WallTime,
+        observed: &Observed,
+        previous: Option<&Observed>,
+    ) {
+        for attempt in &observed.attempts {
             let at = attempt.ended.or(attempt.running_since);
-            let is_new = same_state(known, attempt).is_none();
+            let is_new = same_state(previous, attempt).is_none();
             let Some(at) = at.filter(|at| is_new && *at != Millis(0)) else {
                 continue;
             };
             let age_ms = i64::try_from(now.since(at)).unwrap_or(0);
-            let then = wall.0.saturating_sub(age_ms.saturating_mul(NANOS_PER_MS));
-            let skew = then.saturating_sub(attempt.status.timestamp.0);
+            let event_time = wall.0.saturating_sub(age_ms.saturating_mul(NANOS_PER_MS));
+            let skew = event_time.saturating_sub(attempt.status.timestamp.0);
             self.0 = if skew.saturating_abs() > TOLERATED_NANOS {
                 skew
             } else {
@@ -49,11 +55,11 @@ impl Skew {
         }
     }
 
-    /// Corrects the times of new states, and keeps those of states in `known`.
-    fn apply(&self, seen: &mut Seen, known: Option<&Seen>) {
-        for attempt in &mut seen.attempts {
+    /// Corrects the times of new states, and keeps those of states in `previous`.
+    fn apply(&self, observed: &mut Observed, previous: Option<&Observed>) {
+        for attempt in &mut observed.attempts {
             let shift = |time: WallTime| WallTime(time.0.saturating_add(self.0));
-            (attempt.created_at, attempt.status.timestamp) = match same_state(known, attempt) {
+            (attempt.created_at, attempt.status.timestamp) = match same_state(previous, attempt) {
                 Some(same) => (same.created_at, same.status.timestamp),
                 None => (shift(attempt.created_at), shift(attempt.status.timestamp)),
             };
@@ -61,10 +67,11 @@ impl Skew {
     }
 }
 
-fn same_state<'a>(known: Option<&'a Seen>, attempt: &Attempt) -> Option<&'a Attempt> {
-    let is_same =
-        |of: &&Attempt| of.number == attempt.number && of.status.state == attempt.status.state;
-    known?.attempts.iter().find(is_same)
+fn same_state<'a>(previous: Option<&'a Observed>, attempt: &Attempt) -> Option<&'a Attempt> {
+    let is_same = |other: &&Attempt| {
+        other.number == attempt.number && other.status.state == attempt.status.state
+    };
+    previous?.attempts.iter().find(is_same)
 }
 
 #[cfg(test)]
@@ -80,18 +87,21 @@ mod tests {
             ..Attempt::default()
         };
         (attempt.status.state, attempt.status.timestamp) = (TaskState::Running, theirs);
-        let reported = Seen {
+        let reported = Observed {
             attempts: vec![attempt],
-            ..Seen::default()
+            ..Observed::default()
         };
-        let (mut skew, mut seen) = (Skew::default(), reported.clone());
-        skew.measure(Millis(10_000), ours, &seen, None);
-        skew.apply(&mut seen, None);
-        assert_eq!(seen.attempts[0].status.timestamp, WallTime(3_998 * SECOND));
+        let (mut skew, mut observed) = (Skew::default(), reported.clone());
+        skew.measure(Millis(10_000), ours, &observed, None);
+        skew.apply(&mut observed, None);
+        assert_eq!(
+            observed.attempts[0].status.timestamp,
+            WallTime(3_998 * SECOND)
+        );
 
         // The node's clock is set, and it reports the same attempt again.
         let mut again = reported;
-        Skew(0).apply(&mut again, Some(&seen));
-        assert_eq!(again, seen);
+        Skew(0).apply(&mut again, Some(&observed));
+        assert_eq!(again, observed);
     }
 }

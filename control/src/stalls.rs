@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 /// stalls for up to 4 s, and the stalls of a link's two ends can add up.
 pub(crate) const STALL_MS_MAX: u64 = 12_000;
 /// How long a stall is remembered, in ms.
-const MEMORY_MS: u64 = 600_000;
+const RETENTION_MS: u64 = 600_000;
 /// Stalls that are remembered for one link.
 const STALLS_MAX: usize = 16;
 
@@ -33,7 +33,10 @@ impl Stalls {
 
     /// Returns the length of the longest recent stall, in ms.
     pub(crate) fn longest_ms(&self, now: Millis) -> Option<u64> {
-        let recent = self.0.iter().filter(|(at, _)| now.since(*at) < MEMORY_MS);
+        let recent = self
+            .0
+            .iter()
+            .filter(|(at, _)| now.since(*at) < RETENTION_MS);
         recent.map(|(_, length)| *length).max()
     }
 }
@@ -49,7 +52,7 @@ mod tests {
         assert_eq!(stalls.longest_ms(Millis(0)), None);
         assert!(stalls.record(Millis(0), 4_000) && stalls.record(Millis(5_000), 2_000));
         assert_eq!(stalls.longest_ms(Millis(5_000)), Some(4_000));
-        assert_eq!(stalls.longest_ms(Millis(MEMORY_MS)), Some(2_000));
-        assert_eq!(stalls.longest_ms(Millis(MEMORY_MS + 5_000)), None);
+        assert_eq!(stalls.longest_ms(Millis(RETENTION_MS)), Some(2_000));
+        assert_eq!(stalls.longest_ms(Millis(RETENTION_MS + 5_000)), None);
     }
 }

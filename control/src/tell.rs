@@ -1,4 +1,4 @@
-//! Tracks which assignment set and bulletin the leader has sent to each node, and which the node
+//! Tracks which assignment set and cluster info the leader has sent to each node, and which the node
 //! has acknowledged. Updates are sent immediately and retried with exponential backoff. The caller
 //! builds the messages.
 //!
@@ -9,182 +9,186 @@ use crate::model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Initial retry interval in milliseconds. Doubles with each retry.
-const PAUSE_MS_MIN: u64 = 500;
+const RETRY_MS_MIN: u64 = 500;
 /// Maximum retry interval in milliseconds. A node that is down for days costs one attempt per
 /// interval.
-const PAUSE_MS_MAX: u64 = 30_000;
+const RETRY_MS_MAX: u64 = 30_000;
 /// A node counts as silent after this many milliseconds without a response, which covers six
 /// attempts.
-const SILENT_MS: u64 = 30_000;
+const SILENCE_TIMEOUT_MS: u64 = 30_000;
 /// The same timeout for a node without a connection, in milliseconds. A reachable node connects
 /// within two dials. A restarting node is back sooner, or else all nodes detect it as down.
-const UNREACHED_MS: u64 = 6_000;
+const CONNECT_TIMEOUT_MS: u64 = 6_000;
 /// Connections per second that a leader on a small machine can open. When thousands of idle
 /// connections must be reopened, many nodes respond late only because of this limit.
 const DIALS_PER_S: u64 = 200;
 
-/// Conservative estimate of the bulletins that a leader can encode, encrypt and send per
+/// Conservative estimate of the info messages that a leader can encode, encrypt and send per
 /// millisecond. After a broadcast it pauses for the estimated duration, so that a hundred
-/// consecutive changes become a few bulletins per node. A node with new assignments is updated
+/// consecutive changes become a few messages per node. A node with new assignments is updated
 /// immediately.
-const BULLETINS_PER_MS: u64 = 20;
+const INFOS_PER_MS: u64 = 20;
 
 /// The updates to send to one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Lack {
+pub(crate) struct PendingUpdates {
     pub(crate) node: NodeId,
     pub(crate) assignment: bool,
-    pub(crate) bulletin: bool,
+    pub(crate) info: bool,
 }
 
 /// The desired and acknowledged log index of one kind of update.
 #[derive(Clone, Copy, Debug, Default)]
-struct Level {
-    wanted: u64,
-    had: u64,
+struct AckedVersion {
+    desired: u64,
+    acked: u64,
     /// The update has been sent since its last change.
-    is_said: bool,
+    is_sent: bool,
 }
 
-impl Level {
-    fn is_lacking(self) -> bool {
-        self.had < self.wanted
+impl AckedVersion {
+    fn is_behind(self) -> bool {
+        self.acked < self.desired
     }
-    fn want(&mut self, index: u64) {
-        if index > self.wanted {
-            self.wanted = index;
-            self.is_said = false;
+    fn advance(&mut self, index: u64) {
+        if index > self.desired {
+            self.desired = index;
+            self.is_sent = false;
         }
     }
 }
 
 #[derive(Debug, Default)]
-struct Line {
-    assignment: Level,
-    bulletin: Level,
-    again_at: Option<Millis>,
-    pause_ms: u64,
+struct DeliveryState {
+    assignment: AckedVersion,
+    info: AckedVersion,
+    retry_at: Option<Millis>,
+    retry_ms: u64,
     /// When the oldest unanswered update was sent.
-    asked_at: Option<Millis>,
+    first_sent_at: Option<Millis>,
     /// When the node becomes silent if it has no connection.
-    missed_at: Option<Millis>,
+    connect_deadline: Option<Millis>,
     is_silent: bool,
 }
 
-impl Line {
-    fn is_lacking(&self) -> bool {
-        self.assignment.is_lacking() || self.bulletin.is_lacking()
+impl DeliveryState {
+    fn is_behind(&self) -> bool {
+        self.assignment.is_behind() || self.info.is_behind()
     }
-    fn say_all(&mut self) {
-        self.assignment.is_said = false;
-        self.bulletin.is_said = false;
+    fn mark_unsent(&mut self) {
+        self.assignment.is_sent = false;
+        self.info.is_sent = false;
     }
 }
 
 /// The delivery state of all nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Told {
-    lines: BTreeMap<NodeId, Line>,
+pub(crate) struct Dispatcher {
+    nodes: BTreeMap<NodeId, DeliveryState>,
     /// Nodes that may have unsent updates.
-    fresh: BTreeSet<NodeId>,
-    /// Nodes that lack only a bulletin, which can wait until `rests_until`.
-    patient: BTreeSet<NodeId>,
-    rests_until: Millis,
-    /// Index of every node's `again_at`.
+    dirty: BTreeSet<NodeId>,
+    /// Nodes that lack only cluster info, which can wait until `throttled_until`.
+    deferred: BTreeSet<NodeId>,
+    throttled_until: Millis,
+    /// Index of every node's `retry_at`.
     timers: BTreeSet<(Millis, NodeId)>,
 }
 
-impl Told {
-    /// Adds a node that needs both its assignments and a bulletin.
+impl Dispatcher {
+    /// Adds a node that needs both its assignments and the cluster info.
     pub(crate) fn add(&mut self, node: &NodeId, index: u64) {
-        self.want_assignment(node, index);
-        self.want_bulletin(node, index);
+        self.queue_assignments(node, index);
+        self.queue_info(node, index);
     }
 
     pub(crate) fn remove(&mut self, node: &NodeId) {
-        self.fresh.remove(node);
-        self.patient.remove(node);
-        let again_at = self.lines.remove(node).and_then(|line| line.again_at);
-        if let Some(at) = again_at {
+        self.dirty.remove(node);
+        self.deferred.remove(node);
+        let retry_at = self.nodes.remove(node).and_then(|state| state.retry_at);
+        if let Some(at) = retry_at {
             self.timers.remove(&(at, node.clone()));
         }
     }
 
     /// Records that the node's assignments changed at `index`.
-    pub(crate) fn want_assignment(&mut self, node: &NodeId, index: u64) {
-        let line = self.lines.entry(node.clone()).or_default();
-        line.assignment.want(index);
-        self.fresh.insert(node.clone());
+    pub(crate) fn queue_assignments(&mut self, node: &NodeId, index: u64) {
+        let state = self.nodes.entry(node.clone()).or_default();
+        state.assignment.advance(index);
+        self.dirty.insert(node.clone());
     }
 
-    /// Records that the node's bulletin changed at `index`.
-    pub(crate) fn want_bulletin(&mut self, node: &NodeId, index: u64) {
-        let line = self.lines.entry(node.clone()).or_default();
-        line.bulletin.want(index);
-        self.fresh.insert(node.clone());
+    /// Records that the node's cluster info changed at `index`.
+    pub(crate) fn queue_info(&mut self, node: &NodeId, index: u64) {
+        let state = self.nodes.entry(node.clone()).or_default();
+        state.info.advance(index);
+        self.dirty.insert(node.clone());
     }
 
-    /// Records that every node's assignments or bulletin changed at `index`.
-    pub(crate) fn want_all(&mut self, index: u64, is_assignment: bool) {
-        for line in self.lines.values_mut() {
+    /// Records that every node's assignments or cluster info changed at `index`.
+    pub(crate) fn queue_all(&mut self, index: u64, is_assignment: bool) {
+        for state in self.nodes.values_mut() {
             match is_assignment {
-                true => line.assignment.want(index),
-                false => line.bulletin.want(index),
+                true => state.assignment.advance(index),
+                false => state.info.advance(index),
             }
         }
-        self.fresh.extend(self.lines.keys().cloned());
+        self.dirty.extend(self.nodes.keys().cloned());
     }
 
     /// Records the versions that a node reports having. Lower versions than before are accepted
     /// too, because the node may have lost state.
-    pub(crate) fn has(&mut self, node: &NodeId, generation: u64, bulletin: u64) {
-        let Some(line) = self.lines.get_mut(node) else {
+    pub(crate) fn on_ack(&mut self, node: &NodeId, generation: u64, info: u64) {
+        let Some(state) = self.nodes.get_mut(node) else {
             return;
         };
-        if generation < line.assignment.had {
-            line.assignment.is_said = false;
+        if generation < state.assignment.acked {
+            state.assignment.is_sent = false;
         }
-        if bulletin < line.bulletin.had {
-            line.bulletin.is_said = false;
+        if info < state.info.acked {
+            state.info.is_sent = false;
         }
-        line.assignment.had = generation;
-        line.bulletin.had = bulletin;
-        line.pause_ms = 0;
-        (line.asked_at, line.missed_at, line.is_silent) = (None, None, false);
-        if line.is_lacking() {
-            self.fresh.insert(node.clone());
-        } else if let Some(at) = line.again_at.take() {
+        state.assignment.acked = generation;
+        state.info.acked = info;
+        state.retry_ms = 0;
+        (state.first_sent_at, state.connect_deadline, state.is_silent) = (None, None, false);
+        if state.is_behind() {
+            self.dirty.insert(node.clone());
+        } else if let Some(at) = state.retry_at.take() {
             self.timers.remove(&(at, node.clone()));
         }
     }
 
     /// Schedules a resend after a new connection to `node`, because messages in flight may be lost.
-    pub(crate) fn linked(&mut self, node: &NodeId) {
-        if let Some(line) = self.lines.get_mut(node) {
-            line.say_all();
-            line.pause_ms = 0;
-            self.fresh.insert(node.clone());
+    pub(crate) fn on_connected(&mut self, node: &NodeId) {
+        if let Some(state) = self.nodes.get_mut(node) {
+            state.mark_unsent();
+            state.retry_ms = 0;
+            self.dirty.insert(node.clone());
         }
     }
 
     /// Schedules the retries that are due, and returns the nodes that have just become silent.
-    /// `is_linked` returns true for connected nodes.
-    pub(crate) fn wake(&mut self, now: Millis, is_linked: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+    /// `is_connected` returns true for connected nodes.
+    pub(crate) fn expire_timers(
+        &mut self,
+        now: Millis,
+        is_connected: impl Fn(&NodeId) -> bool,
+    ) -> Vec<NodeId> {
         let mut silent = Vec::new();
         while let Some((_, node)) = self.next_timer(now) {
-            if let Some(line) = self.lines.get_mut(&node) {
-                line.again_at = None;
-                line.say_all();
-                let silent_at = match is_linked(&node) {
-                    true => line.asked_at.map(|at| at.plus(SILENT_MS)),
-                    false => line.missed_at,
+            if let Some(state) = self.nodes.get_mut(&node) {
+                state.retry_at = None;
+                state.mark_unsent();
+                let silent_at = match is_connected(&node) {
+                    true => state.first_sent_at.map(|at| at.plus(SILENCE_TIMEOUT_MS)),
+                    false => state.connect_deadline,
                 };
                 if silent_at.is_some_and(|at| at <= now)
-                    && !std::mem::replace(&mut line.is_silent, true)
+                    && !std::mem::replace(&mut state.is_silent, true)
                 {
                     silent.push(node.clone());
                 }
-                self.fresh.insert(node);
+                self.dirty.insert(node);
             }
         }
         silent
@@ -196,179 +200,204 @@ impl Told {
         is_due.then(|| self.timers.pop_first())?
     }
 
-    /// Returns the time of the next retry or deferred bulletin.
-    pub(crate) fn due(&self) -> Option<Millis> {
-        let rest = Some(self.rests_until).filter(|_| !self.patient.is_empty());
-        let again = self.timers.first().map(|(at, _)| *at);
-        rest.into_iter().chain(again).min()
+    /// Returns the time of the next retry or deferred cluster info.
+    pub(crate) fn next_deadline(&self) -> Option<Millis> {
+        let throttle = Some(self.throttled_until).filter(|_| !self.deferred.is_empty());
+        let retry = self.timers.first().map(|(at, _)| *at);
+        throttle.into_iter().chain(retry).min()
     }
 
     /// Returns the updates to send now, and marks them as sent.
-    pub(crate) fn take(&mut self, now: Millis) -> Vec<Lack> {
-        let mut lacks = Vec::new();
-        let is_resting = now < self.rests_until;
-        if !is_resting {
-            self.fresh.append(&mut self.patient);
+    pub(crate) fn take_pending(&mut self, now: Millis) -> Vec<PendingUpdates> {
+        let mut pending = Vec::new();
+        let is_throttled = now < self.throttled_until;
+        if !is_throttled {
+            self.dirty.append(&mut self.deferred);
         }
-        let mut bulletins = 0;
-        let fresh = std::mem::take(&mut self.fresh);
-        let missed_at = now.plus(patience_ms(fresh.len()));
-        for node in fresh {
-            let Some(line) = self.lines.get_mut(&node) else {
+        let mut infos = 0;
+        let dirty = std::mem::take(&mut self.dirty);
+        let deadline = now.plus(connect_timeout_ms(dirty.len()));
+        for node in dirty {
+            let Some(state) = self.nodes.get_mut(&node) else {
                 continue;
             };
-            let due = |level: Level| level.is_lacking() && !level.is_said;
-            let (assignment, bulletin) = (due(line.assignment), due(line.bulletin));
-            if !assignment && !bulletin {
+            let due = |version: AckedVersion| version.is_behind() && !version.is_sent;
+            let (assignment, info) = (due(state.assignment), due(state.info));
+            if !assignment && !info {
                 continue;
             }
-            if is_resting && !assignment {
-                self.patient.insert(node);
+            if is_throttled && !assignment {
+                self.deferred.insert(node);
                 continue;
             }
-            bulletins += u64::from(bulletin);
-            line.assignment.is_said |= assignment;
-            line.bulletin.is_said |= bulletin;
-            line.asked_at.get_or_insert(now);
-            let missed_at = *line.missed_at.get_or_insert(missed_at);
-            line.pause_ms = (line.pause_ms * 2).clamp(PAUSE_MS_MIN, PAUSE_MS_MAX);
-            let mut again_at = now.plus(line.pause_ms);
-            if now < missed_at {
+            infos += u64::from(info);
+            state.assignment.is_sent |= assignment;
+            state.info.is_sent |= info;
+            state.first_sent_at.get_or_insert(now);
+            let deadline = *state.connect_deadline.get_or_insert(deadline);
+            state.retry_ms = (state.retry_ms * 2).clamp(RETRY_MS_MIN, RETRY_MS_MAX);
+            let mut retry_at = now.plus(state.retry_ms);
+            if now < deadline {
                 // Many consecutive changes lengthen the backoff, so wake up in time for the
                 // deadline.
-                again_at = again_at.min(missed_at);
+                retry_at = retry_at.min(deadline);
             }
-            if let Some(before) = line.again_at.replace(again_at) {
+            if let Some(before) = state.retry_at.replace(retry_at) {
                 self.timers.remove(&(before, node.clone()));
             }
-            self.timers.insert((again_at, node.clone()));
-            lacks.push(Lack {
+            self.timers.insert((retry_at, node.clone()));
+            pending.push(PendingUpdates {
                 node,
                 assignment,
-                bulletin,
+                info,
             });
         }
-        let rests_until = now.plus(bulletins / BULLETINS_PER_MS);
-        self.rests_until = self.rests_until.max(rests_until);
-        lacks
+        let throttled_until = now.plus(infos / INFOS_PER_MS);
+        self.throttled_until = self.throttled_until.max(throttled_until);
+        pending
     }
 }
 
 /// Returns the connection timeout in ms when `nodes` nodes are contacted at once.
-fn patience_ms(nodes: usize) -> u64 {
+fn connect_timeout_ms(nodes: usize) -> u64 {
     let dials_ms = nodes as u64 / DIALS_PER_S * 1_000;
-    (UNREACHED_MS + dials_ms).min(SILENT_MS)
+    (CONNECT_TIMEOUT_MS + dials_ms).min(SILENCE_TIMEOUT_MS)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn lack(node: &str, assignment: bool, bulletin: bool) -> Lack {
-        Lack {
+    fn pending(node: &str, assignment: bool, info: bool) -> PendingUpdates {
+        PendingUpdates {
             node: node.into(),
             assignment,
-            bulletin,
+            info,
         }
     }
 
     #[test]
     fn updates_are_resent_until_acknowledged() {
-        let mut told = Told::default();
-        told.add(&"a".into(), 5);
-        told.add(&"b".into(), 5);
+        let mut dispatcher = Dispatcher::default();
+        dispatcher.add(&"a".into(), 5);
+        dispatcher.add(&"b".into(), 5);
         let now = Millis(1000);
-        let both = [lack("a", true, true), lack("b", true, true)];
-        assert_eq!(told.take(now), both);
-        assert_eq!(told.take(now), []);
-        told.has(&"a".into(), 5, 5);
-        told.want_assignment(&"a".into(), 7);
-        assert_eq!(told.take(now), [lack("a", true, false)], "only what is new");
-        told.has(&"a".into(), 8, 5);
-        let due = told.due().unwrap();
-        told.wake(due, |_| true);
-        assert_eq!(told.take(due), [lack("b", true, true)], "again");
-        told.linked(&"b".into());
-        assert_eq!(told.take(due), [lack("b", true, true)], "at once");
-        told.has(&"b".into(), 7, 5);
-        assert_eq!(told.due(), None);
-        told.has(&"b".into(), 0, 5);
-        assert_eq!(told.take(due), [lack("b", true, false)], "it has forgotten");
+        let both = [pending("a", true, true), pending("b", true, true)];
+        assert_eq!(dispatcher.take_pending(now), both);
+        assert_eq!(dispatcher.take_pending(now), []);
+        dispatcher.on_ack(&"a".into(), 5, 5);
+        dispatcher.queue_assignments(&"a".into(), 7);
+        assert_eq!(
+            dispatcher.take_pending(now),
+            [pending("a", true, false)],
+            "only what is new"
+        );
+        dispatcher.on_ack(&"a".into(), 8, 5);
+        let due = dispatcher.next_deadline().unwrap();
+        dispatcher.expire_timers(due, |_| true);
+        assert_eq!(
+            dispatcher.take_pending(due),
+            [pending("b", true, true)],
+            "again"
+        );
+        dispatcher.on_connected(&"b".into());
+        assert_eq!(
+            dispatcher.take_pending(due),
+            [pending("b", true, true)],
+            "at once"
+        );
+        dispatcher.on_ack(&"b".into(), 7, 5);
+        assert_eq!(dispatcher.next_deadline(), None);
+        dispatcher.on_ack(&"b".into(), 0, 5);
+        assert_eq!(
+            dispatcher.take_pending(due),
+            [pending("b", true, false)],
+            "the node lost its state"
+        );
     }
 
     #[test]
     fn an_unresponsive_node_is_silent_until_it_responds() {
-        let (mut told, node) = (Told::default(), NodeId::from("a"));
-        told.add(&node, 5);
+        let (mut dispatcher, node) = (Dispatcher::default(), NodeId::from("a"));
+        dispatcher.add(&node, 5);
         let mut now = Millis(1000);
         for index in [6, 7] {
-            let (begun, mut silent) = (now, Vec::new());
+            let (start, mut silent) = (now, Vec::new());
             while silent.is_empty() {
-                told.take(now);
-                now = told.due().unwrap();
-                silent = told.wake(now, |_| true);
+                dispatcher.take_pending(now);
+                now = dispatcher.next_deadline().unwrap();
+                silent = dispatcher.expire_timers(now, |_| true);
             }
             assert_eq!(silent, std::slice::from_ref(&node));
-            assert!((SILENT_MS..2 * SILENT_MS).contains(&now.since(begun)));
-            told.take(now);
-            now = told.due().unwrap();
-            assert!(told.wake(now, |_| true).is_empty(), "it is said once");
-            told.has(&node, 5, 5);
-            told.want_assignment(&node, index);
+            assert!((SILENCE_TIMEOUT_MS..2 * SILENCE_TIMEOUT_MS).contains(&now.since(start)));
+            dispatcher.take_pending(now);
+            now = dispatcher.next_deadline().unwrap();
+            assert!(
+                dispatcher.expire_timers(now, |_| true).is_empty(),
+                "reported only once"
+            );
+            dispatcher.on_ack(&node, 5, 5);
+            dispatcher.queue_assignments(&node, index);
         }
     }
 
     #[test]
     fn an_unconnected_node_becomes_silent_sooner() {
-        let (mut told, node) = (Told::default(), NodeId::from("a"));
-        told.add(&node, 5);
-        let begun = Millis(1000);
+        let (mut dispatcher, node) = (Dispatcher::default(), NodeId::from("a"));
+        dispatcher.add(&node, 5);
+        let start = Millis(1000);
         for index in 6..20 {
-            told.take(begun);
-            told.want_assignment(&node, index);
+            dispatcher.take_pending(start);
+            dispatcher.queue_assignments(&node, index);
         }
-        let (mut now, mut silent) = (begun, Vec::new());
+        let (mut now, mut silent) = (start, Vec::new());
         while silent.is_empty() {
-            told.take(now);
-            now = told.due().unwrap();
-            silent = told.wake(now, |_| false);
+            dispatcher.take_pending(now);
+            now = dispatcher.next_deadline().unwrap();
+            silent = dispatcher.expire_timers(now, |_| false);
         }
-        assert_eq!((silent, now.since(begun)), (vec![node], UNREACHED_MS));
+        assert_eq!((silent, now.since(start)), (vec![node], CONNECT_TIMEOUT_MS));
     }
 
     #[test]
     fn the_connection_timeout_grows_with_the_number_of_nodes() {
-        let (mut told, begun) = (Told::default(), Millis(1000));
+        let (mut dispatcher, start) = (Dispatcher::default(), Millis(1000));
         for number in 0..2_000 {
-            told.add(&NodeId(format!("n{number}")), 5);
+            dispatcher.add(&NodeId(format!("n{number}")), 5);
         }
-        let (mut now, mut silent) = (begun, Vec::new());
+        let (mut now, mut silent) = (start, Vec::new());
         while silent.is_empty() {
-            told.take(now);
-            now = told.due().unwrap();
-            silent = told.wake(now, |_| false);
+            dispatcher.take_pending(now);
+            now = dispatcher.next_deadline().unwrap();
+            silent = dispatcher.expire_timers(now, |_| false);
         }
-        assert_eq!((silent.len(), now.since(begun)), (2_000, 16_000));
-        assert_eq!(patience_ms(16_000), SILENT_MS);
+        assert_eq!((silent.len(), now.since(start)), (2_000, 16_000));
+        assert_eq!(connect_timeout_ms(16_000), SILENCE_TIMEOUT_MS);
     }
 
     #[test]
     fn consecutive_changes_are_batched_into_one_bulletin() {
-        let (mut told, now) = (Told::default(), Millis(1000));
-        let nodes: Vec<NodeId> = (0..1000).map(|of| format!("n{of}").into()).collect();
+        let (mut dispatcher, now) = (Dispatcher::default(), Millis(1000));
+        let nodes: Vec<NodeId> = (0..1000)
+            .map(|number| format!("n{number}").into())
+            .collect();
         for node in &nodes {
-            told.add(node, 5);
+            dispatcher.add(node, 5);
         }
-        assert_eq!(told.take(now).len(), 1000);
-        nodes.iter().for_each(|node| told.has(node, 5, 5));
+        assert_eq!(dispatcher.take_pending(now).len(), 1000);
+        nodes.iter().for_each(|node| dispatcher.on_ack(node, 5, 5));
         for index in 6..50 {
-            told.want_all(index, false);
-            assert_eq!(told.take(now), [], "not so soon");
+            dispatcher.queue_all(index, false);
+            assert_eq!(dispatcher.take_pending(now), [], "not so soon");
         }
-        told.want_assignment(&nodes[7], 50);
-        assert_eq!(told.take(now), [lack("n7", true, true)], "it is waited for");
-        let due = told.due().unwrap();
+        dispatcher.queue_assignments(&nodes[7], 50);
+        assert_eq!(
+            dispatcher.take_pending(now),
+            [pending("n7", true, true)],
+            "assignments are not throttled"
+        );
+        let due = dispatcher.next_deadline().unwrap();
         assert!(now < due && due <= now.plus(200));
-        assert_eq!(told.take(due).len(), 999);
+        assert_eq!(dispatcher.take_pending(due).len(), 999);
     }
 }

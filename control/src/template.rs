@@ -4,14 +4,14 @@
 //! Request validation checks templates, and the task's node expands them. [`crate::golang`]
 //! implements the language. This module supplies the data and functions.
 
-use crate::golang::{Context, Missing, Template, takes};
+use crate::golang::{Context, Missing, Template, check_arity};
 use crate::json::Value;
 use crate::model::*;
 use std::collections::BTreeMap;
 
 /// The data available to a template.
 #[derive(Clone, Debug, Default)]
-pub struct Subject {
+pub struct TaskContext {
     pub service: ServiceId,
     pub service_name: String,
     pub service_labels: Labels,
@@ -31,7 +31,7 @@ const FIELDS: &str = ".Service.ID, .Service.Name, .Service.Labels, .Node.ID, .No
 /// The functions that swarmkit offers in every template.
 const FUNCTIONS: &[&str] = &["join"];
 /// The functions available in templated secrets and configs.
-const OF_FILES: &[&str] = &["join", "env", "secret", "config"];
+const FILE_FUNCTIONS: &[&str] = &["join", "env", "secret", "config"];
 
 /// What the templates of one spec, or one file, may compute together, in bytes.
 const WORK_BYTES_MAX: usize = 8 << 20;
@@ -49,7 +49,7 @@ const SOURCE_BYTES_MAX: usize = 128 << 10;
 pub(crate) fn check(spec: &ServiceSpec) -> Result<(), String> {
     // Use ids of the real length, because a template may slice them.
     let id = "0".repeat(ID_LEN);
-    let subject = Subject {
+    let context = TaskContext {
         service: id.as_str().into(),
         service_name: spec.name.clone(),
         service_labels: spec.labels.clone(),
@@ -58,13 +58,13 @@ pub(crate) fn check(spec: &ServiceSpec) -> Result<(), String> {
         task: id.as_str().into(),
         task_name: format!("{}.1.{id}", spec.name),
         slot: 1,
-        ..Subject::default()
+        ..TaskContext::default()
     };
-    subject.fill(&mut spec.task_template.container_spec.clone())
+    context.fill(&mut spec.task_template.container_spec.clone())
 }
 
 /// Returns whether two specs have the same templates and give them the same data.
-pub(crate) fn is_same(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+pub(crate) fn has_same_templates(one: &ServiceSpec, other: &ServiceSpec) -> bool {
     let (a, b) = (
         &one.task_template.container_spec,
         &other.task_template.container_spec,
@@ -75,19 +75,19 @@ pub(crate) fn is_same(one: &ServiceSpec, other: &ServiceSpec) -> bool {
 
 /// The additional data available to a templated secret or config.
 #[derive(Clone, Debug, Default)]
-pub struct Given {
+pub struct FileContext {
     /// The task's environment, as `NAME=value`.
     pub env: Vec<String>,
     /// The task's files by kind and target. Files that are not text are omitted.
     pub files: BTreeMap<(FileKind, String), String>,
 }
 
-impl Given {
+impl FileContext {
     /// Evaluates `env`, `secret` or `config`. Returns `None` for any other function.
     fn call(&self, function: &str, argument: &str) -> Option<Result<String, String>> {
         let kind = match function {
             "env" => {
-                let mut all = self.env.iter().filter_map(|of| of.split_once('='));
+                let mut all = self.env.iter().filter_map(|it| it.split_once('='));
                 let found = all.find(|(name, _)| *name == argument);
                 return Some(Ok(
                     found.map_or_else(String::new, |(_, value)| value.to_owned())
@@ -102,13 +102,13 @@ impl Given {
     }
 }
 
-impl Subject {
+impl TaskContext {
     /// Expands the content of a templated secret or config.
     ///
     /// # Errors
     /// Returns the cause, in swarmkit's wording.
-    pub fn fill_file(&self, text: &str, given: &Given) -> Result<String, String> {
-        Expander::new(self, Some(given)).expand(text)
+    pub fn fill_file(&self, text: &str, file_context: &FileContext) -> Result<String, String> {
+        Expander::new(self, Some(file_context)).expand(text)
     }
 
     /// Expands every template of a spec in place.
@@ -118,16 +118,18 @@ impl Subject {
     /// expanded.
     pub fn fill(&self, spec: &mut ContainerSpec) -> Result<(), String> {
         let within =
-            |place: &'static str| move |e: String| format!("expanding {place} failed: {e}");
+            |field: &'static str| move |e: String| format!("expanding {field} failed: {e}");
         let mut expander = Expander::new(self, None);
         for variable in &mut spec.env {
-            expander.fill_value(variable).map_err(within("env"))?;
+            expander.expand_env(variable).map_err(within("env"))?;
         }
         for mount in &mut spec.mounts {
-            expander.fill_mount(mount).map_err(within("mounts"))?;
+            expander.expand_mount(mount).map_err(within("mounts"))?;
         }
         let hostname = &mut spec.hostname;
-        expander.fill_text(hostname).map_err(within("hostname"))
+        expander
+            .expand_in_place(hostname)
+            .map_err(within("hostname"))
     }
 
     /// Builds the template data, with swarmkit's field names.
@@ -137,7 +139,7 @@ impl Subject {
             slot => slot.to_string(),
         };
         let mut data = Value::default();
-        for (place, name, value) in [
+        for (field, name, value) in [
             ("Service", "ID", self.service.to_string()),
             ("Service", "Name", self.service_name.clone()),
             ("Node", "ID", self.node.to_string()),
@@ -152,7 +154,7 @@ impl Subject {
             ("Task", "Name", self.task_name.clone()),
             ("Task", "Slot", slot),
         ] {
-            data.at_mut(place).set(name, value);
+            data.at_mut(field).set(name, value);
         }
         data.at_mut("Service").set("Labels", labels.clone());
         data
@@ -162,7 +164,7 @@ impl Subject {
 /// Expands the templates of one spec or file, within one budget.
 struct Expander<'a> {
     data: Value,
-    told: Told<'a>,
+    functions: TemplateFunctions<'a>,
     /// What is left of [`WORK_BYTES_MAX`].
     work_left: usize,
     /// What is left of [`GROWTH_BYTES_MAX`] and the size of the labels.
@@ -170,8 +172,8 @@ struct Expander<'a> {
 }
 
 impl<'a> Expander<'a> {
-    fn new(subject: &Subject, given: Option<&'a Given>) -> Self {
-        let labels = subject.service_labels.iter();
+    fn new(context: &TaskContext, file_context: Option<&'a FileContext>) -> Self {
+        let labels = context.service_labels.iter();
         let label_bytes: usize = labels
             .clone()
             .map(|(name, value)| name.len() + value.len())
@@ -179,38 +181,41 @@ impl<'a> Expander<'a> {
         let labels = labels.map(|(name, value)| (name.clone(), value.as_str().into()));
         let labels = Value::Map(labels.collect());
         Self {
-            data: subject.data(&labels),
-            told: Told { labels, given },
+            data: context.data(&labels),
+            functions: TemplateFunctions {
+                labels,
+                file_context,
+            },
             work_left: WORK_BYTES_MAX,
             growth_left: GROWTH_BYTES_MAX + label_bytes,
         }
     }
 
     /// Expands the value of an environment variable. Its name is never a template.
-    fn fill_value(&mut self, variable: &mut String) -> Result<(), String> {
-        if let Some((name, value)) = variable.split_once('=').filter(|of| of.1.contains("{{")) {
+    fn expand_env(&mut self, variable: &mut String) -> Result<(), String> {
+        if let Some((name, value)) = variable.split_once('=').filter(|it| it.1.contains("{{")) {
             let mut value = value.to_owned();
-            self.fill_text(&mut value)?;
+            self.expand_in_place(&mut value)?;
             *variable = format!("{name}={value}");
         }
         Ok(())
     }
 
-    fn fill_mount(&mut self, mount: &mut Mount) -> Result<(), String> {
-        self.fill_text(&mut mount.source)?;
-        self.fill_text(&mut mount.target)?;
+    fn expand_mount(&mut self, mount: &mut Mount) -> Result<(), String> {
+        self.expand_in_place(&mut mount.source)?;
+        self.expand_in_place(&mut mount.target)?;
         let Some(options) = &mut mount.volume_options else {
             return Ok(());
         };
         let driver = options.driver_config.iter_mut();
         let texts = driver.flat_map(|driver| driver.options.values_mut());
         for text in options.labels.values_mut().chain(texts) {
-            self.fill_text(text)?;
+            self.expand_in_place(text)?;
         }
         Ok(())
     }
 
-    fn fill_text(&mut self, text: &mut String) -> Result<(), String> {
+    fn expand_in_place(&mut self, text: &mut String) -> Result<(), String> {
         if !text.contains("{{") {
             return Ok(());
         }
@@ -223,35 +228,35 @@ impl<'a> Expander<'a> {
         if text.len() > SOURCE_BYTES_MAX {
             return Err(too_large("template in a spec", SOURCE_BYTES_MAX));
         }
-        let filled = self.expand(text).map_err(|e| format!("{e} in {text:?}"))?;
+        let expanded = self.expand(text).map_err(|e| format!("{e} in {text:?}"))?;
         let left = self
             .growth_left
-            .checked_sub(filled.len().saturating_sub(text.len()));
+            .checked_sub(expanded.len().saturating_sub(text.len()));
         self.growth_left =
             left.ok_or_else(|| too_large("template output of a spec", GROWTH_BYTES_MAX))?;
-        *text = filled;
+        *text = expanded;
         Ok(())
     }
 
     /// The error does not quote the text, which may be a secret.
     fn expand(&mut self, text: &str) -> Result<String, String> {
-        let functions = match self.told.given {
-            Some(_) => OF_FILES,
+        let functions = match self.functions.file_context {
+            Some(_) => FILE_FUNCTIONS,
             None => FUNCTIONS,
         };
         let template = Template::parse(text, functions)?;
-        let filled = template.execute_within(&self.data, &self.told, &mut self.work_left);
-        filled.map_err(|fault| fault.what)
+        let expanded = template.execute_within(&self.data, &self.functions, &mut self.work_left);
+        expanded.map_err(|fault| fault.what)
     }
 }
 
 /// Supplies the task-specific lookups and functions to the template engine.
-struct Told<'a> {
+struct TemplateFunctions<'a> {
     labels: Value,
-    given: Option<&'a Given>,
+    file_context: Option<&'a FileContext>,
 }
 
-impl Context for Told<'_> {
+impl Context for TemplateFunctions<'_> {
     fn absent(&self, missing: &Missing<'_>) -> Result<Value, String> {
         let path = &missing.path;
         // A label name may contain dots, and the part before a dot may be another label.
@@ -266,17 +271,19 @@ impl Context for Told<'_> {
 
     fn call(&self, name: &str, arguments: &[Value]) -> Option<Result<Value, String>> {
         if name == "join" {
-            let mut words = arguments.iter().map(Value::str);
-            let separator = words.next().unwrap_or_default();
-            let words: Vec<&str> = words.collect();
-            return Some(Ok(words.join(separator).into()));
+            let mut strings = arguments.iter().map(Value::str);
+            let separator = strings.next().unwrap_or_default();
+            let strings: Vec<&str> = strings.collect();
+            return Some(Ok(strings.join(separator).into()));
         }
-        let given = self.given.filter(|_| OF_FILES.contains(&name))?;
-        if let Err(wrong) = takes(name, 1, arguments) {
-            return Some(Err(wrong));
+        let file_context = self
+            .file_context
+            .filter(|_| FILE_FUNCTIONS.contains(&name))?;
+        if let Err(error) = check_arity(name, 1, arguments) {
+            return Some(Err(error));
         }
-        let called = given.call(name, arguments[0].str())?;
-        Some(called.map(Value::from))
+        let result = file_context.call(name, arguments[0].str())?;
+        Some(result.map(Value::from))
     }
 }
 
@@ -284,8 +291,8 @@ impl Context for Told<'_> {
 mod tests {
     use super::*;
 
-    fn subject() -> Subject {
-        Subject {
+    fn task_context() -> TaskContext {
+        TaskContext {
             service: "s1".into(),
             service_name: "web".into(),
             service_labels: [("tier".to_owned(), "front end".to_owned())].into(),
@@ -301,11 +308,11 @@ mod tests {
         }
     }
 
-    fn expand(subject: &Subject, text: &str) -> Result<String, String> {
-        Expander::new(subject, None).expand(text)
+    fn expand(context: &TaskContext, text: &str) -> Result<String, String> {
+        Expander::new(context, None).expand(text)
     }
 
-    fn service_of(container: &ContainerSpec) -> ServiceSpec {
+    fn service_with(container: &ContainerSpec) -> ServiceSpec {
         let mut spec = ServiceSpec::default();
         spec.task_template.container_spec = container.clone();
         spec
@@ -327,7 +334,7 @@ mod tests {
                 env: values.iter().map(|value| format!("A={value}")).collect(),
                 ..ContainerSpec::default()
             };
-            let error = check(&service_of(&container)).expect_err(limit);
+            let error = check(&service_with(&container)).expect_err(limit);
             assert!(
                 error.contains(&format!("limit \"{limit}\"")),
                 "{error:.300}"
@@ -367,11 +374,11 @@ mod tests {
             ),
             (r#"{{join "/" .Node.ID .Task.ID}}"#, "n1/t1"),
         ] {
-            assert_eq!(expand(&subject(), template).as_deref(), Ok(value));
+            assert_eq!(expand(&task_context(), template).as_deref(), Ok(value));
         }
-        let global = Subject {
+        let global = TaskContext {
             slot: 0,
-            ..subject()
+            ..task_context()
         };
         assert_eq!(expand(&global, "{{.Task.Slot}}").as_deref(), Ok("n1"));
     }
@@ -380,9 +387,9 @@ mod tests {
     fn dotted_labels_are_looked_up_by_their_full_name() {
         let labels = [("com", "a"), ("com.example", "b")];
         let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let subject = Subject {
+        let context = TaskContext {
             service_labels: labels.into(),
-            ..subject()
+            ..task_context()
         };
         for (label, value) in [
             ("com", "a"),
@@ -391,17 +398,17 @@ mod tests {
             ("COM", "<no value>"),
         ] {
             let template = format!("{{{{.Service.Labels.{label}}}}}");
-            assert_eq!(expand(&subject, &template).as_deref(), Ok(value));
+            assert_eq!(expand(&context, &template).as_deref(), Ok(value));
         }
-        let refused = expand(&subject, "{{.Service.Labels.my-key}}");
-        let why = refused.expect_err("Go refuses it, too");
-        assert!(why.contains("bad character U+002D '-'"), "{why}");
-        assert!(why.contains("{{index MAP \"KEY\"}}"), "{why}");
+        let result = expand(&context, "{{.Service.Labels.my-key}}");
+        let message = result.expect_err("Go refuses it, too");
+        assert!(message.contains("bad character U+002D '-'"), "{message}");
+        assert!(message.contains("{{index MAP \"KEY\"}}"), "{message}");
     }
 
     #[test]
     fn what_cannot_be_filled_in_says_why() {
-        for (template, why) in [
+        for (template, message) in [
             ("{{.Task.Slot", "unclosed action"),
             ("{{.Task.Slot}", "unexpected '}' in command"),
             ("{{", "unclosed action"),
@@ -417,15 +424,15 @@ mod tests {
             ("{{}}", "missing value for command"),
             ("{{json .Task}}", "function \"json\" not defined"),
         ] {
-            let error = expand(&subject(), template).expect_err(template);
-            assert!(error.contains(why), "{template}: {error}");
+            let error = expand(&task_context(), template).expect_err(template);
+            assert!(error.contains(message), "{template}: {error}");
         }
     }
 
     #[test]
     fn a_file_template_can_read_variables_and_other_files() {
         let key = |kind, target: &str| (kind, target.to_owned());
-        let given = Given {
+        let file_context = FileContext {
             env: vec!["A=1=2".into(), "B".into()],
             files: [
                 (key(FileKind::Secret, "pass"), "s3".to_owned()),
@@ -433,7 +440,7 @@ mod tests {
             ]
             .into(),
         };
-        let fill = |text: &str| subject().fill_file(text, &given);
+        let fill = |text: &str| task_context().fill_file(text, &file_context);
         let text = r#"{{env "A"}}{{env "C"}} {{secret "pass"}}@{{.Node.ID}} {{config "/etc/x"}}"#;
         assert_eq!(fill(text).as_deref(), Ok("1=2 s3@n1 c4"));
         let text =
@@ -441,10 +448,10 @@ mod tests {
         assert_eq!(fill(text).as_deref(), Ok("a=1=2 2"));
         let missing = fill(r#"hidden {{secret "/etc/x"}}"#);
         assert_eq!(missing, Err("secret target /etc/x not found".into()));
-        let wrong = fill("hidden {{.Nobody}}").expect_err("no such field");
-        assert!(!wrong.contains("hidden"), "{wrong}");
-        let alone = expand(&subject(), r#"{{secret "pass"}}"#);
-        assert!(alone.is_err(), "nothing but files names files");
+        let error = fill("hidden {{.Nobody}}").expect_err("no such field");
+        assert!(!error.contains("hidden"), "{error}");
+        let alone = expand(&task_context(), r#"{{secret "pass"}}"#);
+        assert!(alone.is_err(), "only file templates can read files");
     }
 
     #[test]
@@ -464,19 +471,22 @@ mod tests {
             }],
             ..ContainerSpec::default()
         };
-        assert_eq!(check(&service_of(&spec)), Ok(()));
-        assert_eq!(subject().fill(&mut spec), Ok(()));
+        assert_eq!(check(&service_with(&spec)), Ok(()));
+        assert_eq!(task_context().fill(&mut spec), Ok(()));
         assert_eq!(spec.hostname, "web-2");
         assert_eq!(spec.env, ["{{A}}=board", "{{B}}"]);
         assert_eq!(spec.args, ["{{.Task.Slot}}"]);
         let mount = &spec.mounts[0];
         assert_eq!((&*mount.source, &*mount.target), ("data-2", "/web"));
-        let labels = mount.volume_options.as_ref().map(|of| &of.labels["of"]);
+        let labels = mount.volume_options.as_ref().map(|it| &it.labels["of"]);
         assert_eq!(labels.map(String::as_str), Some("web.2.t1"));
         spec.env = vec!["A={{slice .Task.ID 0 8}}".into()];
-        assert_eq!(check(&service_of(&spec)), Ok(()));
+        assert_eq!(check(&service_with(&spec)), Ok(()));
         spec.env = vec!["A={{.Nobody}}".into()];
-        let why = check(&service_of(&spec)).expect_err("no such field");
-        assert!(why.starts_with("expanding env failed: no field"), "{why}");
+        let message = check(&service_with(&spec)).expect_err("no such field");
+        assert!(
+            message.starts_with("expanding env failed: no field"),
+            "{message}"
+        );
     }
 }

@@ -4,14 +4,14 @@
 mod tasks;
 
 use crate::constraint::{Constraint, Eligibility};
-use crate::gossip::{Gossip, Record, Translated};
+use crate::gossip::{Gossip, NatMapping, Record};
 use crate::model::*;
-use crate::reach::Reach;
+use crate::reach::Liveness;
+use crate::refusal::{ApiError, upgrade_message};
 pub use crate::refusal::{LOCKED, NOT_A_MANAGER};
-use crate::refusal::{Refusal, upgrade};
 use crate::routes::Routes;
 use crate::state::State;
-use crate::wire::{Bulletin, Contact};
+use crate::wire::{ClusterInfo, Contact};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -63,7 +63,7 @@ impl Reachability {
 }
 
 /// Provides the routes of all cluster networks, including those that this node is not attached to.
-pub(crate) trait Everywhere {
+pub(crate) trait ClusterRoutes {
     fn routes(&self) -> Routes;
 }
 
@@ -71,22 +71,22 @@ pub(crate) trait Everywhere {
 #[derive(Clone, Copy)]
 pub struct View<'a> {
     pub(crate) state: &'a State,
-    pub(crate) seen: &'a BTreeMap<AssignmentId, Seen>,
+    pub(crate) observed: &'a BTreeMap<AssignmentId, Observed>,
     /// Unscheduled tasks by service. Empty unless this node is the leader.
     pub(crate) pending: &'a BTreeMap<ServiceId, Unplaced>,
-    pub(crate) reach: &'a Reach,
-    pub(crate) everywhere: &'a dyn Everywhere,
+    pub(crate) liveness: &'a Liveness,
+    pub(crate) all_routes: &'a dyn ClusterRoutes,
     pub(crate) gossip: Option<&'a Gossip>,
     pub(crate) node: Option<&'a NodeId>,
-    /// The last bulletin that this node received.
-    pub(crate) bulletin: Option<&'a Bulletin>,
+    /// The last cluster info that this node received.
+    pub(crate) cluster_info: Option<&'a ClusterInfo>,
     pub(crate) leader_wait_ms: u64,
-    /// Decoded from that bulletin.
+    /// Decoded from that cluster info.
     pub(crate) access: WorkerAccess,
     /// The log format version that this node would need to be a Raft member, if it is too old.
-    pub(crate) behind: Option<u16>,
+    pub(crate) required_version: Option<u16>,
     /// Describes the corruption of its log, until other managers have resent the state.
-    pub(crate) damage: Option<&'a str>,
+    pub(crate) corruption: Option<&'a str>,
     /// The Raft ids of the voters. `None` if this node is not a Raft member.
     pub(crate) voters: Option<&'a [u64]>,
     pub(crate) is_leader: bool,
@@ -106,32 +106,32 @@ impl<'a> View<'a> {
     }
     /// Returns the cluster id. Also works on workers.
     pub fn cluster_id(&self) -> Option<&'a ClusterId> {
-        let told = self.bulletin.map(|bulletin| &bulletin.cluster);
-        self.cluster().map(|cluster| &cluster.id).or(told)
+        let from_info = self.cluster_info.map(|info| &info.cluster);
+        self.cluster().map(|cluster| &cluster.id).or(from_info)
     }
     /// Returns the cluster object for an operation that requires a manager.
     ///
     /// # Errors
     /// Docker's 503 error if this node is not a manager.
-    pub fn managed(&self) -> Result<&'a Cluster, Refusal> {
+    pub fn managed(&self) -> Result<&'a Cluster, ApiError> {
         let cluster = self.cluster().filter(|_| self.voters.is_some());
-        cluster.ok_or_else(|| Refusal::unavailable(NOT_A_MANAGER))
+        cluster.ok_or_else(|| ApiError::unavailable(NOT_A_MANAGER))
     }
     /// Returns a secret, config or registry login, but only if a live task on `node` uses it.
     pub fn file_for(&self, node: &NodeId, file: &FileId) -> Option<&'a StoredFile> {
         let state = self.state;
-        let mut live = state.assignments_on(node).filter(|of| of.is_live());
-        let names_it = |of: &Assignment| {
-            if of.service.as_str() == file.as_str() {
+        let mut live = state.assignments_on(node).filter(|it| it.is_live());
+        let uses_file = |it: &Assignment| {
+            if it.service.as_str() == file.as_str() {
                 return true;
             }
-            let revision = state.revision(&of.service, of.revision);
+            let revision = state.revision(&it.service, it.revision);
             revision.is_some_and(|revision| {
                 let mut files = revision.task.container_spec.files();
                 files.any(|named| named.id == file.as_str())
             })
         };
-        live.any(names_it).then(|| state.file(file))?
+        live.any(uses_file).then(|| state.file(file))?
     }
     /// Returns true if a live task on `node` uses the image `name`, spelled as in its service spec.
     pub fn runs_image(&self, node: &NodeId, name: &str) -> bool {
@@ -140,8 +140,8 @@ impl<'a> View<'a> {
     /// Returns the image of each live task on `node`, spelled as in its service spec.
     pub fn images_on(&self, node: &NodeId) -> impl Iterator<Item = &'a str> {
         let state = self.state;
-        let live = state.assignments_on(node).filter(|of| of.is_live());
-        let revisions = live.filter_map(|of| state.revision(&of.service, of.revision));
+        let live = state.assignments_on(node).filter(|it| it.is_live());
+        let revisions = live.filter_map(|it| state.revision(&it.service, it.revision));
         revisions.map(|revision| revision.task.container_spec.image.as_str())
     }
     /// Returns true if the node's labels let it fetch images that none of its tasks use.
@@ -166,32 +166,35 @@ impl<'a> View<'a> {
     pub fn nodes_for(
         &self,
         placement: &Placement,
-    ) -> Result<Vec<(NodeDescription, Option<Contact>)>, Refusal> {
+    ) -> Result<Vec<(NodeDescription, Option<Contact>)>, ApiError> {
         for constraint in &placement.constraints {
-            Constraint::parse(constraint).map_err(Refusal::invalid)?;
+            Constraint::parse(constraint).map_err(ApiError::invalid)?;
         }
-        let eligibility = Eligibility::of(Some(placement));
+        let eligibility = Eligibility::from_placement(Some(placement));
         let nodes = self.state.nodes();
         let nodes = nodes.filter(|node| eligibility.includes(node));
         let found = nodes.map(|node| {
-            let is_there = self.reach.is_up(&node.id);
-            let at = is_there.then(|| self.contact(&node.id)).flatten();
-            (node.description.clone(), at)
+            let is_up = self.liveness.is_up(&node.id);
+            let contact = is_up.then(|| self.contact(&node.id)).flatten();
+            (node.description.clone(), contact)
         });
         Ok(found.collect())
     }
     /// Returns what workers may do in this swarm, on workers too.
     pub fn worker_access(&self) -> WorkerAccess {
         self.cluster()
-            .map_or(self.access, |of| of.worker_access().min(self.access))
+            .map_or(self.access, |it| it.worker_access().min(self.access))
     }
     /// Returns the role that a peer is treated as. Where workers are restricted, a
     /// manager's certificate counts only while the node is a manager.
-    pub fn role_of(&self, peer: &NodeId, certified: NodeRole) -> NodeRole {
-        let mut told = self.bulletin.into_iter().flat_map(|told| &told.managers);
+    pub fn effective_role(&self, peer: &NodeId, certified: NodeRole) -> NodeRole {
+        let mut info = self
+            .cluster_info
+            .into_iter()
+            .flat_map(|info| &info.managers);
         let is_manager = match self.state.node(peer) {
             Some(node) => node.spec.role == NodeRole::Manager,
-            None => told.any(|manager| manager.contact.node == *peer),
+            None => info.any(|manager| manager.contact.node == *peer),
         };
         match is_manager || self.worker_access() == WorkerAccess::Full {
             true => certified,
@@ -228,29 +231,32 @@ impl<'a> View<'a> {
     }
     /// Returns the managers, reachable ones first, for use when no leader is known.
     pub fn managers(&self) -> Vec<Contact> {
-        let of_tables = self.state.nodes().filter(|node| node.raft_id.is_some());
-        let of_tables = of_tables.filter_map(|node| self.contact(&node.id));
-        let told = self.bulletin.into_iter().flat_map(|told| &told.managers);
-        let told = told.map(|manager| manager.contact.clone());
-        let all: BTreeSet<Contact> = of_tables.chain(told).collect();
-        let (near, far): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|of| self.reach.is_up(&of.node));
-        near.into_iter().chain(far).collect()
+        let stored = self.state.nodes().filter(|node| node.raft_id.is_some());
+        let stored = stored.filter_map(|node| self.contact(&node.id));
+        let info = self
+            .cluster_info
+            .into_iter()
+            .flat_map(|info| &info.managers);
+        let info = info.map(|manager| manager.contact.clone());
+        let all: BTreeSet<Contact> = stored.chain(info).collect();
+        let (up, down): (Vec<_>, Vec<_>) = all
+            .into_iter()
+            .partition(|it| self.liveness.is_up(&it.node));
+        up.into_iter().chain(down).collect()
     }
     /// Returns true if this node considers `node` reachable.
     pub fn is_up(&self, node: &NodeId) -> bool {
-        self.reach.is_up(node)
+        self.liveness.is_up(node)
     }
-    /// Returns a node's address: the last observed one, else the one in the cluster state or the
-    /// bulletin.
+    /// Returns a node's address: the last observed one, else the one in the cluster state or the cluster info.
     pub fn contact(&self, node: &NodeId) -> Option<Contact> {
-        let in_tables = || self.state.node(node)?.addr.parse().ok();
-        let told = || {
-            let mut managers = self.bulletin?.managers.iter();
+        let stored = || self.state.node(node)?.addr.parse().ok();
+        let info = || {
+            let mut managers = self.cluster_info?.managers.iter();
             let manager = managers.find(|manager| manager.contact.node == *node)?;
             Some(manager.contact.addr)
         };
-        let addr = self.reach.addr(node).or_else(in_tables).or_else(told)?;
+        let addr = self.liveness.addr(node).or_else(stored).or_else(info)?;
         let node = node.clone();
         Some(Contact { node, addr })
     }
@@ -260,22 +266,22 @@ impl<'a> View<'a> {
         match self.cluster() {
             Some(_) => self.state.networks().collect(),
             None => self
-                .bulletin
-                .map_or_else(Vec::new, |told| told.networks.iter().collect()),
+                .cluster_info
+                .map_or_else(Vec::new, |info| info.networks.iter().collect()),
         }
     }
-    /// Returns this node's standalone container attachments, from the last bulletin.
+    /// Returns this node's standalone container attachments, from the last cluster info.
     pub fn attachments(&self) -> Vec<&'a Attachment> {
-        let told = self.bulletin.into_iter();
-        let told = told.flat_map(|told| told.attachments.iter());
-        told.filter(|of| Some(&of.node) == self.node).collect()
+        let info = self.cluster_info.into_iter();
+        let info = info.flat_map(|info| info.attachments.iter());
+        info.filter(|it| Some(&it.node) == self.node).collect()
     }
     /// Returns the UDP port of the tunnels between nodes. Also works on workers. `None` if it is
     /// not known yet or there is no cluster.
     pub fn data_path_port(&self) -> Option<u16> {
-        let of_tables = self.cluster().map(|cluster| cluster.data_path_port);
-        let told = || self.bulletin.map(|told| told.data_path_port);
-        let port = u16::try_from(of_tables.or_else(told)?).ok()?;
+        let stored = self.cluster().map(|cluster| cluster.data_path_port);
+        let info = || self.cluster_info.map(|info| info.data_path_port);
+        let port = u16::try_from(stored.or_else(info)?).ok()?;
         (port != 0).then_some(port)
     }
     /// Returns one swarm-scoped network.
@@ -288,14 +294,14 @@ impl<'a> View<'a> {
     /// Returns the routes of all cluster networks. Also works on workers. Each call rebuilds them
     /// from every node's record.
     pub fn routes(&self) -> Routes {
-        self.everywhere.routes()
+        self.all_routes.routes()
     }
     /// Returns a service's VIP on a network. Also works on workers.
     pub fn virtual_ip(&self, service: &ServiceId, network: &NetworkId) -> Option<IpAddr> {
-        let mut directory = self.bulletin?.directory.iter();
+        let mut directory = self.cluster_info?.directory.iter();
         let entry = directory.find(|entry| entry.service == *service)?;
         let mut all = entry.virtual_ips.iter();
-        all.find(|of| of.network == *network).map(|of| of.ip)
+        all.find(|it| it.network == *network).map(|it| it.ip)
     }
 
     /// Returns every node's gossip record and whether the node is up, including this node. Works on
@@ -316,25 +322,25 @@ impl<'a> View<'a> {
     }
 
     /// Returns the addresses at which peers see this node that differ from its advertised one.
-    pub fn elsewhere(&self) -> BTreeSet<Translated> {
+    pub fn elsewhere(&self) -> BTreeSet<NatMapping> {
         self.gossip.map(Gossip::elsewhere).unwrap_or_default()
     }
 
     /// Returns why this manager cannot be a Raft member, or `None` if it can.
     pub fn trouble(&self) -> Option<String> {
-        let damage = self.damage.map(str::to_owned);
-        self.behind.map(upgrade).or(damage)
+        let corruption = self.corruption.map(str::to_owned);
+        self.required_version.map(upgrade_message).or(corruption)
     }
 
     /// Returns a node's status as seen from this node.
     pub fn node_status(&self, node: &Node) -> NodeStatus {
-        let addr = self.reach.addr(&node.id);
-        let state = self.reach.state(&node.id);
+        let addr = self.liveness.addr(&node.id);
+        let state = self.liveness.state(&node.id);
         NodeStatus {
             state,
-            message: match self.lacks(&node.id) {
-                0 => self.reach.message(&node.id),
-                needs => upgrade(needs),
+            message: match self.unreadable_version(&node.id) {
+                0 => self.liveness.message(&node.id),
+                version => upgrade_message(version),
             },
             addr: addr.map_or_else(
                 || without_port(&node.addr).to_owned(),
@@ -343,8 +349,8 @@ impl<'a> View<'a> {
         }
     }
     /// Returns the log format version that a reachable manager reports being unable to read, or 0.
-    fn lacks(&self, node: &NodeId) -> u16 {
-        let gossip = self.gossip.filter(|_| self.reach.is_up(node));
+    fn unreadable_version(&self, node: &NodeId) -> u16 {
+        let gossip = self.gossip.filter(|_| self.liveness.is_up(node));
         gossip.map_or(0, |gossip| gossip.lacks(node))
     }
     /// Returns a node's Raft status, or `None` if it is not a voter yet. A promoted node considers
@@ -352,8 +358,8 @@ impl<'a> View<'a> {
     pub fn manager_status(&self, node: &Node) -> Option<ManagerStatus> {
         let raft_id = node.raft_id?;
         let votes = self.voters.is_some_and(|ids| ids.contains(&raft_id));
-        let reachability = match self.reach.state(&node.id) {
-            _ if self.lacks(&node.id) != 0 => Reachability::Unreachable,
+        let reachability = match self.liveness.state(&node.id) {
+            _ if self.unreadable_version(&node.id) != 0 => Reachability::Unreachable,
             _ if !votes => return None,
             NodeState::Ready => Reachability::Reachable,
             NodeState::Unknown => Reachability::Unknown,

@@ -50,7 +50,7 @@ pub struct Peer {
 
 /// An event that the transport delivers to the engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum TransportEvent {
     /// A connection to a node was established or re-established, by either side. Messages sent
     /// earlier may have been lost.
     Connected(Peer),
@@ -80,9 +80,9 @@ pub enum Heard {
 
 /// The purpose of a stream, stated in its first frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Kind {
-    /// Unidirectional: any number of messages of one [`Lane`].
-    Messages(Lane),
+pub enum StreamKind {
+    /// Unidirectional: any number of messages of one [`Channel`].
+    Messages(Channel),
     /// Bidirectional: HTTP/1.1 to the peer's API.
     Api,
     /// Bidirectional: a node without a certificate requests one. The only kind that an
@@ -96,19 +96,19 @@ pub enum Kind {
     Frames,
     /// Bidirectional: an image request and its response. Has the lowest priority.
     Image,
-    /// Bidirectional: messages of a lane that [has responses](Lane::has_answers). The peer accepts
-    /// with the same [`Hello`] and sends its own messages of that lane on its half. Peers that do
-    /// not know this kind get [`Lane::one_way`] instead.
-    Exchange(Lane),
+    /// Bidirectional: messages of a channel that [has responses](Lane::has_answers). The peer accepts
+    /// with the same [`Hello`] and sends its own messages of that channel on its half. Peers that do
+    /// not know this kind get [`Channel::one_way`] instead.
+    Exchange(Channel),
 }
 
-impl Kind {
+impl StreamKind {
     /// Returns true if a peer with this role may open the stream. `None` means unauthenticated.
     pub fn may_open(self, role: Option<NodeRole>) -> bool {
         match self {
             Self::Join => true,
-            Self::Messages(Lane::Consensus) => role == Some(NodeRole::Manager),
-            Self::Exchange(lane) => lane.has_answers() && role.is_some(),
+            Self::Messages(Channel::Consensus) => role == Some(NodeRole::Manager),
+            Self::Exchange(channel) => channel.has_answers() && role.is_some(),
             Self::Messages(_) | Self::Api | Self::File | Self::Frames | Self::Image => {
                 role.is_some()
             }
@@ -120,13 +120,13 @@ impl Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     pub version: u16,
-    pub kind: Kind,
+    pub kind: StreamKind,
 }
 
 /// A class of messages with its own stream, so that a snapshot does not delay a probe. Messages on
-/// one lane to one peer arrive in order, or are lost when the connection closes.
+/// one channel to one peer arrive in order, or are lost when the connection closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Lane {
+pub enum Channel {
     /// Raft messages between managers. If the queue is full, the newest is dropped and `raft`
     /// retransmits it.
     Consensus,
@@ -142,21 +142,21 @@ pub enum Lane {
     Sync,
 }
 
-impl Lane {
-    /// Returns true if responses travel on the same lane, which makes its stream bidirectional.
+impl Channel {
+    /// Returns true if responses travel on the same channel, which makes its stream bidirectional.
     pub fn has_answers(self) -> bool {
         matches!(self, Self::Control | Self::Sync)
     }
 
-    /// Returns the unidirectional stream kind for this lane, which every version supports.
-    pub fn one_way(self) -> Kind {
-        Kind::Messages(match self {
+    /// Returns the unidirectional stream kind for this channel, which every version supports.
+    pub fn one_way(self) -> StreamKind {
+        StreamKind::Messages(match self {
             Self::Sync => Self::Gossip,
-            lane => lane,
+            channel => channel,
         })
     }
 
-    /// Returns true if `message` is allowed on this lane. `Gossip` and `Sync` are interchangeable,
+    /// Returns true if `message` is allowed on this channel. `Gossip` and `Sync` are interchangeable,
     /// because versions classify them differently.
     pub fn carries(self, message: &Message) -> bool {
         message.lane().one_way() == self.one_way()
@@ -171,9 +171,9 @@ pub enum Message {
     /// An opaque message of the `gossip` module.
     Gossip(#[serde(with = "crate::bytes")] Vec<u8>),
     Assign(Box<Assign>),
-    Bulletin(Box<Bulletin>),
+    Bulletin(Box<ClusterInfo>),
     Report(Box<Report>),
-    Reported(Reported),
+    Reported(ReportAck),
     /// Node → leader: the sender is leaving the cluster, or its agent is stopping permanently. The
     /// leader should not wait for it.
     Leaving,
@@ -183,21 +183,21 @@ pub enum Message {
 }
 
 /// Number of [`Message`] variants that this version knows.
-const MESSAGES: u32 = if cfg!(feature = "next") { 8 } else { 7 };
+const MESSAGE_KINDS: u32 = if cfg!(feature = "next") { 8 } else { 7 };
 
 /// The kinds of gossip message, given by the first byte, that belong to anti-entropy.
 const SYNC_KINDS: std::ops::RangeInclusive<u8> = 1..=7;
 
 /// Why a frame could not be decoded as a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unread {
+pub enum DecodeError {
     /// A message kind of a newer version. This is not a protocol violation.
     Unknown(u32),
     /// The frame is malformed.
     Garbage,
 }
 
-impl fmt::Display for Unread {
+impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unknown(kind) => write!(
@@ -230,27 +230,27 @@ impl Message {
     /// # Errors
     /// The message kind is unknown, in which case the caller should skip it, or the payload is
     /// malformed.
-    pub fn read(bytes: &[u8]) -> Result<Self, Unread> {
+    pub fn read(bytes: &[u8]) -> Result<Self, DecodeError> {
         match postcard::take_from_bytes::<u32>(bytes) {
-            Ok((kind, _)) if kind >= MESSAGES => Err(Unread::Unknown(kind)),
-            _ => postcard::from_bytes(bytes).map_err(|_| Unread::Garbage),
+            Ok((kind, _)) if kind >= MESSAGE_KINDS => Err(DecodeError::Unknown(kind)),
+            _ => postcard::from_bytes(bytes).map_err(|_| DecodeError::Garbage),
         }
     }
 
-    pub fn lane(&self) -> Lane {
+    pub fn lane(&self) -> Channel {
         match self {
-            Self::Consensus(_) => Lane::Consensus,
+            Self::Consensus(_) => Channel::Consensus,
             Self::Gossip(bytes) => match bytes.first() {
-                Some(kind) if SYNC_KINDS.contains(kind) => Lane::Sync,
-                _ => Lane::Gossip,
+                Some(kind) if SYNC_KINDS.contains(kind) => Channel::Sync,
+                _ => Channel::Gossip,
             },
             Self::Assign(_)
             | Self::Bulletin(_)
             | Self::Report(_)
             | Self::Reported(_)
-            | Self::Leaving => Lane::Control,
+            | Self::Leaving => Channel::Control,
             #[cfg(feature = "next")]
-            Self::Next(_) => Lane::Control,
+            Self::Next(_) => Channel::Control,
         }
     }
 
@@ -276,11 +276,11 @@ pub struct Assign {
 }
 
 /// Leader → node: the cluster information that every node needs, regardless of its tasks. Always
-/// sent in full. Large fields are shared between the bulletins of all nodes.
+/// sent in full. Large fields are shared between the copies for all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bulletin {
+pub struct ClusterInfo {
     pub term: u64,
-    /// The log index at which it was built. A node rejects an older bulletin.
+    /// The log index at which it was built. A node rejects an older one.
     pub version: u64,
     pub cluster: ClusterId,
     /// The recipient's desired role.
@@ -308,7 +308,7 @@ pub struct Bulletin {
     pub measured: Arc<Vec<ServiceId>>,
 }
 
-impl Bulletin {
+impl ClusterInfo {
     /// Returns true if `other` differs at most in its term and version.
     pub fn says_the_same(&self, other: &Self) -> bool {
         let Self {
@@ -344,13 +344,13 @@ impl Bulletin {
     /// Returns true if `other` differs at most in services and networks. A node without tasks of
     /// those can wait for such an update.
     pub fn differs_in_services(&self, other: &Self) -> bool {
-        let alike = Self {
+        let patched = Self {
             networks: other.networks.clone(),
             directory: other.directory.clone(),
             measured: other.measured.clone(),
             ..self.clone()
         };
-        alike.says_the_same(other)
+        patched.says_the_same(other)
     }
 }
 
@@ -395,7 +395,7 @@ pub struct Report {
     pub generation: u64,
     pub bulletin: u64,
     /// `None` if the node no longer has the assignment.
-    pub seen: Vec<(AssignmentId, Option<Seen>)>,
+    pub seen: Vec<(AssignmentId, Option<Observed>)>,
     /// The sender's monotonic clock at send time. The monotonic times in `seen` use the same clock.
     pub now: Millis,
     /// The resource usage of the measured tasks in `seen`.
@@ -404,7 +404,7 @@ pub struct Report {
 
 /// Leader → node: acknowledges a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reported {
+pub struct ReportAck {
     pub term: u64,
     pub number: u64,
     /// The leader has no earlier state of this node and requests a full report.
@@ -418,15 +418,15 @@ mod tests {
     #[test]
     fn ignores_trailing_fields_and_reports_unknown_message_kinds() {
         let mut bytes = Message::Leaving.to_bytes();
-        assert_eq!(u32::from(bytes[0]) + 1, MESSAGES, "the last kind");
+        assert_eq!(u32::from(bytes[0]) + 1, MESSAGE_KINDS, "the last kind");
         bytes.extend([1, 2, 3]);
         assert_eq!(Message::read(&bytes), Ok(Message::Leaving));
-        assert_eq!(Message::read(&[7, 1, 2]), Err(Unread::Unknown(7)));
-        let unread = Message::read(&[200, 1]).unwrap_err();
-        assert_eq!(unread, Unread::Unknown(200));
-        assert!(unread.to_string().contains("kind 200"));
+        assert_eq!(Message::read(&[7, 1, 2]), Err(DecodeError::Unknown(7)));
+        let error = Message::read(&[200, 1]).unwrap_err();
+        assert_eq!(error, DecodeError::Unknown(200));
+        assert!(error.to_string().contains("kind 200"));
         for garbage in [&[][..], &[1, 9], &[0x80]] {
-            assert_eq!(Message::read(garbage), Err(Unread::Garbage));
+            assert_eq!(Message::read(garbage), Err(DecodeError::Garbage));
         }
     }
 }

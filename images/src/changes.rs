@@ -27,33 +27,33 @@ pub(crate) fn apply_all(lines: &[String], config: &mut ContainerDefaults) -> Res
 /// Applies one line (`CMD ["x"]`).
 fn apply(line: &str, config: &mut ContainerDefaults) -> Result<()> {
     let line = line.trim();
-    let (word, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
-    let (word, rest) = (word.to_ascii_uppercase(), rest.trim());
+    let (instruction, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
+    let (instruction, rest) = (instruction.to_ascii_uppercase(), rest.trim());
     if rest.is_empty() {
         return Err(Error::invalid(format!(
-            "{word} requires at least one argument"
+            "{instruction} requires at least one argument"
         )));
     }
-    match word.as_str() {
-        "CMD" => config.cmd = Some(command(rest)),
-        "ENTRYPOINT" => config.entrypoint = Some(command(rest)),
+    match instruction.as_str() {
+        "CMD" => config.cmd = Some(parse_command(rest)),
+        "ENTRYPOINT" => config.entrypoint = Some(parse_command(rest)),
         "ENV" => {
-            for (key, value) in pairs(&word, rest)? {
+            for (key, value) in parse_pairs(&instruction, rest)? {
                 let prefix = format!("{key}=");
-                config.env.retain(|known| !known.starts_with(&prefix));
+                config.env.retain(|existing| !existing.starts_with(&prefix));
                 config.env.push(prefix + &value);
             }
         }
-        "LABEL" => config.labels.extend(pairs(&word, rest)?),
+        "LABEL" => config.labels.extend(parse_pairs(&instruction, rest)?),
         "EXPOSE" => {
-            for item in words(rest)? {
+            for item in split_words(rest)? {
                 expose(&item, config)?;
             }
         }
         "USER" => config.user = rest.into(),
-        "WORKDIR" => config.working_dir = working_dir(&config.working_dir, rest),
+        "WORKDIR" => config.working_dir = resolve_working_dir(&config.working_dir, rest),
         "VOLUME" => {
-            let paths = json_list(rest).map_or_else(|| words(rest), Ok)?;
+            let paths = parse_json_list(rest).map_or_else(|| split_words(rest), Ok)?;
             if paths.iter().any(|path| path.trim().is_empty()) {
                 return Err(Error::invalid(
                     "VOLUME specified can not be an empty string",
@@ -65,17 +65,17 @@ fn apply(line: &str, config: &mut ContainerDefaults) -> Result<()> {
         }
         "STOPSIGNAL" => config.stop_signal = rest.into(),
         "ONBUILD" => config.on_build.push(rest.into()),
-        "HEALTHCHECK" => config.healthcheck = Some(healthcheck(rest)?),
+        "HEALTHCHECK" => config.healthcheck = Some(parse_healthcheck(rest)?),
         _ => {
             return Err(Error::invalid(format!(
-                "{word} is not a valid change command"
+                "{instruction} is not a valid change command"
             )));
         }
     }
     Ok(())
 }
 
-fn json_list(text: &str) -> Option<Vec<String>> {
+fn parse_json_list(text: &str) -> Option<Vec<String>> {
     if text.starts_with('[') {
         serde_json::from_str(text).ok()
     } else {
@@ -83,8 +83,8 @@ fn json_list(text: &str) -> Option<Vec<String>> {
     }
 }
 
-fn command(text: &str) -> Vec<String> {
-    json_list(text).unwrap_or_else(|| {
+fn parse_command(text: &str) -> Vec<String> {
+    parse_json_list(text).unwrap_or_else(|| {
         SHELL
             .iter()
             .map(|part| (*part).to_owned())
@@ -94,23 +94,23 @@ fn command(text: &str) -> Vec<String> {
 }
 
 /// Splits at white space outside quotes, and removes quotes and backslash escapes.
-fn words(text: &str) -> Result<Vec<String>> {
+fn split_words(text: &str) -> Result<Vec<String>> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut quote = None;
-    let mut letters = text.chars();
-    while let Some(letter) = letters.next() {
-        match (quote, letter) {
+    let mut chars = text.chars();
+    while let Some(ch) = chars.next() {
+        match (quote, ch) {
             (None | Some('"'), '\\') => {
-                word.get_or_insert_default().extend(letters.next());
+                word.get_or_insert_default().extend(chars.next());
             }
             (None, '"' | '\'') => {
-                quote = Some(letter);
+                quote = Some(ch);
                 word.get_or_insert_default();
             }
-            (Some(open), letter) if letter == open => quote = None,
-            (None, letter) if letter.is_whitespace() => words.extend(word.take()),
-            (_, letter) => word.get_or_insert_default().push(letter),
+            (Some(open), ch) if ch == open => quote = None,
+            (None, ch) if ch.is_whitespace() => words.extend(word.take()),
+            (_, ch) => word.get_or_insert_default().push(ch),
         }
     }
     if quote.is_some() {
@@ -123,18 +123,24 @@ fn words(text: &str) -> Result<Vec<String>> {
 }
 
 /// Parses `K=V …`, or the legacy form `K V` if the first word has no `=`.
-fn pairs(word: &str, rest: &str) -> Result<Vec<(String, String)>> {
+fn parse_pairs(instruction: &str, rest: &str) -> Result<Vec<(String, String)>> {
     let first = rest.split_whitespace().next().unwrap_or_default();
     if !first.contains('=') {
         return match rest.split_once(char::is_whitespace) {
             Some((key, value)) => Ok(vec![(key.into(), value.trim().into())]),
-            None => Err(Error::invalid(format!("{word} must have two arguments"))),
+            None => Err(Error::invalid(format!(
+                "{instruction} must have two arguments"
+            ))),
         };
     }
     let mut pairs = Vec::new();
-    for pair in words(rest)? {
+    for pair in split_words(rest)? {
         match pair.split_once('=') {
-            Some(("", _)) => return Err(Error::invalid(format!("{word} names can not be blank"))),
+            Some(("", _)) => {
+                return Err(Error::invalid(format!(
+                    "{instruction} names can not be blank"
+                )));
+            }
             Some((key, value)) => pairs.push((key.to_owned(), value.to_owned())),
             None => {
                 return Err(Error::invalid(format!(
@@ -148,7 +154,7 @@ fn pairs(word: &str, rest: &str) -> Result<Vec<(String, String)>> {
 
 /// Adds exposed ports written as `80`, `80/udp` or `8000-8010/tcp`.
 fn expose(item: &str, config: &mut ContainerDefaults) -> Result<()> {
-    let wrong = || Error::invalid(format!("Invalid containerPort: {item}"));
+    let invalid = || Error::invalid(format!("Invalid containerPort: {item}"));
     let (ports, protocol) = item.split_once('/').unwrap_or((item, "tcp"));
     let protocol = protocol.to_ascii_lowercase();
     if !matches!(protocol.as_str(), "tcp" | "udp" | "sctp") {
@@ -156,9 +162,9 @@ fn expose(item: &str, config: &mut ContainerDefaults) -> Result<()> {
     }
     let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
     let number = |text: &str| text.parse::<u32>().ok().filter(|port| *port <= PORTS_MAX);
-    let (first, last) = number(first).zip(number(last)).ok_or_else(wrong)?;
+    let (first, last) = number(first).zip(number(last)).ok_or_else(invalid)?;
     if first > last {
-        return Err(wrong());
+        return Err(invalid());
     }
     config
         .exposed_ports
@@ -167,11 +173,11 @@ fn expose(item: &str, config: &mut ContainerDefaults) -> Result<()> {
 }
 
 /// Resolves `path` against the previous working directory and normalizes it.
-fn working_dir(before: &str, path: &str) -> String {
+fn resolve_working_dir(previous: &str, path: &str) -> String {
     let joined = if path.starts_with('/') {
         path.to_owned()
     } else {
-        format!("{before}/{path}")
+        format!("{previous}/{path}")
     };
     let mut parts: Vec<&str> = Vec::new();
     for part in joined.split('/') {
@@ -184,17 +190,17 @@ fn working_dir(before: &str, path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-fn healthcheck(text: &str) -> Result<Healthcheck> {
+fn parse_healthcheck(text: &str) -> Result<Healthcheck> {
     let mut check = Healthcheck::default();
     let mut rest = text;
     while let Some(flag) = rest.strip_prefix("--") {
         let (flag, after) = flag.split_once(char::is_whitespace).unwrap_or((flag, ""));
         let (name, value) = flag.split_once('=').unwrap_or((flag, ""));
         match name {
-            "interval" => check.interval = duration(value)?,
-            "timeout" => check.timeout = duration(value)?,
-            "start-period" => check.start_period = duration(value)?,
-            "start-interval" => check.start_interval = duration(value)?,
+            "interval" => check.interval = parse_duration(value)?,
+            "timeout" => check.timeout = parse_duration(value)?,
+            "start-period" => check.start_period = parse_duration(value)?,
+            "start-interval" => check.start_interval = parse_duration(value)?,
             "retries" => {
                 let retries = value.parse::<i64>().ok().filter(|retries| *retries >= 0);
                 check.retries = retries.ok_or_else(|| {
@@ -205,11 +211,11 @@ fn healthcheck(text: &str) -> Result<Healthcheck> {
         }
         rest = after.trim_start();
     }
-    let (word, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
+    let (kind, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
     let rest = rest.trim();
-    check.test = match word.to_ascii_uppercase().as_str() {
+    check.test = match kind.to_ascii_uppercase().as_str() {
         "NONE" if rest.is_empty() => vec!["NONE".into()],
-        "CMD" if !rest.is_empty() => match json_list(rest) {
+        "CMD" if !rest.is_empty() => match parse_json_list(rest) {
             Some(list) => [vec!["CMD".to_owned()], list].concat(),
             None => vec!["CMD-SHELL".into(), rest.into()],
         },
@@ -224,14 +230,14 @@ fn healthcheck(text: &str) -> Result<Healthcheck> {
 }
 
 /// Parses a Go duration (`1m30s`, `500ms`) into nanoseconds.
-fn duration(text: &str) -> Result<i64> {
-    let wrong = || Error::invalid(format!("time: invalid duration {text:?}"));
+fn parse_duration(text: &str) -> Result<i64> {
+    let invalid = || Error::invalid(format!("time: invalid duration {text:?}"));
     let mut total = 0_f64;
     let mut rest = text;
     while !rest.is_empty() {
         let digits = rest
             .find(|c: char| !c.is_ascii_digit() && c != '.')
-            .ok_or_else(wrong)?;
+            .ok_or_else(invalid)?;
         let (number, after) = rest.split_at(digits);
         let unit_end = after
             .find(|c: char| c.is_ascii_digit())
@@ -244,13 +250,13 @@ fn duration(text: &str) -> Result<i64> {
             "s" => 1e9,
             "m" => 60e9,
             "h" => 3600e9,
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         };
-        total += number.parse::<f64>().map_err(|_| wrong())? * nanos;
+        total += number.parse::<f64>().map_err(|_| invalid())? * nanos;
         rest = after;
     }
     if text.is_empty() || !(0.0..9e18).contains(&total) {
-        return Err(wrong());
+        return Err(invalid());
     }
     #[expect(clippy::cast_possible_truncation, reason = "the range was checked")]
     let nanos = total as i64;
@@ -261,7 +267,7 @@ fn duration(text: &str) -> Result<i64> {
 mod tests {
     use super::*;
 
-    fn applied(lines: &[&str]) -> Result<ContainerDefaults> {
+    fn apply_lines(lines: &[&str]) -> Result<ContainerDefaults> {
         let mut config = ContainerDefaults::default();
         for line in lines {
             apply(line, &mut config)?;
@@ -271,7 +277,7 @@ mod tests {
 
     #[test]
     fn applies_instructions_with_dockerfile_semantics() {
-        let config = applied(&[
+        let config = apply_lines(&[
             "CMD echo hi",
             r#"ENTRYPOINT ["/bin/a", "b c"]"#,
             "ENV A=1 B=\"two words\" C='x'",
@@ -312,7 +318,7 @@ mod tests {
         let words = |config: &ContainerDefaults| {
             [&config.entrypoint, &config.cmd].map(|argv| argv.clone().unwrap_or_default().concat())
         };
-        for (lines, wanted) in [
+        for (lines, expected) in [
             ("ENV A=1", ["old", "c"]),
             ("CMD [\"d\"]", ["old", "d"]),
             ("ENTRYPOINT [\"new\"]", ["new", ""]),
@@ -325,7 +331,7 @@ mod tests {
             };
             let all: Vec<String> = lines.lines().map(str::to_owned).collect();
             apply_all(&all, &mut config).unwrap();
-            assert_eq!(words(&config), wanted, "{lines}");
+            assert_eq!(words(&config), expected, "{lines}");
         }
     }
 
@@ -343,8 +349,8 @@ mod tests {
             ("HEALTHCHECK TCP x", "Unknown type"),
             ("HEALTHCHECK --interval=x CMD y", "invalid duration"),
         ] {
-            let refused = applied(&[line]).expect_err(line);
-            assert!(refused.message.contains(part), "{line}: {refused}");
+            let error = apply_lines(&[line]).expect_err(line);
+            assert!(error.message.contains(part), "{line}: {error}");
         }
     }
 }

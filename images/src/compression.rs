@@ -4,7 +4,7 @@
 //! Layers are plain, gzip or zstd, the formats that have OCI media types. Archives
 //! may also be xz or bzip2.
 
-use crate::limits::{COPY_BYTES, Limits};
+use crate::limits::{COPY_BUFFER_BYTES, Limits};
 use bzip2::bufread::MultiBzDecoder;
 use flate2::bufread::MultiGzDecoder;
 use lzma_rust2::XzReader;
@@ -31,18 +31,18 @@ pub(crate) const MAGIC_BYTES: usize = 10;
 ///
 /// # Errors
 /// Fails if the first bytes cannot be read or indicate an unsupported format.
-pub fn plain<R: Read>(from: R) -> io::Result<impl Read> {
-    Decoder::of_archive(from, Limits::default())
+pub fn decompress<R: Read>(reader: R) -> io::Result<impl Read> {
+    Decoder::for_archive(reader, Limits::default())
 }
 
 /// Compression formats allowed for an archive, but not for a layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outer {
+enum ArchiveCompression {
     Xz,
     Bzip2,
 }
 
-impl Outer {
+impl ArchiveCompression {
     fn sniff(head: &[u8]) -> Option<Self> {
         match head {
             [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some(Self::Xz),
@@ -61,18 +61,18 @@ impl Outer {
 }
 
 /// Names the compression that a stream starts with, if any.
-pub(crate) fn name_of(head: &[u8]) -> Option<&'static str> {
+pub(crate) fn format_name(head: &[u8]) -> Option<&'static str> {
     match Compression::sniff(head) {
         Ok(Compression::Plain) => None,
         Ok(Compression::Gzip) => Some("gzip"),
         Ok(Compression::Zstd) => Some("zstd"),
-        Err(_) => Outer::sniff(head).map(Outer::name),
+        Err(_) => ArchiveCompression::sniff(head).map(ArchiveCompression::name),
     }
 }
 
 /// Rejects formats that users mistake for a tar archive, with an error that names the format.
-pub(crate) fn refuse_foreign(head: &[u8]) -> io::Result<()> {
-    let why = match head {
+pub(crate) fn reject_non_tar(head: &[u8]) -> io::Result<()> {
+    let message = match head {
         [b'P', b'K', 3, 4, ..] => "this is a zip file, not a tar archive: unzip it first",
         [b'7', b'z', 0xbc, 0xaf, ..] => "this is a 7z file, not a tar archive: extract it first",
         [b'R', b'a', b'r', b'!', 0x1a, ..] => {
@@ -84,28 +84,28 @@ pub(crate) fn refuse_foreign(head: &[u8]) -> io::Result<()> {
         }
         _ => return Ok(()),
     };
-    Err(invalid(why.to_owned()))
+    Err(invalid(message.to_owned()))
 }
 
 /// Reads the leading bytes that identify a stream's format.
-pub(crate) fn read_head(from: &mut impl Read) -> io::Result<Vec<u8>> {
+pub(crate) fn read_head(reader: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut head = Vec::with_capacity(MAGIC_BYTES);
-    from.take(MAGIC_BYTES as u64).read_to_end(&mut head)?;
+    reader.take(MAGIC_BYTES as u64).read_to_end(&mut head)?;
     Ok(head)
 }
 
 /// Returns an archive in a form that a layer may have: xz and bzip2 are decoded.
-pub(crate) fn as_layer<'a>(
-    mut from: impl Read + 'a,
+pub(crate) fn to_layer_stream<'a>(
+    mut reader: impl Read + 'a,
     limits: Limits,
 ) -> io::Result<Box<dyn Read + 'a>> {
-    let head = read_head(&mut from)?;
-    refuse_foreign(&head)?;
-    let is_outer = Outer::sniff(&head).is_some();
-    let whole = Cursor::new(head).chain(from);
-    Ok(match is_outer {
-        true => Box::new(Decoder::of_archive(whole, limits)?),
-        false => Box::new(whole),
+    let head = read_head(&mut reader)?;
+    reject_non_tar(&head)?;
+    let is_archive_only = ArchiveCompression::sniff(&head).is_some();
+    let stream = Cursor::new(head).chain(reader);
+    Ok(match is_archive_only {
+        true => Box::new(Decoder::for_archive(stream, limits)?),
+        false => Box::new(stream),
     })
 }
 
@@ -120,8 +120,8 @@ pub(crate) enum Compression {
 impl Compression {
     /// Detects the compression of a layer.
     pub(crate) fn sniff(head: &[u8]) -> io::Result<Self> {
-        if let Some(outer) = Outer::sniff(head) {
-            let name = outer.name();
+        if let Some(archive_format) = ArchiveCompression::sniff(head) {
+            let name = archive_format.name();
             return Err(invalid(format!(
                 "compression with {name} is not supported for a layer: use gzip, zstd or none"
             )));
@@ -136,13 +136,13 @@ impl Compression {
     }
 }
 
-type Source<R> = BufReader<Chain<Cursor<Vec<u8>>, Counted<R>>>;
+type Source<R> = BufReader<Chain<Cursor<Vec<u8>>, CountingReader<R>>>;
 
 /// A reader that decompresses a stream.
 pub(crate) struct Decoder<R: Read> {
     inner: Inner<R>,
-    read: Rc<Cell<u64>>,
-    written: u64,
+    bytes_read: Rc<Cell<u64>>,
+    bytes_written: u64,
     limits: Limits,
 }
 
@@ -156,35 +156,35 @@ enum Inner<R: Read> {
 
 impl<R: Read> Decoder<R> {
     /// Decodes a layer.
-    pub(crate) fn new(from: R, limits: Limits) -> io::Result<Self> {
-        Self::open(from, limits, false)
+    pub(crate) fn new(reader: R, limits: Limits) -> io::Result<Self> {
+        Self::open(reader, limits, false)
     }
 
     /// Decodes a user-supplied archive, which may also be xz or bzip2.
-    pub(crate) fn of_archive(from: R, limits: Limits) -> io::Result<Self> {
-        Self::open(from, limits, true)
+    pub(crate) fn for_archive(reader: R, limits: Limits) -> io::Result<Self> {
+        Self::open(reader, limits, true)
     }
 
-    fn open(from: R, limits: Limits, is_archive: bool) -> io::Result<Self> {
+    fn open(reader: R, limits: Limits, is_archive: bool) -> io::Result<Self> {
         let read = Rc::new(Cell::new(0));
-        let mut from = Counted {
-            from,
+        let mut reader = CountingReader {
+            reader,
             count: Rc::clone(&read),
         };
-        let head = read_head(&mut from)?;
+        let head = read_head(&mut reader)?;
         if is_archive {
-            refuse_foreign(&head)?;
+            reject_non_tar(&head)?;
         }
-        let outer = Outer::sniff(&head).filter(|_| is_archive);
+        let archive_format = ArchiveCompression::sniff(&head).filter(|_| is_archive);
         let compression = Compression::sniff(&head);
-        let source = BufReader::with_capacity(COPY_BYTES, Cursor::new(head).chain(from));
-        let inner = match outer {
-            Some(Outer::Xz) => Inner::Xz(Box::new(XzReader::new_mem_limit(
+        let source = BufReader::with_capacity(COPY_BUFFER_BYTES, Cursor::new(head).chain(reader));
+        let inner = match archive_format {
+            Some(ArchiveCompression::Xz) => Inner::Xz(Box::new(XzReader::new_mem_limit(
                 source,
                 true,
                 XZ_MEMORY_KIB_MAX,
             ))),
-            Some(Outer::Bzip2) => Inner::Bzip2(Box::new(MultiBzDecoder::new(source))),
+            Some(ArchiveCompression::Bzip2) => Inner::Bzip2(Box::new(MultiBzDecoder::new(source))),
             None => match compression? {
                 Compression::Plain => Inner::Plain(source),
                 Compression::Gzip => Inner::Gzip(Box::new(MultiGzDecoder::new(source))),
@@ -193,8 +193,8 @@ impl<R: Read> Decoder<R> {
         };
         Ok(Self {
             inner,
-            read,
-            written: 0,
+            bytes_read: read,
+            bytes_written: 0,
             limits,
         })
     }
@@ -202,7 +202,7 @@ impl<R: Read> Decoder<R> {
     /// Returns a shared counter of the compressed bytes read. It can be read while the decoder is
     /// borrowed.
     pub(crate) fn read_count(&self) -> Rc<Cell<u64>> {
-        Rc::clone(&self.read)
+        Rc::clone(&self.bytes_read)
     }
 }
 
@@ -220,13 +220,16 @@ impl<R: Read> Read for Decoder<R> {
             })?,
             Inner::Bzip2(bzip2) => bzip2.read(buf)?,
         };
-        self.written += n as u64;
-        let bound = self.read.get().saturating_mul(self.limits.expansion_max);
-        if self.written > self.limits.expansion_free_bytes && self.written > bound {
+        self.bytes_written += n as u64;
+        let bound = self
+            .bytes_read
+            .get()
+            .saturating_mul(self.limits.expansion_max);
+        if self.bytes_written > self.limits.expansion_free_bytes && self.bytes_written > bound {
             return Err(invalid(format!(
-                "it expands {} bytes to more than {}, over {} times: taken for a decompression bomb",
-                self.read.get(),
-                self.written,
+                "it expands {} bytes to more than {}, over {} times: rejected as a decompression bomb",
+                self.bytes_read.get(),
+                self.bytes_written,
                 self.limits.expansion_max
             )));
         }
@@ -234,14 +237,14 @@ impl<R: Read> Read for Decoder<R> {
     }
 }
 
-struct Counted<R> {
-    from: R,
+struct CountingReader<R> {
+    reader: R,
     count: Rc<Cell<u64>>,
 }
 
-impl<R: Read> Read for Counted<R> {
+impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let n = self.from.read(buf)?;
+        let n = self.reader.read(buf)?;
         self.count.set(self.count.get() + n as u64);
         Ok(n)
     }
@@ -251,45 +254,47 @@ impl<R: Read> Read for Counted<R> {
 /// decoder handles only one frame.
 struct ZstdFrames<R> {
     frame: FrameDecoder,
-    from: R,
-    inside: bool,
+    reader: R,
+    in_frame: bool,
 }
 
 impl<R: BufRead> ZstdFrames<R> {
-    fn new(from: R) -> Self {
+    fn new(reader: R) -> Self {
         let mut frame = FrameDecoder::new();
         frame.set_max_window_size(ZSTD_WINDOW_BYTES_MAX);
         Self {
             frame,
-            from,
-            inside: false,
+            reader,
+            in_frame: false,
         }
     }
 
     /// Starts the next frame. Returns false at the end of the stream.
-    fn enter(&mut self) -> io::Result<bool> {
-        while !self.from.fill_buf()?.is_empty() {
-            match self.frame.reset(&mut self.from) {
+    fn start_frame(&mut self) -> io::Result<bool> {
+        while !self.reader.fill_buf()?.is_empty() {
+            match self.frame.reset(&mut self.reader) {
                 Ok(()) => return Ok(true),
                 Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
                     length,
                     ..
                 })) => {
-                    let skipped =
-                        io::copy(&mut self.from.by_ref().take(length.into()), &mut io::sink())?;
+                    let skipped = io::copy(
+                        &mut self.reader.by_ref().take(length.into()),
+                        &mut io::sink(),
+                    )?;
                     if skipped < length.into() {
                         return Err(io::ErrorKind::UnexpectedEof.into());
                     }
                 }
-                Err(e) => return Err(self.broken(&e)),
+                Err(e) => return Err(self.convert_error(&e)),
             }
         }
         Ok(false)
     }
 
     /// Converts a decoder error to an I/O error: `UnexpectedEof` if the input has ended.
-    fn broken(&mut self, e: &FrameDecoderError) -> io::Error {
-        match self.from.fill_buf() {
+    fn convert_error(&mut self, e: &FrameDecoderError) -> io::Error {
+        match self.reader.fill_buf() {
             Ok([]) => io::ErrorKind::UnexpectedEof.into(),
             Ok(_) => invalid(format!("zstd: {e}")),
             Err(e) => e,
@@ -303,25 +308,25 @@ impl<R: BufRead> Read for ZstdFrames<R> {
             return Ok(0);
         }
         loop {
-            if !self.inside {
-                if !self.enter()? {
+            if !self.in_frame {
+                if !self.start_frame()? {
                     return Ok(0);
                 }
-                self.inside = true;
+                self.in_frame = true;
             }
             while self.frame.can_collect() == 0 && !self.frame.is_finished() {
                 if let Err(e) = self
                     .frame
-                    .decode_blocks(&mut self.from, BlockDecodingStrategy::UptoBlocks(1))
+                    .decode_blocks(&mut self.reader, BlockDecodingStrategy::UptoBlocks(1))
                 {
-                    return Err(self.broken(&e));
+                    return Err(self.convert_error(&e));
                 }
             }
             let n = self.frame.read(buf)?;
             if n > 0 {
                 return Ok(n);
             }
-            self.inside = false;
+            self.in_frame = false;
         }
     }
 }
@@ -354,14 +359,14 @@ mod tests {
         let text = b"hello ".repeat(50_000);
         let skippable = [&[0x50, 0x2a, 0x4d, 0x18, 3, 0, 0, 0, 1, 2, 3][..]].concat();
         let zstd = compress_to_vec(&text[..], CompressionLevel::Fastest);
-        for packed in [
+        for compressed in [
             text.clone(),
             gzip(&text),
             [gzip(&text[..1000]), gzip(&text[1000..])].concat(),
             zstd.clone(),
             [skippable.clone(), zstd.clone(), skippable].concat(),
         ] {
-            assert!(decode(&packed, Limits::default()).unwrap() == text);
+            assert!(decode(&compressed, Limits::default()).unwrap() == text);
         }
         assert_eq!(decode(b"", Limits::default()).unwrap(), b"");
         let two = decode(&[zstd.clone(), zstd].concat(), Limits::default()).unwrap();
@@ -373,11 +378,11 @@ mod tests {
         let text: Vec<u8> = (0..100_000_u32)
             .flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes())
             .collect();
-        for packed in [
+        for compressed in [
             gzip(&text),
             compress_to_vec(&text[..], CompressionLevel::Fastest),
         ] {
-            let error = decode(&packed[..packed.len() / 2], Limits::default()).unwrap_err();
+            let error = decode(&compressed[..compressed.len() / 2], Limits::default()).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof, "{error}");
         }
         let xz = decode(b"\xfd7zXZ\0rest", Limits::default()).unwrap_err();
@@ -392,11 +397,11 @@ mod tests {
             ..Limits::default()
         };
         let zeros = vec![0; 8 << 20];
-        for packed in [
+        for compressed in [
             gzip(&zeros),
             compress_to_vec(&zeros[..], CompressionLevel::Fastest),
         ] {
-            let error = decode(&packed, limits).unwrap_err();
+            let error = decode(&compressed, limits).unwrap_err();
             assert!(error.to_string().contains("bomb"), "{error}");
         }
         assert_eq!(

@@ -208,7 +208,7 @@ impl ImageConfig {
     /// Parses an image config from JSON.
     pub fn parse(bytes: &[u8]) -> Result<Self> {
         serde_json::from_slice(bytes)
-            .map_err(|e| Error::invalid(format!("image config is not valid JSON for one: {e}")))
+            .map_err(|e| Error::invalid(format!("invalid image config: {e}")))
     }
 
     /// Returns the normalised platform that the config declares.
@@ -222,42 +222,46 @@ impl ImageConfig {
         .normalised()
     }
 
-    /// Returns the platform of an image that an index lists as `link`.
+    /// Returns the platform of an image that an index lists as `desc`.
     ///
     /// The index takes precedence, because the config of a cross-built image often names the
     /// builder's platform. The config may add a variant that the index lacks.
-    pub(crate) fn platform_under(&self, link: &Descriptor) -> Platform {
-        let own = self.platform();
-        let is_named = |of: &&Platform| !["", "unknown"].contains(&of.architecture.as_str());
-        let Some(listed) = link.platform.as_ref().filter(is_named) else {
-            return own;
+    pub(crate) fn resolve_platform(&self, desc: &Descriptor) -> Platform {
+        let from_config = self.platform();
+        let is_named =
+            |platform: &&Platform| !["", "unknown"].contains(&platform.architecture.as_str());
+        let Some(listed) = desc.platform.as_ref().filter(is_named) else {
+            return from_config;
         };
         let normalised = listed.clone().normalised();
-        let is_same = normalised.architecture == own.architecture && !self.architecture.is_empty();
+        let is_same =
+            normalised.architecture == from_config.architecture && !self.architecture.is_empty();
         match is_same && listed.variant.is_empty() {
-            true => own,
+            true => from_config,
             false => normalised,
         }
     }
 }
 
 /// Deserializes `null` as the type's default value.
-pub(crate) fn null_as_default<'de, D, T>(from: D) -> Result<T, D::Error>
+pub(crate) fn null_as_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de> + Default,
 {
-    Ok(Option::deserialize(from)?.unwrap_or_default())
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-fn one_or_many<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
+fn one_or_many<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum OneOrMany {
         One(String),
         Many(Vec<String>),
     }
-    Ok(Option::deserialize(from)?.map(|value| match value {
+    Ok(Option::deserialize(deserializer)?.map(|value| match value {
         OneOrMany::One(line) => vec![line],
         OneOrMany::Many(list) => list,
     }))

@@ -55,19 +55,19 @@ impl Digest {
 
     /// Parses 64 hex digits without the algorithm prefix.
     pub fn from_hex(hex: &str) -> Result<Self> {
-        let wrong = || Error::invalid(format!("invalid checksum digest format: {hex:?}"));
+        let invalid = || Error::invalid(format!("invalid checksum digest format: {hex:?}"));
         let digits = hex.as_bytes();
         let well_formed = digits.len() == 64
             && digits
                 .iter()
                 .all(|d| d.is_ascii_digit() || (b'a'..=b'f').contains(d));
         if !well_formed {
-            return Err(wrong());
+            return Err(invalid());
         }
         let mut bytes = [0; 32];
         for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-            let pair = std::str::from_utf8(pair).map_err(|_| wrong())?;
-            *byte = u8::from_str_radix(pair, 16).map_err(|_| wrong())?;
+            let pair = std::str::from_utf8(pair).map_err(|_| invalid())?;
+            *byte = u8::from_str_radix(pair, 16).map_err(|_| invalid())?;
         }
         Ok(Self(bytes))
     }
@@ -103,14 +103,14 @@ impl fmt::Debug for Digest {
 }
 
 impl Serialize for Digest {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(self)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
     }
 }
 
 impl<'de> Deserialize<'de> for Digest {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(from)?;
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
         text.parse().map_err(de::Error::custom)
     }
 }
@@ -137,15 +137,15 @@ impl Hasher {
 
 /// Hashes and counts what is read through it.
 pub(crate) struct HashingReader<R> {
-    from: R,
+    inner: R,
     hasher: Hasher,
     count: u64,
 }
 
 impl<R: Read> HashingReader<R> {
-    pub(crate) fn new(from: R) -> Self {
+    pub(crate) fn new(inner: R) -> Self {
         Self {
-            from,
+            inner,
             hasher: Hasher::new(),
             count: 0,
         }
@@ -159,7 +159,7 @@ impl<R: Read> HashingReader<R> {
 
 impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let n = self.from.read(buf)?;
+        let n = self.inner.read(buf)?;
         self.hasher.update(&buf[..n]);
         self.count += n as u64;
         Ok(n)

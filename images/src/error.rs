@@ -63,7 +63,7 @@ impl Error {
     }
 
     /// Returns true if the disk was full.
-    pub(crate) fn is_full(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         self.kind == Kind::Internal
             && self
                 .message
@@ -81,8 +81,8 @@ impl Error {
 
     /// Prefixes the message with the context in which the error occurred.
     #[must_use]
-    pub fn within(mut self, place: impl fmt::Display) -> Self {
-        self.message = format!("{place}: {}", self.message);
+    pub fn within(mut self, context: impl fmt::Display) -> Self {
+        self.message = format!("{context}: {}", self.message);
         self
     }
 }
@@ -106,7 +106,7 @@ impl From<io::Error> for Error {
         };
         Self {
             kind,
-            message: words(&e),
+            message: format_io_error(&e),
         }
     }
 }
@@ -118,7 +118,7 @@ impl From<rustix::io::Errno> for Error {
 }
 
 /// Formats an I/O error as Docker does: in lower case, without the `(os error 28)` suffix.
-fn words(e: &io::Error) -> String {
+fn format_io_error(e: &io::Error) -> String {
     if e.kind() == io::ErrorKind::UnexpectedEof {
         return "unexpected EOF".into();
     }

@@ -36,21 +36,21 @@ pub mod registry;
 mod store;
 mod unpack;
 
-pub use archive::Layout;
-pub use compression::plain;
+pub use archive::OciLayout;
+pub use compression::decompress;
 pub use config::{ContainerDefaults, Empty, Healthcheck, HistoryStep, ImageConfig, RootFs};
 pub use digest::Digest;
 pub use error::{Error, Kind, Result};
 pub use manifest::Descriptor;
 pub use parts::{
-    CHUNK_BYTES_MAX, Fetch, Offer, PART_BYTES, Partial, UNPACKED_MAX, chunks_bytes_max,
+    CHUNK_BYTES_MAX, Fetch, Offer, PART_BYTES, Partial, UNCOMPRESSED_RATIO_MAX, chunks_bytes_max,
     listed_bytes, named_in, unpacked,
 };
 pub use platform::Platform;
 pub use reference::{DEFAULT_DOMAIN, DEFAULT_TAG, Reference};
 pub use store::{
-    Blob, Distribution, Hold, Image, ImportOptions, InUse, LayerStep, LoadProgress, Loaded, Pruned,
-    Removed, Store, Summary, Usage, Use,
+    Blob, DiskUsage, Distribution, Hold, Image, ImageSummary, ImageUse, ImportOptions, InUse,
+    LayerStep, LoadProgress, LoadedImage, PruneReport, Removed, Store,
 };
 
 #[cfg(test)]

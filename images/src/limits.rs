@@ -50,4 +50,4 @@ pub(crate) const NAME_BYTES_MAX: usize = 4096;
 pub(crate) const DEFERRED_BYTES_MAX: usize = 16 << 20;
 
 /// Copy buffer size: large enough for flash storage, small enough for a node with little memory.
-pub(crate) const COPY_BYTES: usize = 128 << 10;
+pub(crate) const COPY_BUFFER_BYTES: usize = 128 << 10;

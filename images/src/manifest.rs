@@ -19,7 +19,7 @@ pub(crate) const OCI_LAYER_GZIP: &str = "application/vnd.oci.image.layer.v1.tar+
 pub(crate) const OCI_LAYER_ZSTD: &str = "application/vnd.oci.image.layer.v1.tar+zstd";
 
 /// Prefix of skep's own media types.
-const OWN_TYPES: &str = "application/vnd.skep.";
+const SKEP_MEDIA_TYPE_PREFIX: &str = "application/vnd.skep.";
 
 /// The annotation under which containerd and Docker keep the full name.
 pub(crate) const NAME_ANNOTATION: &str = "io.containerd.image.name";
@@ -70,7 +70,7 @@ impl Descriptor {
 
     /// Returns false for attestations and for a bundle's stack file and secrets.
     pub(crate) fn is_image(&self) -> bool {
-        !self.is_attestation() && !self.media_type.starts_with(OWN_TYPES)
+        !self.is_attestation() && !self.media_type.starts_with(SKEP_MEDIA_TYPE_PREFIX)
     }
 
     /// Returns true for an attestation, such as BuildKit's provenance.
@@ -129,30 +129,30 @@ impl Document {
     /// missing or wrong.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self> {
         #[derive(Deserialize)]
-        struct Shape {
+        struct DocumentProbe {
             manifests: Option<serde::de::IgnoredAny>,
             config: Option<serde::de::IgnoredAny>,
             #[serde(rename = "fsLayers")]
             fs_layers: Option<serde::de::IgnoredAny>,
         }
-        let wrong = |e: serde_json::Error| Error::invalid(format!("not a manifest: {e}"));
-        let shape: Shape = serde_json::from_slice(bytes).map_err(wrong)?;
-        match shape {
+        let invalid = |e: serde_json::Error| Error::invalid(format!("not a manifest: {e}"));
+        let probe: DocumentProbe = serde_json::from_slice(bytes).map_err(invalid)?;
+        match probe {
             // A document with both fields could be interpreted as two different images.
-            Shape {
+            DocumentProbe {
                 manifests: Some(_),
                 config: Some(_),
                 ..
             } => Err(Error::invalid(
                 "not a manifest: it has both \"manifests\" and \"config\"",
             )),
-            Shape {
+            DocumentProbe {
                 manifests: Some(_), ..
             } => Index::parse(bytes).map(Self::Index),
-            Shape {
+            DocumentProbe {
                 config: Some(_), ..
             } => Manifest::parse(bytes).map(Self::Manifest),
-            Shape {
+            DocumentProbe {
                 fs_layers: Some(_), ..
             } => Err(Error::invalid(
                 "manifest of schema version 1 is not supported",
@@ -231,8 +231,8 @@ mod tests {
                 "digest",
             ),
         ] {
-            let refused = Document::parse(bytes.as_bytes()).expect_err(bytes);
-            assert!(refused.message.contains(part), "{refused}");
+            let error = Document::parse(bytes.as_bytes()).expect_err(bytes);
+            assert!(error.message.contains(part), "{error}");
         }
     }
 }

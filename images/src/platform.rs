@@ -40,7 +40,7 @@ impl Platform {
     pub fn machine() -> String {
         let kernel = rustix::system::uname();
         let kernel = kernel.machine().to_string_lossy();
-        runs(std::env::consts::ARCH, &kernel).to_owned()
+        effective_arch(std::env::consts::ARCH, &kernel).to_owned()
     }
 
     /// Converts kernel and vendor spellings to OCI names.
@@ -72,41 +72,41 @@ impl Platform {
         self
     }
 
-    /// Ranks an image for `offer` on this platform: 0 is the best match, and `None` means that it
+    /// Ranks an image for `candidate` on this platform: 0 is the best match, and `None` means that it
     /// cannot run.
     #[must_use]
-    pub fn rank(&self, offer: &Self) -> Option<usize> {
-        let (want, offer) = (self.clone().normalised(), offer.clone().normalised());
-        if offer.os != want.os && !offer.os.is_empty() {
+    pub fn rank(&self, candidate: &Self) -> Option<usize> {
+        let (want, candidate) = (self.clone().normalised(), candidate.clone().normalised());
+        if candidate.os != want.os && !candidate.os.is_empty() {
             return None;
         }
-        want.runnable()
+        want.compatible_variants()
             .iter()
             .position(|(architecture, variant)| {
-                offer.architecture == *architecture && offer.variant == *variant
+                candidate.architecture == *architecture && candidate.variant == *variant
             })
-            .or_else(|| (offer == want).then_some(0))
+            .or_else(|| (candidate == want).then_some(0))
     }
 
     /// Returns the architectures and variants that run on this platform, best first.
-    fn runnable(&self) -> Vec<(&str, &str)> {
+    fn compatible_variants(&self) -> Vec<(&str, &str)> {
         const ARM: [(&str, &str); 4] = [("arm", "v8"), ("arm", "v7"), ("arm", "v6"), ("arm", "v5")];
-        let own = (self.architecture.as_str(), self.variant.as_str());
-        match own {
-            ("amd64", "") => vec![own, ("386", "")],
-            ("amd64", _) => vec![own, ("amd64", ""), ("386", "")],
-            ("arm64", "") => [&[own], &ARM[..]].concat(),
-            ("arm64", _) => [&[own, ("arm64", "")], &ARM[..]].concat(),
+        let native = (self.architecture.as_str(), self.variant.as_str());
+        match native {
+            ("amd64", "") => vec![native, ("386", "")],
+            ("amd64", _) => vec![native, ("amd64", ""), ("386", "")],
+            ("arm64", "") => [&[native], &ARM[..]].concat(),
+            ("arm64", _) => [&[native, ("arm64", "")], &ARM[..]].concat(),
             ("arm", variant) => ARM.into_iter().filter(|(_, v)| *v <= variant).collect(),
-            _ => vec![own],
+            _ => vec![native],
         }
     }
 }
 
 /// Returns the architecture to run images for. A 32-bit build on a 64-bit kernel, as on 32-bit
 /// Raspberry Pi OS, is limited to 32-bit images.
-fn runs<'a>(built: &str, kernel: &'a str) -> &'a str {
-    match (built, kernel) {
+fn effective_arch<'a>(build_arch: &str, kernel: &'a str) -> &'a str {
+    match (build_arch, kernel) {
         ("arm", "aarch64") => "armv7l",
         ("x86", _) => "386",
         _ => kernel,
@@ -128,20 +128,20 @@ impl FromStr for Platform {
 
     /// Parses `linux/arm/v7`, `linux/amd64`, or a bare architecture or OS.
     fn from_str(text: &str) -> Result<Self> {
-        let is_word = |part: &&str| {
+        let is_valid = |part: &&str| {
             !part.is_empty()
                 && part
                     .bytes()
                     .all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
         };
         let parts: Vec<&str> = text.split('/').collect();
-        if !parts.iter().all(is_word) || parts.len() > 3 {
+        if !parts.iter().all(is_valid) || parts.len() > 3 {
             return Err(Error::invalid(format!(
                 "{text:?} is an invalid OS component of {text:?}: \
                  platform specifier component must match \"^[A-Za-z0-9_.-]+$\": invalid argument"
             )));
         }
-        let own = |part: Option<&&str>| part.map_or(String::new(), |part| (*part).to_owned());
+        let component = |part: Option<&&str>| part.map_or(String::new(), |part| (*part).to_owned());
         let platform = match parts.as_slice() {
             ["linux"] => return Ok(Self::host()),
             [architecture] => Self {
@@ -150,9 +150,9 @@ impl FromStr for Platform {
                 variant: String::new(),
             },
             parts => Self {
-                os: own(parts.first()),
-                architecture: own(parts.get(1)),
-                variant: own(parts.get(2)),
+                os: component(parts.first()),
+                architecture: component(parts.get(1)),
+                variant: component(parts.get(2)),
             },
         };
         Ok(platform.normalised())
@@ -198,14 +198,14 @@ mod tests {
 
     #[test]
     fn a_32_bit_build_on_a_64_bit_kernel_reports_32_bits() {
-        assert_eq!(runs("arm", "aarch64"), "armv7l");
-        assert_eq!(runs("arm", "armv7l"), "armv7l");
-        assert_eq!(runs("aarch64", "aarch64"), "aarch64");
+        assert_eq!(effective_arch("arm", "aarch64"), "armv7l");
+        assert_eq!(effective_arch("arm", "armv7l"), "armv7l");
+        assert_eq!(effective_arch("aarch64", "aarch64"), "aarch64");
         let machine: Platform = Platform::machine().parse().unwrap();
         assert_eq!(
             machine,
             Platform::host(),
-            "nodes say the one, images the other"
+            "the uname name must normalise to the host's OCI platform"
         );
     }
 

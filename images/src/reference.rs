@@ -62,26 +62,26 @@ impl Reference {
     /// Returns the full reference in familiar (short) form.
     #[must_use]
     pub fn familiar(&self) -> String {
-        self.familiar_repository() + &self.tail()
+        self.familiar_repository() + &self.suffix()
     }
 
     /// Returns the `:tag` and `@digest` suffixes, where present.
-    fn tail(&self) -> String {
-        let mut tail = String::new();
+    fn suffix(&self) -> String {
+        let mut suffix = String::new();
         if let Some(tag) = &self.tag {
-            tail += &format!(":{tag}");
+            suffix += &format!(":{tag}");
         }
         if let Some(digest) = &self.digest {
-            tail += &format!("@{digest}");
+            suffix += &format!("@{digest}");
         }
-        tail
+        suffix
     }
 }
 
 /// Formats the canonical form, such as `docker.io/library/redis:7`.
 impl fmt::Display for Reference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}{}", self.domain, self.path, self.tail())
+        write!(f, "{}/{}{}", self.domain, self.path, self.suffix())
     }
 }
 
@@ -105,14 +105,14 @@ impl FromStr for Reference {
             None => (name, None),
         };
         if path.bytes().any(|b| b.is_ascii_uppercase()) {
-            let spoken = match &domain {
+            let full_name = match &domain {
                 Some(domain) => format!("{domain}/{path}"),
                 // Docker's message shows the expanded name.
                 None if path.contains('/') => path.into(),
                 None => format!("{OFFICIAL_PREFIX}{path}"),
             };
             return Err(Error::invalid(format!(
-                "invalid reference format: repository name ({spoken}) must be lowercase"
+                "invalid reference format: repository name ({full_name}) must be lowercase"
             )));
         }
         let domain = domain.unwrap_or_else(|| DEFAULT_DOMAIN.into());
@@ -209,24 +209,28 @@ fn is_path(path: &str) -> bool {
 }
 
 fn is_component(component: &str) -> bool {
-    let word = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+    let is_word_char = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let bytes = component.as_bytes();
     let (Some(first), Some(last)) = (bytes.first(), bytes.last()) else {
         return false;
     };
-    if !word(first) || !word(last) {
+    if !is_word_char(first) || !is_word_char(last) {
         return false;
     }
     component
         .split(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit())
-        .all(|joint| matches!(joint, "" | "." | "_" | "__") || joint.bytes().all(|b| b == b'-'))
+        .all(|separator| {
+            matches!(separator, "" | "." | "_" | "__") || separator.bytes().all(|b| b == b'-')
+        })
 }
 
 fn is_tag(tag: &str) -> bool {
-    let word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
+    let is_word_char = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
     tag.len() <= TAG_BYTES_MAX
-        && tag.bytes().next().is_some_and(word)
-        && tag.bytes().all(|b| word(b) || b == b'.' || b == b'-')
+        && tag.bytes().next().is_some_and(is_word_char)
+        && tag
+            .bytes()
+            .all(|b| is_word_char(b) || b == b'.' || b == b'-')
 }
 
 #[cfg(test)]
@@ -301,8 +305,8 @@ mod tests {
                 "repository name must not be more than 255 characters",
             ),
         ] {
-            let refused = text.parse::<Reference>().expect_err(text);
-            assert_eq!(refused.message, error, "{text}");
+            let actual = text.parse::<Reference>().expect_err(text);
+            assert_eq!(actual.message, error, "{text}");
         }
     }
 }

@@ -9,72 +9,75 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Poll interval.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Timeout after which a wait is considered stuck.
-const PATIENCE: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A client for one daemon's API socket.
-pub(crate) struct Api {
+pub(crate) struct ApiClient {
     socket: PathBuf,
 }
 
-impl Api {
-    pub(crate) fn at(socket: PathBuf) -> Self {
+impl ApiClient {
+    pub(crate) fn new(socket: PathBuf) -> Self {
         Self { socket }
     }
 
     /// Sends one request on a new connection. Returns the JSON body, or `null` if there is none.
     pub(crate) fn call(&self, method: &str, path: &str, body: Option<&Value>) -> Value {
-        let (status, reply) = smol::block_on(ask(&self.socket, method, path, body))
+        let (status, reply) = smol::block_on(send_request(&self.socket, method, path, body))
             .unwrap_or_else(|error| panic!("{method} {path}: {error}"));
         assert!(status < 400, "{method} {path}: {status} {reply}");
         reply
     }
 
-    /// Returns true if the request succeeded within the timeout `patience`.
+    /// Returns true if the request succeeded within the timeout `timeout`.
     pub(crate) fn try_call(
         &self,
         method: &str,
         path: &str,
         body: &Value,
-        patience: Duration,
+        timeout: Duration,
     ) -> bool {
-        let asked = ask(&self.socket, method, path, Some(body));
-        let late = async {
-            smol::Timer::after(patience).await;
-            Err("too late".into())
+        let request = send_request(&self.socket, method, path, Some(body));
+        let deadline = async {
+            smol::Timer::after(timeout).await;
+            Err("timed out".into())
         };
-        let outcome = smol::block_on(smol::future::or(asked, late));
+        let outcome = smol::block_on(smol::future::or(request, deadline));
         outcome.is_ok_and(|(status, _)| status < 400)
     }
 
     /// Returns the service's tasks whose desired state is running.
     pub(crate) fn tasks(&self, service: &str) -> Vec<Value> {
         let filters = json!({"service": [service], "desired-state": ["running"]}).to_string();
-        let path = format!("/v1.41/tasks?filters={}", encoded(&filters));
+        let path = format!("/v1.41/tasks?filters={}", percent_encode(&filters));
         let tasks = self.call("GET", &path, None);
         tasks.as_array().cloned().unwrap_or_default()
     }
 
     /// Returns the container IDs of the service's running tasks.
-    pub(crate) fn running(&self, service: &str) -> Vec<String> {
+    pub(crate) fn running_containers(&self, service: &str) -> Vec<String> {
         let tasks = self.tasks(service);
-        let of = |task: &Value| {
+        let container_id = |task: &Value| {
             (task["Status"]["State"] == "running").then(|| {
                 task["Status"]["ContainerStatus"]["ContainerID"]
                     .as_str()
                     .map(str::to_owned)
             })?
         };
-        tasks.iter().filter_map(of).collect()
+        tasks.iter().filter_map(container_id).collect()
     }
 
     /// Polls until `done` is true, and returns the elapsed time.
-    pub(crate) fn until(&self, what: &str, mut done: impl FnMut(&Self) -> bool) -> Duration {
+    pub(crate) fn wait_until(&self, what: &str, mut done: impl FnMut(&Self) -> bool) -> Duration {
         let start = Instant::now();
         while !done(self) {
-            assert!(start.elapsed() < PATIENCE, "waited in vain: {what}");
-            std::thread::sleep(LOOK_EVERY);
+            assert!(
+                start.elapsed() < WAIT_TIMEOUT,
+                "timed out waiting for: {what}"
+            );
+            std::thread::sleep(POLL_INTERVAL);
         }
         start.elapsed()
     }
@@ -109,13 +112,13 @@ impl Api {
 }
 
 /// Percent-encodes every byte, so that JSON can be used in a query string.
-fn encoded(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
-type Outcome = Result<(u16, Value), Box<dyn std::error::Error>>;
+type ApiResult = Result<(u16, Value), Box<dyn std::error::Error>>;
 
-async fn ask(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> Outcome {
+async fn send_request(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> ApiResult {
     let stream = smol::net::unix::UnixStream::connect(socket).await?;
     let (mut sender, connection) = http1::handshake(FuturesIo::new(stream)).await?;
     let body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
@@ -125,7 +128,7 @@ async fn ask(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> O
         .header("Host", "bench")
         .header("Content-Type", "application/json")
         .body(Full::new(body))?;
-    let answer = async {
+    let response = async {
         let reply = sender.send_request(request).await?;
         let status = reply.status().as_u16();
         let bytes = reply.into_body().collect().await?.to_bytes();
@@ -134,7 +137,7 @@ async fn ask(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> O
             serde_json::from_slice(&bytes).unwrap_or(Value::Null),
         ))
     };
-    smol::future::or(answer, async {
+    smol::future::or(response, async {
         drop(connection.await);
         // The connection has closed, but the response may still be read from buffered data.
         smol::future::pending().await

@@ -5,41 +5,41 @@
 //! - 100,000 connections to one service: each task must get an even share.
 
 use crate::report::{Budget, Report};
-use skep_tests::{root, run_for};
+use skep_tests::{root, run_with_timeout};
 use std::process::Command;
 use std::time::Duration;
 
 /// Services on each of two networks, and tasks per service.
-const CROWD: &str = "5x10";
+const CLUSTER_SHAPE: &str = "5x10";
 const CONNECTIONS: &str = "100000";
 /// Timeout for compiling and running both tests on a shared machine.
-const TELLING: Duration = Duration::from_secs(1800);
+const TEST_TIMEOUT: Duration = Duration::from_secs(1800);
 
 pub(crate) fn measure(report: &mut Report) {
     let mut command = Command::new("cargo");
-    let words = ["test", "--locked", "-p", "skep-tests", "--test", "cluster"];
-    let stories = ["pairs_of_a_network_meet", "no_request_is_lost"];
+    let args = ["test", "--locked", "-p", "skep-tests", "--test", "cluster"];
+    let tests = ["pairs_of_a_network_meet", "no_request_is_lost"];
     command
         .current_dir(root())
-        .env("SKEP_CROWD", CROWD)
+        .env("SKEP_CROWD", CLUSTER_SHAPE)
         .env("SKEP_CONNECTIONS", CONNECTIONS)
-        .args(words)
+        .args(args)
         .args(["--", "--nocapture", "--test-threads=1"])
-        .args(stories);
-    let told = run_for(TELLING, &mut command);
-    told.ok();
-    let shares = told.err.lines().filter_map(|line| {
+        .args(tests);
+    let output = run_with_timeout(TEST_TIMEOUT, &mut command);
+    output.ok();
+    let shares = output.err.lines().filter_map(|line| {
         let (share, _) = line.strip_prefix("share ")?.split_once(' ')?;
         share.parse::<f64>().ok()
     });
     let shares: Vec<f64> = shares.collect();
-    assert!(!shares.is_empty(), "no shares: {told}");
-    let even = shares.iter().sum::<f64>() / shares.len() as f64;
-    let off = shares.iter().map(|share| (share - even).abs() / even);
-    report.row(
+    assert!(!shares.is_empty(), "no shares: {output}");
+    let mean = shares.iter().sum::<f64>() / shares.len() as f64;
+    let deviations = shares.iter().map(|share| (share - mean).abs() / mean);
+    report.add_row(
         "100,000 connections: the share furthest from even is off by",
         "%",
-        off.fold(0.0, f64::max) * 100.0,
+        deviations.fold(0.0, f64::max) * 100.0,
         None,
         Budget::AtMost(10.0),
     );

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// Per-packet overhead in bytes: the IP, UDP and QUIC headers and the authentication tag.
-const OVERHEAD: usize = 60;
+const PACKET_OVERHEAD: usize = 60;
 /// One-way latency between nodes, in milliseconds.
-const WAY_MS: u64 = 2;
+const LATENCY_MS: u64 = 2;
 /// Time after which all nodes know each other and have no updates left to send.
 const SETTLED_MS: u64 = 120_000;
 /// Length of the idle measurement, equal to the idle timeout of a connection.
@@ -24,16 +24,16 @@ pub(crate) fn measure(report: &mut Report) {
     // Measure memory first, and the smaller cluster first, because the process reuses freed memory.
     for count in [50, 500] {
         let what = format!("memory of gossip, each of {count} simulated nodes with {TASKS} tasks");
-        report.row(&what, "MB", kept(count), None, Budget::None);
+        report.add_row(&what, "MB", measure_memory(count), None, Budget::None);
     }
     for count in [5, 50, 500] {
         let what = format!("gossip while idle, both ways, each of {count} simulated nodes");
-        let (bytes, partners) = idle(count);
-        report.row(&what, "B/s", bytes, None, Budget::AtMost(1_000.0));
-        report.row(
+        let (bytes, peers) = measure_idle(count);
+        report.add_row(&what, "B/s", bytes, None, Budget::AtMost(1_000.0));
+        report.add_row(
             "connections that each needs for it",
             "",
-            partners,
+            peers,
             None,
             Budget::None,
         );
@@ -42,8 +42,8 @@ pub(crate) fn measure(report: &mut Report) {
 
 /// Returns the average traffic per node in bytes per second, and the average number of peers that a
 /// node sends to.
-fn idle(count: usize) -> (f64, f64) {
-    let mut swarm = Swarm::settled(count, &Body::default());
+fn measure_idle(count: usize) -> (f64, f64) {
+    let mut swarm = SimCluster::converged(count, &Body::default());
     let before = swarm.bytes;
     swarm.pairs.clear();
     swarm.run(IDLE_SECONDS * 1_000);
@@ -54,7 +54,7 @@ fn idle(count: usize) -> (f64, f64) {
 }
 
 /// Returns the memory per node in megabytes, including temporary allocations.
-fn kept(count: usize) -> f64 {
+fn measure_memory(count: usize) -> f64 {
     let endpoints = (0..TASKS).map(|slot| {
         let id = format!("{slot:0>25}");
         let endpoint = Endpoint {
@@ -76,11 +76,11 @@ fn kept(count: usize) -> f64 {
         ..Body::default()
     };
     let before = resident_mb();
-    let _swarm = Swarm::settled(count, &body);
+    let _swarm = SimCluster::converged(count, &body);
     (resident_mb() - before) / count as f64
 }
 
-struct Node {
+struct SimNode {
     contact: Contact,
     gossip: Gossip,
     due: Option<Millis>,
@@ -93,13 +93,13 @@ struct Packet {
     is_datagram: bool,
 }
 
-struct Swarm {
+struct SimCluster {
     now: Millis,
-    nodes: Vec<Node>,
-    places: BTreeMap<NodeId, usize>,
+    nodes: Vec<SimNode>,
+    indexes: BTreeMap<NodeId, usize>,
     /// Packets in flight, by arrival time and sequence number.
-    flying: BTreeMap<(Millis, usize), Packet>,
-    wakes: BTreeSet<(Millis, usize)>,
+    in_flight: BTreeMap<(Millis, usize), Packet>,
+    timers: BTreeSet<(Millis, usize)>,
     /// The (sender, receiver) pairs that have had any traffic.
     pairs: BTreeSet<(usize, usize)>,
     packets: usize,
@@ -108,9 +108,9 @@ struct Swarm {
 }
 
 /// Dummy keys that accept every signature, because no simulated node is malicious.
-struct Mark;
+struct DummyKeys;
 
-impl Keys for Mark {
+impl Keys for DummyKeys {
     fn sign(&self, _: &[u8]) -> Vec<u8> {
         vec![1; 64]
     }
@@ -122,10 +122,10 @@ impl Keys for Mark {
     }
 }
 
-impl Swarm {
+impl SimCluster {
     /// Creates `count` nodes that each publish `body` and join through the first, and runs until
     /// all know each other.
-    fn settled(count: usize, body: &Body) -> Self {
+    fn converged(count: usize, body: &Body) -> Self {
         let now = Millis(1_000);
         let nodes = (0..count).map(|n| {
             let contact = Contact {
@@ -134,97 +134,100 @@ impl Swarm {
             };
             let mut seed = [0; 32];
             seed[..8].copy_from_slice(&(n as u64).to_le_bytes());
-            Node {
-                gossip: Gossip::new(now, contact.clone(), 0, seed, Box::new(Mark)),
+            SimNode {
+                gossip: Gossip::new(now, contact.clone(), 0, seed, Box::new(DummyKeys)),
                 contact,
                 due: None,
             }
         });
-        let nodes: Vec<Node> = nodes.collect();
-        let places = nodes.iter().enumerate();
+        let nodes: Vec<SimNode> = nodes.collect();
+        let indexes = nodes.iter().enumerate();
         let mut swarm = Self {
             now,
-            places: places
+            indexes: indexes
                 .map(|(n, node)| (node.contact.node.clone(), n))
                 .collect(),
             nodes,
-            flying: BTreeMap::new(),
-            wakes: BTreeSet::new(),
+            in_flight: BTreeMap::new(),
+            timers: BTreeSet::new(),
             pairs: BTreeSet::new(),
             packets: 0,
             bytes: 0,
         };
         let first = swarm.nodes[0].contact.clone();
         for n in 0..count {
-            swarm.act(n, |gossip, now| {
+            swarm.with_node(n, |gossip, now| {
                 gossip.set_own(now, body.clone());
                 gossip.announce(now, &first);
             });
         }
         swarm.run(SETTLED_MS);
-        let knows_all = |of: &Node| {
-            of.gossip.members().count() + 1 == count && of.gossip.records().count() == count
+        let knows_all = |member: &SimNode| {
+            member.gossip.members().count() + 1 == count && member.gossip.records().count() == count
         };
-        assert!(swarm.nodes.iter().all(knows_all), "some are not known");
+        assert!(
+            swarm.nodes.iter().all(knows_all),
+            "membership has not converged"
+        );
         swarm
     }
 
     fn run(&mut self, ms: u64) {
         let end = self.now.plus(ms);
         loop {
-            let arrives = self.flying.keys().next().map(|(at, _)| *at);
-            let wakes = self.wakes.first().map(|(at, _)| *at);
-            let next = arrives.into_iter().chain(wakes).min();
+            let arrival = self.in_flight.keys().next().map(|(at, _)| *at);
+            let wake_at = self.timers.first().map(|(at, _)| *at);
+            let next = arrival.into_iter().chain(wake_at).min();
             let Some(next) = next.filter(|at| *at <= end) else {
                 break;
             };
             self.now = next;
-            if arrives == Some(next) {
-                self.arrive();
-            } else if let Some((_, n)) = self.wakes.pop_first() {
+            if arrival == Some(next) {
+                self.deliver_packet();
+            } else if let Some((_, n)) = self.timers.pop_first() {
                 self.nodes[n].due = None;
-                self.act(n, Gossip::wake);
+                self.with_node(n, Gossip::wake);
             }
         }
         self.now = end;
     }
 
-    fn arrive(&mut self) {
-        let Some((_, packet)) = self.flying.pop_first() else {
+    fn deliver_packet(&mut self) {
+        let Some((_, packet)) = self.in_flight.pop_first() else {
             return;
         };
         let from = self.nodes[packet.from].contact.node.clone();
-        self.act(packet.to, |gossip, now| match packet.is_datagram {
+        self.with_node(packet.to, |gossip, now| match packet.is_datagram {
             true => gossip.datagram(now, &from, &packet.bytes),
             false => gossip.message(now, &from, &packet.bytes),
         });
     }
 
-    /// Runs `act` on node `n`, then schedules its next wake-up and its outgoing packets.
-    fn act(&mut self, n: usize, act: impl FnOnce(&mut Gossip, Millis)) {
+    /// Runs `with_node` on node `n`, then schedules its next wake-up and its outgoing packets.
+    fn with_node(&mut self, n: usize, act: impl FnOnce(&mut Gossip, Millis)) {
         let now = self.now;
         let node = &mut self.nodes[n];
         act(&mut node.gossip, now);
         let out = node.gossip.take();
         let due = node.gossip.due().map(|due| due.max(now));
         if let Some(before) = std::mem::replace(&mut node.due, due) {
-            self.wakes.remove(&(before, n));
+            self.timers.remove(&(before, n));
         }
-        self.wakes.extend(due.map(|due| (due, n)));
-        let datagrams = out.datagrams.into_iter().map(|said| (said, true));
-        let messages = out.messages.into_iter().map(|said| (said, false));
+        self.timers.extend(due.map(|due| (due, n)));
+        let datagrams = out.datagrams.into_iter().map(|outgoing| (outgoing, true));
+        let messages = out.messages.into_iter().map(|outgoing| (outgoing, false));
         for ((to, bytes), is_datagram) in datagrams.chain(messages) {
-            self.bytes += bytes.len() + OVERHEAD;
+            self.bytes += bytes.len() + PACKET_OVERHEAD;
             self.packets += 1;
             let packet = Packet {
                 from: n,
-                to: self.places[&to.node],
+                to: self.indexes[&to.node],
                 bytes,
                 is_datagram,
             };
             self.pairs.insert((n, packet.to));
-            let arrives = (now.plus(WAY_MS), self.packets);
-            self.flying.insert(arrives, packet);
+            let arrival = (now.plus(LATENCY_MS), self.packets);
+            self.in_flight.insert(arrival, packet);
         }
     }
 }

@@ -3,11 +3,11 @@
 //! The column `peer` holds the cost of the small input. `SKEP_GROWTH=WORD` runs only the cases
 //! whose names contain the word.
 
-use crate::api::Api;
-use crate::memory::ticks;
+use crate::api::ApiClient;
+use crate::memory::cpu_ticks;
 use crate::report::{Budget, Report};
 use serde_json::{Value, json};
-use skep_tests::{Board, run_for};
+use skep_tests::{Node, run_with_timeout};
 use std::process::Command;
 use std::time::Duration;
 
@@ -18,23 +18,23 @@ const TICK_MS: f64 = 10.0;
 
 /// A case: its name, the small size, and a function that runs a workload of a given size and cleans
 /// up.
-type Case = (&'static str, usize, fn(&Board, &Api, usize));
+type Case = (&'static str, usize, fn(&Node, &ApiClient, usize));
 /// A list in a service spec: its JSON pointer, the small size, and a function that returns its nth
 /// entry.
-type List = (&'static str, usize, fn(usize) -> Value);
+type ListCase = (&'static str, usize, fn(usize) -> Value);
 
 const CASES: [Case; 6] = [
-    ("services", 100, |_, api, n| services(api, n, 0)),
+    ("services", 100, |_, api, n| churn_services(api, n, 0)),
     ("services with a pending task", 100, |_, api, n| {
-        services(api, n, 1)
+        churn_services(api, n, 1)
     }),
     ("pending tasks", 1_000, pending_tasks),
-    ("networks", 100, networks),
-    ("containers on a node", 20, containers),
-    ("files in an image", 10_000, image),
+    ("networks", 100, churn_networks),
+    ("containers on a node", 20, run_containers),
+    ("files in an image", 10_000, import_image),
 ];
 
-const LISTS: [List; 13] = [
+const LIST_CASES: [ListCase; 13] = [
     (
         "/EndpointSpec/Ports",
         500,
@@ -79,57 +79,56 @@ const LISTS: [List; 13] = [
 ];
 
 pub(crate) fn measure(report: &mut Report) {
-    let wanted = std::env::var("SKEP_GROWTH").unwrap_or_default();
-    let mut compare = |name: &str, small: usize, work: &dyn Fn(&Board, &Api, usize)| {
-        if !name.contains(&wanted) {
+    let filter = std::env::var("SKEP_GROWTH").unwrap_or_default();
+    let mut compare = |name: &str, small: usize, work: &dyn Fn(&Node, &ApiClient, usize)| {
+        if !name.contains(&filter) {
             return;
         }
-        let board = Board::start("growth");
-        board.skep(&["swarm", "init"]).ok();
-        board
-            .skep(&[
-                "network",
-                "create",
-                "-d",
-                "overlay",
-                "--subnet",
-                "172.30.0.0/16",
-                "net",
-            ])
-            .ok();
-        board.load("busybox");
-        let api = Api::at(board.socket());
+        let node = Node::start("growth");
+        node.skep(&["swarm", "init"]).ok();
+        node.skep(&[
+            "network",
+            "create",
+            "-d",
+            "overlay",
+            "--subnet",
+            "172.30.0.0/16",
+            "net",
+        ])
+        .ok();
+        node.load("busybox");
+        let api = ApiClient::new(node.socket());
         let cost = |n| {
-            let before = rest(&board);
-            work(&board, &api, n);
-            (rest(&board) - before) * TICK_MS
+            let before = wait_for_idle(&node);
+            work(&node, &api, n);
+            (wait_for_idle(&node) - before) * TICK_MS
         };
         let base = (0..SMALL_RUNS).map(|_| cost(small)).sum::<f64>() / f64::from(SMALL_RUNS);
         let what = format!("CPU of {} against {small}: {name}", 10 * small);
-        report.row(
+        report.add_row(
             &what,
             "ms",
             cost(10 * small),
             Some(base),
-            Budget::TimesPeer(GROWTH_MAX),
+            Budget::AtMostTimesPeer(GROWTH_MAX),
         );
     };
     for (name, small, work) in CASES {
         compare(name, small, &work);
     }
-    for (pointer, small, entry) in LISTS {
+    for (pointer, small, entry) in LIST_CASES {
         compare(pointer, small, &|_, api, n| {
-            list(api, pointer, (0..n).map(entry).collect())
+            run_with_list(api, pointer, (0..n).map(entry).collect())
         });
     }
 }
 
 /// Waits until the agent is idle, and returns its CPU time, in ticks.
-fn rest(board: &Board) -> f64 {
+fn wait_for_idle(node: &Node) -> f64 {
     loop {
-        let before = ticks(board.agent_pid());
+        let before = cpu_ticks(node.agent_pid());
         std::thread::sleep(Duration::from_millis(700));
-        let after = ticks(board.agent_pid());
+        let after = cpu_ticks(node.agent_pid());
         if after - before <= 2.0 {
             return after;
         }
@@ -154,14 +153,14 @@ fn spec(name: &str, replicas: usize, constraints: &[&str]) -> Value {
     })
 }
 
-const NOWHERE: &[&str] = &["node.hostname==none"];
+const UNSATISFIABLE: &[&str] = &["node.hostname==none"];
 
-fn services(api: &Api, count: usize, replicas: usize) {
+fn churn_services(api: &ApiClient, count: usize, replicas: usize) {
     for n in 0..count {
         api.call(
             "POST",
             "/services/create",
-            Some(&spec(&format!("s{n}"), replicas, NOWHERE)),
+            Some(&spec(&format!("s{n}"), replicas, UNSATISFIABLE)),
         );
     }
     api.call("GET", "/services?status=true", None);
@@ -170,14 +169,18 @@ fn services(api: &Api, count: usize, replicas: usize) {
     }
 }
 
-fn pending_tasks(board: &Board, api: &Api, count: usize) {
-    api.call("POST", "/services/create", Some(&spec("s", count, NOWHERE)));
-    rest(board);
+fn pending_tasks(node: &Node, api: &ApiClient, count: usize) {
+    api.call(
+        "POST",
+        "/services/create",
+        Some(&spec("s", count, UNSATISFIABLE)),
+    );
+    wait_for_idle(node);
     assert_eq!(api.tasks("s").len(), count);
     api.call("DELETE", "/services/s", None);
 }
 
-fn networks(_: &Board, api: &Api, count: usize) {
+fn churn_networks(_: &Node, api: &ApiClient, count: usize) {
     for n in 0..count {
         let network = json!({"Name": format!("n{n}"), "Driver": "overlay"});
         api.call("POST", "/networks/create", Some(&network));
@@ -189,10 +192,10 @@ fn networks(_: &Board, api: &Api, count: usize) {
 }
 
 /// Runs a service until all its tasks are up, and removes it.
-fn run_service(api: &Api, spec: &Value, replicas: usize) {
+fn run_service(api: &ApiClient, spec: &Value, replicas: usize) {
     // Poll rarely, because each poll costs the agent CPU time too.
     let wait = |what: &str, count: usize, key: &str| {
-        api.until(what, |api| {
+        api.wait_until(what, |api| {
             std::thread::sleep(Duration::from_millis(500));
             api.call("GET", "/info", None)[key] == count
         });
@@ -203,11 +206,11 @@ fn run_service(api: &Api, spec: &Value, replicas: usize) {
     wait("all containers are removed", 0, "Containers");
 }
 
-fn containers(_: &Board, api: &Api, count: usize) {
+fn run_containers(_: &Node, api: &ApiClient, count: usize) {
     run_service(api, &spec("s", count, &[]), count);
 }
 
-fn list(api: &Api, pointer: &str, entries: Vec<Value>) {
+fn run_with_list(api: &ApiClient, pointer: &str, entries: Vec<Value>) {
     let mut spec = spec("s", 1, &[]);
     let field = spec.pointer_mut(pointer).expect("the spec has that list");
     *field = match field.is_object() {
@@ -220,22 +223,22 @@ fn list(api: &Api, pointer: &str, entries: Vec<Value>) {
     run_service(api, &spec, 1);
 }
 
-fn image(board: &Board, api: &Api, files: usize) {
+fn import_image(node: &Node, api: &ApiClient, files: usize) {
     let script = format!(
         "cd {}; mkdir tree; for d in $(seq {}); do mkdir tree/$d; \
          for f in $(seq 100); do echo $d.$f > tree/$d/$f; done; done; \
          tar -cf tree.tar -C tree .; rm -r tree",
-        board.folder().display(),
+        node.dir().display(),
         files / 100
     );
     let timeout = Duration::from_secs(600);
-    run_for(timeout, Command::new("sh").args(["-ec", &script])).ok();
-    let mut import = board.client_command(skep_tests::Client::Skep);
-    run_for(
+    run_with_timeout(timeout, Command::new("sh").args(["-ec", &script])).ok();
+    let mut import = node.client_command(skep_tests::Client::Skep);
+    run_with_timeout(
         timeout,
         import
             .arg("import")
-            .arg(board.folder().join("tree.tar"))
+            .arg(node.dir().join("tree.tar"))
             .arg("files"),
     )
     .ok();

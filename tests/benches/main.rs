@@ -43,19 +43,19 @@ const GROUPS: [Group; 13] = [
 
 fn main() {
     // cargo passes `--bench` along.
-    let asked: Vec<String> = std::env::args()
+    let requested: Vec<String> = std::env::args()
         .skip(1)
-        .filter(|word| !word.starts_with("--"))
+        .filter(|arg| !arg.starts_with("--"))
         .collect();
-    let known = |name: &String| GROUPS.iter().any(|(group, _)| group == name);
-    if let Some(unknown) = asked.iter().find(|name| !known(name)) {
+    let is_known = |name: &String| GROUPS.iter().any(|(group, _)| group == name);
+    if let Some(unknown) = requested.iter().find(|name| !is_known(name)) {
         let names = GROUPS.map(|(name, _)| name).join(" ");
         eprintln!("tests/bench: unknown group '{unknown}': use one of {names}");
         std::process::exit(2);
     }
     let mut report = Report::default();
     for (name, measure) in GROUPS {
-        if asked.is_empty() || asked.iter().any(|one| one == name) {
+        if requested.is_empty() || requested.iter().any(|one| one == name) {
             eprintln!("== {name}");
             measure(&mut report);
         }

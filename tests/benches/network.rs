@@ -4,7 +4,7 @@
 
 use crate::report::{Budget, Report};
 use serde_json::Value;
-use skep_tests::{Beside, Cluster, Task, root, run, run_for, until};
+use skep_tests::{Background, Cluster, Task, root, run, run_with_timeout, until};
 use std::net::IpAddr;
 use std::process::Command;
 use std::time::Duration;
@@ -14,33 +14,33 @@ const ROUNDS: usize = 5;
 /// Duration of one measurement, in seconds.
 const SECONDS: &str = "2";
 /// The container addresses at both ends of the manual tunnel.
-const BY_HAND: [&str; 2] = ["192.168.77.1", "192.168.77.2"];
+const MANUAL_TUNNEL_IPS: [&str; 2] = ["192.168.77.1", "192.168.77.2"];
 /// Timeout for compiling and running the agent's tests.
-const COMPILING: Duration = Duration::from_secs(1200);
+const TEST_TIMEOUT: Duration = Duration::from_secs(1200);
 
 /// A path to measure: where the client runs, and its destination.
-struct Way<'a> {
-    client: Place<'a>,
-    to: IpAddr,
+struct TrafficPath<'a> {
+    client: ClientLocation<'a>,
+    address: IpAddr,
     port: u16,
 }
 
 #[derive(Clone, Copy)]
-enum Place<'a> {
-    In(&'a Task),
-    Outside(&'a Cluster),
+enum ClientLocation<'a> {
+    Task(&'a Task),
+    Lan(&'a Cluster),
 }
 
-impl Place<'_> {
-    fn command(self, words: &[&str]) -> Command {
+impl ClientLocation<'_> {
+    fn command(self, args: &[&str]) -> Command {
         match self {
-            Self::In(task) => task.command(words),
-            Self::Outside(cluster) => {
+            Self::Task(task) => task.command(args),
+            Self::Lan(cluster) => {
                 let mut command = Command::new("nsenter");
-                let street = cluster[0].lan().netns_path();
+                let lan_netns = cluster[0].lan().netns_path();
                 command
-                    .arg(format!("--net={}", street.display()))
-                    .args(words);
+                    .arg(format!("--net={}", lan_netns.display()))
+                    .args(args);
                 command
             }
         }
@@ -48,44 +48,44 @@ impl Place<'_> {
 }
 
 pub(crate) fn measure(report: &mut Report) {
-    let cluster = Cluster::of(1, 1);
+    let cluster = Cluster::start(1, 1);
     cluster.load("busybox");
     let services = [("client", "-p 5202:5201"), ("server", "-p 5201:5201")];
-    let open = pair(&cluster, &["front"], services);
-    let secret = ["--opt", "encrypted", "secret"];
-    let secret = pair(&cluster, &secret, [("whisperer", ""), ("confidant", "")]);
-    by_hand(&cluster, &open);
-    throughput(report, &cluster, &open, &secret);
-    names(report, &cluster, &open[0]);
-    endpoints(report);
+    let plain = create_task_pair(&cluster, &["front"], services);
+    let secure = ["--opt", "encrypted", "secret"];
+    let secure = create_task_pair(&cluster, &secure, [("whisperer", ""), ("confidant", "")]);
+    create_manual_tunnel(&cluster, &plain);
+    measure_throughput(report, &cluster, &plain, &secure);
+    measure_dns(report, &cluster, &plain[0]);
+    measure_endpoints(report);
 }
 
 /// Creates an overlay network and two single-task services on it, one per node. `services` gives
 /// each one's name and port flag.
-fn pair(cluster: &Cluster, network: &[&str], services: [(&str, &str); 2]) -> [Task; 2] {
+fn create_task_pair(cluster: &Cluster, network: &[&str], services: [(&str, &str); 2]) -> [Task; 2] {
     let create = ["network", "create", "-d", "overlay"];
     cluster[0].docker(&[&create, network].concat()).ok();
     let name = network.last().expect("it has a name");
-    let mut places = ["manager", "worker"].into_iter();
+    let mut roles = ["manager", "worker"].into_iter();
     services.map(|(service, port)| {
-        let place = places.next().unwrap_or_default();
+        let role = roles.next().unwrap_or_default();
         let line = format!(
-            "service create -d --name {service} --network {name} --constraint node.role=={place} \
+            "service create -d --name {service} --network {name} --constraint node.role=={role} \
              --stop-signal KILL {port} busybox sleep 1d"
         );
         cluster[0]
             .docker(&line.split_whitespace().collect::<Vec<_>>())
             .ok();
-        cluster.tasks_of(service, name, 1).remove(0)
+        cluster.wait_for_addresses(service, name, 1).remove(0)
     })
 }
 
 /// Connects the two tasks with a tunnel built with `ip`: VXLAN with a bridge at each end, as
 /// containers need.
-fn by_hand(cluster: &Cluster, tasks: &[Task; 2]) {
-    for (at, task) in tasks.iter().enumerate() {
-        let (own, other) = (cluster[at].address(), cluster[1 - at].address());
-        let (pid, inside) = (task.pid, BY_HAND[at]);
+fn create_manual_tunnel(cluster: &Cluster, tasks: &[Task; 2]) {
+    for (index, task) in tasks.iter().enumerate() {
+        let (own, other) = (cluster[index].address(), cluster[1 - index].address());
+        let (pid, inside) = (task.pid, MANUAL_TUNNEL_IPS[index]);
         let lines = format!(
             "ip link add hand-br type bridge
              ip link add hand-vx type vxlan id 77 dstport 4790 local {own} remote {other}
@@ -94,88 +94,111 @@ fn by_hand(cluster: &Cluster, tasks: &[Task; 2]) {
              ip link set hand-vx mtu 1450 master hand-br up
              ip link set hand-in mtu 1450 master hand-br up"
         );
-        cluster[at].run(&["sh", "-ec", &lines]).ok();
+        cluster[index].run(&["sh", "-ec", &lines]).ok();
         let lines = format!("ip addr add {inside}/24 dev hand0; ip link set hand0 mtu 1450 up");
         run(&mut task.command(&["sh", "-ec", &lines])).ok();
     }
 }
 
-fn throughput(report: &mut Report, cluster: &Cluster, open: &[Task; 2], secret: &[Task; 2]) {
-    let ([client, server], [whisperer, confidant]) = (open, secret);
+fn measure_throughput(
+    report: &mut Report,
+    cluster: &Cluster,
+    plain: &[Task; 2],
+    secure: &[Task; 2],
+) {
+    let ([client, server], [secure_client, secure_server]) = (plain, secure);
     let listen = ["iperf3", "-s"];
-    let servers = [server.command(&listen), confidant.command(&listen), {
+    let servers = [server.command(&listen), secure_server.command(&listen), {
         // Listen on the node itself, on a port that does not conflict with the published one.
         let mut command = Command::new("nsenter");
         command.args(["-n", "-t", &cluster[1].agent_pid().to_string()]);
         command.args(["iperf3", "-s", "-p", "5301"]);
         command
     }];
-    let _servers = servers.map(|mut command| Beside::start(&mut command));
+    let _servers = servers.map(|mut command| Background::start(&mut command));
     let virtual_ip = client.resolve("server").addresses[0];
-    let by_hand = BY_HAND[1].parse().expect("an address");
-    let (inside, outside) = (Place::In(client), Place::Outside(cluster));
-    let (there, elsewhere) = (cluster[1].address(), cluster[0].address());
-    let way = |client, to, port| Way { client, to, port };
-    let ways = [
-        way(inside, by_hand, 5201),
-        way(inside, server.address.into(), 5201),
-        way(inside, virtual_ip.into(), 5201),
-        way(Place::In(whisperer), confidant.address.into(), 5201),
-        way(outside, there, 5301),
-        way(outside, there, 5201),
-        way(outside, elsewhere, 5201),
+    let manual = MANUAL_TUNNEL_IPS[1].parse().expect("an address");
+    let (inside, outside) = (ClientLocation::Task(client), ClientLocation::Lan(cluster));
+    let (server_node, other_node) = (cluster[1].address(), cluster[0].address());
+    let path = |client, address, port| TrafficPath {
+        client,
+        address,
+        port,
+    };
+    let paths = [
+        path(inside, manual, 5201),
+        path(inside, server.address.into(), 5201),
+        path(inside, virtual_ip.into(), 5201),
+        path(
+            ClientLocation::Task(secure_client),
+            secure_server.address.into(),
+            5201,
+        ),
+        path(outside, server_node, 5301),
+        path(outside, server_node, 5201),
+        path(outside, other_node, 5201),
     ];
-    let mut figures = [const { Vec::new() }; 7];
+    let mut samples = [const { Vec::new() }; 7];
     for _ in 0..ROUNDS {
-        for (way, figures) in ways.iter().zip(&mut figures) {
-            figures.push(gigabits(way));
+        for (path, samples) in paths.iter().zip(&mut samples) {
+            samples.push(measure_gbps(path));
         }
     }
-    let [by_hand, direct, balanced, encrypted, board, published, led] = figures.map(middle);
-    let mut row = |what: &str, ours, peer, least: Option<f64>| {
-        let budget = least.map_or(Budget::None, Budget::AtLeastTimesPeer);
-        report.row(what, "Gbit/s", ours, Some(peer), budget);
+    let [
+        manual,
+        direct,
+        balanced,
+        encrypted,
+        host,
+        published,
+        forwarded,
+    ] = samples.map(median);
+    let mut row = |what: &str, ours, peer, min_ratio: Option<f64>| {
+        let budget = min_ratio.map_or(Budget::None, Budget::AtLeastTimesPeer);
+        report.add_row(what, "Gbit/s", ours, Some(peer), budget);
     };
-    row("overlay, to a vxlan by hand", direct, by_hand, Some(0.9));
+    row("overlay, to a vxlan by hand", direct, manual, Some(0.9));
     row("virtual address, to direct", balanced, direct, Some(0.95));
     row("encrypted overlay, to a plain one", encrypted, direct, None);
-    row("published port, to the board's own", published, board, None);
+    row("published port, to the board's own", published, host, None);
     row(
         "published port of another node, to the same",
-        led,
-        board,
+        forwarded,
+        host,
         None,
     );
 }
 
-fn gigabits(way: &Way<'_>) -> f64 {
-    let (to, port) = (way.to.to_string(), way.port.to_string());
-    let words = ["iperf3", "-J", "-c", &to, "-p", &port, "-t", SECONDS];
-    let told = until("a measurement is made", || {
+fn measure_gbps(path: &TrafficPath<'_>) -> f64 {
+    let (address, port) = (path.address.to_string(), path.port.to_string());
+    let args = ["iperf3", "-J", "-c", &address, "-p", &port, "-t", SECONDS];
+    let output = until("a measurement is made", || {
         // Retry, because the server accepts one client at a time.
-        let ran = run(&mut way.client.command(&words));
-        (ran.code == 0).then_some(ran.out)
+        let result = run(&mut path.client.command(&args));
+        (result.code == 0).then_some(result.out)
     });
-    let told: Value = serde_json::from_str(&told).expect("iperf3 tells in JSON");
-    let bits = told["end"]["sum_received"]["bits_per_second"].as_f64();
-    bits.expect("iperf3 counts") / 1e9
+    let output: Value = serde_json::from_str(&output).expect("iperf3 prints JSON");
+    let bits = output["end"]["sum_received"]["bits_per_second"].as_f64();
+    bits.expect("iperf3 reports bits_per_second") / 1e9
 }
 
-fn names(report: &mut Report, cluster: &Cluster, client: &Task) {
-    let ask = |outstanding: &str| {
-        let questions = "server A\ntasks.server A\n";
+fn measure_dns(report: &mut Report, cluster: &Cluster, client: &Task) {
+    let run_dnsperf = |outstanding: &str| {
+        let queries = "server A\ntasks.server A\n";
         let flags = ["-l", SECONDS, "-q", outstanding];
-        let mut flood = client.flood(cluster, questions, &flags);
+        let mut flood = client.dnsperf(cluster, queries, &flags);
         run(&mut flood).ok().to_owned()
     };
-    let figure = |told: &str, name: &str| {
-        let line = told.lines().find_map(|line| line.trim().strip_prefix(name));
-        let figure = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
-        figure.unwrap_or_else(|| panic!("dnsperf tells no '{name}': {told}"))
+    let value = |output: &str, name: &str| {
+        let line = output
+            .lines()
+            .find_map(|line| line.trim().strip_prefix(name));
+        let value = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
+        value.unwrap_or_else(|| panic!("dnsperf output has no '{name}': {output}"))
     };
-    let (one, many) = (ask("1"), ask("100"));
-    let latency = figure(&one, "Average Latency (s):") * 1e3;
-    report.row(
+    let (one, many) = (run_dnsperf("1"), run_dnsperf("100"));
+    let latency = value(&one, "Average Latency (s):") * 1e3;
+    report.add_row(
         "a name's answer, one at a time",
         "ms",
         latency,
@@ -183,8 +206,8 @@ fn names(report: &mut Report, cluster: &Cluster, client: &Task) {
         Budget::None,
     );
     // This is one container's share of the single core that serves all containers.
-    let rate = figure(&many, "Queries per second:");
-    report.row(
+    let rate = value(&many, "Queries per second:");
+    report.add_row(
         "names answered to one container",
         "a second",
         rate,
@@ -195,15 +218,15 @@ fn names(report: &mut Report, cluster: &Cluster, client: &Task) {
 
 /// Takes the timings from the agent's own tests, because this machine cannot run a thousand
 /// containers.
-fn endpoints(report: &mut Report) {
+fn measure_endpoints(report: &mut Report) {
     let mut command = Command::new("cargo");
-    let words = ["test", "--locked", "-p", "skep", "--", "--nocapture"];
+    let args = ["test", "--locked", "-p", "skep", "--", "--nocapture"];
     command
         .current_dir(root())
-        .args(words)
+        .args(args)
         .arg("endpoints_are_programmed");
-    let told = run_for(COMPILING, &mut command);
-    for (what, sign) in [
+    let output = run_with_timeout(TEST_TIMEOUT, &mut command);
+    for (what, marker) in [
         (
             "3,000 endpoints on an overlay, unoptimised",
             "3000 endpoints: ",
@@ -213,15 +236,17 @@ fn endpoints(report: &mut Report) {
             "first: 1,000 endpoints in 10 containers after ",
         ),
     ] {
-        let all = format!("{}\n{}", told.out, told.err);
-        let figure = all.split_once(sign).and_then(|(_, rest)| duration(rest));
-        let figure = figure.unwrap_or_else(|| panic!("no '{sign}': {told}"));
-        report.time(what, figure, None, Budget::AtMost(1000.0));
+        let all = format!("{}\n{}", output.out, output.err);
+        let value = all
+            .split_once(marker)
+            .and_then(|(_, rest)| parse_duration(rest));
+        let value = value.unwrap_or_else(|| panic!("no '{marker}': {output}"));
+        report.add_time(what, value, None, Budget::AtMost(1000.0));
     }
 }
 
 /// Parses a duration in Rust's debug format, such as `12.5ms`.
-fn duration(text: &str) -> Option<Duration> {
+fn parse_duration(text: &str) -> Option<Duration> {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.')?;
     let (number, unit) = text.split_at(end);
     let seconds = match unit {
@@ -235,7 +260,7 @@ fn duration(text: &str) -> Option<Duration> {
     ))
 }
 
-fn middle(mut figures: Vec<f64>) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    figures.get(figures.len() / 2).copied().unwrap_or_default()
+fn median(mut samples: Vec<f64>) -> f64 {
+    samples.sort_by(f64::total_cmp);
+    samples.get(samples.len() / 2).copied().unwrap_or_default()
 }

@@ -3,11 +3,11 @@
 
 use crate::report::{Budget, Report};
 use skep_control::model::{
-    Assignment, AssignmentId, Attempt, Cluster, Millis, Node, NodeDescription, NodeId,
-    ReplicatedService, Revision, Seen, Service, ServiceId, ServiceMode, ServiceSpec, TaskId,
-    TaskState, WallTime,
+    Assignment, AssignmentId, Attempt, Cluster, Millis, Node, NodeDescription, NodeId, Observed,
+    ReplicatedService, Revision, Service, ServiceId, ServiceMode, ServiceSpec, TaskId, TaskState,
+    WallTime,
 };
-use skep_control::plan::{Planner, Reach, Reaches, World};
+use skep_control::plan::{LivenessTracker, NodeLiveness, PlanInput, Planner};
 use skep_control::random::Random;
 use skep_control::state::{Change, State};
 use std::collections::BTreeMap;
@@ -20,20 +20,23 @@ const REPLICAS: u64 = 1_000;
 
 pub(crate) fn measure(report: &mut Report) {
     let before_mb = resident_mb();
-    let mut leader = Leader::begin();
+    let mut leader = Leader::new();
     for number in 0..SERVICES {
-        leader.create(&format!("s{number}"), REPLICAS);
+        leader.create_service(&format!("s{number}"), REPLICAS);
     }
-    let scheduling = timed(|| leader.settle());
-    let bound = leader.state.assignments().filter(|of| of.node.is_some());
+    let scheduling = cpu_time_of(|| leader.settle());
+    let bound = leader
+        .state
+        .assignments()
+        .filter(|item| item.node.is_some());
     assert_eq!(bound.count() as u64, SERVICES as u64 * REPLICAS);
     let what = "100,000 tasks on 5,000 nodes: planned and applied, CPU";
-    report.time(what, scheduling, None, Budget::AtMost(2_000.0));
+    report.add_time(what, scheduling, None, Budget::AtMost(2_000.0));
 
-    leader.obey();
+    leader.run_all();
     leader.settle();
     let memory = resident_mb() - before_mb;
-    report.row(
+    report.add_row(
         "tables, sight and planner of it",
         "MB",
         memory,
@@ -41,70 +44,72 @@ pub(crate) fn measure(report: &mut Report) {
         Budget::AtMost(200.0),
     );
 
-    let idle = timed(|| leader.settle());
-    report.time(
+    let idle = cpu_time_of(|| leader.settle());
+    report.add_time(
         "a pass when nothing happened, CPU",
         idle,
         None,
         Budget::None,
     );
-    leader.create("one", 1);
-    let one = timed(|| leader.settle());
-    report.time("one more task among them, CPU", one, None, Budget::None);
-    let own: Vec<Assignment> = leader.state.assignments_on(&node(1)).cloned().collect();
-    let news = timed(|| {
+    leader.create_service("one", 1);
+    let one = cpu_time_of(|| leader.settle());
+    report.add_time("one more task among them, CPU", one, None, Budget::None);
+    let own: Vec<Assignment> = leader.state.assignments_on(&node_id(1)).cloned().collect();
+    let report_time = cpu_time_of(|| {
         for assignment in &own {
-            leader.see(assignment);
+            leader.report_running(assignment);
         }
         leader.now = leader.now.plus(10_000);
         leader.settle();
     });
-    report.time("a node's report, CPU", news, None, Budget::None);
-    let lost = timed(|| {
-        leader.reaches.note(leader.now, &node(1), Reach::Down);
+    report.add_time("a node's report, CPU", report_time, None, Budget::None);
+    let lost = cpu_time_of(|| {
+        leader
+            .reachability
+            .note(leader.now, &node_id(1), NodeLiveness::Down);
         leader.settle();
     });
-    let first = node(1);
+    let first = node_id(1);
     let left = leader.state.assignments_on(&first);
-    assert_eq!(left.filter(|of| of.is_live()).count(), 0);
-    report.time(
+    assert_eq!(left.filter(|item| item.is_live()).count(), 0);
+    report.add_time(
         "a node lost, its tasks elsewhere, CPU",
         lost,
         None,
         Budget::None,
     );
     leader.planner = Planner::default();
-    let whole = timed(|| leader.settle());
-    report.time(
+    let full_pass = cpu_time_of(|| leader.settle());
+    report.add_time(
         "a pass of a new leader over all, CPU",
-        whole,
+        full_pass,
         None,
         Budget::None,
     );
 }
 
-fn node(number: usize) -> NodeId {
+fn node_id(number: usize) -> NodeId {
     NodeId(format!("{number:0>25}"))
 }
 
 /// The leader's state and planner.
 struct Leader {
     state: State,
-    seen: BTreeMap<AssignmentId, Seen>,
-    reaches: Reaches,
-    described: BTreeMap<NodeId, NodeDescription>,
+    observed: BTreeMap<AssignmentId, Observed>,
+    reachability: LivenessTracker,
+    descriptions: BTreeMap<NodeId, NodeDescription>,
     planner: Planner,
     random: Random,
     now: Millis,
 }
 
 impl Leader {
-    fn begin() -> Self {
+    fn new() -> Self {
         let mut leader = Self {
             state: State::default(),
-            seen: BTreeMap::new(),
-            reaches: Reaches::default(),
-            described: BTreeMap::new(),
+            observed: BTreeMap::new(),
+            reachability: LivenessTracker::default(),
+            descriptions: BTreeMap::new(),
             planner: Planner::default(),
             random: Random::new([1; 32]),
             now: Millis(1),
@@ -112,15 +117,17 @@ impl Leader {
         let mut changes = vec![Change::PutCluster(Box::<Cluster>::default())];
         for number in 1..=NODES {
             let mut row = Node {
-                id: node(number),
+                id: node_id(number),
                 ..Node::default()
             };
             row.description.hostname = format!("board{number}");
             row.description.resources.nano_cpus = 4_000_000_000;
             leader
-                .described
+                .descriptions
                 .insert(row.id.clone(), row.description.clone());
-            leader.reaches.note(leader.now, &row.id, Reach::Up);
+            leader
+                .reachability
+                .note(leader.now, &row.id, NodeLiveness::Up);
             changes.push(Change::PutNode(Box::new(row)));
         }
         leader.apply(changes);
@@ -135,7 +142,7 @@ impl Leader {
         self.state.apply(index, WallTime(1), changes);
     }
 
-    fn create(&mut self, name: &str, replicas: u64) {
+    fn create_service(&mut self, name: &str, replicas: u64) {
         let mut spec = ServiceSpec {
             name: name.into(),
             mode: ServiceMode {
@@ -170,13 +177,13 @@ impl Leader {
     /// the clock.
     fn settle(&mut self) {
         loop {
-            let leader = node(1);
-            let world = World {
+            let leader = node_id(1);
+            let world = PlanInput {
                 state: &self.state,
-                seen: &self.seen,
+                seen: &self.observed,
                 usage: &BTreeMap::new(),
-                reaches: &self.reaches,
-                described: &self.described,
+                reaches: &self.reachability,
+                described: &self.descriptions,
                 leader: &leader,
                 now: self.now,
                 wall: WallTime(1),
@@ -192,14 +199,14 @@ impl Leader {
     }
 
     /// Reports every assignment as running.
-    fn obey(&mut self) {
+    fn run_all(&mut self) {
         let all: Vec<Assignment> = self.state.assignments().cloned().collect();
         for assignment in &all {
-            self.see(assignment);
+            self.report_running(assignment);
         }
     }
 
-    fn see(&mut self, assignment: &Assignment) {
+    fn report_running(&mut self, assignment: &Assignment) {
         let mut attempt = Attempt {
             task: TaskId::of(&assignment.id, 1),
             number: 1,
@@ -208,24 +215,24 @@ impl Leader {
         };
         attempt.status.state = TaskState::Running;
         attempt.status.message = "started".into();
-        let seen = Seen {
+        let observed = Observed {
             attempts: vec![attempt],
-            ..Seen::default()
+            ..Observed::default()
         };
         self.planner.saw(&self.state, &assignment.id);
-        self.seen.insert(assignment.id.clone(), seen);
+        self.observed.insert(assignment.id.clone(), observed);
     }
 }
 
-/// Returns the CPU time that `what` uses, which other load on the machine does not affect.
-pub(crate) fn timed(what: impl FnOnce()) -> Duration {
-    let before = busy();
-    what();
-    busy().saturating_sub(before)
+/// Returns the CPU time that `work` uses, which other load on the machine does not affect.
+pub(crate) fn cpu_time_of(work: impl FnOnce()) -> Duration {
+    let before = thread_cpu_time();
+    work();
+    thread_cpu_time().saturating_sub(before)
 }
 
 /// Returns this thread's CPU time so far.
-fn busy() -> Duration {
+fn thread_cpu_time() -> Duration {
     let stat = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let nanos = stat.split(' ').next().and_then(|word| word.parse().ok());
     Duration::from_nanos(nanos.unwrap_or(0))

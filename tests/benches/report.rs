@@ -14,7 +14,7 @@ pub(crate) enum Budget {
     /// An upper limit in the result's own unit.
     AtMost(f64),
     /// An upper limit as a multiple of the peer's result.
-    TimesPeer(f64),
+    AtMostTimesPeer(f64),
     /// A lower limit as a multiple of the peer's result.
     AtLeastTimesPeer(f64),
     /// No limit. The result is only for comparison.
@@ -23,9 +23,9 @@ pub(crate) enum Budget {
 
 impl Report {
     /// Adds a result in `unit`, with the peer's result if there is one.
-    pub(crate) fn row(
+    pub(crate) fn add_row(
         &mut self,
-        what: &str,
+        label: &str,
         unit: &str,
         ours: f64,
         peer: Option<f64>,
@@ -33,22 +33,22 @@ impl Report {
     ) {
         let ratio = peer.filter(|peer| *peer > 0.0).map(|peer| ours / peer);
         let limit = match budget {
-            Budget::AtMost(most) => Some(most),
-            Budget::TimesPeer(times) | Budget::AtLeastTimesPeer(times) => {
+            Budget::AtMost(max) => Some(max),
+            Budget::AtMostTimesPeer(times) | Budget::AtLeastTimesPeer(times) => {
                 peer.map(|peer| peer * times)
             }
             Budget::None => None,
         };
-        let is_least = matches!(budget, Budget::AtLeastTimesPeer(_));
+        let is_lower_bound = matches!(budget, Budget::AtLeastTimesPeer(_));
         let row = [
-            what.to_owned(),
+            label.to_owned(),
             format!("{ours:.2} {unit}"),
             peer.map_or_else(String::new, |peer| format!("{peer:.2} {unit}")),
             ratio.map_or_else(String::new, |ratio| format!("{ratio:.3}")),
             limit.map_or_else(String::new, |limit| format!("{limit:.2} {unit}")),
             match limit {
-                Some(limit) if is_least && ours >= limit => "holds".to_owned(),
-                Some(limit) if is_least => format!("under by {:.2} x", limit / ours),
+                Some(limit) if is_lower_bound && ours >= limit => "holds".to_owned(),
+                Some(limit) if is_lower_bound => format!("under by {:.2} x", limit / ours),
                 Some(limit) if ours <= limit => "holds".to_owned(),
                 Some(limit) if limit > 0.0 => format!("over by {:.2} x", ours / limit),
                 Some(_) => "over".to_owned(),
@@ -60,15 +60,15 @@ impl Report {
     }
 
     /// Adds a duration, in milliseconds.
-    pub(crate) fn time(
+    pub(crate) fn add_time(
         &mut self,
-        what: &str,
+        label: &str,
         ours: Duration,
         peer: Option<Duration>,
         budget: Budget,
     ) {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
-        self.row(what, "ms", ms(ours), peer.map(ms), budget);
+        self.add_row(label, "ms", ms(ours), peer.map(ms), budget);
     }
 
     /// Prints the table.

@@ -1,9 +1,9 @@
 //! Benchmarks the complete engine with 5,000 nodes and 100,000 tasks: one leader, and simulated
 //! nodes that run their assignments immediately and report them.
 
-use crate::plan::{resident_mb, timed};
+use crate::plan::{cpu_time_of, resident_mb};
 use crate::report::{Budget, Report};
-use skep_tests::Crowd;
+use skep_tests::FakeCluster;
 
 const NODES: usize = 5_000;
 const SERVICES: usize = 100;
@@ -13,57 +13,57 @@ const STEPS: u32 = 200;
 
 pub(crate) fn measure(report: &mut Report) {
     let before_mb = resident_mb();
-    let mut crowd = Crowd::new();
-    let joins = timed(|| crowd.join(NODES)) / NODES as u32;
-    report.time(
+    let mut crowd = FakeCluster::new();
+    let joins = cpu_time_of(|| crowd.join(NODES)) / NODES as u32;
+    report.add_time(
         "engine: a node joins among 5,000, CPU",
         joins,
         None,
         Budget::None,
     );
-    crowd.rest(20_000);
-    let placing = timed(|| {
+    crowd.advance(20_000);
+    let placing = cpu_time_of(|| {
         for number in 0..SERVICES {
-            crowd.serve(&format!("s{number}"), REPLICAS);
+            crowd.create_service(&format!("s{number}"), REPLICAS);
         }
-        crowd.rest(20_000);
+        crowd.advance(20_000);
     });
-    assert_eq!(crowd.placed() as u64, SERVICES as u64 * REPLICAS);
+    assert_eq!(crowd.placed_count() as u64, SERVICES as u64 * REPLICAS);
     let what = "engine: 100,000 tasks proposed, agreed upon, told to 5,000 nodes, CPU";
-    report.time(what, placing, None, Budget::None);
+    report.add_time(what, placing, None, Budget::None);
     let mut reporters = 1;
-    let reports = timed(|| reporters = crowd.report_all().max(1));
+    let reports = cpu_time_of(|| reporters = crowd.report_all().max(1));
     let what = "engine: a node's report of its 20 new tasks, CPU";
-    report.time(what, reports / reporters as u32, None, Budget::None);
-    crowd.rest(20_000);
+    report.add_time(what, reports / reporters as u32, None, Budget::None);
+    crowd.advance(20_000);
     let memory = resident_mb() - before_mb;
     let what = "engine and crowd of it";
-    report.row(what, "MB", memory, None, Budget::AtMost(200.0));
-    let idle = timed(|| (0..STEPS).for_each(|_| crowd.idle())) / STEPS;
-    report.time(
+    report.add_row(what, "MB", memory, None, Budget::AtMost(200.0));
+    let idle = cpu_time_of(|| (0..STEPS).for_each(|_| crowd.idle_step())) / STEPS;
+    report.add_time(
         "engine: a step that nothing comes of, CPU",
         idle,
         None,
         Budget::None,
     );
-    let news = timed(|| {
+    let report_time = cpu_time_of(|| {
         for number in 1..=STEPS as usize {
-            crowd.report_news(number);
+            crowd.report_delta(number);
         }
     });
-    report.time(
+    report.add_time(
         "engine: a node's report of one task, CPU",
-        news / STEPS,
+        report_time / STEPS,
         None,
         Budget::None,
     );
-    let lost = timed(|| {
-        crowd.lose(9);
-        crowd.rest(20_000);
+    let lost = cpu_time_of(|| {
+        crowd.disconnect(9);
+        crowd.advance(20_000);
         crowd.report_all();
-        crowd.rest(20_000);
+        crowd.advance(20_000);
     });
-    report.time(
+    report.add_time(
         "engine: a node lost, its tasks elsewhere, CPU",
         lost,
         None,

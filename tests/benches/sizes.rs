@@ -4,7 +4,7 @@ use crate::report::{Budget, Report};
 use std::fs;
 
 /// The equivalent binaries of Debian's Docker packages.
-const PEER: [&str; 5] = [
+const DOCKER_BINARIES: [&str; 5] = [
     "/usr/sbin/dockerd",
     "/usr/bin/containerd",
     "/usr/bin/containerd-shim-runc-v2",
@@ -15,7 +15,7 @@ const PEER: [&str; 5] = [
 pub(crate) fn measure(report: &mut Report) {
     let mb =
         |path: &std::path::Path| fs::metadata(path).map_or(0.0, |meta| meta.len() as f64 / 1e6);
-    let peer: f64 = PEER.iter().map(|path| mb(path.as_ref())).sum();
+    let peer: f64 = DOCKER_BINARIES.iter().map(|path| mb(path.as_ref())).sum();
     for target in ["aarch64", "armv7", "x86_64"] {
         let path = skep_tests::target().join(format!("dist/skep-{target}"));
         if !path.exists() {
@@ -27,7 +27,7 @@ pub(crate) fn measure(report: &mut Report) {
         } else {
             Budget::None
         };
-        report.row(
+        report.add_row(
             &format!("static binary, {target}"),
             "MB",
             mb(&path),

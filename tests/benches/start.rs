@@ -13,10 +13,10 @@
 //! crun's 12 ms include only one cgroup without controllers, and no container record, log or
 //! monitoring process.
 
-use crate::api::Api;
+use crate::api::ApiClient;
 use crate::report::{Budget, Report, median};
 use serde_json::json;
-use skep_tests::{Board, Lan, run};
+use skep_tests::{Lan, Node, run};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -28,50 +28,50 @@ const BATCH: u32 = 10;
 const ROUNDS: usize = 7;
 
 pub(crate) fn measure(report: &mut Report) {
-    let mut board = Board::prepare(&Arc::new(Lan::new()), "bench");
+    let mut node = Node::prepare(&Arc::new(Lan::new()), "bench");
     // On a real node the run directory is a tmpfs, as is the peers' /run.
     run(Command::new("mount")
         .args(["-t", "tmpfs", "none"])
-        .arg(board.run_dir()))
+        .arg(node.run_dir()))
     .ok();
-    board.start_agent();
-    board.load("busybox");
-    let bundle = bundle(&board);
-    let api = Api::at(board.socket());
-    let (mut running, mut whole, mut crun, mut runc) = (vec![], vec![], vec![], vec![]);
+    node.start_agent();
+    node.load("busybox");
+    let bundle = create_oci_bundle(&node);
+    let api = ApiClient::new(node.socket());
+    let (mut running, mut exited, mut crun, mut runc) = (vec![], vec![], vec![], vec![]);
     for round in 0..ROUNDS {
-        let (to_running, to_end) = ours(&api, round);
+        let (to_running, to_end) = time_skep(&api, round);
         running.push(to_running);
-        whole.push(to_end);
+        exited.push(to_end);
         let cgroups = "crun --cgroup-manager=cgroupfs run -f crun.json";
-        crun.push(theirs(&bundle, "crun", cgroups));
-        runc.push(theirs(&bundle, "runc", "runc run"));
+        crun.push(time_runtime(&bundle, "crun", cgroups));
+        runc.push(time_runtime(&bundle, "runc", "runc run"));
     }
     let (crun, runc) = (median(crun), median(runc));
     let running = median(running);
-    report.time(
+    report.add_time(
         "create -> running, no network, to crun run",
         running,
         Some(crun),
-        Budget::TimesPeer(1.5),
+        Budget::AtMostTimesPeer(1.5),
     );
-    report.time(
+    report.add_time(
         "create -> running, no network, to runc run",
         running,
         Some(runc),
         Budget::None,
     );
-    report.time(
+    report.add_time(
         "create -> exit seen, no network, to runc run",
-        median(whole),
+        median(exited),
         Some(runc),
         Budget::None,
     );
 }
 
 /// Returns the mean times until a container runs and until its exit is reported.
-fn ours(api: &Api, round: usize) -> (Duration, Duration) {
-    let (mut running, mut whole) = (Duration::ZERO, Duration::ZERO);
+fn time_skep(api: &ApiClient, round: usize) -> (Duration, Duration) {
+    let (mut running, mut exited) = (Duration::ZERO, Duration::ZERO);
     for number in 0..BATCH {
         let name = format!("b{round}-{number}");
         let body =
@@ -85,17 +85,17 @@ fn ours(api: &Api, round: usize) -> (Duration, Duration) {
         api.call("POST", &format!("/v1.41/containers/{name}/start"), None);
         running += start.elapsed();
         api.call("POST", &format!("/v1.41/containers/{name}/wait"), None);
-        whole += start.elapsed();
+        exited += start.elapsed();
         api.call("DELETE", &format!("/v1.41/containers/{name}"), None);
     }
-    (running / BATCH, whole / BATCH)
+    (running / BATCH, exited / BATCH)
 }
 
 /// Returns the mean time of `RUNTIME run` for the same command. crun 1.8 rejects the hybrid cgroup
 /// layout, so it runs with only cgroup v2 mounted. This favours crun: it creates one cgroup without
 /// controllers, while skep and runc create one in each of about ten hierarchies and configure
 /// limits and devices.
-fn theirs(bundle: &Path, runtime: &str, command: &str) -> Duration {
+fn time_runtime(bundle: &Path, runtime: &str, command: &str) -> Duration {
     let mount = if runtime == "crun" {
         "mount -t cgroup2 none /sys/fs/cgroup && "
     } else {
@@ -105,25 +105,24 @@ fn theirs(bundle: &Path, runtime: &str, command: &str) -> Duration {
         "{mount}cd {} && s=$(date +%s%N); for i in $(seq {BATCH}); do {command} b$i || exit 1; done; e=$(date +%s%N); echo $((e-s))",
         bundle.display()
     );
-    let ran = run(Command::new("unshare").args(["-m", "sh", "-c", &line]));
-    let nanos: u64 = ran
+    let output = run(Command::new("unshare").args(["-m", "sh", "-c", &line]));
+    let nanos: u64 = output
         .ok()
         .parse()
-        .unwrap_or_else(|_| panic!("no time: {ran}"));
+        .unwrap_or_else(|_| panic!("no time: {output}"));
     Duration::from_nanos(nanos) / BATCH
 }
 
 /// Creates an OCI bundle with the sample image's files and runc's default settings.
-fn bundle(board: &Board) -> PathBuf {
-    let bundle = board.folder().join("bundle");
+fn create_oci_bundle(node: &Node) -> PathBuf {
+    let bundle = node.dir().join("bundle");
     let rootfs = bundle.join("rootfs");
     std::fs::create_dir_all(&rootfs).expect("a bundle");
-    board.docker(&["create", "--name", "files", "busybox"]).ok();
+    node.docker(&["create", "--name", "files", "busybox"]).ok();
     let tar = bundle.join("files.tar");
-    board
-        .docker(&["export", "-o", &tar.to_string_lossy(), "files"])
+    node.docker(&["export", "-o", &tar.to_string_lossy(), "files"])
         .ok();
-    board.docker(&["rm", "files"]).ok();
+    node.docker(&["rm", "files"]).ok();
     run(Command::new("tar")
         .arg("-xf")
         .arg(&tar)

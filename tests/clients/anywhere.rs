@@ -2,15 +2,15 @@
 //! a task that runs on another node.
 
 use serde_json::json;
-use skep_tests::{Board, Client, Cluster, Ran, until};
+use skep_tests::{Client, Cluster, CmdOutput, Node, until};
 
 /// Script that writes one line each to stdout and stderr, and another on each SIGUSR1.
-const TALKER: &str = "echo out-$HOSTNAME; echo err-$HOSTNAME >&2; \
+const LOGGING_SCRIPT: &str = "echo out-$HOSTNAME; echo err-$HOSTNAME >&2; \
      trap 'echo told' USR1; trap exit TERM; while :; do sleep 0.1; done";
 
 /// Starts a manager (0) and a worker (1) with one task each.
-fn cluster() -> Cluster {
-    let cluster = Cluster::of(1, 1);
+fn start_cluster() -> Cluster {
+    let cluster = Cluster::start(1, 1);
     cluster.load("busybox");
     let create = [
         "service",
@@ -25,11 +25,11 @@ fn cluster() -> Cluster {
         "busybox:latest",
         "sh",
         "-c",
-        TALKER,
+        LOGGING_SCRIPT,
     ];
     // Send the request to the worker.
     cluster[1].docker(&create).ok();
-    assert_eq!(cluster.settled(1, "talk", 2, &[]), [0, 1]);
+    assert_eq!(cluster.wait_for_tasks(1, "talk", 2, &[]), [0, 1]);
     cluster
 }
 
@@ -51,12 +51,12 @@ fn task_on(cluster: &Cluster, number: usize) -> String {
 
 #[test]
 fn a_worker_serves_swarm_api_requests() {
-    let cluster = cluster();
-    let (one, two) = (&cluster[0], &cluster[1]);
-    let told = |board: &Board, words: &[&str]| board.docker(words).ok().to_owned();
+    let cluster = start_cluster();
+    let (manager, worker) = (&cluster[0], &cluster[1]);
+    let output = |node: &Node, args: &[&str]| node.docker(args).ok().to_owned();
     let info = ["info", "--format", "{{.Swarm.ControlAvailable}}"];
-    assert_eq!(told(two, &info), "false");
-    for words in [
+    assert_eq!(output(worker, &info), "false");
+    for args in [
         &["service", "inspect", "talk"][..],
         &["node", "inspect", "n0", "n1"],
         &["service", "ls"],
@@ -68,43 +68,47 @@ fn a_worker_serves_swarm_api_requests() {
             "{{.Hostname}} {{.Status}} {{.ManagerStatus}}",
         ],
     ] {
-        assert_eq!(told(one, words), told(two, words), "{words:?}");
+        assert_eq!(output(manager, args), output(worker, args), "{args:?}");
     }
-    two.docker(&["service", "inspect", "none"])
-        .refuses("no such service: none");
-    two.docker(&["service", "create", "--name", "talk", "busybox"])
-        .refuses("name conflicts with an existing object");
+    worker
+        .docker(&["service", "inspect", "none"])
+        .fails_with("no such service: none");
+    worker
+        .docker(&["service", "create", "--name", "talk", "busybox"])
+        .fails_with("name conflicts with an existing object");
 
-    let version = two.api("GET", "/services/talk", None).json["Version"]["Index"].clone();
+    let version = worker.api("GET", "/services/talk", None).json["Version"]["Index"].clone();
     let stale = format!(
         "/services/talk/update?version={}",
         version.as_u64().expect("a number") - 1
     );
-    let refused = two.api("POST", &stale, Some(&json!({"Name": "talk"})));
+    let reply = worker.api("POST", &stale, Some(&json!({"Name": "talk"})));
     assert_eq!(
-        (refused.status, refused.json["message"].as_str()),
+        (reply.status, reply.json["message"].as_str()),
         (500, Some("update out of sequence"))
     );
 
-    two.docker(&["node", "update", "--label-add", "disk=ssd", "n1"])
+    worker
+        .docker(&["node", "update", "--label-add", "disk=ssd", "n1"])
         .ok();
     let label = ["node", "inspect", "n1", "--format", "{{.Spec.Labels.disk}}"];
-    assert_eq!(told(one, &label), "ssd");
-    networks_are_both_kinds(one, two);
+    assert_eq!(output(manager, &label), "ssd");
+    check_network_scopes(manager, worker);
 
-    two.docker(&["service", "rm", "talk"]).ok();
-    assert_eq!(told(one, &["service", "ls", "-q"]), "");
+    worker.docker(&["service", "rm", "talk"]).ok();
+    assert_eq!(output(manager, &["service", "ls", "-q"]), "");
 }
 
 /// Checks that a worker lists both its local networks and the swarm's.
-fn networks_are_both_kinds(one: &Board, two: &Board) {
-    two.docker(&["network", "create", "-d", "overlay", "wide"])
+fn check_network_scopes(manager: &Node, worker: &Node) {
+    worker
+        .docker(&["network", "create", "-d", "overlay", "wide"])
         .ok();
-    two.docker(&["network", "create", "near"]).ok();
+    worker.docker(&["network", "create", "near"]).ok();
     let list = ["network", "ls", "--format", "{{.Name}} {{.Scope}}"];
-    let names = two.docker(&list);
-    for wanted in ["wide swarm", "near local", "bridge local"] {
-        assert!(names.lines().contains(&wanted), "{names}");
+    let names = worker.docker(&list);
+    for expected in ["wide swarm", "near local", "bridge local"] {
+        assert!(names.lines().contains(&expected), "{names}");
     }
     let id = [
         "network",
@@ -113,38 +117,40 @@ fn networks_are_both_kinds(one: &Board, two: &Board) {
         "--format",
         "{{.Id}} {{.Created}}",
     ];
-    assert_eq!(one.docker(&id).ok(), two.docker(&id).ok());
-    one.docker(&["network", "inspect", "near"])
-        .refuses("not found");
-    two.docker(&["network", "rm", "wide", "near"]).ok();
-    one.docker(&["network", "inspect", "wide"])
-        .refuses("not found");
+    assert_eq!(manager.docker(&id).ok(), worker.docker(&id).ok());
+    manager
+        .docker(&["network", "inspect", "near"])
+        .fails_with("not found");
+    worker.docker(&["network", "rm", "wide", "near"]).ok();
+    manager
+        .docker(&["network", "inspect", "wide"])
+        .fails_with("not found");
 }
 
 #[test]
 fn container_commands_work_on_a_task_of_another_node() {
-    let cluster = cluster();
-    for (here, there) in [(0, 1), (1, 0)] {
+    let cluster = start_cluster();
+    for (local, remote) in [(0, 1), (1, 0)] {
         for client in Client::BOTH {
-            reached(&cluster, here, there, client);
+            check_remote_container(&cluster, local, remote, client);
         }
     }
     let name = task_on(&cluster, 1);
     for client in Client::BOTH {
-        is_attached_to(&cluster[0], client, &name);
+        check_attach(&cluster[0], client, &name);
     }
 }
 
-fn reached(cluster: &Cluster, here: usize, there: usize, client: Client) {
-    let board = &cluster[here];
-    let ask = |words: &[&str]| board.client(client, words);
-    let name = task_on(cluster, there);
+fn check_remote_container(cluster: &Cluster, local: usize, remote: usize, client: Client) {
+    let node = &cluster[local];
+    let run = |args: &[&str]| node.client(client, args);
+    let name = task_on(cluster, remote);
     let name = name.as_str();
-    let container = ask(&["inspect", "--format", "{{.Id}} {{.Name}}", name]);
+    let container = run(&["inspect", "--format", "{{.Id}} {{.Name}}", name]);
     let (id, full) = container.ok().split_once(' ').expect("two words");
     let task = full.rsplit('.').next().expect("a task id");
     for other in [id, &id[..12], full, task] {
-        let found = ask(&[
+        let found = run(&[
             "inspect",
             "--type",
             "container",
@@ -155,19 +161,19 @@ fn reached(cluster: &Cluster, here: usize, there: usize, client: Client) {
         assert_eq!(found.ok(), id, "by {other}");
     }
     let host = &id[..12];
-    assert_eq!(ask(&["exec", name, "hostname"]).ok(), host);
-    let failed = ask(&["exec", name, "sh", "-c", "echo oh >&2; exit 7"]);
+    assert_eq!(run(&["exec", name, "hostname"]).ok(), host);
+    let failed = run(&["exec", name, "sh", "-c", "echo oh >&2; exit 7"]);
     assert_eq!((failed.code, failed.err.trim()), (7, "oh"), "{failed}");
     let echoed =
-        board.client_with_input(client, &["exec", "-i", name, "wc", "-c"], &[b'x'; 100_000]);
+        node.client_with_input(client, &["exec", "-i", name, "wc", "-c"], &[b'x'; 100_000]);
     assert_eq!(echoed.ok().trim(), "100000");
-    let logs = ask(&["logs", name]);
+    let logs = run(&["logs", name]);
     assert_eq!(
         (logs.out.trim(), logs.err.trim()),
         (&*format!("out-{host}"), &*format!("err-{host}")),
         "{logs}"
     );
-    assert!(ask(&["top", name]).ok().contains("sleep"));
+    assert!(run(&["top", name]).ok().contains("sleep"));
     let stats = [
         "stats",
         "--no-stream",
@@ -175,49 +181,49 @@ fn reached(cluster: &Cluster, here: usize, there: usize, client: Client) {
         "{{.ID}} {{.PIDs}}",
         name,
     ];
-    assert!(ask(&stats).ok().contains(&id[..12]));
-    files_come_and_go(board, client, name);
-    ask(&["exec", &format!("{name}.none"), "true"]).refuses("No such container");
+    assert!(run(&stats).ok().contains(&id[..12]));
+    check_copy(node, client, name);
+    run(&["exec", &format!("{name}.none"), "true"]).fails_with("No such container");
 }
 
-fn is_attached_to(board: &Board, client: Client, name: &str) {
+fn check_attach(node: &Node, client: Client, name: &str) {
     let attach = ["attach", "--no-stdin", "--sig-proxy=false", name];
-    let attached = board.beside(client, &attach);
-    until("what it says comes to who is attached", || {
-        board.client(client, &["kill", "-s", "USR1", name]).ok();
-        attached.said().contains("told").then_some(())
+    let attached = node.spawn_client(client, &attach);
+    until("the attached client receives the output", || {
+        node.client(client, &["kill", "-s", "USR1", name]).ok();
+        attached.output().contains("told").then_some(())
     });
 }
 
-fn files_come_and_go(board: &Board, client: Client, name: &str) {
-    let file = board.folder().join("sent");
+fn check_copy(node: &Node, client: Client, name: &str) {
+    let file = node.dir().join("sent");
     let content: Vec<u8> = (0..1_000_000_u32).flat_map(u32::to_le_bytes).collect();
     std::fs::write(&file, &content).expect("written");
-    let back = board.folder().join("back");
+    let back = node.dir().join("back");
     let (sent, got) = (file.display().to_string(), back.display().to_string());
-    let copy = |from: &str, to: &str| board.client(client, &["cp", from, to]);
+    let copy = |from: &str, to: &str| node.client(client, &["cp", from, to]);
     copy(&sent, &format!("{name}:/tmp/it")).ok();
     copy(&format!("{name}:/tmp/it"), &got).ok();
     assert!(
         std::fs::read(&back).expect("it came back") == content,
-        "byte by byte"
+        "the copied file differs"
     );
     std::fs::remove_file(back).expect("removed");
-    copy(&format!("{name}:/none"), &got).refuses("/none");
+    copy(&format!("{name}:/none"), &got).fails_with("/none");
 }
 
 #[test]
 fn service_logs_cover_all_nodes_and_name_unavailable_ones() {
-    let mut cluster = cluster();
+    let mut cluster = start_cluster();
     for from in [0, 1] {
         for client in Client::BOTH {
             let logs = cluster[from].client(client, &["service", "logs", "talk"]);
-            let said = sorted(&logs, |line| {
+            let streams = sorted_fields(&logs, |line| {
                 let (_, text) = line.split_once(" | ").expect("a label");
                 text.split_once('-').expect("a host").0
             });
-            assert_eq!(said, ["err", "err", "out", "out"], "{logs}");
-            let labels = sorted(&logs, |line| {
+            assert_eq!(streams, ["err", "err", "out", "out"], "{logs}");
+            let labels = sorted_fields(&logs, |line| {
                 let (label, _) = line.split_once(' ').expect("a label");
                 label.split_once('@').expect("a node").1
             });
@@ -227,23 +233,25 @@ fn service_logs_cover_all_nodes_and_name_unavailable_ones() {
             assert_eq!(raw.lines().len() + raw.err.lines().count(), 2, "{raw}");
         }
     }
-    let away = task_on(&cluster, 1);
+    let remote_task = task_on(&cluster, 1);
     let mut follow = cluster[0].client_command(Client::Docker);
     follow.args(["service", "logs", "-f", "--raw", "talk"]);
-    let out = std::fs::File::create(cluster[0].folder().join("followed")).expect("a file");
+    let out = std::fs::File::create(cluster[0].dir().join("followed")).expect("a file");
     let mut follow = follow
         .stdout(out)
         .stderr(std::process::Stdio::null())
         .spawn()
         .expect("docker runs");
     let followed = |cluster: &Cluster| {
-        std::fs::read_to_string(cluster[0].folder().join("followed")).expect("it is there")
+        std::fs::read_to_string(cluster[0].dir().join("followed")).expect("it is there")
     };
-    until("what was is told", || {
+    until("the earlier log lines arrive", || {
         (followed(&cluster).matches("out-").count() == 2).then_some(())
     });
-    cluster[0].docker(&["kill", "-s", "USR1", &away]).ok();
-    until("what is written elsewhere comes", || {
+    cluster[0]
+        .docker(&["kill", "-s", "USR1", &remote_task])
+        .ok();
+    until("new lines from the other node arrive", || {
         followed(&cluster).contains("told").then_some(())
     });
     follow.kill().expect("it ran");
@@ -256,30 +264,39 @@ fn service_logs_cover_all_nodes_and_name_unavailable_ones() {
         "incomplete log stream. some logs could not be retrieved for the following reasons: node {lost} is not available"
     );
     assert!(logs.err.contains(&missing), "{logs}");
-    assert!(logs.out.contains("out-"), "what there is, is shown: {logs}");
+    assert!(
+        logs.out.contains("out-"),
+        "available logs are shown: {logs}"
+    );
 }
 
-fn sorted<'a>(ran: &'a Ran, part: impl Fn(&'a str) -> &'a str) -> Vec<&'a str> {
-    let mut parts: Vec<&str> = ran.out.lines().chain(ran.err.lines()).map(part).collect();
+fn sorted_fields<'a>(output: &'a CmdOutput, part: impl Fn(&'a str) -> &'a str) -> Vec<&'a str> {
+    let mut parts: Vec<&str> = output
+        .out
+        .lines()
+        .chain(output.err.lines())
+        .map(part)
+        .collect();
     parts.sort_unstable();
     parts
 }
 
 #[test]
 fn swarm_events_are_visible_on_a_worker() {
-    let cluster = Cluster::of(1, 1);
-    let two = &cluster[1];
-    let since = two.run(&["date", "+%s"]).ok().to_owned();
-    two.docker(&["network", "create", "-d", "overlay", "wide"])
+    let cluster = Cluster::start(1, 1);
+    let worker = &cluster[1];
+    let since = worker.run(&["date", "+%s"]).ok().to_owned();
+    worker
+        .docker(&["network", "create", "-d", "overlay", "wide"])
         .ok();
-    two.docker(&["network", "create", "near"]).ok();
+    worker.docker(&["network", "create", "near"]).ok();
     let until = (since.parse::<u64>().expect("seconds") + 3).to_string();
     let format = "{{.Scope}} {{.Type}} {{.Action}} {{.Actor.Attributes.name}}";
     let events = [
         "events", "--since", &since, "--until", &until, "--format", format,
     ];
-    let told = two.docker(&events);
-    for wanted in ["swarm network create wide", "local network create near"] {
-        assert!(told.lines().contains(&wanted), "{told}");
+    let output = worker.docker(&events);
+    for expected in ["swarm network create wide", "local network create near"] {
+        assert!(output.lines().contains(&expected), "{output}");
     }
 }

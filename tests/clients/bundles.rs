@@ -1,7 +1,7 @@
 //! Tests bundles, which hold a stack and its images in one file: creation from archives, signing,
 //! rejection of invalid bundles, and deployment on a node without the images.
 
-use skep_tests::{Board, Lan, Peer, Ran, run, run_for, sample, until};
+use skep_tests::{CmdOutput, Dockerd, Lan, Node, run, run_with_timeout, sample, until};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -25,15 +25,15 @@ secrets: {password: {file: password}}
 configs: {page: {file: page}, keystore: {file: keystore}}
 "#;
 /// A minimal stack, sufficient for the rejection cases.
-const PLAIN: &str = "services: {idle: {image: busybox}}";
+const MINIMAL_STACK: &str = "services: {idle: {image: busybox}}";
 /// A minisign key pair generated only for this test.
-const SECRET: &str = "untrusted comment: minisign encrypted secret key\n\
+const SECRET_KEY: &str = "untrusted comment: minisign encrypted secret key\n\
     RWQAAEIyAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA1f43sQniOKIBCALWAtk55q+cDpjjBLcy38eoZcloywS+4LYSs+/PxTyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTrAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n";
-const PUBLIC: &str = "RWTV/jexCeI4ojyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTr";
+const PUBLIC_KEY: &str = "RWTV/jexCeI4ojyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTr";
 
 /// Script that builds images of one root file system with skopeo, umoci and buildah. Run it with
 /// `sh -c` and the busybox archive as `$0`.
-const OTHER_TOOLS: &str = r#"set -e
+const BUILD_IMAGES_SCRIPT: &str = r#"set -e
 skopeo copy -q "docker-archive:$0:busybox:latest" oci:skopeo:1
 umoci unpack --image skopeo:1 tree
 umoci init --layout umoci
@@ -49,46 +49,46 @@ build commit "$made" docker-archive:built.tar:built:1
 "#;
 
 /// Timeout for building the images, which takes about a dozen commands in sequence.
-const MAKING: Duration = Duration::from_secs(300);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Runs `script` in the `shop_web` container and returns its output if it succeeds.
-fn in_web(board: &Board, script: &str) -> Option<String> {
+fn exec_in_web(node: &Node, script: &str) -> Option<String> {
     let label = "label=com.docker.swarm.service.name=shop_web";
-    let id = board.skep(&["ps", "-q", "--filter", label]).out;
-    let ran = board.skep(&["exec", id.trim(), "sh", "-c", script]);
-    (ran.code == 0).then(|| ran.out.trim().to_owned())
+    let id = node.skep(&["ps", "-q", "--filter", label]).out;
+    let output = node.skep(&["exec", id.trim(), "sh", "-c", script]);
+    (output.code == 0).then(|| output.out.trim().to_owned())
 }
 
 /// Copies a bundle and flips one bit in a layer.
-fn tampered(bundle: &Path, to: &Path) {
+fn write_tampered(bundle: &Path, to: &Path) {
     let mut bytes = fs::read(bundle).expect("the bundle can be read");
-    let at = bytes.len() * 2 / 3;
-    bytes[at] ^= 1;
+    let offset = bytes.len() * 2 / 3;
+    bytes[offset] ^= 1;
     fs::write(to, bytes).expect("a file can be written");
 }
 
 #[test]
 fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
-    let mut board = Board::prepare(&Arc::new(Lan::new()), "bundles");
-    let folder = board.folder();
-    let stick = folder.join("stick");
-    board.flags(&[
+    let mut node = Node::prepare(&Arc::new(Lan::new()), "bundles");
+    let dir = node.dir();
+    let usb_dir = dir.join("stick");
+    node.set_flags(&[
         "--bundle-dir",
-        &stick.to_string_lossy(),
+        &usb_dir.to_string_lossy(),
         "--bundle-passphrase-file",
-        &folder.join("passphrase").to_string_lossy(),
+        &dir.join("passphrase").to_string_lossy(),
     ]);
-    board.start_agent();
-    board.docker(&["swarm", "init"]).ok();
-    let path = |name: &str| folder.join(name).to_string_lossy().into_owned();
+    node.start_agent();
+    node.docker(&["swarm", "init"]).ok();
+    let path = |name: &str| dir.join(name).to_string_lossy().into_owned();
     for (name, text) in [
         ("stack.yml", STACK),
-        ("plain.yml", PLAIN),
+        ("plain.yml", MINIMAL_STACK),
         ("variables", "LEVEL=7"),
         ("password", "s3"),
         ("page", "costs $5"),
         ("passphrase", "open sesame"),
-        ("key", SECRET),
+        ("key", SECRET_KEY),
     ] {
         fs::write(path(name), text).expect("a file can be written");
     }
@@ -100,11 +100,11 @@ fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
     let busybox = format!("{busybox}:busybox:latest");
     run(Command::new("skopeo").args(["copy", "-q", &busybox, &layout])).ok();
     let layout = format!("oci-layout:{}", path("layout"));
-    let create = |stack: &str, output: &str, more: &[&str]| -> Ran {
+    let create = |stack: &str, output: &str, more: &[&str]| -> CmdOutput {
         let (stack, output) = (path(stack), path(output));
-        let words = ["bundle", "create", &stack, "-o", &output, "--from"];
-        let words = [&words[..], &[&web, "--from", &layout], more].concat();
-        board.skep(&words)
+        let args = ["bundle", "create", &stack, "-o", &output, "--from"];
+        let args = [&args[..], &[&web, "--from", &layout], more].concat();
+        node.skep(&args)
     };
     let passphrase = path("passphrase");
     let with_secrets = ["--with-secrets", "--passphrase-file", &passphrase];
@@ -120,88 +120,85 @@ fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
     .ok();
     // skopeo can read the images in the bundle.
     let archive = format!("oci-archive:{}:web:1", path("shop.skep"));
-    let told = run(Command::new("skopeo").args(["inspect", &archive]));
-    assert!(told.ok().contains("sha256:"), "{told}");
+    let out = run(Command::new("skopeo").args(["inspect", &archive]));
+    assert!(out.ok().contains("sha256:"), "{out}");
     let archive = format!("oci-archive:{}:busybox:latest", path("unsigned.skep"));
-    let told = run(Command::new("skopeo").args(["inspect", "--raw", &archive]));
-    assert!(told.ok().contains("layer.v1.tar\""), "{told}");
-    let verified = board.skep(&["bundle", "verify", "--key", PUBLIC, &path("shop.skep")]);
+    let out = run(Command::new("skopeo").args(["inspect", "--raw", &archive]));
+    assert!(out.ok().contains("layer.v1.tar\""), "{out}");
+    let verified = node.skep(&["bundle", "verify", "--key", PUBLIC_KEY, &path("shop.skep")]);
     assert!(verified.ok().contains("signed by A238E209B137FED5"));
 
     // A rejected bundle leaves no images or services behind.
-    let update = ["swarm", "update", "--bundle-key", PUBLIC];
-    board.skep(&update).ok();
-    tampered(&folder.join("signed.skep"), &folder.join("tampered.skep"));
+    let update = ["swarm", "update", "--bundle-key", PUBLIC_KEY];
+    node.skep(&update).ok();
+    write_tampered(&dir.join("signed.skep"), &dir.join("tampered.skep"));
     let deploy = |name: &str| {
-        let words = ["bundle", "deploy", "--passphrase-file", &passphrase];
-        board.skep(&[&words[..], &[&path(name), "shop"]].concat())
+        let args = ["bundle", "deploy", "--passphrase-file", &passphrase];
+        node.skep(&[&args[..], &[&path(name), "shop"]].concat())
     };
-    deploy("unsigned.skep").refuses("the bundle is not signed");
-    deploy("tampered.skep").refuses("its content has the digest");
-    assert_eq!(board.skep(&["images", "-q"]).ok(), "");
-    assert_eq!(board.skep(&["service", "ls", "-q"]).ok(), "");
+    deploy("unsigned.skep").fails_with("the bundle is not signed");
+    deploy("tampered.skep").fails_with("its content has the digest");
+    assert_eq!(node.skep(&["images", "-q"]).ok(), "");
+    assert_eq!(node.skep(&["service", "ls", "-q"]).ok(), "");
 
-    let made = deploy("shop.skep");
-    assert!(made.ok().contains("Loaded image: web:1"), "{made}");
-    until("the page is there", || {
-        board.visit(8000).out.contains("web 1").then_some(())
+    let deployed = deploy("shop.skep");
+    assert!(deployed.ok().contains("Loaded image: web:1"), "{deployed}");
+    until("the page is served", || {
+        node.http_get(8000).out.contains("web 1").then_some(())
     });
-    let told = until("the container tells", || {
-        in_web(
-            &board,
+    let out = until("exec in the container succeeds", || {
+        exec_in_web(
+            &node,
             "echo $(cat /etc/page) $(cat /run/secrets/password) $LEVEL $PRICE",
         )
     });
-    assert_eq!(told, "costs $5 s3 7 5$");
-    let told = in_web(&board, "od -An -tx1 /keystore");
-    assert_eq!(told.as_deref(), Some("fe ed 00 24"));
+    assert_eq!(out, "costs $5 s3 7 5$");
+    let out = exec_in_web(&node, "od -An -tx1 /keystore");
+    assert_eq!(out.as_deref(), Some("fe ed 00 24"));
 
     // Images that the node has are not sent again, and a bundle created from them has the same
     // image IDs.
     let again = deploy("shop.skep");
     assert!(again.ok().contains("Updating service shop_web"), "{again}");
-    let (stack, whole) = (path("stack.yml"), path("whole.skep"));
-    board.skep(&["bundle", "create", &stack, "-o", &whole]).ok();
+    let (stack, full) = (path("stack.yml"), path("whole.skep"));
+    node.skep(&["bundle", "create", &stack, "-o", &full]).ok();
     let ids = |bundle: &str| {
-        let words = [
+        let args = [
             "bundle",
             "inspect",
             "-f",
             "{{range .Images}}{{.Id}} {{end}}",
         ];
-        board
-            .skep(&[&words[..], &[bundle]].concat())
-            .ok()
-            .to_owned()
+        node.skep(&[&args[..], &[bundle]].concat()).ok().to_owned()
     };
-    assert_eq!(ids(&whole), ids(&path("shop.skep")));
+    assert_eq!(ids(&full), ids(&path("shop.skep")));
     // Secrets are included only on request, and never in plain text.
     let secrets = |bundle: &str| {
         let format = "{{.HasSecrets}} {{.Stack}}";
-        let told = board.skep(&["bundle", "inspect", "-f", format, bundle]);
-        assert!(!told.ok().contains("s3"), "{told}");
-        told.ok().starts_with("true")
+        let out = node.skep(&["bundle", "inspect", "-f", format, bundle]);
+        assert!(!out.ok().contains("s3"), "{out}");
+        out.ok().starts_with("true")
     };
-    assert!(secrets(&path("shop.skep")) && !secrets(&whole));
+    assert!(secrets(&path("shop.skep")) && !secrets(&full));
     let (old, next) = (path("shop.skep"), path("next.skep"));
-    let words = ["bundle", "create", &stack, "-o", &next, "--base", &old];
-    board.skep(&words).ok();
+    let args = ["bundle", "create", &stack, "-o", &next, "--base", &old];
+    node.skep(&args).ok();
     let size = fs::metadata(&next).expect("it was made").len();
     assert!(size < 100_000, "{size} bytes without a layer");
     // Simulate plugging in a USB stick. The swarm already has the secret.
-    fs::create_dir(&stick).expect("a folder can be made");
+    fs::create_dir(&usb_dir).expect("a folder can be made");
     for (bundle, name) in [(&next, "shop.next.skep"), (&old, "shop.skep")] {
-        fs::copy(bundle, stick.join(name)).expect("a file can be copied");
+        fs::copy(bundle, usb_dir.join(name)).expect("a file can be copied");
     }
-    let told = |name: &str| {
-        let said = || fs::read_to_string(stick.join(name)).ok();
-        until(name, || said().filter(|said| !said.is_empty()))
+    let out = |name: &str| {
+        let contents = || fs::read_to_string(usb_dir.join(name)).ok();
+        until(name, || contents().filter(|contents| !contents.is_empty()))
     };
-    let refused = told("shop.next.skep.failed");
-    assert!(refused.contains("the bundle is not signed"), "{refused}");
-    let done = told("shop.skep.done");
+    let failure = out("shop.next.skep.failed");
+    assert!(failure.contains("the bundle is not signed"), "{failure}");
+    let done = out("shop.skep.done");
     assert!(done.contains("Updating service shop_web"), "{done}");
-    let words = [
+    let args = [
         "events",
         "--since",
         "1h",
@@ -210,37 +207,38 @@ fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
         "--filter",
         "type=bundle",
     ];
-    until("both are events", || {
-        let events = board.skep(&words).out;
+    until("both bundle events appear", || {
+        let events = node.skep(&args).out;
         (events.contains("bundle fail") && events.contains("bundle deploy")).then_some(())
     });
     // The agent restarts and finds a different bundle under the same file name.
-    board.stop_agent();
-    fs::copy(path("signed.skep"), stick.join("shop.skep")).expect("a file can be copied");
-    board.start_agent();
+    node.stop_agent();
+    fs::copy(path("signed.skep"), usb_dir.join("shop.skep")).expect("a file can be copied");
+    node.start_agent();
     until("the other bundle is deployed", || {
-        let said = fs::read_to_string(stick.join("shop.skep.done")).ok()?;
-        (said.contains("service shop_idle") && !said.contains("shop_web")).then_some(())
+        let contents = fs::read_to_string(usb_dir.join("shop.skep.done")).ok()?;
+        (contents.contains("service shop_idle") && !contents.contains("shop_web")).then_some(())
     });
     // Deployed under another stack name, the bundle needs secrets that the swarm does not have yet.
-    board.skep(&["stack", "rm", "shop"]).ok();
-    fs::copy(&old, stick.join("again.skep")).expect("a file can be copied");
-    let done = told("again.skep.done");
+    node.skep(&["stack", "rm", "shop"]).ok();
+    fs::copy(&old, usb_dir.join("again.skep")).expect("a file can be copied");
+    let done = out("again.skep.done");
     assert!(done.contains("Creating service again_web"), "{done}");
-    let secrets = board.skep(&["secret", "ls"]);
+    let secrets = node.skep(&["secret", "ls"]);
     assert!(secrets.ok().contains("again_password"), "{secrets}");
 }
 
 #[test]
 fn images_of_every_tool_run_from_one_bundle() {
-    let board = Board::start("tools");
-    board.docker(&["swarm", "init"]).ok();
-    let folder = board.folder();
-    let path = |name: &str| folder.join(name).to_string_lossy().into_owned();
+    let node = Node::start("tools");
+    node.docker(&["swarm", "init"]).ok();
+    let dir = node.dir();
+    let path = |name: &str| dir.join(name).to_string_lossy().into_owned();
     let mut make = Command::new("sh");
-    make.args(["-c", OTHER_TOOLS]).arg(sample("busybox"));
-    run_for(MAKING, make.current_dir(&folder)).ok();
-    let dockerd = Peer::start();
+    make.args(["-c", BUILD_IMAGES_SCRIPT])
+        .arg(sample("busybox"));
+    run_with_timeout(BUILD_TIMEOUT, make.current_dir(&dir)).ok();
+    let dockerd = Dockerd::start();
     dockerd.load("busybox");
     dockerd.docker(&["tag", "busybox", "saved:1"]).ok();
     let saved = path("saved.tar");
@@ -261,11 +259,11 @@ fn images_of_every_tool_run_from_one_bundle() {
         create.extend(["--from", from]);
     }
     create.extend(["--from", "socket"]);
-    run_for(MAKING, Command::new(skep_tests::skep()).args(create)).ok();
+    run_with_timeout(BUILD_TIMEOUT, Command::new(skep_tests::skep()).args(create)).ok();
     drop(dockerd);
-    board.skep(&["bundle", "deploy", &bundle]).ok();
+    node.skep(&["bundle", "deploy", &bundle]).ok();
     until("one of each runs", || {
-        let running = board.docker(&["ps", "--format", "{{.Image}}"]).out;
+        let running = node.docker(&["ps", "--format", "{{.Image}}"]).out;
         let runs = |tool: &&str| running.contains(&format!("{tool}:1"));
         tools.iter().all(runs).then_some(())
     });

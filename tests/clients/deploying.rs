@@ -1,6 +1,6 @@
 //! Tests stack deployment: both clients produce the same result, and removal leaves nothing behind.
 
-use skep_tests::{Board, Client, until};
+use skep_tests::{Client, Node, until};
 use std::fs;
 
 const STACK: &str = r#"
@@ -23,8 +23,8 @@ secrets: {password: {file: password}}
 configs: {page: {file: page, labels: {skep.rotate: "true"}}}
 "#;
 /// Filter that matches the stack's objects.
-const OF_STACK: &str = "label=com.docker.stack.namespace=shop";
-const RUNNING: [&str; 6] = [
+const STACK_FILTER: &str = "label=com.docker.stack.namespace=shop";
+const LIST_RUNNING_TASKS: [&str; 6] = [
     "stack",
     "ps",
     "-q",
@@ -35,45 +35,45 @@ const RUNNING: [&str; 6] = [
 
 #[test]
 fn both_clients_deploy_the_same_stack_and_rm_removes_all_of_it() {
-    let board = Board::start("stacks");
-    board.load("web1");
-    board.docker(&["swarm", "init"]).ok();
-    let folder = board.folder();
-    let file = folder.join("stack.yml");
+    let node = Node::start("stacks");
+    node.load("web1");
+    node.docker(&["swarm", "init"]).ok();
+    let dir = node.dir();
+    let file = dir.join("stack.yml");
     for (name, text) in [("stack.yml", STACK), ("password", "s3"), ("page", "hello")] {
-        fs::write(folder.join(name), text).expect("a file can be written");
+        fs::write(dir.join(name), text).expect("a file can be written");
     }
     let file = file.to_string_lossy();
     let deploy = ["stack", "deploy", "-c", &file, "shop"];
-    let waits = [&deploy[..4], &["--detach=false", "shop"]].concat();
-    let made = board.skep(&waits);
+    let deploy_and_wait = [&deploy[..4], &["--detach=false", "shop"]].concat();
+    let created = node.skep(&deploy_and_wait);
     for line in ["Creating service shop_web", "Service shop_worker converged"] {
-        assert!(made.ok().contains(line), "{line}: {made}");
+        assert!(created.ok().contains(line), "{line}: {created}");
     }
     let tasks = until("three tasks run", || {
-        let tasks = board.skep(&RUNNING);
-        let page = board.visit(8000);
+        let tasks = node.skep(&LIST_RUNNING_TASKS);
+        let page = node.http_get(8000);
         (tasks.lines().len() == 3 && page.out.contains("web 1")).then(|| tasks.out.clone())
     });
     // Wait for convergence, or the two clients may see different replica counts.
     until("all of them are up", || {
         let counts = ["stack", "services", "--format", "{{.Replicas}}", "shop"];
-        let counts = board.docker(&counts).out;
+        let counts = node.docker(&counts).out;
         (counts.contains("2/2") && counts.contains("1/1")).then_some(())
     });
     let services = "{{.Name}} {{.Mode}} {{.Replicas}} {{.Image}} {{.Ports}}";
     let placed = "{{.Name}} {{.Image}} {{.Node}} {{.DesiredState}} {{.Ports}}";
-    for words in [
+    for args in [
         &["stack", "ls", "--format", "{{.Name}} {{.Services}}"][..],
         &["stack", "services", "--format", services, "shop"],
         &["stack", "ps", "--format", placed, "shop"],
     ] {
-        let (theirs, ours) = (board.docker(words), board.skep(words));
+        let (theirs, ours) = (node.docker(args), node.skep(args));
         assert!(ours.ok().contains("shop"), "{ours}");
-        assert_eq!(theirs.ok(), ours.ok(), "{words:?}");
+        assert_eq!(theirs.ok(), ours.ok(), "{args:?}");
     }
     let specs = || {
-        let services = board.api("GET", "/services", None);
+        let services = node.api("GET", "/services", None);
         let services = services.json.as_array().expect("a list").clone();
         let specs = services
             .into_iter()
@@ -81,41 +81,39 @@ fn both_clients_deploy_the_same_stack_and_rm_removes_all_of_it() {
         specs.collect::<Vec<_>>()
     };
     let before = specs();
-    let again = board.docker(&deploy);
+    let again = node.docker(&deploy);
     assert!(again.ok().contains("Updating service shop_web"), "{again}");
     assert_eq!(specs(), before);
-    assert_eq!(board.skep(&RUNNING).out, tasks, "nothing was rolled anew");
+    assert_eq!(
+        node.skep(&LIST_RUNNING_TASKS).out,
+        tasks,
+        "no task may be replaced"
+    );
 
     // Change the config and deploy with the docker client. Only tasks that use the config are
     // replaced.
-    fs::write(folder.join("page"), "good day").expect("a file can be written");
-    let worker = board.skep(&["service", "ps", "-q", "shop_worker"]).out;
-    board.docker(&deploy).ok();
-    until("the page is another", || {
-        let page = format!("http://{}:8000/page", board.address());
-        board
-            .lan()
-            .get(&page)
-            .out
-            .contains("good day")
-            .then_some(())
+    fs::write(dir.join("page"), "good day").expect("a file can be written");
+    let worker = node.skep(&["service", "ps", "-q", "shop_worker"]).out;
+    node.docker(&deploy).ok();
+    until("the new page is served", || {
+        let page = format!("http://{}:8000/page", node.address());
+        node.lan().get(&page).out.contains("good day").then_some(())
     });
     assert_eq!(
-        board.skep(&["service", "ps", "-q", "shop_worker"]).out,
+        node.skep(&["service", "ps", "-q", "shop_worker"]).out,
         worker
     );
-    fs::write(folder.join("password"), "s4").expect("a file can be written");
-    board
-        .skep(&deploy)
-        .refuses("give it the label skep.rotate=true");
-    board.skep(&["stack", "rm", "shop"]).ok();
+    fs::write(dir.join("password"), "s4").expect("a file can be written");
+    node.skep(&deploy)
+        .fails_with("give it the label skep.rotate=true");
+    node.skep(&["stack", "rm", "shop"]).ok();
     for noun in ["service", "secret", "config", "network"] {
-        let left = board.skep(&[noun, "ls", "-q", "--filter", OF_STACK]);
+        let left = node.skep(&[noun, "ls", "-q", "--filter", STACK_FILTER]);
         assert_eq!(left.ok(), "", "{noun}s are left");
     }
 }
 
-const BEYOND: &str = r#"
+const EXTENSIONS_STACK: &str = r#"
 x-skep-depends: true
 services:
   busy:
@@ -135,17 +133,17 @@ services:
 
 #[test]
 fn labels_enable_autoscaling_schedules_and_dependencies() {
-    let board = Board::start("beyond");
-    board.load("web1");
-    board.skep(&["swarm", "init"]).ok();
-    let file = board.folder().join("stack.yml");
-    fs::write(&file, BEYOND).expect("a file can be written");
+    let node = Node::start("beyond");
+    node.load("web1");
+    node.skep(&["swarm", "init"]).ok();
+    let file = node.dir().join("stack.yml");
+    fs::write(&file, EXTENSIONS_STACK).expect("a file can be written");
     let file = file.to_string_lossy();
     let deploy = ["stack", "deploy", "-c", &file, "shop"];
-    board.skep(&deploy).ok();
+    node.skep(&deploy).ok();
     let states = |service: &str| {
         let format = "{{.CurrentState}} {{.Error}}";
-        board.skep(&["service", "ps", "--no-trunc", "--format", format, service])
+        node.skep(&["service", "ps", "--no-trunc", "--format", format, service])
     };
     until("the web waits", || {
         let web = states("shop_web");
@@ -153,19 +151,20 @@ fn labels_enable_autoscaling_schedules_and_dependencies() {
             .contains("waits for service shop_nightly to be completed")
             .then_some(())
     });
-    assert_eq!(states("shop_nightly").out, "", "it is not time");
+    assert_eq!(
+        states("shop_nightly").out,
+        "",
+        "the job must not run before its schedule"
+    );
     // Creating a scheduled job does not block the client until the job runs.
     let schedule = "skep.schedule=0 3 29 2 *";
-    let words = "service create --name leap --mode replicated-job --label";
-    let words: Vec<&str> = words
-        .split(' ')
-        .chain([schedule, "web:1", "true"])
-        .collect();
-    let made = board.skep(&words);
-    assert!(made.ok().contains("when its schedule says"), "{made}");
+    let args = "service create --name leap --mode replicated-job --label";
+    let args: Vec<&str> = args.split(' ').chain([schedule, "web:1", "true"]).collect();
+    let created = node.skep(&args);
+    assert!(created.ok().contains("when its schedule says"), "{created}");
     // `service update --force` from the docker client runs the job outside its schedule.
     let force = ["service", "update", "--detach", "--force", "shop_nightly"];
-    board.docker(&force).ok();
+    node.docker(&force).ok();
     until("the web runs", || {
         states("shop_web").out.starts_with("Running").then_some(())
     });
@@ -174,75 +173,75 @@ fn labels_enable_autoscaling_schedules_and_dependencies() {
         let busy = states("shop_busy");
         (busy.out.matches("Running").count() == 2).then_some(busy)
     });
-    let why = "shop_busy was scaled from 1 to 2: each task uses ";
-    assert!(busy.err.contains(why), "{busy}");
+    let reason = "shop_busy was scaled from 1 to 2: each task uses ";
+    assert!(busy.err.contains(reason), "{busy}");
     // The stack file still specifies one replica.
-    let again = board.skep(&deploy);
+    let again = node.skep(&deploy);
     assert!(again.ok().contains("Updating service shop_busy"), "{again}");
     assert!(again.err.contains("shop_busy has 2 replicas"), "{again}");
     assert_eq!(states("shop_busy").out.matches("Running").count(), 2);
 }
 
-/// The stack as first deployed. `FEWER` is the same stack with one service removed.
-const MORE: &str = "services: {web: {image: 'web:1'}, old: {image: 'web:1'}}";
-const FEWER: &str = "services: {web: {image: 'web:1'}}";
+/// The stack as first deployed. `ONE_SERVICE` is the same stack with one service removed.
+const TWO_SERVICES: &str = "services: {web: {image: 'web:1'}, old: {image: 'web:1'}}";
+const ONE_SERVICE: &str = "services: {web: {image: 'web:1'}}";
 
 #[test]
 fn stack_deploy_honors_prune_and_resolve_image() {
-    let board = Board::start("flags");
-    board.load("web1");
-    board.load("busybox");
-    board.docker(&["tag", "web:1", "web:first"]).ok();
-    board.docker(&["swarm", "init"]).ok();
-    let file = board.folder().join("stack.yml");
+    let node = Node::start("flags");
+    node.load("web1");
+    node.load("busybox");
+    node.docker(&["tag", "web:1", "web:first"]).ok();
+    node.docker(&["swarm", "init"]).ok();
+    let file = node.dir().join("stack.yml");
     let path = file.to_string_lossy();
     for client in Client::BOTH {
         let deploy = |text: &str, flags: &[&str]| {
             fs::write(&file, text).expect("a file can be written");
             let head = ["stack", "deploy", "-c", &path];
-            let ran = board.client(client, &[&head[..], flags, &["flags"]].concat());
-            ran.ok();
+            let output = node.client(client, &[&head[..], flags, &["flags"]].concat());
+            output.ok();
             let names = ["stack", "services", "--format", "{{.Name}}", "flags"];
-            let mut names: Vec<String> = board.docker(&names).out.lines().map(Into::into).collect();
+            let mut names: Vec<String> = node.docker(&names).out.lines().map(Into::into).collect();
             names.sort_unstable();
             names
         };
         let image = || {
             let format = "{{.Spec.TaskTemplate.ContainerSpec.Image}}";
-            let words = ["service", "inspect", "--format", format, "flags_web"];
-            board.docker(&words).ok().to_owned()
+            let args = ["service", "inspect", "--format", format, "flags_web"];
+            node.docker(&args).ok().to_owned()
         };
         assert_eq!(
-            deploy(MORE, &["--resolve-image", "never"]),
+            deploy(TWO_SERVICES, &["--resolve-image", "never"]),
             ["flags_old", "flags_web"]
         );
         assert_eq!(image(), "web:1");
         assert_eq!(
-            deploy(FEWER, &[]),
+            deploy(ONE_SERVICE, &[]),
             ["flags_old", "flags_web"],
-            "nobody asked for it"
+            "nothing is pruned without --prune"
         );
         let first = image();
         assert!(first.starts_with("web:1@sha256:"), "{first}");
         assert_eq!(
-            deploy(FEWER, &["--prune", "--with-registry-auth"]),
+            deploy(ONE_SERVICE, &["--prune", "--with-registry-auth"]),
             ["flags_web"]
         );
 
         // Point the tag at another image and leave the stack file unchanged.
-        board.docker(&["tag", "busybox", "web:1"]).ok();
+        node.docker(&["tag", "busybox", "web:1"]).ok();
         for flag in ["never", "changed"] {
-            deploy(FEWER, &["--resolve-image", flag]);
+            deploy(ONE_SERVICE, &["--resolve-image", flag]);
             assert_eq!(image(), first, "{flag}");
         }
-        deploy(FEWER, &["--resolve-image", "always"]);
+        deploy(ONE_SERVICE, &["--resolve-image", "always"]);
         assert_ne!(image(), first);
-        board.docker(&["tag", "web:first", "web:1"]).ok();
+        node.docker(&["tag", "web:first", "web:1"]).ok();
         deploy(
-            &FEWER.replace("web:1", "web:first"),
+            &ONE_SERVICE.replace("web:1", "web:first"),
             &["--resolve-image", "changed"],
         );
         assert!(image().starts_with("web:first@sha256:"), "{}", image());
-        board.docker(&["stack", "rm", "flags"]).ok();
+        node.docker(&["stack", "rm", "flags"]).ok();
     }
 }

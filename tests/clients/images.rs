@@ -5,8 +5,8 @@
 //! of these tools. dockerd 20.10 runs with a fresh store, because it does not verify layers that it
 //! already has.
 
-use crate::containers::by_both;
-use skep_tests::{Board, Client, Peer, Ran, docker, run, run_with_input, sample, until};
+use crate::containers::with_both_clients;
+use skep_tests::{Client, CmdOutput, Dockerd, Node, docker, run, run_with_input, sample, until};
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -14,39 +14,37 @@ use std::time::{Duration, Instant};
 
 /// An offline node must give up on a registry within this time and use the local image. Swarm waits
 /// 20 seconds per task.
-const SOON: Duration = Duration::from_secs(12);
+const OFFLINE_PULL_LIMIT: Duration = Duration::from_secs(12);
 /// Time limit for looking up a local image, which must not contact a registry.
-const AT_ONCE: Duration = Duration::from_secs(1);
+const LOCAL_LOOKUP_LIMIT: Duration = Duration::from_secs(1);
 
 /// A node and a directory of archives that is removed with the node.
-struct Workshop {
-    board: Board,
-    folder: PathBuf,
+struct Fixture {
+    node: Node,
+    dir: PathBuf,
 }
 
-impl Workshop {
+impl Fixture {
     fn new() -> Self {
-        let board = Board::start("one");
-        let folder = board.folder().join("images");
-        fs::create_dir_all(&folder).expect("a folder for archives");
-        Self { board, folder }
+        let node = Node::start("one");
+        let dir = node.dir().join("images");
+        fs::create_dir_all(&dir).expect("a folder for archives");
+        Self { node, dir }
     }
 
     fn path(&self, name: &str) -> String {
-        self.folder.join(name).display().to_string()
+        self.dir.join(name).display().to_string()
     }
 
     #[track_caller]
-    fn sh(&self, line: &str) -> Ran {
-        let ran = run(Command::new("sh")
-            .args(["-c", line])
-            .current_dir(&self.folder));
-        ran.ok();
-        ran
+    fn sh(&self, line: &str) -> CmdOutput {
+        let output = run(Command::new("sh").args(["-c", line]).current_dir(&self.dir));
+        output.ok();
+        output
     }
 
     /// Converts the sample image to an OCI layout in `L`, tagged `web`.
-    fn layout(&self) {
+    fn create_layout(&self) {
         let from = sample("web1");
         self.sh(&format!(
             "skopeo copy -q docker-archive:{} oci:L:web",
@@ -55,22 +53,22 @@ impl Workshop {
     }
 
     #[track_caller]
-    fn docker(&self, words: &[&str]) -> Ran {
-        self.board.docker(words)
+    fn docker(&self, args: &[&str]) -> CmdOutput {
+        self.node.docker(args)
     }
 }
 
 #[test]
 fn every_archive_format_loads_as_the_same_image() {
-    let shop = Workshop::new();
-    shop.layout();
-    shop.sh("skopeo copy -q oci:L:web docker-archive:old.tar:form/old:1");
-    shop.sh("skopeo copy -q oci:L:web oci-archive:gzip.tar:form/gzip:1");
-    shop.sh(
+    let fixture = Fixture::new();
+    fixture.create_layout();
+    fixture.sh("skopeo copy -q oci:L:web docker-archive:old.tar:form/old:1");
+    fixture.sh("skopeo copy -q oci:L:web oci-archive:gzip.tar:form/gzip:1");
+    fixture.sh(
         "skopeo copy -q --dest-compress-format zstd oci:L:web oci-archive:zstd.tar:form/zstd:1",
     );
-    shop.sh("gzip -k old.tar && xz -k0 old.tar && bzip2 -k1 old.tar && tar -C L -cf bare.tar .");
-    for (file, said) in [
+    fixture.sh("gzip -k old.tar && xz -k0 old.tar && bzip2 -k1 old.tar && tar -C L -cf bare.tar .");
+    for (file, message) in [
         ("old.tar", "Loaded image: form/old:1"),
         ("gzip.tar", "Loaded image: form/gzip:1"),
         ("zstd.tar", "Loaded image: form/zstd:1"),
@@ -79,34 +77,34 @@ fn every_archive_format_loads_as_the_same_image() {
         ("old.tar.bz2", "Loaded image: form/old:1"),
         ("bare.tar", "Loaded image ID: sha256:"),
     ] {
-        let ran = shop.docker(&["load", "-i", &shop.path(file)]);
-        assert!(ran.ok().contains(said), "{file}: {ran}");
+        let output = fixture.docker(&["load", "-i", &fixture.path(file)]);
+        assert!(output.ok().contains(message), "{file}: {output}");
     }
-    let folder = shop.board.skep(&["load", "-i", &shop.path("L")]);
-    assert_eq!(folder.ok(), "Loaded image: l:web");
-    let other = shop.board.skep(&["load", "-i", &shop.path("L/blobs")]);
-    other.refuses("is no OCI layout: index.json");
-    let ids = shop.docker(&["images", "-q", "--no-trunc", "form/*"]);
+    let dir = fixture.node.skep(&["load", "-i", &fixture.path("L")]);
+    assert_eq!(dir.ok(), "Loaded image: l:web");
+    let other = fixture.node.skep(&["load", "-i", &fixture.path("L/blobs")]);
+    other.fails_with("is no OCI layout: index.json");
+    let ids = fixture.docker(&["images", "-q", "--no-trunc", "form/*"]);
     let mut ids = ids.lines();
     assert_eq!(ids.len(), 3, "three names: {ids:?}");
     ids.dedup();
     assert_eq!(ids.len(), 1, "one image: {ids:?}");
-    let layers = fs::read_dir(shop.board.data().join("layers")).expect("the store's layers");
+    let layers = fs::read_dir(fixture.node.data_dir().join("layers")).expect("the store's layers");
     assert_eq!(layers.count(), 1, "unpacked once");
 }
 
 #[test]
 fn whiteouts_hide_the_files_of_lower_layers() {
-    let shop = Workshop::new();
-    shop.layout();
-    shop.sh("umoci unpack --image L:web b && mkdir -p b/rootfs/old b/rootfs/kept && touch b/rootfs/old/x b/rootfs/kept/a");
-    shop.sh("umoci repack --image L:web b && rm -rf b && umoci unpack --image L:web b");
-    shop.sh("rm -rf b/rootfs/old b/rootfs/kept/a && touch b/rootfs/kept/b && umoci repack --image L:web b");
-    shop.sh("skopeo copy -q oci:L:web docker-archive:w.tar:layered:1");
-    shop.docker(&["load", "-i", &shop.path("w.tar")]).ok();
-    let history = shop.docker(&["history", "-q", "layered:1"]);
+    let fixture = Fixture::new();
+    fixture.create_layout();
+    fixture.sh("umoci unpack --image L:web b && mkdir -p b/rootfs/old b/rootfs/kept && touch b/rootfs/old/x b/rootfs/kept/a");
+    fixture.sh("umoci repack --image L:web b && rm -rf b && umoci unpack --image L:web b");
+    fixture.sh("rm -rf b/rootfs/old b/rootfs/kept/a && touch b/rootfs/kept/b && umoci repack --image L:web b");
+    fixture.sh("skopeo copy -q oci:L:web docker-archive:w.tar:layered:1");
+    fixture.docker(&["load", "-i", &fixture.path("w.tar")]).ok();
+    let history = fixture.docker(&["history", "-q", "layered:1"]);
     assert!(history.lines().len() >= 3, "{history}");
-    let seen = shop.docker(&[
+    let listing = fixture.docker(&[
         "run",
         "--rm",
         "layered:1",
@@ -114,54 +112,54 @@ fn whiteouts_hide_the_files_of_lower_layers() {
         "-c",
         "ls -d /old; ls /kept",
     ]);
-    assert_eq!(seen.out.trim(), "b", "{seen}");
+    assert_eq!(listing.out.trim(), "b", "{listing}");
 }
 
 #[test]
 fn both_clients_tag_save_load_import_and_prune_images() {
     for client in Client::BOTH {
-        keeps_images(client);
+        check_image_commands(client);
     }
 }
 
-fn keeps_images(client: Client) {
-    let shop = Workshop::new();
-    let say = |words: &[&str]| shop.board.client(client, words);
+fn check_image_commands(client: Client) {
+    let fixture = Fixture::new();
+    let cli = |args: &[&str]| fixture.node.client(client, args);
     let names = |more: &[&str]| {
-        let words = [&["images", "--format", "{{.Repository}}:{{.Tag}}"], more].concat();
-        let mut lines: Vec<String> = say(&words).lines().into_iter().map(str::to_owned).collect();
+        let args = [&["images", "--format", "{{.Repository}}:{{.Tag}}"], more].concat();
+        let mut lines: Vec<String> = cli(&args).lines().into_iter().map(str::to_owned).collect();
         lines.sort();
         lines
     };
-    shop.board.load("web1");
-    let id = say(&["images", "-q", "--no-trunc", "web"]).ok().to_owned();
-    say(&["tag", "web:1", "localhost:5000/team/web"]).ok();
+    fixture.node.load("web1");
+    let id = cli(&["images", "-q", "--no-trunc", "web"]).ok().to_owned();
+    cli(&["tag", "web:1", "localhost:5000/team/web"]).ok();
     assert_eq!(names(&[]), ["localhost:5000/team/web:latest", "web:1"]);
     assert_eq!(names(&["-f", "reference=web"]), ["web:1"]);
-    say(&["rmi", &id[..19]]).refuses("image is referenced in multiple repositories");
-    shop.board.load("busybox");
-    say(&["rmi", "alpine:3.10"]).ok();
-    say(&["create", "--name", "user", "busybox", "echo", "whole"]).ok();
-    say(&["rmi", "busybox"]).refuses("is using its referenced image");
-    say(&["rmi", "-f", "busybox"]).ok();
-    say(&["image", "prune", "-f"]).ok();
-    assert_eq!(say(&["start", "-a", "user"]).ok(), "whole");
-    say(&["rm", "user"]).ok();
-    say(&["image", "prune", "-f"]).ok();
+    cli(&["rmi", &id[..19]]).fails_with("image is referenced in multiple repositories");
+    fixture.node.load("busybox");
+    cli(&["rmi", "alpine:3.10"]).ok();
+    cli(&["create", "--name", "user", "busybox", "echo", "whole"]).ok();
+    cli(&["rmi", "busybox"]).fails_with("is using its referenced image");
+    cli(&["rmi", "-f", "busybox"]).ok();
+    cli(&["image", "prune", "-f"]).ok();
+    assert_eq!(cli(&["start", "-a", "user"]).ok(), "whole");
+    cli(&["rm", "user"]).ok();
+    cli(&["image", "prune", "-f"]).ok();
 
-    let tar = shop.path("saved.tar");
-    say(&["save", "-o", &tar, "web:1", "localhost:5000/team/web"]).ok();
-    say(&["rmi", "-f", &id]).ok();
+    let tar = fixture.path("saved.tar");
+    cli(&["save", "-o", &tar, "web:1", "localhost:5000/team/web"]).ok();
+    cli(&["rmi", "-f", &id]).ok();
     assert!(names(&[]).is_empty());
-    say(&["load", "-i", &tar]).ok();
-    assert_eq!(say(&["images", "-q", "--no-trunc", "web"]).ok(), id);
+    cli(&["load", "-i", &tar]).ok();
+    assert_eq!(cli(&["images", "-q", "--no-trunc", "web"]).ok(), id);
     assert_eq!(names(&[]), ["localhost:5000/team/web:latest", "web:1"]);
 
     let root = Command::new("tar")
         .args(["-C", "/etc", "-c", "hostname"])
         .output()
         .expect("tar");
-    let words = [
+    let args = [
         "import",
         "-c",
         "CMD [\"/x\"]",
@@ -170,9 +168,9 @@ fn keeps_images(client: Client) {
         "-",
         "own/root:1",
     ];
-    let imported = shop.board.client_with_input(client, &words, &root.stdout);
+    let imported = fixture.node.client_with_input(client, &args, &root.stdout);
     assert!(imported.ok().starts_with("sha256:"), "{imported}");
-    let config = say(&[
+    let config = cli(&[
         "inspect",
         "-f",
         "{{json .Config.Cmd}} {{json .Config.Env}}",
@@ -180,95 +178,112 @@ fn keeps_images(client: Client) {
     ]);
     assert_eq!(config.ok(), "[\"/x\"] [\"A=b\"]");
 
-    say(&["tag", "own/root:1", "web:1"]).ok();
-    say(&["tag", "own/root:1", "localhost:5000/team/web"]).ok();
-    let pruned = say(&["image", "prune", "-f"]);
+    cli(&["tag", "own/root:1", "web:1"]).ok();
+    cli(&["tag", "own/root:1", "localhost:5000/team/web"]).ok();
+    let pruned = cli(&["image", "prune", "-f"]);
     assert!(
         pruned.ok().contains(&id),
         "the one without a name: {pruned}"
     );
-    let pruned = say(&["image", "prune", "-af"]);
+    let pruned = cli(&["image", "prune", "-af"]);
     assert!(pruned.ok().contains("own/root:1"), "{pruned}");
     assert!(names(&["-a"]).is_empty());
-    let blobs = fs::read_dir(shop.board.data().join("blobs/sha256")).expect("the store's blobs");
+    let blobs =
+        fs::read_dir(fixture.node.data_dir().join("blobs/sha256")).expect("the store's blobs");
     assert_eq!(blobs.count(), 0, "nothing stays of what was removed");
 }
 
 #[test]
 fn commit_turns_container_changes_into_an_image() {
-    by_both(|told| {
+    with_both_clients(|session| {
         let line = "echo new >/etc/new; rm /etc/group; rm -r /var; mkdir /var; \
                     echo x >/data/x; exec sleep 1d";
-        let name = told.runs("changes", &["-e", "A=1", "-v", "/data"], line);
+        let name = session.run_detached("changes", &["-e", "A=1", "-v", "/data"], line);
         until("all is changed", || {
-            let changed = told.say(&["exec", &name, "test", "-s", "/data/x"]);
+            let changed = session.run(&["exec", &name, "test", "-s", "/data/x"]);
             (changed.code == 0).then_some(())
         });
-        let made = told.name("own/made");
+        let image = session.unique_name("own/made");
         // Prints exactly "new" only if the image has the expected files.
-        let look = "CMD ls /var /data | grep -v :; test -e /etc/group || cat /etc/new";
-        let commit = ["commit", "-a", "me", "-m", "why", "-c", look, &name, &made];
-        let id = told.say(&commit).ok().to_owned();
+        let check_cmd = "CMD ls /var /data | grep -v :; test -e /etc/group || cat /etc/new";
+        let commit = [
+            "commit", "-a", "me", "-m", "why", "-c", check_cmd, &name, &image,
+        ];
+        let id = session.run(&commit).ok().to_owned();
         let format = "{{.Id}} {{.Author}} {{.Comment}} {{.Config.Env}}";
-        let about = told.say(&["inspect", "-f", format, &made]);
-        assert!(about.ok().starts_with(&format!("{id} me why [")), "{about}");
-        assert!(about.ok().contains("A=1"), "{about}");
-        assert_eq!(told.say(&["run", "--rm", &made]).ok(), "new");
+        let details = session.run(&["inspect", "-f", format, &image]);
+        assert!(
+            details.ok().starts_with(&format!("{id} me why [")),
+            "{details}"
+        );
+        assert!(details.ok().contains("A=1"), "{details}");
+        assert_eq!(session.run(&["run", "--rm", &image]).ok(), "new");
 
         let state = ["inspect", "-f", "{{.State.Status}}", &name];
-        assert_eq!(told.say(&state).ok(), "running", "it goes on");
-        told.say(&["stop", "-t", "0", &name]).ok();
-        let again = told.say(&["container", "commit", "--pause=false", &name]);
-        let shown = told.say(&["run", "--rm", again.ok(), "cat", "/etc/new"]);
+        assert_eq!(
+            session.run(&state).ok(),
+            "running",
+            "the container keeps running"
+        );
+        session.run(&["stop", "-t", "0", &name]).ok();
+        let again = session.run(&["container", "commit", "--pause=false", &name]);
+        let shown = session.run(&["run", "--rm", again.ok(), "cat", "/etc/new"]);
         assert_eq!(shown.ok(), "new");
 
-        told.say(&["commit", "none"])
-            .refuses("No such container: none");
-        told.say(&["commit", &name, "Upper"])
-            .refuses("must be lowercase");
-        told.say(&["commit", "-c", "RUN x", &name])
-            .refuses("RUN is not a valid change command");
+        session
+            .run(&["commit", "none"])
+            .fails_with("No such container: none");
+        session
+            .run(&["commit", &name, "Upper"])
+            .fails_with("must be lowercase");
+        session
+            .run(&["commit", "-c", "RUN x", &name])
+            .fails_with("RUN is not a valid change command");
     });
 }
 
 #[test]
 fn interrupted_commit_does_not_leave_the_container_paused() {
-    let mut board = Board::start("one");
-    board.load("busybox");
+    let mut node = Node::start("one");
+    node.load("busybox");
     // A sparse file: slow to read, but uses no disk space.
     let big = "dd if=/dev/zero of=/big bs=1 count=0 seek=16G; touch /made; exec sleep 1d";
     for (name, line) in [("held", big), ("paused", "exec sleep 1d")] {
         let run = ["run", "-d", "--name", name, "busybox", "sh", "-c", line];
-        board.docker(&run).ok();
+        node.docker(&run).ok();
     }
-    board.docker(&["pause", "paused"]).ok();
+    node.docker(&["pause", "paused"]).ok();
     until("its file is there", || {
-        let made = board.docker(&["exec", "held", "test", "-e", "/made"]);
-        (made.code == 0).then_some(())
+        let image = node.docker(&["exec", "held", "test", "-e", "/made"]);
+        (image.code == 0).then_some(())
     });
-    let status = |board: &Board, name: &str| {
+    let status = |node: &Node, name: &str| {
         let inspect = ["inspect", "-f", "{{.State.Status}}", name];
-        board.docker(&inspect).ok().to_owned()
+        node.docker(&inspect).ok().to_owned()
     };
-    let commit = board.beside(Client::Docker, &["commit", "held"]);
-    until("it is held", || {
-        (status(&board, "held") == "paused").then_some(())
+    let commit = node.spawn_client(Client::Docker, &["commit", "held"]);
+    until("the commit pauses it", || {
+        (status(&node, "held") == "paused").then_some(())
     });
-    board.kill_agent();
+    node.kill_agent();
     drop(commit);
-    board.start_agent();
-    assert_eq!(status(&board, "held"), "running");
-    assert_eq!(status(&board, "paused"), "paused", "a person wants it so");
+    node.start_agent();
+    assert_eq!(status(&node, "held"), "running");
+    assert_eq!(
+        status(&node, "paused"),
+        "paused",
+        "a container that the user paused stays paused"
+    );
 
-    let mut commit = board.beside(Client::Docker, &["commit", "held"]);
-    until("it is held again", || {
-        (status(&board, "held") == "paused").then_some(())
+    let mut commit = node.spawn_client(Client::Docker, &["commit", "held"]);
+    until("the commit pauses it again", || {
+        (status(&node, "held") == "paused").then_some(())
     });
-    board.docker(&["rm", "-f", "held"]).ok();
-    until("the commit is given up", || commit.is_over().then_some(()));
-    until("it says why", || {
+    node.docker(&["rm", "-f", "held"]).ok();
+    until("the commit fails", || commit.has_exited().then_some(()));
+    until("the client prints the reason", || {
         commit
-            .said()
+            .output()
             .contains("was removed meanwhile")
             .then_some(())
     });
@@ -276,101 +291,115 @@ fn interrupted_commit_does_not_leave_the_container_paused() {
 
 #[test]
 fn saved_images_round_trip_through_dockerd() {
-    let shop = Workshop::new();
-    shop.layout();
-    shop.sh("skopeo copy -q --dest-compress-format zstd oci:L:web oci-archive:z.tar:packed:1");
-    shop.docker(&["load", "-i", &shop.path("z.tar")]).ok();
-    shop.board.load("busybox");
-    let ours = shop.path("ours.tar");
-    shop.docker(&["save", "-o", &ours, "packed:1", "busybox"])
+    let fixture = Fixture::new();
+    fixture.create_layout();
+    fixture.sh("skopeo copy -q --dest-compress-format zstd oci:L:web oci-archive:z.tar:packed:1");
+    fixture.docker(&["load", "-i", &fixture.path("z.tar")]).ok();
+    fixture.node.load("busybox");
+    let ours = fixture.path("ours.tar");
+    fixture
+        .docker(&["save", "-o", &ours, "packed:1", "busybox"])
         .ok();
-    let peer = Peer::start();
+    let peer = Dockerd::start();
     peer.docker(&["load", "-i", &ours]).ok();
-    let id = |ran: Ran| ran.ok().to_owned();
+    let id = |output: CmdOutput| output.ok().to_owned();
     let inspect = [
         "inspect",
         "-f",
         "{{.Id}} {{.Size}} {{.RootFS.Layers}} {{.Config.Cmd}}",
         "packed:1",
     ];
-    assert_eq!(id(peer.docker(&inspect)), id(shop.docker(&inspect)));
-    let theirs = shop.path("theirs.tar");
+    assert_eq!(id(peer.docker(&inspect)), id(fixture.docker(&inspect)));
+    let theirs = fixture.path("theirs.tar");
     peer.docker(&["save", "-o", &theirs, "packed:1", "busybox:latest"])
         .ok();
-    let other = Workshop::new();
-    let said = other.docker(&["load", "-i", &theirs]);
-    assert!(said.ok().contains("Loaded image: packed:1"), "{said}");
-    assert_eq!(id(other.docker(&inspect)), id(shop.docker(&inspect)));
+    let other = Fixture::new();
+    let message = other.docker(&["load", "-i", &theirs]);
+    assert!(message.ok().contains("Loaded image: packed:1"), "{message}");
+    assert_eq!(id(other.docker(&inspect)), id(fixture.docker(&inspect)));
 }
 
 #[test]
 fn rejects_broken_archives_and_invalid_names() {
-    let shop = Workshop::new();
-    let whole = fs::read(sample("web1")).expect("the sample");
-    fs::write(shop.path("cut.tar"), &whole[..whole.len() / 2]).expect("a cut archive");
-    shop.docker(&["load", "-i", &shop.path("cut.tar")])
-        .refuses("unexpected EOF");
-    shop.sh("mkdir e && echo x > e/x && tar -C e -cf - --transform 's,^,../../,' -P x > up.tar");
-    let ran = shop.docker(&["import", &shop.path("up.tar"), "up:1"]);
-    ran.refuses("entry \"../../x\"");
-    shop.docker(&["tag", "none", "x"])
-        .refuses("No such image: none:latest");
-    shop.docker(&["rmi", "none"])
-        .refuses("No such image: none:latest");
-    shop.docker(&["save", "-o", &shop.path("n.tar"), "none"])
-        .refuses("No such image: none");
-    shop.docker(&["search", "x"]).refuses("not supported");
-    let reply = shop.board.api("GET", "/images/Upper/json", None);
-    let words = "invalid reference format: repository name (library/Upper) must be lowercase";
+    let fixture = Fixture::new();
+    let archive = fs::read(sample("web1")).expect("the sample");
+    fs::write(fixture.path("cut.tar"), &archive[..archive.len() / 2]).expect("a cut archive");
+    fixture
+        .docker(&["load", "-i", &fixture.path("cut.tar")])
+        .fails_with("unexpected EOF");
+    fixture.sh("mkdir e && echo x > e/x && tar -C e -cf - --transform 's,^,../../,' -P x > up.tar");
+    let output = fixture.docker(&["import", &fixture.path("up.tar"), "up:1"]);
+    output.fails_with("entry \"../../x\"");
+    fixture
+        .docker(&["tag", "none", "x"])
+        .fails_with("No such image: none:latest");
+    fixture
+        .docker(&["rmi", "none"])
+        .fails_with("No such image: none:latest");
+    fixture
+        .docker(&["save", "-o", &fixture.path("n.tar"), "none"])
+        .fails_with("No such image: none");
+    fixture.docker(&["search", "x"]).fails_with("not supported");
+    let reply = fixture.node.api("GET", "/images/Upper/json", None);
+    let args = "invalid reference format: repository name (library/Upper) must be lowercase";
     assert_eq!(
         (reply.status, reply.json["message"].as_str()),
-        (400, Some(words))
+        (400, Some(args))
     );
-    assert!(shop.docker(&["images", "-aq"]).ok().is_empty());
-    for folder in ["layers", "blobs/sha256", "blobs/ingest"] {
-        let left = fs::read_dir(shop.board.data().join(folder)).expect("the store's folder");
-        assert_eq!(left.count(), 0, "{folder} is not clean");
+    assert!(fixture.docker(&["images", "-aq"]).ok().is_empty());
+    for dir in ["layers", "blobs/sha256", "blobs/ingest"] {
+        let left = fs::read_dir(fixture.node.data_dir().join(dir)).expect("the store's folder");
+        assert_eq!(left.count(), 0, "{dir} is not clean");
     }
 }
 
 #[test]
 fn pull_gives_up_quickly_without_a_network() {
-    let shop = Workshop::new();
-    shop.board.load("web1");
+    let fixture = Fixture::new();
+    fixture.node.load("web1");
     let start = Instant::now();
-    shop.docker(&["pull", "absent"])
-        .refuses("without a registry images come by \"load\"");
-    let offline = shop.docker(&["pull", "web:1"]);
+    fixture
+        .docker(&["pull", "absent"])
+        .fails_with("without a registry, add images with \"load\"");
+    let offline = fixture.docker(&["pull", "web:1"]);
     assert!(
         offline
             .ok()
             .contains("Registry unreachable, kept the local image for web:1"),
         "{offline}"
     );
-    assert!(start.elapsed() < SOON, "it took {:?}", start.elapsed());
+    assert!(
+        start.elapsed() < OFFLINE_PULL_LIMIT,
+        "it took {:?}",
+        start.elapsed()
+    );
     let start = Instant::now();
-    let told = shop.board.api("GET", "/distribution/web:1/json", None);
-    let digest = told.json["Descriptor"]["digest"]
+    let session = fixture.node.api("GET", "/distribution/web:1/json", None);
+    let digest = session.json["Descriptor"]["digest"]
         .as_str()
         .expect("a digest")
         .to_owned();
-    assert!(start.elapsed() < AT_ONCE, "it took {:?}", start.elapsed());
+    assert!(
+        start.elapsed() < LOCAL_LOOKUP_LIMIT,
+        "it took {:?}",
+        start.elapsed()
+    );
     // Pin the image by digest, as a service does.
     let pinned = format!("web:1@{digest}");
-    let id = shop.docker(&["inspect", "-f", "{{.Id}}", &pinned]);
+    let id = fixture.docker(&["inspect", "-f", "{{.Id}}", &pinned]);
     assert_eq!(
         id.ok(),
-        shop.docker(&["inspect", "-f", "{{.Id}}", "web:1"]).ok()
+        fixture.docker(&["inspect", "-f", "{{.Id}}", "web:1"]).ok()
     );
 }
 
 #[test]
 fn agent_crash_during_load_leaves_no_partial_image() {
-    let mut shop = Workshop::new();
-    let whole = fs::read(sample("web1")).expect("the sample");
-    let half = whole.len() / 2;
+    let mut fixture = Fixture::new();
+    let archive = fs::read(sample("web1")).expect("the sample");
+    let half = archive.len() / 2;
     // Keep stdin open so that the load is in progress when the agent is killed.
-    let mut load = shop.board.client_command(Client::Docker);
+    let mut load = fixture.node.client_command(Client::Docker);
     let mut load = load
         .arg("load")
         .stdin(std::process::Stdio::piped())
@@ -379,32 +408,32 @@ fn agent_crash_during_load_leaves_no_partial_image() {
         .spawn()
         .expect("the docker client");
     let mut input = load.stdin.take().expect("its stdin");
-    std::io::Write::write_all(&mut input, &whole[..half]).expect("half an archive");
+    std::io::Write::write_all(&mut input, &archive[..half]).expect("half an archive");
     skep_tests::until("the load has begun", || {
-        let mut drafts = fs::read_dir(shop.board.data().join("blobs/ingest")).ok()?;
-        drafts.next().map(drop)
+        let mut temp_files = fs::read_dir(fixture.node.data_dir().join("blobs/ingest")).ok()?;
+        temp_files.next().map(drop)
     });
-    shop.board.kill_agent();
+    fixture.node.kill_agent();
     drop(input);
     let _ = load.wait();
-    shop.board.start_agent();
-    assert!(shop.docker(&["images", "-aq"]).ok().is_empty());
-    for folder in ["layers", "blobs/sha256", "blobs/ingest"] {
-        let left = fs::read_dir(shop.board.data().join(folder)).expect("the store's folder");
-        assert_eq!(left.count(), 0, "{folder} is not clean");
+    fixture.node.start_agent();
+    assert!(fixture.docker(&["images", "-aq"]).ok().is_empty());
+    for dir in ["layers", "blobs/sha256", "blobs/ingest"] {
+        let left = fs::read_dir(fixture.node.data_dir().join(dir)).expect("the store's folder");
+        assert_eq!(left.count(), 0, "{dir} is not clean");
     }
-    let load = shop
-        .board
-        .client_with_input(Client::Docker, &["load"], &whole);
+    let load = fixture
+        .node
+        .client_with_input(Client::Docker, &["load"], &archive);
     assert!(load.ok().contains("Loaded image: web:1"), "{load}");
-    shop.board.kill_agent();
-    shop.board.start_agent();
-    shop.docker(&["inspect", "web:1"]).ok();
+    fixture.node.kill_agent();
+    fixture.node.start_agent();
+    fixture.docker(&["inspect", "web:1"]).ok();
     let saved = run_with_input(
         Command::new("sh").arg("-c").arg(format!(
             "{} -H {} save web:1 | tar -t | grep -c blobs/sha256/.",
             docker().display(),
-            shop.board.host()
+            fixture.node.host()
         )),
         b"",
     );
@@ -413,13 +442,13 @@ fn agent_crash_during_load_leaves_no_partial_image() {
 
 #[test]
 fn a_root_file_system_is_imported_in_every_compression() {
-    let shop = Workshop::new();
+    let fixture = Fixture::new();
     // The first name in this archive starts like a bzip2 stream.
-    shop.sh("echo hello > BZh9 && tar -cf root.tar BZh9 && xz -k root.tar && bzip2 -k root.tar");
+    fixture.sh("echo hello > BZh9 && tar -cf root.tar BZh9 && xz -k root.tar && bzip2 -k root.tar");
     let mut layers = ["root.tar", "root.tar.xz", "root.tar.bz2"]
         .map(|file| {
-            let id = shop.docker(&["import", &shop.path(file)]);
-            let layers = shop.docker(&["inspect", "-f", "{{.RootFS.Layers}}", id.ok()]);
+            let id = fixture.docker(&["import", &fixture.path(file)]);
+            let layers = fixture.docker(&["inspect", "-f", "{{.RootFS.Layers}}", id.ok()]);
             layers.ok().to_owned()
         })
         .to_vec();
@@ -429,22 +458,25 @@ fn a_root_file_system_is_imported_in_every_compression() {
 
 #[test]
 fn error_names_the_format_of_a_file_that_is_not_a_tar_archive() {
-    let shop = Workshop::new();
+    let fixture = Fixture::new();
     let text = "words ".repeat(200);
     for (start, what) in [
         (&b"PK\x03\x04"[..], "zip file"),
         (b"\xff\xfe", "PowerShell"),
         (b"", "not a tar archive"),
     ] {
-        let path = shop.path("file");
+        let path = fixture.path("file");
         fs::write(&path, [start, text.as_bytes()].concat()).expect("the file is written");
-        shop.board.skep(&["load", "-i", &path]).refuses(what);
-        shop.board.skep(&["import", &path]).refuses(what);
-        shop.board.skep(&["bundle", "deploy", &path]).refuses(what);
+        fixture.node.skep(&["load", "-i", &path]).fails_with(what);
+        fixture.node.skep(&["import", &path]).fails_with(what);
+        fixture
+            .node
+            .skep(&["bundle", "deploy", &path])
+            .fails_with(what);
     }
-    shop.sh("gzip file");
-    let gzipped = shop
-        .board
-        .skep(&["bundle", "deploy", &shop.path("file.gz")]);
-    gzipped.refuses("compressed with gzip: decompress it first");
+    fixture.sh("gzip file");
+    let gzipped = fixture
+        .node
+        .skep(&["bundle", "deploy", &fixture.path("file.gz")]);
+    gzipped.fails_with("compressed with gzip: decompress it first");
 }

@@ -4,9 +4,9 @@
 use serde_json::Value;
 
 /// Masks the varying parts of `text`, line by line.
-pub(super) fn chance(text: &str) -> String {
-    let text = without_rpc(text);
-    let lines: Vec<String> = without_pem(&text).map(mask_line).collect();
+pub(super) fn mask_volatile(text: &str) -> String {
+    let text = strip_rpc_prefix(text);
+    let lines: Vec<String> = strip_pem(&text).map(mask_line).collect();
     lines.join("\n")
 }
 
@@ -14,8 +14,8 @@ pub(super) fn chance(text: &str) -> String {
 pub(super) fn replace_word(text: &str, word: &str, with: &str) -> String {
     let is_part = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
     let (mut replaced, mut rest) = (String::new(), text);
-    while let Some(at) = rest.find(word) {
-        let (before, after) = (&rest[..at], &rest[at + word.len()..]);
+    while let Some(index) = rest.find(word) {
+        let (before, after) = (&rest[..index], &rest[index + word.len()..]);
         let inside = is_part(before.chars().last().or(replaced.chars().last()));
         replaced += before;
         replaced += match inside || is_part(after.chars().next()) {
@@ -28,18 +28,18 @@ pub(super) fn replace_word(text: &str, word: &str, with: &str) -> String {
 }
 
 /// Removes the gRPC error prefix that dockerd adds to swarmkit's errors.
-fn without_rpc(text: &str) -> String {
+fn strip_rpc_prefix(text: &str) -> String {
     let mut text = text.to_owned();
-    while let Some(at) = text.find("rpc error: code = ") {
-        let Some(end) = text[at..].find("desc = ") else {
+    while let Some(index) = text.find("rpc error: code = ") {
+        let Some(end) = text[index..].find("desc = ") else {
             break;
         };
-        text.replace_range(at..at + end + "desc = ".len(), "");
+        text.replace_range(index..index + end + "desc = ".len(), "");
     }
     text
 }
 
-fn without_pem(text: &str) -> impl Iterator<Item = &str> {
+fn strip_pem(text: &str) -> impl Iterator<Item = &str> {
     let mut inside = false;
     text.lines().filter(move |line| {
         inside |= line.starts_with("-----BEGIN");
@@ -97,24 +97,24 @@ fn mask_words(line: &str) -> String {
 }
 
 fn is_age(word: &str) -> bool {
-    const WORDS: &[&str] = &[
+    const AGE_WORDS: &[&str] = &[
         "About", "a", "an", "Less", "than", "less", "second", "seconds", "minute", "minutes",
         "hour", "hours", "day", "days",
     ];
-    WORDS.contains(&word) || word.bytes().all(|b| b.is_ascii_digit())
+    AGE_WORDS.contains(&word) || word.bytes().all(|b| b.is_ascii_digit())
 }
 
 fn mask_word(word: &str) -> String {
     let mut masked = String::new();
     let mut token = String::new();
-    for letter in word.chars().chain([' ']) {
-        if letter.is_ascii_alphanumeric() {
-            token.push(letter);
+    for ch in word.chars().chain([' ']) {
+        if ch.is_ascii_alphanumeric() {
+            token.push(ch);
             continue;
         }
         masked += mask_token(&token);
         token.clear();
-        masked.push(letter);
+        masked.push(ch);
     }
     let masked = masked.trim_end().replace("@sha256:ID", "");
     match word.as_bytes().windows(11).any(is_date) {
@@ -125,7 +125,7 @@ fn mask_word(word: &str) -> String {
 
 /// Returns true for a prefix such as `2026-01-31T`.
 fn is_date(bytes: &[u8]) -> bool {
-    bytes.iter().enumerate().all(|(at, byte)| match at {
+    bytes.iter().enumerate().all(|(index, byte)| match index {
         4 | 7 => *byte == b'-',
         10 => *byte == b'T',
         _ => byte.is_ascii_digit(),

@@ -1,14 +1,15 @@
 //! Compares `network` commands on one node with dockerd, using both clients. Most cases check error
 //! messages.
 
-use super::words::{Agree, OLDER, Side, compare};
-use Agree::{All, Clients};
-use skep_tests::{Board, Client, Peer};
+use super::words::{MustMatch, OLDER_WORDING, Side, compare};
+use MustMatch::{All, Clients};
+use skep_tests::{Client, Dockerd, Node};
 
-const NAMES: &str = "skep names the network, Docker two ids, one of which nobody has seen";
+const NAME_INSTEAD_OF_IDS: &str =
+    "skep prints the network's name; Docker prints two IDs, one of them never shown before";
 
 /// Commands that create the same networks on both engines.
-const STORY: &[&str] = &[
+const SETUP: &[&str] = &[
     "network create --subnet 10.1.0.0/24 --label a=b one",
     "network create --internal -o com.docker.network.bridge.name=mine two",
     "network create --config-only --subnet 10.4.0.0/24 -o com.docker.network.driver.mtu=1400 settings",
@@ -16,7 +17,7 @@ const STORY: &[&str] = &[
     "network create -d macvlan -o parent=eth0 --subnet 10.66.0.0/24 --ip-range 10.66.0.64/28 --gateway 10.66.0.9 --aux-address x=10.66.0.70 street",
 ];
 
-const LINES: &[(&str, Agree)] = &[
+const CASES: &[(&str, MustMatch)] = &[
     // Names, drivers, scopes.
     ("network create one", All),
     ("network create host", All),
@@ -31,7 +32,10 @@ const LINES: &[(&str, Agree)] = &[
     ("network create", All),
     ("network create x y", All),
     // Addresses.
-    ("network create --subnet 10.1.0.0/25 x", Clients(OLDER)),
+    (
+        "network create --subnet 10.1.0.0/25 x",
+        Clients(OLDER_WORDING),
+    ),
     (
         "network create --subnet 10.2.0.1/24 --gateway 10.3.0.1 x",
         All,
@@ -76,7 +80,7 @@ const LINES: &[(&str, Agree)] = &[
     ),
     (
         "network create -o com.docker.network.bridge.name=mine x",
-        Clients(NAMES),
+        Clients(NAME_INSTEAD_OF_IDS),
     ),
     ("network create -d macvlan -o parent=lo x", All),
     (
@@ -89,7 +93,7 @@ const LINES: &[(&str, Agree)] = &[
     ("network create --config-only --config-from settings x", All),
     (
         "network create --config-from settings --subnet 10.3.0.0/24 x",
-        Clients(OLDER),
+        Clients(OLDER_WORDING),
     ),
     ("network rm settings", All),
     // Lists.
@@ -148,20 +152,20 @@ const LINES: &[(&str, Agree)] = &[
 
 #[test]
 fn network_errors_and_listings_match_docker() {
-    let (peer, board) = (Peer::start(), Board::start("nets"));
-    let theirs = Side::new(peer.address().to_string(), |words| peer.docker(words));
+    let (peer, node) = (Dockerd::start(), Node::start("nets"));
+    let theirs = Side::new(peer.address().to_string(), |args| peer.docker(args));
     let [ours, own] = Client::BOTH.map(|client| {
-        let board = &board;
-        Side::new(board.address().to_string(), move |words| {
-            board.client(client, words)
+        let node = &node;
+        Side::new(node.address().to_string(), move |args| {
+            node.client(client, args)
         })
     });
-    for line in STORY {
+    for line in SETUP {
         for side in [&theirs, &ours] {
-            side.ran(line).ok();
+            side.run(line).ok();
         }
     }
-    let wrong = compare(LINES, &theirs, &ours, &own);
-    let (count, wrong) = (wrong.len(), wrong.join("\n"));
-    assert!(count == 0, "{count} lines differ:\n{wrong}");
+    let mismatches = compare(CASES, &theirs, &ours, &own);
+    let (count, mismatches) = (mismatches.len(), mismatches.join("\n"));
+    assert!(count == 0, "{count} lines differ:\n{mismatches}");
 }

@@ -1,13 +1,13 @@
 //! Checks that the `--*-add` and `--*-rm` flags of `service update` produce the same spec with the
 //! docker and skep clients.
 
-use crate::told::Told;
+use crate::told::Session;
 use serde_json::{Value, json};
-use skep_tests::{Board, Client};
+use skep_tests::{Client, Node};
 
 /// Each entry has the flag name without `-add` or `-rm`, four values to add, and the argument that
 /// removes the first value. The values are two items, a variant of the first, and a third item.
-const PAIRS: &[(&str, [&str; 4], &str)] = &[
+const ADD_RM_FLAGS: &[(&str, [&str; 4], &str)] = &[
     ("env", ["A=1", "B=2", "A=3", "C"], "A"),
     ("label", ["a=1", "b=2", "a=3", "c"], "a"),
     ("container-label", ["a=1", "b=2", "a=3", "c"], "a"),
@@ -136,7 +136,7 @@ const PAIRS: &[(&str, [&str; 4], &str)] = &[
 ];
 
 /// Flags for lists that have no add/rm pair, and flags for scalar values.
-const OTHERS: &[&str] = &[
+const OTHER_FLAGS: &[&str] = &[
     "--cap-add NET_ADMIN --cap-add CAP_SYS_TIME --cap-drop MKNOD",
     "--cap-drop NET_ADMIN --cap-add mknod",
     "--cap-drop NET_ADMIN",
@@ -174,36 +174,36 @@ const OTHERS: &[&str] = &[
 
 #[test]
 fn service_update_flags_give_the_same_spec_with_both_clients() {
-    let board = Board::start("one");
-    board.docker(&["swarm", "init"]).ok();
+    let node = Node::start("one");
+    node.docker(&["swarm", "init"]).ok();
     for network in ["front", "back", "side"] {
-        let words = ["network", "create", "-d", "overlay", network];
-        board.docker(&words).ok();
+        let args = ["network", "create", "-d", "overlay", network];
+        node.docker(&args).ok();
     }
-    for (noun, name) in ["secret", "config"]
+    for (kind, name) in ["secret", "config"]
         .into_iter()
-        .flat_map(|noun| ["one", "two", "three"].map(|name| (noun, name)))
+        .flat_map(|kind| ["one", "two", "three"].map(|name| (kind, name)))
     {
-        let words = [noun, "create", name, "-"];
-        board.client_with_input(Client::Docker, &words, b"x").ok();
+        let args = [kind, "create", name, "-"];
+        node.client_with_input(Client::Docker, &args, b"x").ok();
     }
     let [theirs, ours] = Client::BOTH.map(|client| {
-        told(&Told {
-            board: &board,
+        run_updates(&Session {
+            node: &node,
             client,
         })
     });
     let flags = "--credential-spec file://spec.json";
-    let kept = ours.iter().find(|(told, ..)| told == flags);
-    let kept = kept.map(|(.., spec)| &spec["TaskTemplate"]["ContainerSpec"]["Privileges"]);
-    let wanted = json!({"CredentialSpec": {"File": "spec.json"}, "NoNewPrivileges": false});
-    assert_eq!(kept, Some(&wanted), "what only Windows heeds is kept");
+    let stored = ours.iter().find(|(session, ..)| session == flags);
+    let stored = stored.map(|(.., spec)| &spec["TaskTemplate"]["ContainerSpec"]["Privileges"]);
+    let expected = json!({"CredentialSpec": {"File": "spec.json"}, "NoNewPrivileges": false});
+    assert_eq!(stored, Some(&expected), "Windows-only options are stored");
     let both = theirs.into_iter().zip(ours);
-    let wrong = both.filter(|(theirs, ours)| theirs != ours);
-    let wrong: Vec<String> = wrong
+    let mismatches = both.filter(|(theirs, ours)| theirs != ours);
+    let mismatches: Vec<String> = mismatches
         .map(|(theirs, ours)| format!("{theirs:#?}\nand by skep\n{ours:#?}"))
         .collect();
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 /// Result of one update: the flags, the client's exit code, the first line of its stderr and the
@@ -211,43 +211,43 @@ fn service_update_flags_give_the_same_spec_with_both_clients() {
 type Outcome = (String, i32, String, Value);
 
 /// Runs all updates with one client.
-fn told(told: &Told) -> Vec<Outcome> {
-    let mut all = Vec::new();
-    for (flag, [first, second, other, third], gone) in PAIRS {
-        create(told);
+fn run_updates(session: &Session) -> Vec<Outcome> {
+    let mut outcomes = Vec::new();
+    for (flag, [first, second, other, third], removed) in ADD_RM_FLAGS {
+        create(session);
         let (add, rm) = (&*format!("--{flag}-add"), &*format!("--{flag}-rm"));
         for flags in [
             &[add, first, add, second][..],
             &[add, other],
-            &[rm, gone, add, third],
+            &[rm, removed, add, third],
             &[add, first],
-            &[rm, gone, add, other],
-            &[rm, gone, rm, "99"],
-            &[rm, gone],
-            &[rm, gone, add, first],
+            &[rm, removed, add, other],
+            &[rm, removed, rm, "99"],
+            &[rm, removed],
+            &[rm, removed, add, first],
         ] {
-            all.push(update(told, flags));
+            outcomes.push(update(session, flags));
         }
-        told.say(&["service", "rm", "x"]).ok();
+        session.run(&["service", "rm", "x"]).ok();
     }
-    create(told);
-    for flags in OTHERS {
-        all.push(update(told, &flags.split(' ').collect::<Vec<_>>()));
+    create(session);
+    for flags in OTHER_FLAGS {
+        outcomes.push(update(session, &flags.split(' ').collect::<Vec<_>>()));
     }
-    told.say(&["service", "rm", "x"]).ok();
-    all
+    session.run(&["service", "rm", "x"]).ok();
+    outcomes
 }
 
 /// Creates the service with zero replicas, so that only the test's updates change it.
-fn create(told: &Told) {
-    let words = "service create -d -q --name x --replicas 0 --no-resolve-image busybox";
-    told.say(&words.split(' ').collect::<Vec<_>>()).ok();
+fn create(session: &Session) {
+    let args = "service create -d -q --name x --replicas 0 --no-resolve-image busybox";
+    session.run(&args.split(' ').collect::<Vec<_>>()).ok();
 }
 
-fn update(told: &Told, flags: &[&str]) -> Outcome {
-    let words = ["service", "update", "-d", "-q", "--no-resolve-image"];
-    let ran = told.say(&[&words[..], flags, &["x"]].concat());
-    let mut spec = told.board.api("GET", "/services/x", None).json["Spec"].take();
+fn update(session: &Session, flags: &[&str]) -> Outcome {
+    let args = ["service", "update", "-d", "-q", "--no-resolve-image"];
+    let output = session.run(&[&args[..], flags, &["x"]].concat());
+    let mut spec = session.node.api("GET", "/services/x", None).json["Spec"].take();
     // The docker client builds these lists from Go maps, so their order varies.
     for list in [
         "/TaskTemplate/ContainerSpec/Env",
@@ -260,6 +260,6 @@ fn update(told: &Told, flags: &[&str]) -> Outcome {
         }
     }
     // Compare only the first line. The rest is each client's own usage text.
-    let said = ran.err.lines().next().unwrap_or_default().to_owned();
-    (flags.join(" "), ran.code, said, spec)
+    let error = output.err.lines().next().unwrap_or_default().to_owned();
+    (flags.join(" "), output.code, error, spec)
 }

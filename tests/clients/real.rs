@@ -5,10 +5,10 @@
 //! them. `SKEP_STACKS` names their directory, whose `expected` holds the output of `docker stack
 //! config` for each.
 
-use crate::stacks::{config, printed};
+use crate::stacks::{normalized_output, stack_config};
 use serde_json::{Value, json};
 use skep_control::compose::{self, File, Stack, Surroundings};
-use skep_tests::{Board, Client, Ran, run, until};
+use skep_tests::{Client, CmdOutput, Node, run, until};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -40,7 +40,7 @@ const MERGED: [(&str, &str, &str); 2] = [
 
 /// Name suffixes of the stacks that must be rejected, with the accepted errors. A file with several
 /// faults lists several, because the clients may validate in a different order.
-const REFUSED: [(&str, &[&str]); 4] = [
+const REJECTED: [(&str, &[&str]); 4] = [
     // Override files, which specify no image on their own.
     ("drupal-prod-override", &["no image specified"]),
     ("elk-override", &["no image specified"]),
@@ -60,7 +60,7 @@ const REFUSED: [(&str, &[&str]); 4] = [
 ];
 
 /// Name suffixes of the stacks whose tasks need only their images from the node.
-const CONTENT: [&str; 14] = [
+const RUNNABLE: [&str; 14] = [
     "dogvscat__prune",
     "drupal-base",
     "voting-null-deploy",
@@ -81,7 +81,7 @@ const CONTENT: [&str; 14] = [
 const VXLAN_ID: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
 /// The directory of stack files.
-fn real_files() -> PathBuf {
+fn stacks_dir() -> PathBuf {
     let directory = std::env::var_os("SKEP_STACKS").expect("SKEP_STACKS is not set");
     let directory = fs::canonicalize(directory).expect("SKEP_STACKS names a directory");
     let shown = directory.display();
@@ -94,62 +94,66 @@ fn real_files() -> PathBuf {
 }
 
 /// Returns each stack's name under `expected` and its files.
-fn stacks(folder: &Path) -> Vec<(String, Vec<String>)> {
-    let entries = fs::read_dir(folder).expect("the folder can be read");
+fn stacks(dir: &Path) -> Vec<(String, Vec<String>)> {
+    let entries = fs::read_dir(dir).expect("read directory");
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let mut names: Vec<String> = names.filter(|name| name.ends_with(".yml")).collect();
     names.sort_unstable();
     let find = |end: &str| names.iter().find(|name| name.ends_with(end)).cloned();
-    let merged = MERGED.iter().filter_map(|(base, over, expected)| {
-        let files = vec![find(base)?, find(over)?];
+    let merged = MERGED.iter().filter_map(|(base, overlay, expected)| {
+        let files = vec![find(base)?, find(overlay)?];
         Some(((*expected).to_owned(), files))
     });
     let merged: Vec<_> = merged.collect();
-    let alone = names.into_iter().map(|name| {
+    let single = names.into_iter().map(|name| {
         let expected = name.trim_end_matches(".yml").to_owned();
         (expected, vec![name])
     });
-    alone.chain(merged).collect()
+    single.chain(merged).collect()
 }
 
 #[test]
 #[ignore = "needs the stack files in SKEP_STACKS"]
 fn real_files_are_printed_as_dockers_client_prints_them() {
-    let folder = real_files();
-    let above = format!(
+    let dir = stacks_dir();
+    let parent = format!(
         "{}/",
-        folder.parent().expect("it lies in another").display()
+        dir.parent().expect("the directory has a parent").display()
     );
     let expected = |name: &str, kind: &str| {
-        let path = folder.join(format!("expected/{name}.{kind}"));
+        let path = dir.join(format!("expected/{name}.{kind}"));
         fs::read_to_string(path).unwrap_or_default()
     };
-    let stacks = stacks(&folder);
-    let mut wrong = Vec::new();
+    let stacks = stacks(&dir);
+    let mut mismatches = Vec::new();
     for (name, files) in &stacks {
         let names: Vec<&str> = files.iter().map(String::as_str).collect();
-        let ran = config(&skep_tests::skep(), &folder, &names, &VARIABLES);
+        let output = stack_config(&skep_tests::skep(), &dir, &names, &VARIABLES);
         // A docker log line has the form: time="T" level=warning msg="text".
-        let said = expected(name, "stderr");
-        let said = said.lines().map(|line| match line.split_once(" msg=\"") {
-            Some((_, message)) => message.trim_end_matches('"').replace("\\\"", "\""),
-            None => line.to_owned(),
-        });
-        let unsaid: Vec<String> = said.filter(|line| !ran.err.contains(line)).collect();
-        let wanted = expected(name, "yml");
-        let is_same = match wanted.is_empty() {
-            true => ran.code != 0,
+        let messages = expected(name, "stderr");
+        let messages = messages
+            .lines()
+            .map(|line| match line.split_once(" msg=\"") {
+                Some((_, message)) => message.trim_end_matches('"').replace("\\\"", "\""),
+                None => line.to_owned(),
+            });
+        let missing: Vec<String> = messages.filter(|line| !output.err.contains(line)).collect();
+        let expected_yaml = expected(name, "yml");
+        let is_same = match expected_yaml.is_empty() {
+            true => output.code != 0,
             // Some files refer to paths in the parent directory.
             false => {
-                ran.code == 0 && printed(&ran, &folder, "/corpus").replace(&above, "/") == wanted
+                output.code == 0
+                    && normalized_output(&output, &dir, "/corpus").replace(&parent, "/")
+                        == expected_yaml
             }
         };
-        if !is_same || !unsaid.is_empty() {
-            wrong.push(format!("{name}: {} {unsaid:?}", ran.err));
+        if !is_same || !missing.is_empty() {
+            mismatches.push(format!("{name}: {} {missing:?}", output.err));
         }
     }
     println!("{} real stacks", stacks.len());
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 /// Both clients deploy each stack to a swarm whose only node is drained, so the specs can be
@@ -157,47 +161,49 @@ fn real_files_are_printed_as_dockers_client_prints_them() {
 #[test]
 #[ignore = "needs the stack files in SKEP_STACKS"]
 fn real_files_become_the_services_that_dockers_client_makes() {
-    let real = real_files();
-    let board = Board::start("real");
-    board.docker(&["swarm", "init"]).ok();
+    let real = stacks_dir();
+    let node = Node::start("real");
+    node.docker(&["swarm", "init"]).ok();
     let drain = ["node", "update", "--availability", "drain", "real"];
-    board.docker(&drain).ok();
+    node.docker(&drain).ok();
     // Use a private copy, because the test creates the files that the stacks refer to.
-    let folder = board.folder().join("of/other/people");
-    copy(&real, &folder);
-    let (mut wrong, mut deployed, mut refused) = (Vec::new(), 0, 0);
-    for (name, files) in stacks(&folder) {
-        let stack = read(&folder, &files);
-        let provided = stack.map_or_else(Vec::new, |stack| provide(&board, &stack));
+    let dir = node.dir().join("of/other/people");
+    copy_dir(&real, &dir);
+    let (mut mismatches, mut deployed, mut rejected) = (Vec::new(), 0, 0);
+    for (name, files) in stacks(&dir) {
+        let stack = read_stack(&dir, &files);
+        let provided = stack.map_or_else(Vec::new, |stack| create_dependencies(&node, &stack));
         let [theirs, ours] = Client::BOTH.map(|client| {
-            let ran = deploy(&board, client, &folder, &files);
-            let there = there(&board);
-            board.docker(&["stack", "rm", "real"]);
-            (ran, there)
+            let output = deploy(&node, client, &dir, &files);
+            let objects = stack_objects(&node);
+            node.docker(&["stack", "rm", "real"]);
+            (output, objects)
         });
         // Remove the external objects, because other stacks create objects with the same names.
-        for (noun, name) in provided {
-            board.docker(&[noun, "rm", &name]).ok();
+        for (kind, name) in provided {
+            node.docker(&[kind, "rm", &name]).ok();
         }
         match (theirs.0.code, ours.0.code) {
             (0, 0) if theirs.1 == ours.1 => deployed += 1,
-            (0, 0) => wrong.push(format!("{name}: {}", difference(&theirs.1, &ours.1))),
-            (0, _) => wrong.push(format!("{name} is refused: {}", ours.0)),
-            (_, 0) => wrong.push(format!("{name} is deployed, not refused: {}", theirs.0)),
+            (0, 0) => mismatches.push(format!("{name}: {}", difference(&theirs.1, &ours.1))),
+            (0, _) => mismatches.push(format!("{name} is refused: {}", ours.0)),
+            (_, 0) => mismatches.push(format!("{name} is deployed, not refused: {}", theirs.0)),
             _ => {
-                refused += 1;
-                let known = REFUSED.iter().find(|(end, _)| name.ends_with(end));
+                rejected += 1;
+                let known = REJECTED.iter().find(|(end, _)| name.ends_with(end));
                 let reasons = known.map(|(_, reasons)| *reasons).unwrap_or_default();
-                for ran in [theirs.0, ours.0] {
-                    if !reasons.iter().any(|reason| ran.err.contains(reason)) {
-                        wrong.push(format!("{name} is refused, and not for {reasons:?}: {ran}"));
+                for output in [theirs.0, ours.0] {
+                    if !reasons.iter().any(|reason| output.err.contains(reason)) {
+                        mismatches.push(format!(
+                            "{name} is refused, and not for {reasons:?}: {output}"
+                        ));
                     }
                 }
             }
         }
     }
-    println!("{deployed} real stacks deployed, {refused} refused");
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    println!("{deployed} real stacks deployed, {rejected} refused");
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 /// The real images are not available, so each is replaced by an image that ignores its command and
@@ -205,57 +211,68 @@ fn real_files_become_the_services_that_dockers_client_makes() {
 #[test]
 #[ignore = "needs the stack files in SKEP_STACKS"]
 fn real_files_run_with_stand_ins_for_their_images() {
-    let real = real_files();
-    let board = Board::start("real");
-    board.load("busybox");
-    board.docker(&["swarm", "init"]).ok();
-    let tar = board.folder().join("stand-in.tar");
+    let real = stacks_dir();
+    let node = Node::start("real");
+    node.load("busybox");
+    node.docker(&["swarm", "init"]).ok();
+    let tar = node.dir().join("stand-in.tar");
     let tar = tar.to_string_lossy();
-    board.docker(&["create", "--name", "made", "busybox"]).ok();
-    board.docker(&["export", "-o", &tar, "made"]).ok();
-    board.docker(&["rm", "made"]).ok();
-    let waits = r#"ENTRYPOINT ["sh", "-c", "exec sleep 1d"]"#;
-    let stops = "STOPSIGNAL KILL";
-    let import = ["import", "-c", waits, "-c", stops, &tar, "stand-in:1"];
-    board.docker(&import).ok();
-    let folder = board.folder().join("of/other/people");
-    copy(&real, &folder);
-    let mut stacks = stacks(&folder);
-    stacks.retain(|(name, _)| CONTENT.iter().any(|end| name.ends_with(end)));
-    assert!(!stacks.is_empty(), "SKEP_STACKS has none of {CONTENT:?}");
+    node.docker(&["create", "--name", "made", "busybox"]).ok();
+    node.docker(&["export", "-o", &tar, "made"]).ok();
+    node.docker(&["rm", "made"]).ok();
+    let entrypoint = r#"ENTRYPOINT ["sh", "-c", "exec sleep 1d"]"#;
+    let stop_signal = "STOPSIGNAL KILL";
+    let import = [
+        "import",
+        "-c",
+        entrypoint,
+        "-c",
+        stop_signal,
+        &tar,
+        "stand-in:1",
+    ];
+    node.docker(&import).ok();
+    let dir = node.dir().join("of/other/people");
+    copy_dir(&real, &dir);
+    let mut stacks = stacks(&dir);
+    stacks.retain(|(name, _)| RUNNABLE.iter().any(|end| name.ends_with(end)));
+    assert!(!stacks.is_empty(), "SKEP_STACKS has none of {RUNNABLE:?}");
     for (name, files) in stacks {
-        let stack = read(&folder, &files).expect("it can be read");
+        let stack = read_stack(&dir, &files).expect("it can be read");
         for service in stack.services.values() {
-            board.docker(&["tag", "stand-in:1", &service.image]).ok();
+            node.docker(&["tag", "stand-in:1", &service.image]).ok();
         }
-        let provided = provide(&board, &stack);
-        deploy(&board, Client::Skep, &folder, &files).ok();
+        let provided = create_dependencies(&node, &stack);
+        deploy(&node, Client::Skep, &dir, &files).ok();
         until(&format!("all tasks of {name} run"), || {
-            let words = ["stack", "services", "--format", "{{.Replicas}}", "real"];
-            let told = board.docker(&words);
+            let args = ["stack", "services", "--format", "{{.Replicas}}", "real"];
+            let listed = node.docker(&args);
             let is_up = |line: &&str| {
-                let counts = line.split(' ').next().and_then(|of| of.split_once('/'));
-                counts.is_some_and(|(running, wanted)| running == wanted)
+                let counts = line
+                    .split(' ')
+                    .next()
+                    .and_then(|column| column.split_once('/'));
+                counts.is_some_and(|(running, desired)| running == desired)
             };
-            let lines = told.lines();
+            let lines = listed.lines();
             (lines.len() == stack.services.len() && lines.iter().all(is_up)).then_some(())
         });
-        board.docker(&["stack", "rm", "real"]).ok();
+        node.docker(&["stack", "rm", "real"]).ok();
         until("its containers are gone", || {
-            board.docker(&["ps", "-aq"]).ok().is_empty().then_some(())
+            node.docker(&["ps", "-aq"]).ok().is_empty().then_some(())
         });
-        for (noun, name) in provided {
-            board.docker(&[noun, "rm", &name]).ok();
+        for (kind, name) in provided {
+            node.docker(&[kind, "rm", &name]).ok();
         }
     }
 }
 
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder can be made");
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("create directory");
     for entry in fs::read_dir(from).expect("it can be read").flatten() {
         let (path, to) = (entry.path(), to.join(entry.file_name()));
         match path.is_dir() {
-            true => copy(&path, &to),
+            true => copy_dir(&path, &to),
             false => {
                 fs::write(&to, fs::read(&path).expect("it can be read")).expect("it is written")
             }
@@ -264,20 +281,20 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Parses the stack files to find the stack's dependencies. Returns `None` if they are invalid.
-fn read(folder: &Path, files: &[String]) -> Option<Stack> {
+fn read_stack(dir: &Path, files: &[String]) -> Option<Stack> {
     let file = |name: &String| File {
         name: name.clone(),
-        text: fs::read_to_string(folder.join(name)).expect("a stack file is a text"),
+        text: fs::read_to_string(dir.join(name)).expect("a stack file is a text"),
         ..File::default()
     };
     let files: Vec<File> = files.iter().map(file).collect();
     let variables = VARIABLES.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let surroundings = Surroundings {
-        folder: folder.to_string_lossy().into_owned(),
+    let context = Surroundings {
+        folder: dir.to_string_lossy().into_owned(),
         environment: BTreeMap::from(variables),
         interpolates: true,
     };
-    let draft = compose::read(&files, surroundings).ok()?;
+    let draft = compose::read(&files, context).ok()?;
     let texts = draft.named_files().map(|path| (path, Ok(String::new())));
     let texts = texts.collect();
     Some(draft.finish(&texts).ok()?.stack)
@@ -285,63 +302,63 @@ fn read(folder: &Path, files: &[String]) -> Option<Stack> {
 
 /// Creates the external objects and files that a stack needs. Returns the kind and name of each
 /// swarm object created.
-fn provide(board: &Board, stack: &Stack) -> Vec<(&'static str, String)> {
-    let mut made = Vec::new();
+fn create_dependencies(node: &Node, stack: &Stack) -> Vec<(&'static str, String)> {
+    let mut objects = Vec::new();
     for network in stack.networks.values() {
         if network.external.is_external {
-            let words = ["network", "create", "-d", "overlay", "--attachable"];
+            let args = ["network", "create", "-d", "overlay", "--attachable"];
             // Creating `bridge` fails because it already exists.
-            if board.docker(&[&words[..], &[&network.name]].concat()).code == 0 {
-                made.push(("network", network.name.clone()));
+            if node.docker(&[&args[..], &[&network.name]].concat()).code == 0 {
+                objects.push(("network", network.name.clone()));
             }
         }
     }
     let secrets = stack.secrets.values().map(|secret| ("secret", secret));
     let configs = stack.configs.values().map(|config| ("config", config));
-    for (noun, content) in secrets.chain(configs) {
+    for (kind, content) in secrets.chain(configs) {
         if content.external.is_external {
-            let words = [noun, "create", &content.name, "-"];
-            let created = board.client_with_input(Client::Docker, &words, b"kept");
+            let args = [kind, "create", &content.name, "-"];
+            let created = node.client_with_input(Client::Docker, &args, b"kept");
             if created.code == 0 {
-                made.push((noun, content.name.clone()));
+                objects.push((kind, content.name.clone()));
             }
             continue;
         }
         let path = Path::new(&content.file);
-        if path.starts_with(board.folder()) && !path.exists() {
-            let folder = path.parent().expect("a file lies in a folder");
-            fs::create_dir_all(folder).expect("a folder can be made");
+        if path.starts_with(node.dir()) && !path.exists() {
+            let dir = path.parent().expect("the file has a parent directory");
+            fs::create_dir_all(dir).expect("create directory");
             fs::write(path, "something").expect("a file can be written");
         }
     }
-    made
+    objects
 }
 
-fn deploy(board: &Board, client: Client, folder: &Path, files: &[String]) -> Ran {
-    let mut command = board.client_command(client);
+fn deploy(node: &Node, client: Client, dir: &Path, files: &[String]) -> CmdOutput {
+    let mut command = node.client_command(client);
     command.envs(VARIABLES).args(["stack", "deploy"]);
     command.arg("--resolve-image=never");
     for file in files {
-        command.arg("-c").arg(folder.join(file));
+        command.arg("-c").arg(dir.join(file));
     }
     run(command.arg("real"))
 }
 
 /// Returns all objects of the stack, with IDs replaced by names.
-fn there(board: &Board) -> Value {
+fn stack_objects(node: &Node) -> Value {
     let filters = "filters=%7B%22label%22%3A%5B%22com.docker.stack.namespace%3Dreal%22%5D%7D";
     let mut names = Vec::new();
     let mut all = BTreeMap::new();
     for kind in ["networks", "secrets", "configs", "services"] {
-        let every = board.api("GET", &format!("/{kind}"), None).json;
-        for one in every.as_array().into_iter().flatten() {
+        let listed = node.api("GET", &format!("/{kind}"), None).json;
+        for one in listed.as_array().into_iter().flatten() {
             let (id, name) = match kind {
                 "networks" => (&one["Id"], &one["Name"]),
                 _ => (&one["ID"], &one["Spec"]["Name"]),
             };
             names.push((id.to_string(), name.to_string()));
         }
-        let mut own = board.api("GET", &format!("/{kind}?{filters}"), None).json;
+        let mut own = node.api("GET", &format!("/{kind}?{filters}"), None).json;
         let mut own = own.as_array_mut().map(std::mem::take).unwrap_or_default();
         for one in &mut own {
             match kind {

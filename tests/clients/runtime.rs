@@ -1,149 +1,143 @@
 //! Containers, their networks and their volumes behave as Docker's users expect.
 
 use serde_json::json;
-use skep_tests::{Board, Ran, check_runtime, skep, until};
+use skep_tests::{CmdOutput, Node, check_runtime, skep, until};
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 
-pub(super) fn node() -> Board {
-    let board = Board::start("one");
-    board.load("busybox");
-    board
+pub(super) fn start_node() -> Node {
+    let node = Node::start("one");
+    node.load("busybox");
+    node
 }
 
 /// Runs a shell script on the node, where `skep` is its client.
-pub(super) fn sh(board: &Board, script: &str) -> Ran {
-    let (binary, host) = (skep(), board.host());
+pub(super) fn sh(node: &Node, script: &str) -> CmdOutput {
+    let (binary, host) = (skep(), node.host());
     let script = format!(
         "skep() {{ {} -H {host} \"$@\"; }}; {script}",
         binary.display()
     );
-    board.run(&["sh", "-c", &script])
+    node.run(&["sh", "-c", &script])
 }
 
 #[test]
 fn containers_start_as_under_runc() {
-    let board = node();
-    check_runtime(
-        &|script| sh(&board, script),
-        &board.folder().to_string_lossy(),
-    );
+    let node = start_node();
+    check_runtime(&|script| sh(&node, script), &node.dir().to_string_lossy());
 }
 
 #[test]
 fn a_resize_waits_for_its_exec_to_start() {
-    let board = node();
-    sh(&board, "skep run -d --name box busybox sleep 99").ok();
+    let node = start_node();
+    sh(&node, "skep run -d --name box busybox sleep 99").ok();
     let script = "until stty size | grep '33 111'; do sleep 0.1; done";
     let exec = json!({"Cmd": ["sh", "-c", script], "Tty": true, "AttachStdout": true});
-    let created = board.api("POST", "/containers/box/exec", Some(&exec));
+    let created = node.api("POST", "/containers/box/exec", Some(&exec));
     let id = created.json["Id"].as_str().unwrap();
-    let mut resize = UnixStream::connect(board.socket()).unwrap();
+    let mut resize = UnixStream::connect(node.socket()).unwrap();
     write!(
         resize,
         "POST /exec/{id}/resize?h=33&w=111 HTTP/1.0\r\nContent-Length: 0\r\n\r\n"
     )
     .unwrap();
-    let start = board.api(
+    let start = node.api(
         "POST",
         &format!("/exec/{id}/start"),
         Some(&json!({"Tty": true})),
     );
     assert!(start.text.contains("33 111"), "{}", start.text);
-    let mut answer = String::new();
-    resize.read_to_string(&mut answer).unwrap();
-    assert!(answer.contains(" 200 "), "{answer}");
+    let mut response = String::new();
+    resize.read_to_string(&mut response).unwrap();
+    assert!(response.contains(" 200 "), "{response}");
 }
 
 #[test]
 fn fixed_address_is_not_allocated_to_another_container() {
-    let board = node();
-    sh(&board, "skep network create --subnet 172.30.0.0/24 home").ok();
+    let node = start_node();
+    sh(&node, "skep network create --subnet 172.30.0.0/24 home").ok();
     let create = "skep create --network home --ip 172.30.0.2";
-    sh(&board, &format!("{create} --name fixed busybox sleep 99")).ok();
+    sh(&node, &format!("{create} --name fixed busybox sleep 99")).ok();
     sh(
-        &board,
+        &node,
         "skep run -d --network home busybox sleep 99 && skep start fixed",
     )
     .ok();
     sh(
-        &board,
+        &node,
         &format!("{create} --name twin busybox true && skep start twin"),
     )
-    .refuses("Address already in use: container fixed has 172.30.0.2");
+    .fails_with("Address already in use: container fixed has 172.30.0.2");
 }
 
 #[test]
 fn shared_network_namespace_survives_a_restart_of_its_owner() {
-    let mut board = node();
+    let mut node = start_node();
     let run = "skep run -d --stop-signal KILL";
     sh(
-        &board,
+        &node,
         &format!("skep network create own && {run} --name vpn --network own busybox sleep 999"),
     )
     .ok();
     sh(
-        &board,
+        &node,
         &format!("{run} --name app --network container:vpn busybox sleep 999"),
     )
     .ok();
     for restarts_agent in [false, true] {
-        sh(&board, "skep stop vpn").ok();
+        sh(&node, "skep stop vpn").ok();
         if restarts_agent {
-            board.stop_agent();
-            board.start_agent();
+            node.stop_agent();
+            node.start_agent();
         }
-        sh(&board, "skep start vpn && skep exec app ping -c1 -W5 vpn").ok();
+        sh(&node, "skep start vpn && skep exec app ping -c1 -W5 vpn").ok();
         sh(
-            &board,
+            &node,
             "skep exec vpn sh -c 'echo 10.9.9.9 mark >> /etc/hosts'",
         )
         .ok();
-        assert_eq!(
-            sh(&board, "skep exec app grep -c mark /etc/hosts").ok(),
-            "1"
-        );
+        assert_eq!(sh(&node, "skep exec app grep -c mark /etc/hosts").ok(), "1");
     }
-    sh(&board, "skep stop vpn && skep stop app").ok();
+    sh(&node, "skep stop vpn && skep stop app").ok();
     until("the namespace is removed", || {
-        let left = fs::read_dir(board.run_dir().join("netns")).unwrap();
+        let left = fs::read_dir(node.run_dir().join("netns")).unwrap();
         (left.count() == 0).then_some(())
     });
 }
 
 #[test]
 fn a_broadcast_reaches_a_published_udp_port() {
-    let board = node();
-    let ask = "import socket; s = socket.socket(type=socket.SOCK_DGRAM); s.settimeout(1); \
+    let node = start_node();
+    let client = "import socket; s = socket.socket(type=socket.SOCK_DGRAM); s.settimeout(1); \
         s.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1); \
         s.sendto(b'who', ('10.77.0.255', 7359)); print(s.recv(99).decode())";
-    let answer = "perl -MIO::Socket::INET -e '$s = IO::Socket::INET->new(LocalPort => 7359, Proto => \"udp\"); $s->send(\"here\") while $s->recv($_, 99)'";
+    let response = "perl -MIO::Socket::INET -e '$s = IO::Socket::INET->new(LocalPort => 7359, Proto => \"udp\"); $s->send(\"here\") while $s->recv($_, 99)'";
     // Twice: the port must be free again as soon as its container is gone.
     for _ in 0..2 {
         sh(
-            &board,
+            &node,
             "skep run -d --name box -p 7359:7359/udp busybox sleep 999",
         )
         .ok();
-        let netns = format!("--net=/proc/{}/ns/net", board.pid_of("box"));
-        let _server = board.program(&["nsenter", &netns, "sh", "-c", &format!("exec {answer}")]);
+        let netns = format!("--net=/proc/{}/ns/net", node.pid_of("box"));
+        let _server = node.spawn(&["nsenter", &netns, "sh", "-c", &format!("exec {response}")]);
         until("the container answers", || {
-            (board.lan().run(&["python3", "-c", ask]).out.trim() == "here").then_some(())
+            (node.lan().run(&["python3", "-c", client]).out.trim() == "here").then_some(())
         });
-        sh(&board, "skep rm -f box").ok();
+        sh(&node, "skep rm -f box").ok();
     }
 }
 
 #[test]
 fn a_listener_on_loopback_shares_its_port_with_a_service() {
-    let board = node();
-    board.load("web1");
-    sh(&board, "skep swarm init").ok();
-    let page = board.folder().join("index.html");
+    let node = start_node();
+    node.load("web1");
+    sh(&node, "skep swarm init").ok();
+    let page = node.dir().join("index.html");
     fs::write(page, "stub").unwrap();
-    let root = board.folder().to_string_lossy().into_owned();
-    let _stub = board.program(&[
+    let root = node.dir().to_string_lossy().into_owned();
+    let _stub = node.spawn(&[
         "busybox",
         "httpd",
         "-f",
@@ -152,24 +146,24 @@ fn a_listener_on_loopback_shares_its_port_with_a_service() {
         "-h",
         &root,
     ]);
-    let stub = || board.run(&["curl", "-sm5", "http://127.0.0.53:8053/"]).out;
+    let stub = || node.run(&["curl", "-sm5", "http://127.0.0.53:8053/"]).out;
     until("the stub listens", || (stub() == "stub").then_some(()));
     sh(
-        &board,
+        &node,
         "skep service create -q --name web -p 8053:8000 web:1",
     )
     .ok();
     until("the service answers", || {
-        (board.visit(8053).out.trim() == "web 1").then_some(())
+        (node.http_get(8053).out.trim() == "web 1").then_some(())
     });
     assert_eq!(stub(), "stub");
 }
 
 #[test]
 fn service_create_warns_about_ineffective_options() {
-    let board = node();
+    let node = start_node();
     sh(
-        &board,
+        &node,
         "skep swarm init && skep network create -d overlay --internal inner",
     )
     .ok();
@@ -183,7 +177,7 @@ fn service_create_warns_about_ineffective_options() {
         ("--isolation hyperv", "Isolation is ignored"),
     ] {
         let created = sh(
-            &board,
+            &node,
             &format!("skep service create -d --replicas 0 {flags} busybox 2>&1"),
         );
         assert!(created.ok().contains(warning), "{created}");
@@ -192,10 +186,10 @@ fn service_create_warns_about_ineffective_options() {
 
 #[test]
 fn changed_volume_options_reach_the_new_tasks() {
-    let board = node();
-    sh(&board, "skep swarm init").ok();
+    let node = start_node();
+    sh(&node, "skep swarm init").ok();
     for disk in ["old", "new"] {
-        let directory = board.folder().join(disk);
+        let directory = node.dir().join(disk);
         fs::create_dir(&directory).unwrap();
         fs::write(directory.join("name"), disk).unwrap();
         let stack = json!({
@@ -204,35 +198,35 @@ fn changed_volume_options_reach_the_new_tasks() {
             "volumes": {"data": {"driver_opts": {"type": "none", "o": "bind", "device": directory}}},
         });
         sh(
-            &board,
+            &node,
             &format!("echo '{stack}' | skep stack deploy -d -c - shop"),
         )
         .ok();
         until("both tasks see the disk", || {
-            let seen = sh(
-                &board,
+            let output = sh(
+                &node,
                 "for id in $(skep ps -q); do skep exec $id cat /data/name; done",
             );
-            (seen.out == disk.repeat(2)).then_some(())
+            (output.out == disk.repeat(2)).then_some(())
         });
     }
 }
 
 #[test]
 fn a_container_whose_restarts_fail_shows_as_restarting() {
-    let board = node();
-    let source = board.folder().join("disk");
+    let node = start_node();
+    let source = node.dir().join("disk");
     fs::create_dir(&source).unwrap();
     let mount = format!("--mount type=bind,src={},dst=/d", source.display());
     sh(
-        &board,
+        &node,
         &format!("skep run -d --name box --restart always {mount} busybox sleep 1"),
     )
     .ok();
     fs::remove_dir(&source).unwrap();
     let state = until("a restart fails", || {
         let state = sh(
-            &board,
+            &node,
             "skep inspect -f '{{.State.Status}} {{.State.Error}}' box",
         );
         state.out.contains("does not exist").then_some(state.out)
@@ -242,20 +236,20 @@ fn a_container_whose_restarts_fail_shows_as_restarting() {
 
 #[test]
 fn api_shows_dockerd_defaults_and_writing_them_back_keeps_the_task() {
-    let board = node();
-    sh(&board, "skep swarm init").ok();
+    let node = start_node();
+    sh(&node, "skep swarm init").ok();
     let spec = json!({"Name": "web", "Labels": {"skep.publish.8080": "eth0"},
         "EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 8080, "PublishMode": "host"}]},
         "TaskTemplate": {"RestartPolicy": {},
             "ContainerSpec": {"Image": "busybox", "Args": ["sleep", "999"]}}});
     assert_eq!(
-        board.api("POST", "/services/create", Some(&spec)).status,
+        node.api("POST", "/services/create", Some(&spec)).status,
         201
     );
     let id = until("its task runs", || {
-        Some(sh(&board, "skep ps -q").out).filter(|id| !id.is_empty())
+        Some(sh(&node, "skep ps -q").out).filter(|id| !id.is_empty())
     });
-    let service = board.api("GET", "/services", None).json[0].take();
+    let service = node.api("GET", "/services", None).json[0].take();
     let (spec, version) = (&service["Spec"], &service["Version"]["Index"]);
     assert_eq!(spec["EndpointSpec"]["Mode"], "vip");
     assert_eq!(spec["EndpointSpec"]["Ports"][0]["Protocol"], "tcp");
@@ -263,14 +257,14 @@ fn api_shows_dockerd_defaults_and_writing_them_back_keeps_the_task() {
         spec["TaskTemplate"]["RestartPolicy"],
         json!({"Condition": "any", "MaxAttempts": 0})
     );
-    let container = board
+    let container = node
         .api("GET", &format!("/containers/{}/json", id.trim()), None)
         .json;
     assert_eq!(
         container["HostConfig"]["PortBindings"]["80/tcp"][0]["HostIp"],
         ""
     );
-    let updated = board.api(
+    let updated = node.api(
         "POST",
         &format!("/services/web/update?version={version}"),
         Some(spec),
@@ -278,7 +272,7 @@ fn api_shows_dockerd_defaults_and_writing_them_back_keeps_the_task() {
     assert_eq!(updated.status, 200, "{}", updated.text);
     // The client waits until all tasks are up to date. The unchanged task must count as up to date.
     let constrain = "skep service update -q --constraint-add node.role==manager web";
-    sh(&board, constrain).ok();
-    assert_eq!(sh(&board, "skep ps -q").out, id);
-    assert!(board.info("{{.Plugins.Network}}").contains("macvlan"));
+    sh(&node, constrain).ok();
+    assert_eq!(sh(&node, "skep ps -q").out, id);
+    assert!(node.info("{{.Plugins.Network}}").contains("macvlan"));
 }

@@ -4,13 +4,13 @@
 //! version.
 
 use serde_json::Value;
-use skep_tests::{Board, Peer, Ran, run, until};
+use skep_tests::{CmdOutput, Dockerd, Node, run, until};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
 /// The paths requested after setup.
-const QUESTIONS: &[&str] = &[
+const PATHS: &[&str] = &[
     "/version",
     "/info",
     "/system/df",
@@ -34,7 +34,7 @@ const QUESTIONS: &[&str] = &[
 ];
 
 /// Fields that dockerd 20.10 has and skep lacks, with the reason.
-const MISSING: &[(&str, &str)] = &[
+const MISSING_FIELDS: &[(&str, &str)] = &[
     ("HostConfig.KernelMemory", "Docker has dropped it"),
     ("HostConfig.KernelMemoryTCP", "Docker has dropped it"),
     (".KernelMemory", "Docker has dropped it"),
@@ -71,7 +71,7 @@ const MISSING: &[(&str, &str)] = &[
 ];
 
 /// Fields that are maps with arbitrary keys.
-const MAPS: &[&str] = &[
+const MAP_FIELDS: &[&str] = &[
     ".Labels",
     ".Networks",
     ".Ports",
@@ -83,40 +83,40 @@ const MAPS: &[&str] = &[
 
 #[test]
 fn responses_have_all_fields_of_dockerd() {
-    let (board, peer) = (Board::start("one"), Peer::start());
-    board.load("busybox");
+    let (node, peer) = (Node::start("one"), Dockerd::start());
+    node.load("busybox");
     peer.load("busybox");
-    let ours = |words: &[&str]| board.docker(words);
-    let theirs = |words: &[&str]| peer.docker(words);
-    let exec = [told(&ours), told(&theirs)];
-    let mut wrong = Vec::new();
-    for question in QUESTIONS {
-        let ask =
-            |socket: &Path, exec: &str| members(&asked(socket, &question.replace("EXEC", exec)));
+    let ours = |args: &[&str]| node.docker(args);
+    let theirs = |args: &[&str]| peer.docker(args);
+    let exec = [create_objects(&ours), create_objects(&theirs)];
+    let mut mismatches = Vec::new();
+    for path in PATHS {
+        let fields =
+            |socket: &Path, exec: &str| field_types(&get_json(socket, &path.replace("EXEC", exec)));
         let (ours, theirs) = (
-            ask(&board.socket(), &exec[0]),
-            ask(&peer.socket(), &exec[1]),
+            fields(&node.socket(), &exec[0]),
+            fields(&peer.socket(), &exec[1]),
         );
         for (name, kind) in theirs {
-            let is_excused = MISSING.iter().any(|(part, _)| name.contains(part));
+            let is_excused = MISSING_FIELDS.iter().any(|(part, _)| name.contains(part));
             match ours.get(&name) {
-                None if !is_excused => wrong.push(format!("{question}: {name} is missing")),
+                None if !is_excused => mismatches.push(format!("{path}: {name} is missing")),
                 // Docker itself writes an empty list as either `null` or `[]`.
                 Some(other) if *other != kind && *other != "null" && kind != "null" => {
-                    wrong.push(format!("{question}: {name} is {other}, not {kind}"));
+                    mismatches.push(format!("{path}: {name} is {other}, not {kind}"));
                 }
                 _ => {}
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 /// Creates all objects that the requests refer to. Returns the ID of an exec.
-fn told(docker: &dyn Fn(&[&str]) -> Ran) -> String {
+fn create_objects(docker: &dyn Fn(&[&str]) -> CmdOutput) -> String {
     docker(&["network", "create", "--label", "a=b", "near"]).ok();
     docker(&["volume", "create", "--label", "a=b", "vol"]).ok();
-    let words = [
+    let args = [
         "run",
         "-d",
         "--name",
@@ -143,7 +143,7 @@ fn told(docker: &dyn Fn(&[&str]) -> Ran) -> String {
         "echo > /file; dd if=/dev/zero of=/v/file bs=4k count=1 oflag=direct; exec sleep 1d",
     ];
     // The write bypasses the page cache so that it shows in the I/O statistics.
-    docker(&words).ok();
+    docker(&args).ok();
     docker(&["exec", "cc", "true"]).ok();
     // Health probes have their own execs. This one keeps running while it is inspected.
     docker(&["exec", "-d", "cc", "sleep", "1d"]).ok();
@@ -158,13 +158,13 @@ fn told(docker: &dyn Fn(&[&str]) -> Ran) -> String {
         let first = ids.ok().split(' ').next().unwrap_or_default().to_owned();
         (first.len() == 64).then_some(first)
     });
-    serves(docker);
+    create_service(docker);
     exec
 }
 
-fn serves(docker: &dyn Fn(&[&str]) -> Ran) {
+fn create_service(docker: &dyn Fn(&[&str]) -> CmdOutput) {
     docker(&["swarm", "init", "--advertise-addr", "eth0"]).ok();
-    let words = [
+    let args = [
         "service",
         "create",
         "-d",
@@ -184,53 +184,53 @@ fn serves(docker: &dyn Fn(&[&str]) -> Ran) {
         "sleep",
         "1d",
     ];
-    docker(&words).ok();
+    docker(&args).ok();
     skep_tests::within(std::time::Duration::from_secs(90), "the task runs", || {
         let list = docker(&["service", "ls", "--format", "{{.Replicas}}"]);
         (list.ok() == "1/1").then_some(())
     });
 }
 
-fn asked(socket: &Path, question: &str) -> Value {
+fn get_json(socket: &Path, path: &str) -> Value {
     let mut curl = Command::new("curl");
     curl.args(["-sS", "--max-time", "30", "--unix-socket"])
         .arg(socket);
-    let ran = run(curl.arg(format!("http://x/v1.41{question}")));
-    serde_json::from_str(ran.ok()).unwrap_or_else(|error| panic!("{question}: {error}: {ran}"))
+    let output = run(curl.arg(format!("http://x/v1.41{path}")));
+    serde_json::from_str(output.ok()).unwrap_or_else(|error| panic!("{path}: {error}: {output}"))
 }
 
 /// Maps the path of each field to its type. The first element of a list or map represents all of
 /// them.
-fn members(value: &Value) -> BTreeMap<String, &'static str> {
-    let mut found = BTreeMap::new();
-    collect(value, "", &mut found);
-    found
+fn field_types(value: &Value) -> BTreeMap<String, &'static str> {
+    let mut types = BTreeMap::new();
+    collect_field_types(value, "", &mut types);
+    types
 }
 
-fn collect(value: &Value, at: &str, found: &mut BTreeMap<String, &'static str>) {
+fn collect_field_types(value: &Value, prefix: &str, types: &mut BTreeMap<String, &'static str>) {
     match value {
-        Value::Object(map) if MAPS.iter().any(|name| at.ends_with(name)) => {
+        Value::Object(map) if MAP_FIELDS.iter().any(|name| prefix.ends_with(name)) => {
             for inner in map.values().take(1) {
-                collect(inner, &format!("{at}.*"), found);
+                collect_field_types(inner, &format!("{prefix}.*"), types);
             }
         }
         Value::Object(map) => {
             for (name, inner) in map {
-                let path = format!("{at}.{name}");
-                collect(inner, &path, found);
-                found.insert(path, kind(inner));
+                let path = format!("{prefix}.{name}");
+                collect_field_types(inner, &path, types);
+                types.insert(path, json_type(inner));
             }
         }
         Value::Array(list) => {
             for inner in list.iter().take(1) {
-                collect(inner, &format!("{at}[]"), found);
+                collect_field_types(inner, &format!("{prefix}[]"), types);
             }
         }
         _ => {}
     }
 }
 
-fn kind(value: &Value) -> &'static str {
+fn json_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "bool",

@@ -1,7 +1,7 @@
 //! The client in a shell: contexts, completion, man pages, suggestions and pasted text.
 
-use crate::runtime::{node, sh};
-use skep_tests::{Board, Client, Cluster, Lan, Ran, run, skep};
+use crate::runtime::{sh, start_node};
+use skep_tests::{Client, Cluster, CmdOutput, Lan, Node, run, skep};
 use std::fs;
 use std::process::Command;
 use std::sync::Arc;
@@ -9,17 +9,18 @@ use std::sync::Arc;
 #[test]
 fn contexts_select_the_node_as_in_docker() {
     let lan = Arc::new(Lan::new());
-    let (near, far) = (Board::start_in(&lan, "near"), Board::start_in(&lan, "far"));
-    let endpoint = format!("host={}", far.host());
-    near.docker(&["context", "create", "prod", "--docker", &endpoint])
+    let (local, remote) = (Node::start_in(&lan, "near"), Node::start_in(&lan, "far"));
+    let endpoint = format!("host={}", remote.host());
+    local
+        .docker(&["context", "create", "prod", "--docker", &endpoint])
         .ok();
-    let config = near.folder().join("docker");
-    let name = |words: &[&str], variables: &[(&str, &str)]| -> Ran {
-        let mut command = near.client_command(Client::Skep);
+    let config = local.dir().join("docker");
+    let name = |args: &[&str], variables: &[(&str, &str)]| -> CmdOutput {
+        let mut command = local.client_command(Client::Skep);
         command
             .env_remove("SKEP_HOST")
             .envs(variables.iter().copied());
-        run(command.args(words).args(["info", "-f", "{{.Name}}"]))
+        run(command.args(args).args(["info", "-f", "{{.Name}}"]))
     };
     assert_eq!(name(&["-c", "prod"], &[]).ok(), "far");
     assert_eq!(name(&["--context", "default"], &[]).ok(), "near");
@@ -32,8 +33,8 @@ fn contexts_select_the_node_as_in_docker() {
         overridden.ok() == "near" && overridden.err.contains("is ignored"),
         "{overridden}"
     );
-    name(&["-c", "typo"], &[]).refuses("context not found");
-    name(&["-c", "prod", "-H", &near.host()], &[]).refuses("conflicting options");
+    name(&["-c", "typo"], &[]).fails_with("context not found");
+    name(&["-c", "prod", "-H", &local.host()], &[]).fails_with("conflicting options");
     fs::write(config.join("config.json"), r#"{"currentContext": "prod"}"#).unwrap();
     let elsewhere = [("DOCKER_HOST", ""), ("DOCKER_CONFIG", "/nonexistent")];
     assert_eq!(
@@ -44,13 +45,13 @@ fn contexts_select_the_node_as_in_docker() {
 
 #[test]
 fn three_shells_complete_commands_flags_and_names() {
-    let board = node();
+    let node = start_node();
     sh(
-        &board,
+        &node,
         "skep swarm init && skep service create -d --replicas 0 --name website busybox",
     )
     .ok();
-    std::os::unix::fs::symlink(skep(), board.folder().join("skep")).unwrap();
+    std::os::unix::fs::symlink(skep(), node.dir().join("skep")).unwrap();
     let bash = r#"source <(skep completion bash); COMP_LINE=$LINE COMP_POINT=${#LINE}; _skep; echo "${COMPREPLY[@]}""#;
     let zsh = r#"compdef() { :; }; _describe() { print -l -- ${found%%[^\\]:*} $found; }; source <(skep completion zsh)
         words=(${=LINE}); CURRENT=$#words; _skep"#;
@@ -68,15 +69,13 @@ fn three_shells_complete_commands_flags_and_names() {
             command
                 .args(["-c", script])
                 .env("LINE", line)
-                .env("SKEP_HOST", board.host());
-            command.env("HOME", board.folder());
-            let ran = run(command.env(
-                "PATH",
-                format!("{}:/usr/bin:/bin", board.folder().display()),
-            ));
+                .env("SKEP_HOST", node.host());
+            command.env("HOME", node.dir());
+            let output =
+                run(command.env("PATH", format!("{}:/usr/bin:/bin", node.dir().display())));
             assert!(
-                ran.out.contains(word) && ran.err.is_empty(),
-                "{line}: {ran}"
+                output.out.contains(word) && output.err.is_empty(),
+                "{line}: {output}"
             );
         }
     }
@@ -84,39 +83,38 @@ fn three_shells_complete_commands_flags_and_names() {
 
 #[test]
 fn man_pages_render_without_warnings() {
-    let board = Board::prepare(&Arc::new(Lan::new()), "one");
-    let directory = board.folder().join("man1");
-    board.skep(&["man", directory.to_str().unwrap()]).ok();
-    for (page, words) in [
+    let node = Node::prepare(&Arc::new(Lan::new()), "one");
+    let directory = node.dir().join("man1");
+    node.skep(&["man", directory.to_str().unwrap()]).ok();
+    for (page, args) in [
         ("skep", "skep-service"),
         ("skep-agent", "--data-dir"),
         ("skep-service-create", "skep.sticky=true"),
         ("skep-run", "skep run -d --name web"),
     ] {
         let mut groff = Command::new("groff");
-        let ran = run(groff
+        let output = run(groff
             .args(["-man", "-Tutf8", "-ww", "-P-cbou"])
             .arg(directory.join(format!("{page}.1"))));
-        assert!(ran.ok().contains(words) && ran.err.is_empty(), "{ran}");
+        assert!(
+            output.ok().contains(args) && output.err.is_empty(),
+            "{output}"
+        );
     }
 }
 
 #[test]
 fn error_messages_suggest_a_fix_or_show_the_cause() {
-    let board = node();
-    board
-        .skep(&["servce", "ls"])
-        .refuses("Did you mean 'skep service'?");
-    board
-        .skep(&["service", "craete"])
-        .refuses("Did you mean 'skep service create'?");
-    board
-        .skep(&["service", "create", "--replica", "2", "x"])
-        .refuses("Did you mean '--replicas'?");
-    board
-        .skep(&["node", "ls"])
-        .refuses("Use \"skep swarm init\"");
-    board.skep(&["swarm", "init"]).ok();
+    let node = start_node();
+    node.skep(&["servce", "ls"])
+        .fails_with("Did you mean 'skep service'?");
+    node.skep(&["service", "craete"])
+        .fails_with("Did you mean 'skep service create'?");
+    node.skep(&["service", "create", "--replica", "2", "x"])
+        .fails_with("Did you mean '--replicas'?");
+    node.skep(&["node", "ls"])
+        .fails_with("Use \"skep swarm init\"");
+    node.skep(&["swarm", "init"]).ok();
     let job = [
         "--mode",
         "replicated-job",
@@ -125,10 +123,10 @@ fn error_messages_suggest_a_fix_or_show_the_cause() {
         "busybox",
         "nope",
     ];
-    let creating = board.beside(Client::Skep, &[&["service", "create"], &job[..]].concat());
+    let creating = node.spawn_client(Client::Skep, &[&["service", "create"], &job[..]].concat());
     skep_tests::until("the cause is shown", || {
         creating
-            .said()
+            .output()
             .contains("\"nope\": executable file not found")
             .then_some(())
     });
@@ -136,11 +134,11 @@ fn error_messages_suggest_a_fix_or_show_the_cause() {
 
 #[test]
 fn a_pasted_token_and_address_may_have_line_ends() {
-    let cluster = Cluster::apart(2);
+    let cluster = Cluster::unjoined(2);
     cluster.init();
     let (token, remote) = (
         format!(" {}\r\n", cluster.token("worker")),
-        cluster.remote(0) + "\r",
+        cluster.join_address(0) + "\r",
     );
     cluster[1]
         .skep(&["swarm", "join", "--token", &token, &remote])
@@ -149,15 +147,15 @@ fn a_pasted_token_and_address_may_have_line_ends() {
 
 #[test]
 fn a_ca_key_may_have_any_form_that_openssl_writes() {
-    let board = node();
-    sh(&board, "skep swarm init").ok();
-    let directory = board.folder().display().to_string();
+    let node = start_node();
+    sh(&node, "skep swarm init").ok();
+    let directory = node.dir().display().to_string();
     let rotate = |generate: &str| {
         let certify =
             "openssl req -x509 -key key -passin pass:word -subj /CN=ca -days 900 -out cert";
         let rotate = "skep swarm ca --rotate -q --ca-cert cert --ca-key key";
         sh(
-            &board,
+            &node,
             &format!("cd {directory} && openssl {generate} > key && {certify} && {rotate}"),
         )
     };
@@ -168,5 +166,5 @@ fn a_ca_key_may_have_any_form_that_openssl_writes() {
     ] {
         rotate(generate).ok();
     }
-    rotate("genrsa -aes128 -passout pass:word 2048").refuses("it is encrypted");
+    rotate("genrsa -aes128 -passout pass:word 2048").fails_with("it is encrypted");
 }

@@ -7,13 +7,13 @@
 use serde_json::{Value, json};
 use skep_control::compose::{self, File, Surroundings};
 use skep_control::model::{FileKind, NetworkSpec, ServiceSpec};
-use skep_tests::{Ran, docker, root, run, run_with_input, skep};
+use skep_tests::{CmdOutput, docker, root, run, run_with_input, skep};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 /// Each entry has a name, the files to merge, and whether the docker client accepts them.
-const OURS: &[(&str, &[&str], bool)] = &[
+const STACKS: &[(&str, &[&str], bool)] = &[
     ("plugins", &["plugins.yml"], true),
     ("accounts", &["accounts.yml"], true),
     ("short", &["short.yml"], true),
@@ -36,51 +36,57 @@ const VARIABLES: &[(&str, &str)] = &[
 ];
 
 /// Runs `stack config` on `files` with the client `program`.
-pub(crate) fn config(
+pub(crate) fn stack_config(
     program: &Path,
-    folder: &Path,
+    dir: &Path,
     files: &[&str],
     variables: &[(&str, &str)],
-) -> Ran {
+) -> CmdOutput {
     let mut command = Command::new(program);
     command.args(["stack", "config"]).env_clear();
     command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
     command.envs(variables.iter().copied());
     for file in files {
-        command.arg("-c").arg(folder.join(file));
+        command.arg("-c").arg(dir.join(file));
     }
     run(&mut command)
 }
 
 /// Returns the output, with the directory path replaced by `name`.
-pub(crate) fn printed(ran: &Ran, folder: &Path, name: &str) -> String {
-    ran.ok();
-    let folder = folder.to_str().expect("the checkout's path is a text");
-    ran.out.replace(folder, name)
+pub(crate) fn normalized_output(output: &CmdOutput, dir: &Path, name: &str) -> String {
+    output.ok();
+    let dir = dir.to_str().expect("the checkout's path is UTF-8");
+    output.out.replace(dir, name)
 }
 
 /// Returns true if the docker client has `stack config`. Clients from 2021 do not.
-fn docker_can() -> bool {
+fn docker_has_stack_config() -> bool {
     let help = run(Command::new(docker()).args(["stack", "config", "--help"]));
-    let can = help.out.contains("docker stack config");
-    if !can {
-        println!("this docker client has no `stack config`: compared with what a newer one said");
+    let supported = help.out.contains("docker stack config");
+    if !supported {
+        println!(
+            "this docker client has no `stack config`: using output recorded from a newer one"
+        );
     }
-    can
+    supported
 }
 
 #[test]
 fn our_files_are_printed_as_dockers_client_prints_them() {
-    let folder = root().join("tests/clients/stacks");
-    let docker_can = docker_can();
-    for (name, files, docker_reads) in OURS {
-        let expected = fs::read_to_string(folder.join(format!("expected/{name}.yml")))
+    let dir = root().join("tests/clients/stacks");
+    let has_config = docker_has_stack_config();
+    for (name, files, docker_accepts) in STACKS {
+        let expected = fs::read_to_string(dir.join(format!("expected/{name}.yml")))
             .unwrap_or_else(|e| panic!("expected/{name}.yml: {e}"));
-        let ours = config(&skep(), &folder, files, VARIABLES);
-        assert_eq!(printed(&ours, &folder, "/stacks"), expected, "{name}");
-        if docker_can && *docker_reads {
-            let theirs = config(&docker(), &folder, files, VARIABLES);
-            let theirs = printed(&theirs, &folder, "/stacks");
+        let ours = stack_config(&skep(), &dir, files, VARIABLES);
+        assert_eq!(
+            normalized_output(&ours, &dir, "/stacks"),
+            expected,
+            "{name}"
+        );
+        if has_config && *docker_accepts {
+            let theirs = stack_config(&docker(), &dir, files, VARIABLES);
+            let theirs = normalized_output(&theirs, &dir, "/stacks");
             assert_eq!(theirs, expected, "{name}, by docker's client");
         }
     }
@@ -88,50 +94,50 @@ fn our_files_are_printed_as_dockers_client_prints_them() {
 
 #[test]
 fn reads_stacks_from_stdin_or_files_and_errors_give_the_position() {
-    let folder = root().join("tests/clients/stacks");
-    let stack = |words: &[&str], input: &str| {
+    let dir = root().join("tests/clients/stacks");
+    let stack = |args: &[&str], input: &str| {
         let mut command = Command::new(skep());
-        command.args(["stack", "config"]).args(words);
+        command.args(["stack", "config"]).args(args);
         run_with_input(command.env("TAG", "2"), input.as_bytes())
     };
     let text = "services: {web: {image: 'web:$TAG'}}";
     assert!(stack(&["-c", "-"], text).ok().ends_with("image: web:2"));
     let skipped = stack(&["-c", "-", "--skip-interpolation"], text);
     assert!(skipped.ok().ends_with("image: web:$TAG"), "{skipped}");
-    let both = format!("{},-", folder.join("base.yml").display());
+    let both = format!("{},-", dir.join("base.yml").display());
     let both = stack(&["--compose-file", &both], text);
     assert!(both.ok().contains("image: web:2"), "{both}");
 
-    stack(&[], "").refuses("specify a Compose file (with --compose-file)");
-    stack(&["-c", "none.yml"], "").refuses("open none.yml: no such file or directory");
-    stack(&["-c", "-"], "services:\n  web:\n    imgae: web:1\n").refuses(
+    stack(&[], "").fails_with("specify a Compose file (with --compose-file)");
+    stack(&["-c", "none.yml"], "").fails_with("open none.yml: no such file or directory");
+    stack(&["-c", "-"], "services:\n  web:\n    imgae: web:1\n").fails_with(
         "standard input:3:5: services.web Additional property imgae is not allowed: did you mean image?",
     );
     let missing = "services: {web: {image: web, env_file: none.env}}";
-    stack(&["-c", "-"], missing).refuses("standard input:1:40: services.web.env_file open ");
+    stack(&["-c", "-"], missing).fails_with("standard input:1:40: services.web.env_file open ");
 }
 
 /// A `.env` file next to the stack file supplies variables that are not set in the environment.
 #[test]
 fn a_dot_env_is_read() {
-    let folder = std::env::temp_dir().join(format!("skep-dot-env-{}", std::process::id()));
-    fs::create_dir_all(&folder).expect("a folder can be made");
+    let dir = std::env::temp_dir().join(format!("skep-dot-env-{}", std::process::id()));
+    fs::create_dir_all(&dir).expect("create directory");
     let write = |name: &str, text: &str| {
-        fs::write(folder.join(name), text).expect("a file can be written");
+        fs::write(dir.join(name), text).expect("a file can be written");
     };
     write(".env", "TAG='1' # of today\nNAME=file\n");
     write("stack.yml", "services: {web: {image: \"$NAME:$TAG\"}}\n");
-    let ran = config(&skep(), &folder, &["stack.yml"], &[("NAME", "own")]);
-    fs::remove_dir_all(&folder).expect("the folder can be removed");
-    assert!(ran.ok().ends_with("image: own:1"), "{ran}");
+    let output = stack_config(&skep(), &dir, &["stack.yml"], &[("NAME", "own")]);
+    fs::remove_dir_all(&dir).expect("remove directory");
+    assert!(output.ok().ends_with("image: own:1"), "{output}");
 }
 
 #[test]
 fn files_are_included_and_profiles_chosen() {
-    let folder = std::env::temp_dir().join(format!("skep-include-{}", std::process::id()));
-    fs::create_dir_all(folder.join("db")).expect("a folder can be made");
+    let dir = std::env::temp_dir().join(format!("skep-include-{}", std::process::id()));
+    fs::create_dir_all(dir.join("db")).expect("create directory");
     let write = |name: &str, text: &str| {
-        fs::write(folder.join(name), text).expect("a file can be written");
+        fs::write(dir.join(name), text).expect("a file can be written");
     };
     write(
         "stack.yml",
@@ -143,24 +149,24 @@ fn files_are_included_and_profiles_chosen() {
     );
     let db = "services: {db: {image: db, volumes: ['./data:/data']}, shell: {image: db, profiles: [debug]}}\n";
     write("db/stack.yml", db);
-    let stack = folder.join("stack.yml");
-    let with = |words: &[&str]| {
+    let stack = dir.join("stack.yml");
+    let config_with = |args: &[&str]| {
         let mut command = Command::new(skep());
         command.args(["stack", "config", "-c"]).arg(&stack);
-        run(command.args(words))
+        run(command.args(args))
     };
-    let (some, all) = (with(&[]), with(&["--profile", "debug"]));
-    fs::remove_dir_all(&folder).expect("the folder can be removed");
-    let data = folder.join("db/data").display().to_string();
+    let (some, all) = (config_with(&[]), config_with(&["--profile", "debug"]));
+    fs::remove_dir_all(&dir).expect("remove directory");
+    let data = dir.join("db/data").display().to_string();
     assert!(some.ok().contains(&data), "{some}");
     assert!(some.out.contains("user: everybody"), "{some}");
     assert!(
         !some.out.contains("shell:") && all.ok().contains("shell:"),
         "{all}"
     );
-    let left_out =
+    let warning =
         "left out, for none of their profiles is active (--profile, or COMPOSE_PROFILES): shell";
-    assert!(some.err.contains(left_out), "{some}");
+    assert!(some.err.contains(warning), "{some}");
 }
 
 /// Removes null fields, which Go writes for absent values.
@@ -179,13 +185,12 @@ fn without_nulls(value: Value) -> Value {
 
 #[test]
 fn our_files_become_the_specs_that_dockers_client_makes() {
-    let folder = root().join("tests/clients/stacks");
-    let read = |name: &str| {
-        fs::read_to_string(folder.join(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
-    };
-    let deployed = |name: &str| folder.join(format!("expected/{name}.json")).is_file();
-    for (name, files, _) in OURS.iter().filter(|(name, ..)| deployed(name)) {
-        let surroundings = Surroundings {
+    let dir = root().join("tests/clients/stacks");
+    let read =
+        |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_else(|e| panic!("{name}: {e}"));
+    let deployed = |name: &str| dir.join(format!("expected/{name}.json")).is_file();
+    for (name, files, _) in STACKS.iter().filter(|(name, ..)| deployed(name)) {
+        let context = Surroundings {
             folder: "/stacks".to_owned(),
             environment: VARIABLES
                 .iter()
@@ -201,30 +206,30 @@ fn our_files_become_the_specs_that_dockers_client_makes() {
                 ..File::default()
             })
             .collect();
-        let draft = compose::read(&files, surroundings).expect("the files are sound");
+        let draft = compose::read(&files, context).expect("the files are valid");
         let text = |path: String| {
             let text = read(path.trim_start_matches("/stacks/"));
             (path, Ok(text))
         };
         let texts = draft.named_files().map(text).collect();
-        let loaded = draft.finish(&texts).expect("the files are sound");
+        let loaded = draft.finish(&texts).expect("the files are valid");
         let mut specs = loaded.specs("shop").expect("the stack can be deployed");
         specs
             .networks
             .sort_by(|one, other| one.name.cmp(&other.name));
 
-        let asked: Value = serde_json::from_str(&read(&format!("expected/{name}.json")))
+        let recorded: Value = serde_json::from_str(&read(&format!("expected/{name}.json")))
             .unwrap_or_else(|e| panic!("expected/{name}.json: {e}"));
-        let mut asked = without_nulls(asked);
+        let mut recorded = without_nulls(recorded);
         let networks: Vec<NetworkSpec> =
-            serde_json::from_value(asked["networks"].take()).expect("they are networks");
+            serde_json::from_value(recorded["networks"].take()).expect("they are networks");
         assert_eq!(specs.networks, networks, "{name}");
-        for (kind, word) in [(FileKind::Secret, "secrets"), (FileKind::Config, "configs")] {
+        for (kind, key) in [(FileKind::Secret, "secrets"), (FileKind::Config, "configs")] {
             let ours = specs.files.iter().filter(|file| file.kind == kind);
             let ours: Vec<_> = ours
                 .map(|file| (&*file.spec.name, json!(file.spec.labels)))
                 .collect();
-            let theirs = asked[word].as_array().expect("they are a list").iter();
+            let theirs = recorded[key].as_array().expect("they are a list").iter();
             let theirs = theirs.map(|file| {
                 (
                     file["Name"].as_str().unwrap_or_default(),
@@ -234,7 +239,7 @@ fn our_files_become_the_specs_that_dockers_client_makes() {
             assert_eq!(ours, theirs.collect::<Vec<_>>(), "{name}");
         }
         let services: Vec<ServiceSpec> =
-            serde_json::from_value(asked["services"].take()).expect("they are services");
+            serde_json::from_value(recorded["services"].take()).expect("they are services");
         for (mut ours, mut theirs) in specs.services.into_iter().zip(services) {
             // IDs are only resolved during deployment. A port's host IP and the short tmpfs syntax
             // are skep extensions.
@@ -250,7 +255,7 @@ fn our_files_become_the_specs_that_dockers_client_makes() {
                 .iter_mut()
                 .for_each(|config| config.config_id.clear());
             let privileges = container.privileges.as_mut();
-            if let Some(account) = privileges.and_then(|of| of.credential_spec.as_mut()) {
+            if let Some(account) = privileges.and_then(|p| p.credential_spec.as_mut()) {
                 // The engine used for the recording derived IDs by prefixing names with `id-`.
                 account.config = account.config.replacen("id-", "", 1);
             }

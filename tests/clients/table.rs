@@ -1,7 +1,7 @@
 //! Lists the Docker commands, flags and endpoints that skep lacks, with reasons. Checks that
 //! docs/docker.md matches the list and that everything else exists.
 
-use skep_tests::{Board, Client, root};
+use skep_tests::{Client, Node, root};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
@@ -52,12 +52,12 @@ const ENDPOINTS: [(&str, &str); 4] = [
     ),
 ];
 
-const CLUSTER: &str = "cluster volumes need plugins";
+const CLUSTER_VOLUMES_REASON: &str = "cluster volumes need plugins";
 
 /// Comma-separated commands of docker client 28 that skep's client lacks, with the reason. The
 /// docker client still offers them against a skep node, which responds with the reason if it gets a
 /// request.
-const COMMANDS: [(&str, &str); 7] = [
+const UNSUPPORTED_COMMANDS: [(&str, &str); 7] = [
     (
         "build,builder,buildx",
         "images are built elsewhere and brought with `load`",
@@ -73,11 +73,11 @@ const COMMANDS: [(&str, &str); 7] = [
     ),
     ("plugin,trust", "every driver is in the one binary"),
     ("checkpoint", "an experiment of dockerd's"),
-    ("volume update", CLUSTER),
+    ("volume update", CLUSTER_VOLUMES_REASON),
 ];
 
 /// Flags that skep's client lacks: command prefix, flags and reason.
-const FLAGS: [(&str, &str, &str); 5] = [
+const UNSUPPORTED_FLAGS: [(&str, &str, &str); 5] = [
     (
         "",
         "cpu-count cpu-percent io-maxbandwidth io-maxiops",
@@ -94,46 +94,46 @@ const FLAGS: [(&str, &str, &str); 5] = [
         "volume",
         "availability cluster group limit-bytes required-bytes scope secret sharing \
          topology-preferred topology-required type",
-        CLUSTER,
+        CLUSTER_VOLUMES_REASON,
     ),
 ];
 
 #[test]
 fn docs_list_the_unsupported_docker_features() {
-    let board = Board::start("table");
-    board.docker(&["swarm", "init"]).ok();
-    everything_else_is_in_our_client(&board);
-    let mut refused: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let node = Node::start("table");
+    node.docker(&["swarm", "init"]).ok();
+    assert_client_covers_docker(&node);
+    let mut unsupported: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (method, path) in ENDPOINTS
         .iter()
         .flat_map(|(method, paths)| paths.split(' ').map(move |path| (*method, path)))
         // Leaving would destroy the swarm that the other requests need.
         .filter(|(_, path)| *path != "/swarm/leave")
     {
-        let asked = path.replace("{id}", "none").replace("{name}", "none");
+        let target = path.replace("{id}", "none").replace("{name}", "none");
         let body = matches!(method, "POST" | "PUT").then_some("{}");
         let query = if path == "/events" { "?until=1" } else { "" };
-        let reply = board.api_text(method, &format!("{asked}{query}"), body);
-        let said = reply.json["message"].as_str().unwrap_or_default();
-        assert_ne!(said, "page not found", "{method} {path}");
+        let reply = node.api_text(method, &format!("{target}{query}"), body);
+        let message = reply.json["message"].as_str().unwrap_or_default();
+        assert_ne!(message, "page not found", "{method} {path}");
         if reply.status == 501 {
-            let endpoints = refused.entry(said.to_owned()).or_default();
+            let endpoints = unsupported.entry(message.to_owned()).or_default();
             endpoints.push(format!("`{method} {path}`"));
         }
     }
     let mut table = String::from("| Docker has | why skep lacks it |\n|---|---|\n");
-    for (words, why) in COMMANDS {
-        let words: Vec<_> = words.split(',').map(|word| format!("`{word}`")).collect();
-        table += &format!("| {} | {why} |\n", words.join(" "));
+    for (names, reason) in UNSUPPORTED_COMMANDS {
+        let names: Vec<_> = names.split(',').map(|name| format!("`{name}`")).collect();
+        table += &format!("| {} | {reason} |\n", names.join(" "));
     }
-    for (command, flags, why) in FLAGS {
+    for (command, flags, reason) in UNSUPPORTED_FLAGS {
         let flags = flags.split(' ').map(|flag| format!("`--{flag}`"));
         let command = (!command.is_empty()).then(|| format!("`{command}`:"));
         let flags: Vec<_> = command.into_iter().chain(flags).collect();
-        table += &format!("| {} | {why} |\n", flags.join(" "));
+        table += &format!("| {} | {reason} |\n", flags.join(" "));
     }
-    for (why, endpoints) in refused {
-        table += &format!("| {} | {why} |\n", endpoints.join(" "));
+    for (reason, endpoints) in unsupported {
+        table += &format!("| {} | {reason} |\n", endpoints.join(" "));
     }
     let page = fs::read_to_string(root().join("docs/docker.md")).expect("the page exists");
     assert!(page.contains(&table), "docs/docker.md should have\n{table}");
@@ -141,54 +141,58 @@ fn docs_list_the_unsupported_docker_features() {
 
 /// Checks that skep's client has every command and flag of the installed docker client, except
 /// those listed above.
-fn everything_else_is_in_our_client(board: &Board) {
+fn assert_client_covers_docker(node: &Node) {
     let mut commands = vec![Vec::new()];
     while let Some(command) = commands.pop() {
-        let words = [&command[..], &["--help".to_owned()]].concat();
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        let theirs = board.client(Client::Docker, &words).out;
-        for word in subcommands(&theirs) {
-            let deeper = [&command[..], &[word.to_owned()]].concat();
-            let whole = deeper.join(" ");
-            let mut absent = COMMANDS.iter().flat_map(|(words, _)| words.split(','));
-            if !absent.any(|absent| absent == word || absent == whole) {
-                commands.push(deeper);
+        let args = [&command[..], &["--help".to_owned()]].concat();
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        let theirs = node.client(Client::Docker, &args).out;
+        for name in subcommands(&theirs) {
+            let subcommand = [&command[..], &[name.to_owned()]].concat();
+            let full = subcommand.join(" ");
+            let mut absent = UNSUPPORTED_COMMANDS
+                .iter()
+                .flat_map(|(args, _)| args.split(','));
+            if !absent.any(|absent| absent == name || absent == full) {
+                commands.push(subcommand);
             }
         }
         if command.is_empty() {
             continue;
         }
-        let ours = board.client(Client::Skep, &words);
-        let ours = flags(ours.ok());
-        let whole = command.join(" ");
-        let listed = FLAGS.iter().filter(|(of, ..)| whole.starts_with(of));
+        let ours = node.client(Client::Skep, &args);
+        let ours = long_flags(ours.ok());
+        let full = command.join(" ");
+        let listed = UNSUPPORTED_FLAGS
+            .iter()
+            .filter(|(prefix, ..)| full.starts_with(prefix));
         let listed = listed.flat_map(|(_, flags, _)| flags.split(' '));
         let known: BTreeSet<&str> = ours.into_iter().chain(listed).collect();
-        let absent: Vec<_> = flags(&theirs).difference(&known).copied().collect();
+        let absent: Vec<_> = long_flags(&theirs).difference(&known).copied().collect();
         assert!(absent.is_empty(), "skep {command:?} has no {absent:?}");
     }
 }
 
 /// Returns the names listed under `Commands:` and similar headings.
 fn subcommands(help: &str) -> Vec<&str> {
-    let mut words = Vec::new();
+    let mut names = Vec::new();
     let mut is_list = false;
     for line in help.lines() {
         match line.strip_prefix("  ") {
             _ if line.ends_with("Commands:") => is_list = true,
             Some(entry) if is_list => {
-                let word = entry.split(' ').next().unwrap_or_default();
+                let name = entry.split(' ').next().unwrap_or_default();
                 // A star marks a client plugin.
-                words.extend((!word.is_empty() && !word.ends_with('*')).then_some(word));
+                names.extend((!name.is_empty() && !name.ends_with('*')).then_some(name));
             }
             _ => is_list = false,
         }
     }
-    words
+    names
 }
 
 /// The long flags that a help text lists.
-fn flags(help: &str) -> BTreeSet<&str> {
+fn long_flags(help: &str) -> BTreeSet<&str> {
     let listed = help.lines().filter_map(|line| {
         let line = line.trim_start();
         // `-a, --all` or `--all`

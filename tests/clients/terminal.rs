@@ -1,6 +1,6 @@
 //! Tests interactive terminals. `script` gives each client its own PTY.
 
-use skep_tests::{Board, Client, sample, until};
+use skep_tests::{Client, Node, sample, until};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::PathBuf;
@@ -13,20 +13,20 @@ const CONTROL_C: &[u8] = b"\x03";
 /// A client at a terminal of 33 rows and 77 columns.
 struct Terminal {
     client: Child,
-    keys: ChildStdin,
+    stdin: ChildStdin,
     screen: PathBuf,
 }
 
 impl Terminal {
-    fn of(board: &Board, client: Client, words: &str) -> Self {
-        let screen = board.folder().join("screen");
+    fn spawn(node: &Node, client: Client, args: &str) -> Self {
+        let screen = node.dir().join("screen");
         let line = |command: &Command| {
             format!(
-                "stty rows 33 cols 77; {} {words}",
+                "stty rows 33 cols 77; {} {args}",
                 command.get_program().display()
             )
         };
-        let plain = board.client_command(client);
+        let plain = node.client_command(client);
         let mut script = Command::new("script");
         for (key, value) in plain.get_envs() {
             match value {
@@ -41,19 +41,19 @@ impl Terminal {
             .stderr(Stdio::null())
             .spawn()
             .expect("script runs");
-        let keys = client.stdin.take().expect("its keyboard");
+        let stdin = client.stdin.take().expect("its keyboard");
         Self {
             client,
-            keys,
+            stdin,
             screen,
         }
     }
 
-    fn types(&mut self, keys: &[u8]) {
-        self.keys.write_all(keys).expect("typed");
+    fn send_keys(&mut self, keys: &[u8]) {
+        self.stdin.write_all(keys).expect("typed");
     }
 
-    fn shows(&self, text: &str) {
+    fn wait_for_text(&self, text: &str) {
         until(&format!("the screen shows {text:?}"), || {
             let screen = fs::read(&self.screen).ok()?;
             String::from_utf8_lossy(&screen)
@@ -63,63 +63,66 @@ impl Terminal {
     }
 
     /// Waits for the client to exit and returns its exit code.
-    fn ends(mut self) -> i32 {
+    fn wait_for_exit(mut self) -> i32 {
         let status = until("the client ends", || self.client.try_wait().ok().flatten());
-        drop(self.keys);
+        drop(self.stdin);
         status.code().unwrap_or(-1)
     }
 }
 
 #[test]
 fn terminal_forwards_size_and_keys_and_detaches() {
-    let board = Board::start("one");
-    board.load("busybox");
+    let node = Node::start("one");
+    node.load("busybox");
     for client in Client::BOTH {
-        let status = || board.client(client, &["ps", "--format", "{{.Names}} {{.State}}"]);
-        let tell = "sh -c 'while :; do echo size $(stty size) on $(tty); sleep 0.2; done'";
-        let mut terminal =
-            Terminal::of(&board, client, &format!("run -it --name cc busybox {tell}"));
-        terminal.shows("size 33 77 on /dev/pts/0");
-        terminal.types(DETACH);
-        assert_eq!(terminal.ends(), 0, "detached");
+        let status = || node.client(client, &["ps", "--format", "{{.Names}} {{.State}}"]);
+        let print_size = "sh -c 'while :; do echo size $(stty size) on $(tty); sleep 0.2; done'";
+        let mut terminal = Terminal::spawn(
+            &node,
+            client,
+            &format!("run -it --name cc busybox {print_size}"),
+        );
+        terminal.wait_for_text("size 33 77 on /dev/pts/0");
+        terminal.send_keys(DETACH);
+        assert_eq!(terminal.wait_for_exit(), 0, "detached");
         assert_eq!(status().ok(), "cc running");
 
-        let mut terminal = Terminal::of(&board, client, "exec -it cc sh");
-        terminal.shows("/ # ");
-        terminal.types(b"stty size; echo sl''eeps; sleep 1d\n");
-        terminal.shows("33 77");
-        terminal.shows("sleeps");
-        terminal.types(CONTROL_C);
-        terminal.types(b"exit 6\n");
+        let mut terminal = Terminal::spawn(&node, client, "exec -it cc sh");
+        terminal.wait_for_text("/ # ");
+        terminal.send_keys(b"stty size; echo sl''eeps; sleep 1d\n");
+        terminal.wait_for_text("33 77");
+        terminal.wait_for_text("sleeps");
+        terminal.send_keys(CONTROL_C);
+        terminal.send_keys(b"exit 6\n");
         assert_eq!(
-            terminal.ends(),
+            terminal.wait_for_exit(),
             6,
-            "the shell was interrupted, and told to end"
+            "the shell exits after the interrupt"
         );
 
-        let mut terminal = Terminal::of(&board, client, "attach --detach-keys x,q cc");
-        terminal.shows("size 33 77");
-        terminal.types(b"xq");
-        terminal.ends();
+        let mut terminal = Terminal::spawn(&node, client, "attach --detach-keys x,q cc");
+        terminal.wait_for_text("size 33 77");
+        terminal.send_keys(b"xq");
+        terminal.wait_for_exit();
         assert_eq!(status().ok(), "cc running");
-        board.client(client, &["rm", "-f", "cc"]).ok();
+        node.client(client, &["rm", "-f", "cc"]).ok();
 
-        let mut terminal = Terminal::of(&board, client, "run -it --rm busybox sh");
-        terminal.shows("/ # ");
-        terminal.types(b"read word; exit $word\n");
-        terminal.types(b"7\n");
-        assert_eq!(terminal.ends(), 7);
+        let mut terminal = Terminal::spawn(&node, client, "run -it --rm busybox sh");
+        terminal.wait_for_text("/ # ");
+        terminal.send_keys(b"read word; exit $word\n");
+        terminal.send_keys(b"7\n");
+        assert_eq!(terminal.wait_for_exit(), 7);
     }
 
     // Uploading a bundle shows a progress bar.
-    board.docker(&["swarm", "init"]).ok();
-    let path = |name: &str| board.folder().join(name).display().to_string();
+    node.docker(&["swarm", "init"]).ok();
+    let path = |name: &str| node.dir().join(name).display().to_string();
     let (stack, bundle) = (path("shop.yml"), path("shop.skep"));
     fs::write(&stack, "services: {web: {image: 'web:1'}}").expect("a file can be written");
     let from = format!("docker-archive:{}", sample("web1").display());
     let create = ["bundle", "create", &stack, "-o", &bundle, "--from", &from];
-    board.skep(&create).ok();
-    let terminal = Terminal::of(&board, Client::Skep, &format!("bundle deploy {bundle}"));
-    terminal.shows(" layer [=");
-    assert_eq!(terminal.ends(), 0);
+    node.skep(&create).ok();
+    let terminal = Terminal::spawn(&node, Client::Skep, &format!("bundle deploy {bundle}"));
+    terminal.wait_for_text(" layer [=");
+    assert_eq!(terminal.wait_for_exit(), 0);
 }

@@ -1,28 +1,28 @@
 //! Runs the standard single-node Swarm tutorial with both clients.
 
-use crate::told::Told;
-use skep_tests::{Board, Client, until};
+use crate::told::Session;
+use skep_tests::{Client, Node, until};
 
-impl Told<'_> {
-    /// Waits until the REPLICAS column of `service ls` equals `wanted`, for example `3/3`.
+impl Session<'_> {
+    /// Waits until the REPLICAS column of `service ls` equals `expected`, for example `3/3`.
     #[track_caller]
-    fn replicas(&self, wanted: &str) {
-        until(&format!("x has {wanted} replicas"), || {
-            let list = self.say(&["service", "ls", "--format", "{{.Replicas}}"]);
-            (list.ok() == wanted).then_some(())
+    fn wait_for_replicas(&self, expected: &str) {
+        until(&format!("x has {expected} replicas"), || {
+            let list = self.run(&["service", "ls", "--format", "{{.Replicas}}"]);
+            (list.ok() == expected).then_some(())
         });
     }
 
     /// Returns the full IDs of the running containers.
     #[track_caller]
-    fn running(&self) -> Vec<String> {
-        let list = self.say(&["ps", "-q", "--no-trunc"]);
+    fn running_containers(&self) -> Vec<String> {
+        let list = self.run(&["ps", "-q", "--no-trunc"]);
         list.lines().into_iter().map(str::to_owned).collect()
     }
 
-    fn page(&self, text: &str) {
+    fn wait_for_page(&self, text: &str) {
         until(&format!("the page says {text}"), || {
-            let page = self.board.visit(8000);
+            let page = self.node.http_get(8000);
             (page.code == 0 && page.out.contains(text)).then_some(())
         });
     }
@@ -30,47 +30,48 @@ impl Told<'_> {
 
 #[test]
 fn swarm_tutorial_works_with_the_docker_client() {
-    tell(Client::Docker);
+    run_tutorial(Client::Docker);
 }
 
 #[test]
 fn swarm_tutorial_works_with_the_skep_client() {
-    tell(Client::Skep);
+    run_tutorial(Client::Skep);
 }
 
-fn tell(client: Client) {
-    let board = Board::start("one");
-    let told = Told {
-        board: &board,
+fn run_tutorial(client: Client) {
+    let node = Node::start("one");
+    let session = Session {
+        node: &node,
         client,
     };
-    begins(&told);
-    scales_and_heals(&told);
-    updates(&told);
-    ends(&told);
+    init_and_create(&session);
+    scale_and_kill(&session);
+    update_image(&session);
+    remove_and_leave(&session);
 }
 
-fn begins(told: &Told) {
-    let early = told.say(&["service", "ls"]);
-    early.refuses("This node is not a swarm manager");
-    let init = told.say(&["swarm", "init"]);
+fn init_and_create(session: &Session) {
+    let early = session.run(&["service", "ls"]);
+    early.fails_with("This node is not a swarm manager");
+    let init = session.run(&["swarm", "init"]);
     assert!(
         init.ok().contains("Swarm initialized: current node ("),
         "{init}"
     );
     assert!(init.out.contains("swarm join --token SWMTKN-1-"), "{init}");
-    told.say(&["swarm", "init"])
-        .refuses("This node is already part of a swarm.");
-    let nodes = told.say(&["node", "ls"]);
+    session
+        .run(&["swarm", "init"])
+        .fails_with("This node is already part of a swarm.");
+    let nodes = session.run(&["node", "ls"]);
     let row = nodes.lines().get(1).copied().unwrap_or_default().to_owned();
     for word in ["*", "one", "Ready", "Active", "Leader"] {
         assert!(row.contains(word), "{nodes}");
     }
 
     for sample in ["web1", "web2"] {
-        told.board.load(sample);
+        session.node.load(sample);
     }
-    let create = told.say(&[
+    let create = session.run(&[
         "service",
         "create",
         "--detach=true",
@@ -85,19 +86,19 @@ fn begins(told: &Told) {
         !create.err.contains("could not be accessed"),
         "the digest comes from the store: {create}"
     );
-    told.replicas("1/1");
-    told.page("web 1");
-    let ls = told.say(&["service", "ls"]);
+    session.wait_for_replicas("1/1");
+    session.wait_for_page("web 1");
+    let ls = session.run(&["service", "ls"]);
     for word in ["replicated", "1/1", "web:1", "*:8000->8000/tcp"] {
         assert!(ls.ok().contains(word), "{ls}");
     }
 }
 
-fn scales_and_heals(told: &Told) {
-    let scale = told.say(&["service", "scale", "x=3"]);
+fn scale_and_kill(session: &Session) {
+    let scale = session.run(&["service", "scale", "x=3"]);
     assert!(scale.ok().contains("x scaled to 3"), "{scale}");
-    told.replicas("3/3");
-    let table = told.say(&["ps", "--format", "table {{.ID}}  {{.Image}}  {{.Ports}}"]);
+    session.wait_for_replicas("3/3");
+    let table = session.run(&["ps", "--format", "table {{.ID}}  {{.Image}}  {{.Ports}}"]);
     let lines = table.lines();
     assert!(
         lines
@@ -113,32 +114,32 @@ fn scales_and_heals(told: &Told) {
         "{table}"
     );
 
-    let before = told.running();
+    let before = session.running_containers();
     let victim = before.first().expect("something runs").clone();
-    told.say(&["kill", &victim]).ok();
+    session.run(&["kill", &victim]).ok();
     until("another container takes the killed one's place", || {
-        let now = told.running();
+        let now = session.running_containers();
         (now.len() == 3 && !now.contains(&victim)).then_some(())
     });
-    told.replicas("3/3");
-    let tasks = told.say(&["service", "ps", "x", "--no-trunc"]);
+    session.wait_for_replicas("3/3");
+    let tasks = session.run(&["service", "ps", "x", "--no-trunc"]);
     assert!(tasks.ok().contains(r"\_ x."), "{tasks}");
     assert!(tasks.out.contains("task: non-zero exit (137)"), "{tasks}");
-    told.page("web 1");
+    session.wait_for_page("web 1");
 }
 
-fn updates(told: &Told) {
-    told.page("web 1");
+fn update_image(session: &Session) {
+    session.wait_for_page("web 1");
     until("the visits are in the service's log", || {
-        let logs = told.say(&["service", "logs", "x"]);
+        let logs = session.run(&["service", "logs", "x"]);
         let text = format!("{}{}", logs.out, logs.err);
         (logs.code == 0 && text.contains("@one    | ") && text.contains("response:200"))
             .then_some(())
     });
-    let update = told.say(&["service", "update", "-d", "--image", "web:2", "x"]);
+    let update = session.run(&["service", "update", "-d", "--image", "web:2", "x"]);
     assert_eq!(update.ok(), "x", "{update}");
     until("every task has the new image", || {
-        let images = told.say(&[
+        let images = session.run(&[
             "service",
             "ps",
             "x",
@@ -150,9 +151,9 @@ fn updates(told: &Told) {
         let lines = images.lines();
         (lines.len() == 3 && lines.iter().all(|line| line.contains("web:2 Running"))).then_some(())
     });
-    told.page("web 2");
+    session.wait_for_page("web 2");
     until("the update is complete", || {
-        let inspect = told.say(&[
+        let inspect = session.run(&[
             "service",
             "inspect",
             "x",
@@ -163,23 +164,25 @@ fn updates(told: &Told) {
     });
 }
 
-fn ends(told: &Told) {
-    assert_eq!(told.say(&["service", "rm", "x"]).ok(), "x");
+fn remove_and_leave(session: &Session) {
+    assert_eq!(session.run(&["service", "rm", "x"]).ok(), "x");
     until("no container is left", || {
-        told.say(&["ps", "-aq"]).lines().is_empty().then_some(())
+        session.run(&["ps", "-aq"]).lines().is_empty().then_some(())
     });
     until("the port is free", || {
-        (told.board.visit(8000).code != 0).then_some(())
+        (session.node.http_get(8000).code != 0).then_some(())
     });
-    told.say(&["service", "ps", "x"])
-        .refuses("no such service: x");
-    told.say(&["swarm", "leave"]).refuses(
+    session
+        .run(&["service", "ps", "x"])
+        .fails_with("no such service: x");
+    session.run(&["swarm", "leave"]).fails_with(
         "You are attempting to leave the swarm on a node that is participating as a manager. \
          Removing the last manager erases all current state of the swarm. \
          Use `--force` to ignore this message.",
     );
-    let leave = told.say(&["swarm", "leave", "--force"]);
+    let leave = session.run(&["swarm", "leave", "--force"]);
     assert_eq!(leave.ok(), "Node left the swarm.");
-    told.say(&["node", "ls"])
-        .refuses("This node is not a swarm manager");
+    session
+        .run(&["node", "ls"])
+        .fails_with("This node is not a swarm manager");
 }

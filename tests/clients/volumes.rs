@@ -1,47 +1,50 @@
 //! Tests volumes of the local driver, including those backed by another mount.
 
-use crate::containers::by_both;
+use crate::containers::with_both_clients;
 use skep_tests::until;
 use std::fs;
 
 #[test]
 fn volume_options_select_a_bind_tmpfs_or_nfs_mount() {
-    by_both(|told| {
-        let folder = told.board.folder().join(told.name("own"));
-        fs::create_dir_all(&folder).expect("a folder can be made");
-        fs::write(folder.join("a"), "from here").expect("a file can be written");
-        let device = format!("device={}", folder.display());
-        let volume = |what: &str, options: &[&str]| {
-            let name = told.name(what);
+    with_both_clients(|session| {
+        let dir = session.node.dir().join(session.unique_name("own"));
+        fs::create_dir_all(&dir).expect("create directory");
+        fs::write(dir.join("a"), "from here").expect("a file can be written");
+        let device = format!("device={}", dir.display());
+        let volume = |prefix: &str, options: &[&str]| {
+            let name = session.unique_name(prefix);
             let options = options.iter().flat_map(|option| ["--opt", option]);
-            let words = ["volume", "create", "--driver", "local"].into_iter();
-            let words: Vec<&str> = words.chain(options).chain([&*name]).collect();
-            assert_eq!(told.say(&words).ok(), name);
+            let args = ["volume", "create", "--driver", "local"].into_iter();
+            let args: Vec<&str> = args.chain(options).chain([&*name]).collect();
+            assert_eq!(session.run(&args).ok(), name);
             name
         };
-        let inside = |volume: &str, line: &str| {
+        let run_with_volume = |volume: &str, line: &str| {
             let mount = format!("{volume}:/v");
-            told.say(&["run", "--rm", "-v", &mount, "busybox", "sh", "-c", line])
+            session.run(&["run", "--rm", "-v", &mount, "busybox", "sh", "-c", line])
         };
 
         let bind = volume("bind", &["type=none", &device, "o=bind"]);
-        assert_eq!(inside(&bind, "cat /v/a; echo x >/v/b").ok(), "from here");
-        assert!(folder.join("b").is_file(), "it is the same folder");
+        assert_eq!(
+            run_with_volume(&bind, "cat /v/a; echo x >/v/b").ok(),
+            "from here"
+        );
+        assert!(dir.join("b").is_file(), "it is the same directory");
         let fixed = volume("fixed", &["type=none", &device, "o=bind,ro"]);
-        inside(&fixed, "cat /v/a >/v/c").refuses("Read-only file system");
+        run_with_volume(&fixed, "cat /v/a >/v/c").fails_with("Read-only file system");
 
         let memory = volume("memory", &["type=tmpfs", "device=tmpfs", "o=size=1m,uid=7"]);
         let line = "grep ' /v tmpfs ' /proc/mounts; ls /v; echo x >/v/d";
-        let first = inside(&memory, line);
+        let first = run_with_volume(&memory, line);
         assert!(
             first.ok().contains("size=1024k") && first.out.contains("uid=7"),
             "{first}"
         );
-        let second = inside(&memory, line);
+        let second = run_with_volume(&memory, line);
         assert_eq!(
             second.lines().len(),
             1,
-            "it ends with who used it: {second}"
+            "the tmpfs is discarded with its last container: {second}"
         );
 
         // Without an NFS server the mount fails. The kernel's error varies.
@@ -53,53 +56,56 @@ fn volume_options_select_a_bind_tmpfs_or_nfs_mount() {
                 "o=addr=127.0.0.1,vers=4,soft,ro",
             ],
         );
-        let path = told.say(&["volume", "inspect", "--format", "{{.Mountpoint}}", &nfs]);
+        let path = session.run(&["volume", "inspect", "--format", "{{.Mountpoint}}", &nfs]);
         let path = path.ok();
-        inside(&nfs, "true").exits(125).refuses(&format!(
-            "error while mounting volume '{path}': failed to mount local volume: \
+        run_with_volume(&nfs, "true")
+            .exits(125)
+            .fails_with(&format!(
+                "error while mounting volume '{path}': failed to mount local volume: \
              mount :/shared:{path}, flags: 0x1, data: addr=127.0.0.1,vers=4,soft: "
-        ));
+            ));
         for name in [bind, fixed, memory, nfs] {
-            assert_eq!(told.say(&["volume", "rm", &name]).ok(), name);
+            assert_eq!(session.run(&["volume", "rm", &name]).ok(), name);
         }
-        assert!(folder.join("a").is_file(), "what was mounted is left alone");
+        assert!(dir.join("a").is_file(), "what was mounted is left alone");
     });
 }
 
 /// This happens in a database upgrade, where the new image declares a volume at the same path.
 #[test]
 fn volumes_from_replaces_an_anonymous_volume_at_the_same_path() {
-    by_both(|told| {
-        let old = told.name("old");
+    with_both_clients(|session| {
+        let old = session.unique_name("old");
         let write = ["-v", "/kept", "busybox", "sh", "-c", "echo x >/kept/a"];
-        told.say(&[&["run", "--name", &old], &write[..]].concat())
+        session
+            .run(&[&["run", "--name", &old], &write[..]].concat())
             .ok();
         let read = ["-v", "/kept", "busybox", "cat", "/kept/a"];
         let read = [&["run", "--rm", "--volumes-from", &old], &read[..]].concat();
-        assert_eq!(told.say(&read).ok(), "x");
-        told.say(&["rm", "-v", &old]).ok();
+        assert_eq!(session.run(&read).ok(), "x");
+        session.run(&["rm", "-v", &old]).ok();
     });
 }
 
 /// The service spec contains the volume options, so a task can create the volume on any node.
 #[test]
 fn tasks_create_their_volumes() {
-    by_both(|told| {
-        told.say(&["swarm", "init"]);
-        let name = told.name("s");
+    with_both_clients(|session| {
+        session.run(&["swarm", "init"]);
+        let name = session.unique_name("s");
         let mount = format!(
             "type=volume,source={name},target=/v,volume-driver=local,volume-opt=type=tmpfs,\
              volume-opt=device=tmpfs,\"volume-opt=o=size=2m,mode=700\",volume-label=a=b"
         );
-        let words = [
+        let args = [
             "service", "create", "-d", "-q", "--name", &name, "--mount", &mount,
         ];
         let line = "grep ' /v ' /proc/mounts; exec sleep 1d";
-        let does = ["--stop-signal", "KILL", "busybox", "sh", "-c", line];
-        told.say(&[&words[..], &does].concat()).ok();
+        let command = ["--stop-signal", "KILL", "busybox", "sh", "-c", line];
+        session.run(&[&args[..], &command].concat()).ok();
         until("it has its volume", || {
-            let said = told.say(&["service", "logs", "--raw", &name]).out;
-            (said.contains("size=2048k") && said.contains("mode=700")).then_some(())
+            let logs = session.run(&["service", "logs", "--raw", &name]).out;
+            (logs.contains("size=2048k") && logs.contains("mode=700")).then_some(())
         });
         let label = [
             "volume",
@@ -108,61 +114,61 @@ fn tasks_create_their_volumes() {
             "{{.Labels.a}} {{.Options.o}}",
             &name,
         ];
-        assert_eq!(told.say(&label).ok(), "b size=2m,mode=700");
-        told.say(&["service", "rm", &name]).ok();
+        assert_eq!(session.run(&label).ok(), "b size=2m,mode=700");
+        session.run(&["service", "rm", &name]).ok();
     });
 }
 
 /// Named volumes are assumed to hold data worth keeping.
 #[test]
 fn named_volumes_are_pruned_only_with_all() {
-    by_both(|told| {
+    with_both_clients(|session| {
         let volumes = || {
-            let listed = told.say(&["volume", "ls", "-q"]);
+            let listed = session.run(&["volume", "ls", "-q"]);
             let mut names: Vec<String> = listed.lines().into_iter().map(Into::into).collect();
             names.sort_unstable();
             names
         };
-        let creates = |mount: &str| {
-            let container = told.say(&["create", "-v", mount, "busybox", "true"]);
+        let create = |mount: &str| {
+            let container = session.run(&["create", "-v", mount, "busybox", "true"]);
             container.ok().to_owned()
         };
-        let prunes = |flags: &[&str], gone: &str| {
-            let ran = told.say(&[&["volume", "prune", "--force"], flags].concat());
-            let wanted = format!("Deleted Volumes:\n{gone}\n\nTotal reclaimed space: ");
-            assert!(ran.ok().starts_with(&wanted), "{ran}");
+        let prune = |flags: &[&str], deleted: &str| {
+            let output = session.run(&[&["volume", "prune", "--force"], flags].concat());
+            let expected = format!("Deleted Volumes:\n{deleted}\n\nTotal reclaimed space: ");
+            assert!(output.ok().starts_with(&expected), "{output}");
         };
-        let (idle, used) = (told.name("idle"), told.name("used"));
-        told.say(&["volume", "create", &idle]).ok();
-        let user = creates(&format!("{used}:/v"));
+        let (idle, used) = (session.unique_name("idle"), session.unique_name("used"));
+        session.run(&["volume", "create", &idle]).ok();
+        let user = create(&format!("{used}:/v"));
         // Leave an anonymous volume behind by removing its container without `-v`.
-        told.say(&["rm", &creates("/v")]).ok();
+        session.run(&["rm", &create("/v")]).ok();
         let all = volumes();
-        let nameless = all.iter().find(|name| ![&idle, &used].contains(name));
-        prunes(&[], nameless.expect("a third one"));
+        let anonymous = all.iter().find(|name| ![&idle, &used].contains(name));
+        prune(&[], anonymous.expect("a third one"));
         assert_eq!(volumes(), [idle.clone(), used.clone()]);
-        prunes(&["--all"], &idle);
+        prune(&["--all"], &idle);
         assert_eq!(volumes(), [used.as_str()]);
-        let nothing = told.say(&["volume", "prune", "--force", "--all"]);
+        let nothing = session.run(&["volume", "prune", "--force", "--all"]);
         assert_eq!(nothing.ok(), "Total reclaimed space: 0B");
-        told.say(&["rm", &user]).ok();
-        told.say(&["volume", "rm", &used]).ok();
+        session.run(&["rm", &user]).ok();
+        session.run(&["volume", "rm", &used]).ok();
     });
 }
 
 #[test]
 fn volume_mounts_support_nocopy_and_subpath() {
-    by_both(|told| {
-        let volume = told.name("part");
+    with_both_clients(|session| {
+        let volume = session.unique_name("part");
         let run = |options: &str, line: &str| {
             let mount = format!("type=volume,source={volume},{options}");
             // Debian's older docker client does not support `volume-subpath`.
-            let words = [
+            let args = [
                 "run", "--rm", "--mount", &mount, "busybox", "sh", "-c", line,
             ];
             match options.contains("subpath") {
-                true => told.board.skep(&words),
-                false => told.say(&words),
+                true => session.node.skep(&args),
+                false => session.run(&args),
             }
         };
         assert_eq!(
@@ -178,12 +184,12 @@ fn volume_mounts_support_nocopy_and_subpath() {
         .ok();
         assert_eq!(run("target=/v,volume-subpath=in", "cat /v/a").ok(), "here");
         for hostile in ["out/etc", "../..", "absent"] {
-            let ran = run(
+            let output = run(
                 &format!("target=/v,volume-subpath={hostile}"),
                 "echo started",
             );
-            assert!(ran.code != 0 && ran.out.is_empty(), "{ran}");
+            assert!(output.code != 0 && output.out.is_empty(), "{output}");
         }
-        told.say(&["volume", "rm", &volume]).ok();
+        session.run(&["volume", "rm", &volume]).ok();
     });
 }

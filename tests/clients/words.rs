@@ -6,15 +6,15 @@
 //! tables give the reason for each difference.
 
 use super::mask;
-use skep_tests::{Board, Client, Peer, Ran, within};
+use skep_tests::{Client, CmdOutput, Dockerd, Node, within};
 use std::time::Duration;
 
 /// Timeout for starting five services on each of two engines.
-const SETTLING: Duration = Duration::from_secs(120);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Which outputs of a command must match.
 #[derive(Clone, Copy)]
-pub(super) enum Agree {
+pub(super) enum MustMatch {
     /// Both engines match, and both clients match against the skep engine.
     All,
     /// Both clients match. The engines differ intentionally, for the given reason.
@@ -23,13 +23,14 @@ pub(super) enum Agree {
     Engines(&'static str),
 }
 
-use Agree::{All, Clients, Engines};
+use MustMatch::{All, Clients, Engines};
 
-pub(super) const OLDER: &str = "Docker 20.10 worded it otherwise than 28 does, which skep follows";
-const DRIVERS: &str = "skep has fewer plugins than dockerd";
+pub(super) const OLDER_WORDING: &str =
+    "Docker 20.10 worded it otherwise than 28 does, which skep follows";
+const FEWER_PLUGINS: &str = "skep has fewer plugins than dockerd";
 
 /// Commands compared before the swarm exists.
-const ALONE: &[(&str, Agree)] = &[
+const STANDALONE_COMMANDS: &[(&str, MustMatch)] = &[
     ("node ls", All),
     ("service ls", All),
     ("service ps x", All),
@@ -39,7 +40,7 @@ const ALONE: &[(&str, Agree)] = &[
     ("swarm join-token worker", All),
     (
         "swarm init --advertise-addr eth0 --data-path-addr nope",
-        Clients("skep says why it is none"),
+        Clients("skep explains why the address is invalid"),
     ),
     ("swarm init --advertise-addr eth0 --data-path-port 80", All),
     ("swarm init --availability foo", All),
@@ -88,13 +89,13 @@ const ALONE: &[(&str, Agree)] = &[
 ];
 
 /// Commands that create the same containers on both engines.
-const CONTAINERS: &[&str] = &[
+const CONTAINER_SETUP: &[&str] = &[
     "run -d --name one -p 127.0.0.1:7000:80 -v data:/data -e A=1 -l k=v --restart on-failure:3 --memory 64m --cpus 0.5 --hostname hh --stop-signal KILL busybox sleep 1000",
     "run --name gone --init=false --stop-timeout 0 busybox sh -c 'echo out; exit 4'",
 ];
 
 /// Commands compared once the containers exist.
-const OF_CONTAINERS: &[(&str, Agree)] = &[
+const CONTAINER_COMMANDS: &[(&str, MustMatch)] = &[
     ("ps --filter name=one", All),
     ("ps --filter name=one --format json", All),
     (
@@ -143,16 +144,16 @@ const OF_CONTAINERS: &[(&str, Agree)] = &[
     ("top one -o cmd", All),
     ("top one bad", All),
     ("exec one sh -c 'echo $A; exit 5'", All),
-    ("exec -w /nope one true", Clients(OLDER)),
+    ("exec -w /nope one true", Clients(OLDER_WORDING)),
     ("exec -u nobody9 one true", All),
     ("exec gone true", All),
     ("kill gone", All),
-    ("kill --signal FOO one", Clients(OLDER)),
-    ("rm one", Clients(OLDER)),
+    ("kill --signal FOO one", Clients(OLDER_WORDING)),
+    ("rm one", Clients(OLDER_WORDING)),
     ("cp one:/nope -", All),
     ("update --memory 1m one", All),
     ("update --cpuset-cpus 8000 one", All),
-    ("rename one gone", Clients(OLDER)),
+    ("rename one gone", Clients(OLDER_WORDING)),
     ("run --name one busybox true", All),
     ("run --rm --cap-add FOO busybox true", All),
     ("run --rm --volumes-from nope busybox true", All),
@@ -177,7 +178,7 @@ const OF_CONTAINERS: &[(&str, Agree)] = &[
 ];
 
 /// Commands that set up the same services in both swarms.
-const SERVICES: &[&str] = &[
+const SERVICE_SETUP: &[&str] = &[
     "service create -d --name web --replicas 2 -p 8000:8000 -p 8001:8001/udp --label tier=front --stop-signal KILL web:1",
     "service create -d --name full --mode global -e A=1 --label x=y --container-label c=d --constraint node.role==manager --publish published=9090,target=90,mode=host --mount type=volume,source=kept,target=/v --mount type=bind,source=/tmp,target=/t,readonly --mount type=tmpfs,target=/z,tmpfs-size=1m --limit-memory 64m --limit-cpu 0.5 --reserve-memory 32m --hostname h --user 0:0 --workdir /tmp --group 1 --host a:1.2.3.4 --dns 1.1.1.1 --dns-search x.y --dns-option ndots:1 --log-driver json-file --log-opt max-size=1m --restart-condition on-failure --restart-delay 3s --restart-max-attempts 4 --restart-window 1m --update-parallelism 2 --update-delay 1s --update-monitor 2s --update-failure-action rollback --update-max-failure-ratio 0.1 --update-order start-first --rollback-parallelism 2 --stop-grace-period 1s --health-cmd true --health-interval 1s --health-retries 2 --health-timeout 1s --health-start-period 1s --cap-add NET_ADMIN --cap-drop MKNOD --ulimit nofile=100:200 --limit-pids 50 --endpoint-mode dnsrr busybox:latest sleep 1000",
     "service create -d --name rest --mode replicated-job --replicas 3 --max-concurrent 2 --generic-resource slot=2 --placement-pref spread=node.labels.a --replicas-max-per-node 2 --init --tty --read-only --isolation default --stop-signal INT --sysctl net.ipv4.ip_forward=1 --env N={{.Task.Slot}} --hostname {{.Node.Hostname}}-{{.Task.Slot}} --mount type=volume,source=of-{{.Task.Slot}},target=/v,volume-label=a=b,volume-nocopy,volume-driver=local,volume-opt=type=tmpfs,volume-opt=device=tmpfs,volume-opt=o=size=1m --mount type=bind,source=/tmp,target=/t,bind-propagation=rslave --mount type=tmpfs,target=/z,tmpfs-mode=1770 --no-healthcheck --log-driver syslog --log-opt tag=x --reserve-cpu 0.1 --entrypoint 'sh -c' busybox:latest 'echo done'",
@@ -188,7 +189,7 @@ const SERVICES: &[&str] = &[
 ];
 
 /// Commands compared once the services exist.
-const OF_SERVICES: &[(&str, Agree)] = &[
+const SERVICE_COMMANDS: &[(&str, MustMatch)] = &[
     ("node ls", All),
     ("node ls -q", All),
     ("node ls --format json", All),
@@ -206,7 +207,7 @@ const OF_SERVICES: &[(&str, Agree)] = &[
         "node inspect --format '{{.ManagerStatus.Leader}} {{.ManagerStatus.Addr}} {{.Status.State}} {{.Status.Addr}} {{.Description.Platform.OS}}' self",
         All,
     ),
-    ("node inspect --pretty self", Clients(DRIVERS)),
+    ("node inspect --pretty self", Clients(FEWER_PLUGINS)),
     ("node inspect nope", All),
     (
         "node ps --filter name=web --format '{{.Name}} {{.Image}} {{.DesiredState}}' self",
@@ -217,11 +218,11 @@ const OF_SERVICES: &[(&str, Agree)] = &[
     ("node update nope", All),
     (
         "node update --availability foo HOST",
-        Clients("skep says what there is"),
+        Clients("skep lists the valid values"),
     ),
     (
         "node update --role foo HOST",
-        Clients("skep says what there is"),
+        Clients("skep lists the valid values"),
     ),
     ("node update --label-rm nope HOST", All),
     ("node promote HOST", All),
@@ -301,7 +302,7 @@ const OF_SERVICES: &[(&str, Agree)] = &[
     ),
     (
         "service create -d --restart-condition foo web:1",
-        Clients("skep says what there is"),
+        Clients("skep lists the valid values"),
     ),
     ("service create -d --update-max-failure-ratio 2 web:1", All),
     ("service create -d --health-interval 1us web:1", All),
@@ -332,42 +333,42 @@ const OF_SERVICES: &[(&str, Agree)] = &[
 ];
 
 /// Runs a client with the given arguments.
-type Say<'a> = Box<dyn Fn(&[&str]) -> Ran + 'a>;
+type RunFn<'a> = Box<dyn Fn(&[&str]) -> CmdOutput + 'a>;
 
 /// A client and engine pair, with the values to mask in its output.
 pub(super) struct Side<'a> {
-    say: Say<'a>,
+    client: RunFn<'a>,
     version: String,
     host: String,
     address: String,
 }
 
 impl<'a> Side<'a> {
-    pub(super) fn new(address: String, say: impl Fn(&[&str]) -> Ran + 'a) -> Self {
-        let told = |format: &str| say(&["info", "--format", format]).ok().to_owned();
+    pub(super) fn new(address: String, client: impl Fn(&[&str]) -> CmdOutput + 'a) -> Self {
+        let info = |format: &str| client(&["info", "--format", format]).ok().to_owned();
         Self {
-            version: told("{{.ServerVersion}}"),
-            host: told("{{.Name}}"),
+            version: info("{{.ServerVersion}}"),
+            host: info("{{.Name}}"),
             address,
-            say: Box::new(say),
+            client: Box::new(client),
         }
     }
 
-    pub(super) fn ran(&self, line: &str) -> Ran {
-        let words: Vec<String> = split(line)
+    pub(super) fn run(&self, line: &str) -> CmdOutput {
+        let args: Vec<String> = split_args(line)
             .into_iter()
-            .map(|word| match word.as_str() {
+            .map(|arg| match arg.as_str() {
                 "HOST" => self.host.clone(),
-                _ => word.replace("ADDRESS", &self.address),
+                _ => arg.replace("ADDRESS", &self.address),
             })
             .collect();
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        (self.say)(&words)
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        (self.client)(&args)
     }
 
-    fn told(&self, line: &str) -> (i32, String, String) {
-        let ran = self.ran(line);
-        (ran.code, self.mask(&ran.out), self.mask(&ran.err))
+    fn masked_output(&self, line: &str) -> (i32, String, String) {
+        let output = self.run(line);
+        (output.code, self.mask(&output.out), self.mask(&output.err))
     }
 
     /// Masks varying values and intentional differences in `text`.
@@ -383,114 +384,117 @@ impl<'a> Side<'a> {
             .replace("daemon: Container ", "daemon: container ")
             .replace("daemon: Cannot kill", "daemon: cannot kill")
             .replace(": Container ", ": container ");
-        mask::replace_word(&mask::chance(&text), &self.host, "HOST")
+        mask::replace_word(&mask::mask_volatile(&text), &self.host, "HOST")
     }
 }
 
 /// Splits a command line at spaces, except inside single quotes.
-fn split(line: &str) -> Vec<String> {
-    let mut words = vec![String::new()];
+fn split_args(line: &str) -> Vec<String> {
+    let mut args = vec![String::new()];
     let mut quoted = false;
-    for letter in line.chars() {
-        match letter {
+    for c in line.chars() {
+        match c {
             '\'' => quoted = !quoted,
-            ' ' if !quoted => words.push(String::new()),
-            letter => {
-                if let Some(word) = words.last_mut() {
-                    word.push(letter);
+            ' ' if !quoted => args.push(String::new()),
+            c => {
+                if let Some(arg) = args.last_mut() {
+                    arg.push(c);
                 }
             }
         }
     }
-    words
+    args
 }
 
-/// Runs every command in `table` and describes each result that violates its `Agree` value.
+/// Runs every command in `table` and describes each result that violates its `MustMatch` value.
 pub(super) fn compare(
-    table: &[(&str, Agree)],
+    table: &[(&str, MustMatch)],
     peer: &Side<'_>,
     ours: &Side<'_>,
     own: &Side<'_>,
 ) -> Vec<String> {
     let modern = has_modern_client(peer);
-    let mut wrong = Vec::new();
-    for (line, agree) in table {
-        let (theirs, there) = (peer.told(line), ours.told(line));
-        match agree {
-            Clients(reason) if theirs == there => {
-                wrong.push(format!("{line}\n  the engines differ no more: {reason}"));
+    let mut mismatches = Vec::new();
+    for (line, must_match) in table {
+        let (theirs, by_docker) = (peer.masked_output(line), ours.masked_output(line));
+        match must_match {
+            Clients(reason) if theirs == by_docker => {
+                mismatches.push(format!("{line}\n  the engines no longer differ: {reason}"));
             }
-            All | Engines(_) if theirs != there => {
-                wrong.push(format!("{line}\n  dockerd {theirs:?}\n  skep    {there:?}"));
+            All | Engines(_) if theirs != by_docker => {
+                mismatches.push(format!(
+                    "{line}\n  dockerd {theirs:?}\n  skep    {by_docker:?}"
+                ));
             }
             _ => {}
         }
-        let said = own.told(line);
-        match agree {
-            Engines(reason) if said == there => {
-                wrong.push(format!("{line}\n  the clients differ no more: {reason}"));
+        let by_skep = own.masked_output(line);
+        match must_match {
+            Engines(reason) if by_skep == by_docker => {
+                mismatches.push(format!("{line}\n  the clients no longer differ: {reason}"));
             }
-            All | Clients(_) if modern && said != there => {
-                wrong.push(format!(
-                    "{line}\n  by docker {there:?}\n  by skep   {said:?}"
+            All | Clients(_) if modern && by_skep != by_docker => {
+                mismatches.push(format!(
+                    "{line}\n  by docker {by_docker:?}\n  by skep   {by_skep:?}"
                 ));
             }
             _ => {}
         }
     }
-    wrong
+    mismatches
 }
 
 /// Returns true if the docker client is version 28 or later, whose output skep's client follows.
 /// With an older client, such as Debian's, only the engines can be compared.
 fn has_modern_client(side: &Side<'_>) -> bool {
-    let version = side.ran("version --format '{{.Client.Version}}'");
+    let version = side.run("version --format '{{.Client.Version}}'");
     let major = version.ok().split('.').next();
     let is_modern = major.and_then(|major| major.parse().ok()).unwrap_or(0) >= 28;
     if !is_modern {
         // Write to stderr directly, because the test runner captures the output of passing tests.
-        let said = "NOT COMPARED: skep's client with docker's, which is older than 28 here\n";
-        std::io::Write::write_all(&mut std::io::stderr(), said.as_bytes()).expect("it is said");
+        let warning = "NOT COMPARED: skep's client with docker's, which is older than 28 here\n";
+        std::io::Write::write_all(&mut std::io::stderr(), warning.as_bytes())
+            .expect("write to stderr");
     }
     is_modern
 }
 
 #[test]
 fn both_engines_and_both_clients_print_the_same_output() {
-    let (peer, board) = (Peer::start(), Board::start("hive"));
+    let (peer, node) = (Dockerd::start(), Node::start("hive"));
     for sample in ["busybox", "web1"] {
         peer.load(sample);
-        board.load(sample);
+        node.load(sample);
     }
-    let theirs = Side::new(peer.address().to_string(), |words| peer.docker(words));
+    let theirs = Side::new(peer.address().to_string(), |args| peer.docker(args));
     let [ours, own] = Client::BOTH.map(|client| {
-        let board = &board;
-        Side::new(board.address().to_string(), move |words| {
-            board.client(client, words)
+        let node = &node;
+        Side::new(node.address().to_string(), move |args| {
+            node.client(client, args)
         })
     });
-    let tell = |lines: &[&str]| {
+    let setup = |lines: &[&str]| {
         for line in lines {
             for side in [&theirs, &ours] {
-                side.ran(line);
+                side.run(line);
             }
         }
     };
-    let mut wrong = compare(ALONE, &theirs, &ours, &own);
-    tell(CONTAINERS);
-    wrong.extend(compare(OF_CONTAINERS, &theirs, &ours, &own));
-    tell(&["swarm init --advertise-addr eth0"]);
-    tell(SERVICES);
+    let mut mismatches = compare(STANDALONE_COMMANDS, &theirs, &ours, &own);
+    setup(CONTAINER_SETUP);
+    mismatches.extend(compare(CONTAINER_COMMANDS, &theirs, &ours, &own));
+    setup(&["swarm init --advertise-addr eth0"]);
+    setup(SERVICE_SETUP);
     for side in [&theirs, &ours] {
-        within(SETTLING, "the services are as far as they come", || {
-            let list = side.ran("service ls --format '{{.Name}} {{.Replicas}}'");
-            let once = side.ran("service ps once --format '{{.CurrentState}}'");
+        within(CONVERGE_TIMEOUT, "the services converge", || {
+            let list = side.run("service ls --format '{{.Name}} {{.Replicas}}'");
+            let once = side.run("service ps once --format '{{.CurrentState}}'");
             let settled = ["web 2/2", "full 1/1", "once 0/1"];
             let all = settled.iter().all(|line| list.lines().contains(line));
             (all && once.out.starts_with("Failed")).then_some(())
         });
     }
-    wrong.extend(compare(OF_SERVICES, &theirs, &ours, &own));
-    let (count, wrong) = (wrong.len(), wrong.join("\n"));
-    assert!(count == 0, "{count} lines differ:\n{wrong}");
+    mismatches.extend(compare(SERVICE_COMMANDS, &theirs, &ours, &own));
+    let (count, mismatches) = (mismatches.len(), mismatches.join("\n"));
+    assert!(count == 0, "{count} lines differ:\n{mismatches}");
 }

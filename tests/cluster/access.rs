@@ -1,12 +1,12 @@
 //! Tests access control: `--worker-access` for workers, IP forwarding for LAN neighbors, and
 //! autolock for a manager's disk.
 
-use skep_tests::{Board, Cluster, Lan, until};
+use skep_tests::{Cluster, Lan, Node, until};
 use std::sync::Arc;
 
 #[test]
 fn worker_access_decides_what_a_workers_socket_may_do() {
-    let cluster = Cluster::of(1, 1);
+    let cluster = Cluster::start(1, 1);
     let (manager, worker) = (&cluster[0], &cluster[1]);
     cluster.load("busybox");
     let create = [
@@ -26,7 +26,7 @@ fn worker_access_decides_what_a_workers_socket_may_do() {
         "1d",
     ];
     worker.skep(&[&create[..], &rest].concat()).ok();
-    cluster.settled(0, "db", 1, &[1]);
+    cluster.wait_for_tasks(0, "db", 1, &[1]);
     assert!(
         manager
             .skep(&["doctor"])
@@ -67,7 +67,7 @@ fn worker_access_decides_what_a_workers_socket_may_do() {
         &["config", "ls"],
         &["swarm", "update", "--worker-access", "full"],
     ] {
-        worker.skep(command).refuses("--worker-access read");
+        worker.skep(command).fails_with("--worker-access read");
     }
     worker.skep(&["exec", &container, "true"]).fails();
     worker.skep(&["container", "inspect", &container]).fails();
@@ -81,63 +81,62 @@ fn worker_access_decides_what_a_workers_socket_may_do() {
         .ok();
     worker
         .skep(&["service", "ls"])
-        .refuses("--worker-access none");
-    cluster.sleepers(0, "web", 2);
-    assert!(cluster.settled(0, "web", 2, &[]).contains(&1));
+        .fails_with("--worker-access none");
+    cluster.create_sleepers(0, "web", 2);
+    assert!(cluster.wait_for_tasks(0, "web", 2, &[]).contains(&1));
     manager
         .skep(&["swarm", "update", "--worker-access", "all"])
-        .refuses("use full, read or none");
+        .fails_with("use full, read or none");
 }
 
 #[test]
 fn node_routes_between_its_links_only_with_ip_forward_no_drop() {
     for (flags, routes) in [(&[][..], false), (&["--ip-forward-no-drop"], true)] {
         let lan = Arc::new(Lan::new());
-        let (mut board, closed) = (Board::prepare(&lan, "pi"), Lan::new());
-        let wire = format!(
+        let (mut node, private_lan) = (Node::prepare(&lan, "pi"), Lan::new());
+        let link_setup = format!(
             "echo 0 > /proc/sys/net/ipv4/ip_forward; \
              ip link add eth1 type veth peer name uplink netns {}; \
              ip addr add 10.99.0.1/24 dev eth1; ip link set eth1 up",
-            closed.netns_path().display()
+            private_lan.netns_path().display()
         );
-        board.run(&["sh", "-ec", &wire]).ok();
-        let far = "ip link del br0; ip addr add 10.99.0.2/24 dev uplink; ip link set uplink up; ip route add default via 10.99.0.1";
-        closed.run(&["sh", "-ec", far]).ok();
+        node.run(&["sh", "-ec", &link_setup]).ok();
+        let remote_setup = "ip link del br0; ip addr add 10.99.0.2/24 dev uplink; ip link set uplink up; ip route add default via 10.99.0.1";
+        private_lan.run(&["sh", "-ec", remote_setup]).ok();
         lan.run(&[
             "ip",
             "route",
             "add",
             "10.99.0.0/24",
             "via",
-            &board.address().to_string(),
+            &node.address().to_string(),
         ])
         .ok();
-        board.flags(flags);
-        board.start_agent();
-        board.load("busybox");
+        node.set_flags(flags);
+        node.start_agent();
+        node.load("busybox");
         let ping = ["busybox", "ping", "-c", "1", "-W", "2", "10.99.0.2"];
-        board.skep(&[&["run", "--rm"], &ping[..]].concat()).ok();
+        node.skep(&[&["run", "--rm"], &ping[..]].concat()).ok();
         assert_eq!(lan.run(&ping).code == 0, routes);
         // The restarted agent finds forwarding enabled and must remember that skep enabled it.
-        board.kill_agent();
-        board.start_agent();
-        board.skep(&[&["run", "--rm"], &ping[..]].concat()).ok();
+        node.kill_agent();
+        node.start_agent();
+        node.skep(&[&["run", "--rm"], &ping[..]].concat()).ok();
         assert_eq!(lan.run(&ping).code == 0, routes);
     }
 }
 
 #[test]
 fn force_new_cluster_honors_autolock() {
-    let mut board = Board::start("one");
-    board.skep(&["swarm", "init"]).ok();
-    board
-        .docker(&["swarm", "init", "--force-new-cluster", "--autolock"])
+    let mut node = Node::start("one");
+    node.skep(&["swarm", "init"]).ok();
+    node.docker(&["swarm", "init", "--force-new-cluster", "--autolock"])
         .ok();
-    let key = board.docker(&["swarm", "unlock-key", "-q"]).ok().to_owned();
+    let key = node.docker(&["swarm", "unlock-key", "-q"]).ok().to_owned();
     assert!(key.starts_with("SWMKEY-1-"), "{key}");
-    board.stop_agent();
-    board.start_agent();
+    node.stop_agent();
+    node.start_agent();
     until("it is locked", || {
-        (board.info("{{.Swarm.LocalNodeState}}") == "locked").then_some(())
+        (node.info("{{.Swarm.LocalNodeState}}") == "locked").then_some(())
     });
 }

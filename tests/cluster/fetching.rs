@@ -1,6 +1,6 @@
 //! Tests image transfer between nodes. An image loaded on one node can run on all.
 
-use skep_tests::{Board, Cluster, run, sample, until, within};
+use skep_tests::{Cluster, Node, run, sample, until, within};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -8,103 +8,99 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// Size of the incompressible, non-repeating data in the image, in bytes.
-const NOISE: usize = 30 << 20;
+const NOISE_SIZE: usize = 30 << 20;
 /// Timeout for transferring an image of that size on a loaded machine.
-const COMING: Duration = Duration::from_secs(90);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Creates the image `big:VERSION` on a node. Its single layer contains busybox, and only one line
 /// differs between versions. A layer imported with `is_compressed` is stored compressed.
-fn make(board: &Board, version: u32, is_compressed: bool) {
-    let root = board.folder().join("root");
+fn build_image(node: &Node, version: u32, is_compressed: bool) {
+    let root = node.dir().join("root");
     if !root.exists() {
-        board.load("busybox");
-        let (tar, files) = (
-            board.folder().join("busybox.tar"),
-            root.display().to_string(),
-        );
+        node.load("busybox");
+        let (tar, files) = (node.dir().join("busybox.tar"), root.display().to_string());
         let tar = tar.display().to_string();
-        board
-            .docker(&["create", "--name", "made", "busybox", "true"])
+        node.docker(&["create", "--name", "made", "busybox", "true"])
             .ok();
-        board.docker(&["export", "-o", &tar, "made"]).ok();
-        board.docker(&["rm", "made"]).ok();
-        fs::create_dir(&root).expect("a folder can be made");
+        node.docker(&["export", "-o", &tar, "made"]).ok();
+        node.docker(&["rm", "made"]).ok();
+        fs::create_dir(&root).expect("create directory");
         run(Command::new("tar").args(["-C", &files, "-xf", &tar])).ok();
         let mut state = 1_u32;
         let noise = std::iter::repeat_with(|| {
             state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
             state.to_be_bytes()[0]
         });
-        let noise: Vec<u8> = noise.take(NOISE).collect();
+        let noise: Vec<u8> = noise.take(NOISE_SIZE).collect();
         fs::write(root.join("noise"), noise).expect("a file can be written");
     }
     fs::write(root.join("version"), format!("{version}\n")).expect("a file can be written");
-    let (tar, files) = (board.folder().join("big.tar"), root.display().to_string());
+    let (tar, files) = (node.dir().join("big.tar"), root.display().to_string());
     let tar = tar.display().to_string();
-    let way = if is_compressed { "-czf" } else { "-cf" };
-    let fixed = ["--sort=name", "--mtime=@0", way, &tar, "."];
+    let mode = if is_compressed { "-czf" } else { "-cf" };
+    let fixed = ["--sort=name", "--mtime=@0", mode, &tar, "."];
     run(Command::new("tar").args(["-C", &files]).args(fixed)).ok();
     let name = format!("big:{version}");
-    board.docker(&["import", &tar, &name]).ok();
+    node.docker(&["import", &tar, &name]).ok();
 }
 
-fn everywhere(board: &Board) {
-    let words = "service create -d --name all --mode global --stop-signal KILL \
+fn create_global_service(node: &Node) {
+    let args = "service create -d --name all --mode global --stop-signal KILL \
         --restart-delay 0s big:1 sleep 1d";
-    let words: Vec<&str> = words.split_whitespace().collect();
-    board.docker(&words).ok();
+    let args: Vec<&str> = args.split_whitespace().collect();
+    node.docker(&args).ok();
 }
 
 /// Waits until the node runs a task of that image version.
-fn runs(board: &Board, version: u32) {
-    let what = format!("{} runs version {version}", board.hostname());
-    within(COMING, &what, || {
-        let all = board.docker(&["ps", "-q", "--filter", "name=all"]);
+fn wait_for_version(node: &Node, version: u32) {
+    let what = format!("{} runs version {version}", node.hostname());
+    within(TRANSFER_TIMEOUT, &what, || {
+        let all = node.docker(&["ps", "-q", "--filter", "name=all"]);
         let ids = all.lines();
         let [id] = ids[..] else { return None };
-        let told = board.docker(&["exec", id, "cat", "/version"]);
-        (told.out.trim() == version.to_string()).then_some(())
+        let output = node.docker(&["exec", id, "cat", "/version"]);
+        (output.out.trim() == version.to_string()).then_some(())
     });
 }
 
 /// Creates a delta bundle of `busybox` that contains no layers and returns its path.
-pub(crate) fn bundle_on_a_base(holder: &Board) -> String {
-    let path = |name: &str| holder.folder().join(name).display().to_string();
+pub(crate) fn create_delta_bundle(source: &Node) -> String {
+    let path = |name: &str| source.dir().join(name).display().to_string();
     let (stack, old, next) = (path("idle.yml"), path("old.skep"), path("next.skep"));
     let text = "services: {idle: {image: busybox, deploy: {replicas: 0}}}";
     fs::write(&stack, text).expect("a file can be written");
     let create = ["bundle", "create", &stack, "-o"];
-    holder.skep(&[&create[..], &[&old]].concat()).ok();
+    source.skep(&[&create[..], &[&old]].concat()).ok();
     let more = [next.as_str(), "--base", &old];
-    holder.skep(&[&create[..], &more].concat()).ok();
+    source.skep(&[&create[..], &more].concat()).ok();
     next
 }
 
 /// Deploys a delta bundle on a node that has nothing of its base bundle.
-fn later_bundle(holder: &Board, board: &Board) {
-    let next = bundle_on_a_base(holder);
-    board.skep(&["bundle", "deploy", &next, "idle"]).ok();
-    let log = board.log();
+fn deploy_delta_bundle(source: &Node, node: &Node) {
+    let next = create_delta_bundle(source);
+    node.skep(&["bundle", "deploy", &next, "idle"]).ok();
+    let log = node.log();
     assert!(log.contains("came from other nodes for a bundle"), "{log}");
-    let told = board.docker(&["run", "--rm", "busybox", "echo", "here"]);
-    assert_eq!(told.ok(), "here");
+    let output = node.docker(&["run", "--rm", "busybox", "echo", "here"]);
+    assert_eq!(output.ok(), "here");
 }
 
 #[test]
 fn image_spreads_to_all_nodes_and_its_source_sends_under_two_copies() {
-    let cluster = Cluster::of(1, 4);
-    make(&cluster[0], 1, false);
+    let cluster = Cluster::start(1, 4);
+    build_image(&cluster[0], 1, false);
     let before = cluster[0].sent_bytes();
-    everywhere(&cluster[0]);
-    (0..5).for_each(|number| runs(&cluster[number], 1));
+    create_global_service(&cluster[0]);
+    (0..5).for_each(|number| wait_for_version(&cluster[number], 1));
     let sent = cluster[0].sent_bytes() - before;
-    let copies = sent as f64 / NOISE as f64;
-    eprintln!("the first holder sent {copies:.2} copies to 4 nodes");
+    let copies = sent as f64 / NOISE_SIZE as f64;
+    eprintln!("the source sent {copies:.2} copies to 4 nodes");
     assert!(copies < 2.0, "it sent {copies:.2} copies");
     let images = ["images", "--format", "{{.Repository}}:{{.Tag}}"];
     assert!(cluster[4].docker(&images).lines().contains(&"big:1"));
 
-    later_bundle(&cluster[0], &cluster[3]);
+    deploy_delta_bundle(&cluster[0], &cluster[3]);
 
     // A compressed layer differs from the first change onward, although its content differs in only
     // one line. No other node has any image under the last name.
@@ -115,31 +111,31 @@ fn image_spreads_to_all_nodes_and_its_source_sends_under_two_copies() {
         ("other:5", 5, true),
     ];
     for (image, version, is_compressed) in versions {
-        make(&cluster[0], version, is_compressed);
+        build_image(&cluster[0], version, is_compressed);
         let made = format!("big:{version}");
         cluster[0].docker(&["tag", &made, image]).ok();
         let before = cluster[0].sent_bytes();
         let update = ["service", "update", "-d", "--image", image, "all"];
         cluster[0].docker(&update).ok();
-        (0..5).for_each(|number| runs(&cluster[number], version));
+        (0..5).for_each(|number| wait_for_version(&cluster[number], version));
         let sent = cluster[0].sent_bytes() - before;
-        eprintln!("one line changed: the first holder sent {sent} bytes of {NOISE} to 4 nodes");
+        eprintln!("one line changed: the source sent {sent} bytes of {NOISE_SIZE} to 4 nodes");
         assert!(
-            sent < NOISE as u64 / 5,
+            sent < NOISE_SIZE as u64 / 5,
             "one line made it send {sent} bytes"
         );
     }
     // Unchanged files are stored once, and a container's writes do not affect the shared copy.
     let inside =
         |image: &str, script: &str| cluster[4].docker(&["run", "--rm", image, "sh", "-c", script]);
-    let look = "stat -Lc '%i %a' /bin/busybox";
-    let before = inside("big:1", look);
+    let stat = "stat -Lc '%i %a' /bin/busybox";
+    let before = inside("big:1", stat);
     inside("big:2", "chmod 700 /bin/busybox").ok();
-    assert_eq!(inside("other:5", look).ok(), before.ok());
+    assert_eq!(inside("other:5", stat).ok(), before.ok());
 
     // An image from a bundle deployed on a worker also runs on all nodes.
     let worker = &cluster[4];
-    let path = |name: &str| worker.folder().join(name).display().to_string();
+    let path = |name: &str| worker.dir().join(name).display().to_string();
     let (stack, bundle) = (path("stack.yml"), path("shop.skep"));
     let text = "services: {web: {image: 'web:1', deploy: {mode: global}}}";
     fs::write(&stack, text).expect("a file can be written");
@@ -147,35 +143,38 @@ fn image_spreads_to_all_nodes_and_its_source_sends_under_two_copies() {
     let create = ["bundle", "create", &stack, "-o", &bundle, "--from", &from];
     worker.skep(&create).ok();
     worker.skep(&["bundle", "deploy", &bundle]).ok();
-    cluster.settled(0, "shop_web", 5, &[]);
+    cluster.wait_for_tasks(0, "shop_web", 5, &[]);
 
     // If no node has the image, the task is rejected with an error that names it.
-    let words = ["service", "create", "-d", "--name", "none", "nowhere:1"];
-    cluster[0].docker(&words).ok();
+    let args = ["service", "create", "-d", "--name", "none", "nowhere:1"];
+    cluster[0].docker(&args).ok();
     until("the task is rejected", || {
-        let told = cluster[0].docker(&["service", "ps", "--no-trunc", "none"]);
-        told.out.contains("No such image: nowhere:1").then_some(())
+        let output = cluster[0].docker(&["service", "ps", "--no-trunc", "none"]);
+        output
+            .out
+            .contains("No such image: nowhere:1")
+            .then_some(())
     });
 }
 
 #[test]
 fn delta_bundle_of_compressed_layers_is_small_and_runs_on_all_nodes() {
-    let cluster = Cluster::apart(4);
+    let cluster = Cluster::unjoined(4);
     cluster.init();
     cluster.join(1, "worker").ok();
     cluster.join(2, "worker").ok();
-    let desk = &cluster[3];
-    let path = |name: &str| desk.folder().join(name).display().to_string();
+    let builder = &cluster[3];
+    let path = |name: &str| builder.dir().join(name).display().to_string();
     // Each bundle is based on the previous one and deployed on a different node.
-    for (version, board) in (1..).zip(0..3) {
-        make(desk, version, true);
+    for (version, node) in (1..).zip(0..3) {
+        build_image(builder, version, true);
         let text = format!(
             "services: {{big: {{image: 'big:{version}', command: sleep 1d, stop_signal: KILL, \
              deploy: {{mode: global}}}}}}"
         );
         fs::write(path("stack.yml"), text).expect("a file can be written");
-        let [base, bundle] = [version - 1, version].map(|of| path(&format!("all.{of}.skep")));
-        let words = [
+        let [base, bundle] = [version - 1, version].map(|v| path(&format!("all.{v}.skep")));
+        let args = [
             "bundle",
             "create",
             &path("stack.yml"),
@@ -184,68 +183,72 @@ fn delta_bundle_of_compressed_layers_is_small_and_runs_on_all_nodes() {
             "--base",
             &base,
         ];
-        desk.skep(&words[..if version == 1 { 5 } else { 7 }]).ok();
+        builder.skep(&args[..if version == 1 { 5 } else { 7 }]).ok();
         let size = fs::metadata(&bundle).expect("it was made").len();
         assert!(version == 1 || size < 200_000, "{size} bytes for one line");
-        cluster[board].skep(&["bundle", "deploy", &bundle]).ok();
-        (0..3).for_each(|number| runs(&cluster[number], version));
+        cluster[node].skep(&["bundle", "deploy", &bundle]).ok();
+        (0..3).for_each(|number| wait_for_version(&cluster[number], version));
     }
 }
 
 /// Returns the path of the partially downloaded layer, if there is one.
-fn unfinished(board: &Board) -> Option<PathBuf> {
-    let entries = fs::read_dir(board.data().join("blobs/partial")).ok()?;
+fn partial_layer(node: &Node) -> Option<PathBuf> {
+    let entries = fs::read_dir(node.data_dir().join("blobs/partial")).ok()?;
     let mut paths = entries.flatten().map(|entry| entry.path());
     paths.find(|path| path.extension().is_none())
 }
 
 /// Waits until the node has `thirds` thirds of the layer.
-fn has_thirds(board: &Board, thirds: u64) {
-    within(COMING, &format!("{thirds} thirds of it are there"), || {
-        let about = fs::metadata(unfinished(board)?).ok()?;
-        (about.blocks() * 512 > NOISE as u64 / 3 * thirds).then_some(())
-    });
+fn wait_for_thirds(node: &Node, thirds: u64) {
+    within(
+        TRANSFER_TIMEOUT,
+        &format!("{thirds} thirds of it are there"),
+        || {
+            let metadata = fs::metadata(partial_layer(node)?).ok()?;
+            (metadata.blocks() * 512 > NOISE_SIZE as u64 / 3 * thirds).then_some(())
+        },
+    );
 }
 
 #[test]
 fn layer_download_resumes_after_a_crash_and_a_power_loss() {
-    let mut cluster = Cluster::of(1, 1);
-    make(&cluster[0], 1, false);
-    cluster[1].flags(&["--image-rate", "3m"]);
+    let mut cluster = Cluster::start(1, 1);
+    build_image(&cluster[0], 1, false);
+    cluster[1].set_flags(&["--image-rate", "3m"]);
     cluster[1].stop_agent();
     cluster[1].start_agent();
     let (start, before) = (Instant::now(), cluster[0].sent_bytes());
-    everywhere(&cluster[0]);
-    has_thirds(&cluster[1], 1);
-    let told = cluster[0].docker(&["service", "ps", "--no-trunc", "all"]);
-    assert!(told.out.contains("Preparing"), "{told}");
+    create_global_service(&cluster[0]);
+    wait_for_thirds(&cluster[1], 1);
+    let output = cluster[0].docker(&["service", "ps", "--no-trunc", "all"]);
+    assert!(output.out.contains("Preparing"), "{output}");
     cluster[1].kill_agent();
     cluster[1].start_agent();
-    has_thirds(&cluster[1], 2);
+    wait_for_thirds(&cluster[1], 2);
     // The reboot disconnects the network first.
     cluster[1].reboot();
-    runs(&cluster[1], 1);
+    wait_for_version(&cluster[1], 1);
     // 30 MB at 3 MB/s. This is a lower bound, so a slow machine cannot break it.
-    let took = start.elapsed();
-    assert!(took > Duration::from_secs(9), "it took only {took:?}");
+    let elapsed = start.elapsed();
+    assert!(elapsed > Duration::from_secs(9), "it took only {elapsed:?}");
     let sent = cluster[0].sent_bytes() - before;
     // Compare with the whole image. Parts that were in flight at each interruption are sent twice.
-    let image = fs::metadata(cluster[0].folder().join("big.tar")).expect("it was made");
+    let image = fs::metadata(cluster[0].dir().join("big.tar")).expect("it was made");
     let copies = sent as f64 / image.len() as f64;
     eprintln!("killed, and without power: {copies:.2} copies were sent");
     assert!(copies < 1.3, "{copies:.2} copies were sent");
-    assert_eq!(unfinished(&cluster[1]), None);
+    assert_eq!(partial_layer(&cluster[1]), None);
 }
 
 /// Returns the image's reference pinned by digest.
-pub(crate) fn pinned(holder: &Board, image: &str) -> String {
+pub(crate) fn pinned_reference(source: &Node, image: &str) -> String {
     let format = "{{index .RepoDigests 0}}";
-    let told = holder.docker(&["image", "inspect", "--format", format, image]);
-    told.ok().to_owned()
+    let output = source.docker(&["image", "inspect", "--format", format, image]);
+    output.ok().to_owned()
 }
 
 /// Allows a worker to fetch any image.
-pub(crate) fn let_prefetch(manager: &Board, worker: &Board) {
+pub(crate) fn allow_prefetch(manager: &Node, worker: &Node) {
     let label = "--label-add=skep.prefetch=true";
     manager
         .docker(&["node", "update", label, worker.hostname()])
@@ -254,107 +257,109 @@ pub(crate) fn let_prefetch(manager: &Board, worker: &Board) {
 
 #[test]
 fn peer_with_corrupt_data_is_logged_and_the_pull_succeeds() {
-    let cluster = Cluster::of(1, 2);
-    make(&cluster[0], 1, false);
-    let archive = cluster[0].folder().join("saved.tar").display().to_string();
+    let cluster = Cluster::start(1, 2);
+    build_image(&cluster[0], 1, false);
+    let archive = cluster[0].dir().join("saved.tar").display().to_string();
     let save = ["save", "-o", &archive, "big:1", "busybox"];
     cluster[0].docker(&save).ok();
     cluster[1].docker(&["load", "-i", &archive]).ok();
     until("both are known to have both", || {
-        let said = cluster[2].api("GET", "/skep/v1/nodes", None).json;
-        let nodes = said.as_array()?.iter();
+        let response = cluster[2].api("GET", "/skep/v1/nodes", None).json;
+        let nodes = response.as_array()?.iter();
         let holders = nodes.filter(|node| node["Images"]["Count"] == 2);
         (holders.count() == 2).then_some(())
     });
-    let inside = |folder: &str| {
-        let entries = fs::read_dir(cluster[1].data().join(folder)).expect("the store's folder");
+    let inside = |dir: &str| {
+        let entries =
+            fs::read_dir(cluster[1].data_dir().join(dir)).expect("read the store directory");
         entries.flatten().map(|entry| entry.path())
     };
     // Peers are served a layer rebuilt from the unpacked files, so corrupt one of those.
     let mut files = inside("layers").map(|layer| layer.join("noise"));
     let file = files.find(|file| file.exists()).expect("the layer");
-    fs::write(&file, vec![7; NOISE]).expect("it can be damaged");
+    fs::write(&file, vec![7; NOISE_SIZE]).expect("it can be damaged");
 
-    let pinned = |image: &str| pinned(&cluster[0], image);
-    let_prefetch(&cluster[0], &cluster[2]);
+    let pinned = |image: &str| pinned_reference(&cluster[0], image);
+    allow_prefetch(&cluster[0], &cluster[2]);
     let name = pinned("big:1");
     cluster[2].docker(&["pull", &name]).ok();
-    let told = cluster[2].docker(&["run", "--rm", &name, "cat", "/version"]);
-    assert_eq!(told.ok(), "1");
+    let output = cluster[2].docker(&["run", "--rm", &name, "cat", "/version"]);
+    assert_eq!(output.ok(), "1");
     let log = cluster[2].log() + &cluster[1].log();
-    let liar = cluster.id_of(1);
+    let corrupt_peer = cluster.id_of(1);
     assert!(
-        log.contains(&format!("node {liar} sent wrong bytes")) || log.contains("damaged on disk"),
+        log.contains(&format!("node {corrupt_peer} sent wrong bytes"))
+            || log.contains("damaged on disk"),
         "{log}"
     );
 
     // The pull reports progress.
     cluster[2].docker(&["image", "prune", "-af"]).ok();
     let pull = format!("/images/create?fromImage={name}");
-    let said = cluster[2].api_text("POST", &pull, None).text;
+    let response = cluster[2].api_text("POST", &pull, None).text;
     for word in ["Pulling from", "Downloading", "Downloaded newer image"] {
-        assert!(said.contains(word), "{said}");
+        assert!(response.contains(word), "{response}");
     }
 
     // Node 1 still advertises the other image after its blobs are deleted.
     inside("blobs/sha256").for_each(|blob| fs::remove_file(blob).expect("it can be removed"));
     let name = pinned("busybox");
-    let told = cluster[2].docker(&["run", "--rm", &name, "echo", "here"]);
-    assert_eq!(told.ok(), "here");
+    let output = cluster[2].docker(&["run", "--rm", &name, "echo", "here"]);
+    assert_eq!(output.ok(), "here");
 }
 
 /// Restarts the agent with a read-only bundle directory, like a write-protected USB stick.
-fn plug_in(board: &mut Board, stick: &str) {
-    board.stop_agent();
-    board.own_mounts(&format!(
+fn mount_stick(node: &mut Node, stick: &str) {
+    node.stop_agent();
+    node.set_private_mounts(&format!(
         "mount --bind {stick} {stick} && mount -o remount,bind,ro {stick}"
     ));
-    board.flags(&["--bundle-dir", stick]);
-    board.start_agent();
+    node.set_flags(&["--bundle-dir", stick]);
+    node.start_agent();
 }
 
 #[test]
 fn read_only_stick_does_not_redeploy_old_bundles_on_another_node() {
-    let mut cluster = Cluster::of(1, 1);
+    let mut cluster = Cluster::start(1, 1);
     cluster[0].load("busybox");
-    let stick = cluster[0].folder().join("stick");
-    fs::create_dir(&stick).expect("a folder can be made");
-    let bundle = |board: &Board, name: &str| {
-        let (stack, made) = (board.folder().join("idle.yml"), board.folder().join(name));
+    let stick = cluster[0].dir().join("stick");
+    fs::create_dir(&stick).expect("create directory");
+    let bundle = |node: &Node, name: &str| {
+        let (stack, made) = (node.dir().join("idle.yml"), node.dir().join(name));
         let text = "services: {idle: {image: busybox, deploy: {replicas: 0}}}";
         fs::write(&stack, text).expect("a file can be written");
         let (from, to) = (stack.display().to_string(), made.display().to_string());
-        board.skep(&["bundle", "create", &from, "-o", &to]).ok();
+        node.skep(&["bundle", "create", &from, "-o", &to]).ok();
         fs::rename(&made, stick.join(name)).expect("a file can be moved");
     };
-    let has = |board: &Board, service: &str| {
-        let told = board.docker(&["service", "ls", "--format", "{{.Name}}"]);
-        told.lines().contains(&service)
+    let has_service = |node: &Node, service: &str| {
+        let output = node.docker(&["service", "ls", "--format", "{{.Name}}"]);
+        output.lines().contains(&service)
     };
     bundle(&cluster[0], "old.skep");
-    let place = stick.display().to_string();
-    plug_in(&mut cluster[0], &place);
-    let note = until("the swarm remembers it", || {
-        let told = cluster[0].docker(&["config", "ls", "--format", "{{.Name}}"]);
-        let name = told.out.trim().to_owned();
+    let stick_path = stick.display().to_string();
+    mount_stick(&mut cluster[0], &stick_path);
+    let marker = until("the swarm remembers it", || {
+        let output = cluster[0].docker(&["config", "ls", "--format", "{{.Name}}"]);
+        let name = output.out.trim().to_owned();
         name.starts_with("skep.bundle.").then_some(name)
     });
-    let note = cluster[0].docker(&["config", "inspect", "--pretty", &note]);
-    assert!(note.out.contains("\nold.skep sha256:"), "{note}");
+    let marker = cluster[0].docker(&["config", "inspect", "--pretty", &marker]);
+    assert!(marker.out.contains("\nold.skep sha256:"), "{marker}");
     cluster[0].docker(&["service", "rm", "old_idle"]).ok();
 
-    plug_in(&mut cluster[1], &place);
+    mount_stick(&mut cluster[1], &stick_path);
     bundle(&cluster[0], "new.skep");
     until("what is new is deployed", || {
-        has(&cluster[1], "new_idle").then_some(())
+        has_service(&cluster[1], "new_idle").then_some(())
     });
-    assert!(!has(&cluster[1], "old_idle"));
+    assert!(!has_service(&cluster[1], "old_idle"));
     assert!(!cluster[1].log().contains("/old.skep"));
 }
 
 #[test]
 fn prefetch_fetches_an_image_before_a_task_needs_it() {
-    let cluster = Cluster::of(1, 2);
+    let cluster = Cluster::start(1, 2);
     cluster[0].load("busybox");
     let prefetch = [
         "image",
@@ -363,16 +368,16 @@ fn prefetch_fetches_an_image_before_a_task_needs_it() {
         "node.role==worker",
         "busybox",
     ];
-    let told = cluster[1].skep(&prefetch);
-    assert!(told.ok().contains("has the image"), "{told}");
-    let workers_have = |image: &str| {
+    let output = cluster[1].skep(&prefetch);
+    assert!(output.ok().contains("has the image"), "{output}");
+    let assert_on_workers = |image: &str| {
         for worker in [1, 2] {
             let images = cluster[worker].docker(&["images", "-q", image]);
             assert_eq!(images.lines().len(), 1, "{images}");
         }
     };
-    workers_have("busybox");
-    let nobody = [
+    assert_on_workers("busybox");
+    let no_match = [
         "image",
         "prefetch",
         "--constraint",
@@ -380,32 +385,32 @@ fn prefetch_fetches_an_image_before_a_task_needs_it() {
         "busybox",
     ];
     cluster[0]
-        .skep(&nobody)
-        .refuses("no node meets these constraints");
+        .skep(&no_match)
+        .fails_with("no node meets these constraints");
     cluster[1]
         .skep(&["image", "prefetch", "nowhere:1"])
-        .refuses("No such image: nowhere:1");
+        .fails_with("No such image: nowhere:1");
 
     // A stack can request a prefetch. This one has no tasks that would pull the image.
     cluster[0].load("web1");
-    let file = cluster[0].folder().join("stack.yml");
+    let file = cluster[0].dir().join("stack.yml");
     let stack = "x-skep-prefetch: true\nservices: {web: {image: 'web:1', deploy: {replicas: 0}}}";
     fs::write(&file, stack).expect("a file can be written");
     let file = file.to_string_lossy();
     let deploy = ["stack", "deploy", "-c", &file, "shop"];
     cluster[0].skep(&deploy).ok();
-    workers_have("web:1");
+    assert_on_workers("web:1");
 
     // With `--prefetch`, an update starts only after the nodes have its image.
     let update = |image: &str| {
-        let words = ["service", "update", "-d", "--prefetch", "--image", image];
-        cluster[0].skep(&[&words[..], &["shop_web"]].concat())
+        let args = ["service", "update", "-d", "--prefetch", "--image", image];
+        cluster[0].skep(&[&args[..], &["shop_web"]].concat())
     };
-    update("nowhere:1").refuses("No such image: nowhere:1");
+    update("nowhere:1").fails_with("No such image: nowhere:1");
     let format = "{{.Spec.TaskTemplate.ContainerSpec.Image}}";
-    let told = cluster[0].docker(&["service", "inspect", "--format", format, "shop_web"]);
-    assert!(told.ok().starts_with("web:1"), "{told}");
+    let output = cluster[0].docker(&["service", "inspect", "--format", format, "shop_web"]);
+    assert!(output.ok().starts_with("web:1"), "{output}");
     cluster[0].load("web2");
     update("web:2").ok();
-    workers_have("web:2");
+    assert_on_workers("web:2");
 }

@@ -1,7 +1,7 @@
 //! Checks that event and log streams survive leader changes, and that requests to an unreachable
 //! node fail with its ID instead of hanging.
 
-use skep_tests::{Beside, Client, Cluster, until};
+use skep_tests::{Background, Client, Cluster, until};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -9,57 +9,57 @@ use std::time::{Duration, Instant};
 const COUNTER: &str = "n=0; while :; do n=$((n+1)); echo tick-$HOSTNAME-$n; sleep 0.2; done";
 /// Time limit for reporting an unreachable node. A node is considered unreachable after 8 s, and a
 /// log request times out after 5 s.
-const NO_HANG: Duration = Duration::from_secs(20);
+const FAILURE_TIME_LIMIT: Duration = Duration::from_secs(20);
 /// Timeout for detecting a dead connection to a restarted node and reconnecting.
-const GOING_ON: Duration = Duration::from_secs(40);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[test]
 fn event_and_log_streams_survive_a_leader_change() {
-    let mut cluster = Cluster::of(3, 1);
+    let mut cluster = Cluster::start(3, 1);
     cluster.load("busybox");
-    let words = ["service", "create", "-d", "--name", "tick", "--mode"];
+    let args = ["service", "create", "-d", "--name", "tick", "--mode"];
     let rest = ["global", "--stop-signal", "KILL", "busybox", "sh", "-c"];
-    let create = [&words[..], &rest, &[COUNTER]].concat();
+    let create = [&args[..], &rest, &[COUNTER]].concat();
     cluster[3].docker(&create).ok();
-    cluster.settled(3, "tick", 4, &[]);
+    cluster.wait_for_tasks(3, "tick", 4, &[]);
     let leader = cluster.leader();
     let other = (leader + 1) % 3;
     let format = "{{.Scope}} {{.Action}} {{.Actor.Attributes.name}}";
     let events = ["events", "--filter", "type=service", "--format", format];
     let logs = ["service", "logs", "-f", "--raw", "tick"];
-    let watch = |words: &[&str]| [3, other].map(|on| cluster[on].beside(Client::Docker, words));
+    let watch = |args: &[&str]| [3, other].map(|on| cluster[on].spawn_client(Client::Docker, args));
     let (events, logs) = (watch(&events), watch(&logs));
-    they_listen(&cluster, &events);
-    event_comes(&cluster, &events, "before");
+    wait_for_subscriptions(&cluster, &events);
+    assert_event_delivered(&cluster, &events, "before");
     for log in &logs {
-        until("every task is heard", || {
-            (heard(log).len() == 4).then_some(())
+        until("every task has logged", || {
+            (last_ticks(log).len() == 4).then_some(())
         });
     }
 
     cluster[leader].kill_agent();
-    cluster.leader_but(&[leader]);
-    event_comes(&cluster, &events, "between");
+    cluster.leader_except(&[leader]);
+    assert_event_delivered(&cluster, &events, "between");
     for log in &logs {
-        goes_on(log, 3);
+        wait_for_progress(log, 3);
     }
     cluster[leader].start_agent();
     for log in &logs {
-        goes_on(log, 4);
+        wait_for_progress(log, 4);
     }
-    event_comes(&cluster, &events, "after");
+    assert_event_delivered(&cluster, &events, "after");
     drop((events, logs));
-    a_node_that_is_down_is_named(&mut cluster);
+    errors_name_the_down_node(&mut cluster);
 }
 
 /// Creates services until every watcher has received an event. A watcher never sees events from
 /// before it subscribed.
-fn they_listen(cluster: &Cluster, events: &[Beside]) {
+fn wait_for_subscriptions(cluster: &Cluster, events: &[Background]) {
     let mut probes = 0;
-    until("everybody listens", || {
+    until("all watchers are subscribed", || {
         probes += 1;
         let name = format!("probe-{probes}");
-        let words = [
+        let args = [
             "service",
             "create",
             "-d",
@@ -68,61 +68,63 @@ fn they_listen(cluster: &Cluster, events: &[Beside]) {
             "--replicas",
             "0",
         ];
-        cluster[3].docker(&[&words[..], &["busybox"]].concat()).ok();
+        cluster[3].docker(&[&args[..], &["busybox"]].concat()).ok();
         std::thread::sleep(Duration::from_millis(500));
-        let is_heard = |watcher: &Beside| watcher.said().contains("swarm create probe");
-        events.iter().all(is_heard).then_some(())
+        let has_event = |watcher: &Background| watcher.output().contains("swarm create probe");
+        events.iter().all(has_event).then_some(())
     });
 }
 
 /// Creates a service and checks that every watcher receives its event exactly once.
-fn event_comes(cluster: &Cluster, events: &[Beside], name: &str) {
+fn assert_event_delivered(cluster: &Cluster, events: &[Background], name: &str) {
     let create = |name: &str| {
-        let words = ["service", "create", "-d", "--name", name, "--replicas", "0"];
-        cluster[3].docker(&[&words[..], &["busybox"]].concat())
+        let args = ["service", "create", "-d", "--name", name, "--replicas", "0"];
+        cluster[3].docker(&[&args[..], &["busybox"]].concat())
     };
     until("it is created", || {
-        let ran = create(name);
-        let is_there = ran.code == 0 || ran.err.contains("name conflicts");
-        is_there.then_some(())
+        let output = create(name);
+        let exists = output.code == 0 || output.err.contains("name conflicts");
+        exists.then_some(())
     });
     let line = format!("swarm create {name}");
     for watcher in events {
         until(&format!("the event comes: {line}"), || {
-            watcher.said().contains(&line).then_some(())
+            watcher.output().contains(&line).then_some(())
         });
-        assert_eq!(watcher.said().matches(&line).count(), 1, "once");
+        assert_eq!(watcher.output().matches(&line).count(), 1, "once");
     }
 }
 
 /// Returns the last number that each task logged. Panics on a gap or a duplicate.
-fn heard(log: &Beside) -> BTreeMap<String, u64> {
-    let said = log.said();
+fn last_ticks(log: &Background) -> BTreeMap<String, u64> {
+    let output = log.output();
     let mut last = BTreeMap::new();
     // The last line may be incomplete.
-    let whole = said.rsplit_once('\n').map_or("", |(whole, _)| whole);
-    for line in whole.lines().filter(|line| line.contains("tick-")) {
+    let complete = output
+        .rsplit_once('\n')
+        .map_or("", |(complete, _)| complete);
+    for line in complete.lines().filter(|line| line.contains("tick-")) {
         let (host, number) = line.rsplit_once('-').expect("a host");
         let number: u64 = number.parse().expect("a number");
         let before = last.insert(host.to_owned(), number);
-        assert_eq!(before.unwrap_or(0) + 1, number, "of {host}:\n{said}");
+        assert_eq!(before.unwrap_or(0) + 1, number, "of {host}:\n{output}");
     }
     last
 }
 
 /// Waits until `count` tasks have logged new lines.
-fn goes_on(log: &Beside, count: usize) {
-    let before = heard(log);
+fn wait_for_progress(log: &Background, count: usize) {
+    let before = last_ticks(log);
     let start = Instant::now();
     loop {
-        let now = heard(log);
+        let now = last_ticks(log);
         let more = |(host, last): &(&String, &u64)| before.get(*host) < Some(last);
         if now.iter().filter(more).count() >= count {
             return;
         }
         assert!(
-            start.elapsed() < GOING_ON,
-            "not {count} go on: {before:?}, {now:?}"
+            start.elapsed() < RECONNECT_TIMEOUT,
+            "fewer than {count} tasks made progress: {before:?}, {now:?}"
         );
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -130,7 +132,7 @@ fn goes_on(log: &Beside, count: usize) {
 
 /// Checks that requests for a task on a dead node fail promptly and name that node, regardless of
 /// which node receives them.
-fn a_node_that_is_down_is_named(cluster: &mut Cluster) {
+fn errors_name_the_down_node(cluster: &mut Cluster) {
     let id = cluster.id_of(3);
     let filter = ["service", "ps", "tick", "--filter", "node=n3"];
     let format = ["--format", "{{.Name}}.{{.ID}}", "--no-trunc"];
@@ -147,21 +149,21 @@ fn a_node_that_is_down_is_named(cluster: &mut Cluster) {
     ];
     // Once before the failure is detected, and once after.
     for from in [0, 1] {
-        let board = &cluster[from];
+        let via = &cluster[from];
         std::thread::scope(|scope| {
-            for words in commands {
+            for args in commands {
                 scope.spawn(|| {
-                    let ran = board.docker(words);
-                    assert!(ran.took < NO_HANG, "{ran}");
-                    ran.refuses(&id);
+                    let output = via.docker(args);
+                    assert!(output.elapsed < FAILURE_TIME_LIMIT, "{output}");
+                    output.fails_with(&id);
                 });
             }
         });
-        let logs = board.docker(&["service", "logs", "--raw", "tick"]);
-        assert!(logs.took < NO_HANG, "{logs}");
+        let logs = via.docker(&["service", "logs", "--raw", "tick"]);
+        assert!(logs.elapsed < FAILURE_TIME_LIMIT, "{logs}");
         let missing = format!("node {id} is not available");
         assert!(logs.err.contains(&missing), "{logs}");
-        assert!(logs.out.contains("tick-"), "what there is, is shown");
-        cluster.sees(0, 3, "down", |node| node.status == "Down");
+        assert!(logs.out.contains("tick-"), "the available logs are shown");
+        cluster.wait_for_node(0, 3, "down", |node| node.status == "Down");
     }
 }

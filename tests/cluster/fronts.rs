@@ -1,13 +1,13 @@
 //! Runs nginx and HAProxy in front of a service, with the settings that their manuals recommend for
 //! dynamic backends. They must discover the tasks through DNS and track changes.
 
-use skep_tests::{Board, Cluster, Task, until, within};
+use skep_tests::{Cluster, Node, Task, until, within};
 use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
 /// Timeout that covers the DNS TTL, the proxy's polling interval and a busy machine.
-const FOLLOWING: Duration = Duration::from_secs(30);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of requests used to identify the backends. They miss one of three backends about once in
 /// 10^5 tries, and the check then repeats.
 const REQUESTS: usize = 30;
@@ -45,18 +45,16 @@ listen by-service
 
 #[test]
 fn proxies_discover_tasks_by_dns_and_track_scaling() {
-    let cluster = Cluster::of(1, 1);
+    let cluster = Cluster::start(1, 1);
     for image in ["nginx", "haproxy"] {
         cluster.load(image);
     }
     cluster[0]
         .docker(&["network", "create", "-d", "overlay", "front"])
         .ok();
-    let words = "service create -d --name web --network front --replicas 1 nginx:sample";
-    cluster[0]
-        .docker(&words.split(' ').collect::<Vec<_>>())
-        .ok();
-    front(
+    let args = "service create -d --name web --network front --replicas 1 nginx:sample";
+    cluster[0].docker(&args.split(' ').collect::<Vec<_>>()).ok();
+    create_proxy(
         &cluster[0],
         "nginx",
         "/etc/nginx/nginx.conf",
@@ -64,7 +62,7 @@ fn proxies_discover_tasks_by_dns_and_track_scaling() {
         &["80:80"],
     );
     let ports = ["81:80", "82:81"];
-    front(
+    create_proxy(
         &cluster[0],
         "haproxy",
         "/etc/haproxy/haproxy.cfg",
@@ -74,20 +72,23 @@ fn proxies_discover_tasks_by_dns_and_track_scaling() {
     for replicas in [1, 3, 2] {
         let scale = format!("web={replicas}");
         cluster[0].docker(&["service", "scale", "-d", &scale]).ok();
-        let tasks = cluster.tasks_of("web", "front", replicas);
+        let tasks = cluster.wait_for_addresses("web", "front", replicas);
         for (port, proxy) in [(80, "nginx"), (81, "haproxy"), (82, "haproxy, by service")] {
-            follows(&cluster[0], port, proxy, &tasks);
+            wait_for_backends(&cluster[0], port, proxy, &tasks);
         }
     }
 }
 
-/// Creates a proxy service on the manager, with `settings` bind-mounted at `at`.
-fn front(board: &Board, name: &str, at: &str, settings: &str, ports: &[&str]) {
-    let file = board.folder().join(name);
+/// Creates a proxy service on the manager, with `settings` bind-mounted at `target`.
+fn create_proxy(node: &Node, name: &str, target: &str, settings: &str, ports: &[&str]) {
+    let file = node.dir().join(name);
     fs::write(&file, settings).expect("the settings can be written");
-    let mount = format!("type=bind,source={},target={at},readonly", file.display());
+    let mount = format!(
+        "type=bind,source={},target={target},readonly",
+        file.display()
+    );
     let (service, image) = (format!("front-{name}"), format!("{name}:sample"));
-    let words = [
+    let args = [
         "service",
         "create",
         "-d",
@@ -96,24 +97,24 @@ fn front(board: &Board, name: &str, at: &str, settings: &str, ports: &[&str]) {
         "--network",
         "front",
     ];
-    let there = ["--constraint", "node.role==manager", "--mount", &mount];
+    let flags = ["--constraint", "node.role==manager", "--mount", &mount];
     let ports = ports.iter().flat_map(|port| ["-p", port]);
-    let words = words.into_iter().chain(there).chain(ports).chain([&*image]);
-    board.docker(&words.collect::<Vec<_>>()).ok();
+    let args = args.into_iter().chain(flags).chain(ports).chain([&*image]);
+    node.docker(&args.collect::<Vec<_>>()).ok();
 }
 
 /// Waits until the proxy forwards to exactly these tasks and no request fails.
-fn follows(board: &Board, port: u16, proxy: &str, tasks: &[Task]) {
-    let url = format!("http://{}:{port}/host", board.address());
+fn wait_for_backends(node: &Node, port: u16, proxy: &str, tasks: &[Task]) {
+    let url = format!("http://{}:{port}/host", node.address());
     let hosts: BTreeSet<&str> = tasks.iter().map(|task| task.hostname.as_str()).collect();
     until(&format!("{proxy} answers"), || {
-        (board.lan().get(&url).code == 0).then_some(())
+        (node.lan().get(&url).code == 0).then_some(())
     });
-    within(FOLLOWING, &format!("{proxy} follows"), || {
+    within(DISCOVERY_TIMEOUT, &format!("{proxy} follows"), || {
         let urls = vec![url.as_str(); REQUESTS];
-        let words = ["curl", "-sS", "--fail", "--max-time", "5"];
-        let ran = board.lan().run(&[&words[..], &urls].concat());
-        let heard: BTreeSet<&str> = ran.lines().into_iter().collect();
-        (ran.code == 0 && heard == hosts).then_some(())
+        let args = ["curl", "-sS", "--fail", "--max-time", "5"];
+        let output = node.lan().run(&[&args[..], &urls].concat());
+        let backends: BTreeSet<&str> = output.lines().into_iter().collect();
+        (output.code == 0 && backends == hosts).then_some(())
     });
 }

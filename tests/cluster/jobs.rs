@@ -2,7 +2,7 @@
 
 use skep_tests::{Cluster, until};
 
-const PS: [&str; 4] = [
+const COMPLETE_TASKS_FLAGS: [&str; 4] = [
     "--format",
     "{{.CurrentState}}",
     "--filter",
@@ -11,17 +11,17 @@ const PS: [&str; 4] = [
 
 #[test]
 fn jobs_complete_rerun_and_retry_failed_tasks() {
-    let cluster = Cluster::of(1, 1);
+    let cluster = Cluster::start(1, 1);
     cluster.load("busybox");
-    let create = |words: &str| {
-        let words = words.split_whitespace();
-        let words: Vec<&str> = ["service", "create"].into_iter().chain(words).collect();
-        cluster[1].docker(&words)
+    let create = |args: &str| {
+        let args = args.split_whitespace();
+        let args: Vec<&str> = ["service", "create"].into_iter().chain(args).collect();
+        cluster[1].docker(&args)
     };
     // The client waits for the job and reports its completion.
     let five = "--name five --mode replicated-job --replicas 5 --max-concurrent 2 busybox true";
-    let said = create(five).ok().to_owned();
-    assert!(said.contains("job complete"), "{said}");
+    let output = create(five).ok().to_owned();
+    assert!(output.contains("job complete"), "{output}");
     let list = ["service", "ls", "--format", "{{.Mode}} {{.Replicas}}"];
     let listed = cluster[1].docker(&list);
     assert_eq!(listed.ok().trim(), "replicated job 0/2 (5/5 completed)");
@@ -35,14 +35,15 @@ fn jobs_complete_rerun_and_retry_failed_tasks() {
     let script = "test -e /v/x || { : >/v/x; exit 7; }";
     cluster[1].docker(&[&each[..], &[script]].concat()).ok();
     let complete = |service: &str| {
-        let tasks = cluster[0].docker(&[&["service", "ps", service], &PS[..]].concat());
+        let tasks =
+            cluster[0].docker(&[&["service", "ps", service], &COMPLETE_TASKS_FLAGS[..]].concat());
         let lines = tasks.lines();
         lines
             .iter()
             .filter(|line| line.starts_with("Complete"))
             .count()
     };
-    until("both nodes are through", || {
+    until("the job completes on both nodes", || {
         (complete("each") == 2).then_some(())
     });
     let again = ["service", "update", "--force", "-d", "each"];
@@ -61,5 +62,5 @@ fn jobs_complete_rerun_and_retry_failed_tasks() {
     let config = ["service", "update", "-d", "--update-delay", "1s", "each"];
     cluster[0]
         .docker(&config)
-        .refuses("Jobs may not have an update config");
+        .fails_with("Jobs may not have an update config");
 }

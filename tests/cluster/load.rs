@@ -1,7 +1,7 @@
 //! Keeps a service under load during manual scaling, autoscaling and a rolling update. No request
 //! may fail, and each task must get an even share.
 
-use skep_tests::{Beside, Client, Cluster, Task, until, within};
+use skep_tests::{Background, Client, Cluster, Task, until, within};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Write};
@@ -13,9 +13,9 @@ use std::time::Duration;
 /// by chance once in 100 million runs. `SKEP_CONNECTIONS=100000` uses more, which takes two minutes
 /// on a shared machine.
 const CONNECTIONS: usize = 10_000;
-const SHARERS: usize = 4;
+const BACKENDS: usize = 4;
 /// Number of concurrent requests from each load generator.
-const AT_A_TIME: &str = "8";
+const CONCURRENCY: &str = "8";
 
 /// A server that finishes in-flight requests when it stops. Its health check keeps traffic away
 /// until it is ready.
@@ -25,7 +25,7 @@ const SERVICE: &str = "service create -d --name web --network front -p 8080:80 -
 const HEALTH: &str = "wget -q -O /dev/null http://127.0.0.1/";
 /// Lua script that makes wrk print the number of responses per task once it has received the
 /// requested total.
-const COUNTER: &str = r#"
+const COUNTER_SCRIPT: &str = r#"
 shares, left = {}, 0
 function init(words) left = tonumber(words[1]) end
 function response(status, headers, body)
@@ -42,115 +42,117 @@ function response(status, headers, body)
 end
 "#;
 /// Timeout that is long enough for any practical `SKEP_CONNECTIONS`.
-const COUNTING: Duration = Duration::from_secs(600);
+const COUNT_TIMEOUT: Duration = Duration::from_secs(600);
 const CLIENT: &str = "service create -d --name client --network front --stop-signal KILL";
 
 #[test]
 fn no_request_fails_during_scaling_and_rolling_updates() {
-    let cluster = Cluster::of(1, 1);
+    let cluster = Cluster::start(1, 1);
     cluster.load("nginx");
     cluster.load("busybox");
     cluster[0]
         .docker(&["network", "create", "-d", "overlay", "front"])
         .ok();
     let health = ["--health-cmd", HEALTH, "nginx:sample"];
-    for (words, rest) in [
+    for (args, rest) in [
         (SERVICE, &health[..]),
         (CLIENT, &["busybox", "sleep", "1d"]),
     ] {
-        let words = words.split_whitespace().chain(rest.iter().copied());
-        cluster[0].docker(&words.collect::<Vec<_>>()).ok();
+        let args = args.split_whitespace().chain(rest.iter().copied());
+        cluster[0].docker(&args.collect::<Vec<_>>()).ok();
     }
-    cluster.tasks_of("web", "front", 3);
-    let client = cluster.tasks_of("client", "front", 1).remove(0);
+    cluster.wait_for_addresses("web", "front", 3);
+    let client = cluster.wait_for_addresses("client", "front", 1).remove(0);
     let address = until("the service has its address", || {
-        let told = client.resolve("web").addresses;
-        told.first().copied()
+        let output = client.resolve("web").addresses;
+        output.first().copied()
     });
-    until("it answers", || client.inside(|| host(address)));
+    until("it answers", || {
+        client.in_netns(|| backend_hostname(address))
+    });
     until("the other node answers, too", || {
         let page = format!("http://{}:8080/host", cluster[1].address());
         (cluster[0].lan().get(&page).code == 0).then_some(())
     });
-    let inside = load(client.command(&[]), &[&format!("http://{address}/host")]);
+    let inside = start_wrk(client.command(&[]), &[&format!("http://{address}/host")]);
     // The node with fewer tasks forwards most of this traffic to the other.
-    let outside = load_outside(&cluster, 1);
+    let outside = start_external_load(&cluster, 1);
     scale(&cluster, 6);
     scale(&cluster, 2);
-    replace(&cluster, 2);
-    scale(&cluster, SHARERS);
+    replace_tasks(&cluster, 2);
+    scale(&cluster, BACKENDS);
     for (from, wrk) in [("inside", inside), ("outside", outside)] {
-        let told = wrk.interrupt();
-        eprintln!("{from}: {told}");
-        let requests = told.lines().find(|line| line.contains(" requests in "));
+        let output = wrk.interrupt();
+        eprintln!("{from}: {output}");
+        let requests = output.lines().find(|line| line.contains(" requests in "));
         let requests = requests.and_then(|line| line.trim().split(' ').next()?.parse().ok());
-        assert!(requests.unwrap_or(0) > 100, "{from}: {told}");
+        assert!(requests.unwrap_or(0) > 100, "{from}: {output}");
         // wrk prints these lines only if there were errors.
-        for sign in ["Socket errors", "Non-2xx"] {
-            assert!(!told.contains(sign), "{from}: {told}");
+        for marker in ["Socket errors", "Non-2xx"] {
+            assert!(!output.contains(marker), "{from}: {output}");
         }
     }
-    shares_are_even(&cluster, &client, address);
+    assert_even_shares(&cluster, &client, address);
 }
 
 /// An autoscaled service. wrk easily exceeds its target of 20 connections per second.
-const ALONE: &str = "service create -d --name web -p 8080:80 --label skep.autoscale.max=3 \
+const AUTOSCALED_SERVICE: &str = "service create -d --name web -p 8080:80 --label skep.autoscale.max=3 \
                      --label skep.autoscale.rps=20 nginx:sample";
 /// Timeout for scaling up on a shared machine. Each step takes two measurements and a cooldown.
-const GROWING: Duration = Duration::from_secs(120);
+const SCALE_UP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for scaling down. Fewer tasks must suffice for one minute, and a scale-up caused by the
 /// last seconds of load can add another.
-const SHRINKING: Duration = Duration::from_secs(240);
+const SCALE_DOWN_TIMEOUT: Duration = Duration::from_secs(240);
 
 #[test]
 fn autoscaling_follows_connections_and_events_give_the_reason() {
-    let cluster = Cluster::of(1, 1);
+    let cluster = Cluster::start(1, 1);
     cluster.load("nginx");
     let format = "{{.Actor.Attributes.reason}}";
-    let words = ["events", "--filter", "type=service", "--format", format];
-    let events = cluster[0].beside(Client::Docker, &words);
-    let words: Vec<&str> = ALONE.split_whitespace().collect();
-    cluster[0].docker(&words).ok();
+    let args = ["events", "--filter", "type=service", "--format", format];
+    let events = cluster[0].spawn_client(Client::Docker, &args);
+    let args: Vec<&str> = AUTOSCALED_SERVICE.split_whitespace().collect();
+    cluster[0].docker(&args).ok();
     until("it answers", || {
-        (cluster[1].visit(8080).code == 0).then_some(())
+        (cluster[1].http_get(8080).code == 0).then_some(())
     });
-    let load = load_outside(&cluster, 1);
-    within(GROWING, "three tasks run", || {
+    let load = start_external_load(&cluster, 1);
+    within(SCALE_UP_TIMEOUT, "three tasks run", || {
         let list = ["service", "ls", "--format", "{{.Replicas}}"];
         (cluster[0].docker(&list).out.trim() == "3/3").then_some(())
     });
-    let told = until("events say why", || {
-        let told = events.said();
-        told.contains("scaled from 1 to 3").then_some(told)
+    let output = until("events say why", || {
+        let output = events.output();
+        output.contains("scaled from 1 to 3").then_some(output)
     });
-    let why = "connections a second, and 20 are wanted";
-    assert!(told.contains(why), "{told}");
+    let reason = "connections a second, and 20 are wanted";
+    assert!(output.contains(reason), "{output}");
     drop(load);
-    within(SHRINKING, "one task is left", || {
+    within(SCALE_DOWN_TIMEOUT, "one task is left", || {
         let list = ["service", "ls", "--format", "{{.Replicas}}"];
         (cluster[0].docker(&list).out.trim() == "1/1").then_some(())
     });
     until("events say why", || {
-        events.said().contains(" to 1: ").then_some(())
+        events.output().contains(" to 1: ").then_some(())
     });
 }
 
 /// Starts load from outside the swarm against the published port of `node`.
-fn load_outside(cluster: &Cluster, node: usize) -> Beside {
+fn start_external_load(cluster: &Cluster, node: usize) -> Background {
     let mut outside = Command::new("nsenter");
     outside.arg(format!("--net={}", cluster[0].lan().netns_path().display()));
     let url = format!("http://{}:8080/host", cluster[node].address());
-    load(outside, &[&url])
+    start_wrk(outside, &[&url])
 }
 
 /// Starts wrk with one connection per request, so that each request is load-balanced separately.
-fn load(mut place: Command, what: &[&str]) -> Beside {
-    let words = [
+fn start_wrk(mut command: Command, extra: &[&str]) -> Background {
+    let args = [
         "wrk",
         "-t",
         "1",
         "-c",
-        AT_A_TIME,
+        CONCURRENCY,
         "-d",
         "900",
         "--timeout",
@@ -158,17 +160,17 @@ fn load(mut place: Command, what: &[&str]) -> Beside {
         "-H",
         "Connection: close",
     ];
-    Beside::start(place.args(words).args(what))
+    Background::start(command.args(args).args(extra))
 }
 
 fn scale(cluster: &Cluster, replicas: usize) {
     let scale = format!("web={replicas}");
     cluster[0].docker(&["service", "scale", "-d", &scale]).ok();
-    cluster.tasks_of("web", "front", replicas);
+    cluster.wait_for_addresses("web", "front", replicas);
 }
 
 /// Forces an update and waits until every task has been replaced.
-fn replace(cluster: &Cluster, count: usize) {
+fn replace_tasks(cluster: &Cluster, count: usize) {
     let before = cluster.tasks("web", "front");
     cluster[0]
         .docker(&["service", "update", "-d", "--force", "web"])
@@ -181,37 +183,37 @@ fn replace(cluster: &Cluster, count: usize) {
 }
 
 /// Returns the hostname of the task that serves a new connection.
-fn host(address: Ipv4Addr) -> Option<String> {
+fn backend_hostname(address: Ipv4Addr) -> Option<String> {
     let mut stream = TcpStream::connect((address, 80)).ok()?;
     stream.write_all(b"GET /host HTTP/1.0\r\n\r\n").ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    answer.lines().last().map(str::to_owned)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    response.lines().last().map(str::to_owned)
 }
 
-fn shares_are_even(cluster: &Cluster, client: &Task, address: Ipv4Addr) {
-    let script = cluster[0].folder().join("shares.lua");
-    fs::write(&script, COUNTER).expect("a file can be written");
-    let asked = std::env::var("SKEP_CONNECTIONS").ok();
-    let asked = asked.map(|count| count.parse().expect("SKEP_CONNECTIONS is a number"));
-    let connections: usize = asked.unwrap_or(CONNECTIONS);
+fn assert_even_shares(cluster: &Cluster, client: &Task, address: Ipv4Addr) {
+    let script = cluster[0].dir().join("shares.lua");
+    fs::write(&script, COUNTER_SCRIPT).expect("a file can be written");
+    let requested = std::env::var("SKEP_CONNECTIONS").ok();
+    let requested = requested.map(|count| count.parse().expect("SKEP_CONNECTIONS is a number"));
+    let connections: usize = requested.unwrap_or(CONNECTIONS);
     let (script, count) = (script.to_string_lossy(), connections.to_string());
     let url = format!("http://{address}/host");
-    let counting = load(client.command(&[]), &["-s", &script, &url, "--", &count]);
-    let told = within(COUNTING, "all connections are counted", || {
-        let told = counting.said();
-        told.contains("all are counted").then_some(told)
+    let counting = start_wrk(client.command(&[]), &["-s", &script, &url, "--", &count]);
+    let output = within(COUNT_TIMEOUT, "all connections are counted", || {
+        let output = counting.output();
+        output.contains("all are counted").then_some(output)
     });
-    eprintln!("{told}");
-    let shares = told.lines().filter_map(|line| {
+    eprintln!("{output}");
+    let shares = output.lines().filter_map(|line| {
         let (share, task) = line.strip_prefix("share ")?.split_once(' ')?;
         Some((task, share.parse().ok()?))
     });
     let shares: BTreeMap<&str, usize> = shares.collect();
-    let even = connections / SHARERS;
+    let even = connections / BACKENDS;
     let is_even = |share: &usize| share.abs_diff(even) * 10 <= even;
     assert!(
-        shares.len() == SHARERS && shares.values().all(is_even),
-        "{shares:?}: {told}"
+        shares.len() == BACKENDS && shares.values().all(is_even),
+        "{shares:?}: {output}"
     );
 }

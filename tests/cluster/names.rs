@@ -1,7 +1,7 @@
 //! Name resolution of nodes and containers, and the files that configure it.
 
 use serde_json::json;
-use skep_tests::{Board, Cluster, Lan, until};
+use skep_tests::{Cluster, Lan, Node, until};
 use std::fs;
 use std::sync::Arc;
 
@@ -22,10 +22,10 @@ const RESPONDER: &str = r#"
 
 #[test]
 fn a_node_joins_a_manager_by_its_mdns_name() {
-    let cluster = Cluster::apart(2);
+    let cluster = Cluster::unjoined(2);
     cluster.init();
     let address = cluster[0].address().to_string();
-    let _responder = cluster[0].program(&["perl", "-e", RESPONDER, &address]);
+    let _responder = cluster[0].spawn(&["perl", "-e", RESPONDER, &address]);
     let token = cluster.token("worker");
     cluster[1]
         .skep(&["swarm", "join", "--token", &token, "pi1.local:2377"])
@@ -35,13 +35,13 @@ fn a_node_joins_a_manager_by_its_mdns_name() {
 
 #[test]
 fn containers_get_the_resolvers_that_arrive_after_their_start() {
-    let mut board = Board::prepare(&Arc::new(Lan::new()), "one");
-    let file = board.folder().join("resolv.conf");
+    let mut node = Node::prepare(&Arc::new(Lan::new()), "one");
+    let file = node.dir().join("resolv.conf");
     fs::write(&file, "").unwrap();
-    board.own_mounts(&format!("mount --bind {} /etc/resolv.conf", file.display()));
-    board.start_agent();
-    board.load("busybox");
-    board.skep(&["network", "create", "own"]).ok();
+    node.set_private_mounts(&format!("mount --bind {} /etc/resolv.conf", file.display()));
+    node.start_agent();
+    node.load("busybox");
+    node.skep(&["network", "create", "own"]).ok();
     for (name, flags) in [
         ("host", ["--network", "host"]),
         ("bridge", ["--network", "bridge"]),
@@ -54,46 +54,44 @@ fn containers_get_the_resolvers_that_arrive_after_their_start() {
             &flags[..],
             &["busybox", "sleep", "1d"],
         ];
-        board.skep(&run.concat()).ok();
+        node.skep(&run.concat()).ok();
     }
-    board
-        .skep(&["exec", "edited", "sh", "-c", "echo mine > /etc/resolv.conf"])
+    node.skep(&["exec", "edited", "sh", "-c", "echo mine > /etc/resolv.conf"])
         .ok();
-    let read = |board: &Board, name| {
-        board
-            .skep(&["exec", name, "cat", "/etc/resolv.conf"])
+    let read = |node: &Node, name| {
+        node.skep(&["exec", name, "cat", "/etc/resolv.conf"])
             .ok()
             .to_owned()
     };
 
     for (server, domain) in [("192.0.2.53", "home.lan"), ("192.0.2.54", "shop.lan")] {
         fs::write(&file, format!("nameserver {server}\nsearch {domain}\n")).unwrap();
-        for (name, wanted) in [
+        for (name, expected) in [
             ("host", server),
             ("bridge", server),
             ("own", "127.0.0.11"),
             ("fixed", "192.0.2.9"),
         ] {
-            until(&format!("{name} has {wanted} and {domain}"), || {
-                let text = read(&board, name);
+            until(&format!("{name} has {expected} and {domain}"), || {
+                let text = read(&node, name);
                 let servers = text
                     .lines()
                     .filter_map(|line| line.strip_prefix("nameserver "));
-                (servers.eq([wanted]) && text.contains(domain)).then_some(())
+                (servers.eq([expected]) && text.contains(domain)).then_some(())
             });
         }
         // The next change must be picked up by a restarted agent.
-        board.kill_agent();
-        board.start_agent();
+        node.kill_agent();
+        node.start_agent();
     }
-    assert_eq!(read(&board, "edited"), "mine");
+    assert_eq!(read(&node, "edited"), "mine");
 }
 
 #[test]
 fn a_setting_cannot_add_a_line_to_a_generated_file() {
-    let board = Board::start("one");
-    board.skep(&["swarm", "init"]).ok();
-    board.load("busybox");
+    let node = Node::start("one");
+    node.skep(&["swarm", "init"]).ok();
+    node.load("busybox");
     let text = "a\n6.6.6.6 bank";
     for mut body in [
         json!({"Hostname": text}),
@@ -105,7 +103,7 @@ fn a_setting_cannot_add_a_line_to_a_generated_file() {
     ] {
         (body["Image"], body["Cmd"]) = (json!("busybox"), json!(["true"]));
         assert_eq!(
-            board.api("POST", "/containers/create", Some(&body)).status,
+            node.api("POST", "/containers/create", Some(&body)).status,
             400,
             "{body}"
         );
@@ -118,7 +116,7 @@ fn a_setting_cannot_add_a_line_to_a_generated_file() {
         container["Image"] = json!("busybox");
         let spec = json!({"Name": "s", "TaskTemplate": {"ContainerSpec": container}});
         assert_eq!(
-            board.api("POST", "/services/create", Some(&spec)).status,
+            node.api("POST", "/services/create", Some(&spec)).status,
             400,
             "{spec}"
         );

@@ -1,7 +1,7 @@
 //! Checks that containers survive agent crashes and upgrades, and that nothing they do in the
 //! meantime is lost.
 
-use skep_tests::{Board, skep, skep_next, until};
+use skep_tests::{Node, skep, skep_next, until};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -27,66 +27,63 @@ const GATEWAY: &str = r#"
 
 #[test]
 fn twenty_kills_and_upgrades_lose_nothing() {
-    let mut board = Board::start("one");
-    let binary = install(&mut board);
-    board.load("busybox");
-    board.load("peer");
-    board.docker(&["swarm", "init"]).ok();
-    board
-        .docker(&[
-            "run", "-d", "--name", "counter", "busybox", "sh", "-c", COUNTER,
-        ])
-        .ok();
-    board
-        .docker(&[
-            "service",
-            "create",
-            "-d",
-            "--name",
-            "s",
-            "--replicas",
-            "2",
-            "busybox",
-            "sleep",
-            "1d",
-        ])
-        .ok();
-    let socket = format!("{}:/var/run/docker.sock", board.socket().display());
-    let words = ["run", "-d", "--name", "gateway", "-v", &socket, "peer:1"];
-    let does = ["/usr/bin/perl", "-e", GATEWAY];
-    board.docker(&[&words[..], &does].concat()).ok();
+    let mut node = Node::start("one");
+    let binary = install_binary(&mut node);
+    node.load("busybox");
+    node.load("peer");
+    node.docker(&["swarm", "init"]).ok();
+    node.docker(&[
+        "run", "-d", "--name", "counter", "busybox", "sh", "-c", COUNTER,
+    ])
+    .ok();
+    node.docker(&[
+        "service",
+        "create",
+        "-d",
+        "--name",
+        "s",
+        "--replicas",
+        "2",
+        "busybox",
+        "sleep",
+        "1d",
+    ])
+    .ok();
+    let socket = format!("{}:/var/run/docker.sock", node.socket().display());
+    let args = ["run", "-d", "--name", "gateway", "-v", &socket, "peer:1"];
+    let command = ["/usr/bin/perl", "-e", GATEWAY];
+    node.docker(&[&args[..], &command].concat()).ok();
     let pids = until("all four run", || {
-        let pids = all_pids(&board);
+        let pids = all_pids(&node);
         (pids.len() == 4).then_some(pids)
     });
 
     for round in 0..ROUNDS {
         if round % 2 == 1 {
             // Also restart the agent gracefully in every other round.
-            board.stop_agent();
-            board.start_agent();
+            node.stop_agent();
+            node.start_agent();
         }
         let brief = format!("brief{round}");
         let code = i32::try_from(round).unwrap_or(0) + 1;
         let line = format!("echo here; sleep 0.4; echo late; exit {code}");
-        board
-            .docker(&["run", "-d", "--name", &brief, "busybox", "sh", "-c", &line])
+        node.docker(&["run", "-d", "--name", &brief, "busybox", "sh", "-c", &line])
             .ok();
-        board.kill_agent();
+        node.kill_agent();
         let is_next = round % 2 == 0;
         let other = if is_next { skep_next() } else { skep() };
-        replace(&binary, &other);
+        replace_binary(&binary, &other);
         // Let the container exit while no agent is running.
         std::thread::sleep(std::time::Duration::from_millis(600));
-        board.start_agent();
-        let version = board.docker(&["version", "--format", "{{.Server.Version}}"]);
+        node.start_agent();
+        let version = node.docker(&["version", "--format", "{{.Server.Version}}"]);
         assert_eq!(version.ok().ends_with("-next"), is_next, "{version}");
         until("the gateway reaches the new agent", || {
-            let told = board.docker(&["logs", "gateway"]);
-            (told.lines().last() == Some(&version.ok())).then_some(())
+            let output = node.docker(&["logs", "gateway"]);
+            (output.lines().last() == Some(&version.ok())).then_some(())
         });
         let state = until("the exit is reported", || {
-            let state = board.docker(&[
+            let state = node.docker(&[
                 "inspect",
                 &brief,
                 "--format",
@@ -98,23 +95,20 @@ fn twenty_kills_and_upgrades_lose_nothing() {
                 .then(|| state.out.trim().to_owned())
         });
         assert_eq!(state, format!("exited {code}"), "round {round}");
-        let logs = board.docker(&["logs", &brief]);
+        let logs = node.docker(&["logs", &brief]);
         assert_eq!(logs.lines(), ["here", "late"], "round {round}: {logs}");
-        assert_eq!(all_pids(&board), pids, "round {round}: the same processes");
-        board.docker(&["rm", &brief]).ok();
+        assert_eq!(all_pids(&node), pids, "round {round}: the same processes");
+        node.docker(&["rm", &brief]).ok();
     }
 
-    no_line_is_lost(&board);
+    assert_no_lines_lost(&node);
     // The agent can manage adopted containers like those that it started.
-    board
-        .docker(&["stop", "-t", "1", "counter", "gateway"])
-        .ok();
-    board.docker(&["service", "scale", "-d", "s=0"]).ok();
+    node.docker(&["stop", "-t", "1", "counter", "gateway"]).ok();
+    node.docker(&["service", "scale", "-d", "s=0"]).ok();
     // Only list the containers, because one that is being removed may be gone before it can be
     // inspected.
     until("nothing runs", || {
-        board
-            .docker(&["ps", "-q"])
+        node.docker(&["ps", "-q"])
             .ok()
             .trim()
             .is_empty()
@@ -122,8 +116,8 @@ fn twenty_kills_and_upgrades_lose_nothing() {
     });
 }
 
-fn no_line_is_lost(board: &Board) {
-    let logs = board.docker(&["logs", "counter"]);
+fn assert_no_lines_lost(node: &Node) {
+    let logs = node.docker(&["logs", "counter"]);
     logs.ok();
     let numbers: Vec<u64> = logs
         .lines()
@@ -132,7 +126,7 @@ fn no_line_is_lost(board: &Board) {
         .collect();
     assert!(
         numbers.len() > 5_000,
-        "it counted while the agent went: {} lines",
+        "it kept counting while the agent was down: {} lines",
         numbers.len()
     );
     for (at, pair) in numbers.windows(2).enumerate() {
@@ -146,28 +140,28 @@ fn no_line_is_lost(board: &Board) {
 }
 
 /// Returns the sorted names and PIDs of the long-running containers.
-fn all_pids(board: &Board) -> Vec<(String, u32)> {
-    let names = board.docker(&["ps", "--format", "{{.Names}}"]);
+fn all_pids(node: &Node) -> Vec<(String, u32)> {
+    let names = node.docker(&["ps", "--format", "{{.Names}}"]);
     let mut pids: Vec<(String, u32)> = names
         .lines()
         .into_iter()
         .filter(|name| !name.starts_with("brief"))
-        .map(|name| (name.to_owned(), board.pid_of(name)))
+        .map(|name| (name.to_owned(), node.pid_of(name)))
         .collect();
     pids.sort();
     pids
 }
 
 /// Gives the node its own copy of the binary, which an upgrade can replace.
-fn install(board: &mut Board) -> PathBuf {
-    let binary = board.folder().join("skep");
+fn install_binary(node: &mut Node) -> PathBuf {
+    let binary = node.dir().join("skep");
     fs::copy(skep(), &binary).expect("the binary can be copied");
-    board.upgrade(&binary);
+    node.upgrade(&binary);
     binary
 }
 
 /// Replaces the binary by renaming a new file over it, as a package upgrade does.
-fn replace(binary: &Path, version: &Path) {
+fn replace_binary(binary: &Path, version: &Path) {
     let new = binary.with_extension("new");
     fs::copy(version, &new).expect("the binary can be copied");
     fs::rename(&new, binary).expect("the binary can be replaced");

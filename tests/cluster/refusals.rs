@@ -2,7 +2,7 @@
 //! state.
 
 use serde_json::json;
-use skep_tests::{Board, Client, Lan, run, sample_for, until, within};
+use skep_tests::{Client, Lan, Node, run, sample_for, until, within};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -23,84 +23,79 @@ const SERVER: &str = r#"
     }"#;
 
 /// Timeout for a service to take over a port, which happens a minute after the host process exits.
-const LEAVING: Duration = Duration::from_secs(150);
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Waits until no container, task directory, network namespace or veth is left.
-fn is_clean(board: &Board) {
+fn wait_until_clean(node: &Node) {
     until("no container is left", || {
-        board
-            .docker(&["ps", "-aq"])
-            .lines()
-            .is_empty()
-            .then_some(())
+        node.docker(&["ps", "-aq"]).lines().is_empty().then_some(())
     });
-    let count =
-        |folder: &str| std::fs::read_dir(board.data().join(folder)).map_or(0, Iterator::count);
-    until("no task folder is left", || {
+    let count = |dir: &str| std::fs::read_dir(node.data_dir().join(dir)).map_or(0, Iterator::count);
+    until("no task directory is left", || {
         (count("tasks") == 0).then_some(())
     });
     // Kernel state is cleaned up asynchronously, shortly after the response.
     until("no network namespace and no veth is left", || {
-        let netns = std::fs::read_dir(board.run_dir().join("netns")).map_or(0, Iterator::count);
-        let links = board.run(&["ip", "-brief", "link", "show", "type", "veth"]);
-        let of_board = |line: &&str| line.starts_with("eth0");
-        (netns == 0 && links.lines().iter().all(of_board)).then_some(())
+        let netns = std::fs::read_dir(node.run_dir().join("netns")).map_or(0, Iterator::count);
+        let links = node.run(&["ip", "-brief", "link", "show", "type", "veth"]);
+        let is_uplink = |line: &&str| line.starts_with("eth0");
+        (netns == 0 && links.lines().iter().all(is_uplink)).then_some(())
     });
 }
 
 #[test]
 fn unknown_objects_and_invalid_flags_are_rejected() {
-    let board = Board::start("one");
+    let node = Node::start("one");
     for client in Client::BOTH {
-        let say = |words: &[&str]| board.client(client, words);
-        let run = say(&["run", "--rm", "nosuch:1"]);
+        let cli = |args: &[&str]| node.client(client, args);
+        let run = cli(&["run", "--rm", "nosuch:1"]);
         run.exits(125)
-            .refuses("Unable to find image 'nosuch:1' locally");
-        say(&["rm", "nosuch"])
+            .fails_with("Unable to find image 'nosuch:1' locally");
+        cli(&["rm", "nosuch"])
             .exits(1)
-            .refuses("No such container: nosuch");
-        say(&["start", "nosuch"])
+            .fails_with("No such container: nosuch");
+        cli(&["start", "nosuch"])
             .exits(1)
-            .refuses("No such container: nosuch");
-        say(&["logs", "nosuch"])
+            .fails_with("No such container: nosuch");
+        cli(&["logs", "nosuch"])
             .exits(1)
-            .refuses("No such container: nosuch");
-        say(&["exec", "nosuch", "true"])
+            .fails_with("No such container: nosuch");
+        cli(&["exec", "nosuch", "true"])
             .exits(1)
-            .refuses("No such container: nosuch");
-        say(&["rmi", "nosuch"])
+            .fails_with("No such container: nosuch");
+        cli(&["rmi", "nosuch"])
             .exits(1)
-            .refuses("No such image: nosuch:latest");
-        say(&["volume", "rm", "nosuch"])
+            .fails_with("No such image: nosuch:latest");
+        cli(&["volume", "rm", "nosuch"])
             .exits(1)
-            .refuses("no such volume");
-        say(&["network", "rm", "nosuch"])
+            .fails_with("no such volume");
+        cli(&["network", "rm", "nosuch"])
             .exits(1)
-            .refuses("network nosuch not found");
-        say(&["inspect", "nosuch"])
+            .fails_with("network nosuch not found");
+        cli(&["inspect", "nosuch"])
             .exits(1)
-            .refuses("o such object: nosuch");
-        say(&["run", "--nosuch", "x"])
+            .fails_with("o such object: nosuch");
+        cli(&["run", "--nosuch", "x"])
             .exits(125)
-            .refuses("unknown flag: --nosuch");
-        say(&["service", "nosuch"]).fails();
-        say(&["run"]).fails();
-        say(&["run", "--memory", "much", "busybox"])
+            .fails_with("unknown flag: --nosuch");
+        cli(&["service", "nosuch"]).fails();
+        cli(&["run"]).fails();
+        cli(&["run", "--memory", "much", "busybox"])
             .exits(125)
-            .refuses("invalid argument \"much\" for \"-m, --memory\" flag");
-        say(&["run", "-p", "99999:1", "busybox"])
+            .fails_with("invalid argument \"much\" for \"-m, --memory\" flag");
+        cli(&["run", "-p", "99999:1", "busybox"])
             .exits(125)
-            .refuses("99999");
-        say(&["run", "--restart", "sometimes", "busybox"])
+            .fails_with("99999");
+        cli(&["run", "--restart", "sometimes", "busybox"])
             .exits(125)
-            .refuses("sometimes");
+            .fails_with("sometimes");
     }
-    is_clean(&board);
+    wait_until_clean(&node);
 }
 
 #[test]
 fn malformed_api_requests_get_docker_status_codes() {
-    let board = Board::start("one");
+    let node = Node::start("one");
     for (method, path, body, status) in [
         ("POST", "/containers/create", "{", 400),
         ("POST", "/containers/create", "", 400),
@@ -120,7 +115,7 @@ fn malformed_api_requests_get_docker_status_codes() {
         ("POST", "/swarm/init", "{\"ListenAddr\": 7}", 400),
         ("POST", "/services/create", "{}", 503),
     ] {
-        let reply = board.api_text(method, path, Some(body));
+        let reply = node.api_text(method, path, Some(body));
         assert_eq!(
             reply.status, status,
             "{method} {path} {body}: {}",
@@ -141,44 +136,46 @@ fn malformed_api_requests_get_docker_status_codes() {
         ("GET", "/images/nosuch/json", 404),
         ("GET", "/containers/..%2f..%2fetc/json", 404),
     ] {
-        let reply = board.api(method, path, None);
+        let reply = node.api(method, path, None);
         assert_eq!(reply.status, status, "{method} {path}: {}", reply.text);
         assert!(reply.json["message"].is_string(), "{}", reply.text);
     }
     // Go accepts unescaped JSON in a URL, and many scripts rely on that.
     let quoted = "/containers/json?filters={\"status\":[\"running\"]}";
-    assert_eq!(board.api("GET", quoted, None).status, 200);
-    let early = board.api("GET", "/services", None);
+    assert_eq!(node.api("GET", quoted, None).status, 200);
+    let early = node.api("GET", "/services", None);
     assert_eq!(
         early.json["message"],
         "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this node to swarm and try again."
     );
-    is_clean(&board);
+    wait_until_clean(&node);
 }
 
 #[test]
 fn port_conflict_error_names_the_owner() {
-    let board = Board::start("one");
-    board.load("web1");
-    board
-        .docker(&["run", "-d", "--name", "first", "-p", "8000:8000", "web:1"])
+    let node = Node::start("one");
+    node.load("web1");
+    node.docker(&["run", "-d", "--name", "first", "-p", "8000:8000", "web:1"])
         .ok();
-    let second = board.docker(&["run", "-d", "--name", "second", "-p", "8000:8000", "web:1"]);
+    let second = node.docker(&["run", "-d", "--name", "second", "-p", "8000:8000", "web:1"]);
     second
         .exits(125)
-        .refuses("Bind for 0.0.0.0:8000 failed: port is already allocated");
+        .fails_with("Bind for 0.0.0.0:8000 failed: port is already allocated");
     assert_eq!(
-        board
-            .docker(&["inspect", "second", "-f", "{{.State.Status}}"])
+        node.docker(&["inspect", "second", "-f", "{{.State.Status}}"])
             .ok(),
         "created"
     );
-    assert_eq!(board.visit(8000).ok(), "web 1", "the first is undisturbed");
-    board.docker(&["rm", "second"]).ok();
+    assert_eq!(
+        node.http_get(8000).ok(),
+        "web 1",
+        "the first is undisturbed"
+    );
+    node.docker(&["rm", "second"]).ok();
 
-    board.docker(&["swarm", "init"]).ok();
+    node.docker(&["swarm", "init"]).ok();
     let create = |name: &str, port: &str| {
-        board.docker(&[
+        node.docker(&[
             "service",
             "create",
             "-d",
@@ -194,124 +191,122 @@ fn port_conflict_error_names_the_owner() {
     };
     let at_host = "mode=host,published=8000,target=8000";
     for port in ["8000:8000", at_host] {
-        create("z", port).refuses("port 8000/tcp is already in use on node one by container first");
+        create("z", port)
+            .fails_with("port 8000/tcp is already in use on node one by container first");
     }
     // The port is free when the service is created, but taken by the time it has a task.
-    board.docker(&["stop", "-t", "0", "first"]).ok();
+    node.docker(&["stop", "-t", "0", "first"]).ok();
     create("z", at_host).ok();
-    board.docker(&["start", "first"]).ok();
-    board.docker(&["service", "scale", "-d", "z=1"]).ok();
+    node.docker(&["start", "first"]).ok();
+    node.docker(&["service", "scale", "-d", "z=1"]).ok();
     until("the task says who has its port", || {
         let ps = ["service", "ps", "z", "--no-trunc", "--format", "{{.Error}}"];
-        let why = "port is already allocated to container ";
-        board.docker(&ps).ok().contains(why).then_some(())
+        let reason = "port is already allocated to container ";
+        node.docker(&ps).ok().contains(reason).then_some(())
     });
-    board.docker(&["service", "rm", "z"]).ok();
-    board.docker(&["rm", "-f", "first"]).ok();
+    node.docker(&["service", "rm", "z"]).ok();
+    node.docker(&["rm", "-f", "first"]).ok();
 
     create("x", "8000:8000").ok();
-    create("y", "8000:8000").refuses("port '8000' is already in use by service 'x' (");
-    assert_eq!(board.docker(&["service", "ls", "-q"]).lines().len(), 1);
-    board.docker(&["service", "rm", "x"]).ok();
-    is_clean(&board);
+    create("y", "8000:8000").fails_with("port '8000' is already in use by service 'x' (");
+    assert_eq!(node.docker(&["service", "ls", "-q"]).lines().len(), 1);
+    node.docker(&["service", "rm", "x"]).ok();
+    wait_until_clean(&node);
 }
 
 /// Otherwise publishing port 22 could lock out an operator who has only ssh access.
 #[test]
 fn host_process_keeps_its_port_when_a_service_publishes_it() {
-    let mut board = Board::prepare(&Arc::new(Lan::new()), "one");
-    let server = board.program(&["perl", "-e", SERVER, "8022"]);
-    until("it answers", || (board.visit(8022).code == 0).then_some(()));
-    board.start_agent();
-    board.load("web1");
-    board.docker(&["swarm", "init"]).ok();
-    until("the board says who has the port", || {
-        let said = board.api("GET", "/skep/v1/nodes", None);
-        said.text.contains("\"8022/tcp\"").then_some(())
+    let mut node = Node::prepare(&Arc::new(Lan::new()), "one");
+    let server = node.spawn(&["perl", "-e", SERVER, "8022"]);
+    until("it answers", || {
+        (node.http_get(8022).code == 0).then_some(())
+    });
+    node.start_agent();
+    node.load("web1");
+    node.docker(&["swarm", "init"]).ok();
+    until("the node reports the port as in use", || {
+        let response = node.api("GET", "/skep/v1/nodes", None);
+        response.text.contains("\"8022/tcp\"").then_some(())
     });
     let create = |more: &[&str]| {
-        let words = ["service", "create", "-d", "--name", "web"];
-        board.docker(&[&words[..], more, &["-p", "8022:8000", "web:1"]].concat())
+        let args = ["service", "create", "-d", "--name", "web"];
+        node.docker(&[&args[..], more, &["-p", "8022:8000", "web:1"]].concat())
     };
-    create(&[]).refuses("port 8022/tcp is already in use on node one by perl");
+    create(&[]).fails_with("port 8022/tcp is already in use on node one by perl");
     // For a port published on one address, each node checks for conflicts itself.
-    let label = format!("skep.publish.8022={}", board.address());
+    let label = format!("skep.publish.8022={}", node.address());
     create(&["--label", &label]).ok();
-    until("the operator is told", || {
-        let warnings = board.info("{{json .Warnings}}");
-        let what = "port 8022 of service web is not published on this node: the port is in use by process perl";
-        warnings.contains(what).then_some(())
+    until("`info` shows a warning", || {
+        let warnings = node.info("{{json .Warnings}}");
+        let warning = "port 8022 of service web is not published on this node: the port is in use by process perl";
+        warnings.contains(warning).then_some(())
     });
-    assert_eq!(board.visit(8022).ok(), "the board");
+    assert_eq!(node.http_get(8022).ok(), "the board");
     drop(server);
-    within(LEAVING, "the service has the port", || {
-        (board.visit(8022).out.trim() == "web 1").then_some(())
+    within(PORT_RELEASE_TIMEOUT, "the service has the port", || {
+        (node.http_get(8022).out.trim() == "web 1").then_some(())
     });
-    board.docker(&["service", "rm", "web"]).ok();
-    is_clean(&board);
+    node.docker(&["service", "rm", "web"]).ok();
+    wait_until_clean(&node);
 }
 
 #[test]
 fn commands_that_cannot_run_get_docker_errors_and_exit_codes() {
-    let board = Board::start("one");
-    board.load("busybox");
-    let run = |words: &[&str]| board.docker(&[&["run", "--rm", "busybox"], words].concat());
+    let node = Node::start("one");
+    node.load("busybox");
+    let run = |args: &[&str]| node.docker(&[&["run", "--rm", "busybox"], args].concat());
     run(&["/nosuch"])
         .exits(127)
-        .refuses("exec: \"/nosuch\": stat /nosuch: no such file or directory");
+        .fails_with("exec: \"/nosuch\": stat /nosuch: no such file or directory");
     run(&["nosuch"])
         .exits(127)
-        .refuses("exec: \"nosuch\": executable file not found in $PATH");
+        .fails_with("exec: \"nosuch\": executable file not found in $PATH");
     run(&["/etc/passwd"])
         .exits(126)
-        .refuses("permission denied");
+        .fails_with("permission denied");
     run(&["/etc"])
         .exits(126)
-        .refuses("exec: \"/etc\": is a directory");
-    board
-        .docker(&["run", "--rm", "-v", "/proc/nosuch:/x", "busybox", "true"])
+        .fails_with("exec: \"/etc\": is a directory");
+    node.docker(&["run", "--rm", "-v", "/proc/nosuch:/x", "busybox", "true"])
         .exits(127)
-        .refuses(
+        .fails_with(
             "error while creating mount source path '/proc/nosuch': \
              mkdir /proc/nosuch: no such file or directory",
         );
     let nowhere = ["--mount", "type=bind,source=/nosuch,target=/y", "busybox"];
-    board
-        .docker(&[&["create", "-v", "half:/x"], &nowhere[..]].concat())
-        .refuses("bind source path does not exist: /nosuch");
-    let volumes = board.docker(&["volume", "ls", "-q"]);
+    node.docker(&[&["create", "-v", "half:/x"], &nowhere[..]].concat())
+        .fails_with("bind source path does not exist: /nosuch");
+    let volumes = node.docker(&["volume", "ls", "-q"]);
     assert!(volumes.lines().is_empty(), "{volumes}");
     for code in [0, 1, 7, 255] {
         run(&["sh", "-c", &format!("exit {code}")]).exits(code);
     }
     run(&["sh", "-c", "sh -c 'kill -9 $$'; exit $?"]).exits(137);
-    board
-        .docker(&["run", "-d", "--name", "cc", "busybox", "sleep", "1d"])
+    node.docker(&["run", "-d", "--name", "cc", "busybox", "sleep", "1d"])
         .ok();
     let again = json!({"Container": "cc"});
-    let again = board.api("POST", "/networks/bridge/connect", Some(&again));
+    let again = node.api("POST", "/networks/bridge/connect", Some(&again));
     assert_eq!(again.status, 403, "{}", again.text);
-    board.docker(&["exec", "cc", "nosuch"]).exits(127);
-    board.docker(&["exec", "cc", "/etc/passwd"]).exits(126);
-    board.docker(&["exec", "cc", "sh", "-c", "exit 9"]).exits(9);
-    board
-        .docker(&["rm", "cc"])
-        .refuses("container is running: stop the container before removing or force remove");
-    board
-        .docker(&["run", "--name", "cc", "busybox"])
+    node.docker(&["exec", "cc", "nosuch"]).exits(127);
+    node.docker(&["exec", "cc", "/etc/passwd"]).exits(126);
+    node.docker(&["exec", "cc", "sh", "-c", "exit 9"]).exits(9);
+    node.docker(&["rm", "cc"])
+        .fails_with("container is running: stop the container before removing or force remove");
+    node.docker(&["run", "--name", "cc", "busybox"])
         .exits(125)
-        .refuses("Conflict. The container name \"/cc\" is already in use by container");
-    board.docker(&["rm", "-f", "cc"]).ok();
-    is_clean(&board);
+        .fails_with("Conflict. The container name \"/cc\" is already in use by container");
+    node.docker(&["rm", "-f", "cc"]).ok();
+    wait_until_clean(&node);
 }
 
 #[test]
 fn service_with_a_failing_task_reports_the_cause() {
-    let board = Board::start("one");
-    board.load("busybox");
-    board.docker(&["swarm", "init"]).ok();
+    let node = Node::start("one");
+    node.load("busybox");
+    node.docker(&["swarm", "init"]).ok();
     let create = |name: &str, image: &str, command: &[&str]| {
-        let words = [
+        let args = [
             &[
                 "service",
                 "create",
@@ -325,16 +320,16 @@ fn service_with_a_failing_task_reports_the_cause() {
             command,
         ]
         .concat();
-        board.docker(&words).ok();
+        node.docker(&args).ok();
     };
     create("noimage", "nosuch:1", &[]);
     create("nobinary", "busybox", &["/nosuch"]);
-    for (service, words) in [
+    for (service, args) in [
         ("noimage", "No such image: nosuch:1"),
         ("nobinary", "/nosuch"),
     ] {
         until(&format!("{service} says why"), || {
-            let tasks = board.docker(&[
+            let tasks = node.docker(&[
                 "service",
                 "ps",
                 "--no-trunc",
@@ -342,10 +337,10 @@ fn service_with_a_failing_task_reports_the_cause() {
                 "--format",
                 "{{.CurrentState}} {{.Error}}",
             ]);
-            tasks.ok().contains(words).then_some(())
+            tasks.ok().contains(args).then_some(())
         });
     }
-    for (words, refusal) in [
+    for (args, error) in [
         (
             &["--name", "a b", "busybox"][..],
             "name must be valid as a DNS name component",
@@ -363,29 +358,26 @@ fn service_with_a_failing_task_reports_the_cause() {
             "name conflicts with an existing object",
         ),
     ] {
-        board
-            .docker(&[&["service", "create", "-d"], words].concat())
-            .refuses(refusal);
+        node.docker(&[&["service", "create", "-d"], args].concat())
+            .fails_with(error);
     }
-    board.docker(&["service", "rm", "noimage", "nobinary"]).ok();
-    is_clean(&board);
+    node.docker(&["service", "rm", "noimage", "nobinary"]).ok();
+    wait_until_clean(&node);
 }
 
 #[test]
 fn image_for_another_platform_is_reported() {
-    let board = Board::start("one");
+    let node = Node::start("one");
     let archive = sample_for("busybox", "arm64");
-    board
-        .docker(&["load", "-i", &archive.to_string_lossy()])
+    node.docker(&["load", "-i", &archive.to_string_lossy()])
         .ok();
-    board.docker(&["swarm", "init"]).ok();
-    board
-        .docker(&[
-            "service", "create", "-d", "--name", "x", "busybox", "sleep", "1d",
-        ])
-        .ok();
+    node.docker(&["swarm", "init"]).ok();
+    node.docker(&[
+        "service", "create", "-d", "--name", "x", "busybox", "sleep", "1d",
+    ])
+    .ok();
     until("the task says why it waits", || {
-        let tasks = board.docker(&[
+        let tasks = node.docker(&[
             "service",
             "ps",
             "x",
@@ -398,50 +390,47 @@ fn image_for_another_platform_is_reported() {
             .contains("no suitable node (unsupported platform on 1 node)")
             .then_some(())
     });
-    let run = board.docker(&["run", "--rm", "busybox", "true"]);
+    let run = node.docker(&["run", "--rm", "busybox", "true"]);
     assert!(run.err.contains("platform (linux/arm64"), "{run}");
-    board
-        .skep(&["image", "prefetch", "busybox"])
-        .refuses("the image is for linux/arm64, and no node");
-    board.docker(&["service", "rm", "x"]).ok();
-    is_clean(&board);
+    node.skep(&["image", "prefetch", "busybox"])
+        .fails_with("the image is for linux/arm64, and no node");
+    node.docker(&["service", "rm", "x"]).ok();
+    wait_until_clean(&node);
 }
 
 #[test]
-fn a_full_card() {
-    let mut board = Board::prepare(&std::sync::Arc::new(skep_tests::Lan::new()), "one");
-    let card = board.folder().join("card");
-    run(Command::new("truncate").args(["-s", "24M"]).arg(&card)).ok();
-    run(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&card)).ok();
+fn full_disk_fails_writes_but_not_stop_and_kill() {
+    let mut node = Node::prepare(&std::sync::Arc::new(skep_tests::Lan::new()), "one");
+    let disk = node.dir().join("card");
+    run(Command::new("truncate").args(["-s", "24M"]).arg(&disk)).ok();
+    run(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&disk)).ok();
     run(Command::new("mount")
         .args(["-o", "loop"])
-        .arg(&card)
-        .arg(board.data()))
+        .arg(&disk)
+        .arg(node.data_dir()))
     .ok();
-    board.start_agent();
-    board.docker(&["swarm", "init"]).ok();
-    board.load("busybox");
+    node.start_agent();
+    node.docker(&["swarm", "init"]).ok();
+    node.load("busybox");
     for name in ["stopped", "killed"] {
         let run = ["run", "-d", "--restart", "always", "--name", name];
-        let does = ["busybox", "sleep", "1d"];
-        board.docker(&[&run[..], &does].concat()).ok();
+        let command = ["busybox", "sleep", "1d"];
+        node.docker(&[&run[..], &command].concat()).ok();
     }
-    let filler = board.data().join("filler");
+    let filler = node.data_dir().join("filler");
     // Fill the disk to the last block, with large writes and then small ones.
-    for piece in ["bs=64k", "bs=1k"] {
+    for block_size in ["bs=64k", "bs=1k"] {
         let of = format!("of={}", filler.display());
-        let words = ["if=/dev/zero", "oflag=append", "conv=notrunc", piece];
-        run(Command::new("dd").args(words).arg(of)).fails();
+        let args = ["if=/dev/zero", "oflag=append", "conv=notrunc", block_size];
+        run(Command::new("dd").args(args).arg(of)).fails();
     }
 
     let archive = skep_tests::sample("web1");
-    board
-        .docker(&["load", "-i", &archive.to_string_lossy()])
-        .refuses("no space left on device");
-    board
-        .docker(&["image", "inspect", "web:1"])
-        .refuses("No such image: web:1");
-    let create = board.api(
+    node.docker(&["load", "-i", &archive.to_string_lossy()])
+        .fails_with("no space left on device");
+    node.docker(&["image", "inspect", "web:1"])
+        .fails_with("No such image: web:1");
+    let create = node.api(
         "POST",
         "/containers/create?name=cc",
         Some(&json!({"Image": "busybox", "Cmd": ["true"]})),
@@ -452,39 +441,38 @@ fn a_full_card() {
         create.text
     );
     // Stop and kill must work, because either container could be the one filling the disk.
-    board.docker(&["stop", "-t", "1", "stopped"]).ok();
-    board.docker(&["kill", "killed"]).ok();
-    assert_eq!(board.docker(&["ps", "-q"]).ok(), "");
+    node.docker(&["stop", "-t", "1", "stopped"]).ok();
+    node.docker(&["kill", "killed"]).ok();
+    assert_eq!(node.docker(&["ps", "-q"]).ok(), "");
 
     std::fs::remove_file(&filler).expect("the filler goes");
-    board.docker(&["rm", "stopped", "killed"]).ok();
-    board.load("web1");
+    node.docker(&["rm", "stopped", "killed"]).ok();
+    node.load("web1");
     assert_eq!(
-        board
-            .docker(&["run", "--rm", "busybox", "echo", "fine"])
+        node.docker(&["run", "--rm", "busybox", "echo", "fine"])
             .ok(),
         "fine"
     );
-    is_clean(&board);
+    wait_until_clean(&node);
 }
 
 /// Simulates thread exhaustion, as when a container without a PID limit forks until the kernel
 /// refuses all new processes.
 #[test]
-fn no_threads() {
-    let board = Board::start("one");
-    board.load("busybox");
+fn agent_survives_thread_exhaustion() {
+    let node = Node::start("one");
+    node.load("busybox");
     let run = ["run", "-d", "--name", "lives", "busybox", "sleep", "1d"];
-    board.docker(&run).ok();
+    node.docker(&run).ok();
     let groups = ["/sys/fs/cgroup/pids", "/sys/fs/cgroup"];
-    let mut groups = groups.iter().map(|of| Path::new(of).join(board.cgroup()));
+    let mut groups = groups.iter().map(|of| Path::new(of).join(node.cgroup()));
     let group = groups.find(|group| group.is_dir());
     let group = group.expect("the containers' control group").join("few");
     fs::create_dir(&group).expect("the agent can have one of its own");
     let put = |file: &str, text: &str| fs::write(group.join(file), text).expect(file);
-    put("cgroup.procs", &board.agent_pid().to_string());
+    put("cgroup.procs", &node.agent_pid().to_string());
     put("pids.max", "1");
-    let threads = format!("/proc/{}/task", board.agent_pid());
+    let threads = format!("/proc/{}/task", node.agent_pid());
     until("no thread is left that waits for work", || {
         let threads = fs::read_dir(&threads).ok()?.flatten();
         let names = threads.map(|at| fs::read_to_string(at.path().join("comm")));
@@ -492,21 +480,21 @@ fn no_threads() {
         names.all(|name| name.trim() != "waiting").then_some(())
     });
 
-    let mut images = board.beside(Client::Skep, &["images"]);
-    until("the agent says what it lacks", || {
-        let log = board.log();
+    let mut images = node.spawn_client(Client::Skep, &["images"]);
+    until("the agent logs the thread failure", || {
+        let log = node.log();
         log.contains("the system refuses threads").then_some(())
     });
     // Requests that need no thread are still served.
-    assert_eq!(board.api("GET", "/nosuch", None).status, 404);
-    assert!(!images.is_over(), "{}", images.said());
+    assert_eq!(node.api("GET", "/nosuch", None).status, 404);
+    assert!(!images.has_exited(), "{}", images.output());
 
     put("pids.max", "max");
     until("what waited is done", || {
-        images.said().contains("busybox").then_some(())
+        images.output().contains("busybox").then_some(())
     });
     let run = ["run", "--rm", "busybox", "echo", "fine"];
-    assert_eq!(board.docker(&run).ok(), "fine");
-    let names = board.docker(&["ps", "--format", "{{.Names}}"]);
+    assert_eq!(node.docker(&run).ok(), "fine");
+    let names = node.docker(&["ps", "--format", "{{.Names}}"]);
     assert_eq!(names.ok(), "lives");
 }

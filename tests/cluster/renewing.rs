@@ -1,19 +1,19 @@
 //! Checks that an otherwise idle agent renews its certificate on time.
 
-use crate::crossing::has_new_root;
-use skep_tests::{Board, Cluster, run, within};
+use crate::crossing::wait_for_new_root;
+use skep_tests::{Cluster, Node, run, within};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 /// Certificate lifetime in this test, in seconds. A swarm never issues one for less than an hour.
-const LIFE: u64 = 60;
+const CERT_LIFETIME_SECS: u64 = 60;
 
 /// Script that takes a PEM certificate. Given also a CA key and a lifetime in seconds, it reissues
 /// the certificate and prints it. Otherwise it prints the signing and expiry times. Certificates
 /// are valid from one hour before they are signed.
-const CERTIFICATE: &str = r#"
+const CERT_SCRIPT: &str = r#"
 import calendar, datetime as d, sys
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization as s
@@ -29,41 +29,44 @@ key = s.load_pem_private_key(open(sys.argv[2], "rb").read(), None)
 print(new.sign(key, hashes.SHA256()).public_bytes(s.Encoding.PEM).decode())
 "#;
 
-fn certificate(board: &Board, words: &[&str]) -> String {
-    let member = board.read_record("member");
+fn run_cert_script(node: &Node, args: &[&str]) -> String {
+    let member = node.read_record("member");
     let chain = member["chain_pem"].as_str().expect("it has a certificate");
     let mut python = Command::new("/usr/bin/python3");
-    let told = run(python.args(["-c", CERTIFICATE, chain]).args(words));
-    told.ok().to_owned()
+    let output = run(python.args(["-c", CERT_SCRIPT, chain]).args(args));
+    output.ok().to_owned()
 }
 
 /// Returns the signing and expiry times of a node's certificate, in Unix seconds.
-fn validity(board: &Board) -> (u64, u64) {
-    let told = certificate(board, &[]);
-    let mut times = told.lines().map(|time| time.parse().expect("seconds"));
-    times.next().zip(times.next()).expect("both are told")
+fn validity(node: &Node) -> (u64, u64) {
+    let output = run_cert_script(node, &[]);
+    let mut times = output.lines().map(|time| time.parse().expect("seconds"));
+    times
+        .next()
+        .zip(times.next())
+        .expect("the script prints two times")
 }
 
-/// Replaces a node's certificate with one that is valid for [`LIFE`], signed by the CA in `office`.
-fn shorten(board: &mut Board, office: &Path) {
-    board.stop_agent();
-    let key = office.join("ca.key").display().to_string();
-    let own = certificate(board, &[&key, &LIFE.to_string()]);
-    let issuer = fs::read_to_string(office.join("ca.pem")).expect("it was made");
-    let mut member = board.read_record("member");
+/// Replaces a node's certificate with one that is valid for [`CERT_LIFETIME_SECS`], signed by the CA in `ca_dir`.
+fn shorten_certificate(node: &mut Node, ca_dir: &Path) {
+    node.stop_agent();
+    let key = ca_dir.join("ca.key").display().to_string();
+    let own = run_cert_script(node, &[&key, &CERT_LIFETIME_SECS.to_string()]);
+    let issuer = fs::read_to_string(ca_dir.join("ca.pem")).expect("it was made");
+    let mut member = node.read_record("member");
     member["chain_pem"] = format!("{own}\n{issuer}").into();
-    board.write_record("member", &member);
-    board.start_agent();
+    node.write_record("member", &member);
+    node.start_agent();
 }
 
 #[test]
 fn certificates_are_renewed_in_the_second_half_of_their_lifetime() {
-    let mut cluster = Cluster::of(2, 1);
-    let office = cluster[0].folder();
+    let mut cluster = Cluster::start(2, 1);
+    let ca_dir = cluster[0].dir();
     let make = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 900 \
                 -keyout ca.key -out ca.pem -subj /CN=office";
-    run(Command::new("sh").args(["-c", make]).current_dir(&office)).ok();
-    let [root, key] = ["ca.pem", "ca.key"].map(|name| office.join(name).display().to_string());
+    run(Command::new("sh").args(["-c", make]).current_dir(&ca_dir)).ok();
+    let [root, key] = ["ca.pem", "ca.key"].map(|name| ca_dir.join(name).display().to_string());
     let rotate = [
         "swarm",
         "ca",
@@ -75,27 +78,30 @@ fn certificates_are_renewed_in_the_second_half_of_their_lifetime() {
         &key,
     ];
     cluster[0].docker(&rotate).ok();
-    has_new_root(&cluster, &[0, 1, 2]);
+    wait_for_new_root(&cluster, &[0, 1, 2]);
     cluster.load("busybox");
-    cluster.sleepers(0, "s", 3);
-    cluster.settled(0, "s", 3, &[]);
+    cluster.create_sleepers(0, "s", 3);
+    cluster.wait_for_tasks(0, "s", 3, &[]);
 
     // The leader issues its own certificate. The other manager and the worker request theirs.
     let short = [0, 1, 2].map(|number| {
-        shorten(&mut cluster[number], &office);
+        shorten_certificate(&mut cluster[number], &ca_dir);
         validity(&cluster[number])
     });
     for (number, (signed, end)) in short.into_iter().enumerate() {
-        assert_eq!(end - signed, LIFE);
-        let patience = Duration::from_secs(2 * LIFE);
-        let (renewed, next_end) = within(patience, "it has another certificate", || {
+        assert_eq!(end - signed, CERT_LIFETIME_SECS);
+        let timeout = Duration::from_secs(2 * CERT_LIFETIME_SECS);
+        let (renewed, next_end) = within(timeout, "it has another certificate", || {
             std::thread::sleep(Duration::from_secs(1));
             Some(validity(&cluster[number])).filter(|(_, next_end)| *next_end != end)
         });
         let age = renewed - signed;
-        assert!((LIFE / 2..LIFE).contains(&age), "n{number}: at {age} s");
+        assert!(
+            (CERT_LIFETIME_SECS / 2..CERT_LIFETIME_SECS).contains(&age),
+            "n{number}: at {age} s"
+        );
         assert_eq!(next_end - renewed, 90 * 24 * 3600);
     }
-    cluster.writes(2, "s", "renewed");
-    cluster.settled(2, "s", 3, &[]);
+    cluster.write_label(2, "s", "renewed");
+    cluster.wait_for_tasks(2, "s", 3, &[]);
 }

@@ -5,7 +5,7 @@
 //! newer wire version and sends a message that the current version cannot decode. It also gossips a
 //! field that the current version does not know.
 
-use skep_tests::{Cluster, Lan, Node, skep, skep_next, until};
+use skep_tests::{Cluster, Lan, NodeRow, skep, skep_next, until};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,30 +13,30 @@ use std::time::Duration;
 const NODES: usize = 4;
 /// Longer than the 8 seconds for which a restarted agent may keep using its predecessor's
 /// forwarding rules.
-const SETTLED: Duration = Duration::from_secs(10);
+const STALE_RULES_WAIT: Duration = Duration::from_secs(10);
 /// Logged by a `next` node when another `next` node sends it the new message.
-const NEXT_SAID: &str = "says: something of the next version";
+const NEXT_MESSAGE_LOG: &str = "says: something of the next version";
 /// Logged by a node that receives something that it cannot decode.
-const NOT_UNDERSTOOD: [&str; 3] = ["cannot be read", "refused a stream", "does not read"];
+const DECODE_ERRORS: [&str; 3] = ["cannot be read", "refused a stream", "does not read"];
 
 #[test]
 fn services_stay_up_during_upgrade_downgrade_and_root_rotation() {
-    let mut cluster = Cluster::of(3, 1);
+    let mut cluster = Cluster::start(3, 1);
     cluster.load("web1");
-    let words = [
+    let args = [
         "service", "create", "-d", "--name", "web", "--mode", "global",
     ];
     let port = ["--publish", "8000:8000", "web:1"];
-    cluster[0].docker(&[&words[..], &port].concat()).ok();
+    cluster[0].docker(&[&args[..], &port].concat()).ok();
     // This service has one task, so most nodes forward its traffic to another node.
-    let words = ["service", "create", "-d", "--name", "one"];
+    let args = ["service", "create", "-d", "--name", "one"];
     let port = ["--publish", "8001:8000", "web:1"];
-    cluster[0].docker(&[&words[..], &port].concat()).ok();
+    cluster[0].docker(&[&args[..], &port].concat()).ok();
     for number in 0..NODES {
         until("both answer everywhere", || {
             let mut ports = [8000, 8001].into_iter();
             ports
-                .all(|port| cluster[number].visit(port).code == 0)
+                .all(|port| cluster[number].http_get(port).code == 0)
                 .then_some(())
         });
     }
@@ -46,11 +46,11 @@ fn services_stay_up_during_upgrade_downgrade_and_root_rotation() {
         .flat_map(|at| [8000, 8001].map(|port| format!("http://{at}:{port}/")))
         .collect();
     let lan = cluster[0].lan().clone();
-    all_answer(&lan, &urls, || {
-        roll(&mut cluster, &skep_next(), "up");
-        next_versions_speak_as_such(&cluster);
-        roll(&mut cluster, &skep(), "down");
-        nobody_was_confused(&cluster);
+    assert_available_during(&lan, &urls, || {
+        roll_out(&mut cluster, &skep_next(), "up");
+        check_next_messages(&cluster);
+        roll_out(&mut cluster, &skep(), "down");
+        assert_no_decode_errors(&cluster);
         rotate_root(&cluster);
     });
     assert_eq!(before, containers(&cluster), "every task was waited for");
@@ -60,62 +60,62 @@ fn services_stay_up_during_upgrade_downgrade_and_root_rotation() {
 /// to its disk.
 #[test]
 fn node_without_tasks_keeps_forwarding_while_its_agent_restarts() {
-    let mut cluster = Cluster::of(3, 1);
+    let mut cluster = Cluster::start(3, 1);
     cluster.load("web1");
-    let words = ["service", "create", "-d", "--name", "web", "--constraint"];
-    let there = ["node.hostname==n0", "--publish", "8000:8000", "web:1"];
-    cluster[0].docker(&[&words[..], &there].concat()).ok();
+    let args = ["service", "create", "-d", "--name", "web", "--constraint"];
+    let rest = ["node.hostname==n0", "--publish", "8000:8000", "web:1"];
+    cluster[0].docker(&[&args[..], &rest].concat()).ok();
     let idle = [1, 3];
     for number in idle {
         until("it answers", || {
-            (cluster[number].visit(8000).code == 0).then_some(())
+            (cluster[number].http_get(8000).code == 0).then_some(())
         });
     }
     let urls = idle.map(|number| format!("http://{}:8000/", cluster[number].address()));
     let lan = cluster[0].lan().clone();
-    all_answer(&lan, &urls, || {
+    assert_available_during(&lan, &urls, || {
         for number in idle {
             cluster[number].kill_agent();
             cluster[number].start_agent();
         }
-        std::thread::sleep(SETTLED);
+        std::thread::sleep(STALE_RULES_WAIT);
         for number in idle {
             cluster[number].stop_agent();
             cluster[number].start_agent();
         }
-        std::thread::sleep(SETTLED);
+        std::thread::sleep(STALE_RULES_WAIT);
     });
 }
 
 /// Requests all `urls` in a loop while `act` runs, and asserts that no request fails.
-pub(crate) fn all_answer(lan: &Lan, urls: &[String], act: impl FnOnce()) {
-    let (is_over, asked, failed) = (
+pub(crate) fn assert_available_during(lan: &Lan, urls: &[String], act: impl FnOnce()) {
+    let (stop, requests, failed) = (
         AtomicBool::new(false),
         AtomicUsize::new(0),
         AtomicUsize::new(0),
     );
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            while !is_over.load(Ordering::Relaxed) {
+            while !stop.load(Ordering::Relaxed) {
                 for url in urls {
-                    asked.fetch_add(1, Ordering::Relaxed);
-                    let ran = lan.get(url);
-                    if ran.code != 0 {
-                        eprintln!("{ran}");
+                    requests.fetch_add(1, Ordering::Relaxed);
+                    let output = lan.get(url);
+                    if output.code != 0 {
+                        eprintln!("{output}");
                         failed.fetch_add(1, Ordering::Relaxed);
                     }
                 }
             }
         });
         // Stop the request thread even if `act` panics.
-        let _over = Over(&is_over);
+        let _guard = StopOnDrop(&stop);
         act();
     });
-    let (asked, failed) = (asked.into_inner(), failed.into_inner());
-    eprintln!("{asked} requests, {failed} of them failed");
+    let (requests, failed) = (requests.into_inner(), failed.into_inner());
+    eprintln!("{requests} requests, {failed} of them failed");
     assert!(
-        asked > 20 && failed == 0,
-        "{failed} of {asked} requests failed"
+        requests > 20 && failed == 0,
+        "{failed} of {requests} requests failed"
     );
 }
 
@@ -123,25 +123,25 @@ pub(crate) fn all_answer(lan: &Lan, urls: &[String], act: impl FnOnce()) {
 /// down at once.
 #[test]
 fn stopped_agent_keeps_its_tasks_but_a_crashed_one_does_not() {
-    let mut cluster = Cluster::of(1, 2);
+    let mut cluster = Cluster::start(1, 2);
     cluster.load("busybox");
-    cluster.sleepers(0, "s", 3);
-    assert_eq!(cluster.settled(0, "s", 3, &[]), [0, 1, 2]);
+    cluster.create_sleepers(0, "s", 3);
+    assert_eq!(cluster.wait_for_tasks(0, "s", 3, &[]), [0, 1, 2]);
     let container = cluster[1].docker(&["ps", "-q"]).ok().to_owned();
     cluster[1].stop_agent();
     cluster[2].kill_agent();
-    cluster.sees(0, 2, "down", |node| node.status == "Down");
-    cluster.sees(0, 1, "to be back soon", |node| node.status == "Unknown");
-    let words = ["node", "inspect", "-f", "{{.Status.Message}}", "n1"];
-    let message = cluster[0].docker(&words);
+    cluster.wait_for_node(0, 2, "down", |node| node.status == "Down");
+    cluster.wait_for_node(0, 1, "to be back soon", |node| node.status == "Unknown");
+    let args = ["node", "inspect", "-f", "{{.Status.Message}}", "n1"];
+    let message = cluster[0].docker(&args);
     assert!(message.ok().contains("back soon"), "{message}");
-    cluster.settled(0, "s", 3, &[2]);
-    assert!(cluster.homes_from(0, "s").contains(&1), "it stays");
+    cluster.wait_for_tasks(0, "s", 3, &[2]);
+    assert!(cluster.task_nodes(0, "s").contains(&1), "it stays");
     for number in [1, 2] {
         cluster[number].start_agent();
-        cluster.sees(0, number, "ready", |node| node.status == "Ready");
+        cluster.wait_for_node(0, number, "ready", |node| node.status == "Ready");
     }
-    cluster.no_doubles(0, "s", 3);
+    cluster.wait_no_duplicates(0, "s", 3);
     let now = cluster[1].docker(&["ps", "-q"]);
     assert!(now.ok().contains(&container), "the same container: {now}");
 }
@@ -149,48 +149,51 @@ fn stopped_agent_keeps_its_tasks_but_a_crashed_one_does_not() {
 /// Returns the IDs of the running containers on each node.
 fn containers(cluster: &Cluster) -> Vec<String> {
     let ps = ["ps", "-q", "--no-trunc"];
-    let boards = (0..NODES).map(|number| cluster[number].docker(&ps));
-    boards.map(|ran| ran.ok().to_owned()).collect()
+    let outputs = (0..NODES).map(|number| cluster[number].docker(&ps));
+    outputs.map(|output| output.ok().to_owned()).collect()
 }
 
-struct Over<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// Switches the nodes to `binary` one at a time, and checks each mixed-version state.
-fn roll(cluster: &mut Cluster, binary: &Path, label: &str) {
+fn roll_out(cluster: &mut Cluster, binary: &Path, label: &str) {
     for number in 0..NODES {
         cluster[number].upgrade(binary);
         cluster.leader();
-        let ask = (number + 1) % NODES;
-        cluster.sees(ask, number, "back", |node| node.status == "Ready");
-        cluster.writes(ask, "web", &format!("{label}-{ask}"));
-        cluster.writes(number, "web", &format!("{label}-{number}"));
+        let via = (number + 1) % NODES;
+        cluster.wait_for_node(via, number, "back", |node| node.status == "Ready");
+        cluster.write_label(via, "web", &format!("{label}-{via}"));
+        cluster.write_label(number, "web", &format!("{label}-{number}"));
         let versions = ["node", "ls", "--format", "{{.EngineVersion}}"];
         until("they are seen to differ", || {
-            let told = cluster[ask].docker(&versions);
+            let output = cluster[via].docker(&versions);
             let is_next = |line: &&str| line.ends_with("-next");
-            let next = told.lines().into_iter().filter(is_next).count();
-            let wanted = match label {
+            let next = output.lines().into_iter().filter(is_next).count();
+            let expected = match label {
                 "up" => number + 1,
                 _ => NODES - number - 1,
             };
-            (next == wanted).then_some(())
+            (next == expected).then_some(())
         });
     }
 }
 
 /// Checks that `next` nodes send each other the message that only they understand.
-fn next_versions_speak_as_such(cluster: &Cluster) {
+fn check_next_messages(cluster: &Cluster) {
     let version = cluster[3].docker(&["version", "--format", "{{.Server.Version}}"]);
     assert!(version.ok().ends_with("-next"), "{version}");
     for number in 0..NODES {
-        until("it hears what only its like says", || {
-            cluster[number].log().contains(NEXT_SAID).then_some(())
+        until("it receives the message of the next version", || {
+            cluster[number]
+                .log()
+                .contains(NEXT_MESSAGE_LOG)
+                .then_some(())
         });
     }
 }
@@ -200,64 +203,64 @@ fn next_versions_speak_as_such(cluster: &Cluster) {
 /// in Raft, reports why, and recovers when it is upgraded.
 #[test]
 fn manager_that_cannot_read_the_log_reports_it_and_waits_for_an_upgrade() {
-    let mut cluster = Cluster::of(3, 0);
+    let mut cluster = Cluster::start(3, 0);
     cluster.load("busybox");
-    cluster.sleepers(0, "s", 3);
-    assert_eq!(cluster.settled(0, "s", 3, &[]), [0, 1, 2]);
+    cluster.create_sleepers(0, "s", 3);
+    assert_eq!(cluster.wait_for_tasks(0, "s", 3, &[]), [0, 1, 2]);
     let old = (cluster.leader() + 1) % 3;
     for number in (0..3).filter(|number| *number != old) {
         cluster[number].upgrade(&skep_next());
-        cluster.sees(old, number, "back", Node::is_reachable);
+        cluster.wait_for_node(old, number, "back", NodeRow::is_reachable);
     }
     if cluster.leader() == old {
         cluster[old].upgrade(&skep());
     }
-    let leader = cluster.leader_but(&[old]);
-    cluster.sees(leader, old, "back", Node::is_reachable);
+    let leader = cluster.leader_except(&[old]);
+    cluster.wait_for_node(leader, old, "back", NodeRow::is_reachable);
     // In a `next` build, this label produces a change that the current version cannot decode.
     let name = cluster[old].hostname().to_owned();
     let change = ["node", "update", "--label-add", "skep.next=3", &name];
     let first = format!("which some do not read: upgrade {name} first");
-    cluster[leader].docker(&change).refuses(&first);
+    cluster[leader].docker(&change).fails_with(&first);
     cluster[old].upgrade(&skep_next());
-    until("it is agreed upon", || {
+    until("the change is committed", || {
         (cluster[old].docker(&change).code == 0).then_some(())
     });
 
     if cluster.leader() == old {
         cluster[old].upgrade(&skep_next());
     }
-    let leader = cluster.leader_but(&[old]);
+    let leader = cluster.leader_except(&[old]);
     let container = cluster[old].docker(&["ps", "-q"]).ok().to_owned();
     cluster[old].upgrade(&skep());
     until("it says what to do", || {
         let error = cluster[old].info("{{.Swarm.Error}}");
-        let says_so = error.contains("upgrade this node");
-        (says_so && cluster[old].log().contains("upgrade this node")).then_some(())
+        let is_reported = error.contains("upgrade this node");
+        (is_reported && cluster[old].log().contains("upgrade this node")).then_some(())
     });
-    cluster.sees(leader, old, "not take part", |node| {
+    cluster.wait_for_node(leader, old, "out of Raft", |node| {
         node.status == "Ready" && node.manager == "Unreachable"
     });
     let inspect = ["node", "inspect", "-f", "{{.Status.Message}}", &name];
     let message = cluster[leader].docker(&inspect);
     assert!(message.ok().contains("upgrade this node"), "{message}");
     // The other managers continue. The downgraded one keeps its tasks and forwards requests.
-    cluster.writes(leader, "s", "without");
-    cluster.writes(old, "s", "passed-on");
+    cluster.write_label(leader, "s", "without");
+    cluster.write_label(old, "s", "passed-on");
     assert_eq!(cluster[old].docker(&["ps", "-q"]).ok(), container);
 
     cluster[old].upgrade(&skep_next());
-    cluster.sees(leader, old, "take part", Node::is_reachable);
+    cluster.wait_for_node(leader, old, "a Raft member", NodeRow::is_reachable);
     assert_eq!(cluster[old].info("{{.Swarm.Error}}"), "");
-    cluster.writes(old, "s", "again");
+    cluster.write_label(old, "s", "again");
     assert_eq!(cluster[old].docker(&["ps", "-q"]).ok(), container);
 }
 
-fn nobody_was_confused(cluster: &Cluster) {
+fn assert_no_decode_errors(cluster: &Cluster) {
     for number in 0..NODES {
         let log = cluster[number].log();
-        for words in NOT_UNDERSTOOD {
-            assert!(!log.contains(words), "n{number}: {words}\n{log}");
+        for error in DECODE_ERRORS {
+            assert!(!log.contains(error), "n{number}: {error}\n{log}");
         }
     }
 }
@@ -273,8 +276,8 @@ fn rotate_root(cluster: &Cluster) {
     assert_eq!(after.matches("BEGIN CERTIFICATE").count(), 1, "{after}");
     let format = ["node", "ls", "--format", "{{.TLSStatus}}"];
     until("every node has a certificate of it", || {
-        let told = cluster[0].docker(&format);
-        let lines = told.lines();
+        let output = cluster[0].docker(&format);
+        let lines = output.lines();
         (lines.len() == NODES && lines.iter().all(|line| *line == "Ready")).then_some(())
     });
 }

@@ -1,46 +1,46 @@
 //! Checks that secrets and configs reach only the tasks that use them, and are kept in memory
 //! there.
 
-use skep_tests::{Board, Client, Cluster, tells, until};
+use skep_tests::{Client, Cluster, Node, dir_contains, until};
 
 const FIRST: &str = "opensesame-one";
 const SECOND: &str = "opensesame-two";
 /// Prints the secret, the config, and the secret's mode and owner.
-const LOOK: &str = "cat /run/secrets/pass /etc/app.conf; stat -c %a:%u /run/secrets/pass";
+const PRINT_FILES: &str = "cat /run/secrets/pass /etc/app.conf; stat -c %a:%u /run/secrets/pass";
 
 #[test]
 fn secrets_work_without_managers_and_are_never_on_disk_in_plain_text() {
-    let mut cluster = Cluster::of(1, 2);
+    let mut cluster = Cluster::start(1, 2);
     cluster.load("busybox");
-    keep(&cluster[0], "secret", &["first"], FIRST);
-    keep(&cluster[0], "secret", &["second"], SECOND);
+    create_object(&cluster[0], "secret", &["first"], FIRST);
+    create_object(&cluster[0], "secret", &["second"], SECOND);
     let template = r#"{{.Service.Name}} {{env "LEVEL"}} {{secret "pass"}}"#;
     let golang = ["--template-driver", "golang", "app"];
-    keep(&cluster[0], "config", &golang, template);
-    let words = "service create -d --name vault --mode global --constraint node.role==worker \
+    create_object(&cluster[0], "config", &golang, template);
+    let args = "service create -d --name vault --mode global --constraint node.role==worker \
         --env LEVEL=7 --secret source=first,target=pass,uid=33,mode=0440 \
         --config source=app,target=/etc/app.conf --stop-signal KILL --restart-delay 0s \
         busybox sleep 10000";
-    docker(&cluster[0], words);
+    docker(&cluster[0], args);
     for worker in [1, 2] {
         until("a worker's task has its files", || {
-            sees(&cluster[worker], FIRST).then_some(())
+            task_has_secret(&cluster[worker], FIRST).then_some(())
         });
     }
-    for board in 0..3 {
+    for node in 0..3 {
         assert!(
-            !tells(&cluster[board].data(), FIRST),
-            "board {board}'s card"
+            !dir_contains(&cluster[node].data_dir(), FIRST),
+            "node {node} has the secret on disk"
         );
     }
     assert!(
-        !tells(&cluster[0].run_dir(), FIRST),
+        !dir_contains(&cluster[0].run_dir(), FIRST),
         "it runs no task with it"
     );
 
     for (kind, name) in [("secret", "first"), ("config", "app")] {
-        let refusal = format!("{kind} '{name}' is in use by the following service: vault");
-        cluster[0].docker(&[kind, "rm", name]).refuses(&refusal);
+        let error = format!("{kind} '{name}' is in use by the following service: vault");
+        cluster[0].docker(&[kind, "rm", name]).fails_with(&error);
     }
     docker(
         &cluster[0],
@@ -48,8 +48,8 @@ fn secrets_work_without_managers_and_are_never_on_disk_in_plain_text() {
     );
     for worker in [1, 2] {
         until("the other secret has taken its place", || {
-            let is_gone = !tells(&cluster[worker].run_dir(), FIRST);
-            (is_gone && sees(&cluster[worker], SECOND)).then_some(())
+            let is_gone = !dir_contains(&cluster[worker].run_dir(), FIRST);
+            (is_gone && task_has_secret(&cluster[worker], SECOND)).then_some(())
         });
     }
     docker(&cluster[0], "secret rm first");
@@ -58,11 +58,11 @@ fn secrets_work_without_managers_and_are_never_on_disk_in_plain_text() {
     cluster[0].kill_agent();
     cluster[1].kill_agent();
     cluster[1].start_agent();
-    let before = task(&cluster[1]).expect("a task that runs");
+    let before = running_task(&cluster[1]).expect("a task that runs");
     cluster[1].docker(&["kill", &before]).ok();
     until("another task has its secret from memory", || {
-        let now = task(&cluster[1]).filter(|now| *now != before);
-        (now.is_some() && sees(&cluster[1], SECOND)).then_some(())
+        let now = running_task(&cluster[1]).filter(|now| *now != before);
+        (now.is_some() && task_has_secret(&cluster[1], SECOND)).then_some(())
     });
 }
 
@@ -70,13 +70,13 @@ fn secrets_work_without_managers_and_are_never_on_disk_in_plain_text() {
 /// files but not the container.
 #[test]
 fn a_container_made_before_a_power_cut_has_its_secret_after_it() {
-    let mut cluster = Cluster::of(1, 0);
+    let mut cluster = Cluster::start(1, 0);
     cluster.load("busybox");
-    keep(&cluster[0], "secret", &["pass"], FIRST);
-    let words = "service create -d --name vault --secret pass --restart-delay 1h \
+    create_object(&cluster[0], "secret", &["pass"], FIRST);
+    let args = "service create -d --name vault --secret pass --restart-delay 1h \
         --stop-signal KILL busybox sleep 10000";
-    docker(&cluster[0], words);
-    let before = until("the task runs", || task(&cluster[0]));
+    docker(&cluster[0], args);
+    let before = until("the task runs", || running_task(&cluster[0]));
     cluster[0].docker(&["kill", &before]).ok();
     let next = until("the next attempt waits", || {
         let waiting = ["ps", "-aq", "--no-trunc", "--filter", "status=created"];
@@ -85,40 +85,40 @@ fn a_container_made_before_a_power_cut_has_its_secret_after_it() {
     });
     cluster[0].reboot();
     until("the same container runs, and has its secret", || {
-        let seen = cluster[0].docker(&["exec", &next, "cat", "/run/secrets/pass"]);
-        (seen.out == FIRST).then_some(())
+        let output = cluster[0].docker(&["exec", &next, "cat", "/run/secrets/pass"]);
+        (output.out == FIRST).then_some(())
     });
 }
 
-fn docker(board: &Board, words: &str) {
-    let words: Vec<&str> = words.split_whitespace().collect();
-    board.docker(&words).ok();
+fn docker(node: &Node, args: &str) {
+    let args: Vec<&str> = args.split_whitespace().collect();
+    node.docker(&args).ok();
 }
 
 /// Creates a secret or config and checks that `inspect` shows the content only for a config.
-fn keep(board: &Board, kind: &str, words: &[&str], content: &str) {
-    let words = [&[kind, "create"], words, &["-"]].concat();
-    let client = if kind == "config" || words.contains(&"second") {
+fn create_object(node: &Node, kind: &str, args: &[&str], content: &str) {
+    let args = [&[kind, "create"], args, &["-"]].concat();
+    let client = if kind == "config" || args.contains(&"second") {
         Client::Skep
     } else {
         Client::Docker
     };
-    let kept = board.client_with_input(client, &words, content.as_bytes());
-    let shown = board.skep(&[kind, "inspect", "--pretty", kept.ok()]);
+    let created = node.client_with_input(client, &args, content.as_bytes());
+    let shown = node.skep(&[kind, "inspect", "--pretty", created.ok()]);
     assert_eq!(shown.ok().contains(content), kind == "config", "{shown}");
-    assert_eq!(kept.ok().trim().len(), 25, "an id");
+    assert_eq!(created.ok().trim().len(), 25, "an id");
 }
 
 /// Returns the ID of the container running on the node, if any.
-fn task(board: &Board) -> Option<String> {
-    let list = board.docker(&["ps", "-q", "--no-trunc"]);
+fn running_task(node: &Node) -> Option<String> {
+    let list = node.docker(&["ps", "-q", "--no-trunc"]);
     list.ok().lines().next().map(str::to_owned)
 }
 
-fn sees(board: &Board, secret: &str) -> bool {
-    let Some(task) = task(board) else {
+fn task_has_secret(node: &Node, secret: &str) -> bool {
+    let Some(task) = running_task(node) else {
         return false;
     };
-    let seen = board.docker(&["exec", &task, "sh", "-c", LOOK]);
-    seen.out == format!("{secret}vault 7 {secret}440:33\n")
+    let output = node.docker(&["exec", &task, "sh", "-c", PRINT_FILES]);
+    output.out == format!("{secret}vault 7 {secret}440:33\n")
 }

@@ -1,8 +1,8 @@
 //! Tests a Redis Cluster stack. A job discovers six servers through `tasks.redis` and joins them.
 //! Each server must reach every other at that server's own address.
 
-use crate::tutorials::{deploy, page};
-use crate::voting::{self, says};
+use crate::tutorials::{deploy, get_page};
+use crate::voting::{self, redis_cli};
 use skep_tests::{Client, Cluster, until};
 
 /// Three primaries, each with one replica.
@@ -12,19 +12,19 @@ const KEYS: usize = 40;
 
 #[test]
 fn redis_voting_app_and_cluster_work() {
-    let cluster = Cluster::of(1, 2);
+    let cluster = Cluster::start(1, 2);
     cluster.load("redis");
-    voting::story(&cluster);
-    story(&cluster);
+    voting::run_scenario(&cluster);
+    run_scenario(&cluster);
 }
 
-fn story(cluster: &Cluster) {
+fn run_scenario(cluster: &Cluster) {
     deploy(cluster, Client::Docker, "redis", &[]).ok();
-    let tasks = cluster.tasks_of("redis_redis", "redis_shards", SERVERS);
+    let tasks = cluster.wait_for_addresses("redis_redis", "redis_shards", SERVERS);
     let first = &tasks[0];
     for task in &tasks {
-        until("every one says that all is well", || {
-            let info = says(cluster, task, "localhost", &["CLUSTER", "INFO"])?;
+        until("every server reports a healthy cluster", || {
+            let info = redis_cli(cluster, task, "localhost", &["CLUSTER", "INFO"])?;
             info.contains("cluster_state:ok").then_some(())
         });
     }
@@ -35,23 +35,29 @@ fn story(cluster: &Cluster) {
         "for i in $(seq 0 {}); do redis-cli -h redis GET key$i; done",
         KEYS - 1
     );
-    for (from, line, wanted) in [
+    for (from, line, expected) in [
         (first, sets.collect::<String>(), "OK"),
         (&tasks[SERVERS - 1], gets.collect(), "0"),
         (&tasks[SERVERS - 1], redirected, "MOVED"),
     ] {
-        let ran = cluster[from.board].docker(&["exec", &from.name, "sh", "-c", &line]);
-        assert_eq!(ran.lines().len(), KEYS, "{ran}");
-        match wanted {
-            "OK" => assert!(ran.lines().iter().all(|line| *line == wanted), "{ran}"),
-            "0" => assert!(
-                ran.lines().into_iter().eq((0..KEYS).map(|k| k.to_string())),
-                "{ran}"
+        let output = cluster[from.node].docker(&["exec", &from.name, "sh", "-c", &line]);
+        assert_eq!(output.lines().len(), KEYS, "{output}");
+        match expected {
+            "OK" => assert!(
+                output.lines().iter().all(|line| *line == expected),
+                "{output}"
             ),
-            _ => assert!(ran.ok().contains(wanted), "{ran}"),
+            "0" => assert!(
+                output
+                    .lines()
+                    .into_iter()
+                    .eq((0..KEYS).map(|k| k.to_string())),
+                "{output}"
+            ),
+            _ => assert!(output.ok().contains(expected), "{output}"),
         }
     }
-    let key = page(cluster, 2, 6380, "GET+key7");
-    assert_eq!(key.trim(), "7", "it is published on every board");
+    let key = get_page(cluster, 2, 6380, "GET+key7");
+    assert_eq!(key.trim(), "7", "it is published on every node");
     cluster[0].docker(&["stack", "rm", "redis"]).ok();
 }

@@ -1,6 +1,6 @@
 //! Links that stall and lose packets, as Wi-Fi does.
 
-use skep_tests::{Board, Cluster, Lan, until};
+use skep_tests::{Cluster, Lan, Node, until};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -15,21 +15,21 @@ fn containers(cluster: &Cluster) -> Vec<String> {
 
 #[test]
 fn stalls_on_all_links_restart_no_task_and_fail_no_write() {
-    let mut cluster = Cluster::of(3, 1);
+    let mut cluster = Cluster::start(3, 1);
     cluster.load("busybox");
-    cluster.sleepers(0, "web", 4);
-    cluster.settled(0, "web", 4, &[]);
+    cluster.create_sleepers(0, "web", 4);
+    cluster.wait_for_tasks(0, "web", 4, &[]);
     let before = containers(&cluster);
 
     cluster[0].lan().set_loss(5);
     let writes = thread::scope(|scope| {
         let stall = |n: usize| {
-            let board = &cluster[n];
+            let node = &cluster[n];
             scope.spawn(move || {
                 thread::sleep(Duration::from_millis(2_300 * n as u64));
                 for (pause, length) in STALLS {
                     thread::sleep(Duration::from_millis(pause));
-                    board.stall(Duration::from_millis(length));
+                    node.stall(Duration::from_millis(length));
                 }
             })
         };
@@ -55,17 +55,17 @@ fn stalls_on_all_links_restart_no_task_and_fail_no_write() {
         writes
     });
     cluster[0].lan().set_loss(0);
-    cluster.settled(0, "web", 4, &[]);
+    cluster.wait_for_tasks(0, "web", 4, &[]);
     assert_eq!(containers(&cluster), before);
     let services = cluster[0].skep(&["service", "ls", "-q"]);
     assert_eq!(services.lines().len(), writes + 1);
 
     // The task of a node that really is gone is rescheduled, and the leader logs why.
     let leader = cluster.leader();
-    let (began, name) = (Instant::now(), cluster[3].hostname().to_owned());
+    let (start, name) = (Instant::now(), cluster[3].hostname().to_owned());
     cluster[3].power_off();
-    cluster.settled(leader, "web", 4, &[3]);
-    eprintln!("replaced after {:?}", began.elapsed());
+    cluster.wait_for_tasks(leader, "web", 4, &[3]);
+    eprintln!("replaced after {:?}", start.elapsed());
     cluster[3].power_on();
     for state in ["Down", "Ready"] {
         until(&format!("a leader logs that {name} is {state}"), || {
@@ -80,9 +80,11 @@ fn stalls_on_all_links_restart_no_task_and_fail_no_write() {
 
 #[test]
 fn macvlan_on_a_wireless_parent_is_refused() {
-    let mut board = Board::prepare(&Arc::new(Lan::new()), "pi");
-    board.own_mounts("mount -t tmpfs net /sys/class/net && mkdir -p /sys/class/net/eth0/wireless");
-    board.start_agent();
+    let mut node = Node::prepare(&Arc::new(Lan::new()), "pi");
+    node.set_private_mounts(
+        "mount -t tmpfs net /sys/class/net && mkdir -p /sys/class/net/eth0/wireless",
+    );
+    node.start_agent();
     for kind in ["--driver=macvlan", "--config-only"] {
         let create = [
             "network",
@@ -94,6 +96,6 @@ fn macvlan_on_a_wireless_parent_is_refused() {
             "192.0.2.0/24",
             "lan",
         ];
-        board.skep(&create).refuses("wireless interface eth0");
+        node.skep(&create).fails_with("wireless interface eth0");
     }
 }

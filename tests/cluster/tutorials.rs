@@ -2,8 +2,8 @@
 //! PostgreSQL), the wordsmith app, a rolling update under load, a gateway that creates services
 //! from inside its container, and Prometheus service discovery.
 
-use crate::voting::reaches;
-use skep_tests::{Beside, Client, Cluster, Ran, root, run, until, within};
+use crate::voting::assert_reachability;
+use skep_tests::{Background, Client, Cluster, CmdOutput, root, run, until, within};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -22,19 +22,19 @@ const GATEWAY: &str = r#"
 
 /// Timeout for an update with unhealthy tasks and its rollback. This takes 25 seconds on an idle
 /// machine.
-const ROLLING: Duration = Duration::from_secs(150);
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(150);
 
 #[test]
 fn swarm_tutorials_work_unchanged() {
-    let cluster = Cluster::of(1, 2);
+    let cluster = Cluster::start(1, 2);
     for image in ["redis", "postgres", "nginx", "peer", "python"] {
         cluster.load(image);
     }
-    votes_arrive_in_the_database(&cluster);
-    words_come_from_many_tasks(&cluster);
-    a_shop_rolls_out_under_its_customers(&cluster);
-    a_gateway_makes_services_from_inside(&cluster);
-    prometheus_finds_every_task(&cluster);
+    run_voting_app(&cluster);
+    run_wordsmith(&cluster);
+    update_under_load(&cluster);
+    run_gateway(&cluster);
+    run_prometheus_discovery(&cluster);
 }
 
 /// Deploys `tests/cluster/stacks/STACK.yml` with the given environment variables.
@@ -43,7 +43,7 @@ pub(crate) fn deploy(
     client: Client,
     stack: &str,
     variables: &[(&str, &str)],
-) -> Ran {
+) -> CmdOutput {
     let file = root().join(format!("tests/cluster/stacks/{stack}.yml"));
     let mut command = cluster[0].client_command(client);
     command
@@ -53,11 +53,11 @@ pub(crate) fn deploy(
 }
 
 /// Waits until the service has `replicas` running tasks.
-fn running(cluster: &Cluster, service: &str, replicas: usize) {
+fn wait_for_replicas(cluster: &Cluster, service: &str, replicas: usize) {
     let filter = format!("name={service}");
-    let wanted = format!("{replicas}/{replicas}");
-    until(&format!("{service} has {wanted}"), || {
-        let words = [
+    let expected = format!("{replicas}/{replicas}");
+    until(&format!("{service} has {expected}"), || {
+        let args = [
             "service",
             "ls",
             "--filter",
@@ -65,18 +65,18 @@ fn running(cluster: &Cluster, service: &str, replicas: usize) {
             "--format",
             "{{.Replicas}}",
         ];
-        (cluster[0].docker(&words).out.trim() == wanted).then_some(())
+        (cluster[0].docker(&args).out.trim() == expected).then_some(())
     });
 }
 
 /// Fetches the CGI page of the `serve` script through a node's published port.
-pub(crate) fn page(cluster: &Cluster, board: usize, port: u16, query: &str) -> String {
-    let address = cluster[board].address();
+pub(crate) fn get_page(cluster: &Cluster, node: usize, port: u16, query: &str) -> String {
+    let address = cluster[node].address();
     let url = format!("http://{address}:{port}/cgi-bin/page?{query}");
     cluster[0].lan().get(&url).out
 }
 
-fn votes_arrive_in_the_database(cluster: &Cluster) {
+fn run_voting_app(cluster: &Cluster) {
     deploy(cluster, Client::Docker, "voting", &[]).ok();
     for (service, replicas) in [
         ("vote", 2),
@@ -85,56 +85,58 @@ fn votes_arrive_in_the_database(cluster: &Cluster) {
         ("db", 1),
         ("result", 1),
     ] {
-        running(cluster, &format!("voting_{service}"), replicas);
+        wait_for_replicas(cluster, &format!("voting_{service}"), replicas);
     }
-    let page = |board, port, vote: &str| page(cluster, board, port, vote);
-    for (board, vote) in [(0, "cats"), (1, "dogs"), (2, "cats")] {
+    let page = |node, port, vote: &str| get_page(cluster, node, port, vote);
+    for (node, vote) in [(0, "cats"), (1, "dogs"), (2, "cats")] {
         until("a vote is taken", || {
-            page(board, 5000, vote).trim().parse::<u32>().ok()
+            page(node, 5000, vote).trim().parse::<u32>().ok()
         });
     }
     until("the votes are in the database", || {
         (page(1, 5001, "").trim() == "cats|2\ndogs|1").then_some(())
     });
-    only_the_worker_sees_both_networks(cluster);
+    check_voting_isolation(cluster);
     deploy(cluster, Client::Skep, "voting", &[("REPLICAS", "4")]).ok();
-    running(cluster, "voting_vote", 4);
+    wait_for_replicas(cluster, "voting_vote", 4);
     cluster[0].docker(&["stack", "rm", "voting"]).ok();
 }
 
-fn only_the_worker_sees_both_networks(cluster: &Cluster) {
+fn check_voting_isolation(cluster: &Cluster) {
     let on = |service: &str, network: &str, tasks| {
         let [service, network] = [service, network].map(|name| format!("voting_{name}"));
-        cluster.tasks_of(&service, &network, tasks).remove(0)
+        cluster
+            .wait_for_addresses(&service, &network, tasks)
+            .remove(0)
     };
     let (redis, db) = (on("redis", "frontend", 1), on("db", "backend", 1));
-    for (from, wanted) in [
+    for (from, expected) in [
         (on("vote", "frontend", 2), [true, false]),
         (on("worker", "backend", 2), [true, true]),
         (on("result", "backend", 1), [false, true]),
     ] {
         let others = [(&redis, 6379), (&db, 5432)].into_iter();
-        for ((to, port), is_reached) in others.zip(wanted) {
-            reaches(&from, to, port, is_reached);
+        for ((to, port), is_reached) in others.zip(expected) {
+            assert_reachability(&from, to, port, is_reached);
         }
     }
 }
 
-fn words_come_from_many_tasks(cluster: &Cluster) {
+fn run_wordsmith(cluster: &Cluster) {
     deploy(cluster, Client::Skep, "words", &[]).ok();
-    running(cluster, "words_words", 5);
-    let (mut hosts, mut board) = (BTreeSet::new(), 0);
+    wait_for_replicas(cluster, "words_words", 5);
+    let (mut hosts, mut node) = (BTreeSet::new(), 0);
     until("every task has found a word", || {
-        board = (board + 1) % 3;
-        let told = page(cluster, board, 5002, "");
-        let lines: Vec<&str> = told.lines().collect();
-        let [one, _, does, _, other, _] = lines[..] else {
+        node = (node + 1) % 3;
+        let output = get_page(cluster, node, 5002, "");
+        let lines: Vec<&str> = output.lines().collect();
+        let [one, _, verb, _, other, _] = lines[..] else {
             return None;
         };
         for noun in [one, other] {
-            assert!(["bee", "hive", "swarm"].contains(&noun), "{told}");
+            assert!(["bee", "hive", "swarm"].contains(&noun), "{output}");
         }
-        assert!(["builds", "leaves", "finds"].contains(&does), "{told}");
+        assert!(["builds", "leaves", "finds"].contains(&verb), "{output}");
         hosts.extend(
             lines
                 .iter()
@@ -144,8 +146,8 @@ fn words_come_from_many_tasks(cluster: &Cluster) {
         );
         (hosts.len() == 5).then_some(())
     });
-    let wanted = (1..=5).map(|slot| format!("words-{slot}"));
-    assert!(hosts.iter().cloned().eq(wanted), "{hosts:?}");
+    let expected = (1..=5).map(|slot| format!("words-{slot}"));
+    assert!(hosts.iter().cloned().eq(expected), "{hosts:?}");
     let jobs = [
         "service",
         "ls",
@@ -159,15 +161,13 @@ fn words_come_from_many_tasks(cluster: &Cluster) {
     cluster[0].docker(&["stack", "rm", "words"]).ok();
 }
 
-fn a_shop_rolls_out_under_its_customers(cluster: &Cluster) {
-    for board in cluster.running() {
+fn update_under_load(cluster: &Cluster) {
+    for node in cluster.running() {
         for tag in ["shop:1", "shop:2"] {
-            cluster[board].docker(&["tag", "nginx:sample", tag]).ok();
+            cluster[node].docker(&["tag", "nginx:sample", tag]).ok();
         }
         // This image fails the shop's health check.
-        cluster[board]
-            .docker(&["tag", "peer:1", "shop:broken"])
-            .ok();
+        cluster[node].docker(&["tag", "peer:1", "shop:broken"]).ok();
     }
     let network = [
         "network",
@@ -179,7 +179,7 @@ fn a_shop_rolls_out_under_its_customers(cluster: &Cluster) {
     ];
     cluster[0].docker(&network).ok();
     deploy(cluster, Client::Skep, "shop", &[]).ok();
-    running(cluster, "shop_app", 2);
+    wait_for_replicas(cluster, "shop_app", 2);
     let mut wrk = Command::new("nsenter");
     let url = format!("http://{}/host", cluster[2].address());
     wrk.arg(format!("--net={}", cluster[0].lan().netns_path().display()));
@@ -194,8 +194,8 @@ fn a_shop_rolls_out_under_its_customers(cluster: &Cluster) {
         "Connection: close",
         &url,
     ]);
-    let wrk = Beside::start(&mut wrk);
-    let ends = |tag: &str, state: &str, image: &str| {
+    let wrk = Background::start(&mut wrk);
+    let update_to = |tag: &str, state: &str, image: &str| {
         deploy(
             cluster,
             Client::Docker,
@@ -203,25 +203,31 @@ fn a_shop_rolls_out_under_its_customers(cluster: &Cluster) {
             &[("IMG_TAG", tag), ("REPLICAS", "3")],
         )
         .ok();
-        let words = ["service", "inspect", "shop_app", "--format"];
+        let args = ["service", "inspect", "shop_app", "--format"];
         let format = "{{.UpdateStatus.State}} {{.Spec.TaskTemplate.ContainerSpec.Image}}";
-        within(ROLLING, &format!("the update to {tag} is {state}"), || {
-            let told = cluster[0].docker(&[&words[..], &[format]].concat()).out;
-            // Match a prefix, because the client appends the image's digest.
-            told.starts_with(&format!("{state} {image}")).then_some(())
-        });
+        within(
+            ROLLBACK_TIMEOUT,
+            &format!("the update to {tag} is {state}"),
+            || {
+                let output = cluster[0].docker(&[&args[..], &[format]].concat()).out;
+                // Match a prefix, because the client appends the image's digest.
+                output
+                    .starts_with(&format!("{state} {image}"))
+                    .then_some(())
+            },
+        );
     };
-    ends("2", "completed", "shop:2");
-    ends("broken", "rollback_completed", "shop:2");
-    running(cluster, "shop_app", 3);
-    let told = wrk.interrupt();
-    assert!(told.contains("requests in"), "{told}");
-    for sign in ["Socket errors", "Non-2xx"] {
-        assert!(!told.contains(sign), "{told}");
+    update_to("2", "completed", "shop:2");
+    update_to("broken", "rollback_completed", "shop:2");
+    wait_for_replicas(cluster, "shop_app", 3);
+    let output = wrk.interrupt();
+    assert!(output.contains("requests in"), "{output}");
+    for marker in ["Socket errors", "Non-2xx"] {
+        assert!(!output.contains(marker), "{output}");
     }
 }
 
-fn a_gateway_makes_services_from_inside(cluster: &Cluster) {
+fn run_gateway(cluster: &Cluster) {
     let usual = Path::new("/var/run/docker.sock");
     // If this machine runs Docker, the usual path is Docker's socket, so use the node's own.
     let socket = match usual.exists() {
@@ -232,7 +238,7 @@ fn a_gateway_makes_services_from_inside(cluster: &Cluster) {
         "type=bind,source={},target=/var/run/docker.sock",
         socket.display()
     );
-    let words = [
+    let args = [
         "service",
         "create",
         "-d",
@@ -241,40 +247,40 @@ fn a_gateway_makes_services_from_inside(cluster: &Cluster) {
         "--stop-signal",
         "KILL",
     ];
-    let place = ["--constraint", "node.role == manager", "--mount", &mount];
-    let does = ["peer:1", "/usr/bin/perl", "-e", GATEWAY];
+    let flags = ["--constraint", "node.role == manager", "--mount", &mount];
+    let command = ["peer:1", "/usr/bin/perl", "-e", GATEWAY];
     cluster[0]
-        .docker(&[&words[..], &place, &does].concat())
+        .docker(&[&args[..], &flags, &command].concat())
         .ok();
-    running(cluster, "function", 1);
+    wait_for_replicas(cluster, "function", 1);
 }
 
-fn prometheus_finds_every_task(cluster: &Cluster) {
-    let folder = cluster[0].folder().join("prometheus");
-    fs::create_dir_all(&folder).expect("a folder can be made");
+fn run_prometheus_discovery(cluster: &Cluster) {
+    let dir = cluster[0].dir().join("prometheus");
+    fs::create_dir_all(&dir).expect("create directory");
     let host = cluster[0].host();
     let jobs = ["tasks", "nodes"].map(|role| {
         format!(
             "- job_name: {role}\n  dockerswarm_sd_configs: [{{host: '{host}', role: {role}}}]\n"
         )
     });
-    let config = folder.join("prometheus.yml");
+    let config = dir.join("prometheus.yml");
     fs::write(&config, format!("scrape_configs:\n{}", jobs.concat())).expect("it can be written");
     let mut prometheus = Command::new("nsenter");
     prometheus
         .arg(format!("--net={}", cluster[0].lan().netns_path().display()))
         .args(["prometheus", "--web.listen-address=127.0.0.1:9090"])
         .arg(format!("--config.file={}", config.display()))
-        .arg(format!("--storage.tsdb.path={}", folder.display()));
-    let prometheus = Beside::start(&mut prometheus);
-    let known = |path: &str, of: &dyn Fn(&serde_json::Value) -> Option<String>| {
+        .arg(format!("--storage.tsdb.path={}", dir.display()));
+    let prometheus = Background::start(&mut prometheus);
+    let list_ids = |path: &str, extract: &dyn Fn(&serde_json::Value) -> Option<String>| {
         let list = cluster[0].api("GET", path, None).json;
         let all = list.as_array().into_iter().flatten();
-        all.filter_map(of).collect::<BTreeSet<_>>()
+        all.filter_map(extract).collect::<BTreeSet<_>>()
     };
     let id = |one: &serde_json::Value| one["ID"].as_str().map(str::to_owned);
     // A task without an address cannot be scraped.
-    let led_to = |task: &serde_json::Value| {
+    let scrapable = |task: &serde_json::Value| {
         let has_address = task["NetworksAttachments"]
             .as_array()
             .is_some_and(|all| !all.is_empty());
@@ -282,16 +288,16 @@ fn prometheus_finds_every_task(cluster: &Cluster) {
             .then(|| id(task))
             .flatten()
     };
-    let tasks = known("/tasks", &led_to);
-    let nodes = known("/nodes", &id);
+    let tasks = list_ids("/tasks", &scrapable);
+    let nodes = list_ids("/nodes", &id);
     assert!(tasks.len() >= 3 && nodes.len() == 3, "{tasks:?} {nodes:?}");
     until(&format!("Prometheus knows {tasks:?} and {nodes:?}"), || {
-        let told = cluster[0]
+        let output = cluster[0]
             .lan()
             .get("http://127.0.0.1:9090/api/v1/targets?state=active")
             .out;
-        let told: serde_json::Value = serde_json::from_str(&told).ok()?;
-        let targets = told["data"]["activeTargets"].as_array()?.clone();
+        let output: serde_json::Value = serde_json::from_str(&output).ok()?;
+        let targets = output["data"]["activeTargets"].as_array()?.clone();
         let found = |label: &str| {
             let ids = targets
                 .iter()

@@ -1,8 +1,8 @@
 //! A cluster that the released binary started, upgraded to the current binary.
 
 use crate::limits::{small_manager, template_bomb};
-use crate::rolling::all_answer;
-use skep_tests::{Board, Client, Cluster, Lan, skep, skep_released, until, within};
+use crate::rolling::assert_available_during;
+use skep_tests::{Client, Cluster, Lan, Node, skep, skep_released, until, within};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -21,11 +21,11 @@ fn pids(cluster: &Cluster) -> BTreeMap<String, u32> {
 }
 
 /// The IDs and specs of the swarm's objects.
-fn objects(manager: &Board) -> Vec<String> {
+fn objects(manager: &Node) -> Vec<String> {
     let format = "{{.ID}} {{json .Spec}}";
     let inspect = |kind: &str, name: &str| {
-        let ran = manager.docker(&[kind, "inspect", "-f", format, name]);
-        ran.ok().to_owned()
+        let output = manager.docker(&[kind, "inspect", "-f", format, name]);
+        output.ok().to_owned()
     };
     let nodes = (0..NODES).map(|node| inspect("node", &format!("n{node}")));
     let others = [inspect("service", "web"), inspect("secret", "password")];
@@ -39,9 +39,9 @@ fn wait_for_service(cluster: &Cluster) {
     for node in 0..NODES {
         until(&format!("the task on n{node} works"), || {
             let id = cluster[node].docker(&["ps", "-qf", "name=web"]).out;
-            let ran = cluster[node].docker(&["exec", id.trim(), "sh", "-c", script]);
-            let works = ran.out.trim() == "hunter2 web 1";
-            (works && cluster[node].visit(8000).code == 0).then_some(())
+            let output = cluster[node].docker(&["exec", id.trim(), "sh", "-c", script]);
+            let works = output.out.trim() == "hunter2 web 1";
+            (works && cluster[node].http_get(8000).code == 0).then_some(())
         });
     }
 }
@@ -49,7 +49,8 @@ fn wait_for_service(cluster: &Cluster) {
 #[test]
 #[ignore = "needs the released binary: tests/run upgrade"]
 fn a_released_cluster_upgrades_in_place_and_survives_a_power_cut() {
-    let mut cluster = Cluster::of_binary(Lan::new(), &skep_released(), MANAGERS, NODES - MANAGERS);
+    let mut cluster =
+        Cluster::start_with_binary(Lan::new(), &skep_released(), MANAGERS, NODES - MANAGERS);
     // The other nodes fetch the image from this one.
     cluster[0].load("web1");
     let secret = ["secret", "create", "password", "-"];
@@ -73,13 +74,13 @@ fn a_released_cluster_upgrades_in_place_and_survives_a_power_cut() {
     let url = |node: usize| format!("http://{}:8000/", cluster[node].address());
     let urls: Vec<String> = (0..NODES).map(url).collect();
     let lan = cluster[0].lan().clone();
-    all_answer(&lan, &urls, || {
+    assert_available_during(&lan, &urls, || {
         for node in 0..NODES {
             cluster[node].upgrade(&skep());
             let other = (node + 1) % NODES;
-            cluster.sees(other, node, "ready", |row| row.status == "Ready");
-            cluster.writes(node, "labelled", &format!("via-{node}"));
-            cluster.writes(other, "labelled", &format!("beside-{node}"));
+            cluster.wait_for_node(other, node, "ready", |row| row.status == "Ready");
+            cluster.write_label(node, "labelled", &format!("via-{node}"));
+            cluster.write_label(other, "labelled", &format!("beside-{node}"));
             // This runs `exec` through the shims of the released version.
             wait_for_service(&cluster);
         }
@@ -90,9 +91,9 @@ fn a_released_cluster_upgrades_in_place_and_survives_a_power_cut() {
     (0..NODES).for_each(|node| cluster[node].power_on());
     wait_for_service(&cluster);
     until("the standalone container answers", || {
-        (cluster[0].visit(8001).code == 0).then_some(())
+        (cluster[0].http_get(8001).code == 0).then_some(())
     });
-    cluster.writes(NODES - 1, "labelled", "after-power-cut");
+    cluster.write_label(NODES - 1, "labelled", "after-power-cut");
     assert_eq!(objects(&cluster[0]), objects_before);
     let count = [
         "service",
@@ -113,27 +114,26 @@ fn services_that_killed_the_released_manager_can_be_removed() {
         "TaskTemplate": {"ContainerSpec": {"Image": "busybox", "Command": ["sleep", "1d"], "StopSignal": "KILL"}},
     });
     for (name, spec) in [("bomb", template_bomb()), ("many", many)] {
-        let mut board = small_manager(&skep_released());
-        board.load("busybox");
+        let mut node = small_manager(&skep_released());
+        node.load("busybox");
         assert_eq!(
-            board.api("POST", "/services/create", Some(&spec)).status,
+            node.api("POST", "/services/create", Some(&spec)).status,
             201
         );
         // Long enough to commit tasks. The agent may be dead by then.
         std::thread::sleep(Duration::from_secs(15));
-        board.kill_agent();
-        board.use_binary(&skep());
-        board.start_agent();
+        node.kill_agent();
+        node.use_binary(&skep());
+        node.start_agent();
         // Time for the tasks to take the agent down again.
         std::thread::sleep(Duration::from_secs(10));
-        board.skep(&["service", "rm", name]).ok();
+        node.skep(&["service", "rm", name]).ok();
         within(Duration::from_secs(300), "its containers are gone", || {
-            board.skep(&["ps", "-aq"]).ok().is_empty().then_some(())
+            node.skep(&["ps", "-aq"]).ok().is_empty().then_some(())
         });
-        board
-            .skep(&[
-                "service", "create", "--name", "next", "busybox", "sleep", "1d",
-            ])
-            .ok();
+        node.skep(&[
+            "service", "create", "--name", "next", "busybox", "sleep", "1d",
+        ])
+        .ok();
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 /// The Redis port.
 const PORT: u16 = 6379;
 /// Timeout for connecting to a reachable task.
-const CONNECTING: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Script that moves votes from the queue to the database, forever.
 const WORKER: &str = "while :; do vote=$(redis-cli -h redis --raw BLPOP votes 1 | tail -n 1); \
                       [ -z \"$vote\" ] || redis-cli -h db INCR \"$vote\"; done";
@@ -27,14 +27,14 @@ const SERVICES: [(&str, &[&str], &[&str]); 5] = [
 ];
 
 /// Runs the scenario and removes its services. The nodes must have the `redis` image.
-pub(crate) fn story(cluster: &Cluster) {
+pub(crate) fn run_scenario(cluster: &Cluster) {
     for network in ["front", "back"] {
-        let words = ["network", "create", "-d", "overlay", network];
-        cluster[0].docker(&words).ok();
+        let args = ["network", "create", "-d", "overlay", network];
+        cluster[0].docker(&args).ok();
     }
     for (name, networks, command) in SERVICES {
         let networks = networks.iter().flat_map(|network| ["--network", network]);
-        let words = [
+        let args = [
             "service",
             "create",
             "-d",
@@ -43,15 +43,15 @@ pub(crate) fn story(cluster: &Cluster) {
             "--name",
             name,
         ];
-        let words = words.into_iter().chain(networks).chain(["redis:sample"]);
-        let words: Vec<&str> = words.chain(command.iter().copied()).collect();
-        cluster[0].docker(&words).ok();
+        let args = args.into_iter().chain(networks).chain(["redis:sample"]);
+        let args: Vec<&str> = args.chain(command.iter().copied()).collect();
+        cluster[0].docker(&args).ok();
     }
-    let on = |service: &str, network| cluster.tasks_of(service, network, 1).remove(0);
+    let on = |service: &str, network| cluster.wait_for_addresses(service, network, 1).remove(0);
     let (vote, worker) = (on("vote", "front"), on("worker", "front"));
     let (redis, db, result) = (on("redis", "front"), on("db", "back"), on("result", "back"));
     until("a vote is taken", || {
-        says(
+        redis_cli(
             cluster,
             &vote,
             "redis",
@@ -59,7 +59,7 @@ pub(crate) fn story(cluster: &Cluster) {
         )
     });
     until("the votes are counted", || {
-        let count = says(cluster, &result, "db", &["MGET", "cats", "dogs"])?;
+        let count = redis_cli(cluster, &result, "db", &["MGET", "cats", "dogs"])?;
         (count.split_whitespace().collect::<Vec<_>>() == ["2", "1"]).then_some(())
     });
     for (from, to, is_reached) in [
@@ -69,12 +69,12 @@ pub(crate) fn story(cluster: &Cluster) {
         (&worker, &db, true),
         (&result, &redis, false),
     ] {
-        reaches(from, to, PORT, is_reached);
+        assert_reachability(from, to, PORT, is_reached);
     }
     // The query is forwarded to the node's upstream resolvers, which may not respond here.
-    let told = vote.inside(|| try_resolve("db"));
+    let response = vote.in_netns(|| try_resolve("db"));
     assert!(
-        told.is_ok_and(|told| told.addresses.is_empty()),
+        response.is_ok_and(|response| response.addresses.is_empty()),
         "vote knows db"
     );
     for (name, ..) in SERVICES {
@@ -84,22 +84,27 @@ pub(crate) fn story(cluster: &Cluster) {
 
 /// Asserts that `from` can or cannot connect to the address of `to`. An expected connection is
 /// retried, because one lost packet uses up the whole timeout.
-pub(crate) fn reaches(from: &Task, to: &Task, port: u16, is_reached: bool) {
-    let connect = || TcpStream::connect_timeout(&(to.address, port).into(), CONNECTING);
+pub(crate) fn assert_reachability(from: &Task, to: &Task, port: u16, is_reached: bool) {
+    let connect = || TcpStream::connect_timeout(&(to.address, port).into(), CONNECT_TIMEOUT);
     if is_reached {
         let what = format!("{from:?} reaches {to:?}");
-        until(&what, || from.inside(connect).ok());
+        until(&what, || from.in_netns(connect).ok());
     } else {
-        let connected = from.inside(connect);
+        let connected = from.in_netns(connect);
         assert!(connected.is_err(), "{from:?} reaches {to:?}");
     }
 }
 
 /// Runs `redis-cli` in a task. Returns `None` if the connection or the command fails.
-pub(crate) fn says(cluster: &Cluster, from: &Task, host: &str, words: &[&str]) -> Option<String> {
+pub(crate) fn redis_cli(
+    cluster: &Cluster,
+    from: &Task,
+    host: &str,
+    args: &[&str],
+) -> Option<String> {
     let exec = ["exec", &from.name, "timeout", "5", "redis-cli", "-h", host];
-    let ran = cluster[from.board].docker(&[&exec[..], words].concat());
+    let output = cluster[from.node].docker(&[&exec[..], args].concat());
     // `redis-cli` exits with 0 even if the server returns an error.
-    let is_refused = ran.out.contains("ERR") || ran.out.contains("MOVED");
-    (ran.code == 0 && !is_refused).then_some(ran.out)
+    let is_error = output.out.contains("ERR") || output.out.contains("MOVED");
+    (output.code == 0 && !is_error).then_some(output.out)
 }

@@ -3,7 +3,7 @@
 //! The guest runs the script `guest/story`. This test checks each expected result line in its
 //! console output.
 
-use skep_tests::{dist, root, run_for, sample_for, skep, target};
+use skep_tests::{dist, root, run_with_timeout, sample_for, skep, target};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,11 +12,11 @@ use std::time::Duration;
 
 /// Timeout for the whole run. On two idle cores the boot takes 4 s and the script about 20 s. A
 /// busy machine can take ten times as long.
-const BOOT_PATIENCE: Duration = Duration::from_secs(600);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Script that creates a bundle with arm64 and arm/v7 variants of an image. Run it with `sh -c` and
 /// three arguments: the skep binary, the image archive and a directory.
-const BUNDLE: &str = r#"set -e
+const BUNDLE_SCRIPT: &str = r#"set -e
 skopeo copy -q "docker-archive:$1" "oci:$2/web:1"
 umoci config --image "$2/web:1" --architecture arm
 echo "services: {web: {image: 'web:1'}}" >"$2/web.yml"
@@ -58,7 +58,7 @@ fn service_runs_on_a_booted_arm_kernel() {
             path.display()
         );
     }
-    let initrd = initrd_with_story(&arm);
+    let initrd = build_initrd(&arm);
     let mut emulator = Command::new(arm.join("qemu"));
     emulator.args([
         "-M",
@@ -74,8 +74,8 @@ fn service_runs_on_a_booted_arm_kernel() {
     emulator.arg("-kernel").arg(arm.join("vmlinuz"));
     emulator.arg("-initrd").arg(initrd);
     emulator.args(["-append", "console=ttyAMA0 quiet panic=-1"]);
-    let ran = run_for(BOOT_PATIENCE, &mut emulator);
-    let console = ran.out.replace('\r', "");
+    let output = run_with_timeout(BOOT_TIMEOUT, &mut emulator);
+    let console = output.out.replace('\r', "");
     println!("{console}");
     let bad: Vec<&str> = console
         .lines()
@@ -96,43 +96,43 @@ fn service_runs_on_a_booted_arm_kernel() {
     assert!(console.contains("GUEST done"), "{console}");
 }
 
-/// Creates the two-platform bundle under `within` and returns its path.
-pub(crate) fn bundle(within: &Path) -> PathBuf {
-    let folder = within.join("bundle");
-    drop(fs::remove_dir_all(&folder));
-    fs::create_dir_all(&folder).expect("the bundle's folder can be made");
+/// Creates the two-platform bundle under `parent` and returns its path.
+pub(crate) fn create_bundle(parent: &Path) -> PathBuf {
+    let dir = parent.join("bundle");
+    drop(fs::remove_dir_all(&dir));
+    fs::create_dir_all(&dir).expect("create the bundle directory");
     let mut make = Command::new("sh");
-    make.args(["-c", BUNDLE]).arg(skep());
-    make.arg(sample_for("web1", "arm64")).arg(&folder);
-    run_for(Duration::from_secs(60), &mut make).ok();
-    folder.join("web.skep")
+    make.args(["-c", BUNDLE_SCRIPT]).arg(skep());
+    make.arg(sample_for("web1", "arm64")).arg(&dir);
+    run_with_timeout(Duration::from_secs(60), &mut make).ok();
+    dir.join("web.skep")
 }
 
 /// Appends an archive with this test's files to the prepared initrd. The kernel unpacks
 /// concatenated archives in order.
-fn initrd_with_story(arm: &Path) -> PathBuf {
+fn build_initrd(arm: &Path) -> PathBuf {
     let tree = arm.join("story");
     drop(fs::remove_dir_all(&tree));
     let guest = tree.join("guest");
-    fs::create_dir_all(&guest).expect("the guest's folder can be made");
+    fs::create_dir_all(&guest).expect("create the guest directory");
     let copies = [
         (root().join("tests/cross/guest/story"), "story"),
         (dist("aarch64"), "skep"),
-        (bundle(arm), "web.skep"),
+        (create_bundle(arm), "web.skep"),
     ];
     for (from, name) in copies {
         fs::copy(from, guest.join(name)).expect("a guest's file can be copied");
     }
-    let more = arm.join("story.gz");
+    let extra = arm.join("story.gz");
     let script = "cd \"$0\" && find . | cpio --quiet -o -H newc | gzip -1 > \"$1\"";
     let mut pack = Command::new("sh");
-    pack.args(["-c", script]).arg(&tree).arg(&more);
-    run_for(Duration::from_secs(60), &mut pack).ok();
-    let whole = arm.join("initrd-with-story.gz");
-    let mut joined = File::create(&whole).expect("the initrd can be made");
-    for part in [arm.join("initrd.gz"), more] {
+    pack.args(["-c", script]).arg(&tree).arg(&extra);
+    run_with_timeout(Duration::from_secs(60), &mut pack).ok();
+    let initrd = arm.join("initrd-with-story.gz");
+    let mut joined = File::create(&initrd).expect("the initrd can be made");
+    for part in [arm.join("initrd.gz"), extra] {
         let mut part = File::open(part).expect("the parts are there");
         io::copy(&mut part, &mut joined).expect("the parts can be joined");
     }
-    whole
+    initrd
 }

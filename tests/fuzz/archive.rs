@@ -82,12 +82,12 @@ fn archive(bytes: &[u8]) -> Vec<u8> {
         header.as_mut_bytes()[156] = kinds[usize::from(at(0)) % kinds.len()];
         let size = usize::from(at(3));
         // Sometimes the header's size does not match the data.
-        let told = if at(4) > 250 {
+        let declared_size = if at(4) > 250 {
             u64::MAX >> (at(5) % 64)
         } else {
             size as u64
         };
-        header.set_size(told);
+        header.set_size(declared_size);
         header.set_mode(u32::from(at(4)) << 4);
         header.set_uid(u64::from(at(5)) << 12);
         header.set_gid(0);

@@ -7,13 +7,13 @@
 mod neighbor_proxy;
 
 use libfuzzer_sys::fuzz_target;
-use neighbor_proxy::Talk;
+use neighbor_proxy::NeighborPacket;
 use skep_control::frames::{FRAME_MAX, Reader, datagrams};
 
 fuzz_target!(|bytes: &[u8]| {
-    if let Some(Talk::Question(question)) = neighbor_proxy::read(bytes) {
-        let answer = question.answer([2, 0x42, 10, 0, 1, 6]);
-        assert_eq!(neighbor_proxy::read(&answer), Some(Talk::Other));
+    if let Some(NeighborPacket::Request(request)) = neighbor_proxy::parse(bytes) {
+        let reply = request.reply([2, 0x42, 10, 0, 1, 6]);
+        assert_eq!(neighbor_proxy::parse(&reply), Some(NeighborPacket::Other));
     }
     let mut reader = Reader::default();
     // Each datagram has a one-byte length prefix, so that one input can hold several fragments.
@@ -25,20 +25,20 @@ fuzz_target!(|bytes: &[u8]| {
         }
         rest = more;
     }
-    let Some((&[room, turn, number], frame)) = bytes.split_first_chunk::<3>() else {
+    let Some((&[size, rotation, number], frame)) = bytes.split_first_chunk::<3>() else {
         return;
     };
-    let room = 64 + usize::from(room);
-    let mut pieces: Vec<Vec<u8>> = datagrams(7, frame, number.into(), room).collect();
-    let Some(count) = pieces.len().checked_sub(1) else {
+    let size = 64 + usize::from(size);
+    let mut fragments: Vec<Vec<u8>> = datagrams(7, frame, number.into(), size).collect();
+    let Some(count) = fragments.len().checked_sub(1) else {
         // The frame is empty, or needs more fragments than any real connection would.
         return;
     };
-    pieces.rotate_left(usize::from(turn) % (count + 1));
+    fragments.rotate_left(usize::from(rotation) % (count + 1));
     // Frame numbers are per connection, so use a fresh reader.
     let mut reader = Reader::default();
-    for (at, piece) in pieces.iter().enumerate() {
-        let read = reader.read(piece).expect("it was written here");
+    for (at, fragment) in fragments.iter().enumerate() {
+        let read = reader.read(fragment).expect("it was written here");
         let read = read.map(|frame| frame.bytes.into_owned());
         assert_eq!(read.as_deref(), (at == count).then_some(frame));
     }

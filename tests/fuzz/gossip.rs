@@ -15,9 +15,9 @@ const ROUND_MS: u64 = 250;
 
 /// Fake keys that accept any signature from the peer, but reject a forged one in the member's own
 /// name.
-struct Seal(NodeId);
+struct FakeKeys(NodeId);
 
-impl Keys for Seal {
+impl Keys for FakeKeys {
     fn sign(&self, bytes: &[u8]) -> Vec<u8> {
         crc32c::crc32c(bytes).to_le_bytes().to_vec()
     }
@@ -27,8 +27,8 @@ impl Keys for Seal {
     }
 
     fn verify(&self, node: &NodeId, public: &[u8], bytes: &[u8], signature: &[u8]) -> bool {
-        let is_its = node.as_str().as_bytes() == public;
-        is_its && (*node != self.0 || self.sign(bytes) == signature)
+        let key_matches = node.as_str().as_bytes() == public;
+        key_matches && (*node != self.0 || self.sign(bytes) == signature)
     }
 }
 
@@ -41,7 +41,7 @@ fuzz_target!(|bytes: &[u8]| {
     });
     let mut members = [0, 1].map(|me: usize| {
         let contact = contacts[me].clone();
-        let keys = Box::new(Seal(contact.node.clone()));
+        let keys = Box::new(FakeKeys(contact.node.clone()));
         Gossip::new(now, contact, 1, [me as u8; 32], keys)
     });
     for (me, member) in members.iter_mut().enumerate() {
@@ -49,32 +49,32 @@ fuzz_target!(|bytes: &[u8]| {
         member.announce(now, &contacts[1 - me]);
     }
     for round in bytes.chunks(3).take(ROUNDS_MAX) {
-        talk(&mut members, &contacts, now, round);
+        exchange(&mut members, &contacts, now, round);
         now = now.plus(ROUND_MS);
     }
     let from = &contacts[1].node;
     members[0].datagram(now, from, bytes);
     members[0].message(now, from, bytes);
-    talk(&mut members, &contacts, now, &[]);
+    exchange(&mut members, &contacts, now, &[]);
     members[0].leave(now);
 });
 
 /// Runs one round. Delivers each member's packets to the other, with one byte of each corrupted.
-fn talk(members: &mut [Gossip; 2], contacts: &[Contact; 2], now: Millis, change: &[u8]) {
+fn exchange(members: &mut [Gossip; 2], contacts: &[Contact; 2], now: Millis, change: &[u8]) {
     for me in [0, 1] {
         members[me].wake(now);
-        let said = members[me].take();
+        let output = members[me].take();
         let (from, to) = (&contacts[me].node, &contacts[1 - me].node);
-        for (whom, mut packet) in said.datagrams {
+        for (peer, mut packet) in output.datagrams {
             assert!(packet.len() <= DATAGRAM_MAX, "{} bytes", packet.len());
-            spoil(&mut packet, change);
-            if whom.node == *to {
+            corrupt(&mut packet, change);
+            if peer.node == *to {
                 members[1 - me].datagram(now, from, &packet);
             }
         }
-        for (whom, mut packet) in said.messages {
-            spoil(&mut packet, change);
-            if whom.node == *to {
+        for (peer, mut packet) in output.messages {
+            corrupt(&mut packet, change);
+            if peer.node == *to {
                 members[1 - me].message(now, from, &packet);
             }
         }
@@ -84,7 +84,7 @@ fn talk(members: &mut [Gossip; 2], contacts: &[Contact; 2], now: Millis, change:
     }
 }
 
-fn spoil(packet: &mut [u8], change: &[u8]) {
+fn corrupt(packet: &mut [u8], change: &[u8]) {
     let &[low, high, by] = change else {
         return;
     };

@@ -14,17 +14,17 @@ fuzz_target!(|bytes: &[u8]| {
     let mut file = Vec::new();
     let mut journal = Journal::new(Log::Node);
     let begun = journal.replace(u64::from(first), &payloads[..1]);
-    put(&mut file, &begun, usize::MAX);
+    apply_write(&mut file, &begun, usize::MAX);
     let Some((last, middle)) = payloads[1..].split_last() else {
         return;
     };
     for payload in middle {
-        put(&mut file, &journal.append(payload), usize::MAX);
+        apply_write(&mut file, &journal.append(payload), usize::MAX);
     }
     // The last write reaches the disk only in part, and with one corrupt byte.
     let write = journal.append(last);
     let before = file.len();
-    put(&mut file, &write, usize::from(torn_at));
+    apply_write(&mut file, &write, usize::from(torn_at));
     if let Some(byte) = file.get_mut(before + usize::from(torn_by)) {
         *byte ^= 1;
     }
@@ -40,7 +40,7 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 /// Applies the first `length` bytes of a write to the file.
-fn put(file: &mut Vec<u8>, write: &Write, length: usize) {
+fn apply_write(file: &mut Vec<u8>, write: &Write, length: usize) {
     let (at, bytes) = match write {
         Write::At { offset, bytes, .. } => (usize::try_from(*offset).unwrap_or(0), bytes),
         Write::Replace { bytes, .. } => {

@@ -3,21 +3,21 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use skep_control::compose::{self, File, Problem, Surroundings};
+use skep_control::compose::{self, ComposeError, File, Surroundings};
 
 /// Parses a stack file and prints it as YAML.
-fn printed(text: &str, interpolates: bool) -> Result<String, Problem> {
+fn parse_and_print(text: &str, interpolates: bool) -> Result<String, ComposeError> {
     let file = File {
         name: "stack.yml".into(),
         text: text.into(),
         ..File::default()
     };
-    let surroundings = Surroundings {
+    let context = Surroundings {
         folder: "/".into(),
         interpolates,
         ..Surroundings::default()
     };
-    let draft = compose::read(&[file], surroundings)?;
+    let draft = compose::read(&[file], context)?;
     let files = draft.named_files().map(|path| (path, Ok(String::new())));
     let files = files.collect();
     let loaded = draft.finish(&files)?;
@@ -26,8 +26,8 @@ fn printed(text: &str, interpolates: bool) -> Result<String, Problem> {
 }
 
 fuzz_target!(|text: &str| {
-    if let Ok(once) = printed(text, true) {
-        let again = printed(&once, false).unwrap_or_else(|e| panic!("{e}\n{once}"));
+    if let Ok(once) = parse_and_print(text, true) {
+        let again = parse_and_print(&once, false).unwrap_or_else(|e| panic!("{e}\n{once}"));
         // A leading line break in a string is lost, as in the docker client.
         if !once.contains("|2") {
             assert_eq!(again, once);

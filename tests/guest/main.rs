@@ -12,7 +12,7 @@ const MEMORY_LIMIT: u64 = 32 << 20;
 /// Waits for the service to answer, and checks that its memory limit holds.
 fn check_service(guest: &Guest) {
     within(GUEST_TIMEOUT, "the service answers", || {
-        (guest.visit(8080).out.trim() == "web 1").then_some(())
+        (guest.http_get(8080).out.trim() == "web 1").then_some(())
     });
     let limit = guest.ssh(
         "pid=$(skep inspect -f '{{.State.Pid}}' $(skep ps -q)) && \

@@ -3,7 +3,7 @@
 use skep_tests::{GUEST_TIMEOUT, Guest, sample, within};
 
 /// Waits until PostgreSQL has started `starts` times, and returns its log.
-fn log_after(guest: &Guest, starts: usize) -> String {
+fn wait_for_starts(guest: &Guest, starts: usize) -> String {
     within(GUEST_TIMEOUT, "PostgreSQL accepts connections", || {
         let log = guest.ssh("skep logs db 2>&1").out;
         (log.matches("ready to accept connections").count() == starts).then_some(log)
@@ -21,13 +21,13 @@ fn postgres_shuts_down_cleanly_with_and_without_the_agent() {
                --stop-signal INT --stop-timeout 60 -v $PWD/password:/run/secrets/password:ro \
                postgres:sample db";
     guest.ssh(run).ok();
-    log_after(&guest, 1);
+    wait_for_starts(&guest, 1);
 
     guest.ssh("sudo systemctl stop skep").ok();
     guest.power_cycle();
-    log_after(&guest, 2);
+    wait_for_starts(&guest, 2);
     guest.reboot();
-    let log = log_after(&guest, 3);
+    let log = wait_for_starts(&guest, 3);
     // SIGINT asks for a fast shutdown. systemd's own SIGTERM would ask for a smart one.
     assert_eq!(
         log.matches("received fast shutdown request").count(),

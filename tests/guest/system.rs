@@ -1,7 +1,7 @@
 //! A service keeps running while an operator changes the system around it.
 
 use super::{check_service, install_service};
-use skep_tests::{Board, GUEST_TIMEOUT, Guest, within};
+use skep_tests::{GUEST_TIMEOUT, Guest, Node, within};
 
 type Step = (&'static str, fn(&Guest));
 
@@ -15,8 +15,8 @@ fn a_service_outlasts_changes_to_the_system() {
     let steps: [Step; 7] = [
         ("a second install", upgrade),
         ("clock jumps", clock_jumps),
-        ("a restart of NetworkManager", network_manager),
-        ("systemd-resolved", resolved),
+        ("a restart of NetworkManager", restart_network_manager),
+        ("systemd-resolved", switch_to_resolved),
         ("an NFS volume", nfs),
         ("elections under netem", netem),
         ("firewalld", firewalld),
@@ -61,14 +61,14 @@ fn clock_jumps(guest: &Guest) {
     }
 }
 
-fn network_manager(guest: &Guest) {
+fn restart_network_manager(guest: &Guest) {
     guest
         .ssh("sudo systemctl restart NetworkManager && nm-online -q -t 120")
         .ok();
 }
 
 /// Switches to systemd-resolved, whose stub at 127.0.0.53 is unreachable from a bridged container.
-fn resolved(guest: &Guest) {
+fn switch_to_resolved(guest: &Guest) {
     guest.ssh("skep run -d --name lookup web:1").ok();
     let switch = "systemctl start systemd-resolved && resolvectl dns eth0 10.77.0.53 && \
                   ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf";
@@ -97,7 +97,7 @@ fn nfs(guest: &Guest) {
 fn netem(guest: &Guest) {
     let token = guest.ssh("skep swarm join-token -q manager");
     let address = guest.ssh("skep info -f '{{.Swarm.NodeAddr}}'");
-    let managers = ["m1", "m2"].map(|name| Board::start_in(guest.lan(), name));
+    let managers = ["m1", "m2"].map(|name| Node::start_in(guest.lan(), name));
     for manager in &managers {
         let join = ["swarm", "join", "--availability", "drain", "--token"];
         manager

@@ -3,7 +3,7 @@
 //! Each test runs the script with a `PATH` of a few real tools and stand-ins for
 //! Rust. `tests/setup/bare` covers a complete build on Debian.
 
-use skep_tests::{Ran, root, run};
+use skep_tests::{CmdOutput, root, run};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::PathBuf;
@@ -41,7 +41,7 @@ impl System {
         self.add("cargo", "");
     }
 
-    fn build(&self, arguments: &[&str]) -> Ran {
+    fn build(&self, arguments: &[&str]) -> CmdOutput {
         let mut build = Command::new(root().join("cross/build"));
         build.env_clear().env("PATH", &self.0);
         run(build.env("CARGO_TARGET_DIR", &self.0).args(arguments))
@@ -56,20 +56,20 @@ impl Drop for System {
 
 #[test]
 fn all_missing_tools_are_listed_at_once() {
-    let ran = System::new("empty").build(&["aarch64"]);
+    let output = System::new("empty").build(&["aarch64"]);
     for tool in ["\n  file", "C compiler", "python3", "Rust 1."] {
-        ran.refuses(tool);
+        output.fails_with(tool);
     }
-    assert!(!ran.err.contains("building"), "{ran}");
+    assert!(!output.err.contains("building"), "{output}");
 }
 
 #[test]
 fn an_old_toolchain_is_refused_before_the_build() {
     let system = System::new("old");
     system.add_rust("1.85.1");
-    let ran = system.build(&["aarch64"]);
-    ran.refuses("rustup update");
-    assert!(!ran.err.contains("building"), "{ran}");
+    let output = system.build(&["aarch64"]);
+    output.fails_with("rustup update");
+    assert!(!output.err.contains("building"), "{output}");
 }
 
 #[test]
@@ -82,8 +82,11 @@ fn the_build_starts_without_dpkg() {
     let venv = r#"[ "$1" = -c ] || { mkdir -p "$3/bin" && /bin/ln -s /bin/true "$3/bin/pip"; }"#;
     system.add("python3", venv);
     system.add("cargo-zigbuild", r#"echo "cargo-zigbuild $*""#);
-    let ran = system.build(&["--check", "aarch64"]);
-    ran.ok();
-    assert!(ran.err.contains("cargo-zigbuild check"), "{ran}");
-    assert!(ran.err.contains("aarch64-unknown-linux-musl"), "{ran}");
+    let output = system.build(&["--check", "aarch64"]);
+    output.ok();
+    assert!(output.err.contains("cargo-zigbuild check"), "{output}");
+    assert!(
+        output.err.contains("aarch64-unknown-linux-musl"),
+        "{output}"
+    );
 }

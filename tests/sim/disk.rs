@@ -1,7 +1,7 @@
 //! A simulated disk. At a power cut, each unsynced write is kept, lost or torn at sector
 //! boundaries.
 
-use crate::chance::Chance;
+use crate::chance::Rng;
 use skep_control::journal::{Log, SEGMENT_BYTES, Write};
 
 const SECTOR: usize = 512;
@@ -11,42 +11,42 @@ pub(crate) struct Disk {
     consensus: Vec<u8>,
     node: Vec<u8>,
     /// Unsynced writes, oldest first, each with the sequence number of its effects.
-    under_way: Vec<(u64, Write)>,
+    unsynced: Vec<(u64, Write)>,
 }
 
 impl Disk {
     pub(crate) fn write(&mut self, number: u64, writes: Vec<Write>) {
         let numbered = writes.into_iter().map(|write| (number, write));
-        self.under_way.extend(numbered);
+        self.unsynced.extend(numbered);
     }
 
     /// Makes everything up to `number` durable.
     pub(crate) fn sync(&mut self, number: u64) {
-        let (synced, rest) = std::mem::take(&mut self.under_way)
+        let (synced, rest) = std::mem::take(&mut self.unsynced)
             .into_iter()
-            .partition(|(of, _)| *of <= number);
-        self.under_way = rest;
+            .partition(|(sequence, _)| *sequence <= number);
+        self.unsynced = rest;
         let synced: Vec<(u64, Write)> = synced;
         for (_, write) in synced {
-            self.put(write);
+            self.apply(write);
         }
     }
 
     /// Simulates a power cut. Each log keeps its synced data and a random prefix of its unsynced
     /// writes, the last of which may be torn.
-    pub(crate) fn lose_power(&mut self, chance: &mut Chance) {
+    pub(crate) fn lose_power(&mut self, rng: &mut Rng) {
         let mut lost: Vec<Log> = Vec::new();
-        for (_, write) in std::mem::take(&mut self.under_way) {
+        for (_, write) in std::mem::take(&mut self.unsynced) {
             let log = match &write {
                 Write::At { log, .. } | Write::Replace { log, .. } => *log,
             };
             if lost.contains(&log) {
                 continue;
             }
-            match (chance.below(3), write) {
-                (0, write) => self.put(write),
+            match (rng.below(3), write) {
+                (0, write) => self.apply(write),
                 (1, Write::At { log, offset, bytes }) => {
-                    self.tear(log, offset as usize, &bytes, chance);
+                    self.tear(log, offset as usize, &bytes, rng);
                     lost.push(log);
                 }
                 _ => lost.push(log),
@@ -55,19 +55,19 @@ impl Disk {
     }
 
     /// Flips a random bit in one of the logs, unless that log is empty.
-    pub(crate) fn forget_a_bit(&mut self, chance: &mut Chance) {
-        let log = [Log::Consensus, Log::Node][chance.below(2) as usize];
+    pub(crate) fn flip_bit(&mut self, rng: &mut Rng) {
+        let log = [Log::Consensus, Log::Node][rng.below(2) as usize];
         let file = self.file(log);
         let used = file.iter().rposition(|byte| *byte != 0);
         if let Some(last) = used {
-            let at = chance.below(last as u64 + 1) as usize;
-            file[at] ^= 1 << chance.below(8);
+            let at = rng.below(last as u64 + 1) as usize;
+            file[at] ^= 1 << rng.below(8);
         }
     }
 
     /// Returns whether all writes are durable.
-    pub(crate) fn is_written(&self) -> bool {
-        self.under_way.is_empty()
+    pub(crate) fn is_synced(&self) -> bool {
+        self.unsynced.is_empty()
     }
 
     pub(crate) fn files(&self) -> (Vec<u8>, Vec<u8>) {
@@ -81,7 +81,7 @@ impl Disk {
         }
     }
 
-    fn put(&mut self, write: Write) {
+    fn apply(&mut self, write: Write) {
         match write {
             Write::At { log, offset, bytes } => {
                 let (start, end) = (offset as usize, offset as usize + bytes.len());
@@ -95,7 +95,7 @@ impl Disk {
         }
     }
 
-    fn tear(&mut self, log: Log, offset: usize, bytes: &[u8], chance: &mut Chance) {
+    fn tear(&mut self, log: Log, offset: usize, bytes: &[u8], rng: &mut Rng) {
         let end = offset + bytes.len();
         let file = self.file(log);
         if file.len() < end {
@@ -104,7 +104,7 @@ impl Disk {
         for sector in offset / SECTOR..=end / SECTOR {
             let start = (sector * SECTOR).max(offset);
             let stop = ((sector + 1) * SECTOR).min(end);
-            if start < stop && chance.percent(50) {
+            if start < stop && rng.percent(50) {
                 file[start..stop].copy_from_slice(&bytes[start - offset..stop - offset]);
             }
         }

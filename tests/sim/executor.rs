@@ -1,7 +1,7 @@
 //! A simulated executor. Its containers start, fail and exit. They survive an agent restart but not
 //! a power cut.
 
-use crate::chance::Chance;
+use crate::chance::Rng;
 use skep_control::model::*;
 use skep_control::worker::{Observation, Step};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,22 +30,22 @@ pub(crate) struct Container {
 
 /// A scheduled state change of a container. An earlier change can make it obsolete.
 #[derive(Clone, Debug)]
-pub(crate) enum Fate {
+pub(crate) enum ContainerEvent {
     Prepare(TaskId, Box<Container>),
     Reject(TaskId),
     Start(TaskId),
     /// Ends the given run, or the current run if `None`, with an exit code.
-    Die(TaskId, Option<u64>, i64),
+    Exit(TaskId, Option<u64>, i64),
     Remove(TaskId),
 }
 
-impl Fate {
+impl ContainerEvent {
     pub(crate) fn task(&self) -> &TaskId {
         match self {
             Self::Prepare(task, _)
             | Self::Reject(task)
             | Self::Start(task)
-            | Self::Die(task, ..)
+            | Self::Exit(task, ..)
             | Self::Remove(task) => task,
         }
     }
@@ -59,25 +59,30 @@ pub(crate) struct Executor {
     /// Every task whose process ever ran.
     ever_started: BTreeSet<TaskId>,
     runs: u64,
-    given_up: BTreeSet<TaskId>,
+    cancelled: BTreeSet<TaskId>,
 }
 
 impl Executor {
     /// Allows attempts whose containers are gone to start again, because the cluster has reverted
     /// to an older state.
-    pub(crate) fn go_back(&mut self) {
+    pub(crate) fn allow_replays(&mut self) {
         let containers = &self.containers;
         self.ever_started
             .retain(|task| containers.contains_key(task));
     }
 
     /// Clears the history of attempts, because the node has lost it.
-    pub(crate) fn begin_anew(&mut self) {
+    pub(crate) fn clear_history(&mut self) {
         self.ever_started.clear();
     }
 
     /// Starts a step. Returns its duration in ms and its outcome.
-    pub(crate) fn begin(&mut self, step: Step, is_calm: bool, chance: &mut Chance) -> (u64, Fate) {
+    pub(crate) fn begin_step(
+        &mut self,
+        step: Step,
+        no_faults: bool,
+        rng: &mut Rng,
+    ) -> (u64, ContainerEvent) {
         match step {
             Step::Prepare(run) => {
                 assert!(
@@ -86,11 +91,11 @@ impl Executor {
                     run.task
                 );
                 // A new prepare step cancels an earlier removal.
-                self.given_up.remove(&run.task);
+                self.cancelled.remove(&run.task);
                 let image = run.spec.container_spec.image.clone();
-                let fails = image == "bad" || (!is_calm && chance.percent(5));
+                let fails = image == "bad" || (!no_faults && rng.percent(5));
                 if fails {
-                    return (1 + chance.below(50), Fate::Reject(run.task));
+                    return (1 + rng.below(50), ContainerEvent::Reject(run.task));
                 }
                 let container = Container {
                     phase: Phase::Prepared,
@@ -101,22 +106,22 @@ impl Executor {
                     is_fenced: is_fenced(&run.service_labels),
                     run: 0,
                 };
-                let fate = Fate::Prepare(run.task, Box::new(container));
-                (1 + chance.below(100), fate)
+                let event = ContainerEvent::Prepare(run.task, Box::new(container));
+                (1 + rng.below(100), event)
             }
             Step::Start { task } => {
-                let most = self.start_ms.max(START_MS);
-                (1 + chance.below(most), Fate::Start(task))
+                let limit = self.start_ms.max(START_MS);
+                (1 + rng.below(limit), ContainerEvent::Start(task))
             }
             Step::Stop { task, grace_ms } => {
-                let code = if chance.percent(50) { 0 } else { 137 };
-                let after = 1 + chance.below(grace_ms.min(2000));
-                (after, Fate::Die(task, None, code))
+                let code = if rng.percent(50) { 0 } else { 137 };
+                let after = 1 + rng.below(grace_ms.min(2000));
+                (after, ContainerEvent::Exit(task, None, code))
             }
             Step::Remove { task } => {
                 // Cancel any preparation in progress.
-                self.given_up.insert(task.clone());
-                (1 + chance.below(20), Fate::Remove(task))
+                self.cancelled.insert(task.clone());
+                (1 + rng.below(20), ContainerEvent::Remove(task))
             }
             Step::RestartLocal { .. } | Step::KeepFiles { .. } | Step::Measure { .. } => {
                 unreachable!("nothing here is standalone, kept or measured")
@@ -126,39 +131,39 @@ impl Executor {
 
     /// Applies a state change. Returns the resulting observation and any follow-up change with its
     /// delay.
-    pub(crate) fn happen(
+    pub(crate) fn apply_event(
         &mut self,
-        fate: Fate,
-        is_calm: bool,
-        chance: &mut Chance,
-    ) -> (Option<Observation>, Option<(u64, Fate)>) {
-        match fate {
-            Fate::Prepare(task, container) => {
-                if self.given_up.contains(&task) {
+        event: ContainerEvent,
+        no_faults: bool,
+        rng: &mut Rng,
+    ) -> (Option<Observation>, Option<(u64, ContainerEvent)>) {
+        match event {
+            ContainerEvent::Prepare(task, container) => {
+                if self.cancelled.contains(&task) {
                     return (None, None);
                 }
                 let container = *container;
                 self.containers.entry(task.clone()).or_insert(container);
-                let container = id_of(&task);
+                let container = container_id(&task);
                 (Some(Observation::Prepared { task, container }), None)
             }
-            Fate::Reject(task) => {
+            ContainerEvent::Reject(task) => {
                 let message = "No such image: bad".into();
                 (Some(Observation::Rejected { task, message }), None)
             }
-            Fate::Start(task) => self.start(task, is_calm, chance),
-            Fate::Die(task, run, code) => {
+            ContainerEvent::Start(task) => self.start(task, no_faults, rng),
+            ContainerEvent::Exit(task, run, code) => {
                 let Some(container) = self.containers.get_mut(&task) else {
                     return (None, None);
                 };
-                let is_meant = run.is_none_or(|run| run == container.run);
-                if container.phase != Phase::Running || !is_meant {
+                let is_current = run.is_none_or(|run| run == container.run);
+                if container.phase != Phase::Running || !is_current {
                     return (None, None);
                 }
                 container.phase = Phase::Exited(code);
                 (Some(exited(task, code)), None)
             }
-            Fate::Remove(task) => {
+            ContainerEvent::Remove(task) => {
                 self.containers.remove(&task);
                 (Some(Observation::Removed { task }), None)
             }
@@ -168,9 +173,9 @@ impl Executor {
     fn start(
         &mut self,
         task: TaskId,
-        is_calm: bool,
-        chance: &mut Chance,
-    ) -> (Option<Observation>, Option<(u64, Fate)>) {
+        no_faults: bool,
+        rng: &mut Rng,
+    ) -> (Option<Observation>, Option<(u64, ContainerEvent)>) {
         let Some(container) = self.containers.get_mut(&task) else {
             return (None, None);
         };
@@ -178,29 +183,32 @@ impl Executor {
             return (None, None);
         }
         self.ever_started.insert(task.clone());
-        if !is_calm && chance.percent(3) {
+        if !no_faults && rng.percent(3) {
             container.phase = Phase::Exited(127);
             return (Some(exited(task, 127)), None);
         }
         self.runs += 1;
         container.run = self.runs;
         container.phase = Phase::Running;
-        let flaky = container.image == "flaky" || !is_calm;
+        let flaky = container.image == "flaky" || !no_faults;
         let run = container.run;
-        let dies = (flaky && chance.percent(30)).then(|| {
-            let code = [0, 1, 137][chance.below(3) as usize];
-            (chance.below(8000), Fate::Die(task.clone(), Some(run), code))
+        let dies = (flaky && rng.percent(30)).then(|| {
+            let code = [0, 1, 137][rng.below(3) as usize];
+            (
+                rng.below(8000),
+                ContainerEvent::Exit(task.clone(), Some(run), code),
+            )
         });
         (Some(started(&task)), dies)
     }
 
     /// Returns the container states that a restarting agent finds.
-    pub(crate) fn found(&self, lost: &BTreeSet<TaskId>) -> Vec<Observation> {
-        let seen = self.containers.iter().map(|(task, container)| {
+    pub(crate) fn observe_all(&self, lost: &BTreeSet<TaskId>) -> Vec<Observation> {
+        let observations = self.containers.iter().map(|(task, container)| {
             let task = task.clone();
             match container.phase {
                 Phase::Prepared => Observation::Prepared {
-                    container: id_of(&task),
+                    container: container_id(&task),
                     task,
                 },
                 Phase::Running => started(&task),
@@ -208,13 +216,13 @@ impl Executor {
                 Phase::Exited(code) => exited(task, code),
             }
         });
-        seen.collect()
+        observations.collect()
     }
 
-    /// Restores the state from the copy `then`, but keeps the run counter.
-    pub(crate) fn put_back(&mut self, then: Self) {
+    /// Restores the state from the copy `saved`, but keeps the run counter.
+    pub(crate) fn restore(&mut self, saved: Self) {
         let runs = self.runs;
-        *self = Self { runs, ..then };
+        *self = Self { runs, ..saved };
     }
 
     /// Simulates a power cut. Returns the tasks that were running.
@@ -235,14 +243,14 @@ impl Executor {
     }
 }
 
-fn id_of(task: &TaskId) -> ContainerId {
+fn container_id(task: &TaskId) -> ContainerId {
     ContainerId(format!("c-{task}"))
 }
 
 fn started(task: &TaskId) -> Observation {
     Observation::Started {
         task: task.clone(),
-        container: id_of(task),
+        container: container_id(task),
         pid: 42,
         since: WallTime::NEVER,
         addresses: Vec::new(),

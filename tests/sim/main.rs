@@ -20,19 +20,19 @@ mod executor;
 mod many;
 mod replay;
 
-use alone::Board;
-use chance::Chance;
+use alone::SimNode;
+use chance::Rng;
 
 /// Prints the recent trace when a test panics.
-struct Told<'a>(&'a std::cell::RefCell<Board>);
+struct TraceOnPanic<'a>(&'a std::cell::RefCell<SimNode>);
 
-impl Drop for Told<'_> {
+impl Drop for TraceOnPanic<'_> {
     fn drop(&mut self) {
         if !std::thread::panicking() {
             return;
         }
-        if let Ok(board) = self.0.try_borrow() {
-            for line in board.diary() {
+        if let Ok(node) = self.0.try_borrow() {
+            for line in node.trace() {
                 eprintln!("  {line}");
             }
         }
@@ -42,54 +42,54 @@ impl Drop for Told<'_> {
 #[test]
 fn faults_lose_nothing_and_end_in_what_is_wanted() {
     let test = "faults_lose_nothing_and_end_in_what_is_wanted";
-    replay::all(test, 165, |seed| {
-        replay::twice(seed, || {
-            let board = std::cell::RefCell::new(Board::new(Chance::new(seed)));
-            let _told = Told(&board);
-            board.borrow_mut().troubled_times();
-            board.borrow_mut().quiet_times();
-            let end = board.borrow();
-            let diary: Vec<String> = end.diary().cloned().collect();
-            (end.hash(), end.effort(), diary)
+    replay::run_seeds(test, 165, |seed| {
+        replay::assert_deterministic(seed, || {
+            let node = std::cell::RefCell::new(SimNode::new(Rng::new(seed)));
+            let _trace = TraceOnPanic(&node);
+            node.borrow_mut().run_fault_phase();
+            node.borrow_mut().run_recovery_phase();
+            let end = node.borrow();
+            let trace: Vec<String> = end.trace().cloned().collect();
+            (end.hash(), end.work_done(), trace)
         });
     });
 }
 
 #[test]
 fn idle_node_writes_nothing_and_runs_no_steps() {
-    let mut board = Board::new(Chance::new(7));
-    board.calm();
-    board.init();
-    board.create("web", 3);
-    board.run_for_ms(60_000);
-    let (writes, steps) = board.effort();
-    board.run_for_ms(24 * 3600 * 1000);
-    assert_eq!(board.effort(), (writes, steps));
+    let mut node = SimNode::new(Rng::new(7));
+    node.disable_faults();
+    node.init();
+    node.create_service("web", 3);
+    node.run_for_ms(60_000);
+    let (writes, steps) = node.work_done();
+    node.run_for_ms(24 * 3600 * 1000);
+    assert_eq!(node.work_done(), (writes, steps));
 }
 
 #[test]
 fn one_change_is_acknowledged_after_one_write() {
-    let mut board = Board::new(Chance::new(7));
-    board.calm();
-    board.init();
-    board.run_for_ms(1000);
-    let before = board.effort().0;
-    board.create("web", 0);
-    assert_eq!(board.effort().0, before + 1);
+    let mut node = SimNode::new(Rng::new(7));
+    node.disable_faults();
+    node.init();
+    node.run_for_ms(1000);
+    let before = node.work_done().0;
+    node.create_service("web", 0);
+    assert_eq!(node.work_done().0, before + 1);
 }
 
 #[test]
 fn task_restarts_do_not_write_to_the_raft_log() {
-    let mut board = Board::new(Chance::new(7));
-    board.calm();
-    board.init();
-    board.create("web", 2);
-    board.run_for_ms(60_000);
-    let before = board.consensus_writes();
+    let mut node = SimNode::new(Rng::new(7));
+    node.disable_faults();
+    node.init();
+    node.create_service("web", 2);
+    node.run_for_ms(60_000);
+    let before = node.consensus_writes();
     for _ in 0..20 {
-        board.kill_one();
-        board.run_for_ms(30_000);
+        node.kill_random_container();
+        node.run_for_ms(30_000);
     }
-    assert_eq!(board.consensus_writes(), before);
-    assert_eq!(board.running("web"), 2);
+    assert_eq!(node.consensus_writes(), before);
+    assert_eq!(node.running_count("web"), 2);
 }

@@ -1,6 +1,6 @@
 //! Runs a smaller version of the large-cluster benchmark and checks its results.
 
-use skep_tests::Crowd;
+use skep_tests::FakeCluster;
 
 const NODES: usize = 150;
 const SERVICES: usize = 5;
@@ -8,31 +8,34 @@ const REPLICAS: u64 = 300;
 
 #[test]
 fn leader_schedules_and_tracks_tasks_on_many_nodes() {
-    let mut crowd = Crowd::new();
-    crowd.join(NODES);
-    crowd.rest(20_000);
+    let mut cluster = FakeCluster::new();
+    cluster.join(NODES);
+    cluster.advance(20_000);
     for number in 0..SERVICES {
-        crowd.serve(&format!("s{number}"), REPLICAS);
+        cluster.create_service(&format!("s{number}"), REPLICAS);
     }
-    crowd.rest(20_000);
-    assert_eq!(crowd.refused(), [""; 0]);
-    assert_eq!(crowd.placed(), SERVICES * REPLICAS as usize);
-    assert!(crowd.report_all() >= NODES - 1, "all but the leader's own");
-    crowd.rest(20_000);
+    cluster.advance(20_000);
+    assert_eq!(cluster.errors(), [""; 0]);
+    assert_eq!(cluster.placed_count(), SERVICES * REPLICAS as usize);
+    assert!(
+        cluster.report_all() >= NODES - 1,
+        "all but the leader's own"
+    );
+    cluster.advance(20_000);
     // Some tasks are assigned to the leader, which runs no containers in this test.
-    let running = crowd.running("s0");
+    let running = cluster.running_count("s0");
     assert!(
         (REPLICAS as usize - 10..=REPLICAS as usize).contains(&running),
         "{running} run"
     );
-    let before = crowd.acknowledged;
-    crowd.report_news(7);
-    assert_eq!(crowd.acknowledged, before + 1);
-    crowd.lose(7);
-    crowd.rest(60_000);
+    let before = cluster.acknowledged;
+    cluster.report_delta(7);
+    assert_eq!(cluster.acknowledged, before + 1);
+    cluster.disconnect(7);
+    cluster.advance(60_000);
     // The lost node's tasks are dropped only once their replacements run.
-    assert!(crowd.placed() > SERVICES * REPLICAS as usize);
-    crowd.report_all();
-    crowd.rest(20_000);
-    assert_eq!(crowd.placed(), SERVICES * REPLICAS as usize);
+    assert!(cluster.placed_count() > SERVICES * REPLICAS as usize);
+    cluster.report_all();
+    cluster.advance(20_000);
+    assert_eq!(cluster.placed_count(), SERVICES * REPLICAS as usize);
 }

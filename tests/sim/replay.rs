@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 const SEEDS_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/sim/seeds.txt");
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok().filter(|text| !text.is_empty())?;
     let number = text.parse();
     Some(number.unwrap_or_else(|e| panic!("{name}={text} is no number: {e}")))
@@ -47,14 +47,14 @@ fn save_seed(file: &Path, seed: u64) {
 
 /// Runs `scenario` for `count` fixed seeds, or for those that the environment
 /// selects, and fails with the command that replays each failed seed.
-pub(crate) fn all(test: &str, count: u64, scenario: impl Fn(u64) + Sync) {
+pub(crate) fn run_seeds(test: &str, count: u64, scenario: impl Fn(u64) + Sync) {
     let file = Path::new(SEEDS_FILE);
-    let (fixed, fresh) = match (number("SIM_SEED"), number("SIM_SEEDS")) {
+    let (fixed, fresh) = match (env_number("SIM_SEED"), env_number("SIM_SEEDS")) {
         (Some(seed), _) => (vec![seed], None),
         (None, Some(count)) => ((0..count).collect(), None),
         (None, None) => (
             (0..count).chain(saved_seeds(file)).collect(),
-            number("SIM_FRESH").map(|first| first..first.saturating_add(count)),
+            env_number("SIM_FRESH").map(|first| first..first.saturating_add(count)),
         ),
     };
     let failed = run(fixed, fresh.unwrap_or(0..0), file, scenario);
@@ -90,8 +90,8 @@ fn run(fixed: Vec<u64>, fresh: Range<u64>, file: &Path, scenario: impl Fn(u64) +
 
 /// Runs a scenario twice and asserts identical results. Without determinism, failures could not be
 /// replayed.
-pub(crate) fn twice<T: PartialEq + Debug>(seed: u64, story: impl Fn() -> T) -> T {
-    let (first, second) = (story(), story());
+pub(crate) fn assert_deterministic<T: PartialEq + Debug>(seed: u64, scenario: impl Fn() -> T) -> T {
+    let (first, second) = (scenario(), scenario());
     assert_eq!(first, second, "seed {seed} is not the same twice");
     first
 }

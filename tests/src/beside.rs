@@ -6,15 +6,15 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Size of the read buffer, in bytes.
-const PIECE: usize = 4096;
+const BUFFER_BYTES: usize = 4096;
 
 /// A background process, which is killed on drop.
-pub struct Beside {
+pub struct Background {
     child: Child,
-    said: Arc<Mutex<String>>,
+    output: Arc<Mutex<String>>,
 }
 
-impl Beside {
+impl Background {
     /// Starts `command` and captures its output.
     ///
     /// # Panics
@@ -23,20 +23,20 @@ impl Beside {
         command.stdin(Stdio::null());
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the program can be started");
-        let said = Arc::default();
+        let output = Arc::default();
         if let Some(out) = child.stdout.take() {
-            collect(out, &said);
+            collect(out, &output);
         }
         if let Some(err) = child.stderr.take() {
-            collect(err, &said);
+            collect(err, &output);
         }
-        Self { child, said }
+        Self { child, output }
     }
 
     /// Returns the combined stdout and stderr so far.
-    pub fn said(&self) -> String {
-        let said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
-        said.clone()
+    pub fn output(&self) -> String {
+        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        output.clone()
     }
 
     /// Sends SIGINT, waits for the process to exit and returns all its output.
@@ -46,37 +46,37 @@ impl Beside {
     pub fn interrupt(mut self) -> String {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         let _ = pid.map(|pid| kill_process(pid, Signal::INT));
-        crate::until("it ends at Ctrl-C", || self.is_over().then_some(()));
+        crate::until("it ends at Ctrl-C", || self.has_exited().then_some(()));
         // Wait for the reader threads to drain the pipes.
         crate::until("all is read", || {
-            (Arc::strong_count(&self.said) == 1).then(|| self.said())
+            (Arc::strong_count(&self.output) == 1).then(|| self.output())
         })
     }
 
     /// Returns whether the process has exited.
-    pub fn is_over(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
     }
 }
 
-impl Drop for Beside {
+impl Drop for Background {
     fn drop(&mut self) {
         drop(self.child.kill());
         drop(self.child.wait());
     }
 }
 
-fn collect(mut pipe: impl Read + Send + 'static, said: &Arc<Mutex<String>>) {
-    let said = said.clone();
+fn collect(mut pipe: impl Read + Send + 'static, output: &Arc<Mutex<String>>) {
+    let output = output.clone();
     std::thread::spawn(move || {
-        let mut piece = [0; PIECE];
-        while let Ok(length) = pipe.read(&mut piece) {
+        let mut buffer = [0; BUFFER_BYTES];
+        while let Ok(length) = pipe.read(&mut buffer) {
             if length == 0 {
                 break;
             }
-            let text = String::from_utf8_lossy(&piece[..length]);
-            let mut said = said.lock().unwrap_or_else(PoisonError::into_inner);
-            said.push_str(&text);
+            let text = String::from_utf8_lossy(&buffer[..length]);
+            let mut output = output.lock().unwrap_or_else(PoisonError::into_inner);
+            output.push_str(&text);
         }
     });
 }

@@ -3,10 +3,10 @@
 //! Invariant: dropping a node removes every process, mount, cgroup and namespace that it created.
 //! If the test panics, the end of the agent's log is printed.
 
-use crate::beside::Beside;
-use crate::lan::{Lan, Place, inside};
-use crate::leftovers::{self, Name};
-use crate::program::{Ran, run, run_for, run_with_input};
+use crate::beside::Background;
+use crate::lan::{BridgePort, Lan, netns_command};
+use crate::leftovers::{self, ResourceName};
+use crate::program::{CmdOutput, run, run_with_input, run_with_timeout};
 use crate::wait::until;
 use crate::{docker, sample, skep};
 use rustix::process::{Pid, Signal, kill_process};
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Timeout for loading a large image.
-const LOAD_PATIENCE: Duration = Duration::from_secs(180);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(180);
 /// Number of agent log lines that a failing test prints.
 const LOG_LINES_SHOWN: usize = 60;
 
@@ -50,26 +50,26 @@ pub struct Reply {
 
 impl Reply {
     #[track_caller]
-    fn of(asked: &str, code: i32, status: u16, text: String) -> Self {
-        assert!(code == 0, "{asked}: curl exited with {code}: {text}");
+    fn from_curl(request: &str, code: i32, status: u16, text: String) -> Self {
+        assert!(code == 0, "{request}: curl exited with {code}: {text}");
         let json = serde_json::from_str(&text).unwrap_or(Value::Null);
         Self { status, json, text }
     }
 }
 
 /// A node under test.
-pub struct Board {
-    name: Name,
+pub struct Node {
+    name: ResourceName,
     hostname: String,
     lan: Arc<Lan>,
-    pub(crate) place: Place,
+    pub(crate) port: BridgePort,
     binary: PathBuf,
     flags: Vec<String>,
     mounts: String,
     agent: Option<Child>,
 }
 
-impl Board {
+impl Node {
     /// Creates a node on a new LAN and starts its agent.
     ///
     /// # Panics
@@ -83,29 +83,29 @@ impl Board {
     /// # Panics
     /// If the agent does not respond.
     pub fn start_in(lan: &Arc<Lan>, hostname: &str) -> Self {
-        let mut board = Self::prepare(lan, hostname);
-        board.start_agent();
-        board
+        let mut node = Self::prepare(lan, hostname);
+        node.start_agent();
+        node
     }
 
     /// Creates a node without starting its agent.
     pub fn prepare(lan: &Arc<Lan>, hostname: &str) -> Self {
         let name = leftovers::claim("b");
-        let place = lan.join(&name.netns());
-        let board = Self {
+        let port = lan.join(&name.netns());
+        let node = Self {
             hostname: hostname.to_owned(),
             lan: Arc::clone(lan),
-            place,
+            port,
             binary: skep(),
             flags: Vec::new(),
             mounts: String::new(),
             agent: None,
             name,
         };
-        for folder in [board.data(), board.run_dir(), board.folder().join("docker")] {
-            fs::create_dir_all(folder).expect("a board's folder can be made");
+        for dir in [node.data_dir(), node.run_dir(), node.dir().join("docker")] {
+            fs::create_dir_all(dir).expect("create the node's directories");
         }
-        board
+        node
     }
 
     /// Sets the binary for skep's client and for the agent's next start.
@@ -114,13 +114,13 @@ impl Board {
     }
 
     /// Replaces the agent's extra flags, effective at its next start.
-    pub fn flags(&mut self, flags: &[&str]) {
+    pub fn set_flags(&mut self, flags: &[&str]) {
         self.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     }
 
     /// Runs the agent and its containers in a private mount namespace, set up by these shell
     /// commands. Takes effect at the next start.
-    pub fn own_mounts(&mut self, commands: &str) {
+    pub fn set_private_mounts(&mut self, commands: &str) {
         self.mounts = format!("{commands} && ");
     }
 
@@ -156,15 +156,15 @@ impl Board {
             .append(true)
             .open(self.log_path());
         let log = log.expect("the log file can be opened");
-        let (data, run_dir) = (self.data(), self.run_dir());
+        let (data, run_dir) = (self.data_dir(), self.run_dir());
         let cgroup = self.cgroup();
         // Each command in this chain execs the next, so the child's PID is the agent's.
-        let mut command = inside(&self.place.netns, &["unshare", "--uts"]);
+        let mut command = netns_command(&self.port.netns, &["unshare", "--uts"]);
         if !self.mounts.is_empty() {
             command.arg("--mount");
         }
-        let begin = format!("hostname \"$0\" && {}exec \"$@\"", self.mounts);
-        command.args(["sh", "-c", &begin, &self.hostname]);
+        let setup = format!("hostname \"$0\" && {}exec \"$@\"", self.mounts);
+        command.args(["sh", "-c", &setup, &self.hostname]);
         command.arg(&self.binary).arg("agent");
         command
             .arg("--data-dir")
@@ -218,21 +218,21 @@ impl Board {
     /// Simulates a power cut and a boot, but does not start the agent. See `power_off`.
     pub fn power_cycle(&mut self) {
         self.power_off();
-        self.lan.plug_again(&self.place);
+        self.lan.recreate_netns(&self.port);
     }
 
     /// Simulates a power cut. Disconnects the node, kills all its processes, and removes its
     /// mounts, cgroups and run directory. The next boot discards its kernel network state. The data
     /// directory is kept.
     pub fn power_off(&mut self) {
-        self.pull_cable();
+        self.disconnect();
         if let Some(mut agent) = self.agent.take() {
             drop(agent.kill());
             drop(agent.wait());
         }
-        self.name.end_everything();
+        self.name.tear_down();
         drop(fs::remove_dir_all(self.run_dir()));
-        fs::create_dir_all(self.run_dir()).expect("the run folder can be made");
+        fs::create_dir_all(self.run_dir()).expect("create the run directory");
     }
 
     /// Recreates the node's network namespace and starts the agent.
@@ -240,28 +240,28 @@ impl Board {
     /// # Panics
     /// If the agent does not respond.
     pub fn power_on(&mut self) {
-        self.lan.plug_again(&self.place);
+        self.lan.recreate_netns(&self.port);
         self.start_agent();
     }
 
     /// Disconnects the node from the LAN. Its processes keep running.
-    pub fn pull_cable(&self) {
-        self.lan.set_cable(&self.place, false);
+    pub fn disconnect(&self) {
+        self.lan.set_link(&self.port, false);
     }
 
     /// Reconnects the node to the LAN.
-    pub fn plug_cable(&self) {
-        self.lan.set_cable(&self.place, true);
+    pub fn reconnect(&self) {
+        self.lan.set_link(&self.port, true);
     }
 
     /// Changes the node's address, as a new DHCP lease would.
-    pub fn move_to(&mut self, address: impl Into<IpAddr>) {
-        self.lan.readdress(&mut self.place, address.into());
+    pub fn set_address(&mut self, address: impl Into<IpAddr>) {
+        self.lan.readdress(&mut self.port, address.into());
     }
 
     /// Starts a client in the background.
-    pub fn beside(&self, client: Client, words: &[&str]) -> Beside {
-        Beside::start(self.client_command(client).args(words))
+    pub fn spawn_client(&self, client: Client, args: &[&str]) -> Background {
+        Background::start(self.client_command(client).args(args))
     }
 
     /// Runs `docker info` with a template, for example `info("{{.Swarm.LocalNodeState}}")`.
@@ -284,26 +284,26 @@ impl Board {
 
     /// Runs the docker client.
     #[track_caller]
-    pub fn docker(&self, words: &[&str]) -> Ran {
-        self.client(Client::Docker, words)
+    pub fn docker(&self, args: &[&str]) -> CmdOutput {
+        self.client(Client::Docker, args)
     }
 
     /// Runs skep's client.
     #[track_caller]
-    pub fn skep(&self, words: &[&str]) -> Ran {
-        self.client(Client::Skep, words)
+    pub fn skep(&self, args: &[&str]) -> CmdOutput {
+        self.client(Client::Skep, args)
     }
 
     /// Runs the given client.
     #[track_caller]
-    pub fn client(&self, client: Client, words: &[&str]) -> Ran {
-        run(self.client_command(client).args(words))
+    pub fn client(&self, client: Client, args: &[&str]) -> CmdOutput {
+        run(self.client_command(client).args(args))
     }
 
     /// Runs the given client with `input` on its standard input.
     #[track_caller]
-    pub fn client_with_input(&self, client: Client, words: &[&str], input: &[u8]) -> Ran {
-        run_with_input(self.client_command(client).args(words), input)
+    pub fn client_with_input(&self, client: Client, args: &[&str], input: &[u8]) -> CmdOutput {
+        run_with_input(self.client_command(client).args(args), input)
     }
 
     /// Returns a command for `client` that is configured to use this node.
@@ -314,7 +314,7 @@ impl Board {
         };
         command
             .env_remove("DOCKER_CONTEXT")
-            .env("DOCKER_CONFIG", self.folder().join("docker"))
+            .env("DOCKER_CONFIG", self.dir().join("docker"))
             .env("SKEP_HOST", self.host())
             .env("DOCKER_HOST", self.host());
         command
@@ -328,8 +328,8 @@ impl Board {
     pub fn load(&self, name: &str) {
         let archive = sample(name);
         let mut command = self.client_command(Client::Docker);
-        run_for(
-            LOAD_PATIENCE,
+        run_with_timeout(
+            LOAD_TIMEOUT,
             command.args(["load", "-q", "-i"]).arg(archive),
         )
         .ok();
@@ -353,25 +353,25 @@ impl Board {
     #[track_caller]
     pub fn api_text(&self, method: &str, path: &str, body: Option<&str>) -> Reply {
         let (code, status, text) = self.request(method, path, body);
-        Reply::of(&format!("{method} {path}"), code, status, text)
+        Reply::from_curl(&format!("{method} {path}"), code, status, text)
     }
 
     /// Requests `/` from a published port of this node, from outside it.
     #[track_caller]
-    pub fn visit(&self, port: u16) -> Ran {
-        let place = SocketAddr::new(self.place.address, port);
-        self.lan.get(&format!("http://{place}/"))
+    pub fn http_get(&self, port: u16) -> CmdOutput {
+        let address = SocketAddr::new(self.port.address, port);
+        self.lan.get(&format!("http://{address}/"))
     }
 
     /// Runs a program on the node, outside any container.
     #[track_caller]
-    pub fn run(&self, words: &[&str]) -> Ran {
-        run(&mut inside(&self.place.netns, words))
+    pub fn run(&self, args: &[&str]) -> CmdOutput {
+        run(&mut netns_command(&self.port.netns, args))
     }
 
     /// Starts a background program on the node, outside any container.
-    pub fn program(&self, words: &[&str]) -> Beside {
-        Beside::start(&mut inside(&self.place.netns, words))
+    pub fn spawn(&self, args: &[&str]) -> Background {
+        Background::start(&mut netns_command(&self.port.netns, args))
     }
 
     /// Returns the node's LAN.
@@ -381,7 +381,7 @@ impl Board {
 
     /// Returns the node's address on the LAN.
     pub fn address(&self) -> IpAddr {
-        self.place.address
+        self.port.address
     }
 
     /// Returns the API endpoint as a value for `-H`.
@@ -395,18 +395,18 @@ impl Board {
     }
 
     /// Returns the agent's data directory.
-    pub fn data(&self) -> PathBuf {
-        self.folder().join("d")
+    pub fn data_dir(&self) -> PathBuf {
+        self.dir().join("d")
     }
 
     /// Returns the agent's run directory.
     pub fn run_dir(&self) -> PathBuf {
-        self.folder().join("r")
+        self.dir().join("r")
     }
 
     /// Returns a directory for the test's own files. It is removed with the node.
-    pub fn folder(&self) -> PathBuf {
-        self.name.folder()
+    pub fn dir(&self) -> PathBuf {
+        self.name.dir()
     }
 
     /// Returns the name of the node's cgroup.
@@ -450,19 +450,22 @@ impl Board {
     /// # Panics
     /// If the file cannot be read.
     #[track_caller]
-    pub fn limit(&self, container: &str, controller: &str, v1: &str, v2: &str) -> String {
+    pub fn cgroup_limit(&self, container: &str, controller: &str, v1: &str, v2: &str) -> String {
         let pid = self.pid_of(container);
         let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).expect("its cgroups");
-        let of = |name: &str| {
+        let cgroup_path = |name: &str| {
             let line = groups.lines().find(|line| {
                 let mut names = line.split(':').nth(1).unwrap_or_default().split(',');
                 names.any(|one| one == name)
             })?;
             line.splitn(3, ':').nth(2).map(str::to_owned)
         };
-        let file = match of(controller) {
+        let file = match cgroup_path(controller) {
             Some(path) => format!("/sys/fs/cgroup/{controller}{path}/{v1}"),
-            None => format!("/sys/fs/cgroup{}/{v2}", of("").expect("a unified cgroup")),
+            None => format!(
+                "/sys/fs/cgroup{}/{v2}",
+                cgroup_path("").expect("a unified cgroup")
+            ),
         };
         let text = fs::read_to_string(&file);
         let text = text.unwrap_or_else(|error| panic!("{file}: {error}"));
@@ -471,7 +474,7 @@ impl Board {
 
     /// Returns the number of bytes that the node has sent on the LAN.
     pub fn sent_bytes(&self) -> u64 {
-        self.lan.sent_bytes(&self.place)
+        self.lan.sent_bytes(&self.port)
     }
 
     /// Returns the agent's log so far.
@@ -480,7 +483,7 @@ impl Board {
     }
 
     fn log_path(&self) -> PathBuf {
-        self.folder().join("agent.log")
+        self.dir().join("agent.log")
     }
 
     fn log_tail(&self) -> String {
@@ -496,13 +499,13 @@ impl Board {
     #[track_caller]
     pub fn put_file(&self, path: &str, file: &Path) -> Reply {
         let (code, status, text) = self.curl("PUT", path, Some(("application/x-tar", file)));
-        Reply::of(&format!("PUT {path}"), code, status, text)
+        Reply::from_curl(&format!("PUT {path}"), code, status, text)
     }
 
     /// Sends a JSON request. Returns curl's exit code, the HTTP status and the body.
     #[track_caller]
     fn request(&self, method: &str, path: &str, body: Option<&str>) -> (i32, u16, String) {
-        let file = self.folder().join("body");
+        let file = self.dir().join("body");
         let body = body.map(|body| {
             fs::write(&file, body).expect("the body can be written");
             ("application/json", file.as_path())
@@ -532,13 +535,13 @@ impl Board {
             command.arg(format!("@{}", file.display()));
         }
         command.arg(format!("http://skep{path}"));
-        let ran = run(&mut command);
-        let (text, status) = ran.out.rsplit_once('\n').unwrap_or((&ran.err, "0"));
-        (ran.code, status.parse().unwrap_or(0), text.to_owned())
+        let output = run(&mut command);
+        let (text, status) = output.out.rsplit_once('\n').unwrap_or((&output.err, "0"));
+        (output.code, status.parse().unwrap_or(0), text.to_owned())
     }
 }
 
-impl Drop for Board {
+impl Drop for Node {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!(
@@ -546,29 +549,29 @@ impl Drop for Board {
                 self.hostname,
                 self.log_tail()
             );
-            keep_log(&self.hostname, &self.log_path());
+            save_log(&self.hostname, &self.log_path());
         }
         if let Some(mut agent) = self.agent.take() {
             drop(agent.kill());
             drop(agent.wait());
         }
-        self.name.end_everything();
-        leftovers::remove_netns(&self.place.netns);
+        self.name.tear_down();
+        leftovers::remove_netns(&self.port.netns);
         self.name.release();
     }
 }
 
 /// Copies the full agent log of a failed test to `tests-run` in the target directory.
-fn keep_log(hostname: &str, log: &Path) {
+fn save_log(hostname: &str, log: &Path) {
     let test = std::thread::current()
         .name()
         .unwrap_or("test")
         .replace("::", "-");
-    let folder = crate::target().join("tests-run");
-    drop(fs::create_dir_all(&folder));
+    let dir = crate::target().join("tests-run");
+    drop(fs::create_dir_all(&dir));
     if let (Ok(mut from), Ok(mut to)) = (
         File::open(log),
-        File::create(folder.join(format!("{test}.{hostname}.log"))),
+        File::create(dir.join(format!("{test}.{hostname}.log"))),
     ) {
         drop(std::io::copy(&mut from, &mut to));
     }

@@ -4,9 +4,9 @@
 //!
 //! Invariant: dropping the cluster removes every node, whatever its state.
 
-use crate::board::Board;
+use crate::board::Node;
 use crate::lan::Lan;
-use crate::program::Ran;
+use crate::program::CmdOutput;
 use crate::wait::{back_off, until, within};
 use std::net::SocketAddr;
 use std::ops::{Index, IndexMut};
@@ -17,14 +17,14 @@ use std::time::{Duration, Instant};
 /// The port for traffic between nodes.
 const PORT: u16 = 2377;
 /// Timeout for forming a cluster, enough for seven nodes on a loaded two-core machine.
-const FORMING: Duration = Duration::from_secs(60);
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for rescheduling a lost node's tasks on a loaded machine.
-const SETTLING: Duration = Duration::from_secs(30);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A set of nodes that form, or will form, one swarm.
 pub struct Cluster {
-    boards: Vec<Board>,
+    nodes: Vec<Node>,
 }
 
 impl Cluster {
@@ -32,29 +32,29 @@ impl Cluster {
     ///
     /// # Panics
     /// If an agent does not respond.
-    pub fn apart(count: usize) -> Self {
-        Self::apart_in(Lan::new(), count)
+    pub fn unjoined(count: usize) -> Self {
+        Self::unjoined_in(Lan::new(), count)
     }
 
-    /// Like `apart`, on an existing LAN.
+    /// Like `unjoined`, on an existing LAN.
     ///
     /// # Panics
     /// If an agent does not respond.
-    pub fn apart_in(lan: Lan, count: usize) -> Self {
+    pub fn unjoined_in(lan: Lan, count: usize) -> Self {
         Self::start_agents(lan, &crate::skep(), count)
     }
 
     fn start_agents(lan: Lan, binary: &Path, count: usize) -> Self {
         let lan = Arc::new(lan);
-        let boards = (0..count).map(|number| Board::prepare(&lan, &format!("n{number}")));
-        let mut boards: Vec<Board> = boards.collect();
+        let nodes = (0..count).map(|number| Node::prepare(&lan, &format!("n{number}")));
+        let mut nodes: Vec<Node> = nodes.collect();
         std::thread::scope(|scope| {
-            for board in &mut boards {
-                board.use_binary(binary);
-                scope.spawn(|| board.start_agent());
+            for node in &mut nodes {
+                node.use_binary(binary);
+                scope.spawn(|| node.start_agent());
             }
         });
-        Self { boards }
+        Self { nodes }
     }
 
     /// Starts one more node on another LAN, without joining it to the swarm.
@@ -62,32 +62,32 @@ impl Cluster {
     /// # Panics
     /// If the agent does not respond.
     pub fn add_in(&mut self, lan: Lan) {
-        let hostname = format!("n{}", self.boards.len());
-        let board = Board::start_in(&Arc::new(lan), &hostname);
-        self.boards.push(board);
+        let hostname = format!("n{}", self.nodes.len());
+        let node = Node::start_in(&Arc::new(lan), &hostname);
+        self.nodes.push(node);
     }
 
     /// Starts a swarm and waits until all its managers and workers are ready.
     ///
     /// # Panics
     /// If the swarm does not form.
-    pub fn of(managers: usize, workers: usize) -> Self {
-        Self::of_in(Lan::new(), managers, workers)
+    pub fn start(managers: usize, workers: usize) -> Self {
+        Self::start_in(Lan::new(), managers, workers)
     }
 
-    /// Like `of`, on an existing LAN.
+    /// Like `start`, on an existing LAN.
     ///
     /// # Panics
     /// If the swarm does not form.
-    pub fn of_in(lan: Lan, managers: usize, workers: usize) -> Self {
-        Self::of_binary(lan, &crate::skep(), managers, workers)
+    pub fn start_in(lan: Lan, managers: usize, workers: usize) -> Self {
+        Self::start_with_binary(lan, &crate::skep(), managers, workers)
     }
 
-    /// Like [`Self::of_in`], with agents that run `binary`.
+    /// Like [`Self::start_in`], with agents that run `binary`.
     ///
     /// # Panics
     /// When the swarm does not form.
-    pub fn of_binary(lan: Lan, binary: &Path, managers: usize, workers: usize) -> Self {
+    pub fn start_with_binary(lan: Lan, binary: &Path, managers: usize, workers: usize) -> Self {
         let cluster = Self::start_agents(lan, binary, managers + workers);
         cluster.init();
         for number in 1..managers + workers {
@@ -98,8 +98,8 @@ impl Cluster {
             };
             cluster.join(number, role).ok();
         }
-        within(FORMING, "every node is ready", || {
-            let nodes = cluster.nodes()?;
+        within(FORMATION_TIMEOUT, "every node is ready", || {
+            let nodes = cluster.node_ls()?;
             let ready = nodes.iter().filter(|node| node.status == "Ready").count();
             let reachable = nodes.iter().filter(|node| node.is_reachable()).count();
             (ready == managers + workers && reachable == managers).then_some(())
@@ -119,21 +119,21 @@ impl Cluster {
     }
 
     /// Joins node `number` as `manager` or `worker`, through the first other running node.
-    pub fn join(&self, number: usize, role: &str) -> Ran {
+    pub fn join(&self, number: usize, role: &str) -> CmdOutput {
         let token = self.token(role);
         self.join_with(number, &token)
     }
 
     /// Like `join`, with the given token.
-    pub fn join_with(&self, number: usize, token: &str) -> Ran {
+    pub fn join_with(&self, number: usize, token: &str) -> CmdOutput {
         let remotes = self.running().filter(|other| *other != number);
-        let first = remotes.min().expect("another board runs");
-        let remote = self.remote(first);
+        let first = remotes.min().expect("another node runs");
+        let remote = self.join_address(first);
         self[number].docker(&["swarm", "join", "--token", token, &remote])
     }
 
     /// Returns a node's address and port for `swarm join`.
-    pub fn remote(&self, number: usize) -> String {
+    pub fn join_address(&self, number: usize) -> String {
         SocketAddr::new(self[number].address(), PORT).to_string()
     }
 
@@ -142,10 +142,10 @@ impl Cluster {
     /// # Panics
     /// If no node returns it in time.
     pub fn token(&self, role: &str) -> String {
-        until("somebody tells the token", || {
+        until("a node returns the join token", || {
             self.running().find_map(|number| {
-                let ran = self[number].docker(&["swarm", "join-token", "-q", role]);
-                (ran.code == 0).then(|| ran.out.trim().to_owned())
+                let output = self[number].docker(&["swarm", "join-token", "-q", role]);
+                (output.code == 0).then(|| output.out.trim().to_owned())
             })
         })
     }
@@ -159,32 +159,36 @@ impl Cluster {
         drop(crate::sample(image));
         std::thread::scope(|scope| {
             for number in self.running() {
-                let board = &self[number];
-                scope.spawn(|| board.load(image));
+                let node = &self[number];
+                scope.spawn(|| node.load(image));
             }
         });
     }
 
     /// Returns `node ls` from the first node on which it succeeds.
-    pub fn nodes(&self) -> Option<Vec<Node>> {
-        self.running().find_map(|number| self.nodes_from(number))
+    pub fn node_ls(&self) -> Option<Vec<NodeRow>> {
+        self.running().find_map(|number| self.node_ls_from(number))
     }
 
     /// Returns `node ls` from node `number`.
-    pub fn nodes_from(&self, number: usize) -> Option<Vec<Node>> {
+    pub fn node_ls_from(&self, number: usize) -> Option<Vec<NodeRow>> {
         let format = "{{.ID}}|{{.Hostname}}|{{.Status}}|{{.Availability}}|{{.ManagerStatus}}";
-        let ran = self[number].docker(&["node", "ls", "--format", format]);
-        let nodes = ran.lines().into_iter().filter_map(Node::parse).collect();
-        (ran.code == 0).then_some(nodes)
+        let output = self[number].docker(&["node", "ls", "--format", format]);
+        let nodes = output
+            .lines()
+            .into_iter()
+            .filter_map(NodeRow::parse)
+            .collect();
+        (output.code == 0).then_some(nodes)
     }
 
     /// Waits for a leader that is not in `except` and returns its number.
     ///
     /// # Panics
     /// On timeout.
-    pub fn leader_but(&self, except: &[usize]) -> usize {
+    pub fn leader_except(&self, except: &[usize]) -> usize {
         until("there is a leader", || {
-            let nodes = self.nodes()?;
+            let nodes = self.node_ls()?;
             let leader = nodes.iter().find(|node| node.manager == "Leader")?;
             let number = self.number_of(&leader.hostname)?;
             (!except.contains(&number)).then_some(number)
@@ -196,13 +200,13 @@ impl Cluster {
     /// # Panics
     /// On timeout.
     pub fn leader(&self) -> usize {
-        self.leader_but(&[])
+        self.leader_except(&[])
     }
 
     /// Returns the number of the node with that hostname.
     pub fn number_of(&self, hostname: &str) -> Option<usize> {
-        let named = |board: &Board| board.hostname() == hostname;
-        self.boards.iter().position(named)
+        let named = |node: &Node| node.hostname() == hostname;
+        self.nodes.iter().position(named)
     }
 
     /// Returns a node's swarm ID.
@@ -216,8 +220,8 @@ impl Cluster {
 
     /// Returns the sorted node numbers of a service's running tasks, one per task, as reported by
     /// node `from`.
-    pub fn homes_from(&self, from: usize, service: &str) -> Vec<usize> {
-        let words = [
+    pub fn task_nodes(&self, from: usize, service: &str) -> Vec<usize> {
+        let args = [
             "service",
             "ps",
             service,
@@ -225,24 +229,24 @@ impl Cluster {
             "desired-state=running",
         ];
         let format = ["--format", "{{.Node}}|{{.CurrentState}}"];
-        let ran = self[from].docker(&[&words[..], &format].concat());
-        let running = ran.lines().into_iter().filter_map(|line| {
+        let output = self[from].docker(&[&args[..], &format].concat());
+        let running = output.lines().into_iter().filter_map(|line| {
             let (node, state) = line.split_once('|')?;
             let is_running = state.starts_with("Running");
             is_running.then(|| self.number_of(node)).flatten()
         });
-        let mut homes: Vec<usize> = running.collect();
-        homes.sort_unstable();
-        homes
+        let mut placement: Vec<usize> = running.collect();
+        placement.sort_unstable();
+        placement
     }
 
     /// Creates a service whose tasks sleep and can be stopped instantly.
     ///
     /// # Panics
     /// If the command fails.
-    pub fn sleepers(&self, from: usize, service: &str, replicas: usize) {
+    pub fn create_sleepers(&self, from: usize, service: &str, replicas: usize) {
         let replicas = replicas.to_string();
-        let words = [
+        let args = [
             "service",
             "create",
             "-d",
@@ -260,7 +264,7 @@ impl Cluster {
             "sleep",
             "1d",
         ];
-        self[from].docker(&[&words[..], &rest].concat()).ok();
+        self[from].docker(&[&args[..], &rest].concat()).ok();
     }
 
     /// Waits until node `from` reports `count` running tasks of a service, none of them on a node
@@ -268,7 +272,7 @@ impl Cluster {
     ///
     /// # Panics
     /// On timeout.
-    pub fn settled(
+    pub fn wait_for_tasks(
         &self,
         from: usize,
         service: &str,
@@ -277,48 +281,57 @@ impl Cluster {
     ) -> Vec<usize> {
         let start = Instant::now();
         loop {
-            let homes = self.homes_from(from, service);
-            let is_elsewhere = homes.iter().all(|home| !except.contains(home));
-            if homes.len() == count && is_elsewhere {
-                return homes;
+            let placement = self.task_nodes(from, service);
+            let is_elsewhere = placement.iter().all(|number| !except.contains(number));
+            if placement.len() == count && is_elsewhere {
+                return placement;
             }
-            if start.elapsed() > SETTLING {
-                let told = self[from].docker(&["service", "ps", "--no-trunc", service]);
+            if start.elapsed() > CONVERGE_TIMEOUT {
+                let tasks = self[from].docker(&["service", "ps", "--no-trunc", service]);
                 let nodes = self[from].docker(&["node", "ls"]);
-                panic!("not {count} tasks of {service}, none on {except:?}: {told}\n{nodes}");
+                panic!("not {count} tasks of {service}, none on {except:?}: {tasks}\n{nodes}");
             }
             back_off(start);
         }
     }
 
     /// Waits until the `node ls` row of node `number`, as reported by node `from`, satisfies
-    /// `wish`.
+    /// `predicate`.
     ///
     /// # Panics
     /// On timeout.
-    pub fn sees(&self, from: usize, number: usize, what: &str, wish: impl Fn(&Node) -> bool) {
+    pub fn wait_for_node(
+        &self,
+        from: usize,
+        number: usize,
+        what: &str,
+        predicate: impl Fn(&NodeRow) -> bool,
+    ) {
         let hostname = self[number].hostname().to_owned();
         until(&format!("n{from} sees {hostname} {what}"), || {
-            let nodes = self.nodes_from(from)?;
+            let nodes = self.node_ls_from(from)?;
             let mut rows = nodes.iter().filter(|node| node.hostname == hostname);
-            rows.any(&wish).then_some(())
+            rows.any(&predicate).then_some(())
         });
     }
 
-    /// Adds `label` to a service through node `ask`, retrying until the write is acknowledged.
+    /// Adds `label` to a service through node `via`, retrying until the write is acknowledged.
     ///
     /// # Panics
     /// On timeout.
-    pub fn writes(&self, ask: usize, service: &str, label: &str) {
+    pub fn write_label(&self, via: usize, service: &str, label: &str) {
         let label = format!("{label}=1");
-        let words = ["service", "update", "-d", "--label-add", &label, service];
+        let args = ["service", "update", "-d", "--label-add", &label, service];
         let start = Instant::now();
         loop {
-            let ran = self[ask].docker(&words);
-            if ran.code == 0 {
+            let output = self[via].docker(&args);
+            if output.code == 0 {
                 return;
             }
-            assert!(start.elapsed() < SETTLING, "n{ask} takes no write: {ran}");
+            assert!(
+                start.elapsed() < CONVERGE_TIMEOUT,
+                "n{via} accepts no write: {output}"
+            );
             back_off(start);
         }
     }
@@ -328,20 +341,20 @@ impl Cluster {
     ///
     /// # Panics
     /// On timeout.
-    pub fn no_doubles(&self, ask: usize, service: &str, count: usize) {
-        until("there is one container a task", || {
-            let boards = self.running();
-            let live: usize = boards.map(|board| self.live_on(board, service)).sum();
-            let told = self.homes_from(ask, service).len();
-            (live == count && told == count).then_some(())
+    pub fn wait_no_duplicates(&self, via: usize, service: &str, count: usize) {
+        until("each task has exactly one container", || {
+            let nodes = self.running();
+            let live: usize = nodes.map(|node| self.container_count(node, service)).sum();
+            let tasks = self.task_nodes(via, service).len();
+            (live == count && tasks == count).then_some(())
         });
     }
 
     /// Returns the number of containers of a service that actually run on a node.
-    pub fn live_on(&self, number: usize, service: &str) -> usize {
+    pub fn container_count(&self, number: usize, service: &str) -> usize {
         let label = format!("label=com.docker.swarm.service.name={service}");
-        let ran = self[number].docker(&["ps", "-q", "--filter", &label]);
-        ran.lines().len()
+        let output = self[number].docker(&["ps", "-q", "--filter", &label]);
+        output.lines().len()
     }
 
     /// Cuts power to all nodes at once and boots them again.
@@ -350,10 +363,10 @@ impl Cluster {
     /// If an agent does not respond afterwards.
     pub fn power_cut(&mut self) {
         // Do it in parallel, or the remaining nodes would elect a new leader.
-        for act in [Board::power_off, Board::power_on] {
+        for act in [Node::power_off, Node::power_on] {
             std::thread::scope(|scope| {
-                for board in &mut self.boards {
-                    scope.spawn(move || act(board));
+                for node in &mut self.nodes {
+                    scope.spawn(move || act(node));
                 }
             });
         }
@@ -361,27 +374,27 @@ impl Cluster {
 
     /// Returns the numbers of the nodes whose agents are running.
     pub fn running(&self) -> impl Iterator<Item = usize> {
-        let boards = self.boards.iter().enumerate();
-        boards.filter_map(|(number, board)| board.has_agent().then_some(number))
+        let nodes = self.nodes.iter().enumerate();
+        nodes.filter_map(|(number, node)| node.has_agent().then_some(number))
     }
 }
 
 impl Index<usize> for Cluster {
-    type Output = Board;
-    fn index(&self, number: usize) -> &Board {
-        &self.boards[number]
+    type Output = Node;
+    fn index(&self, number: usize) -> &Node {
+        &self.nodes[number]
     }
 }
 
 impl IndexMut<usize> for Cluster {
-    fn index_mut(&mut self, number: usize) -> &mut Board {
-        &mut self.boards[number]
+    fn index_mut(&mut self, number: usize) -> &mut Node {
+        &mut self.nodes[number]
     }
 }
 
 /// A row of `node ls`.
 #[derive(Clone, Debug)]
-pub struct Node {
+pub struct NodeRow {
     /// The node's swarm ID.
     pub id: String,
     /// The node's hostname.
@@ -394,7 +407,7 @@ pub struct Node {
     pub manager: String,
 }
 
-impl Node {
+impl NodeRow {
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split('|').map(str::to_owned);
         Some(Self {

@@ -5,39 +5,39 @@
 //! treat them as running at once, and send full or incremental reports.
 
 use skep_control::engine::{
-    Config, Effects, Engine, Founding, Heard, Input, LogKey, Message, NodeJoin, Peer, Recovered,
-    Request, SwarmInit, Ticket,
+    BootstrapCa, Config, Effects, Engine, Input, LogKey, Message, NodeJoin, Peer, Recovered,
+    Request, SwarmInit, Ticket, TransportEvent,
 };
 use skep_control::model::*;
-use skep_control::wire::{Report, Reported};
+use skep_control::wire::{Report, ReportAck};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
 /// Longer than a new leader's initial waiting period, in ms.
-const NEW_MS: u64 = 5_000;
+const LEADER_GRACE_MS: u64 = 5_000;
 
 /// A fake worker.
 #[derive(Default)]
-struct Member {
+struct FakeWorker {
     reports: u64,
     generation: u64,
-    bulletin: u64,
-    seen: BTreeSet<AssignmentId>,
+    info_version: u64,
+    assignments: BTreeSet<AssignmentId>,
     /// Changes to `seen` that have not been reported yet.
-    news: BTreeSet<AssignmentId>,
+    unreported: BTreeSet<AssignmentId>,
     has_reported: bool,
 }
 
 /// The leader engine and its fake workers.
-pub struct Crowd {
+pub struct FakeCluster {
     engine: Engine,
     now: Millis,
-    members: BTreeMap<NodeId, Member>,
+    workers: BTreeMap<NodeId, FakeWorker>,
     wake_at: Option<Millis>,
     stored: VecDeque<u64>,
     tickets: u64,
     /// Error messages of rejected requests.
-    refused: Vec<String>,
+    errors: Vec<String>,
     /// Number of reports that the leader has acknowledged.
     pub acknowledged: u64,
 }
@@ -51,16 +51,16 @@ fn addr(number: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, high, low], 2377))
 }
 
-fn describe(number: usize) -> NodeDescription {
-    let mut about = NodeDescription {
+fn node_description(number: usize) -> NodeDescription {
+    let mut description = NodeDescription {
         hostname: format!("board{number}"),
         ..NodeDescription::default()
     };
-    about.resources.nano_cpus = 4 * SECOND;
-    about
+    description.resources.nano_cpus = 4 * SECOND;
+    description
 }
 
-impl Crowd {
+impl FakeCluster {
     /// Creates a cluster that contains only the leader.
     ///
     /// # Panics
@@ -74,20 +74,20 @@ impl Crowd {
         };
         let now = Millis(1_000);
         let engine = Engine::new(now, WallTime(1), config, Recovered::default());
-        let mut crowd = Self {
+        let mut cluster = Self {
             engine: engine.expect("nothing is damaged"),
             now,
-            members: BTreeMap::new(),
+            workers: BTreeMap::new(),
             wake_at: None,
             stored: VecDeque::new(),
             tickets: 0,
-            refused: Vec::new(),
+            errors: Vec::new(),
             acknowledged: 0,
         };
-        crowd.input(Input::Describe(describe(0)));
-        crowd.ask(Request::SwarmInit(Box::new(SwarmInit {
+        cluster.input(Input::Describe(node_description(0)));
+        cluster.request(Request::SwarmInit(Box::new(SwarmInit {
             advertise_addr: addr(0).to_string(),
-            founding: Founding {
+            founding: BootstrapCa {
                 node: id(0),
                 ca_cert_pem: "authority".into(),
                 ca_key_pem: "secret".into(),
@@ -96,32 +96,32 @@ impl Crowd {
             ..SwarmInit::default()
         })));
         // A new leader first waits to hear from all nodes.
-        crowd.rest(NEW_MS);
-        crowd
+        cluster.advance(LEADER_GRACE_MS);
+        cluster
     }
 
     /// Adds `count` workers, which join, connect and send a report.
     pub fn join(&mut self, count: usize) {
         for _ in 0..count {
-            let number = self.members.len() + 1;
+            let number = self.workers.len() + 1;
             let token = self.engine.view().cluster();
             let token = token.map(|cluster| cluster.worker_token.clone());
-            self.ask(Request::NodeJoin(Box::new(NodeJoin {
+            self.request(Request::NodeJoin(Box::new(NodeJoin {
                 token,
                 node: id(number),
                 addr: addr(number),
-                description: describe(number),
+                description: node_description(number),
                 availability: Availability::Active,
                 wants: NodeRole::Worker,
             })));
-            self.members.insert(id(number), Member::default());
-            self.hear(Heard::Connected(peer(number)));
+            self.workers.insert(id(number), FakeWorker::default());
+            self.receive(TransportEvent::Connected(peer(number)));
             self.report(number);
         }
     }
 
     /// Creates a replicated service, which the leader schedules on the workers.
-    pub fn serve(&mut self, name: &str, replicas: u64) {
+    pub fn create_service(&mut self, name: &str, replicas: u64) {
         let mut spec = ServiceSpec {
             name: name.into(),
             ..ServiceSpec::default()
@@ -130,17 +130,17 @@ impl Crowd {
             replicas: Some(replicas),
         });
         spec.task_template.container_spec.image = "app".into();
-        self.ask(Request::ServiceCreate(Box::new(spec)));
+        self.request(Request::ServiceCreate(Box::new(spec)));
     }
 
     /// Sends a report from every worker that has changes. Returns how many reported.
     pub fn report_all(&mut self) -> usize {
-        let all = 1..=self.members.len();
-        let has_news = |number: &usize| {
-            let member = &self.members[&id(*number)];
-            !member.news.is_empty() || !member.has_reported
+        let all = 1..=self.workers.len();
+        let has_changes = |number: &usize| {
+            let worker = &self.workers[&id(*number)];
+            !worker.unreported.is_empty() || !worker.has_reported
         };
-        let all: Vec<usize> = all.filter(has_news).collect();
+        let all: Vec<usize> = all.filter(has_changes).collect();
         for number in &all {
             self.report(*number);
         }
@@ -148,22 +148,22 @@ impl Crowd {
     }
 
     /// Sends an incremental report from one worker, as after a restart of one of its tasks.
-    pub fn report_news(&mut self, number: usize) {
-        if let Some(member) = self.members.get_mut(&id(number)) {
-            let first = member.seen.first().cloned();
-            member.news.extend(first);
+    pub fn report_delta(&mut self, number: usize) {
+        if let Some(worker) = self.workers.get_mut(&id(number)) {
+            let first = worker.assignments.first().cloned();
+            worker.unreported.extend(first);
         }
         self.report(number);
     }
 
     /// Disconnects a worker.
-    pub fn lose(&mut self, number: usize) {
-        self.hear(Heard::Disconnected(id(number)));
+    pub fn disconnect(&mut self, number: usize) {
+        self.receive(TransportEvent::Disconnected(id(number)));
     }
 
-    /// Advances time by `most` ms, waking the engine whenever it is due.
-    pub fn rest(&mut self, most: u64) {
-        let until = self.now.plus(most);
+    /// Advances time by `ms` ms, waking the engine whenever it is due.
+    pub fn advance(&mut self, ms: u64) {
+        let until = self.now.plus(ms);
         while let Some(at) = self.wake_at.filter(|at| *at <= until) {
             self.now = self.now.max(at);
             self.wake_at = None;
@@ -173,38 +173,39 @@ impl Crowd {
     }
 
     /// Runs one engine step that has nothing to do.
-    pub fn idle(&mut self) {
+    pub fn idle_step(&mut self) {
         self.input(Input::Wake);
     }
 
     /// Returns the number of live assignments that have a node.
-    pub fn placed(&self) -> usize {
+    pub fn placed_count(&self) -> usize {
         let view = self.engine.view();
         let all = view.state().assignments();
-        all.filter(|of| of.node.is_some() && of.is_live()).count()
+        all.filter(|item| item.node.is_some() && item.is_live())
+            .count()
     }
 
     /// Returns the number of a service's tasks that the leader sees as running.
-    pub fn running(&self, name: &str) -> usize {
+    pub fn running_count(&self, name: &str) -> usize {
         let view = self.engine.view();
         let Some(service) = view.state().service_named(name) else {
             return 0;
         };
         let tasks = view.tasks_of(&service.id);
-        let runs = |task: &&Task| task.status.state == TaskState::Running;
-        tasks.iter().filter(runs).count()
+        let is_running = |task: &&Task| task.status.state == TaskState::Running;
+        tasks.iter().filter(is_running).count()
     }
 
     /// Returns the errors of all rejected requests so far.
-    pub fn refused(&self) -> &[String] {
-        &self.refused
+    pub fn errors(&self) -> &[String] {
+        &self.errors
     }
 
-    fn hear(&mut self, heard: Heard) {
-        self.input(Input::Heard(heard));
+    fn receive(&mut self, event: TransportEvent) {
+        self.input(Input::Heard(event));
     }
 
-    fn ask(&mut self, request: Request) {
+    fn request(&mut self, request: Request) {
         self.tickets += 1;
         let ticket = Ticket(self.tickets);
         self.input(Input::Request { ticket, request });
@@ -212,75 +213,81 @@ impl Crowd {
 
     fn report(&mut self, number: usize) {
         let node = id(number);
-        let Some(member) = self.members.get_mut(&node) else {
+        let Some(worker) = self.workers.get_mut(&node) else {
             return;
         };
-        member.reports += 1;
-        let is_whole = !member.has_reported;
-        member.has_reported = true;
-        let ids = match is_whole {
-            true => member.seen.clone(),
-            false => std::mem::take(&mut member.news),
+        worker.reports += 1;
+        let is_full = !worker.has_reported;
+        worker.has_reported = true;
+        let ids = match is_full {
+            true => worker.assignments.clone(),
+            false => std::mem::take(&mut worker.unreported),
         };
-        member.news.clear();
-        let there = &member.seen;
-        let seen = ids.into_iter().map(|id| {
-            let seen = there.contains(&id).then(|| runs(&id, member.reports));
-            (id, seen)
+        worker.unreported.clear();
+        let assigned = &worker.assignments;
+        let observed = ids.into_iter().map(|id| {
+            let observed = assigned
+                .contains(&id)
+                .then(|| running_status(&id, worker.reports));
+            (id, observed)
         });
         let report = Report {
-            number: member.reports,
-            is_whole,
-            description: is_whole.then(|| describe(number)),
+            number: worker.reports,
+            is_whole: is_full,
+            description: is_full.then(|| node_description(number)),
             role: NodeRole::Worker,
-            generation: member.generation,
-            bulletin: member.bulletin,
-            seen: seen.collect(),
+            generation: worker.generation,
+            bulletin: worker.info_version,
+            seen: observed.collect(),
             now: self.now,
             loads: Vec::new(),
         };
         let message = Message::Report(Box::new(report));
         let from = peer(number);
-        self.hear(Heard::Received { from, message });
+        self.receive(TransportEvent::Received { from, message });
     }
 
     fn input(&mut self, input: Input) {
         let effects = self.engine.step(self.now, WallTime(1), input);
-        self.carry_out(effects);
+        self.apply_effects(effects);
         while let Some(number) = self.stored.pop_front() {
             let effects = self
                 .engine
                 .step(self.now, WallTime(1), Input::Stored(number));
-            self.carry_out(effects);
+            self.apply_effects(effects);
         }
     }
 
-    fn carry_out(&mut self, effects: Effects) {
+    fn apply_effects(&mut self, effects: Effects) {
         self.wake_at = effects.wake_at;
         if !effects.writes.is_empty() {
             self.stored.push_back(effects.stored);
         }
-        let refusals = effects.answers.into_iter();
-        let refusals = refusals.filter_map(|(_, answer)| answer.err());
-        self.refused.extend(refusals.map(|of| of.to_string()));
+        let errors = effects.answers.into_iter();
+        let errors = errors.filter_map(|(_, response)| response.err());
+        self.errors.extend(errors.map(|item| item.to_string()));
         for send in effects.sends {
-            let Some(member) = self.members.get_mut(&send.to.node) else {
+            let Some(worker) = self.workers.get_mut(&send.to.node) else {
                 continue;
             };
             match send.message {
-                Message::Bulletin(bulletin) => member.bulletin = bulletin.version,
-                Message::Reported(Reported { wants_whole, .. }) => {
+                Message::Bulletin(info) => worker.info_version = info.version,
+                Message::Reported(ReportAck {
+                    wants_whole: wants_full,
+                    ..
+                }) => {
                     self.acknowledged += 1;
-                    member.has_reported &= !wants_whole;
+                    worker.has_reported &= !wants_full;
                 }
                 Message::Assign(assign) => {
-                    member.generation = assign.set.generation;
-                    let wanted = assign.set.assignments.iter();
-                    let wanted = wanted.filter(|of| of.desired <= TaskState::Running);
-                    let wanted: BTreeSet<AssignmentId> = wanted.map(|of| of.id.clone()).collect();
-                    let other = wanted.symmetric_difference(&member.seen);
-                    member.news.extend(other.cloned());
-                    member.seen = wanted;
+                    worker.generation = assign.set.generation;
+                    let desired = assign.set.assignments.iter();
+                    let desired = desired.filter(|item| item.desired <= TaskState::Running);
+                    let desired: BTreeSet<AssignmentId> =
+                        desired.map(|item| item.id.clone()).collect();
+                    let changed = desired.symmetric_difference(&worker.assignments);
+                    worker.unreported.extend(changed.cloned());
+                    worker.assignments = desired;
                 }
                 _ => {}
             }
@@ -288,7 +295,7 @@ impl Crowd {
     }
 }
 
-impl Default for Crowd {
+impl Default for FakeCluster {
     fn default() -> Self {
         Self::new()
     }
@@ -303,7 +310,7 @@ fn peer(number: usize) -> Peer {
 }
 
 /// Returns a running status whose start time is the report's `number`.
-fn runs(id: &AssignmentId, number: u64) -> Seen {
+fn running_status(id: &AssignmentId, number: u64) -> Observed {
     let mut attempt = Attempt {
         task: TaskId::of(id, 1),
         number: 1,
@@ -312,8 +319,8 @@ fn runs(id: &AssignmentId, number: u64) -> Seen {
     };
     attempt.status.state = TaskState::Running;
     attempt.status.message = "started".into();
-    Seen {
+    Observed {
         attempts: vec![attempt],
-        ..Seen::default()
+        ..Observed::default()
     }
 }

@@ -15,9 +15,9 @@ impl Random {
         choices[self.below(choices.len())]
     }
 
-    /// Joins one to `most` choices.
-    fn some(&mut self, choices: &[&str], most: usize) -> String {
-        (0..=self.below(most)).map(|_| self.pick(choices)).collect()
+    /// Joins one to `max` choices.
+    fn concat_some(&mut self, choices: &[&str], max: usize) -> String {
+        (0..=self.below(max)).map(|_| self.pick(choices)).collect()
     }
 
     /// Nothing, a space, or a line break with an indentation around a service's keys.
@@ -35,7 +35,7 @@ impl Random {
     }
 
     fn scalar(&mut self) -> String {
-        let text = self.some(
+        let text = self.concat_some(
             &["a", "b c", "é", "x:y", "-v", "#", "$$", "/", "=", "1.0x"],
             3,
         );
@@ -73,7 +73,7 @@ impl Random {
     fn block(&mut self) -> String {
         let head = self.pick(&["|", ">", "|-", ">-", "|+", "| # note"]);
         let lines = ["\n        a", "\n        b c ", "\n", "\n        # d"];
-        format!("{head}\n        first{}", self.some(&lines, 3))
+        format!("{head}\n        first{}", self.concat_some(&lines, 3))
     }
 }
 
@@ -135,7 +135,7 @@ pub fn env_file(seed: u64) -> String {
     let mut random = Random(seed);
     let end = random.pick(&["\n", "\n", "\r\n"]);
     let line = |name: &str| {
-        let value = random.some(PARTS, 4);
+        let value = random.concat_some(PARTS, 4);
         let value = match random.below(6) {
             0 => format!("\"{value}{}\"", random.pick(&["", "\nmore", "\\\"", "'"])),
             1 => format!("'{value}{}'", random.pick(&["", "\nmore", "\\'", "\""])),

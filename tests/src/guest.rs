@@ -4,10 +4,10 @@
 //! the guest has no route out of it. Dropping a [`Guest`] ends its processes and
 //! deletes its disk, and prints its console if the test failed.
 
-use crate::beside::Beside;
+use crate::beside::Background;
 use crate::lan::Lan;
-use crate::leftovers::{self, Name};
-use crate::program::{Ran, run, run_for};
+use crate::leftovers::{self, ResourceName};
+use crate::program::{CmdOutput, run, run_with_timeout};
 use crate::wait::within;
 use crate::{root, skep, target};
 use std::fs;
@@ -28,9 +28,9 @@ const BOOT_PARTITION: &str = "@@8192S";
 
 /// A guest with its own disk and LAN.
 pub struct Guest {
-    name: Name,
-    qemu: Option<Beside>,
-    _dhcp: Beside,
+    name: ResourceName,
+    qemu: Option<Background>,
+    _dhcp: Background,
     lan: Arc<Lan>,
 }
 
@@ -43,9 +43,9 @@ impl Guest {
         let image = artifact("disk.img");
         let (name, lan) = (leftovers::claim("guest"), Arc::new(Lan::new()));
         let mut copy = Command::new("cp");
-        copy.arg("--sparse=always").arg(image).arg(name.folder());
-        run_for(GUEST_TIMEOUT, &mut copy).ok();
-        write_ssh_wrapper(&name.folder());
+        copy.arg("--sparse=always").arg(image).arg(name.dir());
+        run_with_timeout(GUEST_TIMEOUT, &mut copy).ok();
+        write_ssh_wrapper(&name.dir());
         let tap = "ip tuntap add tap0 mode tap && ip link set tap0 master br0 up";
         lan.run(&["sh", "-c", tap]).ok();
 
@@ -53,12 +53,12 @@ impl Guest {
         dnsmasq.args(["--no-resolv", "--no-hosts", "--interface=br0"]);
         dnsmasq.arg(format!("--dhcp-range={ADDRESS},static"));
         dnsmasq.arg(format!("--dhcp-host={MAC},{ADDRESS}"));
-        let leases = name.folder().join("leases");
+        let leases = name.dir().join("leases");
         dnsmasq.arg(format!("--dhcp-leasefile={}", leases.display()));
         let mut guest = Self {
             name,
             qemu: None,
-            _dhcp: Beside::start(&mut dnsmasq),
+            _dhcp: Background::start(&mut dnsmasq),
             lan,
         };
         guest.boot();
@@ -68,7 +68,7 @@ impl Guest {
     /// Starts QEMU as the Pi's firmware starts Linux: with the kernel command
     /// line from the FAT partition.
     fn boot(&mut self) {
-        let disk = self.name.folder().join("disk.img").display().to_string();
+        let disk = self.name.dir().join("disk.img").display().to_string();
         let partition = format!("{disk}{BOOT_PARTITION}");
         let cmdline = run(Command::new("mtype").args(["-i", &partition, "::cmdline.txt"]));
         let mut qemu = self.lan.command(&[]);
@@ -93,7 +93,7 @@ impl Guest {
             .args(["-device", "virtio-rng-pci"]);
         qemu.arg("-kernel").arg(artifact("vmlinuz"));
         qemu.arg("-initrd").arg(artifact("initrd"));
-        self.qemu = Some(Beside::start(&mut qemu));
+        self.qemu = Some(Background::start(&mut qemu));
         within(GUEST_TIMEOUT, "the guest accepts ssh", || {
             assert!(!self.is_off(), "QEMU exited during the boot");
             (self.ssh("true").code == 0).then_some(())
@@ -101,7 +101,7 @@ impl Guest {
     }
 
     fn is_off(&mut self) -> bool {
-        self.qemu.as_mut().is_none_or(Beside::is_over)
+        self.qemu.as_mut().is_none_or(Background::has_exited)
     }
 
     /// Reboots through systemd and waits for ssh.
@@ -136,29 +136,29 @@ impl Guest {
 
     /// Runs a shell command on the guest as the user `pi`.
     #[track_caller]
-    pub fn ssh(&self, command: &str) -> Ran {
-        run_for(GUEST_TIMEOUT, self.on_lan("ssh").args(["guest", command]))
+    pub fn ssh(&self, command: &str) -> CmdOutput {
+        run_with_timeout(GUEST_TIMEOUT, self.on_lan("ssh").args(["guest", command]))
     }
 
     /// Runs skep's client on the host against the guest, through `ssh://`.
     #[track_caller]
-    pub fn skep(&self, arguments: &[&str]) -> Ran {
+    pub fn skep(&self, arguments: &[&str]) -> CmdOutput {
         let mut client = self.on_lan(skep());
         client.args(["-H", "ssh://guest"]).args(arguments);
-        run_for(GUEST_TIMEOUT, &mut client)
+        run_with_timeout(GUEST_TIMEOUT, &mut client)
     }
 
     /// Runs `cross/install` with the binary under test.
     #[track_caller]
-    pub fn install(&self, flags: &[&str]) -> Ran {
+    pub fn install(&self, flags: &[&str]) -> CmdOutput {
         let mut install = self.on_lan(root().join("cross/install"));
         install.env("SKEP_BIN", skep()).args(flags).arg("guest");
-        run_for(GUEST_TIMEOUT, &mut install)
+        run_with_timeout(GUEST_TIMEOUT, &mut install)
     }
 
     /// Requests `/` from a port of the guest.
     #[track_caller]
-    pub fn visit(&self, port: u16) -> Ran {
+    pub fn http_get(&self, port: u16) -> CmdOutput {
         self.lan.get(&format!("http://{ADDRESS}:{port}/"))
     }
 
@@ -166,7 +166,7 @@ impl Guest {
     fn on_lan(&self, program: impl AsRef<Path>) -> Command {
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = self.lan.command(&[]);
-        command.env("PATH", format!("{}:{path}", self.name.folder().display()));
+        command.env("PATH", format!("{}:{path}", self.name.dir().display()));
         command.arg(program.as_ref());
         command
     }
@@ -177,9 +177,9 @@ impl Drop for Guest {
         if let Some(qemu) = self.qemu.take()
             && std::thread::panicking()
         {
-            eprintln!("-- the guest's console\n{}\n--", qemu.said());
+            eprintln!("-- the guest's console\n{}\n--", qemu.output());
         }
-        self.name.end_everything();
+        self.name.tear_down();
         self.name.release();
     }
 }

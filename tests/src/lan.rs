@@ -5,9 +5,9 @@
 //! its own address on the bridge. Tests use it as the "outside", as either a client or the gateway.
 //! It can also act as a NAT router between two LANs.
 
-use crate::board::Board;
-use crate::leftovers::{self, Name};
-use crate::program::{Ran, run};
+use crate::board::Node;
+use crate::leftovers::{self, ResourceName};
+use crate::program::{CmdOutput, run};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::process::Command;
@@ -18,19 +18,19 @@ use std::sync::atomic::{AtomicU8, Ordering};
 const FIRST_HOST: u8 = 2;
 const NET: u8 = 77;
 /// Second octet of a LAN behind a NAT router.
-const NET_BEHIND: u8 = 78;
+const NAT_NET: u8 = 78;
 
 /// nftables rules of the NAT router.
-const TRANSLATION: &str = "add table ip router; \
+const NAT_RULES: &str = "add table ip router; \
      add chain ip router out { type nat hook postrouting priority 100; }; \
      add rule ip router out oifname eth0 masquerade";
 
 /// Name of the nftables table that drops packets from selected nodes.
-const DEAF: &str = "skep-test-deaf";
+const DROP_TABLE: &str = "skep-test-deaf";
 
 /// A bridge that connects test nodes.
 pub struct Lan {
-    name: Name,
+    name: ResourceName,
     next: AtomicU8,
     is_v6: bool,
     /// Second octet of the LAN's IPv4 addresses.
@@ -38,7 +38,7 @@ pub struct Lan {
 }
 
 /// A node's attachment to the bridge.
-pub(crate) struct Place {
+pub(crate) struct BridgePort {
     pub(crate) netns: String,
     pub(crate) address: IpAddr,
     number: u8,
@@ -53,34 +53,34 @@ impl Default for Lan {
 impl Lan {
     /// Creates the namespace and the bridge.
     pub fn new() -> Self {
-        Self::of(false, NET)
+        Self::create(false, NET)
     }
 
     /// Creates an IPv6-only LAN.
-    pub fn of_v6() -> Self {
-        Self::of(true, NET)
+    pub fn new_v6() -> Self {
+        Self::create(true, NET)
     }
 
     /// Creates a LAN behind a NAT router on this one. Its nodes can connect to this LAN, but
     /// receive only replies.
-    pub fn behind(&self) -> Self {
-        let behind = Self::of(false, NET_BEHIND);
-        self.wire(&self.place(&behind.name.netns()));
+    pub fn behind_nat(&self) -> Self {
+        let nat_lan = Self::create(false, NAT_NET);
+        self.connect_veth(&self.allocate_port(&nat_lan.name.netns()));
         let forward = "echo 1 > /proc/sys/net/ipv4/ip_forward";
-        behind.run(&["sh", "-c", forward]).ok();
-        behind.run(&["nft", TRANSLATION]).ok();
-        behind
+        nat_lan.run(&["sh", "-c", forward]).ok();
+        nat_lan.run(&["nft", NAT_RULES]).ok();
+        nat_lan
     }
 
     /// Flushes the NAT state of this LAN's router, as a router restart would. The kernel does so
     /// when the interface goes down.
-    pub fn forget_translations(&self) {
+    pub fn flush_nat(&self) {
         for state in ["down", "up"] {
             ip(&["-n", &self.name.netns(), "link", "set", "eth0", state]);
         }
     }
 
-    fn of(is_v6: bool, net: u8) -> Self {
+    fn create(is_v6: bool, net: u8) -> Self {
         let name = leftovers::claim("lan");
         let netns = name.netns();
         ip(&["netns", "add", &netns]);
@@ -93,7 +93,7 @@ impl Lan {
             is_v6,
             net,
         };
-        lan.widen(lan.host(1));
+        lan.add_subnet(lan.host(1));
         lan
     }
 
@@ -111,18 +111,18 @@ impl Lan {
 
     /// Runs a program in the LAN's network namespace.
     #[track_caller]
-    pub fn run(&self, words: &[&str]) -> Ran {
-        run(&mut self.command(words))
+    pub fn run(&self, args: &[&str]) -> CmdOutput {
+        run(&mut self.command(args))
     }
 
     /// A command that runs in the LAN's network namespace.
-    pub(crate) fn command(&self, words: &[&str]) -> Command {
-        inside(&self.name.netns(), words)
+    pub(crate) fn command(&self, args: &[&str]) -> Command {
+        netns_command(&self.name.netns(), args)
     }
 
     /// Fetches a URL from the LAN's namespace. The output is the response body.
     #[track_caller]
-    pub fn get(&self, url: &str) -> Ran {
+    pub fn get(&self, url: &str) -> CmdOutput {
         self.run(&["curl", "-sS", "--fail", "--max-time", "5", url])
     }
 
@@ -137,15 +137,15 @@ impl Lan {
     }
 
     /// Creates the namespace `netns` and attaches it to the bridge.
-    pub(crate) fn join(&self, netns: &str) -> Place {
-        let place = self.place(netns);
-        self.plug(&place);
-        place
+    pub(crate) fn join(&self, netns: &str) -> BridgePort {
+        let endpoint = self.allocate_port(netns);
+        self.create_netns(&endpoint);
+        endpoint
     }
 
-    fn place(&self, netns: &str) -> Place {
+    fn allocate_port(&self, netns: &str) -> BridgePort {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        Place {
+        BridgePort {
             netns: netns.to_owned(),
             address: self.host(number),
             number,
@@ -153,33 +153,33 @@ impl Lan {
     }
 
     /// Adds another subnet to the LAN, with `gateway` as its router.
-    pub fn widen(&self, gateway: impl Into<IpAddr>) {
+    pub fn add_subnet(&self, gateway: impl Into<IpAddr>) {
         add_address(&self.name.netns(), gateway.into(), "br0");
     }
 
     /// Changes a node's address, as a new DHCP lease would. The subnet's first address becomes its
     /// gateway.
-    pub(crate) fn readdress(&self, place: &mut Place, address: IpAddr) {
-        place.address = address;
-        let board = &place.netns;
-        let flush = ["-n", board, "addr", "flush", "dev", "eth0"];
+    pub(crate) fn readdress(&self, endpoint: &mut BridgePort, address: IpAddr) {
+        endpoint.address = address;
+        let netns = &endpoint.netns;
+        let flush = ["-n", netns, "addr", "flush", "dev", "eth0"];
         // Keep link-local addresses, which DHCP does not manage.
         ip(&[&flush[..], &["scope", "global"]].concat());
-        give_address(place);
+        configure_address(endpoint);
     }
 
     /// Sets a node's bridge port up or down.
-    pub(crate) fn set_cable(&self, place: &Place, is_in: bool) {
-        let port = format!("p{}", place.number);
-        let state = if is_in { "up" } else { "down" };
+    pub(crate) fn set_link(&self, endpoint: &BridgePort, is_up: bool) {
+        let port = format!("p{}", endpoint.number);
+        let state = if is_up { "up" } else { "down" };
         ip(&["-n", &self.name.netns(), "link", "set", &port, state]);
     }
 
     /// Returns the number of bytes that a node has sent since its veth was created.
-    pub(crate) fn sent_bytes(&self, place: &Place) -> u64 {
-        let port = format!("p{}", place.number);
-        let street = self.name.netns();
-        let show = ["-n", &street, "-s", "-j", "link", "show", &port];
+    pub(crate) fn sent_bytes(&self, endpoint: &BridgePort) -> u64 {
+        let port = format!("p{}", endpoint.number);
+        let lan_netns = self.name.netns();
+        let show = ["-n", &lan_netns, "-s", "-j", "link", "show", &port];
         let shown = run(Command::new("ip").args(show));
         let shown: serde_json::Value = serde_json::from_str(shown.ok()).unwrap_or_default();
         // The node's sent bytes are the bridge port's received bytes.
@@ -187,36 +187,38 @@ impl Lan {
     }
 
     /// Recreates a node's network namespace, as a reboot does.
-    pub(crate) fn plug_again(&self, place: &Place) {
-        leftovers::remove_netns(&place.netns);
+    pub(crate) fn recreate_netns(&self, endpoint: &BridgePort) {
+        leftovers::remove_netns(&endpoint.netns);
         // The veth peer is deleted with the namespace, but asynchronously.
-        let port = format!("p{}", place.number);
+        let port = format!("p{}", endpoint.number);
         crate::until("the old veth is gone", || {
-            let street = self.name.netns();
-            let show = run(Command::new("ip").args(["-n", &street, "link", "show", &port]));
+            let lan_netns = self.name.netns();
+            let show = run(Command::new("ip").args(["-n", &lan_netns, "link", "show", &port]));
             (show.code != 0).then_some(())
         });
-        self.plug(place);
+        self.create_netns(endpoint);
     }
 
-    fn plug(&self, place: &Place) {
-        ip(&["netns", "add", &place.netns]);
-        ip(&["-n", &place.netns, "link", "set", "lo", "up"]);
-        self.wire(place);
+    fn create_netns(&self, endpoint: &BridgePort) {
+        ip(&["netns", "add", &endpoint.netns]);
+        ip(&["-n", &endpoint.netns, "link", "set", "lo", "up"]);
+        self.connect_veth(endpoint);
     }
 
     /// Connects an existing namespace to the bridge with a veth pair.
-    fn wire(&self, place: &Place) {
-        let street = self.name.netns();
-        let port = format!("p{}", place.number);
-        let board = &place.netns;
+    fn connect_veth(&self, endpoint: &BridgePort) {
+        let lan_netns = self.name.netns();
+        let port = format!("p{}", endpoint.number);
+        let netns = &endpoint.netns;
         ip(&[
-            "-n", &street, "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns",
-            board,
+            "-n", &lan_netns, "link", "add", &port, "type", "veth", "peer", "name", "eth0",
+            "netns", netns,
         ]);
-        ip(&["-n", &street, "link", "set", &port, "master", "br0", "up"]);
-        ip(&["-n", board, "link", "set", "eth0", "up"]);
-        give_address(place);
+        ip(&[
+            "-n", &lan_netns, "link", "set", &port, "master", "br0", "up",
+        ]);
+        ip(&["-n", netns, "link", "set", "eth0", "up"]);
+        configure_address(endpoint);
     }
 }
 
@@ -227,20 +229,20 @@ impl Drop for Lan {
     }
 }
 
-/// Returns a command that runs `words` in a network namespace. It avoids `ip netns exec`, which
+/// Returns a command that runs `args` in a network namespace. It avoids `ip netns exec`, which
 /// mounts a fresh /sys and so hides all cgroups.
-pub(crate) fn inside(netns: &str, words: &[&str]) -> Command {
+pub(crate) fn netns_command(netns: &str, args: &[&str]) -> Command {
     let mut command = Command::new("nsenter");
     command
         .arg(format!("--net={}", netns_path(netns).display()))
-        .args(words);
+        .args(args);
     command
 }
 
-fn give_address(place: &Place) {
-    let board = &place.netns;
-    add_address(board, place.address, "eth0");
-    let router: IpAddr = match place.address {
+fn configure_address(endpoint: &BridgePort) {
+    let netns = &endpoint.netns;
+    add_address(netns, endpoint.address, "eth0");
+    let router: IpAddr = match endpoint.address {
         IpAddr::V4(ip) => {
             let [a, b, c, _] = ip.octets();
             Ipv4Addr::new(a, b, c, 1).into()
@@ -249,43 +251,43 @@ fn give_address(place: &Place) {
     };
     let router = router.to_string();
     // Use `replace`, because an IPv6 route outlives the address that it was added with.
-    ip(&["-n", board, "route", "replace", "default", "via", &router]);
+    ip(&["-n", netns, "route", "replace", "default", "via", &router]);
 }
 
 fn add_address(netns: &str, address: IpAddr, interface: &str) {
-    let (length, how): (u8, &[&str]) = match address {
+    let (length, options): (u8, &[&str]) = match address {
         IpAddr::V4(_) => (24, &[]),
         // Duplicate address detection would make the address unusable for a second.
         IpAddr::V6(_) => (64, &["nodad"]),
     };
     let address = format!("{address}/{length}");
     let add = ["-n", netns, "addr", "add", &address, "dev", interface];
-    ip(&[&add[..], how].concat());
+    ip(&[&add[..], options].concat());
 }
 
 fn netns_path(netns: &str) -> PathBuf {
     PathBuf::from("/run/netns").join(netns)
 }
 
-fn ip(words: &[&str]) {
-    run(Command::new("ip").args(words)).ok();
+fn ip(args: &[&str]) {
+    run(Command::new("ip").args(args)).ok();
 }
 
-impl Board {
+impl Node {
     /// Drops all IPv4 packets from `other` to this node. The opposite direction still works.
-    pub fn turn_deaf_to(&self, other: &Self) {
+    pub fn drop_packets_from(&self, other: &Self) {
         let address = other.address().to_string();
-        self.run(&["nft", "add", "table", "ip", DEAF]).ok();
+        self.run(&["nft", "add", "table", "ip", DROP_TABLE]).ok();
         let hook = "{ type filter hook prerouting priority -310; }";
-        self.run(&["nft", "add", "chain", "ip", DEAF, "in", hook])
+        self.run(&["nft", "add", "chain", "ip", DROP_TABLE, "in", hook])
             .ok();
-        let rule = ["nft", "add", "rule", "ip", DEAF, "in", "ip", "saddr"];
+        let rule = ["nft", "add", "rule", "ip", DROP_TABLE, "in", "ip", "saddr"];
         self.run(&[&rule[..], &[&address, "drop"]].concat()).ok();
     }
 
     /// Makes the node's link silently drop packets larger than `mtu`.
-    pub fn narrow_cable(&self, mtu: u32) {
-        let (port, mtu) = (format!("p{}", self.place.number), mtu.to_string());
+    pub fn set_path_mtu(&self, mtu: u32) {
+        let (port, mtu) = (format!("p{}", self.port.number), mtu.to_string());
         let set = ["ip", "link", "set", &port, "mtu", &mtu];
         self.lan().run(&set).ok();
         // Turn off segmentation offload, because GSO packets would bypass the MTU limit.
@@ -295,7 +297,7 @@ impl Board {
 
     /// Drops all frames from and to this node for `length`. Its link stays up.
     pub fn stall(&self, length: std::time::Duration) {
-        let port = format!("p{}", self.place.number);
+        let port = format!("p{}", self.port.number);
         let rules = format!(
             "table bridge {port} {{ chain stall {{ type filter hook forward priority 0; \
              iifname {port} drop; oifname {port} drop; }}; }}"
@@ -307,8 +309,8 @@ impl Board {
             .ok();
     }
 
-    /// Undoes all `turn_deaf_to` calls on this node.
-    pub fn hear_all(&self) {
-        self.run(&["nft", "delete", "table", "ip", DEAF]).ok();
+    /// Undoes all `drop_packets_from` calls on this node.
+    pub fn accept_all_packets(&self) {
+        self.run(&["nft", "delete", "table", "ip", DROP_TABLE]).ok();
     }
 }

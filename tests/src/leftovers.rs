@@ -17,15 +17,15 @@ use std::time::{Duration, Instant};
 const BASE: &str = "/tmp/skep-t";
 /// Timeout for killed processes to exit. They normally take milliseconds, so exceeding it indicates
 /// a bug and is logged.
-const DEATH_PATIENCE: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The name shared by all resources of one node or LAN.
 #[derive(Clone, Debug)]
-pub(crate) struct Name {
+pub(crate) struct ResourceName {
     text: String,
 }
 
-impl Name {
+impl ResourceName {
     pub(crate) fn netns(&self) -> String {
         format!("skt-{}", self.text)
     }
@@ -34,14 +34,14 @@ impl Name {
         format!("skt-{}", self.text)
     }
 
-    pub(crate) fn folder(&self) -> PathBuf {
+    pub(crate) fn dir(&self) -> PathBuf {
         Path::new(BASE).join(&self.text)
     }
 
     /// Kills all of the node's processes and removes its mounts and cgroups.
-    pub(crate) fn end_everything(&self) {
+    pub(crate) fn tear_down(&self) {
         self.thaw();
-        let deadline = Instant::now() + DEATH_PATIENCE;
+        let deadline = Instant::now() + KILL_TIMEOUT;
         loop {
             let pids = self.processes();
             if pids.is_empty() {
@@ -60,23 +60,23 @@ impl Name {
             }
             std::thread::sleep(Duration::from_millis(5));
         }
-        unmount_below(&self.folder());
-        for folder in cgroups(&self.cgroup()) {
-            remove_cgroup(&folder);
+        unmount_below(&self.dir());
+        for dir in cgroups(&self.cgroup()) {
+            remove_cgroup(&dir);
         }
     }
 
     /// Removes the directory, which also frees the name.
     pub(crate) fn release(&self) {
-        drop(fs::remove_dir_all(self.folder()));
+        drop(fs::remove_dir_all(self.dir()));
     }
 
     /// Thaws the node's cgroups, because a frozen process does not act on SIGKILL.
     fn thaw(&self) {
-        for folder in cgroups(&self.cgroup()) {
-            walk_folders(&folder, &mut |folder| {
-                drop(fs::write(folder.join("freezer.state"), "THAWED"));
-                drop(fs::write(folder.join("cgroup.freeze"), "0"));
+        for dir in cgroups(&self.cgroup()) {
+            walk_dirs(&dir, &mut |dir| {
+                drop(fs::write(dir.join("freezer.state"), "THAWED"));
+                drop(fs::write(dir.join("cgroup.freeze"), "0"));
             });
         }
     }
@@ -84,7 +84,7 @@ impl Name {
     /// Returns the node's processes. They are in its cgroups or network namespace, have its
     /// directory on their command line, or have their root in that directory.
     fn processes(&self) -> Vec<Pid> {
-        let folder = self.folder().to_string_lossy().into_owned();
+        let dir = self.dir().to_string_lossy().into_owned();
         let cgroup = format!("/{}", self.cgroup());
         let netns = inode(&Path::new("/run/netns").join(self.netns()));
         let mut found = Vec::new();
@@ -93,14 +93,15 @@ impl Name {
                 continue;
             }
             let read = |file: &str| fs::read(at.join(file)).unwrap_or_default();
-            let holds = |bytes: Vec<u8>, word: &str| String::from_utf8_lossy(&bytes).contains(word);
+            let contains =
+                |bytes: Vec<u8>, needle: &str| String::from_utf8_lossy(&bytes).contains(needle);
             // Other mount namespaces may also see this directory's mounts. Only a process whose
             // root is in it belongs to a container.
             let rooted = read_text(&at.join("mountinfo"))
                 .lines()
-                .any(|line| line.split(' ').nth(4) == Some("/") && line.contains(&folder));
-            let ours = holds(read("cgroup"), &cgroup)
-                || holds(read("cmdline"), &folder)
+                .any(|line| line.split(' ').nth(4) == Some("/") && line.contains(&dir));
+            let ours = contains(read("cgroup"), &cgroup)
+                || contains(read("cmdline"), &dir)
                 || (netns.is_some() && inode(&at.join("ns/net")) == netns)
                 || rooted;
             if ours {
@@ -113,17 +114,17 @@ impl Name {
 
 /// Allocates a unique name and creates its directory. The first call also cleans up after dead test
 /// runs.
-pub(crate) fn claim(kind: &str) -> Name {
+pub(crate) fn claim(kind: &str) -> ResourceName {
     static SWEEP: Once = Once::new();
     static NEXT: AtomicU32 = AtomicU32::new(0);
     SWEEP.call_once(sweep);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
-    let name = Name {
+    let name = ResourceName {
         // The trailing dot keeps one name from being a prefix of another, because names are matched
         // as substrings.
         text: format!("{}-{kind}{number}.", std::process::id()),
     };
-    fs::create_dir_all(name.folder()).expect("a folder under /tmp can be made");
+    fs::create_dir_all(name.dir()).expect("create a directory under /tmp");
     name
 }
 
@@ -138,7 +139,7 @@ pub(crate) fn remove_netns(netns: &str) {
 fn sweep() {
     // An overlayfs upper directory cannot itself be on overlayfs, which /tmp in a container often
     // is.
-    fs::create_dir_all(BASE).expect("a folder under /tmp can be made");
+    fs::create_dir_all(BASE).expect("create a directory under /tmp");
     let kind = run(Command::new("stat").args(["-f", "-c", "%T", BASE]));
     if kind.out.trim() == "overlayfs" {
         run(Command::new("mount").args(["-t", "tmpfs", "skep-t", BASE])).ok();
@@ -148,21 +149,21 @@ fn sweep() {
         let text = entry.file_name().to_string_lossy().into_owned();
         let owner = text.split('-').next().unwrap_or_default();
         if owner.parse::<u32>().is_ok() && !Path::new("/proc").join(owner).exists() {
-            let name = Name { text };
-            name.end_everything();
+            let name = ResourceName { text };
+            name.tear_down();
             remove_netns(&name.netns());
             name.release();
         }
     }
 }
 
-/// Unmounts everything below `folder`, newest first.
-pub(crate) fn unmount_below(folder: &Path) {
+/// Unmounts everything below `dir`, newest first.
+pub(crate) fn unmount_below(dir: &Path) {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let below = table
         .lines()
         .filter_map(|line| line.split(' ').nth(4))
-        .filter(|at| Path::new(at).starts_with(folder));
+        .filter(|at| Path::new(at).starts_with(dir));
     let mut below: Vec<&str> = below.collect();
     below.reverse();
     for at in below {
@@ -181,28 +182,28 @@ fn cgroups(name: &str) -> Vec<PathBuf> {
             .flatten()
             .map(|entry| entry.path()),
     );
-    let folders = bases.into_iter().map(|base| base.join(name));
-    folders.filter(|folder| folder.is_dir()).collect()
+    let dirs = bases.into_iter().map(|base| base.join(name));
+    dirs.filter(|dir| dir.is_dir()).collect()
 }
 
-fn remove_cgroup(folder: &Path) {
-    let mut folders = Vec::new();
-    walk_folders(folder, &mut |folder| folders.push(folder.to_path_buf()));
-    let deadline = Instant::now() + DEATH_PATIENCE;
-    for folder in folders.iter().rev() {
+fn remove_cgroup(dir: &Path) {
+    let mut dirs = Vec::new();
+    walk_dirs(dir, &mut |dir| dirs.push(dir.to_path_buf()));
+    let deadline = Instant::now() + KILL_TIMEOUT;
+    for dir in dirs.iter().rev() {
         // A cgroup is busy for a moment after its last process died.
-        while fs::remove_dir(folder).is_err() && folder.exists() && Instant::now() < deadline {
+        while fs::remove_dir(dir).is_err() && dir.exists() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 }
 
-/// Calls `visit` on `folder` and all below it, parents first.
-fn walk_folders(folder: &Path, visit: &mut impl FnMut(&Path)) {
-    visit(folder);
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+/// Calls `visit` on `dir` and all below it, parents first.
+fn walk_dirs(dir: &Path, visit: &mut impl FnMut(&Path)) {
+    visit(dir);
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            walk_folders(&entry.path(), visit);
+            walk_dirs(&entry.path(), visit);
         }
     }
 }

@@ -4,23 +4,23 @@
 //! A typical test:
 //!
 //! ```no_run
-//! use skep_tests::{Board, Client, until};
+//! use skep_tests::{Client, Node, until};
 //!
-//! let board = Board::start("one");
-//! board.load("web1");
-//! board.docker(&["swarm", "init"]).ok();
-//! board.docker(&["service", "create", "--name", "x", "-p", "8000:8000", "web:1"]).ok();
-//! until("the page answers", || (board.visit(8000).code == 0).then_some(()));
+//! let node = Node::start("one");
+//! node.load("web1");
+//! node.docker(&["swarm", "init"]).ok();
+//! node.docker(&["service", "create", "--name", "x", "-p", "8000:8000", "web:1"]).ok();
+//! until("the page answers", || (node.http_get(8000).code == 0).then_some(()));
 //! ```
 //!
-//! Invariant: dropping a [`Board`] removes everything that the test created on it, also
+//! Invariant: dropping a [`Node`] removes everything that the test created on it, also
 //! after a panic. The leftovers of a killed test run are removed when the next run starts.
 //!
 //! The harness runs the skep binary and does not use the product's crates. The exception
-//! is [`Crowd`], which drives an engine directly.
+//! is [`FakeCluster`], which drives an engine directly.
 
 /// Arguments for `run` that start a container that the kernel OOM-kills.
-pub const HOG: [&str; 7] = [
+pub const OOM_ARGS: [&str; 7] = [
     "--memory",
     "16m",
     "--memory-swap",
@@ -47,19 +47,19 @@ mod runtime;
 mod task;
 mod wait;
 
-pub use beside::Beside;
-pub use board::{Board, Client, Reply};
-pub use cluster::{Cluster, Node};
-pub use crowd::Crowd;
+pub use beside::Background;
+pub use board::{Client, Node, Reply};
+pub use cluster::{Cluster, NodeRow};
+pub use crowd::FakeCluster;
 pub use guest::{GUEST_TIMEOUT, Guest};
 pub use lan::Lan;
 pub use paths::{
-    dist, docker, quick, root, sample, sample_for, skep, skep_next, skep_released, target,
-    written_since,
+    count_modified_since, dist, docker, quick_build, root, sample, sample_for, skep, skep_next,
+    skep_released, target,
 };
-pub use peer::Peer;
-pub use peers::Peers;
-pub use program::{Ran, run, run_for, run_with_input, tells};
+pub use peer::Dockerd;
+pub use peers::DockerSwarm;
+pub use program::{CmdOutput, dir_contains, run, run_with_input, run_with_timeout};
 pub use runtime::check_runtime;
-pub use task::{Task, Told, resolve, try_resolve};
+pub use task::{DnsResponse, Task, resolve, try_resolve};
 pub use wait::{until, within};

@@ -1,13 +1,13 @@
 //! Paths of the repository, build outputs and programs under test.
 
-use crate::program::run_for;
+use crate::program::run_with_timeout;
 use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 /// Timeout for building a sample image. The first build downloads packages.
-const SAMPLE_PATIENCE: Duration = Duration::from_secs(300);
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The repository's root.
 pub fn root() -> PathBuf {
@@ -25,19 +25,19 @@ pub fn target() -> PathBuf {
 /// # Panics
 /// If it has not been built.
 pub fn dist(name: &str) -> PathBuf {
-    built("dist", "", name)
+    built_binary("dist", "", name)
 }
 
 /// Returns an unoptimized binary built by `cross/build --quick`.
 ///
 /// # Panics
 /// If it has not been built.
-pub fn quick(name: &str) -> PathBuf {
-    built("dist/quick", "--quick ", name)
+pub fn quick_build(name: &str) -> PathBuf {
+    built_binary("dist/quick", "--quick ", name)
 }
 
-fn built(folder: &str, flag: &str, name: &str) -> PathBuf {
-    let path = target().join(folder).join(format!("skep-{name}"));
+fn built_binary(dir: &str, flag: &str, name: &str) -> PathBuf {
+    let path = target().join(dir).join(format!("skep-{name}"));
     let shown = path.display();
     assert!(
         path.exists(),
@@ -52,7 +52,7 @@ fn built(folder: &str, flag: &str, name: &str) -> PathBuf {
 /// # Panics
 /// When there is none.
 pub fn skep() -> PathBuf {
-    env::var_os("SKEP_BIN").map_or_else(|| quick(env::consts::ARCH), PathBuf::from)
+    env::var_os("SKEP_BIN").map_or_else(|| quick_build(env::consts::ARCH), PathBuf::from)
 }
 
 /// Returns `SKEP_NEXT_BIN`, the binary that `tests/run` builds with the feature `next` to imitate a
@@ -100,23 +100,23 @@ pub fn sample(name: &str) -> PathBuf {
 pub fn sample_for(name: &str, arch: &str) -> PathBuf {
     let mut command = Command::new(root().join("cross/samples"));
     command.args(["--arch", arch, name]);
-    PathBuf::from(run_for(SAMPLE_PATIENCE, &mut command).ok())
+    PathBuf::from(run_with_timeout(SAMPLE_TIMEOUT, &mut command).ok())
 }
 
-/// Counts the files below `folder` that were modified after `since`. This includes files that
+/// Counts the files below `dir` that were modified after `since`. This includes files that
 /// containers wrote there.
-pub fn written_since(folder: &Path, since: SystemTime) -> usize {
-    let Ok(entries) = std::fs::read_dir(folder) else {
+pub fn count_modified_since(dir: &Path, since: SystemTime) -> usize {
+    let Ok(entries) = std::fs::read_dir(dir) else {
         return 0;
     };
-    let of = |entry: std::fs::DirEntry| {
-        let Ok(about) = std::fs::symlink_metadata(entry.path()) else {
+    let count = |entry: std::fs::DirEntry| {
+        let Ok(metadata) = std::fs::symlink_metadata(entry.path()) else {
             return 0;
         };
-        if about.is_dir() {
-            return written_since(&entry.path(), since);
+        if metadata.is_dir() {
+            return count_modified_since(&entry.path(), since);
         }
-        usize::from(about.modified().is_ok_and(|at| at > since))
+        usize::from(metadata.modified().is_ok_and(|at| at > since))
     };
-    entries.flatten().map(of).sum()
+    entries.flatten().map(count).sum()
 }

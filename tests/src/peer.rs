@@ -1,9 +1,9 @@
 //! Runs Debian's dockerd in its own network namespace and directories, for comparison with skep in
 //! the same test run. skep itself never depends on it.
 
-use crate::lan::{Lan, Place, inside};
-use crate::leftovers::{self, Name};
-use crate::program::{Ran, run, run_for};
+use crate::lan::{BridgePort, Lan, netns_command};
+use crate::leftovers::{self, ResourceName};
+use crate::program::{CmdOutput, run, run_with_timeout};
 use crate::wait::until;
 use std::fs::{self, File};
 use std::net::IpAddr;
@@ -13,17 +13,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Timeout for loading an image.
-const LOAD_PATIENCE: Duration = Duration::from_secs(180);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A running dockerd, which is stopped and cleaned up on drop.
-pub struct Peer {
-    name: Name,
+pub struct Dockerd {
+    name: ResourceName,
     daemon: Option<Child>,
-    place: Place,
+    port: BridgePort,
     lan: Arc<Lan>,
 }
 
-impl Peer {
+impl Dockerd {
     /// Starts dockerd, which starts its own containerd, and waits for its API.
     ///
     /// # Panics
@@ -38,38 +38,38 @@ impl Peer {
     /// If dockerd does not respond.
     pub fn start_in(lan: &Arc<Lan>) -> Self {
         let name = leftovers::claim("p");
-        let place = lan.join(&name.netns());
+        let port = lan.join(&name.netns());
         // Make registry requests fail at once. If packets were dropped instead, every Swarm task
         // would first wait 20 s, which would skew the comparison.
-        let route = ["-n", &place.netns, "route", "add", "unreachable", "default"];
-        run(Command::new("ip").args(["-n", &place.netns, "route", "del", "default"])).ok();
+        let route = ["-n", &port.netns, "route", "add", "unreachable", "default"];
+        run(Command::new("ip").args(["-n", &port.netns, "route", "del", "default"])).ok();
         run(Command::new("ip").args(route)).ok();
-        let mut peer = Self {
-            place,
+        let mut dockerd = Self {
+            port,
             name,
             daemon: None,
             lan: lan.clone(),
         };
-        peer.spawn();
-        peer
+        dockerd.spawn();
+        dockerd
     }
 
     fn spawn(&mut self) {
-        let folder = self.name.folder();
+        let dir = self.name.dir();
         let log = File::options()
             .create(true)
             .append(true)
-            .open(folder.join("log"));
-        let mut command = inside(&self.place.netns, &["dockerd"]);
+            .open(dir.join("log"));
+        let mut command = netns_command(&self.port.netns, &["dockerd"]);
         command
             .arg("--host")
             .arg(self.host())
             .arg("--data-root")
-            .arg(self.data())
+            .arg(self.data_dir())
             .arg("--exec-root")
-            .arg(folder.join("e"))
+            .arg(dir.join("e"))
             .arg("--pidfile")
-            .arg(folder.join("pid"))
+            .arg(dir.join("pid"))
             .args(["--cgroup-parent", &self.name.cgroup()]);
         command
             .stdin(Stdio::null())
@@ -93,16 +93,16 @@ impl Peer {
     ///
     /// # Panics
     /// If dockerd does not respond.
-    pub fn start_again(&mut self) {
-        drop(fs::remove_file(self.name.folder().join("pid")));
+    pub fn restart(&mut self) {
+        drop(fs::remove_file(self.name.dir().join("pid")));
         self.spawn();
     }
 
     /// Simulates a power cut: disconnects the node and kills all its processes.
     pub fn power_off(&mut self) {
-        self.lan.set_cable(&self.place, false);
+        self.lan.set_link(&self.port, false);
         self.kill();
-        self.name.end_everything();
+        self.name.tear_down();
     }
 
     /// Returns the PIDs of dockerd and its direct children.
@@ -118,17 +118,17 @@ impl Peer {
 
     /// Returns its address on the LAN.
     pub fn address(&self) -> IpAddr {
-        self.place.address
+        self.port.address
     }
 
     /// Returns the number of bytes that it has sent on the LAN.
     pub fn sent_bytes(&self) -> u64 {
-        self.lan.sent_bytes(&self.place)
+        self.lan.sent_bytes(&self.port)
     }
 
     /// Returns dockerd's data directory, which survives a power cut.
-    pub fn data(&self) -> PathBuf {
-        self.name.folder().join("d")
+    pub fn data_dir(&self) -> PathBuf {
+        self.name.dir().join("d")
     }
 
     /// Returns the API endpoint as a value for `-H`.
@@ -138,14 +138,14 @@ impl Peer {
 
     /// Returns the path of the API socket.
     pub fn socket(&self) -> PathBuf {
-        self.name.folder().join("docker.sock")
+        self.name.dir().join("docker.sock")
     }
 
     /// Runs the docker client against it.
-    pub fn docker(&self, words: &[&str]) -> Ran {
+    pub fn docker(&self, args: &[&str]) -> CmdOutput {
         run(Command::new(crate::docker())
             .env("DOCKER_HOST", self.host())
-            .args(words))
+            .args(args))
     }
 
     /// Loads a sample image.
@@ -155,15 +155,15 @@ impl Peer {
     pub fn load(&self, name: &str) {
         let mut command = Command::new(crate::docker());
         command.env("DOCKER_HOST", self.host());
-        run_for(
-            LOAD_PATIENCE,
+        run_with_timeout(
+            LOAD_TIMEOUT,
             command.args(["load", "-q", "-i"]).arg(crate::sample(name)),
         )
         .ok();
     }
 }
 
-impl Drop for Peer {
+impl Drop for Dockerd {
     fn drop(&mut self) {
         if let Some(mut daemon) = self.daemon.take() {
             drop(run(Command::new("kill").arg(daemon.id().to_string())));
@@ -176,9 +176,9 @@ impl Drop for Peer {
             drop(daemon.kill());
             drop(daemon.wait());
         }
-        self.name.end_everything();
-        leftovers::remove_netns(&self.place.netns);
-        drop(fs::remove_dir_all(self.name.folder()));
+        self.name.tear_down();
+        leftovers::remove_netns(&self.port.netns);
+        drop(fs::remove_dir_all(self.name.dir()));
         self.name.release();
     }
 }

@@ -9,12 +9,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Default timeout. A client command that takes longer is considered hung.
-const PATIENCE: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The output and exit status of a program.
 #[derive(Clone, Debug)]
-pub struct Ran {
+pub struct CmdOutput {
     /// The command line, for messages.
     pub line: String,
     /// The exit code, or 128 plus the signal number if a signal killed the program.
@@ -24,10 +24,10 @@ pub struct Ran {
     /// Standard error.
     pub err: String,
     /// Elapsed time.
-    pub took: Duration,
+    pub elapsed: Duration,
 }
 
-impl Ran {
+impl CmdOutput {
     /// Asserts success and returns the trimmed standard output.
     ///
     /// # Panics
@@ -58,14 +58,14 @@ impl Ran {
         self
     }
 
-    /// Asserts that the program failed and that its standard error contains `words`.
+    /// Asserts that the program failed and that its standard error contains `expected`.
     ///
     /// # Panics
     /// If it succeeded or printed a different error.
     #[track_caller]
-    pub fn refuses(&self, words: &str) {
-        let said = self.fails();
-        assert!(said.contains(words), "should say '{words}': {self}");
+    pub fn fails_with(&self, expected: &str) {
+        let stderr = self.fails();
+        assert!(stderr.contains(expected), "should say '{expected}': {self}");
     }
 
     /// Returns the non-blank lines of standard output.
@@ -77,18 +77,18 @@ impl Ran {
     }
 }
 
-impl fmt::Display for Ran {
+impl fmt::Display for CmdOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             line,
             code,
             out,
             err,
-            took,
+            elapsed,
         } = self;
         write!(
             f,
-            "`{line}` exited with {code} after {took:?}\nstdout: {out}\nstderr: {err}"
+            "`{line}` exited with {code} after {elapsed:?}\nstdout: {out}\nstderr: {err}"
         )
     }
 }
@@ -98,17 +98,17 @@ impl fmt::Display for Ran {
 /// # Panics
 /// If it cannot be started or times out.
 #[track_caller]
-pub fn run(command: &mut Command) -> Ran {
-    run_for(PATIENCE, command)
+pub fn run(command: &mut Command) -> CmdOutput {
+    run_with_timeout(DEFAULT_TIMEOUT, command)
 }
 
-/// Runs `command` to completion with the timeout `patience`.
+/// Runs `command` to completion with the timeout `timeout`.
 ///
 /// # Panics
 /// If it cannot be started or times out.
 #[track_caller]
-pub fn run_for(patience: Duration, command: &mut Command) -> Ran {
-    finish(patience, command, None)
+pub fn run_with_timeout(timeout: Duration, command: &mut Command) -> CmdOutput {
+    run_to_end(timeout, command, None)
 }
 
 /// Runs `command` with `input` on its standard input and a one-minute timeout.
@@ -116,12 +116,12 @@ pub fn run_for(patience: Duration, command: &mut Command) -> Ran {
 /// # Panics
 /// If it cannot be started or times out.
 #[track_caller]
-pub fn run_with_input(command: &mut Command, input: &[u8]) -> Ran {
-    finish(PATIENCE, command, Some(input.to_vec()))
+pub fn run_with_input(command: &mut Command, input: &[u8]) -> CmdOutput {
+    run_to_end(DEFAULT_TIMEOUT, command, Some(input.to_vec()))
 }
 
 #[track_caller]
-fn finish(patience: Duration, command: &mut Command, input: Option<Vec<u8>>) -> Ran {
+fn run_to_end(timeout: Duration, command: &mut Command, input: Option<Vec<u8>>) -> CmdOutput {
     let line = describe(command);
     let stdin = if input.is_some() {
         Stdio::piped()
@@ -145,21 +145,21 @@ fn finish(patience: Duration, command: &mut Command, input: Option<Vec<u8>>) -> 
     }
     let out = child.stdout.take().map(collect);
     let err = child.stderr.take().map(collect);
-    let code = wait(&mut child, start + patience);
-    let took = start.elapsed();
+    let code = wait(&mut child, start + timeout);
+    let elapsed = start.elapsed();
     if code.is_none() {
-        end_group(&child);
+        kill_group(&child);
         drop(child.wait());
     }
-    let ran = Ran {
+    let output = CmdOutput {
         line,
         code: code.unwrap_or(-1),
         out: text(out),
         err: text(err),
-        took,
+        elapsed,
     };
-    assert!(code.is_some(), "does not end: {ran}");
-    ran
+    assert!(code.is_some(), "timed out: {output}");
+    output
 }
 
 fn wait(child: &mut Child, deadline: Instant) -> Option<i32> {
@@ -172,12 +172,12 @@ fn wait(child: &mut Child, deadline: Instant) -> Option<i32> {
                     .unwrap_or_else(|| 128 + status.signal().unwrap_or(0)),
             );
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
     None
 }
 
-fn end_group(child: &Child) {
+fn kill_group(child: &Child) {
     let group = i32::try_from(child.id())
         .ok()
         .and_then(rustix::process::Pid::from_raw);
@@ -203,16 +203,16 @@ fn text(collected: Option<JoinHandle<Vec<u8>>>) -> String {
 
 fn describe(command: &Command) -> String {
     let mut line = command.get_program().to_string_lossy().into_owned();
-    for word in command.get_args() {
+    for arg in command.get_args() {
         line.push(' ');
-        line.push_str(&word.to_string_lossy());
+        line.push_str(&arg.to_string_lossy());
     }
     line
 }
 
-/// Returns whether any file below `folder` contains `text`. Skips image layers, whose content is
+/// Returns whether any file below `dir` contains `text`. Skips image layers, whose content is
 /// not skep's.
-pub fn tells(folder: &Path, text: &str) -> bool {
+pub fn dir_contains(dir: &Path, text: &str) -> bool {
     let grep = ["-r", "-q", "-F", "--exclude-dir=layers", "--", text];
-    run(Command::new("grep").args(grep).arg(folder)).code == 0
+    run(Command::new("grep").args(grep).arg(dir)).code == 0
 }

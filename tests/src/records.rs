@@ -1,9 +1,9 @@
 //! Reads and writes the record files that hold a node's identity.
 
-use crate::board::Board;
+use crate::board::Node;
 use std::fs;
 
-impl Board {
+impl Node {
     /// Sets the latest time that certificates have proved to this node, in Unix seconds. The agent
     /// reads it at its next start.
     ///
@@ -18,7 +18,7 @@ impl Board {
     /// # Panics
     /// If there is no such record.
     pub fn read_record(&self, name: &str) -> serde_json::Value {
-        let record = fs::read_to_string(self.data().join("node").join(name));
+        let record = fs::read_to_string(self.data_dir().join("node").join(name));
         let record = record.expect("the record can be read");
         let (_, body) = record.split_once('\n').expect("it has a first line");
         serde_json::from_str(body).expect("it is JSON")
@@ -32,7 +32,7 @@ impl Board {
         let body = body.to_string();
         let sum = crc32c::crc32c(body.as_bytes());
         let record = format!("skep-record-1 {sum:08x}\n{body}");
-        let path = self.data().join("node").join(name);
+        let path = self.data_dir().join("node").join(name);
         fs::write(path, record).expect("the record can be written");
     }
 }

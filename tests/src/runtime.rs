@@ -1,7 +1,7 @@
 //! Checks that containers behave as under dockerd and runc. The same cases run on a
 //! node in namespaces (cgroup v1 or v2, as the host has it) and on the cgroup v2 guest.
 
-use crate::Ran;
+use crate::CmdOutput;
 
 /// A shell command, and what its output must contain. `run` is `skep run --rm`, and
 /// `$D` an empty directory.
@@ -92,17 +92,21 @@ const CASES: &[(&str, &str)] = &[
 
 /// Runs every case through `shell`, which must have `skep` and the image `busybox`.
 /// `scratch` is a directory that the node can bind.
-pub fn check_runtime(shell: &dyn Fn(&str) -> Ran, scratch: &str) {
-    let mut wrong = Vec::new();
-    for (number, (command, wanted)) in CASES.iter().enumerate() {
+pub fn check_runtime(shell: &dyn Fn(&str) -> CmdOutput, scratch: &str) {
+    let mut failures = Vec::new();
+    for (number, (command, expected)) in CASES.iter().enumerate() {
         let start =
             format!("D={scratch}/case{number}; mkdir -p $D; run() {{ skep run --rm \"$@\"; }}");
-        let ran = shell(&format!("{start}; {{ {command}; }} 2>&1"));
+        let output = shell(&format!("{start}; {{ {command}; }} 2>&1"));
         // A short expected value must match the whole output.
-        let is_right = ran.out.trim() == *wanted || wanted.len() > 3 && ran.out.contains(wanted);
-        if !is_right {
-            wrong.push(format!("{command}\n  wanted: {wanted}\n  got: {}", ran.out));
+        let is_ok =
+            output.out.trim() == *expected || expected.len() > 3 && output.out.contains(expected);
+        if !is_ok {
+            failures.push(format!(
+                "{command}\n  wanted: {expected}\n  got: {}",
+                output.out
+            ));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }

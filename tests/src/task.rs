@@ -18,15 +18,15 @@ use std::time::Duration;
 /// Address of the embedded DNS resolver in every container.
 const RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
 /// DNS timeout, the same as that after which libc retries.
-const PATIENCE: Duration = Duration::from_secs(5);
+const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a UDP response, in bytes.
-const ANSWER_BYTES: usize = 4096;
+const RESPONSE_BYTES: usize = 4096;
 
 /// A running task.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Task {
     /// The number of its node.
-    pub board: usize,
+    pub node: usize,
     /// The container's name.
     pub name: String,
     /// The container's hostname.
@@ -39,9 +39,9 @@ pub struct Task {
 
 /// A DNS response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct DnsResponse {
     /// Whether the name exists.
-    pub is_known: bool,
+    pub exists: bool,
     /// Its addresses, sorted.
     pub addresses: Vec<Ipv4Addr>,
     /// The largest TTL of the records.
@@ -60,16 +60,16 @@ impl Cluster {
             "{{{{.Name}}}} {{{{.Config.Hostname}}}} {{{{.State.Pid}}}} \
              {{{{(index .NetworkSettings.Networks \"{network}\").IPAddress}}}}"
         );
-        let on = |board: usize| {
-            let ps = self[board].docker(&["ps", "-q", "--filter", &label]);
+        let on = |node: usize| {
+            let ps = self[node].docker(&["ps", "-q", "--filter", &label]);
             let ids = ps.ok().lines();
-            let words = ["inspect", "--format", &format];
-            let words: Vec<&str> = words.into_iter().chain(ids).collect();
-            let is_empty = words.len() == 3;
+            let args = ["inspect", "--format", &format];
+            let args: Vec<&str> = args.into_iter().chain(ids).collect();
+            let is_empty = args.len() == 3;
             // Ignore the exit code, because a container may have gone since it was listed.
-            let told = (!is_empty).then(|| self[board].docker(&words).out);
-            let told = told.unwrap_or_default();
-            let tasks = told.lines().filter_map(|line| Task::parse(board, line));
+            let output = (!is_empty).then(|| self[node].docker(&args).out);
+            let output = output.unwrap_or_default();
+            let tasks = output.lines().filter_map(|line| Task::parse(node, line));
             tasks.collect::<Vec<_>>()
         };
         let mut tasks: Vec<Task> = self.running().flat_map(on).collect();
@@ -83,76 +83,74 @@ impl Cluster {
     ///
     /// # Panics
     /// On timeout.
-    pub fn tasks_of(&self, service: &str, network: &str, count: usize) -> Vec<Task> {
+    pub fn wait_for_addresses(&self, service: &str, network: &str, count: usize) -> Vec<Task> {
         crate::until(&format!("{count} tasks of {service} run"), || {
             let tasks = self.tasks(service, network);
-            let is_it = tasks.len() == count && self.wants(service, &tasks);
-            is_it.then_some(tasks)
+            let is_ready = tasks.len() == count && self.are_desired(service, &tasks);
+            is_ready.then_some(tasks)
         })
     }
 
-    fn wants(&self, service: &str, tasks: &[Task]) -> bool {
-        let asked = self.running().next().expect("a board runs");
-        let words = ["service", "ps", "--no-trunc", "--format"];
+    fn are_desired(&self, service: &str, tasks: &[Task]) -> bool {
+        let via = self.running().next().expect("a node runs");
+        let args = ["service", "ps", "--no-trunc", "--format"];
         let rest = ["{{.Name}}.{{.ID}}", "--filter", "desired-state=running"];
-        let told = self[asked].docker(&[&words[..], &rest, &[service]].concat());
-        let wanted: Vec<&str> = told.out.lines().collect();
+        let output = self[via].docker(&[&args[..], &rest, &[service]].concat());
+        let desired: Vec<&str> = output.out.lines().collect();
         // Without a leader the query fails, so accept the tasks.
-        told.code != 0
+        output.code != 0
             || tasks
                 .iter()
-                .all(|task| wanted.contains(&task.name.as_str()))
+                .all(|task| desired.contains(&task.name.as_str()))
     }
 }
 
 impl Task {
-    fn parse(board: usize, line: &str) -> Option<Self> {
-        let mut words = line.split(' ');
+    fn parse(node: usize, line: &str) -> Option<Self> {
+        let mut fields = line.split(' ');
         Some(Self {
-            board,
-            name: words.next()?.trim_start_matches('/').to_owned(),
-            hostname: words.next()?.to_owned(),
-            pid: words.next()?.parse().ok().filter(|pid| *pid != 0)?,
-            address: words.next()?.parse().ok()?,
+            node,
+            name: fields.next()?.trim_start_matches('/').to_owned(),
+            hostname: fields.next()?.to_owned(),
+            pid: fields.next()?.parse().ok().filter(|pid| *pid != 0)?,
+            address: fields.next()?.parse().ok()?,
         })
     }
 
-    /// Runs `what` on a thread in the task's network namespace.
+    /// Runs `f` on a thread in the task's network namespace.
     ///
     /// # Panics
-    /// If the task is gone or `what` panics.
-    pub fn inside<T: Send>(&self, what: impl FnOnce() -> T + Send) -> T {
+    /// If the task is gone or `f` panics.
+    pub fn in_netns<T: Send>(&self, f: impl FnOnce() -> T + Send) -> T {
         let enter = || {
             let namespace = File::open(format!("/proc/{}/ns/net", self.pid))?;
             let kind = Some(LinkNameSpaceType::Network);
             Ok::<_, io::Error>(move_into_link_name_space(namespace.as_fd(), kind)?)
         };
-        let there = || {
+        let body = || {
             enter().unwrap_or_else(|error| panic!("{} cannot be entered: {error}", self.name));
-            what()
+            f()
         };
         std::thread::scope(|scope| {
-            let done = scope.spawn(there).join();
+            let done = scope.spawn(body).join();
             done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
 
     /// Returns a command that runs a host program in the task's network namespace.
-    pub fn command(&self, words: &[&str]) -> Command {
+    pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new("nsenter");
-        command
-            .args(["-n", "-t", &self.pid.to_string()])
-            .args(words);
+        command.args(["-n", "-t", &self.pid.to_string()]).args(args);
         command
     }
 
-    /// Returns a `dnsperf` command that repeats `questions` against the task's resolver.
+    /// Returns a `dnsperf` command that repeats `queries` against the task's resolver.
     ///
     /// # Panics
     /// If the query file cannot be written.
-    pub fn flood(&self, cluster: &Cluster, questions: &str, flags: &[&str]) -> Command {
-        let file = cluster[self.board].folder().join("questions");
-        std::fs::write(&file, questions).expect("a file can be written");
+    pub fn dnsperf(&self, cluster: &Cluster, queries: &str, flags: &[&str]) -> Command {
+        let file = cluster[self.node].dir().join("questions");
+        std::fs::write(&file, queries).expect("a file can be written");
         let resolver = RESOLVER.0.to_string();
         let mut command = self.command(&["dnsperf", "-s", &resolver, "-d"]);
         command.arg(file).args(flags);
@@ -163,8 +161,8 @@ impl Task {
     ///
     /// # Panics
     /// If there is no response.
-    pub fn resolve(&self, name: &str) -> Told {
-        self.inside(|| resolve(name))
+    pub fn resolve(&self, name: &str) -> DnsResponse {
+        self.in_netns(|| resolve(name))
     }
 }
 
@@ -172,31 +170,32 @@ impl Task {
 ///
 /// # Panics
 /// If there is no response.
-pub fn resolve(name: &str) -> Told {
-    try_resolve(name).unwrap_or_else(|error| panic!("{name}: the resolver says nothing: {error}"))
+pub fn resolve(name: &str) -> DnsResponse {
+    try_resolve(name)
+        .unwrap_or_else(|error| panic!("{name}: no response from the resolver: {error}"))
 }
 
 /// Like `resolve`, for callers that expect a timeout.
 ///
 /// # Errors
 /// Fails if no response arrives in time or it cannot be parsed.
-pub fn try_resolve(name: &str) -> io::Result<Told> {
+pub fn try_resolve(name: &str) -> io::Result<DnsResponse> {
     let invalid = |error: simple_dns::SimpleDnsError| io::Error::other(error.to_string());
     let mut query = Packet::new_query(1);
     query.set_flags(PacketFlag::RECURSION_DESIRED);
     let (kind, class) = (QTYPE::TYPE(TYPE::A), QCLASS::CLASS(CLASS::IN));
-    let asked = Name::new(name).map_err(invalid)?;
+    let qname = Name::new(name).map_err(invalid)?;
     query
         .questions
-        .push(Question::new(asked, kind, class, false));
+        .push(Question::new(qname, kind, class, false));
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(DNS_TIMEOUT))?;
     socket.connect(RESOLVER)?;
     socket.send(&query.build_bytes_vec().map_err(invalid)?)?;
-    let mut bytes = [0; ANSWER_BYTES];
+    let mut bytes = [0; RESPONSE_BYTES];
     let length = socket.recv(&mut bytes)?;
-    let answer = Packet::parse(&bytes[..length]).map_err(invalid)?;
-    let addresses = answer
+    let response = Packet::parse(&bytes[..length]).map_err(invalid)?;
+    let addresses = response
         .answers
         .iter()
         .filter_map(|record| match &record.rdata {
@@ -205,9 +204,9 @@ pub fn try_resolve(name: &str) -> io::Result<Told> {
         });
     let mut addresses: Vec<Ipv4Addr> = addresses.collect();
     addresses.sort();
-    let ttl = answer.answers.iter().map(|record| record.ttl).max();
-    Ok(Told {
-        is_known: answer.rcode() == RCODE::NoError,
+    let ttl = response.answers.iter().map(|record| record.ttl).max();
+    Ok(DnsResponse {
+        exists: response.rcode() == RCODE::NoError,
         addresses,
         ttl: Duration::from_secs(ttl.unwrap_or(0).into()),
     })

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 /// Default timeout, long enough for a loaded two-core machine. A test that needs more has probably
 /// found a bug.
-const PATIENCE: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bounds of the interval between two probes.
 const POLL_MIN: Duration = Duration::from_millis(20);
 const POLL_MAX: Duration = Duration::from_millis(400);
@@ -21,22 +21,22 @@ pub(crate) fn back_off(start: Instant) {
 /// # Panics
 /// On timeout, with `what` in the message.
 pub fn until<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
-    within(PATIENCE, what, probe)
+    within(DEFAULT_TIMEOUT, what, probe)
 }
 
-/// Polls `probe` until it returns a value, for at most `patience`.
+/// Polls `probe` until it returns a value, for at most `timeout`.
 ///
 /// # Panics
 /// On timeout, with `what` in the message.
-pub fn within<T>(patience: Duration, what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
+pub fn within<T>(timeout: Duration, what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         if let Some(value) = probe() {
             return value;
         }
         assert!(
-            start.elapsed() < patience,
-            "waited {patience:?} in vain: {what}"
+            start.elapsed() < timeout,
+            "timed out after {timeout:?} waiting until: {what}"
         );
         back_off(start);
     }

@@ -12,7 +12,7 @@ const OTHER: [&str; 3] = ["skep.", "skep.next", "skep.sock"];
 #[test]
 fn released_labels_remain() {
     let mut labels = Vec::new();
-    for file in source::rust(&["agent/", "control/", "images/"]) {
+    for file in source::rust_files(&["agent/", "control/", "images/"]) {
         if file.path.contains("/tests") {
             continue;
         }

@@ -6,19 +6,19 @@ use std::collections::BTreeSet;
 
 #[test]
 fn agent_modules_import_only_their_row() {
-    check("agent/src/", AGENT);
+    check_layers("agent/src/", AGENT);
 }
 
 #[test]
 fn control_modules_import_only_their_row() {
-    check("control/src/", CONTROL);
+    check_layers("control/src/", CONTROL);
 }
 
 /// `images` and `control` are leaf crates that can be used and tested on their own.
 #[test]
 fn control_and_images_import_no_sibling() {
-    let mut wrong = Vec::new();
-    for (folder, banned) in [
+    let mut violations = Vec::new();
+    for (dir, banned) in [
         (
             "control/",
             ["skep_images", "skep_tests", "skep-images", "skep-tests"],
@@ -29,7 +29,7 @@ fn control_and_images_import_no_sibling() {
         ),
     ] {
         let own = source::files();
-        let own = own.iter().filter(|file| file.path.starts_with(folder));
+        let own = own.iter().filter(|file| file.path.starts_with(dir));
         for file in own {
             let code = if file.path.ends_with(".rs") {
                 file.code()
@@ -39,39 +39,42 @@ fn control_and_images_import_no_sibling() {
                 continue;
             };
             for name in banned {
-                wrong.extend(places(file, &code, name));
+                violations.extend(occurrences(file, &code, name));
             }
         }
     }
-    report("control and images import no sibling crate", &wrong);
+    report("control and images import no sibling crate", &violations);
 }
 
 /// libcontainer clones the calling process and deadlocks if that has threads, so only the
 /// single-threaded shim may use it.
 #[test]
 fn libcontainer_is_called_in_the_shim_only() {
-    let mut wrong = Vec::new();
-    for file in source::rust(&["agent/", "control/", "images/", "tests/"]) {
+    let mut violations = Vec::new();
+    for file in source::rust_files(&["agent/", "control/", "images/", "tests/"]) {
         if file.path.starts_with("agent/src/shim") {
             continue;
         }
         let code = file.code();
         for name in ["libcontainer", "libcgroups"] {
-            wrong.extend(places(&file, &code, name));
+            violations.extend(occurrences(&file, &code, name));
         }
     }
-    report("only agent/src/shim may name libcontainer", &wrong);
+    report("only agent/src/shim may name libcontainer", &violations);
 }
 
 /// The agent configures the kernel through netlink, so a node needs no `ip`, `nft` or `iptables`.
 #[test]
 fn the_network_runs_no_program() {
-    let files = source::rust(&["agent/src/network"]);
-    let wrong = files
+    let files = source::rust_files(&["agent/src/network"]);
+    let violations = files
         .iter()
-        .flat_map(|file| places(file, &file.product_code(), "Command"));
-    let wrong: Vec<String> = wrong.collect();
-    report("agent/src/network speaks netlink, and runs nothing", &wrong);
+        .flat_map(|file| occurrences(file, &file.product_code(), "Command"));
+    let violations: Vec<String> = violations.collect();
+    report(
+        "agent/src/network speaks netlink, and runs nothing",
+        &violations,
+    );
 }
 
 /// A single future on smol's own thread makes that thread take turns at polling for I/O, which
@@ -79,8 +82,8 @@ fn the_network_runs_no_program() {
 /// the system refuses it a thread.
 #[test]
 fn the_agents_futures_and_work_run_on_its_own_threads() {
-    let mut wrong = Vec::new();
-    for file in source::rust(&["agent/src", "images/src"]) {
+    let mut violations = Vec::new();
+    for file in source::rust_files(&["agent/src", "images/src"]) {
         if file.path.starts_with("agent/src/cli/") || file.path.contains("/tests/") {
             continue;
         }
@@ -93,12 +96,12 @@ fn the_agents_futures_and_work_run_on_its_own_threads() {
             "smol::net::resolve",
         ] {
             if code.contains(name) {
-                let instead = "take what agent/src/threads.rs has, or a thread, instead of";
-                wrong.push(format!("{}: {instead} {name}", file.path));
+                let instead = "use agent/src/threads.rs or a thread instead of";
+                violations.push(format!("{}: {instead} {name}", file.path));
             }
         }
     }
-    report("threads of the agent", &wrong);
+    report("threads of the agent", &violations);
 }
 
 /// Bans everything that would let a decision depend on more than its arguments.
@@ -124,19 +127,23 @@ fn control_uses_no_clock_file_socket_thread_or_os_randomness() {
         ("async", "step() is synchronous"),
         ("rustix", "the kernel belongs to the agent"),
         ("libc", "the kernel belongs to the agent"),
-        ("thread_rng", "chance comes from the seeded generator"),
+        ("thread_rng", "randomness comes from the seeded generator"),
         ("println", "use log, which the agent writes"),
         ("eprintln", "use log, which the agent writes"),
     ];
-    let mut wrong = Vec::new();
-    for file in source::rust(&["control/src/"]) {
+    let mut violations = Vec::new();
+    for file in source::rust_files(&["control/src/"]) {
         let code = file.product_code();
         for (name, reason) in BANNED {
-            let found = places(&file, &code, name);
-            wrong.extend(found.into_iter().map(|place| format!("{place}: {reason}")));
+            let found = occurrences(&file, &code, name);
+            violations.extend(
+                found
+                    .into_iter()
+                    .map(|location| format!("{location}: {reason}")),
+            );
         }
     }
-    report("control decides; it does nothing", &wrong);
+    report("control performs no I/O", &violations);
 }
 
 /// Generic names such as `Helper` hide what a type or file is for.
@@ -144,20 +151,20 @@ fn control_uses_no_clock_file_socket_thread_or_os_randomness() {
 fn types_and_files_have_no_generic_names() {
     const ENDINGS: &[&str] = &["Manager", "Helper", "Helpers", "Util", "Utils"];
     const FILES: &[&str] = &["util", "utils", "helper", "helpers", "misc", "common"];
-    let mut wrong = Vec::new();
-    for file in source::rust(&["agent/", "control/", "images/", "tests/"]) {
+    let mut violations = Vec::new();
+    for file in source::rust_files(&["agent/", "control/", "images/", "tests/"]) {
         let stem = file.path.rsplit('/').next().unwrap_or_default();
-        let folder = file.path.rsplit('/').nth(1).unwrap_or_default();
-        if FILES.contains(&stem.trim_end_matches(".rs")) || FILES.contains(&folder) {
-            wrong.push(format!("{}: name the file for what it owns", file.path));
+        let dir = file.path.rsplit('/').nth(1).unwrap_or_default();
+        if FILES.contains(&stem.trim_end_matches(".rs")) || FILES.contains(&dir) {
+            violations.push(format!("{}: name the file for what it owns", file.path));
         }
         let code = file.code();
         for keyword in ["struct", "enum", "trait"] {
-            for at in source::words(&code, keyword) {
+            for at in source::word_offsets(&code, keyword) {
                 let name = identifier(code[at + keyword.len()..].trim_start());
                 if ENDINGS.iter().any(|ending| name.ends_with(ending)) && !ENDINGS.contains(&name) {
                     let line = source::line_of(&code, at);
-                    wrong.push(format!(
+                    violations.push(format!(
                         "{}:{line}: {name}: name it for what it is",
                         file.path
                     ));
@@ -165,40 +172,40 @@ fn types_and_files_have_no_generic_names() {
             }
         }
     }
-    report("no Manager, Helper or Util", &wrong);
+    report("no Manager, Helper or Util", &violations);
 }
 
-fn check(folder: &str, table: &[Row]) {
-    let mut wrong = Vec::new();
+fn check_layers(dir: &str, table: &[Row]) {
+    let mut violations = Vec::new();
     let known: BTreeSet<&str> = table.iter().map(|row| row.0).collect();
-    for file in source::rust(&[folder]) {
-        let inside = &file.path[folder.len()..];
-        let module = inside.split(['/', '.']).next().unwrap_or_default();
+    for file in source::rust_files(&[dir]) {
+        let relative = &file.path[dir.len()..];
+        let module = relative.split(['/', '.']).next().unwrap_or_default();
         if module == "lib" {
             continue;
         }
         let Some(row) = table.iter().find(|row| row.0 == module) else {
-            wrong.push(format!(
+            violations.push(format!(
                 "{}: module '{module}' has no row in the layering table",
                 file.path
             ));
             continue;
         };
-        for (imported, at) in imports(&file, inside, &known) {
+        for (imported, at) in imports(&file, relative, &known) {
             if imported != module && !row.1.contains(&imported.as_str()) {
                 let line = source::line_of(&file.text, at);
-                wrong.push(format!(
+                violations.push(format!(
                     "{}:{line}: {module} imports {imported}, but {}; it may import {:?}",
                     file.path, row.2, row.1
                 ));
             }
         }
     }
-    report(&format!("layers of {folder}"), &wrong);
+    report(&format!("layers of {dir}"), &violations);
 }
 
 /// Returns the modules of its own crate that a file refers to, with byte offsets.
-fn imports(file: &Source, inside: &str, known: &BTreeSet<&str>) -> Vec<(String, usize)> {
+fn imports(file: &Source, relative: &str, known: &BTreeSet<&str>) -> Vec<(String, usize)> {
     let code = file.code();
     let mut found = Vec::new();
     for (at, _) in code.match_indices("crate::") {
@@ -212,7 +219,7 @@ fn imports(file: &Source, inside: &str, known: &BTreeSet<&str>) -> Vec<(String, 
         }
     }
     // A `super` chain leaves the top-level module if it is as long as the file's depth.
-    let depth = inside.trim_end_matches("/mod.rs").split('/').count();
+    let depth = relative.trim_end_matches("/mod.rs").split('/').count();
     let chain = "super::".repeat(depth);
     for (at, _) in code.match_indices(&chain) {
         for name in first_names(&code[at + chain.len()..]) {
@@ -228,7 +235,7 @@ fn first_names(tail: &str) -> Vec<String> {
     if !tail.starts_with('{') {
         return vec![identifier(tail).to_owned()];
     }
-    let body = &tail[1..source::closing(tail, 0).saturating_sub(1).max(1)];
+    let body = &tail[1..source::closing_brace(tail, 0).saturating_sub(1).max(1)];
     let mut names = Vec::new();
     let mut depth = 0;
     let mut start = 0;
@@ -251,15 +258,19 @@ fn identifier(text: &str) -> &str {
     &text[..end.unwrap_or(text.len())]
 }
 
-fn places(file: &Source, code: &str, name: &str) -> Vec<String> {
-    source::words(code, name)
+fn occurrences(file: &Source, code: &str, name: &str) -> Vec<String> {
+    source::word_offsets(code, name)
         .map(|at| format!("{}:{}: {name}", file.path, source::line_of(code, at)))
         .collect()
 }
 
 /// Fails with one line per violation, if there are any.
-pub(crate) fn report(rule: &str, wrong: &[String]) {
-    assert!(wrong.is_empty(), "{rule}:\n  {}", wrong.join("\n  "));
+pub(crate) fn report(rule: &str, violations: &[String]) {
+    assert!(
+        violations.is_empty(),
+        "{rule}:\n  {}",
+        violations.join("\n  ")
+    );
 }
 
 #[test]

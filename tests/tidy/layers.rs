@@ -8,37 +8,29 @@ pub(crate) type Row = (&'static str, &'static [&'static str], &'static str);
 
 /// The agent's modules: leaf modules first, then subsystems, then the daemon that connects them.
 pub(crate) const AGENT: &[Row] = &[
-    (
-        "error",
-        &[],
-        "it is the vocabulary of refusal, which all share",
-    ),
+    ("error", &[], "it defines the shared error type"),
     (
         "disk",
         &["error"],
-        "it is how a small record becomes durable, whatever it says",
+        "it stores small records durably, whatever their content",
     ),
     (
         "text",
         &[],
-        "it is this program's code in memory, whatever it does",
+        "it only manages the binary's code pages in memory",
     ),
-    ("threads", &[], "it is where futures run, whatever they do"),
+    ("threads", &[], "it only runs futures"),
     ("kernel", &[], "it reads the kernel's version"),
     ("wifi", &[], "it reads the state of wireless interfaces"),
     ("mounted", &[], "it reads the mount table and fstab"),
     ("clock", &["disk"], "it reads whether the clock was set"),
     ("mdns", &[], "it sends and parses multicast DNS packets"),
     ("lookup", &["mdns"], "it resolves host names"),
-    (
-        "tls",
-        &["lookup"],
-        "it is bytes, encrypted, whatever they say",
-    ),
+    ("tls", &["lookup"], "it only encrypts byte streams"),
     (
         "backend",
         &["error"],
-        "it is the words between api and node, and no side's code",
+        "it only defines the interface between the API and the node",
     ),
     (
         "logs",
@@ -48,7 +40,7 @@ pub(crate) const AGENT: &[Row] = &[
     (
         "oci",
         &["error"],
-        "it is pure: a container's wish in, a runtime spec out",
+        "it is a pure function from container config to runtime spec",
     ),
     (
         "shim",
@@ -56,22 +48,22 @@ pub(crate) const AGENT: &[Row] = &[
             "error", "disk", "text", "threads", "backend", "logs", "oci", "kernel",
         ],
         "it runs alone in its process, the only one to call libcontainer; what a container \
-         uses is told in the API's words",
+         uses is reported in the API's types",
     ),
     (
         "network",
         &["error", "disk", "threads", "wifi", "backend"],
-        "it is kernel state of the network, and nothing of containers' life",
+        "it manages kernel network state, not container lifecycles",
     ),
     (
         "volumes",
         &["error", "disk", "lookup"],
-        "it is folders with names",
+        "it manages named directories",
     ),
     (
         "metrics",
         &["error", "threads"],
-        "it is names and a page: the figures are brought to it",
+        "it only renders the values that callers supply",
     ),
     (
         "storage",
@@ -86,7 +78,7 @@ pub(crate) const AGENT: &[Row] = &[
     (
         "transport",
         &["error", "identity", "threads", "mdns"],
-        "it is connections between proven nodes; what they say is the engine's",
+        "it connects authenticated nodes; the engine interprets the messages",
     ),
     (
         "executor",
@@ -94,7 +86,7 @@ pub(crate) const AGENT: &[Row] = &[
             "error", "disk", "threads", "backend", "shim", "network", "volumes", "oci", "logs",
             "storage", "lookup", "mounted",
         ],
-        "it joins image, root, network and shim into a container's life",
+        "it combines image, rootfs, network and shim to run a container",
     ),
     (
         "api",
@@ -108,12 +100,12 @@ pub(crate) const AGENT: &[Row] = &[
     ),
     (
         "daemon",
-        SPINE,
-        "it is the spine: the one loop, and the wiring",
+        DAEMON_IMPORTS,
+        "it runs the main loop and connects the subsystems",
     ),
-    ("main", ROLES, "it picks the role"),
+    ("main", MAIN_IMPORTS, "it picks the role"),
 ];
-const SPINE: &[&str] = &[
+const DAEMON_IMPORTS: &[&str] = &[
     "error",
     "disk",
     "text",
@@ -135,36 +127,28 @@ const SPINE: &[&str] = &[
     "mounted",
     "lookup",
 ];
-const ROLES: &[&str] = &["error", "cli", "daemon", "shim"];
+const MAIN_IMPORTS: &[&str] = &["error", "cli", "daemon", "shim"];
 
 /// The control crate's modules. `model` holds the shared types. Only `engine` imports all
 /// subsystems and connects them.
 pub(crate) const CONTROL: &[Row] = &[
-    (
-        "bytes",
-        &[],
-        "it is how bytes get into a record, whatever they say",
-    ),
+    ("bytes", &[], "it only serializes byte strings"),
     ("model", &["bytes"], "it is the vocabulary"),
-    ("refusal", &[], "it is how anything is refused"),
-    ("random", &["model"], "it is the one source of chance"),
-    ("journal", &[], "it is bytes in, bytes out: no meaning"),
-    (
-        "seal",
-        &["random"],
-        "it is bytes in, sealed bytes out, and no place for a key",
-    ),
+    ("refusal", &[], "it defines the API error type"),
+    ("random", &["model"], "it is the only source of randomness"),
+    ("journal", &[], "it treats records as opaque bytes"),
+    ("seal", &["random"], "it encrypts bytes and stores no keys"),
     (
         "disk",
         &["journal", "random", "seal"],
-        "it is one write at a time of a log",
+        "it serializes the writes to a log",
     ),
     (
         "constraint",
         &["model"],
-        "it reads a placement rule, for who checks and who applies it",
+        "it parses placement constraints for validation and scheduling",
     ),
-    ("json", &[], "it is JSON as it was sent, whatever it says"),
+    ("json", &[], "it treats JSON as opaque data"),
     (
         "golang",
         &["json", "units"],
@@ -173,7 +157,7 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "template",
         &["model", "golang", "json"],
-        "it reads what tasks are told of themselves, for who checks and who fills it in",
+        "it parses task templates for validation and expansion",
     ),
     (
         "units",
@@ -183,7 +167,7 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "calendar",
         &["model", "units"],
-        "it says when jobs are due, for who checks and who plans",
+        "it computes job schedules for validation and planning",
     ),
     (
         "compose",
@@ -193,42 +177,34 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "wire",
         &["model", "bytes"],
-        "it is what nodes say to each other",
+        "it defines the messages between nodes",
     ),
-    (
-        "frames",
-        &[],
-        "it is how a frame of bytes becomes datagrams: no meaning",
-    ),
+    ("frames", &[], "it splits opaque frames into datagrams"),
     (
         "share",
         &["model", "random"],
-        "it is who gives which part of a file to whom; chance is for its tests",
+        "it schedules peer-to-peer transfers; only its tests use randomness",
     ),
     (
         "pulls",
         &["model"],
-        "it is which node asks a registry for all of them",
+        "it picks the node that pulls from a registry",
     ),
-    (
-        "touched",
-        &["model"],
-        "it is which nodes changed, for who looks at those alone",
-    ),
+    ("touched", &["model"], "it tracks which nodes changed"),
     (
         "reach",
         &["model", "touched"],
-        "it is who is there, for who decides and who reads",
+        "it tracks which nodes are reachable",
     ),
     (
         "state",
         &["model", "refusal", "limits"],
-        "it is the tables and how results are applied, no reasoning",
+        "it holds the cluster state and applies changes, without deciding",
     ),
     (
         "subnet",
         &[],
-        "it is arithmetic of addresses, for who cuts subnets and who gives addresses out",
+        "it is address arithmetic for subnet and address allocation",
     ),
     (
         "allocate",
@@ -238,19 +214,19 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "events",
         &["model", "state", "touched"],
-        "it tells what changes mean to a reader, and who was seen to go and come",
+        "it derives events from state changes and node status",
     ),
     (
         "consensus",
         &[
             "model", "bytes", "journal", "state", "disk", "random", "stalls",
         ],
-        "it orders changes, and does not read them; chance is for its tests' storms",
+        "it orders changes, and does not read them; only its tests use randomness",
     ),
     (
         "gossip",
         &["model", "wire", "random", "stalls"],
-        "it is what nodes see of each other: works without tables and managers",
+        "it must work without the cluster state and without managers",
     ),
     (
         "request",
@@ -269,7 +245,7 @@ pub(crate) const CONTROL: &[Row] = &[
             "units",
             "limits",
         ],
-        "it holds a user's wish against the tables",
+        "it validates requests against the cluster state",
     ),
     (
         "plan",
@@ -288,27 +264,27 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "assign",
         &["model", "wire", "state", "touched", "access", "limits"],
-        "it is the assignment of one node, and what all must know",
+        "it computes each node's assignments and the cluster info",
     ),
     (
         "tell",
         &["model"],
-        "it counts what nodes have been told, whatever it is",
+        "it tracks what each node has acknowledged",
     ),
     (
         "report",
         &["model", "wire"],
-        "it counts what the leader has been told",
+        "it tracks what the leader has acknowledged",
     ),
     (
         "worker",
         &["model", "random", "units", "wire", "limits"],
-        "it is the node's half: works without managers, so without tables",
+        "it must work without managers, so without the cluster state",
     ),
     (
         "routes",
         &["model", "wire"],
-        "it makes names and backends of what is seen",
+        "it derives DNS names and backends from observed state",
     ),
     (
         "view",
@@ -345,9 +321,9 @@ pub(crate) const CONTROL: &[Row] = &[
         &["model"],
         "it translates wall times between two clocks",
     ),
-    ("engine", ORGANS, "it is the spine"),
+    ("engine", ENGINE_IMPORTS, "it connects all subsystems"),
 ];
-const ORGANS: &[&str] = &[
+const ENGINE_IMPORTS: &[&str] = &[
     "access",
     "limits",
     "outages",

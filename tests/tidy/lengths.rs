@@ -15,7 +15,7 @@ const RATCHET: &str = "tests/tidy/ratchet.txt";
 
 #[test]
 fn functions_stay_short() {
-    let measured = measure();
+    let measured = long_functions();
     let path = source::root().join(RATCHET);
     if std::env::var("SKEP_TIDY").as_deref() == Ok("write") {
         let lines: String = measured
@@ -31,17 +31,17 @@ fn functions_stay_short() {
         .filter_map(|line| line.split_once(' '))
         .map(|(n, key)| (key.to_owned(), n.parse().expect("a line is: number, key")))
         .collect();
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for (key, lines) in &measured {
         match allowed.get(key) {
-            None => wrong.push(format!("{key}: {lines} lines: split it")),
+            None => violations.push(format!("{key}: {lines} lines: split it")),
             Some(max) if lines > max => {
-                wrong.push(format!(
+                violations.push(format!(
                     "{key}: {lines} lines, and {max} was too long already"
                 ));
             }
             Some(max) if lines < max => {
-                wrong.push(format!(
+                violations.push(format!(
                     "{key}: now {lines} lines: lower {RATCHET} from {max}"
                 ));
             }
@@ -49,16 +49,16 @@ fn functions_stay_short() {
         }
     }
     for key in allowed.keys().filter(|key| !measured.contains_key(*key)) {
-        wrong.push(format!("{key}: short now: remove it from {RATCHET}"));
+        violations.push(format!("{key}: short now: remove it from {RATCHET}"));
     }
-    report("functions of at most 70 lines", &wrong);
+    report("functions of at most 70 lines", &violations);
 }
 
 /// Returns everything that exceeds its limit. The keys contain no line numbers, so they survive
 /// unrelated edits.
-fn measure() -> BTreeMap<String, usize> {
+fn long_functions() -> BTreeMap<String, usize> {
     let mut over = BTreeMap::new();
-    for file in source::rust(&["agent/", "control/", "images/", "tests/"]) {
+    for file in source::rust_files(&["agent/", "control/", "images/", "tests/"]) {
         // Skip a crate's test directories and files.
         if file.path.contains("/src/tests/") || file.path.ends_with("/tests.rs") {
             continue;
@@ -79,7 +79,7 @@ fn measure() -> BTreeMap<String, usize> {
 /// Name and length in lines of every function with a body.
 fn functions(code: &str) -> Vec<(String, usize)> {
     let mut found = Vec::new();
-    for at in source::words(code, "fn") {
+    for at in source::word_offsets(code, "fn") {
         let tail = &code[at..];
         let name: String = tail[2..]
             .trim_start()
@@ -91,17 +91,17 @@ fn functions(code: &str) -> Vec<(String, usize)> {
             continue;
         }
         // Skip `fn(..)` pointer types, which have no name, and trait methods without a body.
-        let (Some(brace), false) = (body(tail), name.is_empty()) else {
+        let (Some(brace), false) = (body_start(tail), name.is_empty()) else {
             continue;
         };
-        let lines = source::line_of(tail, source::closing(tail, brace)) - 1;
+        let lines = source::line_of(tail, source::closing_brace(tail, brace)) - 1;
         found.push((name, lines + 1));
     }
     found
 }
 
 /// Returns the offset of a function's opening brace, or `None` if it has no body.
-fn body(tail: &str) -> Option<usize> {
+fn body_start(tail: &str) -> Option<usize> {
     let mut depth = 0_usize;
     for (at, byte) in tail.bytes().enumerate() {
         match byte {

@@ -15,7 +15,7 @@ pub(crate) struct Source {
 impl Source {
     /// The text with comments, strings and character literals blanked.
     pub(crate) fn code(&self) -> String {
-        blank(&self.text)
+        blank_literals(&self.text)
     }
 
     /// `code` without the modules marked `#[cfg(test)]`.
@@ -36,10 +36,10 @@ pub(crate) fn root() -> PathBuf {
 pub(crate) fn files() -> Vec<Source> {
     let root = root();
     let mut found = Vec::new();
-    let mut folders = vec![root.clone()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder of the repository can be read") {
-            let path = entry.expect("a folder entry can be read").path();
+    let mut dirs = vec![root.clone()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir).expect("a directory of the repository can be read") {
+            let path = entry.expect("a directory entry can be read").path();
             let name = path
                 .file_name()
                 .unwrap_or_default()
@@ -49,7 +49,7 @@ pub(crate) fn files() -> Vec<Source> {
                 continue;
             }
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             } else if let Ok(text) = fs::read_to_string(&path) {
                 let relative = path.strip_prefix(&root).expect("walked from the root");
                 found.push(Source {
@@ -64,12 +64,12 @@ pub(crate) fn files() -> Vec<Source> {
     found
 }
 
-/// Every Rust file under one of `folders`.
-pub(crate) fn rust(folders: &[&str]) -> Vec<Source> {
+/// Every Rust file under one of `dirs`.
+pub(crate) fn rust_files(dirs: &[&str]) -> Vec<Source> {
     files()
         .into_iter()
         .filter(|file| file.path.ends_with(".rs"))
-        .filter(|file| folders.iter().any(|folder| file.path.starts_with(folder)))
+        .filter(|file| dirs.iter().any(|dir| file.path.starts_with(dir)))
         .collect()
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn line_of(text: &str, offset: usize) -> usize {
 }
 
 /// Returns the offset of every whole-word match of `word` in `code`.
-pub(crate) fn words<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = usize> + 'a {
+pub(crate) fn word_offsets<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = usize> + 'a {
     let part_of_word = |c: char| c.is_alphanumeric() || c == '_';
     code.match_indices(word).filter_map(move |(at, _)| {
         let before = code[..at].chars().next_back();
@@ -90,7 +90,7 @@ pub(crate) fn words<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = us
 }
 
 /// Returns the offset just after the brace that closes the one at `open`.
-pub(crate) fn closing(code: &str, open: usize) -> usize {
+pub(crate) fn closing_brace(code: &str, open: usize) -> usize {
     let mut depth = 0_usize;
     for (at, byte) in code.bytes().enumerate().skip(open) {
         match byte {
@@ -116,7 +116,7 @@ fn without_tests(code: &str) -> String {
         // `mod tests;` ends at its semicolon, `mod tests {` at its brace.
         let end = match (tail.find('{'), tail.find(';')) {
             (Some(brace), Some(semicolon)) if semicolon < brace => semicolon + 1,
-            (Some(brace), _) => closing(tail, brace),
+            (Some(brace), _) => closing_brace(tail, brace),
             (None, Some(semicolon)) => semicolon + 1,
             (None, None) => tail.len(),
         };
@@ -128,7 +128,7 @@ fn without_tests(code: &str) -> String {
 }
 
 /// Replaces comments and literals by blanks, keeping line breaks.
-fn blank(text: &str) -> String {
+fn blank_literals(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
     let mut at = 0;
@@ -235,7 +235,7 @@ fn char_length(rest: &[u8]) -> usize {
 #[test]
 fn blanking_keeps_code_and_lines() {
     let source = "let a = \"{\"; // }\nlet b = 'x'; /* { \n */ fn f<'a>() { r#\"}\"# }\n";
-    let code = blank(source);
+    let code = blank_literals(source);
     assert_eq!(code.matches('\n').count(), 3);
     assert_eq!(code.matches('{').count(), 1);
     assert_eq!(code.matches('}').count(), 1);

@@ -28,36 +28,36 @@ const TOP_LEVEL: &[&str] = &[
 
 #[test]
 fn top_level_has_only_allowed_entries() {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for entry in fs::read_dir(source::root()).expect("the root can be read") {
         let name = entry.expect("an entry can be read").file_name();
         let name = name.to_string_lossy().into_owned();
         if !TOP_LEVEL.contains(&name.as_str()) {
-            wrong.push(format!(
+            violations.push(format!(
                 "{name}: give it a place in agent, control, images, cross or tests"
             ));
         }
     }
-    report("the top level is closed", &wrong);
+    report("the top level is closed", &violations);
 }
 
 /// The module header is the first thing that a reader sees, so every file must have one.
 #[test]
 fn every_file_opens_with_its_purpose() {
-    let mut wrong = Vec::new();
-    for file in source::rust(&["agent/", "control/", "images/", "tests/"]) {
+    let mut violations = Vec::new();
+    for file in source::rust_files(&["agent/", "control/", "images/", "tests/"]) {
         let first = file.text.lines().find(|line| !line.starts_with("#!["));
         let header = first.unwrap_or_default();
         if !header.starts_with("//! ") || header.len() < "//! A word.".len() {
-            wrong.push(format!("{}: begin with //! and what it owns", file.path));
+            violations.push(format!("{}: begin with //! and what it owns", file.path));
         }
     }
-    report("module headers", &wrong);
+    report("module headers", &violations);
 }
 
 #[test]
 fn shell_is_ascii_and_strict() {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for file in source::files() {
         let Some(first) = file.text.lines().next() else {
             continue;
@@ -67,7 +67,7 @@ fn shell_is_ascii_and_strict() {
         }
         for (number, line) in file.text.lines().enumerate() {
             if !line.is_ascii() {
-                wrong.push(format!("{}:{}: not ASCII", file.path, number + 1));
+                violations.push(format!("{}:{}: not ASCII", file.path, number + 1));
             }
         }
         let strict = if first.ends_with("bash") {
@@ -76,10 +76,10 @@ fn shell_is_ascii_and_strict() {
             "set -eu"
         };
         if !file.text.contains(strict) {
-            wrong.push(format!("{}: lacks {strict}", file.path));
+            violations.push(format!("{}: lacks {strict}", file.path));
         }
     }
-    report("shell scripts", &wrong);
+    report("shell scripts", &violations);
 }
 
 /// The repository must not contain paths of the machine on which it was written.
@@ -93,15 +93,15 @@ fn no_machine_paths() {
         ["/ho", "me/"],
     ];
     let banned = banned.map(|halves| halves.concat());
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for file in source::files() {
         for (number, line) in file.text.lines().enumerate() {
             if let Some(path) = banned.iter().find(|path| line.contains(path.as_str())) {
-                wrong.push(format!("{}:{}: {path}", file.path, number + 1));
+                violations.push(format!("{}:{}: {path}", file.path, number + 1));
             }
         }
     }
-    report("machine paths", &wrong);
+    report("machine paths", &violations);
 }
 
 /// The map has a row for each source directory, and no other row.
@@ -114,18 +114,20 @@ fn the_map_lists_every_directory() {
         .filter_map(|line| line.strip_prefix("| `")?.split_once("/`"))
         .map(|(path, _)| path)
         .collect();
-    let gone = mapped.iter().filter(|path| !root.join(path).is_dir());
-    let mut wrong: Vec<_> = gone.map(|path| format!("{path}: does not exist")).collect();
+    let missing = mapped.iter().filter(|path| !root.join(path).is_dir());
+    let mut violations: Vec<_> = missing
+        .map(|path| format!("{path}: does not exist"))
+        .collect();
     for parent in ["agent/src", "control/src", "images/src", "tests"] {
         for entry in fs::read_dir(root.join(parent)).expect("the directory can be read") {
             let entry = entry.expect("an entry can be read");
             let path = format!("{parent}/{}", entry.file_name().to_string_lossy());
             if entry.path().is_dir() && !mapped.contains(path.as_str()) {
-                wrong.push(format!("{path}: add it to the map"));
+                violations.push(format!("{path}: add it to the map"));
             }
         }
     }
-    report("the map in docs/architecture.md", &wrong);
+    report("the map in docs/architecture.md", &violations);
 }
 
 /// Whether a Markdown page has a heading with this anchor.
@@ -139,12 +141,12 @@ fn has_anchor(page: &str, anchor: &str) -> bool {
 fn links_in_the_docs_resolve_and_the_readme_lists_every_page() {
     let root = source::root();
     let readme = fs::read_to_string(root.join("README.md")).expect("README.md can be read");
-    let (mut pages, mut wrong) = (vec![root.join("README.md")], Vec::new());
+    let (mut pages, mut violations) = (vec![root.join("README.md")], Vec::new());
     for entry in fs::read_dir(root.join("docs")).expect("docs can be read") {
         let entry = entry.expect("an entry can be read");
         let name = entry.file_name().to_string_lossy().into_owned();
         if !readme.contains(&format!("](docs/{name}) |")) {
-            wrong.push(format!("docs/{name}: add it to the README's table"));
+            violations.push(format!("docs/{name}: add it to the README's table"));
         }
         pages.push(entry.path());
     }
@@ -159,9 +161,9 @@ fn links_in_the_docs_resolve_and_the_readme_lists_every_page() {
                 file => fs::read_to_string(page.with_file_name(file)),
             };
             if !target.is_ok_and(|target| anchor.is_empty() || has_anchor(&target, anchor)) {
-                wrong.push(format!("{}: broken link {link}", page.display()));
+                violations.push(format!("{}: broken link {link}", page.display()));
             }
         }
     }
-    report("links in the docs", &wrong);
+    report("links in the docs", &violations);
 }

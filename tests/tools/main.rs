@@ -3,75 +3,74 @@
 //! Run these with `tests/run tools`, which installs the programs from conda-forge.
 
 use serde_json::{Value, json};
-use skep_tests::{Board, Client, Lan, Ran, generated, run, until};
+use skep_tests::{Client, CmdOutput, Lan, Node, generated, run, until};
 use std::fs;
 use std::process::Command;
 use std::sync::Arc;
 
-fn path_of(program: &str) -> String {
+fn tool_path(program: &str) -> String {
     let directory =
         std::env::var("SKEP_TOOLS").expect("SKEP_TOOLS is not set: use tests/run tools");
     format!("{directory}/{program}")
 }
 
 /// Runs a tool in the node's directory, against the node.
-fn tool(board: &Board, program: &str, words: &str) -> Ran {
-    let mut command = Command::new(path_of(program));
+fn run_tool(node: &Node, program: &str, args: &str) -> CmdOutput {
+    let mut command = Command::new(tool_path(program));
     command
         .env_clear()
-        .env("DOCKER_HOST", board.host())
-        .env("HOME", board.folder());
-    run(command.args(words.split(' ')).current_dir(board.folder()))
+        .env("DOCKER_HOST", node.host())
+        .env("HOME", node.dir());
+    run(command.args(args.split(' ')).current_dir(node.dir()))
 }
 
-fn swarm() -> Board {
-    let board = Board::start("one");
-    board.load("web1");
-    board.skep(&["swarm", "init"]).ok();
-    board
+fn start_swarm() -> Node {
+    let node = Node::start("one");
+    node.load("web1");
+    node.skep(&["swarm", "init"]).ok();
+    node
 }
 
 #[test]
 fn traefik_routes_to_a_services_virtual_ip() {
-    let board = swarm();
+    let node = start_swarm();
     let labels = json!({"traefik.swarm.lbswarm": "true", "traefik.http.routers.web.rule": "PathPrefix(`/`)",
         "traefik.http.services.web.loadbalancer.server.port": "8000"});
     let stack = json!({"services": {"web": {"image": "web:1", "deploy": {"labels": labels}},
         "edge": {"image": "web:1"}}});
     let deploy = ["stack", "deploy", "--detach=false", "-c", "-", "shop"];
-    board
-        .client_with_input(Client::Docker, &deploy, stack.to_string().as_bytes())
+    node.client_with_input(Client::Docker, &deploy, stack.to_string().as_bytes())
         .ok();
     // Traefik runs in the network namespace of a task on the stack's overlay.
-    let edge = board.skep(&["ps", "-qf", "name=shop_edge"]);
-    let netns = format!("--net=/proc/{}/ns/net", board.pid_of(edge.ok()));
-    let endpoint = format!("--providers.swarm.endpoint={}", board.host());
+    let edge = node.skep(&["ps", "-qf", "name=shop_edge"]);
+    let netns = format!("--net=/proc/{}/ns/net", node.pid_of(edge.ok()));
+    let endpoint = format!("--providers.swarm.endpoint={}", node.host());
     let traefik = [
-        &path_of("traefik"),
+        &tool_path("traefik"),
         &endpoint,
         "--entrypoints.web.address=:81",
         "--global.checknewversion=false",
     ];
-    let _traefik = board.program(&[&["nsenter", &netns], &traefik[..]].concat());
+    let _traefik = node.spawn(&[&["nsenter", &netns], &traefik[..]].concat());
     until("Traefik routes to the service", || {
-        let page = board.run(&["nsenter", &netns, "curl", "-sm5", "http://127.0.0.1:81/"]);
+        let page = node.run(&["nsenter", &netns, "curl", "-sm5", "http://127.0.0.1:81/"]);
         (page.out.trim() == "web 1").then_some(())
     });
 }
 
 #[test]
 fn compose_runs_a_project() {
-    let board = swarm();
+    let node = start_swarm();
     let health = json!({"test": "true", "interval": "1s"});
     let project = json!({"name": "shop", "volumes": {"data": {}}, "services": {
         "web": {"image": "web:1", "ports": ["8080:8000"], "healthcheck": health, "stop_signal": "KILL",
             "volumes": ["data:/data"], "working_dir": "/data/site"},
         "side": {"image": "web:1", "command": "sleep 999", "stop_signal": "KILL",
             "network_mode": "service:web", "depends_on": {"web": {"condition": "service_healthy"}}}}});
-    fs::write(board.folder().join("compose.yaml"), project.to_string()).unwrap();
-    let compose = |words: &str| tool(&board, "docker-compose", words);
+    fs::write(node.dir().join("compose.yaml"), project.to_string()).unwrap();
+    let compose = |args: &str| run_tool(&node, "docker-compose", args);
     compose("up -d --wait").ok();
-    assert_eq!(board.visit(8080).ok(), "web 1");
+    assert_eq!(node.http_get(8080).ok(), "web 1");
     let before = compose("ps -q").out;
     compose("up -d").ok();
     assert_eq!(compose("ps -q").out, before, "nothing is recreated");
@@ -81,13 +80,13 @@ fn compose_runs_a_project() {
     );
     assert_eq!(compose("run --rm -T web pwd").ok(), "/data/site");
     compose("down -v").ok();
-    assert_eq!(board.skep(&["ps", "-aq"]).ok(), "");
+    assert_eq!(node.skep(&["ps", "-aq"]).ok(), "");
 }
 
 #[test]
 fn docker_29_reads_a_task_that_is_published_at_an_interface() {
-    let board = swarm();
-    let docker = |words: &str| tool(&board, "docker", words);
+    let node = start_swarm();
+    let docker = |args: &str| run_tool(&node, "docker", args);
     docker("network create -d overlay front").ok();
     let port = "-l skep.publish.8080=eth0 -p mode=host,published=8080,target=8000 -p 8081:8000";
     docker(&format!(
@@ -96,7 +95,7 @@ fn docker_29_reads_a_task_that_is_published_at_an_interface() {
     .ok();
     let id = docker("ps -q").ok().to_owned();
     assert_eq!(docker(&format!("exec {id} echo hi")).ok(), "hi");
-    for words in [
+    for args in [
         &format!("container inspect {id}"),
         &format!("logs {id}"),
         "service inspect --pretty web",
@@ -108,50 +107,52 @@ fn docker_29_reads_a_task_that_is_published_at_an_interface() {
         "images",
         "info",
     ] {
-        docker(words).ok();
+        docker(args).ok();
     }
 }
 
 #[test]
 fn generated_dot_env_files_are_read_as_by_compose() {
     const SEEDS: u64 = 1000;
-    let board = Board::prepare(&Arc::new(Lan::new()), "one");
+    let node = Node::prepare(&Arc::new(Lan::new()), "one");
     // The brackets keep white space from changing how a value is printed.
     let stack =
         "name: shop\nservices: {web: {image: web, command: ['<${A-}>', '<${B-}>', '<${C-}>']}}";
-    fs::write(board.folder().join("compose.yaml"), stack).unwrap();
-    let (mut read, mut wrong) = (0, Vec::new());
+    fs::write(node.dir().join("compose.yaml"), stack).unwrap();
+    let (mut read, mut mismatches) = (0, Vec::new());
     for seed in 0..SEEDS {
         let text = generated::env_file(seed);
-        fs::write(board.folder().join(".env"), &text).unwrap();
-        let theirs = tool(&board, "docker-compose", "config --format json");
-        let mut skep = board.client_command(Client::Skep);
+        fs::write(node.dir().join(".env"), &text).unwrap();
+        let theirs = run_tool(&node, "docker-compose", "config --format json");
+        let mut skep = node.client_command(Client::Skep);
         let ours = run(skep
             .args(["stack", "config", "-c", "compose.yaml"])
-            .current_dir(board.folder()));
+            .current_dir(node.dir()));
         let is_same = match theirs.code {
             0 => {
                 read += 1;
-                fs::write(board.folder().join("ours.yml"), &ours.out).unwrap();
+                fs::write(node.dir().join("ours.yml"), &ours.out).unwrap();
                 let again = "--env-file /dev/null -p shop -f ours.yml config --no-interpolate --format json";
-                let command = |ran: &Ran| {
-                    Some(ran.out.parse::<Value>().ok()?["services"]["web"]["command"].to_string())
+                let command = |output: &CmdOutput| {
+                    Some(
+                        output.out.parse::<Value>().ok()?["services"]["web"]["command"].to_string(),
+                    )
                 };
                 // Compose escapes `$` as `$$` in its output.
-                command(&tool(&board, "docker-compose", again))
-                    == command(&theirs).map(|of| of.replace("$$", "$"))
+                command(&run_tool(&node, "docker-compose", again))
+                    == command(&theirs).map(|escaped| escaped.replace("$$", "$"))
             }
             _ => !ours.err.is_empty(),
         };
         if !is_same {
-            wrong.push(format!("seed {seed}: {text:?}\n{theirs}\n{ours}"));
+            mismatches.push(format!("seed {seed}: {text:?}\n{theirs}\n{ours}"));
         }
     }
     assert!(
-        wrong.is_empty(),
+        mismatches.is_empty(),
         "{} differ; the first:\n{}",
-        wrong.len(),
-        wrong[0]
+        mismatches.len(),
+        mismatches[0]
     );
     assert!(read > SEEDS / 2, "Compose read only {read} files");
 }

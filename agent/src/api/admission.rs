@@ -13,11 +13,11 @@ use std::time::Duration;
 /// Maximum concurrent connections. Each costs one descriptor and about 100 KiB.
 pub(super) const CONNECTIONS_MAX: usize = 512;
 /// Maximum concurrent TCP connections. Each also costs a thread.
-pub(super) const FAR_CONNECTIONS_MAX: usize = 64;
+pub(super) const TCP_CONNECTIONS_MAX: usize = 64;
 /// Connections beyond the limit. More wait in the kernel's listen backlog.
 const OVERFLOW_MAX: usize = 32;
 /// Suffixes of the route patterns whose responses can stream indefinitely.
-const STREAMS: [&str; 6] = [
+const STREAMING_ROUTES: [&str; 6] = [
     "/attach",
     "/events",
     "/logs",
@@ -28,7 +28,7 @@ const STREAMS: [&str; 6] = [
 
 /// Connection slots of one group of listeners. Clones share the slots.
 #[derive(Clone)]
-pub(super) struct Places {
+pub(super) struct ConnectionLimiter {
     limit: usize,
     regular: Arc<Semaphore>,
     overflow: Arc<Semaphore>,
@@ -36,7 +36,7 @@ pub(super) struct Places {
 }
 
 /// A connection slot, held until the connection closes.
-pub(super) struct Place {
+pub(super) struct ConnectionPermit {
     _guard: SemaphoreGuardArc,
     overflow: Option<Overflow>,
 }
@@ -45,7 +45,7 @@ pub(super) struct Place {
 #[derive(Clone, Copy)]
 pub(super) struct Overflow(usize);
 
-impl Places {
+impl ConnectionLimiter {
     pub(super) fn new(limit: usize) -> Self {
         Self {
             limit,
@@ -55,29 +55,29 @@ impl Places {
         }
     }
 
-    pub(super) async fn take(&self) -> Place {
+    pub(super) async fn acquire(&self) -> ConnectionPermit {
         if let Some(guard) = self.regular.try_acquire_arc() {
             self.is_logged.store(false, Ordering::Relaxed);
-            return Place {
+            return ConnectionPermit {
                 _guard: guard,
                 overflow: None,
             };
         }
         let overflow = Overflow(self.limit);
         if !self.is_logged.swap(true, Ordering::Relaxed) {
-            log::warn!("{}", overflow.refusal());
+            log::warn!("{}", overflow.limit_error());
         }
-        Place {
+        ConnectionPermit {
             _guard: self.overflow.acquire_arc().await,
             overflow: Some(overflow),
         }
     }
 }
 
-impl Place {
-    pub(super) fn mark(&self, about: &mut Extensions) {
+impl ConnectionPermit {
+    pub(super) fn mark(&self, extensions: &mut Extensions) {
         if let Some(overflow) = self.overflow {
-            about.insert(overflow);
+            extensions.insert(overflow);
         }
     }
 }
@@ -88,13 +88,16 @@ impl Overflow {
 
     /// Refuses a route that streams.
     pub(super) fn check(self, pattern: &str) -> Result<()> {
-        match STREAMS.iter().any(|end| pattern.ends_with(end)) {
-            true => Err(self.refusal()),
+        match STREAMING_ROUTES
+            .iter()
+            .any(|suffix| pattern.ends_with(suffix))
+        {
+            true => Err(self.limit_error()),
             false => Ok(()),
         }
     }
 
-    fn refusal(self) -> Error {
+    fn limit_error(self) -> Error {
         Error::unavailable(format!(
             "the limit \"API connections\" is {}, and further streams are refused: end clients that follow events, logs or stats",
             self.0

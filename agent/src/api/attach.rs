@@ -5,82 +5,82 @@
 //! do not exist on this node are eventually released.
 
 use super::call::Call;
-use super::networks::{all, find};
+use super::networks::{all_networks, find_network};
 use super::proxy;
-use super::query::escape;
+use super::query::percent_encode;
 use super::reply::{Reply, created, no_content};
-use super::router::{Place, Router};
+use super::router::{RouteTarget, Router};
 use crate::backend::{Backend, RemoveOptions};
 use crate::error::{Error, Kind, Result};
 use hyper::Method;
-use skep_control::engine::{Answer, Request};
+use skep_control::engine::{Request, RequestReply};
 use skep_control::model::{
     Address, ContainerCreate, ContainerId, EndpointSettings, Network, NetworkId, NodeId,
 };
-use skep_control::request::Attach;
+use skep_control::request::AttachRequest;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// Route for node-to-node requests.
-const ATTACHMENTS: &str = "/skep/v1/attachments";
+const ATTACHMENTS_PATH: &str = "/skep/v1/attachments";
 /// How long to wait for a network just created on another node to become known here.
-const NEWS_PATIENCE: Duration = Duration::from_secs(2);
+const NETWORK_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Poll interval while waiting for that network.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A swarm network and the endpoint settings requested for it.
-pub(super) type Wish = (Network, EndpointSettings);
+pub(super) type EndpointRequest = (Network, EndpointSettings);
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     // For other nodes, on behalf of their containers.
-    router.at(Place::Leader, |router| {
-        router.post(ATTACHMENTS, |mut call: Call<B>| async move {
-            let attach: Attach = call.json().await?;
-            its_own(call.peer.as_ref(), &attach.node)?;
-            Ok(created(&ask_here(&call.node, attach).await?))
+    router.with_target(RouteTarget::Leader, |router| {
+        router.post(ATTACHMENTS_PATH, |mut call: Call<B>| async move {
+            let attach: AttachRequest = call.json().await?;
+            check_owner(call.peer.as_ref(), &attach.node)?;
+            Ok(created(&attach_local(&call.node, attach).await?))
         });
-        router.delete("/skep/v1/attachments/{id}", leave);
+        router.delete("/skep/v1/attachments/{id}", detach);
     });
 }
 
-async fn leave<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn detach<B: Backend>(call: Call<B>) -> Result<Reply> {
     let network = call.query.text("network").to_owned();
     let network = Some(network).filter(|network| !network.is_empty());
     let container = ContainerId::from(call.param("id"));
     let id = container.clone();
     let owner = call.node.view(move |view| {
         let mut attached = view.state().attachments();
-        let of = attached.find(|of| of.container == id);
-        of.map(|of| of.node.clone())
+        let attachment = attached.find(|attachment| attachment.container == id);
+        attachment.map(|attachment| attachment.node.clone())
     });
     if let Some(owner) = owner.await {
-        its_own(call.peer.as_ref(), &owner)?;
+        check_owner(call.peer.as_ref(), &owner)?;
     }
-    leave_here(&call.node, container, network).await?;
+    detach_local(&call.node, container, network).await?;
     Ok(no_content())
 }
 
 /// Rejects a peer's request for another node's container. Otherwise a compromised node could
 /// allocate or release any container's addresses.
-fn its_own(peer: Option<&NodeId>, owner: &NodeId) -> Result<()> {
+fn check_owner(peer: Option<&NodeId>, owner: &NodeId) -> Result<()> {
     match peer {
         Some(peer) if peer != owner => Err(Error::forbidden(format!(
-            "node {peer} asks for a container of node {owner}: that one asks for its own"
+            "node {peer} sent a request for a container of node {owner}: only that node may send it"
         ))),
         _ => Ok(()),
     }
 }
 
-async fn ask_here<B: Backend>(node: &B, attach: Attach) -> Result<Vec<Address>> {
+async fn attach_local<B: Backend>(node: &B, attach: AttachRequest) -> Result<Vec<Address>> {
     match node.request(Request::Attach(Box::new(attach))).await? {
-        Answer::Attached(addresses) => Ok(addresses),
+        RequestReply::Attached(addresses) => Ok(addresses),
         other => Err(Error::internal(format!(
             "unexpected response to a network attach request: {other:?}"
         ))),
     }
 }
 
-async fn leave_here<B: Backend>(
+async fn detach_local<B: Backend>(
     node: &B,
     container: ContainerId,
     network: Option<String>,
@@ -94,13 +94,13 @@ async fn leave_here<B: Backend>(
 ///
 /// # Errors
 /// One of the networks is not attachable.
-pub(super) async fn withhold<B: Backend>(
+pub(super) async fn take_swarm_networks<B: Backend>(
     node: &B,
     create: &mut ContainerCreate,
-) -> Result<Vec<Wish>> {
+) -> Result<Vec<EndpointRequest>> {
     let endpoints = &mut create.networking.endpoints_config;
     let mode = create.host.network_mode.as_str();
-    let named: BTreeSet<String> = endpoints
+    let names: BTreeSet<String> = endpoints
         .keys()
         .map(String::as_str)
         .chain([mode])
@@ -108,34 +108,37 @@ pub(super) async fn withhold<B: Backend>(
         .filter(|name| !name.starts_with("container:"))
         .map(str::to_owned)
         .collect();
-    if named.is_empty() {
+    if names.is_empty() {
         return Ok(Vec::new());
     }
-    let networks = all(node).await;
-    let mut wishes: Vec<Wish> = Vec::new();
-    for name in named {
+    let networks = all_networks(node).await;
+    let mut requests: Vec<EndpointRequest> = Vec::new();
+    for name in names {
         // Container creation reports unknown networks.
-        let Ok(found) = find(networks.clone(), &name, "") else {
+        let Ok(found) = find_network(networks.clone(), &name, "") else {
             continue;
         };
         if found.network.spec.scope == "swarm" {
-            check(&found.network)?;
+            check_attachable(&found.network)?;
         }
         if !found.network.is_overlay() {
             continue;
         }
         let settings = endpoints.remove(&name).unwrap_or_default();
-        match wishes.iter_mut().find(|(of, _)| of.id == found.network.id) {
+        match requests
+            .iter_mut()
+            .find(|(network, _)| network.id == found.network.id)
+        {
             // The network was given both by name and by ID.
-            Some((_, wish)) if *wish == EndpointSettings::default() => *wish = settings,
+            Some((_, request)) if *request == EndpointSettings::default() => *request = settings,
             Some(_) => {}
-            None => wishes.push((found.network, settings)),
+            None => requests.push((found.network, settings)),
         }
     }
-    Ok(wishes)
+    Ok(requests)
 }
 
-fn check(network: &Network) -> Result<()> {
+fn check_attachable(network: &Network) -> Result<()> {
     let name = &network.spec.name;
     match network.spec.attachable {
         true => Ok(()),
@@ -149,13 +152,13 @@ fn check(network: &Network) -> Result<()> {
 ///
 /// # Errors
 /// The leader has no free address or is unreachable.
-pub(super) async fn join<B: Backend>(
+pub(super) async fn connect_all<B: Backend>(
     node: &B,
     container: &ContainerId,
-    wishes: Vec<Wish>,
+    requests: Vec<EndpointRequest>,
 ) -> Result<()> {
-    for wish in wishes {
-        if let Err(error) = connect(node, container, wish).await {
+    for request in requests {
+        if let Err(error) = connect(node, container, request).await {
             let options = RemoveOptions {
                 force: true,
                 volumes: true,
@@ -163,7 +166,7 @@ pub(super) async fn join<B: Backend>(
             if let Err(e) = node.container_remove(container.as_str(), options).await {
                 log::warn!("failed to remove container {container}, which joined no network: {e}");
             }
-            give_back(node, container, None).await;
+            release_addresses(node, container, None).await;
             return Err(error);
         }
     }
@@ -178,46 +181,47 @@ pub(super) async fn join<B: Backend>(
 pub(super) async fn connect<B: Backend>(
     node: &B,
     container: &ContainerId,
-    (network, mut settings): Wish,
+    (network, mut settings): EndpointRequest,
 ) -> Result<()> {
-    check(&network)?;
-    let asked = settings.ipam_config.clone().unwrap_or_default();
-    let chosen = [&asked.ipv4_address, &asked.ipv6_address];
-    let chosen = chosen.into_iter().filter(|ip| !ip.is_empty());
-    let chosen = chosen.map(|ip| {
-        let wrong = |_| Error::invalid(format!("invalid IP address: {ip}"));
-        ip.parse().map_err(wrong)
+    check_attachable(&network)?;
+    let ipam = settings.ipam_config.clone().unwrap_or_default();
+    let requested = [&ipam.ipv4_address, &ipam.ipv6_address];
+    let requested = requested.into_iter().filter(|ip| !ip.is_empty());
+    let requested = requested.map(|ip| {
+        let invalid = |_| Error::invalid(format!("invalid IP address: {ip}"));
+        ip.parse().map_err(invalid)
     });
-    let attach = Attach {
+    let attach = AttachRequest {
         network: network.id.0.clone(),
         node: node
             .view(|view| view.node_id().cloned())
             .await
             .unwrap_or_default(),
         container: container.clone(),
-        addresses: chosen.collect::<Result<_>>()?,
+        addresses: requested.collect::<Result<_>>()?,
     };
     let body = serde_json::to_value(&attach).unwrap_or_default();
-    let addresses = match proxy::ask(node, Method::POST, ATTACHMENTS, Some(&body)).await? {
-        Some(addresses) => serde_json::from_slice(&addresses)
-            .map_err(|e| Error::internal(format!("invalid response from the leader: {e}")))?,
-        None => ask_here(node, attach).await?,
-    };
-    give(&mut settings, &addresses);
+    let addresses =
+        match proxy::request_leader(node, Method::POST, ATTACHMENTS_PATH, Some(&body)).await? {
+            Some(addresses) => serde_json::from_slice(&addresses)
+                .map_err(|e| Error::internal(format!("invalid response from the leader: {e}")))?,
+            None => attach_local(node, attach).await?,
+        };
+    set_addresses(&mut settings, &addresses);
     let id = network.id.as_str();
-    let until = Instant::now() + NEWS_PATIENCE;
+    let deadline = Instant::now() + NETWORK_SYNC_TIMEOUT;
     loop {
         let joined = node.network_connect(id, container.as_str(), settings.clone());
         match joined.await {
-            Err(error) if error.kind == Kind::NotFound && Instant::now() < until => {
-                smol::Timer::after(LOOK_PAUSE).await;
+            Err(error) if error.kind == Kind::NotFound && Instant::now() < deadline => {
+                smol::Timer::after(POLL_INTERVAL).await;
             }
             // The container is already connected with this address, so do not release it.
             Err(error) if matches!(error.kind, Kind::Conflict | Kind::Forbidden) => {
                 return Err(error);
             }
             Err(error) => {
-                give_back(node, container, Some(&network.id)).await;
+                release_addresses(node, container, Some(&network.id)).await;
                 return Err(error);
             }
             Ok(()) => return Ok(()),
@@ -225,33 +229,36 @@ pub(super) async fn connect<B: Backend>(
     }
 }
 
-fn give(settings: &mut EndpointSettings, addresses: &[Address]) {
-    let given = settings.ipam_config.get_or_insert_default();
+fn set_addresses(settings: &mut EndpointSettings, addresses: &[Address]) {
+    let ipam = settings.ipam_config.get_or_insert_default();
     for address in addresses {
         let ip = address.ip.to_string();
         match address.ip.is_ipv4() {
-            true => given.ipv4_address = ip,
-            false => given.ipv6_address = ip,
+            true => ipam.ipv4_address = ip,
+            false => ipam.ipv6_address = ip,
         }
     }
 }
 
 /// Releases a container's addresses on one network or on all. If the leader is unreachable,
-/// [`give_back_of_the_gone`] retries later.
-pub(super) async fn give_back<B: Backend>(
+/// [`release_orphaned_addresses`] retries later.
+pub(super) async fn release_addresses<B: Backend>(
     node: &B,
     container: &ContainerId,
     network: Option<&NetworkId>,
 ) {
-    let query = network.map(|id| format!("?network={}", escape(id.as_str())));
+    let query = network.map(|id| format!("?network={}", percent_encode(id.as_str())));
     let query = query.unwrap_or_default();
-    let uri = format!("{ATTACHMENTS}/{}{query}", escape(container.as_str()));
-    let told = match proxy::ask(node, Method::DELETE, &uri, None).await {
+    let uri = format!(
+        "{ATTACHMENTS_PATH}/{}{query}",
+        percent_encode(container.as_str())
+    );
+    let result = match proxy::request_leader(node, Method::DELETE, &uri, None).await {
         Ok(Some(_)) => Ok(()),
-        Ok(None) => leave_here(node, container.clone(), network.map(|id| id.0.clone())).await,
+        Ok(None) => detach_local(node, container.clone(), network.map(|id| id.0.clone())).await,
         Err(error) => Err(error),
     };
-    if let Err(error) = told {
+    if let Err(error) = result {
         log::debug!(
             "failed to release the addresses of container {container}; they remain allocated \
              for now: {error}"
@@ -260,11 +267,11 @@ pub(super) async fn give_back<B: Backend>(
 }
 
 /// Releases the addresses of containers that no longer exist on this node.
-pub(crate) async fn give_back_of_the_gone<B: Backend>(node: &B) {
+pub(crate) async fn release_orphaned_addresses<B: Backend>(node: &B) {
     let attached = node.view(|view| {
         let attached = view.attachments().into_iter();
         attached
-            .map(|of| of.container.clone())
+            .map(|attachment| attachment.container.clone())
             .collect::<BTreeSet<_>>()
     });
     let attached = attached.await;
@@ -272,10 +279,10 @@ pub(crate) async fn give_back_of_the_gone<B: Backend>(node: &B) {
         return;
     }
     // List containers after attachments, because a container exists before it is attached.
-    let there = node.containers(false).await.into_iter();
-    let there: BTreeSet<ContainerId> = there.map(|container| container.id).collect();
-    for gone in attached.difference(&there) {
-        give_back(node, gone, None).await;
+    let existing = node.containers(false).await.into_iter();
+    let existing: BTreeSet<ContainerId> = existing.map(|container| container.id).collect();
+    for orphan in attached.difference(&existing) {
+        release_addresses(node, orphan, None).await;
     }
 }
 
@@ -291,10 +298,10 @@ mod tests {
             ip: ip.parse().expect("an address"),
             prefix_len: 24,
         };
-        give(&mut settings, &[address("10.0.1.5"), address("fd00::5")]);
-        let given = settings.ipam_config.expect("addresses");
+        set_addresses(&mut settings, &[address("10.0.1.5"), address("fd00::5")]);
+        let ipam = settings.ipam_config.expect("addresses");
         assert_eq!(
-            (given.ipv4_address, given.ipv6_address),
+            (ipam.ipv4_address, ipam.ipv6_address),
             ("10.0.1.5".into(), "fd00::5".into())
         );
     }
@@ -302,23 +309,23 @@ mod tests {
     #[test]
     fn a_node_may_attach_only_its_own_containers() {
         let (one, two) = (NodeId::from("n1"), NodeId::from("n2"));
-        assert!(its_own(None, &one).is_ok(), "this node's own client");
-        assert!(its_own(Some(&one), &one).is_ok());
-        assert!(its_own(Some(&two), &one).is_err());
+        assert!(check_owner(None, &one).is_ok(), "this node's own client");
+        assert!(check_owner(Some(&one), &one).is_ok());
+        assert!(check_owner(Some(&two), &one).is_err());
     }
 
     #[test]
     fn rejects_a_non_attachable_network_with_dockers_message() {
         let mut network = Network::default();
         network.spec.name = "net".into();
-        let refused = check(&network).expect_err("not attachable");
-        assert_eq!(refused.kind, Kind::Forbidden);
+        let error = check_attachable(&network).expect_err("not attachable");
+        assert_eq!(error.kind, Kind::Forbidden);
         assert!(
-            refused
+            error
                 .message
                 .ends_with("network net not manually attachable")
         );
         network.spec.attachable = true;
-        assert!(check(&network).is_ok());
+        assert!(check_attachable(&network).is_ok());
     }
 }

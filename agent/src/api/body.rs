@@ -16,7 +16,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_BYTES_MAX: usize = 256 << 20;
 
 /// Moves as many bytes as fit into `to` and returns the count.
-pub(super) fn move_on(from: &mut Bytes, to: &mut [u8]) -> usize {
+pub(super) fn copy_into(from: &mut Bytes, to: &mut [u8]) -> usize {
     let count = to.len().min(from.len());
     from.copy_to_slice(to.get_mut(..count).unwrap_or_default());
     count
@@ -28,33 +28,33 @@ static LARGE_REQUESTS: Semaphore = Semaphore::new(4);
 pub(super) struct RequestBody(Source, Option<SemaphoreGuard<'static>>);
 
 enum Source {
-    Coming(Incoming),
+    Request(Incoming),
     /// Another node's response. It is not drained on drop.
-    Answer(Incoming),
+    PeerResponse(Incoming),
     /// A buffered body, to be read again.
-    Here(Bytes),
-    Gone,
+    Buffered(Bytes),
+    Taken,
 }
 
 impl RequestBody {
     pub(super) fn new(body: Incoming) -> Self {
-        Self(Source::Coming(body), None)
+        Self(Source::Request(body), None)
     }
 
     /// Wraps another node's response body, which is aborted on drop.
-    pub(super) fn cut(body: Incoming) -> Self {
-        Self(Source::Answer(body), None)
+    pub(super) fn from_response(body: Incoming) -> Self {
+        Self(Source::PeerResponse(body), None)
     }
 
     /// Wraps a buffered body.
-    pub(super) fn read(bytes: Bytes) -> Self {
-        Self(Source::Here(bytes), None)
+    pub(super) fn from_bytes(bytes: Bytes) -> Self {
+        Self(Source::Buffered(bytes), None)
     }
 
     /// Acquires a permit to buffer a large body. The permit is held until this body is dropped,
     /// which happens when the request is answered.
-    pub(super) async fn take_turn(&mut self) {
-        if self.1.is_none() && matches!(self.0, Source::Coming(_)) {
+    pub(super) async fn acquire_large_permit(&mut self) {
+        if self.1.is_none() && matches!(self.0, Source::Request(_)) {
             self.1 = Some(LARGE_REQUESTS.acquire().await);
         }
     }
@@ -62,30 +62,30 @@ impl RequestBody {
     /// Returns true if no data remains.
     pub(super) fn is_ended(&self) -> bool {
         match &self.0 {
-            Source::Coming(body) | Source::Answer(body) => body.is_end_stream(),
-            Source::Here(bytes) => bytes.is_empty(),
-            Source::Gone => true,
+            Source::Request(body) | Source::PeerResponse(body) => body.is_end_stream(),
+            Source::Buffered(bytes) => bytes.is_empty(),
+            Source::Taken => true,
         }
     }
 
     /// Polls for the next chunk of data. Yields `None` at the end.
-    pub(super) fn poll_piece(
+    pub(super) fn poll_chunk(
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Option<hyper::Result<Bytes>>> {
         match &mut self.0 {
-            Source::Coming(body) | Source::Answer(body) => poll_data(body, context),
-            Source::Here(bytes) if !bytes.is_empty() => {
+            Source::Request(body) | Source::PeerResponse(body) => poll_data(body, context),
+            Source::Buffered(bytes) if !bytes.is_empty() => {
                 Poll::Ready(Some(Ok(std::mem::take(bytes))))
             }
-            Source::Here(_) | Source::Gone => Poll::Ready(None),
+            Source::Buffered(_) | Source::Taken => Poll::Ready(None),
         }
     }
 }
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
-        if let Source::Coming(body) = std::mem::replace(&mut self.0, Source::Gone)
+        if let Source::Request(body) = std::mem::replace(&mut self.0, Source::Taken)
             && !body.is_end_stream()
         {
             crate::threads::spawn(drain(body)).detach();
@@ -118,8 +118,8 @@ async fn drain(mut body: Incoming) {
             }
         }
     };
-    let late = async {
+    let timeout = async {
         smol::Timer::after(DRAIN_TIMEOUT).await;
     };
-    reading.or(late).await;
+    reading.or(timeout).await;
 }

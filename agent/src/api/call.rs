@@ -3,7 +3,7 @@
 //! Invariant: only the request head is in memory until a handler reads the body, and a buffered
 //! body never exceeds an explicit limit.
 
-use super::body::{RequestBody, move_on};
+use super::body::{RequestBody, copy_into};
 use super::filters::Filters;
 use super::query::Query;
 use crate::backend::Reader;
@@ -26,7 +26,7 @@ use std::time::Duration;
 
 /// Maximum size of a JSON body. The largest valid one is a 1000 KiB config in base64 (1.4 MB).
 pub(super) const JSON_BYTES_MAX: usize = 4 << 20;
-/// A larger body needs a permit: see [`RequestBody::take_turn`].
+/// A larger body needs a permit: see [`RequestBody::acquire_large_permit`].
 const LARGE_BODY_BYTES: usize = 128 << 10;
 /// Maximum number of values in a JSON body. Each takes about 64 bytes once parsed, however short
 /// its text is.
@@ -48,9 +48,9 @@ pub(super) enum Origin {
     /// different views of the cluster cannot create a loop.
     Peer,
     /// Like `Peer`, but read-only and without access to secrets.
-    Reader,
+    ReadOnlyPeer,
     /// Like `Peer`, but limited to the requests that the node's own containers need.
-    Limited,
+    LimitedPeer,
 }
 
 impl Origin {
@@ -69,7 +69,7 @@ impl Origin {
 pub(super) type Params = Vec<(&'static str, String)>;
 
 /// A request that has not yet been assigned to the node that handles it.
-pub(super) struct Asked {
+pub(super) struct RawRequest {
     pub(super) origin: Origin,
     /// Minor API version.
     pub(super) version: u16,
@@ -79,7 +79,7 @@ pub(super) struct Asked {
     pub(super) upgrade: Option<OnUpgrade>,
 }
 
-impl Asked {
+impl RawRequest {
     pub(super) fn into_call<B>(self, node: B) -> Call<B> {
         Call {
             node,
@@ -102,7 +102,7 @@ impl Asked {
             version: self.version,
             params: self.params.clone(),
             head: self.head.clone(),
-            body: RequestBody::read(body),
+            body: RequestBody::from_bytes(body),
             upgrade: None,
         }
     }
@@ -172,48 +172,48 @@ impl<B> Call<B> {
 
     /// Reads the whole body. Fails if it exceeds `limit` bytes.
     pub(super) async fn bytes(&mut self, limit: usize) -> Result<Vec<u8>> {
-        whole(&mut self.body, limit).await
+        read_body(&mut self.body, limit).await
     }
 
     /// Returns the body as a streaming reader.
     pub(super) fn into_reader(self) -> Reader {
         Box::pin(BodyReader {
             body: self.body,
-            left: Bytes::new(),
+            pending: Bytes::new(),
         })
     }
 }
 
 /// Reads a body into memory. Fails if it exceeds `limit` bytes or times out.
-pub(super) async fn whole(body: &mut RequestBody, limit: usize) -> Result<Vec<u8>> {
-    let late = async {
+pub(super) async fn read_body(body: &mut RequestBody, limit: usize) -> Result<Vec<u8>> {
+    let timeout = async {
         smol::Timer::after(BODY_TIMEOUT).await;
         Err(Error::invalid(format!(
             "request body was not received within {BODY_TIMEOUT:?}"
         )))
     };
-    collect(body, limit).or(late).await
+    collect(body, limit).or(timeout).await
 }
 
 async fn collect(body: &mut RequestBody, limit: usize) -> Result<Vec<u8>> {
-    let mut all = Vec::new();
-    while let Some(piece) = next_piece(body).await {
-        let piece = piece.map_err(|e| Error::invalid(format!("request body: {e}")))?;
-        if all.len() + piece.len() > limit {
+    let mut buffer = Vec::new();
+    while let Some(chunk) = next_chunk(body).await {
+        let chunk = chunk.map_err(|e| Error::invalid(format!("request body: {e}")))?;
+        if buffer.len() + chunk.len() > limit {
             return Err(Error::invalid(format!(
                 "request body is larger than {limit} bytes"
             )));
         }
-        if all.len() + piece.len() > LARGE_BODY_BYTES {
-            body.take_turn().await;
+        if buffer.len() + chunk.len() > LARGE_BODY_BYTES {
+            body.acquire_large_permit().await;
         }
-        all.extend_from_slice(&piece);
+        buffer.extend_from_slice(&chunk);
     }
-    Ok(all)
+    Ok(buffer)
 }
 
-pub(super) async fn next_piece(body: &mut RequestBody) -> Option<hyper::Result<Bytes>> {
-    std::future::poll_fn(|context| body.poll_piece(context)).await
+pub(super) async fn next_chunk(body: &mut RequestBody) -> Option<hyper::Result<Bytes>> {
+    std::future::poll_fn(|context| body.poll_chunk(context)).await
 }
 
 /// Parses a JSON body. Errors name the invalid field.
@@ -230,7 +230,7 @@ pub(super) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     }
     let mut value: Value =
         serde_json::from_slice(bytes).map_err(|e| Error::invalid(format!("invalid JSON: {e}")))?;
-    as_go_reads(&mut value);
+    normalize_like_go(&mut value);
     from_value(value)
 }
 
@@ -257,8 +257,8 @@ pub(super) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T> {
     serde_path_to_error::deserialize(value).map_err(|e| {
         let path = e.path().to_string();
         let inner = e.inner().to_string();
-        if let Some(words) = unknown_word(&path, &inner) {
-            return Error::invalid(words);
+        if let Some(message) = unknown_variant_message(&path, &inner) {
+            return Error::invalid(message);
         }
         match path.as_str() {
             "." => Error::invalid(format!("invalid JSON: {}", e.inner())),
@@ -268,19 +268,19 @@ pub(super) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T> {
 }
 
 /// Returns Docker's message for an unknown enum value, such as `invalid Role: "x"`.
-fn unknown_word(path: &str, reason: &str) -> Option<String> {
+fn unknown_variant_message(path: &str, reason: &str) -> Option<String> {
     let (_, rest) = reason.split_once("unknown variant `")?;
-    let (word, known) = rest.split_once('`')?;
+    let (variant, known) = rest.split_once('`')?;
     let field = match path.rsplit('.').next()? {
         "Condition" => "RestartCondition",
         field @ ("Role" | "Availability") => field,
         _ => return None,
     };
-    Some(format!("invalid {field}: {word:?}{known}"))
+    Some(format!("invalid {field}: {variant:?}{known}"))
 }
 
 /// Members with user-defined keys, whose case must be preserved.
-const MAPS: &[&str] = &[
+const MAP_FIELDS: &[&str] = &[
     "Labels",
     "Options",
     "DriverOpts",
@@ -298,42 +298,42 @@ const MAPS: &[&str] = &[
 
 /// Mimics Go's decoder by removing nulls and capitalizing field names. For example, docker-py sends
 /// `{"Mode": {"global": {}}}`.
-fn as_go_reads(value: &mut Value) {
+fn normalize_like_go(value: &mut Value) {
     match value {
         Value::Object(members) => {
             members.retain(|_, member| !member.is_null());
-            let small = |name: &&String| name.starts_with(|c: char| c.is_ascii_lowercase());
-            let names: Vec<String> = members.keys().filter(small).cloned().collect();
+            let is_lowercase = |name: &&String| name.starts_with(|c: char| c.is_ascii_lowercase());
+            let names: Vec<String> = members.keys().filter(is_lowercase).cloned().collect();
             for name in names {
-                let mut proper = name.clone();
-                if let Some(first) = proper.get_mut(..1) {
+                let mut capitalized = name.clone();
+                if let Some(first) = capitalized.get_mut(..1) {
                     first.make_ascii_uppercase();
                 }
-                if !members.contains_key(&proper)
+                if !members.contains_key(&capitalized)
                     && let Some(member) = members.remove(&name)
                 {
-                    members.insert(proper, member);
+                    members.insert(capitalized, member);
                 }
             }
             for (name, member) in members {
                 match member {
-                    Value::Object(entries) if MAPS.contains(&name.as_str()) => {
+                    Value::Object(entries) if MAP_FIELDS.contains(&name.as_str()) => {
                         entries.retain(|_, entry| !entry.is_null());
                         // Map values can themselves be objects or lists of objects.
-                        entries.values_mut().for_each(as_go_reads);
+                        entries.values_mut().for_each(normalize_like_go);
                     }
-                    other => as_go_reads(other),
+                    other => normalize_like_go(other),
                 }
             }
         }
-        Value::Array(list) => list.iter_mut().for_each(as_go_reads),
+        Value::Array(list) => list.iter_mut().for_each(normalize_like_go),
         _ => {}
     }
 }
 
 struct BodyReader {
     body: RequestBody,
-    left: Bytes,
+    pending: Bytes,
 }
 
 impl AsyncRead for BodyReader {
@@ -343,14 +343,14 @@ impl AsyncRead for BodyReader {
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        while this.left.is_empty() {
-            match ready!(this.body.poll_piece(context)) {
+        while this.pending.is_empty() {
+            match ready!(this.body.poll_chunk(context)) {
                 None => return Poll::Ready(Ok(0)),
-                Some(Ok(data)) => this.left = data,
+                Some(Ok(data)) => this.pending = data,
                 Some(Err(error)) => return Poll::Ready(Err(io::Error::other(error))),
             }
         }
-        Poll::Ready(Ok(move_on(&mut this.left, buffer)))
+        Poll::Ready(Ok(copy_into(&mut this.pending, buffer)))
     }
 }
 

@@ -11,33 +11,33 @@ use std::time::Duration;
 
 /// Poll interval once the socket is readable (data or EOF). Pending data is consumed in the
 /// meantime.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 type Socket = Async<std::os::unix::net::UnixStream>;
 
 /// Resolves when the client has disconnected. Does not poll while the client is idle.
-pub(super) async fn gone(socket: UnixStream) {
+pub(super) async fn wait_for_disconnect(socket: UnixStream) {
     let socket: Arc<Socket> = socket.into();
     while socket.readable().await.is_ok() {
-        smol::Timer::after(LOOK_EVERY).await;
-        if is_gone(&socket) {
+        smol::Timer::after(POLL_INTERVAL).await;
+        if is_disconnected(&socket) {
             return;
         }
     }
 }
 
 /// Returns true if the socket is closed in both directions and has no unread data.
-fn is_gone(socket: &Socket) -> bool {
-    let at_once = Timespec {
+fn is_disconnected(socket: &Socket) -> bool {
+    let no_wait = Timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
     // `poll` reports HUP even if no events are requested.
-    let mut looked = [PollFd::new(socket, PollFlags::empty())];
-    let told = rustix::event::poll(&mut looked, Some(&at_once));
-    let [looked] = looked;
-    let is_closed = told.is_ok() && looked.revents().contains(PollFlags::HUP);
-    is_closed && rustix::io::ioctl_fionread(socket).is_ok_and(|left| left == 0)
+    let mut poll_fd = [PollFd::new(socket, PollFlags::empty())];
+    let result = rustix::event::poll(&mut poll_fd, Some(&no_wait));
+    let [poll_fd] = poll_fd;
+    let is_closed = result.is_ok() && poll_fd.revents().contains(PollFlags::HUP);
+    is_closed && rustix::io::ioctl_fionread(socket).is_ok_and(|unread| unread == 0)
 }
 
 #[cfg(test)]
@@ -47,19 +47,19 @@ mod tests {
 
     #[test]
     fn a_half_closed_client_is_still_connected() {
-        let (own, client) = UnixStream::pair().unwrap();
-        let own: Arc<Socket> = own.into();
-        assert!(!is_gone(&own));
+        let (server, client) = UnixStream::pair().unwrap();
+        let server: Arc<Socket> = server.into();
+        assert!(!is_disconnected(&server));
         client.shutdown(Shutdown::Write).unwrap();
-        assert!(!is_gone(&own));
+        assert!(!is_disconnected(&server));
         drop(client);
-        assert!(is_gone(&own));
+        assert!(is_disconnected(&server));
     }
 
     #[test]
     fn detects_a_disconnect_without_any_data() {
-        let (own, client) = UnixStream::pair().unwrap();
+        let (server, client) = UnixStream::pair().unwrap();
         drop(client);
-        smol::future::block_on(gone(own));
+        smol::future::block_on(wait_for_disconnect(server));
     }
 }

@@ -6,7 +6,7 @@
 //! Invariant: only the request line is changed. Bodies are delimited by `Content-Length`. After a
 //! body of unknown length or a protocol upgrade, everything passes through unchanged.
 
-use super::body::move_on;
+use super::body::copy_into;
 use super::server::HEAD_BYTES_MAX;
 use hyper::body::Bytes;
 use smol::io::{AsyncRead, AsyncWrite};
@@ -15,91 +15,91 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 /// Read size for a request head. Most heads are smaller.
-const PIECE_BYTES: usize = 2048;
+const READ_BYTES: usize = 2048;
 
 /// A client connection whose request lines are escaped as they are read.
-pub(super) struct Escaped<S> {
+pub(super) struct EscapingStream<S> {
     stream: S,
-    next: Next,
+    state: ParseState,
     /// Bytes read from the client but not yet returned to the reader.
-    left: Bytes,
+    pending: Bytes,
 }
 
 /// The input expected next from the client.
-enum Next {
+enum ParseState {
     /// A request head, with the bytes received so far.
     Head(Vec<u8>),
     /// A body, with the number of bytes remaining.
     Body(u64),
     /// All remaining input passes through unchanged.
-    Rest,
+    Passthrough,
 }
 
-impl<S> Escaped<S> {
+impl<S> EscapingStream<S> {
     pub(super) fn new(stream: S) -> Self {
         Self {
             stream,
-            next: Next::Head(Vec::new()),
-            left: Bytes::new(),
+            state: ParseState::Head(Vec::new()),
+            pending: Bytes::new(),
         }
     }
 
     /// Processes a complete head of `length` bytes and any bytes read after it.
-    fn begin(&mut self, mut head: Vec<u8>, length: usize) {
+    fn process_head(&mut self, mut head: Vec<u8>, length: usize) {
         let more = head.split_off(length);
-        self.next = what_follows(&head);
-        self.pass(more.len());
-        let mut left = with_escapes(&head);
-        left.extend(more);
-        self.left = left.into();
+        self.state = state_after_head(&head);
+        self.advance(more.len());
+        let mut pending = escape_request_line(&head);
+        pending.extend(more);
+        self.pending = pending.into();
     }
 
     /// Advances the state by `count` bytes that follow a head.
-    fn pass(&mut self, count: usize) {
+    fn advance(&mut self, count: usize) {
         let count = count as u64;
-        self.next = match self.next {
-            Next::Body(length) if count < length => Next::Body(length - count),
-            Next::Body(length) if count == length => Next::Head(Vec::new()),
+        self.state = match self.state {
+            ParseState::Body(length) if count < length => ParseState::Body(length - count),
+            ParseState::Body(length) if count == length => ParseState::Head(Vec::new()),
             // Pipelined requests are not escaped, so they must be valid as sent.
-            _ => Next::Rest,
+            _ => ParseState::Passthrough,
         };
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Escaped<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for EscapingStream<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        while this.left.is_empty() {
+        while this.pending.is_empty() {
             let stream = Pin::new(&mut this.stream);
-            let Next::Head(head) = &mut this.next else {
+            let ParseState::Head(head) = &mut this.state else {
                 let count = ready!(stream.poll_read(context, buffer))?;
-                this.pass(count);
+                this.advance(count);
                 return Poll::Ready(Ok(count));
             };
-            let mut piece = [0; PIECE_BYTES];
-            let count = ready!(stream.poll_read(context, &mut piece))?;
+            let mut chunk = [0; READ_BYTES];
+            let count = ready!(stream.poll_read(context, &mut chunk))?;
             if count == 0 && head.is_empty() {
                 return Poll::Ready(Ok(0));
             }
             // The blank line that ends the head may have started in the previous read.
-            let looked_at = head.len().saturating_sub(2);
-            head.extend(piece.iter().take(count));
-            let is_over = count == 0 || head.len() >= HEAD_BYTES_MAX;
-            let end = end_of_head(head, looked_at).or(is_over.then_some(head.len()));
+            let scanned = head.len().saturating_sub(2);
+            head.extend(chunk.iter().take(count));
+            let is_truncated = count == 0 || head.len() >= HEAD_BYTES_MAX;
+            let end = end_of_head(head, scanned).or(is_truncated.then_some(head.len()));
             if let Some(end) = end {
                 let head = std::mem::take(head);
-                this.begin(head, end);
+                this.process_head(head, end);
             }
         }
-        Poll::Ready(Ok(move_on(&mut this.left, buffer)))
+        Poll::Ready(Ok(copy_into(&mut this.pending, buffer)))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Escaped<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for EscapingStream<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -135,34 +135,34 @@ fn end_of_head(head: &[u8], from: usize) -> Option<usize> {
     after(b"\n\r\n").into_iter().chain(after(b"\n\n")).min()
 }
 
-fn what_follows(head: &[u8]) -> Next {
+fn state_after_head(head: &[u8]) -> ParseState {
     let mut length = 0;
     for line in head.split(|byte| *byte == b'\n').skip(1) {
         let line = String::from_utf8_lossy(line).to_ascii_lowercase();
         match line.split_once(':') {
             Some(("content-length", value)) => match value.trim().parse() {
                 Ok(number) => length = number,
-                Err(_) => return Next::Rest,
+                Err(_) => return ParseState::Passthrough,
             },
-            Some(("transfer-encoding" | "upgrade", _)) => return Next::Rest,
+            Some(("transfer-encoding" | "upgrade", _)) => return ParseState::Passthrough,
             _ => {}
         }
     }
-    Next::Body(length)
+    ParseState::Body(length)
 }
 
-fn with_escapes(head: &[u8]) -> Vec<u8> {
+fn escape_request_line(head: &[u8]) -> Vec<u8> {
     let end = head.iter().position(|byte| *byte == b'\n');
     let (line, rest) = head.split_at(end.unwrap_or(head.len()));
-    let mut all = Vec::with_capacity(head.len());
+    let mut output = Vec::with_capacity(head.len());
     for byte in line {
         match byte {
-            b'"' | b'<' | b'>' => all.extend(format!("%{byte:02X}").into_bytes()),
-            byte => all.push(*byte),
+            b'"' | b'<' | b'>' => output.extend(format!("%{byte:02X}").into_bytes()),
+            byte => output.push(*byte),
         }
     }
-    all.extend(rest);
-    all
+    output.extend(rest);
+    output
 }
 
 #[cfg(test)]
@@ -171,24 +171,24 @@ mod tests {
     use smol::io::AsyncReadExt;
 
     /// Returns the escaped form of input that arrives in four reads.
-    fn read(pieces: [&str; 4]) -> String {
-        let [a, b, c, d] = pieces.map(str::as_bytes);
-        let mut stream = Escaped::new(a.chain(b).chain(c).chain(d));
-        let mut all = String::new();
-        smol::future::block_on(stream.read_to_string(&mut all)).unwrap();
-        all
+    fn read(chunks: [&str; 4]) -> String {
+        let [a, b, c, d] = chunks.map(str::as_bytes);
+        let mut stream = EscapingStream::new(a.chain(b).chain(c).chain(d));
+        let mut output = String::new();
+        smol::future::block_on(stream.read_to_string(&mut output)).unwrap();
+        output
     }
 
     #[test]
     fn quotes_are_escaped_only_in_request_lines() {
-        let read_of = read([
+        let escaped = read([
             "GET /a?f={\"b\"} HTTP/1.1\r\nA: \"\r\n\r\n",
             "POST /c?<\" HTTP/1.1\r\nContent-Length: 9\r\n\r\n\"\n\n",
             "GET /\"",
             "GET /d?\" HTTP/1.0\n\n",
         ]);
         assert_eq!(
-            read_of,
+            escaped,
             "GET /a?f={%22b%22} HTTP/1.1\r\nA: \"\r\n\r\n\
              POST /c?%3C%22 HTTP/1.1\r\nContent-Length: 9\r\n\r\n\"\n\nGET /\"\
              GET /d?%22 HTTP/1.0\n\n"
@@ -197,8 +197,8 @@ mod tests {
 
     #[test]
     fn handles_a_fragmented_or_truncated_head() {
-        let pieces = ["G", "ET /\" HTTP/1.1\r", "\n\r", "\nx"];
-        assert_eq!(read(pieces), "GET /%22 HTTP/1.1\r\n\r\nx");
+        let chunks = ["G", "ET /\" HTTP/1.1\r", "\n\r", "\nx"];
+        assert_eq!(read(chunks), "GET /%22 HTTP/1.1\r\n\r\nx");
         assert_eq!(read(["GET /\"", "", "", ""]), "GET /%22");
     }
 

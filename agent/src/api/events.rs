@@ -3,7 +3,7 @@
 use super::call::Call;
 use super::filters::Filters;
 use super::proxy;
-use super::query::escape;
+use super::query::percent_encode;
 use super::reply::{self, Reply};
 use super::router::Router;
 use super::time;
@@ -19,7 +19,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 /// Delay before a watcher that lost the leader reconnects.
-const LEADER_PAUSE: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// Longest line accepted from another node. An event is a few kilobytes.
 const LINE_BYTES_MAX: usize = 1 << 20;
 
@@ -63,53 +63,53 @@ async fn events<B: Backend>(call: Call<B>) -> Result<Reply> {
         .into_iter()
         .filter(|event| until.is_none_or(|until| event.time <= until))
         .collect();
-    let live = until_time(events.live, until);
+    let live = end_at(events.live, until);
     let all = smol::stream::iter(past).chain(live);
-    let wants_swarm = filters.any("scope", |wanted| wanted == "swarm");
+    let wants_swarm = filters.matches_any("scope", |value| value == "swarm");
     // Other nodes get only swarm events; they have their own local events.
     let only_swarm = call.origin.is_node();
     let is_trusted = call.origin.is_trusted();
-    let own = all
+    let local = all
         .filter(move |event| {
             is_trusted || !matches!(event.kind, EventKind::Secret | EventKind::Config)
         })
-        .filter(move |event| (event.swarm || !only_swarm) && is_wanted(&filters, event))
-        .map(|event| Ok(reply::line(&event_json(&event))));
-    let swarm = call.node.facts().await.swarm;
+        .filter(move |event| (event.swarm || !only_swarm) && matches_filters(&filters, event))
+        .map(|event| Ok(reply::json_line(&event_json(&event))));
+    let swarm = call.node.info().await.swarm;
     let is_worker = swarm.state == SwarmState::Active && !swarm.manager;
     if only_swarm || !is_worker || !wants_swarm {
-        return Ok(reply::flowing(reply::JSON, own));
+        return Ok(reply::streaming(reply::JSON, local));
     }
     // Managers generate swarm events themselves. A worker streams them from the leader.
-    let watch = Watch {
+    let watch = LeaderWatch {
         node: call.node,
         filters: swarm_filters(&raw),
         since,
         until,
         lines: None,
-        part: Vec::new(),
-        sightings: Sightings::default(),
+        buffer: Vec::new(),
+        tracker: NodeEventTracker::default(),
     };
-    let theirs = smol::stream::unfold(watch, |mut watch| async {
-        let line = watch.next().await?;
+    let remote = smol::stream::unfold(watch, |mut watch| async {
+        let line = watch.next_line().await?;
         Some((Ok(line), watch))
     });
-    Ok(reply::flowing(reply::JSON, both(own, theirs)))
+    Ok(reply::streaming(reply::JSON, merge(local, remote)))
 }
 
 /// Merges two streams and ends when both have ended. The merge in `smol::stream` never ends and
 /// polls finished streams again.
-fn both<T: 'static>(
+fn merge<T: 'static>(
     one: impl Stream<Item = T> + Send + 'static,
     other: impl Stream<Item = T> + Send + 'static,
 ) -> impl Stream<Item = T> + Send + 'static {
     let mut streams = [Some(one.boxed()), Some(other.boxed())];
     smol::stream::poll_fn(move |context| {
-        for place in &mut streams {
-            let next = place.as_mut().map(|stream| stream.poll_next(context));
+        for slot in &mut streams {
+            let next = slot.as_mut().map(|stream| stream.poll_next(context));
             match next {
                 Some(Poll::Ready(Some(item))) => return Poll::Ready(Some(item)),
-                Some(Poll::Ready(None)) => *place = None,
+                Some(Poll::Ready(None)) => *slot = None,
                 Some(Poll::Pending) | None => {}
             }
         }
@@ -130,7 +130,7 @@ fn swarm_filters(raw: &str) -> String {
 }
 
 /// A worker's stream of swarm events from the leader. Reconnects after a leader change.
-struct Watch<B> {
+struct LeaderWatch<B> {
     node: B,
     filters: String,
     /// Earlier events were either not requested or already delivered.
@@ -138,48 +138,48 @@ struct Watch<B> {
     until: Option<WallTime>,
     lines: Option<smol::stream::Boxed<Result<Bytes>>>,
     /// Received bytes that have not yet been returned as a line.
-    part: Vec<u8>,
-    sightings: Sightings,
+    buffer: Vec<u8>,
+    tracker: NodeEventTracker,
 }
 
-impl<B: Backend> Watch<B> {
+impl<B: Backend> LeaderWatch<B> {
     /// Returns the next line, or `None` at the end of the requested period.
-    async fn next(&mut self) -> Option<Vec<u8>> {
+    async fn next_line(&mut self) -> Option<Vec<u8>> {
         loop {
-            if let Some(at) = self.part.iter().position(|byte| *byte == b'\n') {
-                let rest = self.part.split_off(at + 1);
-                let line = std::mem::replace(&mut self.part, rest);
-                if self.is_news(&line) {
+            if let Some(at) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let rest = self.buffer.split_off(at + 1);
+                let line = std::mem::replace(&mut self.buffer, rest);
+                if self.record_line(&line) {
                     return Some(line);
                 }
                 continue;
             }
             let Some(lines) = &mut self.lines else {
-                self.open().await?;
+                self.connect().await?;
                 continue;
             };
             match lines.next().await {
-                Some(Ok(bytes)) if self.part.len() + bytes.len() <= LINE_BYTES_MAX => {
-                    self.part.extend_from_slice(&bytes);
+                Some(Ok(bytes)) if self.buffer.len() + bytes.len() <= LINE_BYTES_MAX => {
+                    self.buffer.extend_from_slice(&bytes);
                 }
                 _ => {
                     self.lines = None;
-                    self.part.clear();
-                    pause(self.until).await?;
+                    self.buffer.clear();
+                    wait_before_retry(self.until).await?;
                 }
             }
         }
     }
 
     /// Returns false for a duplicate event. Advances `since` so that a reconnect resumes after it.
-    fn is_news(&mut self, line: &[u8]) -> bool {
-        let told = serde_json::from_slice::<Value>(line).unwrap_or_default();
-        let time = told.get("timeNano").and_then(Value::as_i64);
+    fn record_line(&mut self, line: &[u8]) -> bool {
+        let event = serde_json::from_slice::<Value>(line).unwrap_or_default();
+        let time = event.get("timeNano").and_then(Value::as_i64);
         self.since = time.map_or(self.since, |time| Some(WallTime(time + 1)));
-        self.sightings.are_other(&told)
+        self.tracker.record(&event)
     }
 
-    async fn open(&mut self) -> Option<()> {
+    async fn connect(&mut self) -> Option<()> {
         let time = |name: &str, at: Option<WallTime>| match at {
             Some(at) => format!(
                 "&{name}={}.{:09}",
@@ -191,18 +191,18 @@ impl<B: Backend> Watch<B> {
         let since = self.since.get_or_insert_with(time::now);
         let uri = format!(
             "/events?filters={}{}{}",
-            escape(&self.filters),
+            percent_encode(&self.filters),
             time("since", Some(*since)),
             time("until", self.until)
         );
-        match proxy::fetch(&self.node, &uri).await {
+        match proxy::get_from_leader(&self.node, &uri).await {
             // This node became the leader or left the swarm, so its own event log applies.
             Ok(None) => return None,
-            Ok(Some(answered)) => self.lines = answered.into_stream().await.ok(),
-            Err(error) => log::debug!("events of the swarm: {error}"),
+            Ok(Some(response)) => self.lines = response.into_stream().await.ok(),
+            Err(error) => log::debug!("failed to get swarm events from the leader: {error}"),
         }
         if self.lines.is_none() {
-            pause(self.until).await?;
+            wait_before_retry(self.until).await?;
         }
         Some(())
     }
@@ -211,20 +211,20 @@ impl<B: Backend> Watch<B> {
 /// The last reported state and leader flag of each node. Managers observe these changes at
 /// different times, so a new leader could report one again.
 #[derive(Default)]
-struct Sightings(BTreeMap<(String, &'static str), String>);
+struct NodeEventTracker(BTreeMap<(String, &'static str), String>);
 
-impl Sightings {
+impl NodeEventTracker {
     /// Records an event and returns false if it repeats the last reported value.
-    fn are_other(&mut self, event: &Value) -> bool {
+    fn record(&mut self, event: &Value) -> bool {
         let text = |path: &str| event.pointer(path).and_then(Value::as_str);
         let id = text("/Actor/ID").unwrap_or_default();
         if text("/Action") == Some("remove") {
             self.0.retain(|(node, _), _| node != id);
         }
         // No event has both attributes.
-        for what in ["state.new", "leader.new"] {
-            if let Some(now) = text(&format!("/Actor/Attributes/{what}")) {
-                let before = self.0.insert((id.to_owned(), what), now.to_owned());
+        for attribute in ["state.new", "leader.new"] {
+            if let Some(now) = text(&format!("/Actor/Attributes/{attribute}")) {
+                let before = self.0.insert((id.to_owned(), attribute), now.to_owned());
                 return before.as_deref() != Some(now);
             }
         }
@@ -233,22 +233,19 @@ impl Sightings {
 }
 
 /// Waits before a retry. Returns `None` if `until` has passed.
-async fn pause(until: Option<WallTime>) -> Option<()> {
+async fn wait_before_retry(until: Option<WallTime>) -> Option<()> {
     if until.is_some_and(|until| until <= time::now()) {
         return None;
     }
-    smol::Timer::after(LEADER_PAUSE).await;
+    smol::Timer::after(RECONNECT_DELAY).await;
     Some(())
 }
 
 /// Ends the stream at `until`, which may already be in the past.
-fn until_time(
-    live: smol::stream::Boxed<Event>,
-    until: Option<WallTime>,
-) -> smol::stream::Boxed<Event> {
+fn end_at(live: smol::stream::Boxed<Event>, until: Option<WallTime>) -> smol::stream::Boxed<Event> {
     let Some(until) = until else { return live };
-    let left = u64::try_from(until.0.saturating_sub(time::now().0)).unwrap_or(0);
-    let timer = smol::Timer::after(Duration::from_nanos(left));
+    let remaining = u64::try_from(until.0.saturating_sub(time::now().0)).unwrap_or(0);
+    let timer = smol::Timer::after(Duration::from_nanos(remaining));
     Box::pin(smol::stream::unfold(
         (live, timer),
         |(mut live, mut timer)| async {
@@ -262,31 +259,34 @@ fn until_time(
     ))
 }
 
-fn is_wanted(filters: &Filters, event: &Event) -> bool {
+fn matches_filters(filters: &Filters, event: &Event) -> bool {
     let kind = event.kind.as_str();
     let name = event.attributes.get("name").map_or("", String::as_str);
     // A filter named after an event type selects that type and one object of it.
-    let of = |key: &str, test: &dyn Fn(&str) -> bool| {
-        !filters.contains(key) || kind == key && filters.any(key, test)
+    let matches_kind = |key: &str, test: &dyn Fn(&str) -> bool| {
+        !filters.contains(key) || kind == key && filters.matches_any(key, test)
     };
-    let object = |wanted: &str| event.id.starts_with(wanted) || name == wanted;
-    let image = |wanted: &str| {
-        let own = event.attributes.get("image").map_or(name, String::as_str);
+    let object = |value: &str| event.id.starts_with(value) || name == value;
+    let image = |value: &str| {
+        let event_image = event.attributes.get("image").map_or(name, String::as_str);
         let bare = |reference: &str| without_tag(reference).to_owned();
-        event.id == wanted || own == wanted || bare(own) == wanted || bare(&event.id) == wanted
+        event.id == value
+            || event_image == value
+            || bare(event_image) == value
+            || bare(&event.id) == value
     };
-    let network = |wanted: &str| object(wanted);
+    let network = |value: &str| object(value);
     // The image filter applies to both container and image events.
-    let of_image = !filters.contains("image")
+    let matches_image = !filters.contains("image")
         || matches!(event.kind, EventKind::Image | EventKind::Container)
-            && filters.any("image", image);
+            && filters.matches_any("image", image);
     let action = event.action.split(':').next().unwrap_or("");
-    filters.any("event", |wanted| wanted == event.action || wanted == action)
-        && filters.exact("type", kind)
-        && filters.exact("scope", scope(event))
-        && filters.labels("label", &event.attributes)
-        && of_image
-        && of("network", &network)
+    filters.matches_any("event", |value| value == event.action || value == action)
+        && filters.matches_exact("type", kind)
+        && filters.matches_exact("scope", scope(event))
+        && filters.matches_labels("label", &event.attributes)
+        && matches_image
+        && matches_kind("network", &network)
         && [
             "config",
             "container",
@@ -298,7 +298,7 @@ fn is_wanted(filters: &Filters, event: &Event) -> bool {
             "volume",
         ]
         .iter()
-        .all(|key| of(key, &object))
+        .all(|key| matches_kind(key, &object))
 }
 
 fn without_tag(reference: &str) -> &str {
@@ -356,7 +356,8 @@ mod tests {
 
     #[test]
     fn filters() {
-        let wanted = |raw: &str| is_wanted(&Filters::parse(raw, FILTERS).unwrap(), &event());
+        let is_match =
+            |raw: &str| matches_filters(&Filters::parse(raw, FILTERS).unwrap(), &event());
         for yes in [
             "",
             r#"{"type":["container"]}"#,
@@ -367,7 +368,7 @@ mod tests {
             r#"{"label":["tier=front"]}"#,
             r#"{"scope":["local"]}"#,
         ] {
-            assert!(wanted(yes), "{yes}");
+            assert!(is_match(yes), "{yes}");
         }
         for no in [
             r#"{"type":["image"]}"#,
@@ -377,7 +378,7 @@ mod tests {
             r#"{"label":["tier=back"]}"#,
             r#"{"scope":["swarm"]}"#,
         ] {
-            assert!(!wanted(no), "{no}");
+            assert!(!is_match(no), "{no}");
         }
     }
 
@@ -402,33 +403,36 @@ mod tests {
             smol::stream::unfold(0, next)
         };
         for (one, other) in [(1, 3), (3, 1), (0, 0)] {
-            let all = both(counted(one), counted(other)).collect::<Vec<usize>>();
+            let all = merge(counted(one), counted(other)).collect::<Vec<usize>>();
             assert_eq!(smol::future::block_on(all).len(), one + other);
         }
     }
 
     #[test]
     fn an_event_seen_by_two_leaders_is_reported_once() {
-        let mut sightings = Sightings::default();
-        let mut is_told = |action: &str, attributes: Value| {
+        let mut tracker = NodeEventTracker::default();
+        let mut is_reported = |action: &str, attributes: Value| {
             let actor = json!({"ID": "n", "Attributes": attributes});
-            sightings.are_other(&json!({"Action": action, "Actor": actor}))
+            tracker.record(&json!({"Action": action, "Actor": actor}))
         };
         let (down, ready) = (json!({"state.new": "down"}), json!({"state.new": "ready"}));
-        assert!(is_told("update", down.clone()));
-        assert!(is_told("update", json!({"leader.new": "false"})));
-        assert!(!is_told("update", down));
-        assert!(is_told("update", json!({"name": "n"})));
-        assert!(is_told("update", json!({"name": "n"})), "it changed twice");
-        assert!(is_told("update", ready.clone()));
-        assert!(is_told("remove", json!({"name": "n"})));
-        assert!(is_told("update", ready), "it joined again");
+        assert!(is_reported("update", down.clone()));
+        assert!(is_reported("update", json!({"leader.new": "false"})));
+        assert!(!is_reported("update", down));
+        assert!(is_reported("update", json!({"name": "n"})));
+        assert!(
+            is_reported("update", json!({"name": "n"})),
+            "it changed twice"
+        );
+        assert!(is_reported("update", ready.clone()));
+        assert!(is_reported("remove", json!({"name": "n"})));
+        assert!(is_reported("update", ready), "it joined again");
     }
 
     #[test]
     fn an_until_time_in_the_past_ends_the_stream() {
         let live: smol::stream::Boxed<Event> = Box::pin(smol::stream::pending());
-        let mut live = until_time(live, Some(WallTime(1)));
+        let mut live = end_at(live, Some(WallTime(1)));
         assert_eq!(smol::future::block_on(live.next()), None);
     }
 }

@@ -4,7 +4,7 @@ use super::call::Call;
 use super::containers::terminal_size;
 use super::hijack::{Session, hijack, parse_detach_keys};
 use super::reply::{self, Reply, empty};
-use super::router::{Place, Router};
+use super::router::{RouteTarget, Router};
 use crate::backend::{Backend, Exec, ExecConfig, ExecStart, TerminalSize};
 use crate::error::{Error, Result};
 use hyper::StatusCode;
@@ -13,10 +13,10 @@ use serde_json::{Value, json};
 use skep_control::model::Argv;
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
-    router.at(Place::NewExec, |router| {
+    router.with_target(RouteTarget::ExecCreate, |router| {
         router.post("/containers/{id}/exec", create);
     });
-    router.at(Place::Exec, |router| {
+    router.with_target(RouteTarget::Exec, |router| {
         router.post("/exec/{id}/start", start);
         router.post("/exec/{id}/resize", resize);
         router.get("/exec/{id}/json", inspect);
@@ -56,14 +56,14 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         user: body.user,
         working_dir: body.working_dir,
         detach_keys: body.detach_keys,
-        size: size(&body.console_size),
+        size: parse_console_size(&body.console_size),
     };
     let id = call.node.exec_create(call.param("id"), exec).await?;
     Ok(reply::created(&json!({"Id": id})))
 }
 
 /// Parses `[rows, columns]`. Returns `None` for any other length or a zero.
-fn size(console: &[u16]) -> Option<TerminalSize> {
+fn parse_console_size(console: &[u16]) -> Option<TerminalSize> {
     match *console {
         [rows, columns] if rows > 0 && columns > 0 => Some(TerminalSize { rows, columns }),
         _ => None,
@@ -100,7 +100,7 @@ async fn start<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     }
     let start = ExecStart {
         detach: body.detach,
-        size: size(&body.console_size),
+        size: parse_console_size(&body.console_size),
     };
     let node = call.node.clone();
     if body.detach {
@@ -185,13 +185,13 @@ mod tests {
     #[test]
     fn sizes() {
         assert_eq!(
-            size(&[24, 80]),
+            parse_console_size(&[24, 80]),
             Some(TerminalSize {
                 rows: 24,
                 columns: 80
             })
         );
-        assert_eq!(size(&[0, 0]), None);
-        assert_eq!(size(&[]), None);
+        assert_eq!(parse_console_size(&[0, 0]), None);
+        assert_eq!(parse_console_size(&[]), None);
     }
 }

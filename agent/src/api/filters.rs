@@ -16,8 +16,8 @@ pub(super) struct Filters(BTreeMap<String, Vec<String>>);
 
 impl Filters {
     /// Parses both of Docker's forms, `{"k":{"v":true}}` and `{"k":["v"]}`. Rejects keys not in
-    /// `known`.
-    pub(super) fn parse(raw: &str, known: &[&str]) -> Result<Self> {
+    /// `allowed`.
+    pub(super) fn parse(raw: &str, allowed: &[&str]) -> Result<Self> {
         if raw.is_empty() {
             return Ok(Self::default());
         }
@@ -27,7 +27,7 @@ impl Filters {
         };
         let mut filters = BTreeMap::new();
         for (key, values) in keys {
-            if !known.contains(&key.as_str()) {
+            if !allowed.contains(&key.as_str()) {
                 return Err(Error::invalid(format!("invalid filter '{key}'")));
             }
             let values: Option<Vec<String>> = match values {
@@ -55,31 +55,31 @@ impl Filters {
     }
 
     /// Returns true if the key is absent or `value` equals one of its values.
-    pub(super) fn exact(&self, key: &str, value: &str) -> bool {
-        self.any(key, |wanted| wanted == value)
+    pub(super) fn matches_exact(&self, key: &str, value: &str) -> bool {
+        self.matches_any(key, |filter| filter == value)
     }
 
     /// Returns true if the key is absent or `value` starts with one of its values. Used for IDs.
-    pub(super) fn prefix(&self, key: &str, value: &str) -> bool {
-        self.any(key, |wanted| value.starts_with(wanted))
+    pub(super) fn matches_prefix(&self, key: &str, value: &str) -> bool {
+        self.matches_any(key, |filter| value.starts_with(filter))
     }
 
     /// Returns true if the key is absent or one of its values matches `value` as a regular
     /// expression. An invalid expression is matched as a substring. Used for names.
-    pub(super) fn pattern(&self, key: &str, value: &str) -> bool {
-        self.any(key, |wanted| {
-            match RegexBuilder::new(wanted)
+    pub(super) fn matches_pattern(&self, key: &str, value: &str) -> bool {
+        self.matches_any(key, |filter| {
+            match RegexBuilder::new(filter)
                 .size_limit(PATTERN_BYTES_MAX)
                 .build()
             {
                 Ok(pattern) => pattern.is_match(value),
-                Err(_) => value.contains(wanted),
+                Err(_) => value.contains(filter),
             }
         })
     }
 
     /// Returns true if the key is absent or `test` accepts one of its values.
-    pub(super) fn any(&self, key: &str, test: impl FnMut(&str) -> bool) -> bool {
+    pub(super) fn matches_any(&self, key: &str, test: impl FnMut(&str) -> bool) -> bool {
         match self.0.get(key) {
             None => true,
             Some(values) => values.iter().map(String::as_str).any(test),
@@ -87,18 +87,18 @@ impl Filters {
     }
 
     /// Returns true if the labels match every `k` or `k=v` under the key.
-    pub(super) fn labels(&self, key: &str, labels: &Labels) -> bool {
+    pub(super) fn matches_labels(&self, key: &str, labels: &Labels) -> bool {
         self.values(key)
             .iter()
-            .all(|wanted| has_label(wanted, labels))
+            .all(|filter| has_label(filter, labels))
     }
 
     /// Returns true if the labels match no `k` or `k=v` under the key (`label!`).
-    pub(super) fn no_labels(&self, key: &str, labels: &Labels) -> bool {
+    pub(super) fn excludes_labels(&self, key: &str, labels: &Labels) -> bool {
         !self
             .values(key)
             .iter()
-            .any(|wanted| has_label(wanted, labels))
+            .any(|filter| has_label(filter, labels))
     }
 
     /// Parses a key that takes a single boolean.
@@ -113,10 +113,10 @@ impl Filters {
         }
     }
 
-    /// Rejects values that are not in `known`, ignoring case.
-    pub(super) fn only(&self, key: &str, known: &[&str]) -> Result<()> {
-        let is_known = |value: &&String| known.iter().any(|k| value.eq_ignore_ascii_case(k));
-        match self.values(key).iter().find(|value| !is_known(value)) {
+    /// Rejects values that are not in `allowed`, ignoring case.
+    pub(super) fn check_values(&self, key: &str, allowed: &[&str]) -> Result<()> {
+        let is_allowed = |value: &&String| allowed.iter().any(|k| value.eq_ignore_ascii_case(k));
+        match self.values(key).iter().find(|value| !is_allowed(value)) {
             None => Ok(()),
             Some(value) => Err(Error::invalid(format!("Invalid {key} filter: '{value}'"))),
         }
@@ -128,10 +128,10 @@ impl Filters {
     }
 }
 
-fn has_label(wanted: &str, labels: &Labels) -> bool {
-    match wanted.split_once('=') {
-        Some((key, value)) => labels.get(key).is_some_and(|is| is == value),
-        None => labels.contains_key(wanted),
+fn has_label(filter: &str, labels: &Labels) -> bool {
+    match filter.split_once('=') {
+        Some((key, value)) => labels.get(key).is_some_and(|actual| actual == value),
+        None => labels.contains_key(filter),
     }
 }
 
@@ -141,16 +141,16 @@ mod tests {
 
     #[test]
     fn parses_both_forms_and_rejects_unknown_keys() {
-        let known = ["label", "name"];
-        let map = Filters::parse(r#"{"label":{"a=b":true,"c":true}}"#, &known).unwrap();
-        let list = Filters::parse(r#"{"label":["a=b","c"]}"#, &known).unwrap();
+        let allowed = ["label", "name"];
+        let map = Filters::parse(r#"{"label":{"a=b":true,"c":true}}"#, &allowed).unwrap();
+        let list = Filters::parse(r#"{"label":["a=b","c"]}"#, &allowed).unwrap();
         assert_eq!(map, list);
-        assert_eq!(Filters::parse("", &known).unwrap(), Filters::default());
-        let unknown = Filters::parse(r#"{"x":["1"]}"#, &known).unwrap_err();
+        assert_eq!(Filters::parse("", &allowed).unwrap(), Filters::default());
+        let unknown = Filters::parse(r#"{"x":["1"]}"#, &allowed).unwrap_err();
         assert_eq!(unknown.message, "invalid filter 'x'");
         for bad in ["{", "[]", r#"{"name":1}"#, r#"{"name":[1]}"#] {
             assert_eq!(
-                Filters::parse(bad, &known).unwrap_err().message,
+                Filters::parse(bad, &allowed).unwrap_err().message,
                 "invalid filter"
             );
         }
@@ -163,17 +163,19 @@ mod tests {
             &["name", "label", "all", "odd"],
         )
         .unwrap();
-        assert!(filters.pattern("name", "/web") && !filters.pattern("name", "/a/we"));
-        assert!(filters.pattern("name", "a(b") && filters.exact("missing", "x"));
+        assert!(
+            filters.matches_pattern("name", "/web") && !filters.matches_pattern("name", "/a/we")
+        );
+        assert!(filters.matches_pattern("name", "a(b") && filters.matches_exact("missing", "x"));
         let labels = |pairs: &[(&str, &str)]| -> Labels {
             pairs
                 .iter()
                 .map(|(k, v)| (k.to_string(), v.to_string()))
                 .collect()
         };
-        assert!(filters.labels("label", &labels(&[("a", "b"), ("c", "x")])));
-        assert!(!filters.labels("label", &labels(&[("a", "b")])));
-        assert!(!filters.no_labels("label", &labels(&[("a", "b")])));
+        assert!(filters.matches_labels("label", &labels(&[("a", "b"), ("c", "x")])));
+        assert!(!filters.matches_labels("label", &labels(&[("a", "b")])));
+        assert!(!filters.excludes_labels("label", &labels(&[("a", "b")])));
         assert_eq!(filters.flag("all").unwrap(), Some(true));
         assert_eq!(
             filters.flag("odd").unwrap_err().message,

@@ -7,11 +7,11 @@
 //! own stream.
 
 use super::call::Call;
-use super::disconnect::gone;
+use super::disconnect::wait_for_disconnect;
 use super::reply::{self, Reply};
 
 use super::stream::{content_type, encode};
-use crate::backend::{Attached, ChunkStream, Writer};
+use crate::backend::{AttachedIo, ChunkStream, Writer};
 use crate::error::{Error, Result};
 use hyper::StatusCode;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue, UPGRADE};
@@ -48,7 +48,7 @@ pub(super) struct Session {
 pub(super) fn hijack<B, F, A>(mut call: Call<B>, session: Session, start: F) -> Reply
 where
     F: FnOnce() -> A + Send + 'static,
-    A: Future<Output = Result<Attached>> + Send + 'static,
+    A: Future<Output = Result<AttachedIo>> + Send + 'static,
 {
     let raw = session.raw;
     let content_type = content_type(raw, call.version);
@@ -58,16 +58,16 @@ where
     };
     crate::threads::spawn(async move {
         let Ok(upgraded) = upgrade.await else { return };
-        let (input, mut output) = smol::io::split(Taken(upgraded));
+        let (input, mut output) = smol::io::split(UpgradedIo(upgraded));
         match start().await {
             Ok(attached) => {
                 // With stdin attached, a disconnect is detected when reading the input.
                 let socket = socket.filter(|_| attached.input.is_none());
                 let pumped = pump(session, attached, input, output);
-                pumped.or(left(socket)).await;
+                pumped.or(client_disconnected(socket)).await;
             }
             Err(error) => {
-                let _ = output.write_all(failure_text(&error, raw).as_slice()).await;
+                let _ = output.write_all(encode_error(&error, raw).as_slice()).await;
                 let _ = output.close().await;
             }
         }
@@ -82,9 +82,9 @@ where
 }
 
 /// Resolves when the client disconnects. Never resolves without a socket.
-async fn left(socket: Option<UnixStream>) {
+async fn client_disconnected(socket: Option<UnixStream>) {
     match socket {
-        Some(socket) => gone(socket).await,
+        Some(socket) => wait_for_disconnect(socket).await,
         None => std::future::pending().await,
     }
 }
@@ -92,9 +92,9 @@ async fn left(socket: Option<UnixStream>) {
 fn output_only<F, A>(content_type: &'static str, raw: bool, start: F) -> Reply
 where
     F: FnOnce() -> A + Send + 'static,
-    A: Future<Output = Result<Attached>> + Send + 'static,
+    A: Future<Output = Result<AttachedIo>> + Send + 'static,
 {
-    let pieces = smol::stream::once_future(async move {
+    let chunks = smol::stream::once_future(async move {
         let output: ChunkStream = match start().await {
             Ok(attached) => attached.output,
             Err(error) => Box::pin(smol::stream::once(Err(error))),
@@ -102,11 +102,11 @@ where
         output.map(move |chunk| {
             Ok::<_, Error>(match chunk {
                 Ok(chunk) => encode(chunk, raw),
-                Err(error) => failure_text(&error, raw),
+                Err(error) => encode_error(&error, raw),
             })
         })
     });
-    reply::flowing(content_type, futures_flatten(pieces))
+    reply::streaming(content_type, futures_flatten(chunks))
 }
 
 /// Flattens a stream of streams.
@@ -119,7 +119,7 @@ where
     streams.flat_map(|stream| stream)
 }
 
-fn failure_text(error: &Error, raw: bool) -> Vec<u8> {
+fn encode_error(error: &Error, raw: bool) -> Vec<u8> {
     let bytes = format!("{error}\r\n").into_bytes();
     encode(
         crate::backend::Chunk {
@@ -130,7 +130,7 @@ fn failure_text(error: &Error, raw: bool) -> Vec<u8> {
     )
 }
 
-async fn pump<I, O>(session: Session, attached: Attached, input: I, mut output: O)
+async fn pump<I, O>(session: Session, attached: AttachedIo, input: I, mut output: O)
 where
     I: AsyncRead + Unpin,
     O: AsyncWrite + Unpin,
@@ -145,18 +145,18 @@ where
             }
         }
     };
-    let incoming = feed(session, attached.input, input);
+    let incoming = copy_stdin(session, attached.input, input);
     outgoing.or(incoming).await;
     let _ = output.close().await;
 }
 
 /// Copies client input to stdin and returns only when the session must end. A client that only
 /// closes its input may still want the output.
-async fn feed<I: AsyncRead + Unpin>(session: Session, stdin: Option<Writer>, mut input: I) {
+async fn copy_stdin<I: AsyncRead + Unpin>(session: Session, stdin: Option<Writer>, mut input: I) {
     let Some(mut stdin) = stdin else {
         return std::future::pending().await;
     };
-    let mut keys = DetachKeys::new(session.detach_keys);
+    let mut keys = DetachScanner::new(session.detach_keys);
     let mut buffer = vec![0; INPUT_BYTES];
     loop {
         let read = match input.read(&mut buffer).await {
@@ -165,7 +165,7 @@ async fn feed<I: AsyncRead + Unpin>(session: Session, stdin: Option<Writer>, mut
             Err(_) => return,
         };
         if session.tty {
-            let (bytes, detach) = keys.pass(read);
+            let (bytes, detach) = keys.scan(read);
             if stdin.write_all(&bytes).await.is_err() || stdin.flush().await.is_err() {
                 break;
             }
@@ -184,32 +184,32 @@ async fn feed<I: AsyncRead + Unpin>(session: Session, stdin: Option<Writer>, mut
 }
 
 /// Scans the input for the detach sequence.
-struct DetachKeys {
+struct DetachScanner {
     keys: Vec<u8>,
-    seen: usize,
+    matched: usize,
 }
 
-impl DetachKeys {
+impl DetachScanner {
     fn new(keys: Vec<u8>) -> Self {
-        Self { keys, seen: 0 }
+        Self { keys, matched: 0 }
     }
 
     /// Returns the bytes to forward and whether the sequence is complete. A partial match is held
     /// back until it completes or fails.
-    fn pass(&mut self, input: &[u8]) -> (Vec<u8>, bool) {
-        let mut out = Vec::with_capacity(input.len() + self.seen);
+    fn scan(&mut self, input: &[u8]) -> (Vec<u8>, bool) {
+        let mut out = Vec::with_capacity(input.len() + self.matched);
         for &byte in input {
-            if self.keys.get(self.seen) == Some(&byte) {
-                self.seen += 1;
-                if self.seen == self.keys.len() {
-                    self.seen = 0;
+            if self.keys.get(self.matched) == Some(&byte) {
+                self.matched += 1;
+                if self.matched == self.keys.len() {
+                    self.matched = 0;
                     return (out, true);
                 }
                 continue;
             }
-            out.extend_from_slice(self.keys.get(..self.seen).unwrap_or_default());
-            self.seen = usize::from(self.keys.first() == Some(&byte));
-            if self.seen == 0 {
+            out.extend_from_slice(self.keys.get(..self.matched).unwrap_or_default());
+            self.matched = usize::from(self.keys.first() == Some(&byte));
+            if self.matched == 0 {
                 out.push(byte);
             } else if self.keys.len() == 1 {
                 return (out, true);
@@ -244,9 +244,9 @@ pub(super) fn parse_detach_keys(text: &str) -> Result<Vec<u8>> {
 }
 
 /// Adapts an upgraded connection to the futures-io traits.
-pub(super) struct Taken(pub(super) Upgraded);
+pub(super) struct UpgradedIo(pub(super) Upgraded);
 
-impl AsyncRead for Taken {
+impl AsyncRead for UpgradedIo {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -258,7 +258,7 @@ impl AsyncRead for Taken {
     }
 }
 
-impl AsyncWrite for Taken {
+impl AsyncWrite for UpgradedIo {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -292,12 +292,12 @@ mod tests {
 
     #[test]
     fn an_incomplete_detach_sequence_is_forwarded() {
-        let mut keys = DetachKeys::new(vec![16, 17]);
-        assert_eq!(keys.pass(b"ab"), (b"ab".to_vec(), false));
-        assert_eq!(keys.pass(&[16]), (vec![], false));
-        assert_eq!(keys.pass(b"x"), (vec![16, b'x'], false));
-        assert_eq!(keys.pass(&[16, 16]), (vec![16], false));
-        assert_eq!(keys.pass(&[17, b'z']), (vec![], true));
+        let mut keys = DetachScanner::new(vec![16, 17]);
+        assert_eq!(keys.scan(b"ab"), (b"ab".to_vec(), false));
+        assert_eq!(keys.scan(&[16]), (vec![], false));
+        assert_eq!(keys.scan(b"x"), (vec![16, b'x'], false));
+        assert_eq!(keys.scan(&[16, 16]), (vec![16], false));
+        assert_eq!(keys.scan(&[17, b'z']), (vec![], true));
     }
 
     fn session(tty: bool) -> Session {
@@ -321,7 +321,7 @@ mod tests {
                 bytes: b"b".to_vec(),
             }),
         ];
-        let attached = Attached {
+        let attached = AttachedIo {
             input: None,
             output: Box::pin(smol::stream::iter(chunks)),
         };
@@ -335,7 +335,7 @@ mod tests {
 
     #[test]
     fn detach_keys_end_a_tty_session() {
-        let attached = Attached {
+        let attached = AttachedIo {
             input: Some(Box::pin(smol::io::sink())),
             output: Box::pin(smol::stream::pending()),
         };

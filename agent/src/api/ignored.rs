@@ -8,9 +8,9 @@ const KERNEL_MEMORY: &str = "Linux no longer limits kernel memory separately: us
 const CGROUP_V1: &str = "cgroup v2 has no such setting";
 
 /// A field's path and the reason it is ignored. `*` stands for each element of a list.
-type Field = (&'static str, &'static str);
+type IgnoredField = (&'static str, &'static str);
 
-const CONTAINER: &[Field] = &[
+const CONTAINER_FIELDS: &[IgnoredField] = &[
     ("HostConfig.Cgroup", "use CgroupParent"),
     ("HostConfig.Capabilities", "use CapAdd and CapDrop"),
     ("HostConfig.KernelMemory", KERNEL_MEMORY),
@@ -29,13 +29,13 @@ const CONTAINER: &[Field] = &[
     ),
 ];
 
-const ON_CGROUP_V2: &[Field] = &[
+const CGROUP_V1_FIELDS: &[IgnoredField] = &[
     ("HostConfig.MemorySwappiness", CGROUP_V1),
     ("HostConfig.OomKillDisable", CGROUP_V1),
 ];
 
 /// Paths are relative to `TaskTemplate.ContainerSpec`.
-const SERVICE: &[Field] = &[
+const SERVICE_FIELDS: &[IgnoredField] = &[
     ("Privileges.SELinuxContext.User", NO_LABELS),
     ("Privileges.SELinuxContext.Role", NO_LABELS),
     ("Privileges.SELinuxContext.Type", NO_LABELS),
@@ -47,22 +47,22 @@ const SERVICE: &[Field] = &[
     ("Mounts.*.ClusterOptions", "skep has no cluster volumes"),
 ];
 
-pub(super) fn of_container(body: &Value, cgroup_version: u8) -> Vec<String> {
+pub(super) fn container_warnings(body: &Value, cgroup_version: u8) -> Vec<String> {
     let more = if cgroup_version >= 2 {
-        ON_CGROUP_V2
+        CGROUP_V1_FIELDS
     } else {
         &[]
     };
-    [warnings(body, CONTAINER), warnings(body, more)].concat()
+    [warnings(body, CONTAINER_FIELDS), warnings(body, more)].concat()
 }
 
-pub(super) fn of_service(body: &Value) -> Vec<String> {
-    warnings(&body["TaskTemplate"]["ContainerSpec"], SERVICE)
+pub(super) fn service_warnings(body: &Value) -> Vec<String> {
+    warnings(&body["TaskTemplate"]["ContainerSpec"], SERVICE_FIELDS)
 }
 
-fn warnings(body: &Value, fields: &[Field]) -> Vec<String> {
+fn warnings(body: &Value, fields: &[IgnoredField]) -> Vec<String> {
     let set = fields.iter().filter(|(path, _)| is_set(body, path));
-    set.map(|(path, why)| format!("{} is ignored: {why}", path.replace(".*", "")))
+    set.map(|(path, reason)| format!("{} is ignored: {reason}", path.replace(".*", "")))
         .collect()
 }
 
@@ -74,7 +74,7 @@ fn is_set(value: &Value, path: &str) -> bool {
         // `Runtime` is a marker object without members.
         ("Runtime", _) => value[first].is_object(),
         ("", Value::Null) => false,
-        ("", Value::Bool(is)) => *is,
+        ("", Value::Bool(flag)) => *flag,
         ("", Value::Number(number)) => number.as_f64().is_some_and(|number| number > 0.0),
         ("", Value::String(text)) => !["", "default", "disabled"].contains(&text.as_str()),
         ("", Value::Array(items)) => !items.is_empty(),
@@ -93,7 +93,7 @@ mod tests {
         let body = json!({"HostConfig": {"CpuCount": 0, "KernelMemory": 1, "OomKillDisable": true,
             "MemorySwappiness": -1, "Mounts": [{}, {"ClusterOptions": {"A": "b"}}]}});
         let names = |version| -> Vec<String> {
-            let warnings = of_container(&body, version).into_iter();
+            let warnings = container_warnings(&body, version).into_iter();
             warnings
                 .map(|text| text.split(' ').next().unwrap().replace("HostConfig.", ""))
                 .collect()

@@ -35,8 +35,8 @@ mod unsupported;
 mod volumes;
 
 use crate::backend::Backend;
-pub(crate) use attach::give_back_of_the_gone;
-use router::{Place, Router};
+pub(crate) use attach::release_orphaned_addresses;
+use router::{RouteTarget, Router};
 #[allow(unused_imports, reason = "the daemon makes it")]
 pub(crate) use server::Server;
 
@@ -57,7 +57,7 @@ fn router<B: Backend>() -> Router<B> {
     networks::routes(&mut router);
     attach::routes(&mut router);
     volumes::routes(&mut router);
-    router.at(Place::Each, |router| {
+    router.with_target(RouteTarget::AnyNode, |router| {
         events::routes(router);
         proxy::routes(router);
     });

@@ -6,9 +6,9 @@ use super::call::Call;
 use super::filters::Filters;
 use super::overlay;
 use super::proxy;
-use super::query::escape;
+use super::query::percent_encode;
 use super::reply::{self, Reply, created, empty, no_content};
-use super::router::{Place, Router};
+use super::router::{RouteTarget, Router};
 use super::shape::without_empty;
 use super::time;
 use crate::backend::{Backend, NetworkMember, NetworkSnapshot};
@@ -16,13 +16,13 @@ use crate::error::{Error, Kind, Result};
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use skep_control::engine::{Answer, Request};
+use skep_control::engine::{Request, RequestReply};
 use skep_control::model::{EndpointSettings, Network, NetworkId, NetworkSpec};
 use std::collections::BTreeMap;
 
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
 /// Node-to-node route for swarm networks.
-const SWARM_NETWORKS: &str = "/skep/v1/networks";
+const SWARM_NETWORKS_PATH: &str = "/skep/v1/networks";
 /// Networks that each node creates itself.
 const BUILTIN: &[&str] = &["bridge", "host", "none"];
 
@@ -35,11 +35,11 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.post("/networks/{id}/connect", connect);
     router.post("/networks/{id}/disconnect", disconnect);
     // Other nodes use these routes for the swarm part of their clients' requests.
-    router.at(Place::Leader, |router| {
-        router.get(SWARM_NETWORKS, |call: Call<B>| async move {
-            Ok(reply::json(&known_of_swarm(&call.node).await))
+    router.with_target(RouteTarget::Leader, |router| {
+        router.get(SWARM_NETWORKS_PATH, |call: Call<B>| async move {
+            Ok(reply::json(&cached_swarm_networks(&call.node).await))
         });
-        router.post(SWARM_NETWORKS, |mut call: Call<B>| async move {
+        router.post(SWARM_NETWORKS_PATH, |mut call: Call<B>| async move {
             let spec = call.json().await?;
             let id = create_in_swarm(&call.node, spec).await?;
             Ok(created(&id))
@@ -52,14 +52,18 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 /// Returns all local and swarm networks visible on this node.
-pub(super) async fn all<B: Backend>(node: &B) -> Vec<NetworkSnapshot> {
+pub(super) async fn all_networks<B: Backend>(node: &B) -> Vec<NetworkSnapshot> {
     let mut networks = node.networks().await;
-    let places = networks.iter().enumerate();
-    let places: BTreeMap<NetworkId, usize> =
-        places.map(|(at, of)| (of.network.id.clone(), at)).collect();
-    for swarm in of_swarm(node).await {
+    let indexes = networks.iter().enumerate();
+    let indexes: BTreeMap<NetworkId, usize> = indexes
+        .map(|(index, n)| (n.network.id.clone(), index))
+        .collect();
+    for swarm in swarm_networks(node).await {
         // For a swarm network in use here, keep the containers from the local record.
-        match places.get(&swarm.id).and_then(|at| networks.get_mut(*at)) {
+        match indexes
+            .get(&swarm.id)
+            .and_then(|index| networks.get_mut(*index))
+        {
             Some(local) => local.network = swarm,
             None => {
                 networks.push(NetworkSnapshot {
@@ -74,26 +78,26 @@ pub(super) async fn all<B: Backend>(node: &B) -> Vec<NetworkSnapshot> {
 
 /// Returns the swarm's networks from the leader, or from the last received state if the leader is
 /// unreachable.
-async fn of_swarm<B: Backend>(node: &B) -> Vec<Network> {
-    match proxy::fetch_value(node, SWARM_NETWORKS).await {
+async fn swarm_networks<B: Backend>(node: &B) -> Vec<Network> {
+    match proxy::get_json_from_leader(node, SWARM_NETWORKS_PATH).await {
         Ok(Some(networks)) => networks,
-        Ok(None) => known_of_swarm(node).await,
+        Ok(None) => cached_swarm_networks(node).await,
         Err(error) => {
-            log::debug!("networks of the swarm: {error}");
-            known_of_swarm(node).await
+            log::debug!("failed to get swarm networks from the leader: {error}");
+            cached_swarm_networks(node).await
         }
     }
 }
 
-async fn known_of_swarm<B: Backend>(node: &B) -> Vec<Network> {
+async fn cached_swarm_networks<B: Backend>(node: &B) -> Vec<Network> {
     node.view(|view| view.networks().into_iter().cloned().collect())
         .await
 }
 
 /// Finds a network by full ID, then by name, then by unique ID prefix.
-pub(super) fn find(
+pub(super) fn find_network(
     networks: Vec<NetworkSnapshot>,
-    wanted: &str,
+    reference: &str,
     scope: &str,
 ) -> Result<NetworkSnapshot> {
     let mut networks: Vec<NetworkSnapshot> = networks
@@ -102,36 +106,41 @@ pub(super) fn find(
         .collect();
     let position = networks
         .iter()
-        .position(|n| n.network.id.as_str() == wanted)
-        .or_else(|| networks.iter().position(|n| n.network.spec.name == wanted));
+        .position(|n| n.network.id.as_str() == reference)
+        .or_else(|| {
+            networks
+                .iter()
+                .position(|n| n.network.spec.name == reference)
+        });
     if let Some(position) = position {
         return Ok(networks.swap_remove(position));
     }
-    networks.retain(|n| !wanted.is_empty() && n.network.id.as_str().starts_with(wanted));
+    networks.retain(|n| !reference.is_empty() && n.network.id.as_str().starts_with(reference));
     match networks.len() {
-        0 => Err(Error::not_found(format!("network {wanted} not found"))),
+        0 => Err(Error::not_found(format!("network {reference} not found"))),
         1 => Ok(networks.swap_remove(0)),
-        many => Err(Error::invalid(format!(
-            "network {wanted} is ambiguous ({many} matches found based on ID prefix)"
+        count => Err(Error::invalid(format!(
+            "network {reference} is ambiguous ({count} matches found based on ID prefix)"
         ))),
     }
 }
 
 /// Returns swarm-scoped copies of the predefined networks, which clients look up before attaching a
 /// service to one. Only their names are the same on all nodes, so the name serves as the ID.
-fn of_each_node(networks: &[NetworkSnapshot]) -> Vec<NetworkSnapshot> {
-    let own = networks.iter().map(|of| &of.network);
-    let own = own.filter(|of| BUILTIN.contains(&of.spec.name.as_str()));
-    own.map(|network| {
-        let mut network = network.clone();
-        network.id = network.spec.name.as_str().into();
-        network.spec.scope = "swarm".to_owned();
-        NetworkSnapshot {
-            network,
-            ..NetworkSnapshot::default()
-        }
-    })
-    .collect()
+fn predefined_in_swarm_scope(networks: &[NetworkSnapshot]) -> Vec<NetworkSnapshot> {
+    let predefined = networks.iter().map(|n| &n.network);
+    let predefined = predefined.filter(|n| BUILTIN.contains(&n.spec.name.as_str()));
+    predefined
+        .map(|network| {
+            let mut network = network.clone();
+            network.id = network.spec.name.as_str().into();
+            network.spec.scope = "swarm".to_owned();
+            NetworkSnapshot {
+                network,
+                ..NetworkSnapshot::default()
+            }
+        })
+        .collect()
 }
 
 async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -148,8 +157,9 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
             "invalid value for filter 'dangling', must be \"true\" (or \"1\"), or \"false\" (or \"0\")",
         )
     })?;
-    let mut networks = all(&call.node).await;
-    networks.retain(|n| is_wanted(&filters, n) && dangling.is_none_or(|d| d == is_dangling(n)));
+    let mut networks = all_networks(&call.node).await;
+    networks
+        .retain(|n| matches_filters(&filters, n) && dangling.is_none_or(|d| d == is_dangling(n)));
     networks.sort_by(|a, b| a.network.spec.name.cmp(&b.network.spec.name));
     let bare = |n: NetworkSnapshot| {
         network_json(&NetworkSnapshot {
@@ -170,38 +180,38 @@ fn is_dangling(snapshot: &NetworkSnapshot) -> bool {
     !is_builtin(&snapshot.network) && snapshot.users == 0 && snapshot.containers.is_empty()
 }
 
-fn is_wanted(filters: &Filters, snapshot: &NetworkSnapshot) -> bool {
+fn matches_filters(filters: &Filters, snapshot: &NetworkSnapshot) -> bool {
     let network = &snapshot.network;
     let kind = if is_builtin(network) {
         "builtin"
     } else {
         "custom"
     };
-    filters.exact("driver", &network.spec.driver)
-        && filters.prefix("id", network.id.as_str())
-        && filters.labels("label", &network.spec.labels)
-        && filters.pattern("name", &network.spec.name)
-        && filters.exact("scope", &network.spec.scope)
-        && filters.exact("type", kind)
+    filters.matches_exact("driver", &network.spec.driver)
+        && filters.matches_prefix("id", network.id.as_str())
+        && filters.matches_labels("label", &network.spec.labels)
+        && filters.matches_pattern("name", &network.spec.name)
+        && filters.matches_exact("scope", &network.spec.scope)
+        && filters.matches_exact("type", kind)
 }
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     let scope = call.query.text("scope");
-    let mut networks = all(&call.node).await;
+    let mut networks = all_networks(&call.node).await;
     if scope == "swarm" && call.node.view(|view| view.is_member()).await {
-        networks.extend(of_each_node(&networks));
+        networks.extend(predefined_in_swarm_scope(&networks));
     }
-    let found = find(networks, call.param("id"), scope)?;
+    let found = find_network(networks, call.param("id"), scope)?;
     let mut value = network_json(&found);
     if !found.network.is_overlay() {
         return Ok(reply::json(&value));
     }
     let is_verbose = call.query.flag("verbose");
-    let more = call.node.view(move |view| {
+    let details = call.node.view(move |view| {
         let peers = overlay::peers(&view, &found);
         (peers, is_verbose.then(|| overlay::services(&view, &found)))
     });
-    let (peers, services) = more.await;
+    let (peers, services) = details.await;
     if let Some(members) = value.as_object_mut() {
         if !peers.is_empty() {
             members.insert("Peers".into(), peers.into());
@@ -214,7 +224,7 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Returns true if every node joins the network, whatever tasks it runs.
-pub(super) fn is_on_each(network: &Network) -> bool {
+pub(super) fn is_on_every_node(network: &Network) -> bool {
     network.spec.ingress
 }
 
@@ -230,10 +240,12 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
             spec.name
         )));
     }
-    let is_of_swarm = is_of_swarm(&call.node, &spec).await?;
-    let id = if is_of_swarm {
+    let is_swarm = is_swarm_scoped(&call.node, &spec).await?;
+    let id = if is_swarm {
         let body = serde_json::to_value(&spec).unwrap_or_default();
-        match proxy::ask(&call.node, Method::POST, SWARM_NETWORKS, Some(&body)).await? {
+        match proxy::request_leader(&call.node, Method::POST, SWARM_NETWORKS_PATH, Some(&body))
+            .await?
+        {
             Some(id) => serde_json::from_slice(&id)
                 .map_err(|e| Error::internal(format!("invalid response from the leader: {e}")))?,
             None => create_in_swarm(&call.node, spec).await?,
@@ -245,7 +257,7 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 }
 
 /// Returns whether a new network is swarm-scoped rather than local.
-async fn is_of_swarm<B: Backend>(node: &B, spec: &NetworkSpec) -> Result<bool> {
+async fn is_swarm_scoped<B: Backend>(node: &B, spec: &NetworkSpec) -> Result<bool> {
     let is_overlay = spec.driver == "overlay" && !spec.config_only;
     match spec.scope.as_str() {
         "" => Ok(is_overlay),
@@ -268,7 +280,7 @@ async fn is_of_swarm<B: Backend>(node: &B, spec: &NetworkSpec) -> Result<bool> {
 
 async fn create_in_swarm<B: Backend>(node: &B, spec: NetworkSpec) -> Result<NetworkId> {
     match node.request(Request::NetworkCreate(Box::new(spec))).await? {
-        Answer::Network(id) => Ok(id),
+        RequestReply::Network(id) => Ok(id),
         other => Err(Error::internal(format!(
             "unexpected response to network create: {other:?}"
         ))),
@@ -282,7 +294,7 @@ async fn remove_from_swarm<B: Backend>(node: &B, network: &str) -> Result<()> {
 }
 
 async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let found = find(all(&call.node).await, call.param("id"), "")?;
+    let found = find_network(all_networks(&call.node).await, call.param("id"), "")?;
     remove_one(&call.node, &found.network).await?;
     Ok(no_content())
 }
@@ -293,9 +305,9 @@ async fn remove_one<B: Backend>(node: &B, network: &Network) -> Result<()> {
         return node.network_remove(id).await;
     }
     // Release stale attachments first, so just-removed containers do not block the removal.
-    attach::give_back_of_the_gone(node).await;
-    let uri = format!("{SWARM_NETWORKS}/{}", escape(id));
-    match proxy::ask(node, Method::DELETE, &uri, None).await? {
+    attach::release_orphaned_addresses(node).await;
+    let uri = format!("{SWARM_NETWORKS_PATH}/{}", percent_encode(id));
+    match proxy::request_leader(node, Method::DELETE, &uri, None).await? {
         Some(_) => Ok(()),
         None => remove_from_swarm(node, id).await,
     }
@@ -312,7 +324,7 @@ struct ConnectBody {
 async fn connect<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let body: ConnectBody = call.json().await?;
     let endpoint = body.endpoint_config.unwrap_or_default();
-    match overlay(&call).await {
+    match find_overlay(&call).await {
         Some(network) => {
             let container = call.node.container(&body.container, false).await?.id;
             attach::connect(&call.node, &container, (network, endpoint)).await?;
@@ -327,8 +339,8 @@ async fn connect<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 }
 
 /// Returns the network named in the request if it is an overlay network.
-async fn overlay<B: Backend>(call: &Call<B>) -> Option<Network> {
-    let found = find(all(&call.node).await, call.param("id"), "").ok()?;
+async fn find_overlay<B: Backend>(call: &Call<B>) -> Option<Network> {
+    let found = find_network(all_networks(&call.node).await, call.param("id"), "").ok()?;
     Some(found.network).filter(Network::is_overlay)
 }
 
@@ -338,8 +350,8 @@ async fn disconnect<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     call.node
         .network_disconnect(call.param("id"), &body.container, body.force)
         .await?;
-    if let (Ok(container), Some(network)) = (container, overlay(&call).await) {
-        attach::give_back(&call.node, &container.id, Some(&network.id)).await;
+    if let (Ok(container), Some(network)) = (container, find_overlay(&call).await) {
+        attach::release_addresses(&call.node, &container.id, Some(&network.id)).await;
     }
     Ok(empty(StatusCode::OK))
 }
@@ -348,18 +360,18 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(&["until", "label", "label!"])?;
     let until = match filters.values("until") {
         [] => None,
-        [one] => Some(time::until(one, time::now())?),
+        [one] => Some(time::parse_until(one, time::now())?),
         _ => return Err(Error::invalid("more than one until filter specified")),
     };
     let unused = |snapshot: &NetworkSnapshot| {
         let network = &snapshot.network;
         is_dangling(snapshot)
             && until.is_none_or(|until| network.meta.created_at <= until)
-            && filters.labels("label", &network.spec.labels)
-            && filters.no_labels("label!", &network.spec.labels)
+            && filters.matches_labels("label", &network.spec.labels)
+            && filters.excludes_labels("label!", &network.spec.labels)
     };
     let mut removed = Vec::new();
-    for snapshot in all(&call.node).await.into_iter().filter(unused) {
+    for snapshot in all_networks(&call.node).await.into_iter().filter(unused) {
         match remove_one(&call.node, &snapshot.network).await {
             Ok(()) => removed.push(snapshot.network.spec.name),
             // Skip a network that a service uses or that came into use in the meantime.
@@ -484,7 +496,7 @@ mod tests {
     #[test]
     fn a_name_takes_precedence_over_an_id_prefix() {
         let all = || vec![network("abc", "x", "local"), network("abd", "ab", "swarm")];
-        let id = |wanted, scope| find(all(), wanted, scope).map(|n| n.network.id.0);
+        let id = |reference, scope| find_network(all(), reference, scope).map(|n| n.network.id.0);
         assert_eq!(id("ab", "").unwrap(), "abd");
         assert_eq!(id("abc", "").unwrap(), "abc");
         assert_eq!(
@@ -497,22 +509,25 @@ mod tests {
     #[test]
     fn predefined_networks_are_found_in_swarm_scope() {
         let all = [network("a", "host", "local"), network("b", "x", "local")];
-        let id = |wanted| find(of_each_node(&all), wanted, "swarm").map(|n| n.network.id.0);
+        let id = |reference| {
+            find_network(predefined_in_swarm_scope(&all), reference, "swarm")
+                .map(|n| n.network.id.0)
+        };
         assert_eq!(id("host").unwrap(), "host");
         assert!(id("x").is_err(), "other nodes may have another one");
     }
 
     #[test]
     fn filters() {
-        let wanted = |raw: &str| {
-            is_wanted(
+        let reference = |raw: &str| {
+            matches_filters(
                 &Filters::parse(raw, FILTERS).unwrap(),
                 &network("n1", "bridge", "local"),
             )
         };
-        assert!(wanted(
+        assert!(reference(
             r#"{"type":["builtin"],"scope":["local"],"name":["bri"]}"#
         ));
-        assert!(!wanted(r#"{"type":["custom"]}"#) && !wanted(r#"{"driver":["overlay"]}"#));
+        assert!(!reference(r#"{"type":["custom"]}"#) && !reference(r#"{"driver":["overlay"]}"#));
     }
 }

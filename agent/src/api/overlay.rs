@@ -1,7 +1,7 @@
-//! The `Peers` and `Services` sections of `network inspect`, which list an overlay network's
+//! The `DockerSwarm` and `Services` sections of `network inspect`, which list an overlay network's
 //! members on all nodes.
 
-use super::networks::is_on_each;
+use super::networks::is_on_every_node;
 use crate::backend::NetworkSnapshot;
 use serde_json::{Map, Value, json};
 use skep_control::engine::View;
@@ -11,25 +11,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 /// Length of the node ID prefix in a peer's name.
-const SHORT: usize = 12;
+const SHORT_ID_LEN: usize = 12;
 
 /// Returns the name and address of each node that participates in the network.
 pub(super) fn peers(view: &View<'_>, snapshot: &NetworkSnapshot) -> Vec<Value> {
     let (routes, id) = (view.routes(), &snapshot.network.id);
     let endpoints = routes.endpoints.iter();
-    let there = endpoints.filter(|of| of.address.network == *id);
-    let there: BTreeSet<&NodeId> = there.map(|of| &of.node).collect();
+    let members = endpoints.filter(|item| item.address.network == *id);
+    let members: BTreeSet<&NodeId> = members.map(|item| &item.node).collect();
     let hostname = |node: &NodeId| {
-        let about = view.said_by(node).map(|record| record.description());
-        about.unwrap_or_default().hostname
+        let description = view.said_by(node).map(|record| record.description());
+        description.unwrap_or_default().hostname
     };
     let nodes = routes.nodes.iter();
     nodes
-        .filter(|place| there.contains(&place.node) || is_on_each(&snapshot.network))
-        .map(|place| {
-            let (name, id) = (hostname(&place.node), place.node.as_str());
-            let short = id.get(..SHORT).unwrap_or(id);
-            json!({"Name": format!("{name}-{short}"), "IP": place.data_path})
+        .filter(|peer| members.contains(&peer.node) || is_on_every_node(&snapshot.network))
+        .map(|peer| {
+            let (name, id) = (hostname(&peer.node), peer.node.as_str());
+            let short = id.get(..SHORT_ID_LEN).unwrap_or(id);
+            json!({"Name": format!("{name}-{short}"), "IP": peer.data_path})
         })
         .collect()
 }
@@ -39,7 +39,7 @@ pub(super) fn peers(view: &View<'_>, snapshot: &NetworkSnapshot) -> Vec<Value> {
 pub(super) fn services(view: &View<'_>, snapshot: &NetworkSnapshot) -> Map<String, Value> {
     let (routes, id) = (view.routes(), &snapshot.network.id);
     let hosts = routes.nodes.iter();
-    let hosts: BTreeMap<&NodeId, IpAddr> = hosts.map(|of| (&of.node, of.data_path)).collect();
+    let hosts: BTreeMap<&NodeId, IpAddr> = hosts.map(|item| (&item.node, item.data_path)).collect();
     let task = |name: &str, container: &ContainerId, ip: IpAddr, node: &NodeId| {
         json!({
             "Name": name,
@@ -50,47 +50,47 @@ pub(super) fn services(view: &View<'_>, snapshot: &NetworkSnapshot) -> Map<Strin
     };
     let mut services = Map::new();
     for service in &routes.services {
-        let here = service.backends.iter().filter_map(|of| {
-            let ip = first_on(&of.addresses, id)?;
-            Some(task(&of.name, &of.container, ip, &of.node))
+        let on_network = service.backends.iter().filter_map(|item| {
+            let ip = first_ip_on(&item.addresses, id)?;
+            Some(task(&item.name, &item.container, ip, &item.node))
         });
-        let tasks: Vec<Value> = here.collect();
+        let tasks: Vec<Value> = on_network.collect();
         if !tasks.is_empty() {
             let ip = view.virtual_ip(&service.service, id);
             let entry = service_json(ip, ports(service), tasks);
             services.insert(service.name.clone(), entry);
         }
     }
-    let elsewhere = routes.containers.iter();
-    let elsewhere = elsewhere.filter(|of| of.names.network == *id);
+    let remote = routes.containers.iter();
+    let remote = remote.filter(|item| item.names.network == *id);
     // Tasks with their own hostname are already listed above.
-    let backends = routes.services.iter().flat_map(|of| &of.backends);
-    let tasks: BTreeSet<&ContainerId> = backends.map(|of| &of.container).collect();
-    let elsewhere = elsewhere.filter(|of| !tasks.contains(&of.names.container));
-    let elsewhere = elsewhere.filter_map(|of| {
-        let name = of.names.names.first().map_or("", String::as_str);
+    let backends = routes.services.iter().flat_map(|item| &item.backends);
+    let tasks: BTreeSet<&ContainerId> = backends.map(|item| &item.container).collect();
+    let remote = remote.filter(|item| !tasks.contains(&item.names.container));
+    let remote = remote.filter_map(|item| {
+        let name = item.names.names.first().map_or("", String::as_str);
         Some(task(
             name,
-            &of.names.container,
-            *of.addresses.first()?,
-            &of.node,
+            &item.names.container,
+            *item.addresses.first()?,
+            &item.node,
         ))
     });
     let attached = view.attachments();
     let is_attached = |container: &ContainerId| {
         let mut attached = attached.iter();
-        attached.any(|of| of.container == *container && of.network == *id)
+        attached.any(|item| item.container == *container && item.network == *id)
     };
-    let own = snapshot.containers.iter();
-    let own = own.filter(|(container, _)| is_attached(container));
-    let own = own.filter_map(|(container, member)| {
+    let local = snapshot.containers.iter();
+    let local = local.filter(|(container, _)| is_attached(container));
+    let local = local.filter_map(|(container, member)| {
         let ip = [&member.ipv4_address, &member.ipv6_address];
         let mut ip = ip
             .into_iter()
             .filter_map(|ip| ip.split('/').next()?.parse().ok());
         Some(task(&member.name, container, ip.next()?, view.node_id()?))
     });
-    let others: Vec<Value> = own.chain(elsewhere).collect();
+    let others: Vec<Value> = local.chain(remote).collect();
     if !others.is_empty() {
         services.insert(String::new(), service_json(None, Vec::new(), others));
     }
@@ -117,7 +117,7 @@ fn ports(service: &ServiceRoute) -> Vec<String> {
         .collect()
 }
 
-fn first_on(addresses: &[Address], network: &NetworkId) -> Option<IpAddr> {
-    let mut here = addresses.iter().filter(|of| of.network == *network);
-    here.next().map(|of| of.ip)
+fn first_ip_on(addresses: &[Address], network: &NetworkId) -> Option<IpAddr> {
+    let mut on_network = addresses.iter().filter(|item| item.network == *network);
+    on_network.next().map(|item| item.ip)
 }

@@ -43,9 +43,9 @@ impl Query {
         self.flag_or(name, false)
     }
 
-    pub(super) fn flag_or(&self, name: &str, absent: bool) -> bool {
+    pub(super) fn flag_or(&self, name: &str, default_value: bool) -> bool {
         match self.optional(name) {
-            None => absent,
+            None => default_value,
             Some(value) => {
                 let value = value.trim().to_ascii_lowercase();
                 !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
@@ -87,14 +87,14 @@ impl Query {
     pub(super) fn version(&self) -> Result<u64> {
         let text = self.text("version");
         text.parse().map_err(|_| {
-            let place = if text.is_empty() { "missing" } else { text };
-            Error::invalid(format!("invalid swarm object version '{place}': strconv.ParseUint: parsing \"{text}\": invalid syntax"))
+            let shown = if text.is_empty() { "missing" } else { text };
+            Error::invalid(format!("invalid swarm object version '{shown}': strconv.ParseUint: parsing \"{text}\": invalid syntax"))
         })
     }
 }
 
 /// Percent-encodes a path segment or query value.
-pub(super) fn escape(text: &str) -> String {
+pub(super) fn percent_encode(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
@@ -109,14 +109,14 @@ pub(super) fn escape(text: &str) -> String {
 
 pub(super) fn decode_path(segment: &str) -> String {
     let mut bytes = Vec::with_capacity(segment.len());
-    let mut left = segment.bytes();
-    while let Some(byte) = left.next() {
+    let mut rest = segment.bytes();
+    while let Some(byte) = rest.next() {
         let hex = |b: u8| char::from(b).to_digit(16);
-        let mut ahead = left.clone();
+        let mut ahead = rest.clone();
         match (byte, ahead.next().and_then(hex), ahead.next().and_then(hex)) {
             (b'%', Some(high), Some(low)) => {
                 bytes.push((high * 16 + low) as u8);
-                left = ahead;
+                rest = ahead;
             }
             _ => bytes.push(byte),
         }

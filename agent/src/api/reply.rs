@@ -23,8 +23,8 @@ pub(super) type Reply = Response<Body>;
 
 /// The body of a reply.
 pub(super) enum Body {
-    Whole(Option<Bytes>),
-    Flowing(Boxed<Result<Bytes, Error>>),
+    Buffered(Option<Bytes>),
+    Streaming(Boxed<Result<Bytes, Error>>),
 }
 
 impl hyper::body::Body for Body {
@@ -36,31 +36,31 @@ impl hyper::body::Body for Body {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         match self.get_mut() {
-            Self::Whole(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
-            Self::Flowing(stream) => stream
+            Self::Buffered(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
+            Self::Streaming(stream) => stream
                 .as_mut()
                 .poll_next(context)
-                .map(|next| next.map(|piece| piece.map(Frame::data))),
+                .map(|next| next.map(|chunk| chunk.map(Frame::data))),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self, Self::Whole(None))
+        matches!(self, Self::Buffered(None))
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Whole(bytes) => {
+            Self::Buffered(bytes) => {
                 SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
             }
-            Self::Flowing(_) => SizeHint::default(),
+            Self::Streaming(_) => SizeHint::default(),
         }
     }
 }
 
 /// Returns a response with the given status and no body.
 pub(super) fn empty(status: StatusCode) -> Reply {
-    let mut reply = Response::new(Body::Whole(None));
+    let mut reply = Response::new(Body::Buffered(None));
     *reply.status_mut() = status;
     reply
 }
@@ -70,12 +70,12 @@ pub(super) fn no_content() -> Reply {
 }
 
 pub(super) fn text(text: impl Into<String>) -> Reply {
-    whole(StatusCode::OK, TEXT, text.into().into_bytes())
+    buffered(StatusCode::OK, TEXT, text.into().into_bytes())
 }
 
 /// Returns 200 with a JSON body.
 pub(super) fn json(value: &impl Serialize) -> Reply {
-    json_with(StatusCode::OK, value)
+    json_with_status(StatusCode::OK, value)
 }
 
 /// Returns 200 with a JSON array. A long array is serialized in chunks as the client reads it.
@@ -83,44 +83,44 @@ pub(super) fn json_list<I>(items: I) -> Reply
 where
     I: Iterator<Item = Value> + Send + 'static,
 {
-    const PIECE_BYTES: usize = 64 << 10;
+    const CHUNK_BYTES: usize = 64 << 10;
     let (mut items, mut separator, mut is_done) = (items, "", false);
-    let pieces = std::iter::from_fn(move || {
-        let mut piece = if separator.is_empty() {
+    let chunks = std::iter::from_fn(move || {
+        let mut chunk = if separator.is_empty() {
             b"[".to_vec()
         } else {
             Vec::new()
         };
-        while !is_done && piece.len() < PIECE_BYTES {
+        while !is_done && chunk.len() < CHUNK_BYTES {
             match items.next() {
-                Some(item) => piece.extend(format!("{separator}{item}").as_bytes()),
+                Some(item) => chunk.extend(format!("{separator}{item}").as_bytes()),
                 None => {
-                    piece.extend(b"]\n");
+                    chunk.extend(b"]\n");
                     is_done = true;
                 }
             }
             separator = ",";
         }
-        Some(piece).filter(|piece| !piece.is_empty())
+        Some(chunk).filter(|chunk| !chunk.is_empty())
     });
-    let mut pieces = pieces.peekable();
-    let first = pieces.next().unwrap_or_default();
-    match pieces.peek() {
-        None => whole(StatusCode::OK, JSON, first),
-        Some(_) => flowing(
+    let mut chunks = chunks.peekable();
+    let first = chunks.next().unwrap_or_default();
+    match chunks.peek() {
+        None => buffered(StatusCode::OK, JSON, first),
+        Some(_) => streaming(
             JSON,
-            smol::stream::iter(std::iter::once(first).chain(pieces).map(Ok)),
+            smol::stream::iter(std::iter::once(first).chain(chunks).map(Ok)),
         ),
     }
 }
 
 /// Returns 201 with a JSON body.
 pub(super) fn created(value: &impl Serialize) -> Reply {
-    json_with(StatusCode::CREATED, value)
+    json_with_status(StatusCode::CREATED, value)
 }
 
-pub(super) fn json_with(status: StatusCode, value: &impl Serialize) -> Reply {
-    whole(status, JSON, line(value))
+pub(super) fn json_with_status(status: StatusCode, value: &impl Serialize) -> Reply {
+    buffered(status, JSON, json_line(value))
 }
 
 /// Streams one JSON value per line. An error becomes Docker's final line,
@@ -130,11 +130,11 @@ where
     T: Serialize + Send + 'static,
     S: Stream<Item = Result<T, Error>> + Send + 'static,
 {
-    flowing(
+    streaming(
         JSON,
         values.map(|value| match value {
-            Ok(value) => Ok(line(&value)),
-            Err(error) => Ok(line(&json!({
+            Ok(value) => Ok(json_line(&value)),
+            Err(error) => Ok(json_line(&json!({
                 "errorDetail": {"message": error.message}, "error": error.message
             }))),
         }),
@@ -143,29 +143,32 @@ where
 
 /// Streams a tar archive. An error aborts the connection, so that the client cannot mistake a
 /// truncated archive for a complete one.
-pub(super) fn tar<S>(pieces: S) -> Reply
+pub(super) fn tar<S>(chunks: S) -> Reply
 where
     S: Stream<Item = Result<Vec<u8>, Error>> + Send + 'static,
 {
-    flowing(TAR, pieces)
+    streaming(TAR, chunks)
 }
 
 /// Returns 200 with a streaming body.
-pub(super) fn flowing<S>(content_type: &'static str, pieces: S) -> Reply
+pub(super) fn streaming<S>(content_type: &'static str, chunks: S) -> Reply
 where
     S: Stream<Item = Result<Vec<u8>, Error>> + Send + 'static,
 {
-    let pieces = pieces.map(|piece| piece.map(Bytes::from));
-    with_type(Response::new(Body::Flowing(Box::pin(pieces))), content_type)
+    let chunks = chunks.map(|chunk| chunk.map(Bytes::from));
+    with_content_type(
+        Response::new(Body::Streaming(Box::pin(chunks))),
+        content_type,
+    )
 }
 
 /// Returns Docker's `{"message": …}` with the status for the error's kind.
-pub(super) fn failure(error: &Error) -> Reply {
+pub(super) fn from_error(error: &Error) -> Reply {
     let status = status(error.kind);
     if status == StatusCode::NOT_MODIFIED {
         return empty(status);
     }
-    json_with(status, &json!({"message": error.message}))
+    json_with_status(status, &json!({"message": error.message}))
 }
 
 pub(super) fn status(kind: Kind) -> StatusCode {
@@ -183,7 +186,7 @@ pub(super) fn status(kind: Kind) -> StatusCode {
 }
 
 /// Serializes a value with a trailing newline, like Go's encoder.
-pub(super) fn line(value: &impl Serialize) -> Vec<u8> {
+pub(super) fn json_line(value: &impl Serialize) -> Vec<u8> {
     // Serialization fails only for maps with non-string keys, and there are none.
     let mut bytes = serde_json::to_vec(value)
         .unwrap_or_else(|e| json!({"message": e.to_string()}).to_string().into_bytes());
@@ -221,13 +224,13 @@ pub(super) fn is_empty(value: &Value) -> bool {
     }
 }
 
-fn whole(status: StatusCode, content_type: &'static str, bytes: Vec<u8>) -> Reply {
-    let mut reply = Response::new(Body::Whole(Some(Bytes::from(bytes))));
+fn buffered(status: StatusCode, content_type: &'static str, bytes: Vec<u8>) -> Reply {
+    let mut reply = Response::new(Body::Buffered(Some(Bytes::from(bytes))));
     *reply.status_mut() = status;
-    with_type(reply, content_type)
+    with_content_type(reply, content_type)
 }
 
-fn with_type(mut reply: Reply, content_type: &'static str) -> Reply {
+fn with_content_type(mut reply: Reply, content_type: &'static str) -> Reply {
     reply
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -240,19 +243,19 @@ mod tests {
 
     #[test]
     fn an_error_response_has_dockers_format() {
-        let reply = failure(&Error::not_found("No such container: x"));
+        let reply = from_error(&Error::not_found("No such container: x"));
         assert_eq!(reply.status(), 404);
-        let Body::Whole(Some(bytes)) = reply.into_body() else {
+        let Body::Buffered(Some(bytes)) = reply.into_body() else {
             panic!("no body")
         };
         assert_eq!(&bytes[..], b"{\"message\":\"No such container: x\"}\n");
-        assert_eq!(failure(&Error::not_modified("")).status(), 304);
+        assert_eq!(from_error(&Error::not_modified("")).status(), 304);
     }
 
     #[test]
     fn ndjson_ends_with_the_failure() {
         let values = smol::stream::iter(vec![Ok(json!({"a": 1})), Err(Error::internal("no"))]);
-        let Body::Flowing(stream) = ndjson(values).into_body() else {
+        let Body::Streaming(stream) = ndjson(values).into_body() else {
             panic!("no stream")
         };
         let lines: Vec<_> = smol::future::block_on(stream.map(|line| line.unwrap()).collect());

@@ -15,22 +15,22 @@ use std::sync::Arc;
 /// Maximum path segments considered. Routes and image names have far fewer.
 const SEGMENTS_MAX: usize = 64;
 
-type Answer = Pin<Box<dyn Future<Output = Result<Reply>> + Send>>;
-pub(super) type Handler<B> = Arc<dyn Fn(Call<B>) -> Answer + Send + Sync>;
+type HandlerFuture = Pin<Box<dyn Future<Output = Result<Reply>> + Send>>;
+pub(super) type Handler<B> = Arc<dyn Fn(Call<B>) -> HandlerFuture + Send + Sync>;
 
 /// The node that handles a route's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum RouteTarget {
     /// The receiving node. Requests from other nodes are rejected.
-    Here,
+    Local,
     /// The receiving node, also for requests from other nodes. The handler checks the origin.
-    Each,
+    AnyNode,
     /// The swarm's leader.
     Leader,
     /// The node that has container or task `{id}`. The receiving node is checked first.
     Container,
     /// Like `Container`, but records the node of the new exec for later requests.
-    NewExec,
+    ExecCreate,
     /// The node on which exec `{id}` was created.
     Exec,
 }
@@ -38,45 +38,45 @@ pub(super) enum Place {
 pub(super) struct Router<B> {
     routes: Vec<Route<B>>,
     /// Applied to the routes added next.
-    place: Place,
+    target: RouteTarget,
 }
 
 struct Route<B> {
     method: Method,
     pattern: &'static str,
-    parts: Vec<Part>,
-    place: Place,
+    segments: Vec<Segment>,
+    target: RouteTarget,
     handler: Handler<B>,
 }
 
 /// A matched route.
-pub(super) struct Found<B> {
+pub(super) struct RouteMatch<B> {
     pub(super) handler: Handler<B>,
     pub(super) pattern: &'static str,
     pub(super) params: Params,
-    pub(super) place: Place,
+    pub(super) target: RouteTarget,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Part {
+enum Segment {
     Literal(&'static str),
-    One(&'static str),
-    Rest(&'static str),
+    Param(&'static str),
+    Wildcard(&'static str),
 }
 
 impl<B> Router<B> {
     pub(super) fn new() -> Self {
         Self {
             routes: Vec::new(),
-            place: Place::Here,
+            target: RouteTarget::Local,
         }
     }
 
-    /// Adds routes that are handled at `place`. The default for other routes is `Here`.
-    pub(super) fn at(&mut self, place: Place, add: impl FnOnce(&mut Self)) {
-        let before = std::mem::replace(&mut self.place, place);
+    /// Adds routes that are handled at `target`. The default for other routes is `Local`.
+    pub(super) fn with_target(&mut self, target: RouteTarget, add: impl FnOnce(&mut Self)) {
+        let previous = std::mem::replace(&mut self.target, target);
         add(self);
-        self.place = before;
+        self.target = previous;
     }
 
     pub(super) fn get<F, A>(&mut self, pattern: &'static str, handler: F)
@@ -112,14 +112,14 @@ impl<B> Router<B> {
         self.routes.push(Route {
             method,
             pattern,
-            parts: parts(pattern),
-            place: self.place,
+            segments: parse_pattern(pattern),
+            target: self.target,
             handler,
         });
     }
 
     /// Finds the route for `path`, which has no version prefix and is still percent-encoded.
-    pub(super) fn find(&self, method: &Method, path: &str) -> Option<Found<B>> {
+    pub(super) fn find(&self, method: &Method, path: &str) -> Option<RouteMatch<B>> {
         let segments: Vec<String> = path
             .split('/')
             .filter(|segment| !segment.is_empty())
@@ -129,33 +129,35 @@ impl<B> Router<B> {
         self.routes
             .iter()
             .filter(|route| route.method == *method)
-            .filter_map(|route| matches(&route.parts, &segments).map(|params| (route, params)))
+            .filter_map(|route| {
+                match_segments(&route.segments, &segments).map(|params| (route, params))
+            })
             .max_by_key(|(route, _)| {
                 route
-                    .parts
+                    .segments
                     .iter()
-                    .filter(|part| matches!(part, Part::Literal(_)))
+                    .filter(|part| matches!(part, Segment::Literal(_)))
                     .count()
             })
-            .map(|(route, params)| Found {
+            .map(|(route, params)| RouteMatch {
                 handler: route.handler.clone(),
                 pattern: route.pattern,
                 params,
-                place: route.place,
+                target: route.target,
             })
     }
 }
 
-fn parts(pattern: &'static str) -> Vec<Part> {
+fn parse_pattern(pattern: &'static str) -> Vec<Segment> {
     let part = |segment: &'static str| match segment
         .strip_prefix('{')
         .and_then(|inner| inner.strip_suffix('}'))
     {
         Some(inner) => match inner.strip_suffix("...") {
-            Some(name) => Part::Rest(name),
-            None => Part::One(inner),
+            Some(name) => Segment::Wildcard(name),
+            None => Segment::Param(inner),
         },
-        None => Part::Literal(segment),
+        None => Segment::Literal(segment),
     };
     pattern
         .split('/')
@@ -164,31 +166,31 @@ fn parts(pattern: &'static str) -> Vec<Part> {
         .collect()
 }
 
-fn matches(parts: &[Part], segments: &[String]) -> Option<Params> {
+fn match_segments(parts: &[Segment], segments: &[String]) -> Option<Params> {
     let Some((first, parts_left)) = parts.split_first() else {
         return segments.is_empty().then(Params::new);
     };
     let (segment, segments_left) = segments.split_first()?;
     match *first {
-        Part::Literal(literal) => {
+        Segment::Literal(literal) => {
             if literal != segment {
                 return None;
             }
-            matches(parts_left, segments_left)
+            match_segments(parts_left, segments_left)
         }
-        Part::One(name) => {
-            let mut params = matches(parts_left, segments_left)?;
+        Segment::Param(name) => {
+            let mut params = match_segments(parts_left, segments_left)?;
             params.push((name, segment.clone()));
             Some(params)
         }
-        // A `Rest` is followed by literals only, so its length is known.
-        Part::Rest(name) => {
+        // A `Wildcard` is followed by literals only, so its length is known.
+        Segment::Wildcard(name) => {
             let length = segments
                 .len()
                 .checked_sub(parts_left.len())
                 .filter(|n| *n > 0)?;
             let (taken, left) = segments.split_at_checked(length)?;
-            let mut params = matches(parts_left, left)?;
+            let mut params = match_segments(parts_left, left)?;
             params.push((name, taken.join("/")));
             Some(params)
         }
@@ -200,10 +202,10 @@ impl<B> Router<B> {
     /// Lists the routes as `METHOD /path`, without the names of parameters.
     pub(super) fn patterns(&self) -> impl Iterator<Item = String> {
         self.routes.iter().map(|route| {
-            let parts = route.parts.iter().map(|part| match part {
-                Part::Literal(literal) => literal,
-                Part::One(_) => "*",
-                Part::Rest(_) => "**",
+            let parts = route.segments.iter().map(|part| match part {
+                Segment::Literal(literal) => literal,
+                Segment::Param(_) => "*",
+                Segment::Wildcard(_) => "**",
             });
             format!("{} /{}", route.method, parts.collect::<Vec<_>>().join("/"))
         })
@@ -214,40 +216,46 @@ impl<B> Router<B> {
 mod tests {
     use super::*;
 
-    fn found(pattern: &'static str, path: &str) -> Option<Params> {
+    fn match_path(pattern: &'static str, path: &str) -> Option<Params> {
         let segments: Vec<String> = path
             .split('/')
             .filter(|s| !s.is_empty())
             .map(crate::api::query::decode_path)
             .collect();
-        matches(&parts(pattern), &segments)
+        match_segments(&parse_pattern(pattern), &segments)
     }
 
     #[test]
     fn one_segment() {
         assert_eq!(
-            found("/containers/{id}/json", "/containers/a%2Fb/json"),
+            match_path("/containers/{id}/json", "/containers/a%2Fb/json"),
             Some(vec![("id", "a/b".into())])
         );
-        assert_eq!(found("/containers/{id}/json", "/containers/a/b/json"), None);
-        assert_eq!(found("/containers/json", "/containers/json"), Some(vec![]));
-        assert_eq!(found("/containers/json", "/containers"), None);
+        assert_eq!(
+            match_path("/containers/{id}/json", "/containers/a/b/json"),
+            None
+        );
+        assert_eq!(
+            match_path("/containers/json", "/containers/json"),
+            Some(vec![])
+        );
+        assert_eq!(match_path("/containers/json", "/containers"), None);
     }
 
     #[test]
     fn image_names_have_slashes() {
         assert_eq!(
-            found(
+            match_path(
                 "/images/{name...}/json",
                 "/images/localhost:5000/a/b:1/json"
             ),
             Some(vec![("name", "localhost:5000/a/b:1".into())])
         );
-        assert_eq!(found("/images/{name...}/json", "/images/json"), None);
+        assert_eq!(match_path("/images/{name...}/json", "/images/json"), None);
         assert_eq!(
-            found("/images/{name...}", "/images/a/b"),
+            match_path("/images/{name...}", "/images/a/b"),
             Some(vec![("name", "a/b".into())])
         );
-        assert_eq!(found("/images/{name...}", "/images"), None);
+        assert_eq!(match_path("/images/{name...}", "/images"), None);
     }
 }

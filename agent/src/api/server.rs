@@ -3,18 +3,18 @@
 //! Invariant: a handler runs to completion even if its client disconnects. A streaming response
 //! ends when its client disconnects.
 
-use super::admission::{CONNECTIONS_MAX, FAR_CONNECTIONS_MAX, Overflow, Places};
+use super::admission::{CONNECTIONS_MAX, ConnectionLimiter, Overflow, TCP_CONNECTIONS_MAX};
 use super::body::RequestBody;
-use super::call::{Asked, Origin};
-use super::disconnect::gone;
-use super::escape::Escaped;
-use super::proxy::{self, Execs};
+use super::call::{Origin, RawRequest};
+use super::disconnect::wait_for_disconnect;
+use super::escape::EscapingStream;
+use super::proxy::{self, RemoteExecs};
 use super::reply::{self, Reply};
 use super::router::Router;
 use super::{API_VERSION, API_VERSION_MIN};
 use crate::backend::{Backend, PeerStreams};
 use crate::error::{Error, Result};
-use crate::tls::{self, Files};
+use crate::tls::{self, PemFiles};
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::header::{HeaderValue, SERVER, UPGRADE};
@@ -44,7 +44,7 @@ pub(super) const HEAD_BYTES_MAX: usize = 64 << 10;
 /// How long in-flight responses may take to finish at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 /// Delay after a failed accept (such as running out of descriptors), to avoid a busy loop.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Group that may use the socket in addition to its owner, if the group exists.
 const SOCKET_GROUP: &str = "docker";
 
@@ -77,7 +77,7 @@ impl Listener {
 impl Server {
     /// Binds every address. `unix://PATH` replaces a stale socket, and `tcp://IP:PORT` requires the
     /// TLS `files`.
-    pub(crate) fn bind(hosts: &[String], files: Option<&Files>) -> Result<Self> {
+    pub(crate) fn bind(hosts: &[String], files: Option<&PemFiles>) -> Result<Self> {
         let sockets = hosts.iter().map(|host| bind(host, files));
         Ok(Self {
             sockets: sockets.collect::<Result<_>>()?,
@@ -110,20 +110,20 @@ impl Server {
         let app = Arc::new(App {
             node,
             router: super::router(),
-            execs: Execs::default(),
+            execs: RemoteExecs::default(),
         });
-        let places = Places::new(CONNECTIONS_MAX);
+        let limiter = ConnectionLimiter::new(CONNECTIONS_MAX);
         let (closing, closed) = smol::channel::bounded::<()>(1);
         let mut accepting: Vec<_> = self
             .sockets
             .into_iter()
             .map(|socket| {
                 // TCP has its own slots, so unauthenticated peers cannot starve local clients.
-                let places = match socket.listener {
-                    Listener::Unix(..) => places.clone(),
-                    Listener::Tls(_) => Places::new(FAR_CONNECTIONS_MAX),
+                let limiter = match socket.listener {
+                    Listener::Unix(..) => limiter.clone(),
+                    Listener::Tls(_) => ConnectionLimiter::new(TCP_CONNECTIONS_MAX),
                 };
-                crate::threads::spawn(accept(socket, app.clone(), places, closed.clone()))
+                crate::threads::spawn(accept_loop(socket, app.clone(), limiter, closed.clone()))
             })
             .collect();
         accepting.push(crate::threads::spawn(accept_peers(
@@ -142,26 +142,30 @@ impl Server {
                 smol::Timer::after(Duration::from_millis(10)).await;
             }
         };
-        let late = async {
+        let timeout = async {
             smol::Timer::after(SHUTDOWN_GRACE).await;
         };
-        idle.or(late).await;
+        idle.or(timeout).await;
     }
 }
 
 struct App<B> {
     node: B,
     router: Router<B>,
-    execs: Execs,
+    execs: RemoteExecs,
 }
 
-fn bind(host: &str, files: Option<&Files>) -> Result<Socket> {
-    let named = |e: Error| e.within(format!("--host {host}"));
+fn bind(host: &str, files: Option<&PemFiles>) -> Result<Socket> {
+    let with_host = |e: Error| e.context(format!("--host {host}"));
     let listener = match host.split_once("://") {
         Some(("unix", path)) => bind_unix(path.into())?,
         None if host.starts_with('/') => bind_unix(host.into())?,
-        Some(("tcp", address)) => bind_tcp(address, files).map_err(named)?,
-        _ => return Err(named(Error::invalid("use unix://PATH or tcp://IP:PORT"))),
+        Some(("tcp", address)) => bind_tcp(address, files).map_err(with_host)?,
+        _ => {
+            return Err(with_host(Error::invalid(
+                "use unix://PATH or tcp://IP:PORT",
+            )));
+        }
     };
     Ok(Socket {
         host: host.to_owned(),
@@ -170,7 +174,7 @@ fn bind(host: &str, files: Option<&Files>) -> Result<Socket> {
 }
 
 /// Binds a TLS listener. API access is equivalent to root, so a client certificate is required.
-fn bind_tcp(address: &str, files: Option<&Files>) -> Result<Listener> {
+fn bind_tcp(address: &str, files: Option<&PemFiles>) -> Result<Listener> {
     let files = files.ok_or_else(|| {
         Error::invalid(
             "TCP requires --tlscacert, --tlscert and --tlskey; without certificates, \
@@ -187,9 +191,9 @@ fn bind_tcp(address: &str, files: Option<&Files>) -> Result<Listener> {
 }
 
 fn bind_unix(path: PathBuf) -> Result<Listener> {
-    let place = |e: std::io::Error| Error::from(e).within(path.display());
-    if let Some(folder) = path.parent() {
-        std::fs::create_dir_all(folder).map_err(place)?;
+    let with_path = |e: std::io::Error| Error::from(e).context(path.display());
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir).map_err(with_path)?;
     }
     if std::os::unix::net::UnixStream::connect(&path).is_ok() {
         return Err(Error::conflict(format!(
@@ -199,18 +203,24 @@ fn bind_unix(path: PathBuf) -> Result<Listener> {
     }
     // Bind under a temporary name until the permissions are set, so that no client connects
     // earlier. The rename atomically replaces a stale socket.
-    let fresh = path.with_extension(format!("{}.new", std::process::id()));
-    let _ = std::fs::remove_file(&fresh);
-    let listener = std::os::unix::net::UnixListener::bind(&fresh).map_err(place)?;
-    chmod(&fresh, Mode::from_raw_mode(0o660)).map_err(|e| place(e.into()))?;
+    let temp_path = path.with_extension(format!("{}.new", std::process::id()));
+    let _ = std::fs::remove_file(&temp_path);
+    let listener = std::os::unix::net::UnixListener::bind(&temp_path).map_err(with_path)?;
+    chmod(&temp_path, Mode::from_raw_mode(0o660)).map_err(|e| with_path(e.into()))?;
     if let Some(group) = group_id(SOCKET_GROUP) {
-        chownat(CWD, &fresh, None, Some(group), rustix::fs::AtFlags::empty())
-            .map_err(|e| place(e.into()))?;
+        chownat(
+            CWD,
+            &temp_path,
+            None,
+            Some(group),
+            rustix::fs::AtFlags::empty(),
+        )
+        .map_err(|e| with_path(e.into()))?;
     }
     // Bind-mounting the socket while it is missing creates a directory at its path.
     let _ = std::fs::remove_dir(&path);
-    std::fs::rename(&fresh, &path).map_err(place)?;
-    let listener = UnixListener::try_from(listener).map_err(place)?;
+    std::fs::rename(&temp_path, &path).map_err(with_path)?;
+    let listener = UnixListener::try_from(listener).map_err(with_path)?;
     Ok(Listener::Unix(listener, Some(path)))
 }
 
@@ -223,44 +233,44 @@ fn group_id(name: &str) -> Option<Gid> {
     line.split(':').nth(2)?.parse().ok().map(Gid::from_raw)
 }
 
-async fn accept<B: Backend>(
+async fn accept_loop<B: Backend>(
     socket: Socket,
     app: Arc<App<B>>,
-    places: Places,
+    limiter: ConnectionLimiter,
     closed: Receiver<()>,
 ) {
-    let mut is_told = false;
+    let mut is_logged = false;
     loop {
         let next = async {
             let accepted = socket.listener.accept().await;
-            Some((accepted, places.take().await))
+            Some((accepted, limiter.acquire().await))
         };
-        let end = async {
+        let shutdown = async {
             let _ = closed.recv().await;
             None
         };
-        match next.or(end).await {
+        match next.or(shutdown).await {
             None => break,
-            Some((Ok(stream), place)) => {
-                is_told = false;
-                let gone = gone(stream.clone());
-                let mut about = Extensions::new();
-                about.insert(stream.clone());
-                place.mark(&mut about);
+            Some((Ok(stream), permit)) => {
+                is_logged = false;
+                let disconnected = wait_for_disconnect(stream.clone());
+                let mut extensions = Extensions::new();
+                extensions.insert(stream.clone());
+                permit.mark(&mut extensions);
                 let (app, closed) = (app.clone(), closed.clone());
-                let connection = connection(stream, Origin::Client, about, app, closed);
+                let connection = serve_connection(stream, Origin::Client, extensions, app, closed);
                 crate::threads::spawn(async move {
-                    connection.or(gone).await;
-                    drop(place);
+                    connection.or(disconnected).await;
+                    drop(permit);
                 })
                 .detach();
             }
             Some((Err(error), _)) => {
                 // Log only once, because the journal may be on an SD card.
-                if !std::mem::replace(&mut is_told, true) {
+                if !std::mem::replace(&mut is_logged, true) {
                     log::warn!("{}: accept: {error}; trying again", socket.host);
                 }
-                smol::Timer::after(ACCEPT_PAUSE).await;
+                smol::Timer::after(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -272,52 +282,52 @@ async fn accept<B: Backend>(
 /// Serves requests from other nodes. They have their own connection slots, so that clients cannot
 /// block nodes that are waiting for each other.
 async fn accept_peers<B: Backend>(peers: PeerStreams, app: Arc<App<B>>, closed: Receiver<()>) {
-    let places = Places::new(CONNECTIONS_MAX);
+    let limiter = ConnectionLimiter::new(CONNECTIONS_MAX);
     loop {
         let next = async {
             let peer = peers.recv().await.ok()?;
-            Some((peer, places.take().await))
+            Some((peer, limiter.acquire().await))
         };
-        let end = async {
+        let shutdown = async {
             let _ = closed.recv().await;
             None
         };
-        let Some((peer, place)) = next.or(end).await else {
+        let Some((peer, permit)) = next.or(shutdown).await else {
             break;
         };
         let origin = match peer.access {
-            WorkerAccess::None => Origin::Limited,
-            WorkerAccess::Read => Origin::Reader,
+            WorkerAccess::None => Origin::LimitedPeer,
+            WorkerAccess::Read => Origin::ReadOnlyPeer,
             WorkerAccess::Full => Origin::Peer,
         };
         let (app, closed) = (app.clone(), closed.clone());
-        let mut about = Extensions::new();
-        about.insert(peer.node);
-        place.mark(&mut about);
-        let connection = connection(peer.stream, origin, about, app, closed);
+        let mut extensions = Extensions::new();
+        extensions.insert(peer.node);
+        permit.mark(&mut extensions);
+        let connection = serve_connection(peer.stream, origin, extensions, app, closed);
         crate::threads::spawn(async move {
             connection.await;
-            drop(place);
+            drop(permit);
         })
         .detach();
     }
 }
 
-/// Serves one connection. `about` holds the caller's node ID or socket for [`Asked`].
-async fn connection<B: Backend, S>(
+/// Serves one connection. `extensions` holds the caller's node ID or socket for [`RawRequest`].
+async fn serve_connection<B: Backend, S>(
     stream: S,
     origin: Origin,
-    about: Extensions,
+    extensions: Extensions,
     app: Arc<App<B>>,
     closed: Receiver<()>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let is_overflow = about.get::<Overflow>().is_some();
+    let is_overflow = extensions.get::<Overflow>().is_some();
     let service = service_fn(move |mut request: Request<Incoming>| {
         let app = app.clone();
-        request.extensions_mut().extend(about.clone());
-        async move { Ok::<_, Infallible>(answer(app, origin, request).await) }
+        request.extensions_mut().extend(extensions.clone());
+        async move { Ok::<_, Infallible>(handle_request(app, origin, request).await) }
     });
     let mut connection = std::pin::pin!(
         http1::Builder::new()
@@ -332,7 +342,7 @@ async fn connection<B: Backend, S>(
             .max_buf_size(HEAD_BYTES_MAX)
             // A client's disconnect is detected on its socket instead of by EOF.
             .half_close(origin == Origin::Client)
-            .serve_connection(FuturesIo::new(Escaped::new(stream)), service)
+            .serve_connection(FuturesIo::new(EscapingStream::new(stream)), service)
             .with_upgrades()
     );
     let ended = async { Some((&mut connection).await) };
@@ -353,17 +363,21 @@ async fn connection<B: Backend, S>(
     }
 }
 
-async fn answer<B: Backend>(app: Arc<App<B>>, origin: Origin, request: Request<Incoming>) -> Reply {
+async fn handle_request<B: Backend>(
+    app: Arc<App<B>>,
+    origin: Origin,
+    request: Request<Incoming>,
+) -> Reply {
     let line = format!("{} {}", request.method(), request.uri());
     let node = app.node.clone();
     let mut reply = match dispatch(app, origin, request).await {
         Ok(reply) => reply,
         Err(error) => {
             log::debug!("{line}: {error}");
-            reply::failure(&error)
+            reply::from_error(&error)
         }
     };
-    node.answered(reply.status().as_u16());
+    node.record_response(reply.status().as_u16());
     let headers = reply.headers_mut();
     headers.insert("Api-Version", HeaderValue::from_static(API_VERSION));
     headers.insert("Docker-Experimental", HeaderValue::from_static("false"));
@@ -381,22 +395,22 @@ async fn dispatch<B: Backend>(
     mut request: Request<Incoming>,
 ) -> Result<Reply> {
     let (version, path) = split_version(request.uri().path());
-    let Some(mut found) = app.router.find(request.method(), path) else {
+    let Some(mut route) = app.router.find(request.method(), path) else {
         return Err(Error::not_found("page not found"));
     };
-    let version = checked_version(version)?;
+    let version = parse_version(version)?;
     if let Some(overflow) = request.extensions().get::<Overflow>() {
-        overflow.check(found.pattern)?;
+        overflow.check(route.pattern)?;
     }
     let upgrade = request
         .headers()
         .contains_key(UPGRADE)
         .then(|| hyper::upgrade::on(&mut request));
     let (head, body) = request.into_parts();
-    let asked = Asked {
+    let raw = RawRequest {
         origin,
         version,
-        params: std::mem::take(&mut found.params),
+        params: std::mem::take(&mut route.params),
         head,
         body: RequestBody::new(body),
         upgrade,
@@ -405,7 +419,7 @@ async fn dispatch<B: Backend>(
     // could leave a half-created container.
     let (done, result) = smol::channel::bounded(1);
     crate::threads::spawn(async move {
-        let reply = proxy::answer(app.node.clone(), &app.execs, found, asked).await;
+        let reply = proxy::handle(app.node.clone(), &app.execs, route, raw).await;
         // Sending fails if the client has disconnected.
         let _ = done.try_send(reply);
     })
@@ -436,7 +450,7 @@ fn split_version(path: &str) -> (Option<&str>, &str) {
 }
 
 /// Returns the minor API version, or an error if the version is unsupported.
-fn checked_version(version: Option<&str>) -> Result<u16> {
+fn parse_version(version: Option<&str>) -> Result<u16> {
     let parse = |text: &str| -> Option<(u16, u16)> {
         let (major, minor) = text.split_once('.')?;
         Some((major.parse().ok()?, minor.parse().ok()?))
@@ -446,20 +460,20 @@ fn checked_version(version: Option<&str>) -> Result<u16> {
     let Some(text) = version else {
         return Ok(newest.1);
     };
-    let asked =
+    let requested =
         parse(text).ok_or_else(|| Error::invalid(format!("invalid API version: {text}")))?;
-    if asked > newest {
+    if requested > newest {
         return Err(Error::invalid(format!(
             "client version {text} is too new. Maximum supported API version is {API_VERSION}"
         )));
     }
-    if asked < oldest {
+    if requested < oldest {
         return Err(Error::invalid(format!(
             "client version {text} is too old. Minimum supported API version is \
              {API_VERSION_MIN}, please upgrade your client to a newer version"
         )));
     }
-    Ok(asked.1)
+    Ok(requested.1)
 }
 
 #[cfg(test)]
@@ -476,9 +490,9 @@ mod tests {
 
     #[test]
     fn rejects_unsupported_versions_with_dockers_messages() {
-        assert_eq!(checked_version(Some("1.24")).unwrap(), 24);
-        assert_eq!(checked_version(None).unwrap(), 51);
-        let message = |text| checked_version(Some(text)).unwrap_err().message;
+        assert_eq!(parse_version(Some("1.24")).unwrap(), 24);
+        assert_eq!(parse_version(None).unwrap(), 51);
+        let message = |text| parse_version(Some(text)).unwrap_err().message;
         assert_eq!(
             message("1.99"),
             "client version 1.99 is too new. Maximum supported API version is 1.51"

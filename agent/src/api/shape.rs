@@ -5,7 +5,7 @@ use serde_json::Value;
 
 /// Members that Go keeps when they are zero, because they have no `omitempty` or are pointers. An
 /// unset pointer is null here.
-const KEPT: &[&str] = &[
+const KEPT_WHEN_ZERO: &[&str] = &[
     "ForceUpdate",
     "Parallelism",
     "MaxFailureRatio",
@@ -27,7 +27,7 @@ const KEPT: &[&str] = &[
 ];
 /// Map members, which are omitted when empty. For other members, `{}` is meaningful (`Global`,
 /// `Limits`).
-const MAPS: &[&str] = &[
+const MAP_FIELDS: &[&str] = &[
     "Labels",
     "Options",
     "DriverOpts",
@@ -53,9 +53,9 @@ pub(super) fn without_empty(value: Value) -> Value {
 
 fn is_kept(name: &str, member: &Value) -> bool {
     match member {
-        Value::Object(members) => !members.is_empty() || !MAPS.contains(&name),
+        Value::Object(members) => !members.is_empty() || !MAP_FIELDS.contains(&name),
         Value::Null => false,
-        other => !is_empty(other) || KEPT.contains(&name),
+        other => !is_empty(other) || KEPT_WHEN_ZERO.contains(&name),
     }
 }
 

@@ -15,18 +15,18 @@ const MULTIPLEXED_SINCE: u16 = 42;
 
 /// Prepends the 8-byte frame header: stream type, three zeros and the big-endian length.
 pub(super) fn frame(stream: StdStream, bytes: &[u8]) -> Vec<u8> {
-    framed(stream as u8, bytes)
+    frame_with_type(stream as u8, bytes)
 }
 
 /// Encodes an error that occurs in the middle of a framed stream.
 pub(super) fn error_frame(error: &Error) -> Vec<u8> {
-    framed(
+    frame_with_type(
         SYSTEM_ERROR,
         format!("Error grabbing logs: {error}\n").as_bytes(),
     )
 }
 
-fn framed(stream: u8, bytes: &[u8]) -> Vec<u8> {
+fn frame_with_type(stream: u8, bytes: &[u8]) -> Vec<u8> {
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
     let mut frame = Vec::with_capacity(8 + bytes.len());
     frame.extend_from_slice(&[stream, 0, 0, 0]);
@@ -59,7 +59,7 @@ pub(super) struct LogStyle {
     pub(super) timestamps: bool,
     pub(super) details: bool,
     /// Repeats the prefix on each fragment of a long line, for readers that parse frame by frame.
-    pub(super) prefixes_pieces: bool,
+    pub(super) prefix_fragments: bool,
 }
 
 /// Formats one line as `[time ][details ]text`.
@@ -70,7 +70,7 @@ pub(super) fn log_line(line: &LogLine, style: LogStyle) -> Vec<u8> {
         bytes.push(b' ');
     }
     if style.details {
-        bytes.extend_from_slice(details(&line.details).as_bytes());
+        bytes.extend_from_slice(format_details(&line.details).as_bytes());
         bytes.push(b' ');
     }
     bytes.extend_from_slice(&line.bytes);
@@ -82,7 +82,7 @@ pub(super) fn log_line(line: &LogLine, style: LogStyle) -> Vec<u8> {
 }
 
 /// Formats details as sorted `k=v,k=v`, with query-string escaping.
-fn details(details: &Labels) -> String {
+fn format_details(details: &Labels) -> String {
     let escape = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
     let pairs: Vec<String> = details
         .iter()
@@ -92,25 +92,25 @@ fn details(details: &Labels) -> String {
 }
 
 /// Joins the fragments of each long line, up to [`JOINED_BYTES_MAX`].
-pub(super) fn whole_lines<S>(pieces: S) -> impl Stream<Item = Result<LogLine, Error>> + Send
+pub(super) fn join_fragments<S>(fragments: S) -> impl Stream<Item = Result<LogLine, Error>> + Send
 where
     S: Stream<Item = Result<LogLine, Error>> + Send + 'static,
 {
-    let mut begun: [Option<LogLine>; 2] = [None, None];
-    let with_end = pieces.map(Some).chain(smol::stream::once(None));
-    with_end.flat_map(move |piece| {
-        let ready: Vec<_> = match piece {
-            None => std::mem::take(&mut begun)
+    let mut partial: [Option<LogLine>; 2] = [None, None];
+    let with_end = fragments.map(Some).chain(smol::stream::once(None));
+    with_end.flat_map(move |fragment| {
+        let ready: Vec<_> = match fragment {
+            None => std::mem::take(&mut partial)
                 .into_iter()
                 .flatten()
                 .map(Ok)
                 .collect(),
             Some(Err(error)) => vec![Err(error)],
-            Some(Ok(piece)) => {
-                let slot = &mut begun[usize::from(piece.stream == StdStream::Stderr)];
+            Some(Ok(fragment)) => {
+                let slot = &mut partial[usize::from(fragment.stream == StdStream::Stderr)];
                 match slot {
-                    Some(line) => line.bytes.extend(piece.bytes),
-                    None => *slot = Some(piece),
+                    Some(line) => line.bytes.extend(fragment.bytes),
+                    None => *slot = Some(fragment),
                 }
                 let is_ready = |line: &mut LogLine| {
                     line.bytes.ends_with(b"\n") || line.bytes.len() >= JOINED_BYTES_MAX
@@ -129,11 +129,11 @@ where
 {
     // For stdout and stderr: whether the previous fragment ended without a newline.
     let mut continues = [false; 2];
-    let pieces = lines.map(move |line| match line {
+    let fragments = lines.map(move |line| match line {
         Ok(line) => {
             let continues = &mut continues[usize::from(line.stream == StdStream::Stderr)];
-            let is_inside = std::mem::replace(continues, !line.bytes.ends_with(b"\n"));
-            let has_prefix = !is_inside || style.prefixes_pieces;
+            let is_continuation = std::mem::replace(continues, !line.bytes.ends_with(b"\n"));
+            let has_prefix = !is_continuation || style.prefix_fragments;
             let style = LogStyle {
                 timestamps: style.timestamps && has_prefix,
                 details: style.details && has_prefix,
@@ -144,7 +144,7 @@ where
         Err(error) if style.tty => Ok(format!("Error grabbing logs: {error}\n").into_bytes()),
         Err(error) => Ok(error_frame(&error)),
     });
-    reply::flowing(content_type(style.tty, version), pieces)
+    reply::streaming(content_type(style.tty, version), fragments)
 }
 
 #[cfg(test)]
@@ -180,7 +180,7 @@ mod tests {
             tty: true,
             timestamps: true,
             details: true,
-            prefixes_pieces: false,
+            prefix_fragments: false,
         };
         assert_eq!(
             String::from_utf8(log_line(&line, tty)).unwrap(),

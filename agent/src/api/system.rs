@@ -5,7 +5,7 @@ use super::reply::{self, Body, Reply};
 use super::router::Router;
 use super::{API_VERSION, API_VERSION_MIN, containers, time};
 use crate::VERSION;
-use crate::backend::{Backend, ContainerStatus, Controllers, NodeFacts, SwarmState};
+use crate::backend::{Backend, ContainerStatus, Controllers, NodeInfo, SwarmState};
 use crate::error::{Error, Result};
 use hyper::Method;
 use hyper::header::{CACHE_CONTROL, HeaderValue, PRAGMA};
@@ -16,7 +16,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/_ping", ping);
     router.add(Method::HEAD, "/_ping", |call| async {
         let mut reply = ping(call).await?;
-        *reply.body_mut() = Body::Whole(None);
+        *reply.body_mut() = Body::Buffered(None);
         Ok(reply)
     });
     router.get("/version", version);
@@ -25,7 +25,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 async fn ping<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let swarm = call.node.facts().await.swarm;
+    let swarm = call.node.info().await.swarm;
     let role = match (swarm.state, swarm.manager) {
         (SwarmState::Active, true) => "active/manager",
         (SwarmState::Active, false) => "active/worker",
@@ -53,7 +53,7 @@ fn go_arch() -> &'static str {
 }
 
 async fn version<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let facts = call.node.facts().await;
+    let info = call.node.info().await;
     let engine = json!({
         "ApiVersion": API_VERSION,
         "Arch": go_arch(),
@@ -61,7 +61,7 @@ async fn version<B: Backend>(call: Call<B>) -> Result<Reply> {
         "Experimental": "false",
         "GitCommit": "",
         "GoVersion": "",
-        "KernelVersion": facts.kernel_version,
+        "KernelVersion": info.kernel_version,
         "MinAPIVersion": API_VERSION_MIN,
         "Os": "linux",
     });
@@ -75,20 +75,19 @@ async fn version<B: Backend>(call: Call<B>) -> Result<Reply> {
         "GoVersion": "",
         "Os": "linux",
         "Arch": go_arch(),
-        "KernelVersion": facts.kernel_version,
+        "KernelVersion": info.kernel_version,
         "BuildTime": "",
     })))
 }
 
 async fn info<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let mut facts = call.node.facts().await;
-    let disk = call.node.disk_trouble().await;
-    facts
-        .warnings
+    let mut info = call.node.info().await;
+    let disk = call.node.disk_error().await;
+    info.warnings
         .extend(disk.map(|text| format!("{}{text}", crate::error::DISK_WARNING)));
     let mut counts = Counts::default();
     for container in call.node.containers(false).await {
-        counts.all += 1;
+        counts.total += 1;
         match container.state.status {
             ContainerStatus::Running | ContainerStatus::Restarting => counts.running += 1,
             ContainerStatus::Paused => counts.paused += 1,
@@ -98,42 +97,44 @@ async fn info<B: Backend>(call: Call<B>) -> Result<Reply> {
     // This can block: writers hold the image table's lock during fsync on a slow disk.
     let images = call.node.images().clone();
     counts.images = crate::threads::unblock(move || images.count()).await;
-    let mut value = info_json(&facts, &counts);
-    merge(&mut value, machine_json(&facts));
+    let mut value = info_json(&info, &counts);
+    merge(&mut value, machine_json(&info));
     merge(&mut value, registries_json(call.node.images().registries()));
     merge(
         &mut value,
-        json!({"Swarm": swarm_json(&call.node, &facts).await}),
+        json!({"Swarm": swarm_json(&call.node, &info).await}),
     );
     Ok(reply::json(&value))
 }
 
 fn registries_json(registries: &Registries) -> Value {
     let mirrors: Vec<String> = registries.mirrors().collect();
-    let (blocks, hosts): (Vec<&String>, Vec<_>) = registries
+    let (cidrs, hosts): (Vec<&String>, Vec<_>) = registries
         .insecure()
         .iter()
-        .partition(|of| of.contains('/'));
-    let mut known = json!({"docker.io": {
+        .partition(|entry| entry.contains('/'));
+    let mut indexes = json!({"docker.io": {
         "Name": "docker.io", "Mirrors": mirrors, "Secure": true, "Official": true
     }});
     for host in hosts {
-        known[host] = json!({"Name": host, "Mirrors": [], "Secure": false, "Official": false});
+        indexes[host] = json!({"Name": host, "Mirrors": [], "Secure": false, "Official": false});
     }
-    let own = ["::1/128", "127.0.0.0/8"].into_iter();
-    let blocks: Vec<&str> = own.chain(blocks.into_iter().map(String::as_str)).collect();
+    let loopback = ["::1/128", "127.0.0.0/8"].into_iter();
+    let cidrs: Vec<&str> = loopback
+        .chain(cidrs.into_iter().map(String::as_str))
+        .collect();
     let proxies = registries.proxies().masked();
-    json!({"HttpProxy": proxies.http, "HttpsProxy": proxies.https, "NoProxy": proxies.except,
+    json!({"HttpProxy": proxies.http, "HttpsProxy": proxies.https, "NoProxy": proxies.no_proxy,
       "RegistryConfig": {
-        "InsecureRegistryCIDRs": blocks,
-        "IndexConfigs": known,
+        "InsecureRegistryCIDRs": cidrs,
+        "IndexConfigs": indexes,
         "Mirrors": (!mirrors.is_empty()).then_some(mirrors),
     }})
 }
 
 #[derive(Default)]
 struct Counts {
-    all: usize,
+    total: usize,
     running: usize,
     paused: usize,
     stopped: usize,
@@ -147,17 +148,17 @@ fn merge(into: &mut Value, from: Value) {
 }
 
 /// Returns the mostly constant fields of `info` and the object counts.
-fn info_json(facts: &NodeFacts, counts: &Counts) -> Value {
+fn info_json(info: &NodeInfo, counts: &Counts) -> Value {
     json!({
-        "ID": facts.id,
-        "Containers": counts.all,
+        "ID": info.id,
+        "Containers": counts.total,
         "ContainersRunning": counts.running,
         "ContainersPaused": counts.paused,
         "ContainersStopped": counts.stopped,
         "Images": counts.images,
         "Driver": "overlay2",
         "DriverStatus": [
-            ["Backing Filesystem", facts.backing_filesystem],
+            ["Backing Filesystem", info.backing_filesystem],
             ["Supports d_type", "true"],
             ["Using metacopy", "false"],
             ["Native Overlay Diff", "true"],
@@ -189,83 +190,83 @@ fn info_json(facts: &NodeFacts, counts: &Counts) -> Value {
         "ContainerdCommit": {"ID": ""},
         "RuncCommit": {"ID": ""},
         "InitCommit": {"ID": ""},
-        "SecurityOptions": security_options(facts),
+        "SecurityOptions": security_options(info),
         "CDISpecDirs": null,
     })
 }
 
-fn security_options(facts: &NodeFacts) -> Vec<&'static str> {
+fn security_options(info: &NodeInfo) -> Vec<&'static str> {
     let mut options = vec!["name=seccomp,profile=builtin"];
-    if facts.cgroup_version >= 2 {
+    if info.cgroup_version >= 2 {
         options.push("name=cgroupns");
     }
     options
 }
 
-fn machine_json(facts: &NodeFacts) -> Value {
-    let has = facts.controllers;
-    let labels: Vec<String> = facts
+fn machine_json(info: &NodeInfo) -> Value {
+    let controllers = info.controllers;
+    let labels: Vec<String> = info
         .labels
         .iter()
         .map(|(k, v)| format!("{k}={v}"))
         .collect();
-    let mut warnings = facts.warnings.clone();
+    let mut warnings = info.warnings.clone();
     warnings.extend(
-        missing(has, facts.cgroup_version)
+        missing_controller_warnings(controllers, info.cgroup_version)
             .into_iter()
             .map(str::to_owned),
     );
-    if !facts.ipv4_forwarding {
+    if !info.ipv4_forwarding {
         warnings.push("WARNING: IPv4 forwarding is disabled".into());
     }
     json!({
-        "MemoryLimit": has.memory,
-        "SwapLimit": has.swap,
-        "CpuCfsPeriod": has.cpu_quota,
-        "CpuCfsQuota": has.cpu_quota,
-        "CPUShares": has.cpu_shares,
-        "CPUSet": has.cpuset,
-        "PidsLimit": has.pids,
-        "OomKillDisable": has.oom_kill_disable,
-        "IPv4Forwarding": facts.ipv4_forwarding,
-        "CgroupVersion": facts.cgroup_version.to_string(),
-        "KernelVersion": facts.kernel_version,
-        "OperatingSystem": facts.operating_system,
-        "OSVersion": facts.os_version,
+        "MemoryLimit": controllers.memory,
+        "SwapLimit": controllers.swap,
+        "CpuCfsPeriod": controllers.cpu_quota,
+        "CpuCfsQuota": controllers.cpu_quota,
+        "CPUShares": controllers.cpu_shares,
+        "CPUSet": controllers.cpuset,
+        "PidsLimit": controllers.pids,
+        "OomKillDisable": controllers.oom_kill_disable,
+        "IPv4Forwarding": info.ipv4_forwarding,
+        "CgroupVersion": info.cgroup_version.to_string(),
+        "KernelVersion": info.kernel_version,
+        "OperatingSystem": info.operating_system,
+        "OSVersion": info.os_version,
         "OSType": "linux",
-        "Architecture": facts.machine,
-        "NCPU": facts.cpus,
-        "MemTotal": facts.memory,
-        "DockerRootDir": facts.data_dir,
-        "Name": facts.hostname,
+        "Architecture": info.machine,
+        "NCPU": info.cpus,
+        "MemTotal": info.memory,
+        "DockerRootDir": info.data_dir,
+        "Name": info.hostname,
         "Labels": labels,
         "Warnings": if warnings.is_empty() { Value::Null } else { json!(warnings) },
     })
 }
 
 /// Returns Docker's warnings for the limits that this kernel cannot enforce.
-fn missing(has: Controllers, cgroup_version: u8) -> Vec<&'static str> {
+fn missing_controller_warnings(controllers: Controllers, cgroup_version: u8) -> Vec<&'static str> {
     let all = [
-        (has.memory, "WARNING: No memory limit support"),
-        (has.swap, "WARNING: No swap limit support"),
-        (has.cpu_quota, "WARNING: No cpu cfs quota support"),
-        (has.cpu_shares, "WARNING: No cpu shares support"),
-        (has.cpuset, "WARNING: No cpuset support"),
-        (has.pids, "WARNING: No pids limit support"),
+        (controllers.memory, "WARNING: No memory limit support"),
+        (controllers.swap, "WARNING: No swap limit support"),
+        (controllers.cpu_quota, "WARNING: No cpu cfs quota support"),
+        (controllers.cpu_shares, "WARNING: No cpu shares support"),
+        (controllers.cpuset, "WARNING: No cpuset support"),
+        (controllers.pids, "WARNING: No pids limit support"),
         // Only cgroup v1 has this setting.
         (
-            has.oom_kill_disable || cgroup_version >= 2,
+            controllers.oom_kill_disable || cgroup_version >= 2,
             "WARNING: No oom kill disable support",
         ),
     ];
     all.into_iter()
-        .filter(|(there, _)| !there)
+        .filter(|(is_supported, _)| !is_supported)
         .map(|(_, text)| text)
         .collect()
 }
 
-async fn swarm_json<B: Backend>(node: &B, facts: &NodeFacts) -> Value {
-    let swarm = &facts.swarm;
+async fn swarm_json<B: Backend>(node: &B, info: &NodeInfo) -> Value {
+    let swarm = &info.swarm;
     let managers: Vec<Value> = swarm
         .managers
         .iter()
@@ -297,27 +298,27 @@ async fn disk_usage<B: Backend>(call: Call<B>) -> Result<Reply> {
     {
         return Err(Error::invalid(format!("unknown object type: {bad}")));
     }
-    let wanted = |name: &str| types.is_empty() || types.contains(&name);
+    let is_requested = |name: &str| types.is_empty() || types.contains(&name);
     let mut value = json!({});
-    if wanted("image") {
+    if is_requested("image") {
         merge(
             &mut value,
             super::images::disk_usage(&call.node, call.version).await?,
         );
     }
-    if wanted("container") {
+    if is_requested("container") {
         merge(
             &mut value,
             json!({"Containers": containers::usage_list(&call.node).await}),
         );
     }
-    if wanted("volume") {
+    if is_requested("volume") {
         merge(
             &mut value,
             json!({"Volumes": super::volumes::usage_list(&call.node).await}),
         );
     }
-    if wanted("build-cache") {
+    if is_requested("build-cache") {
         merge(&mut value, json!({"BuildCache": []}));
     }
     Ok(reply::json(&value))
@@ -329,12 +330,12 @@ mod tests {
 
     #[test]
     fn warns_about_a_missing_memory_controller() {
-        let mut facts = NodeFacts {
+        let mut info = NodeInfo {
             ipv4_forwarding: true,
             cgroup_version: 2,
             ..Default::default()
         };
-        facts.controllers = Controllers {
+        info.controllers = Controllers {
             swap: true,
             cpu_shares: true,
             cpu_quota: true,
@@ -342,13 +343,13 @@ mod tests {
             pids: true,
             ..Controllers::default()
         };
-        let value = machine_json(&facts);
+        let value = machine_json(&info);
         assert_eq!(
             value["Warnings"],
             json!(["WARNING: No memory limit support"])
         );
         assert_eq!(value["MemoryLimit"], false);
-        facts.controllers.memory = true;
-        assert_eq!(machine_json(&facts)["Warnings"], Value::Null);
+        info.controllers.memory = true;
+        assert_eq!(machine_json(&info)["Warnings"], Value::Null);
     }
 }

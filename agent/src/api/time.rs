@@ -35,8 +35,8 @@ pub(super) fn parse_timestamp(text: &str) -> Option<WallTime> {
     Some(WallTime(seconds.checked_mul(SECOND)?.checked_add(nanos)?))
 }
 
-/// Parses the `until` filter: a timestamp, or a duration before `now` (`10m`, `1h30m`).
-pub(super) fn until(text: &str, now: WallTime) -> Result<WallTime> {
+/// Parses the `parse_until` filter: a timestamp, or a duration before `now` (`10m`, `1h30m`).
+pub(super) fn parse_until(text: &str, now: WallTime) -> Result<WallTime> {
     parse_duration(text)
         .map(|ago| WallTime(now.0.saturating_sub(ago)))
         .or_else(|| parse_timestamp(text))
@@ -49,11 +49,11 @@ pub(super) fn until(text: &str, now: WallTime) -> Result<WallTime> {
 
 /// Parses a Go duration (`300ms`, `1.5h`, `2h45m`) into nanoseconds.
 fn parse_duration(text: &str) -> Option<i64> {
-    let mut left = text;
+    let mut remaining = text;
     let mut nanos = 0.0;
-    while !left.is_empty() {
-        let digits = left.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, rest) = left.split_at(digits);
+    while !remaining.is_empty() {
+        let digits = remaining.find(|c: char| !c.is_ascii_digit() && c != '.')?;
+        let (number, rest) = remaining.split_at(digits);
         let letters = rest
             .find(|c: char| c.is_ascii_digit() || c == '.')
             .unwrap_or(rest.len());
@@ -68,7 +68,7 @@ fn parse_duration(text: &str) -> Option<i64> {
             _ => return None,
         };
         nanos += number.parse::<f64>().ok()? * unit_nanos;
-        left = rest;
+        remaining = rest;
     }
     (!text.is_empty()).then_some(nanos as i64)
 }
@@ -119,29 +119,29 @@ mod tests {
     #[test]
     fn until_accepts_a_timestamp_or_a_duration() {
         let now = WallTime(10_000 * SECOND);
-        assert_eq!(until("1h30m", now).unwrap(), WallTime(4_600 * SECOND));
+        assert_eq!(parse_until("1h30m", now).unwrap(), WallTime(4_600 * SECOND));
         assert_eq!(
-            until("500ms", now).unwrap(),
+            parse_until("500ms", now).unwrap(),
             WallTime(10_000 * SECOND - SECOND / 2)
         );
-        assert_eq!(until("7", now).unwrap(), WallTime(7 * SECOND));
-        assert!(until("soon", now).is_err() && until("", now).is_err());
+        assert_eq!(parse_until("7", now).unwrap(), WallTime(7 * SECOND));
+        assert!(parse_until("soon", now).is_err() && parse_until("", now).is_err());
     }
 
     #[test]
     fn human_durations_match_docker() {
-        let said = |seconds: i64| human_duration(seconds * SECOND);
-        assert_eq!(said(0), "Less than a second");
-        assert_eq!(said(1), "1 second");
-        assert_eq!(said(59), "59 seconds");
-        assert_eq!(said(60), "About a minute");
-        assert_eq!(said(120), "2 minutes");
-        assert_eq!(said(3600), "About an hour");
-        assert_eq!(said(3 * 3600), "3 hours");
-        assert_eq!(said(47 * 3600), "47 hours");
-        assert_eq!(said(72 * 3600), "3 days");
-        assert_eq!(said(24 * 3600 * 21), "3 weeks");
-        assert_eq!(said(24 * 3600 * 90), "3 months");
-        assert_eq!(said(24 * 3600 * 365 * 3), "3 years");
+        let humanize = |seconds: i64| human_duration(seconds * SECOND);
+        assert_eq!(humanize(0), "Less than a second");
+        assert_eq!(humanize(1), "1 second");
+        assert_eq!(humanize(59), "59 seconds");
+        assert_eq!(humanize(60), "About a minute");
+        assert_eq!(humanize(120), "2 minutes");
+        assert_eq!(humanize(3600), "About an hour");
+        assert_eq!(humanize(3 * 3600), "3 hours");
+        assert_eq!(humanize(47 * 3600), "47 hours");
+        assert_eq!(humanize(72 * 3600), "3 days");
+        assert_eq!(humanize(24 * 3600 * 21), "3 weeks");
+        assert_eq!(humanize(24 * 3600 * 90), "3 months");
+        assert_eq!(humanize(24 * 3600 * 365 * 3), "3 years");
     }
 }

@@ -15,7 +15,7 @@ const CLUSTER_VOLUMES: &str = "skep has no cluster volumes: their plugins need d
                                use the local driver, with NFS where tasks move";
 const WEBSOCKETS: &str = "attaching by WebSocket is not supported: POST to /containers/{id}/attach";
 
-const REFUSED: [(Method, &str, &str); 13] = [
+const UNSUPPORTED_ROUTES: [(Method, &str, &str); 13] = [
     (Method::POST, "/build", BUILDS),
     (Method::POST, "/session", BUILDS),
     (Method::POST, "/grpc", BUILDS),
@@ -32,9 +32,9 @@ const REFUSED: [(Method, &str, &str); 13] = [
 ];
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
-    for (method, path, why) in REFUSED {
+    for (method, path, reason) in UNSUPPORTED_ROUTES {
         router.add(method, path, move |_| async move {
-            Err(Error::not_implemented(why))
+            Err(Error::not_implemented(reason))
         });
     }
     // `docker system prune` calls this route and fails if it returns an error.

@@ -22,9 +22,9 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     let dangling = filters.flag("dangling")?;
     let mut volumes = call.node.volumes(false).await;
     volumes.retain(|volume| {
-        filters.exact("driver", &volume.driver)
-            && filters.labels("label", &volume.labels)
-            && filters.pattern("name", &volume.name)
+        filters.matches_exact("driver", &volume.driver)
+            && filters.matches_labels("label", &volume.labels)
+            && filters.matches_pattern("name", &volume.name)
             && dangling.is_none_or(|dangling| dangling == (volume.users == 0))
     });
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -80,11 +80,11 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     let all = filters.flag("all")?.unwrap_or(call.version < 42);
     let (mut removed, mut reclaimed) = (Vec::new(), 0);
     for volume in call.node.volumes(true).await {
-        let wanted = volume.users == 0
+        let is_prunable = volume.users == 0
             && (all || volume.anonymous)
-            && filters.labels("label", &volume.labels)
-            && filters.no_labels("label!", &volume.labels);
-        if !wanted {
+            && filters.matches_labels("label", &volume.labels)
+            && filters.excludes_labels("label!", &volume.labels);
+        if !is_prunable {
             continue;
         }
         match call.node.volume_remove(&volume.name, false).await {

@@ -185,7 +185,7 @@ pub(crate) enum WaitCondition {
 }
 
 /// Resolves when the container exits.
-pub(crate) type Waiter = Pin<Box<dyn Future<Output = Result<ContainerExit>> + Send>>;
+pub(crate) type ExitFuture = Pin<Box<dyn Future<Output = Result<ContainerExit>> + Send>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ContainerExit {
@@ -222,7 +222,7 @@ pub(crate) struct PathStat {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ArchivePut {
+pub(crate) struct ArchivePutOptions {
     /// Refuses to replace a directory with a file, or a file with a directory.
     pub(crate) no_overwrite_dir_non_dir: bool,
     /// Makes the container's user the owner of the files, instead of the owner in the archive.

@@ -5,26 +5,29 @@ use crate::error::{Error, Result};
 use skep_control::model::{ADDRESS_OPTION, EndpointSettings, interface};
 use std::net::IpAddr;
 
-const NAME: &str = "com.docker.network.endpoint.ifname";
-const SYSCTLS: &str = "com.docker.network.endpoint.sysctls";
+const IFNAME_OPTION: &str = "com.docker.network.endpoint.ifname";
+const SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
 
 /// Rejects invalid settings and returns a warning for each option that has no effect.
 pub(crate) fn check(endpoint: &EndpointSettings) -> Result<Vec<String>> {
-    name(endpoint)?;
+    interface_name(endpoint)?;
     sysctls(endpoint, "eth0")?;
-    link_local(endpoint)?;
+    link_local_ips(endpoint)?;
     let keys = endpoint.driver_opts.keys();
-    let unknown = keys.filter(|key| ![NAME, SYSCTLS, ADDRESS_OPTION].contains(&key.as_str()));
+    let unknown =
+        keys.filter(|key| ![IFNAME_OPTION, SYSCTLS_OPTION, ADDRESS_OPTION].contains(&key.as_str()));
     Ok(unknown
         .map(|key| format!("the network option {key} is ignored: skep has no such option"))
         .collect())
 }
 
-pub(crate) fn name(endpoint: &EndpointSettings) -> Result<Option<&str>> {
-    let asked = endpoint.driver_opts.get(NAME);
-    let checked = asked.map(|name| {
+pub(crate) fn interface_name(endpoint: &EndpointSettings) -> Result<Option<&str>> {
+    let requested = endpoint.driver_opts.get(IFNAME_OPTION);
+    let checked = requested.map(|name| {
         interface(name).ok_or_else(|| {
-            Error::invalid(format!("{NAME}: {name:?} is not a valid interface name"))
+            Error::invalid(format!(
+                "{IFNAME_OPTION}: {name:?} is not a valid interface name"
+            ))
         })
     });
     checked.transpose()
@@ -35,7 +38,7 @@ pub(crate) fn sysctls<'a>(
     endpoint: &'a EndpointSettings,
     interface: &str,
 ) -> Result<Vec<(String, &'a str)>> {
-    let settings = endpoint.driver_opts.get(SYSCTLS).into_iter();
+    let settings = endpoint.driver_opts.get(SYSCTLS_OPTION).into_iter();
     let parsed = settings.flat_map(|text| text.split(',')).map(|setting| {
         let (key, value) = setting.split_once('=').unwrap_or_default();
         match key.split('.').collect::<Vec<_>>()[..] {
@@ -51,11 +54,11 @@ pub(crate) fn sysctls<'a>(
 }
 
 /// Returns the addresses with their prefix lengths.
-pub(crate) fn link_local(endpoint: &EndpointSettings) -> Result<Vec<(IpAddr, u8)>> {
+pub(crate) fn link_local_ips(endpoint: &EndpointSettings) -> Result<Vec<(IpAddr, u8)>> {
     let texts = endpoint
         .ipam_config
         .iter()
-        .flat_map(|of| &of.link_local_ips);
+        .flat_map(|ipam| &ipam.link_local_ips);
     let parsed = texts.map(|text| match text.parse() {
         Ok(address @ IpAddr::V4(ip)) if ip.is_link_local() => Ok((address, 16)),
         Ok(address @ IpAddr::V6(ip)) if ip.is_unicast_link_local() => Ok((address, 64)),

@@ -59,7 +59,7 @@ pub(crate) struct Event {
 }
 
 /// Past events, oldest first, and a stream of future ones.
-pub(crate) struct Events {
+pub(crate) struct EventSubscription {
     pub(crate) past: Vec<Event>,
     pub(crate) live: Boxed<Event>,
 }
@@ -88,7 +88,7 @@ impl EventLog {
     }
 
     /// Subscribes to events. Includes past events from `since` on, or none if it is `None`.
-    pub(crate) fn watch(&self, since: Option<WallTime>) -> Events {
+    pub(crate) fn watch(&self, since: Option<WallTime>) -> EventSubscription {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let past = match since {
             Some(since) => state
@@ -104,7 +104,7 @@ impl EventLog {
         state.watchers.retain(|watcher| !watcher.is_closed());
         let (sender, receiver): (_, Receiver<Event>) = bounded(WATCHER_LAG_MAX);
         state.watchers.push(sender);
-        Events {
+        EventSubscription {
             past,
             live: Box::pin(receiver),
         }
@@ -143,11 +143,11 @@ mod tests {
     #[test]
     fn closed_watchers_are_pruned_without_any_published_event() {
         let log = EventLog::default();
-        let stays = log.watch(None);
+        let kept = log.watch(None);
         (0..10).for_each(|_| drop(log.watch(None)));
         assert!(log.0.lock().unwrap().watchers.len() <= 2);
         log.publish(event(1));
-        let next = smol::future::block_on(smol::stream::StreamExt::next(&mut { stays.live }));
+        let next = smol::future::block_on(smol::stream::StreamExt::next(&mut { kept.live }));
         assert_eq!(next.map(|e| e.time.0), Some(1));
     }
 

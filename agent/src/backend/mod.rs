@@ -33,7 +33,7 @@ pub(crate) use unlock::*;
 pub(crate) use volume::*;
 
 use crate::error::Result;
-use skep_control::engine::{Answer, Contact, Request, View};
+use skep_control::engine::{Contact, Request, RequestReply, View};
 use skep_control::model::{
     Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, HostRestartPolicy, NetworkId,
     NetworkSpec, TlsDescription, WallTime,
@@ -57,43 +57,43 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
     // ---- the node
 
     /// Returns the node's data for `info`, `version` and `ping`.
-    fn facts(&self) -> later!(NodeFacts);
+    fn info(&self) -> later!(NodeInfo);
     /// The image store; cheap to clone, but its calls block (use `unblock`).
     fn images(&self) -> &skep_images::Store;
     /// Resolves an image name on this node or, on a manager, on any node.
-    fn image_named(&self, name: &str) -> later!(Result<skep_images::Distribution>);
-    /// Fetches an image from another node into the store and reports layer progress to `moves`.
+    fn resolve_image(&self, name: &str) -> later!(Result<skep_images::Distribution>);
+    /// Fetches an image from another node into the store and reports layer progress to the given channel.
     /// Returns `NotFound` if no node has it. Only managers can resolve a name without a digest.
     /// Dropping the future cancels the transfer unless other callers need the image too.
-    fn image_bring(
+    fn fetch_image(
         &self,
         name: &str,
         platform: Option<skep_images::Platform>,
         moves: smol::channel::Sender<skep_images::registry::Transfer>,
     ) -> later!(Result<()>);
-    /// Like `image_bring`, for one layer that a bundle omits. Works on any node. `size` is the size
+    /// Like `fetch_image`, for one layer that a bundle omits. Works on any node. `size` is the size
     /// that the bundle declares.
-    fn layer_bring(
+    fn fetch_layer(
         &self,
         layer: skep_images::Digest,
         size: Option<u64>,
         moves: smol::channel::Sender<skep_images::registry::Transfer>,
     ) -> later!(Result<()>);
     /// Makes node `to` fetch an image. `name` includes the digest.
-    fn image_send(&self, to: &Contact, name: &str) -> later!(Result<()>);
+    fn send_image(&self, to: &Contact, name: &str) -> later!(Result<()>);
     /// Returns the images used by containers, running or not.
-    fn image_uses(&self) -> later!(Vec<skep_images::Use>);
+    fn images_in_use(&self) -> later!(Vec<skep_images::ImageUse>);
     /// Returns the retained events from `since` on, and a stream of future events.
-    fn events(&self, since: Option<WallTime>) -> Events;
+    fn events(&self, since: Option<WallTime>) -> EventSubscription;
     /// Counts an API response with this HTTP status.
-    fn answered(&self, status: u16);
+    fn record_response(&self, status: u16);
     /// Publishes an event. The image routes use it for pull, load, tag and others.
     fn publish(&self, event: Event);
 
     // ---- the swarm
 
     /// Sends a request to the engine. Resolves when the result is durable.
-    fn request(&self, request: Request) -> later!(Result<Answer>);
+    fn request(&self, request: Request) -> later!(Result<RequestReply>);
     /// Reads a consistent view of the cluster state. `read` runs on the engine's loop, so it should
     /// copy what it needs and return.
     fn view<T, F>(&self, read: F) -> later!(T)
@@ -103,24 +103,24 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
     /// Returns the cluster's certificate issuer and trust root.
     fn tls(&self, cluster: &Cluster) -> TlsDescription;
     /// Returns this node's current view of the leader. `Here` is unconfirmed until
-    /// [`Backend::barrier`] succeeds.
+    /// [`Backend::read_barrier`] succeeds.
     fn leader(&self) -> later!(Leadership);
     /// How long a request should wait for a leader.
-    fn leader_wait(&self) -> later!(std::time::Duration);
+    fn leader_timeout(&self) -> later!(std::time::Duration);
     /// Why the data directory cannot be written, if it cannot.
-    fn disk_trouble(&self) -> later!(Option<String>);
+    fn disk_error(&self) -> later!(Option<String>);
     /// Opens a byte stream to another node's API, which speaks HTTP/1.1 as on its socket. Returns
     /// `Kind::Unavailable` if the node is not reached within a few seconds. The other node never
     /// forwards these requests.
     fn dial(&self, to: &Contact) -> later!(Result<Box<dyn Duplex>>);
     /// Read barrier: reads after it resolves include every write acknowledged before the call.
     /// Returns `Unavailable` if this node is not the leader or cannot confirm its leadership.
-    fn barrier(&self) -> later!(Result<()>);
+    fn read_barrier(&self) -> later!(Result<()>);
     /// Returns the other node that has a task or container. Accepts a full ID, a unique ID prefix,
     /// or a task name in full (`web.2.<id>`) or short form (`web.2`, the newest attempt). Returns
     /// `None` if it is local or unknown. Uses only local state, which on managers covers every
     /// task.
-    fn place_of(&self, task_or_container: &str) -> later!(Option<Contact>);
+    fn locate(&self, task_or_container: &str) -> later!(Option<Contact>);
     /// Joins a swarm and resolves once this node is a member. After 20 seconds it returns Docker's
     /// timeout error and keeps trying in the background.
     fn swarm_join(&self, join: JoinRequest) -> later!(Result<()>);
@@ -171,7 +171,7 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
     fn container_remove(&self, container: &str, options: RemoveOptions) -> later!(Result<()>);
     /// Registers a wait and returns a future that resolves on exit. An exit after registration is
     /// never missed.
-    fn container_wait(&self, container: &str, until: WaitCondition) -> later!(Result<Waiter>);
+    fn container_wait(&self, container: &str, until: WaitCondition) -> later!(Result<ExitFuture>);
     /// Returns the container's PIDs in the node's PID namespace.
     fn container_pids(&self, container: &str) -> later!(Result<Vec<u32>>);
     fn container_stats(&self, container: &str) -> later!(Result<Stats>);
@@ -197,7 +197,7 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
         &self,
         container: &str,
         path: &str,
-        options: ArchivePut,
+        options: ArchivePutOptions,
         body: Reader,
     ) -> later!(Result<()>);
 
@@ -206,7 +206,7 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
     /// Attaches to the container's stdio. If it is not running, output begins with the first byte
     /// of its next start (`run` attaches before it starts). The output ends when the container
     /// exits.
-    fn attach(&self, container: &str, options: AttachOptions) -> later!(Result<Attached>);
+    fn attach(&self, container: &str, options: AttachOptions) -> later!(Result<AttachedIo>);
     /// Returns the container's log. Works for stopped containers too.
     fn logs(&self, container: &str, query: LogQuery) -> later!(Result<LogStream>);
     fn resize(&self, container: &str, size: TerminalSize) -> later!(Result<()>);
@@ -214,7 +214,7 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
     fn exec_create(&self, container: &str, exec: ExecConfig) -> later!(Result<String>);
     /// Starts an exec and returns its stdio. The output ends after the exit code is known. With
     /// `detach` there is no stdio, and the output ends immediately.
-    fn exec_start(&self, exec: &str, start: ExecStart) -> later!(Result<Attached>);
+    fn exec_start(&self, exec: &str, start: ExecStart) -> later!(Result<AttachedIo>);
     fn exec_resize(&self, exec: &str, size: TerminalSize) -> later!(Result<()>);
     /// Returns an exec, or 404 `No such exec instance: X`.
     fn exec(&self, exec: &str) -> later!(Result<Exec>);

@@ -5,7 +5,7 @@ use skep_control::model::Labels;
 /// Data for `info` and `version`, excluding values that the API computes itself (counts, API
 /// versions).
 #[derive(Clone, Debug, Default)]
-pub(crate) struct NodeFacts {
+pub(crate) struct NodeInfo {
     /// Stable node ID. It changes only if the data disk is lost.
     pub(crate) id: String,
     pub(crate) hostname: String,
@@ -36,7 +36,7 @@ pub(crate) struct NodeFacts {
     pub(crate) backing_filesystem: String,
     /// Warnings for the operator, as complete sentences.
     pub(crate) warnings: Vec<String>,
-    pub(crate) swarm: SwarmFacts,
+    pub(crate) swarm: SwarmInfo,
 }
 
 /// Which limits this kernel can set.
@@ -54,7 +54,7 @@ pub(crate) struct Controllers {
 
 /// This node's swarm membership.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SwarmFacts {
+pub(crate) struct SwarmInfo {
     pub(crate) state: SwarmState,
     /// This node's ID in the swarm. Empty when inactive.
     pub(crate) node_id: String,

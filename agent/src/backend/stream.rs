@@ -33,15 +33,15 @@ pub(crate) type Reader = Pin<Box<dyn AsyncRead + Send>>;
 pub(crate) type Writer = Pin<Box<dyn AsyncWrite + Send>>;
 
 /// Stdio of a running process. Dropping it detaches without affecting the process.
-pub(crate) struct Attached {
+pub(crate) struct AttachedIo {
     /// `None` if stdin was not requested or the process has none.
     pub(crate) input: Option<Writer>,
     pub(crate) output: ChunkStream,
 }
 
-impl Attached {
+impl AttachedIo {
     /// Returns empty stdio, as for a detached exec.
-    pub(crate) fn nothing() -> Self {
+    pub(crate) fn empty() -> Self {
         Self {
             input: None,
             output: Box::pin(smol::stream::empty::<Result<Chunk, Error>>()),

@@ -10,9 +10,9 @@ use smol::io::{AsyncRead, AsyncWrite};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Leadership {
     /// This node.
-    Here,
+    Local,
     /// Another node.
-    At(Contact),
+    Remote(Contact),
     /// No leader is reachable.
     Unknown,
     /// This node is in no swarm.

@@ -17,7 +17,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 );
 
 /// Formats a key as `docker swarm unlock-key` prints it.
-pub(crate) fn unlock_key_text(key: &UnlockKey) -> String {
+pub(crate) fn format_unlock_key(key: &UnlockKey) -> String {
     format!("{PREFIX}{}", BASE64.encode(key.bytes()))
 }
 
@@ -40,13 +40,13 @@ mod tests {
     #[test]
     fn unlock_keys_use_swarms_text_format() {
         let key = UnlockKey::new([0xfb; UNLOCK_KEY_BYTES]);
-        let text = unlock_key_text(&key);
+        let text = format_unlock_key(&key);
         assert_eq!(text, "SWMKEY-1-+/v7+/v7+/v7+/v7+/v7+/v7+/v7+/v7+/v7+/v7+/s");
-        assert_eq!(text.len(), 52, "as the real one's");
+        assert_eq!(text.len(), 52, "same length as Docker's keys");
         assert_eq!(parse_unlock_key(&text).unwrap(), Some(key));
-        for wrong in ["", "x", "SWMKEY-1-x", "SWMKEY-1-!!!", &text[9..]] {
-            let told = parse_unlock_key(wrong).unwrap_err();
-            assert_eq!(told.message, "invalid key string", "{wrong}");
+        for invalid in ["", "x", "SWMKEY-1-x", "SWMKEY-1-!!!", &text[9..]] {
+            let error = parse_unlock_key(invalid).unwrap_err();
+            assert_eq!(error.message, "invalid key string", "{invalid}");
         }
         assert_eq!(parse_unlock_key("SWMKEY-1-AAAA").unwrap(), None);
     }

@@ -9,7 +9,7 @@ mod node;
 mod passphrase;
 
 use super::command::{Arity, Command, Invocation};
-use super::exit::{self, Exit, Outcome};
+use super::exit::{self, CliResult, Exit};
 use super::template::Scope;
 use super::{files, inspect};
 use serde_json::json;
@@ -20,7 +20,8 @@ use std::path::Path;
 const KEY_BYTES_MAX: u64 = 4 << 10;
 /// Label on a config in a bundle's stack whose binary content is stored as base64.
 const BASE64_LABEL: &str = "skep.bundle.base64";
-const KEYS: &str = ". key list Only if signed by this minisign public key, or the one in this file";
+const KEY_FLAGS: &str =
+    ". key list Require a signature by this minisign public key, or by the key in this file";
 
 pub(super) const COMMANDS: &[Command] = &[
     create::COMMAND,
@@ -32,9 +33,9 @@ pub(super) const COMMANDS: &[Command] = &[
         Arity::AtLeast(1),
         &[inspect::FLAGS],
         |inv| {
-            inspect::each(inv, &inv.operands, |name| match describe(name) {
+            inspect::print_each(inv, &inv.operands, |name| match describe(name) {
                 Ok(text) => Ok((text, Scope::document())),
-                Err(e) => Err(super::http::Fault::local(e.message)),
+                Err(e) => Err(super::http::RequestError::local(e.message)),
             })
         },
     ),
@@ -43,7 +44,7 @@ pub(super) const COMMANDS: &[Command] = &[
         "[OPTIONS] BUNDLE",
         "Verify the integrity and signature of a bundle",
         Arity::Exactly(1),
-        &[KEYS],
+        &[KEY_FLAGS],
         verify,
     ),
 ];
@@ -67,7 +68,7 @@ fn describe(path: &str) -> Result<String, skep_images::Error> {
         })
     });
     let images: Vec<_> = images.collect();
-    let about = json!({
+    let description = json!({
         "Id": bundle.digest()?,
         "Base": bundle.base()?,
         "SignedBy": bundle.signer(),
@@ -76,27 +77,29 @@ fn describe(path: &str) -> Result<String, skep_images::Error> {
         "LeftOut": bundle.left_out(),
         "Stack": String::from_utf8_lossy(bundle.stack()?),
     });
-    Ok(about.to_string())
+    Ok(description.to_string())
 }
 
-fn verify(inv: &Invocation) -> Outcome {
+fn verify(inv: &Invocation) -> CliResult {
     let path = &inv.operands[0];
-    let keys = keys(inv.flags.list("key"))?;
+    let keys = parse_keys(inv.flags.list("key"))?;
     let bundle = Bundle::open(Path::new(path), &keys)?;
     bundle
         .verify(&mut |_| {})
         .map_err(|e| Exit::failure(format!("{path}: {e}")))?;
     let signed = match (bundle.signer(), keys.is_empty()) {
         (None, _) => "not signed".to_owned(),
-        (Some(key), true) => format!("signed by {key}, which was not checked: give its --key"),
+        (Some(key), true) => {
+            format!("signed by {key}, which was not checked: pass its public key with --key")
+        }
         (Some(key), false) => format!("signed by {key}"),
     };
-    exit::print_line(&format!("{path} is whole, {signed}"))
+    exit::print_line(&format!("{path} is intact, {signed}"))
 }
 
 /// Parses public keys, each given literally or as a file path.
-pub(super) fn keys(given: &[String]) -> Outcome<Vec<PublicKey>> {
-    let read = |text: &String| -> Outcome<PublicKey> {
+pub(super) fn parse_keys(values: &[String]) -> CliResult<Vec<PublicKey>> {
+    let read = |text: &String| -> CliResult<PublicKey> {
         if let Ok(key) = text.parse() {
             return Ok(key);
         }
@@ -104,5 +107,5 @@ pub(super) fn keys(given: &[String]) -> Outcome<Vec<PublicKey>> {
         let key = String::from_utf8_lossy(&file).parse::<PublicKey>();
         key.map_err(|e| Exit::failure(format!("{text}: {e}")))
     };
-    given.iter().map(read).collect()
+    values.iter().map(read).collect()
 }

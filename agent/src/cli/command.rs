@@ -1,6 +1,6 @@
 //! The definition of a CLI command and the arguments that it is invoked with.
 
-use super::exit::Outcome;
+use super::exit::CliResult;
 use super::flags::Flags;
 use super::http::Client;
 
@@ -17,8 +17,8 @@ pub(super) struct Command {
     /// For commands like `run`: arguments after the first operand belong to the container.
     pub(super) flags_end_at_operand: bool,
     /// Shows the help if no flag is given.
-    pub(super) helps_without_flags: bool,
-    pub(super) run: fn(&Invocation) -> Outcome,
+    pub(super) shows_help_without_flags: bool,
+    pub(super) run: fn(&Invocation) -> CliResult,
 }
 
 impl Command {
@@ -28,7 +28,7 @@ impl Command {
         about: &'static str,
         arity: Arity,
         flags: &'static [&'static str],
-        run: fn(&Invocation) -> Outcome,
+        run: fn(&Invocation) -> CliResult,
     ) -> Self {
         Self {
             names,
@@ -37,7 +37,7 @@ impl Command {
             arity,
             flags,
             flags_end_at_operand: false,
-            helps_without_flags: false,
+            shows_help_without_flags: false,
             run,
         }
     }
@@ -48,7 +48,7 @@ impl Command {
     }
 
     pub(super) const fn help_without_flags(mut self) -> Self {
-        self.helps_without_flags = true;
+        self.shows_help_without_flags = true;
         self
     }
 }
@@ -65,7 +65,7 @@ pub(super) enum Arity {
 
 impl Arity {
     /// Returns the error text to print after the command's name if `count` is invalid.
-    pub(super) fn complain(self, count: usize) -> Option<String> {
+    pub(super) fn check(self, count: usize) -> Option<String> {
         let plural = |n: usize| if n == 1 { "argument" } else { "arguments" };
         match self {
             Self::Exactly(0) if count > 0 => Some("accepts no arguments".to_owned()),

@@ -5,14 +5,14 @@
 //! Cobra's format: `WORD<tab>DESCRIPTION` lines, then a `:DIRECTIVE` line.
 
 use super::command::{Arity, Command, Invocation};
-use super::exit::{self, Exit, Outcome};
+use super::exit::{self, CliResult, Exit};
 use super::flags::{self, Flag};
 use super::host::Host;
 use super::http::Client;
 use super::{context, convert, examples, help, vocabulary};
 
 /// The hidden command that the scripts call.
-pub(super) const QUERY: &str = "__complete";
+pub(super) const COMPLETE_COMMAND: &str = "__complete";
 
 pub(super) const COMMAND: Command = Command::new(
     &["completion"],
@@ -20,7 +20,7 @@ pub(super) const COMMAND: Command = Command::new(
     "Print the completion script for a shell",
     Arity::Exactly(1),
     &[],
-    script,
+    print_script,
 );
 
 const BASH: &str = r#"_PROGRAM() {
@@ -59,7 +59,7 @@ end
 complete -c PROGRAM -f -a '(__PROGRAM_complete)'
 "#;
 
-fn script(inv: &Invocation) -> Outcome {
+fn print_script(inv: &Invocation) -> CliResult {
     let script = match inv.operands[0].as_str() {
         "bash" => BASH,
         "zsh" => ZSH,
@@ -77,32 +77,38 @@ fn script(inv: &Invocation) -> Outcome {
 type Candidate = (String, String);
 
 /// Prints the completions for the last word of a command line.
-pub(super) fn answer(program: &str, line: &[String]) -> Outcome {
+pub(super) fn complete(program: &str, line: &[String]) -> CliResult {
     let (current, before) = line
         .split_last()
         .map_or(("", line), |(last, before)| (last, before));
-    let mut found = candidates(before, current);
-    found.retain(|(word, _)| word.starts_with(current) && (program != "docker" || word != "agent"));
-    found.sort();
-    found.dedup_by(|a, b| a.0 == b.0);
+    let mut matches = candidates(before, current);
+    matches
+        .retain(|(word, _)| word.starts_with(current) && (program != "docker" || word != "agent"));
+    matches.sort();
+    matches.dedup_by(|a, b| a.0 == b.0);
     // Names are user-controlled, so drop any that would break the line format.
-    found.retain(|(word, _)| !word.contains(|c: char| c.is_whitespace() || c.is_control()));
-    let lines = found
+    matches.retain(|(word, _)| !word.contains(|c: char| c.is_whitespace() || c.is_control()));
+    let lines = matches
         .iter()
         .map(|(word, about)| format!("{word}\t{about}\n"));
     // Cobra's directives: 0 falls back to file names, 4 does not.
     exit::print(&format!(
         "{}:{}\n",
         lines.collect::<String>(),
-        if found.is_empty() { 0 } else { 4 }
+        if matches.is_empty() { 0 } else { 4 }
     ))
 }
 
 fn candidates(before: &[String], current: &str) -> Vec<Candidate> {
-    let own = |(word, about): (&str, &str)| (word.to_owned(), about.to_owned());
+    let to_owned = |(word, about): (&str, &str)| (word.to_owned(), about.to_owned());
     let global = flags::table(&[help::GLOBAL_FLAGS]);
     // This fails if the word is the value of a global flag.
-    let Ok(top) = flags::parse(&global, before, flags::Order::FlagsFirst, convert::check) else {
+    let Ok(top) = flags::parse(
+        &global,
+        before,
+        flags::FlagOrder::FlagsFirst,
+        convert::check,
+    ) else {
         return Vec::new();
     };
     let words = &top.operands;
@@ -110,15 +116,17 @@ fn candidates(before: &[String], current: &str) -> Vec<Candidate> {
         return match words.first().map(String::as_str) {
             None if current.starts_with('-') => flag_names(&global),
             Some("agent") if current.starts_with('-') => agent_flags(),
-            None | Some("help") => vocabulary::after("").map(own).collect(),
-            Some(group) if words.len() == 1 => vocabulary::after(group).map(own).collect(),
+            None | Some("help") => vocabulary::subcommands("").map(to_owned).collect(),
+            Some(group) if words.len() == 1 => {
+                vocabulary::subcommands(group).map(to_owned).collect()
+            }
             Some(_) => Vec::new(),
         };
     };
     let table = flags::table(command.flags);
     let order = match command.flags_end_at_operand {
-        true => flags::Order::FlagsFirst,
-        false => flags::Order::Mixed,
+        true => flags::FlagOrder::FlagsFirst,
+        false => flags::FlagOrder::Mixed,
     };
     let kind = match flags::parse(&table, &words[used..], order, convert::check) {
         Ok(parsed) if command.flags_end_at_operand && !parsed.operands.is_empty() => {
@@ -130,18 +138,18 @@ fn candidates(before: &[String], current: &str) -> Vec<Candidate> {
             "--network" | "--network-add" | "--network-rm" => "NETWORK",
             "--image" => "IMAGE",
             "--label" | "-l" | "--label-add" if command.names[0].starts_with("service ") => {
-                return examples::label_names().map(own).collect();
+                return examples::label_names().map(to_owned).collect();
             }
             _ => "",
         },
     };
     if kind.contains("bash|") {
-        return kind.split('|').map(|shell| own((shell, ""))).collect();
+        return kind.split('|').map(|shell| to_owned((shell, ""))).collect();
     }
     context::use_config_flag(&top.flags);
-    let client = Host::choose(&top.flags).map(Client::new);
+    let client = Host::select(&top.flags).map(Client::new);
     client
-        .and_then(|client| names(&client, kind))
+        .and_then(|client| object_names(&client, kind))
         .unwrap_or_default()
 }
 
@@ -175,7 +183,7 @@ fn operand_kind(usage: &str, index: usize) -> &str {
 }
 
 /// Lists the node's objects of a kind.
-fn names(client: &Client, kind: &str) -> Outcome<Vec<Candidate>> {
+fn object_names(client: &Client, kind: &str) -> CliResult<Vec<Candidate>> {
     const LISTS: [(&str, &str, &str); 9] = [
         ("CONTAINER", "/containers/json?all=1", "Names"),
         ("IMAGE", "/images/json", "RepoTags"),
@@ -190,8 +198,8 @@ fn names(client: &Client, kind: &str) -> Outcome<Vec<Candidate>> {
     let Some((noun, path, field)) = LISTS.iter().find(|(noun, ..)| kind.contains(noun)) else {
         return Ok(Vec::new());
     };
-    let answer = client.get(path)?;
-    let objects = answer.get("Volumes").unwrap_or(&answer).elements();
+    let response = client.get(path)?;
+    let objects = response.get("Volumes").unwrap_or(&response).elements();
     let mut names = Vec::new();
     for object in objects {
         match *noun {

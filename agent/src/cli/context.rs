@@ -2,16 +2,16 @@
 //!
 //! skep reads contexts and does not edit them: `docker context` does.
 
-use super::exit::{Exit, Outcome};
+use super::exit::{CliResult, Exit};
 use super::files;
 use super::flags::Flags;
 use super::json::Value;
-use crate::tls::Files;
+use crate::tls::PemFiles;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 /// The context that stands for the environment's host, or the local socket.
-const DEFAULT: &str = "default";
+const DEFAULT_CONTEXT: &str = "default";
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The value of `--config`.
@@ -19,37 +19,38 @@ static CONFIG_FLAG: OnceLock<PathBuf> = OnceLock::new();
 
 /// Records `--config` for the rest of the process.
 pub(super) fn use_config_flag(top: &Flags) {
-    if let Some(directory) = top.get("config").filter(|of| !of.is_empty()) {
+    if let Some(directory) = top.get("config").filter(|value| !value.is_empty()) {
         let _ = CONFIG_FLAG.set(directory.into());
     }
 }
 
 /// `--config`, else `DOCKER_CONFIG`, else `~/.docker`.
 pub(super) fn config_directory() -> PathBuf {
-    let by_variable = || {
+    let from_env = || {
         std::env::var_os("DOCKER_CONFIG")
-            .filter(|of| !of.is_empty())
+            .filter(|value| !value.is_empty())
             .map(PathBuf::from)
     };
-    let in_home = || PathBuf::from(std::env::var_os("HOME").unwrap_or_default()).join(".docker");
+    let from_home = || PathBuf::from(std::env::var_os("HOME").unwrap_or_default()).join(".docker");
     CONFIG_FLAG
         .get()
         .cloned()
-        .or_else(by_variable)
-        .unwrap_or_else(in_home)
+        .or_else(from_env)
+        .unwrap_or_else(from_home)
 }
 
 /// Returns the context selected by `docker context use`. As in Docker, an unreadable file yields a
 /// warning and no context.
 pub(super) fn current() -> Option<String> {
     let path = Some(config_directory().join("config.json")).filter(|path| path.exists())?;
-    let config = read(&path).inspect_err(|e| super::exit::warn(&format!("WARNING: {}", e.message)));
+    let config =
+        read_json(&path).inspect_err(|e| super::exit::warn(&format!("WARNING: {}", e.message)));
     Some(config.ok()?.text("currentContext").to_owned()).filter(|name| !name.is_empty())
 }
 
 /// Returns a context's host and TLS files, or `None` for the default context.
-pub(super) fn endpoint(name: &str) -> Outcome<Option<(String, Option<Files>)>> {
-    if name == DEFAULT {
+pub(super) fn endpoint(name: &str) -> CliResult<Option<(String, Option<PemFiles>)>> {
+    if name == DEFAULT_CONTEXT {
         return Ok(None);
     }
     let (store, id) = (
@@ -63,14 +64,14 @@ pub(super) fn endpoint(name: &str) -> Outcome<Option<(String, Option<Files>)>> {
             store.display()
         )));
     }
-    let host = read(&path)?.text("Endpoints.docker.Host").to_owned();
+    let host = read_json(&path)?.text("Endpoints.docker.Host").to_owned();
     if host.is_empty() {
         return Err(Exit::failure(format!(
             "context {name:?} has no Docker endpoint"
         )));
     }
     let tls = store.join("tls").join(&id).join("docker");
-    let files = tls.is_dir().then(|| Files {
+    let files = tls.is_dir().then(|| PemFiles {
         ca: tls.join("ca.pem"),
         cert: tls.join("cert.pem"),
         key: tls.join("key.pem"),
@@ -78,7 +79,7 @@ pub(super) fn endpoint(name: &str) -> Outcome<Option<(String, Option<Files>)>> {
     Ok(Some((host, files)))
 }
 
-fn read(path: &Path) -> Outcome<Value> {
+fn read_json(path: &Path) -> CliResult<Value> {
     let text = files::read(&path.to_string_lossy(), FILE_BYTES_MAX)?;
     Value::parse(&text).map_err(|e| Exit::failure(format!("{}: {e}", path.display())))
 }

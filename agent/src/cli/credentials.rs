@@ -1,7 +1,7 @@
 //! Registry credentials, stored as Docker's client stores them: in its `config.json`, or in the
 //! credential helpers configured there.
 
-use super::exit::{Exit, Outcome};
+use super::exit::{CliResult, Exit};
 use super::files;
 use super::json::{Value, indent};
 use base64::Engine as _;
@@ -16,9 +16,9 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 /// The key for Docker Hub's credentials.
-pub(super) const HUB: &str = "https://index.docker.io/v1/";
+pub(super) const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
 /// The username that marks a helper's secret as an identity token.
-const TOKEN: &str = "<token>";
+const TOKEN_USERNAME: &str = "<token>";
 /// Maximum size of `config.json`.
 const CONFIG_BYTES_MAX: u64 = 4 << 20;
 
@@ -30,15 +30,15 @@ pub(super) struct Config {
 
 impl Config {
     /// Reads the configuration. A missing file counts as empty.
-    pub(super) fn open() -> Outcome<Self> {
+    pub(super) fn open() -> CliResult<Self> {
         let path = super::context::config_directory().join("config.json");
         let value = match path.exists() {
             false => Value::Map(Vec::new()),
             true => {
                 let text = files::read(&path.to_string_lossy(), CONFIG_BYTES_MAX)?;
-                let wrong =
+                let invalid =
                     |e: serde_json::Error| Exit::failure(format!("{}: {e}", path.display()));
-                Value::parse(&text).map_err(wrong)?
+                Value::parse(&text).map_err(invalid)?
             }
         };
         Ok(Self { path, value })
@@ -46,62 +46,66 @@ impl Config {
 
     /// Returns the credential helper for a server, or `None` if credentials are stored in the file.
     fn helper(&self, server: &str) -> Option<String> {
-        let own = self.value.get("credHelpers");
-        let own = own.and_then(|own| own.get(host(server)).or_else(|| own.get(server)));
-        let name = own.or_else(|| self.value.get("credsStore"))?.str();
+        let helpers = self.value.get("credHelpers");
+        let helpers = helpers.and_then(|helpers| {
+            helpers
+                .get(server_host(server))
+                .or_else(|| helpers.get(server))
+        });
+        let name = helpers.or_else(|| self.value.get("credsStore"))?.str();
         (!name.is_empty()).then(|| format!("docker-credential-{name}"))
     }
 
     /// Returns the stored credentials for a server.
-    pub(super) fn login(&self, server: &str) -> Outcome<Option<Login>> {
+    pub(super) fn login(&self, server: &str) -> CliResult<Option<Login>> {
         if let Some(helper) = self.helper(server) {
-            let Some(told) = ask(&helper, "get", server)? else {
+            let Some(output) = run_helper(&helper, "get", server)? else {
                 return Ok(None);
             };
-            let told = Value::parse(told.as_bytes())
-                .map_err(|e| Exit::failure(format!("{helper}: its answer: {e}")))?;
-            let (name, secret) = (told.text("Username"), told.text("Secret").to_owned());
+            let output = Value::parse(output.as_bytes())
+                .map_err(|e| Exit::failure(format!("{helper}: invalid output: {e}")))?;
+            let (name, secret) = (output.text("Username"), output.text("Secret").to_owned());
             let mut login = Login {
                 serveraddress: server.to_owned(),
                 ..Login::default()
             };
             match name {
-                TOKEN => login.identitytoken = secret,
+                TOKEN_USERNAME => login.identitytoken = secret,
                 name => (login.username, login.password) = (name.to_owned(), secret),
             }
             return Ok(Some(login));
         }
-        let kept = self.value.entries("auths").iter();
-        let Some((_, kept)) = kept.clone().find(|(name, _)| name == server).or_else(|| {
-            let mut alike = kept;
-            alike.find(|(name, _)| host(name) == host(server))
+        let stored = self.value.entries("auths").iter();
+        let Some((_, stored)) = stored.clone().find(|(name, _)| name == server).or_else(|| {
+            let mut candidates = stored;
+            candidates.find(|(name, _)| server_host(name) == server_host(server))
         }) else {
             return Ok(None);
         };
         let mut login = Login {
-            username: kept.text("username").to_owned(),
-            password: kept.text("password").to_owned(),
-            auth: kept.text("auth").to_owned(),
+            username: stored.text("username").to_owned(),
+            password: stored.text("password").to_owned(),
+            auth: stored.text("auth").to_owned(),
             serveraddress: server.to_owned(),
-            identitytoken: kept.text("identitytoken").to_owned(),
-            registrytoken: kept.text("registrytoken").to_owned(),
+            identitytoken: stored.text("identitytoken").to_owned(),
+            registrytoken: stored.text("registrytoken").to_owned(),
         };
         login.open();
-        let is_nobody = login.username.is_empty() && login.identitytoken.is_empty();
-        Ok((!is_nobody).then_some(login))
+        let is_anonymous = login.username.is_empty() && login.identitytoken.is_empty();
+        Ok((!is_anonymous).then_some(login))
     }
 
     /// Stores credentials that the server has accepted.
-    pub(super) fn keep(&mut self, server: &str, login: &Login) -> Outcome {
+    pub(super) fn store(&mut self, server: &str, login: &Login) -> CliResult {
         let mut entry = Value::Map(Vec::new());
         match self.helper(server) {
             Some(helper) => {
                 let (name, secret) = match login.identitytoken.as_str() {
                     "" => (login.username.as_str(), login.password.as_str()),
-                    token => (TOKEN, token),
+                    token => (TOKEN_USERNAME, token),
                 };
                 let secret = json!({"ServerURL": server, "Username": name, "Secret": secret});
-                ask(&helper, "store", &secret.to_string())?;
+                run_helper(&helper, "store", &secret.to_string())?;
             }
             None => {
                 let pair = format!("{}:{}", login.username, login.password);
@@ -116,17 +120,18 @@ impl Config {
     }
 
     /// Returns whether the server's credentials are stored unencrypted in the file.
-    pub(super) fn is_plain(&self, server: &str) -> bool {
+    pub(super) fn is_plaintext(&self, server: &str) -> bool {
         self.helper(server).is_none()
     }
 
     /// Removes a server's credentials. Returns whether the file had an entry for it.
-    pub(super) fn forget(&mut self, server: &str) -> Outcome<bool> {
+    pub(super) fn erase(&mut self, server: &str) -> CliResult<bool> {
         let names = self.value.entries("auths").iter().map(|(name, _)| name);
-        let names = names.filter(|name| *name == server || host(name) == host(server));
+        let names =
+            names.filter(|name| *name == server || server_host(name) == server_host(server));
         let names: Vec<String> = names.cloned().collect();
         if let Some(helper) = self.helper(server) {
-            ask(&helper, "erase", server)?;
+            run_helper(&helper, "erase", server)?;
         }
         for name in &names {
             self.value.at_mut("auths").remove(name);
@@ -141,11 +146,11 @@ impl Config {
         self.path.display().to_string()
     }
 
-    fn write(&self) -> Outcome {
-        if let Some(folder) = self.path.parent() {
-            fs::create_dir_all(folder)?;
+    fn write(&self) -> CliResult {
+        if let Some(dir) = self.path.parent() {
+            fs::create_dir_all(dir)?;
         }
-        files::write_whole(&self.path.to_string_lossy(), |file| {
+        files::write_atomic(&self.path.to_string_lossy(), |file| {
             file.set_permissions(Permissions::from_mode(0o600))?;
             Ok(file.write_all(indent(&self.value.to_json()).as_bytes())?)
         })
@@ -153,55 +158,55 @@ impl Config {
 }
 
 /// Returns the `X-Registry-Auth` header value for an image's registry.
-pub(super) fn of_image(image: &str) -> Outcome<Option<String>> {
+pub(super) fn auth_header_for_image(image: &str) -> CliResult<Option<String>> {
     let Ok(name) = image.parse::<Reference>() else {
         return Ok(None);
     };
-    Ok(of_registry(&name.domain)?.map(|login| login.to_header()))
+    Ok(login_for_registry(&name.domain)?.map(|login| login.to_header()))
 }
 
 /// Returns the credentials for a registry domain, as written in image names.
-pub(super) fn of_registry(domain: &str) -> Outcome<Option<Login>> {
-    Config::open()?.login(server(domain))
+pub(super) fn login_for_registry(domain: &str) -> CliResult<Option<Login>> {
+    Config::open()?.login(server_key(domain))
 }
 
 /// Returns the key under which a registry's credentials are stored.
-pub(super) fn server(domain: &str) -> &str {
+pub(super) fn server_key(domain: &str) -> &str {
     match domain {
-        "" | DEFAULT_DOMAIN | "index.docker.io" => HUB,
+        "" | DEFAULT_DOMAIN | "index.docker.io" => DOCKER_HUB_KEY,
         other => other,
     }
 }
 
 /// Extracts the host from a server address. Older clients stored full URLs.
-fn host(server: &str) -> &str {
+fn server_host(server: &str) -> &str {
     let rest = server.split_once("://").map_or(server, |(_, rest)| rest);
     rest.split('/').next().unwrap_or(rest)
 }
 
 /// Runs a credential helper. Returns `None` if it has no credentials for the server.
-fn ask(helper: &str, action: &str, input: &str) -> Outcome<Option<String>> {
-    let failed = |why: &dyn std::fmt::Display| {
+fn run_helper(helper: &str, action: &str, input: &str) -> CliResult<Option<String>> {
+    let failed = |reason: &dyn std::fmt::Display| {
         Exit::failure(format!(
-            "error getting credentials - {helper} {action}: {why}"
+            "error getting credentials - {helper} {action}: {reason}"
         ))
     };
-    let mut program = Command::new(helper)
+    let mut child = Command::new(helper)
         .arg(action)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .map_err(|e| failed(&e))?;
-    if let Some(mut stdin) = program.stdin.take() {
+    if let Some(mut stdin) = child.stdin.take() {
         // Ignore write errors: a helper that does not read its input reports its own error.
         let _ = stdin.write_all(input.as_bytes());
     }
-    let ended = program.wait_with_output().map_err(|e| failed(&e))?;
-    let said = String::from_utf8_lossy(&ended.stdout).trim().to_owned();
-    match ended.status.success() {
-        true => Ok(Some(said)),
-        false if said.contains("credentials not found") => Ok(None),
-        false => Err(failed(&said)),
+    let output = child.wait_with_output().map_err(|e| failed(&e))?;
+    let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    match output.status.success() {
+        true => Ok(Some(text)),
+        false if text.contains("credentials not found") => Ok(None),
+        false => Err(failed(&text)),
     }
 }
 
@@ -224,13 +229,13 @@ mod tests {
                 "credHelpers": {"helped": "x"}}"#,
         );
         let pair = |domain: &str| {
-            let login = config.login(server(domain)).unwrap()?;
+            let login = config.login(server_key(domain)).unwrap()?;
             Some((login.username, login.password))
         };
         assert_eq!(pair("docker.io"), Some(("a".into(), "b".into())));
         assert_eq!(pair("reg:5000"), Some(("c".into(), "d:e".into())));
         assert_eq!((pair("none"), pair("absent")), (None, None));
         assert_eq!(config.helper("helped").unwrap(), "docker-credential-x");
-        assert!(config.is_plain("reg:5000"));
+        assert!(config.is_plaintext("reg:5000"));
     }
 }

@@ -98,7 +98,7 @@ const LABELS: [(&str, &str); 16] = [
     ),
     (
         "skep.prefetch=true",
-        "Bring the image to all nodes before a stack or bundle is deployed",
+        "Download the image to all nodes before a stack or bundle is deployed",
     ),
     (
         "skep.rotate=true",
@@ -108,11 +108,11 @@ const LABELS: [(&str, &str); 16] = [
 
 /// Returns the titles and texts of the sections that a command has.
 pub(super) fn sections(command: &Command) -> Vec<(&'static str, String)> {
-    let is_own = |line: &&str| {
+    let is_for_command = |line: &&str| {
         let mut names = command.names.iter();
         names.any(|name| format!("{line} ").starts_with(&format!("skep {name} ")))
     };
-    let examples: Vec<&str> = EXAMPLES.lines().filter(is_own).collect();
+    let examples: Vec<&str> = EXAMPLES.lines().filter(is_for_command).collect();
     let has_labels = ["service create", "service update"].contains(&command.names[0]);
     let labels = LABELS.iter().filter(|_| has_labels);
     let labels = labels
@@ -138,20 +138,16 @@ mod tests {
     #[test]
     fn every_example_is_a_valid_command_line() {
         for line in EXAMPLES.lines() {
-            let words = line.split(' ').skip(1).take_while(|word| *word != ">");
-            let words: Vec<String> = words.map(str::to_owned).collect();
-            let (command, used) = vocabulary::find(&words).expect(line);
+            let argv = line.split(' ').skip(1).take_while(|arg| *arg != ">");
+            let argv: Vec<String> = argv.map(str::to_owned).collect();
+            let (command, used) = vocabulary::find(&argv).expect(line);
             let order = match command.flags_end_at_operand {
-                true => flags::Order::FlagsFirst,
-                false => flags::Order::Mixed,
+                true => flags::FlagOrder::FlagsFirst,
+                false => flags::FlagOrder::Mixed,
             };
             let table = flags::table(command.flags);
-            let parsed = flags::parse(&table, &words[used..], order, convert::check).expect(line);
-            assert_eq!(
-                command.arity.complain(parsed.operands.len()),
-                None,
-                "{line}"
-            );
+            let parsed = flags::parse(&table, &argv[used..], order, convert::check).expect(line);
+            assert_eq!(command.arity.check(parsed.operands.len()), None, "{line}");
         }
     }
 }

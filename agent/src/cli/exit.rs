@@ -15,7 +15,7 @@ pub(super) struct Exit {
     pub(super) message: String,
 }
 
-pub(super) type Outcome<T = ()> = Result<T, Exit>;
+pub(super) type CliResult<T = ()> = Result<T, Exit>;
 
 impl Exit {
     /// An ordinary failure: code 1.
@@ -40,7 +40,7 @@ impl Exit {
 
     /// Combines the failures of several operands, one per line, with code 1. Succeeds if there are
     /// none.
-    pub(super) fn all(failures: Vec<String>) -> Outcome {
+    pub(super) fn from_failures(failures: Vec<String>) -> CliResult {
         if failures.is_empty() {
             Ok(())
         } else {
@@ -62,8 +62,8 @@ impl From<String> for Exit {
 }
 
 /// Prints the error, if any, and returns the process's exit code.
-pub(super) fn report(outcome: Outcome) -> ExitCode {
-    match outcome {
+pub(super) fn report(result: CliResult) -> ExitCode {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(Exit { code, message }) => {
             if !message.is_empty() {
@@ -80,7 +80,7 @@ pub(super) fn report(outcome: Outcome) -> ExitCode {
 
 /// Writes text to standard output; a closed pipe ends the process quietly, as
 /// it does for any filter.
-pub(super) fn print(text: &str) -> Outcome {
+pub(super) fn print(text: &str) -> CliResult {
     use std::io::Write;
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -91,12 +91,12 @@ pub(super) fn print(text: &str) -> Outcome {
 }
 
 /// [`print`] with a newline.
-pub(super) fn print_line(text: &str) -> Outcome {
+pub(super) fn print_line(text: &str) -> CliResult {
     print(&format!("{text}\n"))
 }
 
 /// Writes text to standard error without a newline.
-pub(super) fn warn_part(text: &str) {
+pub(super) fn eprint(text: &str) {
     let _ = std::io::Write::write_all(&mut std::io::stderr(), text.as_bytes());
 }
 

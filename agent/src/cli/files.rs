@@ -1,23 +1,23 @@
 //! Reads and writes local files, with error messages in Go's format.
 
-use super::exit::{Exit, Outcome};
+use super::exit::{CliResult, Exit};
 use super::streams;
 use std::fs::File;
 use std::io::{self, Read};
 
 /// Opens a file for reading.
-pub(super) fn open(path: &str) -> Outcome<File> {
+pub(super) fn open(path: &str) -> CliResult<File> {
     File::open(path).map_err(|e| Exit::failure(format!("open {path}: {}", error_text(&e))))
 }
 
-/// Reads up to `most` bytes from a file, or from standard input for `-`.
-pub(super) fn read(path: &str, most: u64) -> Outcome<Vec<u8>> {
+/// Reads up to `limit` bytes from a file, or from standard input for `-`.
+pub(super) fn read(path: &str, limit: u64) -> CliResult<Vec<u8>> {
     let from: Box<dyn Read> = match path {
         "-" => Box::new(io::stdin()),
         path => Box::new(open(path)?),
     };
     let mut bytes = Vec::new();
-    let read = from.take(most).read_to_end(&mut bytes);
+    let read = from.take(limit).read_to_end(&mut bytes);
     read.map_err(|e| Exit::failure(format!("read {path}: {}", error_text(&e))))?;
     Ok(bytes)
 }
@@ -31,12 +31,12 @@ pub(super) fn error_text(e: &io::Error) -> String {
 
 /// Copies a download to a file, or to standard output if `output` is empty. The file is created
 /// atomically.
-pub(super) fn write_to(from: &mut impl io::Read, output: &str) -> Outcome {
+pub(super) fn write_to(from: &mut impl io::Read, output: &str) -> CliResult {
     if output.is_empty() {
         streams::copy(from, &mut io::stdout().lock())?;
         return Ok(());
     }
-    write_whole(output, |file| {
+    write_atomic(output, |file| {
         io::copy(from, file)?;
         Ok(())
     })
@@ -44,15 +44,15 @@ pub(super) fn write_to(from: &mut impl io::Read, output: &str) -> Outcome {
 
 /// Writes a file atomically through a temporary file and a rename. An existing path must be a
 /// regular file, because the rename would otherwise replace a device such as `/dev/null`.
-pub(super) fn write_whole(output: &str, write: impl FnOnce(&mut File) -> Outcome) -> Outcome {
-    if std::fs::metadata(output).is_ok_and(|there| !there.is_file()) {
+pub(super) fn write_atomic(output: &str, write: impl FnOnce(&mut File) -> CliResult) -> CliResult {
+    if std::fs::metadata(output).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(Exit::failure(format!(
             "invalid output path: {output:?} must be a regular file: redirect standard output to anything else"
         )));
     }
     let partial = format!("{output}.{}.partial", std::process::id());
-    let named = |e: io::Error| Exit::failure(format!("{output}: {e}"));
-    let mut file = File::create_new(&partial).map_err(named)?;
+    let with_path = |e: io::Error| Exit::failure(format!("{output}: {e}"));
+    let mut file = File::create_new(&partial).map_err(with_path)?;
     let written = write(&mut file).and_then(|()| {
         file.sync_all()?;
         Ok(std::fs::rename(&partial, output)?)
@@ -70,8 +70,9 @@ mod tests {
     #[test]
     fn rejects_devices_and_directories_as_output() {
         for output in ["/dev/null", "/proc"] {
-            let refused = write_whole(output, |_| Ok(())).expect_err("it is no file");
-            assert!(refused.message.contains("must be a regular file"));
+            let error =
+                write_atomic(output, |_| Ok(())).expect_err("the output is not a regular file");
+            assert!(error.message.contains("must be a regular file"));
         }
     }
 }

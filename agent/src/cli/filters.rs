@@ -10,14 +10,12 @@ pub(super) struct Filters(BTreeMap<String, Vec<String>>);
 
 impl Filters {
     /// Parses `KEY=VALUE` arguments.
-    pub(super) fn parse(words: &[String]) -> Result<Self, Exit> {
+    pub(super) fn parse(args: &[String]) -> Result<Self, Exit> {
         let mut filters = Self::default();
-        for word in words.iter().filter(|w| !w.is_empty()) {
+        for arg in args.iter().filter(|w| !w.is_empty()) {
             // Flag validation has already checked for the `=`.
-            let (key, value) = word.split_once('=').ok_or_else(|| {
-                Exit::failure(format!(
-                    "bad format of filter (expected name=value): {word}"
-                ))
+            let (key, value) = arg.split_once('=').ok_or_else(|| {
+                Exit::failure(format!("bad format of filter (expected name=value): {arg}"))
             })?;
             filters.add(key.trim().to_lowercase(), value.trim());
         }
@@ -36,7 +34,7 @@ impl Filters {
         self.0.get(key).map_or(&[], Vec::as_slice)
     }
 
-    pub(super) fn has(&self, key: &str) -> bool {
+    pub(super) fn contains(&self, key: &str) -> bool {
         self.0.contains_key(key)
     }
 
@@ -63,12 +61,12 @@ mod tests {
 
     #[test]
     fn filters_serialize_to_the_apis_json_format() {
-        let words = [
+        let args = [
             "label=a=b".to_owned(),
             "Label = c".to_owned(),
             "name=x".to_owned(),
         ];
-        let filters = Filters::parse(&words).unwrap();
+        let filters = Filters::parse(&args).unwrap();
         assert_eq!(
             filters.to_json(),
             r#"{"label":{"a=b":true,"c":true},"name":{"x":true}}"#

@@ -28,7 +28,7 @@ pub(super) struct Flag {
 
 /// Whether flags may follow operands.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Order {
+pub(super) enum FlagOrder {
     Mixed,
     FlagsFirst,
 }
@@ -38,16 +38,16 @@ pub(super) enum Order {
 pub(super) struct Flags(BTreeMap<&'static str, Vec<String>>);
 
 #[derive(Debug)]
-pub(super) struct Parsed {
+pub(super) struct ParsedArgs {
     pub(super) flags: Flags,
     pub(super) operands: Vec<String>,
 }
 
 /// A command-line error, with the message of Docker's parser.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Wrong(pub(super) String);
+pub(super) struct FlagError(pub(super) String);
 
-impl Wrong {
+impl FlagError {
     /// Returns the error for an unknown flag.
     pub(super) fn unknown(word: &str) -> Self {
         match word.strip_prefix("--") {
@@ -62,7 +62,7 @@ impl Wrong {
         }
     }
 
-    fn value(flag: &Flag, value: &str, reason: &str) -> Self {
+    fn invalid_value(flag: &Flag, value: &str, reason: &str) -> Self {
         let name = match flag.short {
             Some(short) => format!("-{short}, --{}", flag.long),
             None => format!("--{}", flag.long),
@@ -110,18 +110,18 @@ pub(super) fn table(blocks: &[&'static str]) -> Vec<Flag> {
 }
 
 /// Validates a value for a flag kind. Errors use Docker's messages.
-pub(super) type Check = fn(kind: &str, value: &str) -> Result<(), String>;
+pub(super) type ValueCheck = fn(kind: &str, value: &str) -> Result<(), String>;
 
 /// Parses a command line against a flag table and validates the values with `check`.
 pub(super) fn parse(
     table: &[Flag],
-    words: &[String],
-    order: Order,
-    check: Check,
-) -> Result<Parsed, Wrong> {
+    args: &[String],
+    order: FlagOrder,
+    check: ValueCheck,
+) -> Result<ParsedArgs, FlagError> {
     let matches = parser(table, order)
-        .try_get_matches_from(words)
-        .map_err(|e| explain(&e, table, words))?;
+        .try_get_matches_from(args)
+        .map_err(|e| to_flag_error(&e, table, args))?;
     let mut flags = Flags::default();
     for flag in table {
         let values: Vec<String> = matches
@@ -129,7 +129,8 @@ pub(super) fn parse(
             .map(|v| v.cloned().collect())
             .unwrap_or_default();
         for value in &values {
-            check(flag.kind, value).map_err(|reason| Wrong::value(flag, value, &reason))?;
+            check(flag.kind, value)
+                .map_err(|reason| FlagError::invalid_value(flag, value, &reason))?;
         }
         if !values.is_empty() {
             flags.0.insert(flag.long, values);
@@ -139,13 +140,13 @@ pub(super) fn parse(
         .get_many::<String>(OPERANDS)
         .map(|v| v.cloned().collect())
         .unwrap_or_default();
-    Ok(Parsed { flags, operands })
+    Ok(ParsedArgs { flags, operands })
 }
 
 /// A name no flag can have.
 const OPERANDS: &str = "\0operands";
 
-fn parser(table: &[Flag], order: Order) -> clap::Command {
+fn parser(table: &[Flag], order: FlagOrder) -> clap::Command {
     let mut parser = clap::Command::new("")
         .no_binary_name(true)
         .disable_help_flag(true)
@@ -169,46 +170,46 @@ fn parser(table: &[Flag], order: Order) -> clap::Command {
     let operands = Arg::new(OPERANDS)
         .num_args(0..)
         .action(ArgAction::Append)
-        .trailing_var_arg(order == Order::FlagsFirst);
+        .trailing_var_arg(order == FlagOrder::FlagsFirst);
     parser.arg(operands)
 }
 
-fn explain(error: &clap::Error, table: &[Flag], words: &[String]) -> Wrong {
-    let named = match error.get(ContextKind::InvalidArg) {
+fn to_flag_error(error: &clap::Error, table: &[Flag], args: &[String]) -> FlagError {
+    let invalid_arg = match error.get(ContextKind::InvalidArg) {
         Some(ContextValue::String(name)) => name.clone(),
         Some(ContextValue::Strings(names)) => names.first().cloned().unwrap_or_default(),
         _ => String::new(),
     };
     if error.kind() == ErrorKind::UnknownArgument {
-        if named.starts_with("--") {
-            let word = named
+        if invalid_arg.starts_with("--") {
+            let word = invalid_arg
                 .trim_start_matches('-')
                 .split('=')
                 .next()
                 .unwrap_or_default();
             let hint = super::help::suggestion(word, "--", table.iter().map(|flag| flag.long));
-            let text = format!("{}\n{hint}", Wrong::unknown(&named).0);
-            return Wrong(text.trim_end().to_owned());
+            let text = format!("{}\n{hint}", FlagError::unknown(&invalid_arg).0);
+            return FlagError(text.trim_end().to_owned());
         }
-        let letter = named.chars().nth(1).unwrap_or('-');
-        let cluster = words
+        let letter = invalid_arg.chars().nth(1).unwrap_or('-');
+        let cluster = args
             .iter()
             .find(|w| w.starts_with('-') && !w.starts_with("--") && w.contains(letter))
-            .map_or(named.as_str(), String::as_str);
+            .map_or(invalid_arg.as_str(), String::as_str);
         // Report from the unknown letter on; the earlier letters were valid.
         let tail = cluster.find(letter).map_or("", |at| &cluster[at..]);
-        return Wrong(format!("unknown shorthand flag: {letter:?} in -{tail}"));
+        return FlagError(format!("unknown shorthand flag: {letter:?} in -{tail}"));
     }
     // The remaining case is a missing value for the last argument.
-    let last = words.last().map_or("", String::as_str);
+    let last = args.last().map_or("", String::as_str);
     if last.starts_with("--") {
-        return Wrong(format!("flag needs an argument: {last}"));
+        return FlagError(format!("flag needs an argument: {last}"));
     }
     let letter = last.chars().last().unwrap_or('-');
     if table.iter().any(|f| f.short == Some(letter)) && last.starts_with('-') {
-        return Wrong(format!("flag needs an argument: {letter:?} in -{letter}"));
+        return FlagError(format!("flag needs an argument: {letter:?} in -{letter}"));
     }
-    Wrong(
+    FlagError(
         error
             .to_string()
             .trim_start_matches("error: ")
@@ -296,14 +297,14 @@ mod tests {
         m memory bytes Memory
         . cpus decimal CPUs";
 
-    fn words(line: &str) -> Vec<String> {
+    fn split_args(line: &str) -> Vec<String> {
         line.split_whitespace().map(str::to_owned).collect()
     }
 
-    fn read(line: &str, order: Order) -> Result<Parsed, Wrong> {
+    fn parse_line(line: &str, order: FlagOrder) -> Result<ParsedArgs, FlagError> {
         parse(
             &table(&[TABLE]),
-            &words(line),
+            &split_args(line),
             order,
             super::super::convert::check,
         )
@@ -311,9 +312,9 @@ mod tests {
 
     #[test]
     fn clusters_attached_values_and_explicit_booleans() {
-        let p = read(
+        let p = parse_line(
             "-it -p8000:8000 -p 1:2 --detach=false --name=x -m 64m img",
-            Order::FlagsFirst,
+            FlagOrder::FlagsFirst,
         )
         .unwrap();
         assert!(p.flags.bool("interactive") && p.flags.bool("tty") && !p.flags.bool("detach"));
@@ -325,37 +326,37 @@ mod tests {
 
     #[test]
     fn flags_end_at_the_first_operand_when_they_must() {
-        let p = read("-d img sh -c x --name y -- z", Order::FlagsFirst).unwrap();
+        let p = parse_line("-d img sh -c x --name y -- z", FlagOrder::FlagsFirst).unwrap();
         assert_eq!(
             p.operands,
             ["img", "sh", "-c", "x", "--name", "y", "--", "z"]
         );
         assert!(!p.flags.changed("name"));
-        let p = read("a -d b --name y -- -c", Order::Mixed).unwrap();
+        let p = parse_line("a -d b --name y -- -c", FlagOrder::Mixed).unwrap();
         assert_eq!(p.operands, ["a", "b", "-c"]);
         assert_eq!(p.flags.str("name"), "y");
     }
 
     #[test]
     fn error_messages_match_docker() {
-        let wrong = |line| read(line, Order::FlagsFirst).unwrap_err().0;
-        assert_eq!(wrong("--foo=1 img"), "unknown flag: --foo");
-        assert_eq!(wrong("-itx img"), "unknown shorthand flag: 'x' in -x");
-        assert_eq!(wrong("--name"), "flag needs an argument: --name");
-        assert_eq!(wrong("-p"), "flag needs an argument: 'p' in -p");
+        let error_for = |line| parse_line(line, FlagOrder::FlagsFirst).unwrap_err().0;
+        assert_eq!(error_for("--foo=1 img"), "unknown flag: --foo");
+        assert_eq!(error_for("-itx img"), "unknown shorthand flag: 'x' in -x");
+        assert_eq!(error_for("--name"), "flag needs an argument: --name");
+        assert_eq!(error_for("-p"), "flag needs an argument: 'p' in -p");
         assert_eq!(
-            wrong("-m abc img"),
+            error_for("-m abc img"),
             r#"invalid argument "abc" for "-m, --memory" flag: invalid size: 'abc'"#
         );
         assert_eq!(
-            wrong("--detach=maybe img"),
+            error_for("--detach=maybe img"),
             r#"invalid argument "maybe" for "-d, --detach" flag: strconv.ParseBool: parsing "maybe": invalid syntax"#
         );
     }
 
     #[test]
     fn a_lone_dash_and_negative_values_are_values() {
-        let p = read("--name -x -", Order::Mixed).unwrap();
+        let p = parse_line("--name -x -", FlagOrder::Mixed).unwrap();
         assert_eq!(p.flags.str("name"), "-x");
         assert_eq!(p.operands, ["-"]);
     }

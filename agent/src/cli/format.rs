@@ -1,6 +1,6 @@
 //! Prints rows of named fields as a table, through a template, or as one JSON object per line.
 
-use super::exit::{self, Exit, Outcome};
+use super::exit::{self, CliResult, Exit};
 use super::json::Value;
 use super::table;
 use super::template::{Scope, Template};
@@ -51,7 +51,7 @@ impl Row {
     }
 
     /// Finishes the row with its fields sorted by name, as in Docker's JSON.
-    pub(super) fn done(mut self) -> Value {
+    pub(super) fn build(mut self) -> Value {
         self.0.sort_by(|a, b| a.0.cmp(&b.0));
         Value::Map(self.0)
     }
@@ -59,7 +59,7 @@ impl Row {
 
 impl Listing {
     /// Returns the requested format, or the default one.
-    pub(super) fn choose(&self, format: &str, quiet: bool) -> String {
+    pub(super) fn resolve_format(&self, format: &str, quiet: bool) -> String {
         match format {
             "" | "table" if quiet => self.quiet.to_owned(),
             "" | "table" => format!("table {}", self.columns),
@@ -68,11 +68,11 @@ impl Listing {
     }
 
     /// Prints rows in a chosen format.
-    pub(super) fn print(&self, format: &str, rows: &[Value]) -> Outcome {
-        exit::print(&self.text(format, rows)?)
+    pub(super) fn print(&self, format: &str, rows: &[Value]) -> CliResult {
+        exit::print(&self.render(format, rows)?)
     }
 
-    pub(super) fn text(&self, format: &str, rows: &[Value]) -> Outcome<String> {
+    pub(super) fn render(&self, format: &str, rows: &[Value]) -> CliResult<String> {
         let (is_table, template) = match format {
             "json" => (false, "{{json .}}".to_owned()),
             _ => match format.strip_prefix("table") {
@@ -80,8 +80,8 @@ impl Listing {
                 None => (false, unescape(format)),
             },
         };
-        let wrong = |e: String| Exit::failure(format!("template parsing error: {e}"));
-        let template = Template::parse(&template).map_err(wrong)?;
+        let template_error = |e: String| Exit::failure(format!("template parsing error: {e}"));
+        let template = Template::parse(&template).map_err(template_error)?;
         let mut text = String::new();
         if is_table {
             let headers = Value::Map(
@@ -90,12 +90,15 @@ impl Listing {
                     .map(|(field, header)| ((*field).to_owned(), (*header).into()))
                     .collect(),
             );
-            text = template.execute(&headers, Scope::header()).map_err(wrong)? + "\n";
+            text = template
+                .execute(&headers, Scope::header())
+                .map_err(template_error)?
+                + "\n";
         }
         for row in rows {
             text += &template
                 .execute(row, Scope::row(self.row_type))
-                .map_err(wrong)?;
+                .map_err(template_error)?;
             text.push('\n');
         }
         Ok(if is_table {
@@ -115,7 +118,7 @@ fn unescape(format: &str) -> String {
 }
 
 /// Parses `--format` for a single document: `json` or a template.
-pub(super) fn document_template(format: &str) -> Outcome<Template> {
+pub(super) fn document_template(format: &str) -> CliResult<Template> {
     let source = if format == "json" {
         "{{json .}}"
     } else {
@@ -167,7 +170,7 @@ mod tests {
                 .with("Name", "n")
                 .with("ID", "i")
                 .labels(&labels)
-                .done(),
+                .build(),
         ]
     }
 
@@ -175,7 +178,7 @@ mod tests {
     fn tables_templates_quiet_and_json() {
         let text = |format: &str, quiet| {
             LISTING
-                .text(&LISTING.choose(format, quiet), &rows())
+                .render(&LISTING.resolve_format(format, quiet), &rows())
                 .unwrap()
         };
         assert_eq!(text("", false), "ID        NAME\ni         n\n");
@@ -193,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_template_error_names_the_unknown_field() {
-        let e = LISTING.text("{{.Foo}}", &rows()).unwrap_err();
+        let e = LISTING.render("{{.Foo}}", &rows()).unwrap_err();
         assert_eq!(
             e.message,
             r#"template parsing error: template: :1:2: executing "" at <.Foo>: can't evaluate field Foo in type *formatter.thingContext"#

@@ -1,8 +1,8 @@
 //! Help texts generated from the command tables, and errors that include a usage line.
 
 use super::command::Command;
-use super::exit::{self, Exit, Outcome};
-use super::flags::{self, Wrong};
+use super::exit::{self, CliResult, Exit};
+use super::flags::{self, FlagError};
 use super::vocabulary::{self, Group};
 
 /// Flags accepted before the command name.
@@ -20,24 +20,24 @@ c context string The Docker context to use (default $DOCKER_CONTEXT, or the one 
 v version bool Print the client's version";
 
 /// Commands a newcomer looks for first.
-const COMMON: &[&str] = &["run", "exec", "ps", "load", "images", "version", "info"];
+const COMMON_COMMANDS: &[&str] = &["run", "exec", "ps", "load", "images", "version", "info"];
 
 /// Returns the error for an invalid flag, with Docker's exit code 125.
-pub(super) fn flag_error(program: &str, path: &str, operands: &str, wrong: Wrong) -> Exit {
+pub(super) fn flag_error(program: &str, path: &str, operands: &str, error: FlagError) -> Exit {
     let name = join(program, path);
     let usage = usage_line(&name, operands);
     Exit::with_code(
         125,
         format!(
             "{}\n\nUsage:  {usage}\n\nRun '{name} --help' for more information",
-            wrong.0
+            error.0
         ),
     )
 }
 
-pub(super) fn arity_error(program: &str, path: &str, operands: &str, complaint: &str) -> Exit {
+pub(super) fn arity_error(program: &str, path: &str, operands: &str, problem: &str) -> Exit {
     // Docker uses "See" for this case and "Run" for the others.
-    let verb = if complaint.contains("at least") && !complaint.contains("at most") {
+    let verb = if problem.contains("at least") && !problem.contains("at most") {
         "See"
     } else {
         "Run"
@@ -45,21 +45,23 @@ pub(super) fn arity_error(program: &str, path: &str, operands: &str, complaint: 
     let name = join(program, path);
     let usage = usage_line(&name, operands);
     Exit::failure(format!(
-        "{program}: '{name}' {complaint}\n\nUsage:  {usage}\n\n{verb} '{name} --help' for more information"
+        "{program}: '{name}' {problem}\n\nUsage:  {usage}\n\n{verb} '{name} --help' for more information"
     ))
 }
 
-/// Returns a line that suggests the most similar of `known`, or an empty string.
+/// Returns a line that suggests the most similar of `candidates`, or an empty string.
 pub(super) fn suggestion<'a>(
     word: &str,
     prefix: &str,
-    known: impl Iterator<Item = &'a str>,
+    candidates: impl Iterator<Item = &'a str>,
 ) -> String {
     let distance = |name: &str| match word.len() > 2 && name.starts_with(word) {
         true => 1,
         false => strsim::damerau_levenshtein(&word.to_lowercase(), name),
     };
-    let nearest = known.map(|name| (distance(name), name.len(), name)).min();
+    let nearest = candidates
+        .map(|name| (distance(name), name.len(), name))
+        .min();
     let near = nearest.filter(|(distance, ..)| *distance <= (word.len() / 3).clamp(1, 2));
     near.map(|(.., name)| format!("Did you mean '{prefix}{name}'?\n"))
         .unwrap_or_default()
@@ -82,19 +84,19 @@ fn usage_line(name: &str, operands: &str) -> String {
 }
 
 /// Prints the help for `help COMMAND` and `COMMAND --help`.
-pub(super) fn print_for(program: &str, words: &[String]) -> Outcome {
-    if words.is_empty() {
+pub(super) fn print_for(program: &str, args: &[String]) -> CliResult {
+    if args.is_empty() {
         print_top(program);
         return Ok(());
     }
-    if let Some((command, used)) = vocabulary::find(words) {
-        return exit::print(&command_text(program, &words[..used].join(" "), command));
+    if let Some((command, used)) = vocabulary::find(args) {
+        return exit::print(&command_text(program, &args[..used].join(" "), command));
     }
-    match vocabulary::GROUPS.iter().find(|g| g.name == words[0]) {
+    match vocabulary::GROUPS.iter().find(|g| g.name == args[0]) {
         Some(group) => exit::print(&group_text(program, group)),
         None => Err(Exit::failure(format!(
             "unknown help topic: {}",
-            words.join(" ")
+            args.join(" ")
         ))),
     }
 }
@@ -122,7 +124,7 @@ fn command_text(program: &str, path: &str, command: &Command) -> String {
 }
 
 /// Returns the type name that Docker's help shows for a flag kind.
-pub(super) fn shown_kind(kind: &str) -> &str {
+pub(super) fn display_kind(kind: &str) -> &str {
     match kind {
         "env" | "label" | "host" | "address" | "resource" | "stream" | "rule" | "weight"
         | "rate" | "count" => "list",
@@ -133,12 +135,12 @@ pub(super) fn shown_kind(kind: &str) -> &str {
 }
 
 /// Formats a flag table, with one titled section per group.
-fn options_text(table: &[flags::Flag], untitled: &str) -> String {
+fn options_text(table: &[flags::Flag], default_title: &str) -> String {
     let left = |flag: &flags::Flag| {
         let short = flag
             .short
             .map_or_else(|| "    ".to_owned(), |c| format!("-{c}, "));
-        let kind = match shown_kind(flag.kind) {
+        let kind = match display_kind(flag.kind) {
             "bool" => String::new(),
             kind => format!(" {kind}"),
         };
@@ -158,7 +160,14 @@ fn options_text(table: &[flags::Flag], untitled: &str) -> String {
     }
     let mut text = String::new();
     for title in titles {
-        text += &format!("\n{}:\n", if title.is_empty() { untitled } else { title });
+        text += &format!(
+            "\n{}:\n",
+            if title.is_empty() {
+                default_title
+            } else {
+                title
+            }
+        );
         for flag in table.iter().filter(|f| f.group == title) {
             text += format!("{:width$}{}", left(flag), flag.about).trim_end();
             text.push('\n');
@@ -215,15 +224,15 @@ pub(super) fn print_top(program: &str) {
     };
     let mut rows: Vec<(&str, &str)> = vocabulary::all().filter_map(short).collect();
     rows.sort_unstable();
-    let common: Vec<_> = COMMON
+    let common: Vec<_> = COMMON_COMMANDS
         .iter()
         .filter_map(|name| rows.iter().find(|(n, _)| n == name).copied())
         .collect();
-    rows.retain(|(name, _)| !COMMON.contains(name));
+    rows.retain(|(name, _)| !COMMON_COMMANDS.contains(name));
     let groups = |swarm| -> Vec<_> {
         vocabulary::GROUPS
             .iter()
-            .filter(|g| g.swarm == swarm)
+            .filter(|g| g.needs_swarm == swarm)
             .map(|g| (g.name, g.about))
             .collect()
     };

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use super::context;
 use super::exit::{self, Exit};
 use super::flags::Flags;
-use crate::tls::{self, Files};
+use crate::tls::{self, PemFiles};
 
 /// The agent's default socket.
 const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
@@ -24,7 +24,7 @@ pub(super) enum Host {
     Unix(String),
     Tcp(String),
     /// TCP with TLS.
-    Tls(String, Files),
+    Tls(String, PemFiles),
     /// Connects by running `docker system dial-stdio` on the remote host.
     Ssh {
         user: Option<String>,
@@ -38,25 +38,25 @@ pub(super) enum Host {
 impl Host {
     /// Selects the host in Docker's order of precedence: `--context`, `-H`, `SKEP_HOST`,
     /// `DOCKER_HOST`, `DOCKER_CONTEXT`, the current context, the default socket.
-    pub(super) fn choose(top: &Flags) -> Result<Self, Exit> {
+    pub(super) fn select(top: &Flags) -> Result<Self, Exit> {
         let flag = top.list("host");
         if flag.len() > 1 {
             return Err(Exit::failure("Specify only one -H"));
         }
-        let asked = top.get("context").filter(|name| !name.is_empty());
-        if asked.is_some() && !flag.is_empty() {
+        let context_flag = top.get("context").filter(|name| !name.is_empty());
+        if context_flag.is_some() && !flag.is_empty() {
             return Err(Exit::failure(
                 "conflicting options: cannot specify both --host and --context",
             ));
         }
-        let named = flag
+        let explicit = flag
             .first()
             .cloned()
-            .or_else(|| variable("SKEP_HOST"))
-            .or_else(|| variable("DOCKER_HOST"));
-        let context = match (asked, &named, variable("DOCKER_CONTEXT")) {
-            (Some(asked), ..) => Some(asked.to_owned()),
-            (None, None, by_variable) => by_variable.or_else(context::current),
+            .or_else(|| env_var("SKEP_HOST"))
+            .or_else(|| env_var("DOCKER_HOST"));
+        let context = match (context_flag, &explicit, env_var("DOCKER_CONTEXT")) {
+            (Some(context_flag), ..) => Some(context_flag.to_owned()),
+            (None, None, from_env) => from_env.or_else(context::current),
             (None, Some(host), Some(ignored)) if ignored != "default" => {
                 exit::warn(&format!(
                     "WARNING: DOCKER_CONTEXT={ignored} is ignored because the host {host} \
@@ -74,12 +74,12 @@ impl Host {
         {
             return Self::parse(&host, files).map_err(Exit::failure);
         }
-        let named = named.as_deref().unwrap_or(DEFAULT_HOST);
-        Self::parse(named, tls_files(top)).map_err(Exit::failure)
+        let explicit = explicit.as_deref().unwrap_or(DEFAULT_HOST);
+        Self::parse(explicit, tls_files(top)).map_err(Exit::failure)
     }
 
     /// Parses a host URL. TCP uses TLS if `files` is set.
-    fn parse(text: &str, files: Option<Files>) -> Result<Self, String> {
+    fn parse(text: &str, files: Option<PemFiles>) -> Result<Self, String> {
         let text = text.trim();
         let (scheme, rest) = text.split_once("://").unwrap_or(("tcp", text));
         match scheme {
@@ -145,12 +145,12 @@ impl Host {
     pub(super) fn connect(&self) -> std::io::Result<UnixStream> {
         match self {
             Self::Unix(path) => UnixStream::connect(path),
-            Self::Tcp(address) => TcpStream::connect(&*crate::lookup::address(address)?)
+            Self::Tcp(address) => TcpStream::connect(&*crate::lookup::resolve_address(address)?)
                 .map(|s| UnixStream::from(OwnedFd::from(s))),
             Self::Tls(address, files) => {
-                let place = self.to_string();
+                let host_name = self.to_string();
                 tls::dial(address, files, move |e| {
-                    exit::warn(&format!("{place}: {e}"))
+                    exit::warn(&format!("{host_name}: {e}"))
                 })
             }
             Self::Ssh {
@@ -193,23 +193,23 @@ impl std::fmt::Display for Host {
 }
 
 /// Returns an environment variable if it is set and not empty.
-fn variable(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// Returns the TLS files from Docker's flags and variables, or `None` if TLS is off.
-fn tls_files(top: &Flags) -> Option<Files> {
-    let by_flag = top.bool("tls") || top.bool("tlsverify");
-    let by_variable = || variable("DOCKER_TLS").or_else(|| variable("DOCKER_TLS_VERIFY"));
-    if !by_flag && by_variable().is_none() {
+fn tls_files(top: &Flags) -> Option<PemFiles> {
+    let from_flag = top.bool("tls") || top.bool("tlsverify");
+    let from_env = || env_var("DOCKER_TLS").or_else(|| env_var("DOCKER_TLS_VERIFY"));
+    if !from_flag && from_env().is_none() {
         return None;
     }
-    let folder = variable("DOCKER_CERT_PATH").map_or_else(context::config_directory, PathBuf::from);
+    let dir = env_var("DOCKER_CERT_PATH").map_or_else(context::config_directory, PathBuf::from);
     let file = |flag: &str, name: &str| match top.str(flag) {
-        "" => folder.join(name),
+        "" => dir.join(name),
         path => PathBuf::from(path),
     };
-    Some(Files {
+    Some(PemFiles {
         ca: file("tlscacert", "ca.pem"),
         cert: file("tlscert", "cert.pem"),
         key: file("tlskey", "key.pem"),
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn tls_defaults_to_port_2376() {
-        let files = Files {
+        let files = PemFiles {
             ca: "ca.pem".into(),
             cert: "cert.pem".into(),
             key: "key.pem".into(),

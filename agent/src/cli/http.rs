@@ -33,14 +33,14 @@ type Stream = smol::Async<UnixStream>;
 
 /// A failed request.
 #[derive(Debug)]
-pub(super) struct Fault {
+pub(super) struct RequestError {
     /// The HTTP status, if the daemon responded.
     pub(super) status: Option<u16>,
     /// The daemon's error message, or a description of the local error.
     pub(super) message: String,
 }
 
-impl Fault {
+impl RequestError {
     pub(super) fn local(message: impl Into<String>) -> Self {
         Self {
             status: None,
@@ -53,7 +53,7 @@ impl Fault {
     }
 }
 
-impl std::fmt::Display for Fault {
+impl std::fmt::Display for RequestError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.status {
             Some(_) => write!(f, "Error response from daemon: {}", self.message),
@@ -62,13 +62,13 @@ impl std::fmt::Display for Fault {
     }
 }
 
-impl From<Fault> for Exit {
-    fn from(fault: Fault) -> Self {
-        Self::failure(fault.to_string())
+impl From<RequestError> for Exit {
+    fn from(error: RequestError) -> Self {
+        Self::failure(error.to_string())
     }
 }
 
-pub(super) type Answer<T> = Result<T, Fault>;
+pub(super) type RequestResult<T> = Result<T, RequestError>;
 
 /// The result of API version negotiation.
 #[derive(Clone, Debug, Default)]
@@ -83,8 +83,8 @@ pub(super) struct Client {
 }
 
 /// A request body.
-pub(super) enum Upload {
-    Nothing,
+pub(super) enum RequestBody {
+    Empty,
     Json(String),
     Tar(Box<dyn Read + Send + 'static>),
 }
@@ -102,7 +102,7 @@ impl Query {
         self.0.push(if self.0.is_empty() { '?' } else { '&' });
         self.0 += key;
         self.0.push('=');
-        self.0 += &escape(value.as_ref());
+        self.0 += &percent_encode(value.as_ref());
         self
     }
 
@@ -112,7 +112,7 @@ impl Query {
     }
 
     /// Adds the pair unless the value is empty.
-    pub(super) fn some(self, key: &str, value: &str) -> Self {
+    pub(super) fn with_nonempty(self, key: &str, value: &str) -> Self {
         if value.is_empty() {
             self
         } else {
@@ -129,14 +129,14 @@ impl Query {
         }
     }
 
-    pub(super) fn on(self, path: &str) -> String {
+    pub(super) fn append_to(self, path: &str) -> String {
         format!("{path}{}", self.0)
     }
 }
 
 /// Percent-encodes everything but unreserved characters; for queries and for
 /// one segment of a path alike.
-pub(super) fn escape(text: &str) -> String {
+pub(super) fn percent_encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) {
@@ -160,16 +160,16 @@ impl Client {
         &self.host
     }
 
-    pub(super) fn api_version(&self) -> Answer<(u32, u32)> {
+    pub(super) fn api_version(&self) -> RequestResult<(u32, u32)> {
         Ok(self.ping()?.version)
     }
 
     /// Negotiates the API version on first use.
-    fn ping(&self) -> Answer<&Ping> {
+    fn ping(&self) -> RequestResult<&Ping> {
         if let Some(ping) = self.ping.get() {
             return Ok(ping);
         }
-        let response = smol::block_on(self.send(Method::HEAD, "/_ping", Vec::new(), empty()))?;
+        let response = smol::block_on(self.send(Method::HEAD, "/_ping", Vec::new(), empty_body()))?;
         let header = |name: &str| {
             response
                 .headers()
@@ -178,73 +178,82 @@ impl Client {
                 .unwrap_or("")
         };
         let server = parse_version(header("api-version")).unwrap_or(OLDEST_VERSION);
-        let asked = std::env::var("DOCKER_API_VERSION").ok();
-        let version = match asked.as_deref().filter(|v| !v.is_empty()) {
+        let requested = std::env::var("DOCKER_API_VERSION").ok();
+        let version = match requested.as_deref().filter(|v| !v.is_empty()) {
             Some(text) => parse_version(text.trim_start_matches('v')).ok_or_else(|| {
-                Fault::local(format!("invalid API version in DOCKER_API_VERSION: {text}"))
+                RequestError::local(format!("invalid API version in DOCKER_API_VERSION: {text}"))
             })?,
             None => server.min(API_VERSION),
         };
         Ok(self.ping.get_or_init(|| Ping { version }))
     }
 
-    pub(super) fn get(&self, path: &str) -> Answer<Value> {
-        self.request(Method::GET, path, Upload::Nothing)?.json()
+    pub(super) fn get(&self, path: &str) -> RequestResult<Value> {
+        self.request(Method::GET, path, RequestBody::Empty)?.json()
     }
 
     /// Returns the raw response body, for printing it unchanged.
-    pub(super) fn get_text(&self, path: &str) -> Answer<String> {
-        self.request(Method::GET, path, Upload::Nothing)?.text()
+    pub(super) fn get_text(&self, path: &str) -> RequestResult<String> {
+        self.request(Method::GET, path, RequestBody::Empty)?.text()
     }
 
-    pub(super) fn post(&self, path: &str, body: Option<serde_json::Value>) -> Answer<Value> {
-        let body = body.map_or(Upload::Nothing, |json| Upload::Json(json.to_string()));
+    pub(super) fn post(&self, path: &str, body: Option<serde_json::Value>) -> RequestResult<Value> {
+        let body = body.map_or(RequestBody::Empty, |json| {
+            RequestBody::Json(json.to_string())
+        });
         self.request(Method::POST, path, body)?.json()
     }
 
     /// Posts a document, typically one read from the daemon and then modified.
-    pub(super) fn post_document(&self, path: &str, document: &Value) -> Answer<Value> {
-        self.post_document_as(None, path, document)
+    pub(super) fn post_document(&self, path: &str, document: &Value) -> RequestResult<Value> {
+        self.post_document_with_auth(None, path, document)
     }
 
     /// Like `post_document`, with registry credentials.
-    pub(super) fn post_document_as(
+    pub(super) fn post_document_with_auth(
         &self,
         login: Option<&str>,
         path: &str,
         document: &Value,
-    ) -> Answer<Value> {
-        let body = Upload::Json(document.to_json());
-        self.request_as(login, Method::POST, path, body)?.json()
+    ) -> RequestResult<Value> {
+        let body = RequestBody::Json(document.to_json());
+        self.request_with_auth(login, Method::POST, path, body)?
+            .json()
     }
 
-    pub(super) fn delete(&self, path: &str) -> Answer<Value> {
-        self.request(Method::DELETE, path, Upload::Nothing)?.json()
+    pub(super) fn delete(&self, path: &str) -> RequestResult<Value> {
+        self.request(Method::DELETE, path, RequestBody::Empty)?
+            .json()
     }
 
-    /// Sends a request. An error status is returned as a `Fault`.
-    pub(super) fn request(&self, method: Method, path: &str, body: Upload) -> Answer<Response> {
-        self.request_as(None, method, path, body)
+    /// Sends a request. An error status is returned as a `RequestError`.
+    pub(super) fn request(
+        &self,
+        method: Method,
+        path: &str,
+        body: RequestBody,
+    ) -> RequestResult<Response> {
+        self.request_with_auth(None, method, path, body)
     }
 
     /// Like `request`, with registry credentials.
-    pub(super) fn request_as(
+    pub(super) fn request_with_auth(
         &self,
         login: Option<&str>,
         method: Method,
         path: &str,
-        body: Upload,
-    ) -> Answer<Response> {
+        body: RequestBody,
+    ) -> RequestResult<Response> {
         let path = self.versioned(path)?;
         let head = method == Method::HEAD;
-        let (mut headers, body) = upload(body);
+        let (mut headers, body) = encode_body(body);
         headers.extend(login.map(|login| (REGISTRY_AUTH, login.to_owned())));
         let response = smol::block_on(self.send(method, &path, headers, body))?;
         let response = Response {
             inner: response,
-            rest: Bytes::new(),
+            pending: Bytes::new(),
         };
-        response.or_fault(head)
+        response.error_for_status(head)
     }
 
     /// Sends an upgrade request. Returns the raw stream and the bytes already read from it.
@@ -252,10 +261,11 @@ impl Client {
         &self,
         path: &str,
         body: Option<serde_json::Value>,
-    ) -> Answer<(UnixStream, Vec<u8>)> {
+    ) -> RequestResult<(UnixStream, Vec<u8>)> {
         let path = self.versioned(path)?;
-        let (mut headers, body) =
-            upload(body.map_or(Upload::Nothing, |json| Upload::Json(json.to_string())));
+        let (mut headers, body) = encode_body(body.map_or(RequestBody::Empty, |json| {
+            RequestBody::Json(json.to_string())
+        }));
         headers.push((CONNECTION, "Upgrade".to_owned()));
         headers.push((UPGRADE, "tcp".to_owned()));
         smol::block_on(async {
@@ -264,27 +274,36 @@ impl Client {
                 let status = response.status();
                 Response {
                     inner: response,
-                    rest: Bytes::new(),
+                    pending: Bytes::new(),
                 }
-                .or_fault(false)?;
-                return Err(Fault::local(format!(
+                .error_for_status(false)?;
+                return Err(RequestError::local(format!(
                     "unable to upgrade to tcp, received {}",
                     status.as_u16()
                 )));
             }
-            let broken =
-                |e: &dyn std::fmt::Display| Fault::local(format!("unable to upgrade to tcp: {e}"));
-            let upgraded = hyper::upgrade::on(response).await.map_err(|e| broken(&e))?;
+            let upgrade_error = |e: &dyn std::fmt::Display| {
+                RequestError::local(format!("unable to upgrade to tcp: {e}"))
+            };
+            let upgraded = hyper::upgrade::on(response)
+                .await
+                .map_err(|e| upgrade_error(&e))?;
             let parts = upgraded
                 .downcast::<FuturesIo<Stream>>()
-                .map_err(|_| broken(&"unexpected connection type"))?;
-            let stream = parts.io.into_inner().into_inner().map_err(|e| broken(&e))?;
-            stream.set_nonblocking(false).map_err(|e| broken(&e))?;
+                .map_err(|_| upgrade_error(&"unexpected connection type"))?;
+            let stream = parts
+                .io
+                .into_inner()
+                .into_inner()
+                .map_err(|e| upgrade_error(&e))?;
+            stream
+                .set_nonblocking(false)
+                .map_err(|e| upgrade_error(&e))?;
             Ok((stream, parts.read_buf.to_vec()))
         })
     }
 
-    fn versioned(&self, path: &str) -> Answer<String> {
+    fn versioned(&self, path: &str) -> RequestResult<String> {
         let (major, minor) = self.ping()?.version;
         Ok(format!("/v{major}.{minor}{path}"))
     }
@@ -295,13 +314,13 @@ impl Client {
         path: &str,
         headers: Vec<(HeaderName, String)>,
         body: Body,
-    ) -> Answer<hyper::Response<Incoming>> {
-        let stream = self.host.connect().map_err(|e| self.unreachable(&e))?;
-        let stream = smol::Async::new(stream).map_err(|e| self.unreachable(&e))?;
+    ) -> RequestResult<hyper::Response<Incoming>> {
+        let stream = self.host.connect().map_err(|e| self.connect_error(&e))?;
+        let stream = smol::Async::new(stream).map_err(|e| self.connect_error(&e))?;
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(FuturesIo::new(stream))
                 .await
-                .map_err(|e| Fault::local(e.to_string()))?;
+                .map_err(|e| RequestError::local(e.to_string()))?;
         smol::spawn(async move {
             // Connection errors are reported through the pending request.
             let _ = connection.with_upgrades().await;
@@ -316,33 +335,33 @@ impl Client {
         }
         let request = request
             .body(body)
-            .map_err(|e| Fault::local(format!("invalid request: {e}")))?;
+            .map_err(|e| RequestError::local(format!("invalid request: {e}")))?;
         sender.send_request(request).await.map_err(|e| {
             match e.is_canceled() || e.is_incomplete_message() {
-                true => self.unreachable(&io::Error::from(io::ErrorKind::UnexpectedEof)),
-                false => Fault::local(format!("error during connect: {}", chain(&e))),
+                true => self.connect_error(&io::Error::from(io::ErrorKind::UnexpectedEof)),
+                false => RequestError::local(format!("error during connect: {}", error_chain(&e))),
             }
         })
     }
 
     /// Returns Docker's error message for an unreachable daemon.
-    fn unreachable(&self, e: &io::Error) -> Fault {
+    fn connect_error(&self, e: &io::Error) -> RequestError {
         // A certificate error does not mean that the daemon is down.
         if e.kind() == io::ErrorKind::InvalidData {
-            return Fault::local(format!("error during connect: {}: {e}", self.host));
+            return RequestError::local(format!("error during connect: {}: {e}", self.host));
         }
         let Host::Unix(path) = &self.host else {
-            return Fault::local(format!(
+            return RequestError::local(format!(
                 "Cannot connect to the Docker daemon at {}. Is the docker daemon running?",
                 self.host
             ));
         };
         if e.kind() == io::ErrorKind::PermissionDenied {
-            return Fault::local(format!(
+            return RequestError::local(format!(
                 "permission denied while trying to connect to the Docker daemon socket at unix://{path}: dial unix {path}: connect: permission denied"
             ));
         }
-        Fault::local(format!(
+        RequestError::local(format!(
             "Cannot connect to the Docker daemon at unix://{path}. Is the docker daemon running?"
         ))
     }
@@ -354,9 +373,9 @@ pub(super) fn newest_version() -> String {
 }
 
 /// Formats an error with its chain of causes.
-fn chain(e: &dyn std::error::Error) -> String {
+fn error_chain(e: &dyn std::error::Error) -> String {
     match e.source() {
-        Some(source) => format!("{e}: {}", chain(source)),
+        Some(source) => format!("{e}: {}", error_chain(source)),
         None => e.to_string(),
     }
 }
@@ -366,21 +385,21 @@ fn parse_version(text: &str) -> Option<(u32, u32)> {
     Some((major.parse().ok()?, minor.parse().ok()?))
 }
 
-fn empty() -> Body {
+fn empty_body() -> Body {
     Empty::new().map_err(|never| match never {}).boxed_unsync()
 }
 
-fn upload(body: Upload) -> (Vec<(HeaderName, String)>, Body) {
+fn encode_body(body: RequestBody) -> (Vec<(HeaderName, String)>, Body) {
     match body {
-        Upload::Nothing => (Vec::new(), empty()),
-        Upload::Json(value) => {
+        RequestBody::Empty => (Vec::new(), empty_body()),
+        RequestBody::Json(value) => {
             let bytes = Bytes::from(value);
             let body = Full::new(bytes)
                 .map_err(|never| match never {})
                 .boxed_unsync();
             (vec![(CONTENT_TYPE, "application/json".to_owned())], body)
         }
-        Upload::Tar(reader) => {
+        RequestBody::Tar(reader) => {
             let reader = smol::Unblock::with_capacity(UPLOAD_CHUNK_BYTES, reader);
             let frames = smol::stream::unfold(reader, |mut reader| async {
                 let mut chunk = vec![0; UPLOAD_CHUNK_BYTES];
@@ -404,7 +423,7 @@ fn upload(body: Upload) -> (Vec<(HeaderName, String)>, Body) {
 /// A successful response. Reading its body blocks.
 pub(super) struct Response {
     inner: hyper::Response<Incoming>,
-    rest: Bytes,
+    pending: Bytes,
 }
 
 impl Response {
@@ -417,15 +436,15 @@ impl Response {
     }
 
     /// Reads the whole body as text.
-    pub(super) fn text(mut self) -> Answer<String> {
+    pub(super) fn text(mut self) -> RequestResult<String> {
         let mut bytes = Vec::new();
         self.read_to_end(&mut bytes)
-            .map_err(|e| Fault::local(e.to_string()))?;
+            .map_err(|e| RequestError::local(e.to_string()))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// Reads the whole body as JSON. An empty body is null.
-    pub(super) fn json(self) -> Answer<Value> {
+    pub(super) fn json(self) -> RequestResult<Value> {
         let text = self.text()?;
         if text.trim().is_empty() {
             return Ok(Value::Null);
@@ -437,7 +456,7 @@ impl Response {
         }
     }
 
-    fn or_fault(mut self, head: bool) -> Answer<Self> {
+    fn error_for_status(mut self, head: bool) -> RequestResult<Self> {
         let status = self.inner.status();
         if status.is_success()
             || status == StatusCode::NOT_MODIFIED
@@ -464,7 +483,7 @@ impl Response {
             }
             _ => text.trim().to_owned(),
         };
-        Err(Fault {
+        Err(RequestError {
             status: Some(status.as_u16()),
             message,
         })
@@ -473,18 +492,18 @@ impl Response {
 
 impl Read for Response {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        while self.rest.is_empty() {
+        while self.pending.is_empty() {
             let frame = match smol::block_on(self.inner.body_mut().frame()) {
                 None => return Ok(0),
                 Some(Ok(frame)) => frame,
-                Some(Err(e)) => return Err(io::Error::other(chain(&e))),
+                Some(Err(e)) => return Err(io::Error::other(error_chain(&e))),
             };
             if let Ok(data) = frame.into_data() {
-                self.rest = data;
+                self.pending = data;
             }
         }
-        let n = buf.len().min(self.rest.len());
-        buf[..n].copy_from_slice(&self.rest.split_to(n));
+        let n = buf.len().min(self.pending.len());
+        buf[..n].copy_from_slice(&self.pending.split_to(n));
         Ok(n)
     }
 }
@@ -499,8 +518,8 @@ mod tests {
             .with("a", "x y/&")
             .flag("f", true)
             .flag("g", false)
-            .some("h", "")
-            .on("/p");
+            .with_nonempty("h", "")
+            .append_to("/p");
         assert_eq!(path, "/p?a=x%20y%2F%26&f=1");
     }
 

@@ -9,20 +9,20 @@ use std::io;
 use std::path::Path;
 
 use hyper::Method;
-use skep_images::Layout;
+use skep_images::OciLayout;
 
 use super::command::{Arity, Command, Invocation};
-use super::exit::{self, Exit, Outcome};
+use super::exit::{self, CliResult, Exit};
 use super::files::{open, write_to};
 use super::filters::Filters;
 use super::format::{Listing, Row, ellipsis};
-use super::http::{Query, Response, Upload, escape};
+use super::http::{Query, RequestBody, Response, percent_encode};
 use super::json::Value;
 use super::reference::{split_tag, with_default_tag};
-use super::time::Moment;
+use super::time::Timestamp;
 use super::{credentials, inspect, progress, prompt, units};
 
-const PLATFORM: &str = ". platform list Only these platforms (os[/arch[/variant]])";
+const PLATFORM_FLAG: &str = ". platform list Only these platforms (os[/arch[/variant]])";
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(
@@ -41,7 +41,7 @@ pub(super) const COMMANDS: &[Command] = &[
         &[
             "i input string Read from this file instead of standard input\nq quiet bool \
              Suppress progress output",
-            PLATFORM,
+            PLATFORM_FLAG,
         ],
         load,
     ),
@@ -52,14 +52,14 @@ pub(super) const COMMANDS: &[Command] = &[
         Arity::AtLeast(1),
         &[
             "o output string Write to this file, not to standard output",
-            PLATFORM,
+            PLATFORM_FLAG,
         ],
         save,
     ),
     Command::new(
         &["image import", "import"],
         "[OPTIONS] file|URL|- [REPOSITORY[:TAG]]",
-        "Make an image of a root file system's archive",
+        "Create an image from a root file system archive",
         Arity::AtLeast(1),
         &[
             "c change list Apply a Dockerfile instruction\nm message string Set the \
@@ -93,7 +93,7 @@ pub(super) const COMMANDS: &[Command] = &[
         "Send an image to a registry",
         Arity::Exactly(1),
         &[
-            "a all-tags bool Send every tag\nq quiet bool Print the name only\n. platform string Send this platform's image alone\n. disable-content-trust bool Accepted, without effect",
+            "a all-tags bool Send every tag\nq quiet bool Print the name only\n. platform string Push only this platform's image\n. disable-content-trust bool Accepted, without effect",
         ],
         push,
     ),
@@ -113,7 +113,7 @@ pub(super) const COMMANDS: &[Command] = &[
         &[
             "f force bool Remove the image even if other tags or stopped containers refer \
              to it\n. no-prune bool Keep untagged parents",
-            PLATFORM,
+            PLATFORM_FLAG,
         ],
         remove,
     ),
@@ -126,7 +126,7 @@ pub(super) const COMMANDS: &[Command] = &[
             inspect::FLAGS,
             ". platform string Inspect the image for this platform only",
         ],
-        |inv| inspect::of_type(inv, "image"),
+        |inv| inspect::inspect_type(inv, "image"),
     ),
     Command::new(
         &["image history", "history"],
@@ -134,10 +134,10 @@ pub(super) const COMMANDS: &[Command] = &[
         "Show the history of an image",
         Arity::Exactly(1),
         &["\
-. format string Print by a template, table TEMPLATE, or json
-H human bool Sizes and dates for people (the default)
-. no-trunc bool Do not shorten
-q quiet bool Only ids
+. format string Format output using a template, table TEMPLATE, or json
+H human bool Print human-readable sizes and dates (the default)
+. no-trunc bool Do not truncate output
+q quiet bool Only display IDs
 . platform string Only this platform's image"],
         history,
     ),
@@ -156,15 +156,15 @@ q quiet bool Only ids
 ];
 
 /// Escapes an image name for a URL path, keeping `/`, `:` and `@`.
-fn segment(name: &str) -> String {
-    escape(name)
+fn escape_name(name: &str) -> String {
+    percent_encode(name)
         .replace("%2F", "/")
         .replace("%3A", ":")
         .replace("%40", "@")
 }
 
 /// Adds each `--platform` value to the query as JSON.
-fn platforms(inv: &Invocation, query: Query, key: &str) -> Query {
+fn with_platforms(inv: &Invocation, query: Query, key: &str) -> Query {
     inv.flags
         .list("platform")
         .iter()
@@ -184,7 +184,7 @@ fn platform_json(platform: &str) -> String {
     json.to_string()
 }
 
-fn load(inv: &Invocation) -> Outcome {
+fn load(inv: &Invocation) -> CliResult {
     let input = inv.flags.str("input");
     let mut packing = None;
     let tar: Box<dyn io::Read + Send> = if input.is_empty() {
@@ -195,35 +195,37 @@ fn load(inv: &Invocation) -> Outcome {
         }
         Box::new(io::stdin())
     } else if Path::new(input).is_dir() {
-        let (layout, (reader, writer)) = (Layout::open(Path::new(input))?, io::pipe()?);
+        let (layout, (reader, writer)) = (OciLayout::open(Path::new(input))?, io::pipe()?);
         packing = Some(std::thread::spawn(move || layout.pack(writer)));
         Box::new(reader)
     } else {
         Box::new(open(input)?)
     };
-    let watched = rustix::termios::isatty(io::stdout());
-    let quiet = inv.flags.bool("quiet") || !watched;
-    let query = platforms(
+    let is_terminal = rustix::termios::isatty(io::stdout());
+    let quiet = inv.flags.bool("quiet") || !is_terminal;
+    let query = with_platforms(
         inv,
         Query::new().with("quiet", if quiet { "1" } else { "0" }),
         "platform",
     );
-    let response = inv
-        .client
-        .request(Method::POST, &query.on("/images/load"), Upload::Tar(tar));
+    let response = inv.client.request(
+        Method::POST,
+        &query.append_to("/images/load"),
+        RequestBody::Tar(tar),
+    );
     let loaded = response
         .map_err(Exit::from)
         .and_then(|it| progress::show(it, false));
     // The node only sees a missing blob, so also report why writing the archive failed.
-    if let Some(Ok(Err(why))) = packing.filter(|it| it.is_finished()).map(|it| it.join()) {
-        exit::warn(&why.message);
+    if let Some(Ok(Err(error))) = packing.filter(|it| it.is_finished()).map(|it| it.join()) {
+        exit::warn(&error.message);
     }
     loaded
 }
 
-fn images(inv: &Invocation) -> Outcome {
-    let shown = list::run(inv)?;
-    if shown == 0
+fn images(inv: &Invocation) -> CliResult {
+    let count = list::run(inv)?;
+    if count == 0
         && let Some(name) = inv.operands.first()
         && COMMANDS
             .iter()
@@ -237,7 +239,7 @@ fn images(inv: &Invocation) -> Outcome {
     Ok(())
 }
 
-fn save(inv: &Invocation) -> Outcome {
+fn save(inv: &Invocation) -> CliResult {
     let output = inv.flags.str("output");
     if output.is_empty() && rustix::termios::isatty(io::stdout()) {
         return Err(Exit::failure(
@@ -248,74 +250,78 @@ fn save(inv: &Invocation) -> Outcome {
         .operands
         .iter()
         .fold(Query::new(), |query, name| query.with("names", name));
-    let query = platforms(inv, query, "platform");
-    let mut response =
-        inv.client
-            .request(Method::GET, &query.on("/images/get"), Upload::Nothing)?;
+    let query = with_platforms(inv, query, "platform");
+    let mut response = inv.client.request(
+        Method::GET,
+        &query.append_to("/images/get"),
+        RequestBody::Empty,
+    )?;
     write_to(&mut response, output)
 }
 
-fn import(inv: &Invocation) -> Outcome {
+fn import(inv: &Invocation) -> CliResult {
     let source = inv.operands[0].as_str();
     let is_url = source.starts_with("http://") || source.starts_with("https://");
     let body = match source {
-        "-" => Upload::Tar(Box::new(io::stdin())),
-        _ if is_url => Upload::Nothing,
-        path => Upload::Tar(Box::new(open(path)?)),
+        "-" => RequestBody::Tar(Box::new(io::stdin())),
+        _ if is_url => RequestBody::Empty,
+        path => RequestBody::Tar(Box::new(open(path)?)),
     };
     let flags = &inv.flags;
     let query = Query::new()
         .with("fromSrc", if is_url { source } else { "-" })
-        .some("repo", inv.operands.get(1).map_or("", String::as_str))
-        .some("message", flags.str("message"))
-        .some("platform", flags.str("platform"));
+        .with_nonempty("repo", inv.operands.get(1).map_or("", String::as_str))
+        .with_nonempty("message", flags.str("message"))
+        .with_nonempty("platform", flags.str("platform"));
     let query = flags
         .list("change")
         .iter()
         .fold(query, |query, change| query.with("changes", change));
     let response = inv
         .client
-        .request(Method::POST, &query.on("/images/create"), body)?;
+        .request(Method::POST, &query.append_to("/images/create"), body)?;
     progress::show(response, false)
 }
 
-fn prefetch(inv: &Invocation) -> Outcome {
-    let rules = inv.flags.list("constraint").iter().map(String::as_str);
-    let response = send_to_nodes(inv, &inv.operands[0], rules)?;
+fn prefetch(inv: &Invocation) -> CliResult {
+    let constraints = inv.flags.list("constraint").iter().map(String::as_str);
+    let response = request_prefetch(inv, &inv.operands[0], constraints)?;
     progress::show(response, inv.flags.bool("quiet"))
 }
 
 /// Prefetches a service's image to the nodes that can run it. Progress goes to stderr.
-pub(super) fn prefetch_for(inv: &Invocation, spec: &Value) -> Outcome {
-    let (image, rules) = wanted_by(spec);
-    let response = send_to_nodes(inv, image, rules.into_iter())?;
-    progress::show_aside(response, inv.flags.bool("quiet"))
+pub(super) fn prefetch_for(inv: &Invocation, spec: &Value) -> CliResult {
+    let (image, constraints) = image_and_constraints(spec);
+    let response = request_prefetch(inv, image, constraints.into_iter())?;
+    progress::show_on_stderr(response, inv.flags.bool("quiet"))
 }
 
 /// Returns a service's image and its set of placement constraints.
-pub(super) fn wanted_by(spec: &Value) -> (&str, BTreeSet<&str>) {
+pub(super) fn image_and_constraints(spec: &Value) -> (&str, BTreeSet<&str>) {
     let template = spec.at("TaskTemplate");
-    let rules = template.strings("Placement.Constraints").into_iter();
-    (template.text("ContainerSpec.Image"), rules.collect())
+    let constraints = template.strings("Placement.Constraints").into_iter();
+    (template.text("ContainerSpec.Image"), constraints.collect())
 }
 
-fn send_to_nodes<'a>(
+fn request_prefetch<'a>(
     inv: &Invocation,
     image: &str,
-    rules: impl Iterator<Item = &'a str>,
-) -> Outcome<Response> {
+    constraints: impl Iterator<Item = &'a str>,
+) -> CliResult<Response> {
     let query = Query::new().with("image", image);
-    let query = rules.fold(query, |query, rule| query.with("constraint", rule));
-    let path = query.on("/skep/v1/images/prefetch");
+    let query = constraints.fold(query, |query, constraint| {
+        query.with("constraint", constraint)
+    });
+    let path = query.append_to("/skep/v1/images/prefetch");
     // If no node has the image, one pulls it from the registry and needs credentials.
-    let login = credentials::of_image(image)?;
+    let login = credentials::auth_header_for_image(image)?;
     let login = login.as_deref();
     Ok(inv
         .client
-        .request_as(login, Method::POST, &path, Upload::Nothing)?)
+        .request_with_auth(login, Method::POST, &path, RequestBody::Empty)?)
 }
 
-fn pull(inv: &Invocation) -> Outcome {
+fn pull(inv: &Invocation) -> CliResult {
     let name = &inv.operands[0];
     if inv.flags.bool("all-tags") && split_tag(name).1.is_some() {
         return Err(Exit::failure("tag can't be used with --all-tags/-a"));
@@ -330,33 +336,36 @@ fn pull(inv: &Invocation) -> Outcome {
     if !quiet && !has_tag && !inv.flags.bool("all-tags") {
         exit::print_line("Using default tag: latest")?;
     }
-    progress::show(ask_for(inv, &full)?, quiet)?;
-    exit::print_line(&canonical(&full))
+    progress::show(request_pull(inv, &full)?, quiet)?;
+    exit::print_line(&canonical_name(&full))
 }
 
 /// Pulls an image for another command. Progress goes to stderr.
-pub(super) fn pull_quietly(inv: &Invocation, name: &str, quiet: bool) -> Outcome {
-    progress::show_aside(ask_for(inv, name)?, quiet)
+pub(super) fn pull_to_stderr(inv: &Invocation, name: &str, quiet: bool) -> CliResult {
+    progress::show_on_stderr(request_pull(inv, name)?, quiet)
 }
 
 /// Sends the pull request to the daemon.
-fn ask_for(inv: &Invocation, name: &str) -> Outcome<super::http::Response> {
+fn request_pull(inv: &Invocation, name: &str) -> CliResult<super::http::Response> {
     let (repo, tag) = match name.split_once('@') {
         Some((repo, digest)) => (split_tag(repo).0, digest),
         None => (split_tag(name).0, split_tag(name).1.unwrap_or("")),
     };
     let query = Query::new()
-        .with("fromImage", canonical(repo))
-        .some("tag", tag)
-        .some("platform", inv.flags.str("platform"));
-    let (login, path) = (credentials::of_image(name)?, query.on("/images/create"));
+        .with("fromImage", canonical_name(repo))
+        .with_nonempty("tag", tag)
+        .with_nonempty("platform", inv.flags.str("platform"));
+    let (login, path) = (
+        credentials::auth_header_for_image(name)?,
+        query.append_to("/images/create"),
+    );
     let login = login.as_deref();
     Ok(inv
         .client
-        .request_as(login, Method::POST, &path, Upload::Nothing)?)
+        .request_with_auth(login, Method::POST, &path, RequestBody::Empty)?)
 }
 
-fn push(inv: &Invocation) -> Outcome {
+fn push(inv: &Invocation) -> CliResult {
     let (name, flags) = (&inv.operands[0], &inv.flags);
     let (repository, tag) = split_tag(name);
     let tag = match (tag, flags.bool("all-tags")) {
@@ -376,20 +385,23 @@ fn push(inv: &Invocation) -> Outcome {
         "" => String::new(),
         platform => platform_json(platform),
     };
-    let query = Query::new().some("tag", tag).some("platform", &platform);
-    let path = query.on(&format!("/images/{}/push", segment(repository)));
-    let login = credentials::of_image(repository)?;
+    let query = Query::new()
+        .with_nonempty("tag", tag)
+        .with_nonempty("platform", &platform);
+    let path = query.append_to(&format!("/images/{}/push", escape_name(repository)));
+    let login = credentials::auth_header_for_image(repository)?;
     let client = &inv.client;
-    let said = client.request_as(login.as_deref(), Method::POST, &path, Upload::Nothing)?;
-    progress::show(said, flags.bool("quiet"))?;
+    let response =
+        client.request_with_auth(login.as_deref(), Method::POST, &path, RequestBody::Empty)?;
+    progress::show(response, flags.bool("quiet"))?;
     match flags.bool("quiet") {
-        true => exit::print_line(&canonical(&format!("{repository}:{tag}"))),
+        true => exit::print_line(&canonical_name(&format!("{repository}:{tag}"))),
         false => Ok(()),
     }
 }
 
 /// Adds the default registry and the `library/` namespace where the name omits them.
-fn canonical(name: &str) -> String {
+fn canonical_name(name: &str) -> String {
     match name.split_once('/') {
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => name.to_owned(),
         Some(_) => format!("docker.io/{name}"),
@@ -397,30 +409,30 @@ fn canonical(name: &str) -> String {
     }
 }
 
-fn tag(inv: &Invocation) -> Outcome {
+fn tag(inv: &Invocation) -> CliResult {
     let (repo, tag) = split_tag(&inv.operands[1]);
     let url = Query::new()
         .with("repo", repo)
-        .some("tag", tag.unwrap_or("latest"))
-        .on(&format!("/images/{}/tag", segment(&inv.operands[0])));
+        .with_nonempty("tag", tag.unwrap_or("latest"))
+        .append_to(&format!("/images/{}/tag", escape_name(&inv.operands[0])));
     inv.client.post(&url, None)?;
     Ok(())
 }
 
-fn remove(inv: &Invocation) -> Outcome {
+fn remove(inv: &Invocation) -> CliResult {
     let force = inv.flags.bool("force");
     let query = Query::new()
         .flag("force", force)
         .flag("noprune", inv.flags.bool("no-prune"));
-    let query = platforms(inv, query, "platforms").on("");
+    let query = with_platforms(inv, query, "platforms").append_to("");
     let (mut failures, mut fatal) = (Vec::new(), false);
     for name in &inv.operands {
         match inv
             .client
-            .delete(&format!("/images/{}{query}", segment(name)))
+            .delete(&format!("/images/{}{query}", escape_name(name)))
         {
-            Ok(answer) => {
-                for item in answer.elements() {
+            Ok(response) => {
+                for item in response.elements() {
                     let line = match item.text("Deleted") {
                         "" => format!("Untagged: {}", item.text("Untagged")),
                         deleted => format!("Deleted: {deleted}"),
@@ -428,19 +440,19 @@ fn remove(inv: &Invocation) -> Outcome {
                     exit::print_line(&line)?;
                 }
             }
-            Err(fault) => {
-                fatal |= !fault.is_not_found();
-                failures.push(fault.to_string());
+            Err(error) => {
+                fatal |= !error.is_not_found();
+                failures.push(error.to_string());
             }
         }
     }
     if force && !fatal {
         failures.drain(..).for_each(|line| exit::warn(&line));
     }
-    Exit::all(failures)
+    Exit::from_failures(failures)
 }
 
-const HISTORY: Listing = Listing {
+const HISTORY_LISTING: Listing = Listing {
     row_type: "image.historyContext",
     columns: "{{.ID}}\\t{{.CreatedSince}}\\t{{.CreatedBy}}\\t{{.Size}}\\t{{.Comment}}",
     quiet: "{{.ID}}",
@@ -457,17 +469,18 @@ const HISTORY: Listing = Listing {
 /// 2000-01-01. Earlier times are shown as `N/A`.
 const EPOCH_SECONDS: i64 = 946_684_800;
 
-fn history(inv: &Invocation) -> Outcome {
+fn history(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let (human, truncate) = (flags.bool_or("human", true), !flags.bool("no-trunc"));
-    let layers = inv
-        .client
-        .get(&format!("/images/{}/history", segment(&inv.operands[0])))?;
+    let layers = inv.client.get(&format!(
+        "/images/{}/history",
+        escape_name(&inv.operands[0])
+    ))?;
     let rows: Vec<_> = layers
         .elements()
         .iter()
         .map(|layer| {
-            let created = Moment {
+            let created = Timestamp {
                 seconds: layer.int("Created"),
                 nanoseconds: 0,
             };
@@ -493,17 +506,17 @@ fn history(inv: &Invocation) -> Outcome {
                     },
                 )
                 .with("Comment", layer.text("Comment"))
-                .done()
+                .build()
         })
         .collect();
-    let mut format = HISTORY.choose(flags.str("format"), flags.bool("quiet"));
+    let mut format = HISTORY_LISTING.resolve_format(flags.str("format"), flags.bool("quiet"));
     if !human && matches!(flags.str("format"), "" | "table") {
         format = format.replace("CreatedSince", "CreatedAt");
     }
-    HISTORY.print(&format, &rows)
+    HISTORY_LISTING.print(&format, &rows)
 }
 
-fn prune(inv: &Invocation) -> Outcome {
+fn prune(inv: &Invocation) -> CliResult {
     let all = inv.flags.bool("all");
     let warning = if all {
         "WARNING! This will remove all images without at least one container associated to them.\nAre you sure you want to continue?"
@@ -526,13 +539,14 @@ pub(super) fn prune_unused(
     inv: &Invocation,
     all: bool,
     mut filters: Filters,
-) -> Outcome<(String, f64)> {
+) -> CliResult<(String, f64)> {
     filters.add("dangling", if all { "false" } else { "true" });
-    let answer = inv
-        .client
-        .post(&Query::new().filters(&filters).on("/images/prune"), None)?;
+    let response = inv.client.post(
+        &Query::new().filters(&filters).append_to("/images/prune"),
+        None,
+    )?;
     let mut text = String::new();
-    for item in answer.list("ImagesDeleted") {
+    for item in response.list("ImagesDeleted") {
         text += &match item.text("Untagged") {
             "" => format!("deleted: {}\n", item.text("Deleted")),
             untagged => format!("untagged: {untagged}\n"),
@@ -541,7 +555,7 @@ pub(super) fn prune_unused(
     if !text.is_empty() {
         text.insert_str(0, "Deleted Images:\n");
     }
-    Ok((text, answer.float("SpaceReclaimed")))
+    Ok((text, response.float("SpaceReclaimed")))
 }
 
 #[cfg(test)]
@@ -550,10 +564,10 @@ mod tests {
 
     #[test]
     fn canonical_adds_the_default_registry_and_namespace() {
-        assert_eq!(canonical("redis"), "docker.io/library/redis");
-        assert_eq!(canonical("a/b:1"), "docker.io/a/b:1");
-        assert_eq!(canonical("localhost:5000/a"), "localhost:5000/a");
-        assert_eq!(canonical("reg.example/a/b"), "reg.example/a/b");
+        assert_eq!(canonical_name("redis"), "docker.io/library/redis");
+        assert_eq!(canonical_name("a/b:1"), "docker.io/a/b:1");
+        assert_eq!(canonical_name("localhost:5000/a"), "localhost:5000/a");
+        assert_eq!(canonical_name("reg.example/a/b"), "reg.example/a/b");
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! `inspect` for all object types. Prints the daemon's JSON indented, or through a template.
 
 use super::command::{Arity, Command, Invocation};
-use super::exit::{self, Exit, Outcome};
+use super::exit::{self, CliResult, Exit};
 use super::format::document_template;
-use super::http::{Answer, Fault, escape};
+use super::http::{RequestError, RequestResult, percent_encode};
 use super::json;
 use super::json::Value;
 use super::template::Scope;
@@ -11,7 +11,7 @@ use super::template::Scope;
 pub(super) const FLAGS: &str = "f format string Format output using a template, or json";
 
 const TOP_FLAGS: &str = "\
-f format string Print by a template, or json
+f format string Format output using a template, or json
 s size bool Add a container's sizes
 . type string Only objects of this type";
 
@@ -40,28 +40,28 @@ const KINDS: &[(&str, &str, &str, bool)] = &[
 ];
 
 /// Prints one document per name. Failures are reported at the end.
-pub(super) fn each(
+pub(super) fn print_each(
     inv: &Invocation,
     names: &[String],
-    fetch: impl Fn(&str) -> Answer<(String, Scope)>,
-) -> Outcome {
+    fetch: impl Fn(&str) -> RequestResult<(String, Scope)>,
+) -> CliResult {
     let template = match inv.flags.str("format") {
         "" => None,
         format => Some(document_template(format)?),
     };
-    let (mut texts, mut filled, mut failures) = (Vec::new(), String::new(), Vec::new());
+    let (mut texts, mut rendered, mut failures) = (Vec::new(), String::new(), Vec::new());
     for name in names {
         match fetch(name) {
-            Err(fault) => failures.push(fault.to_string()),
+            Err(error) => failures.push(error.to_string()),
             Ok((text, scope)) => match &template {
                 None => texts.push(text.trim().to_owned()),
                 Some(template) => {
                     let document = Value::parse(text.as_bytes())
                         .map_err(|e| Exit::failure(format!("unable to read inspect data: {e}")))?;
                     match template.execute(&document, scope) {
-                        Ok(line) => filled += &(line + "\n"),
+                        Ok(line) => rendered += &(line + "\n"),
                         Err(e) => {
-                            exit::print(if filled.is_empty() { "\n" } else { &filled })?;
+                            exit::print(if rendered.is_empty() { "\n" } else { &rendered })?;
                             return Err(Exit::failure(format!("template parsing error: {e}")));
                         }
                     }
@@ -70,23 +70,23 @@ pub(super) fn each(
         }
     }
     match &template {
-        Some(_) if filled.is_empty() => exit::print_line("")?,
-        Some(_) => exit::print(&filled)?,
+        Some(_) if rendered.is_empty() => exit::print_line("")?,
+        Some(_) => exit::print(&rendered)?,
         None => exit::print_line(&json::indent(&format!("[{}]", texts.join(","))))?,
     }
-    Exit::all(failures)
+    Exit::from_failures(failures)
 }
 
-/// Runs [`each`] for one object type.
-pub(super) fn of_type(inv: &Invocation, kind: &str) -> Outcome {
-    let Some((_, before, after, typed)) = KINDS.iter().find(|(name, ..)| *name == kind) else {
+/// Runs [`print_each`] for one object type.
+pub(super) fn inspect_type(inv: &Invocation, kind: &str) -> CliResult {
+    let Some((_, prefix, suffix, typed)) = KINDS.iter().find(|(name, ..)| *name == kind) else {
         return Err(Exit::failure(format!(
             "{kind:?} is not a valid value for --type"
         )));
     };
     let scope = scope(*typed);
-    each(inv, &inv.operands, |name| {
-        fetch(inv, before, name, after, scope)
+    print_each(inv, &inv.operands, |name| {
+        fetch(inv, prefix, name, suffix, scope)
     })
 }
 
@@ -100,62 +100,62 @@ fn scope(typed: bool) -> Scope {
 
 fn fetch(
     inv: &Invocation,
-    before: &str,
+    prefix: &str,
     name: &str,
-    after: &str,
+    suffix: &str,
     scope: Scope,
-) -> Answer<(String, Scope)> {
-    let size = if inv.flags.bool("size") && before == "/containers/" {
+) -> RequestResult<(String, Scope)> {
+    let size = if inv.flags.bool("size") && prefix == "/containers/" {
         "?size=1"
     } else {
         ""
     };
-    let verbose = if inv.flags.bool("verbose") && before == "/networks/" {
+    let verbose = if inv.flags.bool("verbose") && prefix == "/networks/" {
         "?verbose=true"
     } else {
         ""
     };
     // Slashes in an image name are part of the path.
-    let name = escape(name)
+    let name = percent_encode(name)
         .replace("%2F", "/")
         .replace("%3A", ":")
         .replace("%40", "@");
     inv.client
-        .get_text(&format!("{before}{name}{after}{size}{verbose}"))
+        .get_text(&format!("{prefix}{name}{suffix}{size}{verbose}"))
         .map(|text| (text, scope))
 }
 
-fn run(inv: &Invocation) -> Outcome {
-    let wanted = inv.flags.str("type");
-    if inv.flags.changed("type") && wanted.is_empty() {
+fn run(inv: &Invocation) -> CliResult {
+    let type_name = inv.flags.str("type");
+    if inv.flags.changed("type") && type_name.is_empty() {
         return Err(Exit::failure(
             "type is empty: must be one of \"config\", \"container\", \"image\", \"network\", \"node\", \"plugin\", \"secret\", \"service\", \"task\", \"volume\"",
         ));
     }
-    if !wanted.is_empty() {
-        return match KINDS.iter().any(|(kind, ..)| *kind == wanted) {
-            true => of_type(inv, wanted),
+    if !type_name.is_empty() {
+        return match KINDS.iter().any(|(kind, ..)| *kind == type_name) {
+            true => inspect_type(inv, type_name),
             false => Err(Exit::failure(format!(
-                "unknown type: {wanted:?}: must be one of \"config\", \"container\", \"image\", \"network\", \"node\", \"plugin\", \"secret\", \"service\", \"task\", \"volume\""
+                "unknown type: {type_name:?}: must be one of \"config\", \"container\", \"image\", \"network\", \"node\", \"plugin\", \"secret\", \"service\", \"task\", \"volume\""
             ))),
         };
     }
-    each(inv, &inv.operands, |name| any(inv, name))
+    print_each(inv, &inv.operands, |name| fetch_any_type(inv, name))
 }
 
 /// Returns the first object of any type with this name.
-fn any(inv: &Invocation, name: &str) -> Answer<(String, Scope)> {
-    for (_, before, after, typed) in KINDS {
-        match fetch(inv, before, name, after, scope(*typed)) {
+fn fetch_any_type(inv: &Invocation, name: &str) -> RequestResult<(String, Scope)> {
+    for (_, prefix, suffix, typed) in KINDS {
+        match fetch(inv, prefix, name, suffix, scope(*typed)) {
             // Try the next type: not found, not in a swarm, or not supported by this daemon.
-            Err(Fault {
+            Err(RequestError {
                 status: Some(400 | 404 | 406 | 501 | 503),
                 ..
             }) => {}
             other => return other,
         }
     }
-    Err(Fault {
+    Err(RequestError {
         status: None,
         message: format!("Error: No such object: {name}"),
     })

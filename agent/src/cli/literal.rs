@@ -5,7 +5,7 @@ pub(super) fn parse_bool(value: &str) -> Result<bool, String> {
     match value {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err(number_reason("ParseBool", value)),
+        _ => Err(strconv_error("ParseBool", value)),
     }
 }
 
@@ -21,10 +21,10 @@ pub(super) fn parse_int(value: &str) -> Result<i64, String> {
     };
     parsed
         .map(|n| if negative { -n } else { n })
-        .map_err(|_| number_reason("ParseInt", value))
+        .map_err(|_| strconv_error("ParseInt", value))
 }
 
 /// Returns the syntax error of Go's `strconv` function `function`.
-pub(super) fn number_reason(function: &str, value: &str) -> String {
+pub(super) fn strconv_error(function: &str, value: &str) -> String {
     format!("strconv.{function}: parsing {value:?}: invalid syntax")
 }

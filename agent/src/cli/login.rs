@@ -1,8 +1,8 @@
 //! `login` and `logout`.
 
 use super::command::{Arity, Command, Invocation};
-use super::credentials::{Config, server};
-use super::exit::{self, Exit, Outcome};
+use super::credentials::{Config, server_key};
+use super::exit::{self, CliResult, Exit};
 use super::json::Value;
 use super::{files, swarm, terminal};
 use serde_json::json;
@@ -34,7 +34,7 @@ u username string Name of the user"],
     ),
 ];
 
-fn login(inv: &Invocation) -> Outcome {
+fn login(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let (password, from_stdin) = (flags.str("password"), flags.bool("password-stdin"));
     if !password.is_empty() {
@@ -51,14 +51,14 @@ fn login(inv: &Invocation) -> Outcome {
             "Must provide --username with --password-stdin",
         ));
     }
-    let server = server(inv.operands.first().map_or("", String::as_str));
+    let server = server_key(inv.operands.first().map_or("", String::as_str));
     let mut config = Config::open()?;
     if username.is_empty()
         && password.is_empty()
-        && let Some(kept) = config.login(server)?
+        && let Some(stored) = config.login(server)?
     {
         exit::print_line("Authenticating with existing credentials...")?;
-        return finish(inv, &mut config, server, kept);
+        return verify_and_store(inv, &mut config, server, stored);
     }
     let password = match from_stdin {
         true => {
@@ -68,14 +68,14 @@ fn login(inv: &Invocation) -> Outcome {
         }
         false => password.to_owned(),
     };
-    let asks = username.is_empty() || password.is_empty();
-    if asks && !terminal::stdin_is_terminal() {
+    let needs_prompt = username.is_empty() || password.is_empty();
+    if needs_prompt && !terminal::stdin_is_terminal() {
         return Err(Exit::failure(
             "Cannot perform an interactive login from a non TTY device",
         ));
     }
     let username = match username {
-        "" => ask_name()?,
+        "" => prompt_username()?,
         name => name.to_owned(),
     };
     let password = match password.is_empty() {
@@ -88,10 +88,10 @@ fn login(inv: &Invocation) -> Outcome {
         serveraddress: server.to_owned(),
         ..Login::default()
     };
-    finish(inv, &mut config, server, login)
+    verify_and_store(inv, &mut config, server, login)
 }
 
-fn ask_name() -> Outcome<String> {
+fn prompt_username() -> CliResult<String> {
     exit::print("Username: ")?;
     io::stdout().flush()?;
     let mut name = String::new();
@@ -103,36 +103,41 @@ fn ask_name() -> Outcome<String> {
 }
 
 /// Has the node verify the credentials with the registry, then stores them.
-fn finish(inv: &Invocation, config: &mut Config, server: &str, mut login: Login) -> Outcome {
+fn verify_and_store(
+    inv: &Invocation,
+    config: &mut Config,
+    server: &str,
+    mut login: Login,
+) -> CliResult {
     let body = json!({
         "username": login.username,
         "password": login.password,
         "identitytoken": login.identitytoken,
         "serveraddress": server,
     });
-    let answer: Value = inv.client.post("/auth", Some(body))?;
-    let token = answer.text("IdentityToken");
+    let response: Value = inv.client.post("/auth", Some(body))?;
+    let token = response.text("IdentityToken");
     if !token.is_empty() {
         token.clone_into(&mut login.identitytoken);
         login.password.clear();
     }
-    config.keep(server, &login)?;
-    if config.is_plain(server) {
+    config.store(server, &login)?;
+    if config.is_plaintext(server) {
         exit::warn(&format!(
             "\nWARNING! Your credentials are stored unencrypted in '{}'.\n\
              Configure a credential helper to remove this warning.\n",
             config.path()
         ));
     }
-    exit::print_line(match answer.text("Status") {
+    exit::print_line(match response.text("Status") {
         "" => "Login Succeeded",
         status => status,
     })
 }
 
-fn logout(inv: &Invocation) -> Outcome {
-    let server = server(inv.operands.first().map_or("", String::as_str));
-    match Config::open()?.forget(server)? {
+fn logout(inv: &Invocation) -> CliResult {
+    let server = server_key(inv.operands.first().map_or("", String::as_str));
+    match Config::open()?.erase(server)? {
         true => exit::print_line(&format!("Removing login credentials for {server}")),
         false => exit::print_line(&format!("Not logged in to {server}")),
     }

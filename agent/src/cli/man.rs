@@ -1,7 +1,7 @@
 //! Writes man pages from the same tables as `--help`.
 
 use super::command::{Arity, Command, Invocation};
-use super::exit::{Exit, Outcome};
+use super::exit::{CliResult, Exit};
 use super::flags::{self, Flag};
 use super::{examples, files, help, vocabulary};
 use roff::{Roff, bold, italic, roman};
@@ -16,7 +16,7 @@ pub(super) const COMMAND: Command = Command::new(
     write_all,
 );
 
-fn write_all(inv: &Invocation) -> Outcome {
+fn write_all(inv: &Invocation) -> CliResult {
     let directory = Path::new(&inv.operands[0]);
     let failed = |e: std::io::Error| {
         Exit::failure(format!(
@@ -29,16 +29,16 @@ fn write_all(inv: &Invocation) -> Outcome {
     let write = |name: &str, page: &Roff| {
         std::fs::write(
             directory.join(format!("{}.1", page_name(name))),
-            in_ascii(&page.render()),
+            escape_non_ascii(&page.render()),
         )
         .map_err(failed)
     };
-    let mut top = index("", "A container orchestrator for fleets of small machines");
-    options(&mut top, &flags::table(&[help::GLOBAL_FLAGS]));
+    let mut top = index_page("", "A container orchestrator for fleets of small machines");
+    add_options(&mut top, &flags::table(&[help::GLOBAL_FLAGS]));
     write("", &top)?;
     write("agent", &agent_page())?;
     for group in vocabulary::GROUPS {
-        write(group.name, &index(group.name, group.about))?;
+        write(group.name, &index_page(group.name, group.about))?;
     }
     for command in vocabulary::all() {
         for name in command.names {
@@ -49,7 +49,7 @@ fn write_all(inv: &Invocation) -> Outcome {
 }
 
 /// Escapes non-ASCII characters, because groff reads its input as Latin-1.
-fn in_ascii(page: &str) -> String {
+fn escape_non_ascii(page: &str) -> String {
     let escaped = page.chars().map(|c| match c.is_ascii() {
         true => c.to_string(),
         false => format!("\\[u{:04X}]", u32::from(c)),
@@ -58,12 +58,12 @@ fn in_ascii(page: &str) -> String {
 }
 
 /// Returns a page name, such as `skep-service-create` for `service create`.
-fn page_name(words: &str) -> String {
-    format!("skep {words}").trim_end().replace(' ', "-")
+fn page_name(command: &str) -> String {
+    format!("skep {command}").trim_end().replace(' ', "-")
 }
 
-fn head(words: &str, about: &str, operands: &str) -> Roff {
-    let (mut page, name) = (Roff::new(), page_name(words));
+fn new_page(command: &str, about: &str, operands: &str) -> Roff {
+    let (mut page, name) = (Roff::new(), page_name(command));
     page.control(
         "TH",
         [
@@ -76,7 +76,7 @@ fn head(words: &str, about: &str, operands: &str) -> Roff {
     page.control("SH", ["NAME"])
         .text([roman(format!("{name} - {about}"))]);
     let usage = [
-        bold(format!("skep {words}").trim_end()),
+        bold(format!("skep {command}").trim_end()),
         roman(format!(" {operands}")),
     ];
     page.control("SH", ["SYNOPSIS"]).text(usage);
@@ -84,10 +84,10 @@ fn head(words: &str, about: &str, operands: &str) -> Roff {
 }
 
 /// Builds the index page of the program or of a group.
-fn index(group: &str, about: &str) -> Roff {
-    let mut page = head(group, about, "COMMAND");
+fn index_page(group: &str, about: &str) -> Roff {
+    let mut page = new_page(group, about, "COMMAND");
     page.control("SH", ["COMMANDS"]);
-    let mut commands: Vec<_> = vocabulary::after(group).collect();
+    let mut commands: Vec<_> = vocabulary::subcommands(group).collect();
     commands.sort_unstable();
     for (word, about) in commands {
         let name = page_name(format!("{group} {word}").trim_start());
@@ -99,8 +99,8 @@ fn index(group: &str, about: &str) -> Roff {
 }
 
 fn command_page(name: &str, command: &Command) -> Roff {
-    let mut page = head(name, command.about, command.operands);
-    options(&mut page, &flags::table(command.flags));
+    let mut page = new_page(name, command.about, command.operands);
+    add_options(&mut page, &flags::table(command.flags));
     for (title, body) in examples::sections(command) {
         page.control("SH", [title.to_uppercase().as_str()])
             .control("nf", []);
@@ -113,7 +113,7 @@ fn command_page(name: &str, command: &Command) -> Roff {
 }
 
 fn agent_page() -> Roff {
-    let mut page = head("agent", "Run this machine as a node", "[OPTIONS]");
+    let mut page = new_page("agent", "Run this machine as a node", "[OPTIONS]");
     page.control("SH", ["OPTIONS"]);
     let agent = vocabulary::AGENT
         .get()
@@ -130,7 +130,7 @@ fn agent_page() -> Roff {
         if let Some(default) = flag.get_default_values().first() {
             about += &format!(" (default {})", default.to_string_lossy());
         }
-        option(
+        add_option(
             &mut page,
             (flag.get_short(), flag.get_long().unwrap_or_default()),
             value,
@@ -140,11 +140,11 @@ fn agent_page() -> Roff {
     page
 }
 
-fn options(page: &mut Roff, table: &[Flag]) {
+fn add_options(page: &mut Roff, table: &[Flag]) {
     page.control("SH", ["OPTIONS"]);
     for flag in table {
-        let kind = Some(help::shown_kind(flag.kind)).filter(|kind| *kind != "bool");
-        option(
+        let kind = Some(help::display_kind(flag.kind)).filter(|kind| *kind != "bool");
+        add_option(
             page,
             (flag.short, flag.long),
             kind.unwrap_or_default(),
@@ -153,7 +153,7 @@ fn options(page: &mut Roff, table: &[Flag]) {
     }
 }
 
-fn option(page: &mut Roff, (short, long): (Option<char>, &str), value: &str, about: &str) {
+fn add_option(page: &mut Roff, (short, long): (Option<char>, &str), value: &str, about: &str) {
     let short = short
         .map(|letter| format!("-{letter}, "))
         .unwrap_or_default();

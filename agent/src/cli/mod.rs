@@ -54,7 +54,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use command::{Command, Invocation};
-use exit::{Exit, Outcome};
+use exit::{CliResult, Exit};
 use flags::Flags;
 use host::Host;
 use http::Client;
@@ -66,12 +66,12 @@ use vocabulary::Group;
 /// `agent` describes the flags of `skep agent`, for completion and man pages.
 pub(crate) fn main(args: Vec<OsString>, agent: fn() -> clap::Command) -> ExitCode {
     let _ = vocabulary::AGENT.set(agent);
-    let mut words = args.into_iter().map(|a| a.to_string_lossy().into_owned());
-    let program = words
+    let mut argv = args.into_iter().map(|a| a.to_string_lossy().into_owned());
+    let program = argv
         .next()
         .map_or_else(|| "skep".to_owned(), |path| program_name(&path));
-    let words: Vec<String> = words.collect();
-    exit::report(run(&program, &words))
+    let argv: Vec<String> = argv.collect();
+    exit::report(run(&program, &argv))
 }
 
 fn program_name(path: &str) -> String {
@@ -81,20 +81,20 @@ fn program_name(path: &str) -> String {
     }
 }
 
-fn run(program: &str, words: &[String]) -> Outcome {
-    if let Some((_, line)) = words
+fn run(program: &str, argv: &[String]) -> CliResult {
+    if let Some((_, line)) = argv
         .split_first()
-        .filter(|(first, _)| *first == completion::QUERY)
+        .filter(|(first, _)| *first == completion::COMPLETE_COMMAND)
     {
-        return completion::answer(program, line);
+        return completion::complete(program, line);
     }
     let top = flags::parse(
         &flags::table(&[help::GLOBAL_FLAGS]),
-        words,
-        flags::Order::FlagsFirst,
+        argv,
+        flags::FlagOrder::FlagsFirst,
         convert::check,
     )
-    .map_err(|wrong| help::flag_error(program, "", "[OPTIONS] COMMAND [ARG...]", wrong))?;
+    .map_err(|error| help::flag_error(program, "", "[OPTIONS] COMMAND [ARG...]", error))?;
     context::use_config_flag(&top.flags);
     let rest = &top.operands;
     if top.flags.bool("version") {
@@ -113,38 +113,38 @@ fn run(program: &str, words: &[String]) -> Outcome {
     if top.flags.bool("help") {
         return help::print_for(program, &rest[..used]);
     }
-    start(program, command, rest, used, &top.flags)
+    run_command(program, command, rest, used, &top.flags)
 }
 
-fn start(
+fn run_command(
     program: &str,
     command: &'static Command,
-    words: &[String],
+    argv: &[String],
     used: usize,
     top: &Flags,
-) -> Outcome {
-    let path = words[..used].join(" ");
+) -> CliResult {
+    let path = argv[..used].join(" ");
     let table = flags::table(command.flags);
     let order = if command.flags_end_at_operand {
-        flags::Order::FlagsFirst
+        flags::FlagOrder::FlagsFirst
     } else {
-        flags::Order::Mixed
+        flags::FlagOrder::Mixed
     };
-    let parsed = flags::parse(&table, &words[used..], order, convert::check)
-        .map_err(|wrong| help::flag_error(program, &path, command.operands, wrong))?;
-    let bare = command.helps_without_flags && parsed.flags.is_empty();
+    let parsed = flags::parse(&table, &argv[used..], order, convert::check)
+        .map_err(|error| help::flag_error(program, &path, command.operands, error))?;
+    let bare = command.shows_help_without_flags && parsed.flags.is_empty();
     if bare || parsed.flags.bool("help") {
-        return help::print_for(program, &words[..used]);
+        return help::print_for(program, &argv[..used]);
     }
-    if let Some(complaint) = command.arity.complain(parsed.operands.len()) {
+    if let Some(message) = command.arity.check(parsed.operands.len()) {
         return Err(help::arity_error(
             program,
             &path,
             command.operands,
-            &complaint,
+            &message,
         ));
     }
-    let host = Host::choose(top)?;
+    let host = Host::select(top)?;
     let invocation = Invocation {
         program: program.to_owned(),
         path,
@@ -152,12 +152,12 @@ fn start(
         operands: parsed.operands,
         client: Client::new(host),
     };
-    (command.run)(&invocation).map_err(|exit| with_way_out(program, exit))
+    (command.run)(&invocation).map_err(|exit| add_hints(program, exit))
 }
 
 /// Rewrites Docker's messages, which the API keeps, to name `skep` commands, because the node may
 /// lack `docker`. Adds a hint if the agent is unreachable.
-fn with_way_out(program: &str, mut exit: Exit) -> Exit {
+fn add_hints(program: &str, mut exit: Exit) -> Exit {
     if program == "docker" {
         return exit;
     }
@@ -176,35 +176,35 @@ fn with_way_out(program: &str, mut exit: Exit) -> Exit {
     exit
 }
 
-fn no_such_command(program: &str, words: &[String]) -> Outcome {
-    let group = vocabulary::GROUPS.iter().find(|g| g.name == words[0]);
-    match (group, words.get(1).map(String::as_str)) {
+fn no_such_command(program: &str, argv: &[String]) -> CliResult {
+    let group = vocabulary::GROUPS.iter().find(|g| g.name == argv[0]);
+    match (group, argv.get(1).map(String::as_str)) {
         (Some(group), Some("--help" | "-h")) => exit::print(&help::group_text(program, group)),
         // Like Docker, print a bare group's help to stderr.
         (Some(group), None) => {
             exit::warn(help::group_text(program, group).trim_end());
             Ok(())
         }
-        (Some(Group { name, .. }), Some(word)) if word.starts_with('-') => {
-            let wrong = flags::Wrong::unknown(word);
-            Err(help::flag_error(program, name, "", wrong))
+        (Some(Group { name, .. }), Some(arg)) if arg.starts_with('-') => {
+            let error = flags::FlagError::unknown(arg);
+            Err(help::flag_error(program, name, "", error))
         }
-        (Some(Group { name, .. }), Some(word)) => Err(Exit::failure(format!(
-            "{program}: unknown command: {program} {name} {word}\n{}\nUsage:  {program} {name}\n\nRun '{program} {name} --help' for more information",
+        (Some(Group { name, .. }), Some(arg)) => Err(Exit::failure(format!(
+            "{program}: unknown command: {program} {name} {arg}\n{}\nUsage:  {program} {name}\n\nRun '{program} {name} --help' for more information",
             help::suggestion(
-                word,
+                arg,
                 &format!("{program} {name} "),
-                vocabulary::after(name).map(|(word, _)| word)
+                vocabulary::subcommands(name).map(|(arg, _)| arg)
             )
         ))),
         (None, _) => Err(Exit::failure(format!(
             "{program}: unknown command: {program} {}\n{}\nRun '{program} --help' for more information",
-            words[0],
-            match instead_of(&words[0]) {
+            argv[0],
+            match alternative_hint(&argv[0]) {
                 "" => help::suggestion(
-                    &words[0],
+                    &argv[0],
                     &format!("{program} "),
-                    vocabulary::after("").map(|(word, _)| word)
+                    vocabulary::subcommands("").map(|(arg, _)| arg)
                 ),
                 hint => hint.to_owned(),
             }
@@ -213,10 +213,10 @@ fn no_such_command(program: &str, words: &[String]) -> Outcome {
 }
 
 /// Returns a hint about skep's alternative to a Docker command that it lacks.
-fn instead_of(word: &str) -> &'static str {
-    match word {
+fn alternative_hint(arg: &str) -> &'static str {
+    match arg {
         "build" | "builder" | "buildx" => {
-            "Images are built elsewhere: `load` and `pull` bring them.\n"
+            "skep does not build images: build them elsewhere, then `load` or `pull` them.\n"
         }
         "compose" => "`stack deploy` reads the same files.\n",
         "context" => {
@@ -232,28 +232,28 @@ mod tests {
 
     #[test]
     fn an_unreachable_agent_error_suggests_skep_doctor() {
-        let said =
+        let message =
             "Cannot connect to the Docker daemon at unix:///x. Is the docker daemon running?";
-        let ours = with_way_out("skep", Exit::failure(said)).message;
-        assert!(ours.starts_with(said) && ours.contains("skep doctor"));
-        assert_eq!(with_way_out("docker", Exit::failure(said)).message, said);
-        let other = with_way_out("skep", Exit::failure("no such service: x"));
+        let ours = add_hints("skep", Exit::failure(message)).message;
+        assert!(ours.starts_with(message) && ours.contains("skep doctor"));
+        assert_eq!(add_hints("docker", Exit::failure(message)).message, message);
+        let other = add_hints("skep", Exit::failure("no such service: x"));
         assert_eq!(other.message, "no such service: x");
     }
 
     #[test]
     fn an_unknown_command_suggests_an_alternative() {
-        let said = |word: &str| match no_such_command("skep", &[word.to_owned()]) {
+        let message = |arg: &str| match no_such_command("skep", &[arg.to_owned()]) {
             Err(exit) => exit.message,
             Ok(()) => String::new(),
         };
         assert_eq!(
-            said("compose"),
+            message("compose"),
             "skep: unknown command: skep compose\n`stack deploy` reads the same files.\n\n\
              Run 'skep --help' for more information"
         );
         assert_eq!(
-            said("nope"),
+            message("nope"),
             "skep: unknown command: skep nope\nDid you mean 'skep node'?\n\n\
              Run 'skep --help' for more information"
         );

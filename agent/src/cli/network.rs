@@ -4,12 +4,12 @@ use serde_json::json;
 
 use super::command::{Arity, Command, Invocation};
 use super::convert::{pairs, subnets};
-use super::exit::{self, Exit, Outcome};
+use super::exit::{self, CliResult, Exit};
 use super::filters::Filters;
 use super::format::{Listing, Row};
-use super::http::{Query, escape};
+use super::http::{Query, percent_encode};
 use super::json::Value;
-use super::time::Moment;
+use super::time::Timestamp;
 use super::units::natural_key;
 use super::{inspect, prompt};
 
@@ -25,18 +25,18 @@ pub(super) const COMMANDS: &[Command] = &[
 . config-only bool Hold settings for other networks only
 d driver string Driver of the network (default bridge)
 . ingress bool Make the swarm's routing mesh network
-. internal bool No way out of the network
-. ipv4 bool Give IPv4 addresses (the default)
-. ipv6 bool Give IPv6 addresses
+. internal bool Restrict external access to the network
+. ipv4 bool Enable IPv4 (the default)
+. ipv6 bool Enable IPv6
 . label list Label of the network
 o opt map Option for the driver
-. scope string Where the network is known (local, swarm)
+. scope string Scope of the network (local, swarm)
 # Addresses
-. aux-address map Address the network must not give (name=address)
+. aux-address map Reserved address that is never allocated (name=address)
 . gateway list Gateway of a subnet
-. ip-range list Part of a subnet to give addresses from
-. ipam-driver string Driver of addresses (default default)
-. ipam-opt map Option for the driver of addresses
+. ip-range list Range of a subnet to allocate addresses from
+. ipam-driver string IPAM driver (default default)
+. ipam-opt map IPAM driver option
 . subnet list Subnet in CIDR form"],
         create,
     ),
@@ -47,9 +47,9 @@ o opt map Option for the driver
         Arity::Exactly(0),
         &["\
 f filter filter Show only these (driver=…, name=…, scope=…, label=…, type=…)
-. format string Print by a template, table TEMPLATE, or json
-. no-trunc bool Do not shorten
-q quiet bool Only ids"],
+. format string Format output using a template, table TEMPLATE, or json
+. no-trunc bool Do not truncate output
+q quiet bool Only display IDs"],
         list,
     ),
     Command::new(
@@ -61,14 +61,14 @@ q quiet bool Only ids"],
             inspect::FLAGS,
             "v verbose bool Include the services and tasks of all nodes",
         ],
-        |inv| inspect::of_type(inv, "network"),
+        |inv| inspect::inspect_type(inv, "network"),
     ),
     Command::new(
         &["network rm", "network remove"],
         "[OPTIONS] NETWORK [NETWORK...]",
         "Remove networks",
         Arity::AtLeast(1),
-        &["f force bool A network that is not there is no failure"],
+        &["f force bool Do not fail if the network does not exist"],
         remove,
     ),
     Command::new(
@@ -77,12 +77,12 @@ q quiet bool Only ids"],
         "Connect a container to a network",
         Arity::Exactly(2),
         &["\
-. alias list Another name of the container in the network
+. alias list Network-scoped alias of the container
 . driver-opt list Option for the driver (key=value)
-. gw-priority int The highest gives the default gateway
+. gw-priority int The highest priority provides the default gateway
 . ip string IPv4 address
 . ip6 string IPv6 address
-. link list Another container's name and an alias
+. link list Link to another container (name:alias)
 . link-local-ip list Link-local address"],
         connect,
     ),
@@ -124,13 +124,13 @@ const LISTING: Listing = Listing {
     ],
 };
 
-fn create(inv: &Invocation) -> Outcome {
+fn create(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
-    let config = subnets::plan(
+    let config = subnets::ipam_configs(
         flags.list("subnet"),
         flags.list("ip-range"),
         flags.list("gateway"),
-        &pairs::map(flags.list("aux-address")),
+        &pairs::to_map(flags.list("aux-address")),
     )?;
     let mut body = json!({
         "Name": inv.operands[0],
@@ -143,11 +143,11 @@ fn create(inv: &Invocation) -> Outcome {
         "ConfigFrom": null,
         "IPAM": {
             "Driver": flags.get("ipam-driver").unwrap_or("default"),
-            "Options": pairs::map(flags.list("ipam-opt")),
+            "Options": pairs::to_map(flags.list("ipam-opt")),
             "Config": config,
         },
-        "Options": pairs::map(flags.list("opt")),
-        "Labels": pairs::map(flags.list("label")),
+        "Options": pairs::to_map(flags.list("opt")),
+        "Labels": pairs::to_map(flags.list("label")),
     });
     for (flag, field) in [("ipv4", "EnableIPv4"), ("ipv6", "EnableIPv6")] {
         if flags.changed(flag) {
@@ -157,24 +157,24 @@ fn create(inv: &Invocation) -> Outcome {
     if flags.changed("config-from") {
         body["ConfigFrom"] = json!({ "Network": flags.str("config-from") });
     }
-    let answer = inv.client.post("/networks/create", Some(body))?;
-    if !answer.text("Warning").is_empty() {
-        exit::warn(&format!("WARNING: {}", answer.text("Warning")));
+    let response = inv.client.post("/networks/create", Some(body))?;
+    if !response.text("Warning").is_empty() {
+        exit::warn(&format!("WARNING: {}", response.text("Warning")));
     }
-    exit::print_line(answer.text("Id"))
+    exit::print_line(response.text("Id"))
 }
 
-fn list(inv: &Invocation) -> Outcome {
+fn list(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let query = Query::new().filters(&Filters::parse(flags.list("filter"))?);
-    let networks = inv.client.get(&query.on("/networks"))?;
+    let networks = inv.client.get(&query.append_to("/networks"))?;
     let truncate = !flags.bool("no-trunc");
     let mut rows: Vec<Value> = networks
         .elements()
         .iter()
         .map(|n| {
             let id = n.text("Id");
-            let created = Moment::parse(n.text("Created"));
+            let created = Timestamp::parse(n.text("Created"));
             Row::new()
                 .id(id, truncate)
                 .with("Name", n.text("Name"))
@@ -185,24 +185,24 @@ fn list(inv: &Invocation) -> Outcome {
                 .with("Internal", n.bool("Internal").to_string())
                 .with(
                     "CreatedAt",
-                    created.map(Moment::utc_go_text).unwrap_or_default(),
+                    created.map(Timestamp::format_go_utc).unwrap_or_default(),
                 )
                 .labels(n.at("Labels"))
-                .done()
+                .build()
         })
         .collect();
     rows.sort_by_cached_key(|row| natural_key(row.text("Name")));
     LISTING.print(
-        &LISTING.choose(flags.str("format"), flags.bool("quiet")),
+        &LISTING.resolve_format(flags.str("format"), flags.bool("quiet")),
         &rows,
     )
 }
 
-fn remove(inv: &Invocation) -> Outcome {
+fn remove(inv: &Invocation) -> CliResult {
     const INGRESS: &str = "WARNING! Before removing the routing-mesh network, make sure all the nodes in your swarm run the same docker engine version. Otherwise, removal may not be effective and functionality of newly create ingress networks will be impaired.\nAre you sure you want to continue?";
     let mut failed = false;
     for name in &inv.operands {
-        let path = format!("/networks/{}", escape(name));
+        let path = format!("/networks/{}", percent_encode(name));
         if inv
             .client
             .get(&path)
@@ -213,9 +213,9 @@ fn remove(inv: &Invocation) -> Outcome {
         }
         match inv.client.delete(&path) {
             Ok(_) => exit::print_line(name)?,
-            Err(fault) if fault.is_not_found() && inv.flags.bool("force") => {}
-            Err(fault) => {
-                exit::warn(&fault.to_string());
+            Err(error) if error.is_not_found() && inv.flags.bool("force") => {}
+            Err(error) => {
+                exit::warn(&error.to_string());
                 failed = true;
             }
         }
@@ -227,11 +227,11 @@ fn remove(inv: &Invocation) -> Outcome {
     }
 }
 
-fn connect(inv: &Invocation) -> Outcome {
+fn connect(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let mut options = serde_json::Map::new();
-    for word in flags.list("driver-opt") {
-        let Some((key, value)) = word
+    for option in flags.list("driver-opt") {
+        let Some((key, value)) = option
             .split_once('=')
             .filter(|(key, _)| !key.trim().is_empty())
         else {
@@ -256,22 +256,22 @@ fn connect(inv: &Invocation) -> Outcome {
         },
     });
     inv.client.post(
-        &format!("/networks/{}/connect", escape(&inv.operands[0])),
+        &format!("/networks/{}/connect", percent_encode(&inv.operands[0])),
         Some(body),
     )?;
     Ok(())
 }
 
-fn disconnect(inv: &Invocation) -> Outcome {
+fn disconnect(inv: &Invocation) -> CliResult {
     let body = json!({ "Container": inv.operands[1], "Force": inv.flags.bool("force") });
     inv.client.post(
-        &format!("/networks/{}/disconnect", escape(&inv.operands[0])),
+        &format!("/networks/{}/disconnect", percent_encode(&inv.operands[0])),
         Some(body),
     )?;
     Ok(())
 }
 
-fn prune(inv: &Invocation) -> Outcome {
+fn prune(inv: &Invocation) -> CliResult {
     const WARNING: &str = "WARNING! This will remove all custom networks not used by at least one container.\nAre you sure you want to continue?";
     prompt::confirm(inv.flags.bool("force"), WARNING)?;
     let text = prune_unused(inv, &Filters::parse(inv.flags.list("filter"))?)?;
@@ -283,14 +283,15 @@ fn prune(inv: &Invocation) -> Outcome {
 }
 
 /// Removes unused networks and returns the report text.
-pub(super) fn prune_unused(inv: &Invocation, filters: &Filters) -> Outcome<String> {
-    let answer = inv
-        .client
-        .post(&Query::new().filters(filters).on("/networks/prune"), None)?;
-    let gone = answer.strings("NetworksDeleted");
-    Ok(if gone.is_empty() {
+pub(super) fn prune_unused(inv: &Invocation, filters: &Filters) -> CliResult<String> {
+    let response = inv.client.post(
+        &Query::new().filters(filters).append_to("/networks/prune"),
+        None,
+    )?;
+    let deleted = response.strings("NetworksDeleted");
+    Ok(if deleted.is_empty() {
         String::new()
     } else {
-        format!("Deleted Networks:\n{}\n", gone.join("\n"))
+        format!("Deleted Networks:\n{}\n", deleted.join("\n"))
     })
 }

@@ -2,13 +2,13 @@
 
 use super::command::{Arity, Command, Invocation};
 use super::convert::pairs;
-use super::exit::{self, Exit, Outcome};
+use super::exit::{self, CliResult, Exit};
 use super::filters::Filters;
 use super::format::{Listing, Row};
-use super::http::{Answer, Fault, Query, escape};
+use super::http::{Query, RequestError, RequestResult, percent_encode};
 use super::json::Value;
 use super::task::{self, capitalised};
-use super::time::Moment;
+use super::time::Timestamp;
 use super::units::natural_key;
 use super::{inspect, prompt, units};
 
@@ -20,8 +20,8 @@ pub(super) const COMMANDS: &[Command] = &[
         Arity::Exactly(0),
         &["\
 f filter filter Show only these (id=…, name=…, role=…, membership=…, label=…, node.label=…)
-. format string Print by a template, table TEMPLATE, or json
-q quiet bool Only ids"],
+. format string Format output using a template, table TEMPLATE, or json
+q quiet bool Only display IDs"],
         list,
     ),
     Command::new(
@@ -82,7 +82,7 @@ q quiet bool Only ids"],
         "[OPTIONS] NODE [NODE...]",
         "Remove nodes from the swarm",
         Arity::AtLeast(1),
-        &["f force bool Also a node that is not down"],
+        &["f force bool Remove the node even if it is not down"],
         remove,
     ),
     Command::new(
@@ -111,7 +111,7 @@ const LISTING: Listing = Listing {
     ],
 };
 
-const LOADS: Listing = Listing {
+const LOAD_LISTING: Listing = Listing {
     row_type: "node.loadContext",
     columns: "{{.Hostname}}\\t{{.Status}}\\t{{.CPU}}\\t{{.Memory}}\\t{{.Tasks}}\\t{{.Images}}",
     quiet: "{{.Hostname}}",
@@ -127,7 +127,7 @@ const LOADS: Listing = Listing {
 };
 
 /// `top`: shows each node's last reported load. Works without a leader.
-pub(super) fn loads(inv: &Invocation) -> Outcome {
+pub(super) fn print_loads(inv: &Invocation) -> CliResult {
     let nodes = inv.client.get("/skep/v1/nodes")?;
     if nodes.elements().is_empty() {
         return Err(Exit::failure(
@@ -136,20 +136,21 @@ pub(super) fn loads(inv: &Invocation) -> Outcome {
     }
     let mut rows = load_rows(nodes.elements());
     rows.sort_by_cached_key(|row| natural_key(row.text("Hostname")));
-    LOADS.print(&LOADS.choose("", false), &rows)
+    LOAD_LISTING.print(&LOAD_LISTING.resolve_format("", false), &rows)
 }
 
 /// Returns the load rows. Appends the node ID to duplicate hostnames, which are common when nodes
 /// are installed from one disk image.
 fn load_rows(nodes: &[Value]) -> Vec<Value> {
-    let mut namesakes: std::collections::BTreeMap<&str, usize> = std::collections::BTreeMap::new();
+    let mut hostname_counts: std::collections::BTreeMap<&str, usize> =
+        std::collections::BTreeMap::new();
     for node in nodes {
-        *namesakes.entry(node.text("Hostname")).or_default() += 1;
+        *hostname_counts.entry(node.text("Hostname")).or_default() += 1;
     }
     let row = |node: &Value| {
-        let mut row = load(node);
+        let mut row = load_row(node);
         let name = node.text("Hostname");
-        if namesakes.get(name).is_some_and(|count| *count > 1) {
+        if hostname_counts.get(name).is_some_and(|count| *count > 1) {
             row.set("Hostname", format!("{name} ({})", node.text("ID")));
         }
         row
@@ -157,27 +158,27 @@ fn load_rows(nodes: &[Value]) -> Vec<Value> {
     nodes.iter().map(row).collect()
 }
 
-fn load(node: &Value) -> Value {
+fn load_row(node: &Value) -> Value {
     let is_up = node.bool("Up");
     // Load is reported in sixteenths.
-    let share = |path: &str| match is_up {
+    let percent = |path: &str| match is_up {
         true => format!("{}%", node.int(path) * 100 / 16),
         false => "-".to_owned(),
     };
     Row::new()
         .with("Hostname", node.text("Hostname"))
         .with("Status", if is_up { "Up" } else { "Down" })
-        .with("CPU", share("Load.CPU"))
-        .with("Memory", share("Load.Memory"))
+        .with("CPU", percent("Load.CPU"))
+        .with("Memory", percent("Load.Memory"))
         .with("Tasks", node.int("Tasks.Count").to_string())
         .with("Images", node.int("Images.Count").to_string())
-        .done()
+        .build()
 }
 
-fn list(inv: &Invocation) -> Outcome {
+fn list(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let query = Query::new().filters(&Filters::parse(flags.list("filter"))?);
-    let nodes = inv.client.get(&query.on("/nodes"))?;
+    let nodes = inv.client.get(&query.append_to("/nodes"))?;
     let info = if nodes.elements().is_empty() || flags.bool("quiet") {
         Value::Null
     } else {
@@ -187,7 +188,7 @@ fn list(inv: &Invocation) -> Outcome {
     nodes.sort_by_cached_key(|n| natural_key(n.text("Description.Hostname")));
     let rows: Vec<Value> = nodes.iter().map(|node| row(node, &info)).collect();
     LISTING.print(
-        &LISTING.choose(flags.str("format"), flags.bool("quiet")),
+        &LISTING.resolve_format(flags.str("format"), flags.bool("quiet")),
         &rows,
     )?;
     // No column shows the problems of a ready node, such as a cloned disk, so warn about them.
@@ -206,13 +207,15 @@ fn row(node: &Value, info: &Value) -> Value {
         true => "Leader".to_owned(),
         false => capitalised(node.text("ManagerStatus.Reachability")),
     };
-    let (own, cluster) = (
+    let (node_tls, cluster) = (
         node.at("Description.TLSInfo"),
         info.at("Swarm.Cluster.TLSInfo"),
     );
     let tls = match () {
-        () if own.text("TrustRoot").is_empty() || cluster.text("TrustRoot").is_empty() => "Unknown",
-        () if own == cluster => "Ready",
+        () if node_tls.text("TrustRoot").is_empty() || cluster.text("TrustRoot").is_empty() => {
+            "Unknown"
+        }
+        () if node_tls == cluster => "Ready",
         () => "Needs Rotation",
     };
     Row::new()
@@ -227,11 +230,11 @@ fn row(node: &Value, info: &Value) -> Value {
             node.text("Description.Engine.EngineVersion"),
         )
         .with("TLSStatus", tls)
-        .done()
+        .build()
 }
 
 /// Resolves `self` to this node's ID. Other names are returned unchanged.
-fn reference(inv: &Invocation, name: &str) -> Answer<String> {
+fn resolve_self(inv: &Invocation, name: &str) -> RequestResult<String> {
     if name != "self" {
         return Ok(name.to_owned());
     }
@@ -240,7 +243,7 @@ fn reference(inv: &Invocation, name: &str) -> Answer<String> {
         // Request `/nodes` to get the daemon's own error message.
         "" => {
             inv.client.get("/nodes")?;
-            Err(Fault {
+            Err(RequestError {
                 status: None,
                 message: "node ID not found in /info".to_owned(),
             })
@@ -250,14 +253,14 @@ fn reference(inv: &Invocation, name: &str) -> Answer<String> {
 }
 
 fn path(id: &str) -> String {
-    format!("/nodes/{}", escape(id))
+    format!("/nodes/{}", percent_encode(id))
 }
 
-fn inspect_nodes(inv: &Invocation) -> Outcome {
+fn inspect_nodes(inv: &Invocation) -> CliResult {
     let pretty = inv.flags.bool("pretty");
     if !pretty {
-        return inspect::each(inv, &inv.operands, |name| {
-            let id = reference(inv, name)?;
+        return inspect::print_each(inv, &inv.operands, |name| {
+            let id = resolve_self(inv, name)?;
             let text = inv.client.get_text(&path(&id))?;
             Ok((text, super::template::Scope::typed_document()))
         });
@@ -269,7 +272,7 @@ fn inspect_nodes(inv: &Invocation) -> Outcome {
     }
     let mut page = String::new();
     for name in &inv.operands {
-        let id = reference(inv, name)?;
+        let id = resolve_self(inv, name)?;
         let node = inv.client.get(&path(&id))?;
         page += &pretty_text(&node);
     }
@@ -302,8 +305,8 @@ fn pretty_text(node: &Value) -> String {
     }
     text += &labels_text("Labels:", node.at("Spec.Labels"));
     // Docker's pretty printer lowercases the time zone name.
-    let joined = Moment::parse(node.text("CreatedAt"))
-        .map(|at| at.utc_go_text().to_lowercase())
+    let joined = Timestamp::parse(node.text("CreatedAt"))
+        .map(|at| at.format_go_utc().to_lowercase())
         .unwrap_or_default();
     text += &format!(
         "Hostname:              \t{}\n",
@@ -383,16 +386,16 @@ fn plugins_text(plugins: &[Value]) -> String {
     }
 }
 
-fn ps(inv: &Invocation) -> Outcome {
-    let own = ["self".to_owned()];
+fn ps(inv: &Invocation) -> CliResult {
+    let local = ["self".to_owned()];
     let nodes: &[String] = if inv.operands.is_empty() {
-        &own
+        &local
     } else {
         &inv.operands
     };
     let (mut tasks, mut failures) = (Vec::new(), Vec::new());
     for name in nodes {
-        let found = reference(inv, name)
+        let found = resolve_self(inv, name)
             .and_then(|id| inv.client.get(&path(&id)))
             .map_err(Exit::from);
         let listed = found.and_then(|node| {
@@ -400,7 +403,7 @@ fn ps(inv: &Invocation) -> Outcome {
             filters.add("node", node.text("ID"));
             Ok(inv
                 .client
-                .get(&Query::new().filters(&filters).on("/tasks"))?)
+                .get(&Query::new().filters(&filters).append_to("/tasks"))?)
         });
         match listed {
             Ok(listed) => tasks.extend(listed.elements().iter().cloned()),
@@ -410,37 +413,39 @@ fn ps(inv: &Invocation) -> Outcome {
     if failures.is_empty() || !tasks.is_empty() {
         task::print(inv, tasks)?;
     }
-    Exit::all(failures)
+    Exit::from_failures(failures)
 }
 
 /// Reads a node, changes its spec and writes it back.
-fn change(
+fn edit_spec(
     inv: &Invocation,
     name: &str,
-    mut edit: impl FnMut(&Value, &mut Value) -> Outcome<bool>,
-) -> Outcome<bool> {
+    mut edit: impl FnMut(&Value, &mut Value) -> CliResult<bool>,
+) -> CliResult<bool> {
     let node = inv.client.get(&path(name))?;
     let mut spec = node.at("Spec").clone();
     if !edit(&node, &mut spec)? {
         return Ok(false);
     }
     let url = Query::new().with("version", node.int("Version.Index").to_string());
-    inv.client
-        .post_document(&url.on(&format!("{}/update", path(node.text("ID")))), &spec)?;
+    inv.client.post_document(
+        &url.append_to(&format!("{}/update", path(node.text("ID")))),
+        &spec,
+    )?;
     Ok(true)
 }
 
-fn update(inv: &Invocation) -> Outcome {
+fn update(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let name = &inv.operands[0];
-    change(inv, name, |_, spec| {
+    edit_spec(inv, name, |_, spec| {
         if let Some(role) = flags.get("role") {
             spec.set("Role", role);
         }
         if let Some(availability) = flags.get("availability") {
             spec.set("Availability", availability);
         }
-        for (key, value) in pairs::map(flags.list("label-add")) {
+        for (key, value) in pairs::to_map(flags.list("label-add")) {
             spec.at_mut("Labels").set(&key, value);
         }
         for key in flags.list("label-rm") {
@@ -456,10 +461,10 @@ fn update(inv: &Invocation) -> Outcome {
     exit::print_line(name)
 }
 
-fn change_role(inv: &Invocation, role: &str, done: &str) -> Outcome {
+fn change_role(inv: &Invocation, role: &str, message: &str) -> CliResult {
     for name in &inv.operands {
         let mut already = String::new();
-        let changed = change(inv, name, |node, spec| {
+        let changed = edit_spec(inv, name, |node, spec| {
             if spec.text("Role") == role {
                 already = format!("Node {} is already a {role}.", node.text("ID"));
                 return Ok(false);
@@ -468,7 +473,7 @@ fn change_role(inv: &Invocation, role: &str, done: &str) -> Outcome {
             Ok(true)
         })?;
         exit::print_line(&if changed {
-            done.replace("{}", name)
+            message.replace("{}", name)
         } else {
             already
         })?;
@@ -476,19 +481,21 @@ fn change_role(inv: &Invocation, role: &str, done: &str) -> Outcome {
     Ok(())
 }
 
-fn remove(inv: &Invocation) -> Outcome {
-    let query = Query::new().flag("force", inv.flags.bool("force")).on("");
+fn remove(inv: &Invocation) -> CliResult {
+    let query = Query::new()
+        .flag("force", inv.flags.bool("force"))
+        .append_to("");
     let mut failures = Vec::new();
     for name in &inv.operands {
         match inv.client.delete(&format!("{}{query}", path(name))) {
             Ok(_) => exit::print_line(name)?,
-            Err(fault) => failures.push(fault.to_string()),
+            Err(error) => failures.push(error.to_string()),
         }
     }
-    Exit::all(failures)
+    Exit::from_failures(failures)
 }
 
-fn prune(inv: &Invocation) -> Outcome {
+fn prune(inv: &Invocation) -> CliResult {
     if !inv.flags.bool("force") {
         let nodes = inv.client.get("/nodes")?;
         let Some(warning) = prune_warning(nodes.elements()) else {
@@ -508,15 +515,15 @@ fn prune(inv: &Invocation) -> Outcome {
 fn prune_warning(nodes: &[Value]) -> Option<String> {
     let is_down =
         |node: &&Value| node.text("Status.State") == "down" && node.text("Spec.Role") == "worker";
-    let mut named = String::new();
+    let mut listing = String::new();
     for node in nodes.iter().filter(is_down) {
         let [id, name, addr] =
-            ["ID", "Description.Hostname", "Status.Addr"].map(|of| node.text(of));
-        named += &format!("  {id} {name} at {addr}\n");
+            ["ID", "Description.Hostname", "Status.Addr"].map(|field| node.text(field));
+        listing += &format!("  {id} {name} at {addr}\n");
     }
-    (!named.is_empty()).then(|| {
+    (!listing.is_empty()).then(|| {
         format!(
-            "WARNING! This will remove all workers that are down:\n{named}A removed \
+            "WARNING! This will remove all workers that are down:\n{listing}A removed \
              worker that reconnects stops its containers and must join again.\nAre you \
              sure you want to continue?"
         )
@@ -539,8 +546,11 @@ mod tests {
         let [up, down] = ["ready", "down"].map(|state| node("n1", "worker", state));
         let manager = node("n2", "manager", "down");
         assert_eq!(prune_warning(&[up, manager.clone()]), None);
-        let told = prune_warning(&[down, manager]).unwrap_or_default();
-        assert!(told.contains(" down:\n  n1 pi at 10.0.0.1\nA "), "{told}");
+        let warning = prune_warning(&[down, manager]).unwrap_or_default();
+        assert!(
+            warning.contains(" down:\n  n1 pi at 10.0.0.1\nA "),
+            "{warning}"
+        );
     }
 
     #[test]
@@ -557,11 +567,11 @@ mod tests {
             "Hostname": "pi", "Up": true, "Load": {"CPU": 4, "Memory": 9},
             "Tasks": {"Count": 3}, "Images": {"Count": 2},
         }));
-        let row = load(&node);
+        let row = load_row(&node);
         assert_eq!((row.text("CPU"), row.text("Memory")), ("25%", "56%"));
         assert_eq!((row.text("Tasks"), row.text("Images")), ("3", "2"));
         node.set("Up", false);
-        let row = load(&node);
+        let row = load_row(&node);
         assert_eq!((row.text("CPU"), row.text("Status")), ("-", "Down"));
     }
 }

@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, Read};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
-use super::exit::{self, Exit, Outcome};
+use super::exit::{self, CliResult, Exit};
 use super::json::Value;
 
 /// Maximum length of a progress message.
@@ -14,19 +14,19 @@ const LINE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Displays a progress stream until it ends, and returns any error that it reports. `quiet`
 /// suppresses all other output.
-pub(super) fn show(from: impl Read, quiet: bool) -> Outcome {
-    each(from, quiet, exit::print)
+pub(super) fn show(from: impl Read, quiet: bool) -> CliResult {
+    show_with(from, quiet, exit::print)
 }
 
 /// [`show`] on standard error.
-pub(super) fn show_aside(from: impl Read, quiet: bool) -> Outcome {
-    each(from, quiet, |text| {
-        exit::warn_part(text);
+pub(super) fn show_on_stderr(from: impl Read, quiet: bool) -> CliResult {
+    show_with(from, quiet, |text| {
+        exit::eprint(text);
         Ok(())
     })
 }
 
-fn each(from: impl Read, quiet: bool, print: impl Fn(&str) -> Outcome) -> Outcome {
+fn show_with(from: impl Read, quiet: bool, print: impl Fn(&str) -> CliResult) -> CliResult {
     let mut bars = (!quiet && rustix::termios::isatty(std::io::stdout())).then(Bars::default);
     let mut from = BufReader::new(from);
     loop {
@@ -56,13 +56,13 @@ fn each(from: impl Read, quiet: bool, print: impl Fn(&str) -> Outcome) -> Outcom
         }
         match &mut bars {
             Some(bars) => bars.update(&message)?,
-            None => print(&plain(&message))?,
+            None => print(&plain_line(&message))?,
         }
     }
 }
 
 /// Formats a message for non-terminal output. Progress bar updates yield an empty string.
-fn plain(message: &Value) -> String {
+fn plain_line(message: &Value) -> String {
     let stream = message.text("stream");
     if !stream.is_empty() {
         return stream.to_owned();
@@ -85,10 +85,10 @@ struct Bars {
 }
 
 impl Bars {
-    fn update(&mut self, message: &Value) -> Outcome {
+    fn update(&mut self, message: &Value) -> CliResult {
         let id = message.text("id");
         if id.is_empty() {
-            let text = plain(message);
+            let text = plain_line(message);
             self.screen.suspend(|| exit::print(&text))?;
             return Ok(());
         }
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn formats_plain_lines_without_a_terminal() {
-        let line = |json: &str| plain(&Value::parse(json.as_bytes()).unwrap());
+        let line = |json: &str| plain_line(&Value::parse(json.as_bytes()).unwrap());
         assert_eq!(
             line(r#"{"stream":"Loaded image: x\n"}"#),
             "Loaded image: x\n"

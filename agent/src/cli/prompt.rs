@@ -2,10 +2,10 @@
 
 use std::io::BufRead;
 
-use super::exit::{self, Exit, Outcome};
+use super::exit::{self, CliResult, Exit};
 
 /// Prompts for confirmation unless `force` is set. Declining exits with status 0.
-pub(super) fn confirm(force: bool, warning: &str) -> Outcome {
+pub(super) fn confirm(force: bool, warning: &str) -> CliResult {
     if force {
         return Ok(());
     }

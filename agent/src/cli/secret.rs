@@ -2,12 +2,12 @@
 
 use super::command::{Arity, Command, Invocation};
 use super::convert::pairs;
-use super::exit::{self, Exit, Outcome};
+use super::exit::{self, CliResult, Exit};
 use super::filters::Filters;
 use super::format::{Listing, Row};
-use super::http::{Query, escape};
+use super::http::{Query, percent_encode};
 use super::json::Value;
-use super::time::Moment;
+use super::time::Timestamp;
 use super::units::natural_key;
 use super::{files, inspect, units};
 use base64::Engine as _;
@@ -22,19 +22,19 @@ const CONFIG: &str = "config";
 
 const LIST_FLAGS: &str = "\
 f filter filter Show only these (id=…, label=…, name=…)
-. format string Print by a template, table TEMPLATE, or json
-q quiet bool Only ids";
+. format string Format output using a template, table TEMPLATE, or json
+q quiet bool Only display IDs";
 
 pub(super) const SECRETS: &[Command] = &[
     Command::new(
         &["secret create"],
         "[OPTIONS] SECRET [file|-]",
-        "Make a secret of a file or standard input",
+        "Create a secret from a file or standard input",
         Arity::Between(1, 2),
         &["\
 d driver string Not supported: the swarm keeps every secret itself
 l label list Label of the secret
-. template-driver string Language of the content (golang)"],
+. template-driver string Template driver (golang)"],
         |inv| create(inv, SECRET),
     ),
     Command::new(
@@ -54,7 +54,7 @@ l label list Label of the secret
             inspect::FLAGS,
             ". pretty bool Print in a human-readable format",
         ],
-        |inv| show(inv, SECRET),
+        |inv| inspect_objects(inv, SECRET),
     ),
     Command::new(
         &["secret rm", "secret remove"],
@@ -70,11 +70,11 @@ pub(super) const CONFIGS: &[Command] = &[
     Command::new(
         &["config create"],
         "[OPTIONS] CONFIG file|-",
-        "Make a config of a file or standard input",
+        "Create a config from a file or standard input",
         Arity::Exactly(2),
         &["\
 l label list Label of the config
-. template-driver string Language of the content (golang)"],
+. template-driver string Template driver (golang)"],
         |inv| create(inv, CONFIG),
     ),
     Command::new(
@@ -94,7 +94,7 @@ l label list Label of the config
             inspect::FLAGS,
             ". pretty bool Print in a human-readable format",
         ],
-        |inv| show(inv, CONFIG),
+        |inv| inspect_objects(inv, CONFIG),
     ),
     Command::new(
         &["config rm", "config remove"],
@@ -133,11 +133,11 @@ const CONFIG_LISTING: Listing = Listing {
     ],
 };
 
-fn create(inv: &Invocation, noun: &str) -> Outcome {
+fn create(inv: &Invocation, kind: &str) -> CliResult {
     let flags = &inv.flags;
     let mut body = json!({
         "Name": inv.operands[0],
-        "Labels": pairs::map(flags.list("label")),
+        "Labels": pairs::to_map(flags.list("label")),
     });
     match (flags.get("driver"), inv.operands.get(1)) {
         (Some(_), Some(_)) => {
@@ -147,41 +147,41 @@ fn create(inv: &Invocation, noun: &str) -> Outcome {
         }
         (Some(driver), None) => body["Driver"] = json!({"Name": driver}),
         (None, None) => return Err(Exit::failure("secret file is required")),
-        (None, Some(path)) => body["Data"] = STANDARD.encode(content(noun, path)?).into(),
+        (None, Some(path)) => body["Data"] = STANDARD.encode(read_content(kind, path)?).into(),
     }
     if let Some(language) = flags.get("template-driver") {
         body["Templating"] = json!({"Name": language});
     }
-    let made = inv.client.post(&format!("/{noun}s/create"), Some(body))?;
-    exit::print_line(made.text("ID"))
+    let created = inv.client.post(&format!("/{kind}s/create"), Some(body))?;
+    exit::print_line(created.text("ID"))
 }
 
 /// Reads a file's content. Errors match those of Docker's client.
-fn content(noun: &str, path: &str) -> Outcome<Vec<u8>> {
+fn read_content(kind: &str, path: &str) -> CliResult<Vec<u8>> {
     files::read(path, BYTES_MAX).map_err(|exit| {
         let text = format!("error reading from {path}: {}", exit.message);
-        Exit::failure(match noun {
+        Exit::failure(match kind {
             CONFIG => format!("Error reading content from {path:?}: {text}"),
             _ => text,
         })
     })
 }
 
-fn list(inv: &Invocation, noun: &str, listing: &Listing) -> Outcome {
+fn list(inv: &Invocation, kind: &str, listing: &Listing) -> CliResult {
     let flags = &inv.flags;
     let query = Query::new().filters(&Filters::parse(flags.list("filter"))?);
-    let found = inv.client.get(&query.on(&format!("/{noun}s")))?;
-    let mut rows: Vec<Value> = found.elements().iter().map(row).collect();
+    let objects = inv.client.get(&query.append_to(&format!("/{kind}s")))?;
+    let mut rows: Vec<Value> = objects.elements().iter().map(row).collect();
     rows.sort_by_cached_key(|row| natural_key(row.text("Name")));
     listing.print(
-        &listing.choose(flags.str("format"), flags.bool("quiet")),
+        &listing.resolve_format(flags.str("format"), flags.bool("quiet")),
         &rows,
     )
 }
 
 fn row(file: &Value) -> Value {
     let ago = |field: &str| {
-        let at = Moment::parse(file.text(field));
+        let at = Timestamp::parse(file.text(field));
         at.map(|at| format!("{} ago", units::human_duration(at.age_seconds())))
             .unwrap_or_default()
     };
@@ -192,12 +192,12 @@ fn row(file: &Value) -> Value {
         .with("CreatedAt", ago("CreatedAt"))
         .with("UpdatedAt", ago("UpdatedAt"))
         .labels(file.at("Spec.Labels"))
-        .done()
+        .build()
 }
 
-fn show(inv: &Invocation, noun: &str) -> Outcome {
+fn inspect_objects(inv: &Invocation, kind: &str) -> CliResult {
     if !inv.flags.bool("pretty") {
-        return inspect::of_type(inv, noun);
+        return inspect::inspect_type(inv, kind);
     }
     if inv.flags.changed("format") {
         return Err(Exit::failure(
@@ -206,14 +206,16 @@ fn show(inv: &Invocation, noun: &str) -> Outcome {
     }
     let mut page = String::new();
     for name in &inv.operands {
-        let file = inv.client.get(&format!("/{noun}s/{}", escape(name)))?;
-        page += &pretty(&file, noun);
+        let file = inv
+            .client
+            .get(&format!("/{kind}s/{}", percent_encode(name)))?;
+        page += &pretty_text(&file, kind);
     }
     exit::print(&page)
 }
 
-fn pretty(file: &Value, noun: &str) -> String {
-    let mut text = match noun {
+fn pretty_text(file: &Value, kind: &str) -> String {
+    let mut text = match kind {
         SECRET => format!(
             "ID:              {}\nName:              {}\n",
             file.text("ID"),
@@ -226,30 +228,33 @@ fn pretty(file: &Value, noun: &str) -> String {
         ),
     };
     text += &super::node::labels_text("Labels:", file.at("Spec.Labels"));
-    let moment = |field: &str| {
-        let at = Moment::parse(file.text(field));
-        at.map(|at| at.utc_go_text().to_lowercase())
+    let timestamp = |field: &str| {
+        let at = Timestamp::parse(file.text(field));
+        at.map(|at| at.format_go_utc().to_lowercase())
             .unwrap_or_default()
     };
-    let (made, changed) = (moment("CreatedAt"), moment("UpdatedAt"));
-    if noun == SECRET {
+    let (created, updated) = (timestamp("CreatedAt"), timestamp("UpdatedAt"));
+    if kind == SECRET {
         let driver = file.text("Spec.Driver.Name");
         text += &format!("Driver:            {driver}\n");
-        text += &format!("Created at:        {made}\nUpdated at:        {changed}\n");
+        text += &format!("Created at:        {created}\nUpdated at:        {updated}\n");
         return text;
     }
-    text += &format!("Created at:            \t{made}\nUpdated at:            \t{changed}\n");
+    text += &format!("Created at:            \t{created}\nUpdated at:            \t{updated}\n");
     let data = STANDARD.decode(file.text("Spec.Data")).unwrap_or_default();
     text + "Data:\n" + &String::from_utf8_lossy(&data) + "\n"
 }
 
-fn remove(inv: &Invocation, noun: &str) -> Outcome {
+fn remove(inv: &Invocation, kind: &str) -> CliResult {
     let mut failures = Vec::new();
     for name in &inv.operands {
-        match inv.client.delete(&format!("/{noun}s/{}", escape(name))) {
+        match inv
+            .client
+            .delete(&format!("/{kind}s/{}", percent_encode(name)))
+        {
             Ok(_) => exit::print_line(name)?,
-            Err(fault) => failures.push(fault.to_string()),
+            Err(error) => failures.push(error.to_string()),
         }
     }
-    Exit::all(failures)
+    Exit::from_failures(failures)
 }

@@ -7,7 +7,7 @@ use std::mem::{MaybeUninit, size_of};
 use std::os::fd::FromRawFd;
 
 /// The signals to forward to a container, and SIGWINCH.
-const WATCHED: &[i32] = &[
+const FORWARDED: &[i32] = &[
     libc::SIGHUP,
     libc::SIGINT,
     libc::SIGQUIT,
@@ -36,7 +36,7 @@ pub(super) struct Signals(File);
 impl Signals {
     /// Blocks the signals in this thread and in those that it spawns later, and opens a signalfd
     /// for them. Must be called before any other thread exists.
-    pub(super) fn take(signals: &[i32]) -> io::Result<Self> {
+    pub(super) fn block(signals: &[i32]) -> io::Result<Self> {
         let mut set = MaybeUninit::<libc::sigset_t>::uninit();
         // SAFETY: sigemptyset fills the set it is given; the pointer is valid.
         unsafe { libc::sigemptyset(set.as_mut_ptr()) };
@@ -45,10 +45,10 @@ impl Signals {
             unsafe { libc::sigaddset(set.as_mut_ptr(), *signal) };
         }
         // SAFETY: the set is initialised; a null pointer is allowed for the old mask.
-        let failed =
+        let errno =
             unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, set.as_ptr(), std::ptr::null_mut()) };
-        if failed != 0 {
-            return Err(io::Error::from_raw_os_error(failed));
+        if errno != 0 {
+            return Err(io::Error::from_raw_os_error(errno));
         }
         // SAFETY: the set is initialised; -1 requests a new descriptor.
         let fd = unsafe { libc::signalfd(-1, set.as_ptr(), libc::SFD_CLOEXEC) };
@@ -59,9 +59,9 @@ impl Signals {
         Ok(Self(unsafe { File::from_raw_fd(fd) }))
     }
 
-    /// Takes all signals that can be forwarded to a container, and SIGWINCH.
-    pub(super) fn take_all() -> io::Result<Self> {
-        Self::take(WATCHED)
+    /// Blocks all signals that can be forwarded to a container, and SIGWINCH.
+    pub(super) fn block_all() -> io::Result<Self> {
+        Self::block(FORWARDED)
     }
 
     /// Waits for the next signal.

@@ -15,11 +15,11 @@ pub(super) struct Frame {
 }
 
 /// Reads the next frame header. Returns `None` at EOF.
-pub(super) fn next_frame(from: &mut impl Read) -> io::Result<Option<Frame>> {
+pub(super) fn next_frame(reader: &mut impl Read) -> io::Result<Option<Frame>> {
     let mut header = [0; HEADER_BYTES];
     let mut filled = 0;
     while filled < HEADER_BYTES {
-        match from.read(&mut header[filled..])? {
+        match reader.read(&mut header[filled..])? {
             // Treat a truncated header as the end of the stream.
             0 => return Ok(None),
             n => filled += n,
@@ -32,17 +32,17 @@ pub(super) fn next_frame(from: &mut impl Read) -> io::Result<Option<Frame>> {
 
 /// Splits a framed stream into stdout and stderr, flushing after each frame.
 pub(super) fn demultiplex(
-    from: &mut impl Read,
+    reader: &mut impl Read,
     out: &mut impl Write,
     err: &mut impl Write,
 ) -> io::Result<()> {
-    while let Some(frame) = next_frame(from)? {
+    while let Some(frame) = next_frame(reader)? {
         match frame.stream {
-            0 | 1 => copy_payload(from, out, frame.length)?,
-            2 => copy_payload(from, err, frame.length)?,
+            0 | 1 => copy_payload(reader, out, frame.length)?,
+            2 => copy_payload(reader, err, frame.length)?,
             3 => {
                 let mut message = Vec::new();
-                copy_payload(from, &mut message, frame.length.min(COPY_BYTES))?;
+                copy_payload(reader, &mut message, frame.length.min(COPY_BYTES))?;
                 let message = String::from_utf8_lossy(&message);
                 return Err(io::Error::other(format!(
                     "error from daemon in stream: {}",
@@ -59,30 +59,30 @@ pub(super) fn demultiplex(
     Ok(())
 }
 
-fn copy_payload(from: &mut impl Read, to: &mut impl Write, length: usize) -> io::Result<()> {
-    let mut left = length;
+fn copy_payload(reader: &mut impl Read, writer: &mut impl Write, length: usize) -> io::Result<()> {
+    let mut remaining = length;
     let mut buffer = vec![0; COPY_BYTES.min(length)];
-    while left > 0 {
-        let want = left.min(buffer.len());
-        let n = from.read(&mut buffer[..want])?;
+    while remaining > 0 {
+        let want = remaining.min(buffer.len());
+        let n = reader.read(&mut buffer[..want])?;
         if n == 0 {
             break;
         }
-        to.write_all(&buffer[..n])?;
-        left -= n;
+        writer.write_all(&buffer[..n])?;
+        remaining -= n;
     }
-    to.flush()
+    writer.flush()
 }
 
 /// Copies bytes, flushing after each read.
-pub(super) fn copy(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
+pub(super) fn copy(reader: &mut impl Read, writer: &mut impl Write) -> io::Result<()> {
     let mut buffer = vec![0; COPY_BYTES];
     loop {
-        match from.read(&mut buffer) {
+        match reader.read(&mut buffer) {
             Ok(0) => return Ok(()),
             Ok(n) => {
-                to.write_all(&buffer[..n])?;
-                to.flush()?;
+                writer.write_all(&buffer[..n])?;
+                writer.flush()?;
             }
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
             Err(e) => return Err(e),

@@ -6,17 +6,17 @@ use std::io::{self, BufRead, Write};
 use serde_json::json;
 
 use super::command::{Arity, Command, Invocation};
-use super::convert::external_ca;
-use super::exit::{self, Exit, Outcome};
-use super::http::{Query, escape};
+use super::convert::parse_external_ca;
+use super::exit::{self, CliResult, Exit};
+use super::http::{Query, percent_encode};
 use super::json::Value;
 use super::{bundle, files};
 
 const SPEC_FLAGS: &str = "\
 # Swarm
-. cert-expiry duration How long node certificates hold (default 2160h0m0s)
+. cert-expiry duration Validity period of node certificates (default 2160h0m0s)
 . dispatcher-heartbeat duration Above 5s, tasks of a silent node are replaced after three times this long (default 5s)
-. external-ca external-ca A certificate authority outside (protocol=cfssl,url=…)
+. external-ca external-ca External certificate authority (protocol=cfssl,url=…)
 . max-snapshots uint Older Raft logs that each manager keeps, at most 9 (default 0)
 . snapshot-interval uint Log entries between Raft snapshots (default 10000)
 . task-history-limit int Finished tasks to keep for each slot (default 5)
@@ -29,9 +29,9 @@ const NODE_FLAGS: &str = "\
 . listen-addr node-addr Address to listen at (default 0.0.0.0:2377)";
 
 /// Swarm label for the number of live managers to maintain.
-const AUTOPILOT: &str = "skep.autopilot";
+const AUTOPILOT_LABEL: &str = "skep.autopilot";
 /// Swarm label that lists the minisign public keys trusted to sign bundles.
-const BUNDLE_KEYS: &str = "skep.bundle.keys";
+const BUNDLE_KEYS_LABEL: &str = "skep.bundle.keys";
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(
@@ -47,7 +47,7 @@ pub(super) const COMMANDS: &[Command] = &[
 . data-path-port uint UDP port for containers' traffic (default 4789)
 . default-addr-pool ipNetSlice Addresses for networks in CIDR form
 . default-addr-pool-mask-length uint Prefix length of each network in the pool (default 24)
-. force-new-cluster bool Go on from this manager alone, when the others are lost",
+. force-new-cluster bool Create a new cluster from this manager's state",
         ],
         init,
     ),
@@ -87,7 +87,7 @@ pub(super) const COMMANDS: &[Command] = &[
             SPEC_FLAGS,
             "\
 . autolock bool Managers need a key to start again (true|false)
-. autopilot uint Promote and demote nodes so that so many managers live (0 = off)
+. autopilot uint Promote and demote nodes to keep this many live managers (0 = off)
 . bundle-key list Take only bundles signed by this minisign public key or the one in this file; repeatable (\"\" = anybody's)",
         ],
         update,
@@ -101,9 +101,9 @@ pub(super) const COMMANDS: &[Command] = &[
         &["\
 . ca-cert pem-file File of the new root certificate
 . ca-key pem-file File of its key
-. cert-expiry duration How long node certificates hold
+. cert-expiry duration Validity period of node certificates
 d detach bool Do not wait for the nodes' new certificates
-. external-ca external-ca A certificate authority outside (protocol=cfssl,url=…)
+. external-ca external-ca External certificate authority (protocol=cfssl,url=…)
 q quiet bool Show no progress
 . rotate bool Change the root certificate"],
         ca,
@@ -126,7 +126,7 @@ q quiet bool Show no progress
     ),
 ];
 
-fn availability(inv: &Invocation) -> Outcome<String> {
+fn availability(inv: &Invocation) -> CliResult<String> {
     let Some(given) = inv.flags.get("availability") else {
         return Ok(String::new());
     };
@@ -140,7 +140,7 @@ fn availability(inv: &Invocation) -> Outcome<String> {
 }
 
 /// Applies the flags to a swarm spec.
-fn merge(inv: &Invocation, spec: &mut Value, trust_root: &str) -> Outcome {
+fn apply_flags(inv: &Invocation, spec: &mut Value, trust_root: &str) -> CliResult {
     let flags = &inv.flags;
     if let Some(access) = flags.get("worker-access") {
         let access: WorkerAccess = access.parse().map_err(Exit::failure)?;
@@ -170,14 +170,14 @@ fn merge(inv: &Invocation, spec: &mut Value, trust_root: &str) -> Outcome {
     if flags.changed("external-ca") {
         let mut all = Vec::new();
         for text in flags.list("external-ca") {
-            all.push(Value::from(external_ca(text, trust_root)?));
+            all.push(Value::from(parse_external_ca(text, trust_root)?));
         }
         spec.at_mut("CAConfig").set("ExternalCAs", Value::List(all));
     }
     Ok(())
 }
 
-fn init(inv: &Invocation) -> Outcome {
+fn init(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let mut spec = Value::Map(Vec::new());
     for part in [
@@ -191,7 +191,7 @@ fn init(inv: &Invocation) -> Outcome {
         spec.set(part, Value::Map(Vec::new()));
     }
     spec.set("Labels", Value::Null);
-    merge(inv, &mut spec, "")?;
+    apply_flags(inv, &mut spec, "")?;
     let pools: Vec<&str> = flags
         .list("default-addr-pool")
         .iter()
@@ -212,14 +212,14 @@ fn init(inv: &Invocation) -> Outcome {
     let id = inv
         .client
         .post_document("/swarm/init", &body)
-        .map_err(|fault| {
+        .map_err(|error| {
             let ambiguous = [
                 "could not choose an IP address to advertise",
                 "could not find the system's IP address",
             ];
-            let hint = ambiguous.iter().any(|text| fault.message.contains(text));
+            let hint = ambiguous.iter().any(|text| error.message.contains(text));
             Exit::failure(format!(
-                "{fault}{}",
+                "{error}{}",
                 if hint {
                     " - specify one with --advertise-addr"
                 } else {
@@ -243,19 +243,21 @@ fn init(inv: &Invocation) -> Outcome {
     }
 }
 
-fn print_join_command(inv: &Invocation, node: &str, worker: bool, manager: bool) -> Outcome {
-    let node = inv.client.get(&format!("/nodes/{}", escape(node)))?;
+fn print_join_command(inv: &Invocation, node: &str, worker: bool, manager: bool) -> CliResult {
+    let node = inv
+        .client
+        .get(&format!("/nodes/{}", percent_encode(node)))?;
     let swarm = inv.client.get("/swarm")?;
     // On a worker, print the leader's address as the one to join.
     let leader = match node.at("ManagerStatus").is_null() {
-        true => leader(inv)?,
+        true => fetch_leader(inv)?,
         false => node,
     };
-    for (wanted, role, field) in [
+    for (enabled, role, field) in [
         (worker, "worker", "Worker"),
         (manager, "manager", "Manager"),
     ] {
-        if wanted {
+        if enabled {
             exit::print_line(&format!(
                 "To add a {role} to this swarm, run the following command:\n\n    {} swarm join --token {} {}\n",
                 inv.program,
@@ -267,7 +269,7 @@ fn print_join_command(inv: &Invocation, node: &str, worker: bool, manager: bool)
     Ok(())
 }
 
-fn leader(inv: &Invocation) -> Outcome<Value> {
+fn fetch_leader(inv: &Invocation) -> CliResult<Value> {
     let nodes = inv.client.get("/nodes")?;
     let mut nodes = nodes.elements().iter();
     let leader = nodes.find(|node| node.bool("ManagerStatus.Leader"));
@@ -275,7 +277,7 @@ fn leader(inv: &Invocation) -> Outcome<Value> {
     Ok(leader.clone())
 }
 
-fn join(inv: &Invocation) -> Outcome {
+fn join(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let body = json!({
         "ListenAddr": flags.get("listen-addr").unwrap_or("0.0.0.0:2377"),
@@ -296,7 +298,7 @@ fn join(inv: &Invocation) -> Outcome {
 }
 
 /// Submits a swarm spec. `rotate` names the rotation parameter to enable, if any.
-fn write_back(inv: &Invocation, swarm: &Value, spec: &Value, rotate: &str) -> Outcome {
+fn submit_update(inv: &Invocation, swarm: &Value, spec: &Value, rotate: &str) -> CliResult {
     let index = swarm.int("Version.Index").to_string();
     let mut query = Query::new().with("version", index);
     for key in [
@@ -306,11 +308,12 @@ fn write_back(inv: &Invocation, swarm: &Value, spec: &Value, rotate: &str) -> Ou
     ] {
         query = query.with(key, if key == rotate { "true" } else { "false" });
     }
-    inv.client.post_document(&query.on("/swarm/update"), spec)?;
+    inv.client
+        .post_document(&query.append_to("/swarm/update"), spec)?;
     Ok(())
 }
 
-fn join_token(inv: &Invocation) -> Outcome {
+fn join_token(inv: &Invocation) -> CliResult {
     let role = inv.operands[0].as_str();
     let (field, rotate) = match role {
         "worker" => ("Worker", "rotateWorkerToken"),
@@ -320,7 +323,7 @@ fn join_token(inv: &Invocation) -> Outcome {
     let quiet = inv.flags.bool("quiet");
     if inv.flags.bool("rotate") {
         let swarm = inv.client.get("/swarm")?;
-        write_back(inv, &swarm, swarm.at("Spec"), rotate)?;
+        submit_update(inv, &swarm, swarm.at("Spec"), rotate)?;
         if !quiet {
             exit::print_line(&format!("Successfully rotated {role} join token.\n"))?;
         }
@@ -340,36 +343,38 @@ fn join_token(inv: &Invocation) -> Outcome {
     )
 }
 
-fn leave(inv: &Invocation) -> Outcome {
+fn leave(inv: &Invocation) -> CliResult {
     inv.client.post(
         &Query::new()
             .flag("force", inv.flags.bool("force"))
-            .on("/swarm/leave"),
+            .append_to("/swarm/leave"),
         None,
     )?;
     exit::print_line("Node left the swarm.")
 }
 
-fn update(inv: &Invocation) -> Outcome {
+fn update(inv: &Invocation) -> CliResult {
     let swarm = inv.client.get("/swarm")?;
     let mut spec = swarm.at("Spec").clone();
-    merge(inv, &mut spec, swarm.text("TLSInfo.TrustRoot"))?;
+    apply_flags(inv, &mut spec, swarm.text("TLSInfo.TrustRoot"))?;
     match inv.flags.int("autopilot") {
         None => {}
-        Some(0) => spec.at_mut("Labels").remove(AUTOPILOT),
-        Some(managers) => spec.at_mut("Labels").set(AUTOPILOT, managers.to_string()),
+        Some(0) => spec.at_mut("Labels").remove(AUTOPILOT_LABEL),
+        Some(managers) => spec
+            .at_mut("Labels")
+            .set(AUTOPILOT_LABEL, managers.to_string()),
     }
     if inv.flags.changed("bundle-key") {
         let given = inv.flags.list("bundle-key").iter();
         let given: Vec<String> = given.filter(|key| !key.is_empty()).cloned().collect();
-        let keys = bundle::keys(&given)?;
+        let keys = bundle::parse_keys(&given)?;
         let keys: Vec<String> = keys.iter().map(ToString::to_string).collect();
         match keys.is_empty() {
-            true => spec.at_mut("Labels").remove(BUNDLE_KEYS),
-            false => spec.at_mut("Labels").set(BUNDLE_KEYS, keys.join(" ")),
+            true => spec.at_mut("Labels").remove(BUNDLE_KEYS_LABEL),
+            false => spec.at_mut("Labels").set(BUNDLE_KEYS_LABEL, keys.join(" ")),
         }
     }
-    write_back(inv, &swarm, &spec, "")?;
+    submit_update(inv, &swarm, &spec, "")?;
     exit::print_line("Swarm updated.")?;
     let path = "EncryptionConfig.AutoLockManagers";
     if spec.bool(path) && !swarm.at("Spec").bool(path) {
@@ -378,15 +383,15 @@ fn update(inv: &Invocation) -> Outcome {
     Ok(())
 }
 
-fn fetch_unlock_key(inv: &Invocation) -> Outcome<String> {
-    let answer = inv
+fn fetch_unlock_key(inv: &Invocation) -> CliResult<String> {
+    let response = inv
         .client
         .get("/swarm/unlockkey")
-        .map_err(|fault| Exit::failure(format!("could not fetch unlock key: {fault}")))?;
-    Ok(answer.text("UnlockKey").to_owned())
+        .map_err(|error| Exit::failure(format!("could not fetch unlock key: {error}")))?;
+    Ok(response.text("UnlockKey").to_owned())
 }
 
-fn print_unlock_command(inv: &Invocation, key: &str) -> Outcome {
+fn print_unlock_command(inv: &Invocation, key: &str) -> CliResult {
     if key.is_empty() {
         return Ok(());
     }
@@ -396,7 +401,7 @@ fn print_unlock_command(inv: &Invocation, key: &str) -> Outcome {
     ))
 }
 
-fn unlock_key(inv: &Invocation) -> Outcome {
+fn unlock_key(inv: &Invocation) -> CliResult {
     let quiet = inv.flags.bool("quiet");
     if inv.flags.bool("rotate") {
         let swarm = inv.client.get("/swarm")?;
@@ -405,7 +410,7 @@ fn unlock_key(inv: &Invocation) -> Outcome {
                 "cannot rotate because autolock is not turned on",
             ));
         }
-        write_back(inv, &swarm, swarm.at("Spec"), "rotateManagerUnlockKey")?;
+        submit_update(inv, &swarm, swarm.at("Spec"), "rotateManagerUnlockKey")?;
         if !quiet {
             exit::print_line("Successfully rotated manager unlock key.")?;
         }
@@ -418,7 +423,7 @@ fn unlock_key(inv: &Invocation) -> Outcome {
     }
 }
 
-fn unlock(inv: &Invocation) -> Outcome {
+fn unlock(inv: &Invocation) -> CliResult {
     let info = inv.client.get("/info")?;
     match info.text("Swarm.LocalNodeState") {
         "inactive" => return Err(Exit::failure("Error: This node is not part of a swarm")),
@@ -432,33 +437,33 @@ fn unlock(inv: &Invocation) -> Outcome {
 }
 
 /// Reads a line from standard input without echo and trims it.
-pub(super) fn read_secret(prompt: &str) -> Outcome<String> {
+pub(super) fn read_secret(prompt: &str) -> CliResult<String> {
     Ok(read_password(prompt)?.trim().to_owned())
 }
 
 /// Like `read_secret`, but keeps leading and trailing whitespace.
-pub(super) fn read_password(prompt: &str) -> Outcome<String> {
+pub(super) fn read_password(prompt: &str) -> CliResult<String> {
     let stdin = io::stdin();
-    let before = rustix::termios::tcgetattr(&stdin).ok();
-    if let Some(before) = &before {
+    let saved = rustix::termios::tcgetattr(&stdin).ok();
+    if let Some(saved) = &saved {
         io::stdout().write_all(prompt.as_bytes())?;
         io::stdout().flush()?;
-        let mut silent = before.clone();
+        let mut silent = saved.clone();
         silent.local_modes.remove(rustix::termios::LocalModes::ECHO);
         rustix::termios::tcsetattr(&stdin, rustix::termios::OptionalActions::Now, &silent)
             .map_err(io::Error::from)?;
     }
     let mut line = String::new();
     let read = stdin.lock().read_line(&mut line);
-    if let Some(before) = &before {
-        let _ = rustix::termios::tcsetattr(&stdin, rustix::termios::OptionalActions::Now, before);
+    if let Some(saved) = &saved {
+        let _ = rustix::termios::tcsetattr(&stdin, rustix::termios::OptionalActions::Now, saved);
         exit::print_line("")?;
     }
     read?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-fn ca(inv: &Invocation) -> Outcome {
+fn ca(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let swarm = inv.client.get("/swarm")?;
     if !flags.bool("rotate") {
@@ -487,7 +492,7 @@ fn ca(inv: &Invocation) -> Outcome {
     };
     let (cert, key) = (pem("ca-cert")?, pem("ca-key")?);
     let mut spec = swarm.at("Spec").clone();
-    merge(inv, &mut spec, &cert)?;
+    apply_flags(inv, &mut spec, &cert)?;
     let forced = spec.int("CAConfig.ForceRotate");
     let config = spec.at_mut("CAConfig");
     if cert.is_empty() && key.is_empty() {
@@ -495,7 +500,7 @@ fn ca(inv: &Invocation) -> Outcome {
     }
     config.set("SigningCACert", cert);
     config.set("SigningCAKey", key);
-    write_back(inv, &swarm, &spec, "")?;
+    submit_update(inv, &swarm, &spec, "")?;
     if flags.bool("detach") {
         return Ok(());
     }
@@ -508,35 +513,35 @@ fn ca(inv: &Invocation) -> Outcome {
 }
 
 /// Poll interval for the nodes' certificates during a root CA rotation.
-const ROTATION_POLL: std::time::Duration = std::time::Duration::from_millis(200);
+const ROTATION_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
 
 /// Waits until every node has a certificate from the new root CA.
-fn wait_for_rotation(inv: &Invocation) -> Outcome {
-    let mut shown = String::new();
+fn wait_for_rotation(inv: &Invocation) -> CliResult {
+    let mut last_line = String::new();
     loop {
         let swarm = inv.client.get("/swarm")?;
         let nodes = inv.client.get("/nodes")?;
-        let wanted = swarm.at("TLSInfo");
+        let desired = swarm.at("TLSInfo");
         let all = nodes.elements().len();
-        let rooted = nodes
+        let rotated = nodes
             .elements()
             .iter()
-            .filter(|n| n.at("Description.TLSInfo") == wanted)
+            .filter(|n| n.at("Description.TLSInfo") == desired)
             .count();
         let done = !swarm.bool("RootRotationInProgress");
-        let line = format!("rotated TLS certificates:  {rooted}/{all} nodes");
-        if !inv.flags.bool("quiet") && line != shown {
+        let line = format!("rotated TLS certificates:  {rotated}/{all} nodes");
+        if !inv.flags.bool("quiet") && line != last_line {
             exit::print_line(&line)?;
-            shown = line;
+            last_line = line;
         }
         if done {
             return Ok(());
         }
-        std::thread::sleep(ROTATION_POLL);
+        std::thread::sleep(ROTATION_POLL_INTERVAL);
     }
 }
 
-fn print_trust_root(swarm: &Value) -> Outcome {
+fn print_trust_root(swarm: &Value) -> CliResult {
     match swarm.text("TLSInfo.TrustRoot").trim() {
         "" => Err(Exit::failure("No CA information available")),
         root => exit::print_line(root),

@@ -11,13 +11,13 @@ use std::net::Shutdown;
 use hyper::Method;
 
 use super::command::{Arity, Command, Invocation};
-use super::exit::{self, Exit, Outcome};
+use super::exit::{self, CliResult, Exit};
 use super::filters::Filters;
 use super::format::document_template;
-use super::http::{Query, Upload};
+use super::http::{Query, RequestBody};
 use super::json::Value;
 use super::template::{Scope, Template};
-use super::time::Moment;
+use super::time::Timestamp;
 use super::{container, image, inspect, network, prompt, streams, table, units, volume};
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -92,7 +92,7 @@ f force bool Do not ask
 ];
 
 /// Prints the output of `skep --version`.
-pub(super) fn short_version(program: &str) -> Outcome {
+pub(super) fn short_version(program: &str) -> CliResult {
     let version = crate::VERSION;
     exit::print_line(&match program {
         // Scripts parse this line.
@@ -110,7 +110,7 @@ const ARCHITECTURE: &str = match std::env::consts::ARCH.as_bytes() {
 };
 
 /// The default template of `version`: the client section, then the server's components.
-const VERSION: &str = "\
+const VERSION_TEMPLATE: &str = "\
 Client:
  Version:\t{{.Client.Version}}
  API version:\t{{.Client.ApiVersion}}{{if ne .Client.ApiVersion .Client.DefaultAPIVersion}} (downgraded from {{.Client.DefaultAPIVersion}}){{end}}
@@ -140,9 +140,9 @@ Server:{{if .Platform.Name}} {{.Platform.Name}}{{end}}
 {{- end}}
 ";
 
-fn version(inv: &Invocation) -> Outcome {
+fn version(inv: &Invocation) -> CliResult {
     let template = match inv.flags.str("format") {
-        "" => Template::parse(VERSION).map_err(Exit::failure)?,
+        "" => Template::parse(VERSION_TEMPLATE).map_err(Exit::failure)?,
         format => document_template(format)?,
     };
     let default = super::http::newest_version();
@@ -166,12 +166,12 @@ fn version(inv: &Invocation) -> Outcome {
     client.set("Context", "default");
     let failed = match server {
         Ok((_, server)) => {
-            document.set("Server", with_engine(server));
+            document.set("Server", with_engine_component(server));
             None
         }
-        Err(fault) => {
+        Err(error) => {
             document.set("Server", Value::Null);
-            Some(fault)
+            Some(error)
         }
     };
     let text = template
@@ -182,12 +182,12 @@ fn version(inv: &Invocation) -> Outcome {
         20,
         1,
     ))?;
-    failed.map_or(Ok(()), |fault| Err(fault.into()))
+    failed.map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// Adds the `Engine` component and the other fields that the default template needs to the server's
 /// response, if they are missing.
-fn with_engine(mut server: Value) -> Value {
+fn with_engine_component(mut server: Value) -> Value {
     let mut components: Vec<Value> = server.list("Components").to_vec();
     if !components.iter().any(|c| c.text("Name") == "Engine") {
         let mut engine = Value::Null;
@@ -210,7 +210,7 @@ fn with_engine(mut server: Value) -> Value {
                 engine.at_mut("Details").set(key, server.text(key));
             }
         }
-        if let Some(built) = Moment::parse(engine.text("Details.BuildTime")) {
+        if let Some(built) = Timestamp::parse(engine.text("Details.BuildTime")) {
             engine.at_mut("Details").set("BuildTime", built.ansi_c());
         }
     }
@@ -224,20 +224,20 @@ fn with_engine(mut server: Value) -> Value {
 /// Maximum length of one event line, in bytes.
 const EVENT_BYTES_MAX: u64 = 1024 * 1024;
 
-fn events(inv: &Invocation) -> Outcome {
+fn events(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let template = match flags.str("format") {
         "" => None,
         format => Some(event_template(format)?),
     };
-    let moment = |name: &str| Moment::api_parameter(flags.str(name));
+    let timestamp = |name: &str| Timestamp::api_parameter(flags.str(name));
     let query = Query::new()
-        .some("since", &moment("since")?)
-        .some("until", &moment("until")?)
+        .with_nonempty("since", &timestamp("since")?)
+        .with_nonempty("until", &timestamp("until")?)
         .filters(&Filters::parse(flags.list("filter"))?);
-    let response = inv
-        .client
-        .request(Method::GET, &query.on("/events"), Upload::Nothing)?;
+    let response =
+        inv.client
+            .request(Method::GET, &query.append_to("/events"), RequestBody::Empty)?;
     let mut lines = BufReader::new(response);
     loop {
         let mut line = Vec::new();
@@ -256,7 +256,7 @@ fn events(inv: &Invocation) -> Outcome {
             .map_err(|e| Exit::failure(format!("invalid event from daemon: {e}")))?;
         let text = match &template {
             None => event_text(&event),
-            Some(template) => template.execute(&event, Scope::message())?,
+            Some(template) => template.execute(&event, Scope::event())?,
         };
         exit::print_line(&text)?;
     }
@@ -264,34 +264,34 @@ fn events(inv: &Invocation) -> Outcome {
 
 /// Parses `format` and runs it on an empty event, so that errors are reported before the first
 /// event arrives.
-fn event_template(format: &str) -> Outcome<Template> {
-    let wrong = |e: String| Exit::with_code(64, format!("Error parsing format: {e}"));
+fn event_template(format: &str) -> CliResult<Template> {
+    let to_exit = |e: String| Exit::with_code(64, format!("Error parsing format: {e}"));
     let source = match format {
         "json" => "{{json .}}",
         other => other,
     };
-    let template = Template::parse(source).map_err(wrong)?;
-    let nothing = Value::from(serde_json::json!({"Actor": {"ID": "", "Attributes": {}}}));
+    let template = Template::parse(source).map_err(to_exit)?;
+    let empty_event = Value::from(serde_json::json!({"Actor": {"ID": "", "Attributes": {}}}));
     template
-        .execute(&nothing, Scope::message())
-        .map_err(wrong)?;
+        .execute(&empty_event, Scope::event())
+        .map_err(to_exit)?;
     Ok(template)
 }
 
 fn event_text(event: &Value) -> String {
     let nanoseconds = event.int("timeNano");
-    let moment = match (nanoseconds, event.int("time")) {
+    let timestamp = match (nanoseconds, event.int("time")) {
         (0, 0) => None,
-        (0, seconds) => Some(Moment {
+        (0, seconds) => Some(Timestamp {
             seconds,
             nanoseconds: 0,
         }),
-        (n, _) => Some(Moment {
+        (n, _) => Some(Timestamp {
             seconds: n.div_euclid(units::SECOND),
             nanoseconds: u32::try_from(n.rem_euclid(units::SECOND)).unwrap_or(0),
         }),
     };
-    let mut text = moment
+    let mut text = timestamp
         .map(|m| m.local_rfc3339_nanos() + " ")
         .unwrap_or_default();
     text += &format!(
@@ -311,11 +311,11 @@ fn event_text(event: &Value) -> String {
     text
 }
 
-fn prune(inv: &Invocation) -> Outcome {
+fn prune(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let (all, volumes) = (flags.bool("all"), flags.bool("volumes"));
     let filters = || Filters::parse(flags.list("filter"));
-    if volumes && filters()?.has("until") {
+    if volumes && filters()?.contains("until") {
         return Err(Exit::failure(
             "ERROR: The \"until\" filter is not supported with \"--volumes\"",
         ));
@@ -376,7 +376,7 @@ fn prune_warning(all: bool, volumes: bool, filters: &Filters) -> String {
 
 /// Proxies stdin and stdout to the API until the server closes the connection. EOF on stdin
 /// half-closes the connection, so pending requests still get their response.
-fn dial_stdio(inv: &Invocation) -> Outcome {
+fn dial_stdio(inv: &Invocation) -> CliResult {
     let unreachable =
         |e: io::Error| Exit::failure(format!("failed to open the raw stream connection: {e}"));
     let stream = inv.client.host().connect().map_err(unreachable)?;

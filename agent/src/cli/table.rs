@@ -17,7 +17,7 @@ pub(super) fn align(text: &str, width_min: usize, padding: usize) -> String {
         out: String::new(),
     };
     let count = layout.lines.len();
-    layout.block(0, count);
+    layout.format_block(0, count);
     if !text.ends_with('\n') {
         layout.out.pop();
     }
@@ -34,29 +34,29 @@ struct Layout<'t> {
 }
 
 impl Layout<'_> {
-    fn has(&self, line: usize, column: usize) -> bool {
+    fn has_cell(&self, line: usize, column: usize) -> bool {
         self.lines
             .get(line)
             .is_some_and(|cells| column + 1 < cells.len())
     }
 
-    fn block(&mut self, first: usize, end: usize) {
+    fn format_block(&mut self, first: usize, end: usize) {
         let column = self.widths.len();
         let (mut written, mut line) = (first, first);
         while line < end {
-            if !self.has(line, column) {
+            if !self.has_cell(line, column) {
                 line += 1;
                 continue;
             }
             self.write(written, line);
             written = line;
             let mut width = self.width_min;
-            while line < end && self.has(line, column) {
+            while line < end && self.has_cell(line, column) {
                 width = width.max(self.lines[line][column].chars().count() + self.padding);
                 line += 1;
             }
             self.widths.push(width);
-            self.block(written, line);
+            self.format_block(written, line);
             self.widths.pop();
             written = line;
         }

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use super::command::Invocation;
-use super::exit::Outcome;
+use super::exit::CliResult;
 use super::format::{Listing, Row, ellipsis};
-use super::http::escape;
+use super::http::percent_encode;
 use super::json::Value;
 use super::reference::without_digest;
-use super::time::Moment;
+use super::time::Timestamp;
 use super::units;
 
 pub(super) const FLAGS: &str = "\
@@ -38,52 +38,52 @@ const LISTING: Listing = Listing {
 const ERROR_WIDTH: usize = 30;
 
 /// Resolves service and node IDs to names, with at most one request per ID.
-pub(super) struct Names<'i> {
+pub(super) struct NameResolver<'i> {
     inv: &'i Invocation,
     resolve: bool,
-    known: BTreeMap<(&'static str, String), String>,
+    cache: BTreeMap<(&'static str, String), String>,
 }
 
-impl<'i> Names<'i> {
+impl<'i> NameResolver<'i> {
     pub(super) fn new(inv: &'i Invocation, resolve: bool) -> Self {
         Self {
             inv,
             resolve,
-            known: BTreeMap::new(),
+            cache: BTreeMap::new(),
         }
     }
 
     /// Returns a node's name, or its ID if it has no name or no longer exists.
     pub(super) fn node(&mut self, id: &str) -> String {
-        self.look_up("nodes", id, |node| match node.text("Spec.Name") {
+        self.lookup("nodes", id, |node| match node.text("Spec.Name") {
             "" => node.text("Description.Hostname").to_owned(),
             name => name.to_owned(),
         })
     }
 
     pub(super) fn service(&mut self, id: &str) -> String {
-        self.look_up("services", id, |service| {
+        self.lookup("services", id, |service| {
             service.text("Spec.Name").to_owned()
         })
     }
 
-    fn look_up(&mut self, kind: &'static str, id: &str, name: impl Fn(&Value) -> String) -> String {
+    fn lookup(&mut self, kind: &'static str, id: &str, name: impl Fn(&Value) -> String) -> String {
         if !self.resolve || id.is_empty() {
             return id.to_owned();
         }
-        if let Some(name) = self.known.get(&(kind, id.to_owned())) {
+        if let Some(name) = self.cache.get(&(kind, id.to_owned())) {
             return name.clone();
         }
         let found = self
             .inv
             .client
-            .get(&format!("/{kind}/{}", escape(id)))
+            .get(&format!("/{kind}/{}", percent_encode(id)))
             .map(|object| name(&object));
         let name = found
             .ok()
             .filter(|name| !name.is_empty())
             .unwrap_or_else(|| id.to_owned());
-        self.known.insert((kind, id.to_owned()), name.clone());
+        self.cache.insert((kind, id.to_owned()), name.clone());
         name
     }
 }
@@ -99,9 +99,9 @@ pub(super) fn capitalised(text: &str) -> String {
 }
 
 /// Prints tasks sorted by name, newest first. In a table, a slot's older tasks are indented.
-pub(super) fn print(inv: &Invocation, tasks: Vec<Value>) -> Outcome {
+pub(super) fn print(inv: &Invocation, tasks: Vec<Value>) -> CliResult {
     let flags = &inv.flags;
-    let mut names = Names::new(inv, !flags.bool("no-resolve"));
+    let mut names = NameResolver::new(inv, !flags.bool("no-resolve"));
     let mut tasks: Vec<(String, Value)> = tasks
         .into_iter()
         .map(|task| {
@@ -114,12 +114,12 @@ pub(super) fn print(inv: &Invocation, tasks: Vec<Value>) -> Outcome {
         })
         .collect();
     tasks.sort_by(|(a_name, a), (b_name, b)| {
-        let created = |task: &Value| Moment::parse(task.text("CreatedAt"));
+        let created = |task: &Value| Timestamp::parse(task.text("CreatedAt"));
         super::units::natural_key(a_name)
             .cmp(&super::units::natural_key(b_name))
             .then_with(|| created(b).cmp(&created(a)))
     });
-    let format = LISTING.choose(flags.str("format"), flags.bool("quiet"));
+    let format = LISTING.resolve_format(flags.str("format"), flags.bool("quiet"));
     let indent = if format.starts_with("table") {
         " \\_ "
     } else {
@@ -130,13 +130,18 @@ pub(super) fn print(inv: &Invocation, tasks: Vec<Value>) -> Outcome {
     let mut previous = String::new();
     let mut rows = Vec::new();
     for (name, task) in &tasks {
-        let shown = if *name == previous {
+        let display_name = if *name == previous {
             format!("{indent}{name}")
         } else {
             name.clone()
         };
         previous.clone_from(name);
-        rows.push(row(task, shown, names.node(task.text("NodeID")), truncate));
+        rows.push(row(
+            task,
+            display_name,
+            names.node(task.text("NodeID")),
+            truncate,
+        ));
     }
     LISTING.print(&format, &rows)
 }
@@ -144,7 +149,7 @@ pub(super) fn print(inv: &Invocation, tasks: Vec<Value>) -> Outcome {
 fn row(task: &Value, name: String, node: String, truncate: bool) -> Value {
     let id = task.text("ID");
     let image = task.text("Spec.ContainerSpec.Image");
-    let since = Moment::parse(task.text("Status.Timestamp")).map_or(0, Moment::age_seconds);
+    let since = Timestamp::parse(task.text("Status.Timestamp")).map_or(0, Timestamp::age_seconds);
     let mut error = task.text("Status.Err").to_owned();
     if truncate {
         error = ellipsis(&error, ERROR_WIDTH);
@@ -187,7 +192,7 @@ fn row(task: &Value, name: String, node: String, truncate: bool) -> Value {
         )
         .with("Error", error)
         .with("Ports", ports.join(","))
-        .done()
+        .build()
 }
 
 #[cfg(test)]

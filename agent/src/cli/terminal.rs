@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use rustix::termios::{self, OptionalActions, Termios};
 
 /// The terminal settings from before raw mode, so that a panic or signal can restore them.
-static BEFORE: Mutex<Option<Termios>> = Mutex::new(None);
+static SAVED_TERMIOS: Mutex<Option<Termios>> = Mutex::new(None);
 
 pub(super) fn stdin_is_terminal() -> bool {
     termios::isatty(io::stdin())
@@ -23,19 +23,19 @@ pub(super) fn size() -> Option<(u16, u16)> {
 }
 
 /// A guard that keeps the terminal in raw mode until it is dropped.
-pub(super) struct Raw(());
+pub(super) struct RawModeGuard(());
 
-impl Raw {
+impl RawModeGuard {
     /// Puts standard input into raw mode. Returns `None` if it is not a terminal.
     pub(super) fn enter() -> io::Result<Option<Self>> {
         if !stdin_is_terminal() {
             return Ok(None);
         }
-        let before = termios::tcgetattr(io::stdin())?;
-        let mut raw = before.clone();
+        let original = termios::tcgetattr(io::stdin())?;
+        let mut raw = original.clone();
         raw.make_raw();
-        if let Ok(mut saved) = BEFORE.lock() {
-            *saved = Some(before);
+        if let Ok(mut saved) = SAVED_TERMIOS.lock() {
+            *saved = Some(original);
         }
         let hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
@@ -47,7 +47,7 @@ impl Raw {
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawModeGuard {
     fn drop(&mut self) {
         restore();
     }
@@ -55,21 +55,21 @@ impl Drop for Raw {
 
 /// Restores the terminal settings, if they were changed.
 pub(super) fn restore() {
-    if let Ok(mut saved) = BEFORE.try_lock()
-        && let Some(before) = saved.take()
+    if let Ok(mut saved) = SAVED_TERMIOS.try_lock()
+        && let Some(original) = saved.take()
     {
-        let _ = termios::tcsetattr(io::stdin(), OptionalActions::Now, &before);
+        let _ = termios::tcsetattr(io::stdin(), OptionalActions::Now, &original);
     }
 }
 
 /// The default detach sequence: ctrl-p, ctrl-q.
-const DETACH: &[u8] = &[16, 17];
+const DEFAULT_DETACH_KEYS: &[u8] = &[16, 17];
 
 /// Parses a detach sequence such as `ctrl-p,ctrl-q` or `ctrl-a,x`. An empty string selects the
 /// default.
-pub(super) fn detach_keys(text: &str) -> Result<Vec<u8>, String> {
+pub(super) fn parse_detach_keys(text: &str) -> Result<Vec<u8>, String> {
     if text.is_empty() {
-        return Ok(DETACH.to_vec());
+        return Ok(DEFAULT_DETACH_KEYS.to_vec());
     }
     let key = |name: &str| match name.as_bytes() {
         [plain] => Ok(*plain),
@@ -101,64 +101,64 @@ pub(super) fn detach_keys(text: &str) -> Result<Vec<u8>, String> {
 
 /// A reader that returns EOF when the detach sequence is typed. A partial match is held back until
 /// the sequence either completes or fails.
-pub(super) struct Escapable<R> {
-    from: R,
+pub(super) struct DetachReader<R> {
+    inner: R,
     keys: Vec<u8>,
     /// Number of keys of the sequence matched so far.
-    seen: usize,
+    matched: usize,
     /// Bytes to return before reading more input.
-    ready: Vec<u8>,
-    pub(super) escaped: bool,
+    pending: Vec<u8>,
+    pub(super) detached: bool,
 }
 
-impl<R: Read> Escapable<R> {
-    pub(super) fn new(from: R, keys: Vec<u8>) -> Self {
+impl<R: Read> DetachReader<R> {
+    pub(super) fn new(inner: R, keys: Vec<u8>) -> Self {
         Self {
-            from,
+            inner,
             keys,
-            seen: 0,
-            ready: Vec::new(),
-            escaped: false,
+            matched: 0,
+            pending: Vec::new(),
+            detached: false,
         }
     }
 
-    fn take(&mut self, byte: u8) {
-        if self.keys.get(self.seen) == Some(&byte) {
-            self.seen += 1;
-            self.escaped = self.seen == self.keys.len();
+    fn feed(&mut self, byte: u8) {
+        if self.keys.get(self.matched) == Some(&byte) {
+            self.matched += 1;
+            self.detached = self.matched == self.keys.len();
             return;
         }
-        let held = self.keys.get(..self.seen).unwrap_or(&[]).to_vec();
-        self.ready.extend(held);
-        self.seen = 0;
+        let partial = self.keys.get(..self.matched).unwrap_or(&[]).to_vec();
+        self.pending.extend(partial);
+        self.matched = 0;
         if self.keys.first() == Some(&byte) {
-            self.seen = 1
+            self.matched = 1
         } else {
-            self.ready.push(byte)
+            self.pending.push(byte)
         }
     }
 }
 
-impl<R: Read> Read for Escapable<R> {
+impl<R: Read> Read for DetachReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        while self.ready.is_empty() {
-            if self.escaped {
+        while self.pending.is_empty() {
+            if self.detached {
                 return Ok(0);
             }
-            let n = self.from.read(buf)?;
+            let n = self.inner.read(buf)?;
             if n == 0 {
                 return Ok(0);
             }
             for byte in buf[..n].iter().copied() {
-                self.take(byte);
-                if self.escaped {
+                self.feed(byte);
+                if self.detached {
                     break;
                 }
             }
         }
-        let n = buf.len().min(self.ready.len());
-        buf[..n].copy_from_slice(&self.ready[..n]);
-        self.ready.drain(..n);
+        let n = buf.len().min(self.pending.len());
+        buf[..n].copy_from_slice(&self.pending[..n]);
+        self.pending.drain(..n);
         Ok(n)
     }
 }
@@ -167,25 +167,25 @@ impl<R: Read> Read for Escapable<R> {
 mod tests {
     use super::*;
 
-    fn pass(bytes: &[u8]) -> (Vec<u8>, bool) {
-        let mut input = Escapable::new(bytes, detach_keys("").unwrap());
+    fn read_all(bytes: &[u8]) -> (Vec<u8>, bool) {
+        let mut input = DetachReader::new(bytes, parse_detach_keys("").unwrap());
         let mut out = Vec::new();
         input.read_to_end(&mut out).unwrap();
-        (out, input.escaped)
+        (out, input.detached)
     }
 
     #[test]
     fn full_sequence_detaches_and_partial_matches_pass_through() {
-        assert_eq!(pass(b"ab\x10\x11cd"), (b"ab".to_vec(), true));
-        assert_eq!(pass(b"a\x10b"), (b"a\x10b".to_vec(), false));
-        assert_eq!(pass(b"\x10\x10\x11"), (b"\x10".to_vec(), true));
+        assert_eq!(read_all(b"ab\x10\x11cd"), (b"ab".to_vec(), true));
+        assert_eq!(read_all(b"a\x10b"), (b"a\x10b".to_vec(), false));
+        assert_eq!(read_all(b"\x10\x10\x11"), (b"\x10".to_vec(), true));
     }
 
     #[test]
     fn parses_detach_key_names() {
-        assert_eq!(detach_keys("ctrl-a,x"), Ok(vec![1, b'x']));
+        assert_eq!(parse_detach_keys("ctrl-a,x"), Ok(vec![1, b'x']));
         assert_eq!(
-            detach_keys("foo").unwrap_err(),
+            parse_detach_keys("foo").unwrap_err(),
             "invalid detach keys (foo): Unknown character: 'foo'"
         );
     }

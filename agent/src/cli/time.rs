@@ -6,13 +6,13 @@ use super::units;
 
 /// A timestamp, in seconds and nanoseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Moment {
+pub(super) struct Timestamp {
     pub(super) seconds: i64,
     pub(super) nanoseconds: u32,
 }
 
 /// A calendar date and time of day, with the UTC offset in seconds and the zone name.
-struct Civil {
+struct CivilTime {
     year: i64,
     month: u32,
     day: u32,
@@ -23,11 +23,11 @@ struct Civil {
     zone: String,
 }
 
-pub(super) fn now() -> Moment {
+pub(super) fn now() -> Timestamp {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    Moment {
+    Timestamp {
         seconds: i64::try_from(since.as_secs()).unwrap_or(0),
         nanoseconds: since.subsec_nanos(),
     }
@@ -61,7 +61,7 @@ fn civil_from_days(days: i64) -> (i64, u32, u32) {
     (year_of_era + era * 400 + i64::from(month <= 2), month, day)
 }
 
-impl Moment {
+impl Timestamp {
     /// Parses RFC 3339. The zone, the time of day and the seconds are optional. Without a zone, the
     /// time is local.
     pub(super) fn parse(text: &str) -> Option<Self> {
@@ -125,10 +125,10 @@ impl Moment {
     /// # Errors
     /// Returns Docker's error message if the value is none of these.
     pub(super) fn api_parameter(text: &str) -> Result<String, String> {
-        if let Ok(back) = units::parse_duration(text) {
+        if let Ok(ago) = units::parse_duration(text) {
             let now = now();
             let total = i128::from(now.seconds) * 1_000_000_000 + i128::from(now.nanoseconds)
-                - i128::from(back);
+                - i128::from(ago);
             return Ok(format!(
                 "{}.{:09}",
                 total.div_euclid(1_000_000_000),
@@ -152,15 +152,15 @@ impl Moment {
         now.seconds - self.seconds - i64::from(now.nanoseconds < self.nanoseconds)
     }
 
-    fn utc(self) -> Civil {
+    fn utc(self) -> CivilTime {
         self.civil(0, "UTC")
     }
 
-    fn civil(self, offset: i32, zone: &str) -> Civil {
+    fn civil(self, offset: i32, zone: &str) -> CivilTime {
         let shifted = self.seconds + i64::from(offset);
         let (year, month, day) = civil_from_days(shifted.div_euclid(86_400));
         let clock = shifted.rem_euclid(86_400) as u32;
-        Civil {
+        CivilTime {
             year,
             month,
             day,
@@ -172,14 +172,14 @@ impl Moment {
         }
     }
 
-    fn local(self) -> Civil {
+    fn local(self) -> CivilTime {
         // The type is inferred because `time_t` is about to change for musl.
         let seconds = self.seconds as _;
         // SAFETY: all-zero is a valid `tm`: integers and a null name.
         let mut tm: libc::tm = unsafe { std::mem::zeroed() };
         // SAFETY: both pointers are to live values of the right type.
-        let known = unsafe { libc::localtime_r(&seconds, &mut tm) };
-        if known.is_null() {
+        let result = unsafe { libc::localtime_r(&seconds, &mut tm) };
+        if result.is_null() {
             return self.utc();
         }
         let zone = if tm.tm_zone.is_null() {
@@ -195,19 +195,24 @@ impl Moment {
     }
 
     /// Formats in local time as Go does: `2024-05-01 10:00:00 +0000 UTC`.
-    pub(super) fn local_go_text(self) -> String {
+    pub(super) fn format_go_local(self) -> String {
         let c = self.local();
-        format!("{} {} {}", c.date_and_clock(' '), c.offset_text(""), c.zone)
+        format!(
+            "{} {} {}",
+            c.format_date_time(' '),
+            c.format_offset(""),
+            c.zone
+        )
     }
 
     /// Formats in UTC as Go does: `2024-05-01 10:00:00.5 +0000 UTC`.
-    pub(super) fn utc_go_text(self) -> String {
+    pub(super) fn format_go_utc(self) -> String {
         let fraction = format!("{:09}", self.nanoseconds);
         let fraction = fraction.trim_end_matches('0');
         let dot = if fraction.is_empty() { "" } else { "." };
         format!(
             "{}{dot}{fraction} +0000 UTC",
-            self.utc().date_and_clock(' ')
+            self.utc().format_date_time(' ')
         )
     }
 
@@ -216,7 +221,7 @@ impl Moment {
         let c = self.local();
         format!(
             "{}.{:09}{}",
-            c.date_and_clock('T'),
+            c.format_date_time('T'),
             self.nanoseconds,
             c.offset_or_z()
         )
@@ -225,7 +230,7 @@ impl Moment {
     /// Formats as RFC 3339 in local time, in whole seconds.
     pub(super) fn local_rfc3339(self) -> String {
         let c = self.local();
-        format!("{}{}", c.date_and_clock('T'), c.offset_or_z())
+        format!("{}{}", c.format_date_time('T'), c.offset_or_z())
     }
 
     /// Formats in UTC in ANSI C style: `Fri May 30 12:07:14 2025`.
@@ -244,15 +249,15 @@ impl Moment {
     }
 }
 
-impl Civil {
-    fn date_and_clock(&self, between: char) -> String {
+impl CivilTime {
+    fn format_date_time(&self, separator: char) -> String {
         format!(
-            "{:04}-{:02}-{:02}{between}{:02}:{:02}:{:02}",
+            "{:04}-{:02}-{:02}{separator}{:02}:{:02}:{:02}",
             self.year, self.month, self.day, self.hour, self.minute, self.second
         )
     }
 
-    fn offset_text(&self, colon: &str) -> String {
+    fn format_offset(&self, colon: &str) -> String {
         let sign = if self.offset < 0 { '-' } else { '+' };
         let minutes = self.offset.abs() / 60;
         format!("{sign}{:02}{colon}{:02}", minutes / 60, minutes % 60)
@@ -262,7 +267,7 @@ impl Civil {
         if self.offset == 0 {
             "Z".to_owned()
         } else {
-            self.offset_text(":")
+            self.format_offset(":")
         }
     }
 }
@@ -273,7 +278,7 @@ mod tests {
 
     #[test]
     fn parses_timestamps_with_zones_and_fractions() {
-        let at = |text| Moment::parse(text).map(|m| (m.seconds, m.nanoseconds));
+        let at = |text| Timestamp::parse(text).map(|m| (m.seconds, m.nanoseconds));
         assert_eq!(at("1970-01-01T00:00:01.5Z"), Some((1, 500_000_000)));
         assert_eq!(at("2024-02-29T12:00:00+02:00"), Some((1_709_200_800, 0)));
         assert_eq!(at("0001-01-01T00:00:00Z"), Some((-62_135_596_800, 0)));
@@ -282,11 +287,11 @@ mod tests {
 
     #[test]
     fn formats_timestamps() {
-        let m = Moment {
+        let m = Timestamp {
             seconds: 1_748_606_834,
             nanoseconds: 120_000_000,
         };
         assert_eq!(m.ansi_c(), "Fri May 30 12:07:14 2025");
-        assert_eq!(m.utc_go_text(), "2025-05-30 12:07:14.12 +0000 UTC");
+        assert_eq!(m.format_go_utc(), "2025-05-30 12:07:14.12 +0000 UTC");
     }
 }

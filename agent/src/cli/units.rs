@@ -28,7 +28,7 @@ pub(super) fn human_duration(seconds: i64) -> String {
 
 /// Formats a size in powers of 1000: `1.24MB`.
 pub(super) fn human_size(bytes: f64) -> String {
-    scaled(
+    format_scaled(
         bytes,
         1000.0,
         4,
@@ -38,7 +38,7 @@ pub(super) fn human_size(bytes: f64) -> String {
 
 /// Like [`human_size`], with three significant digits. Used in tables.
 pub(super) fn short_size(bytes: f64) -> String {
-    scaled(
+    format_scaled(
         bytes,
         1000.0,
         3,
@@ -48,7 +48,7 @@ pub(super) fn short_size(bytes: f64) -> String {
 
 /// Formats a size in powers of 1024: `15.5GiB`.
 pub(super) fn binary_size(bytes: f64) -> String {
-    scaled(
+    format_scaled(
         bytes,
         1024.0,
         4,
@@ -56,7 +56,7 @@ pub(super) fn binary_size(bytes: f64) -> String {
     )
 }
 
-fn scaled(bytes: f64, base: f64, digits: usize, units: &[&str]) -> String {
+fn format_scaled(bytes: f64, base: f64, digits: usize, units: &[&str]) -> String {
     let (mut size, mut unit) = (bytes, 0);
     while size >= base && unit + 1 < units.len() {
         size /= base;

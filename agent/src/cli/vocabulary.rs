@@ -10,69 +10,69 @@ pub(super) struct Group {
     pub(super) name: &'static str,
     pub(super) about: &'static str,
     /// Whether the group's commands need a swarm.
-    pub(super) swarm: bool,
+    pub(super) needs_swarm: bool,
 }
 
 pub(super) const GROUPS: &[Group] = &[
     Group {
         name: "bundle",
         about: "Work with bundles: a stack and its images in one file",
-        swarm: false,
+        needs_swarm: false,
     },
     Group {
         name: "config",
         about: "Work with config files for swarm services",
-        swarm: true,
+        needs_swarm: true,
     },
     Group {
         name: "container",
         about: "Work with containers",
-        swarm: false,
+        needs_swarm: false,
     },
     Group {
         name: "image",
         about: "Work with images",
-        swarm: false,
+        needs_swarm: false,
     },
     Group {
         name: "network",
         about: "Work with networks",
-        swarm: false,
+        needs_swarm: false,
     },
     Group {
         name: "node",
         about: "Work with the swarm's nodes",
-        swarm: true,
+        needs_swarm: true,
     },
     Group {
         name: "secret",
         about: "Work with secrets for swarm services",
-        swarm: true,
+        needs_swarm: true,
     },
     Group {
         name: "service",
         about: "Work with services",
-        swarm: true,
+        needs_swarm: true,
     },
     Group {
         name: "stack",
         about: "Work with stacks: services that one file describes",
-        swarm: true,
+        needs_swarm: true,
     },
     Group {
         name: "swarm",
         about: "Work with the swarm itself",
-        swarm: true,
+        needs_swarm: true,
     },
     Group {
         name: "system",
         about: "Work with the node",
-        swarm: false,
+        needs_swarm: false,
     },
     Group {
         name: "volume",
         about: "Work with volumes",
-        swarm: false,
+        needs_swarm: false,
     },
 ];
 
@@ -104,7 +104,7 @@ pub(super) static AGENT: std::sync::OnceLock<fn() -> clap::Command> = std::sync:
 
 /// Lists the subcommands of `group` with their descriptions. An empty name lists the top-level
 /// commands and groups.
-pub(super) fn after(group: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
+pub(super) fn subcommands(group: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
     let names = all().flat_map(|command| command.names.iter().map(|name| (*name, command.about)));
     let groups = GROUPS.iter().map(|group| (group.name, group.about));
     let agent = [("agent", "Run this machine as a node")];
@@ -117,13 +117,13 @@ pub(super) fn after(group: &str) -> impl Iterator<Item = (&'static str, &'static
         })
 }
 
-/// Finds the command that `words` starts with. Also returns the length of its name, in words.
-pub(super) fn find(words: &[String]) -> Option<(&'static Command, usize)> {
-    let two = words.get(1).map(|second| format!("{} {second}", words[0]));
+/// Finds the command that `args` starts with. Also returns the length of its name, in words.
+pub(super) fn find(args: &[String]) -> Option<(&'static Command, usize)> {
+    let two = args.get(1).map(|second| format!("{} {second}", args[0]));
     let named = |name: &str| all().find(|c| c.names.contains(&name));
     two.and_then(|name| named(&name))
         .map(|c| (c, 2))
-        .or_else(|| named(words.first()?).map(|c| (c, 1)))
+        .or_else(|| named(args.first()?).map(|c| (c, 1)))
 }
 
 #[cfg(test)]
@@ -170,7 +170,7 @@ mod tests {
                 );
                 assert!(
                     !flag.about.is_empty(),
-                    "{}: --{} says nothing",
+                    "{}: --{} has no help text",
                     command.names[0],
                     flag.long
                 );

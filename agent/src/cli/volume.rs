@@ -4,10 +4,10 @@ use serde_json::json;
 
 use super::command::{Arity, Command, Invocation};
 use super::convert::pairs;
-use super::exit::{self, Exit, Outcome};
+use super::exit::{self, CliResult, Exit};
 use super::filters::Filters;
 use super::format::{Listing, Row};
-use super::http::{Query, escape};
+use super::http::{Query, percent_encode};
 use super::json::Value;
 use super::units::natural_key;
 use super::{inspect, prompt, units};
@@ -40,7 +40,7 @@ q quiet bool Only names"],
         "Show detailed information about volumes",
         Arity::AtLeast(1),
         &[inspect::FLAGS],
-        |inv| inspect::of_type(inv, "volume"),
+        |inv| inspect::inspect_type(inv, "volume"),
     ),
     Command::new(
         &["volume rm", "volume remove"],
@@ -81,7 +81,7 @@ pub(super) const LISTING: Listing = Listing {
     ],
 };
 
-fn create(inv: &Invocation) -> Outcome {
+fn create(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let name = match (inv.operands.first(), flags.get("name")) {
         (Some(_), Some(_)) => {
@@ -95,21 +95,21 @@ fn create(inv: &Invocation) -> Outcome {
     let body = json!({
         "Name": name,
         "Driver": flags.get("driver").unwrap_or("local"),
-        "DriverOpts": pairs::map(flags.list("opt")),
-        "Labels": pairs::map(flags.list("label")),
+        "DriverOpts": pairs::to_map(flags.list("opt")),
+        "Labels": pairs::to_map(flags.list("label")),
     });
     let volume = inv.client.post("/volumes/create", Some(body))?;
     exit::print_line(volume.text("Name"))
 }
 
-fn list(inv: &Invocation) -> Outcome {
+fn list(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let query = Query::new().filters(&Filters::parse(flags.list("filter"))?);
-    let answer = inv.client.get(&query.on("/volumes"))?;
-    let mut rows: Vec<Value> = answer.list("Volumes").iter().map(row).collect();
+    let response = inv.client.get(&query.append_to("/volumes"))?;
+    let mut rows: Vec<Value> = response.list("Volumes").iter().map(row).collect();
     rows.sort_by_cached_key(|row| natural_key(row.text("Name")));
     LISTING.print(
-        &LISTING.choose(flags.str("format"), flags.bool("quiet")),
+        &LISTING.resolve_format(flags.str("format"), flags.bool("quiet")),
         &rows,
     )
 }
@@ -137,29 +137,31 @@ pub(super) fn row(volume: &Value) -> Value {
         .with("Availability", "N/A")
         .with("Status", "N/A")
         .labels(volume.at("Labels"))
-        .done()
+        .build()
 }
 
-fn remove(inv: &Invocation) -> Outcome {
-    let query = Query::new().flag("force", inv.flags.bool("force")).on("");
+fn remove(inv: &Invocation) -> CliResult {
+    let query = Query::new()
+        .flag("force", inv.flags.bool("force"))
+        .append_to("");
     let mut failures = Vec::new();
     for name in &inv.operands {
         match inv
             .client
-            .delete(&format!("/volumes/{}{query}", escape(name)))
+            .delete(&format!("/volumes/{}{query}", percent_encode(name)))
         {
             Ok(_) => exit::print_line(name)?,
-            Err(fault) => failures.push(fault.to_string()),
+            Err(error) => failures.push(error.to_string()),
         }
     }
-    Exit::all(failures)
+    Exit::from_failures(failures)
 }
 
-fn prune(inv: &Invocation) -> Outcome {
+fn prune(inv: &Invocation) -> CliResult {
     let all = inv.flags.bool("all");
     let mut filters = Filters::parse(inv.flags.list("filter"))?;
     let warning = if all {
-        if filters.has("all") {
+        if filters.contains("all") {
             return Err(Exit::failure(
                 "conflicting options: cannot specify both --all and --filter all=1",
             ));
@@ -181,16 +183,17 @@ fn prune(inv: &Invocation) -> Outcome {
 }
 
 /// Removes unused volumes. Returns the text that lists them and the bytes reclaimed.
-pub(super) fn prune_unused(inv: &Invocation, filters: &Filters) -> Outcome<(String, f64)> {
-    let answer = inv
-        .client
-        .post(&Query::new().filters(filters).on("/volumes/prune"), None)?;
-    let gone = answer.strings("VolumesDeleted");
-    if gone.is_empty() {
+pub(super) fn prune_unused(inv: &Invocation, filters: &Filters) -> CliResult<(String, f64)> {
+    let response = inv.client.post(
+        &Query::new().filters(filters).append_to("/volumes/prune"),
+        None,
+    )?;
+    let deleted = response.strings("VolumesDeleted");
+    if deleted.is_empty() {
         return Ok((String::new(), 0.0));
     }
     Ok((
-        format!("Deleted Volumes:\n{}\n", gone.join("\n")),
-        answer.float("SpaceReclaimed"),
+        format!("Deleted Volumes:\n{}\n", deleted.join("\n")),
+        response.float("SpaceReclaimed"),
     ))
 }

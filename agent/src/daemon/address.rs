@@ -9,13 +9,13 @@ use std::os::fd::AsRawFd;
 const ADDRESSES_MAX: usize = 4096;
 /// Addresses in the documentation ranges, used to look up the default route. No packet is sent to
 /// them.
-const FAR_AWAY: [IpAddr; 2] = [
+const PROBE_ADDRS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
 /// An address specified by the user.
-pub(super) struct Wished {
+pub(super) struct AddrSpec {
     pub(super) addr: SocketAddr,
     /// The interface, if the user specified one instead of an IP address.
     pub(super) interface: Option<String>,
@@ -25,53 +25,53 @@ pub(super) struct Wished {
 ///
 /// # Errors
 /// Fails if the host part is neither an IP address nor an interface that has one.
-pub(super) fn wished(wish: &str, port: u16) -> Result<Wished> {
-    let (host, port) = split(wish, port);
+pub(super) fn parse_addr_spec(spec: &str, port: u16) -> Result<AddrSpec> {
+    let (host, port) = split_host_port(spec, port);
     let (ip, interface) = match host.parse() {
         Ok(ip) => (ip, None),
         Err(_) => {
-            let ip = of_interface(host, false).ok_or_else(|| {
-                let message = format!("interface {host} not found, and it is no IP address");
+            let ip = interface_addr(host, false).ok_or_else(|| {
+                let message = format!("interface {host} not found, and not an IP address");
                 Error::invalid(message)
             })?;
             (ip, Some(host.to_owned()))
         }
     };
-    Ok(Wished {
+    Ok(AddrSpec {
         addr: SocketAddr::new(ip, port),
         interface,
     })
 }
 
-fn split(wish: &str, default: u16) -> (&str, u16) {
-    if wish.parse::<IpAddr>().is_ok() {
-        return (wish, default);
+fn split_host_port(spec: &str, default: u16) -> (&str, u16) {
+    if spec.parse::<IpAddr>().is_ok() {
+        return (spec, default);
     }
-    let with_port = wish.rsplit_once(':');
+    let with_port = spec.rsplit_once(':');
     let with_port = with_port.and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) = with_port.unwrap_or((wish, default));
+    let (host, port) = with_port.unwrap_or((spec, default));
     (host.trim_matches(['[', ']']), port)
 }
 
-/// Returns the source address that the kernel would use to reach `far`. No packet is sent.
-pub(super) fn towards(far: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr = match far {
+/// Returns the source address that the kernel would use to reach `remote`. No packet is sent.
+pub(super) fn source_for(remote: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = match remote {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind((any, 0)).ok()?;
-    if far.is_ipv6() {
-        prefer_lasting(&socket);
+    if remote.is_ipv6() {
+        prefer_stable_source(&socket);
     }
-    socket.connect(far).ok()?;
+    socket.connect(remote).ok()?;
     let ip = socket.local_addr().ok()?.ip();
-    (!ip.is_unspecified() && !is_of_link(ip)).then_some(ip)
+    (!ip.is_unspecified() && !is_link_local(ip)).then_some(ip)
 }
 
 /// Prefers a stable IPv6 source address. With privacy extensions, the temporary address changes
 /// daily.
-fn prefer_lasting(socket: &UdpSocket) {
-    let lasting: libc::c_int = libc::IPV6_PREFER_SRC_PUBLIC;
+fn prefer_stable_source(socket: &UdpSocket) {
+    let preference: libc::c_int = libc::IPV6_PREFER_SRC_PUBLIC;
     // SAFETY: the descriptor is open, and the value is an int of the stated size. If the call
     // fails, the kernel uses its default preference.
     unsafe {
@@ -79,66 +79,66 @@ fn prefer_lasting(socket: &UdpSocket) {
             socket.as_raw_fd(),
             libc::IPPROTO_IPV6,
             libc::IPV6_ADDR_PREFERENCES,
-            (&raw const lasting).cast(),
+            (&raw const preference).cast(),
             size_of::<libc::c_int>() as libc::socklen_t,
         );
     }
 }
 
 /// Returns whether `ip` is an IPv6 link-local address, which is unusable without an interface.
-fn is_of_link(ip: IpAddr) -> bool {
+fn is_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
 /// Returns the source address of the default route, or else an address on a network without a
 /// gateway, where other nodes may still be. That fallback skips container networks, which are all
 /// that an unplugged node has. Prefers IPv6 if `is_v6` is set, and IPv4 otherwise.
-pub(super) fn outward(is_v6: bool) -> Option<IpAddr> {
-    let is_second = |ip: &IpAddr| ip.is_ipv6() != is_v6;
-    let mut far = FAR_AWAY;
-    far.sort_by_key(is_second);
-    let leading = far.into_iter().find_map(|ip| towards((ip, 9).into()));
-    leading.or_else(|| {
-        let all = addresses().into_iter();
-        let usable = all.filter(|(name, ip)| !is_inside(name) && !ip.is_loopback());
-        usable.map(|(_, ip)| ip).min_by_key(is_second)
+pub(super) fn default_source(is_v6: bool) -> Option<IpAddr> {
+    let is_other_family = |ip: &IpAddr| ip.is_ipv6() != is_v6;
+    let mut probes = PROBE_ADDRS;
+    probes.sort_by_key(is_other_family);
+    let routed = probes.into_iter().find_map(|ip| source_for((ip, 9).into()));
+    routed.or_else(|| {
+        let all = interface_addrs().into_iter();
+        let usable = all.filter(|(name, ip)| !is_container_interface(name) && !ip.is_loopback());
+        usable.map(|(_, ip)| ip).min_by_key(is_other_family)
     })
 }
 
 /// Returns whether `interface` is named like a container bridge or veth of Docker or skep.
-fn is_inside(interface: &str) -> bool {
+fn is_container_interface(interface: &str) -> bool {
     ["skep", "docker", "br-", "veth"]
         .iter()
         .any(|own| interface.starts_with(own))
 }
 
-/// Returns the result of `outward`, preferring IPv4, or else the loopback address.
-pub(super) fn best() -> IpAddr {
-    outward(false).unwrap_or(Ipv4Addr::LOCALHOST.into())
+/// Returns the result of `default_source`, preferring IPv4, or else the loopback address.
+pub(super) fn default_or_loopback() -> IpAddr {
+    default_source(false).unwrap_or(Ipv4Addr::LOCALHOST.into())
 }
 
 /// Returns an address of the interface, preferring the family that `is_v6` selects.
-pub(super) fn of_interface(name: &str, is_v6: bool) -> Option<IpAddr> {
-    let all = addresses().into_iter();
+pub(super) fn interface_addr(name: &str, is_v6: bool) -> Option<IpAddr> {
+    let all = interface_addrs().into_iter();
     let own = all.filter_map(|(interface, ip)| (interface == name).then_some(ip));
     own.min_by_key(|ip| ip.is_ipv6() != is_v6)
 }
 
 /// Returns whether `ip` is assigned to a local interface.
-pub(super) fn is_own(ip: IpAddr) -> bool {
-    addresses().iter().any(|(_, own)| *own == ip)
+pub(super) fn is_local(ip: IpAddr) -> bool {
+    interface_addrs().iter().any(|(_, own)| *own == ip)
 }
 
 /// Lists interface names and addresses, except IPv6 link-local addresses.
-fn addresses() -> Vec<(String, IpAddr)> {
-    let mut found = Vec::new();
+fn interface_addrs() -> Vec<(String, IpAddr)> {
+    let mut addrs = Vec::new();
     let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
     // SAFETY: `list` is valid for the call to write a pointer to.
     if unsafe { libc::getifaddrs(&raw mut list) } != 0 {
-        return found;
+        return addrs;
     }
     let mut next = list;
-    while !next.is_null() && found.len() < ADDRESSES_MAX {
+    while !next.is_null() && addrs.len() < ADDRESSES_MAX {
         // SAFETY: the list's entries are valid until it is freed below, and
         // `next` is one of them.
         let entry = unsafe { &*next };
@@ -165,13 +165,13 @@ fn addresses() -> Vec<(String, IpAddr)> {
         };
         // SAFETY: the name is not null, is NUL-terminated, and is valid until the list is freed.
         let name = unsafe { CStr::from_ptr(entry.ifa_name) };
-        if let Some(ip) = ip.filter(|ip| !is_of_link(*ip)) {
-            found.push((name.to_string_lossy().into_owned(), ip));
+        if let Some(ip) = ip.filter(|ip| !is_link_local(*ip)) {
+            addrs.push((name.to_string_lossy().into_owned(), ip));
         }
     }
     // SAFETY: `list` came from `getifaddrs`, and no reference into it remains.
     unsafe { libc::freeifaddrs(list) };
-    found
+    addrs
 }
 
 #[cfg(test)]
@@ -180,21 +180,21 @@ mod tests {
 
     #[test]
     fn recognizes_container_interfaces_by_name() {
-        assert!(["skep0", "docker0", "br-3f2a", "veth12"].map(is_inside) == [true; 4]);
-        assert!(["eth0", "wlan0", "end0", "br0"].map(is_inside) == [false; 4]);
+        assert!(["skep0", "docker0", "br-3f2a", "veth12"].map(is_container_interface) == [true; 4]);
+        assert!(["eth0", "wlan0", "end0", "br0"].map(is_container_interface) == [false; 4]);
     }
 
     #[test]
     fn parses_an_address_or_interface_with_an_optional_port() {
-        let of = |wish: &str| wished(wish, 2377).expect(wish).addr.to_string();
-        assert_eq!(of("10.1.2.3"), "10.1.2.3:2377");
-        assert_eq!(of("10.1.2.3:99"), "10.1.2.3:99");
-        assert_eq!(of("fd00::1"), "[fd00::1]:2377");
-        assert_eq!(of("[fd00::1]:5"), "[fd00::1]:5");
-        assert_eq!(of("[fd00::1]"), "[fd00::1]:2377");
-        assert!(wished("no-such-interface", 1).is_err());
-        let lo = wished("lo:7", 1).expect("every machine has it");
+        let parse = |spec: &str| parse_addr_spec(spec, 2377).expect(spec).addr.to_string();
+        assert_eq!(parse("10.1.2.3"), "10.1.2.3:2377");
+        assert_eq!(parse("10.1.2.3:99"), "10.1.2.3:99");
+        assert_eq!(parse("fd00::1"), "[fd00::1]:2377");
+        assert_eq!(parse("[fd00::1]:5"), "[fd00::1]:5");
+        assert_eq!(parse("[fd00::1]"), "[fd00::1]:2377");
+        assert!(parse_addr_spec("no-such-interface", 1).is_err());
+        let lo = parse_addr_spec("lo:7", 1).expect("every machine has it");
         assert_eq!(lo.interface.as_deref(), Some("lo"));
-        assert!(is_own(lo.addr.ip()));
+        assert!(is_local(lo.addr.ip()));
     }
 }

@@ -27,17 +27,17 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 /// Poll interval. Polling is needed because a mount causes no file notification.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of directory entries to scan. A larger directory is not a bundle directory.
 const FILES_MAX: usize = 1000;
-const ENDING: &str = "skep";
+const EXTENSION: &str = "skep";
 const DONE: &str = "done";
 const FAILED: &str = "failed";
 /// Subdirectory of the data directory that holds the result files of bundles on read-only media.
-const OWN_FOLDER: &str = "bundles";
+const FALLBACK_DIR: &str = "bundles";
 /// Name prefix of the configs that record deployed bundles. Part of a digest follows it.
-const NOTE: &str = "skep.bundle.";
-const NOTE_DIGITS: usize = 32;
+const MARKER_PREFIX: &str = "skep.bundle.";
+const MARKER_DIGITS: usize = 32;
 /// Separates the bundle's digest from the cluster ID in a heading line of a result file.
 const IN_SWARM: &str = " in swarm ";
 /// Maximum number of headings in one result file. The oldest are dropped.
@@ -46,33 +46,37 @@ const HEADINGS_MAX: usize = 200;
 const HEADINGS_BYTES_MAX: u64 = 64 << 10;
 
 /// File size in bytes and modification time, which together identify a version of a file.
-type Version = (u64, Option<SystemTime>);
+type FileVersion = (u64, Option<SystemTime>);
 
 /// Each bundle's version at the last scan, and whether that version has been handled.
 #[derive(Default)]
-struct Known(BTreeMap<PathBuf, (Version, bool)>);
+struct ScanState(BTreeMap<PathBuf, (FileVersion, bool)>);
 
 /// A bundle file found by a scan.
-struct Found {
+struct BundleFile {
     path: PathBuf,
-    version: Version,
+    version: FileVersion,
 }
 
-impl Known {
+impl ScanState {
     /// Returns the bundles to deploy: those unchanged since the last scan and not yet handled.
-    /// `is_told` returns whether a bundle has a recorded result, or `None` if that is unknown and
+    /// `has_result` returns whether a bundle has a recorded result, or `None` if that is unknown and
     /// must be checked again in the next scan.
-    fn due(&mut self, found: Vec<Found>, is_told: impl Fn(&Path) -> Option<bool>) -> Vec<PathBuf> {
-        let mut known = BTreeMap::new();
+    fn take_due(
+        &mut self,
+        found: Vec<BundleFile>,
+        has_result: impl Fn(&Path) -> Option<bool>,
+    ) -> Vec<PathBuf> {
+        let mut scanned = BTreeMap::new();
         let mut due = Vec::new();
-        for Found { path, version } in found {
+        for BundleFile { path, version } in found {
             let is_done = match self.0.get(&path) {
                 // The file is new, or the agent has just started.
                 None => {
-                    let Some(is_told) = is_told(&path) else {
+                    let Some(has_result) = has_result(&path) else {
                         continue;
                     };
-                    is_told
+                    has_result
                 }
                 Some((before, is_done)) if *before == version => {
                     if !is_done {
@@ -82,16 +86,16 @@ impl Known {
                 }
                 Some(_) => false,
             };
-            known.insert(path, (version, is_done));
+            scanned.insert(path, (version, is_done));
         }
-        self.0 = known;
+        self.0 = scanned;
         due
     }
 }
 
 /// Starts polling the bundle directory, if one is configured, for as long as the agent runs.
 pub(super) fn watch(flags: &Flags, node: &Node) {
-    let Some(folder) = flags.bundle_dir.clone() else {
+    let Some(dir) = flags.bundle_dir.clone() else {
         return;
     };
     let hosts = flags.api_hosts();
@@ -103,85 +107,88 @@ pub(super) fn watch(flags: &Flags, node: &Node) {
         host,
         passphrase_file: flags.bundle_passphrase_file.clone(),
     };
-    let own = flags.data_dir.join(OWN_FOLDER);
-    crate::threads::spawn(look(folder, own, client, node.clone())).detach();
+    let fallback_dir = flags.data_dir.join(FALLBACK_DIR);
+    crate::threads::spawn(poll(dir, fallback_dir, client, node.clone())).detach();
 }
 
-async fn look(folder: PathBuf, own: PathBuf, client: Client, node: Node) {
-    let (mut known, mut known_in) = (Known::default(), None);
+async fn poll(dir: PathBuf, fallback_dir: PathBuf, client: Client, node: Node) {
+    let (mut scanned, mut scanned_swarm) = (ScanState::default(), None);
     loop {
-        smol::Timer::after(LOOK_EVERY).await;
+        smol::Timer::after(POLL_INTERVAL).await;
         // Without a swarm or a leader, for example just after a start, a valid bundle would fail to
         // deploy.
-        let is_led = matches!(node.leader().await, Leadership::Here | Leadership::At(_));
+        let has_leader = matches!(
+            node.leader().await,
+            Leadership::Local | Leadership::Remote(_)
+        );
         let swarm = node.view(|view| view.cluster_id().cloned()).await;
-        let Some(swarm) = swarm.filter(|_| is_led) else {
+        let Some(swarm) = swarm.filter(|_| has_leader) else {
             continue;
         };
-        if known_in.as_ref() != Some(&swarm) {
+        if scanned_swarm.as_ref() != Some(&swarm) {
             // The node has joined another swarm, so the cached results no longer apply.
-            (known, known_in) = (Known::default(), Some(swarm.clone()));
+            (scanned, scanned_swarm) = (ScanState::default(), Some(swarm.clone()));
         }
-        let words = Words {
-            own: own.clone(),
+        let results = ResultFiles {
+            fallback_dir: fallback_dir.clone(),
             swarm,
         };
-        let (at, told, asked) = (folder.clone(), words.clone(), client.clone());
-        let looked = crate::threads::unblock(move || {
-            let is_told = |bundle: &Path| match told.is_told(bundle) {
+        let (scan_dir, recorded, querier) = (dir.clone(), results.clone(), client.clone());
+        let scan = crate::threads::unblock(move || {
+            let has_result = |bundle: &Path| match recorded.has_result(bundle) {
                 true => Some(true),
-                false => match told.note(bundle, &told.heading(bundle)) {
-                    Some(note) => asked.is_noted(&note),
+                false => match recorded.marker(bundle, &recorded.heading(bundle)) {
+                    Some(marker) => querier.has_marker(&marker),
                     None => Some(false),
                 },
             };
-            let due = known.due(bundles(&at), is_told);
-            (known, due)
+            let due = scanned.take_due(list_bundles(&scan_dir), has_result);
+            (scanned, due)
         });
-        let (next, due) = looked.await;
-        known = next;
+        let (next, due) = scan.await;
+        scanned = next;
         for path in due {
-            let (bundle, client, words) = (path.clone(), client.clone(), words.clone());
-            let said = crate::threads::unblock(move || {
-                let heading = words.heading(&bundle);
+            let (bundle, client, results) = (path.clone(), client.clone(), results.clone());
+            let outcome = crate::threads::unblock(move || {
+                let heading = results.heading(&bundle);
                 // Do this first: the stick may be removed during the deployment.
-                let note = words.note(&bundle, &heading);
-                let said = client.deploy(&bundle);
-                words.leave(&bundle, &heading, &said);
-                if let (Ok(_), Some(note)) = (&said, note) {
-                    client.note(&note);
+                let marker = results.marker(&bundle, &heading);
+                let outcome = client.deploy(&bundle);
+                results.record(&bundle, &heading, &outcome);
+                if let (Ok(_), Some(marker)) = (&outcome, marker) {
+                    client.create_marker(&marker);
                 }
-                said
+                outcome
             });
-            tell(&node, &path, said.await);
+            report(&node, &path, outcome.await);
         }
     }
 }
 
-/// Lists the bundles in `folder` in natural name order, so that a stack's older bundles come first.
+/// Lists the bundles in `dir` in natural name order, so that a stack's older bundles come first.
 /// Returns an empty list if the directory does not exist.
-fn bundles(folder: &Path) -> Vec<Found> {
-    let Ok(entries) = fs::read_dir(folder) else {
+fn list_bundles(dir: &Path) -> Vec<BundleFile> {
+    let Ok(entries) = fs::read_dir(dir) else {
         return Vec::new();
     };
     let found = entries.take(FILES_MAX).filter_map(|entry| {
         let entry = entry.ok()?;
         let path = entry.path();
         // Do not follow symlinks: one on an untrusted stick could point to a host file.
-        let about = entry.metadata().ok()?;
+        let metadata = entry.metadata().ok()?;
         // macOS writes `._NAME` beside each file, and FAT may hold a name in upper case.
         let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
-        let has_ending = path
+        let has_extension = path
             .extension()
-            .is_some_and(|ending| ending.eq_ignore_ascii_case(ENDING));
-        let is_one = about.is_file() && has_ending && !is_hidden;
-        is_one.then(|| Found {
-            version: (about.len(), about.modified().ok()),
+            .is_some_and(|extension| extension.eq_ignore_ascii_case(EXTENSION));
+        let is_bundle = metadata.is_file() && has_extension && !is_hidden;
+        is_bundle.then(|| BundleFile {
+            version: (metadata.len(), metadata.modified().ok()),
             path,
         })
     });
-    let mut found: Vec<Found> = found.collect();
-    found.sort_by_cached_key(|it| natural_key(&it.path.with_extension("").to_string_lossy()));
+    let mut found: Vec<BundleFile> = found.collect();
+    found.sort_by_cached_key(|file| natural_key(&file.path.with_extension("").to_string_lossy()));
     found
 }
 
@@ -196,109 +203,112 @@ impl Client {
     /// Runs `bundle deploy`. Returns its output, or its error text.
     fn deploy(&self, bundle: &Path) -> Result<String, String> {
         log::info!("deploying the bundle {}", bundle.display());
-        let mut words = vec![OsStr::new("bundle"), OsStr::new("deploy")];
+        let mut args = vec![OsStr::new("bundle"), OsStr::new("deploy")];
         if let Some(file) = &self.passphrase_file {
-            words.extend([OsStr::new("--passphrase-file"), file.as_os_str()]);
+            args.extend([OsStr::new("--passphrase-file"), file.as_os_str()]);
         }
-        words.push(bundle.as_os_str());
-        self.run(&words, "")
+        args.push(bundle.as_os_str());
+        self.run(&args, "")
     }
 
-    /// Returns whether the swarm has a config for `note`, or `None` if the query fails. A failure
+    /// Returns whether the swarm has a config for the deployment marker `marker`, or `None` if the query fails. A failure
     /// must not cause a long superseded stack to be redeployed.
-    fn is_noted(&self, note: &str) -> Option<bool> {
-        let filter = format!("name={}", note_name(note));
-        let words = ["config", "ls", "--quiet", "--filter", &filter].map(OsStr::new);
-        let found = self.run(&words, "").ok()?;
+    fn has_marker(&self, marker: &str) -> Option<bool> {
+        let filter = format!("name={}", marker_name(marker));
+        let args = ["config", "ls", "--quiet", "--filter", &filter].map(OsStr::new);
+        let found = self.run(&args, "").ok()?;
         Some(!found.trim().is_empty())
     }
 
-    /// Stores `note` permanently as a swarm config. A note is one line, because many may
+    /// Stores `marker` permanently as a swarm config. A marker is one line, because many may
     /// accumulate.
-    fn note(&self, note: &str) {
-        let name = note_name(note);
-        let words = ["config", "create", &name, "-"].map(OsStr::new);
-        if let Err(why) = self.run(&words, note) {
-            log::warn!("other nodes may deploy this bundle again: {}", why.trim());
+    fn create_marker(&self, marker: &str) {
+        let name = marker_name(marker);
+        let args = ["config", "create", &name, "-"].map(OsStr::new);
+        if let Err(error) = self.run(&args, marker) {
+            log::warn!("other nodes may deploy this bundle again: {}", error.trim());
         }
     }
 
-    /// Runs the client with the arguments `words`. `input` must be at most one line, because it is
+    /// Runs the client with the arguments `args`. `input` must be at most one line, because it is
     /// written to the pipe before the client starts reading.
-    fn run(&self, words: &[&OsStr], input: &str) -> Result<String, String> {
+    fn run(&self, args: &[&OsStr], input: &str) -> Result<String, String> {
         // This works even if the executable has been replaced on disk.
         let mut command = Command::new("/proc/self/exe");
-        command.args(["-H", &self.host]).args(words);
-        let ran = io::pipe().and_then(|(reader, mut writer)| {
+        command.args(["-H", &self.host]).args(args);
+        let output = io::pipe().and_then(|(reader, mut writer)| {
             writer.write_all(input.as_bytes())?;
             drop(writer);
             command.stdin(reader).output()
         });
-        let ran = ran.map_err(|e| format!("the client cannot be started: {e}"))?;
+        let output = output.map_err(|e| format!("the client cannot be started: {e}"))?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        match ran.status.success() {
-            true => Ok(text(&ran.stdout)),
-            false => Err(text(&ran.stderr)),
+        match output.status.success() {
+            true => Ok(text(&output.stdout)),
+            false => Err(text(&output.stderr)),
         }
     }
 }
 
 /// Reads and writes the result files of bundle deployments.
 #[derive(Clone)]
-struct Words {
+struct ResultFiles {
     /// The fallback directory for result files that cannot be written beside their bundle.
-    own: PathBuf,
+    fallback_dir: PathBuf,
     swarm: ClusterId,
 }
 
-impl Words {
+impl ResultFiles {
     /// Returns whether a result file exists for this bundle's content in this swarm.
-    fn is_told(&self, bundle: &Path) -> bool {
-        let places = self.places(bundle);
-        let words: Vec<PathBuf> = places.iter().flat_map(|place| words_of(place)).collect();
-        if words.is_empty() {
+    fn has_result(&self, bundle: &Path) -> bool {
+        let bases = self.base_paths(bundle);
+        let files: Vec<PathBuf> = bases.iter().flat_map(|base| result_files(base)).collect();
+        if files.is_empty() {
             return false;
         }
         let heading = self.heading(bundle);
-        words.iter().any(|word| {
-            let headings = headings(word);
+        files.iter().any(|path| {
+            let headings = read_headings(path);
             // Older agents wrote no headings. Their result holds until the bundle changes.
-            headings.contains(&heading) || headings.is_empty() && is_newer(word, bundle)
+            headings.contains(&heading) || headings.is_empty() && is_newer(path, bundle)
         })
     }
 
     /// Returns the heading line for a result file: the bundle's digest and the cluster ID.
     fn heading(&self, bundle: &Path) -> String {
         let digest = Bundle::open(bundle, &[]).and_then(|bundle| bundle.digest());
-        let about = match digest {
+        let id = match digest {
             Ok(digest) => digest.to_string(),
             // Identify an unreadable bundle by its size: a truncated one may be completed later.
             Err(_) => {
-                let size = fs::metadata(bundle).map_or(0, |about| about.len());
+                let size = fs::metadata(bundle).map_or(0, |id| id.len());
                 format!("{size} bytes")
             }
         };
-        format!("{about}{IN_SWARM}{}", self.swarm)
+        format!("{id}{IN_SWARM}{}", self.swarm)
     }
 
-    fn leave(&self, bundle: &Path, heading: &str, said: &Result<String, String>) {
-        let [beside, own] = self.places(bundle);
-        let about = heading.split(IN_SWARM).next();
+    fn record(&self, bundle: &Path, heading: &str, outcome: &Result<String, String>) {
+        let [beside, fallback_dir] = self.base_paths(bundle);
+        let id = heading.split(IN_SWARM).next();
         // Keep other swarms' headings for this bundle, because the stick may return to them.
-        let is_same = |old: &str| old.split(IN_SWARM).next() == about;
-        let left = put(&beside, heading, said, is_same).or_else(|_| {
-            fs::create_dir_all(&self.own)?;
+        let is_same = |old: &str| old.split(IN_SWARM).next() == id;
+        let written = write_result(&beside, heading, outcome, is_same).or_else(|_| {
+            fs::create_dir_all(&self.fallback_dir)?;
             // Keep all headings: here, bundles from different sticks share one name.
-            put(&own, heading, said, |_| true)
+            write_result(&fallback_dir, heading, outcome, |_| true)
         });
-        if let Err(e) = left {
-            log::warn!("no word can be left of {}: {e}", bundle.display());
+        if let Err(e) = written {
+            log::warn!(
+                "failed to write the result file for {}: {e}",
+                bundle.display()
+            );
         }
     }
 
-    /// Returns the note that records the bundle in the swarm, or `None` if the bundle's directory
+    /// Returns the marker that records the bundle in the swarm, or `None` if the bundle's directory
     /// is writable and can hold the result file.
-    fn note(&self, bundle: &Path, heading: &str) -> Option<String> {
+    fn marker(&self, bundle: &Path, heading: &str) -> Option<String> {
         if access(bundle.parent()?, Access::WRITE_OK).is_ok() {
             return None;
         }
@@ -309,56 +319,60 @@ impl Words {
 
     /// Returns the base paths for result files: the bundle's path, and its name in the fallback
     /// directory.
-    fn places(&self, bundle: &Path) -> [PathBuf; 2] {
-        let own = self.own.join(bundle.file_name().unwrap_or_default());
-        [bundle.to_owned(), own]
+    fn base_paths(&self, bundle: &Path) -> [PathBuf; 2] {
+        let fallback_dir = self
+            .fallback_dir
+            .join(bundle.file_name().unwrap_or_default());
+        [bundle.to_owned(), fallback_dir]
     }
 }
 
-/// Returns the name of the config that stores `note`.
-fn note_name(note: &str) -> String {
-    let hex = Digest::of(note.as_bytes()).hex();
-    format!("{NOTE}{hex:.NOTE_DIGITS$}")
+/// Returns the name of the config that stores `marker`.
+fn marker_name(marker: &str) -> String {
+    let hex = Digest::of(marker.as_bytes()).hex();
+    format!("{MARKER_PREFIX}{hex:.MARKER_DIGITS$}")
 }
 
 /// Returns the existing result files for a base path.
-fn words_of(place: &Path) -> Vec<PathBuf> {
-    let mut words = [DONE, FAILED].map(|ending| beside(place, ending)).to_vec();
+fn result_files(base: &Path) -> Vec<PathBuf> {
+    let mut files = [DONE, FAILED]
+        .map(|extension| with_suffix(base, extension))
+        .to_vec();
     // Accept only regular files: an untrusted stick may hold anything under these names.
-    words.retain(|word| fs::symlink_metadata(word).is_ok_and(|about| about.is_file()));
-    words
+    files.retain(|path| fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file()));
+    files
 }
 
-/// Writes a result file that replaces any previous one. Keeps the old headings for which `stays`
+/// Writes a result file that replaces any previous one. Keeps the old headings for which `retain`
 /// returns true.
-fn put(
-    place: &Path,
+fn write_result(
+    base: &Path,
     heading: &str,
-    said: &Result<String, String>,
-    stays: impl Fn(&str) -> bool,
+    outcome: &Result<String, String>,
+    retain: impl Fn(&str) -> bool,
 ) -> io::Result<()> {
     let mut all = vec![heading.to_owned()];
-    for word in words_of(place) {
-        let old = headings(&word).into_iter();
-        all.extend(old.filter(|old| old != heading && stays(old)));
+    for path in result_files(base) {
+        let old = read_headings(&path).into_iter();
+        all.extend(old.filter(|old| old != heading && retain(old)));
     }
     all.truncate(HEADINGS_MAX);
-    for ending in [DONE, FAILED] {
+    for extension in [DONE, FAILED] {
         // Remove first: a symlink with this name could point outside the directory.
-        let _ = fs::remove_file(beside(place, ending));
+        let _ = fs::remove_file(with_suffix(base, extension));
     }
-    let (ending, text) = match said {
+    let (extension, text) = match outcome {
         Ok(text) => (DONE, text),
         Err(text) => (FAILED, text),
     };
     let text = format!("{}\n\n{text}", all.join("\n"));
-    fs::File::create_new(beside(place, ending))?.write_all(text.as_bytes())
+    fs::File::create_new(with_suffix(base, extension))?.write_all(text.as_bytes())
 }
 
 /// Reads the leading lines of a result file, one per bundle and swarm that it applies to.
-fn headings(word: &Path) -> Vec<String> {
+fn read_headings(path: &Path) -> Vec<String> {
     let mut start = Vec::new();
-    let file = fs::File::open(word);
+    let file = fs::File::open(path);
     let read = file.and_then(|file| file.take(HEADINGS_BYTES_MAX).read_to_end(&mut start));
     if read.is_err() {
         return Vec::new();
@@ -368,17 +382,21 @@ fn headings(word: &Path) -> Vec<String> {
     lines.map(str::to_owned).collect()
 }
 
-/// Returns whether the bundle is unmodified since the result file `word` was written.
-fn is_newer(word: &Path, bundle: &Path) -> bool {
-    let changed = |path: &Path| fs::metadata(path).and_then(|about| about.modified()).ok();
-    changed(word) >= changed(bundle)
+/// Returns whether the bundle is unmodified since the result file `result_file` was written.
+fn is_newer(result_file: &Path, bundle: &Path) -> bool {
+    let changed = |path: &Path| {
+        fs::metadata(path)
+            .and_then(|metadata| metadata.modified())
+            .ok()
+    };
+    changed(result_file) >= changed(bundle)
 }
 
 /// Logs the result of a deployment and publishes it as an event.
-fn tell(node: &Node, bundle: &Path, said: Result<String, String>) {
+fn report(node: &Node, bundle: &Path, outcome: Result<String, String>) {
     let name = bundle.display().to_string();
     let mut attributes = Labels::from([("name".to_owned(), name.clone())]);
-    let action = match said {
+    let action = match outcome {
         Ok(_) => {
             log::info!("the bundle {name} is deployed");
             "deploy"
@@ -400,10 +418,10 @@ fn tell(node: &Node, bundle: &Path, said: Result<String, String>) {
 }
 
 /// `app.skep` → `app.skep.done`.
-fn beside(bundle: &Path, ending: &str) -> PathBuf {
+fn with_suffix(bundle: &Path, extension: &str) -> PathBuf {
     let mut name = bundle.as_os_str().to_owned();
     name.push(".");
-    name.push(ending);
+    name.push(extension);
     name.into()
 }
 
@@ -413,25 +431,25 @@ mod tests {
 
     #[test]
     fn a_bundle_is_due_once_when_it_has_stopped_growing() {
-        let mut known = Known::default();
+        let mut scanned = ScanState::default();
         let found = |size| {
             let path = PathBuf::from("app.skep");
             let version = (size, None);
-            vec![Found { path, version }]
+            vec![BundleFile { path, version }]
         };
-        let mut look = |size, is_told| known.due(found(size), |_| Some(is_told)).len();
-        let looks = [(1, false), (2, false), (2, false), (2, true), (2, false)];
-        assert_eq!(looks.map(|(size, told)| look(size, told)), [0, 0, 1, 0, 0]);
+        let mut scan = |size, has_result| scanned.take_due(found(size), |_| Some(has_result)).len();
+        let scans = [(1, false), (2, false), (2, false), (2, true), (2, false)];
+        assert_eq!(scans.map(|(size, told)| scan(size, told)), [0, 0, 1, 0, 0]);
         // A changed file under the same name is due, regardless of the old result.
-        assert_eq!([look(3, true), look(3, true), look(3, true)], [0, 1, 0]);
+        assert_eq!([scan(3, true), scan(3, true), scan(3, true)], [0, 1, 0]);
         // The stick is removed and reinserted, with the same bundle and then with another.
-        for (is_told, due) in [(true, 0), (false, 1)] {
-            assert!(known.due(Vec::new(), |_| None).is_empty());
+        for (has_result, due) in [(true, 0), (false, 1)] {
+            assert!(scanned.take_due(Vec::new(), |_| None).is_empty());
             // The bundle is not due while its result is unknown.
-            for says in [None, None, Some(is_told)] {
-                assert!(known.due(found(3), |_| says).is_empty());
+            for result in [None, None, Some(has_result)] {
+                assert!(scanned.take_due(found(3), |_| result).is_empty());
             }
-            assert_eq!(known.due(found(3), |_| None).len(), due);
+            assert_eq!(scanned.take_due(found(3), |_| None).len(), due);
         }
     }
 
@@ -440,21 +458,21 @@ mod tests {
 
     impl Stick {
         fn new(name: &str) -> Self {
-            let folder = format!("skep-stick-{name}-{}", std::process::id());
-            let folder = std::env::temp_dir().join(folder);
-            fs::create_dir(&folder).unwrap();
-            Self(folder)
+            let dir = format!("skep-stick-{name}-{}", std::process::id());
+            let dir = std::env::temp_dir().join(dir);
+            fs::create_dir(&dir).unwrap();
+            Self(dir)
         }
 
-        fn words(&self, swarm: &str) -> Words {
-            Words {
-                own: self.0.join("own"),
+        fn results(&self, swarm: &str) -> ResultFiles {
+            ResultFiles {
+                fallback_dir: self.0.join("own"),
                 swarm: swarm.into(),
             }
         }
 
         /// Writes an invalid bundle, which is identified by its size.
-        fn put(&self, content: &str) -> PathBuf {
+        fn write_bundle(&self, content: &str) -> PathBuf {
             let bundle = self.0.join("app.skep");
             fs::write(&bundle, content).unwrap();
             bundle
@@ -467,57 +485,57 @@ mod tests {
         }
     }
 
-    fn deploy(words: &Words, bundle: &Path) {
-        assert!(!words.is_told(bundle));
-        words.leave(bundle, &words.heading(bundle), &Ok("done\n".into()));
-        assert!(words.is_told(bundle));
+    fn deploy(results: &ResultFiles, bundle: &Path) {
+        assert!(!results.has_result(bundle));
+        results.record(bundle, &results.heading(bundle), &Ok("done\n".into()));
+        assert!(results.has_result(bundle));
     }
 
     #[test]
     fn bundles_are_listed_in_natural_name_order() {
         let stick = Stick::new("numbers");
-        let folder = &stick.0;
+        let dir = &stick.0;
         let names = ["a.skep", "a.1.skep", "a.2.skep", "a.10.skep"];
         for name in [names[2], names[3], names[0], names[1]] {
-            fs::write(folder.join(name), "").unwrap();
+            fs::write(dir.join(name), "").unwrap();
         }
-        let found = bundles(folder).into_iter().map(|it| it.path);
-        assert_eq!(found.collect::<Vec<_>>(), names.map(|it| folder.join(it)));
+        let found = list_bundles(dir).into_iter().map(|file| file.path);
+        assert_eq!(found.collect::<Vec<_>>(), names.map(|file| dir.join(file)));
     }
 
     #[test]
     fn a_stick_returning_from_another_swarm_is_not_redeployed() {
         let stick = Stick::new("round");
-        let (here, there) = (stick.words("here"), stick.words("there"));
-        let bundle = stick.put("1");
+        let (here, there) = (stick.results("here"), stick.results("there"));
+        let bundle = stick.write_bundle("1");
         deploy(&here, &bundle);
         deploy(&there, &bundle);
-        assert!(here.is_told(&bundle));
+        assert!(here.has_result(&bundle));
         // Replacing the bundle and then restoring it is deliberate, so both are deployed.
         for content in ["22", "1"] {
-            deploy(&here, &stick.put(content));
+            deploy(&here, &stick.write_bundle(content));
         }
-        assert!(!there.is_told(&bundle));
+        assert!(!there.has_result(&bundle));
     }
 
     #[test]
     fn distinguishes_same_named_bundles_on_read_only_sticks() {
         let stick = Stick::new("read-only");
-        let here = stick.words("here");
+        let here = stick.results("here");
         // A directory with the result file's name makes the write fail.
-        fs::create_dir(beside(&stick.put("1"), DONE)).unwrap();
+        fs::create_dir(with_suffix(&stick.write_bundle("1"), DONE)).unwrap();
         for content in ["1", "22"] {
-            deploy(&here, &stick.put(content));
+            deploy(&here, &stick.write_bundle(content));
         }
-        assert!(here.is_told(&stick.put("1")));
+        assert!(here.has_result(&stick.write_bundle("1")));
     }
 
     #[test]
     fn result_file_without_headings_holds_until_the_bundle_changes() {
         let stick = Stick::new("older");
-        let (here, bundle) = (stick.words("here"), stick.put("1"));
-        fs::write(beside(&bundle, DONE), "Creating service app_web\n").unwrap();
-        assert!(here.is_told(&bundle));
+        let (here, bundle) = (stick.results("here"), stick.write_bundle("1"));
+        fs::write(with_suffix(&bundle, DONE), "Creating service app_web\n").unwrap();
+        assert!(here.has_result(&bundle));
         let file = fs::File::options().write(true).open(&bundle).unwrap();
         let later = SystemTime::now() + Duration::from_secs(60);
         file.set_modified(later).unwrap();

@@ -1,8 +1,8 @@
 //! Collects the node's state for the metrics endpoint on each scrape.
 
 use super::node::Node;
-use crate::backend::NodeFacts;
-use crate::metrics::{Managed, Server, Snapshot, Swarm};
+use crate::backend::NodeInfo;
+use crate::metrics::{ManagerMetrics, Server, Snapshot, SwarmMetrics};
 use skep_control::engine::View;
 
 /// Starts the metrics server, if one is configured.
@@ -19,7 +19,7 @@ pub(super) fn serve(server: Option<Server>, node: &Node) {
 }
 
 async fn snapshot(node: &Node) -> Snapshot {
-    let NodeFacts {
+    let NodeInfo {
         hostname,
         machine,
         kernel_version,
@@ -33,25 +33,25 @@ async fn snapshot(node: &Node) -> Snapshot {
         kernel: kernel_version,
         cpus: u64::from(cpus),
         memory_bytes: u64::try_from(memory).unwrap_or(0),
-        containers: node.0.executor.states(),
-        swarm: node.0.spine.view(swarm).await,
+        containers: node.0.executor.count_by_state(),
+        swarm: node.0.engine.view(swarm_metrics).await,
     }
 }
 
-fn swarm(view: View<'_>) -> Option<Swarm> {
-    Some(Swarm {
+fn swarm_metrics(view: View<'_>) -> Option<SwarmMetrics> {
+    Some(SwarmMetrics {
         node_id: view.node_id()?.0.clone(),
         swarm_id: view.cluster_id().map(|id| id.0.clone()).unwrap_or_default(),
-        managed: view.is_manager().then(|| managed(view)),
+        manager: view.is_manager().then(|| manager_metrics(view)),
     })
 }
 
-fn managed(view: View<'_>) -> Managed {
+fn manager_metrics(view: View<'_>) -> ManagerMetrics {
     let state = view.state();
-    let mut managed = Managed {
-        leads: view.is_leader(),
+    let mut managed = ManagerMetrics {
+        is_leader: view.is_leader(),
         networks: state.networks().count() as u64,
-        ..Managed::default()
+        ..ManagerMetrics::default()
     };
     for node in state.nodes() {
         let state = view.node_status(node).state.as_str();

@@ -1,6 +1,6 @@
 //! Lists the node's devices under `/dev`, for use by the scheduler.
 
-use skep_control::model::{devices_told, is_device_told};
+use skep_control::model::{devices_label, is_device_advertised};
 use std::fs;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
@@ -11,44 +11,45 @@ const DEPTH_MAX: usize = 3;
 const ENTRIES_MAX: usize = 4096;
 
 /// Returns the value of the node's devices label. Takes less than a millisecond.
-pub(super) fn there() -> String {
+pub(super) fn label_value() -> String {
     let mut names = Vec::new();
-    look(
+    scan(
         Path::new("/dev"),
         "",
         DEPTH_MAX,
         &mut ENTRIES_MAX.clone(),
         &mut names,
     );
-    devices_told(names)
+    devices_label(names)
 }
 
-fn look(folder: &Path, prefix: &str, depth: usize, left: &mut usize, names: &mut Vec<String>) {
-    let Ok(entries) = fs::read_dir(folder) else {
+fn scan(dir: &Path, prefix: &str, depth: usize, budget: &mut usize, names: &mut Vec<String>) {
+    let Ok(entries) = fs::read_dir(dir) else {
         return;
     };
     for entry in entries.flatten() {
-        let Some(rest) = left.checked_sub(1) else {
+        let Some(rest) = budget.checked_sub(1) else {
             return;
         };
-        *left = rest;
+        *budget = rest;
         let name = format!("{prefix}{}", entry.file_name().to_string_lossy());
         let Ok(kind) = entry.file_type() else {
             continue;
         };
-        if !is_device_told(&name) {
+        if !is_device_advertised(&name) {
             continue;
         }
         if kind.is_dir() {
             if depth > 0 {
-                look(&entry.path(), &format!("{name}/"), depth - 1, left, names);
+                scan(&entry.path(), &format!("{name}/"), depth - 1, budget, names);
             }
             continue;
         }
         // Names by serial number are symlinks.
         let is_device = |kind: fs::FileType| kind.is_char_device() || kind.is_block_device();
-        let leads_to_one = || fs::metadata(entry.path()).is_ok_and(|of| is_device(of.file_type()));
-        if is_device(kind) || (kind.is_symlink() && leads_to_one()) {
+        let links_to_device =
+            || fs::metadata(entry.path()).is_ok_and(|meta| is_device(meta.file_type()));
+        if is_device(kind) || (kind.is_symlink() && links_to_device()) {
             names.push(name);
         }
     }

@@ -7,16 +7,16 @@
 //! - A response that the engine holds back until then reaches the caller, or the caller gets an
 //!   error that explains why not.
 
-use super::log_writer::Keeper;
+use super::log_writer::LogWriter;
 use super::swarm::Swarm;
-use super::wait::wait;
+use super::wait::block_until;
 use crate::backend::{Event, EventKind, EventLog};
 use crate::error::{Error, Kind, Result};
 use crate::executor::Executor;
 use crate::identity::NodeKey;
 use crate::metrics::Metrics;
 use crate::network::Underlay;
-use skep_control::engine::{Answer, Effects, Engine, Input, LogKeys, Request, Ticket, View};
+use skep_control::engine::{Effects, Engine, Input, LogKeys, Request, RequestReply, Ticket, View};
 use skep_control::model::{Event as ModelEvent, Millis, Network};
 use skep_control::request;
 use skep_control::routes::Routes;
@@ -35,31 +35,31 @@ const INPUTS_MAX: usize = 1024;
 /// applied.
 const BATCHES_MAX: usize = 256;
 /// Applying the networks takes time per network, so bursts of changes are batched. The pause after
-/// an update is 1 ms per `NETWORKS_PER_REST_MS` networks, and at most `NETWORKS_REST_MS_MAX` ms.
-const NETWORKS_PER_REST_MS: usize = 4;
-const NETWORKS_REST_MS_MAX: u64 = 500;
+/// an update is 1 ms per `NETWORKS_PER_PAUSE_MS` networks, and at most `NETWORKS_PAUSE_MS_MAX` ms.
+const NETWORKS_PER_PAUSE_MS: usize = 4;
+const NETWORKS_PAUSE_MS_MAX: u64 = 500;
 /// There is no pause in a swarm with at most this many networks.
 const UNBATCHED_NETWORKS: usize = 16;
 
-type Asker = Sender<Result<Answer>>;
-type Reading = Box<dyn FnOnce(View<'_>) + Send>;
+type ReplySender = Sender<Result<RequestReply>>;
+type ViewFn = Box<dyn FnOnce(View<'_>) + Send>;
 
 /// A message to the engine loop.
 pub(super) enum Message {
     Input(Input),
-    Request(Request, Asker),
-    View(Reading),
+    Request(Request, ReplySender),
+    View(ViewFn),
     /// Supplies the Raft log keys and the node key to an engine that does not have them yet.
     Unlock(LogKeys, Arc<NodeKey>, Sender<Result<()>>),
     /// A write to the engine's logs failed.
-    NotStored(Error),
+    WriteFailed(Error),
     Stop,
 }
 
 /// A cloneable handle to the engine loop. Messages are boxed because the bounded channel allocates
 /// its full capacity up front.
 #[derive(Clone)]
-pub(super) struct Spine(Sender<Box<Message>>);
+pub(super) struct EngineHandle(Sender<Box<Message>>);
 
 /// Effects for the network and the executor, applied in field order.
 struct Batch {
@@ -72,7 +72,7 @@ struct Batch {
 impl Batch {
     /// Merges a later batch into this one. Full-state updates replace older ones, and steps are
     /// appended.
-    fn add(&mut self, next: Self) {
+    fn merge(&mut self, next: Self) {
         self.underlay = next.underlay.or(self.underlay.take());
         self.networks = next.networks.or(self.networks.take());
         self.routes = next.routes.or(self.routes.take());
@@ -80,10 +80,10 @@ impl Batch {
     }
 }
 
-impl Spine {
+impl EngineHandle {
     pub(super) fn new() -> (Self, Receiver<Box<Message>>) {
-        let (to, from) = bounded(INPUTS_MAX);
-        (Self(to), from)
+        let (tx, rx) = bounded(INPUTS_MAX);
+        (Self(tx), rx)
     }
 
     pub(super) async fn send(&self, message: Message) {
@@ -103,10 +103,10 @@ impl Spine {
 
     /// Sends a request to the engine and waits for the response, which is sent once the result is
     /// durable.
-    pub(super) async fn request(&self, request: Request) -> Result<Answer> {
-        let (asker, answer) = bounded(1);
-        self.send(Message::Request(request, asker)).await;
-        answer.recv().await.unwrap_or_else(|_| Err(stopping()))
+    pub(super) async fn request(&self, request: Request) -> Result<RequestReply> {
+        let (reply_tx, reply) = bounded(1);
+        self.send(Message::Request(request, reply_tx)).await;
+        reply.recv().await.unwrap_or_else(|_| Err(stopping_error()))
     }
 
     /// Gives the engine the keys that it was started without.
@@ -114,9 +114,9 @@ impl Spine {
     /// # Errors
     /// Fails, without changing anything, if the keys do not decrypt the log.
     pub(super) async fn unlock(&self, keys: LogKeys, node: Arc<NodeKey>) -> Result<()> {
-        let (asker, answer) = bounded(1);
-        self.send(Message::Unlock(keys, node, asker)).await;
-        answer.recv().await.unwrap_or_else(|_| Err(stopping()))
+        let (reply_tx, reply) = bounded(1);
+        self.send(Message::Unlock(keys, node, reply_tx)).await;
+        reply.recv().await.unwrap_or_else(|_| Err(stopping_error()))
     }
 
     /// Runs `read` on a consistent view of the engine's state.
@@ -125,12 +125,12 @@ impl Spine {
         T: Send + 'static,
         F: FnOnce(View<'_>) -> T + Send + 'static,
     {
-        let (to, from) = bounded(1);
-        let reading: Reading = Box::new(move |view| {
-            let _ = to.try_send(read(view));
+        let (tx, rx) = bounded(1);
+        let view_fn: ViewFn = Box::new(move |view| {
+            let _ = tx.try_send(read(view));
         });
-        self.send(Message::View(reading)).await;
-        match from.recv().await {
+        self.send(Message::View(view_fn)).await;
+        match rx.recv().await {
             Ok(value) => value,
             // The agent is exiting, and the calling request ends with it.
             Err(_) => std::future::pending().await,
@@ -138,59 +138,59 @@ impl Spine {
     }
 }
 
-fn stopping() -> Error {
+fn stopping_error() -> Error {
     Error::unavailable("the agent is stopping")
 }
 
 /// The state of the engine loop.
-pub(super) struct Loop {
+pub(super) struct EngineLoop {
     engine: Engine,
-    keeper: Keeper,
+    log_writer: LogWriter,
     swarm: Swarm,
     events: EventLog,
     metrics: Metrics,
     batches: Sender<Batch>,
     executor: Executor,
-    askers: BTreeMap<Ticket, Asker>,
-    tickets: u64,
+    pending: BTreeMap<Ticket, ReplySender>,
+    last_ticket: u64,
     wake_at: Option<Millis>,
     /// The node ID and data path port last sent to the network module.
     underlay: Option<Underlay>,
     /// The ID and version of each cluster network, as last sent to the network module.
     networks: Vec<(String, u64)>,
     /// Networks are not sent again before this time, unless a task or a route needs them.
-    networks_rest_until: Millis,
+    networks_paused_until: Millis,
     /// Whether the last step skipped the check for network changes.
     are_networks_unchecked: bool,
     /// The lease of fenced tasks, as last sent to the executor.
     lease: Option<Millis>,
 }
 
-impl Loop {
+impl EngineLoop {
     pub(super) fn new(
         engine: Engine,
-        keeper: Keeper,
+        log_writer: LogWriter,
         swarm: Swarm,
         executor: Executor,
         events: EventLog,
         metrics: Metrics,
     ) -> Self {
-        let (batches, outward) = bounded(BATCHES_MAX);
-        crate::threads::spawn(carry_out(outward, executor.clone())).detach();
+        let (batches, batch_rx) = bounded(BATCHES_MAX);
+        crate::threads::spawn(apply_batches(batch_rx, executor.clone())).detach();
         Self {
             engine,
-            keeper,
+            log_writer,
             swarm,
             events,
             metrics,
             batches,
             executor,
-            askers: BTreeMap::new(),
-            tickets: 0,
+            pending: BTreeMap::new(),
+            last_ticket: 0,
             wake_at: None,
             underlay: None,
             networks: Vec::new(),
-            networks_rest_until: Millis::default(),
+            networks_paused_until: Millis::default(),
             are_networks_unchecked: false,
             lease: None,
         }
@@ -222,25 +222,25 @@ impl Loop {
                     Err(_) => std::future::pending().await,
                 }
             };
-            let next = wait(message.or(observed), self.due());
+            let next = block_until(message.or(observed), self.next_wake());
             match next.unwrap_or(Message::Input(Input::Wake)) {
                 Message::Input(input) => self.step(input),
-                Message::Request(request, asker) => {
-                    self.tickets += 1;
-                    let ticket = Ticket(self.tickets);
-                    self.askers.insert(ticket, asker);
+                Message::Request(request, reply_tx) => {
+                    self.last_ticket += 1;
+                    let ticket = Ticket(self.last_ticket);
+                    self.pending.insert(ticket, reply_tx);
                     self.step(Input::Request { ticket, request });
                 }
                 Message::View(read) => read(self.engine.view()),
-                Message::Unlock(keys, node, asker) => {
+                Message::Unlock(keys, node, reply_tx) => {
                     let unlocked = self.unlock(&keys, node);
-                    let _ = asker.try_send(unlocked);
+                    let _ = reply_tx.try_send(unlocked);
                 }
-                Message::NotStored(error) => self.tell_all(&error),
+                Message::WriteFailed(error) => self.fail_pending(&error),
                 Message::Stop => break,
             }
         }
-        self.tell_all(&stopping());
+        self.fail_pending(&stopping_error());
     }
 
     fn unlock(&mut self, keys: &LogKeys, node: Arc<NodeKey>) -> Result<()> {
@@ -252,8 +252,8 @@ impl Loop {
     }
 
     /// Returns the next wake-up time: the engine's timer or the deferred network check.
-    fn due(&self) -> Option<Instant> {
-        let networks = Some(self.networks_rest_until).filter(|_| self.are_networks_unchecked);
+    fn next_wake(&self) -> Option<Instant> {
+        let networks = Some(self.networks_paused_until).filter(|_| self.are_networks_unchecked);
         let left = self
             .wake_at
             .into_iter()
@@ -264,10 +264,10 @@ impl Loop {
     }
 
     fn step(&mut self, input: Input) {
-        let begun = Instant::now();
+        let started = Instant::now();
         let effects = self.engine.step(monotonic(), crate::executor::now(), input);
-        self.metrics.stepped(begun.elapsed());
-        self.hand_on_lease();
+        self.metrics.record_step(started.elapsed());
+        self.sync_lease();
         let Effects {
             routes,
             steps,
@@ -291,8 +291,8 @@ impl Loop {
         for step in early {
             perform(&self.executor, step);
         }
-        let is_news = underlay.is_some() || networks.is_some() || routes.is_some();
-        if is_news || !steps.is_empty() {
+        let has_changes = underlay.is_some() || networks.is_some() || routes.is_some();
+        if has_changes || !steps.is_empty() {
             // The queue is bounded: the engine blocks if effects are applied too slowly.
             let _ = self.batches.send_blocking(Batch {
                 underlay,
@@ -302,25 +302,25 @@ impl Loop {
             });
         }
         if !writes.is_empty() {
-            self.keeper.keep(writes, stored);
+            self.log_writer.submit(writes, stored);
         }
-        self.swarm.carry_out(&sends, datagrams, trust);
-        self.swarm.seal(lock, rekeyed);
-        for (ticket, answer) in answers {
-            if let Some(asker) = self.askers.remove(&ticket) {
-                let _ = asker.try_send(answer.map_err(refused));
+        self.swarm.apply_effects(&sends, datagrams, trust);
+        self.swarm.queue_key_changes(lock, rekeyed);
+        for (ticket, reply) in answers {
+            if let Some(reply_tx) = self.pending.remove(&ticket) {
+                let _ = reply_tx.try_send(reply.map_err(to_agent_error));
             }
         }
         for event in events {
-            self.events.publish(translate(event));
+            self.events.publish(to_api_event(event));
         }
     }
 
     /// Sends a changed lease to the executor. Must run before the steps that start tasks under it.
-    fn hand_on_lease(&mut self) {
+    fn sync_lease(&mut self) {
         let lease = self.engine.lease();
         if let Some(until) = lease.filter(|_| lease != self.lease) {
-            self.executor.lease(until);
+            self.executor.extend_lease(until);
         }
         self.lease = lease;
     }
@@ -328,54 +328,54 @@ impl Loop {
     /// Returns the node ID and data path port if they changed since they were last sent.
     fn changed_underlay(&mut self) -> Option<Underlay> {
         let view = self.engine.view();
-        let now = Underlay {
+        let current = Underlay {
             node: view.node_id()?.clone(),
             port: view.data_path_port()?,
         };
-        if self.underlay.as_ref() == Some(&now) {
+        if self.underlay.as_ref() == Some(&current) {
             return None;
         }
-        self.underlay = Some(now.clone());
-        Some(now)
+        self.underlay = Some(current.clone());
+        Some(current)
     }
 
     /// Returns the cluster's networks if they changed since they were last sent.
     fn changed_networks(&mut self, is_urgent: bool) -> Option<Vec<Network>> {
-        self.are_networks_unchecked = !is_urgent && monotonic() < self.networks_rest_until;
+        self.are_networks_unchecked = !is_urgent && monotonic() < self.networks_paused_until;
         if self.are_networks_unchecked {
             return None;
         }
-        let now = self.engine.view().networks();
-        let versions: Vec<(String, u64)> = now
+        let current = self.engine.view().networks();
+        let versions: Vec<(String, u64)> = current
             .iter()
             .map(|network| (network.id.0.clone(), network.meta.version.index))
             .collect();
         if versions == self.networks {
             return None;
         }
-        let rest_ms =
-            (versions.len().saturating_sub(UNBATCHED_NETWORKS) / NETWORKS_PER_REST_MS) as u64;
-        self.networks_rest_until = monotonic().plus(rest_ms.min(NETWORKS_REST_MS_MAX));
+        let pause_ms =
+            (versions.len().saturating_sub(UNBATCHED_NETWORKS) / NETWORKS_PER_PAUSE_MS) as u64;
+        self.networks_paused_until = monotonic().plus(pause_ms.min(NETWORKS_PAUSE_MS_MAX));
         self.networks = versions;
         Some(self.engine.view().networks().into_iter().cloned().collect())
     }
 
     /// Fails all pending requests with `error`, so that no caller waits on a full disk.
-    fn tell_all(&mut self, error: &Error) {
-        for asker in std::mem::take(&mut self.askers).into_values() {
-            let _ = asker.try_send(Err(error.clone()));
+    fn fail_pending(&mut self, error: &Error) {
+        for reply_tx in std::mem::take(&mut self.pending).into_values() {
+            let _ = reply_tx.try_send(Err(error.clone()));
         }
     }
 }
 
 /// Applies the engine's effects in order: underlay, networks and routes first, then the task steps
 /// that depend on them.
-async fn carry_out(batches: Receiver<Batch>, executor: Executor) {
+async fn apply_batches(batches: Receiver<Batch>, executor: Executor) {
     while let Ok(mut batch) = batches.recv().await {
         // Merge all queued batches, so that newer state replaces older state. Otherwise a node that
         // applies routes slowly would fall further and further behind.
         let waiting = std::iter::from_fn(|| batches.try_recv().ok());
-        waiting.take(BATCHES_MAX).for_each(|next| batch.add(next));
+        waiting.take(BATCHES_MAX).for_each(|next| batch.merge(next));
         if let Some(underlay) = batch.underlay
             && let Err(error) = executor.network().set_underlay(underlay).await
         {
@@ -398,12 +398,12 @@ async fn carry_out(batches: Receiver<Batch>, executor: Executor) {
 }
 
 fn perform(executor: &Executor, step: Step) {
-    log::debug!("step {}", brief(&step));
+    log::debug!("step {}", describe_step(&step));
     executor.perform(step);
 }
 
 /// Formats a step for the log, without its spec.
-fn brief(step: &Step) -> String {
+fn describe_step(step: &Step) -> String {
     match step {
         Step::Prepare(run) => format!("prepare {}", run.name),
         Step::Start { task } => format!("start {task}"),
@@ -423,8 +423,8 @@ pub(super) fn monotonic() -> Millis {
     Millis(u64::try_from(millis).unwrap_or(0))
 }
 
-fn refused(refusal: request::Refusal) -> Error {
-    let kind = match refusal.kind {
+fn to_agent_error(error: request::ApiError) -> Error {
+    let kind = match error.kind {
         request::Kind::Invalid => Kind::Invalid,
         request::Kind::NotFound => Kind::NotFound,
         request::Kind::Conflict => Kind::Conflict,
@@ -434,11 +434,11 @@ fn refused(refusal: request::Refusal) -> Error {
     };
     Error {
         kind,
-        message: refusal.message,
+        message: error.message,
     }
 }
 
-fn translate(event: ModelEvent) -> Event {
+fn to_api_event(event: ModelEvent) -> Event {
     Event {
         kind: match event.kind {
             "node" => EventKind::Node,

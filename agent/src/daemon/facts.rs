@@ -1,10 +1,10 @@
 //! Static facts about the node, read once from the kernel and passed to the API and the engine.
 
 use super::Flags;
-use crate::backend::{Controllers, NodeFacts};
+use crate::backend::{Controllers, NodeInfo};
 use crate::disk::{self, Durability};
 use crate::error::{Error, Result};
-use crate::oci::Machine;
+use crate::oci::KernelFeatures;
 use skep_control::model::{
     DiscreteResource, EngineDescription, GenericResource, Labels, NamedResource, NodeDescription,
     Platform, PluginDescription, Resources,
@@ -16,51 +16,52 @@ use std::path::Path;
 const NANOS_PER_CPU: i64 = 1_000_000_000;
 /// Locations of the kernel command line on a Raspberry Pi, newer systems first. Newer systems also
 /// have an unused file at the old location.
-const KERNEL_LINES: [&str; 2] = ["/boot/firmware/cmdline.txt", "/boot/cmdline.txt"];
+const CMDLINE_PATHS: [&str; 2] = ["/boot/firmware/cmdline.txt", "/boot/cmdline.txt"];
 /// Docker's name for overlayfs, which cannot back a container's root file system.
 const OVERLAY: &str = "overlayfs";
 
 /// Collects all facts. Fails if the node ID cannot be stored, or if a label or generic resource
 /// flag is invalid.
-pub(super) fn read(flags: &Flags) -> Result<NodeFacts> {
+pub(super) fn read(flags: &Flags) -> Result<NodeInfo> {
     let kernel = rustix::system::uname();
     let text = |part: &std::ffi::CStr| part.to_string_lossy().into_owned();
     let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
-    let cgroups = crate::shim::cgroup::machine();
+    let cgroups = crate::shim::cgroup::detect_features();
     let controllers = controllers(&cgroups);
-    let filesystem = filesystem(&flags.data_dir);
-    Ok(NodeFacts {
-        id: identity(&flags.data_dir.join("node"))?,
+    let filesystem = filesystem_type(&flags.data_dir);
+    Ok(NodeInfo {
+        id: load_or_create_id(&flags.data_dir.join("node"))?,
         hostname: text(kernel.nodename()),
         data_dir: flags.data_dir.to_string_lossy().into_owned(),
         kernel_version: text(kernel.release()),
-        operating_system: quoted(&release, "PRETTY_NAME").unwrap_or_else(|| "Linux".into()),
-        os_version: quoted(&release, "VERSION_ID").unwrap_or_default(),
+        operating_system: os_release_value(&release, "PRETTY_NAME")
+            .unwrap_or_else(|| "Linux".into()),
+        os_version: os_release_value(&release, "VERSION_ID").unwrap_or_default(),
         machine: skep_images::Platform::machine(),
         cpus: std::thread::available_parallelism()
             .map_or(1, |n| u32::try_from(n.get()).unwrap_or(1)),
-        memory: memory(),
-        labels: labels(&flags.labels)?,
-        generic_resources: generic_resources(&flags.generic_resources)?,
+        memory: total_memory(),
+        labels: parse_labels(&flags.labels)?,
+        generic_resources: parse_generic_resources(&flags.generic_resources)?,
         cgroup_version: if cgroups.cgroup_v2 { 2 } else { 1 },
         controllers,
-        available_cpus: crate::shim::cgroup::available("cpuset.cpus"),
-        available_mems: crate::shim::cgroup::available("cpuset.mems"),
-        ipv4_forwarding: forwards(),
-        warnings: advice(controllers, &filesystem),
+        available_cpus: crate::shim::cgroup::available_cpuset("cpuset.cpus"),
+        available_mems: crate::shim::cgroup::available_cpuset("cpuset.mems"),
+        ipv4_forwarding: is_forwarding_enabled(),
+        warnings: setup_warnings(controllers, &filesystem),
         backing_filesystem: filesystem,
-        ..NodeFacts::default()
+        ..NodeInfo::default()
     })
 }
 
 /// Returns whether IPv4 forwarding is currently enabled. The network module enables it.
-pub(super) fn forwards() -> bool {
+pub(super) fn is_forwarding_enabled() -> bool {
     let forwarding = fs::read_to_string("/proc/sys/net/ipv4/ip_forward");
     forwarding.is_ok_and(|text| text.trim() == "1")
 }
 
 /// Converts the facts to the node description that the cluster uses.
-pub(super) fn describe(facts: &NodeFacts) -> NodeDescription {
+pub(super) fn describe(facts: &NodeInfo) -> NodeDescription {
     let plugin = |kind: &str, name: &str| PluginDescription {
         kind: kind.to_owned(),
         name: name.to_owned(),
@@ -91,9 +92,9 @@ pub(super) fn describe(facts: &NodeFacts) -> NodeDescription {
 }
 
 /// Returns this node's ID, generating and storing it on the first start.
-fn identity(folder: &Path) -> Result<String> {
-    fs::create_dir_all(folder).map_err(|e| disk::failure("mkdir", folder, &e))?;
-    let path = folder.join("id");
+fn load_or_create_id(dir: &Path) -> Result<String> {
+    fs::create_dir_all(dir).map_err(|e| disk::io_error("mkdir", dir, &e))?;
+    let path = dir.join("id");
     match disk::read_record::<String>(&path) {
         Ok(Some(id)) => return Ok(id),
         Ok(None) => {}
@@ -105,7 +106,7 @@ fn identity(folder: &Path) -> Result<String> {
 }
 
 /// Parses generic resources. `slot=3` is a discrete resource, and `gpu=uuid-1` is a named one.
-fn generic_resources(pairs: &[String]) -> Result<Vec<GenericResource>> {
+fn parse_generic_resources(pairs: &[String]) -> Result<Vec<GenericResource>> {
     let parsed = pairs.iter().map(|pair| {
         let found = pair.split_once('=');
         let Some((kind, value)) =
@@ -128,7 +129,7 @@ fn generic_resources(pairs: &[String]) -> Result<Vec<GenericResource>> {
     parsed.collect()
 }
 
-fn labels(pairs: &[String]) -> Result<Labels> {
+fn parse_labels(pairs: &[String]) -> Result<Labels> {
     let mut labels = Labels::new();
     for pair in pairs {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -143,7 +144,7 @@ fn labels(pairs: &[String]) -> Result<Labels> {
 }
 
 /// Returns the host's total memory in bytes.
-fn memory() -> i64 {
+fn total_memory() -> i64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let kilobytes = text
         .lines()
@@ -154,7 +155,7 @@ fn memory() -> i64 {
 }
 
 /// Returns the unquoted value of `KEY="value"` in the text of os-release.
-fn quoted(text: &str, key: &str) -> Option<String> {
+fn os_release_value(text: &str, key: &str) -> Option<String> {
     let line = text
         .lines()
         .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))?;
@@ -163,7 +164,7 @@ fn quoted(text: &str, key: &str) -> Option<String> {
 
 /// Returns the cgroup controllers that the shim can use to enforce limits. A controller that the
 /// kernel supports but that is not mounted counts as missing.
-fn controllers(machine: &Machine) -> Controllers {
+fn controllers(machine: &KernelFeatures) -> Controllers {
     let quota = Path::new("/sys/fs/cgroup/cpu/cpu.cfs_quota_us");
     Controllers {
         memory: machine.memory,
@@ -179,30 +180,30 @@ fn controllers(machine: &Machine) -> Controllers {
 
 /// Returns warnings that explain how to fix the host's setup. `info` separately reports which
 /// limits are unsupported.
-fn advice(controllers: Controllers, filesystem: &str) -> Vec<String> {
-    let mut advice = Vec::new();
+fn setup_warnings(controllers: Controllers, filesystem: &str) -> Vec<String> {
+    let mut warnings = Vec::new();
     if !controllers.memory {
-        let file = KERNEL_LINES.iter().find(|file| Path::new(file).exists());
+        let file = CMDLINE_PATHS.iter().find(|file| Path::new(file).exists());
         let line = file.map_or_else(
             || "the kernel's command line".to_owned(),
             |file| format!("the one line of {file}"),
         );
-        advice.push(format!(
+        warnings.push(format!(
             "WARNING: The memory controller is off: cgroup_enable=memory on {line} turns it on, from the next boot on"
         ));
     }
     if filesystem == OVERLAY {
-        advice.push(
-            "WARNING: The data folder is on an overlay, as where the system's card is read-only: containers cannot start, and a boot forgets all; mount another file system there"
+        warnings.push(
+            "WARNING: The data directory is on overlayfs, as on a host with a read-only root: containers cannot start, and a reboot loses all data; mount another file system there"
                 .to_owned(),
         );
     }
-    advice
+    warnings
 }
 
-/// Returns Docker's name for the type of the file system that holds `folder`.
-fn filesystem(folder: &Path) -> String {
-    let Ok(stat) = rustix::fs::statfs(folder) else {
+/// Returns Docker's name for the type of the file system that holds `dir`.
+fn filesystem_type(dir: &Path) -> String {
+    let Ok(stat) = rustix::fs::statfs(dir) else {
         return "unknown".into();
     };
     // Only the low 32 bits: the field is signed on some targets.
@@ -226,7 +227,7 @@ mod tests {
 
     #[test]
     fn parses_discrete_and_named_generic_resources() {
-        let of = |pair: &str| generic_resources(&[pair.to_owned()]);
+        let of = |pair: &str| parse_generic_resources(&[pair.to_owned()]);
         let counted = of("slot=3").unwrap()[0].discrete_resource_spec.clone();
         assert_eq!(
             counted.map(|of| (of.kind, of.value)),
@@ -243,15 +244,18 @@ mod tests {
             memory: true,
             ..Controllers::default()
         };
-        assert!(advice(all, "extfs").is_empty());
-        assert!(advice(all, OVERLAY)[0].contains("mount another file system there"));
-        let told = advice(Controllers::default(), "extfs");
-        assert!(told[0].contains("cgroup_enable=memory on the "), "{told:?}");
+        assert!(setup_warnings(all, "extfs").is_empty());
+        assert!(setup_warnings(all, OVERLAY)[0].contains("mount another file system there"));
+        let warnings = setup_warnings(Controllers::default(), "extfs");
+        assert!(
+            warnings[0].contains("cgroup_enable=memory on the "),
+            "{warnings:?}"
+        );
     }
 
     #[test]
     fn labels_need_a_key() {
-        let labels_of = |pair: &str| labels(&[pair.to_owned()]);
+        let labels_of = |pair: &str| parse_labels(&[pair.to_owned()]);
         assert_eq!(
             labels_of("a=b=c")
                 .expect("fine")
@@ -266,9 +270,9 @@ mod tests {
     fn os_release_values_are_unquoted() {
         let text = "NAME=x\nPRETTY_NAME=\"Debian GNU/Linux 12\"\nVERSION_ID=12\n";
         assert_eq!(
-            quoted(text, "PRETTY_NAME").as_deref(),
+            os_release_value(text, "PRETTY_NAME").as_deref(),
             Some("Debian GNU/Linux 12")
         );
-        assert_eq!(quoted(text, "VERSION_ID").as_deref(), Some("12"));
+        assert_eq!(os_release_value(text, "VERSION_ID").as_deref(), Some("12"));
     }
 }

@@ -1,7 +1,7 @@
 //! The agent's command-line flags. Users' systemd units and scripts depend on them, so
 //! names and defaults must not change.
 
-use crate::tls::Files;
+use crate::tls::PemFiles;
 use clap::Parser;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -56,7 +56,7 @@ pub(crate) struct Flags {
     pub(crate) no_worker_requests: bool,
     /// Limit image transfers between nodes to this rate in each direction, such as 2m;
     /// unlimited by default
-    #[arg(long, value_name = "BYTES_PER_SECOND", value_parser = rate)]
+    #[arg(long, value_name = "BYTES_PER_SECOND", value_parser = parse_rate)]
     pub(crate) image_rate: Option<u64>,
     /// Parent cgroup of all containers
     #[arg(long, value_name = "NAME", default_value = "skep")]
@@ -84,7 +84,7 @@ pub(crate) struct Flags {
     /// repeatable
     #[arg(long = "insecure-registry", value_name = "HOST")]
     pub(crate) insecure_registries: Vec<String>,
-    /// Remove unused images that came for tasks or in bundles, when disk usage
+    /// Remove unused images pulled for tasks or loaded from bundles, when disk usage
     /// exceeds this
     #[arg(long, value_name = "PERCENT", default_value_t = 85, value_parser = clap::value_parser!(u8).range(1..=100))]
     pub(crate) image_gc_high_threshold: u8,
@@ -110,8 +110,8 @@ pub(crate) struct Flags {
 
 impl Flags {
     /// Returns the TLS files for `tcp://` hosts, if all three were given.
-    pub(crate) fn tls_files(&self) -> Option<Files> {
-        Some(Files {
+    pub(crate) fn tls_files(&self) -> Option<PemFiles> {
+        Some(PemFiles {
             ca: self.tlscacert.clone()?,
             cert: self.tlscert.clone()?,
             key: self.tlskey.clone()?,
@@ -132,7 +132,7 @@ impl Flags {
 }
 
 /// Parses a positive size in Docker's syntax, such as `2m`.
-fn rate(text: &str) -> Result<u64, String> {
+fn parse_rate(text: &str) -> Result<u64, String> {
     let bytes = skep_control::units::ram_in_bytes(text)?;
     let bytes = u64::try_from(bytes).ok().filter(|bytes| *bytes > 0);
     bytes.ok_or_else(|| format!("invalid rate: '{text}'"))

@@ -10,7 +10,7 @@ const CGROUPS: &str = "/sys/fs/cgroup";
 
 /// Returns the current values of the labels. `memory_bytes` is the host's total memory.
 pub(super) fn measure(run_dir: &Path, memory_bytes: i64) -> Labels {
-    let mut labels = Labels::from([(DEVICES_LABEL.to_owned(), devices::there())]);
+    let mut labels = Labels::from([(DEVICES_LABEL.to_owned(), devices::label_value())]);
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     if let Some(limit) =
         memory_limit(Path::new(CGROUPS), &own).filter(|limit| *limit < memory_bytes)

@@ -4,11 +4,11 @@
 //! afterwards. A disk error is reported to the waiting requests and the write is retried. The agent
 //! keeps working meanwhile, because running containers do not depend on the write.
 
-use super::engine_loop::{Message, Spine};
+use super::engine_loop::{EngineHandle, Message};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::storage::Log;
-use skep_control::engine::{self, Input, Older, Write};
+use skep_control::engine::{self, Input, OldLogPolicy, Write};
 use smol::channel::{Receiver, Sender, bounded};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -17,12 +17,12 @@ use std::time::Duration;
 /// keeps responding while users investigate.
 const BATCHES_MAX: usize = 1024;
 /// Delay between write attempts on a full or failing disk.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 type Batch = (Vec<Write>, u64);
 
 /// A handle to the log writer thread.
-pub(super) struct Keeper(Sender<Batch>, WriteError);
+pub(super) struct LogWriter(Sender<Batch>, WriteError);
 
 /// The current write error, or `None` while the logs are writable.
 pub(super) type WriteError = Arc<Mutex<Option<String>>>;
@@ -33,32 +33,32 @@ pub(super) struct Logs {
     pub(super) node: Log,
 }
 
-impl Keeper {
-    pub(super) fn start(logs: Logs, spine: Spine, metrics: Metrics) -> Result<Self> {
-        let (to, from) = bounded(BATCHES_MAX);
+impl LogWriter {
+    pub(super) fn start(logs: Logs, engine: EngineHandle, metrics: Metrics) -> Result<Self> {
+        let (tx, rx) = bounded(BATCHES_MAX);
         let error = WriteError::default();
         let shared = error.clone();
         std::thread::Builder::new()
             .name("keeper".into())
-            .spawn(move || keep(&from, logs, &spine, &metrics, &shared))
+            .spawn(move || run(&rx, logs, &engine, &metrics, &shared))
             .map_err(|e| Error::internal(format!("cannot start a thread: {e}")))?;
-        Ok(Self(to, error))
+        Ok(Self(tx, error))
     }
 
     pub(super) fn error(&self) -> WriteError {
         self.1.clone()
     }
 
-    pub(super) fn keep(&self, writes: Vec<Write>, stored: u64) {
+    pub(super) fn submit(&self, writes: Vec<Write>, stored: u64) {
         // The channel closes only when the thread has ended, and then the agent exits too.
         let _ = self.0.send_blocking((writes, stored));
     }
 }
 
-fn keep(
+fn run(
     batches: &Receiver<Batch>,
     mut logs: Logs,
-    spine: &Spine,
+    engine: &EngineHandle,
     metrics: &Metrics,
     shared: &WriteError,
 ) {
@@ -69,28 +69,28 @@ fn keep(
             writes.extend(more);
             stored = later;
         }
-        let mut told = false;
+        let mut is_logged = false;
         while let Err(error) = logs.apply(&mut writes, metrics) {
-            if !told {
+            if !is_logged {
                 log::error!("failed to save the swarm state: {error}; trying again");
                 set_error(Some(error.message.clone()));
-                told = true;
+                is_logged = true;
             }
             // Add the host name: the client may be connected to another node.
             let system = rustix::system::uname();
-            let error = error.within(system.nodename().to_string_lossy());
+            let error = error.context(system.nodename().to_string_lossy());
             // Must not block: the engine loop may be waiting for this thread.
-            spine.try_send(Message::NotStored(error));
-            std::thread::sleep(RETRY_PAUSE);
+            engine.try_send(Message::WriteFailed(error));
+            std::thread::sleep(RETRY_DELAY);
             if batches.is_closed() && batches.is_empty() {
                 return;
             }
         }
-        if told {
+        if is_logged {
             set_error(None);
             log::info!("the swarm state is being saved again");
         }
-        spine.send_blocking(Message::Input(Input::Stored(stored)));
+        engine.send_blocking(Message::Input(Input::Stored(stored)));
     }
 }
 
@@ -105,18 +105,18 @@ impl Logs {
                 }
                 Write::Replace { log, bytes, older } => {
                     self.log(*log).replace(bytes, *older)?;
-                    if let Older::Keep(_) = older {
+                    if let OldLogPolicy::Keep(_) = older {
                         // Otherwise a retry would rotate the new log into the older copies.
-                        *older = Older::Stay;
+                        *older = OldLogPolicy::Stay;
                     }
                     (log, bytes)
                 }
             };
-            metrics.wrote(name(*log), bytes.len());
+            metrics.record_write(metric_name(*log), bytes.len());
         }
         self.consensus.sync()?;
         self.node.sync()?;
-        metrics.synced();
+        metrics.record_sync();
         Ok(())
     }
 
@@ -129,7 +129,7 @@ impl Logs {
 }
 
 /// Returns the log's name in metrics.
-fn name(log: engine::Log) -> &'static str {
+fn metric_name(log: engine::Log) -> &'static str {
     match log {
         engine::Log::Consensus => "consensus",
         engine::Log::Node => "node",
@@ -142,9 +142,9 @@ mod tests {
 
     #[test]
     fn retrying_a_failed_write_keeps_the_older_logs() {
-        let folder = std::env::temp_dir().join(format!("skep-keeper-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&folder);
-        let open = |name| Log::open(&folder.join(name)).expect("opens").0;
+        let dir = std::env::temp_dir().join(format!("skep-keeper-{}", std::process::id()));
+        let _ = std::fs::remove_dir_all(&dir);
+        let open = |name| Log::open(&dir.join(name)).expect("opens").0;
         let mut logs = Logs {
             consensus: open("consensus"),
             node: open("node"),
@@ -153,7 +153,7 @@ mod tests {
         let replace = |byte: u8| Write::Replace {
             log: engine::Log::Consensus,
             bytes: vec![byte],
-            older: Older::Keep(3),
+            older: OldLogPolicy::Keep(3),
         };
         for byte in [1, 2] {
             let mut writes = [replace(byte)];
@@ -169,10 +169,10 @@ mod tests {
             assert!(logs.apply(&mut writes, &metrics).is_err());
         }
         let older = (1..=3).map(|number| {
-            let read = std::fs::read(folder.join(format!("consensus/log.{number}")));
+            let read = std::fs::read(dir.join(format!("consensus/log.{number}")));
             read.map_or(0, |bytes| bytes[0])
         });
         assert_eq!(older.collect::<Vec<u8>>(), [2, 1, 0]);
-        let _ = std::fs::remove_dir_all(&folder);
+        let _ = std::fs::remove_dir_all(&dir);
     }
 }

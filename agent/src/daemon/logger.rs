@@ -7,11 +7,11 @@ use skep_control::model::WallTime;
 use std::io::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-struct Stderr {
+struct StderrLogger {
     is_journal: bool,
 }
 
-impl Log for Stderr {
+impl Log for StderrLogger {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.level() <= log::max_level()
     }
@@ -24,7 +24,7 @@ impl Log for Stderr {
         }
         let line = match self.is_journal {
             true => journal_line(record),
-            false => line(now(), record),
+            false => format_line(now(), record),
         };
         // A failure to write to stderr cannot be reported anywhere.
         let _ = std::io::stderr().lock().write_all(line.as_bytes());
@@ -41,10 +41,14 @@ fn now() -> WallTime {
 }
 
 /// Formats a record as `2026-01-02T03:04:05.678Z WARN executor: message`.
-fn line(at: WallTime, record: &Record<'_>) -> String {
+fn format_line(at: WallTime, record: &Record<'_>) -> String {
     let at = at.to_string();
     let millis = at.get(..23).unwrap_or(&at);
-    format!("{millis}Z {:<5} {}\n", record.level(), event(record))
+    format!(
+        "{millis}Z {:<5} {}\n",
+        record.level(),
+        format_message(record)
+    )
 }
 
 /// Formats a record as `<4>executor: message`, with the syslog priority as in sd-daemon(3).
@@ -55,27 +59,27 @@ fn journal_line(record: &Record<'_>) -> String {
         Level::Info => 6,
         Level::Debug | Level::Trace => 7,
     };
-    format!("<{priority}>{}\n", event(record))
+    format!("<{priority}>{}\n", format_message(record))
 }
 
-fn event(record: &Record<'_>) -> String {
-    let place = record.target();
-    let place = place.strip_prefix("skep::").unwrap_or(place);
+fn format_message(record: &Record<'_>) -> String {
+    let target = record.target();
+    let target = target.strip_prefix("skep::").unwrap_or(target);
     let text = record.args().to_string().replace('\n', " | ");
-    format!("{place}: {text}")
+    format!("{target}: {text}")
 }
 
 /// Returns whether standard error is connected to the systemd journal.
 fn is_journal() -> bool {
-    let told = std::env::var("JOURNAL_STREAM").unwrap_or_default();
+    let expected = std::env::var("JOURNAL_STREAM").unwrap_or_default();
     let stream = rustix::fs::fstat(std::io::stderr());
-    stream.is_ok_and(|stream| told == format!("{}:{}", stream.st_dev, stream.st_ino))
+    stream.is_ok_and(|stream| expected == format!("{}:{}", stream.st_dev, stream.st_ino))
 }
 
 /// Installs the logger with `level` as the maximum level. Later calls only change the level.
 pub(crate) fn install(level: LevelFilter) {
-    static PLAIN: Stderr = Stderr { is_journal: false };
-    static JOURNAL: Stderr = Stderr { is_journal: true };
+    static PLAIN: StderrLogger = StderrLogger { is_journal: false };
+    static JOURNAL: StderrLogger = StderrLogger { is_journal: true };
     let logger = match is_journal() {
         true => &JOURNAL,
         false => &PLAIN,
@@ -92,7 +96,7 @@ mod tests {
     #[test]
     fn a_multi_line_record_is_logged_as_one_line() {
         let at = WallTime(1_700_000_000_123_456_789);
-        let text = line(
+        let text = format_line(
             at,
             &Record::builder()
                 .level(Level::Warn)

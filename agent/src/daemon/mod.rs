@@ -2,10 +2,10 @@
 //! engine (`engine_loop`). It makes no decisions itself. `log_writer` is the log writer thread.
 //!
 //! ```text
-//!   api ──request──► spine ──step──► engine
-//!    ▲                 │ writes ► keeper ─► storage ──Stored──► spine
+//!   api ──request──► loop  ──step──► engine
+//!    ▲                 │ writes ► writer ─► storage ──Stored──► loop
 //!    └───response──────┤ routes ► network
-//!                      └ steps ─► executor ──observations─────► spine
+//!                      └ steps ─► executor ──observations─────► loop
 //! ```
 
 mod address;
@@ -27,20 +27,20 @@ mod wait;
 pub(crate) use flags::Flags;
 
 use crate::api::Server;
-use crate::backend::{EventLog, NodeFacts, PeerStream};
+use crate::backend::{EventLog, NodeInfo, PeerStream};
 use crate::error::{Error, Result};
-use crate::executor::{Ask, Door, Executor, Settings};
+use crate::executor::{ClusterRequest, Executor, Settings, StableApiSocket};
 use crate::identity::{GossipKeys, Identity, NodeKey};
 use crate::metrics::{self, Metrics};
-use crate::mounted::{Mounts, resolved};
+use crate::mounted::{Mounts, resolve_symlinks};
 use crate::network::Network;
 use crate::storage::{self, Log};
 use crate::text;
 use async_signal::{Signal, Signals};
 use clap::Parser;
-use engine_loop::{Loop, Message, Spine};
-use log_writer::{Keeper, Logs};
-use node::{Node, Parts};
+use engine_loop::{EngineHandle, EngineLoop, Message};
+use log_writer::{LogWriter, Logs};
+use node::{Node, Subsystems};
 use skep_control::engine::{self, Config, Engine, Input, KeySource, Recovered};
 use skep_control::journal::Journal;
 use skep_images::registry::{Proxies, Registries};
@@ -61,7 +61,7 @@ const OBSERVATIONS_MAX: usize = 1024;
 /// sender.
 const PEER_STREAMS_MAX: usize = 64;
 /// Maximum number of queued requests to fetch from other nodes. Each task sends one at a time.
-const ASKS_MAX: usize = 64;
+const FETCH_REQUESTS_MAX: usize = 64;
 /// Only root may access the data directory: layers contain setuid programs, and records contain
 /// environment variables.
 const DATA_MODE: u32 = 0o700;
@@ -70,14 +70,14 @@ const DATA_MODE: u32 = 0o700;
 const RUN_MODE: u32 = 0o711;
 /// Interval at which the executable's code pages are unmapped, to release code that ran only during
 /// startup or a deployment. Faulting pages back in takes less than a millisecond.
-const CODE_KEPT: Duration = Duration::from_secs(60);
+const CODE_RELEASE_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between checks for containers that left swarm networks. The check reads an in-memory
 /// table that is empty on most nodes.
-const ATTACHMENTS_EVERY: Duration = Duration::from_secs(10);
+const ATTACHMENT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between checks that the data directory's disk is mounted.
 const DISK_RETRY: Duration = Duration::from_secs(1);
 /// Exit code for invalid flags, the same as Docker's.
-const USAGE: u8 = 125;
+const USAGE_EXIT_CODE: u8 = 125;
 
 /// Runs the agent. The first element of `args` is `agent`.
 pub(crate) fn main(args: &[OsString]) -> ExitCode {
@@ -86,14 +86,14 @@ pub(crate) fn main(args: &[OsString]) -> ExitCode {
         Err(error) => {
             let _ = error.print();
             return match error.use_stderr() {
-                true => ExitCode::from(USAGE),
+                true => ExitCode::from(USAGE_EXIT_CODE),
                 false => ExitCode::SUCCESS,
             };
         }
     };
     logger::install(flags.log_level);
     crate::shim::files::raise();
-    crate::threads::spawn(keep_little_code()).detach();
+    crate::threads::spawn(release_code_pages()).detach();
     // Not `smol::block_on`, which would make this thread take turns running the reactor.
     match smol::future::block_on(run(flags)) {
         Ok(()) => ExitCode::SUCCESS,
@@ -109,7 +109,7 @@ async fn run(flags: Flags) -> Result<()> {
         return shutdown::stop_containers(&flags).await;
     }
     wait_for_disk(&flags.data_dir).await;
-    crate::shim::home::choose(&flags.cgroup_parent);
+    crate::shim::home::configure(&flags.cgroup_parent);
     serve(flags).await
 }
 
@@ -117,11 +117,11 @@ async fn run(flags: Flags) -> Result<()> {
 /// start as a new node.
 async fn wait_for_disk(data_dir: &Path) {
     let mut is_logged = false;
-    while let Some(point) = Mounts::read().missing(&resolved(data_dir)) {
+    while let Some(mount_point) = Mounts::read().missing_mount(&resolve_symlinks(data_dir)) {
         if !std::mem::replace(&mut is_logged, true) {
             log::warn!(
                 "waiting for {} to be mounted: /etc/fstab lists it, and the data directory is on it",
-                point.display()
+                mount_point.display()
             );
         }
         smol::Timer::after(DISK_RETRY).await;
@@ -129,64 +129,72 @@ async fn wait_for_disk(data_dir: &Path) {
 }
 
 async fn serve(flags: Flags) -> Result<()> {
-    make_folder(&flags.data_dir, DATA_MODE)?;
-    make_folder(&flags.run_dir, RUN_MODE)?;
+    create_dir(&flags.data_dir, DATA_MODE)?;
+    create_dir(&flags.run_dir, RUN_MODE)?;
     let _lock = storage::lock(&flags.data_dir)?;
     let signals = Signals::new([Signal::Term, Signal::Int])?;
     // Bind first, so that a second agent on the same socket fails here.
     let mut server = Server::bind(&flags.api_hosts(), flags.tls_files().as_ref())?;
-    let door = open_door(&flags, &mut server);
-    let scraped = flags.metrics_addr.map(metrics::Server::bind).transpose()?;
+    let api_socket = open_container_socket(&flags, &mut server);
+    let metrics_server = flags.metrics_addr.map(metrics::Server::bind).transpose()?;
     let metrics = Metrics::default();
     let facts = facts::read(&flags)?;
-    introduce(&facts);
+    log_startup(&facts);
     let images = open_images(&flags).await?;
     let events = EventLog::default();
-    let (observe, observations) = smol::channel::bounded(OBSERVATIONS_MAX);
-    let (ask, asks) = smol::channel::bounded(ASKS_MAX);
-    let executor = open_executor(&flags, &images, &events, observe, ask, door).await?;
-    let found = executor.adopt().await?;
-    executor.keep_images(flags.image_gc_high_threshold);
-    let (spine, messages) = Spine::new();
+    let (observation_tx, observations) = smol::channel::bounded(OBSERVATIONS_MAX);
+    let (fetch_tx, fetch_rx) = smol::channel::bounded(FETCH_REQUESTS_MAX);
+    let executor = open_executor(
+        &flags,
+        &images,
+        &events,
+        observation_tx,
+        fetch_tx,
+        api_socket,
+    )
+    .await?;
+    let adopted = executor.adopt().await?;
+    executor.start_image_gc(flags.image_gc_high_threshold);
+    let (handle, messages) = EngineHandle::new();
     let identity = Identity::open(&flags.data_dir)?;
-    let (engine, logs) = open_engine(&flags, &identity, &executor, found).await?;
-    let keeper = Keeper::start(logs, spine.clone(), metrics.clone())?;
+    let (engine, logs) = open_engine(&flags, &identity, &executor, adopted).await?;
+    let log_writer = LogWriter::start(logs, handle.clone(), metrics.clone())?;
     let (peers, from_peers) = smol::channel::bounded(PEER_STREAMS_MAX);
-    let about = facts::describe(&facts);
-    let others = others(peers, &executor, &images).await;
-    let swarm = Swarm::new(&flags, spine.clone(), about, identity, others);
-    let write_error = keeper.error();
-    let engine_loop = Loop::new(
+    let description = facts::describe(&facts);
+    let services = peer_services(peers, &executor, &images).await;
+    let swarm = Swarm::new(&flags, handle.clone(), description, identity, services);
+    let write_error = log_writer.error();
+    let engine_loop = EngineLoop::new(
         engine,
-        keeper,
+        log_writer,
         swarm.clone(),
         executor.clone(),
         events.clone(),
         metrics.clone(),
     );
     let engine_thread = engine_loop.start(messages, observations)?;
-    spine
-        .send(Message::Input(Input::Describe(swarm.about())))
+    handle
+        .send(Message::Input(Input::Describe(swarm.description())))
         .await;
     swarm.start();
-    let parts = Arc::new(Parts {
-        condition: load_monitor::watch(&spine, &swarm, &executor, &images, facts.cpus),
+    let subsystems = Arc::new(Subsystems {
+        condition: load_monitor::spawn(&handle, &swarm, &executor, &images, facts.cpus),
         executor,
         images,
         events,
-        spine,
+        engine: handle,
         facts,
         swarm,
         metrics,
         write_error,
     });
-    let node = Node(parts.clone());
-    look_after(&flags, scraped, asks, &node);
+    let node = Node(subsystems.clone());
+    spawn_background_tasks(&flags, metrics_server, fetch_rx, &node);
     let (stop, stopped) = smol::channel::bounded::<()>(1);
     let serving = crate::threads::spawn(server.run(node, from_peers, stopped));
     log::info!("serving {}", flags.api_hosts().join(", "));
-    wait_for(signals).await;
-    shut_down(&flags, &parts, (stop, serving), engine_thread).await;
+    wait_for_signal(signals).await;
+    shut_down(&flags, &subsystems, (stop, serving), engine_thread).await;
     Ok(())
 }
 
@@ -194,74 +202,79 @@ async fn serve(flags: Flags) -> Result<()> {
 /// set or the host is shutting down.
 async fn shut_down(
     flags: &Flags,
-    parts: &Parts,
+    subsystems: &Subsystems,
     (stop, serving): (smol::channel::Sender<()>, impl Future),
     engine_thread: std::thread::JoinHandle<()>,
 ) {
-    let drains = flags.drain_on_exit || shutdown::machine_stops().await;
-    log::info!("stopping; containers {}", fate(drains));
+    let drains = flags.drain_on_exit || shutdown::is_host_stopping().await;
+    log::info!("stopping; containers {}", shutdown_text(drains));
     drop(stop);
-    smol::future::zip(serving, parts.swarm.hand_over(!drains)).await;
-    parts.swarm.close().await;
+    smol::future::zip(serving, subsystems.swarm.prepare_exit(!drains)).await;
+    subsystems.swarm.close().await;
     // Stop the engine first, so that it does not see the containers' exits as failures.
-    parts.spine.send(Message::Stop).await;
+    subsystems.engine.send(Message::Stop).await;
     let _ = crate::threads::unblock(move || engine_thread.join()).await;
     if drains {
-        parts.executor.stop_all().await;
+        subsystems.executor.stop_all().await;
     }
     log::info!("stopped");
 }
 
 /// Collects the parts of this node that other nodes can access.
-async fn others(
+async fn peer_services(
     streams: Sender<PeerStream>,
     executor: &Executor,
     images: &skep_images::Store,
-) -> swarm::Others {
-    swarm::Others {
+) -> swarm::PeerServices {
+    swarm::PeerServices {
         streams,
-        ferries: executor.network().ferries().await,
+        forwarders: executor.network().forwarders().await,
         images: images.clone(),
     }
 }
 
 /// Starts the background tasks that run for the lifetime of the agent.
-fn look_after(flags: &Flags, scraped: Option<metrics::Server>, asks: Receiver<Ask>, node: &Node) {
-    let Parts {
+fn spawn_background_tasks(
+    flags: &Flags,
+    metrics_server: Option<metrics::Server>,
+    fetch_rx: Receiver<ClusterRequest>,
+    node: &Node,
+) {
+    let Subsystems {
         executor,
-        spine,
+        engine: handle,
         swarm,
         ..
     } = &*node.0;
-    crate::threads::spawn(swarm.clone().bring_all(asks)).detach();
-    crate::threads::spawn(tell_names(executor.clone(), spine.clone())).detach();
-    crate::threads::spawn(executor.clone().pack_logs()).detach();
-    crate::threads::spawn(executor.clone().follow_resolvers()).detach();
-    collect_metrics::serve(scraped, node);
+    crate::threads::spawn(swarm.clone().serve_executor(fetch_rx)).detach();
+    crate::threads::spawn(forward_names(executor.clone(), handle.clone())).detach();
+    crate::threads::spawn(executor.clone().compress_logs()).detach();
+    crate::threads::spawn(executor.clone().watch_resolvers()).detach();
+    collect_metrics::serve(metrics_server, node);
     bundles::watch(flags, node);
-    crate::threads::spawn(keep_attachments(node.clone())).detach();
+    crate::threads::spawn(release_stale_attachments(node.clone())).detach();
 }
 
 /// Periodically notifies the leader of containers that have left swarm networks.
-async fn keep_attachments(node: Node) {
+async fn release_stale_attachments(node: Node) {
     loop {
-        smol::Timer::after(ATTACHMENTS_EVERY).await;
-        crate::api::give_back_of_the_gone(&node).await;
+        smol::Timer::after(ATTACHMENT_CHECK_INTERVAL).await;
+        crate::api::release_orphaned_addresses(&node).await;
     }
 }
 
 /// Forwards the names of standalone containers to the engine, which publishes them to the swarm.
-async fn tell_names(executor: Executor, spine: Spine) {
-    let names = executor.network().names().await;
+async fn forward_names(executor: Executor, handle: EngineHandle) {
+    let names = executor.network().subscribe_names().await;
     while let Ok(names) = names.recv().await {
-        spine.send(Message::Input(Input::Named(names))).await;
+        handle.send(Message::Input(Input::Named(names))).await;
     }
 }
 
-async fn keep_little_code() {
+async fn release_code_pages() {
     loop {
-        smol::Timer::after(CODE_KEPT).await;
-        text::let_go();
+        smol::Timer::after(CODE_RELEASE_INTERVAL).await;
+        text::release_pages();
     }
 }
 
@@ -278,14 +291,16 @@ async fn open_images(flags: &Flags) -> Result<skep_images::Store> {
 
 /// Opens the stable API socket that containers mount instead of the agent's own sockets. On
 /// failure, the only effect is that containers lose API access when this agent exits.
-fn open_door(flags: &Flags, server: &mut Server) -> Option<Door> {
-    let opened = Door::open(&flags.run_dir, &server.paths()).and_then(|(door, listeners)| {
-        server.add(listeners)?;
-        Ok(door)
-    });
-    let lost = "containers that mount the API socket will lose API access when this agent exits";
+fn open_container_socket(flags: &Flags, server: &mut Server) -> Option<StableApiSocket> {
+    let opened = StableApiSocket::open(&flags.run_dir, &server.paths()).and_then(
+        |(api_socket, listeners)| {
+            server.add(listeners)?;
+            Ok(api_socket)
+        },
+    );
+    let warning = "containers that mount the API socket will lose API access when this agent exits";
     opened
-        .inspect_err(|error| log::warn!("{lost}: {error}"))
+        .inspect_err(|error| log::warn!("{warning}: {error}"))
         .ok()
 }
 
@@ -294,9 +309,9 @@ async fn open_executor(
     flags: &Flags,
     images: &skep_images::Store,
     events: &EventLog,
-    observe: Sender<Box<skep_control::worker::Observation>>,
-    ask: Sender<Ask>,
-    door: Option<Door>,
+    observation_tx: Sender<Box<skep_control::worker::Observation>>,
+    fetch_tx: Sender<ClusterRequest>,
+    api_socket: Option<StableApiSocket>,
 ) -> Result<Executor> {
     let network = Network::open(crate::network::Options {
         data_dir: flags.data_dir.clone(),
@@ -316,14 +331,14 @@ async fn open_executor(
         images.clone(),
         network,
         events.clone(),
-        observe,
-        ask,
-        door,
+        observation_tx,
+        fetch_tx,
+        api_socket,
     )
 }
 
 /// Logs the version, the host name and any startup warnings.
-fn introduce(facts: &NodeFacts) {
+fn log_startup(facts: &NodeInfo) {
     log::info!("skep {} on {}", crate::VERSION, facts.hostname);
     for warning in &facts.warnings {
         log::warn!("{}", warning.trim_start_matches("WARNING: "));
@@ -331,7 +346,7 @@ fn introduce(facts: &NodeFacts) {
 }
 
 /// Returns the log text for what happens to the containers at shutdown.
-fn fate(drains: bool) -> &'static str {
+fn shutdown_text(drains: bool) -> &'static str {
     match drains {
         true => "will be stopped too",
         false => "run on",
@@ -343,13 +358,13 @@ async fn open_engine(
     flags: &Flags,
     identity: &Identity,
     executor: &Executor,
-    found: Vec<skep_control::worker::Observation>,
+    adopted: Vec<skep_control::worker::Observation>,
 ) -> Result<(Engine, Logs)> {
-    let folder = flags.data_dir.join("consensus");
-    let (consensus, consensus_bytes) = Log::open(&folder)?;
+    let dir = flags.data_dir.join("consensus");
+    let (consensus, consensus_bytes) = Log::open(&dir)?;
     // A damaged log is reset if peers may have its contents. Keep a copy in case none does.
     if Journal::recover(engine::Log::Consensus, &consensus_bytes).is_err()
-        && let Err(error) = storage::keep_damaged(&folder)
+        && let Err(error) = storage::preserve_damaged(&dir)
     {
         log::warn!("no copy of the damaged log is kept: {error}");
     }
@@ -366,18 +381,18 @@ async fn open_engine(
     let recovered = Recovered {
         consensus: consensus_bytes,
         node: node_bytes,
-        found,
-        leads_on: executor.network().leads_on().await,
+        found: adopted,
+        leads_on: executor.network().has_tunnel_state().await,
     };
     let mut engine = Engine::new(engine_loop::monotonic(), crate::executor::now(), config, recovered)
         .map_err(|unreadable| {
-            let folder = match unreadable.log() {
+            let dir = match unreadable.log() {
                 engine::Log::Consensus => "consensus",
                 engine::Log::Node => "node",
             };
-            let file = flags.data_dir.join(folder).join("log");
+            let file = flags.data_dir.join(dir).join("log");
             Error::internal(format!(
-                "{unreadable}; move {} away if there are other managers, who tell this node again what was in it; else restore a copy of the data folder",
+                "{unreadable}; move {} away if there are other managers, which will resend its contents; otherwise restore a backup of the data directory",
                 file.display()
             ))
         })?;
@@ -392,18 +407,18 @@ fn gossip_keys(key: Arc<NodeKey>) -> KeySource {
     Box::new(move || Box::new(GossipKeys(key.clone())))
 }
 
-fn make_folder(folder: &Path, mode: u32) -> Result<()> {
-    let existed = folder.exists();
-    fs::create_dir_all(folder).map_err(|e| crate::disk::failure("mkdir", folder, &e))?;
+fn create_dir(dir: &Path, mode: u32) -> Result<()> {
+    let existed = dir.exists();
+    fs::create_dir_all(dir).map_err(|e| crate::disk::io_error("mkdir", dir, &e))?;
     if !existed {
-        fs::set_permissions(folder, Permissions::from_mode(mode))
-            .map_err(|e| crate::disk::failure("chmod", folder, &e))?;
+        fs::set_permissions(dir, Permissions::from_mode(mode))
+            .map_err(|e| crate::disk::io_error("chmod", dir, &e))?;
     }
     Ok(())
 }
 
 /// Waits for the first signal. A second signal exits the process immediately.
-async fn wait_for(mut signals: Signals) {
+async fn wait_for_signal(mut signals: Signals) {
     if let Some(Ok(signal)) = signals.next().await {
         log::info!("{signal:?} received");
     }

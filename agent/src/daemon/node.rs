@@ -1,12 +1,12 @@
 //! Implements the API's `Backend` by delegating each call to the responsible subsystem.
 
-use super::engine_loop::Spine;
+use super::engine_loop::EngineHandle;
 use super::swarm::Swarm;
 use crate::backend::*;
 use crate::error::Result;
 use crate::executor::Executor;
 use crate::metrics::Metrics;
-use skep_control::engine::{Answer, Contact, Request, View};
+use skep_control::engine::{Contact, Request, RequestReply, View};
 use skep_control::model::{
     Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, NetworkId, NetworkSpec,
     TlsDescription, WallTime,
@@ -17,15 +17,15 @@ use std::sync::Arc;
 
 /// A shared handle to the node's subsystems.
 #[derive(Clone)]
-pub(super) struct Node(pub(super) Arc<Parts>);
+pub(super) struct Node(pub(super) Arc<Subsystems>);
 
-pub(super) struct Parts {
-    pub(super) condition: super::load_monitor::Said,
+pub(super) struct Subsystems {
+    pub(super) condition: super::load_monitor::ConditionReporter,
     pub(super) executor: Executor,
     pub(super) images: skep_images::Store,
     pub(super) events: EventLog,
-    pub(super) spine: Spine,
-    pub(super) facts: NodeFacts,
+    pub(super) engine: EngineHandle,
+    pub(super) facts: NodeInfo,
     pub(super) swarm: Swarm,
     pub(super) metrics: Metrics,
     pub(super) write_error: super::log_writer::WriteError,
@@ -38,12 +38,12 @@ impl Node {
 }
 
 impl Backend for Node {
-    async fn facts(&self) -> NodeFacts {
+    async fn info(&self) -> NodeInfo {
         let mut facts = self.0.facts.clone();
         facts
             .warnings
             .extend(self.executor().network().warnings().await);
-        facts.ipv4_forwarding = super::facts::forwards();
+        facts.ipv4_forwarding = super::facts::is_forwarding_enabled();
         facts.swarm = self.0.swarm.facts().await;
         facts
     }
@@ -52,71 +52,77 @@ impl Backend for Node {
         &self.0.images
     }
 
-    async fn image_named(&self, name: &str) -> Result<skep_images::Distribution> {
-        self.0.swarm.find_name(name).await
+    async fn resolve_image(&self, name: &str) -> Result<skep_images::Distribution> {
+        self.0.swarm.resolve_image_name(name).await
     }
 
-    async fn image_bring(
+    async fn fetch_image(
         &self,
         name: &str,
         platform: Option<skep_images::Platform>,
-        moves: Sender<Transfer>,
+        progress: Sender<Transfer>,
     ) -> Result<()> {
-        let hear = |at| {
+        let on_progress = |transfer| {
             // Drop progress updates if the client is slow.
-            let _ = moves.try_send(at);
+            let _ = progress.try_send(transfer);
         };
-        self.0.swarm.bring_image(name, platform, hear).await
+        self.0
+            .swarm
+            .download_image(name, platform, on_progress)
+            .await
     }
 
-    async fn layer_bring(
+    async fn fetch_layer(
         &self,
         layer: skep_images::Digest,
         size: Option<u64>,
-        moves: Sender<Transfer>,
+        progress: Sender<Transfer>,
     ) -> Result<()> {
-        let hear = |at| {
-            let _ = moves.try_send(at);
+        let on_progress = |transfer| {
+            let _ = progress.try_send(transfer);
         };
-        self.0.swarm.bring_layer(layer, size, hear).await
+        self.0
+            .swarm
+            .download_base_layer(layer, size, on_progress)
+            .await
     }
 
-    async fn image_send(&self, to: &Contact, name: &str) -> Result<()> {
+    async fn send_image(&self, to: &Contact, name: &str) -> Result<()> {
         self.0.swarm.send_image(to, name).await
     }
 
-    async fn image_uses(&self) -> Vec<skep_images::Use> {
+    async fn images_in_use(&self) -> Vec<skep_images::ImageUse> {
         self.executor().image_uses()
     }
 
-    fn events(&self, since: Option<WallTime>) -> Events {
+    fn events(&self, since: Option<WallTime>) -> EventSubscription {
         self.0.events.watch(since)
     }
 
-    fn answered(&self, status: u16) {
-        self.0.metrics.answered(status);
+    fn record_response(&self, status: u16) {
+        self.0.metrics.record_response(status);
     }
 
     fn publish(&self, event: Event) {
         self.0.events.publish(event);
     }
 
-    async fn request(&self, request: Request) -> Result<Answer> {
-        let parts = &self.0;
+    async fn request(&self, request: Request) -> Result<RequestReply> {
+        let subsystems = &self.0;
         if request.publishes() {
-            parts.condition.look_at_ports().await;
+            subsystems.condition.refresh_ports().await;
         }
         if let Request::NetworkCreate(spec) = &request {
             let network = self.executor().network();
             network
-                .check_apart((**spec).clone(), &parts.facts.hostname)
+                .check_no_overlap((**spec).clone(), &subsystems.facts.hostname)
                 .await?;
         }
         match request {
-            Request::SwarmInit(init) => parts.swarm.found(init).await,
-            Request::SwarmLeave { force } => parts.swarm.leave(force).await,
-            request @ Request::SwarmUpdate { .. } => parts.swarm.update(request).await,
-            request => parts.spine.request(request).await,
+            Request::SwarmInit(init) => subsystems.swarm.init(init).await,
+            Request::SwarmLeave { force } => subsystems.swarm.leave(force).await,
+            request @ Request::SwarmUpdate { .. } => subsystems.swarm.update_swarm(request).await,
+            request => subsystems.engine.request(request).await,
         }
     }
 
@@ -125,27 +131,28 @@ impl Backend for Node {
         T: Send + 'static,
         F: FnOnce(View<'_>) -> T + Send + 'static,
     {
-        self.0.spine.view(read).await
+        self.0.engine.view(read).await
     }
 
     fn tls(&self, cluster: &Cluster) -> TlsDescription {
-        super::swarm::tls(&cluster.ca_certs_pem(), &cluster.ca_cert_pem).unwrap_or_default()
+        super::swarm::tls_description(&cluster.ca_certs_pem(), &cluster.ca_cert_pem)
+            .unwrap_or_default()
     }
 
     async fn leader(&self) -> Leadership {
         self.0.swarm.leader().await
     }
 
-    async fn leader_wait(&self) -> std::time::Duration {
-        std::time::Duration::from_millis(self.0.spine.view(|view| view.leader_wait_ms()).await)
+    async fn leader_timeout(&self) -> std::time::Duration {
+        std::time::Duration::from_millis(self.0.engine.view(|view| view.leader_wait_ms()).await)
     }
 
-    async fn disk_trouble(&self) -> Option<String> {
+    async fn disk_error(&self) -> Option<String> {
         let directory = self.0.facts.data_dir.clone();
         let probed = directory.clone();
         if crate::threads::unblock(move || crate::disk::is_read_only(probed.as_ref())).await {
             return Some(format!(
-                "The disk of {directory} is read-only, as after errors of a failing card: no container starts and no change is stored; `dmesg` names the errors"
+                "The disk of {directory} is read-only, possibly after errors on a failing SD card: no container starts and no change is stored; `dmesg` names the errors"
             ));
         }
         let error = self
@@ -161,12 +168,12 @@ impl Backend for Node {
         self.0.swarm.dial(to).await
     }
 
-    async fn barrier(&self) -> Result<()> {
+    async fn read_barrier(&self) -> Result<()> {
         self.0.swarm.barrier().await
     }
 
-    async fn place_of(&self, task_or_container: &str) -> Option<Contact> {
-        self.0.swarm.place_of(task_or_container).await
+    async fn locate(&self, task_or_container: &str) -> Option<Contact> {
+        self.0.swarm.locate(task_or_container).await
     }
 
     async fn swarm_join(&self, join: JoinRequest) -> Result<()> {
@@ -246,7 +253,7 @@ impl Backend for Node {
         self.executor().remove(container, options).await
     }
 
-    async fn container_wait(&self, container: &str, until: WaitCondition) -> Result<Waiter> {
+    async fn container_wait(&self, container: &str, until: WaitCondition) -> Result<ExitFuture> {
         self.executor().wait(container, until)
     }
 
@@ -290,7 +297,7 @@ impl Backend for Node {
         &self,
         container: &str,
         path: &str,
-        options: ArchivePut,
+        options: ArchivePutOptions,
         body: Reader,
     ) -> Result<()> {
         self.executor()
@@ -298,7 +305,7 @@ impl Backend for Node {
             .await
     }
 
-    async fn attach(&self, container: &str, options: AttachOptions) -> Result<Attached> {
+    async fn attach(&self, container: &str, options: AttachOptions) -> Result<AttachedIo> {
         self.executor().attach(container, options).await
     }
 
@@ -314,7 +321,7 @@ impl Backend for Node {
         self.executor().exec_create(container, exec).await
     }
 
-    async fn exec_start(&self, exec: &str, start: ExecStart) -> Result<Attached> {
+    async fn exec_start(&self, exec: &str, start: ExecStart) -> Result<AttachedIo> {
         self.executor().exec_start(exec, start).await
     }
 

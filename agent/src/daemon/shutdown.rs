@@ -3,7 +3,7 @@
 //! Containers outlive the agent, so the agent's systemd unit cannot guarantee this. A second unit,
 //! which stops only at shutdown and after the agent, runs [`stop_containers`].
 
-use super::{ASKS_MAX, Flags, open_executor, open_images};
+use super::{FETCH_REQUESTS_MAX, Flags, open_executor, open_images};
 use crate::backend::EventLog;
 use crate::error::Result;
 use crate::storage;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// Timeout for querying systemd's state. The query takes a second on a slow node, and a hung
 /// systemd must not block the agent's exit.
-const SYSTEMD_ANSWERS: Duration = Duration::from_secs(10);
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Gives every running container its stop signal and grace period. Their restart
 /// policies bring them back at the next start of the agent.
@@ -25,9 +25,17 @@ pub(super) async fn stop_containers(flags: &Flags) -> Result<()> {
     let _lock = storage::lock(&flags.data_dir)?;
     let images = open_images(flags).await?;
     // There is no engine to receive these.
-    let (observe, _) = smol::channel::bounded(1);
-    let (ask, _) = smol::channel::bounded(ASKS_MAX);
-    let executor = open_executor(flags, &images, &EventLog::default(), observe, ask, None).await?;
+    let (observation_tx, _) = smol::channel::bounded(1);
+    let (fetch_tx, _) = smol::channel::bounded(FETCH_REQUESTS_MAX);
+    let executor = open_executor(
+        flags,
+        &images,
+        &EventLog::default(),
+        observation_tx,
+        fetch_tx,
+        None,
+    )
+    .await?;
     executor.adopt().await?;
     executor.stop_all().await;
     log::info!("all containers are stopped");
@@ -37,25 +45,25 @@ pub(super) async fn stop_containers(flags: &Flags) -> Result<()> {
 /// Returns whether systemd is shutting down the host. If so, the agent notifies the swarm, which
 /// replaces its tasks at once. After a false negative, the swarm waits 30 seconds, and
 /// [`stop_containers`] still stops the containers.
-pub(super) async fn machine_stops() -> bool {
+pub(super) async fn is_host_stopping() -> bool {
     if !Path::new("/run/systemd/system").exists() {
         return false;
     }
-    let asked = crate::threads::unblock(|| {
-        let asked = Command::new("systemctl").arg("is-system-running").output();
-        asked.is_ok_and(|answer| is_stopping(&answer.stdout))
+    let query = crate::threads::unblock(|| {
+        let query = Command::new("systemctl").arg("is-system-running").output();
+        query.is_ok_and(|output| is_stopping(&output.stdout))
     });
-    says_so(SYSTEMD_ANSWERS, asked).await
+    or_false_after(SYSTEMD_TIMEOUT, query).await
 }
 
-/// Returns the result of `answer`, or false if it takes longer than `time`.
-async fn says_so(time: Duration, answer: impl Future<Output = bool>) -> bool {
-    let late = async {
-        smol::Timer::after(time).await;
-        log::warn!("systemd does not say whether the machine stops: taken for no");
+/// Returns the result of `query`, or false if it takes longer than `timeout`.
+async fn or_false_after(timeout: Duration, query: impl Future<Output = bool>) -> bool {
+    let timed_out = async {
+        smol::Timer::after(timeout).await;
+        log::warn!("systemd did not respond; assuming that the host is not shutting down");
         false
     };
-    smol::future::or(answer, late).await
+    smol::future::or(query, timed_out).await
 }
 
 fn is_stopping(state: &[u8]) -> bool {
@@ -77,7 +85,7 @@ mod tests {
     #[test]
     fn a_hung_systemd_query_times_out_as_false() {
         use smol::future::{block_on, pending, ready};
-        assert!(block_on(says_so(Duration::MAX, ready(true))));
-        assert!(!block_on(says_so(Duration::ZERO, pending())));
+        assert!(block_on(or_false_after(Duration::MAX, ready(true))));
+        assert!(!block_on(or_false_after(Duration::ZERO, pending())));
     }
 }

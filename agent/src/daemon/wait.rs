@@ -9,10 +9,13 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::Instant;
 
-/// Blocks this thread until `future` completes. Returns `None` if the deadline `until` passes
+/// Blocks this thread until `future` completes. Returns `None` if the deadline `deadline` passes
 /// first.
-pub(super) fn wait<T>(future: impl Future<Output = T>, until: Option<Instant>) -> Option<T> {
-    let waker = Waker::from(Arc::new(Sleeping(thread::current())));
+pub(super) fn block_until<T>(
+    future: impl Future<Output = T>,
+    deadline: Option<Instant>,
+) -> Option<T> {
+    let waker = Waker::from(Arc::new(ThreadWaker(thread::current())));
     let mut context = Context::from_waker(&waker);
     let mut future = pin!(future);
     loop {
@@ -20,7 +23,7 @@ pub(super) fn wait<T>(future: impl Future<Output = T>, until: Option<Instant>) -
             return Some(value);
         }
         // `park` returns immediately if the waker was called since the poll.
-        match until.map(|until| until.saturating_duration_since(Instant::now())) {
+        match deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())) {
             None => thread::park(),
             Some(left) if left.is_zero() => return None,
             Some(left) => thread::park_timeout(left),
@@ -29,9 +32,9 @@ pub(super) fn wait<T>(future: impl Future<Output = T>, until: Option<Instant>) -
 }
 
 /// A waker that unparks a thread.
-struct Sleeping(Thread);
+struct ThreadWaker(Thread);
 
-impl Wake for Sleeping {
+impl Wake for ThreadWaker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }
@@ -49,15 +52,15 @@ mod tests {
     #[test]
     fn wait_ends_when_the_future_completes_or_the_deadline_passes() {
         let soon = Instant::now() + Duration::from_millis(20);
-        assert_eq!(wait(std::future::pending::<()>(), Some(soon)), None);
+        assert_eq!(block_until(std::future::pending::<()>(), Some(soon)), None);
         assert!(Instant::now() >= soon);
         let late = Instant::now() + Duration::from_secs(600);
-        let (to, from) = smol::channel::bounded(1);
-        let teller = thread::spawn(move || {
+        let (tx, rx) = smol::channel::bounded(1);
+        let sender = thread::spawn(move || {
             thread::sleep(Duration::from_millis(20));
-            to.send_blocking(7)
+            tx.send_blocking(7)
         });
-        assert_eq!(wait(from.recv(), Some(late)), Some(Ok(7)));
-        assert!(teller.join().is_ok_and(|told| told.is_ok()));
+        assert_eq!(block_until(rx.recv(), Some(late)), Some(Ok(7)));
+        assert!(sender.join().is_ok_and(|sent| sent.is_ok()));
     }
 }

@@ -8,7 +8,7 @@
 //! between wait in the listen backlog.
 
 use super::random_id;
-use crate::disk::failure;
+use crate::disk::io_error;
 use crate::error::{Error, Result};
 use crate::oci::BindMount;
 use crate::shim;
@@ -20,59 +20,63 @@ use std::path::{Path, PathBuf};
 
 /// File name prefix of the socket, distinct from any `--host` socket. A random suffix follows. A
 /// socket's file is identified by name, so names must never be reused.
-const NAME: &str = ".api-";
+const FILE_PREFIX: &str = ".api-";
 
-pub(crate) struct Door {
+pub(crate) struct StableApiSocket {
     /// The agent's own sockets: path, device and inode.
-    own: Vec<(PathBuf, u64, u64)>,
+    agent_sockets: Vec<(PathBuf, u64, u64)>,
     path: PathBuf,
     listener: OwnedFd,
 }
 
-impl Door {
+impl StableApiSocket {
     /// Retrieves the socket from the shims or creates it, with the same owner and mode as the
-    /// agent's sockets `own`. Also returns all listeners that containers may have mounted, which
+    /// agent's sockets `agent_sockets`. Also returns all listeners that containers may have mounted, which
     /// the caller must serve. There is more than one only if an earlier agent failed to retrieve
     /// the socket. Blocks briefly.
     ///
     /// # Errors
     /// Also fails if a later agent could not retrieve the socket (Linux before 5.6).
-    pub(crate) fn open(run_dir: &Path, own: &[PathBuf]) -> Result<(Self, Vec<UnixListener>)> {
-        let mut all = shim::held_listeners(&run_dir.join("shim"));
-        if !all.iter().any(|listener| file_of(listener).is_some()) {
+    pub(crate) fn open(
+        run_dir: &Path,
+        agent_sockets: &[PathBuf],
+    ) -> Result<(Self, Vec<UnixListener>)> {
+        let mut all = shim::stored_listeners(&run_dir.join("shim"));
+        if !all.iter().any(|listener| socket_path(listener).is_some()) {
             all.push(bind(run_dir)?);
         }
         let found = all
             .iter()
-            .find_map(|listener| Some((file_of(listener)?, listener)));
-        let (path, listener) = found.ok_or_else(|| Error::internal("its file is gone at once"))?;
-        let listener = shim::as_if_held(listener)?;
-        let mut places = Vec::new();
-        for socket in own {
-            let about = fs::metadata(socket).map_err(|e| failure("stat", socket, &e))?;
-            places.push((socket.clone(), about.dev(), about.ino()));
-            chown(&path, Some(about.uid()), Some(about.gid()))
-                .and_then(|()| fs::set_permissions(&path, about.permissions()))
-                .map_err(|e| failure("chmod", &path, &e))?;
+            .find_map(|listener| Some((socket_path(listener)?, listener)));
+        let (path, listener) =
+            found.ok_or_else(|| Error::internal("the socket file was removed"))?;
+        let listener = shim::dup_via_pidfd(listener)?;
+        let mut identities = Vec::new();
+        for socket in agent_sockets {
+            let meta = fs::metadata(socket).map_err(|e| io_error("stat", socket, &e))?;
+            identities.push((socket.clone(), meta.dev(), meta.ino()));
+            chown(&path, Some(meta.uid()), Some(meta.gid()))
+                .and_then(|()| fs::set_permissions(&path, meta.permissions()))
+                .map_err(|e| io_error("chmod", &path, &e))?;
         }
-        let door = Self {
-            own: places,
+        let stable = Self {
+            agent_sockets: identities,
             path,
             listener,
         };
-        Ok((door, all))
+        Ok((stable, all))
     }
 
     /// Returns the stable socket's path if `source` is one of the agent's sockets, or else
     /// `source`. Also compares paths, because a stopping agent has removed its sockets but may
     /// still start containers.
-    pub(super) fn instead_of(&self, source: PathBuf) -> PathBuf {
-        let about = fs::metadata(&source).ok();
-        let place = about.map(|about| (about.dev(), about.ino()));
+    pub(super) fn substitute(&self, source: PathBuf) -> PathBuf {
+        let meta = fs::metadata(&source).ok();
+        let identity = meta.map(|meta| (meta.dev(), meta.ino()));
         let is_own = |(path, device, inode): &(PathBuf, u64, u64)| {
-            *path == source || place == Some((*device, *inode))
+            *path == source || identity == Some((*device, *inode))
         };
-        match self.own.iter().any(is_own) {
+        match self.agent_sockets.iter().any(is_own) {
             true => self.path.clone(),
             false => source,
         }
@@ -80,14 +84,14 @@ impl Door {
 
     /// Returns the listener that the container's shim must keep open, if `mounts` include the
     /// socket.
-    pub(super) fn held_for(&self, mounts: &[BindMount]) -> Option<OwnedFd> {
+    pub(super) fn listener_for(&self, mounts: &[BindMount]) -> Option<OwnedFd> {
         let is_mounted = mounts.iter().any(|mount| mount.source == self.path);
         is_mounted.then(|| self.listener.try_clone().ok()).flatten()
     }
 }
 
 /// Returns the listener's path, if the file still exists.
-fn file_of(listener: &UnixListener) -> Option<PathBuf> {
+fn socket_path(listener: &UnixListener) -> Option<PathBuf> {
     let address = listener.local_addr().ok()?;
     let path = address.as_pathname()?;
     path.exists().then(|| path.to_owned())
@@ -96,12 +100,12 @@ fn file_of(listener: &UnixListener) -> Option<PathBuf> {
 /// Binds a new socket, and removes the files of old ones that no container uses any more.
 fn bind(run_dir: &Path) -> Result<UnixListener> {
     for entry in fs::read_dir(run_dir).into_iter().flatten().flatten() {
-        if entry.file_name().to_string_lossy().starts_with(NAME) {
+        if entry.file_name().to_string_lossy().starts_with(FILE_PREFIX) {
             let _ = fs::remove_file(entry.path());
         }
     }
-    let path = run_dir.join(format!("{NAME}{:.8}", random_id()?));
-    UnixListener::bind(&path).map_err(|e| failure("bind", &path, &e))
+    let path = run_dir.join(format!("{FILE_PREFIX}{:.8}", random_id()?));
+    UnixListener::bind(&path).map_err(|e| io_error("bind", &path, &e))
 }
 
 #[cfg(test)]
@@ -111,36 +115,41 @@ mod tests {
 
     #[test]
     fn mounting_the_agents_socket_yields_the_stable_socket() {
-        let folder = std::env::temp_dir().join(format!("skep-door-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&folder);
-        fs::create_dir_all(&folder).expect("makes");
-        let (own, link) = (folder.join("own"), folder.join("link"));
-        let _own = UnixListener::bind(&own).expect("binds");
-        fs::set_permissions(&own, fs::Permissions::from_mode(0o620)).expect("sets");
-        symlink(&own, &link).expect("links");
-        let open = || Door::open(&folder, std::slice::from_ref(&own)).expect("opens");
+        let dir = std::env::temp_dir().join(format!("skep-door-{}", std::process::id()));
+        let _ = fs::remove_dir_all(&dir);
+        fs::create_dir_all(&dir).expect("makes");
+        let (agent_sockets, link) = (dir.join("own"), dir.join("link"));
+        let _own = UnixListener::bind(&agent_sockets).expect("binds");
+        fs::set_permissions(&agent_sockets, fs::Permissions::from_mode(0o620)).expect("sets");
+        symlink(&agent_sockets, &link).expect("links");
+        let open =
+            || StableApiSocket::open(&dir, std::slice::from_ref(&agent_sockets)).expect("opens");
 
-        let (door, served) = open();
-        let path = door.instead_of(link);
-        assert_eq!(file_of(&served[0]).as_ref(), Some(&path));
+        let (stable, served) = open();
+        let path = stable.substitute(link);
+        assert_eq!(socket_path(&served[0]).as_ref(), Some(&path));
         let mode = fs::metadata(&path).expect("is there").permissions().mode();
-        assert_eq!(mode & 0o777, 0o620, "for the same people");
-        assert_eq!(door.instead_of(folder.clone()), folder);
+        assert_eq!(
+            mode & 0o777,
+            0o620,
+            "same permissions as the agent's socket"
+        );
+        assert_eq!(stable.substitute(dir.clone()), dir);
         let mount = |source: &Path| BindMount {
             source: source.to_owned(),
             ..BindMount::default()
         };
-        assert!(door.held_for(&[mount(&folder), mount(&path)]).is_some());
-        assert!(door.held_for(&[mount(&folder)]).is_none());
+        assert!(stable.listener_for(&[mount(&dir), mount(&path)]).is_some());
+        assert!(stable.listener_for(&[mount(&dir)]).is_none());
 
         // No container held the socket, so a new one replaces it.
         let next = open().0;
-        fs::remove_file(&own).expect("removes");
-        let after = next.instead_of(own);
+        fs::remove_file(&agent_sockets).expect("removes");
+        let after = next.substitute(agent_sockets);
         assert!(
             after.exists() && !path.exists(),
             "also while the agent stops"
         );
-        let _ = fs::remove_dir_all(&folder);
+        let _ = fs::remove_dir_all(&dir);
     }
 }

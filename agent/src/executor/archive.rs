@@ -8,10 +8,10 @@
 use super::Executor;
 use super::changes::is_opaque;
 use super::container::Container;
-use super::mounts::clean;
+use super::mounts::clean_path;
 use super::rootfs::{self, Root};
-use super::unpack::{self, Place, is_dir};
-use crate::backend::{ArchivePut, ByteStream, PathStat, Reader};
+use super::unpack::{self, ResolvedPath, is_dir};
+use crate::backend::{ArchivePutOptions, ByteStream, PathStat, Reader};
 use crate::error::{Error, Kind, Result};
 use rustix::fs::{Mode, OFlags, Stat};
 use skep_control::model::WallTime;
@@ -26,22 +26,22 @@ use std::sync::Arc;
 
 /// The size of one stream buffer in bytes, and the number of buffers produced ahead of a slow
 /// client.
-const PIECE_BYTES: usize = 64 << 10;
-const PIECES_AHEAD: usize = 4;
+const BUFFER_BYTES: usize = 64 << 10;
+const BUFFERS_AHEAD: usize = 4;
 /// Maximum bytes drained from a rejected upload, the same as in Go's HTTP server.
-const REFUSED_BYTES_MAX: u64 = 256 << 10;
+const DRAIN_BYTES_MAX: u64 = 256 << 10;
 /// Maximum directory depth, the same as for an image layer. Each level uses some stack and a file
 /// descriptor, of which a process often has only 1,024.
 const DEPTH_MAX: usize = 256;
 /// The overlayfs attributes that mark an entry whose content is still in a lower layer. Some
 /// kernels use them for renamed directories and for files whose owner changed.
-const ELSEWHERE: [&str; 2] = ["trusted.overlay.redirect", "trusted.overlay.metacopy"];
+const INDIRECT_XATTRS: [&str; 2] = ["trusted.overlay.redirect", "trusted.overlay.metacopy"];
 
 /// Which part of a file system is archived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Extent {
+pub(super) enum ArchiveScope {
     /// Everything, including nested mounts.
-    Seen,
+    WithMounts,
     /// One file system, without the contents of nested mounts.
     OneDevice,
     /// An overlay's upper directory, converted to the image layer format.
@@ -50,12 +50,12 @@ pub(super) enum Extent {
 
 impl Executor {
     /// Stats a path in the container's file system, without following a final symlink.
-    pub(crate) async fn archive_stat(&self, wanted: &str, path: &str) -> Result<PathStat> {
-        let container = self.container_with_layers(wanted).await?;
-        let (executor, path, wanted) = (self.clone(), path.to_owned(), wanted.to_owned());
+    pub(crate) async fn archive_stat(&self, name_or_id: &str, path: &str) -> Result<PathStat> {
+        let container = self.container_with_layers(name_or_id).await?;
+        let (executor, path, name_or_id) = (self.clone(), path.to_owned(), name_or_id.to_owned());
         crate::threads::unblock(move || {
-            let place = executor.place(&container, &path)?;
-            stat(&place, &path).map_err(|e| missing(&e, &path, &wanted))
+            let location = executor.resolve_path(&container, &path)?;
+            stat(&location, &path).map_err(|e| path_error(&e, &path, &name_or_id))
         })
         .await
     }
@@ -63,71 +63,79 @@ impl Executor {
     /// Returns a file or directory as a tar stream.
     pub(crate) async fn archive_get(
         &self,
-        wanted: &str,
+        name_or_id: &str,
         path: &str,
     ) -> Result<(PathStat, ByteStream)> {
-        let container = self.container_with_layers(wanted).await?;
-        self.tell(&container, "archive-path", &[]);
-        let (executor, path, wanted) = (self.clone(), path.to_owned(), wanted.to_owned());
+        let container = self.container_with_layers(name_or_id).await?;
+        self.emit(&container, "archive-path", &[]);
+        let (executor, path, name_or_id) = (self.clone(), path.to_owned(), name_or_id.to_owned());
         crate::threads::unblock(move || {
-            let place = executor.place(&container, &path)?;
-            let found = stat(&place, &path).map_err(|e| missing(&e, &path, &wanted))?;
+            let location = executor.resolve_path(&container, &path)?;
+            let found = stat(&location, &path).map_err(|e| path_error(&e, &path, &name_or_id))?;
             // Clients replace this name with the destination's name.
             let name = match path.ends_with("/.") {
                 true => PathBuf::from("."),
                 false => PathBuf::from(&found.name),
             };
-            Ok((found, stream(place.root, place.path, name, Extent::Seen)))
+            Ok((
+                found,
+                tar_stream(location.root, location.path, name, ArchiveScope::WithMounts),
+            ))
         })
         .await
     }
 
     /// Returns the root file system as a tar stream, without the contents of nested mounts.
-    pub(crate) async fn export(&self, wanted: &str) -> Result<ByteStream> {
-        let container = self.container_with_layers(wanted).await?;
+    pub(crate) async fn export(&self, name_or_id: &str) -> Result<ByteStream> {
+        let container = self.container_with_layers(name_or_id).await?;
         let executor = self.clone();
-        let of = container.clone();
-        let root = crate::threads::unblock(move || executor.root_of(&of)).await?;
-        self.tell(&container, "export", &[]);
+        let container_ref = container.clone();
+        let root = crate::threads::unblock(move || executor.open_rootfs(&container_ref)).await?;
+        self.emit(&container, "export", &[]);
         let all = PathBuf::from("/");
-        Ok(stream(root, all, PathBuf::new(), Extent::OneDevice))
+        Ok(tar_stream(
+            root,
+            all,
+            PathBuf::new(),
+            ArchiveScope::OneDevice,
+        ))
     }
 
     /// Extracts a tar stream into a directory of the container.
     pub(crate) async fn archive_put(
         &self,
-        wanted: &str,
+        name_or_id: &str,
         path: &str,
-        options: ArchivePut,
+        options: ArchivePutOptions,
         body: Reader,
     ) -> Result<()> {
-        let container = self.container_with_layers(wanted).await?;
-        self.tell(&container, "extract-to-dir", &[]);
-        let (executor, path, wanted) = (self.clone(), path.to_owned(), wanted.to_owned());
+        let container = self.container_with_layers(name_or_id).await?;
+        self.emit(&container, "extract-to-dir", &[]);
+        let (executor, path, name_or_id) = (self.clone(), path.to_owned(), name_or_id.to_owned());
         let put = move |body: &mut dyn io::Read| {
-            let place = executor.place(&container, &path)?;
-            if !place.writable {
+            let location = executor.resolve_path(&container, &path)?;
+            if !location.writable {
                 return Err(Error::forbidden("container rootfs is marked read-only"));
             }
             // Follow symlinks: a link to a directory is a valid destination.
-            let folder = place
+            let dir = location
                 .root
-                .open(&place.path, OFlags::PATH)
-                .map_err(|e| missing(&e.into(), &path, &wanted))?;
-            let is_folder = rustix::fs::fstat(&folder).is_ok_and(|stat| is_dir(&stat));
-            if !is_folder {
+                .open(&location.path, OFlags::PATH)
+                .map_err(|e| path_error(&e.into(), &path, &name_or_id))?;
+            let is_directory = rustix::fs::fstat(&dir).is_ok_and(|stat| is_dir(&stat));
+            if !is_directory {
                 return Err(Error::invalid("extraction point is not a directory"));
             }
-            let body =
-                skep_images::plain(body).map_err(|e| Error::invalid(format!("archive: {e}")))?;
-            unpack::into(&place, options, body)
+            let body = skep_images::decompress(body)
+                .map_err(|e| Error::invalid(format!("archive: {e}")))?;
+            unpack::extract(&location, options, body)
         };
         crate::threads::unblock(move || {
             let mut body = smol::io::BlockOn::new(body);
             let done = put(&mut body);
             if done.is_err() {
                 // Drain the body, or a client that is still sending would not get the error.
-                let mut rest = io::Read::take(body, REFUSED_BYTES_MAX);
+                let mut rest = io::Read::take(body, DRAIN_BYTES_MAX);
                 let _ = io::copy(&mut rest, &mut io::sink());
             }
             done
@@ -135,47 +143,47 @@ impl Executor {
         .await
     }
 
-    async fn container_with_layers(&self, wanted: &str) -> Result<Arc<Container>> {
-        let container = self.find(wanted)?;
-        self.know_layers(&container).await?;
+    async fn container_with_layers(&self, name_or_id: &str) -> Result<Arc<Container>> {
+        let container = self.find(name_or_id)?;
+        self.load_layers(&container).await?;
         Ok(container)
     }
 
     /// Resolves `path` to a root and a path inside it. A running container's root includes its
     /// mounts. For a stopped container, a path inside a mount is resolved in the mount's source.
-    fn place(&self, container: &Container, path: &str) -> Result<Place> {
-        let target = PathBuf::from(clean(path));
-        let (runs, mounts, read_only) = {
-            let life = container.life();
-            let record = &life.record;
+    fn resolve_path(&self, container: &Container, path: &str) -> Result<ResolvedPath> {
+        let target = PathBuf::from(clean_path(path));
+        let (is_running, mounts, read_only) = {
+            let inner = container.lock();
+            let record = &inner.record;
             (
-                life.state.is_running(),
+                inner.state.is_running(),
                 record.mounts.clone(),
                 record.create.host.readonly_rootfs,
             )
         };
-        let below = mounts
+        let enclosing = mounts
             .iter()
             .filter(|mount| mount.kind != "tmpfs" && target.starts_with(&mount.destination))
             .max_by_key(|mount| mount.destination.len());
-        let Some(mount) = below else {
-            return Ok(Place {
-                root: self.root_of(container)?,
+        let Some(mount) = enclosing else {
+            return Ok(ResolvedPath {
+                root: self.open_rootfs(container)?,
                 path: target,
                 writable: !read_only,
             });
         };
-        if runs {
-            let root = self.root_of(container)?;
-            return Ok(Place {
+        if is_running {
+            let root = self.open_rootfs(container)?;
+            return Ok(ResolvedPath {
                 root,
                 path: target,
                 writable: mount.writable,
             });
         }
         let rest = target.strip_prefix(&mount.destination).unwrap_or(&target);
-        Ok(Place {
-            root: rootfs::inside(Path::new(&mount.source), Path::new(&mount.subpath))?,
+        Ok(ResolvedPath {
+            root: rootfs::open_subpath(Path::new(&mount.source), Path::new(&mount.subpath))?,
             path: Path::new("/").join(rest),
             writable: mount.writable,
         })
@@ -183,7 +191,7 @@ impl Executor {
 }
 
 /// Converts an I/O error, using Docker's message for a missing file.
-fn missing(error: &io::Error, path: &str, container: &str) -> Error {
+fn path_error(error: &io::Error, path: &str, container: &str) -> Error {
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Error::not_found(format!(
             "Could not find the file {path} in container {container}"
@@ -199,24 +207,24 @@ fn is_link(stat: &Stat) -> bool {
     rustix::fs::FileType::from_raw_mode(stat.st_mode).is_symlink()
 }
 
-fn stat(place: &Place, asked: &str) -> io::Result<PathStat> {
+fn stat(location: &ResolvedPath, path: &str) -> io::Result<PathStat> {
     // A trailing slash means that a symlink to a directory is followed.
-    let follow = match asked.ends_with('/') || asked.ends_with("/.") {
+    let follow = match path.ends_with('/') || path.ends_with("/.") {
         true => OFlags::DIRECTORY,
         false => OFlags::NOFOLLOW,
     };
-    let fd = place.root.open(&place.path, OFlags::PATH | follow)?;
+    let fd = location.root.open(&location.path, OFlags::PATH | follow)?;
     let stat = rustix::fs::fstat(&fd)?;
     let link_target = match is_link(&stat) {
         true => {
             let link = rustix::fs::readlinkat(&fd, c"", Vec::new())?;
             let link = PathBuf::from(OsStr::from_bytes(link.as_bytes()));
-            let parent = Path::new(asked).parent().unwrap_or(Path::new("/"));
-            clean(&parent.join(link).to_string_lossy())
+            let parent = Path::new(path).parent().unwrap_or(Path::new("/"));
+            clean_path(&parent.join(link).to_string_lossy())
         }
         false => String::new(),
     };
-    let cleaned = clean(asked);
+    let cleaned = clean_path(path);
     let name = Path::new(&cleaned)
         .file_name()
         .map_or("/".into(), OsStr::to_string_lossy);
@@ -234,55 +242,60 @@ fn stat(place: &Place, asked: &str) -> io::Result<PathStat> {
 }
 
 /// Streams a tar archive that is built on a blocking thread. An error is the stream's last item.
-pub(super) fn stream(root: Root, path: PathBuf, name: PathBuf, extent: Extent) -> ByteStream {
-    let (to, from) = bounded(PIECES_AHEAD);
+pub(super) fn tar_stream(
+    root: Root,
+    path: PathBuf,
+    name: PathBuf,
+    scope: ArchiveScope,
+) -> ByteStream {
+    let (tx, rx) = bounded(BUFFERS_AHEAD);
     crate::threads::unblock(move || {
-        let out = Pieces {
-            to: to.clone(),
-            piece: Vec::with_capacity(PIECE_BYTES),
+        let out = ChannelWriter {
+            tx: tx.clone(),
+            buffer: Vec::with_capacity(BUFFER_BYTES),
         };
-        if let Err(error) = pack(&root, &path, &name, extent, out)
+        if let Err(error) = write_archive(&root, &path, &name, scope, out)
             // There is no need to report an error to a client that has disconnected.
             && error.kind() != io::ErrorKind::BrokenPipe
         {
             let message = format!("{}: {error}", path.display());
-            let _ = to.send_blocking(Err(Error::internal(message)));
+            let _ = tx.send_blocking(Err(Error::internal(message)));
         }
     })
     .detach();
-    Box::pin(from)
+    Box::pin(rx)
 }
 
 /// A writer that sends fixed-size buffers to a channel.
-struct Pieces {
-    to: Sender<Result<Vec<u8>>>,
-    piece: Vec<u8>,
+struct ChannelWriter {
+    tx: Sender<Result<Vec<u8>>>,
+    buffer: Vec<u8>,
 }
 
-impl Write for Pieces {
+impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let room = PIECE_BYTES.saturating_sub(self.piece.len()).max(1);
-        let taken = bytes.get(..room.min(bytes.len())).unwrap_or(bytes);
-        self.piece.extend_from_slice(taken);
-        if self.piece.len() >= PIECE_BYTES {
+        let space = BUFFER_BYTES.saturating_sub(self.buffer.len()).max(1);
+        let taken = bytes.get(..space.min(bytes.len())).unwrap_or(bytes);
+        self.buffer.extend_from_slice(taken);
+        if self.buffer.len() >= BUFFER_BYTES {
             self.flush()?;
         }
         Ok(taken.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.piece.is_empty() {
+        if self.buffer.is_empty() {
             return Ok(());
         }
-        let piece = std::mem::replace(&mut self.piece, Vec::with_capacity(PIECE_BYTES));
-        self.to
-            .send_blocking(Ok(piece))
+        let buffer = std::mem::replace(&mut self.buffer, Vec::with_capacity(BUFFER_BYTES));
+        self.tx
+            .send_blocking(Ok(buffer))
             .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
-struct Packer {
-    tar: tar::Builder<Pieces>,
+struct TarWriter {
+    tar: tar::Builder<ChannelWriter>,
     /// The first archive name of each hard-linked file, by device and inode.
     links: HashMap<(u64, u64), PathBuf>,
     /// If set, directories on other devices are not descended into.
@@ -290,42 +303,48 @@ struct Packer {
     is_layer: bool,
 }
 
-fn pack(root: &Root, path: &Path, name: &Path, extent: Extent, out: Pieces) -> io::Result<()> {
+fn write_archive(
+    root: &Root,
+    path: &Path,
+    name: &Path,
+    scope: ArchiveScope,
+    out: ChannelWriter,
+) -> io::Result<()> {
     let parent = path.parent().unwrap_or(Path::new("/"));
-    let mut packer = Packer {
+    let mut writer = TarWriter {
         tar: tar::Builder::new(out),
         links: HashMap::new(),
         device: None,
-        is_layer: extent == Extent::Layer,
+        is_layer: scope == ArchiveScope::Layer,
     };
     match path.file_name() {
         Some(last) => {
-            let folder = root.open(parent, OFlags::RDONLY | OFlags::DIRECTORY)?;
+            let dir = root.open(parent, OFlags::RDONLY | OFlags::DIRECTORY)?;
             let last = CString::new(last.as_bytes())?;
-            packer.entry(folder.as_fd(), &last, name, 0)?;
+            writer.append_entry(dir.as_fd(), &last, name, 0)?;
         }
         None => {
-            let folder = root.open(Path::new("/"), OFlags::RDONLY | OFlags::DIRECTORY)?;
-            let stat = rustix::fs::fstat(&folder)?;
-            packer.device = (extent != Extent::Seen).then_some(device(&stat));
-            packer.folder(folder, &stat, name, 0)?;
+            let dir = root.open(Path::new("/"), OFlags::RDONLY | OFlags::DIRECTORY)?;
+            let stat = rustix::fs::fstat(&dir)?;
+            writer.device = (scope != ArchiveScope::WithMounts).then_some(device(&stat));
+            writer.append_dir(dir, &stat, name, 0)?;
         }
     }
-    packer.tar.into_inner()?.flush()
+    writer.tar.into_inner()?.flush()
 }
 
-impl Packer {
-    fn entry(
+impl TarWriter {
+    fn append_entry(
         &mut self,
-        folder: BorrowedFd<'_>,
+        dir: BorrowedFd<'_>,
         name: &CStr,
-        as_name: &Path,
+        entry_name: &Path,
         depth: usize,
     ) -> io::Result<()> {
         // Look the name up only once. A running container could swap the file for a device or FIFO,
         // and opening that could have side effects or block forever.
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let found = rustix::fs::openat(folder, name, flags, Mode::empty())?;
+        let found = rustix::fs::openat(dir, name, flags, Mode::empty())?;
         let stat = rustix::fs::fstat(&found)?;
         let open = |flags: OFlags| {
             let found = format!("/proc/self/fd/{}", found.as_raw_fd());
@@ -334,11 +353,14 @@ impl Packer {
         if is_dir(&stat) {
             let inner = open(OFlags::RDONLY | OFlags::DIRECTORY)?;
             drop(found);
-            return self.folder(inner, &stat, as_name, depth);
+            return self.append_dir(inner, &stat, entry_name, depth);
         }
         if self.is_layer && is_whiteout(&stat) {
-            let gone = [&b".wh."[..], name.to_bytes()].concat();
-            return self.mark(&stat, &as_name.with_file_name(OsStr::from_bytes(&gone)));
+            let whiteout = [&b".wh."[..], name.to_bytes()].concat();
+            return self.append_whiteout(
+                &stat,
+                &entry_name.with_file_name(OsStr::from_bytes(&whiteout)),
+            );
         }
         let mut header = header(&stat)?;
         let key = (device(&stat), stat.st_ino as u64);
@@ -347,15 +369,15 @@ impl Packer {
         {
             header.set_entry_type(tar::EntryType::Link);
             header.set_size(0);
-            return self.put(header, as_name, Some(&first), Vec::new(), io::empty());
+            return self.append(header, entry_name, Some(&first), Vec::new(), io::empty());
         }
         if stat.st_nlink > 1 {
-            self.links.insert(key, as_name.to_owned());
+            self.links.insert(key, entry_name.to_owned());
         }
         match rustix::fs::FileType::from_raw_mode(stat.st_mode) {
             rustix::fs::FileType::RegularFile => {
                 let fd = open(OFlags::RDONLY)?;
-                let attributes = attributes(fd.as_fd(), self.is_layer)?;
+                let attributes = read_xattrs(fd.as_fd(), self.is_layer)?;
                 let size = u64::try_from(stat.st_size).unwrap_or(0);
                 // The header has the size already, so pad a file that shrinks and truncate one that
                 // grows.
@@ -363,30 +385,30 @@ impl Packer {
                     io::Read::chain(std::fs::File::from(fd), io::repeat(0)),
                     size,
                 );
-                self.put(header, as_name, None, attributes, bytes)
+                self.append(header, entry_name, None, attributes, bytes)
             }
             rustix::fs::FileType::Symlink => {
                 let target = rustix::fs::readlinkat(&found, c"", Vec::new())?;
                 let target = Path::new(OsStr::from_bytes(target.as_bytes()));
-                self.put(header, as_name, Some(target), Vec::new(), io::empty())
+                self.append(header, entry_name, Some(target), Vec::new(), io::empty())
             }
             // Tar cannot represent sockets, and they are useless outside the container.
             rustix::fs::FileType::Socket => Ok(()),
-            _ => self.put(header, as_name, None, Vec::new(), io::empty()),
+            _ => self.append(header, entry_name, None, Vec::new(), io::empty()),
         }
     }
 
     /// Appends a whiteout: an empty file whose name hides content of lower layers.
-    fn mark(&mut self, stat: &Stat, name: &Path) -> io::Result<()> {
+    fn append_whiteout(&mut self, stat: &Stat, name: &Path) -> io::Result<()> {
         let mut header = header(stat)?;
         header.set_entry_type(tar::EntryType::Regular);
-        self.put(header, name, None, Vec::new(), io::empty())
+        self.append(header, name, None, Vec::new(), io::empty())
     }
 
     /// Appends one entry with its name unchanged. Clients match entries by prefix, so `./` and `/`
     /// must be kept. Names too long for the header go into the same PAX record as the attributes,
     /// because readers accept only one such record per entry.
-    fn put(
+    fn append(
         &mut self,
         mut header: tar::Header,
         name: &Path,
@@ -396,11 +418,11 @@ impl Packer {
     ) -> io::Result<()> {
         let fields = header.as_gnu_mut().ok_or(io::ErrorKind::InvalidData)?;
         let name = name.as_os_str().as_bytes();
-        if !fill(&mut fields.name, name) {
+        if !fill_field(&mut fields.name, name) {
             records.push(("path".to_owned(), name.to_vec()));
         }
         let link = link.map_or(&b""[..], |link| link.as_os_str().as_bytes());
-        if !fill(&mut fields.linkname, link) {
+        if !fill_field(&mut fields.linkname, link) {
             records.push(("linkpath".to_owned(), link.to_vec()));
         }
         if !records.is_empty() {
@@ -412,22 +434,22 @@ impl Packer {
         self.tar.append(&header, data)
     }
 
-    fn folder(
+    fn append_dir(
         &mut self,
-        folder: OwnedFd,
+        dir: OwnedFd,
         stat: &Stat,
-        as_name: &Path,
+        entry_name: &Path,
         depth: usize,
     ) -> io::Result<()> {
         if depth > DEPTH_MAX {
             return Err(io::Error::other("directory tree is too deep"));
         }
         // The root of an export has no name.
-        if !as_name.as_os_str().is_empty() {
-            let attributes = attributes(folder.as_fd(), self.is_layer)?;
-            self.put(
+        if !entry_name.as_os_str().is_empty() {
+            let attributes = read_xattrs(dir.as_fd(), self.is_layer)?;
+            self.append(
                 header(stat)?,
-                &as_name.join(""),
+                &entry_name.join(""),
                 None,
                 attributes,
                 io::empty(),
@@ -436,12 +458,12 @@ impl Packer {
         if self.device.is_some_and(|start| start != device(stat)) {
             return Ok(());
         }
-        let opened = folder.as_raw_fd();
+        let opened = dir.as_raw_fd();
         if self.is_layer && is_opaque(Path::new(&format!("/proc/self/fd/{opened}/"))) {
-            self.mark(stat, &as_name.join(".wh..wh..opq"))?;
+            self.append_whiteout(stat, &entry_name.join(".wh..wh..opq"))?;
         }
         let mut names = Vec::new();
-        for entry in rustix::fs::Dir::read_from(&folder)? {
+        for entry in rustix::fs::Dir::read_from(&dir)? {
             let name = entry?.file_name().to_owned();
             if !matches!(name.to_bytes(), b"." | b"..") {
                 names.push(name);
@@ -450,8 +472,8 @@ impl Packer {
         // Sort, so that the archive is deterministic.
         names.sort();
         for name in names {
-            let inner = as_name.join(OsStr::from_bytes(name.to_bytes()));
-            match self.entry(folder.as_fd(), &name, &inner, depth + 1) {
+            let inner = entry_name.join(OsStr::from_bytes(name.to_bytes()));
+            match self.append_entry(dir.as_fd(), &name, &inner, depth + 1) {
                 // The file was deleted in the meantime, as is common in /proc and /tmp.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 other => other?,
@@ -462,7 +484,7 @@ impl Packer {
 }
 
 /// Copies as much of `bytes` as fits into a header field. Returns whether all of it fit.
-fn fill(field: &mut [u8], bytes: &[u8]) -> bool {
+fn fill_field(field: &mut [u8], bytes: &[u8]) -> bool {
     field.fill(0);
     for (to, from) in field.iter_mut().zip(bytes) {
         *to = *from;
@@ -477,7 +499,7 @@ fn is_whiteout(stat: &Stat) -> bool {
 }
 
 /// Returns a file's capabilities and `user.*` extended attributes as PAX records.
-fn attributes(fd: BorrowedFd<'_>, is_layer: bool) -> io::Result<Vec<(String, Vec<u8>)>> {
+fn read_xattrs(fd: BorrowedFd<'_>, is_layer: bool) -> io::Result<Vec<(String, Vec<u8>)>> {
     let mut names = vec![0; 4096];
     let length = rustix::fs::flistxattr(fd, &mut names[..]).unwrap_or(0);
     let mut records = Vec::new();
@@ -485,9 +507,9 @@ fn attributes(fd: BorrowedFd<'_>, is_layer: bool) -> io::Result<Vec<(String, Vec
         let Ok(name) = std::str::from_utf8(name) else {
             continue;
         };
-        if is_layer && ELSEWHERE.contains(&name) {
+        if is_layer && INDIRECT_XATTRS.contains(&name) {
             return Err(io::Error::other(
-                "this kernel's overlayfs leaves a part of what changed in the image: use export",
+                "this kernel's overlayfs keeps some changed files in the image's layers: use export",
             ));
         }
         if !name.starts_with("security.capability") && !name.starts_with("user.") {

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 const CHANGES_MAX: usize = 1_000_000;
 
 /// Mount points that the runtime creates. They do not count as changes.
-const MOUNT_PLACES: [&str; 11] = [
+const MOUNT_POINTS: [&str; 11] = [
     "/.dockerenv",
     "/dev",
     "/dev/console",
@@ -31,44 +31,40 @@ const MOUNT_PLACES: [&str; 11] = [
 
 impl Executor {
     /// Returns the paths that differ from the image, sorted by path.
-    pub(crate) async fn changes(&self, wanted: &str) -> Result<Vec<Change>> {
-        let container = self.find(wanted)?;
-        self.know_layers(&container).await?;
+    pub(crate) async fn changes(&self, name_or_id: &str) -> Result<Vec<Change>> {
+        let container = self.find(name_or_id)?;
+        self.load_layers(&container).await?;
         let (layers, upper) = {
-            let life = container.life();
-            let mounts: Vec<String> = life
+            let inner = container.lock();
+            let mounts: Vec<String> = inner
                 .record
                 .mounts
                 .iter()
                 .map(|mount| mount.destination.clone())
                 .collect();
-            (
-                (life.layers.clone(), mounts),
-                container.folder.join("upper"),
-            )
+            ((inner.layers.clone(), mounts), container.dir.join("upper"))
         };
         crate::threads::unblock(move || {
-            let below = rootfs::of_image(&layers.0)?;
-            list(&upper, &below, &layers.1)
+            let lower = rootfs::open_image(&layers.0)?;
+            list_changes(&upper, &lower, &layers.1)
         })
         .await
     }
 }
 
-/// Returns whether `folder` is an overlayfs opaque directory, which replaces the image's directory.
-pub(super) fn is_opaque(folder: &Path) -> bool {
+/// Returns whether `dir` is an overlayfs opaque directory, which replaces the image's directory.
+pub(super) fn is_opaque(dir: &Path) -> bool {
     let mut value = [0; 1];
-    rustix::fs::lgetxattr(folder, "trusted.overlay.opaque", &mut value[..]).is_ok()
-        && value == *b"y"
+    rustix::fs::lgetxattr(dir, "trusted.overlay.opaque", &mut value[..]).is_ok() && value == *b"y"
 }
 
 /// Records as deleted the image's entries that an opaque directory hides.
-fn hidden(folder: &Path, below: &Root, relative: &Path, changes: &mut Vec<Change>) {
-    let old = below.folder(relative);
+fn record_hidden(dir: &Path, lower: &Root, relative: &Path, changes: &mut Vec<Change>) {
+    let old = lower.open_dir(relative);
     let entries = old.and_then(|old| fs::read_dir(old.path()).ok());
     for entry in entries.into_iter().flatten().flatten() {
         let name = entry.file_name();
-        if fs::symlink_metadata(folder.join(&name)).is_err() {
+        if fs::symlink_metadata(dir.join(&name)).is_err() {
             changes.push(Change {
                 path: format!("/{}", relative.join(name).display()),
                 kind: ChangeKind::Deleted,
@@ -77,29 +73,29 @@ fn hidden(folder: &Path, below: &Root, relative: &Path, changes: &mut Vec<Change
     }
 }
 
-fn list(upper: &Path, below: &Root, mounts: &[String]) -> Result<Vec<Change>> {
+fn list_changes(upper: &Path, lower: &Root, mounts: &[String]) -> Result<Vec<Change>> {
     let mut changes = Vec::new();
     // Directories that overlayfs copied up, perhaps only to create a mount point.
-    let mut doubtful = Vec::new();
-    let mut folders = vec![PathBuf::new()];
-    while let Some(folder) = folders.pop() {
-        let place = upper.join(&folder);
-        for entry in fs::read_dir(&place).map_err(|e| disk::failure("read", &place, &e))? {
-            let entry = entry.map_err(|e| disk::failure("read", &place, &e))?;
-            let relative = folder.join(entry.file_name());
+    let mut copied_up = Vec::new();
+    let mut dirs = vec![PathBuf::new()];
+    while let Some(dir) = dirs.pop() {
+        let host_dir = upper.join(&dir);
+        for entry in fs::read_dir(&host_dir).map_err(|e| disk::io_error("read", &host_dir, &e))? {
+            let entry = entry.map_err(|e| disk::io_error("read", &host_dir, &e))?;
+            let relative = dir.join(entry.file_name());
             let path = format!("/{}", relative.display());
             let meta = entry
                 .metadata()
-                .map_err(|e| disk::failure("read", &place, &e))?;
-            let is_place = MOUNT_PLACES.contains(&path.as_str()) || mounts.contains(&path);
-            let existed = below.open(&relative, OFlags::PATH | OFlags::NOFOLLOW).ok();
+                .map_err(|e| disk::io_error("read", &host_dir, &e))?;
+            let is_mount_point = MOUNT_POINTS.contains(&path.as_str()) || mounts.contains(&path);
+            let existed = lower.open(&relative, OFlags::PATH | OFlags::NOFOLLOW).ok();
             if meta.is_dir() {
                 if is_opaque(&entry.path()) {
-                    hidden(&entry.path(), below, &relative, &mut changes);
+                    record_hidden(&entry.path(), lower, &relative, &mut changes);
                 }
-                folders.push(relative);
+                dirs.push(relative);
             }
-            if is_place {
+            if is_mount_point {
                 continue;
             }
             // An overlayfs whiteout marks a file that was deleted from the image.
@@ -116,7 +112,7 @@ fn list(upper: &Path, below: &Root, mounts: &[String]) -> Result<Vec<Change>> {
                     (old.st_mode, old.st_uid, old.st_gid) == (meta.mode(), meta.uid(), meta.gid())
                 })
             {
-                doubtful.push(path.clone());
+                copied_up.push(path.clone());
             }
             changes.push(Change { path, kind });
             if changes.len() > CHANGES_MAX {
@@ -126,15 +122,15 @@ fn list(upper: &Path, below: &Root, mounts: &[String]) -> Result<Vec<Change>> {
     }
     changes.sort_by(|one, other| one.path.cmp(&other.path));
     // Deepest first: such a directory counts only if something inside it changed.
-    doubtful.sort_by(|one, other| other.cmp(one));
-    for folder in doubtful {
-        let inside = format!("{folder}/");
+    copied_up.sort_by(|one, other| other.cmp(one));
+    for dir in copied_up {
+        let inside = format!("{dir}/");
         let at = changes.partition_point(|change| change.path.as_str() < inside.as_str());
         if !changes
             .get(at)
             .is_some_and(|change| change.path.starts_with(&inside))
         {
-            changes.retain(|change| change.path != folder);
+            changes.retain(|change| change.path != dir);
         }
     }
     Ok(changes)
@@ -161,15 +157,15 @@ mod tests {
             fs::write(path, file).expect("writes");
         }
         let image = [base.join("image")];
-        let below = rootfs::of_image(&image).expect("opens");
-        let of = |changes: Vec<Change>| -> Vec<(String, ChangeKind)> {
+        let lower = rootfs::open_image(&image).expect("opens");
+        let pairs = |changes: Vec<Change>| -> Vec<(String, ChangeKind)> {
             changes
                 .into_iter()
                 .map(|one| (one.path, one.kind))
                 .collect()
         };
-        let listed = list(&base.join("upper"), &below, &[]).expect("lists");
-        assert!(!of(listed).iter().any(|(path, _)| path == "/data/old"));
+        let listed = list_changes(&base.join("upper"), &lower, &[]).expect("lists");
+        assert!(!pairs(listed).iter().any(|(path, _)| path == "/data/old"));
 
         let flags = rustix::fs::XattrFlags::empty();
         rustix::fs::lsetxattr(
@@ -179,16 +175,16 @@ mod tests {
             flags,
         )
         .expect("marks");
-        let listed = list(&base.join("upper"), &below, &[]).expect("lists");
-        let wanted = [
+        let listed = list_changes(&base.join("upper"), &lower, &[]).expect("lists");
+        let expected = [
             ("/data", ChangeKind::Modified),
             ("/data/kept", ChangeKind::Modified),
             ("/data/new", ChangeKind::Added),
             ("/data/old", ChangeKind::Deleted),
         ];
         assert_eq!(
-            of(listed),
-            wanted.map(|(path, kind)| (path.to_owned(), kind))
+            pairs(listed),
+            expected.map(|(path, kind)| (path.to_owned(), kind))
         );
         let _ = fs::remove_dir_all(&base);
     }

@@ -1,46 +1,46 @@
 //! Requests from the executor to other nodes. The swarm module sends them.
 
-use super::files::Content;
+use super::files::FileContent;
 use crate::error::Result;
 use skep_control::model::FileId;
-use skep_control::pulls::{Said, Turn};
+use skep_control::pulls::{PullDirective, PullStatus};
 use skep_images::registry::Transfer;
 use skep_images::{Digest, Platform};
 use smol::channel::Sender;
 
 /// A request and the channel for its response.
-pub(crate) enum Ask {
+pub(crate) enum ClusterRequest {
     /// Fetches a secret or config from a manager.
     File {
         file: FileId,
-        answer: Sender<Result<Content>>,
+        reply: Sender<Result<FileContent>>,
     },
     /// Fetches a missing image from any node that has it.
     Image {
         name: String,
         /// `None` means this host's platform.
         platform: Option<Platform>,
-        answer: Sender<Came>,
+        reply: Sender<FetchEvent>,
     },
     /// Queries whether this node must keep an image that it does not use itself. `image` is the
     /// digest that the image's tags point to.
-    Missed { image: Digest, answer: Sender<bool> },
+    MustKeep { image: Digest, reply: Sender<bool> },
     /// Reports this node's pull status for an image that only a registry has, and gets the leader's
     /// decision on what to do, if there is a leader.
-    Turn {
+    PullLease {
         image: String,
-        said: Said,
-        answer: Sender<Option<Turn>>,
+        status: PullStatus,
+        reply: Sender<Option<PullDirective>>,
     },
 }
 
 /// A progress update or the result of an image fetch.
 #[derive(Clone, Debug)]
-pub(crate) enum Came {
+pub(crate) enum FetchEvent {
     /// A human-readable status message.
-    Says(String),
+    Status(String),
     /// The download progress of a layer.
-    Moves(Transfer),
+    Progress(Transfer),
     /// The final result. On success, the image is in the store.
-    Whole(Result<()>),
+    Done(Result<()>),
 }

@@ -4,7 +4,7 @@
 //! paused for the commit resumes as soon as its files are read, because unpacking and storing them
 //! takes much longer on a slow disk.
 
-use super::archive::{Extent, stream};
+use super::archive::{ArchiveScope, tar_stream};
 use super::container::Container;
 use super::record::Status;
 use super::{Executor, image};
@@ -22,109 +22,109 @@ use std::sync::Arc;
 
 /// Prefix of the labels that tie a container to a swarm task. They are removed from the image,
 /// whose containers will not belong to that task.
-const TASK_LABELS: &str = "com.docker.swarm.";
+const TASK_LABEL_PREFIX: &str = "com.docker.swarm.";
 
 impl Executor {
     /// Creates an image from a container's changes on top of its own image, and returns the image
     /// ID. `config` overrides the container's configuration.
     pub(crate) async fn commit(
         &self,
-        wanted: &str,
+        name_or_id: &str,
         mut config: Config,
         pause: bool,
         options: ImportOptions,
     ) -> Result<String> {
-        let container = self.find(wanted)?;
-        self.know_layers(&container).await?;
-        let below = {
-            let life = container.life();
-            oci::merge(&mut config, &life.record.create.config);
-            life.record.image_id.clone()
+        let container = self.find(name_or_id)?;
+        self.load_layers(&container).await?;
+        let parent = {
+            let inner = container.lock();
+            oci::merge(&mut config, &inner.record.create.config);
+            inner.record.image_id.clone()
         };
-        let below: Digest = below
+        let parent: Digest = parent
             .parse()
-            .map_err(|e| Error::internal(format!("image id {below:?}: {e}")))?;
+            .map_err(|e| Error::internal(format!("image id {parent:?}: {e}")))?;
         config
             .labels
-            .retain(|label, _| !label.starts_with(TASK_LABELS));
-        let config = image::defaults(&config)?;
+            .retain(|label, _| !label.starts_with(TASK_LABEL_PREFIX));
+        let config = image::to_image_config(&config)?;
         let comment = options.message.clone().unwrap_or_default();
         let name = match &options.name {
             None => String::new(),
             Some(name) => name.parse::<Reference>()?.tagged().familiar(),
         };
 
-        let is_held = pause
-            && match self.hold(&container).await {
+        let is_paused = pause
+            && match self.pause_temporarily(&container).await {
                 Ok(()) => true,
                 // The container is not running, or is already paused.
                 Err(error) if matches!(error.kind, Kind::Conflict | Kind::NotFound) => false,
                 Err(error) => return Err(error),
             };
-        let (reading, is_read) = bounded(1);
-        let (executor, of) = (self.clone(), container.clone());
-        let making = crate::threads::unblock(move || {
-            let upper = executor.upper_of(&of)?;
-            let layer = Layer {
-                pieces: stream(upper, "/".into(), PathBuf::new(), Extent::Layer),
-                piece: io::Cursor::default(),
-                reading: Some(reading),
-                of,
+        let (done_tx, done_rx) = bounded(1);
+        let (executor, source) = (self.clone(), container.clone());
+        let import = crate::threads::unblock(move || {
+            let upper = executor.open_upper(&source)?;
+            let layer = LayerReader {
+                stream: tar_stream(upper, "/".into(), PathBuf::new(), ArchiveScope::Layer),
+                buffer: io::Cursor::default(),
+                done_tx: Some(done_tx),
+                container: source,
             };
             let images = &executor.0.images;
-            Ok::<_, Error>(images.commit(layer, &below, config, &options)?.to_string())
+            Ok::<_, Error>(images.commit(layer, &parent, config, &options)?.to_string())
         });
-        let going_on = async {
+        let resume = async {
             // Nothing is sent: the channel closes after the last byte is read, or on failure.
-            let _ = is_read.recv().await;
-            if is_held && let Err(error) = self.go_on(&container).await {
+            let _ = done_rx.recv().await;
+            if is_paused && let Err(error) = self.end_temporary_pause(&container).await {
                 let id = &container.id;
                 log::warn!("failed to unpause container {id} after the commit: {error}");
             }
         };
-        let made = zip(making, going_on).await.0?;
+        let image_id = zip(import, resume).await.0?;
 
         if !name.is_empty() {
             let attributes = Labels::from([("name".to_owned(), name.clone())]);
-            self.publish(EventKind::Image, "tag", &made, attributes);
+            self.publish(EventKind::Image, "tag", &image_id, attributes);
         }
-        let about = [
+        let details = [
             ("comment", comment),
-            ("imageID", made.clone()),
+            ("imageID", image_id.clone()),
             ("imageRef", name),
         ];
-        self.tell(&container, "commit", &about);
-        Ok(made)
+        self.emit(&container, "commit", &details);
+        Ok(image_id)
     }
 }
 
 /// A reader that streams a layer's tar archive into the image store.
-struct Layer {
-    pieces: ByteStream,
-    piece: io::Cursor<Vec<u8>>,
+struct LayerReader {
+    stream: ByteStream,
+    buffer: io::Cursor<Vec<u8>>,
     /// Dropped when the whole archive has been read.
-    reading: Option<Sender<()>>,
-    of: Arc<Container>,
+    done_tx: Option<Sender<()>>,
+    container: Arc<Container>,
 }
 
-impl Read for Layer {
+impl Read for LayerReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
-            let count = self.piece.read(buffer)?;
+            let count = self.buffer.read(buffer)?;
             if count > 0 || buffer.is_empty() {
                 return Ok(count);
             }
-            let piece = smol::future::block_on(self.pieces.next());
+            let chunk = smol::future::block_on(self.stream.next());
             // If the container is being removed, some of its files may be missing.
-            let status = self.of.life().state.status;
+            let status = self.container.lock().state.status;
             if matches!(status, Status::Removing | Status::Dead) {
                 return Err(io::Error::other("the container was removed meanwhile"));
             }
-            let Some(piece) = piece else {
-                self.reading = None;
+            let Some(chunk) = chunk else {
+                self.done_tx = None;
                 return Ok(0);
             };
-            self.piece = io::Cursor::new(piece.map_err(io::Error::other)?);
+            self.buffer = io::Cursor::new(chunk.map_err(io::Error::other)?);
         }
     }
 }
@@ -138,30 +138,30 @@ mod tests {
     use std::fs;
     use std::path::Path;
 
-    fn packed(upper: &Path, status: Status) -> io::Result<Vec<String>> {
-        let root = rootfs::of_image(&[upper.to_owned()]).expect("opens");
-        let (reading, is_read) = bounded::<()>(1);
+    fn archive_entries(upper: &Path, status: Status) -> io::Result<Vec<String>> {
+        let root = rootfs::open_image(&[upper.to_owned()]).expect("opens");
+        let (done_tx, done_rx) = bounded::<()>(1);
         let state = State {
             status,
             ..State::default()
         };
-        let of = Container::new(upper.to_owned(), Record::default(), state);
-        let mut tar = tar::Archive::new(Layer {
-            pieces: stream(root, "/".into(), PathBuf::new(), Extent::Layer),
-            piece: io::Cursor::default(),
-            reading: Some(reading),
-            of: Arc::new(of),
+        let source = Container::new(upper.to_owned(), Record::default(), state);
+        let mut tar = tar::Archive::new(LayerReader {
+            stream: tar_stream(root, "/".into(), PathBuf::new(), ArchiveScope::Layer),
+            buffer: io::Cursor::default(),
+            done_tx: Some(done_tx),
+            container: Arc::new(source),
         });
-        let mut told = Vec::new();
+        let mut entries = Vec::new();
         for entry in tar.entries()? {
             let entry = entry?;
             let (path, kind) = (entry.path()?, entry.header().entry_type());
-            told.push(format!("{} {kind:?} {}", path.display(), entry.size()));
+            entries.push(format!("{} {kind:?} {}", path.display(), entry.size()));
         }
         let mut layer = tar.into_inner();
         io::copy(&mut layer, &mut io::sink())?;
-        assert!(is_read.is_closed(), "the container may go on");
-        Ok(told)
+        assert!(done_rx.is_closed(), "the container can be unpaused");
+        Ok(entries)
     }
 
     /// Needs root to set overlayfs attributes.
@@ -177,12 +177,12 @@ mod tests {
         rustix::fs::mknodat(CWD, base.join("gone"), device, Mode::empty(), 0).expect("marks");
         // Overlayfs uses one inode for all whiteouts.
         fs::hard_link(base.join("gone"), base.join("new/gone")).expect("links");
-        let note = |name: &str, value: &[u8]| {
+        let set_xattr = |name: &str, value: &[u8]| {
             rustix::fs::lsetxattr(base.join("new"), name, value, XattrFlags::empty())
                 .expect("notes");
         };
-        note("trusted.overlay.opaque", b"y");
-        let wanted = [
+        set_xattr("trusted.overlay.opaque", b"y");
+        let expected = [
             ".wh.gone Regular 0",
             "new/ Directory 0",
             "new/.wh..wh..opq Regular 0",
@@ -190,14 +190,17 @@ mod tests {
             "new/b Link 0",
             "new/.wh.gone Regular 0",
         ];
-        assert_eq!(packed(&base, Status::Paused).expect("packs"), wanted);
-        let refused = packed(&base, Status::Removing).expect_err("may lack files");
-        assert!(refused.to_string().contains("was removed"), "{refused}");
+        assert_eq!(
+            archive_entries(&base, Status::Paused).expect("packs"),
+            expected
+        );
+        let error = archive_entries(&base, Status::Removing).expect_err("may lack files");
+        assert!(error.to_string().contains("was removed"), "{error}");
 
-        note("trusted.overlay.redirect", b"/old");
-        let refused = packed(&base, Status::Paused).expect_err("a part is missing");
-        let refused = refused.to_string();
-        assert!(refused.contains("use export"), "{refused}");
+        set_xattr("trusted.overlay.redirect", b"/old");
+        let error = archive_entries(&base, Status::Paused).expect_err("a part is missing");
+        let error = error.to_string();
+        assert!(error.contains("use export"), "{error}");
         let _ = fs::remove_dir_all(&base);
     }
 }

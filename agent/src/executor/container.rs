@@ -2,7 +2,7 @@
 //! that serialize operations on it.
 
 use super::record::{Record, State};
-use crate::backend::{AttachOptions, Attached, ContainerExit, Health};
+use crate::backend::{AttachOptions, AttachedIo, ContainerExit, Health};
 use crate::disk::{self, Durability};
 use crate::error::Result;
 use crate::network::Sandbox;
@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The initiator of a container start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum By {
+pub(super) enum Initiator {
     User,
     /// The container's restart policy.
     Policy,
@@ -28,24 +28,24 @@ pub(super) const WAITING_CLIENTS_MAX: usize = 32;
 
 pub(super) struct Container {
     pub(super) id: ContainerId,
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
     /// Held while starting, stopping, renaming, updating or removing the container.
-    pub(super) serial: smol::lock::Mutex<()>,
+    pub(super) op_lock: smol::lock::Mutex<()>,
     /// Held in three cases:
     /// - While a run's resources are released. A new run and the removal wait for that, but the
     ///   engine does not.
     /// - From a start until it is reported, so that the exit is handled afterwards.
     /// - While a stopped container's file system is accessed, because a start would mount its
     ///   directories a second time.
-    pub(super) release: Arc<smol::lock::Mutex<()>>,
+    pub(super) release_lock: Arc<smol::lock::Mutex<()>>,
     /// Held while the state is written, because concurrent writers would share one temporary file.
-    saving: Mutex<()>,
-    life: Mutex<Life>,
+    save_lock: Mutex<()>,
+    inner: Mutex<ContainerInner>,
 }
 
 /// A container's mutable state. Its lock must never be held across an await.
 #[derive(Default)]
-pub(super) struct Life {
+pub(super) struct ContainerInner {
     pub(super) record: Record,
     pub(super) state: State,
     /// The state as stored on disk, used to skip redundant writes. A missing file counts as the
@@ -61,77 +61,77 @@ pub(super) struct Life {
     /// `None` without a health check.
     pub(super) health: Option<Health>,
     /// A user is restarting the container, so the next exit is not final.
-    pub(super) stays: bool,
+    pub(super) is_restarting: bool,
     /// A start is in progress, so the volumes that it has mounted are in use.
-    pub(super) starts: bool,
-    exits: Vec<Sender<ContainerExit>>,
-    removals: Vec<Sender<ContainerExit>>,
+    pub(super) is_starting: bool,
+    exit_waiters: Vec<Sender<ContainerExit>>,
+    removal_waiters: Vec<Sender<ContainerExit>>,
 }
 
 /// A client that attached before the start.
 pub(super) struct WaitingClient {
     pub(super) options: AttachOptions,
-    pub(super) to: Sender<Result<Attached>>,
+    pub(super) reply: Sender<Result<AttachedIo>>,
 }
 
 impl Container {
-    pub(super) fn new(folder: PathBuf, record: Record, state: State) -> Self {
+    pub(super) fn new(dir: PathBuf, record: Record, state: State) -> Self {
         let saved = state.clone();
         Self {
             id: record.id.clone(),
-            folder,
-            serial: smol::lock::Mutex::new(()),
-            release: Arc::default(),
-            saving: Mutex::default(),
-            life: Mutex::new(Life {
+            dir,
+            op_lock: smol::lock::Mutex::new(()),
+            release_lock: Arc::default(),
+            save_lock: Mutex::default(),
+            inner: Mutex::new(ContainerInner {
                 record,
                 state,
                 saved,
-                ..Life::default()
+                ..ContainerInner::default()
             }),
         }
     }
 
-    pub(super) fn life(&self) -> MutexGuard<'_, Life> {
-        self.life.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn lock(&self) -> MutexGuard<'_, ContainerInner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn name(&self) -> String {
-        self.life().record.name.clone()
+        self.lock().record.name.clone()
     }
 
     /// Returns a channel that receives the next exit.
     pub(super) fn next_exit(&self) -> Receiver<ContainerExit> {
-        let (to, from) = bounded(1);
-        wait_in(&mut self.life().exits, to);
-        from
+        let (tx, rx) = bounded(1);
+        add_waiter(&mut self.lock().exit_waiters, tx);
+        rx
     }
 
     /// Returns a channel that receives a message when the container is removed.
     pub(super) fn removal(&self) -> Receiver<ContainerExit> {
-        let (to, from) = bounded(1);
-        wait_in(&mut self.life().removals, to);
-        from
+        let (tx, rx) = bounded(1);
+        add_waiter(&mut self.lock().removal_waiters, tx);
+        rx
     }
 
     /// Notifies all clients that wait for the exit.
-    pub(super) fn tell_exit(&self, exit: &ContainerExit) {
-        for waiter in std::mem::take(&mut self.life().exits) {
+    pub(super) fn notify_exit(&self, exit: &ContainerExit) {
+        for waiter in std::mem::take(&mut self.lock().exit_waiters) {
             // The waiter may have disconnected.
             let _ = waiter.try_send(exit.clone());
         }
     }
 
-    pub(super) fn tell_removal(&self) {
+    pub(super) fn notify_removal(&self) {
         let (waiters, exit) = {
-            let mut life = self.life();
+            let mut inner = self.lock();
             let exit = ContainerExit {
-                code: life.state.exit_code,
+                code: inner.state.exit_code,
                 error: None,
             };
-            let mut waiters = std::mem::take(&mut life.removals);
+            let mut waiters = std::mem::take(&mut inner.removal_waiters);
             // The container will never exit now, so also notify the clients that wait for an exit.
-            waiters.append(&mut life.exits);
+            waiters.append(&mut inner.exit_waiters);
             (waiters, exit)
         };
         for waiter in waiters {
@@ -141,23 +141,26 @@ impl Container {
 
     /// Writes the state if it changed. Blocks on the disk.
     pub(super) fn save_state(&self, durability: Durability) -> Result<()> {
-        let _saving = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        let _saving = self
+            .save_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let state = {
-            let life = self.life();
-            if life.saved == life.state {
+            let inner = self.lock();
+            if inner.saved == inner.state {
                 return Ok(());
             }
-            life.state.clone()
+            inner.state.clone()
         };
-        disk::write_record(&state_path(&self.folder), &state, durability)?;
-        self.life().saved = state;
+        disk::write_record(&state_path(&self.dir), &state, durability)?;
+        self.lock().saved = state;
         Ok(())
     }
 
     /// Saves the running state. Skips the write for a first run that needs no fsync, because after
     /// a crash the root file system shows that it ran (see [`crate::shim::rootfs::ever_mounted`]).
     pub(super) fn save_started(&self, durability: Durability) -> Result<()> {
-        let is_first = self.life().saved == State::default();
+        let is_first = self.lock().saved == State::default();
         match is_first && durability == Durability::Cached {
             true => Ok(()),
             false => self.save_state(durability),
@@ -173,20 +176,20 @@ impl Container {
     }
 
     /// Runs `save_state_or_log` on a blocking thread.
-    pub(super) async fn keep_state(self: &Arc<Self>) {
-        let of = self.clone();
-        crate::threads::unblock(move || of.save_state_or_log()).await;
+    pub(super) async fn save_state_async(self: &Arc<Self>) {
+        let container = self.clone();
+        crate::threads::unblock(move || container.save_state_or_log()).await;
     }
 }
 
 /// Adds a waiter and drops disconnected ones, which would otherwise accumulate on a long-running
 /// container.
-fn wait_in(waiters: &mut Vec<Sender<ContainerExit>>, one: Sender<ContainerExit>) {
+fn add_waiter(waiters: &mut Vec<Sender<ContainerExit>>, new_waiter: Sender<ContainerExit>) {
     waiters.retain(|waiter| !waiter.is_closed());
-    waiters.push(one);
+    waiters.push(new_waiter);
 }
 
-impl Life {
+impl ContainerInner {
     /// Returns the durability that writes for this container need.
     pub(super) fn durability(&self) -> Durability {
         durability(&self.record)
@@ -203,8 +206,8 @@ pub(super) fn durability(record: &Record) -> Durability {
     }
 }
 
-pub(super) fn state_path(folder: &Path) -> PathBuf {
-    folder.join("state")
+pub(super) fn state_path(dir: &Path) -> PathBuf {
+    dir.join("state")
 }
 
 #[cfg(test)]
@@ -213,12 +216,12 @@ mod tests {
 
     #[test]
     fn concurrent_saves_leave_an_intact_state_file() {
-        let folder = std::env::temp_dir().join(format!("skep-state-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).expect("makes");
-        let container = Container::new(folder.clone(), Record::default(), State::default());
+        let dir = std::env::temp_dir().join(format!("skep-state-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).expect("makes");
+        let container = Container::new(dir.clone(), Record::default(), State::default());
         let save = || {
             for _ in 0..500 {
-                container.life().state.restart_count += 1;
+                container.lock().state.restart_count += 1;
                 container.save_state(Durability::Cached).expect("writes");
             }
         };
@@ -227,8 +230,8 @@ mod tests {
                 scope.spawn(save);
             }
         });
-        let kept = disk::read_record::<State>(&state_path(&folder)).expect("reads");
-        assert_eq!(kept.as_ref(), Some(&container.life().state));
-        let _ = std::fs::remove_dir_all(&folder);
+        let stored = disk::read_record::<State>(&state_path(&dir)).expect("reads");
+        assert_eq!(stored.as_ref(), Some(&container.lock().state));
+        let _ = std::fs::remove_dir_all(&dir);
     }
 }

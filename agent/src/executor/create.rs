@@ -3,29 +3,29 @@
 
 use super::Executor;
 use super::container::{Container, durability};
-use super::files::Filled;
+use super::files::RenderedFile;
 use super::record::{Record, State};
-use super::rootfs::make_upper;
+use super::rootfs::create_upper;
 use super::{image, logging, now, random_id, signal};
 use crate::disk::{self, Durability};
 use crate::error::{Error, Kind, Result};
 use crate::oci::Capabilities;
-use crate::threads::EndsElsewhere;
+use crate::threads::BackgroundDrop;
 use skep_control::model::{ContainerCreate, PortConfig, TaskId};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// A request to create a container.
-pub(super) struct Order {
+pub(super) struct CreateRequest {
     /// If empty, a name is generated.
     pub(super) name: String,
     pub(super) create: ContainerCreate,
-    pub(super) platform: Option<String>,
+    pub(super) platform_name: Option<String>,
     pub(super) task: Option<TaskId>,
     /// Ports that the task publishes on this node.
     pub(super) host_ports: Vec<PortConfig>,
     /// The task's secrets and configs.
-    pub(super) files: Vec<Filled>,
+    pub(super) files: Vec<RenderedFile>,
     /// Whether the task's service is fenced.
     pub(super) is_fenced: bool,
 }
@@ -38,60 +38,73 @@ impl Executor {
         create: ContainerCreate,
         platform: Option<String>,
     ) -> Result<skep_control::model::ContainerId> {
-        let order = Order {
+        let request = CreateRequest {
             name: name.to_owned(),
             create,
-            platform,
+            platform_name: platform,
             task: None,
             host_ports: Vec::new(),
             files: Vec::new(),
             is_fenced: false,
         };
-        self.make(order).await.map(|container| container.id.clone())
+        self.create_container(request)
+            .await
+            .map(|container| container.id.clone())
     }
 
-    pub(super) async fn make(&self, order: Order) -> Result<Arc<Container>> {
+    pub(super) async fn create_container(&self, request: CreateRequest) -> Result<Arc<Container>> {
         let id = random_id()?;
         // Reserve the name first, so that one of two conflicting creations fails early.
         let mut seed = id.bytes().cycle();
         let random =
             move || (0..4).fold(0, |word, _| word << 8 | u32::from(seed.next().unwrap_or(0)));
-        let name = self.table().reserve(&order.name, &id, random)?;
-        let made = self.make_named(&id, &name, order).await;
-        if made.is_err() {
-            self.unmake(&id, &name).await;
+        let name = self.table().reserve(&request.name, &id, random)?;
+        let created = self.create_reserved(&id, &name, request).await;
+        if created.is_err() {
+            self.rollback_create(&id, &name).await;
         }
-        made
+        created
     }
 
-    async fn make_named(&self, id: &str, name: &str, order: Order) -> Result<Arc<Container>> {
-        let mut create = order.create;
-        let (asked, wanted) = (&create.config.image, order.platform.as_deref());
-        let found = self.resolve_image(asked, wanted, order.task.as_ref()).await;
-        let (image, hold) = match (found, &order.task) {
+    async fn create_reserved(
+        &self,
+        id: &str,
+        name: &str,
+        request: CreateRequest,
+    ) -> Result<Arc<Container>> {
+        let mut create = request.create;
+        let (image_name, requested_platform) =
+            (&create.config.image, request.platform_name.as_deref());
+        let found = self
+            .resolve_image(image_name, requested_platform, request.task.as_ref())
+            .await;
+        let (image, hold) = match (found, &request.task) {
             // No node has the image, or none is reachable.
             (Err(absent), Some(task))
                 if matches!(absent.kind, Kind::NotFound | Kind::Unavailable)
-                    && !self.is_overtaken(task) =>
+                    && !self.is_superseded(task) =>
             {
                 self.pull_image(task, &create, absent).await?
             }
             (found, _) => found?,
         };
-        let _hold = EndsElsewhere::new(hold);
-        crate::oci::merge(&mut create.config, &image::config(&image.config.config));
-        check(&create)?;
-        self.fill(id, &mut create)?;
-        let words: Vec<String> = [&create.config.entrypoint, &create.config.cmd]
+        let _hold = BackgroundDrop::new(hold);
+        crate::oci::merge(
+            &mut create.config,
+            &image::to_container_config(&image.config.config),
+        );
+        validate(&create)?;
+        self.fill_defaults(id, &mut create)?;
+        let command: Vec<String> = [&create.config.entrypoint, &create.config.cmd]
             .into_iter()
             .flatten()
             .flat_map(|argv| argv.0.iter().cloned())
             .collect();
-        let (path, args) = words
+        let (path, args) = command
             .split_first()
             .filter(|(path, _)| !path.is_empty())
             .ok_or_else(|| Error::invalid("no command specified"))?;
-        let (executor, layers) = (self.clone(), self.layers(&image.id.to_string()).await?);
+        let (executor, layers) = (self.clone(), self.layer_dirs(&image.id.to_string()).await?);
         let mut record = Record {
             id: id.into(),
             name: name.to_owned(),
@@ -100,47 +113,47 @@ impl Executor {
             image_manifest: Some(image.manifest.to_string()),
             path: path.clone(),
             args: args.to_vec(),
-            platform: platform(&image.platform),
+            platform: platform_name(&image.platform),
             create,
             mounts: Vec::new(),
-            task: order.task,
-            host_ports: order.host_ports,
+            task: request.task,
+            host_ports: request.host_ports,
             files: Vec::new(),
-            is_fenced: order.is_fenced,
+            is_fenced: request.is_fenced,
         };
-        let files = order.files;
-        let folder = self.folder(id);
+        let files = request.files;
+        let dir = self.container_dir(id);
         let container = crate::threads::unblock(move || {
-            executor.note_image(&image.id, &record.create.config.labels);
-            record.mounts = executor.make_mounts(record.id.as_str(), &record.create)?;
+            executor.record_image_use(&image.id, &record.create.config.labels);
+            record.mounts = executor.create_mounts(record.id.as_str(), &record.create)?;
             executor.apply_volume_options(&record)?;
-            record.files = executor.0.files.place(record.id.as_str(), files)?;
-            executor.populate(&record.mounts, &layers)?;
-            executor.persist(&folder, &record, &layers)?;
-            let container = Container::new(folder, record, State::default());
-            container.life().layers = layers;
+            record.files = executor.0.files.write_files(record.id.as_str(), files)?;
+            executor.populate_volumes(&record.mounts, &layers)?;
+            executor.persist(&dir, &record, &layers)?;
+            let container = Container::new(dir, record, State::default());
+            container.lock().layers = layers;
             Ok::<_, Error>(Arc::new(container))
         })
         .await?;
         self.table().insert(container.clone());
-        self.tell(&container, "create", &[]);
+        self.emit(&container, "create", &[]);
         Ok(container)
     }
 
     /// Cleans up after a failed creation.
-    async fn unmake(&self, id: &str, name: &str) {
+    async fn rollback_create(&self, id: &str, name: &str) {
         self.table().release(name, id);
         let (executor, id) = (self.clone(), id.to_owned());
         crate::threads::unblock(move || {
             let volumes = &executor.0.volumes;
-            let own: Vec<String> = volumes
+            let anonymous: Vec<String> = volumes
                 .list()
                 .into_iter()
                 .filter(|volume| volume.anonymous && volumes.users(&volume.name) == [id.clone()])
                 .map(|volume| volume.name)
                 .collect();
             volumes.release(&id);
-            for name in own {
+            for name in anonymous {
                 if let Err(error) = volumes.remove(&name) {
                     log::warn!(
                         "failed to remove volume {name} after container creation failed: \
@@ -148,45 +161,45 @@ impl Executor {
                     );
                 }
             }
-            if let Err(error) = executor.0.ledger.remove(&id, Durability::Cached) {
+            if let Err(error) = executor.0.record_log.remove(&id, Durability::Cached) {
                 log::warn!(
                     "failed to remove the record of container {id} after its creation failed: \
                      {error}"
                 );
             }
-            let _ = std::fs::remove_dir_all(executor.folder(&id));
-            executor.0.files.drop_of(&id);
+            let _ = std::fs::remove_dir_all(executor.container_dir(&id));
+            executor.0.files.remove_files(&id);
         })
         .await;
     }
 
     /// Writes the container to disk.
-    fn persist(&self, folder: &Path, record: &Record, layers: &[PathBuf]) -> Result<()> {
-        std::fs::create_dir(folder).map_err(|e| disk::failure("mkdir", folder, &e))?;
-        make_upper(folder, layers)?;
+    fn persist(&self, dir: &Path, record: &Record, layers: &[PathBuf]) -> Result<()> {
+        std::fs::create_dir(dir).map_err(|e| disk::io_error("mkdir", dir, &e))?;
+        create_upper(dir, layers)?;
         // Only the record must be durable: directories lost in a power failure are recreated.
-        self.0.ledger.put(record, durability(record))
+        self.0.record_log.put(record, durability(record))
     }
 
     /// Fills in the settings that depend on this node and the container's ID.
-    fn fill(&self, id: &str, create: &mut ContainerCreate) -> Result<()> {
+    fn fill_defaults(&self, id: &str, create: &mut ContainerCreate) -> Result<()> {
         for mode in [
             &mut create.host.network_mode,
             &mut create.host.ipc_mode,
             &mut create.host.pid_mode,
         ] {
             if let Some(other) = mode.strip_prefix("container:") {
-                *mode = format!("container:{}", self.find_other(other)?.id);
+                *mode = format!("container:{}", self.find_referenced(other)?.id);
             }
         }
         self.resolve_links(&mut create.host)?;
         let shares_names = create.host.network_mode == "host" || create.host.uts_mode == "host";
-        let lender = create.host.network_mode.strip_prefix("container:");
-        if let (Some(lender), false) = (lender, shares_names) {
+        let owner = create.host.network_mode.strip_prefix("container:");
+        if let (Some(owner), false) = (owner, shares_names) {
             // The container also shares the other one's hosts file, which has only that host name.
-            let lender = self.find_other(lender)?;
-            let life = lender.life();
-            let config = &life.record.create.config;
+            let owner = self.find_referenced(owner)?;
+            let inner = owner.lock();
+            let config = &inner.record.create.config;
             create.config.hostname.clone_from(&config.hostname);
             create.config.domainname.clone_from(&config.domainname);
         }
@@ -204,7 +217,7 @@ impl Executor {
 }
 
 /// Validates the request before anything is written to disk.
-fn check(create: &ContainerCreate) -> Result<()> {
+fn validate(create: &ContainerCreate) -> Result<()> {
     if !create.config.stop_signal.is_empty() {
         signal::parse(&create.config.stop_signal)?;
     }
@@ -216,12 +229,12 @@ fn check(create: &ContainerCreate) -> Result<()> {
     }
     Capabilities::check(&create.host.cap_add, &create.host.cap_drop)?;
     crate::network::check_names(&create.config, &create.host)?;
-    logging::ring(&create.host.log_config)?;
+    logging::ring_options(&create.host.log_config)?;
     super::mounts::parse(create).map(drop)
 }
 
 /// Returns `linux`, or the full platform if the image's architecture is not this node's.
-fn platform(image: &skep_images::Platform) -> String {
+fn platform_name(image: &skep_images::Platform) -> String {
     match image.architecture == skep_images::Platform::host().architecture {
         true => "linux".into(),
         false => image.to_string(),

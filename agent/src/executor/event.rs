@@ -7,16 +7,16 @@ use skep_control::model::Labels;
 
 impl Executor {
     /// Publishes a container event. Its attributes are the container's labels, image and name, plus
-    /// `more`.
-    pub(super) fn tell(&self, container: &Container, action: &str, more: &[(&str, String)]) {
+    /// `extra`.
+    pub(super) fn emit(&self, container: &Container, action: &str, extra: &[(&str, String)]) {
         let mut attributes = {
-            let life = container.life();
-            let mut attributes = life.record.create.config.labels.clone();
-            attributes.insert("image".into(), life.record.create.config.image.clone());
-            attributes.insert("name".into(), life.record.name.clone());
+            let inner = container.lock();
+            let mut attributes = inner.record.create.config.labels.clone();
+            attributes.insert("image".into(), inner.record.create.config.image.clone());
+            attributes.insert("name".into(), inner.record.name.clone());
             attributes
         };
-        for (key, value) in more {
+        for (key, value) in extra {
             attributes.insert((*key).to_owned(), value.clone());
         }
         self.publish(
@@ -28,9 +28,9 @@ impl Executor {
     }
 
     /// Publishes a `connect` or `disconnect` event for each network of a container.
-    pub(super) fn tell_networks(&self, container: &Container, action: &str) {
+    pub(super) fn emit_network_events(&self, container: &Container, action: &str) {
         let endpoints: Vec<(String, String)> = container
-            .life()
+            .lock()
             .sandbox
             .endpoints
             .iter()
@@ -52,8 +52,8 @@ impl Executor {
     }
 
     /// Publishes a `mount` or `unmount` event for each volume of a container.
-    pub(super) fn tell_volumes(&self, container: &Container, action: &str) {
-        let mounts = container.life().record.mounts.clone();
+    pub(super) fn emit_mount_events(&self, container: &Container, action: &str) {
+        let mounts = container.lock().record.mounts.clone();
         for mount in mounts.iter().filter(|mount| mount.kind == "volume") {
             let mut attributes = Labels::from([
                 ("container".to_owned(), container.id.0.clone()),
@@ -68,7 +68,7 @@ impl Executor {
         }
     }
 
-    pub(super) fn tell_volume(&self, name: &str, action: &str) {
+    pub(super) fn emit_volume_event(&self, name: &str, action: &str) {
         let attributes = Labels::from([("driver".to_owned(), "local".to_owned())]);
         self.publish(EventKind::Volume, action, name, attributes);
     }

@@ -2,9 +2,9 @@
 
 use super::Executor;
 use super::stdio;
-use crate::backend::{Attached, Exec, ExecConfig, ExecStart, TerminalSize};
+use crate::backend::{AttachedIo, Exec, ExecConfig, ExecStart, TerminalSize};
 use crate::error::{Error, Result};
-use crate::shim::{Attach, ExecSpec, Shim};
+use crate::shim::{AttachOptions, ExecSpec, Shim};
 use skep_control::model::ContainerId;
 use smol::channel::{Receiver, Sender, bounded};
 use smol::stream::{self, StreamExt};
@@ -14,19 +14,19 @@ use std::time::{Duration, Instant};
 
 /// How long a resize waits for its exec to start, as in dockerd, and how often it checks.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-const START_POLL: Duration = Duration::from_millis(5);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum number of exec sessions to keep, at about 300 bytes each. Health checks and scripts
 /// create many, and their exit codes are read soon or never.
 const SESSIONS_MAX: usize = 1024;
 
 /// Exit code of a command that the runtime could not start.
-const NOT_STARTED: i64 = 126;
+const EXIT_NOT_STARTED: i64 = 126;
 /// The shim's exit code for a command that does not exist.
-const NOT_FOUND: i32 = 127;
+const EXIT_NOT_FOUND: i32 = 127;
 
 #[derive(Default)]
-pub(super) struct Execs {
+pub(super) struct ExecSessions {
     sessions: BTreeMap<String, Session>,
     /// The number of sessions created so far. It orders sessions, so that the oldest is evicted
     /// first.
@@ -35,12 +35,12 @@ pub(super) struct Execs {
 
 struct Session {
     exec: Exec,
-    age: u64,
+    sequence: u64,
     /// Whether a start has claimed the session. A session can be started only once.
     started: bool,
 }
 
-impl Execs {
+impl ExecSessions {
     fn get(&mut self, id: &str) -> Result<&mut Session> {
         self.sessions
             .get_mut(id)
@@ -53,7 +53,7 @@ impl Execs {
                 .sessions
                 .iter()
                 .filter(|(_, session)| !session.exec.running)
-                .min_by_key(|(_, session)| session.age)
+                .min_by_key(|(_, session)| session.sequence)
                 .map(|(id, _)| id.clone());
             if let Some(oldest) = oldest {
                 self.sessions.remove(&oldest);
@@ -61,7 +61,7 @@ impl Execs {
         }
         self.count += 1;
         let session = Session {
-            age: self.count,
+            sequence: self.count,
             started: false,
             exec,
         };
@@ -70,14 +70,14 @@ impl Execs {
 }
 
 impl Executor {
-    fn execs(&self) -> std::sync::MutexGuard<'_, Execs> {
+    fn execs(&self) -> std::sync::MutexGuard<'_, ExecSessions> {
         self.0.execs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Creates an exec session and returns its ID.
-    pub(crate) async fn exec_create(&self, wanted: &str, config: ExecConfig) -> Result<String> {
-        let container = self.find(wanted)?;
-        container.life().state.check_exec(container.id.as_str())?;
+    pub(crate) async fn exec_create(&self, name_or_id: &str, config: ExecConfig) -> Result<String> {
+        let container = self.find(name_or_id)?;
+        container.lock().state.check_exec(container.id.as_str())?;
         if config.command.first().is_none_or(String::is_empty) {
             return Err(Error::invalid("No exec command specified"));
         }
@@ -95,13 +95,13 @@ impl Executor {
             config,
             ..Exec::default()
         });
-        let more = [("execID", id.clone())];
-        self.tell(&container, &format!("exec_create: {line}"), &more);
+        let extra = [("execID", id.clone())];
+        self.emit(&container, &format!("exec_create: {line}"), &extra);
         Ok(id)
     }
 
     /// Starts an exec session.
-    pub(crate) async fn exec_start(&self, exec: &str, start: ExecStart) -> Result<Attached> {
+    pub(crate) async fn exec_start(&self, exec: &str, start: ExecStart) -> Result<AttachedIo> {
         let prepared = {
             let mut execs = self.execs();
             let session = execs.get(exec)?;
@@ -116,8 +116,8 @@ impl Executor {
             session.started = true;
             session.exec.clone()
         };
-        let begun = self.begin(&prepared, start).await;
-        if begun.is_err() {
+        let result = self.spawn_exec(&prepared, start).await;
+        if result.is_err() {
             let mut execs = self.execs();
             let session = execs.get(exec)?;
             // A start that failed because of the container's state may be retried.
@@ -125,24 +125,24 @@ impl Executor {
                 session.started = false;
             }
         }
-        begun
+        result
     }
 
-    async fn begin(&self, prepared: &Exec, start: ExecStart) -> Result<Attached> {
+    async fn spawn_exec(&self, prepared: &Exec, start: ExecStart) -> Result<AttachedIo> {
         let container = self.find(prepared.container.as_str())?;
-        container.life().state.check_exec(container.id.as_str())?;
-        let shim = container.life().shim.clone();
+        container.lock().state.check_exec(container.id.as_str())?;
+        let shim = container.lock().shim.clone();
         let shim = shim
             .ok_or_else(|| Error::conflict(format!("container {} is not running", container.id)))?;
-        let started = match shim.exec(describe(prepared, start)).await {
+        let started = match shim.exec(exec_spec(prepared, start)).await {
             Ok(started) => started,
             Err(failure) => {
                 // As in dockerd, only a missing command has its own exit code.
                 let code = match failure.exit_code {
-                    NOT_FOUND => i64::from(NOT_FOUND),
-                    _ => NOT_STARTED,
+                    EXIT_NOT_FOUND => i64::from(EXIT_NOT_FOUND),
+                    _ => EXIT_NOT_STARTED,
                 };
-                self.end(&prepared.id, code);
+                self.finish_exec(&prepared.id, code);
                 return Err(failure.into());
             }
         };
@@ -153,39 +153,39 @@ impl Executor {
             session.exec.pid = u32::try_from(started.pid).unwrap_or(0);
         }
         let line = prepared.config.command.join(" ");
-        let more = [("execID", prepared.id.clone())];
-        self.tell(&container, &format!("exec_start: {line}"), &more);
-        let (known, ended) = bounded(1);
-        self.watch_exec(shim, prepared.id.clone(), container.id.clone(), known);
+        let extra = [("execID", prepared.id.clone())];
+        self.emit(&container, &format!("exec_start: {line}"), &extra);
+        let (done_tx, done_rx) = bounded(1);
+        self.watch_exec(shim, prepared.id.clone(), container.id.clone(), done_tx);
         Ok(match start.detach {
-            true => Attached::nothing(),
-            false => until_known(stdio::attached(started.streams), ended),
+            true => AttachedIo::empty(),
+            false => hold_until_exit(stdio::to_attached(started.streams), done_rx),
         })
     }
 
-    /// Waits in the background for the command to exit. Drops `known` once the exit code is
+    /// Waits in the background for the command to exit. Drops `done_tx` once the exit code is
     /// recorded.
-    fn watch_exec(&self, shim: Shim, exec: String, of: ContainerId, known: Sender<()>) {
+    fn watch_exec(&self, shim: Shim, exec: String, container_id: ContainerId, done_tx: Sender<()>) {
         let executor = self.clone();
         crate::threads::spawn(async move {
             let code = match shim.wait_exec(&exec).await {
                 Ok(code) => i64::from(code),
                 Err(error) => {
                     log::warn!("exec {exec}: {error}");
-                    NOT_STARTED
+                    EXIT_NOT_STARTED
                 }
             };
-            executor.end(&exec, code);
-            drop(known);
-            if let Ok(container) = executor.find(of.as_str()) {
-                let more = [("execID", exec), ("exitCode", code.to_string())];
-                executor.tell(&container, "exec_die", &more);
+            executor.finish_exec(&exec, code);
+            drop(done_tx);
+            if let Ok(container) = executor.find(container_id.as_str()) {
+                let extra = [("execID", exec), ("exitCode", code.to_string())];
+                executor.emit(&container, "exec_die", &extra);
             }
         })
         .detach();
     }
 
-    fn end(&self, exec: &str, code: i64) {
+    fn finish_exec(&self, exec: &str, code: i64) {
         if let Ok(session) = self.execs().get(exec) {
             session.exec.running = false;
             session.exec.exit_code = Some(code);
@@ -195,7 +195,7 @@ impl Executor {
     pub(crate) async fn exec_resize(&self, exec: &str, size: TerminalSize) -> Result<()> {
         // Clients resize as soon as the start's connection is upgraded.
         let deadline = Instant::now() + START_TIMEOUT;
-        let of = loop {
+        let container_id = loop {
             let found = self.exec(exec)?;
             if found.running {
                 break found.container;
@@ -203,10 +203,11 @@ impl Executor {
             if found.exit_code.is_some() || Instant::now() > deadline {
                 return Err(Error::conflict(format!("exec {exec} is not running")));
             }
-            smol::Timer::after(START_POLL).await;
+            smol::Timer::after(START_POLL_INTERVAL).await;
         };
-        let shim = self.find(of.as_str())?.life().shim.clone();
-        let shim = shim.ok_or_else(|| Error::conflict(format!("container {of} is not running")))?;
+        let shim = self.find(container_id.as_str())?.lock().shim.clone();
+        let shim = shim
+            .ok_or_else(|| Error::conflict(format!("container {container_id} is not running")))?;
         shim.resize_exec(exec, size.rows, size.columns).await
     }
 
@@ -215,7 +216,7 @@ impl Executor {
     }
 
     /// Returns the IDs of the exec sessions that are running in a container.
-    pub(super) fn execs_of(&self, container: &ContainerId) -> Vec<String> {
+    pub(super) fn running_execs(&self, container: &ContainerId) -> Vec<String> {
         let execs = self.execs();
         let sessions = execs.sessions.values();
         sessions
@@ -225,14 +226,14 @@ impl Executor {
     }
 
     /// Drops the sessions of a removed container.
-    pub(super) fn forget_execs(&self, container: &ContainerId) {
+    pub(super) fn remove_execs(&self, container: &ContainerId) {
         self.execs()
             .sessions
             .retain(|_, session| session.exec.container != *container);
     }
 }
 
-fn describe(exec: &Exec, start: ExecStart) -> ExecSpec {
+fn exec_spec(exec: &Exec, start: ExecStart) -> ExecSpec {
     let config = &exec.config;
     let size = start.size.or(config.size).unwrap_or_default();
     let wants = |stream: bool| stream && !start.detach;
@@ -244,7 +245,7 @@ fn describe(exec: &Exec, start: ExecStart) -> ExecSpec {
         working_dir: config.working_dir.clone(),
         tty: config.tty,
         privileged: config.privileged,
-        attach: Attach {
+        attach: AttachOptions {
             stdin: wants(config.stdin),
             stdout: wants(config.stdout || (config.tty && config.stderr)),
             stderr: wants(config.stderr && !config.tty),
@@ -255,14 +256,14 @@ fn describe(exec: &Exec, start: ExecStart) -> ExecSpec {
 }
 
 /// Delays the end of the output stream until the exit code is available.
-fn until_known(attached: Attached, ended: Receiver<()>) -> Attached {
+fn hold_until_exit(attached: AttachedIo, done_rx: Receiver<()>) -> AttachedIo {
     let last = stream::once_future(async move {
         // Nothing is sent: the channel closes when the command has exited.
-        let _ = ended.recv().await;
+        let _ = done_rx.recv().await;
         stream::empty()
     })
     .flatten();
-    Attached {
+    AttachedIo {
         input: attached.input,
         output: Box::pin(attached.output.chain(last)),
     }
@@ -274,7 +275,7 @@ mod tests {
 
     #[test]
     fn sessions_are_bounded_and_running_ones_stay() {
-        let mut execs = Execs::default();
+        let mut execs = ExecSessions::default();
         for number in 0..SESSIONS_MAX + 10 {
             execs.insert(Exec {
                 id: format!("{number:08}"),
@@ -284,7 +285,7 @@ mod tests {
         }
         assert_eq!(execs.sessions.len(), SESSIONS_MAX);
         assert!(execs.get("00000000").is_ok());
-        let told = execs.get("00000001").err().expect("forgotten").message;
-        assert_eq!(told, "No such exec instance: 00000001");
+        let message = execs.get("00000001").err().expect("forgotten").message;
+        assert_eq!(message, "No such exec instance: 00000001");
     }
 }

@@ -14,33 +14,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Exit code of a container whose shim was killed. The container is then killed too.
-const KILLED: i64 = 137;
+const EXIT_KILLED: i64 = 137;
 
 /// Initial delay before retrying the removal of a cgroup that still has a process. It doubles for
-/// each of the `BUSY_LOOKS` attempts, about 11 hours in total.
-const BUSY_PAUSE: Duration = Duration::from_secs(10);
-const BUSY_LOOKS: u32 = 12;
+/// each of the `BUSY_RETRIES` attempts, about 11 hours in total.
+const BUSY_RETRY_DELAY: Duration = Duration::from_secs(10);
+const BUSY_RETRIES: u32 = 12;
 
 impl Executor {
     /// Waits in the background for the container to exit.
-    pub(super) fn watch(&self, container: Arc<Container>, shim: Shim) {
+    pub(super) fn watch_exit(&self, container: Arc<Container>, shim: Shim) {
         let executor = self.clone();
         crate::threads::spawn(async move {
             let exit = match shim.wait().await {
-                Some(record) => seen(&record),
-                None => executor.sweep(&container).await,
+                Some(record) => exit_from_record(&record),
+                None => executor.handle_lost_shim(&container).await,
             };
-            executor.ended(container, exit).await;
+            executor.handle_exit(container, exit).await;
         })
         .detach();
     }
 
     /// Kills a container whose shim died without reporting an exit.
-    async fn sweep(&self, container: &Arc<Container>) -> Exit {
+    async fn handle_lost_shim(&self, container: &Arc<Container>) -> Exit {
         log::warn!("container {}: its shim was killed", container.id);
         self.kill_orphans(container).await;
         Exit {
-            code: KILLED,
+            code: EXIT_KILLED,
             at: super::now(),
             error: "the container's shim was killed".into(),
             ..Exit::default()
@@ -49,55 +49,61 @@ impl Executor {
 
     /// Kills any remaining processes of a container whose shim is gone.
     pub(super) async fn kill_orphans(&self, container: &Container) {
-        let group = self.cgroup(&container.life().record);
-        let (id, folder) = (container.id.clone(), self.shim_folder());
+        let group = self.cgroup(&container.lock().record);
+        let (id, dir) = (container.id.clone(), self.shim_dir());
         crate::threads::unblock(move || {
             super::orphans::kill(id.as_str());
-            if let Err(error) = cgroup::sweep(&group) {
+            if let Err(error) = cgroup::destroy(&group) {
                 log::warn!("container {id}: failed to clean up its cgroup: {error}");
             }
-            crate::shim::forget(&folder, id.as_str());
+            crate::shim::remove_stale_files(&dir, id.as_str());
         })
         .await;
     }
 
-    async fn ended(&self, container: Arc<Container>, exit: Exit) {
-        let released = container.release.lock().await;
-        self.tell_end(&container, &exit);
-        let (stays, auto_remove, is_free) = {
-            let mut life = container.life();
-            life.state.exited(&exit);
-            let policy = &life.record.create.host.restart_policy;
-            let standalone = life.record.task.is_none();
+    async fn handle_exit(&self, container: Arc<Container>, exit: Exit) {
+        let guard = container.release_lock.lock().await;
+        self.emit_exit_events(&container, &exit);
+        let (is_restarting, auto_remove, can_report_early) = {
+            let mut inner = container.lock();
+            inner.state.set_exited(&exit);
+            let policy = &inner.record.create.host.restart_policy;
+            let standalone = inner.record.task.is_none();
             if standalone
-                && !life.stays
-                && life.state.status == Status::Exited
-                && life.state.will_restart(policy)
+                && !inner.is_restarting
+                && inner.state.status == Status::Exited
+                && inner.state.will_restart(policy)
             {
-                life.state.status = Status::Restarting;
+                inner.state.status = Status::Restarting;
             }
-            life.shim = None;
+            inner.shim = None;
             // This task holds no host ports that its replacement could need.
-            let is_free = !standalone && life.record.host_ports.is_empty();
-            (life.stays, life.record.create.host.auto_remove, is_free)
+            let can_report_early = !standalone && inner.record.host_ports.is_empty();
+            (
+                inner.is_restarting,
+                inner.record.create.host.auto_remove,
+                can_report_early,
+            )
         };
-        let mut observation = self.exited(&container, false).filter(|_| !stays);
-        if is_free && let Some(observation) = observation.take() {
+        let mut observation = self
+            .exit_observation(&container, false)
+            .filter(|_| !is_restarting);
+        if can_report_early && let Some(observation) = observation.take() {
             // Report the exit now, so that the replacement does not wait for the cleanup.
             self.observe(observation).await;
         }
         self.release_run(&container).await;
-        forget_addresses(&mut container.life().sandbox);
-        container.keep_state().await;
-        drop(released);
-        container.tell_exit(&ContainerExit {
+        clear_addresses(&mut container.lock().sandbox);
+        container.save_state_async().await;
+        drop(guard);
+        container.notify_exit(&ContainerExit {
             code: exit.code,
             error: (!exit.error.is_empty()).then(|| exit.error.clone()),
         });
         if let Some(observation) = observation {
             self.observe(observation).await;
         }
-        if auto_remove && !stays {
+        if auto_remove && !is_restarting {
             self.remove_later(container);
         }
     }
@@ -111,36 +117,36 @@ impl Executor {
                 "failed to detach container {id} from its networks after it exited: {error}"
             );
         }
-        let folder = self.run_folder(id);
-        let group = self.cgroup(&container.life().record);
-        let (executor, of) = (self.clone(), container.clone());
+        let dir = self.container_run_dir(id);
+        let group = self.cgroup(&container.lock().record);
+        let (executor, container_ref) = (self.clone(), container.clone());
         let is_clear = crate::threads::unblock(move || {
-            if let Err(error) = std::fs::remove_dir_all(&folder)
+            if let Err(error) = std::fs::remove_dir_all(&dir)
                 && error.kind() != std::io::ErrorKind::NotFound
             {
-                log::warn!("{}", disk::failure("remove", &folder, &error));
+                log::warn!("{}", disk::io_error("remove", &dir, &error));
             }
-            executor.0.files.drop_of(of.id.as_str());
-            executor.unmount_volumes(&of);
-            cgroup::clear(&group)
+            executor.0.files.remove_files(container_ref.id.as_str());
+            executor.unmount_volumes(&container_ref);
+            cgroup::try_remove(&group)
         })
         .await;
         if !is_clear {
-            self.clear_later(container.clone());
+            self.retry_cgroup_removal(container.clone());
         }
     }
 
     /// Retries the cgroup's removal in the background. A killed process that is blocked on an
     /// unresponsive disk or server stays in its cgroup until that responds.
-    fn clear_later(&self, container: Arc<Container>) {
-        let group = self.cgroup(&container.life().record);
+    fn retry_cgroup_removal(&self, container: Arc<Container>) {
+        let group = self.cgroup(&container.lock().record);
         crate::threads::spawn(async move {
-            for look in 0..BUSY_LOOKS {
-                smol::Timer::after(BUSY_PAUSE * 2_u32.pow(look)).await;
+            for attempt in 0..BUSY_RETRIES {
+                smol::Timer::after(BUSY_RETRY_DELAY * 2_u32.pow(attempt)).await;
                 // The lock keeps the container from starting during this attempt.
-                let _quiet = container.release.lock().await;
-                let (runs, group) = (container.life().state.is_running(), group.clone());
-                if runs || crate::threads::unblock(move || cgroup::clear(&group)).await {
+                let _guard = container.release_lock.lock().await;
+                let (is_running, group) = (container.lock().state.is_running(), group.clone());
+                if is_running || crate::threads::unblock(move || cgroup::try_remove(&group)).await {
                     return;
                 }
             }
@@ -151,15 +157,15 @@ impl Executor {
     /// Unmounts the container's mounted volumes, except those that another running or starting
     /// container uses.
     pub(super) fn unmount_volumes(&self, container: &Container) {
-        let mounts = container.life().record.mounts.clone();
+        let mounts = container.lock().record.mounts.clone();
         let volumes = &self.0.volumes;
         for mount in mounts.iter().filter(|mount| mount.kind == "volume") {
             let is_used = || {
                 volumes.users(&mount.name).into_iter().any(|user| {
                     user != container.id.as_str()
                         && self.find(&user).is_ok_and(|other| {
-                            let life = other.life();
-                            life.starts || life.state.is_running()
+                            let inner = other.lock();
+                            inner.is_starting || inner.state.is_running()
                         })
                 })
             };
@@ -172,26 +178,30 @@ impl Executor {
         }
     }
 
-    fn tell_end(&self, container: &Container, exit: &Exit) {
-        let started_at = container.life().state.started_at;
+    fn emit_exit_events(&self, container: &Container, exit: &Exit) {
+        let started_at = container.lock().state.started_at;
         let seconds = exit.at.0.saturating_sub(started_at.0).max(0) / 1_000_000_000;
         if exit.oom_killed {
-            self.tell(container, "oom", &[]);
+            self.emit(container, "oom", &[]);
         }
-        let more = [
+        let extra = [
             ("exitCode", exit.code.to_string()),
             ("execDuration", seconds.to_string()),
         ];
-        self.tell(container, "die", &more);
-        self.tell_networks(container, "disconnect");
-        self.tell_volumes(container, "unmount");
+        self.emit(container, "die", &extra);
+        self.emit_network_events(container, "disconnect");
+        self.emit_mount_events(container, "unmount");
     }
 
     /// Returns the observation that reports a container's exit to the engine.
-    pub(super) fn exited(&self, container: &Container, at_boot: bool) -> Option<Observation> {
-        let life = container.life();
-        let state = &life.state;
-        match &life.record.task {
+    pub(super) fn exit_observation(
+        &self,
+        container: &Container,
+        at_boot: bool,
+    ) -> Option<Observation> {
+        let inner = container.lock();
+        let state = &inner.state;
+        match &inner.record.task {
             Some(task) => Some(Observation::Exited {
                 task: task.clone(),
                 code: state.exit_code,
@@ -205,7 +215,7 @@ impl Executor {
             None if state.status == Status::Created => None,
             None => Some(Observation::LocalExited {
                 container: container.id.clone(),
-                policy: life.record.create.host.restart_policy.clone(),
+                policy: inner.record.create.host.restart_policy.clone(),
                 code: state.exit_code,
                 by_user: state.stopped_by_user,
                 at_boot,
@@ -215,7 +225,7 @@ impl Executor {
 }
 
 /// Converts the shim's exit record to an `Exit`.
-pub(super) fn seen(record: &ExitRecord) -> Exit {
+pub(super) fn exit_from_record(record: &ExitRecord) -> Exit {
     Exit {
         code: i64::from(record.code),
         oom_killed: record.oom_killed,
@@ -225,7 +235,7 @@ pub(super) fn seen(record: &ExitRecord) -> Exit {
 }
 
 /// Clears the addresses and ports of a stopped container. It stays a member of its networks.
-pub(super) fn forget_addresses(sandbox: &mut crate::network::Sandbox) {
+pub(super) fn clear_addresses(sandbox: &mut crate::network::Sandbox) {
     for endpoint in sandbox.endpoints.values_mut() {
         endpoint.endpoint_id.clear();
         endpoint.gateway.clear();

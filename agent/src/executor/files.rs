@@ -10,7 +10,7 @@
 //! next agent can restart tasks without a manager. They do not survive a power failure.
 
 use super::Executor;
-use super::cluster_requests::Ask;
+use super::cluster_requests::ClusterRequest;
 use super::container::Container;
 use crate::disk::{self, Durability};
 use crate::error::{Error, Result};
@@ -18,7 +18,7 @@ use crate::oci::BindMount;
 use rustix::mount::MountFlags;
 use serde::{Deserialize, Serialize};
 use skep_control::model::{ContainerSpec, FileId, FileKind, TaskId};
-use skep_control::template::{Given, Subject};
+use skep_control::template::{FileContext, TaskContext};
 use smol::channel::{Sender, bounded};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
@@ -28,20 +28,20 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// Base directory for secrets with a relative target. Configs are relative to the root.
-const SECRETS: &str = "/run/secrets";
+const SECRETS_DIR: &str = "/run/secrets";
 /// Delay between attempts to fetch a file that no manager could provide.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A secret or config as received from a manager.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Content {
+pub(crate) struct FileContent {
     pub(crate) data: Vec<u8>,
     /// Whether the data is a template that is expanded for each task.
     pub(crate) is_template: bool,
 }
 
 /// An expanded secret or config, ready to be written for a container.
-pub(super) struct Filled {
+pub(super) struct RenderedFile {
     target: PathBuf,
     uid: u32,
     gid: u32,
@@ -50,107 +50,118 @@ pub(super) struct Filled {
 }
 
 /// The tmpfs directory, and the channel for requests to other nodes.
-pub(super) struct Files {
-    folder: PathBuf,
+pub(super) struct FileStore {
+    dir: PathBuf,
     /// Held while the tmpfs is mounted, because a second mount would hide the first.
-    opening: Mutex<()>,
-    pub(super) asks: Sender<Ask>,
+    mount_lock: Mutex<()>,
+    pub(super) requests: Sender<ClusterRequest>,
 }
 
-impl Files {
-    pub(super) fn new(run_dir: &Path, asks: Sender<Ask>) -> Self {
-        let folder = run_dir.join("files");
+impl FileStore {
+    pub(super) fn new(run_dir: &Path, requests: Sender<ClusterRequest>) -> Self {
+        let dir = run_dir.join("files");
         Self {
-            folder,
-            opening: Mutex::default(),
-            asks,
+            dir,
+            mount_lock: Mutex::default(),
+            requests,
         }
     }
 
-    fn kept(&self, file: &FileId) -> PathBuf {
-        self.folder.join("kept").join(file.as_str())
+    fn cache_path(&self, file: &FileId) -> PathBuf {
+        self.dir.join("kept").join(file.as_str())
     }
 
-    fn of(&self, container: &str) -> PathBuf {
-        self.folder.join("of").join(container)
+    fn container_dir(&self, container: &str) -> PathBuf {
+        self.dir.join("of").join(container)
     }
 
     /// Creates the directory and mounts the tmpfs, if that is not done yet.
-    fn open(&self) -> Result<()> {
-        let _turn = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
-        let folder = &self.folder;
-        let failed = |e: std::io::Error| disk::failure("mkdir", folder, &e);
-        fs::create_dir_all(folder).map_err(failed)?;
-        let device = |path: &Path| fs::metadata(path).map(|of| of.dev()).map_err(failed);
-        if device(folder)? == device(&folder.join(".."))? {
+    fn ensure_mounted(&self) -> Result<()> {
+        let _guard = self
+            .mount_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let dir = &self.dir;
+        let failed = |e: std::io::Error| disk::io_error("mkdir", dir, &e);
+        fs::create_dir_all(dir).map_err(failed)?;
+        let device = |path: &Path| fs::metadata(path).map(|meta| meta.dev()).map_err(failed);
+        if device(dir)? == device(&dir.join(".."))? {
             // Use a separate mount even if the run directory is a tmpfs. That one is often
             // `noexec`, and a config may be a script.
             let flags = MountFlags::NOSUID | MountFlags::NODEV;
-            rustix::mount::mount("skep", folder, "tmpfs", flags, c"mode=700").map_err(|e| {
+            rustix::mount::mount("skep", dir, "tmpfs", flags, c"mode=700").map_err(|e| {
                 Error::internal(format!(
-                    "secrets and configs are kept in memory only, and {} cannot be made so: {e}",
-                    folder.display()
+                    "secrets and configs are kept in memory only, and {} cannot be mounted as tmpfs: {e}",
+                    dir.display()
                 ))
             })?;
         }
-        fs::set_permissions(folder, Permissions::from_mode(0o700)).map_err(failed)?;
-        for below in ["kept", "of"] {
-            fs::create_dir_all(folder.join(below)).map_err(failed)?;
+        fs::set_permissions(dir, Permissions::from_mode(0o700)).map_err(failed)?;
+        for subdir in ["kept", "of"] {
+            fs::create_dir_all(dir.join(subdir)).map_err(failed)?;
         }
         Ok(())
     }
 
     /// Requests a file from the managers once, without caching it.
-    pub(super) async fn ask(&self, file: &FileId) -> Result<Content> {
-        let (answer, answered) = bounded(1);
+    pub(super) async fn fetch(&self, file: &FileId) -> Result<FileContent> {
+        let (reply, reply_rx) = bounded(1);
         let file = file.clone();
-        let asked = self.asks.send(Ask::File { file, answer }).await.is_ok();
-        let given = match asked {
-            true => answered.recv().await.ok(),
+        let is_sent = self
+            .requests
+            .send(ClusterRequest::File { file, reply })
+            .await
+            .is_ok();
+        let response = match is_sent {
+            true => reply_rx.recv().await.ok(),
             false => None,
         };
-        given.unwrap_or_else(|| Err(Error::unavailable("the agent stops")))
+        response.unwrap_or_else(|| Err(Error::unavailable("the agent is stopping")))
     }
 
     /// Reads a cached file. Returns `None` if it is missing or corrupt, so that it is fetched
     /// again.
-    fn read(&self, file: &FileId) -> Option<Content> {
-        let bytes = fs::read(self.kept(file)).ok()?;
+    fn read_cached(&self, file: &FileId) -> Option<FileContent> {
+        let bytes = fs::read(self.cache_path(file)).ok()?;
         postcard::from_bytes(&bytes).ok()
     }
 
-    fn keep(&self, file: &FileId, content: &Content) -> Result<()> {
-        self.open()?;
+    fn cache(&self, file: &FileId, content: &FileContent) -> Result<()> {
+        self.ensure_mounted()?;
         let bytes = postcard::to_stdvec(content);
         let bytes = bytes.map_err(|e| Error::internal(format!("file {file}: {e}")))?;
-        disk::write(&self.kept(file), &bytes, Durability::Cached)
+        disk::write(&self.cache_path(file), &bytes, Durability::Cached)
     }
 
     /// Writes a container's files to its directory, and returns their target paths in the
     /// container.
-    pub(super) fn place(&self, container: &str, files: Vec<Filled>) -> Result<Vec<PathBuf>> {
+    pub(super) fn write_files(
+        &self,
+        container: &str,
+        files: Vec<RenderedFile>,
+    ) -> Result<Vec<PathBuf>> {
         if files.is_empty() {
             return Ok(Vec::new());
         }
-        self.open()?;
-        let folder = self.of(container);
-        fs::create_dir_all(&folder).map_err(|e| disk::failure("mkdir", &folder, &e))?;
+        self.ensure_mounted()?;
+        let dir = self.container_dir(container);
+        fs::create_dir_all(&dir).map_err(|e| disk::io_error("mkdir", &dir, &e))?;
         let mut targets = Vec::new();
         for (number, file) in files.into_iter().enumerate() {
-            let path = folder.join(number.to_string());
+            let path = dir.join(number.to_string());
             let written = fs::write(&path, &file.data)
                 .and_then(|()| chown(&path, Some(file.uid), Some(file.gid)))
                 .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(file.mode)));
-            written.map_err(|e| disk::failure("write", &path, &e))?;
+            written.map_err(|e| disk::io_error("write", &path, &e))?;
             targets.push(file.target);
         }
         Ok(targets)
     }
 
-    /// Returns the bind mounts for the files that `place` wrote for `targets`.
+    /// Returns the bind mounts for the files that `write_files` wrote for `targets`.
     pub(super) fn mounts(&self, container: &str, targets: &[PathBuf]) -> Result<Vec<BindMount>> {
-        let folder = self.of(container);
-        if self.has_lost(container, targets) {
+        let dir = self.container_dir(container);
+        if self.is_lost(container, targets) {
             return Err(Error::conflict(format!(
                 "the secrets and configs of container {container} were removed with its \
                  task: run `service update --force` to create a new task"
@@ -158,7 +169,7 @@ impl Files {
         }
         let targets = targets.iter().enumerate();
         let mounts = targets.map(|(number, target)| BindMount {
-            source: folder.join(number.to_string()),
+            source: dir.join(number.to_string()),
             target: target.clone(),
             read_only: true,
             ..BindMount::default()
@@ -168,20 +179,20 @@ impl Files {
 
     /// Returns whether the files for `targets` are gone, after a power failure or the container's
     /// exit.
-    fn has_lost(&self, container: &str, targets: &[PathBuf]) -> bool {
-        !targets.is_empty() && !self.of(container).exists()
+    fn is_lost(&self, container: &str, targets: &[PathBuf]) -> bool {
+        !targets.is_empty() && !self.container_dir(container).exists()
     }
 
     /// Deletes a container's files.
-    pub(super) fn drop_of(&self, container: &str) {
+    pub(super) fn remove_files(&self, container: &str) {
         // Most containers have none.
-        let _ = fs::remove_dir_all(self.of(container));
+        let _ = fs::remove_dir_all(self.container_dir(container));
     }
 
     /// Deletes all cached files except `files`.
-    pub(super) fn keep_only(&self, files: &BTreeSet<FileId>) {
-        let kept = fs::read_dir(self.folder.join("kept"));
-        for entry in kept.into_iter().flatten().flatten() {
+    pub(super) fn retain(&self, files: &BTreeSet<FileId>) {
+        let cached = fs::read_dir(self.dir.join("kept"));
+        for entry in cached.into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if !files.contains(&FileId(name)) {
                 let _ = fs::remove_file(entry.path());
@@ -193,63 +204,65 @@ impl Files {
 impl Executor {
     /// Fetches and expands the secrets and configs of a task. Retries until a manager provides
     /// them, for as long as the task is still desired.
-    pub(super) async fn bring_files(
+    pub(super) async fn fetch_task_files(
         &self,
         task: &TaskId,
         spec: &ContainerSpec,
-        subject: &Subject,
-    ) -> Result<Vec<Filled>> {
+        subject: &TaskContext,
+    ) -> Result<Vec<RenderedFile>> {
         let mut contents = BTreeMap::new();
         for file in spec.files() {
             let id = FileId::from(file.id);
-            let content = self.bring_file(task, &id).await;
+            let content = self.fetch_task_file(task, &id).await;
             let content =
-                content.map_err(|e| e.within(format!("{} {}", file.kind.noun(), file.name)))?;
+                content.map_err(|e| e.context(format!("{} {}", file.kind.noun(), file.name)))?;
             contents.insert(id, content);
         }
-        fill(spec, &contents, subject)
+        render_files(spec, &contents, subject)
     }
 
     /// Returns whether a container's in-memory secrets and configs have been lost.
-    pub(super) fn lacks_files(&self, container: &Container) -> bool {
-        let targets = container.life().record.files.clone();
-        self.0.files.has_lost(container.id.as_str(), &targets)
+    pub(super) fn has_lost_files(&self, container: &Container) -> bool {
+        let targets = container.lock().record.files.clone();
+        self.0.files.is_lost(container.id.as_str(), &targets)
     }
 
     /// Rewrites the files of a container that was created before a power failure and never started.
-    pub(super) async fn place_again(
+    pub(super) async fn rewrite_files(
         &self,
         container: Arc<Container>,
-        files: Vec<Filled>,
+        files: Vec<RenderedFile>,
     ) -> Result<Arc<Container>> {
         let executor = self.clone();
         crate::threads::unblock(move || {
-            let placed = executor.0.files.place(container.id.as_str(), files);
-            placed.map(|_| container)
+            let written = executor.0.files.write_files(container.id.as_str(), files);
+            written.map(|_| container)
         })
         .await
     }
 
-    async fn bring_file(&self, task: &TaskId, file: &FileId) -> Result<Content> {
+    async fn fetch_task_file(&self, task: &TaskId, file: &FileId) -> Result<FileContent> {
         let (executor, id) = (self.clone(), file.clone());
-        if let Some(kept) = crate::threads::unblock(move || executor.0.files.read(&id)).await {
-            return Ok(kept);
+        if let Some(cached) =
+            crate::threads::unblock(move || executor.0.files.read_cached(&id)).await
+        {
+            return Ok(cached);
         }
-        let mut has_said = false;
+        let mut is_logged = false;
         loop {
-            match self.0.files.ask(file).await {
+            match self.0.files.fetch(file).await {
                 Ok(content) => {
                     let (executor, file) = (self.clone(), file.clone());
-                    let kept = content.clone();
-                    crate::threads::unblock(move || executor.0.files.keep(&file, &kept)).await?;
+                    let cached = content.clone();
+                    crate::threads::unblock(move || executor.0.files.cache(&file, &cached)).await?;
                     return Ok(content);
                 }
-                Err(error) if self.is_overtaken(task) => return Err(error),
+                Err(error) if self.is_superseded(task) => return Err(error),
                 Err(error) => {
-                    if !std::mem::replace(&mut has_said, true) {
+                    if !std::mem::replace(&mut is_logged, true) {
                         log::warn!("task {task} waits: {error}");
                     }
-                    smol::Timer::after(PAUSE).await;
+                    smol::Timer::after(RETRY_DELAY).await;
                 }
             }
         }
@@ -257,38 +270,38 @@ impl Executor {
 }
 
 /// Expands templates and resolves the target path, owner and mode of each file.
-fn fill(
+fn render_files(
     spec: &ContainerSpec,
-    contents: &BTreeMap<FileId, Content>,
-    subject: &Subject,
-) -> Result<Vec<Filled>> {
-    let mut given = Given {
+    contents: &BTreeMap<FileId, FileContent>,
+    subject: &TaskContext,
+) -> Result<Vec<RenderedFile>> {
+    let mut context = FileContext {
         env: spec.env.clone(),
-        ..Given::default()
+        ..FileContext::default()
     };
-    let placed = || {
+    let targets = || {
         spec.files().filter_map(|file| {
             let content = contents.get(&FileId::from(file.id))?;
             Some((file, file.target?, content))
         })
     };
-    for (file, target, content) in placed() {
+    for (file, target, content) in targets() {
         if let Ok(text) = std::str::from_utf8(&content.data) {
             let key = (file.kind, target.name.clone());
-            given.files.insert(key, text.to_owned());
+            context.files.insert(key, text.to_owned());
         }
     }
-    let mut filled = Vec::new();
-    for (file, target, content) in placed() {
+    let mut rendered = Vec::new();
+    for (file, target, content) in targets() {
         let (noun, name) = (file.kind.noun(), file.name);
         let failed = |e: String| Error::invalid(format!("expanding {noun} {name} failed: {e}"));
         let data = match content.is_template {
             false => content.data.clone(),
             true => {
                 let text = std::str::from_utf8(&content.data);
-                let text = text.map_err(|_| failed("it is no text".to_owned()))?;
+                let text = text.map_err(|_| failed("not valid UTF-8".to_owned()))?;
                 subject
-                    .fill_file(text, &given)
+                    .fill_file(text, &context)
                     .map_err(failed)?
                     .into_bytes()
             }
@@ -301,10 +314,10 @@ fn fill(
             }),
         };
         let root = match file.kind {
-            FileKind::Secret => SECRETS,
+            FileKind::Secret => SECRETS_DIR,
             FileKind::Config => "/",
         };
-        filled.push(Filled {
+        rendered.push(RenderedFile {
             target: Path::new(root).join(&target.name),
             uid: owner("UID", &target.uid)?,
             gid: owner("GID", &target.gid)?,
@@ -312,7 +325,7 @@ fn fill(
             data,
         });
     }
-    Ok(filled)
+    Ok(rendered)
 }
 
 #[cfg(test)]
@@ -347,8 +360,8 @@ mod tests {
         }
     }
 
-    fn contents(config: &str) -> BTreeMap<FileId, Content> {
-        let content = |text: &str, is_template| Content {
+    fn contents(config: &str) -> BTreeMap<FileId, FileContent> {
+        let content = |text: &str, is_template| FileContent {
             data: text.into(),
             is_template,
         };
@@ -359,8 +372,8 @@ mod tests {
     #[test]
     fn files_use_dockers_paths_and_templates_can_read_other_files() {
         let text = r#"{{env "USER"}}:{{secret "pass"}}"#;
-        let filled = fill(&spec("7"), &contents(text), &Subject::default()).unwrap();
-        let [secret, config] = &filled[..] else {
+        let rendered = render_files(&spec("7"), &contents(text), &TaskContext::default()).unwrap();
+        let [secret, config] = &rendered[..] else {
             panic!("two files")
         };
         assert_eq!(secret.target, Path::new("/run/secrets/pass"));
@@ -373,8 +386,8 @@ mod tests {
     #[test]
     fn expansion_errors_name_the_file_but_not_its_content() {
         let failed = |uid: &str, text: &str| {
-            let filled = fill(&spec(uid), &contents(text), &Subject::default());
-            filled.err().unwrap().message
+            let rendered = render_files(&spec(uid), &contents(text), &TaskContext::default());
+            rendered.err().unwrap().message
         };
         assert_eq!(
             failed("", "hidden {{secret \"other\"}}"),
@@ -393,6 +406,6 @@ mod compat {
 
     #[test]
     fn reads_format_1() {
-        skep_compat::postcard::<Content>("secret-content");
+        skep_compat::postcard::<FileContent>("secret-content");
     }
 }

@@ -2,7 +2,7 @@
 //! block, so they run on the blocking thread pool.
 
 use super::Executor;
-use super::cluster_requests::{Ask, Came};
+use super::cluster_requests::{ClusterRequest, FetchEvent};
 use crate::error::{Error, Kind, Result};
 use skep_control::model::{Argv, Config, Empty, HealthConfig, TaskId};
 use skep_control::worker::Observation;
@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Interval between checks that a task is still desired while its image is downloading.
-pub(super) const LOOK: Duration = Duration::from_millis(500);
+pub(super) const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Executor {
     /// Resolves an image name. Also returns a hold that protects the image from removal until the
@@ -33,10 +33,10 @@ impl Executor {
             (Err(error), Some(task)) if error.kind == Kind::NotFound => {
                 // An image that lost a layer may have been added by a user, and must stay marked
                 // so.
-                let was_brought = self.was_brought(name, platform.clone()).await;
-                self.bring_image(name, platform.clone(), task).await?;
+                let is_user_image = self.is_user_image(name, platform.clone()).await;
+                self.fetch_from_peers(name, platform.clone(), task).await?;
                 let (image, hold) = self.find_image(name, platform).await?;
-                if !was_brought {
+                if !is_user_image {
                     let (images, target) = (self.0.images.clone(), image.target.digest);
                     crate::threads::unblock(move || images.came_by_itself(&target)).await?;
                 }
@@ -67,7 +67,7 @@ impl Executor {
         .await
     }
 
-    async fn was_brought(&self, name: &str, platform: Option<Platform>) -> bool {
+    async fn is_user_image(&self, name: &str, platform: Option<Platform>) -> bool {
         let (images, name) = (self.0.images.clone(), name.to_owned());
         crate::threads::unblock(move || {
             let image = images.resolve(&name, platform.as_ref());
@@ -77,37 +77,37 @@ impl Executor {
     }
 
     /// Waits for an image from other nodes, for as long as the task is still desired.
-    async fn bring_image(
+    async fn fetch_from_peers(
         &self,
         name: &str,
         platform: Option<Platform>,
         task: &TaskId,
     ) -> Result<()> {
-        let (answer, came) = bounded(1);
-        let ask = Ask::Image {
+        let (reply, events) = bounded(1);
+        let request = ClusterRequest::Image {
             name: name.to_owned(),
             platform,
-            answer,
+            reply,
         };
-        let stopping = || Error::unavailable("the agent stops");
-        let asked = self.0.files.asks.send(ask).await;
-        asked.map_err(|_| stopping())?;
+        let stopping = || Error::unavailable("the agent is stopping");
+        let sent = self.0.files.requests.send(request).await;
+        sent.map_err(|_| stopping())?;
         loop {
-            let heard = async { Some(came.recv().await) };
-            let look = async {
-                smol::Timer::after(LOOK).await;
+            let event = async { Some(events.recv().await) };
+            let tick = async {
+                smol::Timer::after(CANCEL_POLL_INTERVAL).await;
                 None
             };
-            match or(heard, look).await {
-                None | Some(Ok(Came::Moves(_))) if self.is_overtaken(task) => {
+            match or(event, tick).await {
+                None | Some(Ok(FetchEvent::Progress(_))) if self.is_superseded(task) => {
                     return Err(Error::unavailable("it is not wanted any more"));
                 }
-                None | Some(Ok(Came::Moves(_))) => {}
-                Some(Ok(Came::Says(message))) => {
+                None | Some(Ok(FetchEvent::Progress(_))) => {}
+                Some(Ok(FetchEvent::Status(message))) => {
                     let task = task.clone();
                     self.observe(Observation::Preparing { task, message }).await;
                 }
-                Some(Ok(Came::Whole(brought))) => return brought,
+                Some(Ok(FetchEvent::Done(result))) => return result,
                 Some(Err(_)) => return Err(stopping()),
             }
         }
@@ -116,7 +116,11 @@ impl Executor {
     /// Deletes images that were force-removed while a container used them, once that container is
     /// gone. This is cheap if there are none.
     pub(super) async fn collect_images(&self) {
-        let used = self.image_uses().into_iter().map(|one| one.image).collect();
+        let used = self
+            .image_uses()
+            .into_iter()
+            .map(|usage| usage.image)
+            .collect();
         let images = self.0.images.clone();
         if let Err(error) = crate::threads::unblock(move || images.gc(&used)).await {
             log::warn!("failed to garbage-collect unused images: {error}");
@@ -124,7 +128,7 @@ impl Executor {
     }
 
     /// Returns the directories of an image's layers, lowest first.
-    pub(super) async fn layers(&self, image_id: &str) -> Result<Vec<PathBuf>> {
+    pub(super) async fn layer_dirs(&self, image_id: &str) -> Result<Vec<PathBuf>> {
         let id = image_id
             .parse()
             .map_err(|e| Error::internal(format!("image id {image_id:?}: {e}")))?;
@@ -134,19 +138,19 @@ impl Executor {
 }
 
 /// Converts a container's configuration to an image's. Both use Docker's JSON field names.
-pub(super) fn defaults(config: &Config) -> Result<ContainerDefaults> {
-    let words = serde_json::to_value(config).and_then(serde_json::from_value);
-    let mut defaults: ContainerDefaults = words.map_err(|e| {
+pub(super) fn to_image_config(config: &Config) -> Result<ContainerDefaults> {
+    let value = serde_json::to_value(config).and_then(serde_json::from_value);
+    let mut defaults: ContainerDefaults = value.map_err(|e| {
         Error::internal(format!(
             "failed to convert the container's configuration: {e}"
         ))
     })?;
-    defaults.shell = defaults.shell.filter(|words| !words.is_empty());
+    defaults.shell = defaults.shell.filter(|value| !value.is_empty());
     Ok(defaults)
 }
 
 /// Converts an image's configuration to that of a container create request.
-pub(super) fn config(image: &ContainerDefaults) -> Config {
+pub(super) fn to_container_config(image: &ContainerDefaults) -> Config {
     let keys = |map: &std::collections::BTreeMap<String, skep_images::Empty>| {
         map.keys().map(|key| (key.clone(), Empty {})).collect()
     };
@@ -193,6 +197,9 @@ mod tests {
             }),
             ..ContainerDefaults::default()
         };
-        assert_eq!(defaults(&config(&image)).expect("is read"), image);
+        assert_eq!(
+            to_image_config(&to_container_config(&image)).expect("is read"),
+            image
+        );
     }
 }

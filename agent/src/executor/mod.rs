@@ -78,10 +78,10 @@ use crate::disk::{self, Durability};
 use crate::error::{Error, Result};
 use crate::network::Network;
 use crate::volumes::Volumes;
-pub(crate) use api_socket::Door;
-pub(crate) use cluster_requests::{Ask, Came};
+pub(crate) use api_socket::StableApiSocket;
+pub(crate) use cluster_requests::{ClusterRequest, FetchEvent};
 use container::Container;
-pub(crate) use files::Content;
+pub(crate) use files::FileContent;
 use skep_control::model::{Millis, WallTime};
 use skep_control::worker::Observation;
 use smol::channel::Sender;
@@ -91,10 +91,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use table::Table;
 
 /// The subdirectory of `DATA/node` that holds the runtime's mount points.
-const PLACES: &str = "places";
+const MOUNT_POINTS_DIR: &str = "places";
 /// Maximum number of concurrent container starts. Each costs a process and a few milliseconds of
 /// CPU, and more concurrency only delays all of them.
-const STARTS_AT_ONCE: usize = 8;
+const CONCURRENT_STARTS_MAX: usize = 8;
 
 /// The executor's directories and options.
 #[derive(Clone, Debug)]
@@ -117,19 +117,19 @@ struct Inner {
     network: Network,
     volumes: Volumes,
     /// The stable API socket for containers. `None` if it could not be opened.
-    door: Option<Door>,
-    ledger: record_log::Ledger,
+    api_socket: Option<StableApiSocket>,
+    record_log: record_log::RecordLog,
     /// The records read at startup, until `adopt` takes them.
-    inherited: Mutex<record_log::Inherited>,
+    startup_records: Mutex<record_log::StartupRecords>,
     events: EventLog,
     /// Boxed, because the bounded channel allocates its full capacity up front.
     observations: Sender<Box<Observation>>,
     table: Mutex<Table>,
-    execs: Mutex<exec::Execs>,
-    files: files::Files,
+    execs: Mutex<exec::ExecSessions>,
+    files: files::FileStore,
     tasks: Mutex<task::Queues>,
     starts: smol::lock::Semaphore,
-    pulls: pull::Pulls,
+    pulls: pull::PullState,
 }
 
 impl Executor {
@@ -140,38 +140,37 @@ impl Executor {
         network: Network,
         events: EventLog,
         observations: Sender<Box<Observation>>,
-        asks: Sender<Ask>,
-        door: Option<Door>,
+        requests: Sender<ClusterRequest>,
+        api_socket: Option<StableApiSocket>,
     ) -> Result<Self> {
         let node = settings.data_dir.join("node");
-        rootfs::make_places(&node.join(PLACES))?;
-        let (ledger, inherited) = record_log::Ledger::open(&node.join("containers"))?;
-        for folder in [
+        rootfs::create_mount_points(&node.join(MOUNT_POINTS_DIR))?;
+        let (record_log, startup_records) = record_log::RecordLog::open(&node.join("containers"))?;
+        for dir in [
             settings.data_dir.join("tasks"),
             settings.run_dir.join("shim"),
             settings.run_dir.join("tasks"),
         ] {
-            std::fs::create_dir_all(&folder)
-                .map_err(|e| crate::disk::failure("mkdir", &folder, &e))?;
+            std::fs::create_dir_all(&dir).map_err(|e| crate::disk::io_error("mkdir", &dir, &e))?;
         }
-        let files = files::Files::new(&settings.run_dir, asks);
+        let files = files::FileStore::new(&settings.run_dir, requests);
         let volumes = Volumes::open(&settings.data_dir.join("volumes"))?;
         Ok(Self(Arc::new(Inner {
             settings,
             images,
             network,
             volumes,
-            door,
-            ledger,
-            inherited: Mutex::new(inherited),
+            api_socket,
+            record_log,
+            startup_records: Mutex::new(startup_records),
             events,
             observations,
             table: Mutex::default(),
             execs: Mutex::default(),
             files,
             tasks: Mutex::default(),
-            starts: smol::lock::Semaphore::new(STARTS_AT_ONCE),
-            pulls: pull::Pulls::default(),
+            starts: smol::lock::Semaphore::new(CONCURRENT_STARTS_MAX),
+            pulls: pull::PullState::default(),
         })))
     }
 
@@ -184,14 +183,14 @@ impl Executor {
     }
 
     /// Finds a container by full ID, name or unique ID prefix.
-    fn find(&self, wanted: &str) -> Result<Arc<Container>> {
-        self.table().find(wanted)
+    fn find(&self, name_or_id: &str) -> Result<Arc<Container>> {
+        self.table().find(name_or_id)
     }
 
     /// Finds a container that another container's request refers to. A missing one is a 400,
     /// because clients take a 404 to mean that the image is missing, and pull it.
-    fn find_other(&self, wanted: &str) -> Result<Arc<Container>> {
-        self.find(wanted).map_err(|e| Error::invalid(e.message))
+    fn find_referenced(&self, name_or_id: &str) -> Result<Arc<Container>> {
+        self.find(name_or_id).map_err(|e| Error::invalid(e.message))
     }
 
     /// Returns all containers, in no particular order.
@@ -201,28 +200,28 @@ impl Executor {
 
     /// Sends an observation to the engine. The channel is closed only during shutdown.
     async fn observe(&self, observation: Observation) {
-        let told = self.0.observations.send(Box::new(observation)).await;
-        if told.is_err() {
+        let sent = self.0.observations.send(Box::new(observation)).await;
+        if sent.is_err() {
             log::debug!("dropped an observation during shutdown");
         }
     }
 
     /// Returns a container's persistent directory.
-    fn folder(&self, id: &str) -> PathBuf {
+    fn container_dir(&self, id: &str) -> PathBuf {
         self.0.settings.data_dir.join("tasks").join(id)
     }
 
-    /// Returns the lowest layer of every container. See [`rootfs::make_places`].
-    fn places(&self) -> PathBuf {
-        self.0.settings.data_dir.join("node").join(PLACES)
+    /// Returns the lowest layer of every container. See [`rootfs::create_mount_points`].
+    fn mount_points_dir(&self) -> PathBuf {
+        self.0.settings.data_dir.join("node").join(MOUNT_POINTS_DIR)
     }
 
     /// Returns a container's run directory, which a reboot clears.
-    fn run_folder(&self, id: &str) -> PathBuf {
+    fn container_run_dir(&self, id: &str) -> PathBuf {
         self.0.settings.run_dir.join("tasks").join(id)
     }
 
-    fn shim_folder(&self) -> PathBuf {
+    fn shim_dir(&self) -> PathBuf {
         self.0.settings.run_dir.join("shim")
     }
 
@@ -232,7 +231,7 @@ impl Executor {
 
     /// Extends the lease of fenced tasks to `until`, on the boot-time clock. Their shims enforce it
     /// even if this agent dies.
-    pub(crate) fn lease(&self, until: Millis) {
+    pub(crate) fn extend_lease(&self, until: Millis) {
         let text = until.0.to_string();
         let written = disk::write(&self.lease_file(), text.as_bytes(), Durability::Cached);
         if let Err(error) = written {

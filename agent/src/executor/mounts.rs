@@ -1,7 +1,7 @@
 //! Builds a container's mount list from `-v`, `--mount`, the image's volumes and `--volumes-from`.
 //! Parsing does no I/O, and creating volumes does.
 
-use super::record::Mounted;
+use super::record::MountRecord;
 use super::{Executor, Settings, now, random_id};
 use crate::error::{Error, Result};
 use crate::volumes::Volume;
@@ -19,8 +19,8 @@ const PROPAGATIONS: [&str; 6] = [
 
 /// A requested mount, with the settings for its volume if it has one.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Wish {
-    pub(super) mounted: Mounted,
+pub(super) struct MountRequest {
+    pub(super) mount: MountRecord,
     volume_labels: Labels,
     volume_options: Labels,
     volume_driver: String,
@@ -28,50 +28,50 @@ pub(super) struct Wish {
     must_exist: bool,
 }
 
-impl Wish {
+impl MountRequest {
     /// Returns whether this is an image volume or `-v /path`. A `--volumes-from` mount with the
     /// same target replaces such a volume.
-    fn yields(&self) -> bool {
-        self.mounted.anonymous && self.mounted.mode.is_empty()
+    fn is_overridable(&self) -> bool {
+        self.mount.anonymous && self.mount.mode.is_empty()
     }
 }
 
 /// Parses all mounts of a request except those from `--volumes-from`.
-pub(super) fn parse(create: &ContainerCreate) -> Result<Vec<Wish>> {
-    let mut wishes = Vec::new();
+pub(super) fn parse(create: &ContainerCreate) -> Result<Vec<MountRequest>> {
+    let mut requests = Vec::new();
     for bind in &create.host.binds {
-        wishes.push(short_form(bind, &create.host.volume_driver)?);
+        requests.push(parse_volume_flag(bind, &create.host.volume_driver)?);
     }
     for mount in &create.host.mounts {
-        let wish = long_form(mount)
-            .map_err(|e| e.within(format!("invalid mount config for type \"{}\"", mount.kind)))?;
-        wishes.push(wish);
+        let request = parse_mount(mount)
+            .map_err(|e| e.context(format!("invalid mount config for type \"{}\"", mount.kind)))?;
+        requests.push(request);
     }
     let mut targets = BTreeSet::new();
-    for wish in &wishes {
-        if !targets.insert(wish.mounted.destination.clone()) {
+    for request in &requests {
+        if !targets.insert(request.mount.destination.clone()) {
             return Err(Error::invalid(format!(
                 "Duplicate mount point: {}",
-                wish.mounted.destination
+                request.mount.destination
             )));
         }
     }
-    targets.extend(create.host.tmpfs.keys().map(|path| clean(path)));
+    targets.extend(create.host.tmpfs.keys().map(|path| clean_path(path)));
     for path in create.config.volumes.keys() {
-        let target = target(path)?;
+        let target = parse_target(path)?;
         if targets.insert(target.clone()) {
-            wishes.push(volume_wish("", target, &create.host.volume_driver));
+            requests.push(volume_request("", target, &create.host.volume_driver));
         }
     }
-    match wishes.len() > MOUNTS_MAX {
+    match requests.len() > MOUNTS_MAX {
         true => Err(Error::invalid(format!("more than {MOUNTS_MAX} mounts"))),
-        false => Ok(wishes),
+        false => Ok(requests),
     }
 }
 
-fn volume_wish(name: &str, target: String, driver: &str) -> Wish {
-    Wish {
-        mounted: Mounted {
+fn volume_request(name: &str, target: String, driver: &str) -> MountRequest {
+    MountRequest {
+        mount: MountRecord {
             kind: "volume".into(),
             name: name.to_owned(),
             destination: target,
@@ -79,70 +79,71 @@ fn volume_wish(name: &str, target: String, driver: &str) -> Wish {
             writable: true,
             anonymous: name.is_empty(),
             copy_up: true,
-            ..Mounted::default()
+            ..MountRecord::default()
         },
         volume_driver: driver.to_owned(),
-        ..Wish::default()
+        ..MountRequest::default()
     }
 }
 
 /// Parses `source:target[:options]`, or a target alone.
-fn short_form(text: &str, driver: &str) -> Result<Wish> {
-    let wrong = |why: &str| Error::invalid(format!("invalid volume specification: '{text}'{why}"));
+fn parse_volume_flag(text: &str, driver: &str) -> Result<MountRequest> {
+    let invalid =
+        |reason: &str| Error::invalid(format!("invalid volume specification: '{text}'{reason}"));
     let parts: Vec<&str> = text.split(':').collect();
     let (source, to, mode) = match parts[..] {
         [to] => ("", to, ""),
         [source, to] => (source, to, ""),
         [source, to, mode] => (source, to, mode),
-        _ => return Err(wrong("")),
+        _ => return Err(invalid("")),
     };
     if to.is_empty() || (source.is_empty() && parts.len() > 1) {
-        return Err(wrong(""));
+        return Err(invalid(""));
     }
-    let destination = target(to).map_err(|e| {
+    let destination = parse_target(to).map_err(|e| {
         let kind = if source.starts_with('/') {
             "bind"
         } else {
             "volume"
         };
-        wrong(&format!(
+        invalid(&format!(
             ": invalid mount config for type \"{kind}\": {}",
             e.message
         ))
     })?;
-    let mut wish = if source.starts_with('/') {
-        Wish {
-            mounted: Mounted {
+    let mut request = if source.starts_with('/') {
+        MountRequest {
+            mount: MountRecord {
                 kind: "bind".into(),
-                source: clean(source),
+                source: clean_path(source),
                 destination,
                 writable: true,
                 propagation: "rprivate".into(),
-                ..Mounted::default()
+                ..MountRecord::default()
             },
-            ..Wish::default()
+            ..MountRequest::default()
         }
     } else {
         if !source.is_empty() {
             crate::volumes::check_name(source)?;
         }
-        volume_wish(source, destination, driver)
+        volume_request(source, destination, driver)
     };
     if !mode.is_empty() {
-        mode.clone_into(&mut wish.mounted.mode);
-        options(mode, &mut wish.mounted)?;
+        mode.clone_into(&mut request.mount.mode);
+        apply_options(mode, &mut request.mount)?;
     }
-    Ok(wish)
+    Ok(request)
 }
 
-fn options(mode: &str, mounted: &mut Mounted) -> Result<()> {
-    for word in mode.split(',') {
-        match word {
+fn apply_options(mode: &str, mounted: &mut MountRecord) -> Result<()> {
+    for option in mode.split(',') {
+        match option {
             "ro" | "readonly" => mounted.writable = false,
             "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" => {}
             "nocopy" if mounted.kind == "volume" => mounted.copy_up = false,
-            word if PROPAGATIONS.contains(&word) && mounted.kind == "bind" => {
-                word.clone_into(&mut mounted.propagation);
+            option if PROPAGATIONS.contains(&option) && mounted.kind == "bind" => {
+                option.clone_into(&mut mounted.propagation);
             }
             _ => return Err(Error::invalid(format!("invalid mode: {mode}"))),
         }
@@ -151,33 +152,33 @@ fn options(mode: &str, mounted: &mut Mounted) -> Result<()> {
 }
 
 /// Parses a `--mount` entry. The caller prefixes errors with the mount's type.
-fn long_form(mount: &Mount) -> Result<Wish> {
+fn parse_mount(mount: &Mount) -> Result<MountRequest> {
     if mount.target.is_empty() {
         return Err(Error::invalid("field Target must not be empty"));
     }
-    let mounted = Mounted {
+    let mounted = MountRecord {
         kind: mount.kind.clone(),
-        destination: target(&mount.target)?,
+        destination: parse_target(&mount.target)?,
         writable: !mount.read_only,
-        ..Mounted::default()
+        ..MountRecord::default()
     };
     match mount.kind.as_str() {
-        "bind" => bind_form(mount, mounted),
-        "volume" => volume_form(mount, mounted),
+        "bind" => parse_bind_mount(mount, mounted),
+        "volume" => parse_volume_mount(mount, mounted),
         "tmpfs" => {
             if !mount.source.is_empty() {
                 return Err(Error::invalid("field Source must not be specified"));
             }
-            Ok(Wish {
-                mounted,
-                ..Wish::default()
+            Ok(MountRequest {
+                mount: mounted,
+                ..MountRequest::default()
             })
         }
         _ => Err(Error::invalid("mount type unknown")),
     }
 }
 
-fn bind_form(mount: &Mount, mounted: Mounted) -> Result<Wish> {
+fn parse_bind_mount(mount: &Mount, mounted: MountRecord) -> Result<MountRequest> {
     if mount.source.is_empty() {
         return Err(Error::invalid("field Source must not be empty"));
     }
@@ -206,15 +207,15 @@ fn bind_form(mount: &Mount, mounted: Mounted) -> Result<Wish> {
             )));
         }
     }
-    Ok(Wish {
-        mounted: Mounted {
-            source: clean(&mount.source),
+    Ok(MountRequest {
+        mount: MountRecord {
+            source: clean_path(&mount.source),
             propagation,
             non_recursive: options.non_recursive,
             ..mounted
         },
         must_exist: !options.create_mountpoint,
-        ..Wish::default()
+        ..MountRequest::default()
     })
 }
 
@@ -226,12 +227,12 @@ pub(super) fn must_exist(create: &ContainerCreate, destination: &str) -> bool {
         .mounts
         .iter()
         .filter(|mount| mount.kind == "bind");
-    let bind = binds.find(|mount| clean(&mount.target) == destination);
+    let bind = binds.find(|mount| clean_path(&mount.target) == destination);
     bind.is_some_and(|bind| {
         !bind
             .bind_options
             .as_ref()
-            .is_some_and(|of| of.create_mountpoint)
+            .is_some_and(|options| options.create_mountpoint)
     })
 }
 
@@ -242,7 +243,7 @@ pub(super) fn missing_source(source: &Path) -> Error {
     ))
 }
 
-fn volume_form(mount: &Mount, mounted: Mounted) -> Result<Wish> {
+fn parse_volume_mount(mount: &Mount, mounted: MountRecord) -> Result<MountRequest> {
     if !mount.source.is_empty() {
         crate::volumes::check_name(&mount.source)?;
     }
@@ -257,8 +258,8 @@ fn volume_form(mount: &Mount, mounted: Mounted) -> Result<Wish> {
             "subpath must be a relative path within the volume",
         ));
     }
-    Ok(Wish {
-        mounted: Mounted {
+    Ok(MountRequest {
+        mount: MountRecord {
             name: mount.source.clone(),
             mode: "z".into(),
             anonymous: mount.source.is_empty(),
@@ -274,13 +275,13 @@ fn volume_form(mount: &Mount, mounted: Mounted) -> Result<Wish> {
 }
 
 /// Validates and normalizes a mount's target path in the container.
-fn target(path: &str) -> Result<String> {
+fn parse_target(path: &str) -> Result<String> {
     if !path.starts_with('/') {
         return Err(Error::invalid(format!(
             "invalid mount path: '{path}' mount path must be absolute"
         )));
     }
-    match clean(path) {
+    match clean_path(path) {
         root if root == "/" => Err(Error::invalid(
             "invalid specification: destination can't be '/'",
         )),
@@ -289,7 +290,7 @@ fn target(path: &str) -> Result<String> {
 }
 
 /// Returns the path without `.`, `..` and repeated slashes. The result is always absolute.
-pub(super) fn clean(path: &str) -> String {
+pub(super) fn clean_path(path: &str) -> String {
     let mut cleaned = PathBuf::from("/");
     for part in Path::new(path).components() {
         match part {
@@ -304,18 +305,18 @@ pub(super) fn clean(path: &str) -> String {
 }
 
 /// Maps Docker's socket and data paths, which tools commonly mount, to skep's equivalents.
-fn own_place(asked: &str, settings: &Settings) -> Option<String> {
-    let own = match asked {
+fn map_docker_path(requested: &str, settings: &Settings) -> Option<String> {
+    let mapped = match requested {
         "/var/run/docker.sock" | "/run/docker.sock" => settings.run_dir.join("skep.sock"),
         _ => {
-            let below = Path::new(asked).strip_prefix("/var/lib/docker").ok()?;
-            match below.strip_prefix("containers") {
-                Ok(below) => settings.data_dir.join("tasks").join(below),
-                Err(_) => settings.data_dir.join(below),
+            let rest = Path::new(requested).strip_prefix("/var/lib/docker").ok()?;
+            match rest.strip_prefix("containers") {
+                Ok(rest) => settings.data_dir.join("tasks").join(rest),
+                Err(_) => settings.data_dir.join(rest),
             }
         }
     };
-    Some(clean(&own.to_string_lossy()))
+    Some(clean_path(&mapped.to_string_lossy()))
 }
 
 /// Returns whether Docker or another program uses `path`. An empty directory does not count,
@@ -331,28 +332,31 @@ fn is_in_use(path: &Path) -> bool {
 impl Executor {
     /// Resolves a bind source. A Docker path that is not in use maps to skep's equivalent, if that
     /// exists.
-    pub(super) fn place_of(&self, asked: &str) -> String {
-        own_place(asked, &self.0.settings)
-            .filter(|own| !is_in_use(Path::new(asked)) && Path::new(own).exists())
-            .unwrap_or_else(|| asked.to_owned())
+    pub(super) fn resolve_source(&self, requested: &str) -> String {
+        map_docker_path(requested, &self.0.settings)
+            .filter(|mapped| !is_in_use(Path::new(requested)) && Path::new(mapped).exists())
+            .unwrap_or_else(|| requested.to_owned())
     }
 
     /// Creates the volumes of a request and registers the container as their user. Returns all its
     /// mounts.
-    pub(super) fn make_mounts(
+    pub(super) fn create_mounts(
         &self,
         container: &str,
         create: &ContainerCreate,
-    ) -> Result<Vec<Mounted>> {
+    ) -> Result<Vec<MountRecord>> {
         let mut mounts = Vec::new();
-        let wishes = parse(create)?;
+        let requests = parse(create)?;
         // Check all sources first, so that a failure leaves no new volume behind.
-        wishes.iter().try_for_each(|wish| self.check_source(wish))?;
+        requests
+            .iter()
+            .try_for_each(|request| self.check_source(request))?;
         for from in &create.host.volumes_from {
-            for mount in self.mounts_of(from)? {
-                let covered =
-                    |wish: &Wish| !wish.yields() && wish.mounted.destination == mount.destination;
-                if !wishes.iter().any(covered) {
+            for mount in self.inherited_mounts(from)? {
+                let covered = |request: &MountRequest| {
+                    !request.is_overridable() && request.mount.destination == mount.destination
+                };
+                if !requests.iter().any(covered) {
                     if mount.kind == "volume" {
                         self.0.volumes.acquire(&mount.name, container)?;
                     }
@@ -360,25 +364,25 @@ impl Executor {
                 }
             }
         }
-        for wish in wishes {
+        for request in requests {
             // A `--volumes-from` mount replaces an image volume at the same target.
-            let covered = |m: &Mounted| m.destination == wish.mounted.destination;
+            let covered = |m: &MountRecord| m.destination == request.mount.destination;
             if !mounts.iter().any(covered) {
-                mounts.push(self.make_mount(container, wish)?);
+                mounts.push(self.create_mount(container, request)?);
             }
         }
         Ok(mounts)
     }
 
-    fn mounts_of(&self, from: &str) -> Result<Vec<Mounted>> {
+    fn inherited_mounts(&self, from: &str) -> Result<Vec<MountRecord>> {
         let (name, mode) = from.split_once(':').unwrap_or((from, ""));
         let writable = match mode {
             "" | "rw" | "z" | "Z" => None,
             "ro" => Some(false),
             _ => return Err(Error::invalid(format!("invalid mode: {mode}"))),
         };
-        let other = self.find_other(name)?;
-        let mut mounts = other.life().record.mounts.clone();
+        let other = self.find_referenced(name)?;
+        let mut mounts = other.lock().record.mounts.clone();
         mounts.retain(|mount| mount.kind != "tmpfs");
         for mount in &mut mounts {
             mount.writable = writable.unwrap_or(mount.writable);
@@ -390,14 +394,14 @@ impl Executor {
     }
 
     /// Rejects a mount whose source or volume driver does not exist on this node.
-    fn check_source(&self, wish: &Wish) -> Result<()> {
-        if wish.must_exist {
-            let source = self.place_of(&wish.mounted.source);
+    fn check_source(&self, request: &MountRequest) -> Result<()> {
+        if request.must_exist {
+            let source = self.resolve_source(&request.mount.source);
             if !Path::new(&source).exists() {
                 return Err(missing_source(Path::new(&source)));
             }
         }
-        match wish.volume_driver.as_str() {
+        match request.volume_driver.as_str() {
             "" | "local" => Ok(()),
             other => Err(Error::not_found(format!(
                 "error looking up volume plugin {other}: plugin \"{other}\" not found"
@@ -405,10 +409,10 @@ impl Executor {
         }
     }
 
-    fn make_mount(&self, container: &str, wish: Wish) -> Result<Mounted> {
-        let mut mounted = wish.mounted;
+    fn create_mount(&self, container: &str, request: MountRequest) -> Result<MountRecord> {
+        let mut mounted = request.mount;
         match mounted.kind.as_str() {
-            "bind" => mounted.source = self.place_of(&mounted.source),
+            "bind" => mounted.source = self.resolve_source(&mounted.source),
             "volume" => {
                 if mounted.anonymous {
                     mounted.name = random_id()?;
@@ -422,13 +426,13 @@ impl Executor {
                             "com.docker.volume.anonymous".to_owned(),
                             String::new(),
                         )]),
-                        false => wish.volume_labels,
+                        false => request.volume_labels,
                     },
-                    options: wish.volume_options,
+                    options: request.volume_options,
                     anonymous: mounted.anonymous,
                 })?;
                 if is_new {
-                    self.tell_volume(&mounted.name, "create");
+                    self.emit_volume_event(&mounted.name, "create");
                 }
                 self.0.volumes.acquire(&mounted.name, container)?;
                 let path = self.0.volumes.path(&mounted.name);
@@ -441,19 +445,23 @@ impl Executor {
 
     /// Mounts the volumes that are backed by a mount, and fills empty volumes from the image.
     /// Blocks.
-    pub(super) fn populate(&self, mounts: &[Mounted], layers: &[PathBuf]) -> Result<()> {
+    pub(super) fn populate_volumes(
+        &self,
+        mounts: &[MountRecord],
+        layers: &[PathBuf],
+    ) -> Result<()> {
         let mut view = None;
         for mount in mounts.iter().filter(|mount| mount.kind == "volume") {
             self.0.volumes.mount(&mount.name)?;
             if !mount.copy_up {
                 continue;
             }
-            self.0.volumes.fill(&mount.name, |path| {
+            self.0.volumes.fill_if_empty(&mount.name, |path| {
                 let view = match &view {
                     Some(view) => view,
-                    None => view.insert(super::rootfs::of_image(layers)?),
+                    None => view.insert(super::rootfs::open_image(layers)?),
                 };
-                let from = view.folder(Path::new(&mount.destination));
+                let from = view.open_dir(Path::new(&mount.destination));
                 from.map_or(Ok(()), |from| crate::volumes::copy_up(&from.path(), path))
             })?;
         }
@@ -466,7 +474,7 @@ mod tests {
     use super::*;
     use skep_control::model::{Config, Empty, HostConfig};
 
-    fn binds(binds: &[&str]) -> Result<Vec<Wish>> {
+    fn binds(binds: &[&str]) -> Result<Vec<MountRequest>> {
         parse(&ContainerCreate {
             host: HostConfig {
                 binds: binds.iter().map(|bind| (*bind).to_owned()).collect(),
@@ -478,32 +486,35 @@ mod tests {
 
     #[test]
     fn short_forms() {
-        let wishes = binds(&["/host/../h:/a:ro,rslave", "data:/b", "/c"]).expect("are valid");
-        let [bind, named, anonymous] = &wishes[..] else {
-            panic!("three, not {}", wishes.len());
+        let requests = binds(&["/host/../h:/a:ro,rslave", "data:/b", "/c"]).expect("are valid");
+        let [bind, named, anonymous] = &requests[..] else {
+            panic!("three, not {}", requests.len());
         };
         assert_eq!(
-            (bind.mounted.kind.as_str(), bind.mounted.source.as_str()),
+            (bind.mount.kind.as_str(), bind.mount.source.as_str()),
             ("bind", "/h")
         );
         assert_eq!(
-            (bind.mounted.writable, bind.mounted.propagation.as_str()),
+            (bind.mount.writable, bind.mount.propagation.as_str()),
             (false, "rslave")
         );
         assert_eq!(
-            (named.mounted.name.as_str(), named.mounted.mode.as_str()),
+            (named.mount.name.as_str(), named.mount.mode.as_str()),
             ("data", "z")
         );
-        assert!(anonymous.mounted.anonymous && anonymous.mounted.copy_up);
+        assert!(anonymous.mount.anonymous && anonymous.mount.copy_up);
     }
 
     #[test]
     fn refusals_are_dockers() {
-        let told = |bind| binds(&[bind]).expect_err(bind).message;
-        assert_eq!(told("a:b:c:d"), "invalid volume specification: 'a:b:c:d'");
-        assert_eq!(told("/a:/b:foo"), "invalid mode: foo");
+        let error_of = |bind| binds(&[bind]).expect_err(bind).message;
         assert_eq!(
-            told("/a:b"),
+            error_of("a:b:c:d"),
+            "invalid volume specification: 'a:b:c:d'"
+        );
+        assert_eq!(error_of("/a:/b:foo"), "invalid mode: foo");
+        assert_eq!(
+            error_of("/a:b"),
             "invalid volume specification: '/a:b': invalid mount config for type \"bind\": invalid mount path: 'b' mount path must be absolute"
         );
         assert_eq!(
@@ -520,7 +531,7 @@ mod tests {
             run_dir: "/run/skep".into(),
             cgroup_parent: String::new(),
         };
-        for (asked, own) in [
+        for (requested, mapped) in [
             ("/var/run/docker.sock", Some("/run/skep/skep.sock")),
             ("/run/docker.sock", Some("/run/skep/skep.sock")),
             ("/var/lib/docker", Some("/data")),
@@ -528,23 +539,27 @@ mod tests {
             ("/var/lib/dockers", None),
             ("/srv", None),
         ] {
-            assert_eq!(own_place(asked, &settings).as_deref(), own, "{asked}");
+            assert_eq!(
+                map_docker_path(requested, &settings).as_deref(),
+                mapped,
+                "{requested}"
+            );
         }
     }
 
     #[test]
     fn an_empty_directory_is_not_in_use_unless_it_is_a_volume() {
-        let folder = std::env::temp_dir().join(format!("skep-places-{}", std::process::id()));
-        let (socket, volume) = (folder.join("docker.sock"), folder.join("_data"));
+        let dir = std::env::temp_dir().join(format!("skep-places-{}", std::process::id()));
+        let (socket, volume) = (dir.join("docker.sock"), dir.join("_data"));
         for made in [&socket, &volume] {
             std::fs::create_dir_all(made).expect("makes");
         }
-        assert!(!is_in_use(&socket) && !is_in_use(&folder.join("none")));
-        assert!(is_in_use(&volume) && is_in_use(&folder));
+        assert!(!is_in_use(&socket) && !is_in_use(&dir.join("none")));
+        assert!(is_in_use(&volume) && is_in_use(&dir));
         std::fs::remove_dir(&socket).expect("removes");
         let _listener = std::os::unix::net::UnixListener::bind(&socket).expect("binds");
         assert!(is_in_use(&socket));
-        let _ = std::fs::remove_dir_all(&folder);
+        let _ = std::fs::remove_dir_all(&dir);
     }
 
     #[test]
@@ -565,8 +580,8 @@ mod tests {
             },
             ..ContainerCreate::default()
         };
-        let wishes = parse(&create).expect("are valid");
-        assert_eq!(wishes.len(), 1);
-        assert_eq!(wishes[0].mounted.name, "mine");
+        let requests = parse(&create).expect("are valid");
+        assert_eq!(requests.len(), 1);
+        assert_eq!(requests[0].mount.name, "mine");
     }
 }

@@ -4,11 +4,11 @@ use crate::error::{Error, Result};
 
 /// Attempts before a number is appended. With 1,000 containers, about two thirds of the 3,600
 /// combinations are free.
-const PLAIN_TRIES: usize = 6;
+const UNSUFFIXED_ATTEMPTS: usize = 6;
 /// Maximum name length in bytes. Names are used in DNS names and file names.
 const NAME_BYTES_MAX: usize = 255;
 
-const MOODS: [&str; 60] = [
+const ADJECTIVES: [&str; 60] = [
     "agile", "amber", "ample", "azure", "balmy", "blithe", "brave", "breezy", "bright", "brisk",
     "bubbly", "calm", "candid", "cheery", "civil", "clever", "cosy", "crisp", "dapper", "deft",
     "dewy", "eager", "earnest", "fair", "fleet", "fond", "frank", "fresh", "gentle", "glad",
@@ -17,7 +17,7 @@ const MOODS: [&str; 60] = [
     "plucky", "quiet", "ready", "serene", "steady", "sunny", "tidy", "tranquil", "witty", "zesty",
 ];
 
-const PEOPLE: [&str; 60] = [
+const SURNAMES: [&str; 60] = [
     "ampere",
     "archimedes",
     "babbage",
@@ -81,15 +81,15 @@ const PEOPLE: [&str; 60] = [
 ];
 
 /// Generates an unused name such as `merry_hopper`. `random` may return any number. After
-/// `PLAIN_TRIES` collisions a number is appended, as in Docker, which guarantees termination.
-pub(super) fn invent(mut random: impl FnMut() -> u32, taken: impl Fn(&str) -> bool) -> String {
+/// `UNSUFFIXED_ATTEMPTS` collisions a number is appended, as in Docker, which guarantees termination.
+pub(super) fn generate(mut random: impl FnMut() -> u32, taken: impl Fn(&str) -> bool) -> String {
     let mut pick = |words: &[&'static str]| {
         let at = random() as usize % words.len();
         words.get(at).copied().unwrap_or("plain")
     };
     let mut name = String::new();
-    for _ in 0..PLAIN_TRIES {
-        name = format!("{}_{}", pick(&MOODS), pick(&PEOPLE));
+    for _ in 0..UNSUFFIXED_ATTEMPTS {
+        name = format!("{}_{}", pick(&ADJECTIVES), pick(&SURNAMES));
         if !taken(&name) {
             return name;
         }
@@ -103,7 +103,7 @@ pub(super) fn invent(mut random: impl FnMut() -> u32, taken: impl Fn(&str) -> bo
 }
 
 /// Validates a user-supplied name, and strips Docker's optional leading slash.
-pub(super) fn check(name: &str) -> Result<&str> {
+pub(super) fn validate(name: &str) -> Result<&str> {
     let name = name.strip_prefix('/').unwrap_or(name);
     let first = name.starts_with(|c: char| c.is_ascii_alphanumeric());
     let rest = name
@@ -134,29 +134,29 @@ mod tests {
         let mut seed = 7_u32;
         let mut taken = BTreeSet::new();
         for _ in 0..5000 {
-            let name = invent(
+            let name = generate(
                 || {
                     seed = seed.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
                     seed >> 8
                 },
                 |name| taken.contains(name),
             );
-            assert!(check(&name).is_ok());
+            assert!(validate(&name).is_ok());
             assert!(taken.insert(name));
         }
     }
 
     #[test]
     fn name_generation_terminates_with_a_constant_rng() {
-        let name = invent(|| 0, |name| name == "agile_ampere");
+        let name = generate(|| 0, |name| name == "agile_ampere");
         assert_eq!(name, "agile_ampere1");
     }
 
     #[test]
     fn name_validation_matches_docker() {
-        assert_eq!(check("/web-1.a_b").expect("is fine"), "web-1.a_b");
+        assert_eq!(validate("/web-1.a_b").expect("is fine"), "web-1.a_b");
         for bad in ["", "a", "-a", "a b", "a/b", "ä1"] {
-            assert!(check(bad).is_err(), "{bad}");
+            assert!(validate(bad).is_err(), "{bad}");
         }
     }
 }

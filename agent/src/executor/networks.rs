@@ -7,7 +7,7 @@ use super::{Executor, now};
 use crate::backend::{NetworkMember, NetworkSnapshot};
 use crate::disk::{self, Durability};
 use crate::error::{Error, Result};
-use crate::network::{Live, NetworkView, Sandbox};
+use crate::network::{LiveContainer, NetworkView, Sandbox};
 use skep_control::model::{ContainerId, EndpointSettings, Labels, NetworkId, NetworkSpec};
 use std::sync::Arc;
 
@@ -19,22 +19,22 @@ impl Executor {
         let views = self.0.network.networks().await;
         views
             .into_iter()
-            .map(|view| self.network_copy(view))
+            .map(|view| self.network_snapshot(view))
             .collect()
     }
 
     pub(crate) async fn network_create(&self, spec: NetworkSpec) -> Result<NetworkId> {
         let (name, kind) = (spec.name.clone(), spec.driver.clone());
         let id = self.0.network.create(spec, now()).await?;
-        self.tell_network(&id, &name, &kind, "create", None);
+        self.emit_network_event(&id, &name, &kind, "create", None);
         Ok(id)
     }
 
-    pub(crate) async fn network_remove(&self, wanted: &str) -> Result<()> {
-        let view = self.0.network.network(wanted).await?;
+    pub(crate) async fn network_remove(&self, name_or_id: &str) -> Result<()> {
+        let view = self.0.network.network(name_or_id).await?;
         let (id, spec) = (view.network.id.clone(), view.network.spec.clone());
-        self.0.network.remove(wanted).await?;
-        self.tell_network(&id, &spec.name, &spec.driver, "destroy", None);
+        self.0.network.remove(name_or_id).await?;
+        self.emit_network_event(&id, &spec.name, &spec.driver, "destroy", None);
         Ok(())
     }
 
@@ -42,13 +42,13 @@ impl Executor {
     pub(super) async fn reserve_addresses(&self) {
         let mut fixed = Vec::new();
         for container in self.all() {
-            let life = container.life();
-            let endpoints = life.record.create.networking.endpoints_config.iter();
+            let inner = container.lock();
+            let endpoints = inner.record.create.networking.endpoints_config.iter();
             let with_address = endpoints.filter(|(_, settings)| settings.ipam_config.is_some());
             // The leader allocates the addresses of tasks.
             fixed.extend(
                 with_address
-                    .filter(|_| life.record.task.is_none())
+                    .filter(|_| inner.record.task.is_none())
                     .map(|(a, b)| (a.clone(), b.clone())),
             );
         }
@@ -58,11 +58,11 @@ impl Executor {
     pub(crate) async fn network_connect(
         &self,
         network: &str,
-        wanted: &str,
-        wish: EndpointSettings,
+        name_or_id: &str,
+        settings: EndpointSettings,
     ) -> Result<()> {
-        let container = self.find(wanted)?;
-        let _serial = container.serial.lock().await;
+        let container = self.find(name_or_id)?;
+        let _guard = container.op_lock.lock().await;
         let view = self.0.network.network(network).await?;
         let (name, id) = (view.network.spec.name.clone(), view.network.id.clone());
         if matches!(name.as_str(), "host" | "none") {
@@ -70,15 +70,15 @@ impl Executor {
                 "container cannot be connected to network {name}: it has no addresses"
             )));
         }
-        let (runs, mut record) = {
-            let life = container.life();
-            (life.state.is_running(), life.record.clone())
+        let (is_running, mut record) = {
+            let inner = container.lock();
+            (inner.state.is_running(), inner.record.clone())
         };
         let endpoints = &mut record.create.networking.endpoints_config;
         if endpoints.contains_key(&name) || endpoints.contains_key(id.as_str()) {
             // Succeed for a stopped container, as Docker does. Clients check the network's member
             // list first, and it includes only running containers.
-            if !runs {
+            if !is_running {
                 return Ok(());
             }
             return Err(Error::forbidden(format!(
@@ -86,47 +86,47 @@ impl Executor {
                 record.name
             )));
         }
-        endpoints.insert(name.clone(), wish.clone());
+        endpoints.insert(name.clone(), settings.clone());
         // A container that left its last network has mode `none`. Replace that, or the next start
         // would use only the mode and ignore this network.
         if record.create.host.network_mode == "none" {
             endpoints.remove("none");
             record.create.host.network_mode = name.clone();
         }
-        let sandbox = match runs {
+        let sandbox = match is_running {
             true => {
                 self.reserve_addresses().await;
                 let network = &self.0.network;
-                let joined = network.connect(id.as_str(), container.id.as_str(), wish);
+                let joined = network.connect(id.as_str(), container.id.as_str(), settings);
                 Some(joined.await?)
             }
             false => None,
         };
-        self.keep_membership(&container, record, sandbox, &view, "connect")
+        self.store_network_change(&container, record, sandbox, &view, "connect")
             .await
     }
 
     pub(crate) async fn network_disconnect(
         &self,
         network: &str,
-        wanted: &str,
+        name_or_id: &str,
         force: bool,
     ) -> Result<()> {
-        let container = match self.find(wanted) {
+        let container = match self.find(name_or_id) {
             Ok(container) => container,
             // A removed container leaves no endpoint behind.
             Err(_) if force => {
                 self.0.network.network(network).await?;
-                return Err(Error::not_found(format!("endpoint {wanted} not found")));
+                return Err(Error::not_found(format!("endpoint {name_or_id} not found")));
             }
             Err(error) => return Err(error),
         };
-        let _serial = container.serial.lock().await;
+        let _guard = container.op_lock.lock().await;
         let view = self.0.network.network(network).await?;
         let (name, id) = (view.network.spec.name.clone(), view.network.id.clone());
-        let (runs, mut record) = {
-            let life = container.life();
-            (life.state.is_running(), life.record.clone())
+        let (is_running, mut record) = {
+            let inner = container.lock();
+            (inner.state.is_running(), inner.record.clone())
         };
         let host = &mut record.create.host;
         let mode = match host.network_mode.as_str() {
@@ -150,7 +150,7 @@ impl Executor {
                 .cloned()
                 .unwrap_or_else(|| "none".into());
         }
-        let sandbox = match runs {
+        let sandbox = match is_running {
             true => {
                 let network = &self.0.network;
                 let left = network.disconnect(id.as_str(), container.id.as_str());
@@ -158,13 +158,13 @@ impl Executor {
             }
             false => None,
         };
-        self.keep_membership(&container, record, sandbox, &view, "disconnect")
+        self.store_network_change(&container, record, sandbox, &view, "disconnect")
             .await
     }
 
     /// Stores a container's updated record and publishes the network event. `sandbox` is its new
     /// network state, if it is running.
-    async fn keep_membership(
+    async fn store_network_change(
         &self,
         container: &Arc<Container>,
         record: Record,
@@ -175,29 +175,29 @@ impl Executor {
         if let Some(sandbox) = sandbox {
             self.replace_sandbox(container, sandbox).await;
         }
-        self.keep(container, record).await?;
+        self.save_record(container, record).await?;
         let (id, spec) = (&view.network.id, &view.network.spec);
-        self.tell_network(id, &spec.name, &spec.driver, action, Some(container));
+        self.emit_network_event(id, &spec.name, &spec.driver, action, Some(container));
         Ok(())
     }
 
     /// Applies a running container's new network state: rewrites its `hosts` and `resolv.conf`, and
     /// the record that a restarted agent reads.
     pub(super) async fn replace_sandbox(&self, container: &Arc<Container>, sandbox: Sandbox) {
-        let folder = self.run_folder(container.id.as_str());
-        let attach = super::start::wish(&container.life().record);
-        container.life().sandbox = sandbox.clone();
+        let dir = self.container_run_dir(container.id.as_str());
+        let attach = super::start::attach_request(&container.lock().record);
+        container.lock().sandbox = sandbox.clone();
         let written = crate::threads::unblock(move || {
             // Write in place, because these files are bind-mounted into the container.
             for (name, text) in [
                 ("hosts", &sandbox.hosts),
                 ("resolv.conf", &sandbox.resolv_conf),
             ] {
-                let path = folder.join(name);
-                std::fs::write(&path, text).map_err(|e| disk::failure("write", &path, &e))?;
+                let path = dir.join(name);
+                std::fs::write(&path, text).map_err(|e| disk::io_error("write", &path, &e))?;
             }
-            let live = Live { attach, sandbox };
-            disk::write_record(&folder.join("live"), &live, Durability::Cached)
+            let live = LiveContainer { attach, sandbox };
+            disk::write_record(&dir.join("live"), &live, Durability::Cached)
         })
         .await;
         if let Err(error) = written {
@@ -205,11 +205,11 @@ impl Executor {
         }
     }
 
-    fn network_copy(&self, view: NetworkView) -> NetworkSnapshot {
+    fn network_snapshot(&self, view: NetworkView) -> NetworkSnapshot {
         let (name, id) = (view.network.spec.name.as_str(), view.network.id.as_str());
         let uses = |container: &Arc<Container>| {
-            let life = container.life();
-            let create = &life.record.create;
+            let inner = container.lock();
+            let create = &inner.record.create;
             let mode = create.host.network_mode.as_str();
             let endpoints = &create.networking.endpoints_config;
             mode == name
@@ -252,7 +252,7 @@ impl Executor {
         }
     }
 
-    fn tell_network(
+    fn emit_network_event(
         &self,
         id: &NetworkId,
         name: &str,

@@ -6,17 +6,17 @@ use std::fs;
 use std::time::Duration;
 
 /// The `argv[0]` of a shim process. Its last argument is the container ID.
-const SHIM: &[u8] = b"skep-shim";
+const SHIM_ARGV0: &[u8] = b"skep-shim";
 /// Number of checks after the kill. A killed process exits within a millisecond, unless it is stuck
 /// in the kernel.
-const DEATH_TRIES: u32 = 50;
-const DEATH_PAUSE: Duration = Duration::from_millis(10);
+const KILL_ATTEMPTS: u32 = 50;
+const KILL_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Kills all shim processes of a container. Call it only once the executor considers the run to be
 /// over. Blocks.
 pub(super) fn kill(id: &str) {
-    for _ in 0..DEATH_TRIES {
-        let pids = processes(id);
+    for _ in 0..KILL_ATTEMPTS {
+        let pids = shim_pids(id);
         if pids.is_empty() {
             return;
         }
@@ -28,25 +28,25 @@ pub(super) fn kill(id: &str) {
             // The process may have exited already.
             let _ = kill_process(pid, Signal::KILL);
         }
-        std::thread::sleep(DEATH_PAUSE);
+        std::thread::sleep(KILL_RETRY_DELAY);
     }
 }
 
 /// Returns whether `pid` is a shim process of the container `id`.
 pub(super) fn is_shim(pid: &str, id: &str) -> bool {
-    let line = fs::read(format!("/proc/{pid}/cmdline"));
-    is_of(&line.unwrap_or_default(), id)
+    let cmdline = fs::read(format!("/proc/{pid}/cmdline"));
+    is_shim_cmdline(&cmdline.unwrap_or_default(), id)
 }
 
-fn processes(id: &str) -> Vec<Pid> {
+fn shim_pids(id: &str) -> Vec<Pid> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let name = entry.file_name();
         let Some(number) = name.to_str().and_then(|name| name.parse().ok()) else {
             continue;
         };
-        let line = fs::read(entry.path().join("cmdline")).unwrap_or_default();
-        if is_of(&line, id) {
+        let cmdline = fs::read(entry.path().join("cmdline")).unwrap_or_default();
+        if is_shim_cmdline(&cmdline, id) {
             found.extend(Pid::from_raw(number));
         }
     }
@@ -54,9 +54,9 @@ fn processes(id: &str) -> Vec<Pid> {
 }
 
 /// Returns whether a NUL-separated command line is `skep-shim shim ID`.
-fn is_of(line: &[u8], id: &str) -> bool {
-    let mut words = line.split(|byte| *byte == 0);
-    words.next() == Some(SHIM) && words.nth(1) == Some(id.as_bytes())
+fn is_shim_cmdline(cmdline: &[u8], id: &str) -> bool {
+    let mut args = cmdline.split(|byte| *byte == 0);
+    args.next() == Some(SHIM_ARGV0) && args.nth(1) == Some(id.as_bytes())
 }
 
 #[cfg(test)]
@@ -65,9 +65,9 @@ mod tests {
 
     #[test]
     fn matches_only_the_shims_of_the_given_container() {
-        assert!(is_of(b"skep-shim\0shim\0abc\0", "abc"));
-        assert!(!is_of(b"skep-shim\0shim\0abcd\0", "abc"));
-        assert!(!is_of(b"sh\0shim\0abc\0", "abc"));
-        assert!(!is_of(b"", "abc"));
+        assert!(is_shim_cmdline(b"skep-shim\0shim\0abc\0", "abc"));
+        assert!(!is_shim_cmdline(b"skep-shim\0shim\0abcd\0", "abc"));
+        assert!(!is_shim_cmdline(b"sh\0shim\0abc\0", "abc"));
+        assert!(!is_shim_cmdline(b"", "abc"));
     }
 }

@@ -2,8 +2,8 @@
 //! use, so that the store can garbage collect the rest.
 
 use super::Executor;
-use super::cluster_requests::Ask;
-use super::image::LOOK;
+use super::cluster_requests::ClusterRequest;
+use super::image::CANCEL_POLL_INTERVAL;
 use crate::error::{Error, Kind, Result};
 use crate::oci::task::SERVICE_ID_LABEL;
 use skep_control::model::{ContainerCreate, FileId, Labels, TaskId};
@@ -17,19 +17,19 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Maximum number of concurrent pulls. More would only delay all of them.
-const PULLS_AT_ONCE: usize = 3;
+const CONCURRENT_PULLS_MAX: usize = 3;
 /// How long pulls fail immediately after a registry did not respond.
-const SILENCE: Duration = Duration::from_secs(10);
+const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(10);
 /// Longest `Retry-After` that tasks obey: the window of Docker Hub's pull allowance.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(6 * 3600);
 /// Interval between disk usage checks.
-const TIDY_EVERY: Duration = Duration::from_secs(300);
+const GC_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The state of registry pulls: a concurrency limit, and the time and error of each registry that
 /// recently failed to respond.
-pub(super) struct Pulls {
-    places: Semaphore,
-    silent: Mutex<BTreeMap<String, (Instant, Error)>>,
+pub(super) struct PullState {
+    permits: Semaphore,
+    unreachable: Mutex<BTreeMap<String, (Instant, Error)>>,
     /// The end of each account's `Retry-After` period, and the registry's error.
     throttled: Mutex<BTreeMap<Account, (Instant, Error)>>,
     /// The IDs of services whose images are being pulled, with one entry per pull.
@@ -39,11 +39,11 @@ pub(super) struct Pulls {
 /// A registry and a user name, which is empty for anonymous pulls.
 type Account = (String, String);
 
-impl Default for Pulls {
+impl Default for PullState {
     fn default() -> Self {
         Self {
-            places: Semaphore::new(PULLS_AT_ONCE),
-            silent: Mutex::default(),
+            permits: Semaphore::new(CONCURRENT_PULLS_MAX),
+            unreachable: Mutex::default(),
             throttled: Mutex::default(),
             services: Mutex::default(),
         }
@@ -51,12 +51,12 @@ impl Default for Pulls {
 }
 
 /// A guard that marks a service as having a pull in progress.
-struct Comes {
+struct PullGuard {
     executor: Executor,
     service: String,
 }
 
-impl Comes {
+impl PullGuard {
     fn new(executor: &Executor, service: String) -> Self {
         executor.0.pulls.services().push(service.clone());
         let executor = executor.clone();
@@ -64,25 +64,28 @@ impl Comes {
     }
 }
 
-impl Drop for Comes {
+impl Drop for PullGuard {
     fn drop(&mut self) {
         let mut services = self.executor.0.pulls.services();
-        if let Some(at) = services.iter().position(|of| *of == self.service) {
+        if let Some(at) = services.iter().position(|id| *id == self.service) {
             services.swap_remove(at);
         }
     }
 }
 
-impl Pulls {
+impl PullState {
     fn services(&self) -> MutexGuard<'_, Vec<String>> {
         self.services.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the error of a registry that failed to respond within the last `SILENCE`.
-    fn silence(&self, registry: &str) -> Option<Error> {
-        let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
-        silent.retain(|_, (since, _)| since.elapsed() < SILENCE);
-        silent.get(registry).map(|(_, why)| why.clone())
+    /// Returns the error of a registry that failed to respond within the last `UNREACHABLE_BACKOFF`.
+    fn recent_failure(&self, registry: &str) -> Option<Error> {
+        let mut unreachable = self
+            .unreachable
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        unreachable.retain(|_, (since, _)| since.elapsed() < UNREACHABLE_BACKOFF);
+        unreachable.get(registry).map(|(_, error)| error.clone())
     }
 
     fn throttled(&self) -> MutexGuard<'_, BTreeMap<Account, (Instant, Error)>> {
@@ -94,10 +97,13 @@ impl Pulls {
         all
     }
 
-    fn note(&self, registry: String, why: &Error) {
-        if why.kind == Kind::Internal {
-            let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
-            silent.insert(registry, (Instant::now(), why.clone()));
+    fn record_failure(&self, registry: String, error: &Error) {
+        if error.kind == Kind::Internal {
+            let mut unreachable = self
+                .unreachable
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            unreachable.insert(registry, (Instant::now(), error.clone()));
         }
     }
 }
@@ -117,41 +123,43 @@ impl Executor {
         let Ok(Reference { domain, .. }) = name.parse() else {
             return Err(absent);
         };
-        let place = self.pull_place(task).await?;
+        let permit = self.acquire_pull_permit(task).await?;
         // Another task may have pulled it in the meantime.
-        let here = self.find_image(name, None).await;
-        if here.is_ok() {
-            return here;
+        let local = self.find_image(name, None).await;
+        if local.is_ok() {
+            return local;
         }
-        let pulled = match self.0.pulls.silence(&domain) {
-            Some(why) => Err(why),
+        let pulled = match self.0.pulls.recent_failure(&domain) {
+            Some(error) => Err(error),
             None => {
-                let pulled = self.pull_in_turn(task, name, &domain, labels, place).await;
-                pulled.inspect_err(|why| self.0.pulls.note(domain, why))
+                let pulled = self
+                    .pull_with_lease(task, name, &domain, labels, permit)
+                    .await;
+                pulled.inspect_err(|error| self.0.pulls.record_failure(domain, error))
             }
         };
-        pulled.map_err(|why| {
-            log::info!("image {name}: {why}");
-            Error::not_found(format!("{absent}: {why}"))
+        pulled.map_err(|error| {
+            log::info!("image {name}: {error}");
+            Error::not_found(format!("{absent}: {error}"))
         })?;
         self.find_image(name, None).await
     }
 
-    /// Waits for one of the `PULLS_AT_ONCE` permits. Fails if the task is no longer desired.
-    pub(super) async fn pull_place(&self, task: &TaskId) -> Result<SemaphoreGuard<'_>> {
-        let place = async { Ok(self.pull_places().acquire().await) };
-        let unwanted = async { Err(self.overtaken(task).await) };
-        or(place, unwanted).await
+    /// Waits for one of the `CONCURRENT_PULLS_MAX` permits. Fails if the task is no longer desired.
+    pub(super) async fn acquire_pull_permit(&self, task: &TaskId) -> Result<SemaphoreGuard<'_>> {
+        let permit = async { Ok(self.pull_permits().acquire().await) };
+        let cancelled = async { Err(self.wait_until_cancelled(task).await) };
+        or(permit, cancelled).await
     }
 
-    pub(super) fn pull_places(&self) -> &Semaphore {
-        &self.0.pulls.places
+    pub(super) fn pull_permits(&self) -> &Semaphore {
+        &self.0.pulls.permits
     }
 
     /// Resolves when a task is no longer desired.
-    pub(super) async fn overtaken(&self, task: &TaskId) -> Error {
-        while !self.is_overtaken(task) {
-            smol::Timer::after(LOOK).await;
+    pub(super) async fn wait_until_cancelled(&self, task: &TaskId) -> Error {
+        while !self.is_superseded(task) {
+            smol::Timer::after(CANCEL_POLL_INTERVAL).await;
         }
         Error::unavailable("it is not wanted any more")
     }
@@ -164,26 +172,27 @@ impl Executor {
         labels: &Labels,
     ) -> Result<()> {
         let service = labels.get(SERVICE_ID_LABEL).cloned().unwrap_or_default();
-        let login = self.login(&service, registry).await;
+        let login = self.fetch_credentials(&service, registry).await;
         let user = login.as_ref().map(|login| login.username.clone());
         let account = (registry.to_owned(), user.unwrap_or_default());
-        if let Some((_, refusal)) = self.0.pulls.throttled().get(&account) {
-            return Err(refusal.clone());
+        if let Some((_, throttled)) = self.0.pulls.throttled().get(&account) {
+            return Err(throttled.clone());
         }
         // Protect the service's rollback image, even if it has no container here right now.
-        let _comes = Comes::new(self, service);
+        let _guard = PullGuard::new(self, service);
         log::info!("image {name}: asking its registry");
-        let (executor, task, asked) = (self.clone(), task.clone(), name.to_owned());
+        let (executor, task, reference) = (self.clone(), task.clone(), name.to_owned());
         crate::threads::unblock(move || {
             let images = &executor.0.images;
-            let is_wanted = &mut |_| match executor.is_overtaken(&task) {
+            let check_cancelled = &mut |_| match executor.is_superseded(&task) {
                 true => Err(skep_images::Error::conflict(
                     "the task is not wanted any more",
                 )),
                 false => Ok(()),
             };
             let platform = Platform::host();
-            let pulled = images.try_pull(&asked, Some(&platform), login.as_ref(), is_wanted);
+            let pulled =
+                images.try_pull(&reference, Some(&platform), login.as_ref(), check_cancelled);
             let pulled = pulled.map_err(|failure| {
                 let error = Error::from(failure.error);
                 if let Some(wait) = failure.retry_after {
@@ -197,7 +206,7 @@ impl Executor {
                 error
             })?;
             if !pulled.was_brought {
-                images.came_from_registry(&pulled.target, &asked.parse()?)?;
+                images.came_from_registry(&pulled.target, &reference.parse()?)?;
             }
             Ok(())
         })
@@ -205,9 +214,9 @@ impl Executor {
     }
 
     /// Fetches the service's credentials for `registry` from the managers, if it has any.
-    async fn login(&self, service: &str, registry: &str) -> Option<Login> {
-        match self.0.files.ask(&FileId::from(service)).await {
-            Ok(content) => login_for(registry, &content.data),
+    async fn fetch_credentials(&self, service: &str, registry: &str) -> Option<Login> {
+        match self.0.files.fetch(&FileId::from(service)).await {
+            Ok(content) => credentials_for(registry, &content.data),
             Err(error) => {
                 log::debug!("no registry credentials for service {service}: {error}");
                 None
@@ -216,49 +225,51 @@ impl Executor {
     }
 
     /// Starts garbage collection of images that no container here uses and that no service here
-    /// would roll back to. `mark` is the disk usage threshold. Call it once, after all containers
+    /// would roll back to. `threshold` is the disk usage threshold. Call it once, after all containers
     /// are adopted.
-    pub(crate) fn keep_images(&self, mark: u8) {
+    pub(crate) fn start_image_gc(&self, threshold: u8) {
         let mut all = self.all();
-        all.sort_by_key(|container| container.life().record.created);
+        all.sort_by_key(|container| container.lock().record.created);
         for container in all {
-            let life = container.life();
-            if let Ok(image) = life.record.image_id.parse() {
-                self.note_image(&image, &life.record.create.config.labels);
+            let inner = container.lock();
+            if let Ok(image) = inner.record.image_id.parse() {
+                self.record_image_use(&image, &inner.record.create.config.labels);
             }
         }
         let executor = self.clone();
         let in_use = Box::new(move || executor.images_in_use());
         let executor = self.clone();
-        let is_missed = Box::new(move |image| executor.is_missed(image));
-        self.0.images.keep_below(mark, in_use, is_missed);
-        crate::threads::spawn(tidy(self.0.images.clone())).detach();
+        let must_keep = Box::new(move |image| executor.must_keep_image(image));
+        self.0.images.keep_below(threshold, in_use, must_keep);
+        crate::threads::spawn(run_image_gc(self.0.images.clone())).detach();
     }
 
     /// Returns whether the cluster still needs an image that is about to be evicted. Blocks until
     /// the response arrives.
-    fn is_missed(&self, image: Digest) -> bool {
-        let (answer, told) = bounded(1);
-        let ask = Ask::Missed { image, answer };
-        let asked = self.0.files.asks.send_blocking(ask);
+    fn must_keep_image(&self, image: Digest) -> bool {
+        let (reply, reply_rx) = bounded(1);
+        let request = ClusterRequest::MustKeep { image, reply };
+        let sent = self.0.files.requests.send_blocking(request);
         // If the agent is stopping, keep the image.
-        asked.is_err() || told.recv_blocking().unwrap_or(true)
+        sent.is_err() || reply_rx.recv_blocking().unwrap_or(true)
     }
 
     fn images_in_use(&self) -> InUse {
         let mut in_use = InUse::default();
         in_use.users.extend(self.0.pulls.services().iter().cloned());
         for container in self.all() {
-            let life = container.life();
-            in_use.images.extend(life.record.image_id.parse::<Digest>());
-            let labels = &life.record.create.config.labels;
+            let inner = container.lock();
+            in_use
+                .images
+                .extend(inner.record.image_id.parse::<Digest>());
+            let labels = &inner.record.create.config.labels;
             in_use.users.extend(labels.get(SERVICE_ID_LABEL).cloned());
         }
         in_use
     }
 
     /// Records that a container uses `image`. May block on the store.
-    pub(super) fn note_image(&self, image: &Digest, labels: &Labels) {
+    pub(super) fn record_image_use(&self, image: &Digest, labels: &Labels) {
         let service = labels.get(SERVICE_ID_LABEL).map_or("", String::as_str);
         self.0.images.note_use(image, service);
     }
@@ -266,8 +277,8 @@ impl Executor {
 
 /// Parses a service's credentials, and returns them only if they are for `registry`. The service
 /// may have been created with another registry, whose password must not be sent elsewhere.
-fn login_for(registry: &str, kept: &[u8]) -> Option<Login> {
-    let login: Login = serde_json::from_slice(kept).ok()?;
+fn credentials_for(registry: &str, stored: &[u8]) -> Option<Login> {
+    let login: Login = serde_json::from_slice(stored).ok()?;
     if !login.is_for(registry) {
         log::info!(
             "registry {registry} is asked without the service's login, which is for {:?}: \
@@ -280,13 +291,13 @@ fn login_for(registry: &str, kept: &[u8]) -> Option<Login> {
 }
 
 /// Runs image garbage collection periodically, because other data can fill the disk too.
-async fn tidy(images: Store) {
+async fn run_image_gc(images: Store) {
     loop {
         let store = images.clone();
         if let Err(error) = crate::threads::unblock(move || store.tidy()).await {
             log::warn!("image garbage collection failed: {error}");
         }
-        smol::Timer::after(TIDY_EVERY).await;
+        smol::Timer::after(GC_INTERVAL).await;
     }
 }
 
@@ -296,9 +307,9 @@ mod tests {
 
     #[test]
     fn a_services_credentials_are_not_sent_to_another_registry() {
-        let kept = br#"{"username":"ann","password":"x","serveraddress":"reg.lan:5000"}"#;
-        let login = login_for("reg.lan:5000", kept).expect("it is for that one");
+        let stored = br#"{"username":"ann","password":"x","serveraddress":"reg.lan:5000"}"#;
+        let login = credentials_for("reg.lan:5000", stored).expect("it is for that one");
         assert_eq!(login.username, "ann");
-        assert!(login_for("docker.io", kept).is_none());
+        assert!(credentials_for("docker.io", stored).is_none());
     }
 }

@@ -22,7 +22,7 @@ use skep_control::model::{
 use std::path::PathBuf;
 
 /// Exit code of a container whose exit was not observed, because the host went down.
-pub(super) const UNSEEN_EXIT: i64 = 255;
+pub(super) const EXIT_UNOBSERVED: i64 = 255;
 
 /// A container's stored configuration.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -39,7 +39,7 @@ pub(crate) struct Record {
     pub(crate) path: String,
     pub(crate) args: Vec<String>,
     pub(crate) platform: String,
-    pub(crate) mounts: Vec<Mounted>,
+    pub(crate) mounts: Vec<MountRecord>,
     /// The swarm task that the container runs. `None` for a standalone container.
     pub(crate) task: Option<TaskId>,
     /// Ports that the task publishes on this node (`mode=host`).
@@ -53,7 +53,7 @@ pub(crate) struct Record {
 /// A mount, resolved at create.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Mounted {
+pub(crate) struct MountRecord {
     /// `bind`, `volume`, `tmpfs`.
     pub(crate) kind: String,
     /// The volume's name.
@@ -76,7 +76,7 @@ pub(crate) struct Mounted {
     pub(crate) options: Vec<String>,
 }
 
-impl Mounted {
+impl MountRecord {
     pub(crate) fn snapshot(&self) -> MountPoint {
         MountPoint {
             kind: self.kind.clone(),
@@ -161,7 +161,7 @@ impl State {
         }
     }
 
-    pub(crate) fn started(&mut self, pid: u32, at: WallTime) {
+    pub(crate) fn set_running(&mut self, pid: u32, at: WallTime) {
         *self = Self {
             status: Status::Running,
             pid,
@@ -173,7 +173,7 @@ impl State {
     }
 
     /// Records a failed start. As in Docker, a container that never ran stays in the created state.
-    pub(crate) fn failed(&mut self, code: i64, error: &str) {
+    pub(crate) fn set_start_failed(&mut self, code: i64, error: &str) {
         if self.status != Status::Created {
             self.status = Status::Exited;
         }
@@ -182,7 +182,7 @@ impl State {
         error.clone_into(&mut self.error);
     }
 
-    pub(crate) fn exited(&mut self, exit: &Exit) {
+    pub(crate) fn set_exited(&mut self, exit: &Exit) {
         if self.status != Status::Removing {
             self.status = Status::Exited;
         }
@@ -194,9 +194,9 @@ impl State {
     }
 
     /// Records an exit whose status is unknown.
-    pub(crate) fn lost(&mut self, at: WallTime) {
-        self.exited(&Exit {
-            code: UNSEEN_EXIT,
+    pub(crate) fn set_lost(&mut self, at: WallTime) {
+        self.set_exited(&Exit {
+            code: EXIT_UNOBSERVED,
             at,
             ..Exit::default()
         });
@@ -261,8 +261,8 @@ impl State {
     }
 
     /// Marks the container for removal. `name` has no leading slash.
-    pub(crate) fn remove(&mut self, name: &str, force: bool) -> Result<()> {
-        let refuse = |what: &str| {
+    pub(crate) fn set_removing(&mut self, name: &str, force: bool) -> Result<()> {
+        let conflict = |what: &str| {
             Err(Error::conflict(format!(
                 "cannot remove container \"/{name}\": container is {what}"
             )))
@@ -273,12 +273,12 @@ impl State {
                     "removal of container {name} is already in progress"
                 )));
             }
-            Status::Paused if !force => return refuse("paused and must be unpaused first"),
+            Status::Paused if !force => return conflict("paused and must be unpaused first"),
             Status::Running if !force => {
-                return refuse("running: stop the container before removing or force remove");
+                return conflict("running: stop the container before removing or force remove");
             }
             Status::Restarting if !force => {
-                return refuse("restarting: stop the container before removing or force remove");
+                return conflict("restarting: stop the container before removing or force remove");
             }
             _ => {}
         }
@@ -306,7 +306,7 @@ mod tests {
 
     fn running() -> State {
         let mut state = State::default();
-        state.started(7, WallTime(1));
+        state.set_running(7, WallTime(1));
         state
     }
 
@@ -314,7 +314,7 @@ mod tests {
     fn state_transitions_from_created_to_removed() {
         let mut state = State::default();
         state.check_start().expect("created ones start");
-        state.started(7, WallTime(1));
+        state.set_running(7, WallTime(1));
         assert_eq!(
             state.check_start().expect_err("runs").kind,
             Kind::NotModified
@@ -322,7 +322,7 @@ mod tests {
         state.pause("id").expect("pauses");
         assert!(state.pause("id").is_err() && state.check_exec("id").is_err());
         state.unpause("id").expect("goes on");
-        state.exited(&Exit {
+        state.set_exited(&Exit {
             code: 3,
             at: WallTime(2),
             ..Exit::default()
@@ -331,15 +331,15 @@ mod tests {
             (state.status, state.pid, state.exit_code),
             (Status::Exited, 0, 3)
         );
-        state.started(8, WallTime(3));
+        state.set_running(8, WallTime(3));
         assert_eq!((state.exit_code, state.finished_at), (0, WallTime(2)));
-        assert!(state.remove("n", false).is_err());
-        state.remove("n", true).expect("forced");
-        state.exited(&Exit::default());
+        assert!(state.set_removing("n", false).is_err());
+        state.set_removing("n", true).expect("forced");
+        state.set_exited(&Exit::default());
         assert_eq!(state.status, Status::Removing);
         assert!(state.check_start().is_err());
         assert_eq!(
-            state.remove("n", true).expect_err("once").kind,
+            state.set_removing("n", true).expect_err("once").kind,
             Kind::Conflict
         );
     }
@@ -347,26 +347,29 @@ mod tests {
     #[test]
     fn a_failed_first_start_leaves_it_created() {
         let mut state = State::default();
-        state.failed(127, "exec: \"x\": executable file not found in $PATH");
+        state.set_start_failed(127, "exec: \"x\": executable file not found in $PATH");
         assert_eq!((state.status, state.exit_code), (Status::Created, 127));
         let mut state = running();
-        state.exited(&Exit::default());
-        state.failed(126, "permission denied");
+        state.set_exited(&Exit::default());
+        state.set_start_failed(126, "permission denied");
         assert_eq!(state.status, Status::Exited);
     }
 
     #[test]
     fn refusals_are_dockers() {
-        let told = running().remove("web", false).expect_err("runs").message;
+        let message = running()
+            .set_removing("web", false)
+            .expect_err("runs")
+            .message;
         assert_eq!(
-            told,
+            message,
             "cannot remove container \"/web\": container is running: stop the container before removing or force remove"
         );
-        let told = State::default()
+        let message = State::default()
             .check_kill("1f")
             .expect_err("does not run")
             .message;
-        assert_eq!(told, "container 1f is not running");
+        assert_eq!(message, "container 1f is not running");
         assert_eq!(
             State::default()
                 .check_exec("1f")
@@ -379,10 +382,10 @@ mod tests {
     #[test]
     fn a_container_running_at_a_reboot_exits_with_255() {
         let mut state = running();
-        state.lost(WallTime(9));
+        state.set_lost(WallTime(9));
         assert_eq!(
             (state.status, state.exit_code),
-            (Status::Exited, UNSEEN_EXIT)
+            (Status::Exited, EXIT_UNOBSERVED)
         );
     }
 
@@ -390,9 +393,9 @@ mod tests {
     fn cut_off_persists_until_the_next_start() {
         let mut state = running();
         state.cut_off = true;
-        state.exited(&Exit::default());
+        state.set_exited(&Exit::default());
         assert!(state.cut_off && state.exit_code == 0);
-        state.started(8, WallTime(3));
+        state.set_running(8, WallTime(3));
         assert!(!state.cut_off);
     }
 }

@@ -32,8 +32,8 @@ const COMPACT_FLOOR_BYTES: u64 = 256 << 10;
 /// Maximum decompressed size of an entry, in bytes. The API accepts requests of up to 4 MiB.
 const ENTRY_BYTES_MAX: u64 = 16 << 20;
 
-pub(super) struct Ledger {
-    folder: PathBuf,
+pub(super) struct RecordLog {
+    dir: PathBuf,
     inner: Mutex<Inner>,
 }
 
@@ -41,38 +41,38 @@ struct Inner {
     log: Log,
     journal: Journal,
     /// A write failed, so the file must be reread and rewritten before the next one.
-    is_doubtful: bool,
+    needs_rewrite: bool,
 }
 
 /// The records found at startup, by container ID.
-pub(super) type Inherited = BTreeMap<String, Result<Record>>;
+pub(super) type StartupRecords = BTreeMap<String, Result<Record>>;
 
 /// The latest entry of each container, by container ID.
 type Entries = BTreeMap<String, Value>;
 
-impl Ledger {
-    /// Opens the log in `folder`. Returns each container's record or its parse error, by ID.
-    pub(super) fn open(folder: &Path) -> Result<(Self, Inherited)> {
-        let (inner, entries) = Inner::open(folder)?;
-        let default = value(&Record::default())?;
+impl RecordLog {
+    /// Opens the log in `dir`. Returns each container's record or its parse error, by ID.
+    pub(super) fn open(dir: &Path) -> Result<(Self, StartupRecords)> {
+        let (inner, entries) = Inner::open(dir)?;
+        let default = to_json(&Record::default())?;
         let read = |entry| {
-            serde_json::from_value(filled(entry, &default))
+            serde_json::from_value(fill_defaults(entry, &default))
                 .map_err(|e| Error::internal(e.to_string()))
         };
         let records = entries
             .into_iter()
             .map(|(id, entry)| (id, read(entry)))
             .collect();
-        let ledger = Self {
-            folder: folder.to_owned(),
+        let store = Self {
+            dir: dir.to_owned(),
             inner: Mutex::new(inner),
         };
-        Ok((ledger, records))
+        Ok((store, records))
     }
 
     /// Stores a container's record, replacing any older one.
     pub(super) fn put(&self, record: &Record, durability: Durability) -> Result<()> {
-        let entry = lean(value(record)?, &value(&Record::default())?);
+        let entry = strip_defaults(to_json(record)?, &to_json(&Record::default())?);
         self.append(&entry, durability)
     }
 
@@ -84,9 +84,9 @@ impl Ledger {
     fn append(&self, entry: &Value, durability: Durability) -> Result<()> {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         // Compress under the lock, so that only one 300 kB encoder exists at a time.
-        let bytes = packed(entry)?;
-        if inner.is_doubtful || inner.journal.is_bloated(COMPACT_FLOOR_BYTES) {
-            let (mut fresh, entries) = Inner::open(&self.folder)?;
+        let bytes = compress(entry)?;
+        if inner.needs_rewrite || inner.journal.is_bloated(COMPACT_FLOOR_BYTES) {
+            let (mut fresh, entries) = Inner::open(&self.dir)?;
             fresh.compact(&entries)?;
             *inner = fresh;
         }
@@ -94,64 +94,64 @@ impl Ledger {
             Durability::Synced => inner.log.sync(),
             Durability::Cached => Ok(()),
         });
-        inner.is_doubtful = done.is_err();
-        done.map_err(|error| error.within("save a container's record"))
+        inner.needs_rewrite = done.is_err();
+        done.map_err(|error| error.context("save a container's record"))
     }
 }
 
 impl Inner {
-    fn open(folder: &Path) -> Result<(Self, Entries)> {
-        let (log, bytes) = Log::open(folder)?;
+    fn open(dir: &Path) -> Result<(Self, Entries)> {
+        let (log, bytes) = Log::open(dir)?;
         let (recovery, damage) = Journal::recover_begin(journal::Log::Node, &bytes);
         if let Some(damage) = damage {
             // Unsynced entries may reach the disk in any order, so a power failure can leave a
             // later one without an earlier one. All synced entries come before both.
             log::warn!(
                 "{}: ignoring the log from byte {} onward: {}",
-                folder.display(),
+                dir.display(),
                 damage.offset,
                 damage.reason
             );
         }
         let mut entries = Entries::new();
         for payload in &recovery.payloads {
-            match unpacked(payload) {
+            match decompress(payload) {
                 Ok(Value::String(id)) => drop(entries.remove(&id)),
                 Ok(entry) => {
                     let id = entry.get("id").and_then(Value::as_str).unwrap_or_default();
                     entries.insert(id.to_owned(), entry);
                 }
-                Err(error) => log::error!("{}: {error}", folder.display()),
+                Err(error) => log::error!("{}: {error}", dir.display()),
             }
         }
         let is_torn = recovery.is_torn;
         let mut inner = Self {
             log,
             journal: recovery.journal,
-            is_doubtful: false,
+            needs_rewrite: false,
         };
         if is_torn && let Err(error) = inner.compact(&entries) {
             // The entries that were read are still usable.
-            log::error!("{}: {error}", folder.display());
-            inner.is_doubtful = true;
+            log::error!("{}: {error}", dir.display());
+            inner.needs_rewrite = true;
         }
         Ok((inner, entries))
     }
 
     /// Rewrites the log with only the live entries.
     fn compact(&mut self, entries: &Entries) -> Result<()> {
-        let payloads: Vec<Vec<u8>> = entries.values().map(packed).collect::<Result<_>>()?;
+        let payloads: Vec<Vec<u8>> = entries.values().map(compress).collect::<Result<_>>()?;
         let payloads: Vec<&[u8]> = payloads.iter().map(Vec::as_slice).collect();
         let write = match payloads.is_empty() {
             true => self.journal.erase(),
-            false => self.journal.replace(first_number()?, &payloads),
+            false => self.journal.replace(random_sequence()?, &payloads),
         };
         self.perform(write)
     }
 
     fn write(&mut self, payload: &[u8]) -> Result<()> {
         let write = match self.journal.is_empty() {
-            true => self.journal.replace(first_number()?, &[payload]),
+            true => self.journal.replace(random_sequence()?, &[payload]),
             false => self.journal.append(payload),
         };
         self.perform(write)
@@ -167,14 +167,14 @@ impl Inner {
 
 /// Returns a random first sequence number, so that stale bytes past the end of the log cannot pass
 /// as its next entry.
-fn first_number() -> Result<u64> {
+fn random_sequence() -> Result<u64> {
     let mut bytes = [0; 8];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
         .map_err(std::io::Error::from)?;
     Ok(u64::from_le_bytes(bytes))
 }
 
-fn packed(entry: &Value) -> Result<Vec<u8>> {
+fn compress(entry: &Value) -> Result<Vec<u8>> {
     let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
     serde_json::to_writer(&mut encoder, entry)
         .map_err(std::io::Error::from)
@@ -182,24 +182,24 @@ fn packed(entry: &Value) -> Result<Vec<u8>> {
         .map_err(|e| Error::internal(format!("record: {e}")))
 }
 
-fn unpacked(payload: &[u8]) -> serde_json::Result<Value> {
+fn decompress(payload: &[u8]) -> serde_json::Result<Value> {
     serde_json::from_reader(DeflateDecoder::new(payload).take(ENTRY_BYTES_MAX))
 }
 
-fn value(record: &Record) -> Result<Value> {
+fn to_json(record: &Record) -> Result<Value> {
     serde_json::to_value(record).map_err(|e| Error::internal(format!("record: {e}")))
 }
 
-/// Removes the fields of `value` that equal those in `default`. Lists are kept or removed as a
+/// Removes the fields of `to_json` that equal those in `default`. Lists are kept or removed as a
 /// unit.
-fn lean(value: Value, default: &Value) -> Value {
+fn strip_defaults(value: Value, default: &Value) -> Value {
     match (value, default) {
         (Value::Object(fields), Value::Object(defaults)) => fields
             .into_iter()
             .filter_map(|(key, field)| match defaults.get(&key) {
-                Some(same) if *same == field => None,
+                Some(default_field) if *default_field == field => None,
                 Some(other) => {
-                    let field = lean(field, other);
+                    let field = strip_defaults(field, other);
                     Some((key, field))
                 }
                 None => Some((key, field)),
@@ -209,15 +209,15 @@ fn lean(value: Value, default: &Value) -> Value {
     }
 }
 
-/// Reverses `lean`: adds the fields that only `default` has. This also fills in fields that later
+/// Reverses `strip_defaults`: adds the fields that only `default` has. This also fills in fields that later
 /// versions add to records.
-fn filled(value: Value, default: &Value) -> Value {
+fn fill_defaults(value: Value, default: &Value) -> Value {
     match (value, default) {
         (Value::Object(mut fields), Value::Object(defaults)) => {
-            for (key, same) in defaults {
+            for (key, default_field) in defaults {
                 let field = match fields.remove(key) {
-                    Some(field) => filled(field, same),
-                    None => same.clone(),
+                    Some(field) => fill_defaults(field, default_field),
+                    None => default_field.clone(),
                 };
                 fields.insert(key.clone(), field);
             }
@@ -232,19 +232,19 @@ mod tests {
     use super::*;
     use skep_control::model::{Argv, Empty};
 
-    struct Place(PathBuf);
+    struct TempDir(PathBuf);
 
-    impl Drop for Place {
+    impl Drop for TempDir {
         fn drop(&mut self) {
             let _ = std::fs::remove_dir_all(&self.0);
         }
     }
 
-    fn place(name: &str) -> Place {
-        let folder = format!("skep-ledger-{name}-{}", std::process::id());
-        let place = Place(std::env::temp_dir().join(folder));
-        let _ = std::fs::remove_dir_all(&place.0);
-        place
+    fn temp_dir(name: &str) -> TempDir {
+        let dir_name = format!("skep-ledger-{name}-{}", std::process::id());
+        let tmp = TempDir(std::env::temp_dir().join(dir_name));
+        let _ = std::fs::remove_dir_all(&tmp.0);
+        tmp
     }
 
     fn record(id: &str, name: &str) -> Record {
@@ -264,23 +264,23 @@ mod tests {
         record
     }
 
-    fn names(records: &Inherited) -> Vec<String> {
+    fn names(records: &StartupRecords) -> Vec<String> {
         let name = |record: &Result<Record>| record.as_ref().expect("is read").name.clone();
         records.values().map(name).collect()
     }
 
     #[test]
     fn the_last_entry_wins_and_round_trips_completely() {
-        let place = place("last");
-        let (ledger, none) = Ledger::open(&place.0).expect("opens");
+        let tmp = temp_dir("last");
+        let (store, none) = RecordLog::open(&tmp.0).expect("opens");
         assert!(none.is_empty());
         for (id, name) in [("aa", "old"), ("bb", "gone"), ("aa", "new")] {
-            ledger
+            store
                 .put(&record(id, name), Durability::Cached)
                 .expect("keeps");
         }
-        ledger.remove("bb", Durability::Synced).expect("forgets");
-        let (_, found) = Ledger::open(&place.0).expect("opens again");
+        store.remove("bb", Durability::Synced).expect("forgets");
+        let (_, found) = RecordLog::open(&tmp.0).expect("opens again");
         assert_eq!(names(&found), ["new"]);
         let json = |record: &Record| serde_json::to_value(record).expect("is JSON");
         assert_eq!(
@@ -291,38 +291,38 @@ mod tests {
 
     #[test]
     fn compaction_bounds_the_file_size() {
-        let place = place("small");
-        let (ledger, _) = Ledger::open(&place.0).expect("opens");
+        let tmp = temp_dir("small");
+        let (store, _) = RecordLog::open(&tmp.0).expect("opens");
         for round in 0..2000 {
             let id = format!("{:064}", round % 3);
-            ledger
+            store
                 .put(&record(&id, &format!("n{round}")), Durability::Cached)
                 .expect("keeps");
         }
-        let size = std::fs::metadata(place.0.join("log")).expect("is there");
+        let size = std::fs::metadata(tmp.0.join("log")).expect("is there");
         assert!(
             size.len() <= 2 * COMPACT_FLOOR_BYTES,
             "{} bytes",
             size.len()
         );
-        let (_, found) = Ledger::open(&place.0).expect("opens again");
+        let (_, found) = RecordLog::open(&tmp.0).expect("opens again");
         assert_eq!(names(&found), ["n1998", "n1999", "n1997"]);
     }
 
     #[test]
     fn entries_after_a_hole_are_dropped_and_earlier_ones_are_kept() {
         for (hole, kept) in [(false, 3), (true, 1)] {
-            let place = place(&format!("hole-{hole}"));
-            let (ledger, _) = Ledger::open(&place.0).expect("opens");
+            let tmp = temp_dir(&format!("hole-{hole}"));
+            let (store, _) = RecordLog::open(&tmp.0).expect("opens");
             let mut ends = Vec::new();
             for id in ["aa", "bb", "cc"] {
-                ledger
+                store
                     .put(&record(id, id), Durability::Synced)
                     .expect("keeps");
-                let inner = ledger.inner.lock().expect("no test panics");
+                let inner = store.inner.lock().expect("no test panics");
                 ends.push(inner.journal.len() as usize);
             }
-            let path = place.0.join("log");
+            let path = tmp.0.join("log");
             let mut bytes = std::fs::read(&path).expect("reads");
             if hole {
                 bytes[ends[0]..ends[1]].fill(0);
@@ -330,12 +330,12 @@ mod tests {
                 bytes[ends[2]..ends[2] + 40].fill(7);
             }
             std::fs::write(&path, bytes).expect("writes");
-            let (ledger, found) = Ledger::open(&place.0).expect("opens again");
+            let (store, found) = RecordLog::open(&tmp.0).expect("opens again");
             assert_eq!(found.len(), kept);
-            ledger
+            store
                 .put(&record("dd", "dd"), Durability::Cached)
                 .expect("goes on");
-            let (_, found) = Ledger::open(&place.0).expect("opens once more");
+            let (_, found) = RecordLog::open(&tmp.0).expect("opens once more");
             assert_eq!(found.len(), kept + 1);
         }
     }

@@ -11,61 +11,61 @@ use std::sync::Arc;
 
 impl Executor {
     /// Removes a container at a user's request.
-    pub(crate) async fn remove(&self, wanted: &str, options: RemoveOptions) -> Result<()> {
-        let container = self.find(wanted)?;
+    pub(crate) async fn remove(&self, name_or_id: &str, options: RemoveOptions) -> Result<()> {
+        let container = self.find(name_or_id)?;
         if options.force {
             // Kill before locking, because a stop with a long grace period may hold the lock.
-            self.kill_first(&container).await;
+            self.kill_if_running(&container).await;
         }
-        let _serial = container.serial.lock().await;
+        let _guard = container.op_lock.lock().await;
         self.remove_locked(&container, options).await
     }
 
-    async fn kill_first(&self, container: &Arc<Container>) {
-        if container.life().state.is_running() {
+    async fn kill_if_running(&self, container: &Arc<Container>) {
+        if container.lock().state.is_running() {
             // The lock's holder is waiting for this exit. A failure is reported later.
             let _ = self.kill(container.id.as_str(), "KILL").await;
         }
     }
 
-    /// Removes a container. The caller must hold `serial`.
+    /// Removes a container. The caller must hold `op_lock`.
     pub(super) async fn remove_locked(
         &self,
         container: &Arc<Container>,
         options: RemoveOptions,
     ) -> Result<()> {
         let (before, name) = {
-            let mut life = container.life();
-            let (before, name) = (life.state.status, life.record.name.clone());
-            life.state.remove(&name, options.force)?;
+            let mut inner = container.lock();
+            let (before, name) = (inner.state.status, inner.record.name.clone());
+            inner.state.set_removing(&name, options.force)?;
             if matches!(before, Status::Running | Status::Paused) {
-                life.state.status = before;
+                inner.state.status = before;
             }
             (before, name)
         };
         if matches!(before, Status::Running | Status::Paused) {
-            container.life().stays = true;
+            container.lock().is_restarting = true;
             if let Err(error) = self.kill_locked(container).await {
                 // If it exits later, the engine must be notified so that it removes the container.
-                container.life().stays = false;
+                container.lock().is_restarting = false;
                 return Err(error);
             }
-            container.life().state.status = Status::Removing;
+            container.lock().state.status = Status::Removing;
         }
-        let released = container.release.lock().await;
-        let erased = self.erase(container, options.volumes).await;
-        drop(released);
+        let guard = container.release_lock.lock().await;
+        let erased = self.delete_files(container, options.volumes).await;
+        drop(guard);
         if let Err(error) = erased {
-            container.life().state.status = Status::Dead;
-            return Err(error.within(format!("cannot remove container \"/{name}\"")));
+            container.lock().state.status = Status::Dead;
+            return Err(error.context(format!("cannot remove container \"/{name}\"")));
         }
         self.table().remove(container);
         self.collect_images().await;
-        container.life().waiting.clear();
-        self.forget_execs(&container.id);
-        container.tell_removal();
-        self.tell(container, "destroy", &[]);
-        if container.life().record.task.is_none() {
+        container.lock().waiting.clear();
+        self.remove_execs(&container.id);
+        container.notify_removal();
+        self.emit(container, "destroy", &[]);
+        if container.lock().record.task.is_none() {
             self.observe(Observation::LocalForgotten {
                 container: container.id.clone(),
             })
@@ -74,30 +74,30 @@ impl Executor {
         Ok(())
     }
 
-    async fn erase(&self, container: &Arc<Container>, with_volumes: bool) -> Result<()> {
+    async fn delete_files(&self, container: &Arc<Container>, with_volumes: bool) -> Result<()> {
         let (executor, container) = (self.clone(), container.clone());
         crate::threads::unblock(move || {
-            let folder = &container.folder;
-            let durability = container.life().durability();
+            let dir = &container.dir;
+            let durability = container.lock().durability();
             let id = container.id.as_str();
             // The directories are still moved apart only if a shim was killed while mounting them.
-            let _ = crate::shim::rootfs::Own::of(folder).join();
-            if let Err(error) = executor.0.ledger.remove(id, durability) {
+            let _ = crate::shim::rootfs::OverlayDirs::new(dir).restore_upper();
+            if let Err(error) = executor.0.record_log.remove(id, durability) {
                 // The disk may be full, so free the container's files and try again.
                 log::warn!(
                     "failed to remove the record of container {id}: {error}; removing its \
                      files first"
                 );
-                let _ = disk::remove_tree(folder);
-                executor.0.ledger.remove(id, durability)?;
+                let _ = disk::remove_tree(dir);
+                executor.0.record_log.remove(id, durability)?;
             }
             executor.release_volumes(&container, with_volumes);
-            let _ = std::fs::remove_dir_all(executor.run_folder(id));
-            executor.0.files.drop_of(id);
-            match disk::remove_tree(folder) {
+            let _ = std::fs::remove_dir_all(executor.container_run_dir(id));
+            executor.0.files.remove_files(id);
+            match disk::remove_tree(dir) {
                 Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
                     // The container is removed anyway. The next agent start retries the deletion.
-                    log::warn!("{}", disk::failure("remove", folder, &e));
+                    log::warn!("{}", disk::io_error("remove", dir, &e));
                 }
                 _ => {}
             }
@@ -108,14 +108,14 @@ impl Executor {
 
     /// Releases a container's volumes, and removes its anonymous ones if `with_anonymous` is set.
     fn release_volumes(&self, container: &Container, with_anonymous: bool) {
-        let mounts = container.life().record.mounts.clone();
+        let mounts = container.lock().record.mounts.clone();
         self.0.volumes.release(container.id.as_str());
         for mount in mounts
             .iter()
             .filter(|mount| mount.anonymous && with_anonymous)
         {
             match self.0.volumes.remove(&mount.name) {
-                Ok(()) => self.tell_volume(&mount.name, "destroy"),
+                Ok(()) => self.emit_volume_event(&mount.name, "destroy"),
                 // Another container uses it through `--volumes-from`.
                 Err(error) if error.kind == Kind::Conflict => {}
                 Err(error) if error.kind == Kind::NotFound => {}
@@ -128,7 +128,7 @@ impl Executor {
     pub(super) fn remove_later(&self, container: Arc<Container>) {
         let executor = self.clone();
         crate::threads::spawn(async move {
-            let _serial = container.serial.lock().await;
+            let _guard = container.op_lock.lock().await;
             let options = RemoveOptions {
                 force: false,
                 volumes: true,

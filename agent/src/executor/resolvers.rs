@@ -8,7 +8,7 @@ use super::Executor;
 use super::container::Container;
 use crate::disk::{self, Durability};
 use crate::error::Result;
-use crate::network::{Live, Network};
+use crate::network::{LiveContainer, Network};
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt as _;
@@ -17,63 +17,70 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Poll interval for the node's resolver files.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Executor {
     /// Polls for resolver changes for the lifetime of the agent.
-    pub(crate) async fn follow_resolvers(self) {
+    pub(crate) async fn watch_resolvers(self) {
         // `done` holds the runs that are up to date with `seen`. A container that was starting
         // during a change is not in it, and is handled in the next round.
         let (mut seen, mut done) = (Vec::new(), BTreeSet::new());
         loop {
-            smol::Timer::after(LOOK_EVERY).await;
+            smol::Timer::after(POLL_INTERVAL).await;
             let mut running = self.all();
-            running.retain(|container| container.life().state.is_running());
+            running.retain(|container| container.lock().state.is_running());
             if running.is_empty() {
                 continue;
             }
-            let now = Network::resolver_files();
-            if now != seen {
-                (seen, done) = (now, BTreeSet::new());
+            let current = Network::resolver_files();
+            if current != seen {
+                (seen, done) = (current, BTreeSet::new());
             }
             for container in running {
-                let run = (container.id.clone(), container.life().state.pid);
-                if !done.contains(&run) && self.renew_resolvers(&container).await {
+                let run = (container.id.clone(), container.lock().state.pid);
+                if !done.contains(&run) && self.update_resolv_conf(&container).await {
                     done.insert(run);
                 }
             }
             done.retain(|(id, pid)| {
                 self.find(id.as_str())
-                    .is_ok_and(|of| of.life().state.pid == *pid)
+                    .is_ok_and(|other| other.lock().state.pid == *pid)
             });
         }
     }
 
     /// Updates one container's `resolv.conf`. Returns false if the container is busy.
-    async fn renew_resolvers(&self, container: &Arc<Container>) -> bool {
-        let Some(_serial) = container.serial.try_lock() else {
+    async fn update_resolv_conf(&self, container: &Arc<Container>) -> bool {
+        let Some(_guard) = container.op_lock.try_lock() else {
             return false;
         };
-        let Some(text) = self.0.network.renew_resolvers(container.id.as_str()).await else {
+        let Some(text) = self
+            .0
+            .network
+            .refresh_resolv_conf(container.id.as_str())
+            .await
+        else {
             return true;
         };
         let (before, live) = {
-            let mut life = container.life();
-            let before = std::mem::replace(&mut life.sandbox.resolv_conf, text);
-            let (attach, sandbox) = (super::start::wish(&life.record), life.sandbox.clone());
-            (before, Live { attach, sandbox })
+            let mut inner = container.lock();
+            let before = std::mem::replace(&mut inner.sandbox.resolv_conf, text);
+            let (attach, sandbox) = (
+                super::start::attach_request(&inner.record),
+                inner.sandbox.clone(),
+            );
+            (before, LiveContainer { attach, sandbox })
         };
-        let folder = self.run_folder(container.id.as_str());
-        if let Err(error) = crate::threads::unblock(move || rewrite(&folder, &before, &live)).await
-        {
+        let dir = self.container_run_dir(container.id.as_str());
+        if let Err(error) = crate::threads::unblock(move || rewrite(&dir, &before, &live)).await {
             log::warn!("container {}: {error}", container.id);
         }
         true
     }
 }
 
-fn rewrite(folder: &Path, before: &str, live: &Live) -> Result<()> {
-    let (path, text) = (folder.join("resolv.conf"), &live.sandbox.resolv_conf);
+fn rewrite(dir: &Path, before: &str, live: &LiveContainer) -> Result<()> {
+    let (path, text) = (dir.join("resolv.conf"), &live.sandbox.resolv_conf);
     if std::fs::read(&path).is_ok_and(|found| found == before.as_bytes()) {
         // Overwrite in place, because the file is bind-mounted. Truncate last, so it is never
         // empty.
@@ -81,7 +88,7 @@ fn rewrite(folder: &Path, before: &str, live: &Live) -> Result<()> {
             file.write_all_at(text.as_bytes(), 0)?;
             file.set_len(text.len() as u64)
         });
-        written.map_err(|e| disk::failure("write", &path, &e))?;
+        written.map_err(|e| disk::io_error("write", &path, &e))?;
     }
-    disk::write_record(&folder.join("live"), live, Durability::Cached)
+    disk::write_record(&dir.join("live"), live, Durability::Cached)
 }

@@ -5,12 +5,12 @@
 
 use super::Executor;
 use super::container::{Container, state_path};
-use super::exit::seen;
+use super::exit::exit_from_record;
 use super::record::{State, Status};
-use super::stop::{thaw, within};
+use super::stop::{thaw, with_timeout};
 use crate::disk;
 use crate::error::{Kind, Result};
-use crate::network::Live;
+use crate::network::LiveContainer;
 use crate::shim::{self, ExitRecord, Shim, cgroup};
 use skep_control::model::WallTime;
 use skep_control::worker::Observation;
@@ -20,44 +20,44 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 /// Timeout for connecting to a shim. A shim responds at once unless the host is overloaded.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connection attempts for a shim that is alive. A busy disk can stall it for many seconds, and its
 /// container is killed if all attempts fail.
-const ANSWER_TRIES: usize = 6;
+const CONNECT_ATTEMPTS: usize = 6;
 /// Delay between connection attempts.
-const ANSWER_PAUSE: Duration = Duration::from_secs(1);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Executor {
     /// Adopts the existing containers and returns their observed states. Must be called once,
     /// before any other operation.
     pub(crate) async fn adopt(&self) -> Result<Vec<Observation>> {
         let executor = self.clone();
-        let folders = crate::threads::unblock(move || executor.read_folders()).await?;
+        let containers = crate::threads::unblock(move || executor.load_containers()).await?;
         // Register the volumes' users first, so that no volume in use is removed or unmounted.
-        for container in &folders {
+        for container in &containers {
             self.table().insert(container.clone());
-            self.bind_volumes(container);
+            self.acquire_volumes(container);
         }
-        let mut lives = Vec::new();
+        let mut live_states = Vec::new();
         let mut running = Vec::new();
         let mut lost = Vec::new();
         // Connect concurrently: the node stays out of its swarm until all shims have responded.
-        let ask = |container: Arc<Container>| {
+        let connect = |container: Arc<Container>| {
             let executor = self.clone();
             crate::threads::spawn(async move {
-                let found = executor.reconnect(&container).await;
-                (container, found)
+                let connection = executor.reconnect(&container).await;
+                (container, connection)
             })
         };
-        let asked: Vec<_> = folders.into_iter().map(ask).collect();
-        for asked in asked {
-            let (container, found) = asked.await;
-            match found {
+        let tasks: Vec<_> = containers.into_iter().map(connect).collect();
+        for tasks in tasks {
+            let (container, connection) = tasks.await;
+            match connection {
                 Some((shim, live)) => {
-                    lives.push(live);
+                    live_states.push(live);
                     running.push((container.clone(), shim));
                 }
-                None if self.settle(&container).await => lost.push(container.clone()),
+                None if self.recover_stopped(&container).await => lost.push(container.clone()),
                 None => {}
             }
         }
@@ -68,83 +68,86 @@ impl Executor {
         let held: Vec<(String, Shim)> = held.collect();
         let held = crate::threads::unblock(move || {
             let held = held.into_iter();
-            held.map(|(id, shim)| (id, shim.held())).collect()
+            held.map(|(id, shim)| (id, shim.stored_sockets())).collect()
         });
-        if self.all().iter().all(|of| of.life().record.task.is_none()) {
-            self.0.files.keep_only(&BTreeSet::new());
+        if self
+            .all()
+            .iter()
+            .all(|other| other.lock().record.task.is_none())
+        {
+            self.0.files.retain(&BTreeSet::new());
         }
-        self.0.network.adopt(&lives, held.await).await?;
+        self.0.network.adopt(&live_states, held.await).await?;
         log::info!(
             "restored {} containers, {} running",
             self.all().len(),
             running.len()
         );
         for (container, shim) in running {
-            self.probe(&container, &shim);
-            self.watch(container, shim);
+            self.start_health_check(&container, &shim);
+            self.watch_exit(container, shim);
         }
-        Ok(self.found(&lost))
+        Ok(self.startup_observations(&lost))
     }
 
-    fn found(&self, lost: &[Arc<Container>]) -> Vec<Observation> {
-        let mut found = Vec::new();
+    fn startup_observations(&self, lost: &[Arc<Container>]) -> Vec<Observation> {
+        let mut observations = Vec::new();
         for container in self.all() {
-            let (runs, cut_off, task, is_new, auto_remove) = {
-                let life = container.life();
+            let (is_running, cut_off, task, is_new, auto_remove) = {
+                let inner = container.lock();
                 (
-                    life.state.is_running(),
-                    life.state.cut_off,
-                    life.record.task.clone(),
-                    life.state.status == Status::Created,
-                    life.record.create.host.auto_remove,
+                    inner.state.is_running(),
+                    inner.state.cut_off,
+                    inner.record.task.clone(),
+                    inner.state.status == Status::Created,
+                    inner.record.create.host.auto_remove,
                 )
             };
             let id = container.id.clone();
             match task {
-                _ if runs => found.push(self.running(&container)),
+                _ if is_running => observations.push(self.running_observation(&container)),
                 // The engine will prepare the task again, which restores its secrets and configs.
-                Some(task) if is_new && self.lacks_files(&container) => {
-                    found.push(Observation::Preparing {
+                Some(task) if is_new && self.has_lost_files(&container) => {
+                    observations.push(Observation::Preparing {
                         task,
                         message: String::new(),
                     });
                 }
-                Some(task) if is_new => found.push(Observation::Prepared {
+                Some(task) if is_new => observations.push(Observation::Prepared {
                     task,
                     container: id,
                 }),
                 Some(task) if cut_off || lost.iter().any(|lost| lost.id == id) => {
-                    found.push(Observation::Lost { task });
+                    observations.push(Observation::Lost { task });
                 }
                 None if auto_remove => self.remove_later(container),
-                _ => found.extend(self.exited(&container, true)),
+                _ => observations.extend(self.exit_observation(&container, true)),
             }
         }
-        found
+        observations
     }
 
     /// Loads every container that has a record. Directories without a record are deleted: they are
     /// left from an incomplete creation or removal.
-    fn read_folders(&self) -> Result<Vec<Arc<Container>>> {
-        let inherited = &self.0.inherited;
-        let records =
-            std::mem::take(&mut *inherited.lock().unwrap_or_else(PoisonError::into_inner));
+    fn load_containers(&self) -> Result<Vec<Arc<Container>>> {
+        let startup = &self.0.startup_records;
+        let records = std::mem::take(&mut *startup.lock().unwrap_or_else(PoisonError::into_inner));
         let root = self.0.settings.data_dir.join("tasks");
-        let entries = std::fs::read_dir(&root).map_err(|e| disk::failure("read", &root, &e))?;
+        let entries = std::fs::read_dir(&root).map_err(|e| disk::io_error("read", &root, &e))?;
         for entry in entries.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            let id = name.strip_suffix(shim::rootfs::APART_SUFFIX);
+            let id = name.strip_suffix(shim::rootfs::STAGING_SUFFIX);
             if !records.contains_key(id.unwrap_or(&name)) {
                 log::info!("container {name} has no record; removing its directory");
                 if let Err(error) = disk::remove_tree(&entry.path()) {
-                    log::warn!("{}", disk::failure("remove", &entry.path(), &error));
+                    log::warn!("{}", disk::io_error("remove", &entry.path(), &error));
                 }
-                self.0.files.drop_of(&name);
+                self.0.files.remove_files(&name);
             }
         }
         let mut containers = Vec::new();
         for (id, record) in records {
-            let folder = self.folder(&id);
+            let dir = self.container_dir(&id);
             let record = match record {
                 Ok(record) => record,
                 Err(error) => {
@@ -153,23 +156,23 @@ impl Executor {
                 }
             };
             // The directory may have been lost in a power failure.
-            if let Err(error) = std::fs::create_dir_all(&folder) {
-                log::warn!("{}", disk::failure("mkdir", &folder, &error));
+            if let Err(error) = std::fs::create_dir_all(&dir) {
+                log::warn!("{}", disk::io_error("mkdir", &dir, &error));
             }
-            let state = read_state(&folder);
-            containers.push(Arc::new(Container::new(folder, record, state)));
+            let state = read_state(&dir);
+            containers.push(Arc::new(Container::new(dir, record, state)));
         }
         Ok(containers)
     }
 
     /// Reconnects to a container's shim, if it is alive, and updates the container's state.
-    async fn reconnect(&self, container: &Arc<Container>) -> Option<(Shim, Live)> {
+    async fn reconnect(&self, container: &Arc<Container>) -> Option<(Shim, LiveContainer)> {
         let id = container.id.as_str();
-        let folder = self.shim_folder();
+        let dir = self.shim_dir();
         let mut tries = 0;
         let shim = loop {
-            let connected = shim::connect(id, &folder, &container.folder);
-            match within(ANSWER_TIMEOUT, connected).await {
+            let connected = shim::connect(id, &dir, &container.dir);
+            match with_timeout(CONNECT_TIMEOUT, connected).await {
                 Some(Ok(shim)) => break shim,
                 // The socket may be held open by a process that a killed shim left behind.
                 None => log::warn!("container {id}: its shim does not answer"),
@@ -177,84 +180,84 @@ impl Executor {
                 Some(Err(error)) => log::warn!("container {id}: {error}"),
             }
             tries += 1;
-            if tries == ANSWER_TRIES || !shim::lives(&folder, id) {
+            if tries == CONNECT_ATTEMPTS || !shim::is_alive(&dir, id) {
                 return None;
             }
-            smol::Timer::after(ANSWER_PAUSE).await;
+            smol::Timer::after(CONNECT_RETRY_DELAY).await;
         };
-        let path = self.run_folder(id).join("live");
-        let live = disk::read_record::<Live>(&path).unwrap_or_else(|error| {
+        let path = self.container_run_dir(id).join("live");
+        let live = disk::read_record::<LiveContainer>(&path).unwrap_or_else(|error| {
             log::error!("failed to restore the addresses of container {id}: {error}");
             None
         });
-        let group = self.cgroup(&container.life().record);
-        let (mark, of) = (self.held_mark(container), container.id.clone());
+        let group = self.cgroup(&container.lock().record);
+        let (marker, container_id) = (self.pause_marker(container), container.id.clone());
         let frozen = crate::threads::unblock(move || {
             // The previous agent froze the container temporarily, and nothing else would thaw it.
-            if mark.exists()
-                && let Err(error) = thaw(&group, &mark)
+            if marker.exists()
+                && let Err(error) = thaw(&group, &marker)
             {
-                log::warn!("container {of}: {error}");
+                log::warn!("container {container_id}: {error}");
             }
             cgroup::is_frozen(&group)
         })
         .await;
         let live = live.unwrap_or_default();
-        let verdict = super::health::last_verdict(&self.run_folder(id));
-        let mut life = container.life();
+        let health = super::health::read_saved_health(&self.container_run_dir(id));
+        let mut inner = container.lock();
         let pid = u32::try_from(shim.pid()).unwrap_or(0);
-        if !life.state.is_running() || life.state.pid != pid {
-            life.state.started(pid, WallTime(shim.started()));
+        if !inner.state.is_running() || inner.state.pid != pid {
+            inner.state.set_running(pid, WallTime(shim.started_at()));
         }
         // The previous agent died before it could stop the container.
-        life.state.cut_off = false;
-        life.state.status = match frozen {
+        inner.state.cut_off = false;
+        inner.state.status = match frozen {
             true => Status::Paused,
             false => Status::Running,
         };
-        life.shim = Some(shim.clone());
-        life.sandbox = live.sandbox.clone();
-        life.health = verdict;
-        drop(life);
+        inner.shim = Some(shim.clone());
+        inner.sandbox = live.sandbox.clone();
+        inner.health = health;
+        drop(inner);
         Some((shim, live))
     }
 
     /// Updates the state of a container that has no shim. Returns true if it was running and its
     /// exit was not recorded.
-    async fn settle(&self, container: &Arc<Container>) -> bool {
-        let socket = self.shim_folder().join(format!("{}.sock", container.id));
-        if let Err(error) = shim::rootfs::Own::of(&container.folder).join() {
+    async fn recover_stopped(&self, container: &Arc<Container>) -> bool {
+        let socket = self.shim_dir().join(format!("{}.sock", container.id));
+        if let Err(error) = shim::rootfs::OverlayDirs::new(&container.dir).restore_upper() {
             log::error!(
                 "container {}: failed to move its upper directory back: {error}",
                 container.id
             );
         }
         // A leftover socket means that a run needs cleaning up, regardless of the state.
-        let unsettled = socket.exists();
-        let folder = container.folder.clone();
-        let record = crate::threads::unblock(move || ExitRecord::read(&folder)).await;
+        let needs_cleanup = socket.exists();
+        let dir = container.dir.clone();
+        let record = crate::threads::unblock(move || ExitRecord::read(&dir)).await;
         let mut lost = false;
         let ran = {
-            let mut life = container.life();
-            let ran = life.state.is_running();
+            let mut inner = container.lock();
+            let ran = inner.state.is_running();
             match record {
-                Some(record) if WallTime(record.finished) != life.state.finished_at => {
-                    life.state.started_at = WallTime(record.started);
-                    life.state.exited(&seen(&record));
+                Some(record) if WallTime(record.finished) != inner.state.finished_at => {
+                    inner.state.started_at = WallTime(record.started);
+                    inner.state.set_exited(&exit_from_record(&record));
                     true
                 }
                 _ if ran => {
-                    life.state.lost(super::now());
+                    inner.state.set_lost(super::now());
                     lost = true;
                     true
                 }
                 _ => {
                     // A restart that was pending in the previous agent is reported as an exit
                     // again.
-                    if life.state.status == Status::Restarting {
-                        life.state.status = Status::Exited;
+                    if inner.state.status == Status::Restarting {
+                        inner.state.status = Status::Exited;
                     }
-                    unsettled
+                    needs_cleanup
                 }
             }
         };
@@ -267,8 +270,8 @@ impl Executor {
         lost
     }
 
-    fn bind_volumes(&self, container: &Container) {
-        let mounts = container.life().record.mounts.clone();
+    fn acquire_volumes(&self, container: &Container) {
+        let mounts = container.lock().record.mounts.clone();
         for mount in mounts.iter().filter(|mount| mount.kind == "volume") {
             if let Err(error) = self.0.volumes.acquire(&mount.name, container.id.as_str()) {
                 log::warn!("container {}: {error}", container.id);
@@ -278,19 +281,19 @@ impl Executor {
 }
 
 /// Reads a container's state from its directory.
-fn read_state(folder: &Path) -> State {
-    let read = disk::read_record::<State>(&state_path(folder)).unwrap_or_else(|error| {
+fn read_state(dir: &Path) -> State {
+    let read = disk::read_record::<State>(&state_path(dir)).unwrap_or_else(|error| {
         // Treat an unreadable state as an exit with unknown status.
         log::warn!("{error}");
         let mut state = State {
             status: Status::Exited,
             ..State::default()
         };
-        state.lost(super::now());
+        state.set_lost(super::now());
         Some(state)
     });
     let first_run = || {
-        let mounted = shim::rootfs::ever_mounted(folder)?;
+        let mounted = shim::rootfs::last_mounted(dir)?;
         let since = mounted.duration_since(std::time::UNIX_EPOCH).ok()?;
         Some(State {
             status: Status::Running,
@@ -307,18 +310,18 @@ mod tests {
 
     #[test]
     fn reads_the_state_of_new_running_and_corrupt_containers() {
-        let folder = std::env::temp_dir().join(format!("skep-adopt-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&folder);
-        std::fs::create_dir_all(&folder).expect("makes");
-        assert_eq!(read_state(&folder), State::default());
+        let dir = std::env::temp_dir().join(format!("skep-adopt-{}", std::process::id()));
+        let _ = std::fs::remove_dir_all(&dir);
+        std::fs::create_dir_all(&dir).expect("makes");
+        assert_eq!(read_state(&dir), State::default());
 
-        std::fs::create_dir(folder.join(shim::rootfs::WORK)).expect("makes");
-        let state = read_state(&folder);
+        std::fs::create_dir(dir.join(shim::rootfs::WORK)).expect("makes");
+        let state = read_state(&dir);
         assert!(state.is_running() && !state.started_at.is_never());
 
-        std::fs::write(state_path(&folder), "torn").expect("tears");
-        let state = read_state(&folder);
-        assert_eq!(state.exit_code, super::super::record::UNSEEN_EXIT);
-        let _ = std::fs::remove_dir_all(&folder);
+        std::fs::write(state_path(&dir), "torn").expect("tears");
+        let state = read_state(&dir);
+        assert_eq!(state.exit_code, super::super::record::EXIT_UNOBSERVED);
+        let _ = std::fs::remove_dir_all(&dir);
     }
 }

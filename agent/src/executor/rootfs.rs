@@ -9,7 +9,7 @@ use super::Executor;
 use super::container::Container;
 use crate::disk;
 use crate::error::{Error, Result};
-use crate::shim::rootfs::{UPPER, open_below};
+use crate::shim::rootfs::{UPPER, open_in_root};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::mount::{MountFlags, MountPropagationFlags};
 use rustix::thread::UnshareFlags;
@@ -30,7 +30,7 @@ const VIEW_WORK: &str = "view";
 pub(super) struct Root {
     fd: OwnedFd,
     /// For a stopped container, a lock that prevents it from starting while the root is open.
-    _quiet: Option<MutexGuardArc<()>>,
+    _start_guard: Option<MutexGuardArc<()>>,
 }
 
 /// An open entry below a root.
@@ -39,8 +39,11 @@ pub(super) struct Entry {
 }
 
 impl Root {
-    fn of(fd: OwnedFd) -> Self {
-        Self { fd, _quiet: None }
+    fn new(fd: OwnedFd) -> Self {
+        Self {
+            fd,
+            _start_guard: None,
+        }
     }
 
     /// Opens a path as the container would see it.
@@ -54,11 +57,11 @@ impl Root {
         flags: OFlags,
         mode: Mode,
     ) -> rustix::io::Result<OwnedFd> {
-        open_below(&self.fd, path, flags | OFlags::CLOEXEC, mode)
+        open_in_root(&self.fd, path, flags | OFlags::CLOEXEC, mode)
     }
 
     /// Opens the directory at `path`, or returns `None` if there is none.
-    pub(super) fn folder(&self, path: &Path) -> Option<Entry> {
+    pub(super) fn open_dir(&self, path: &Path) -> Option<Entry> {
         let fd = self.open(path, OFlags::PATH | OFlags::DIRECTORY).ok()?;
         Some(Entry { fd })
     }
@@ -74,75 +77,78 @@ impl Entry {
 impl Executor {
     /// Opens the container's root: its init process's root if it is running, or else a private
     /// mount of its overlay. Blocks.
-    pub(super) fn root_of(&self, container: &Container) -> Result<Root> {
-        let stopped = container.release.lock_arc_blocking();
+    pub(super) fn open_rootfs(&self, container: &Container) -> Result<Root> {
+        let guard = container.release_lock.lock_arc_blocking();
         let (pid, layers) = {
-            let life = container.life();
+            let inner = container.lock();
             (
-                life.state.is_running().then_some(life.state.pid),
-                life.layers.clone(),
+                inner.state.is_running().then_some(inner.state.pid),
+                inner.layers.clone(),
             )
         };
         match pid {
-            Some(pid) if pid > 0 => of_process(pid, container.id.as_str()),
+            Some(pid) if pid > 0 => open_process_root(pid, container.id.as_str()),
             _ => Ok(Root {
-                _quiet: Some(stopped),
-                ..of_container(&with_places(self.places(), &layers), &container.folder)?
+                _start_guard: Some(guard),
+                ..open_stopped(
+                    &with_mount_points(self.mount_points_dir(), &layers),
+                    &container.dir,
+                )?
             }),
         }
     }
 
     /// Opens the container's overlay upper directory. A running container may exit and be removed
     /// while this is open, so that its replacement does not have to wait. Blocks.
-    pub(super) fn upper_of(&self, container: &Container) -> Result<Root> {
-        let stopped = container.release.lock_arc_blocking();
-        let (runs, layers) = {
-            let life = container.life();
-            (life.state.is_running(), life.layers.clone())
+    pub(super) fn open_upper(&self, container: &Container) -> Result<Root> {
+        let guard = container.release_lock.lock_arc_blocking();
+        let (is_running, layers) = {
+            let inner = container.lock();
+            (inner.state.is_running(), inner.layers.clone())
         };
-        make_upper(&container.folder, &layers)?;
+        create_upper(&container.dir, &layers)?;
         Ok(Root {
-            _quiet: (!runs).then_some(stopped),
-            ..open_root(&container.folder.join(UPPER))?
+            _start_guard: (!is_running).then_some(guard),
+            ..open_root(&container.dir.join(UPPER))?
         })
     }
 
     /// Loads the container's layer directories, unless they are known already.
-    pub(super) async fn know_layers(&self, container: &Container) -> Result<()> {
+    pub(super) async fn load_layers(&self, container: &Container) -> Result<()> {
         let image = {
-            let life = container.life();
-            if !life.layers.is_empty() {
+            let inner = container.lock();
+            if !inner.layers.is_empty() {
                 return Ok(());
             }
-            life.record.image_id.clone()
+            inner.record.image_id.clone()
         };
-        let layers = self.layers(&image).await?;
-        container.life().layers = layers;
+        let layers = self.layer_dirs(&image).await?;
+        container.lock().layers = layers;
         Ok(())
     }
 }
 
-/// Opens `below` inside the host directory `folder`, without letting symlinks escape it. An empty
-/// path opens `folder` itself. Use the descriptor and not the path, whose target may change at any
+/// Opens `subpath` inside the host directory `dir`, without letting symlinks escape it. An empty
+/// path opens `dir` itself. Use the descriptor and not the path, whose target may change at any
 /// time.
-pub(super) fn inside(folder: &Path, below: &Path) -> Result<Root> {
+pub(super) fn open_subpath(dir: &Path, subpath: &Path) -> Result<Root> {
     let failed = |e: rustix::io::Errno| {
-        crate::disk::failure("cannot access subpath", &folder.join(below), &e.into())
+        crate::disk::io_error("cannot access subpath", &dir.join(subpath), &e.into())
     };
-    let found = open_root(folder)?.open(&Path::new(".").join(below), OFlags::PATH);
-    Ok(Root::of(found.map_err(failed)?))
+    let found = open_root(dir)?.open(&Path::new(".").join(subpath), OFlags::PATH);
+    Ok(Root::new(found.map_err(failed)?))
 }
 
 fn open_root(path: &Path) -> Result<Root> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let fd = rustix::fs::openat(CWD, path, flags, Mode::empty())
-        .map_err(|e| crate::disk::failure("open", path, &e.into()))?;
-    Ok(Root::of(fd))
+        .map_err(|e| crate::disk::io_error("open", path, &e.into()))?;
+    Ok(Root::new(fd))
 }
 
 /// Opens the root of a container's init process. The PID may have been reused by a host process, so
 /// this checks that its parent is the container's shim.
-fn of_process(pid: u32, id: &str) -> Result<Root> {
+fn open_process_root(pid: u32, id: &str) -> Result<Root> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let find = || -> std::io::Result<Option<OwnedFd>> {
         // This descriptor stays bound to the process even if the PID is reused, and is empty after
@@ -159,7 +165,7 @@ fn of_process(pid: u32, id: &str) -> Result<Root> {
         Ok(Some(root))
     };
     match find() {
-        Ok(Some(fd)) => Ok(Root::of(fd)),
+        Ok(Some(fd)) => Ok(Root::new(fd)),
         _ => Err(Error::conflict(format!(
             "container {id} is exiting: try again"
         ))),
@@ -167,31 +173,31 @@ fn of_process(pid: u32, id: &str) -> Result<Root> {
 }
 
 /// Opens an image's file system for reading. Blocks.
-pub(super) fn of_image(layers: &[PathBuf]) -> Result<Root> {
+pub(super) fn open_image(layers: &[PathBuf]) -> Result<Root> {
     match layers {
         [] => Err(Error::internal("the image has no layers")),
         [only] => open_root(only),
-        _ => mounted(options(layers, None)?, layers),
+        _ => mount_private(overlay_options(layers, None)?, layers),
     }
 }
 
 /// Mounts and opens a stopped container's file system. Blocks.
-fn of_container(layers: &[PathBuf], folder: &Path) -> Result<Root> {
-    make_upper(folder, layers)?;
+fn open_stopped(layers: &[PathBuf], dir: &Path) -> Result<Root> {
+    create_upper(dir, layers)?;
     // Use a separate work directory: the normal one is evidence that the container has run.
-    let work = folder.join(VIEW_WORK);
-    std::fs::create_dir_all(&work).map_err(|e| crate::disk::failure("mkdir", &work, &e))?;
-    let upper = folder.join(UPPER);
-    mounted(options(layers, Some((&upper, &work)))?, layers)
+    let work = dir.join(VIEW_WORK);
+    std::fs::create_dir_all(&work).map_err(|e| crate::disk::io_error("mkdir", &work, &e))?;
+    let upper = dir.join(UPPER);
+    mount_private(overlay_options(layers, Some((&upper, &work)))?, layers)
 }
 
 /// Creates a layer that holds the runtime's mount points and goes below all image layers. The
 /// image's own entries take precedence. Missing ones then need not be created in each container's
 /// upper directory, at four disk blocks each.
-pub(super) fn make_places(layer: &Path) -> Result<()> {
-    let failed = |path: &Path, e: &std::io::Error| crate::disk::failure("mkdir", path, e);
-    for folder in ["dev", "proc", "sys", "etc"] {
-        let path = layer.join(folder);
+pub(super) fn create_mount_points(layer: &Path) -> Result<()> {
+    let failed = |path: &Path, e: &std::io::Error| crate::disk::io_error("mkdir", path, e);
+    for dir in ["dev", "proc", "sys", "etc"] {
+        let path = layer.join(dir);
         std::fs::create_dir_all(&path).map_err(|e| failed(&path, &e))?;
     }
     for file in ["etc/hosts", "etc/hostname", "etc/resolv.conf"] {
@@ -216,17 +222,17 @@ pub(super) fn make_places(layer: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns an image's layers on top of `places`, an extra layer that holds only mount points.
-pub(super) fn with_places(places: PathBuf, layers: &[PathBuf]) -> Vec<PathBuf> {
-    std::iter::once(places)
+/// Returns an image's layers on top of `mount_points`, an extra layer that holds only mount points.
+pub(super) fn with_mount_points(mount_points: PathBuf, layers: &[PathBuf]) -> Vec<PathBuf> {
+    std::iter::once(mount_points)
         .chain(layers.iter().cloned())
         .collect()
 }
 
-/// Builds the overlay mount options. Layer paths are relative to [`common`], so that more fit into
+/// Builds the overlay mount options. Layer paths are relative to [`common_parent`], so that more fit into
 /// one page.
-fn options(layers: &[PathBuf], upper: Option<(&Path, &Path)>) -> Result<CString> {
-    let base = common(layers);
+fn overlay_options(layers: &[PathBuf], upper: Option<(&Path, &Path)>) -> Result<CString> {
+    let base = common_parent(layers);
     let escaped = |path: &Path| -> Vec<u8> {
         let bytes = path.as_os_str().as_bytes();
         bytes
@@ -260,7 +266,7 @@ fn options(layers: &[PathBuf], upper: Option<(&Path, &Path)>) -> Result<CString>
 }
 
 /// Returns the deepest directory that contains all layers.
-fn common(layers: &[PathBuf]) -> PathBuf {
+fn common_parent(layers: &[PathBuf]) -> PathBuf {
     let mut base = layers
         .first()
         .and_then(|first| first.parent())
@@ -271,10 +277,10 @@ fn common(layers: &[PathBuf]) -> PathBuf {
 }
 
 /// Mounts an overlay in a private mount namespace and opens its root.
-fn mounted(options: CString, layers: &[PathBuf]) -> Result<Root> {
-    let base = common(layers);
+fn mount_private(options: CString, layers: &[PathBuf]) -> Result<Root> {
+    let base = common_parent(layers);
     // Mount over the layers' parent directory. Only the new thread's namespace sees that.
-    let place = base.clone();
+    let target = base.clone();
     let thread = std::thread::Builder::new()
         .name("view".into())
         .spawn(move || {
@@ -286,36 +292,42 @@ fn mounted(options: CString, layers: &[PathBuf]) -> Result<Root> {
             let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
             rustix::mount::mount_change("/", private)?;
             rustix::process::chdir(&base)?;
-            rustix::mount::mount("overlay", &place, "overlay", MountFlags::empty(), &*options)?;
+            rustix::mount::mount(
+                "overlay",
+                &target,
+                "overlay",
+                MountFlags::empty(),
+                &*options,
+            )?;
             let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-            rustix::fs::openat(CWD, &place, flags, Mode::empty())
+            rustix::fs::openat(CWD, &target, flags, Mode::empty())
         });
     let opened = thread
         .map_err(|e| Error::internal(format!("cannot start a thread: {e}")))?
         .join()
         .map_err(|_| Error::internal("the overlay mount thread panicked"))?;
     let fd = opened.map_err(|e| Error::internal(format!("cannot mount the file system: {e}")))?;
-    Ok(Root::of(fd))
+    Ok(Root::new(fd))
 }
 
 /// Creates the container's overlay upper directory, unless it exists.
-pub(super) fn make_upper(folder: &Path, layers: &[PathBuf]) -> Result<()> {
-    let upper = folder.join(UPPER);
+pub(super) fn create_upper(dir: &Path, layers: &[PathBuf]) -> Result<()> {
+    let upper = dir.join(UPPER);
     match std::fs::create_dir(&upper) {
         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => return Ok(()),
-        made => made.map_err(|e| disk::failure("mkdir", &upper, &e))?,
+        made => made.map_err(|e| disk::io_error("mkdir", &upper, &e))?,
     }
     // The overlay's root takes its owner and mode from the upper directory, so copy the image's.
     let Some(top) = layers.last() else {
         return Ok(());
     };
-    let like = std::fs::metadata(top).map_err(|e| disk::failure("read", top, &e))?;
-    std::os::unix::fs::chown(&upper, Some(like.uid()), Some(like.gid()))
+    let meta = std::fs::metadata(top).map_err(|e| disk::io_error("read", top, &e))?;
+    std::os::unix::fs::chown(&upper, Some(meta.uid()), Some(meta.gid()))
         .and_then(|()| {
-            let mode = std::fs::Permissions::from_mode(like.mode() & 0o7777);
+            let mode = std::fs::Permissions::from_mode(meta.mode() & 0o7777);
             std::fs::set_permissions(&upper, mode)
         })
-        .map_err(|e| disk::failure("mkdir", &upper, &e))
+        .map_err(|e| disk::io_error("mkdir", &upper, &e))
 }
 
 #[cfg(test)]
@@ -325,13 +337,13 @@ mod tests {
     #[test]
     fn options_name_the_top_layer_first_and_are_relative() {
         let layers = ["/d/layers/a/fs", "/d/layers/b:c/fs"].map(PathBuf::from);
-        assert_eq!(common(&layers), Path::new("/d/layers"));
-        let text = options(&layers, Some((Path::new("/t/upper"), Path::new("/t/work"))));
+        assert_eq!(common_parent(&layers), Path::new("/d/layers"));
+        let text = overlay_options(&layers, Some((Path::new("/t/upper"), Path::new("/t/work"))));
         assert_eq!(
             text.expect("fits").to_str().expect("is text"),
             "lowerdir=b\\:c/fs:a/fs,upperdir=/t/upper,workdir=/t/work"
         );
         let many: Vec<PathBuf> = (0..100).map(|n| format!("/d/{n:064}").into()).collect();
-        assert!(options(&many, None).is_err());
+        assert!(overlay_options(&many, None).is_err());
     }
 }

@@ -43,7 +43,7 @@ const NAMES: [(&str, i32); 37] = [
     ("UNUSED", 31),
 ];
 /// The highest signal number.
-const LAST: i32 = 64;
+const SIGNAL_MAX: i32 = 64;
 
 pub(super) const KILL: i32 = 9;
 pub(super) const TERM: i32 = 15;
@@ -52,7 +52,7 @@ pub(super) const TERM: i32 = 15;
 pub(super) fn parse(text: &str) -> Result<i32> {
     let invalid = || Error::invalid(format!("invalid signal: {text}"));
     if let Ok(number) = text.parse::<i32>() {
-        return match (1..=LAST).contains(&number) {
+        return match (1..=SIGNAL_MAX).contains(&number) {
             true => Ok(number),
             false => Err(invalid()),
         };
@@ -80,7 +80,7 @@ pub(super) fn parse(text: &str) -> Result<i32> {
         Some(_) => None,
     };
     number
-        .filter(|number| (1..=LAST).contains(number))
+        .filter(|number| (1..=SIGNAL_MAX).contains(number))
         .ok_or_else(invalid)
 }
 

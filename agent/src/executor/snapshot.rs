@@ -1,12 +1,12 @@
 //! Point-in-time copies of containers for the API.
 
 use super::Executor;
-use super::container::{Container, Life};
-use super::exit::forget_addresses;
+use super::container::{Container, ContainerInner};
+use super::exit::clear_addresses;
 use super::record::Status;
 use crate::backend::{
-    self, ContainerExit, ContainerSize, ContainerState, HostFiles, NetworkState, WaitCondition,
-    Waiter,
+    self, ContainerExit, ContainerSize, ContainerState, ExitFuture, HostFiles, NetworkState,
+    WaitCondition,
 };
 use crate::error::{Error, Result};
 use crate::oci;
@@ -19,19 +19,20 @@ fn with_default_paths(mut create: ContainerCreate) -> ContainerCreate {
     let host = &mut create.host;
     if !host.privileged {
         let all = |paths: &[&str]| paths.iter().map(|path| (*path).to_owned()).collect();
-        host.masked_paths.get_or_insert_with(|| all(&oci::MASKED));
+        host.masked_paths
+            .get_or_insert_with(|| all(&oci::MASKED_PATHS));
         host.readonly_paths
-            .get_or_insert_with(|| all(&oci::READ_ONLY));
+            .get_or_insert_with(|| all(&oci::READONLY_PATHS));
     }
     create
 }
 
 impl Executor {
     /// Counts the containers in each of Docker's three states: running, paused and stopped.
-    pub(crate) fn states(&self) -> BTreeMap<&'static str, u64> {
+    pub(crate) fn count_by_state(&self) -> BTreeMap<&'static str, u64> {
         let mut states = BTreeMap::from([("running", 0), ("paused", 0), ("stopped", 0)]);
         for container in self.all() {
-            let state = match container.life().state.status {
+            let state = match container.lock().state.status {
                 Status::Running => "running",
                 Status::Paused => "paused",
                 _ => "stopped",
@@ -49,29 +50,33 @@ impl Executor {
         all
     }
 
-    pub(crate) async fn container(&self, wanted: &str, size: bool) -> Result<backend::Container> {
-        let container = self.find(wanted)?;
+    pub(crate) async fn container(
+        &self,
+        name_or_id: &str,
+        size: bool,
+    ) -> Result<backend::Container> {
+        let container = self.find(name_or_id)?;
         Ok(self.snapshot(&container, size).await)
     }
 
     async fn snapshot(&self, container: &Arc<Container>, size: bool) -> backend::Container {
         // Load the layers only if sizes are requested. If they are unavailable, they are omitted.
         if size {
-            let _ = self.know_layers(container).await;
+            let _ = self.load_layers(container).await;
         }
-        let mut copy = {
-            let life = container.life();
-            self.copy(container, &life)
+        let mut snapshot = {
+            let inner = container.lock();
+            self.build_snapshot(container, &inner)
         };
-        self.name_links(&mut copy);
+        self.format_links(&mut snapshot);
         if size {
-            copy.size = Some(self.size(container).await);
+            snapshot.size = Some(self.measure_size(container).await);
         }
-        copy
+        snapshot
     }
 
-    fn copy(&self, container: &Container, life: &Life) -> backend::Container {
-        let (record, state) = (&life.record, &life.state);
+    fn build_snapshot(&self, container: &Container, inner: &ContainerInner) -> backend::Container {
+        let (record, state) = (&inner.record, &inner.state);
         backend::Container {
             id: record.id.clone(),
             name: record.name.clone(),
@@ -89,25 +94,25 @@ impl Executor {
                 error: state.error.clone(),
                 started_at: state.started_at,
                 finished_at: state.finished_at,
-                health: life.health.clone(),
+                health: inner.health.clone(),
             },
             restart_count: state.restart_count,
             mounts: record
                 .mounts
                 .iter()
-                .map(super::record::Mounted::snapshot)
+                .map(super::record::MountRecord::snapshot)
                 .collect(),
-            network: network(life),
-            exec_ids: self.execs_of(&record.id),
-            files: self.files(container, life),
+            network: network_state(inner),
+            exec_ids: self.running_execs(&record.id),
+            files: self.host_files(container, inner),
             size: None,
         }
     }
 
-    fn files(&self, container: &Container, life: &Life) -> HostFiles {
-        let run = self.run_folder(container.id.as_str());
+    fn host_files(&self, container: &Container, inner: &ContainerInner) -> HostFiles {
+        let run = self.container_run_dir(container.id.as_str());
         let text = |path: std::path::PathBuf| path.to_string_lossy().into_owned();
-        let layers: Vec<String> = life
+        let layers: Vec<String> = inner
             .layers
             .iter()
             .rev()
@@ -115,22 +120,25 @@ impl Executor {
             .collect();
         let overlay = [
             ("LowerDir", layers.join(":")),
-            ("MergedDir", text(container.folder.join("merged"))),
-            ("UpperDir", text(container.folder.join("upper"))),
-            ("WorkDir", text(container.folder.join("work"))),
+            ("MergedDir", text(container.dir.join("merged"))),
+            ("UpperDir", text(container.dir.join("upper"))),
+            ("WorkDir", text(container.dir.join("work"))),
         ];
         HostFiles {
             resolv_conf: text(run.join("resolv.conf")),
             hostname: text(run.join("hostname")),
             hosts: text(run.join("hosts")),
-            log: self.json_log(&life.record).map(text).unwrap_or_default(),
+            log: self
+                .json_log_path(&inner.record)
+                .map(text)
+                .unwrap_or_default(),
             overlay: overlay.map(|(key, value)| (key.to_owned(), value)).into(),
         }
     }
 
-    async fn size(&self, container: &Arc<Container>) -> ContainerSize {
-        let upper = container.folder.join("upper");
-        let layers = container.life().layers.clone();
+    async fn measure_size(&self, container: &Arc<Container>) -> ContainerSize {
+        let upper = container.dir.join("upper");
+        let layers = container.lock().layers.clone();
         crate::threads::unblock(move || {
             let bytes = |size: u64| i64::try_from(size).unwrap_or(i64::MAX);
             let writable = bytes(crate::volumes::tree_size(&upper));
@@ -147,15 +155,15 @@ impl Executor {
     }
 
     /// Registers a waiter. The returned future resolves when the condition `until` is met.
-    pub(crate) fn wait(&self, wanted: &str, until: WaitCondition) -> Result<Waiter> {
-        let container = self.find(wanted)?;
-        let coming = match until {
+    pub(crate) fn wait(&self, name_or_id: &str, until: WaitCondition) -> Result<ExitFuture> {
+        let container = self.find(name_or_id)?;
+        let exit_rx = match until {
             WaitCondition::Removed => container.removal(),
             WaitCondition::NextExit | WaitCondition::NotRunning => container.next_exit(),
         };
         if until == WaitCondition::NotRunning {
             // Check the state after registering, so that no exit is missed.
-            let state = container.life().state.clone();
+            let state = container.lock().state.clone();
             if !state.is_running() {
                 let exit = ContainerExit {
                     code: state.exit_code,
@@ -165,7 +173,7 @@ impl Executor {
             }
         }
         Ok(Box::pin(async move {
-            coming
+            exit_rx
                 .recv()
                 .await
                 .map_err(|_| Error::internal("the container is gone"))
@@ -173,15 +181,15 @@ impl Executor {
     }
 
     /// Returns the image that each container uses.
-    pub(crate) fn image_uses(&self) -> Vec<skep_images::Use> {
+    pub(crate) fn image_uses(&self) -> Vec<skep_images::ImageUse> {
         let mut uses = Vec::new();
         for container in self.all() {
-            let life = container.life();
-            match life.record.image_id.parse() {
-                Ok(image) => uses.push(skep_images::Use {
+            let inner = container.lock();
+            match inner.record.image_id.parse() {
+                Ok(image) => uses.push(skep_images::ImageUse {
                     image,
                     container: container.id.0.clone(),
-                    running: life.state.is_running(),
+                    running: inner.state.is_running(),
                 }),
                 Err(error) => log::error!("container {}: image id: {error}", container.id),
             }
@@ -192,23 +200,23 @@ impl Executor {
 
 /// Returns a container's network state: the actual endpoints while it runs, and otherwise the
 /// requested ones.
-fn network(life: &Life) -> NetworkState {
-    let sandbox = &life.sandbox;
+fn network_state(inner: &ContainerInner) -> NetworkState {
+    let sandbox = &inner.sandbox;
     let mut endpoints = sandbox.endpoints.clone();
     if endpoints.is_empty() {
-        endpoints = wished(life);
+        endpoints = requested_endpoints(inner);
     }
-    if !life.state.is_running() {
+    if !inner.state.is_running() {
         let mut blank = crate::network::Sandbox {
             endpoints,
             ..Default::default()
         };
-        forget_addresses(&mut blank);
+        clear_addresses(&mut blank);
         // Keep any MAC address that the user requested.
-        let wishes = &life.record.create.networking.endpoints_config;
+        let requested = &inner.record.create.networking.endpoints_config;
         for (name, endpoint) in &mut blank.endpoints {
-            if let Some(wish) = wishes.get(name) {
-                endpoint.mac_address.clone_from(&wish.mac_address);
+            if let Some(settings) = requested.get(name) {
+                endpoint.mac_address.clone_from(&settings.mac_address);
             }
         }
         return NetworkState {
@@ -228,8 +236,8 @@ fn network(life: &Life) -> NetworkState {
     }
 }
 
-fn wished(life: &Life) -> BTreeMap<String, EndpointSettings> {
-    let create = &life.record.create;
+fn requested_endpoints(inner: &ContainerInner) -> BTreeMap<String, EndpointSettings> {
+    let create = &inner.record.create;
     let mut endpoints = create.networking.endpoints_config.clone();
     let mode = match create.host.network_mode.as_str() {
         "" | "default" => "bridge",

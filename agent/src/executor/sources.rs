@@ -8,7 +8,7 @@ use super::record::Record;
 use super::{Executor, mounts};
 use crate::disk::{self, Durability};
 use crate::error::{Error, Result};
-use crate::mounted::{Mounts, resolved};
+use crate::mounted::{Mounts, resolve_symlinks};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -21,7 +21,7 @@ const DISKS_MAX: usize = 256;
 const VOLATILE: [&str; 4] = ["/dev", "/proc", "/run", "/sys"];
 
 /// Serialises updates of [`DISKS_FILE`].
-static UPDATING: Mutex<()> = Mutex::new(());
+static DISKS_LOCK: Mutex<()> = Mutex::new(());
 
 impl Executor {
     /// Checks the bind sources, and creates the missing ones that `-v` may create. `is_new` is set
@@ -41,8 +41,8 @@ impl Executor {
             }
             std::fs::create_dir_all(&source).map_err(|e| {
                 let what = "error while creating mount source path";
-                disk::failure("mkdir", &source, &e)
-                    .within(format_args!("{what} '{}'", source.display()))
+                disk::io_error("mkdir", &source, &e)
+                    .context(format_args!("{what} '{}'", source.display()))
             })?;
         }
         Ok(())
@@ -59,32 +59,43 @@ impl Executor {
         if sources.is_empty() {
             return Ok(());
         }
-        let sources: Vec<PathBuf> = sources.iter().map(|source| resolved(source)).collect();
+        let sources: Vec<PathBuf> = sources
+            .iter()
+            .map(|source| resolve_symlinks(source))
+            .collect();
         let (mounts, file) = (Mounts::read(), self.0.settings.data_dir.join(DISKS_FILE));
-        let _updating = UPDATING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = DISKS_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let mut known: BTreeSet<PathBuf> =
             disk::read_record(&file).ok().flatten().unwrap_or_default();
         let count = known.len();
         for source in &sources {
-            if let Some(point) = mounts.missing(source) {
+            if let Some(mount_point) = mounts.missing_mount(source) {
                 return Err(not_mounted(
                     source,
-                    point,
+                    mount_point,
                     "remove its line from /etc/fstab",
                 ));
             }
-            let is_gone = |point: &&Path| {
-                known.contains(*point) && !mounts.is_mounted(point) && is_empty(point)
+            let is_gone = |mount_point: &&Path| {
+                known.contains(*mount_point)
+                    && !mounts.is_mounted(mount_point)
+                    && is_empty(mount_point)
             };
-            if let Some(point) = source.ancestors().find(is_gone).filter(|_| !is_new) {
+            if let Some(mount_point) = source.ancestors().find(is_gone).filter(|_| !is_new) {
                 return Err(not_mounted(
                     source,
-                    point,
+                    mount_point,
                     "create a file in that directory",
                 ));
             }
-            let point = mounts.point_of(source).filter(|point| !is_volatile(point));
-            known.extend(point.filter(|_| count < DISKS_MAX).map(Path::to_owned));
+            let mount_point = mounts
+                .mount_point_of(source)
+                .filter(|mount_point| !is_volatile(mount_point));
+            known.extend(
+                mount_point
+                    .filter(|_| count < DISKS_MAX)
+                    .map(Path::to_owned),
+            );
         }
         if known.len() > count
             && let Err(error) = disk::write_record(&file, &known, Durability::Synced)
@@ -95,10 +106,11 @@ impl Executor {
     }
 }
 
-/// Returns whether `point` is under `VOLATILE`. `/run/media` is an exception, because udisks mounts
+/// Returns whether `mount_point` is under `VOLATILE`. `/run/media` is an exception, because udisks mounts
 /// removable disks there.
-fn is_volatile(point: &Path) -> bool {
-    VOLATILE.iter().any(|top| point.starts_with(top)) && !point.starts_with("/run/media")
+fn is_volatile(mount_point: &Path) -> bool {
+    VOLATILE.iter().any(|top| mount_point.starts_with(top))
+        && !mount_point.starts_with("/run/media")
 }
 
 fn is_empty(directory: &Path) -> bool {
@@ -108,10 +120,10 @@ fn is_empty(directory: &Path) -> bool {
     }
 }
 
-fn not_mounted(source: &Path, point: &Path, way_out: &str) -> Error {
+fn not_mounted(source: &Path, mount_point: &Path, remedy: &str) -> Error {
     Error::invalid(format!(
-        "the disk of {} is not mounted at {}: mount it, or {way_out} to do without the disk",
+        "the disk of {} is not mounted at {}: mount it, or {remedy} to do without the disk",
         source.display(),
-        point.display()
+        mount_point.display()
     ))
 }

@@ -3,15 +3,15 @@
 //! This path is kept fast. The only fsync is for a user's start that must be remembered across a
 //! reboot. State that a reboot ends is written to the run directory.
 
-use super::container::{By, Container, WaitingClient};
+use super::container::{Container, Initiator, WaitingClient};
 use super::record::{Record, Status};
 use super::{Executor, logging, rootfs, signal, stdio};
 use crate::disk::{self, Durability};
 use crate::error::{Error, Result};
 use crate::logs;
-use crate::network::{Attach, Live, Sandbox};
-use crate::oci::{BindMount, Inputs, Namespace};
-use crate::shim::{self, ExitRecord, Failure, Launch, Lease, cgroup};
+use crate::network::{AttachRequest, LiveContainer, Sandbox};
+use crate::oci::{BindMount, Namespace, SpecInputs};
+use crate::shim::{self, ExitRecord, LaunchSpec, Lease, StartFailure, cgroup};
 use skep_control::model::{Address, ContainerCreate, Health, WallTime};
 use skep_control::worker::Observation;
 use std::fs::File;
@@ -21,51 +21,57 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// Exit code of a container that could not be started because of a problem with the node.
-const NODE_FAILURE: i32 = 128;
+const EXIT_NODE_FAILURE: i32 = 128;
 /// Maximum size of a seccomp profile, in bytes. Docker's default profile is 12 kB.
 const PROFILE_BYTES_MAX: u64 = 1 << 20;
 
 impl Executor {
     /// Starts a container at a user's request.
-    pub(crate) async fn start(&self, wanted: &str) -> Result<()> {
-        let container = self.find(wanted)?;
-        let _serial = container.serial.lock().await;
-        self.start_locked(&container, By::User).await
+    pub(crate) async fn start(&self, name_or_id: &str) -> Result<()> {
+        let container = self.find(name_or_id)?;
+        let _guard = container.op_lock.lock().await;
+        self.start_locked(&container, Initiator::User).await
     }
 
-    /// Starts a container whose `serial` lock the caller holds.
-    pub(super) async fn start_locked(&self, container: &Arc<Container>, by: By) -> Result<()> {
-        container.life().state.check_start()?;
+    /// Starts a container whose `op_lock` lock the caller holds.
+    pub(super) async fn start_locked(
+        &self,
+        container: &Arc<Container>,
+        initiator: Initiator,
+    ) -> Result<()> {
+        container.lock().state.check_start()?;
         // Do this before taking a start permit: an unreachable log server blocks for seconds, and a
         // file server for minutes.
-        container.life().starts = true;
-        let (executor, of) = (self.clone(), container.life().record.clone());
-        let is_new = by == By::User && container.life().state.status == Status::Created;
+        container.lock().is_starting = true;
+        let (executor, record) = (self.clone(), container.lock().record.clone());
+        let is_new =
+            initiator == Initiator::User && container.lock().state.status == Status::Created;
         let log = crate::threads::unblock(move || {
-            executor.apply_volume_options(&of)?;
-            executor.check_volume_devices(&of, is_new)?;
-            executor.prepare_sources(&of, is_new)?;
-            let volumes = of.mounts.iter().filter(|mount| mount.kind == "volume");
+            executor.apply_volume_options(&record)?;
+            executor.check_volume_devices(&record, is_new)?;
+            executor.prepare_sources(&record, is_new)?;
+            let volumes = record.mounts.iter().filter(|mount| mount.kind == "volume");
             for mount in volumes {
                 executor.0.volumes.mount(&mount.name)?;
             }
-            logging::open(&of, executor.json_log(&of))
+            logging::open(&record, executor.json_log_path(&record))
         })
         .await;
         // Wait until the previous run's resources are released. The lock also makes this run's
         // exit, which may be immediate, be reported after its start. Otherwise the start would
         // cancel the pending restart.
-        let _told = container.release.lock().await;
-        let _place = self.0.starts.acquire().await;
+        let _release_guard = container.release_lock.lock().await;
+        let _permit = self.0.starts.acquire().await;
         let launched = self.launch(container, log).await;
-        container.life().starts = false;
+        container.lock().is_starting = false;
         match launched {
             Ok(()) => {
-                self.started(container, by).await;
+                self.finish_start(container, initiator).await;
                 Ok(())
             }
             Err(failure) => {
-                self.not_started(container, &failure, by).await;
+                self.handle_start_failure(container, &failure, initiator)
+                    .await;
                 Err(failure.into())
             }
         }
@@ -75,38 +81,40 @@ impl Executor {
         &self,
         container: &Arc<Container>,
         log: Result<logs::Options>,
-    ) -> Result<(), Failure> {
-        let begun = Instant::now();
+    ) -> Result<(), StartFailure> {
+        let started = Instant::now();
         crate::threads::unblock(cgroup::warm_up).detach();
-        self.know_layers(container).await?;
-        let record = container.life().record.clone();
+        self.load_layers(container).await?;
+        let record = container.lock().record.clone();
         let log = log?;
-        let (executor, of) = (self.clone(), container.clone());
-        crate::threads::unblock(move || executor.prepare_files(&of)).await?;
-        let files_at = begun.elapsed();
-        let wish = wish(&record);
+        let (executor, container_ref) = (self.clone(), container.clone());
+        crate::threads::unblock(move || executor.prepare_files(&container_ref)).await?;
+        let files_at = started.elapsed();
+        let attach = attach_request(&record);
         self.reserve_addresses().await;
-        let sandbox = self.0.network.attach(wish.clone()).await?;
-        let network_at = begun.elapsed();
-        let (executor, of) = (self.clone(), container.clone());
-        let (about, place) = (record.clone(), sandbox.clone());
-        let described = crate::threads::unblock(move || {
-            let files = executor.write_run_files(&about, wish, &place)?;
-            executor.describe(&of, &about, &place, files, log)
+        let sandbox = self.0.network.attach(attach.clone()).await?;
+        let network_at = started.elapsed();
+        let (executor, container_ref) = (self.clone(), container.clone());
+        let (record_copy, sandbox_copy) = (record.clone(), sandbox.clone());
+        let prepared = crate::threads::unblock(move || {
+            let files = executor.write_run_files(&record_copy, attach, &sandbox_copy)?;
+            executor.build_launch(&container_ref, &record_copy, &sandbox_copy, files, log)
         });
-        let mut launch = described.await?;
-        let waiting = std::mem::take(&mut container.life().waiting);
-        launch.waiting = waiting
+        let mut launch = prepared.await?;
+        let waiting = std::mem::take(&mut container.lock().waiting);
+        launch.early_clients = waiting
             .iter()
-            .map(|client| stdio::wanted(client.options))
+            .map(|client| stdio::shim_attach(client.options))
             .collect();
-        let mut held = self.0.network.resolver_sockets(container.id.as_str()).await;
-        let door = self.0.door.as_ref();
-        held.extend(door.and_then(|door| door.held_for(&launch.inputs.mounts)));
-        let (shim, streams) = shim::launch(launch, held).await?;
+        let mut held_fds = self.0.network.resolver_sockets(container.id.as_str()).await;
+        let api_socket = self.0.api_socket.as_ref();
+        held_fds.extend(
+            api_socket.and_then(|api_socket| api_socket.listener_for(&launch.inputs.mounts)),
+        );
+        let (shim, streams) = shim::launch(launch, held_fds).await?;
         for (client, stream) in waiting.into_iter().zip(streams) {
             // If the client has disconnected, its stream is dropped here.
-            let _ = client.to.try_send(Ok(stdio::attached(stream)));
+            let _ = client.reply.try_send(Ok(stdio::to_attached(stream)));
         }
         for warning in shim.warnings() {
             log::warn!("container {}: {warning}", record.name);
@@ -114,40 +122,40 @@ impl Executor {
         log::debug!(
             "container {}: files ready after {files_at:?}, network {network_at:?}, process {:?}",
             record.name,
-            begun.elapsed()
+            started.elapsed()
         );
         let late = {
-            let mut life = container.life();
+            let mut inner = container.lock();
             let pid = u32::try_from(shim.pid()).unwrap_or(0);
-            life.state.started(pid, WallTime(shim.started()));
-            life.shim = Some(shim.clone());
-            life.sandbox = sandbox;
-            std::mem::take(&mut life.waiting)
+            inner.state.set_running(pid, WallTime(shim.started_at()));
+            inner.shim = Some(shim.clone());
+            inner.sandbox = sandbox;
+            std::mem::take(&mut inner.waiting)
         };
-        self.serve_late(&shim, late).await;
-        container.life().health = None;
-        self.probe(container, &shim);
-        self.watch(container.clone(), shim);
+        self.attach_late_clients(&shim, late).await;
+        container.lock().health = None;
+        self.start_health_check(container, &shim);
+        self.watch_exit(container.clone(), shim);
         Ok(())
     }
 
     /// Attaches the clients that arrived while the start was in progress.
-    async fn serve_late(&self, shim: &shim::Shim, late: Vec<WaitingClient>) {
+    async fn attach_late_clients(&self, shim: &shim::Shim, late: Vec<WaitingClient>) {
         for client in late {
-            let stream = shim.attach(stdio::wanted(client.options)).await;
-            let _ = client.to.try_send(stream.map(stdio::attached));
+            let stream = shim.attach(stdio::shim_attach(client.options)).await;
+            let _ = client.reply.try_send(stream.map(stdio::to_attached));
         }
     }
 
     /// Removes the previous run's exit record, and prepares the upper directory and the volumes.
     fn prepare_files(&self, container: &Container) -> Result<()> {
         let (mounts, layers) = {
-            let life = container.life();
-            (life.record.mounts.clone(), life.layers.clone())
+            let inner = container.lock();
+            (inner.record.mounts.clone(), inner.layers.clone())
         };
-        ExitRecord::remove(&container.folder)?;
-        rootfs::make_upper(&container.folder, &layers)?;
-        self.populate(&mounts, &layers)
+        ExitRecord::remove(&container.dir)?;
+        rootfs::create_upper(&container.dir, &layers)?;
+        self.populate_volumes(&mounts, &layers)
     }
 
     /// Writes the generated `/etc` files, and the network state that a restarted agent needs.
@@ -155,11 +163,11 @@ impl Executor {
     fn write_run_files(
         &self,
         record: &Record,
-        attach: Attach,
+        attach: AttachRequest,
         sandbox: &Sandbox,
     ) -> Result<Vec<BindMount>> {
-        let folder = self.run_folder(record.id.as_str());
-        std::fs::create_dir_all(&folder).map_err(|e| disk::failure("mkdir", &folder, &e))?;
+        let dir = self.container_run_dir(record.id.as_str());
+        std::fs::create_dir_all(&dir).map_err(|e| disk::io_error("mkdir", &dir, &e))?;
         let config = &record.create.config;
         let hostname = format!("{}\n", config.hostname);
         let mut files = self.0.files.mounts(record.id.as_str(), &record.files)?;
@@ -172,9 +180,9 @@ impl Executor {
                 sandbox.resolv_conf.as_str(),
             ),
         ] {
-            let source = folder.join(name);
+            let source = dir.join(name);
             if name == "hostname" || !self.share_network_file(record, name) {
-                std::fs::write(&source, text).map_err(|e| disk::failure("write", &source, &e))?;
+                std::fs::write(&source, text).map_err(|e| disk::io_error("write", &source, &e))?;
             }
             if !record
                 .mounts
@@ -189,11 +197,11 @@ impl Executor {
                 });
             }
         }
-        let live = Live {
+        let live = LiveContainer {
             attach,
             sandbox: sandbox.clone(),
         };
-        disk::write_record(&folder.join("live"), &live, Durability::Cached)?;
+        disk::write_record(&dir.join("live"), &live, Durability::Cached)?;
         Ok(files)
     }
 
@@ -201,9 +209,10 @@ impl Executor {
     /// VPN client's `resolv.conf` must apply to the containers that use its network. Returns true
     /// if another container owns the file.
     fn share_network_file(&self, record: &Record, name: &str) -> bool {
-        let own = self.run_folder(record.id.as_str()).join(name);
-        let link =
-            |other: &str| std::fs::hard_link(self.run_folder(other).join(name), &own).is_ok();
+        let own = self.container_run_dir(record.id.as_str()).join(name);
+        let link = |other: &str| {
+            std::fs::hard_link(self.container_run_dir(other).join(name), &own).is_ok()
+        };
         if let Some(owner) = record.create.host.network_mode.strip_prefix("container:") {
             return link(owner);
         }
@@ -211,8 +220,8 @@ impl Executor {
         let mode = format!("container:{}", record.id);
         let mut others = self.all().into_iter();
         let borrower = others.find(|other| {
-            let life = other.life();
-            life.state.is_running() && life.record.create.host.network_mode == mode
+            let inner = other.lock();
+            inner.state.is_running() && inner.record.create.host.network_mode == mode
         });
         if let Some(borrower) = borrower {
             link(borrower.id.as_str());
@@ -222,14 +231,14 @@ impl Executor {
 
     /// Builds the shim's launch request. Blocks, because it reads volumes and a seccomp profile
     /// that may be any file.
-    fn describe(
+    fn build_launch(
         &self,
         container: &Container,
         record: &Record,
         sandbox: &Sandbox,
         files: Vec<BindMount>,
         log: logs::Options,
-    ) -> Result<Launch> {
+    ) -> Result<LaunchSpec> {
         let host = &record.create.host;
         let mut mounts = files;
         for mount in record.mounts.iter().filter(|mount| mount.kind != "tmpfs") {
@@ -242,7 +251,7 @@ impl Executor {
                 non_recursive: mount.non_recursive,
             });
         }
-        let inputs = Inputs {
+        let inputs = SpecInputs {
             id: record.id.0.clone(),
             create: record.create.clone(),
             mounts,
@@ -255,14 +264,14 @@ impl Executor {
             cgroup_path: self.cgroup(record),
             seccomp_profile: seccomp_profile(&record.create)?,
         };
-        Ok(Launch {
+        Ok(LaunchSpec {
             id: record.id.0.clone(),
-            task_dir: container.folder.clone(),
-            run_dir: self.shim_folder(),
-            layers: rootfs::with_places(self.places(), &container.life().layers),
+            task_dir: container.dir.clone(),
+            run_dir: self.shim_dir(),
+            layers: rootfs::with_mount_points(self.mount_points_dir(), &container.lock().layers),
             inputs,
             log,
-            waiting: Vec::new(),
+            early_clients: Vec::new(),
             lease: record.is_fenced.then(|| Lease {
                 file: self.lease_file(),
                 stop_signal: signal::parse(&record.create.config.stop_signal)
@@ -271,23 +280,23 @@ impl Executor {
         })
     }
 
-    fn mount_source(&self, mount: &super::record::Mounted) -> Result<PathBuf> {
+    fn mount_source(&self, mount: &super::record::MountRecord) -> Result<PathBuf> {
         if mount.kind == "bind" {
             return Ok(self.bind_source(&mount.source));
         }
         let source = PathBuf::from(&mount.source);
         if !mount.subpath.is_empty() {
             // Check here, because the shim's error would not name the subpath.
-            rootfs::inside(&source, Path::new(&mount.subpath))?;
+            rootfs::open_subpath(&source, Path::new(&mount.subpath))?;
         }
         Ok(source)
     }
 
     /// Returns the host path to mount for the requested bind source.
-    pub(super) fn bind_source(&self, asked: &str) -> PathBuf {
-        let source = PathBuf::from(self.place_of(asked));
-        match &self.0.door {
-            Some(door) => door.instead_of(source),
+    pub(super) fn bind_source(&self, requested: &str) -> PathBuf {
+        let source = PathBuf::from(self.resolve_source(requested));
+        match &self.0.api_socket {
+            Some(api_socket) => api_socket.substitute(source),
             None => source,
         }
     }
@@ -296,7 +305,7 @@ impl Executor {
     fn shared_ipc(&self, mode: &str) -> Result<Option<PathBuf>> {
         if let Some(id) = mode.strip_prefix("container:") {
             let donor = self.find(id)?;
-            let donor = donor.life().record.create.host.ipc_mode.clone();
+            let donor = donor.lock().record.create.host.ipc_mode.clone();
             if matches!(donor.as_str(), "" | "private" | "none") {
                 return Err(Error::invalid(format!(
                     "can't join IPC of container {id}: non-shareable IPC \
@@ -312,7 +321,7 @@ impl Executor {
         let Some(id) = mode.strip_prefix("container:") else {
             return Ok(None);
         };
-        let pid = self.find(id)?.life().state.pid;
+        let pid = self.find(id)?.lock().state.pid;
         if pid == 0 {
             return Err(Error::conflict(format!(
                 "cannot join {} namespace of a non running container: {id}",
@@ -331,46 +340,49 @@ impl Executor {
         Path::new("/").join(parent).join(record.id.as_str())
     }
 
-    async fn started(&self, container: &Arc<Container>, by: By) {
+    async fn finish_start(&self, container: &Arc<Container>, initiator: Initiator) {
         let durability = {
-            let mut life = container.life();
-            match by {
-                By::User => life.state.restart_count = 0,
-                By::Policy => life.state.restart_count += 1,
-                By::Engine => {}
+            let mut inner = container.lock();
+            match initiator {
+                Initiator::User => inner.state.restart_count = 0,
+                Initiator::Policy => inner.state.restart_count += 1,
+                Initiator::Engine => {}
             }
             // Sync the state if the restart policy must restart the container after a reboot.
-            let policy = life.record.create.host.restart_policy.name.as_str();
-            match by == By::User && !matches!(policy, "" | "no") {
-                true => life.durability(),
+            let policy = inner.record.create.host.restart_policy.name.as_str();
+            match initiator == Initiator::User && !matches!(policy, "" | "no") {
+                true => inner.durability(),
                 false => Durability::Cached,
             }
         };
-        let of = container.clone();
+        let container_ref = container.clone();
         crate::threads::unblock(move || {
-            if let Err(error) = of.save_started(durability) {
-                log::error!("container {}: failed to save its state: {error}", of.id);
+            if let Err(error) = container_ref.save_started(durability) {
+                log::error!(
+                    "container {}: failed to save its state: {error}",
+                    container_ref.id
+                );
             }
         })
         .await;
-        self.tell_linked(container);
-        self.tell_networks(container, "connect");
-        self.tell_volumes(container, "mount");
-        self.tell(container, "start", &[]);
-        if by == By::User && container.life().record.task.is_none() {
+        self.update_linked(container);
+        self.emit_network_events(container, "connect");
+        self.emit_mount_events(container, "mount");
+        self.emit(container, "start", &[]);
+        if initiator == Initiator::User && container.lock().record.task.is_none() {
             // Reset the engine's restart count.
             let container = container.id.clone();
             self.observe(Observation::LocalForgotten { container })
                 .await;
         }
-        let observation = self.running(container);
+        let observation = self.running_observation(container);
         self.observe(observation).await;
     }
 
     /// Returns the observation that reports a running container to the engine.
-    pub(super) fn running(&self, container: &Container) -> Observation {
-        let life = container.life();
-        let Some(task) = life.record.task.clone() else {
+    pub(super) fn running_observation(&self, container: &Container) -> Observation {
+        let inner = container.lock();
+        let Some(task) = inner.record.task.clone() else {
             return Observation::LocalStarted {
                 container: container.id.clone(),
             };
@@ -378,18 +390,23 @@ impl Executor {
         Observation::Started {
             task,
             container: container.id.clone(),
-            pid: life.state.pid,
-            since: life.state.started_at,
-            addresses: addresses(&life.sandbox),
-            ports: bound(&life.record, &life.sandbox),
-            health: life.health.as_ref().map_or(Health::None, |health| {
-                super::health::engine_word(health.status)
+            pid: inner.state.pid,
+            since: inner.state.started_at,
+            addresses: addresses(&inner.sandbox),
+            ports: bound_ports(&inner.record, &inner.sandbox),
+            health: inner.health.as_ref().map_or(Health::None, |health| {
+                super::health::to_engine_health(health.status)
             }),
         }
     }
 
     /// Cleans up after a failed start.
-    async fn not_started(&self, container: &Arc<Container>, failure: &Failure, by: By) {
+    async fn handle_start_failure(
+        &self,
+        container: &Arc<Container>,
+        failure: &StartFailure,
+        initiator: Initiator,
+    ) {
         let id = container.id.as_str();
         if let Err(error) = self.0.network.detach(id).await {
             log::warn!(
@@ -397,40 +414,42 @@ impl Executor {
                  {error}"
             );
         }
-        let folder = self.run_folder(id);
+        let dir = self.container_run_dir(id);
         let code = match failure.exit_code {
-            0 => NODE_FAILURE,
+            0 => EXIT_NODE_FAILURE,
             code => code,
         };
         {
-            let mut life = container.life();
-            life.state.failed(i64::from(code), &failure.message);
-            life.state.restart_count += u64::from(by == By::Policy);
-            let policy = &life.record.create.host.restart_policy;
-            if by == By::Policy
-                && life.state.status == Status::Exited
-                && life.state.will_restart(policy)
+            let mut inner = container.lock();
+            inner
+                .state
+                .set_start_failed(i64::from(code), &failure.message);
+            inner.state.restart_count += u64::from(initiator == Initiator::Policy);
+            let policy = &inner.record.create.host.restart_policy;
+            if initiator == Initiator::Policy
+                && inner.state.status == Status::Exited
+                && inner.state.will_restart(policy)
             {
-                life.state.status = Status::Restarting;
+                inner.state.status = Status::Restarting;
             }
         }
         // Attached clients get the error from the response to the start request.
-        container.life().waiting.clear();
+        container.lock().waiting.clear();
         // A shim that was killed during the start may have launched the process already.
         self.kill_orphans(container).await;
-        let (executor, of) = (self.clone(), container.clone());
+        let (executor, container_ref) = (self.clone(), container.clone());
         crate::threads::unblock(move || {
-            let _ = std::fs::remove_dir_all(folder);
-            executor.0.files.drop_of(of.id.as_str());
-            executor.unmount_volumes(&of);
-            of.save_state_or_log();
+            let _ = std::fs::remove_dir_all(dir);
+            executor.0.files.remove_files(container_ref.id.as_str());
+            executor.unmount_volumes(&container_ref);
+            container_ref.save_state_or_log();
         })
         .await;
-        let auto_remove = container.life().record.create.host.auto_remove;
+        let auto_remove = container.lock().record.create.host.auto_remove;
         // A user gets the error from the start response. Notifying exit waiters as well would make
         // clients print it twice.
-        if by != By::User {
-            container.tell_exit(&crate::backend::ContainerExit {
+        if initiator != Initiator::User {
+            container.notify_exit(&crate::backend::ContainerExit {
                 code: i64::from(code),
                 error: Some(failure.message.clone()),
             });
@@ -442,9 +461,9 @@ impl Executor {
 }
 
 /// Builds a container's network attachment request.
-pub(super) fn wish(record: &Record) -> Attach {
+pub(super) fn attach_request(record: &Record) -> AttachRequest {
     let (config, host) = (&record.create.config, &record.create.host);
-    Attach {
+    AttachRequest {
         container: record.id.0.clone(),
         name: record.name.clone(),
         hostname: config.hostname.clone(),
@@ -479,9 +498,9 @@ fn seccomp_profile(create: &ContainerCreate) -> Result<Option<String>> {
         Some(text) if text.trim_start().starts_with('{') => Ok(Some(text.to_owned())),
         Some(path) => {
             let path = Path::new(path);
-            let failed = |why: String| {
+            let failed = |reason: String| {
                 let path = path.display();
-                Error::invalid(format!("opening seccomp profile ({path}) failed: {why}"))
+                Error::invalid(format!("opening seccomp profile ({path}) failed: {reason}"))
             };
             let mut text = String::new();
             let read = File::open(path)
@@ -518,7 +537,7 @@ fn addresses(sandbox: &Sandbox) -> Vec<Address> {
 }
 
 /// Returns the task's host ports with the port numbers that were actually bound.
-fn bound(record: &Record, sandbox: &Sandbox) -> Vec<skep_control::model::PortConfig> {
+fn bound_ports(record: &Record, sandbox: &Sandbox) -> Vec<skep_control::model::PortConfig> {
     let mut ports = record.host_ports.clone();
     for port in &mut ports {
         let protocol = match port.protocol.as_str() {
@@ -552,7 +571,7 @@ mod tests {
     fn reading_an_endless_seccomp_profile_stops_at_the_size_limit() {
         let mut create = ContainerCreate::default();
         create.host.security_opt = vec!["seccomp=/dev/zero".into()];
-        let refused = seccomp_profile(&create).expect_err("is no profile");
-        assert!(refused.message.contains("larger than"), "{refused}");
+        let error = seccomp_profile(&create).expect_err("is no profile");
+        assert!(error.message.contains("larger than"), "{error}");
     }
 }

@@ -9,19 +9,19 @@ use skep_control::worker::Observation;
 
 impl Executor {
     /// Returns the PIDs of a container's processes, in the host's PID namespace.
-    pub(crate) async fn pids(&self, wanted: &str) -> Result<Vec<u32>> {
-        let container = self.find(wanted)?;
+    pub(crate) async fn pids(&self, name_or_id: &str) -> Result<Vec<u32>> {
+        let container = self.find(name_or_id)?;
         {
-            let life = container.life();
-            if !life.state.is_running() {
+            let inner = container.lock();
+            if !inner.state.is_running() {
                 return Err(Error::conflict(format!(
                     "container {} is not running",
                     container.id
                 )));
             }
         }
-        self.tell(&container, "top", &[]);
-        let group = self.cgroup(&container.life().record);
+        self.emit(&container, "top", &[]);
+        let group = self.cgroup(&container.lock().record);
         let pids = crate::threads::unblock(move || cgroup::pids(&group)).await?;
         Ok(pids
             .into_iter()
@@ -31,10 +31,10 @@ impl Executor {
 
     /// Returns a task's resource usage, or `None` if it is not running.
     pub(super) async fn usage(&self, task: TaskId) -> Option<Observation> {
-        let container = self.task(&task)?;
+        let container = self.task_container(&task)?;
         let (group, pid) = {
-            let life = container.life();
-            (self.cgroup(&life.record), life.state.pid)
+            let inner = container.lock();
+            (self.cgroup(&inner.record), inner.state.pid)
         };
         if pid == 0 {
             return None;
@@ -44,22 +44,22 @@ impl Executor {
     }
 
     /// Returns one stats sample. As in Docker, it is all zero if the container is not running.
-    pub(crate) async fn stats(&self, wanted: &str) -> Result<Stats> {
-        let container = self.find(wanted)?;
+    pub(crate) async fn stats(&self, name_or_id: &str) -> Result<Stats> {
+        let container = self.find(name_or_id)?;
         let (group, pid) = {
-            let life = container.life();
+            let inner = container.lock();
             (
-                self.cgroup(&life.record),
-                i32::try_from(life.state.pid).unwrap_or(0),
+                self.cgroup(&inner.record),
+                i32::try_from(inner.state.pid).unwrap_or(0),
             )
         };
-        let counted = match pid {
+        let sample = match pid {
             0 => Stats::default(),
             pid => crate::threads::unblock(move || stats::read(&group, pid)).await,
         };
         Ok(Stats {
             read: super::now(),
-            ..counted
+            ..sample
         })
     }
 }

@@ -3,10 +3,10 @@
 use super::container::{Container, WAITING_CLIENTS_MAX, WaitingClient};
 use super::{Executor, logging};
 use crate::backend::{
-    AttachOptions, Attached, Chunk, LogLine, LogQuery, LogStream, StdStream, TerminalSize, Writer,
+    AttachOptions, AttachedIo, Chunk, LogLine, LogQuery, LogStream, StdStream, TerminalSize, Writer,
 };
 use crate::error::{Error, Result};
-use crate::logs::{self, Entry, Select};
+use crate::logs::{self, Entry, LogFilter};
 use crate::shim::{self, Attachment, Source, Stdin};
 use skep_control::model::{Labels, WallTime};
 use smol::io::AsyncWrite;
@@ -20,17 +20,21 @@ use std::time::Duration;
 /// Log lines read ahead of a slow client.
 const LINES_AHEAD: usize = 64;
 /// Interval between scans for rotated log files to compress.
-const PACK_EVERY: Duration = Duration::from_secs(300);
+const COMPRESS_INTERVAL: Duration = Duration::from_secs(300);
 /// The interval after a compression failure. Each attempt may write most of a file, and a failing
 /// disk is already worn.
-const PACK_AGAIN: Duration = Duration::from_secs(6 * 3600);
+const COMPRESS_RETRY_DELAY: Duration = Duration::from_secs(6 * 3600);
 
 impl Executor {
     /// Attaches to the container's stdio, either now or at its next start.
-    pub(crate) async fn attach(&self, wanted: &str, options: AttachOptions) -> Result<Attached> {
-        let container = self.find(wanted)?;
-        let tty = container.life().record.create.config.tty;
-        let open_stdin = container.life().record.create.config.open_stdin;
+    pub(crate) async fn attach(
+        &self,
+        name_or_id: &str,
+        options: AttachOptions,
+    ) -> Result<AttachedIo> {
+        let container = self.find(name_or_id)?;
+        let tty = container.lock().record.create.config.tty;
+        let open_stdin = container.lock().record.create.config.open_stdin;
         let options = AttachOptions {
             stdin: options.stdin && open_stdin,
             // A terminal has a single output stream.
@@ -38,23 +42,23 @@ impl Executor {
             stderr: options.stderr && !tty,
         };
         let shim = {
-            let mut life = container.life();
-            if life.state.status == super::record::Status::Paused {
+            let mut inner = container.lock();
+            if inner.state.status == super::record::Status::Paused {
                 return Err(Error::conflict(format!(
                     "container {} is paused, unpause the container before attach",
                     container.id
                 )));
             }
-            match life.shim.clone() {
+            match inner.shim.clone() {
                 Some(shim) => Ok(shim),
-                None => Err(self.attach_at_start(&container, &mut life.waiting, options)?),
+                None => Err(self.attach_at_start(&container, &mut inner.waiting, options)?),
             }
         };
         let stream = match shim {
-            Ok(shim) => attached(shim.attach(wanted_streams(options)).await?),
+            Ok(shim) => to_attached(shim.attach(requested_streams(options)).await?),
             Err(later) => later,
         };
-        self.tell(&container, "attach", &[]);
+        self.emit(&container, "attach", &[]);
         Ok(stream)
     }
 
@@ -64,8 +68,8 @@ impl Executor {
         container: &Arc<Container>,
         waiting: &mut Vec<WaitingClient>,
         options: AttachOptions,
-    ) -> Result<Attached> {
-        waiting.retain(|client| !client.to.is_closed());
+    ) -> Result<AttachedIo> {
+        waiting.retain(|client| !client.reply.is_closed());
         if waiting.len() >= WAITING_CLIENTS_MAX {
             return Err(Error::conflict(format!(
                 "container {}: {WAITING_CLIENTS_MAX} clients are already waiting for it \
@@ -73,91 +77,101 @@ impl Executor {
                 container.id
             )));
         }
-        let (to, from) = smol::channel::bounded(1);
-        waiting.push(WaitingClient { options, to });
-        let (input_to, input_from) = smol::channel::bounded::<Writer>(1);
+        let (tx, rx) = smol::channel::bounded(1);
+        waiting.push(WaitingClient { options, reply: tx });
+        let (input_tx, input_rx) = smol::channel::bounded::<Writer>(1);
         let input = options
             .stdin
-            .then(|| -> Writer { Box::pin(LateWriter::new(input_from)) });
+            .then(|| -> Writer { Box::pin(DeferredWriter::new(input_rx)) });
         let output = stream::once_future(async move {
             // The sender is dropped if the start fails or the container is removed.
-            match from.recv().await {
-                Ok(Ok(mut there)) => {
-                    if let Some(writer) = there.input.take() {
-                        let _ = input_to.try_send(writer);
+            match rx.recv().await {
+                Ok(Ok(mut streams)) => {
+                    if let Some(writer) = streams.input.take() {
+                        let _ = input_tx.try_send(writer);
                     }
-                    there.output
+                    streams.output
                 }
                 _ => Box::pin(stream::empty()),
             }
         })
         .flatten();
-        Ok(Attached {
+        Ok(AttachedIo {
             input,
             output: Box::pin(output),
         })
     }
 
     /// Streams the container's logs. With `follow`, also streams new output.
-    pub(crate) async fn logs(&self, wanted: &str, query: LogQuery) -> Result<LogStream> {
-        let container = self.find(wanted)?;
-        let (record, runs) = {
-            let life = container.life();
-            (life.record.clone(), life.state.is_running())
+    pub(crate) async fn logs(&self, name_or_id: &str, query: LogQuery) -> Result<LogStream> {
+        let container = self.find(name_or_id)?;
+        let (record, is_running) = {
+            let inner = container.lock();
+            (inner.record.clone(), inner.state.is_running())
         };
-        if !logging::is_kept(&record.create.host.log_config) {
+        if !logging::is_readable(&record.create.host.log_config) {
             return Err(Error::not_implemented(
                 "configured logging driver does not support reading",
             ));
         }
         let details = logging::attributes(&record);
-        let select = Select {
+        let select = LogFilter {
             stdout: query.stdout,
             stderr: query.stderr,
             tail: query.tail.map(|lines| lines as u64),
             since: query.since.map(|at| at.0),
             until: query.until.map(|at| at.0),
         };
-        let line = move |entry: Entry| line(entry, &details);
-        let folder = container.folder.clone();
-        if query.follow && runs {
-            let lines = logs::follow(folder, select).map(move |entry| entry.map(&line));
+        let line = move |entry: Entry| to_log_line(entry, &details);
+        let dir = container.dir.clone();
+        if query.follow && is_running {
+            let lines = logs::follow(dir, select).map(move |entry| entry.map(&line));
             return Ok(Box::pin(lines));
         }
-        let reader = crate::threads::unblock(move || logs::read(&folder, &select)).await?;
+        let reader = crate::threads::unblock(move || logs::read(&dir, &select)).await?;
         // The reader blocks on the disk, so it reads ahead on a blocking thread.
         let lines = blocking_iterator(reader).map(move |entry| Ok(line(entry)));
         Ok(Box::pin(lines))
     }
 
     /// Returns the path of the container's Docker-format JSON log, if one is written.
-    pub(super) fn json_log(&self, record: &super::record::Record) -> Option<std::path::PathBuf> {
+    pub(super) fn json_log_path(
+        &self,
+        record: &super::record::Record,
+    ) -> Option<std::path::PathBuf> {
         let kind = record.create.host.log_config.kind.as_str();
-        let is_wanted = self.0.settings.json_logs && matches!(kind, "" | "json-file");
+        let is_enabled = self.0.settings.json_logs && matches!(kind, "" | "json-file");
         let id = record.id.as_str();
-        is_wanted.then(|| self.folder(id).join(format!("{id}-json.log")))
+        is_enabled.then(|| self.container_dir(id).join(format!("{id}-json.log")))
     }
 
     /// Compresses the rotated log files of containers that enable it, for the lifetime of the
     /// agent. Files are compressed one at a time, because each briefly uses a full core.
-    pub(crate) async fn pack_logs(self) {
-        let mut pause = PACK_EVERY;
+    pub(crate) async fn compress_logs(self) {
+        let mut delay = COMPRESS_INTERVAL;
         loop {
-            smol::Timer::after(pause).await;
-            let mut wanted = self.all();
-            wanted.retain(|of| logging::is_packed(&of.life().record.create.host.log_config));
+            smol::Timer::after(delay).await;
+            let mut containers = self.all();
+            containers.retain(|container| {
+                logging::is_compressed(&container.lock().record.create.host.log_config)
+            });
             let staged = self.0.settings.data_dir.join("node").join("packed-log");
-            let pack = move || logs::pack(wanted.iter().map(|of| of.folder.as_path()), &staged);
-            pause = match crate::threads::unblock(pack).await {
-                true => PACK_EVERY,
-                false => PACK_AGAIN,
+            let compress = move || {
+                logs::compress_logs(
+                    containers.iter().map(|container| container.dir.as_path()),
+                    &staged,
+                )
+            };
+            delay = match crate::threads::unblock(compress).await {
+                true => COMPRESS_INTERVAL,
+                false => COMPRESS_RETRY_DELAY,
             };
         }
     }
 
-    pub(crate) async fn resize(&self, wanted: &str, size: TerminalSize) -> Result<()> {
-        let container = self.find(wanted)?;
-        let shim = container.life().shim.clone();
+    pub(crate) async fn resize(&self, name_or_id: &str, size: TerminalSize) -> Result<()> {
+        let container = self.find(name_or_id)?;
+        let shim = container.lock().shim.clone();
         let shim = shim.ok_or_else(|| {
             Error::conflict(format!(
                 "cannot resize a stopped container: {}",
@@ -171,19 +185,19 @@ impl Executor {
 fn blocking_iterator<T: Send + 'static>(
     items: impl Iterator<Item = T> + Send + 'static,
 ) -> impl stream::Stream<Item = T> + Send {
-    let (to, from) = smol::channel::bounded(LINES_AHEAD);
+    let (tx, rx) = smol::channel::bounded(LINES_AHEAD);
     crate::threads::unblock(move || {
         for item in items {
-            if to.send_blocking(item).is_err() {
+            if tx.send_blocking(item).is_err() {
                 return;
             }
         }
     })
     .detach();
-    from
+    rx
 }
 
-fn line(entry: Entry, details: &Labels) -> LogLine {
+fn to_log_line(entry: Entry, details: &Labels) -> LogLine {
     let mut bytes = entry.data;
     if !entry.partial {
         bytes.push(b'\n');
@@ -199,12 +213,12 @@ fn line(entry: Entry, details: &Labels) -> LogLine {
     }
 }
 
-pub(super) fn wanted(options: AttachOptions) -> shim::Attach {
-    wanted_streams(options)
+pub(super) fn shim_attach(options: AttachOptions) -> shim::AttachOptions {
+    requested_streams(options)
 }
 
-fn wanted_streams(options: AttachOptions) -> shim::Attach {
-    shim::Attach {
+fn requested_streams(options: AttachOptions) -> shim::AttachOptions {
+    shim::AttachOptions {
         stdin: options.stdin,
         stdout: options.stdout,
         stderr: options.stderr,
@@ -212,7 +226,7 @@ fn wanted_streams(options: AttachOptions) -> shim::Attach {
 }
 
 /// Converts the shim's streams to the API's types.
-pub(super) fn attached(stream: Attachment) -> Attached {
+pub(super) fn to_attached(stream: Attachment) -> AttachedIo {
     let input = stream
         .stdin
         .map(|stdin| -> Writer { Box::pin(StdinWriter::new(stdin)) });
@@ -225,18 +239,18 @@ pub(super) fn attached(stream: Attachment) -> Attached {
             bytes: chunk.data,
         })
     });
-    Attached {
+    AttachedIo {
         input,
         output: Box::pin(output),
     }
 }
 
-type Write = Pin<Box<dyn Future<Output = (Stdin, Result<usize>)> + Send>>;
+type WriteFuture = Pin<Box<dyn Future<Output = (Stdin, Result<usize>)> + Send>>;
 
 /// An `AsyncWrite` for a process's stdin. At most one write is in flight.
 struct StdinWriter {
     idle: Option<Stdin>,
-    busy: Option<Write>,
+    busy: Option<WriteFuture>,
 }
 
 impl StdinWriter {
@@ -293,50 +307,50 @@ impl AsyncWrite for StdinWriter {
 }
 
 /// Stdin of a process that has not started yet.
-struct LateWriter {
-    coming: Pin<Box<smol::channel::Receiver<Writer>>>,
-    there: Option<Writer>,
+struct DeferredWriter {
+    writer_rx: Pin<Box<smol::channel::Receiver<Writer>>>,
+    writer: Option<Writer>,
 }
 
-impl LateWriter {
-    fn new(coming: smol::channel::Receiver<Writer>) -> Self {
+impl DeferredWriter {
+    fn new(writer_rx: smol::channel::Receiver<Writer>) -> Self {
         Self {
-            coming: Box::pin(coming),
-            there: None,
+            writer_rx: Box::pin(writer_rx),
+            writer: None,
         }
     }
 
-    fn poll_there(&mut self, context: &mut Context<'_>) -> Poll<io::Result<&mut Writer>> {
-        if self.there.is_none() {
-            self.there = ready!(stream::Stream::poll_next(self.coming.as_mut(), context));
+    fn poll_writer(&mut self, context: &mut Context<'_>) -> Poll<io::Result<&mut Writer>> {
+        if self.writer.is_none() {
+            self.writer = ready!(stream::Stream::poll_next(self.writer_rx.as_mut(), context));
         }
         Poll::Ready(
-            self.there
+            self.writer
                 .as_mut()
                 .ok_or_else(|| io::ErrorKind::BrokenPipe.into()),
         )
     }
 }
 
-impl AsyncWrite for LateWriter {
+impl AsyncWrite for DeferredWriter {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let writer = ready!(self.get_mut().poll_there(context))?;
+        let writer = ready!(self.get_mut().poll_writer(context))?;
         writer.as_mut().poll_write(context, bytes)
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().there {
+        match &mut self.get_mut().writer {
             Some(writer) => writer.as_mut().poll_flush(context),
             None => Poll::Ready(Ok(())),
         }
     }
 
     fn poll_close(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match ready!(self.get_mut().poll_there(context)) {
+        match ready!(self.get_mut().poll_writer(context)) {
             Ok(writer) => writer.as_mut().poll_close(context),
             // The process never started, so there is nothing to close.
             Err(_) => Poll::Ready(Ok(())),
@@ -356,7 +370,7 @@ mod tests {
             partial,
             data: b"x".to_vec(),
         };
-        assert_eq!(line(entry(false), &Labels::new()).bytes, b"x\n");
-        assert_eq!(line(entry(true), &Labels::new()).bytes, b"x");
+        assert_eq!(to_log_line(entry(false), &Labels::new()).bytes, b"x\n");
+        assert_eq!(to_log_line(entry(true), &Labels::new()).bytes, b"x");
     }
 }

@@ -1,7 +1,7 @@
 //! Stops, kills, restarts and pauses containers.
 
 use super::Executor;
-use super::container::{By, Container};
+use super::container::{Container, Initiator};
 use super::record::Status;
 use super::signal::{self, KILL, TERM};
 use crate::disk::{self, Durability};
@@ -21,7 +21,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options for stopping a container.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Stopping<'a> {
+pub(super) struct StopOptions<'a> {
     /// If empty, the container's stop signal is used.
     pub(super) signal: &'a str,
     /// `None` uses the container's stop timeout. A negative value waits forever.
@@ -32,47 +32,47 @@ impl Executor {
     /// Stops a container at a user's request. Returns when its process has exited.
     pub(crate) async fn stop(
         &self,
-        wanted: &str,
+        name_or_id: &str,
         signal: &str,
         grace_seconds: Option<i64>,
     ) -> Result<()> {
-        let container = self.find(wanted)?;
-        let _serial = container.serial.lock().await;
-        if container.life().state.status.is_restarting() {
-            return self.give_up_restart(&container).await;
+        let container = self.find(name_or_id)?;
+        let _guard = container.op_lock.lock().await;
+        if container.lock().state.status.is_restarting() {
+            return self.cancel_restart(&container).await;
         }
-        if !container.life().state.is_running() {
+        if !container.lock().state.is_running() {
             return Err(Error::not_modified("container is already stopped"));
         }
-        self.by_user(&container).await;
+        self.mark_stopped_by_user(&container).await;
         let grace_ms = grace_seconds.map(|seconds| seconds.saturating_mul(1000));
-        self.stop_locked(&container, Stopping { signal, grace_ms })
+        self.stop_locked(&container, StopOptions { signal, grace_ms })
             .await?;
-        self.tell(&container, "stop", &[]);
+        self.emit(&container, "stop", &[]);
         Ok(())
     }
 
     /// Stops a container that is waiting to restart, by cancelling the restart.
-    async fn give_up_restart(&self, container: &Arc<Container>) -> Result<()> {
-        container.life().state.status = Status::Exited;
-        self.by_user(container).await;
+    async fn cancel_restart(&self, container: &Arc<Container>) -> Result<()> {
+        container.lock().state.status = Status::Exited;
+        self.mark_stopped_by_user(container).await;
         self.observe(Observation::LocalForgotten {
             container: container.id.clone(),
         })
         .await;
-        self.tell(container, "stop", &[]);
+        self.emit(container, "stop", &[]);
         Ok(())
     }
 
     /// Records that a user stopped the container, so that its restart policy does not apply. A
     /// write error does not prevent the stop, because this container may be what fills the disk.
-    async fn by_user(&self, container: &Arc<Container>) {
+    async fn mark_stopped_by_user(&self, container: &Arc<Container>) {
         let durability = {
-            let mut life = container.life();
-            life.state.stopped_by_user = true;
-            match life.record.create.host.restart_policy.name.as_str() {
+            let mut inner = container.lock();
+            inner.state.stopped_by_user = true;
+            match inner.record.create.host.restart_policy.name.as_str() {
                 "" | "no" => return,
-                _ => life.durability(),
+                _ => inner.durability(),
             }
         };
         let container = container.clone();
@@ -80,7 +80,7 @@ impl Executor {
             if let Err(error) = container.save_state(durability) {
                 let id = &container.id;
                 log::error!(
-                    "container {id}: the next start of the agent may bring it back: {error}"
+                    "container {id}: it may be restarted when the agent next starts: {error}"
                 );
             }
         })
@@ -88,27 +88,27 @@ impl Executor {
     }
 
     /// Sends the stop signal, waits for the grace period, then kills. The caller must hold
-    /// `serial`.
+    /// `op_lock`.
     pub(super) async fn stop_locked(
         &self,
         container: &Arc<Container>,
-        stopping: Stopping<'_>,
+        options: StopOptions<'_>,
     ) -> Result<()> {
         let (own_signal, own_grace) = {
-            let life = container.life();
-            let config = &life.record.create.config;
+            let inner = container.lock();
+            let config = &inner.record.create.config;
             (config.stop_signal.clone(), config.stop_timeout)
         };
-        let signal = match (stopping.signal, own_signal.as_str()) {
+        let signal = match (options.signal, own_signal.as_str()) {
             ("", "") => TERM,
             ("", own) => signal::parse(own).unwrap_or(TERM),
-            (asked, _) => signal::parse(asked)?,
+            (requested, _) => signal::parse(requested)?,
         };
         let own_ms = own_grace.unwrap_or(GRACE_SECONDS).saturating_mul(1000);
-        let grace_ms = stopping.grace_ms.unwrap_or(own_ms);
+        let grace_ms = options.grace_ms.unwrap_or(own_ms);
         // Register before signalling, because the exit may be immediate.
         let exit = container.next_exit();
-        if !container.life().state.is_running() {
+        if !container.lock().state.is_running() {
             return Ok(());
         }
         match self.signal(container, signal).await {
@@ -121,7 +121,7 @@ impl Executor {
             let _ = exit.recv().await;
             return Ok(());
         };
-        if within(Duration::from_millis(grace_ms), exit.recv())
+        if with_timeout(Duration::from_millis(grace_ms), exit.recv())
             .await
             .is_some()
         {
@@ -130,17 +130,17 @@ impl Executor {
         self.kill_locked(container).await
     }
 
-    /// Sends SIGKILL and waits for the exit. The caller must hold `serial`.
+    /// Sends SIGKILL and waits for the exit. The caller must hold `op_lock`.
     pub(super) async fn kill_locked(&self, container: &Arc<Container>) -> Result<()> {
         let exit = container.next_exit();
-        if !container.life().state.is_running() {
+        if !container.lock().state.is_running() {
             return Ok(());
         }
         match self.signal(container, KILL).await {
             Err(error) if error.kind != Kind::NotFound => return Err(error),
             _ => {}
         }
-        match within(KILL_TIMEOUT, exit.recv()).await {
+        match with_timeout(KILL_TIMEOUT, exit.recv()).await {
             Some(_) => Ok(()),
             None => Err(Error::internal(format!(
                 "cannot kill container {}: its process did not end within {} s of SIGKILL; it is stuck in the kernel",
@@ -153,30 +153,30 @@ impl Executor {
     /// Sends a signal. A paused container is unpaused so that it can receive it.
     async fn signal(&self, container: &Arc<Container>, signal: i32) -> Result<()> {
         let (shim, paused) = {
-            let life = container.life();
-            (life.shim.clone(), life.state.status == Status::Paused)
+            let inner = container.lock();
+            (inner.shim.clone(), inner.state.status == Status::Paused)
         };
         let shim = shim.ok_or_else(|| Error::not_found("its process is gone"))?;
         shim.signal(signal, false).await?;
-        self.tell(container, "kill", &[("signal", signal.to_string())]);
+        self.emit(container, "kill", &[("signal", signal.to_string())]);
         if paused {
-            self.freeze(container, false).await?;
+            self.resume(container, false).await?;
         }
         Ok(())
     }
 
     /// Handles `docker kill`. Takes no lock, so that it works on a container that is being stopped.
-    pub(crate) async fn kill(&self, wanted: &str, signal: &str) -> Result<()> {
-        let container = self.find(wanted)?;
+    pub(crate) async fn kill(&self, name_or_id: &str, signal: &str) -> Result<()> {
+        let container = self.find(name_or_id)?;
         let number = match signal {
             "" => KILL,
             text => signal::parse(text)?,
         };
         {
-            let life = container.life();
-            life.state.check_kill(container.id.as_str())?;
+            let inner = container.lock();
+            inner.state.check_kill(container.id.as_str())?;
         }
-        self.by_user(&container).await;
+        self.mark_stopped_by_user(&container).await;
         if number != KILL {
             return self.signal(&container, number).await;
         }
@@ -186,124 +186,124 @@ impl Executor {
             _ => {}
         }
         // Like Docker, wait for the exit, but only for a limited time.
-        let _ = within(KILL_TIMEOUT, exit.recv()).await;
+        let _ = with_timeout(KILL_TIMEOUT, exit.recv()).await;
         Ok(())
     }
 
     /// Stops the container if it is running, and starts it again.
     pub(crate) async fn restart(
         &self,
-        wanted: &str,
+        name_or_id: &str,
         signal: &str,
         grace_seconds: Option<i64>,
     ) -> Result<()> {
-        let container = self.find(wanted)?;
-        let _serial = container.serial.lock().await;
+        let container = self.find(name_or_id)?;
+        let _guard = container.op_lock.lock().await;
         // Validate the signal before anything is stopped.
         if !signal.is_empty() {
             signal::parse(signal)?;
         }
-        let ran = container.life().state.is_running();
-        container.life().stays = true;
+        let ran = container.lock().state.is_running();
+        container.lock().is_restarting = true;
         let grace_ms = grace_seconds.map(|seconds| seconds.saturating_mul(1000));
         let stopped = self
-            .stop_locked(&container, Stopping { signal, grace_ms })
+            .stop_locked(&container, StopOptions { signal, grace_ms })
             .await;
-        container.life().stays = false;
+        container.lock().is_restarting = false;
         stopped?;
         if ran {
-            self.tell(&container, "stop", &[]);
+            self.emit(&container, "stop", &[]);
         }
-        self.start_locked(&container, By::User).await?;
-        self.tell(&container, "restart", &[]);
+        self.start_locked(&container, Initiator::User).await?;
+        self.emit(&container, "restart", &[]);
         Ok(())
     }
 
-    pub(crate) async fn pause(&self, wanted: &str) -> Result<()> {
-        let container = self.find(wanted)?;
-        self.pause_as(&container, false).await
+    pub(crate) async fn pause(&self, name_or_id: &str) -> Result<()> {
+        let container = self.find(name_or_id)?;
+        self.pause_container(&container, false).await
     }
 
-    /// Pauses a container temporarily, until [`Self::go_on`]. If this agent exits first, the next
+    /// Pauses a container temporarily, until [`Self::end_temporary_pause`]. If this agent exits first, the next
     /// one resumes the container.
-    pub(super) async fn hold(&self, container: &Arc<Container>) -> Result<()> {
-        self.pause_as(container, true).await
+    pub(super) async fn pause_temporarily(&self, container: &Arc<Container>) -> Result<()> {
+        self.pause_container(container, true).await
     }
 
     /// Ends a temporary pause. Does nothing if a user has unpaused the container since, even if
     /// they paused it again.
-    pub(super) async fn go_on(&self, container: &Arc<Container>) -> Result<()> {
-        let _serial = container.serial.lock().await;
-        match self.held_mark(container).exists() {
-            true => self.freeze(container, false).await,
+    pub(super) async fn end_temporary_pause(&self, container: &Arc<Container>) -> Result<()> {
+        let _guard = container.op_lock.lock().await;
+        match self.pause_marker(container).exists() {
+            true => self.resume(container, false).await,
             false => Ok(()),
         }
     }
 
     /// Returns the path of the marker file that exists during a temporary pause. It is deleted with
     /// the run directory.
-    pub(super) fn held_mark(&self, container: &Container) -> PathBuf {
-        self.run_folder(container.id.as_str()).join("held")
+    pub(super) fn pause_marker(&self, container: &Container) -> PathBuf {
+        self.container_run_dir(container.id.as_str()).join("held")
     }
 
-    async fn pause_as(&self, container: &Arc<Container>, is_held: bool) -> Result<()> {
-        let _serial = container.serial.lock().await;
-        container.life().state.pause(container.id.as_str())?;
-        let group = self.cgroup(&container.life().record);
-        let mark = self.held_mark(container);
+    async fn pause_container(&self, container: &Arc<Container>, is_temporary: bool) -> Result<()> {
+        let _guard = container.op_lock.lock().await;
+        container.lock().state.pause(container.id.as_str())?;
+        let group = self.cgroup(&container.lock().record);
+        let marker = self.pause_marker(container);
         let paused = crate::threads::unblock(move || {
             // Write the marker first: the agent could be killed right after the freeze.
-            if is_held {
-                disk::write(&mark, b"", Durability::Cached)?;
+            if is_temporary {
+                disk::write(&marker, b"", Durability::Cached)?;
             }
             cgroup::freeze(&group, true)
         });
         if let Err(error) = paused.await {
             // Undo the freeze, or processes blocked on a slow disk would freeze once it responds.
             let _ = self.thaw(container).await;
-            let mut life = container.life();
+            let mut inner = container.lock();
             // Do not mark it as running if it has exited in the meantime.
-            life.state.check_kill(container.id.as_str())?;
-            life.state.status = Status::Running;
+            inner.state.check_kill(container.id.as_str())?;
+            inner.state.status = Status::Running;
             return Err(error);
         }
-        container.keep_state().await;
-        self.tell(container, "pause", &[]);
+        container.save_state_async().await;
+        self.emit(container, "pause", &[]);
         Ok(())
     }
 
-    pub(crate) async fn unpause(&self, wanted: &str) -> Result<()> {
-        let container = self.find(wanted)?;
-        let _serial = container.serial.lock().await;
-        self.freeze(&container, false).await?;
+    pub(crate) async fn unpause(&self, name_or_id: &str) -> Result<()> {
+        let container = self.find(name_or_id)?;
+        let _guard = container.op_lock.lock().await;
+        self.resume(&container, false).await?;
         Ok(())
     }
 
-    async fn freeze(&self, container: &Arc<Container>, frozen: bool) -> Result<()> {
+    async fn resume(&self, container: &Arc<Container>, frozen: bool) -> Result<()> {
         debug_assert!(!frozen, "pause checks first");
         container
-            .life()
+            .lock()
             .state
             .clone()
             .unpause(container.id.as_str())?;
         self.thaw(container).await?;
         // If the container was killed and has exited in the meantime, there is nothing to save.
         if container
-            .life()
+            .lock()
             .state
             .unpause(container.id.as_str())
             .is_ok()
         {
-            container.keep_state().await;
+            container.save_state_async().await;
         }
-        self.tell(container, "unpause", &[]);
+        self.emit(container, "unpause", &[]);
         Ok(())
     }
 
     async fn thaw(&self, container: &Container) -> Result<()> {
-        let group = self.cgroup(&container.life().record);
-        let mark = self.held_mark(container);
-        crate::threads::unblock(move || thaw(&group, &mark)).await
+        let group = self.cgroup(&container.lock().record);
+        let marker = self.pause_marker(container);
+        crate::threads::unblock(move || thaw(&group, &marker)).await
     }
 
     /// Stops all containers, for `--drain-on-exit` or a host shutdown. This does not count as a
@@ -311,52 +311,54 @@ impl Executor {
     /// `cut_off`.
     pub(crate) async fn stop_all(&self) {
         let mut running = self.all();
-        running.retain(|container| container.life().state.is_running());
+        running.retain(|container| container.lock().state.is_running());
         // Mark all of them first, because stopping one container may make another exit.
         let marks: Vec<_> = running
             .iter()
             .cloned()
-            .map(|container| crate::threads::unblock(move || cut_off(&container)))
+            .map(|container| crate::threads::unblock(move || mark_cut_off(&container)))
             .collect();
-        for mark in marks {
-            mark.await;
+        for marker in marks {
+            marker.await;
         }
-        let stopping: Vec<_> = running
+        let tasks: Vec<_> = running
             .into_iter()
             .map(|container| {
                 let executor = self.clone();
                 crate::threads::spawn(async move {
-                    let _serial = container.serial.lock().await;
-                    container.life().stays = true;
-                    if let Err(error) = executor.stop_locked(&container, Stopping::default()).await
+                    let _guard = container.op_lock.lock().await;
+                    container.lock().is_restarting = true;
+                    if let Err(error) = executor
+                        .stop_locked(&container, StopOptions::default())
+                        .await
                     {
                         log::error!("container {}: {error}", container.id);
                     }
                 })
             })
             .collect();
-        for task in stopping {
+        for task in tasks {
             task.await;
         }
     }
 }
 
 /// Thaws a container's cgroup and removes its temporary pause marker.
-pub(super) fn thaw(group: &Path, mark: &Path) -> Result<()> {
+pub(super) fn thaw(group: &Path, marker: &Path) -> Result<()> {
     cgroup::freeze(group, false)?;
-    let _ = std::fs::remove_file(mark);
+    let _ = std::fs::remove_file(marker);
     Ok(())
 }
 
 /// Marks a task's run as interrupted by the agent. Otherwise a task that exits with 0 on its stop
 /// signal would count as completed.
-fn cut_off(container: &Container) {
+fn mark_cut_off(container: &Container) {
     {
-        let mut life = container.life();
-        if life.record.task.is_none() || !life.state.is_running() {
+        let mut inner = container.lock();
+        if inner.record.task.is_none() || !inner.state.is_running() {
             return;
         }
-        life.state.cut_off = true;
+        inner.state.cut_off = true;
     }
     if let Err(error) = container.save_state(Durability::Synced) {
         log::error!(
@@ -367,11 +369,14 @@ fn cut_off(container: &Container) {
 }
 
 /// Runs `future` with a timeout. Returns `None` if the timeout expires first.
-pub(super) async fn within<T>(time: Duration, future: impl Future<Output = T>) -> Option<T> {
+pub(super) async fn with_timeout<T>(
+    timeout: Duration,
+    future: impl Future<Output = T>,
+) -> Option<T> {
     let value = async { Some(future.await) };
-    let late = async {
-        smol::Timer::after(time).await;
+    let expired = async {
+        smol::Timer::after(timeout).await;
         None
     };
-    value.or(late).await
+    value.or(expired).await
 }

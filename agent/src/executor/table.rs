@@ -16,24 +16,24 @@ pub(super) struct Table {
 }
 
 impl Table {
-    pub(super) fn find(&self, wanted: &str) -> Result<Arc<Container>> {
-        let name = wanted.strip_prefix('/').unwrap_or(wanted);
+    pub(super) fn find(&self, reference: &str) -> Result<Arc<Container>> {
+        let name = reference.strip_prefix('/').unwrap_or(reference);
         let by_name = self.names.get(name).and_then(|id| self.containers.get(id));
-        if let Some(found) = self.containers.get(wanted).or(by_name) {
+        if let Some(found) = self.containers.get(reference).or(by_name) {
             return Ok(found.clone());
         }
-        let missing = || Error::not_found(format!("No such container: {wanted}"));
+        let missing = || Error::not_found(format!("No such container: {reference}"));
         if name.is_empty() {
             return Err(missing());
         }
-        let mut starting = self
+        let mut prefixed = self
             .containers
             .range(name.to_owned()..)
             .take_while(|(id, _)| id.starts_with(name));
-        match (starting.next(), starting.next()) {
+        match (prefixed.next(), prefixed.next()) {
             (Some((_, found)), None) => Ok(found.clone()),
             (Some(_), Some(_)) => Err(Error::invalid(format!(
-                "multiple IDs found with provided prefix: {wanted}"
+                "multiple IDs found with provided prefix: {reference}"
             ))),
             _ => self.find_task(name).ok_or_else(missing),
         }
@@ -41,28 +41,28 @@ impl Table {
 
     /// Finds a task's container by task ID, unique task ID prefix, or slot. A slot such as `web.2`
     /// matches its newest task.
-    fn find_task(&self, wanted: &str) -> Option<Arc<Container>> {
-        let from = TaskId(wanted.to_owned());
-        let mut starting = self
+    fn find_task(&self, reference: &str) -> Option<Arc<Container>> {
+        let from = TaskId(reference.to_owned());
+        let mut prefixed = self
             .tasks
             .range(from..)
-            .take_while(|(task, _)| task.as_str().starts_with(wanted));
-        match (starting.next(), starting.next()) {
-            (Some((task, id)), more) if more.is_none() || task.as_str() == wanted => {
+            .take_while(|(task, _)| task.as_str().starts_with(reference));
+        match (prefixed.next(), prefixed.next()) {
+            (Some((task, id)), more) if more.is_none() || task.as_str() == reference => {
                 return self.containers.get(id).cloned();
             }
             _ => {}
         }
-        let slot = format!("{wanted}.");
-        let of_slot = self.names.range(slot.clone()..);
-        let of_slot = of_slot.take_while(|(name, _)| name.starts_with(&slot));
-        let attempts = of_slot.filter_map(|(name, id)| {
+        let slot = format!("{reference}.");
+        let in_slot = self.names.range(slot.clone()..);
+        let in_slot = in_slot.take_while(|(name, _)| name.starts_with(&slot));
+        let attempts = in_slot.filter_map(|(name, id)| {
             let container = self.containers.get(id)?;
-            let life = container.life();
-            let task = life.record.task.as_ref()?;
+            let inner = container.lock();
+            let task = inner.record.task.as_ref()?;
             // `web.2` must not match a service named `web.2.x`.
-            let is_its = name.strip_prefix(&slot) == Some(task.as_str());
-            is_its.then(|| (life.record.created, container.clone()))
+            let is_in_slot = name.strip_prefix(&slot) == Some(task.as_str());
+            is_in_slot.then(|| (inner.record.created, container.clone()))
         });
         let newest = attempts.max_by_key(|(created, _)| *created);
         newest.map(|(_, container)| container)
@@ -73,7 +73,7 @@ impl Table {
     }
 
     /// Returns the container of a task.
-    pub(super) fn of_task(&self, task: &TaskId) -> Option<Arc<Container>> {
+    pub(super) fn by_task(&self, task: &TaskId) -> Option<Arc<Container>> {
         self.containers.get(self.tasks.get(task)?).cloned()
     }
 
@@ -85,8 +85,8 @@ impl Table {
         random: impl FnMut() -> u32,
     ) -> Result<String> {
         let name = match name.is_empty() {
-            true => names::invent(random, |name| self.names.contains_key(name)),
-            false => names::check(name)?.to_owned(),
+            true => names::generate(random, |name| self.names.contains_key(name)),
+            false => names::validate(name)?.to_owned(),
         };
         if let Some(owner) = self.names.get(&name) {
             return Err(names::conflict(&name, owner));
@@ -104,8 +104,8 @@ impl Table {
 
     pub(super) fn insert(&mut self, container: Arc<Container>) {
         let (name, task) = {
-            let life = container.life();
-            (life.record.name.clone(), life.record.task.clone())
+            let inner = container.lock();
+            (inner.record.name.clone(), inner.record.task.clone())
         };
         let id = container.id.0.clone();
         self.names.insert(name, id.clone());
@@ -117,8 +117,8 @@ impl Table {
 
     pub(super) fn remove(&mut self, container: &Container) {
         let (name, task) = {
-            let life = container.life();
-            (life.record.name.clone(), life.record.task.clone())
+            let inner = container.lock();
+            (inner.record.name.clone(), inner.record.task.clone())
         };
         self.release(&name, container.id.as_str());
         if let Some(task) = task {
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
     use crate::error::Kind;
 
-    fn with(entries: &[(&str, &str)]) -> Table {
+    fn table_with(entries: &[(&str, &str)]) -> Table {
         let mut table = Table::default();
         for (id, name) in entries {
             let record = Record {
@@ -150,22 +150,22 @@ mod tests {
 
     #[test]
     fn finds_by_id_then_name_then_unique_prefix() {
-        let table = with(&[("aa11", "web"), ("aa22", "bb33"), ("bb33", "aa11x")]);
-        let id = |wanted: &str| table.find(wanted).map(|found| found.id.0.clone());
+        let table = table_with(&[("aa11", "web"), ("aa22", "bb33"), ("bb33", "aa11x")]);
+        let id = |reference: &str| table.find(reference).map(|found| found.id.0.clone());
         assert_eq!(id("aa11").expect("by id"), "aa11");
         assert_eq!(id("/web").expect("by name"), "aa11");
         assert_eq!(id("bb33").expect("id before name"), "bb33");
         assert_eq!(id("aa2").expect("by prefix"), "aa22");
         assert_eq!(id("aa").expect_err("ambiguous").kind, Kind::Invalid);
-        for none in ["zz", "", "/"] {
-            let told = id(none).expect_err("none");
-            assert_eq!(told.message, format!("No such container: {none}"));
+        for unknown in ["zz", "", "/"] {
+            let error = id(unknown).expect_err("none");
+            assert_eq!(error.message, format!("No such container: {unknown}"));
         }
     }
 
     #[test]
     fn tasks_are_found_by_id_and_by_slot() {
-        let mut table = with(&[("aa", "web.2.mine")]);
+        let mut table = table_with(&[("aa", "web.2.mine")]);
         for (id, name, task, created) in [
             ("bb", "web.2.xyz1", "xyz1", 7),
             ("cc", "web.2.xyz2", "xyz2", 5),
@@ -181,7 +181,7 @@ mod tests {
             let container = Container::new("/none".into(), record, State::default());
             table.insert(Arc::new(container));
         }
-        let id = |wanted: &str| table.find(wanted).map(|found| found.id.0.clone());
+        let id = |reference: &str| table.find(reference).map(|found| found.id.0.clone());
         assert_eq!(id("xyz2").expect("by task"), "cc");
         assert_eq!(id("uv").expect("by a task's prefix"), "dd");
         assert_eq!(id("/web.2").expect("the newest of the slot"), "bb");
@@ -192,9 +192,9 @@ mod tests {
 
     #[test]
     fn names_have_one_owner() {
-        let mut table = with(&[("aa", "web")]);
-        let told = table.reserve("web", "bb", || 0).expect_err("taken");
-        assert!(told.message.contains("already in use by container \"aa\""));
+        let mut table = table_with(&[("aa", "web")]);
+        let error = table.reserve("web", "bb", || 0).expect_err("taken");
+        assert!(error.message.contains("already in use by container \"aa\""));
         let name = table.reserve("", "bb", || 1).expect("invented");
         table.release(&name, "cc");
         assert!(table.reserve(&name, "cc", || 0).is_err());

@@ -2,17 +2,17 @@
 //! task, and concurrently for different tasks.
 
 use super::Executor;
-use super::container::{By, Container};
-use super::create::Order;
-use super::files::Filled;
-use super::stop::Stopping;
+use super::container::{Container, Initiator};
+use super::create::CreateRequest;
+use super::files::RenderedFile;
+use super::stop::StopOptions;
 use crate::backend::RemoveOptions;
 use crate::error::Kind;
-use crate::oci::task::{self, Identity};
+use crate::oci::task::{self, TaskIdentity};
 use skep_control::model::{
     ContainerCreate, ContainerId, EndpointSpec, Platform, PortConfig, ServiceSpec, TaskId,
 };
-use skep_control::template::Subject;
+use skep_control::template::TaskContext;
 use skep_control::worker::{Observation, Step, TaskRun};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, PoisonError};
@@ -24,12 +24,12 @@ use std::time::Duration;
 pub(super) struct Queues(BTreeMap<String, VecDeque<Step>>);
 
 /// The queue key for steps on secrets and configs. It is never a task ID.
-const FILES: &str = "files";
+const FILES_QUEUE: &str = "files";
 
 /// Initial delay before retrying a failed container removal. It doubles on each attempt.
-const REMOVE_AGAIN_MIN: Duration = Duration::from_secs(1);
+const REMOVE_RETRY_MIN: Duration = Duration::from_secs(1);
 /// Maximum retry delay, which keeps retries cheap while a process is stuck in the kernel.
-const REMOVE_AGAIN_MAX: Duration = Duration::from_secs(300);
+const REMOVE_RETRY_MAX: Duration = Duration::from_secs(300);
 
 impl Executor {
     /// Runs a step in the background, after earlier steps for the same task.
@@ -41,21 +41,21 @@ impl Executor {
             | Step::Remove { task }
             | Step::Measure { task } => task.0.clone(),
             Step::RestartLocal { container } => container.0.clone(),
-            Step::KeepFiles { .. } => FILES.to_owned(),
+            Step::KeepFiles { .. } => FILES_QUEUE.to_owned(),
         };
         let mut queues = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(waiting) = queues.0.get_mut(&key) {
-            waiting.push_back(step);
+        if let Some(queue) = queues.0.get_mut(&key) {
+            queue.push_back(step);
             return;
         }
         queues.0.insert(key.clone(), VecDeque::new());
         let executor = self.clone();
-        crate::threads::spawn(async move { executor.work_through(&key, step).await }).detach();
+        crate::threads::spawn(async move { executor.drain_queue(&key, step).await }).detach();
     }
 
-    async fn work_through(&self, key: &str, mut step: Step) {
+    async fn drain_queue(&self, key: &str, mut step: Step) {
         loop {
-            if let Some(observation) = self.step(step).await {
+            if let Some(observation) = self.run_step(step).await {
                 self.observe(observation).await;
             }
             let mut queues = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
@@ -69,7 +69,7 @@ impl Executor {
         }
     }
 
-    async fn step(&self, step: Step) -> Option<Observation> {
+    async fn run_step(&self, step: Step) -> Option<Observation> {
         match step {
             Step::Prepare(run) => Some(self.prepare(*run).await),
             Step::Start { task } => self.start_task(task).await,
@@ -79,46 +79,46 @@ impl Executor {
             Step::Measure { task } => self.usage(task).await,
             Step::KeepFiles { files } => {
                 let executor = self.clone();
-                crate::threads::unblock(move || executor.0.files.keep_only(&files)).await;
+                crate::threads::unblock(move || executor.0.files.retain(&files)).await;
                 None
             }
         }
     }
 
     /// Returns whether another step is queued for the task, which supersedes the current one.
-    pub(super) fn is_overtaken(&self, task: &TaskId) -> bool {
+    pub(super) fn is_superseded(&self, task: &TaskId) -> bool {
         let queues = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        let waiting = queues.0.get(task.as_str());
-        waiting.is_some_and(|waiting| !waiting.is_empty())
+        let queue = queues.0.get(task.as_str());
+        queue.is_some_and(|queue| !queue.is_empty())
     }
 
-    pub(super) fn task(&self, task: &TaskId) -> Option<Arc<Container>> {
-        self.table().of_task(task)
+    pub(super) fn task_container(&self, task: &TaskId) -> Option<Arc<Container>> {
+        self.table().by_task(task)
     }
 
     async fn prepare(&self, mut run: TaskRun) -> Observation {
         let task = run.task.clone();
-        let there = self.task(&task);
-        if let Some(there) = &there
-            && !self.lacks_files(there)
+        let existing = self.task_container(&task);
+        if let Some(existing) = &existing
+            && !self.has_lost_files(existing)
         {
             return Observation::Prepared {
                 task,
-                container: there.id.clone(),
+                container: existing.id.clone(),
             };
         }
-        let subject = subject(&run);
-        if let Err(message) = subject.fill(&mut run.spec.container_spec) {
+        let context = template_context(&run);
+        if let Err(message) = context.fill(&mut run.spec.container_spec) {
             return Observation::Rejected { task, message };
         }
         let spec = &run.spec.container_spec;
-        let files = self.bring_files(&task, spec, &subject).await;
-        let made = match (files, there) {
-            (Ok(files), Some(there)) => self.place_again(there, files).await,
-            (Ok(files), None) => self.make(order(run, files)).await,
+        let files = self.fetch_task_files(&task, spec, &context).await;
+        let created = match (files, existing) {
+            (Ok(files), Some(existing)) => self.rewrite_files(existing, files).await,
+            (Ok(files), None) => self.create_container(to_create_request(run, files)).await,
             (Err(error), _) => Err(error),
         };
-        match made {
+        match created {
             Ok(container) => Observation::Prepared {
                 task,
                 container: container.id.clone(),
@@ -131,16 +131,18 @@ impl Executor {
     }
 
     async fn start_task(&self, task: TaskId) -> Option<Observation> {
-        let Some(container) = self.task(&task) else {
-            return Some(not_there(task));
+        let Some(container) = self.task_container(&task) else {
+            return Some(container_gone(task));
         };
-        let _serial = container.serial.lock().await;
-        match self.start_locked(&container, By::Engine).await {
+        let _serial = container.op_lock.lock().await;
+        match self.start_locked(&container, Initiator::Engine).await {
             // The start has already sent its observation.
             Ok(()) => None,
-            Err(error) if error.kind == Kind::NotModified => Some(self.running(&container)),
+            Err(error) if error.kind == Kind::NotModified => {
+                Some(self.running_observation(&container))
+            }
             Err(error) => {
-                let code = container.life().state.exit_code;
+                let code = container.lock().state.exit_code;
                 Some(Observation::Exited {
                     task,
                     code,
@@ -152,20 +154,20 @@ impl Executor {
     }
 
     async fn stop_task(&self, task: TaskId, grace_ms: u64) -> Option<Observation> {
-        let Some(container) = self.task(&task) else {
-            return Some(not_there(task));
+        let Some(container) = self.task_container(&task) else {
+            return Some(container_gone(task));
         };
-        let _serial = container.serial.lock().await;
-        if !container.life().state.is_running() {
-            return self.exited(&container, false);
+        let _serial = container.op_lock.lock().await;
+        if !container.lock().state.is_running() {
+            return self.exit_observation(&container, false);
         }
-        let stopping = Stopping {
+        let options = StopOptions {
             signal: "",
             grace_ms: Some(i64::try_from(grace_ms).unwrap_or(i64::MAX)),
         };
-        match self.stop_locked(&container, stopping).await {
+        match self.stop_locked(&container, options).await {
             Ok(()) => {
-                self.tell(&container, "stop", &[]);
+                self.emit(&container, "stop", &[]);
                 // The exit handler sends the observation.
                 None
             }
@@ -179,8 +181,8 @@ impl Executor {
     /// Removes a task's container. Retries until it succeeds, because the engine sends this step
     /// only once.
     async fn remove_task(&self, task: TaskId) -> Observation {
-        let mut pause = REMOVE_AGAIN_MIN;
-        while let Some(container) = self.task(&task) {
+        let mut delay = REMOVE_RETRY_MIN;
+        while let Some(container) = self.task_container(&task) {
             let options = RemoveOptions {
                 force: true,
                 volumes: true,
@@ -189,12 +191,12 @@ impl Executor {
                 Ok(()) => break,
                 Err(error) if error.kind == Kind::NotFound => break,
                 Err(error) => {
-                    let seconds = pause.as_secs();
+                    let seconds = delay.as_secs();
                     log::error!("task {task}: {error}; trying again in {seconds} s");
                 }
             }
-            smol::Timer::after(pause).await;
-            pause = (pause * 2).min(REMOVE_AGAIN_MAX);
+            smol::Timer::after(delay).await;
+            delay = (delay * 2).min(REMOVE_RETRY_MAX);
         }
         Observation::Removed { task }
     }
@@ -204,19 +206,21 @@ impl Executor {
             Ok(container) => container,
             Err(_) => return Some(Observation::LocalForgotten { container: id }),
         };
-        let _serial = container.serial.lock().await;
-        match self.start_locked(&container, By::Policy).await {
+        let _serial = container.op_lock.lock().await;
+        match self.start_locked(&container, Initiator::Policy).await {
             Ok(()) => None,
-            Err(error) if error.kind == Kind::NotModified => Some(self.running(&container)),
+            Err(error) if error.kind == Kind::NotModified => {
+                Some(self.running_observation(&container))
+            }
             Err(error) => {
                 log::warn!("container {}: restart: {error}", container.id);
-                self.exited(&container, false)
+                self.exit_observation(&container, false)
             }
         }
     }
 }
 
-fn not_there(task: TaskId) -> Observation {
+fn container_gone(task: TaskId) -> Observation {
     Observation::Exited {
         task,
         code: 0,
@@ -226,9 +230,9 @@ fn not_there(task: TaskId) -> Observation {
 }
 
 /// Returns the values that templates in a task's spec can use.
-fn subject(run: &TaskRun) -> Subject {
+fn template_context(run: &TaskRun) -> TaskContext {
     let kernel = rustix::system::uname();
-    Subject {
+    TaskContext {
         service: run.service.clone(),
         service_name: run.service_name.clone(),
         service_labels: run.service_labels.clone(),
@@ -245,7 +249,7 @@ fn subject(run: &TaskRun) -> Subject {
 }
 
 /// Converts a task to a container creation request.
-fn order(run: TaskRun, files: Vec<Filled>) -> Order {
+fn to_create_request(run: TaskRun, files: Vec<RenderedFile>) -> CreateRequest {
     let host_ports: Vec<PortConfig> = run
         .ports
         .iter()
@@ -262,7 +266,7 @@ fn order(run: TaskRun, files: Vec<Filled>) -> Order {
         }),
         ..ServiceSpec::default()
     };
-    let identity = Identity {
+    let identity = TaskIdentity {
         service_id: run.service.as_str(),
         service_name: &run.service_name,
         task_id: run.task.as_str(),
@@ -270,10 +274,10 @@ fn order(run: TaskRun, files: Vec<Filled>) -> Order {
         node_id: run.node.as_str(),
     };
     let create: ContainerCreate = task::container_create(&spec, identity, &run.addresses);
-    Order {
+    CreateRequest {
         name: run.name,
         create,
-        platform: None,
+        platform_name: None,
         task: Some(run.task),
         host_ports,
         files,

@@ -4,7 +4,7 @@
 //! replaced instead of being written through.
 
 use super::rootfs::Root;
-use crate::backend::ArchivePut;
+use crate::backend::ArchivePutOptions;
 use crate::error::{Error, Result};
 use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, Stat, Timespec, Timestamps, Uid};
 use std::ffi::OsStr;
@@ -13,7 +13,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Component, Path, PathBuf};
 
 /// A container path, resolved to a path inside one of its mounts or its root file system.
-pub(super) struct Place {
+pub(super) struct ResolvedPath {
     pub(super) root: Root,
     pub(super) path: PathBuf,
     pub(super) writable: bool,
@@ -26,14 +26,18 @@ pub(super) fn is_dir(stat: &Stat) -> bool {
 /// Maximum number of entries in one archive, as a guard against tar bombs.
 const ENTRIES_MAX: usize = 1_000_000;
 
-/// Extracts the archive `from` into `place`.
-pub(super) fn into(place: &Place, options: ArchivePut, from: impl Read) -> Result<()> {
-    let mut archive = tar::Archive::new(from);
+/// Extracts the archive `reader` into `dest`.
+pub(super) fn extract(
+    dest: &ResolvedPath,
+    options: ArchivePutOptions,
+    reader: impl Read,
+) -> Result<()> {
+    let mut archive = tar::Archive::new(reader);
     let entries = archive
         .entries()
         .map_err(|e| Error::invalid(format!("archive: {e}")))?;
     // Set directory times last, because creating entries in a directory changes its mtime.
-    let mut folders: Vec<(PathBuf, u64)> = Vec::new();
+    let mut dirs: Vec<(PathBuf, u64)> = Vec::new();
     for (count, entry) in entries.enumerate() {
         if count >= ENTRIES_MAX {
             return Err(Error::invalid(format!(
@@ -45,22 +49,22 @@ pub(super) fn into(place: &Place, options: ArchivePut, from: impl Read) -> Resul
             .path()
             .map_err(|e| Error::invalid(format!("archive: {e}")))?
             .into_owned();
-        let failed = |e: io::Error| told(&name, &e);
-        let path = target(&place.path, &name);
-        unpack(&place.root, &path, options, &mut entry, &place.path).map_err(failed)?;
+        let failed = |e: io::Error| entry_error(&name, &e);
+        let path = entry_path(&dest.path, &name);
+        unpack_entry(&dest.root, &path, options, &mut entry, &dest.path).map_err(failed)?;
         if entry.header().entry_type().is_dir() {
-            folders.push((path, entry.header().mtime().unwrap_or(0)));
+            dirs.push((path, entry.header().mtime().unwrap_or(0)));
         }
     }
-    for (path, time) in folders.iter().rev() {
-        if let Ok(fd) = place.root.open(path, OFlags::RDONLY | OFlags::DIRECTORY) {
-            let _ = rustix::fs::futimens(&fd, &times(*time));
+    for (path, time) in dirs.iter().rev() {
+        if let Ok(fd) = dest.root.open(path, OFlags::RDONLY | OFlags::DIRECTORY) {
+            let _ = rustix::fs::futimens(&fd, &timestamps(*time));
         }
     }
     Ok(())
 }
 
-fn told(name: &Path, error: &io::Error) -> Error {
+fn entry_error(name: &Path, error: &io::Error) -> Error {
     let name = name.display();
     match error.kind() {
         io::ErrorKind::AlreadyExists
@@ -79,11 +83,11 @@ fn told(name: &Path, error: &io::Error) -> Error {
     }
 }
 
-/// Returns an entry's destination path. `..` in its name cannot escape `folder`.
-fn target(folder: &Path, name: &Path) -> PathBuf {
+/// Returns an entry's destination path. `..` in its name cannot escape `dir`.
+fn entry_path(dir: &Path, name: &Path) -> PathBuf {
     let mut path = PathBuf::new();
-    for part in name.components() {
-        match part {
+    for component in name.components() {
+        match component {
             Component::Normal(name) => path.push(name),
             Component::ParentDir => {
                 path.pop();
@@ -91,24 +95,24 @@ fn target(folder: &Path, name: &Path) -> PathBuf {
             _ => {}
         }
     }
-    folder.join(path)
+    dir.join(path)
 }
 
-fn unpack<R: Read>(
+fn unpack_entry<R: Read>(
     root: &Root,
     path: &Path,
-    options: ArchivePut,
+    options: ArchivePutOptions,
     entry: &mut tar::Entry<'_, R>,
-    folder: &Path,
+    dir: &Path,
 ) -> io::Result<()> {
     let header = entry.header().clone();
     let kind = header.entry_type();
-    let Some(name) = path.file_name().filter(|_| path != folder) else {
+    let Some(name) = path.file_name().filter(|_| path != dir) else {
         // The entry is the destination directory itself, which is left unchanged.
         return Ok(());
     };
-    let parent = parent_of(root, path)?;
-    make_way(&parent, name, kind.is_dir(), options)?;
+    let parent = open_parent(root, path)?;
+    remove_existing(&parent, name, kind.is_dir(), options)?;
     let mode = Mode::from_raw_mode(header.mode()? & 0o7777);
     match kind {
         tar::EntryType::Directory => match rustix::fs::mkdirat(&parent, name, Mode::RWXU) {
@@ -126,12 +130,12 @@ fn unpack<R: Read>(
         }
         tar::EntryType::Link => {
             let link = entry.link_name()?.ok_or(io::ErrorKind::InvalidData)?;
-            let source = target(folder, &link);
-            let from = parent_of(root, &source)?;
+            let source = entry_path(dir, &link);
+            let source_dir = open_parent(root, &source)?;
             let source = source.file_name().ok_or(io::ErrorKind::InvalidData)?;
             // Do not follow the source: a hard link to a symlink is a symlink.
             return Ok(rustix::fs::linkat(
-                &from,
+                &source_dir,
                 source,
                 &parent,
                 name,
@@ -161,7 +165,7 @@ fn unpack<R: Read>(
     if kind != tar::EntryType::Symlink {
         set_mode(&parent, name, mode)?;
     }
-    let times = times(header.mtime().unwrap_or(0));
+    let times = timestamps(header.mtime().unwrap_or(0));
     Ok(rustix::fs::utimensat(
         &parent,
         name,
@@ -176,18 +180,18 @@ fn set_mode(parent: &OwnedFd, name: &OsStr, mode: Mode) -> io::Result<()> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let entry = rustix::fs::openat(parent, name, flags, Mode::empty())?;
     if FileType::from_raw_mode(rustix::fs::fstat(&entry)?.st_mode).is_symlink() {
-        return Err(io::Error::other("it was replaced by a link"));
+        return Err(io::Error::other("the file was replaced by a symlink"));
     }
     let entry = format!("/proc/self/fd/{}", entry.as_raw_fd());
     Ok(rustix::fs::chmod(entry, mode)?)
 }
 
-fn owner_of(folder: &OwnedFd) -> io::Result<(u32, u32)> {
-    let stat = rustix::fs::fstat(folder)?;
+fn owner_of(dir: &OwnedFd) -> io::Result<(u32, u32)> {
+    let stat = rustix::fs::fstat(dir)?;
     Ok((stat.st_uid, stat.st_gid))
 }
 
-fn times(seconds: u64) -> Timestamps {
+fn timestamps(seconds: u64) -> Timestamps {
     let time = Timespec {
         tv_sec: i64::try_from(seconds).unwrap_or(0) as _,
         tv_nsec: 0,
@@ -199,30 +203,35 @@ fn times(seconds: u64) -> Timestamps {
 }
 
 /// Opens an entry's parent directory, creating it if needed.
-fn parent_of(root: &Root, path: &Path) -> io::Result<OwnedFd> {
+fn open_parent(root: &Root, path: &Path) -> io::Result<OwnedFd> {
     let parent = path.parent().unwrap_or(Path::new("/"));
     let flags = OFlags::RDONLY | OFlags::DIRECTORY;
     match root.open(parent, flags) {
         Err(rustix::io::Errno::NOENT) => {}
         other => return Ok(other?),
     }
-    let mut done = PathBuf::from("/");
-    for part in parent.components() {
-        let Component::Normal(name) = part else {
+    let mut prefix = PathBuf::from("/");
+    for component in parent.components() {
+        let Component::Normal(name) = component else {
             continue;
         };
-        let folder = root.open(&done, flags)?;
-        match rustix::fs::mkdirat(folder.as_fd(), name, Mode::from_raw_mode(0o755)) {
+        let dir = root.open(&prefix, flags)?;
+        match rustix::fs::mkdirat(dir.as_fd(), name, Mode::from_raw_mode(0o755)) {
             Ok(()) | Err(rustix::io::Errno::EXIST) => {}
             Err(e) => return Err(e.into()),
         }
-        done.push(name);
+        prefix.push(name);
     }
     Ok(root.open(parent, flags)?)
 }
 
 /// Removes whatever exists under an entry's name, unless both are directories.
-fn make_way(parent: &OwnedFd, name: &OsStr, for_dir: bool, options: ArchivePut) -> io::Result<()> {
+fn remove_existing(
+    parent: &OwnedFd,
+    name: &OsStr,
+    for_dir: bool,
+    options: ArchivePutOptions,
+) -> io::Result<()> {
     let stat = match rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => stat,
         Err(rustix::io::Errno::NOENT) => return Ok(()),
@@ -230,13 +239,15 @@ fn make_way(parent: &OwnedFd, name: &OsStr, for_dir: bool, options: ArchivePut) 
     };
     match (is_dir(&stat), for_dir) {
         (true, true) => Ok(()),
-        (there, new) if there != new && options.no_overwrite_dir_non_dir => Err(io::Error::new(
-            io::ErrorKind::AlreadyExists,
-            match there {
-                true => "cannot overwrite directory with non-directory",
-                false => "cannot overwrite non-directory with directory",
-            },
-        )),
+        (was_dir, new) if was_dir != new && options.no_overwrite_dir_non_dir => {
+            Err(io::Error::new(
+                io::ErrorKind::AlreadyExists,
+                match was_dir {
+                    true => "cannot overwrite directory with non-directory",
+                    false => "cannot overwrite non-directory with directory",
+                },
+            ))
+        }
         // Replace only an empty directory, so that a whole tree is never deleted by accident.
         (true, false) => Ok(rustix::fs::unlinkat(parent, name, AtFlags::REMOVEDIR)?),
         (false, _) => Ok(rustix::fs::unlinkat(parent, name, AtFlags::empty())?),
@@ -255,28 +266,28 @@ mod tests {
         std::fs::create_dir_all(&base).expect("makes");
         std::fs::write(base.join("file"), "").expect("writes");
         symlink(base.join("file"), base.join("link")).expect("links");
-        let folder = OwnedFd::from(std::fs::File::open(&base).expect("opens"));
+        let dir = OwnedFd::from(std::fs::File::open(&base).expect("opens"));
         let mode = |bits| {
-            set_mode(&folder, OsStr::new("file"), Mode::from_raw_mode(bits)).expect("sets");
+            set_mode(&dir, OsStr::new("file"), Mode::from_raw_mode(bits)).expect("sets");
             let file = std::fs::metadata(base.join("file")).expect("is there");
             file.permissions().mode() & 0o7777
         };
         assert_eq!((mode(0o4755), mode(0o600)), (0o4755, 0o600));
-        assert!(set_mode(&folder, OsStr::new("link"), Mode::RWXU).is_err());
+        assert!(set_mode(&dir, OsStr::new("link"), Mode::RWXU).is_err());
         assert_eq!(mode(0o600), 0o600);
         let _ = std::fs::remove_dir_all(&base);
     }
 
     #[test]
     fn entry_names_cannot_escape_the_destination() {
-        let folder = Path::new("/data");
+        let dir = Path::new("/data");
         for (name, expected) in [
             ("a/b", "/data/a/b"),
             ("../../etc/passwd", "/data/etc/passwd"),
             ("/abs", "/data/abs"),
             ("./x/../y", "/data/y"),
         ] {
-            assert_eq!(target(folder, Path::new(name)), Path::new(expected));
+            assert_eq!(entry_path(dir, Path::new(name)), Path::new(expected));
         }
     }
 }

@@ -11,13 +11,13 @@ use skep_control::model::HostConfig;
 use std::sync::Arc;
 
 impl Executor {
-    pub(crate) async fn rename(&self, wanted: &str, name: &str) -> Result<()> {
-        let container = self.find(wanted)?;
-        let _serial = container.serial.lock().await;
+    pub(crate) async fn rename(&self, reference: &str, name: &str) -> Result<()> {
+        let container = self.find(reference)?;
+        let _serial = container.op_lock.lock().await;
         if name.is_empty() {
             return Err(Error::invalid("Neither old nor new names may be empty"));
         }
-        let name = names::check(name)?.to_owned();
+        let name = names::validate(name)?.to_owned();
         let old = container.name();
         if name == old {
             return Err(Error::invalid(
@@ -25,25 +25,25 @@ impl Executor {
             ));
         }
         self.table().reserve(&name, container.id.as_str(), || 0)?;
-        let mut record = container.life().record.clone();
+        let mut record = container.lock().record.clone();
         record.name.clone_from(&name);
-        if let Err(error) = self.keep(&container, record).await {
+        if let Err(error) = self.save_record(&container, record).await {
             self.table().release(&name, container.id.as_str());
             return Err(error);
         }
         self.table().release(&old, container.id.as_str());
         self.0.network.rename(container.id.as_str(), &name).await;
-        self.tell_linked(&container);
-        self.tell(&container, "rename", &[("oldName", format!("/{old}"))]);
+        self.update_linked(&container);
+        self.emit(&container, "rename", &[("oldName", format!("/{old}"))]);
         Ok(())
     }
 
-    pub(crate) async fn update(&self, wanted: &str, update: ContainerUpdate) -> Result<()> {
-        let container = self.find(wanted)?;
-        let _serial = container.serial.lock().await;
+    pub(crate) async fn update(&self, reference: &str, update: ContainerUpdate) -> Result<()> {
+        let container = self.find(reference)?;
+        let _serial = container.op_lock.lock().await;
         let (mut record, status) = {
-            let life = container.life();
-            (life.record.clone(), life.state.status)
+            let inner = container.lock();
+            (inner.record.clone(), inner.state.status)
         };
         if matches!(status, Status::Removing | Status::Dead) {
             return Err(Error::conflict(format!(
@@ -51,11 +51,11 @@ impl Executor {
                 container.id
             )));
         }
-        if let Some(why) = conflict(&record.create.host, &update.resources) {
-            let message = format!("Cannot update container {}: {why}", container.id);
+        if let Some(reason) = limit_conflict(&record.create.host, &update.resources) {
+            let message = format!("Cannot update container {}: {reason}", container.id);
             return Err(Error::conflict(message));
         }
-        apply(&mut record.create.host, &update.resources);
+        apply_limits(&mut record.create.host, &update.resources);
         if let Some(policy) = update.restart_policy {
             if record.create.host.auto_remove && !matches!(policy.name.as_str(), "" | "no") {
                 return Err(Error::invalid(
@@ -66,24 +66,29 @@ impl Executor {
         }
         if matches!(status, Status::Running | Status::Paused) {
             let group = self.cgroup(&record);
-            let wanted = with_partners(update.resources, &record.create.host);
-            let warnings = crate::threads::unblock(move || cgroup::update(&group, &wanted)).await?;
+            let reference = with_paired_limits(update.resources, &record.create.host);
+            let warnings =
+                crate::threads::unblock(move || cgroup::update(&group, &reference)).await?;
             for warning in warnings {
                 log::warn!("container {}: {warning}", record.name);
             }
         }
-        self.keep(&container, record).await?;
-        self.tell(&container, "update", &[]);
+        self.save_record(&container, record).await?;
+        self.emit(&container, "update", &[]);
         Ok(())
     }
 
     /// Replaces the container's record, first on disk and then in memory.
-    pub(super) async fn keep(&self, container: &Arc<Container>, record: Record) -> Result<()> {
-        let (executor, of) = (self.clone(), container.clone());
+    pub(super) async fn save_record(
+        &self,
+        container: &Arc<Container>,
+        record: Record,
+    ) -> Result<()> {
+        let (executor, container_ref) = (self.clone(), container.clone());
         crate::threads::unblock(move || {
             let durability = super::container::durability(&record);
-            executor.0.ledger.put(&record, durability)?;
-            of.life().record = record;
+            executor.0.record_log.put(&record, durability)?;
+            container_ref.lock().record = record;
             Ok(())
         })
         .await
@@ -91,27 +96,27 @@ impl Executor {
 }
 
 /// Returns Docker's error text if `update` conflicts with the limits that it leaves unchanged.
-fn conflict(host: &HostConfig, update: &HostConfig) -> Option<String> {
-    let rivals = [
+fn limit_conflict(host: &HostConfig, update: &HostConfig) -> Option<String> {
+    let exclusive = [
         (update.nano_cpus, host.cpu_period, "Nano CPUs", "CPU Period"),
         (update.nano_cpus, host.cpu_quota, "Nano CPUs", "CPU Quota"),
         (update.cpu_period, host.nano_cpus, "CPU Period", "NanoCPUs"),
         (update.cpu_quota, host.nano_cpus, "CPU Quota", "NanoCPUs"),
     ];
-    if let Some((.., new, old)) = rivals.iter().find(|(new, old, ..)| *new > 0 && *old > 0) {
+    if let Some((.., new, old)) = exclusive.iter().find(|(new, old, ..)| *new > 0 && *old > 0) {
         return Some(format!(
             "Conflicting options: {new} cannot be updated as {old} has already been set"
         ));
     }
-    let outgrows = update.memory_swap == 0 && (1..update.memory).contains(&host.memory_swap);
-    outgrows.then(|| {
+    let exceeds_swap = update.memory_swap == 0 && (1..update.memory).contains(&host.memory_swap);
+    exceeds_swap.then(|| {
         "Memory limit should be smaller than already set memoryswap limit, update the memoryswap at the same time".to_owned()
     })
 }
 
 /// Completes `update` with the limits from `host` that the kernel sets in pairs: memory and swap,
 /// and CPU quota and period.
-fn with_partners(mut update: HostConfig, host: &HostConfig) -> HostConfig {
+fn with_paired_limits(mut update: HostConfig, host: &HostConfig) -> HostConfig {
     if update.memory != 0 || update.memory_swap != 0 {
         (update.memory, update.memory_swap) = (host.memory, host.memory_swap);
     }
@@ -122,7 +127,7 @@ fn with_partners(mut update: HostConfig, host: &HostConfig) -> HostConfig {
 }
 
 /// Copies the limits that `update` sets into `host`. Zero and empty values mean unchanged.
-fn apply(host: &mut HostConfig, update: &HostConfig) {
+fn apply_limits(host: &mut HostConfig, update: &HostConfig) {
     macro_rules! numbers {
         ($($field:ident)*) => {$(
             if update.$field != 0 {
@@ -168,7 +173,7 @@ mod tests {
             pids_limit: Some(9),
             ..HostConfig::default()
         };
-        apply(&mut host, &update);
+        apply_limits(&mut host, &update);
         assert_eq!(
             (host.memory, host.nano_cpus, host.pids_limit),
             (5, 7, Some(9))

@@ -8,11 +8,11 @@ use crate::volumes;
 use skep_control::model::Labels;
 
 /// Returns the driver options that a container's mounts specify, by volume name.
-fn asked_options(record: &Record) -> impl Iterator<Item = (&String, &Labels)> {
+fn requested_options(record: &Record) -> impl Iterator<Item = (&String, &Labels)> {
     record.create.host.mounts.iter().filter_map(|mount| {
         let driver = mount.volume_options.as_ref()?.driver_config.as_ref()?;
-        let is_asked = !mount.source.is_empty() && !driver.options.is_empty();
-        is_asked.then_some((&mount.source, &driver.options))
+        let has_options = !mount.source.is_empty() && !driver.options.is_empty();
+        has_options.then_some((&mount.source, &driver.options))
     })
 }
 
@@ -21,10 +21,10 @@ impl Executor {
     /// mount that they started with. Blocks.
     pub(super) fn apply_volume_options(&self, record: &Record) -> Result<()> {
         let volumes = &self.0.volumes;
-        for (name, options) in asked_options(record).filter(|_| record.task.is_some()) {
+        for (name, options) in requested_options(record).filter(|_| record.task.is_some()) {
             let is_starting = |user: &String| {
                 *user != record.id.as_str()
-                    && self.find(user).is_ok_and(|other| other.life().starts)
+                    && self.find(user).is_ok_and(|other| other.lock().is_starting)
             };
             volumes.set_options(name, options, || {
                 volumes.users(name).iter().any(is_starting)
@@ -38,7 +38,7 @@ impl Executor {
         crate::threads::unblock(move || {
             let all = executor.0.volumes.list();
             all.into_iter()
-                .map(|volume| executor.volume_copy(volume, sizes))
+                .map(|volume| executor.to_api_volume(volume, sizes))
                 .collect()
         })
         .await
@@ -48,7 +48,7 @@ impl Executor {
         let (executor, name) = (self.clone(), name.to_owned());
         crate::threads::unblock(move || {
             let volume = executor.0.volumes.get(&name)?;
-            Ok(executor.volume_copy(volume, false))
+            Ok(executor.to_api_volume(volume, false))
         })
         .await
     }
@@ -75,11 +75,11 @@ impl Executor {
         let executor = self.clone();
         crate::threads::unblock(move || {
             let is_new = executor.0.volumes.get(&volume.name).is_err();
-            let made = executor.0.volumes.create(volume)?;
+            let created = executor.0.volumes.create(volume)?;
             if is_new {
-                executor.tell_volume(&made.name, "create");
+                executor.emit_volume_event(&created.name, "create");
             }
-            Ok(executor.volume_copy(made, false))
+            Ok(executor.to_api_volume(created, false))
         })
         .await
     }
@@ -88,7 +88,7 @@ impl Executor {
         let (executor, name) = (self.clone(), name.to_owned());
         crate::threads::unblock(move || match executor.0.volumes.remove(&name) {
             Ok(()) => {
-                executor.tell_volume(&name, "destroy");
+                executor.emit_volume_event(&name, "destroy");
                 Ok(())
             }
             Err(error) if force && error.kind == Kind::NotFound => Ok(()),
@@ -97,7 +97,7 @@ impl Executor {
         .await
     }
 
-    fn volume_copy(&self, volume: volumes::Volume, size: bool) -> backend::Volume {
+    fn to_api_volume(&self, volume: volumes::Volume, size: bool) -> backend::Volume {
         let volumes = &self.0.volumes;
         backend::Volume {
             driver: "local".into(),

@@ -4,7 +4,7 @@
 pub(super) const DIGEST_DIGITS: usize = 50;
 
 /// Formats a digest as 50 base-36 digits, most significant first, padded with zeros.
-pub(super) fn digits(digest: [u8; 32]) -> String {
+pub(super) fn encode(digest: [u8; 32]) -> String {
     const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
     let mut number = digest;
     let mut text = [b'0'; DIGEST_DIGITS];
@@ -27,12 +27,12 @@ mod tests {
 
     #[test]
     fn formats_the_smallest_and_largest_digests() {
-        assert_eq!(digits([0; 32]), "0".repeat(50));
+        assert_eq!(encode([0; 32]), "0".repeat(50));
         let mut one = [0; 32];
         one[31] = 37;
-        assert_eq!(digits(one), format!("{}11", "0".repeat(48)));
+        assert_eq!(encode(one), format!("{}11", "0".repeat(48)));
         // 2^256 - 1, computed independently.
-        let all = digits([255; 32]);
+        let all = encode([255; 32]);
         assert_eq!(all, "6dp5qcb22im238nr3wvp0ic7q99w035jmy2iw7i6n43d37jtof");
     }
 }

@@ -19,47 +19,48 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A newly seen time is stored only if it is more than this many seconds past the stored one.
 /// Certificates are signed months apart, so an idle node writes nothing.
-const WRITE_AFTER: u64 = 24 * 3600;
+const PERSIST_THRESHOLD: u64 = 24 * 3600;
 /// The latest accepted time, in seconds since 1970. This is the end of the year 9999, the latest
 /// that a certificate can express.
-const LATEST: u64 = 253_402_300_799;
+const TIME_MAX: u64 = 253_402_300_799;
 
 /// Certificate time, in seconds since 1970.
 pub(crate) struct Clock {
     wall: fn() -> u64,
-    seen: AtomicU64,
+    observed: AtomicU64,
     written: AtomicU64,
     /// `None` keeps the time in memory only.
     path: Option<PathBuf>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
-    seen: u64,
+struct ClockRecord {
+    #[serde(rename = "seen")]
+    observed: u64,
 }
 
 impl Clock {
     /// Loads the stored time. A corrupt record is treated as missing.
     pub(super) fn open(path: &Path) -> Self {
-        let stored = disk::read_record::<Stored>(path).unwrap_or_else(|e| {
+        let stored = disk::read_record::<ClockRecord>(path).unwrap_or_else(|e| {
             log::warn!("{e}; initializing the certificate clock from the wall clock");
             None
         });
-        let seen = stored.map_or(0, |stored| stored.seen.min(LATEST));
+        let observed = stored.map_or(0, |stored| stored.observed.min(TIME_MAX));
         Self {
-            wall,
-            seen: seen.into(),
-            written: seen.into(),
+            wall: system_time,
+            observed: observed.into(),
+            written: observed.into(),
             path: Some(path.to_owned()),
         }
     }
 
     /// Creates an in-memory clock that uses `wall` as its wall clock.
     #[cfg(test)]
-    pub(crate) fn of(wall: fn() -> u64) -> Self {
+    pub(crate) fn in_memory(wall: fn() -> u64) -> Self {
         Self {
             wall,
-            seen: 0.into(),
+            observed: 0.into(),
             written: 0.into(),
             path: None,
         }
@@ -67,23 +68,23 @@ impl Clock {
 
     /// Returns certificate time, in seconds since 1970.
     pub(crate) fn now(&self) -> u64 {
-        let seen = self.seen.load(Ordering::Relaxed);
-        (self.wall)().max(built()).max(seen).min(LATEST)
+        let observed = self.observed.load(Ordering::Relaxed);
+        (self.wall)().max(build_time()).max(observed).min(TIME_MAX)
     }
 
     /// Advances the clock to `time`, at which a trusted CA signed a certificate.
-    pub(crate) fn saw(&self, time: u64) {
-        let time = time.min(LATEST);
-        let before = self.seen.fetch_max(time, Ordering::Relaxed);
+    pub(crate) fn observe(&self, time: u64) {
+        let time = time.min(TIME_MAX);
+        let before = self.observed.fetch_max(time, Ordering::Relaxed);
         if time <= before {
             return;
         }
         let written = self.written.load(Ordering::Relaxed);
         if let Some(path) = &self.path
-            && time > written.saturating_add(WRITE_AFTER)
+            && time > written.saturating_add(PERSIST_THRESHOLD)
         {
             self.written.store(time, Ordering::Relaxed);
-            let stored = Stored { seen: time };
+            let stored = ClockRecord { observed: time };
             // No fsync: if a power failure loses this, the next certificate restores it.
             if let Err(e) = disk::write_record(path, &stored, Durability::Cached) {
                 log::warn!("{e}");
@@ -104,13 +105,13 @@ impl fmt::Debug for Clock {
     }
 }
 
-fn wall() -> u64 {
+fn system_time() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| since.as_secs())
 }
 
 /// Returns the build time, in seconds since 1970.
-fn built() -> u64 {
+fn build_time() -> u64 {
     env!("SKEP_BUILD_TIME").parse().unwrap_or(0)
 }
 
@@ -120,6 +121,6 @@ mod compat {
 
     #[test]
     fn reads_format_1() {
-        skep_compat::json::<Stored>("node-clock");
+        skep_compat::json::<ClockRecord>("node-clock");
     }
 }

@@ -17,7 +17,7 @@ pub(crate) struct NodeKey(KeyPair);
 
 /// The on-disk format.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct KeyRecord {
     /// PKCS #8, PEM.
     key: String,
 }
@@ -27,15 +27,15 @@ struct Stored {
 pub(crate) fn node_id(public: &[u8]) -> NodeId {
     let mut digest = [0; 32];
     digest.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, public).as_ref());
-    let digits = base36::digits(digest);
+    let digits = base36::encode(digest);
     NodeId(digits[base36::DIGEST_DIGITS - ID_LEN..].to_owned())
 }
 
 impl NodeKey {
     /// Loads the key at `path`. If there is none, generates one and stores it durably.
     pub(super) fn open(path: &Path) -> Result<Self> {
-        if let Some(stored) = disk::read_record::<Stored>(path)? {
-            return Self::from_pem(&stored.key).map_err(|e| e.within(path.display()));
+        if let Some(stored) = disk::read_record::<KeyRecord>(path)? {
+            return Self::from_pem(&stored.key).map_err(|e| e.context(path.display()));
         }
         let key = Self::generate()?;
         key.write(path)?;
@@ -44,7 +44,7 @@ impl NodeKey {
 
     /// Parses a PKCS #8 key from PEM.
     pub(super) fn from_pem(pem: &str) -> Result<Self> {
-        let pair = KeyPair::from_pem(pem).map_err(|e| failure("read it", &e))?;
+        let pair = KeyPair::from_pem(pem).map_err(|e| key_error("read it", &e))?;
         if !pair.is_compatible(&rcgen::PKCS_ED25519) {
             return Err(Error::internal("not an Ed25519 key"));
         }
@@ -58,14 +58,14 @@ impl NodeKey {
     /// Stores the key durably, in the format that [`NodeKey::open`] reads.
     pub(super) fn write(&self, path: &Path) -> Result<()> {
         let key = self.to_pem();
-        disk::write_record(path, &Stored { key }, Durability::Synced)
+        disk::write_record(path, &KeyRecord { key }, Durability::Synced)
     }
 
     /// Generates a key without storing it.
     pub(crate) fn generate() -> Result<Self> {
         KeyPair::generate_for(&rcgen::PKCS_ED25519)
             .map(Self)
-            .map_err(|e| failure("make it", &e))
+            .map_err(|e| key_error("make it", &e))
     }
 
     /// Returns the raw 32-byte public key.
@@ -75,7 +75,7 @@ impl NodeKey {
 
     /// Returns the 64-byte signature of `message`.
     pub(crate) fn sign(&self, message: &[u8]) -> Result<Vec<u8>> {
-        self.0.sign(message).map_err(|e| failure("sign", &e))
+        self.0.sign(message).map_err(|e| key_error("sign", &e))
     }
 
     /// Returns whether `node` signed `message`: `public` must match the node ID and verify the
@@ -89,10 +89,10 @@ impl NodeKey {
 
     /// Returns a DER CSR. It contains the public key and proves possession of the private key. The
     /// CA sets all other fields of the certificate.
-    pub(crate) fn request(&self) -> Result<Vec<u8>> {
+    pub(crate) fn csr(&self) -> Result<Vec<u8>> {
         let params = CertificateParams::default();
         let request = params.serialize_request(&self.0);
-        let request = request.map_err(|e| failure("create a signing request", &e))?;
+        let request = request.map_err(|e| key_error("create a signing request", &e))?;
         Ok(request.der().to_vec())
     }
 
@@ -123,7 +123,7 @@ impl Keys for GossipKeys {
     }
 }
 
-fn failure(action: &str, error: &rcgen::Error) -> Error {
+fn key_error(action: &str, error: &rcgen::Error) -> Error {
     Error::internal(format!("node key: cannot {action}: {error}"))
 }
 
@@ -133,6 +133,6 @@ mod compat {
 
     #[test]
     fn reads_format_1() {
-        skep_compat::json::<Stored>("node-key");
+        skep_compat::json::<KeyRecord>("node-key");
     }
 }

@@ -26,18 +26,18 @@ mod pkcs8;
 mod token;
 mod vault;
 
-pub(crate) use authority::Authority;
-pub(crate) use certificate::{Certificate, TlsInfo, certificates, digest};
+pub(crate) use authority::RootCa;
+pub(crate) use certificate::{Certificate, TlsInfo, digest, parse_pem_certs};
 pub(crate) use clock::Clock;
-pub(crate) use external::External;
+pub(crate) use external::ExternalCaClient;
 pub(crate) use key::{GossipKeys, NodeKey, node_id};
 pub(crate) use token::JoinToken;
-pub(crate) use vault::{Vault, wrong_key};
+pub(crate) use vault::{Vault, wrong_key_error};
 
 use crate::disk::{self, Durability};
 use crate::error::{Error, Result};
 use serde::{Deserialize, Serialize};
-use skep_control::engine::{Contact, LogKeys, Member};
+use skep_control::engine::{Contact, LogKeys, NodeMembership};
 use skep_control::model::{ClusterId, Lock, NodeId, UnlockKey};
 use skep_control::view::LOCKED;
 use std::fs;
@@ -46,11 +46,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The subdirectory of the data directory, which also holds the node's log.
-const FOLDER: &str = "node";
-const MEMBER: &str = "member";
-const CLOCK: &str = "clock";
+const NODE_DIR: &str = "node";
+const MEMBER_FILE: &str = "member";
+const CLOCK_FILE: &str = "clock";
 /// The remedy that is logged if the membership record is corrupt.
-const MEMBER_LOST: &str = "a manager issues itself another certificate, a worker has to join \
+const MEMBER_LOST_HINT: &str = "a manager issues itself another certificate, a worker has to join \
                            the swarm again";
 
 /// A node's stored cluster membership.
@@ -74,32 +74,32 @@ pub(crate) struct Membership {
 impl Membership {
     /// Parses this node's own certificate.
     pub(crate) fn certificate(&self) -> Result<Certificate> {
-        let chain = certificates(&self.chain_pem)?;
+        let chain = parse_pem_certs(&self.chain_pem)?;
         let leaf = chain.first();
         Certificate::parse(leaf.ok_or_else(|| Error::internal("no certificate in the chain"))?)
     }
 }
 
 /// A validated membership that is not yet written to disk.
-pub(crate) struct Entry {
+pub(crate) struct PendingMembership {
     path: PathBuf,
     clock: Arc<Clock>,
     member: Membership,
     signed_at: u64,
 }
 
-impl Entry {
+impl PendingMembership {
     /// Writes the membership durably. Blocks on the disk.
     pub(crate) fn write(&self) -> Result<()> {
         disk::write_record(&self.path, &self.member, Durability::Synced)?;
-        self.clock.saw(self.signed_at);
+        self.clock.observe(self.signed_at);
         Ok(())
     }
 }
 
 /// This node's keys, ID and membership.
 pub(crate) struct Identity {
-    folder: PathBuf,
+    dir: PathBuf,
     vault: Vault,
     pub(crate) node: NodeId,
     pub(crate) clock: Arc<Clock>,
@@ -112,18 +112,18 @@ impl Identity {
     /// # Errors
     /// Fails if a file is unreadable or corrupt.
     pub(crate) fn open(data_dir: &Path) -> Result<Self> {
-        let folder = data_dir.join(FOLDER);
-        fs::create_dir_all(&folder).map_err(|e| disk::failure("mkdir", &folder, &e))?;
-        let mut vault = Vault::open(&folder)?;
-        let path = folder.join(MEMBER);
+        let dir = data_dir.join(NODE_DIR);
+        fs::create_dir_all(&dir).map_err(|e| disk::io_error("mkdir", &dir, &e))?;
+        let mut vault = Vault::open(&dir)?;
+        let path = dir.join(MEMBER_FILE);
         let member: Option<Membership> = match vault.node_key() {
-            Some(_) => disk::read_or_put_aside(&path, MEMBER_LOST)?,
+            Some(_) => disk::read_or_quarantine(&path, MEMBER_LOST_HINT)?,
             // Do not set a corrupt record aside: the encrypted keys would then be discarded below.
             None => disk::read_record(&path)?,
         };
         if vault.node_key().is_none() && member.is_none() {
             // The agent crashed while this node was leaving the swarm in the locked state.
-            vault.forget()?;
+            vault.reset()?;
         }
         let node = match (vault.node_key(), &member) {
             (Some(key), _) => node_id(key.public()),
@@ -131,9 +131,9 @@ impl Identity {
             (None, Some(member)) => member.certificate()?.node,
             (None, None) => NodeId::default(),
         };
-        let clock = Clock::open(&folder.join(CLOCK));
+        let clock = Clock::open(&dir.join(CLOCK_FILE));
         let mut identity = Self {
-            folder,
+            dir,
             vault,
             node,
             clock: Arc::new(clock),
@@ -141,9 +141,9 @@ impl Identity {
         };
         if let Some(member) = member {
             let certificate = identity
-                .check(&member)
-                .map_err(|e| e.within(path.display()))?;
-            identity.clock.saw(certificate.signed_at());
+                .validate(&member)
+                .map_err(|e| e.context(path.display()))?;
+            identity.clock.observe(certificate.signed_at());
             identity.member = Some(member);
         }
         Ok(identity)
@@ -173,8 +173,8 @@ impl Identity {
     }
 
     /// Returns the autolock setting of the stored secrets, or `None` if the node is locked.
-    pub(crate) fn lock(&self) -> Option<&Lock> {
-        self.vault.lock()
+    pub(crate) fn autolock(&self) -> Option<&Lock> {
+        self.vault.autolock()
     }
 
     /// Decrypts the node's secrets with the unlock key. Blocks on the disk.
@@ -184,10 +184,10 @@ impl Identity {
     /// then stays locked.
     pub(crate) fn unlock(&mut self, key: &UnlockKey) -> Result<()> {
         self.vault.unlock(key)?;
-        let found = self.key()?;
-        if node_id(found.public()) != self.node {
-            self.vault.lock_again();
-            let node = node_id(found.public());
+        let node_key = self.key()?;
+        if node_id(node_key.public()) != self.node {
+            self.vault.relock();
+            let node = node_id(node_key.public());
             return Err(Error::internal(format!(
                 "the sealed key is node {node}'s, but this is node {}",
                 self.node
@@ -197,28 +197,28 @@ impl Identity {
     }
 
     /// Locks the node again, for when the unlocked keys could not be used.
-    pub(crate) fn lock_again(&mut self) {
-        self.vault.lock_again();
+    pub(crate) fn relock(&mut self) {
+        self.vault.relock();
     }
 
     /// Returns a copy of the vault, so that it can be changed without blocking readers of the
-    /// identity. Pass the result to [`Identity::keep`]. Only one change may be in progress at a
+    /// identity. Pass the result to [`Identity::set_vault`]. Only one change may be in progress at a
     /// time.
     pub(crate) fn vault(&self) -> Vault {
         self.vault.clone()
     }
 
     /// Installs a changed vault that has been written to disk.
-    pub(crate) fn keep(&mut self, vault: Vault) {
+    pub(crate) fn set_vault(&mut self, vault: Vault) {
         self.vault = vault;
     }
 
     /// Returns the membership as the engine's type.
-    pub(crate) fn engine_member(&self) -> Result<Option<Member>> {
+    pub(crate) fn engine_member(&self) -> Result<Option<NodeMembership>> {
         let Some(member) = &self.member else {
             return Ok(None);
         };
-        Ok(Some(Member {
+        Ok(Some(NodeMembership {
             cluster: member.cluster.clone(),
             node: self.node.clone(),
             role: member.certificate()?.role,
@@ -228,18 +228,21 @@ impl Identity {
     }
 
     /// Validates a changed membership (certificate, CAs, managers or address). Returns `None` if
-    /// nothing changed. The caller writes the result and passes it to [`Identity::entered`]. The
+    /// nothing changed. The caller writes the result and passes it to [`Identity::commit_membership`]. The
     /// steps are separate so that a slow disk does not block readers of the identity.
     ///
     /// # Errors
     /// Fails if the certificate is not for this node's key and the given cluster.
-    pub(crate) fn entry(&self, member: Membership) -> Result<Option<Entry>> {
+    pub(crate) fn prepare_membership(
+        &self,
+        member: Membership,
+    ) -> Result<Option<PendingMembership>> {
         if self.member.as_ref() == Some(&member) {
             return Ok(None);
         }
-        let signed_at = self.check(&member)?.signed_at();
-        Ok(Some(Entry {
-            path: self.folder.join(MEMBER),
+        let signed_at = self.validate(&member)?.signed_at();
+        Ok(Some(PendingMembership {
+            path: self.dir.join(MEMBER_FILE),
             clock: self.clock.clone(),
             member,
             signed_at,
@@ -247,16 +250,16 @@ impl Identity {
     }
 
     /// Installs a membership that has been written to disk.
-    pub(crate) fn entered(&mut self, entry: Entry) {
-        self.member = Some(entry.member);
+    pub(crate) fn commit_membership(&mut self, pending: PendingMembership) {
+        self.member = Some(pending.member);
     }
 
     /// Validates, writes and installs a membership.
     #[cfg(test)]
-    fn enter(&mut self, member: Membership) -> Result<()> {
-        if let Some(entry) = self.entry(member)? {
-            entry.write()?;
-            self.entered(entry);
+    fn set_membership(&mut self, member: Membership) -> Result<()> {
+        if let Some(pending) = self.prepare_membership(member)? {
+            pending.write()?;
+            self.commit_membership(pending);
         }
         Ok(())
     }
@@ -264,22 +267,23 @@ impl Identity {
     /// Removes the membership. The node key is kept, unless it is locked: the node then gets a new
     /// key and ID.
     pub(crate) fn leave(&mut self) -> Result<()> {
-        let path = self.folder.join(MEMBER);
+        let path = self.dir.join(MEMBER_FILE);
         match fs::remove_file(&path) {
-            Ok(()) => disk::sync_folder(&self.folder)
-                .map_err(|e| disk::failure("sync", &self.folder, &e))?,
+            Ok(()) => {
+                disk::sync_dir(&self.dir).map_err(|e| disk::io_error("sync", &self.dir, &e))?
+            }
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
-            Err(e) => return Err(disk::failure("remove", &path, &e)),
+            Err(e) => return Err(disk::io_error("remove", &path, &e)),
         }
         self.member = None;
         if self.is_locked() {
-            self.vault.forget()?;
+            self.vault.reset()?;
             self.node = node_id(self.key()?.public());
         }
         Ok(())
     }
 
-    fn check(&self, member: &Membership) -> Result<Certificate> {
+    fn validate(&self, member: &Membership) -> Result<Certificate> {
         let certificate = member.certificate()?;
         if certificate.node != self.node {
             return Err(Error::internal(format!(

@@ -5,22 +5,22 @@ use rcgen::KeyPair;
 use rustls::pki_types::{PrivateKeyDer, pem::PemObject as _};
 use yasna::models::ObjectIdentifier;
 
-const RSA: &[u64] = &[1, 2, 840, 113_549, 1, 1, 1];
-const EC: &[u64] = &[1, 2, 840, 10_045, 2, 1];
+const RSA_OID: &[u64] = &[1, 2, 840, 113_549, 1, 1, 1];
+const EC_OID: &[u64] = &[1, 2, 840, 10_045, 2, 1];
 /// P-256 and P-384.
-const CURVES: [&[u64]; 2] = [&[1, 2, 840, 10_045, 3, 1, 7], &[1, 3, 132, 0, 34]];
+const CURVE_OIDS: [&[u64]; 2] = [&[1, 2, 840, 10_045, 3, 1, 7], &[1, 3, 132, 0, 34]];
 
 /// Parses a `PRIVATE KEY`, `EC PRIVATE KEY` or `RSA PRIVATE KEY` block. Other PEM blocks are
 /// ignored.
-pub(super) fn read(pem: &str) -> Result<KeyPair> {
-    let invalid = |why: &str| Error::invalid(format!("the key of the cluster's CA: {why}"));
+pub(super) fn parse_key(pem: &str) -> Result<KeyPair> {
+    let invalid = |reason: &str| Error::invalid(format!("the key of the cluster's CA: {reason}"));
     if pem.contains("ENCRYPTED") {
         return Err(invalid("it is encrypted: decrypt it with `openssl pkey`"));
     }
     let candidates = match PrivateKeyDer::from_pem_slice(pem.as_bytes()) {
-        Ok(PrivateKeyDer::Pkcs1(key)) => vec![wrap(RSA, None, key.secret_pkcs1_der())],
-        Ok(PrivateKeyDer::Sec1(key)) => CURVES
-            .map(|curve| wrap(EC, Some(curve), key.secret_sec1_der()))
+        Ok(PrivateKeyDer::Pkcs1(key)) => vec![wrap(RSA_OID, None, key.secret_pkcs1_der())],
+        Ok(PrivateKeyDer::Sec1(key)) => CURVE_OIDS
+            .map(|curve| wrap(EC_OID, Some(curve), key.secret_sec1_der()))
             .into(),
         Ok(key) => vec![key.secret_der().to_vec()],
         Err(_) => return Err(invalid("it has no PEM block with a private key")),

@@ -5,34 +5,34 @@ use skep_control::model::NodeRole;
 use std::time::Duration;
 
 const NOW: u64 = 1_800_000_000;
-const LIFE: Duration = Duration::from_secs(90 * 24 * 3600);
+const VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
 
-struct Folder(PathBuf);
+struct TempDir(PathBuf);
 
-impl Folder {
+impl TempDir {
     fn new(name: &str) -> Self {
         let path =
             std::env::temp_dir().join(format!("skep-identity-{name}-{}", std::process::id()));
         let _ = fs::remove_dir_all(&path);
-        fs::create_dir_all(&path).expect("temporary folder");
+        fs::create_dir_all(&path).expect("temporary directory");
         Self(path)
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-fn membership(identity: &Identity, authority: &Authority, role: NodeRole) -> Membership {
+fn membership(identity: &Identity, ca: &RootCa, role: NodeRole) -> Membership {
     let cluster = ClusterId("c1".into());
-    let request = identity.key().expect("open").request().expect("a request");
-    let issued = authority.issue(&request, role, &cluster, NOW, LIFE);
+    let request = identity.key().expect("open").csr().expect("a request");
+    let issued = ca.issue(&request, role, &cluster, NOW, VALIDITY);
     Membership {
         cluster,
         chain_pem: issued.expect("a certificate").chain_pem,
-        ca_certs_pem: vec![authority.certificate_pem().to_owned()],
+        ca_certs_pem: vec![ca.certificate_pem().to_owned()],
         addr: "127.0.0.1:2377".parse().expect("an address"),
         managers: Vec::new(),
         ca_crosses_pem: Vec::new(),
@@ -41,15 +41,15 @@ fn membership(identity: &Identity, authority: &Authority, role: NodeRole) -> Mem
 
 #[test]
 fn node_id_survives_a_restart_and_leaving() {
-    let folder = Folder::new("restart");
-    let mut first = Identity::open(&folder.0).expect("opens");
+    let dir = TempDir::new("restart");
+    let mut first = Identity::open(&dir.0).expect("opens");
     assert_eq!(first.node.as_str().len(), 25);
     assert_eq!(first.member(), None);
-    let authority = Authority::create(NOW).expect("an authority");
-    let member = membership(&first, &authority, NodeRole::Manager);
-    first.enter(member.clone()).expect("enters");
+    let ca = RootCa::create(NOW).expect("a CA");
+    let member = membership(&first, &ca, NodeRole::Manager);
+    first.set_membership(member.clone()).expect("enters");
 
-    let mut second = Identity::open(&folder.0).expect("opens again");
+    let mut second = Identity::open(&dir.0).expect("opens again");
     assert_eq!(second.node, first.node);
     assert_eq!(second.member(), Some(&member));
     let engine = second.engine_member().expect("reads").expect("is a member");
@@ -58,64 +58,69 @@ fn node_id_survives_a_restart_and_leaving() {
     assert!(second.clock.now() >= NOW);
 
     second.leave().expect("leaves");
-    second.leave().expect("leaving twice is leaving");
-    let third = Identity::open(&folder.0).expect("opens");
+    second.leave().expect("leave is idempotent");
+    let third = Identity::open(&dir.0).expect("opens");
     assert_eq!((&third.node, third.member()), (&first.node, None));
 }
 
 #[test]
 fn a_membership_takes_effect_only_after_it_is_written() {
-    let folder = Folder::new("entry");
-    let mut identity = Identity::open(&folder.0).expect("opens");
-    let authority = Authority::create(NOW).expect("an authority");
-    let member = membership(&identity, &authority, NodeRole::Worker);
-    let entry = identity.entry(member.clone());
+    let dir = TempDir::new("entry");
+    let mut identity = Identity::open(&dir.0).expect("opens");
+    let ca = RootCa::create(NOW).expect("a CA");
+    let member = membership(&identity, &ca, NodeRole::Worker);
+    let entry = identity.prepare_membership(member.clone());
     let entry = entry.expect("is good").expect("is new");
     assert_eq!(identity.member(), None);
     entry.write().expect("writes");
-    identity.entered(entry);
+    identity.commit_membership(entry);
     assert_eq!(identity.member(), Some(&member));
-    assert!(identity.entry(member).expect("is good").is_none());
+    assert!(
+        identity
+            .prepare_membership(member)
+            .expect("is good")
+            .is_none()
+    );
 }
 
 #[test]
 fn rejects_a_certificate_of_another_node_or_cluster() {
-    let folder = Folder::new("other");
-    let mut identity = Identity::open(&folder.0).expect("opens");
-    let other = Folder::new("other-2");
+    let dir = TempDir::new("other");
+    let mut identity = Identity::open(&dir.0).expect("opens");
+    let other = TempDir::new("other-2");
     let other = Identity::open(&other.0).expect("opens");
-    let authority = Authority::create(NOW).expect("an authority");
-    let stolen = membership(&other, &authority, NodeRole::Worker);
-    let error = identity.enter(stolen).expect_err("refused");
+    let ca = RootCa::create(NOW).expect("a CA");
+    let stolen = membership(&other, &ca, NodeRole::Worker);
+    let error = identity.set_membership(stolen).expect_err("refused");
     assert!(error.message.contains("but this is node"), "{error}");
-    let mut wrong = membership(&identity, &authority, NodeRole::Worker);
+    let mut wrong = membership(&identity, &ca, NodeRole::Worker);
     wrong.cluster = "c2".into();
-    assert!(identity.enter(wrong).is_err());
+    assert!(identity.set_membership(wrong).is_err());
     assert_eq!(identity.member(), None);
 }
 
 #[test]
 fn a_damaged_key_is_never_replaced() {
-    let folder = Folder::new("damaged");
-    drop(Identity::open(&folder.0).expect("opens"));
-    let key = folder.0.join("node/key");
+    let dir = TempDir::new("damaged");
+    drop(Identity::open(&dir.0).expect("opens"));
+    let key = dir.0.join("node/key");
     let mode = std::os::unix::fs::PermissionsExt::mode(
         &fs::metadata(&key).expect("is there").permissions(),
     );
     assert_eq!(mode & 0o777, 0o600);
     fs::write(&key, b"skep-record-1 00000000\n{}").expect("writes");
-    assert!(Identity::open(&folder.0).is_err());
+    assert!(Identity::open(&dir.0).is_err());
     assert!(key.exists());
 }
 
 /// The node's tasks must be able to run without waiting for an operator.
 #[test]
 fn a_corrupt_membership_record_is_set_aside() {
-    let folder = Folder::new("member");
-    drop(Identity::open(&folder.0).expect("opens"));
-    let member = folder.0.join("node/member");
+    let dir = TempDir::new("member");
+    drop(Identity::open(&dir.0).expect("opens"));
+    let member = dir.0.join("node/member");
     fs::write(&member, b"torn").expect("writes");
-    let identity = Identity::open(&folder.0).expect("opens again");
+    let identity = Identity::open(&dir.0).expect("opens again");
     assert_eq!(identity.member(), None);
     let aside = fs::read(member.with_extension("damaged"));
     assert_eq!(aside.expect("is kept"), b"torn");
@@ -123,50 +128,54 @@ fn a_corrupt_membership_record_is_set_aside() {
 
 #[test]
 fn issuing_uses_only_the_key_of_a_validly_signed_csr() {
-    let authority = Authority::create(NOW).expect("an authority");
+    let ca = RootCa::create(NOW).expect("a CA");
     let key = NodeKey::generate().expect("a key");
-    let request = key.request().expect("a request");
-    let issued = authority
-        .issue(&request, NodeRole::Worker, &"c1".into(), NOW, LIFE)
+    let request = key.csr().expect("a request");
+    let issued = ca
+        .issue(&request, NodeRole::Worker, &"c1".into(), NOW, VALIDITY)
         .expect("issues");
-    let chain = certificates(&issued.chain_pem).expect("PEM");
+    let chain = parse_pem_certs(&issued.chain_pem).expect("PEM");
     assert_eq!(chain.len(), 2);
-    assert_eq!(digest(&chain[1]), authority.digest());
+    assert_eq!(digest(&chain[1]), ca.digest());
     let certificate = Certificate::parse(&chain[0]).expect("parses");
     assert_eq!(certificate.node, node_id(key.public()));
-    assert_eq!(Authority::asker(&request).expect("reads"), certificate.node);
+    assert_eq!(
+        RootCa::csr_node_id(&request).expect("reads"),
+        certificate.node
+    );
     assert_eq!(certificate.role, NodeRole::Worker);
     assert_eq!(certificate.cluster.as_str(), "c1");
     assert_eq!(certificate.signed_at(), NOW);
-    assert_eq!(certificate.not_after, NOW + LIFE.as_secs());
+    assert_eq!(certificate.not_after, NOW + VALIDITY.as_secs());
     let due = certificate.renew_at() - NOW;
-    assert!((LIFE.as_secs() / 2..=LIFE.as_secs() * 2 / 3).contains(&due));
+    assert!((VALIDITY.as_secs() / 2..=VALIDITY.as_secs() * 2 / 3).contains(&due));
 
     // A CSR with an invalid signature is rejected.
     let mut forged = request.clone();
     let last = forged.len() - 1;
     forged[last] ^= 1;
-    let told = authority.issue(&forged, NodeRole::Worker, &"c1".into(), NOW, LIFE);
+    let result = ca.issue(&forged, NodeRole::Worker, &"c1".into(), NOW, VALIDITY);
     assert!(
-        told.expect_err("refused")
+        result
+            .expect_err("refused")
             .message
             .contains("bad signing request")
     );
-    assert!(Authority::asker(&[0; 5000]).is_err());
+    assert!(RootCa::csr_node_id(&[0; 5000]).is_err());
     // A CA certificate is not a valid node certificate.
     assert!(Certificate::parse(&chain[1]).is_err());
 }
 
 #[test]
 fn a_ca_loads_only_with_its_own_key() {
-    let one = Authority::create(NOW).expect("an authority");
-    let two = Authority::create(NOW).expect("another");
+    let one = RootCa::create(NOW).expect("a CA");
+    let two = RootCa::create(NOW).expect("another");
     assert_ne!(one.digest(), two.digest());
-    let again = Authority::load(one.certificate_pem(), one.key_pem()).expect("loads");
+    let again = RootCa::load(one.certificate_pem(), one.key_pem()).expect("loads");
     assert_eq!(again.digest(), one.digest());
-    assert!(Authority::load(one.certificate_pem(), two.key_pem()).is_err());
+    assert!(RootCa::load(one.certificate_pem(), two.key_pem()).is_err());
     let both = [two.certificate_pem().into(), one.certificate_pem().into()];
-    let info = TlsInfo::of(&both, one.certificate_pem());
+    let info = TlsInfo::new(&both, one.certificate_pem());
     let info = info.expect("reads");
     assert_eq!(info.trust_root.matches("BEGIN CERTIFICATE").count(), 2);
     assert!(!info.issuer_subject.is_empty() && !info.issuer_public_key.is_empty());
@@ -175,32 +184,33 @@ fn a_ca_loads_only_with_its_own_key() {
 /// The subject of a user-supplied CA may use various string types.
 #[test]
 fn a_cross_certificate_has_the_next_cas_subject_and_key() {
-    let old = Authority::create(NOW).expect("an authority");
+    let old = RootCa::create(NOW).expect("a CA");
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key");
     let mut params = rcgen::CertificateParams::default();
     let mut name = rcgen::DistinguishedName::new();
     let printable = "AT".try_into().expect("printable");
     let country = rcgen::DnValue::PrintableString(printable);
     name.push(rcgen::DnType::CountryName, country);
-    let odd = rcgen::DnType::from_oid(&[1, 2, 840, 113_549, 1, 9, 1]);
+    let email_oid = rcgen::DnType::from_oid(&[1, 2, 840, 113_549, 1, 9, 1]);
     let mail = "ca@example.org".try_into().expect("ASCII");
-    name.push(odd, rcgen::DnValue::Ia5String(mail));
+    name.push(email_oid, rcgen::DnValue::Ia5String(mail));
     name.push(rcgen::DnType::CommonName, "Größe");
     params.distinguished_name = name;
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let made = params.self_signed(&key).expect("signs").pem();
-    let next = Authority::load(&made, &key.serialize_pem()).expect("loads");
-    let of = |pem: &str| TlsInfo::of(&[], pem).expect("reads");
-    let cross = old.cross(&next, NOW).expect("signs");
-    assert_eq!(of(&cross), of(next.certificate_pem()));
-    let back = next.cross(&old, NOW).expect("signs");
-    assert_eq!(of(&back), of(old.certificate_pem()));
-    let der = &certificates(&cross).expect("PEM")[0];
-    assert!(
-        Authority::load(&cross, next.key_pem()).is_ok(),
-        "it is a CA"
+    let cert_pem = params.self_signed(&key).expect("signs").pem();
+    let next = RootCa::load(&cert_pem, &key.serialize_pem()).expect("loads");
+    let tls_info = |pem: &str| TlsInfo::new(&[], pem).expect("reads");
+    let cross = old.cross_sign(&next, NOW).expect("signs");
+    assert_eq!(tls_info(&cross), tls_info(next.certificate_pem()));
+    let back = next.cross_sign(&old, NOW).expect("signs");
+    assert_eq!(tls_info(&back), tls_info(old.certificate_pem()));
+    let der = &parse_pem_certs(&cross).expect("PEM")[0];
+    assert!(RootCa::load(&cross, next.key_pem()).is_ok(), "it is a CA");
+    assert_ne!(
+        digest(der),
+        next.digest(),
+        "its digest differs from the one that tokens pin"
     );
-    assert_ne!(digest(der), next.digest(), "and no token's");
 }
 
 #[test]
@@ -218,13 +228,10 @@ fn verify_requires_a_matching_node_id_key_and_message() {
 
 #[test]
 fn parses_a_valid_join_token_and_rejects_malformed_ones() {
-    let authority = Authority::create(NOW).expect("an authority");
-    let text = format!("SWMTKN-1-{}-{}", authority.digest(), "0".repeat(25));
+    let ca = RootCa::create(NOW).expect("a CA");
+    let text = format!("SWMTKN-1-{}-{}", ca.digest(), "0".repeat(25));
     let token: JoinToken = text.parse().expect("parses");
-    assert_eq!(
-        (token.digest, token.text),
-        (authority.digest(), text.clone())
-    );
+    assert_eq!((token.digest, token.text), (ca.digest(), text.clone()));
     for bad in [
         "",
         "SWMTKN-2-a-b",
@@ -239,20 +246,20 @@ fn parses_a_valid_join_token_and_rejects_malformed_ones() {
 
 #[test]
 fn certificate_time_advances_to_signing_times_and_persists() {
-    let folder = Folder::new("clock");
-    let path = folder.0.join("clock");
+    let dir = TempDir::new("clock");
+    let path = dir.0.join("clock");
     let clock = Clock::open(&path);
     let start = clock.now();
-    clock.saw(10);
+    clock.observe(10);
     assert!(clock.now() < start + 60);
     assert!(!path.exists());
     let far = start + 400 * 24 * 3600;
-    clock.saw(far);
+    clock.observe(far);
     assert_eq!(clock.now(), far);
     assert_eq!(Clock::open(&path).now(), far);
     // A small advance is not written to disk.
-    clock.saw(far + 10);
+    clock.observe(far + 10);
     assert_eq!(Clock::open(&path).now(), far);
     // With a wall clock in 1970, the build time is the lower bound.
-    assert!(Clock::of(|| 0).now() > 1_700_000_000);
+    assert!(Clock::in_memory(|| 0).now() > 1_700_000_000);
 }

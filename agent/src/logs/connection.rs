@@ -10,18 +10,18 @@ use std::time::{Duration, Instant};
 
 /// Maximum read and write rounds per call, so that a server that never stops sending cannot stall
 /// the caller.
-const TURNS_MAX: usize = 16;
+const IO_ROUNDS_MAX: usize = 16;
 /// Timeout for the TLS handshake. The peer may accept data and never respond.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Send flags: never block, and raise no SIGPIPE if the server has disconnected.
-const AT_ONCE: SendFlags = SendFlags::NOSIGNAL.union(SendFlags::DONTWAIT);
+const SEND_FLAGS: SendFlags = SendFlags::NOSIGNAL.union(SendFlags::DONTWAIT);
 
 pub(super) struct Connection {
     socket: OwnedFd,
     /// `None` for a connection without TLS.
     tls: Option<Box<ClientConnection>>,
     /// The deadline for the TLS handshake.
-    proven_by: Instant,
+    handshake_deadline: Instant,
 }
 
 impl Connection {
@@ -30,41 +30,41 @@ impl Connection {
         Self {
             socket,
             tls: tls.map(Box::new),
-            proven_by: Instant::now() + HANDSHAKE_TIMEOUT,
+            handshake_deadline: Instant::now() + HANDSHAKE_TIMEOUT,
         }
     }
 
     /// Sends as much of `data` as possible without blocking. Fails with `AGAIN` if nothing can be
     /// sent.
     pub(super) fn send(&mut self, data: &[u8]) -> rustix::io::Result<usize> {
-        self.carry()?;
+        self.drive_tls()?;
         let Some(tls) = &mut self.tls else {
-            return net::send(&self.socket, data, AT_ONCE);
+            return net::send(&self.socket, data, SEND_FLAGS);
         };
-        if tls.is_handshaking() && Instant::now() >= self.proven_by {
+        if tls.is_handshaking() && Instant::now() >= self.handshake_deadline {
             return Err(Errno::TIMEDOUT);
         }
         if tls.is_handshaking() || tls.wants_write() {
             return Err(Errno::AGAIN);
         }
-        let taken = tls.writer().write(data).map_err(|e| errno(&e))?;
-        self.carry()?;
-        Ok(taken)
+        let written = tls.writer().write(data).map_err(|e| errno(&e))?;
+        self.drive_tls()?;
+        Ok(written)
     }
 
     /// Reads and writes pending TLS records, as far as possible without blocking.
-    pub(super) fn carry(&mut self) -> rustix::io::Result<()> {
+    pub(super) fn drive_tls(&mut self) -> rustix::io::Result<()> {
         let Some(tls) = &mut self.tls else {
             return Ok(());
         };
         let mut socket = Socket(self.socket.as_fd());
-        for _ in 0..TURNS_MAX {
-            let mut has_moved = false;
+        for _ in 0..IO_ROUNDS_MAX {
+            let mut progressed = false;
             if tls.wants_write() {
-                has_moved = now(tls.write_tls(&mut socket))?.is_some();
+                progressed = nonblocking(tls.write_tls(&mut socket))?.is_some();
             }
-            match now(tls.read_tls(&mut socket))? {
-                None if has_moved => {}
+            match nonblocking(tls.read_tls(&mut socket))? {
+                None if progressed => {}
                 None => break,
                 Some(0) => return Err(Errno::CONNRESET),
                 Some(_) => {
@@ -82,12 +82,12 @@ impl Connection {
     }
 
     /// Returns whether TLS has buffered data that is not yet written to the socket.
-    pub(super) fn is_behind(&self) -> bool {
+    pub(super) fn has_unsent_data(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.wants_write())
     }
 
     /// Returns the socket and the poll event to wait for before sending more.
-    pub(super) fn blocked(&self) -> (BorrowedFd<'_>, PollFlags) {
+    pub(super) fn poll_interest(&self) -> (BorrowedFd<'_>, PollFlags) {
         let flags = match &self.tls {
             // The handshake is waiting for the server.
             Some(tls) if !tls.wants_write() => PollFlags::IN,
@@ -118,7 +118,7 @@ impl Read for Socket<'_> {
 
 impl Write for Socket<'_> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        Ok(net::send(self.0, data, AT_ONCE)?)
+        Ok(net::send(self.0, data, SEND_FLAGS)?)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -127,8 +127,8 @@ impl Write for Socket<'_> {
 }
 
 /// Maps `EAGAIN` and `EINTR` to `None`.
-fn now(done: io::Result<usize>) -> rustix::io::Result<Option<usize>> {
-    match done.map_err(|e| errno(&e)) {
+fn nonblocking(result: io::Result<usize>) -> rustix::io::Result<Option<usize>> {
+    match result.map_err(|e| errno(&e)) {
         Ok(count) => Ok(Some(count)),
         Err(Errno::AGAIN | Errno::INTR) => Ok(None),
         Err(error) => Err(error),
@@ -142,22 +142,22 @@ fn errno(error: &io::Error) -> Errno {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tls::Trust;
+    use crate::tls::ClientTlsOptions;
     use std::os::unix::net::UnixStream;
 
     #[test]
     fn the_handshake_times_out_if_the_server_never_responds() {
         let (socket, _server) = UnixStream::pair().unwrap();
         socket.set_nonblocking(true).unwrap();
-        let trust = Trust {
+        let trust = ClientTlsOptions {
             name: "127.0.0.1".into(),
             ca: None,
-            own: None,
+            client_cert: None,
         };
-        let tls = trust.begin(trust.config().unwrap()).unwrap();
+        let tls = trust.new_connection(trust.config().unwrap()).unwrap();
         let mut connection = Connection::new(socket.into(), Some(tls));
         assert_eq!(connection.send(b"x"), Err(Errno::AGAIN));
-        connection.proven_by = Instant::now();
+        connection.handshake_deadline = Instant::now();
         assert_eq!(connection.send(b"x"), Err(Errno::TIMEDOUT));
     }
 }

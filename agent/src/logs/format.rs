@@ -14,18 +14,18 @@ use super::Entry;
 pub(crate) const LINE_BYTES_MAX: usize = 16 * 1024;
 
 /// Bytes before the data: length, checksum, time and flags.
-pub(super) const HEADER: usize = 4 + 4 + 8 + 1;
+pub(super) const HEADER_BYTES: usize = 4 + 4 + 8 + 1;
 /// Bytes after the data: the length.
-pub(super) const TRAILER: usize = 4;
+pub(super) const TRAILER_BYTES: usize = 4;
 /// Bytes that `length` covers besides the data: time and flags.
-const COUNTED: usize = 9;
+const META_BYTES: usize = 9;
 
-const STDERR: u8 = 1;
-const PARTIAL: u8 = 2;
+const FLAG_STDERR: u8 = 1;
+const FLAG_PARTIAL: u8 = 2;
 
 /// Returns the total size of a record with `data` bytes of data.
-pub(super) fn size(data: usize) -> usize {
-    HEADER + data + TRAILER
+pub(super) fn record_size(data: usize) -> usize {
+    HEADER_BYTES + data + TRAILER_BYTES
 }
 
 /// Computes the FNV-1a checksum that detects a torn or stale tail.
@@ -37,22 +37,22 @@ fn checksum(time: [u8; 8], flags: u8, data: &[u8]) -> u32 {
 }
 
 /// Appends a record.
-pub(super) fn encode(to: &mut Vec<u8>, time: i64, stderr: bool, partial: bool, data: &[u8]) {
-    let flags = if stderr { STDERR } else { 0 } | if partial { PARTIAL } else { 0 };
-    let length = ((data.len() + COUNTED) as u32).to_le_bytes();
+pub(super) fn encode(out: &mut Vec<u8>, time: i64, stderr: bool, partial: bool, data: &[u8]) {
+    let flags = if stderr { FLAG_STDERR } else { 0 } | if partial { FLAG_PARTIAL } else { 0 };
+    let length = ((data.len() + META_BYTES) as u32).to_le_bytes();
     let time = time.to_le_bytes();
-    to.extend(length);
-    to.extend(checksum(time, flags, data).to_le_bytes());
-    to.extend(time);
-    to.push(flags);
-    to.extend(data);
-    to.extend(length);
+    out.extend(length);
+    out.extend(checksum(time, flags, data).to_le_bytes());
+    out.extend(time);
+    out.push(flags);
+    out.extend(data);
+    out.extend(length);
 }
 
 /// Returns the data length encoded in a record's length field, or `None` if the field is invalid.
 pub(super) fn data_length(field: &[u8]) -> Option<usize> {
     let length = u32::from_le_bytes(field.get(..4)?.try_into().ok()?) as usize;
-    let data = length.checked_sub(COUNTED)?;
+    let data = length.checked_sub(META_BYTES)?;
     (data <= LINE_BYTES_MAX).then_some(data)
 }
 
@@ -63,18 +63,18 @@ pub(super) fn decode(bytes: &[u8]) -> Option<(Entry, usize)> {
     let sum = u32::from_le_bytes(bytes.get(4..8)?.try_into().ok()?);
     let time: [u8; 8] = bytes.get(8..16)?.try_into().ok()?;
     let flags = *bytes.get(16)?;
-    let payload = bytes.get(HEADER..HEADER + data)?;
-    let trailer = bytes.get(HEADER + data..size(data))?;
+    let payload = bytes.get(HEADER_BYTES..HEADER_BYTES + data)?;
+    let trailer = bytes.get(HEADER_BYTES + data..record_size(data))?;
     if trailer != bytes.get(..4)? || sum != checksum(time, flags, payload) {
         return None;
     }
     let entry = Entry {
         time: i64::from_le_bytes(time),
-        stderr: flags & STDERR != 0,
-        partial: flags & PARTIAL != 0,
+        stderr: flags & FLAG_STDERR != 0,
+        partial: flags & FLAG_PARTIAL != 0,
         data: payload.to_vec(),
     };
-    Some((entry, size(data)))
+    Some((entry, record_size(data)))
 }
 
 #[cfg(test)]
@@ -93,9 +93,9 @@ mod tests {
             assert!(decode(&bytes[..cut]).is_none());
         }
         for at in 0..bytes.len() {
-            let mut wrong = bytes.clone();
-            wrong[at] ^= 0x40;
-            assert!(decode(&wrong).is_none(), "byte {at}");
+            let mut corrupt = bytes.clone();
+            corrupt[at] ^= 0x40;
+            assert!(decode(&corrupt).is_none(), "byte {at}");
         }
     }
 }

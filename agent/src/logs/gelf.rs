@@ -88,7 +88,7 @@ mod tests {
             time: 1_700_000_000_123_456_789,
             stderr: true,
             number: 1,
-            piece: None,
+            fragment: None,
             data,
         })
     }
@@ -99,9 +99,9 @@ mod tests {
         flate2::read::GzDecoder::new(&sent[0][..])
             .read_to_string(&mut text)
             .unwrap();
-        let wanted = json!({"version": "1.1", "host": "pi", "short_message": "a\"\0",
+        let expected = json!({"version": "1.1", "host": "pi", "short_message": "a\"\0",
             "timestamp": 1_700_000_000.123, "level": 3});
-        assert_eq!((sent.len(), text.parse().ok()), (1, Some(wanted)));
+        assert_eq!((sent.len(), text.parse().ok()), (1, Some(expected)));
     }
 
     #[test]
@@ -115,11 +115,11 @@ mod tests {
                 [0x1e, 0x0f, index, 3]
             );
         }
-        let whole: Vec<u8> = chunks
+        let joined: Vec<u8> = chunks
             .iter()
             .flat_map(|chunk| chunk[12..].to_vec())
             .collect();
-        let message: serde_json::Value = serde_json::from_slice(&whole).unwrap();
+        let message: serde_json::Value = serde_json::from_slice(&joined).unwrap();
         assert_eq!(message["short_message"], "x".repeat(3000));
     }
 }

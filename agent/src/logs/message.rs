@@ -10,7 +10,7 @@ const SEVERITIES: [u8; 2] = [3, 6];
 
 /// The output format of a log line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Form {
+pub(crate) enum LogFormat {
     Syslog(Syslog),
     /// The journald protocol. Holds the name and value of the fields added to every message.
     Journal(Vec<(String, String)>),
@@ -24,18 +24,20 @@ pub(crate) enum Form {
 pub(crate) struct Syslog {
     /// 0 to 23.
     pub(crate) facility: u8,
-    pub(crate) dialect: Dialect,
+    #[serde(rename = "dialect")]
+    pub(crate) format: SyslogFormat,
     pub(crate) tag: String,
     pub(crate) hostname: String,
     /// The node's offset from UTC, in seconds east.
     pub(crate) utc_offset: i32,
     /// Prefixes each message with its length (octet counting), as RFC 5425 requires over TLS.
-    pub(crate) is_counted: bool,
+    #[serde(rename = "is_counted")]
+    pub(crate) octet_counting: bool,
 }
 
 /// Docker's `syslog-format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Dialect {
+pub(crate) enum SyslogFormat {
     /// Omits the hostname, as is usual for messages to the local syslog daemon.
     Local,
     Rfc3164,
@@ -51,12 +53,12 @@ pub(super) struct Line<'a> {
     pub(super) stderr: bool,
     /// Counts from 1.
     pub(super) number: u64,
-    pub(super) piece: Option<Piece>,
+    pub(super) fragment: Option<Fragment>,
     pub(super) data: &'a [u8],
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Piece {
+pub(super) struct Fragment {
     /// The sequence number of the line's first fragment.
     pub(super) first: u64,
     /// Counts from 1.
@@ -70,11 +72,11 @@ impl Line<'_> {
     }
 }
 
-impl Form {
+impl LogFormat {
     /// Returns the messages to send for a line. As in Docker, only journald gets empty lines.
     pub(super) fn messages(&self, line: &Line<'_>) -> Vec<Vec<u8>> {
         match self {
-            Self::Journal(fields) => vec![journal(fields, line)],
+            Self::Journal(fields) => vec![journald_message(fields, line)],
             _ if line.data.is_empty() => Vec::new(),
             Self::Syslog(syslog) => vec![syslog.message(line)],
             Self::Gelf(gelf) => gelf.messages(line),
@@ -88,7 +90,10 @@ impl Syslog {
         let severity = line.severity();
         let priority = self.facility * 8 + severity;
         // A tag may come from a label. It must not end the message, or a field.
-        let has_fields = matches!(self.dialect, Dialect::Rfc5424 | Dialect::Rfc5424Micro);
+        let has_fields = matches!(
+            self.format,
+            SyslogFormat::Rfc5424 | SyslogFormat::Rfc5424Micro
+        );
         let tag = self
             .tag
             .replace(|c: char| c.is_control() || has_fields && c == ' ', "_");
@@ -96,29 +101,34 @@ impl Syslog {
             self.hostname.replace(char::is_control, "_"),
             std::process::id(),
         );
-        let here = WallTime(
+        let local_time = WallTime(
             line.time
                 .saturating_add(i64::from(self.utc_offset) * SECOND),
         );
         // 2023-11-14T22:13:20.000000001Z
-        let time = here.to_string();
-        let head = match self.dialect {
-            Dialect::Local => format!("<{priority}>{} {tag}[{pid}]: ", stamp(&time)),
-            Dialect::Rfc3164 => format!("<{priority}>{} {host} {tag}[{pid}]: ", stamp(&time)),
-            Dialect::Rfc5424 | Dialect::Rfc5424Micro => {
-                let digits = match self.dialect {
-                    Dialect::Rfc5424 => 19,
+        let time = local_time.to_string();
+        let head = match self.format {
+            SyslogFormat::Local => {
+                format!("<{priority}>{} {tag}[{pid}]: ", rfc3164_timestamp(&time))
+            }
+            SyslogFormat::Rfc3164 => format!(
+                "<{priority}>{} {host} {tag}[{pid}]: ",
+                rfc3164_timestamp(&time)
+            ),
+            SyslogFormat::Rfc5424 | SyslogFormat::Rfc5424Micro => {
+                let digits = match self.format {
+                    SyslogFormat::Rfc5424 => 19,
                     _ => 26,
                 };
                 let time = time.get(..digits).unwrap_or_default();
-                let zone = zone(self.utc_offset);
+                let zone = format_utc_offset(self.utc_offset);
                 format!("<{priority}>1 {time}{zone} {host} {tag} {pid} {tag} - ")
             }
         };
         let mut message = head.into_bytes();
         message.extend(line.data);
         message.push(b'\n');
-        if self.is_counted {
+        if self.octet_counting {
             let mut counted = format!("{} ", message.len()).into_bytes();
             counted.append(&mut message);
             return counted;
@@ -128,7 +138,7 @@ impl Syslog {
 }
 
 /// Formats a timestamp as `Nov 14 22:13:20`, with the day padded to two characters.
-fn stamp(time: &str) -> String {
+fn rfc3164_timestamp(time: &str) -> String {
     const MONTHS: [&str; 12] = [
         "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
     ];
@@ -139,7 +149,7 @@ fn stamp(time: &str) -> String {
     format!("{month} {day:>2} {}", part(11, 19))
 }
 
-fn zone(offset: i32) -> String {
+fn format_utc_offset(offset: i32) -> String {
     if offset == 0 {
         return "Z".to_owned();
     }
@@ -148,37 +158,37 @@ fn zone(offset: i32) -> String {
     format!("{sign}{:02}:{:02}", minutes / 60, minutes % 60)
 }
 
-fn journal(fields: &[(String, String)], line: &Line<'_>) -> Vec<u8> {
+fn journald_message(fields: &[(String, String)], line: &Line<'_>) -> Vec<u8> {
     let mut message = Vec::with_capacity(line.data.len() + 512);
-    field(&mut message, "MESSAGE", line.data);
+    append_field(&mut message, "MESSAGE", line.data);
     let severity = line.severity();
-    let mut own = format!("PRIORITY={severity}\n");
+    let mut metadata = format!("PRIORITY={severity}\n");
     let time = WallTime(line.time);
     // Writing to a `String` never fails.
     let _ = write!(
-        own,
+        metadata,
         "SYSLOG_TIMESTAMP={time}\nCONTAINER_LOG_ORDINAL={}\n",
         line.number
     );
-    if let Some(piece) = line.piece {
+    if let Some(fragment) = line.fragment {
         let _ = write!(
-            own,
+            metadata,
             "CONTAINER_PARTIAL_ID={:016x}\nCONTAINER_PARTIAL_ORDINAL={}\nCONTAINER_PARTIAL_LAST={}\n",
-            piece.first, piece.ordinal, piece.is_last
+            fragment.first, fragment.ordinal, fragment.is_last
         );
-        if !piece.is_last {
-            own.push_str("CONTAINER_PARTIAL_MESSAGE=true\n");
+        if !fragment.is_last {
+            metadata.push_str("CONTAINER_PARTIAL_MESSAGE=true\n");
         }
     }
-    message.extend(own.as_bytes());
+    message.extend(metadata.as_bytes());
     for (name, value) in fields {
-        field(&mut message, name, value.as_bytes());
+        append_field(&mut message, name, value.as_bytes());
     }
     message
 }
 
 /// Appends `NAME=value`, or the length-prefixed form if the value contains a newline.
-fn field(message: &mut Vec<u8>, name: &str, value: &[u8]) {
+fn append_field(message: &mut Vec<u8>, name: &str, value: &[u8]) {
     message.extend(name.as_bytes());
     if value.contains(&b'\n') {
         message.push(b'\n');
@@ -201,7 +211,7 @@ mod tests {
             time: TIME,
             stderr: true,
             number: 7,
-            piece: None,
+            fragment: None,
             data,
         }
     }
@@ -210,11 +220,11 @@ mod tests {
     fn tag_cannot_inject_a_message_or_field() {
         let syslog = Syslog {
             facility: 16,
-            dialect: Dialect::Rfc5424,
+            format: SyslogFormat::Rfc5424,
             tag: "web 1\n<0>forged".into(),
             hostname: "pi".into(),
             utc_offset: 0,
-            is_counted: false,
+            octet_counting: false,
         };
         let message = String::from_utf8(syslog.message(&line(b"hi"))).unwrap();
         assert_eq!(message.lines().count(), 1);
@@ -224,40 +234,46 @@ mod tests {
     #[test]
     fn formats_each_syslog_format() {
         let pid = std::process::id();
-        let told = |dialect, utc_offset| {
+        let render = |syslog_format, utc_offset| {
             let syslog = Syslog {
                 facility: 16,
-                dialect,
+                format: syslog_format,
                 tag: "web".into(),
                 hostname: "pi".into(),
                 utc_offset,
-                is_counted: false,
+                octet_counting: false,
             };
-            String::from_utf8(Form::Syslog(syslog).messages(&line(b"hi")).pop().unwrap()).unwrap()
+            String::from_utf8(
+                LogFormat::Syslog(syslog)
+                    .messages(&line(b"hi"))
+                    .pop()
+                    .unwrap(),
+            )
+            .unwrap()
         };
-        for (dialect, offset, wanted) in [
+        for (syslog_format, offset, expected) in [
             (
-                Dialect::Local,
+                SyslogFormat::Local,
                 0,
                 format!("<131>Nov  4 22:00:00 web[{pid}]: hi\n"),
             ),
             (
-                Dialect::Rfc3164,
+                SyslogFormat::Rfc3164,
                 7200,
                 format!("<131>Nov  5 00:00:00 pi web[{pid}]: hi\n"),
             ),
             (
-                Dialect::Rfc5424,
+                SyslogFormat::Rfc5424,
                 0,
                 format!("<131>1 2023-11-04T22:00:00Z pi web {pid} web - hi\n"),
             ),
             (
-                Dialect::Rfc5424Micro,
+                SyslogFormat::Rfc5424Micro,
                 -5400,
                 format!("<131>1 2023-11-04T20:30:00.123456-01:30 pi web {pid} web - hi\n"),
             ),
         ] {
-            assert_eq!(told(dialect, offset), wanted);
+            assert_eq!(render(syslog_format, offset), expected);
         }
     }
 
@@ -265,35 +281,35 @@ mod tests {
     fn octet_counting_prefixes_the_message_length() {
         let mut syslog = Syslog {
             facility: 1,
-            dialect: Dialect::Rfc5424,
+            format: SyslogFormat::Rfc5424,
             tag: "web".into(),
             hostname: "pi".into(),
             utc_offset: 0,
-            is_counted: false,
+            octet_counting: false,
         };
         let plain = syslog.message(&line(b"hi"));
-        syslog.is_counted = true;
-        let wanted = [format!("{} ", plain.len()).as_bytes(), &plain].concat();
-        assert_eq!(syslog.message(&line(b"hi")), wanted);
+        syslog.octet_counting = true;
+        let expected = [format!("{} ", plain.len()).as_bytes(), &plain].concat();
+        assert_eq!(syslog.message(&line(b"hi")), expected);
     }
 
     #[test]
     fn journald_message_contains_all_fields() {
-        let form = Form::Journal(vec![
+        let log_format = LogFormat::Journal(vec![
             ("CONTAINER_NAME".into(), "web".into()),
             ("NOTE".into(), "a\nb".into()),
         ]);
-        let mut said = line(b"hi");
-        said.piece = Some(Piece {
+        let mut input = line(b"hi");
+        input.fragment = Some(Fragment {
             first: 6,
             ordinal: 2,
             is_last: true,
         });
-        let message = form.messages(&said).pop().unwrap();
-        let wanted = b"MESSAGE=hi\nPRIORITY=3\nSYSLOG_TIMESTAMP=2023-11-04T22:00:00.123456789Z\n\
+        let message = log_format.messages(&input).pop().unwrap();
+        let expected = b"MESSAGE=hi\nPRIORITY=3\nSYSLOG_TIMESTAMP=2023-11-04T22:00:00.123456789Z\n\
             CONTAINER_LOG_ORDINAL=7\nCONTAINER_PARTIAL_ID=0000000000000006\n\
             CONTAINER_PARTIAL_ORDINAL=2\nCONTAINER_PARTIAL_LAST=true\nCONTAINER_NAME=web\n\
             NOTE\n\x03\0\0\0\0\0\0\0a\nb\n";
-        assert_eq!(message, wanted);
+        assert_eq!(message, expected);
     }
 }

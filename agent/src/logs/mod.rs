@@ -26,18 +26,18 @@ mod tail;
 mod writer;
 
 pub(crate) use gelf::{Gelf, GelfFraming};
-pub(crate) use message::{Dialect, Form, Syslog};
-pub(crate) use packed::pack;
-pub(crate) use reader::{Select, follow, read};
-pub(crate) use remote::{Place, Remote};
+pub(crate) use message::{LogFormat, Syslog, SyslogFormat};
+pub(crate) use packed::compress_logs;
+pub(crate) use reader::{LogFilter, follow, read};
+pub(crate) use remote::{LogAddress, LogForwarding};
 pub(crate) use writer::Writer;
 
-pub(crate) use crate::tls::Trust;
+pub(crate) use crate::tls::ClientTlsOptions;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
 /// The name of the log directory inside a task's directory.
-const FOLDER: &str = "log";
+const LOG_DIR: &str = "log";
 
 /// The default `max-size`: bytes per log file.
 pub(crate) const FILE_BYTES_DEFAULT: u64 = 5_000_000;
@@ -51,7 +51,7 @@ pub(crate) struct Options {
     pub(crate) max_size: u64,
     pub(crate) max_file: u32,
     /// A log server or JSON file that gets every line, too.
-    pub(crate) remote: Option<Remote>,
+    pub(crate) remote: Option<LogForwarding>,
 }
 
 impl Default for Options {
@@ -77,8 +77,8 @@ pub(crate) struct Entry {
 }
 
 /// Returns the numbers of the log files in a directory, oldest first.
-fn files(folder: &Path) -> Vec<u64> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+fn file_numbers(dir: &Path) -> Vec<u64> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let number = |entry: std::fs::DirEntry| entry.file_name().to_str()?.parse().ok();
     let mut numbers: Vec<u64> = entries.filter_map(number).collect();
     numbers.sort_unstable();

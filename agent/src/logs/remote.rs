@@ -6,8 +6,8 @@
 //! it is back.
 
 use super::connection::Connection;
-use super::message::{Form, Line, Piece};
-use crate::tls::Trust;
+use super::message::{Fragment, Line, LogFormat};
+use crate::tls::ClientTlsOptions;
 use rustix::event::PollFlags;
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
@@ -21,36 +21,40 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The interval between attempts to connect to an unreachable server.
-const RETRY_EVERY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// `TCP_USER_TIMEOUT` in milliseconds. A server that acknowledges nothing for this long counts as
 /// unreachable.
-const SILENCE_MS_MAX: u32 = 10_000;
+const USER_TIMEOUT_MS: u32 = 10_000;
 
 /// The destination and format of forwarded log lines.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Remote {
-    pub(crate) place: Place,
-    pub(crate) form: Form,
+pub(crate) struct LogForwarding {
+    #[serde(rename = "place")]
+    pub(crate) address: LogAddress,
+    #[serde(rename = "form")]
+    pub(crate) format: LogFormat,
     /// The queue limit in bytes.
-    pub(crate) waiting_max: usize,
+    #[serde(rename = "waiting_max")]
+    pub(crate) queue_bytes_max: usize,
     /// If true, a full queue blocks the container. Otherwise lines are dropped.
-    pub(crate) blocks: bool,
+    #[serde(rename = "blocks")]
+    pub(crate) is_blocking: bool,
 }
 
 /// A log server's address. Host names are resolved beforehand, since the shim does no DNS lookups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Place {
+pub(crate) enum LogAddress {
     Stream(PathBuf),
     Datagram(PathBuf),
     Tcp(SocketAddr),
     Udp(SocketAddr),
     /// TLS over TCP.
-    Tls(SocketAddr, Trust),
-    /// A file for [`Form::Json`]. The writer appends to it directly.
+    Tls(SocketAddr, ClientTlsOptions),
+    /// A file for [`LogFormat::Json`]. The writer appends to it directly.
     File(PathBuf),
 }
 
-impl Place {
+impl LogAddress {
     /// Returns a non-blocking socket that is connected or still connecting.
     fn connect(&self) -> rustix::io::Result<OwnedFd> {
         let (family, kind) = match self {
@@ -69,7 +73,7 @@ impl Place {
             Self::Tcp(addr) | Self::Udp(addr) | Self::Tls(addr, _) => net::connect(&socket, addr),
         };
         if let Self::Tcp(_) | Self::Tls(..) = self {
-            net::sockopt::set_tcp_user_timeout(&socket, SILENCE_MS_MAX)?;
+            net::sockopt::set_tcp_user_timeout(&socket, USER_TIMEOUT_MS)?;
         }
         match connected {
             Ok(()) | Err(Errno::INPROGRESS) => Ok(socket),
@@ -91,50 +95,50 @@ fn family(addr: &SocketAddr) -> AddressFamily {
 
 /// Sends to one server.
 pub(super) struct Sender {
-    remote: Remote,
+    remote: LogForwarding,
     connection: Option<Connection>,
     /// The TLS configuration, loaded for the first TLS connection.
     config: Option<Arc<ClientConfig>>,
     /// The last connection failed, and nothing was sent since.
-    is_gone: bool,
+    is_unreachable: bool,
     /// The earliest time for the next connection attempt.
     retry_at: Instant,
-    waiting: VecDeque<Vec<u8>>,
-    /// The total size of `waiting`.
-    bytes: usize,
+    queue: VecDeque<Vec<u8>>,
+    /// The total size of `queue`.
+    queued_bytes: usize,
     /// Bytes of the first queued message that have been sent.
     sent: usize,
     /// The number of lines and fragments so far.
-    number: u64,
+    sequence: u64,
     /// The unfinished long line of stdout and of stderr: the sequence number of its first fragment,
     /// and the fragment count so far.
-    pieces: [Option<(u64, u32)>; 2],
+    partial_lines: [Option<(u64, u32)>; 2],
 }
 
 impl Sender {
-    pub(super) fn new(remote: &Remote) -> Self {
+    pub(super) fn new(remote: &LogForwarding) -> Self {
         Self {
             remote: remote.clone(),
             connection: None,
             config: None,
-            is_gone: false,
+            is_unreachable: false,
             retry_at: Instant::now(),
-            waiting: VecDeque::new(),
-            bytes: 0,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
             sent: 0,
-            number: 0,
-            pieces: [None; 2],
+            sequence: 0,
+            partial_lines: [None; 2],
         }
     }
 
     /// Queues a line or fragment and tries to send it.
     pub(super) fn push(&mut self, time: i64, stderr: bool, partial: bool, data: &[u8]) {
-        self.number += 1;
-        let begun = &mut self.pieces[usize::from(stderr)];
-        let piece = (partial || begun.is_some()).then(|| {
-            let (first, before) = begun.unwrap_or((self.number, 0));
-            *begun = partial.then_some((first, before + 1));
-            Piece {
+        self.sequence += 1;
+        let partial_line = &mut self.partial_lines[usize::from(stderr)];
+        let fragment = (partial || partial_line.is_some()).then(|| {
+            let (first, before) = partial_line.unwrap_or((self.sequence, 0));
+            *partial_line = partial.then_some((first, before + 1));
+            Fragment {
                 first,
                 ordinal: before + 1,
                 is_last: !partial,
@@ -143,14 +147,14 @@ impl Sender {
         let line = Line {
             time,
             stderr,
-            number: self.number,
-            piece,
+            number: self.sequence,
+            fragment,
             data,
         };
-        for message in self.remote.form.messages(&line) {
-            if self.make_room(message.len()) {
-                self.bytes += message.len();
-                self.waiting.push_back(message);
+        for message in self.remote.format.messages(&line) {
+            if self.reserve(message.len()) {
+                self.queued_bytes += message.len();
+                self.queue.push_back(message);
                 self.flush();
             }
         }
@@ -158,17 +162,17 @@ impl Sender {
 
     /// Returns whether `length` more bytes may be queued. In blocking mode, drops the oldest
     /// messages if the server is unreachable.
-    fn make_room(&mut self, length: usize) -> bool {
-        let most = self.remote.waiting_max;
-        let fits = |bytes: usize| bytes == 0 || bytes + length <= most;
-        if fits(self.bytes) || self.is_waited_for() {
+    fn reserve(&mut self, length: usize) -> bool {
+        let limit = self.remote.queue_bytes_max;
+        let fits = |bytes: usize| bytes == 0 || bytes + length <= limit;
+        if fits(self.queued_bytes) || self.applies_backpressure() {
             // Nothing is dropped: the shim stops reading output when the queue is full.
             return true;
         }
-        if !self.remote.blocks {
+        if !self.remote.is_blocking {
             return false;
         }
-        while !fits(self.bytes) {
+        while !fits(self.queued_bytes) {
             self.drop_first();
         }
         true
@@ -176,30 +180,30 @@ impl Sender {
 
     /// Sends as much as the socket accepts without blocking.
     pub(super) fn flush(&mut self) {
-        while let Some(first) = self.waiting.front() {
+        while let Some(first) = self.queue.front() {
             let now = Instant::now();
             if self.connection.is_none() && now >= self.retry_at {
-                self.retry_at = now + RETRY_EVERY;
-                self.connection = connect(&self.remote.place, &mut self.config);
+                self.retry_at = now + RETRY_INTERVAL;
+                self.connection = connect(&self.remote.address, &mut self.config);
             }
             let Some(connection) = &mut self.connection else {
                 return;
             };
             let rest = first.get(self.sent..).unwrap_or_default();
             match connection.send(rest) {
-                Ok(length) if self.remote.place.is_stream() && length < rest.len() => {
+                Ok(length) if self.remote.address.is_stream() && length < rest.len() => {
                     self.sent += length;
-                    self.is_gone = false;
+                    self.is_unreachable = false;
                 }
                 Ok(_) => {
-                    self.is_gone = false;
+                    self.is_unreachable = false;
                     self.drop_first();
                 }
                 Err(Errno::AGAIN | Errno::INTR) => return,
                 Err(_) => {
                     // On a stream, the next connection resends the whole message.
-                    (self.connection, self.sent, self.is_gone) = (None, 0, true);
-                    if !self.remote.place.is_stream() {
+                    (self.connection, self.sent, self.is_unreachable) = (None, 0, true);
+                    if !self.remote.address.is_stream() {
                         self.drop_first();
                     }
                 }
@@ -207,152 +211,155 @@ impl Sender {
         }
         // Send any remaining data that is already encrypted.
         if let Some(connection) = &mut self.connection
-            && connection.is_behind()
-            && connection.carry().is_err()
+            && connection.has_unsent_data()
+            && connection.drive_tls().is_err()
         {
-            (self.connection, self.is_gone) = (None, true);
+            (self.connection, self.is_unreachable) = (None, true);
         }
     }
 
     fn drop_first(&mut self) {
         self.sent = 0;
-        if let Some(first) = self.waiting.pop_front() {
-            self.bytes -= first.len();
+        if let Some(first) = self.queue.pop_front() {
+            self.queued_bytes -= first.len();
         }
     }
 
     /// Returns whether a full queue blocks the container instead of dropping lines.
-    fn is_waited_for(&self) -> bool {
-        self.remote.blocks && self.connection.is_some() && !self.is_gone
+    fn applies_backpressure(&self) -> bool {
+        self.remote.is_blocking && self.connection.is_some() && !self.is_unreachable
     }
 
     /// Returns whether the container must block until the queue drains.
     pub(super) fn is_full(&self) -> bool {
-        self.is_waited_for() && self.bytes >= self.remote.waiting_max
+        self.applies_backpressure() && self.queued_bytes >= self.remote.queue_bytes_max
     }
 
-    pub(super) fn is_waiting(&self) -> bool {
+    pub(super) fn has_pending(&self) -> bool {
         let connection = self.connection.as_ref();
-        !self.waiting.is_empty() || connection.is_some_and(Connection::is_behind)
+        !self.queue.is_empty() || connection.is_some_and(Connection::has_unsent_data)
     }
 
     /// Returns the socket and the poll events that [`Sender::flush`] is waiting for.
-    pub(super) fn blocked(&self) -> Option<(BorrowedFd<'_>, PollFlags)> {
-        let connection = self.connection.as_ref().filter(|_| self.is_waiting());
-        connection.map(Connection::blocked)
+    pub(super) fn poll_interest(&self) -> Option<(BorrowedFd<'_>, PollFlags)> {
+        let connection = self.connection.as_ref().filter(|_| self.has_pending());
+        connection.map(Connection::poll_interest)
     }
 }
 
 /// Starts a connection. Returns `None` if TLS setup or the connect call fails immediately.
-fn connect(place: &Place, config: &mut Option<Arc<ClientConfig>>) -> Option<Connection> {
-    let tls = match place {
-        Place::Tls(_, trust) => {
-            let known = match config {
-                Some(known) => known,
+fn connect(target: &LogAddress, config: &mut Option<Arc<ClientConfig>>) -> Option<Connection> {
+    let tls = match target {
+        LogAddress::Tls(_, trust) => {
+            let cached = match config {
+                Some(cached) => cached,
                 none => none.insert(trust.config().ok()?),
             };
-            Some(trust.begin(Arc::clone(known)).ok()?)
+            Some(trust.new_connection(Arc::clone(cached)).ok()?)
         }
         _ => None,
     };
-    Some(Connection::new(place.connect().ok()?, tls))
+    Some(Connection::new(target.connect().ok()?, tls))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::message::{Dialect, Syslog};
+    use super::super::message::{Syslog, SyslogFormat};
     use super::*;
     use rustix::event::{PollFd, poll};
     use std::io::Read as _;
     use std::net::TcpListener;
 
-    fn sender(place: Place, blocks: bool) -> Sender {
-        let form = Form::Syslog(Syslog {
+    fn sender(target: LogAddress, is_blocking: bool) -> Sender {
+        let format = LogFormat::Syslog(Syslog {
             facility: 1,
-            dialect: Dialect::Rfc5424,
+            format: SyslogFormat::Rfc5424,
             tag: "t".into(),
             hostname: "h".into(),
             utc_offset: 0,
-            is_counted: false,
+            octet_counting: false,
         });
-        Sender::new(&Remote {
-            place,
-            form,
-            waiting_max: 100_000,
-            blocks,
+        Sender::new(&LogForwarding {
+            address: target,
+            format,
+            queue_bytes_max: 100_000,
+            is_blocking,
         })
     }
 
     #[test]
     fn stalled_server_blocks_only_in_blocking_mode() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
-        let place = Place::Tcp(server.local_addr().unwrap());
+        let target = LogAddress::Tcp(server.local_addr().unwrap());
         let line = [b'x'; 10_000];
-        let mut patient = sender(place.clone(), true);
-        let mut hasty = sender(place, false);
+        let mut blocking = sender(target.clone(), true);
+        let mut non_blocking = sender(target, false);
         // Write more than both socket buffers can hold.
         for _ in 0..10_000 {
-            if !patient.is_full() {
-                patient.push(1, false, false, &line);
+            if !blocking.is_full() {
+                blocking.push(1, false, false, &line);
             }
-            hasty.push(1, false, false, &line);
+            non_blocking.push(1, false, false, &line);
         }
-        assert!(patient.is_full() && !hasty.is_full());
-        assert!(hasty.bytes <= 100_000 && patient.bytes <= 111_000);
-        let told = patient.number;
+        assert!(blocking.is_full() && !non_blocking.is_full());
+        assert!(non_blocking.queued_bytes <= 100_000 && blocking.queued_bytes <= 111_000);
+        let received = blocking.sequence;
         let (mut stream, _) = server.accept().unwrap();
         let mut buffer = vec![0; 1 << 20];
         let mut lines = 0;
-        while lines < told {
+        while lines < received {
             let length = stream.read(&mut buffer).unwrap();
             assert!(length > 0);
             lines += buffer[..length]
                 .iter()
                 .filter(|byte| **byte == b'\n')
                 .count() as u64;
-            patient.flush();
+            blocking.flush();
         }
-        assert!(!patient.is_full() && !patient.is_waiting(), "none is lost");
+        assert!(
+            !blocking.is_full() && !blocking.has_pending(),
+            "none is lost"
+        );
     }
 
     #[test]
     fn sends_all_lines_to_a_verified_tls_server_and_none_to_others() {
         let (listener, address, files) = crate::tls::tests::listener("syslog");
-        let trust = Trust {
+        let trust = ClientTlsOptions {
             name: "127.0.0.1".into(),
             ca: Some(files.ca.clone()),
-            own: Some((files.cert.clone(), files.key.clone())),
+            client_cert: Some((files.cert.clone(), files.key.clone())),
         };
         let address = address.parse().unwrap();
         let server = std::thread::spawn(move || {
-            let told = || {
-                let mut told = Vec::new();
+            let received = || {
+                let mut received = Vec::new();
                 let mut client = smol::block_on(listener.accept()).unwrap();
-                client.read_to_end(&mut told).unwrap();
-                told
+                client.read_to_end(&mut received).unwrap();
+                received
             };
             // The client that disconnected immediately may have retried.
-            let mut all = std::iter::repeat_with(told);
-            all.find(|told| !told.is_empty()).unwrap()
+            let mut all = std::iter::repeat_with(received);
+            all.find(|received| !received.is_empty()).unwrap()
         });
         let wait = |sender: &Sender| {
-            if let Some((fd, flags)) = sender.blocked() {
+            if let Some((fd, flags)) = sender.poll_interest() {
                 let mut fds = [PollFd::from_borrowed_fd(fd, flags)];
                 let _ = poll(&mut fds, None);
             }
         };
-        let stranger = Trust {
+        let wrong_name = ClientTlsOptions {
             name: "another.example".into(),
             ..trust.clone()
         };
-        let mut wary = sender(Place::Tls(address, stranger), true);
-        wary.push(1, false, false, b"secret");
-        while !wary.is_gone {
-            wait(&wary);
-            wary.flush();
+        let mut rejecting = sender(LogAddress::Tls(address, wrong_name), true);
+        rejecting.push(1, false, false, b"secret");
+        while !rejecting.is_unreachable {
+            wait(&rejecting);
+            rejecting.flush();
         }
-        drop(wary);
-        let mut sender = sender(Place::Tls(address, trust), true);
+        drop(rejecting);
+        let mut sender = sender(LogAddress::Tls(address, trust), true);
         for _ in 0..1000 {
             while sender.is_full() {
                 wait(&sender);
@@ -360,14 +367,14 @@ mod tests {
             }
             sender.push(1, false, false, &[b'x'; 10_000]);
         }
-        while sender.is_waiting() {
+        while sender.has_pending() {
             wait(&sender);
             sender.flush();
         }
         drop(sender);
-        let told = server.join().unwrap();
-        crate::tls::tests::forget(&files);
-        let lines = told.iter().filter(|byte| **byte == b'\n').count();
+        let received = server.join().unwrap();
+        crate::tls::tests::remove_files(&files);
+        let lines = received.iter().filter(|byte| **byte == b'\n').count();
         assert_eq!(lines, 1000, "and nothing before them");
     }
 
@@ -376,7 +383,7 @@ mod tests {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = server.local_addr().unwrap();
         drop(server);
-        let mut sender = sender(Place::Tcp(addr), true);
+        let mut sender = sender(LogAddress::Tcp(addr), true);
         for number in 0..100 {
             while sender.is_full() {
                 sender.flush();
@@ -384,21 +391,21 @@ mod tests {
             sender.push(1, false, false, &[b'0' + number % 10; 10_000]);
         }
         // The connection may be refused slightly later.
-        while sender.blocked().is_some() {
+        while sender.poll_interest().is_some() {
             sender.flush();
         }
-        assert!(!sender.is_full() && sender.bytes <= 111_000);
-        let last = sender.waiting.back().unwrap();
+        assert!(!sender.is_full() && sender.queued_bytes <= 111_000);
+        let last = sender.queue.back().unwrap();
         assert!(last.ends_with(b"999\n"));
     }
 
     #[test]
     fn fragments_of_a_line_share_a_partial_id() {
-        let folder = std::env::temp_dir().join(format!("skep-remote-{}", std::process::id()));
-        let _ = std::fs::remove_file(&folder);
-        let server = std::os::unix::net::UnixDatagram::bind(&folder).unwrap();
-        let mut sender = sender(Place::Datagram(folder.clone()), true);
-        sender.remote.form = Form::Journal(Vec::new());
+        let path = std::env::temp_dir().join(format!("skep-remote-{}", std::process::id()));
+        let _ = std::fs::remove_file(&path);
+        let server = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+        let mut sender = sender(LogAddress::Datagram(path.clone()), true);
+        sender.remote.format = LogFormat::Journal(Vec::new());
         sender.push(1, false, true, b"a");
         sender.push(1, true, false, b"b");
         sender.push(1, false, false, b"c");
@@ -408,7 +415,7 @@ mod tests {
             String::from_utf8(buffer[..length].to_vec()).unwrap()
         };
         let (first, other, last) = (next(), next(), next());
-        std::fs::remove_file(&folder).unwrap();
+        std::fs::remove_file(&path).unwrap();
         assert!(
             first.contains("_ORDINAL=1\nCONTAINER_PARTIAL_LAST=false"),
             "{first}"

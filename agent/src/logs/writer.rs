@@ -2,10 +2,10 @@
 
 use super::format::{LINE_BYTES_MAX, encode};
 use super::json_file::JsonFile;
-use super::packed::is_packed;
+use super::packed::is_compressed;
 use super::remote::Sender;
-use super::tail::whole;
-use super::{FOLDER, Form, Options, Place, files};
+use super::tail::valid_length;
+use super::{LOG_DIR, LogAddress, LogFormat, Options, file_numbers};
 use rustix::event::PollFlags;
 use std::fs::File;
 use std::io::Write;
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 /// Appends to the log files in a task's directory.
 pub(crate) struct Writer {
-    folder: PathBuf,
+    dir: PathBuf,
     max_size: u64,
     max_file: u64,
     /// `None` until the first record, so a container without output causes no disk writes.
@@ -22,7 +22,7 @@ pub(crate) struct Writer {
     number: u64,
     size: u64,
     /// The unterminated lines of stdout and stderr.
-    begun: [Vec<u8>; 2],
+    partial_lines: [Vec<u8>; 2],
     /// Records of one call, to be written at once.
     records: Vec<u8>,
     /// The sender for a log server, if one is configured.
@@ -34,43 +34,44 @@ impl Writer {
     /// Opens the log to append after the last complete record. Returns `None` if output is neither
     /// stored nor forwarded.
     pub(crate) fn open(task_dir: &Path, options: &Options) -> std::io::Result<Option<Self>> {
-        let keeps_none = options.max_size == 0 || options.max_file == 0;
-        if keeps_none && options.remote.is_none() {
+        let stores_nothing = options.max_size == 0 || options.max_file == 0;
+        if stores_nothing && options.remote.is_none() {
             return Ok(None);
         }
-        let folder = task_dir.join(FOLDER);
-        let last = files(&folder).last().copied();
+        let dir = task_dir.join(LOG_DIR);
+        let last = file_numbers(&dir).last().copied();
         let mut number = last.unwrap_or(0);
         let mut file = match last {
-            Some(_) => Some(open(&folder, number)?),
+            Some(_) => Some(open(&dir, number)?),
             None => None,
         };
-        if file.as_ref().is_some_and(is_packed) {
+        if file.as_ref().is_some_and(is_compressed) {
             // The newer file was lost, and a compressed file cannot be appended to.
             number += 1;
-            file = Some(open(&folder, number)?);
+            file = Some(open(&dir, number)?);
         }
         let size = match &file {
-            Some(file) => mend(file)?,
+            Some(file) => truncate_torn_tail(file)?,
             None => 0,
         };
-        let json = options
-            .remote
-            .as_ref()
-            .and_then(|to| match (&to.place, &to.form) {
-                (Place::File(path), Form::Json(attributes)) => {
-                    Some(JsonFile::new(path, attributes.clone(), options))
-                }
-                _ => None,
-            });
+        let json =
+            options
+                .remote
+                .as_ref()
+                .and_then(|remote| match (&remote.address, &remote.format) {
+                    (LogAddress::File(path), LogFormat::Json(attributes)) => {
+                        Some(JsonFile::new(path, attributes.clone(), options))
+                    }
+                    _ => None,
+                });
         Ok(Some(Self {
-            folder,
-            max_size: if keeps_none { 0 } else { options.max_size },
+            dir,
+            max_size: if stores_nothing { 0 } else { options.max_size },
             max_file: u64::from(options.max_file),
             file,
             number,
             size,
-            begun: [Vec::new(), Vec::new()],
+            partial_lines: [Vec::new(), Vec::new()],
             records: Vec::new(),
             remote: options
                 .remote
@@ -87,51 +88,54 @@ impl Writer {
         let mut rest = data;
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let (line, after) = rest.split_at(end);
-            self.line(stderr, time, line);
+            self.push_line(stderr, time, line);
             rest = after.get(1..).unwrap_or_default();
         }
-        self.begin(stderr, time, rest);
+        self.buffer_partial(stderr, time, rest);
         self.flush()
     }
 
     /// Writes the remaining unterminated lines when the output has ended.
     pub(crate) fn finish(&mut self, time: i64) -> std::io::Result<()> {
-        for (at, begun) in std::mem::take(&mut self.begun).into_iter().enumerate() {
-            if !begun.is_empty() {
-                self.record(time, at == 1, false, &begun);
+        for (at, buffered) in std::mem::take(&mut self.partial_lines)
+            .into_iter()
+            .enumerate()
+        {
+            if !buffered.is_empty() {
+                self.push_record(time, at == 1, false, &buffered);
             }
         }
         self.flush()
     }
 
-    fn line(&mut self, stderr: bool, time: i64, line: &[u8]) {
-        let [out, err] = &mut self.begun;
-        let begun = if stderr { err } else { out };
-        if begun.is_empty() && line.len() <= LINE_BYTES_MAX {
-            self.record(time, stderr, false, line);
+    fn push_line(&mut self, stderr: bool, time: i64, line: &[u8]) {
+        let [out, err] = &mut self.partial_lines;
+        let buffered = if stderr { err } else { out };
+        if buffered.is_empty() && line.len() <= LINE_BYTES_MAX {
+            self.push_record(time, stderr, false, line);
             return;
         }
-        begun.extend(line);
-        let whole = std::mem::take(begun);
-        let mut pieces = whole.chunks(LINE_BYTES_MAX).peekable();
-        while let Some(piece) = pieces.next() {
-            self.record(time, stderr, pieces.peek().is_some(), piece);
+        buffered.extend(line);
+        let full_line = std::mem::take(buffered);
+        let mut fragments = full_line.chunks(LINE_BYTES_MAX).peekable();
+        while let Some(fragment) = fragments.next() {
+            self.push_record(time, stderr, fragments.peek().is_some(), fragment);
         }
     }
 
-    fn begin(&mut self, stderr: bool, time: i64, rest: &[u8]) {
+    fn buffer_partial(&mut self, stderr: bool, time: i64, rest: &[u8]) {
         let at = usize::from(stderr);
-        self.begun[at].extend(rest);
-        while self.begun[at].len() >= LINE_BYTES_MAX {
-            let piece: Vec<u8> = self.begun[at].drain(..LINE_BYTES_MAX).collect();
-            self.record(time, stderr, true, &piece);
+        self.partial_lines[at].extend(rest);
+        while self.partial_lines[at].len() >= LINE_BYTES_MAX {
+            let fragment: Vec<u8> = self.partial_lines[at].drain(..LINE_BYTES_MAX).collect();
+            self.push_record(time, stderr, true, &fragment);
         }
-        if self.begun[at].is_empty() {
-            self.begun[at].shrink_to(0);
+        if self.partial_lines[at].is_empty() {
+            self.partial_lines[at].shrink_to(0);
         }
     }
 
-    fn record(&mut self, time: i64, stderr: bool, partial: bool, data: &[u8]) {
+    fn push_record(&mut self, time: i64, stderr: bool, partial: bool, data: &[u8]) {
         if self.max_size > 0 {
             encode(&mut self.records, time, stderr, partial, data);
         }
@@ -148,15 +152,15 @@ impl Writer {
         self.remote.as_ref().is_some_and(Sender::is_full)
     }
     /// Returns whether unsent data is queued for the log server.
-    pub(crate) fn is_waiting(&self) -> bool {
-        self.remote.as_ref().is_some_and(Sender::is_waiting)
+    pub(crate) fn has_pending(&self) -> bool {
+        self.remote.as_ref().is_some_and(Sender::has_pending)
     }
     /// Returns the socket and the poll events that sending is waiting for.
-    pub(crate) fn blocked(&self) -> Option<(BorrowedFd<'_>, PollFlags)> {
-        self.remote.as_ref().and_then(Sender::blocked)
+    pub(crate) fn poll_interest(&self) -> Option<(BorrowedFd<'_>, PollFlags)> {
+        self.remote.as_ref().and_then(Sender::poll_interest)
     }
     /// Resumes sending to the log server.
-    pub(crate) fn send(&mut self) {
+    pub(crate) fn flush_remote(&mut self) {
         if let Some(remote) = &mut self.remote {
             remote.flush();
         }
@@ -181,51 +185,51 @@ impl Writer {
             // A user may have truncated it.
             self.size = file.metadata()?.len();
             if overflows(self.size) {
-                self.turn()?;
+                self.rotate()?;
             }
         }
         let file = match &mut self.file {
             Some(file) => file,
             none => {
-                std::fs::create_dir_all(&self.folder)?;
-                none.insert(open(&self.folder, self.number)?)
+                std::fs::create_dir_all(&self.dir)?;
+                none.insert(open(&self.dir, self.number)?)
             }
         };
         let written = file.write_all(records);
         self.size += records.len() as u64;
         if written.is_err() {
             // A torn record (disk full) would hide all later records.
-            self.size = mend(file)?;
+            self.size = truncate_torn_tail(file)?;
         }
         written
     }
 
     /// Rotates the log: starts the next file and deletes the oldest.
-    fn turn(&mut self) -> std::io::Result<()> {
+    fn rotate(&mut self) -> std::io::Result<()> {
         let next = self.number + 1;
-        self.file = Some(open(&self.folder, next)?);
+        self.file = Some(open(&self.dir, next)?);
         self.number = next;
         self.size = 0;
-        for old in files(&self.folder) {
+        for old in file_numbers(&self.dir) {
             if old + self.max_file <= next {
-                std::fs::remove_file(self.folder.join(super::file_name(old)))?;
+                std::fs::remove_file(self.dir.join(super::file_name(old)))?;
             }
         }
         Ok(())
     }
 }
 
-fn open(folder: &Path, number: u64) -> std::io::Result<File> {
+fn open(dir: &Path, number: u64) -> std::io::Result<File> {
     File::options()
         .create(true)
         .read(true)
         .append(true)
-        .open(folder.join(super::file_name(number)))
+        .open(dir.join(super::file_name(number)))
 }
 
 /// Truncates a torn record at the end of the file. Returns the new size.
-fn mend(file: &File) -> std::io::Result<u64> {
-    let size = whole(file);
+fn truncate_torn_tail(file: &File) -> std::io::Result<u64> {
+    let size = valid_length(file);
     file.set_len(size)?;
     Ok(size)
 }

@@ -12,7 +12,7 @@
 mod page;
 mod serve;
 
-pub(crate) use page::{Managed, Snapshot, Swarm};
+pub(crate) use page::{ManagerMetrics, Snapshot, SwarmMetrics};
 pub(crate) use serve::Server;
 
 use prometheus_client::encoding::EncodeLabelSet;
@@ -32,19 +32,19 @@ const STEP_BUCKETS: u16 = 8;
 pub(crate) struct Metrics(Arc<Counters>);
 
 struct Counters {
-    requests: Family<Code, Counter>,
+    requests: Family<StatusLabels, Counter>,
     steps: Histogram,
-    written: Family<Log, Counter>,
+    written: Family<LogLabels, Counter>,
     syncs: Counter,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Code {
+struct StatusLabels {
     code: u16,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Log {
+struct LogLabels {
     log: &'static str,
 }
 
@@ -61,23 +61,23 @@ impl Default for Metrics {
 
 impl Metrics {
     /// Counts an API response with this HTTP status.
-    pub(crate) fn answered(&self, code: u16) {
-        self.0.requests.get_or_create(&Code { code }).inc();
+    pub(crate) fn record_response(&self, code: u16) {
+        self.0.requests.get_or_create(&StatusLabels { code }).inc();
     }
 
     /// Records how long the engine took to process one input.
-    pub(crate) fn stepped(&self, took: Duration) {
-        self.0.steps.observe(took.as_secs_f64());
+    pub(crate) fn record_step(&self, elapsed: Duration) {
+        self.0.steps.observe(elapsed.as_secs_f64());
     }
 
     /// Counts bytes written to one of the engine's logs.
-    pub(crate) fn wrote(&self, log: &'static str, bytes: usize) {
-        let counter = self.0.written.get_or_create_owned(&Log { log });
+    pub(crate) fn record_write(&self, log: &'static str, bytes: usize) {
+        let counter = self.0.written.get_or_create_owned(&LogLabels { log });
         counter.inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
     }
 
     /// Counts one fsync of the engine's logs.
-    pub(crate) fn synced(&self) {
+    pub(crate) fn record_sync(&self) {
         self.0.syncs.inc();
     }
 }

@@ -21,22 +21,22 @@ pub(crate) struct Snapshot {
     /// Container counts for Docker's three states: `running`, `paused`, `stopped`.
     pub(crate) containers: BTreeMap<&'static str, u64>,
     /// `None` outside of a swarm.
-    pub(crate) swarm: Option<Swarm>,
+    pub(crate) swarm: Option<SwarmMetrics>,
 }
 
 /// This node's swarm membership.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Swarm {
+pub(crate) struct SwarmMetrics {
     pub(crate) swarm_id: String,
     pub(crate) node_id: String,
     /// `None` on workers.
-    pub(crate) managed: Option<Managed>,
+    pub(crate) manager: Option<ManagerMetrics>,
 }
 
 /// Cluster state that is only available on managers.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Managed {
-    pub(crate) leads: bool,
+pub(crate) struct ManagerMetrics {
+    pub(crate) is_leader: bool,
     /// Node counts by state.
     pub(crate) nodes: BTreeMap<&'static str, u64>,
     /// Task counts by state.
@@ -47,33 +47,36 @@ pub(crate) struct Managed {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct State {
+struct StateLabels {
     state: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Service {
+struct ServiceLabels {
     service: String,
 }
 
 impl Metrics {
     /// Renders the current metrics.
-    pub(super) fn page(&self, now: &Snapshot) -> Result<String> {
+    pub(super) fn render(&self, snapshot: &Snapshot) -> Result<String> {
         let mut registry = Registry::default();
         self.register(&mut registry);
-        engine(&mut registry, now);
-        if let Some(swarm) = &now.swarm {
-            member(&mut registry, swarm);
+        register_engine(&mut registry, snapshot);
+        if let Some(swarm) = &snapshot.swarm {
+            register_node(&mut registry, swarm);
         }
-        let managed = now.swarm.as_ref().and_then(|swarm| swarm.managed.as_ref());
-        gauge(
+        let manager = snapshot
+            .swarm
+            .as_ref()
+            .and_then(|swarm| swarm.manager.as_ref());
+        register_gauge(
             &mut registry,
             "swarm_node_manager",
             "Whether this node is a manager",
-            managed.is_some().into(),
+            manager.is_some().into(),
         );
-        if let Some(managed) = managed {
-            manager(&mut registry, managed);
+        if let Some(manager) = manager {
+            register_manager(&mut registry, manager);
         }
         let mut page = String::new();
         encode(&mut page, &registry).map_err(|e| Error::internal(format!("metrics: {e}")))?;
@@ -81,145 +84,154 @@ impl Metrics {
     }
 
     fn register(&self, registry: &mut Registry) {
-        let own = &self.0;
+        let counters = &self.0;
         registry.register(
             "skep_api_requests",
-            "API requests by the HTTP status of their answer",
-            own.requests.clone(),
+            "API requests by HTTP response status",
+            counters.requests.clone(),
         );
         registry.register(
             "skep_engine_step_seconds",
             "Time the engine took for one input",
-            own.steps.clone(),
+            counters.steps.clone(),
         );
         registry.register(
             "skep_log_written_bytes",
             "Bytes written to the engine's logs",
-            own.written.clone(),
+            counters.written.clone(),
         );
         registry.register(
             "skep_log_syncs",
-            "Times that the engine's logs were made durable",
-            own.syncs.clone(),
+            "Number of fsync calls on the engine's logs",
+            counters.syncs.clone(),
         );
     }
 }
 
-fn engine(registry: &mut Registry, now: &Snapshot) {
+fn register_engine(registry: &mut Registry, snapshot: &Snapshot) {
     let labels = vec![
         ("version", crate::VERSION.to_owned()),
-        ("architecture", now.architecture.clone()),
-        ("kernel", now.kernel.clone()),
+        ("architecture", snapshot.architecture.clone()),
+        ("kernel", snapshot.kernel.clone()),
         ("os_type", "linux".to_owned()),
         ("graphdriver", "overlay2".to_owned()),
-        ("hostname", now.hostname.clone()),
+        ("hostname", snapshot.hostname.clone()),
     ];
     registry.register(
         "engine_daemon_engine",
-        "What the engine and its machine are",
+        "Engine version and host information",
         Info::new(labels),
     );
-    gauge(
+    register_gauge(
         registry,
         "engine_daemon_engine_cpus_cpus",
         "CPUs of the machine",
-        now.cpus,
+        snapshot.cpus,
     );
-    gauge(
+    register_gauge(
         registry,
         "engine_daemon_engine_memory_bytes",
         "Memory of the machine",
-        now.memory_bytes,
+        snapshot.memory_bytes,
     );
-    by_state(
+    register_by_state(
         registry,
         "engine_daemon_container_states_containers",
         "Containers by state",
-        &now.containers,
+        &snapshot.containers,
     );
 }
 
-fn member(registry: &mut Registry, swarm: &Swarm) {
+fn register_node(registry: &mut Registry, swarm: &SwarmMetrics) {
     let labels = vec![
         ("swarm_id", swarm.swarm_id.clone()),
         ("node_id", swarm.node_id.clone()),
     ];
-    registry.register("swarm_node", "This node's place", Info::new(labels));
+    registry.register(
+        "swarm_node",
+        "Swarm ID and node ID of this node",
+        Info::new(labels),
+    );
 }
 
-fn manager(registry: &mut Registry, managed: &Managed) {
-    gauge(
+fn register_manager(registry: &mut Registry, manager: &ManagerMetrics) {
+    register_gauge(
         registry,
         "swarm_manager_leader",
-        "Whether this manager leads",
-        managed.leads.into(),
+        "Whether this manager is the Raft leader",
+        manager.is_leader.into(),
     );
-    by_state(
+    register_by_state(
         registry,
         "swarm_manager_nodes",
         "Nodes of the swarm by state",
-        &managed.nodes,
+        &manager.nodes,
     );
-    by_state(
+    register_by_state(
         registry,
         "swarm_manager_tasks_total",
         "Tasks of the swarm by state",
-        &managed.tasks,
+        &manager.tasks,
     );
-    gauge(
+    register_gauge(
         registry,
         "swarm_manager_services_total",
         "Services of the swarm",
-        managed.services.len() as u64,
+        manager.services.len() as u64,
     );
-    gauge(
+    register_gauge(
         registry,
         "swarm_manager_networks_total",
         "Networks of the swarm",
-        managed.networks,
+        manager.networks,
     );
     let (desired, running) = (Family::default(), Family::default());
-    for (name, (wanted, runs)) in &managed.services {
-        let service = Service {
+    for (name, (desired_count, running_count)) in &manager.services {
+        let service = ServiceLabels {
             service: name.clone(),
         };
-        set(&desired, &service, *wanted);
-        set(&running, &service, *runs);
+        set_gauge(&desired, &service, *desired_count);
+        set_gauge(&running, &service, *running_count);
     }
     registry.register(
         "skep_service_replicas_desired",
-        "Replicas that a service shall have",
+        "Desired replicas of a service",
         desired,
     );
     registry.register(
         "skep_service_replicas_running",
-        "Replicas of a service that run",
+        "Running replicas of a service",
         running,
     );
 }
 
-fn by_state(registry: &mut Registry, name: &str, help: &str, counts: &BTreeMap<&'static str, u64>) {
+fn register_by_state(
+    registry: &mut Registry,
+    name: &str,
+    help: &str,
+    counts: &BTreeMap<&'static str, u64>,
+) {
     let family = Family::default();
     for (state, count) in counts {
-        set(&family, &State { state }, *count);
+        set_gauge(&family, &StateLabels { state }, *count);
     }
     registry.register(name, help, family);
 }
 
-fn gauge(registry: &mut Registry, name: &str, help: &str, value: u64) {
+fn register_gauge(registry: &mut Registry, name: &str, help: &str, value: u64) {
     let gauge: Gauge = Gauge::default();
-    gauge.set(signed(value));
+    gauge.set(saturating_i64(value));
     registry.register(name, help, gauge);
 }
 
-fn set<L>(family: &Family<L, Gauge>, labels: &L, value: u64)
+fn set_gauge<L>(family: &Family<L, Gauge>, labels: &L, value: u64)
 where
     L: Clone + Eq + std::hash::Hash,
 {
-    family.get_or_create(labels).set(signed(value));
+    family.get_or_create(labels).set(saturating_i64(value));
 }
 
-fn signed(value: u64) -> i64 {
+fn saturating_i64(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
@@ -231,30 +243,30 @@ mod tests {
     #[test]
     fn exports_docker_and_skep_metric_names() {
         let metrics = Metrics::default();
-        metrics.answered(200);
-        metrics.answered(200);
-        metrics.answered(503);
-        metrics.stepped(Duration::from_micros(20));
-        metrics.wrote("node", 4096);
-        metrics.synced();
-        let now = Snapshot {
+        metrics.record_response(200);
+        metrics.record_response(200);
+        metrics.record_response(503);
+        metrics.record_step(Duration::from_micros(20));
+        metrics.record_write("node", 4096);
+        metrics.record_sync();
+        let snapshot = Snapshot {
             hostname: "one".into(),
             cpus: 2,
             containers: [("paused", 0), ("running", 3), ("stopped", 1)].into(),
-            swarm: Some(Swarm {
+            swarm: Some(SwarmMetrics {
                 node_id: "n1".into(),
-                managed: Some(Managed {
-                    leads: true,
+                manager: Some(ManagerMetrics {
+                    is_leader: true,
                     nodes: [("ready", 1)].into(),
                     tasks: [("running", 3)].into(),
                     services: [("web".to_owned(), (5, 3))].into(),
                     networks: 1,
                 }),
-                ..Swarm::default()
+                ..SwarmMetrics::default()
             }),
             ..Snapshot::default()
         };
-        let page = metrics.page(&now).expect("is text");
+        let page = metrics.render(&snapshot).expect("is text");
         for line in [
             "engine_daemon_engine_cpus_cpus 2",
             "engine_daemon_container_states_containers{state=\"running\"} 3",
@@ -279,22 +291,22 @@ mod tests {
     #[test]
     fn worker_omits_manager_metrics_and_labels_are_escaped() {
         let metrics = Metrics::default();
-        let mut now = Snapshot::default();
+        let mut snapshot = Snapshot::default();
         assert!(
             !metrics
-                .page(&now)
+                .render(&snapshot)
                 .expect("is text")
                 .contains("swarm_manager")
         );
-        let managed = Managed {
+        let manager = ManagerMetrics {
             services: [("a\"b\nc".to_owned(), (1, 0))].into(),
-            ..Managed::default()
+            ..ManagerMetrics::default()
         };
-        now.swarm = Some(Swarm {
-            managed: Some(managed),
-            ..Swarm::default()
+        snapshot.swarm = Some(SwarmMetrics {
+            manager: Some(manager),
+            ..SwarmMetrics::default()
         });
-        let page = metrics.page(&now).expect("is text");
+        let page = metrics.render(&snapshot).expect("is text");
         assert!(page.contains("{service=\"a\\\"b\\nc\"} 1"), "{page}");
     }
 }

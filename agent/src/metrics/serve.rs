@@ -24,11 +24,11 @@ const CONNECTIONS_MAX: usize = 8;
 const HEAD_BYTES_MAX: usize = 16 << 10;
 /// The maximum lifetime of a connection. A scraper can reuse it for a while, but an idle client
 /// cannot hold a slot forever.
-const LIFE_MAX: Duration = Duration::from_secs(120);
+const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(120);
 /// Pause after a failed accept (no descriptors left), so as not to spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The `Content-Type` of the response.
-const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const OPENMETRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// A bound socket, not yet served.
 pub(crate) struct Server(TcpListener);
@@ -39,9 +39,10 @@ impl Server {
     /// # Errors
     /// Fails if the address cannot be bound. The message names the flag.
     pub(crate) fn bind(address: SocketAddr) -> Result<Self> {
-        let place = |e: std::io::Error| Error::from(e).within(format!("--metrics-addr {address}"));
-        let listener = StdListener::bind(address).map_err(place)?;
-        Ok(Self(TcpListener::try_from(listener).map_err(place)?))
+        let with_context =
+            |e: std::io::Error| Error::from(e).context(format!("--metrics-addr {address}"));
+        let listener = StdListener::bind(address).map_err(with_context)?;
+        Ok(Self(TcpListener::try_from(listener).map_err(with_context)?))
     }
 
     /// Serves requests forever. `gather` returns the node's current state.
@@ -50,60 +51,60 @@ impl Server {
         F: Fn() -> S + Clone + Send + Sync + 'static,
         S: Future<Output = Snapshot> + Send + 'static,
     {
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         loop {
-            let place = places.acquire_arc().await;
+            let permit = permits.acquire_arc().await;
             match self.0.accept().await {
                 Ok((stream, _)) => {
-                    let serving = connection(stream, metrics.clone(), gather.clone());
+                    let serving = serve_connection(stream, metrics.clone(), gather.clone());
                     crate::threads::spawn(async move {
                         serving.await;
-                        drop(place);
+                        drop(permit);
                     })
                     .detach();
                 }
                 Err(error) => {
                     log::warn!("metrics: accept: {error}");
-                    smol::Timer::after(ACCEPT_PAUSE).await;
+                    smol::Timer::after(ACCEPT_BACKOFF).await;
                 }
             }
         }
     }
 }
 
-async fn connection<F, S>(stream: TcpStream, metrics: Metrics, gather: F)
+async fn serve_connection<F, S>(stream: TcpStream, metrics: Metrics, gather: F)
 where
     F: Fn() -> S,
     S: Future<Output = Snapshot>,
 {
     let service = service_fn(|request| {
-        let (metrics, gathered) = (metrics.clone(), gather());
-        async move { Ok::<_, Infallible>(answer(&request, &metrics, gathered).await) }
+        let (metrics, snapshot) = (metrics.clone(), gather());
+        async move { Ok::<_, Infallible>(respond(&request, &metrics, snapshot).await) }
     });
     let served = async {
-        let done = http1::Builder::new()
+        let result = http1::Builder::new()
             .timer(SmolTimer::new())
-            .header_read_timeout(LIFE_MAX)
+            .header_read_timeout(CONNECTION_LIFETIME_MAX)
             .max_buf_size(HEAD_BYTES_MAX)
             .serve_connection(FuturesIo::new(stream), service)
             .await;
-        if let Err(error) = done {
+        if let Err(error) = result {
             log::debug!("metrics: connection: {error}");
         }
     };
-    let too_long = async {
-        smol::Timer::after(LIFE_MAX).await;
+    let timeout = async {
+        smol::Timer::after(CONNECTION_LIFETIME_MAX).await;
     };
-    served.or(too_long).await;
+    served.or(timeout).await;
 }
 
-async fn answer(
+async fn respond(
     request: &Request<Incoming>,
     metrics: &Metrics,
-    gathered: impl Future<Output = Snapshot>,
+    snapshot: impl Future<Output = Snapshot>,
 ) -> Response<Full<Bytes>> {
     let (status, text) = match (request.method(), request.uri().path()) {
-        (&Method::GET | &Method::HEAD, "/metrics") => match metrics.page(&gathered.await) {
+        (&Method::GET | &Method::HEAD, "/metrics") => match metrics.render(&snapshot.await) {
             Ok(page) => (StatusCode::OK, page),
             Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
         },
@@ -111,7 +112,7 @@ async fn answer(
         _ => (StatusCode::NOT_FOUND, "ask for /metrics\n".to_owned()),
     };
     let kind = match status {
-        StatusCode::OK => TYPE,
+        StatusCode::OK => OPENMETRICS_TYPE,
         _ => "text/plain; charset=utf-8",
     };
     let mut response = Response::new(Full::from(text));
@@ -126,7 +127,7 @@ mod tests {
     use super::*;
     use std::io::{Read, Write};
 
-    fn ask(address: SocketAddr, line: &str) -> String {
+    fn send_request(address: SocketAddr, line: &str) -> String {
         let mut stream = std::net::TcpStream::connect(address).expect("is served");
         let head = format!("{line} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         stream.write_all(head.as_bytes()).expect("is read");
@@ -147,12 +148,12 @@ mod tests {
             }
         }))
         .detach();
-        let page = ask(address, "GET /metrics");
+        let page = send_request(address, "GET /metrics");
         assert!(
             page.starts_with("HTTP/1.1 200") && page.contains("cpus_cpus 7\n"),
             "{page}"
         );
-        assert!(ask(address, "GET /").starts_with("HTTP/1.1 404"));
-        assert!(ask(address, "POST /metrics").starts_with("HTTP/1.1 405"));
+        assert!(send_request(address, "GET /").starts_with("HTTP/1.1 404"));
+        assert!(send_request(address, "POST /metrics").starts_with("HTTP/1.1 405"));
     }
 }

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 /// A container's network configuration, as requested by the user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Attach {
+pub(crate) struct AttachRequest {
     /// The container's full id.
     pub(crate) container: String,
     /// The container's name, without Docker's leading slash.
@@ -65,7 +65,7 @@ pub(crate) struct Sandbox {
 /// A container that was already running when the agent started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Live {
-    pub(crate) attach: Attach,
+pub(crate) struct LiveContainer {
+    pub(crate) attach: AttachRequest,
     pub(crate) sandbox: Sandbox,
 }

@@ -5,7 +5,7 @@ use std::mem::discriminant;
 
 /// The kind of a bridge port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Plug {
+pub(super) enum BridgePortKind {
     /// A container's veth. With `is_isolated`, it can reach the bridge itself but not the other
     /// ports.
     Container { is_isolated: bool },
@@ -14,9 +14,9 @@ pub(super) enum Plug {
     Tunnel,
 }
 
-impl Plug {
+impl BridgePortKind {
     /// Returns the port flags that distinguish the kinds.
-    pub(super) fn settings(self) -> Vec<InfoBridgePort> {
+    pub(super) fn flags(self) -> Vec<InfoBridgePort> {
         let (is_container, is_isolated) = match self {
             Self::Container { is_isolated } => (true, is_isolated),
             Self::Tunnel => (false, false),
@@ -33,10 +33,10 @@ impl Plug {
 
     /// Identifies the kind from the flags that the kernel reports, or returns `None` if none
     /// matches. Flags that an older kernel omits are ignored.
-    pub(super) fn of(port: &[InfoBridgePort]) -> Option<Self> {
-        let contradicts = |wanted: &InfoBridgePort| {
+    pub(super) fn from_flags(port: &[InfoBridgePort]) -> Option<Self> {
+        let contradicts = |expected: &InfoBridgePort| {
             let mut port = port.iter();
-            port.any(|has| discriminant(has) == discriminant(wanted) && has != wanted)
+            port.any(|actual| discriminant(actual) == discriminant(expected) && actual != expected)
         };
         let all = [
             Self::Container { is_isolated: false },
@@ -44,7 +44,7 @@ impl Plug {
             Self::Tunnel,
         ];
         let mut all = all.into_iter();
-        all.find(|plug| !plug.settings().iter().any(contradicts))
+        all.find(|kind| !kind.flags().iter().any(contradicts))
     }
 }
 
@@ -55,13 +55,23 @@ mod tests {
     #[test]
     fn port_kind_is_identified_by_its_flags() {
         for is_isolated in [false, true] {
-            let container = Plug::Container { is_isolated };
-            assert_eq!(Plug::of(&container.settings()), Some(container));
+            let container = BridgePortKind::Container { is_isolated };
+            assert_eq!(
+                BridgePortKind::from_flags(&container.flags()),
+                Some(container)
+            );
         }
-        let mut tunnel = Plug::Tunnel.settings();
+        let mut tunnel = BridgePortKind::Tunnel.flags();
         tunnel.push(InfoBridgePort::Cost(2));
-        assert_eq!(Plug::of(&tunnel), Some(Plug::Tunnel));
+        assert_eq!(
+            BridgePortKind::from_flags(&tunnel),
+            Some(BridgePortKind::Tunnel)
+        );
         tunnel[2] = InfoBridgePort::Learning(true);
-        assert_eq!(Plug::of(&tunnel), None, "somebody changed it");
+        assert_eq!(
+            BridgePortKind::from_flags(&tunnel),
+            None,
+            "modified flags match no kind"
+        );
     }
 }

@@ -6,7 +6,7 @@
 //! Invariants: local networks never overlap, and the file is written only when they change.
 
 use super::nft::Prefix;
-use super::shape::{DEFAULT_BRIDGE, option, subnet, truth};
+use super::shape::{DEFAULT_BRIDGE, option, parse_bool, parse_subnet};
 use super::{config_from, macvlan};
 use crate::disk::{self, Durability};
 use crate::error::{Error, Result};
@@ -44,12 +44,12 @@ impl Catalog {
     /// Loads the catalog and adds any missing predefined networks. `occupied` holds the prefixes
     /// that the host already has routes for.
     pub(super) fn open(data_dir: &Path, occupied: &[Prefix], now: WallTime) -> Result<Self> {
-        let folder = data_dir.join("node");
-        std::fs::create_dir_all(&folder).map_err(|e| disk::failure("create", &folder, &e))?;
-        let path = folder.join("networks");
+        let dir = data_dir.join("node");
+        std::fs::create_dir_all(&dir).map_err(|e| disk::io_error("create", &dir, &e))?;
+        let path = dir.join("networks");
         // Swarm tasks need no local networks, so a damaged file must not prevent startup.
         let records: Option<Vec<NetworkRecord>> =
-            disk::read_or_put_aside(&path, "make this node's own networks again")?;
+            disk::read_or_quarantine(&path, "make this node's own networks again")?;
         let records = records.unwrap_or_default();
         let mut catalog = Self {
             path,
@@ -59,7 +59,7 @@ impl Catalog {
         let mut changed = false;
         for (name, driver) in PREDEFINED {
             if !catalog.local.values().any(|r| r.spec.name == name) {
-                let spec = catalog.predefined(name, driver, occupied)?;
+                let spec = catalog.predefined_spec(name, driver, occupied)?;
                 catalog.insert(spec, now);
                 changed = true;
             }
@@ -70,7 +70,12 @@ impl Catalog {
         Ok(catalog)
     }
 
-    fn predefined(&self, name: &str, driver: &str, occupied: &[Prefix]) -> Result<NetworkSpec> {
+    fn predefined_spec(
+        &self,
+        name: &str,
+        driver: &str,
+        occupied: &[Prefix],
+    ) -> Result<NetworkSpec> {
         let mut spec = NetworkSpec {
             name: name.into(),
             driver: driver.into(),
@@ -123,7 +128,7 @@ impl Catalog {
     pub(super) fn set_cluster(&mut self, networks: Vec<NetworkRecord>) -> bool {
         let cluster = networks.into_iter().map(|n| (n.id.clone(), n)).collect();
         let before = std::mem::replace(&mut self.cluster, cluster);
-        self.inherit_again();
+        self.reapply_templates();
         self.cluster != before
     }
 
@@ -137,23 +142,23 @@ impl Catalog {
     }
 
     /// Finds a network by full ID, name or unique ID prefix, in that order.
-    pub(super) fn find(&self, wanted: &str) -> Result<&NetworkRecord> {
-        let unknown = || Error::not_found(format!("network {wanted} not found"));
-        if wanted.is_empty() {
-            return Err(unknown());
+    pub(super) fn find(&self, reference: &str) -> Result<&NetworkRecord> {
+        let not_found = || Error::not_found(format!("network {reference} not found"));
+        if reference.is_empty() {
+            return Err(not_found());
         }
         let exact = self
-            .get(wanted)
-            .or_else(|| self.all().find(|record| record.spec.name == wanted));
+            .get(reference)
+            .or_else(|| self.all().find(|record| record.spec.name == reference));
         if let Some(record) = exact {
             return Ok(record);
         }
-        let mut by_prefix = self.all().filter(|r| r.id.as_str().starts_with(wanted));
+        let mut by_prefix = self.all().filter(|r| r.id.as_str().starts_with(reference));
         match (by_prefix.next(), by_prefix.count()) {
-            (None, _) => Err(unknown()),
+            (None, _) => Err(not_found()),
             (Some(one), 0) => Ok(one),
             (Some(_), more) => Err(Error::invalid(format!(
-                "network {wanted} is ambiguous ({} matches found based on ID prefix)",
+                "network {reference} is ambiguous ({} matches found based on ID prefix)",
                 more + 1
             ))),
         }
@@ -174,7 +179,7 @@ impl Catalog {
         if spec.config_only {
             config_from::check_template(&mut spec)?;
             macvlan::check_wired(&spec)?;
-            return self.add(spec, now);
+            return self.insert_and_save(spec, now);
         }
         self.inherit(&mut spec)?;
         check_driver(&mut spec)?;
@@ -183,28 +188,28 @@ impl Catalog {
         check_ipam(&spec.ipam)?;
         spec.enable_ipv4.get_or_insert(true);
         spec.enable_ipv6.get_or_insert(false);
-        let said = spec.ipam.config.clone();
-        self.decide_subnets(&mut spec, occupied)?;
+        let requested = spec.ipam.config.clone();
+        self.allocate_subnets(&mut spec, occupied)?;
         check_reserved(&spec.ipam.config)?;
         // For an explicit subnet, Docker reports only the gateway that the user gave. Terraform
         // recreates a network that reports more.
-        for (config, said) in spec.ipam.config.iter_mut().zip(said) {
-            if !said.subnet.is_empty() {
-                config.gateway = said.gateway;
+        for (config, requested) in spec.ipam.config.iter_mut().zip(requested) {
+            if !requested.subnet.is_empty() {
+                config.gateway = requested.gateway;
             }
         }
         check_bridge(&spec)?;
         self.check_bridge_name(&spec)?;
-        self.add(spec, now)
+        self.insert_and_save(spec, now)
     }
 
-    fn add(&mut self, spec: NetworkSpec, now: WallTime) -> Result<NetworkId> {
+    fn insert_and_save(&mut self, spec: NetworkSpec, now: WallTime) -> Result<NetworkId> {
         let id = self.insert(spec, now);
         if let Err(e) = self.save() {
             self.local.remove(&id);
             return Err(e);
         }
-        self.inherit_again();
+        self.reapply_templates();
         Ok(id)
     }
 
@@ -265,29 +270,32 @@ impl Catalog {
         Ok(())
     }
 
-    fn decide_subnets(&self, spec: &mut NetworkSpec, occupied: &[Prefix]) -> Result<()> {
-        let mut held: Vec<Prefix> = self.subnets().collect();
+    fn allocate_subnets(&self, spec: &mut NetworkSpec, occupied: &[Prefix]) -> Result<()> {
+        let mut in_use: Vec<Prefix> = self.subnets().collect();
         // A macvlan network's gateway is on the external LAN, so none is assigned here.
         let has_gateway = spec.driver != macvlan::DRIVER;
         for config in &mut spec.ipam.config {
             if config.subnet.is_empty() {
                 config.subnet = self.free_subnet(occupied)?.subnet;
             }
-            let Some(wanted) = subnet(config) else {
+            let Some(requested) = parse_subnet(config) else {
                 continue;
             };
-            if held.iter().any(|held| held.overlaps(wanted.prefix)) {
+            if in_use
+                .iter()
+                .any(|in_use| in_use.overlaps(requested.prefix))
+            {
                 return Err(Error::forbidden(
                     "invalid pool request: Pool overlaps with other one on this address space",
                 ));
             }
-            held.push(wanted.prefix);
-            if wanted.gateway.is_none() && has_gateway {
-                config.gateway = wanted.prefix.at(1).to_string();
+            in_use.push(requested.prefix);
+            if requested.gateway.is_none() && has_gateway {
+                config.gateway = requested.prefix.nth(1).to_string();
             }
         }
         let has = |v4: bool| {
-            let mut prefixes = spec.ipam.config.iter().filter_map(subnet);
+            let mut prefixes = spec.ipam.config.iter().filter_map(parse_subnet);
             prefixes.any(|s| s.prefix.address.is_ipv4() == v4)
         };
         let (has_v4, has_v6) = (has(true), has(false));
@@ -310,12 +318,12 @@ impl Catalog {
     fn subnets(&self) -> impl Iterator<Item = Prefix> {
         let networks = self.all().filter(|record| !record.spec.config_only);
         let configs = networks.flat_map(|record| &record.spec.ipam.config);
-        configs.filter_map(subnet).map(|subnet| subnet.prefix)
+        configs.filter_map(parse_subnet).map(|subnet| subnet.prefix)
     }
 
     /// Returns the first subnet of Docker's default pools that overlaps no network or host route.
     fn free_subnet(&self, occupied: &[Prefix]) -> Result<IpamConfig> {
-        let held: Vec<Prefix> = self.subnets().chain(occupied.iter().copied()).collect();
+        let in_use: Vec<Prefix> = self.subnets().chain(occupied.iter().copied()).collect();
         for (block, length) in POOLS {
             let Some(block) = Prefix::parse(block) else {
                 continue;
@@ -324,13 +332,13 @@ impl Catalog {
             let mut first = block.first();
             while first <= block.last() {
                 let candidate = Prefix {
-                    address: block.at(first - block.first()),
+                    address: block.nth(first - block.first()),
                     length,
                 };
-                if !held.iter().any(|held| held.overlaps(candidate)) {
+                if !in_use.iter().any(|in_use| in_use.overlaps(candidate)) {
                     return Ok(IpamConfig {
                         subnet: candidate.to_string(),
-                        gateway: candidate.at(1).to_string(),
+                        gateway: candidate.nth(1).to_string(),
                         ..IpamConfig::default()
                     });
                 }
@@ -374,9 +382,11 @@ fn check_driver(spec: &mut NetworkSpec) -> Result<()> {
 
 /// Checks that a bridge network has at most one subnet, and so one gateway, per IP family.
 fn check_bridge(spec: &NetworkSpec) -> Result<()> {
-    let subnets = || spec.ipam.config.iter().filter_map(subnet);
-    let of_v4 = subnets().filter(|of| of.prefix.address.is_ipv4()).count();
-    if spec.driver == "bridge" && (of_v4 > 1 || subnets().count() - of_v4 > 1) {
+    let subnets = || spec.ipam.config.iter().filter_map(parse_subnet);
+    let v4_count = subnets()
+        .filter(|subnet_config| subnet_config.prefix.address.is_ipv4())
+        .count();
+    if spec.driver == "bridge" && (v4_count > 1 || subnets().count() - v4_count > 1) {
         return Err(Error::forbidden(
             "bridge driver doesn't support multiple subnets",
         ));
@@ -398,7 +408,7 @@ fn check_options(options: &Labels) -> Result<()> {
     }
     for key in [option::ICC, option::MASQUERADE] {
         let value = options.get(key).map_or("true", String::as_str);
-        if truth(value).is_none() {
+        if parse_bool(value).is_none() {
             // Docker's message includes Go's parse error.
             return Err(Error::invalid(format!(
                 "failed to parse {key} value: {value} (strconv.ParseBool: parsing \"{value}\": invalid syntax)"
@@ -420,7 +430,7 @@ fn unique_local_subnet() -> IpamConfig {
     };
     IpamConfig {
         subnet: block.to_string(),
-        gateway: block.at(1).to_string(),
+        gateway: block.nth(1).to_string(),
         ..IpamConfig::default()
     }
 }
@@ -506,15 +516,15 @@ mod tests {
         let (mut catalog, dir) = catalog(&[]);
         create(&mut catalog, spec("named", "10.1.0.0/24")).unwrap();
         create(&mut catalog, spec("free", "")).unwrap();
-        for (name, told, there) in [
+        for (name, reported, effective) in [
             ("named", "", "10.1.0.1"),
             ("free", "172.18.0.1", "172.18.0.1"),
         ] {
             let record = catalog.find(name).unwrap();
-            assert_eq!(record.spec.ipam.config[0].gateway, told);
-            let subnet = &crate::network::shape::shape(record).subnets[0];
-            assert_eq!(subnet.gateway, there.parse().ok());
-            assert_eq!(subnet.taken, [there.parse::<IpAddr>().unwrap()]);
+            assert_eq!(record.spec.ipam.config[0].gateway, reported);
+            let subnet = &crate::network::shape::network_config(record).subnets[0];
+            assert_eq!(subnet.gateway, effective.parse().ok());
+            assert_eq!(subnet.reserved, [effective.parse::<IpAddr>().unwrap()]);
         }
         std::fs::remove_dir_all(dir).unwrap();
     }
@@ -550,16 +560,16 @@ mod tests {
         let (mut catalog, dir) = catalog(&[]);
         create(&mut catalog, spec("mine", "")).unwrap();
         let before = catalog.local.clone();
-        let mut again = Catalog::open(&dir, &[], WallTime(7)).unwrap();
-        assert_eq!(again.local, before);
-        let id = again.find("mine").unwrap().id.clone();
-        assert_eq!(again.find(id.short()).unwrap().id, id);
-        again.remove(&id).unwrap();
+        let mut reopened = Catalog::open(&dir, &[], WallTime(7)).unwrap();
+        assert_eq!(reopened.local, before);
+        let id = reopened.find("mine").unwrap().id.clone();
+        assert_eq!(reopened.find(id.short()).unwrap().id, id);
+        reopened.remove(&id).unwrap();
         assert_eq!(
-            again.find("mine").unwrap_err().message,
+            reopened.find("mine").unwrap_err().message,
             "network mine not found"
         );
-        assert_eq!(again.find("").unwrap_err().kind, Kind::NotFound);
+        assert_eq!(reopened.find("").unwrap_err().kind, Kind::NotFound);
         std::fs::remove_dir_all(dir).unwrap();
     }
 }

@@ -48,18 +48,18 @@ impl Catalog {
             ));
         }
         let template = self.template(from)?;
-        take_over(spec, &template.spec);
+        copy_settings(spec, &template.spec);
         Ok(())
     }
 
     /// Reapplies this node's current config-only networks to the swarm networks.
-    pub(super) fn inherit_again(&mut self) {
+    pub(super) fn reapply_templates(&mut self) {
         let mut cluster = std::mem::take(&mut self.cluster);
         for record in cluster.values_mut() {
             if let Some(from) = record.spec.settings_of()
                 && let Ok(template) = self.template(from)
             {
-                take_over(&mut record.spec, &template.spec);
+                copy_settings(&mut record.spec, &template.spec);
             }
         }
         self.cluster = cluster;
@@ -75,15 +75,15 @@ impl Catalog {
     }
 
     /// Finds a network and checks that containers can join it.
-    pub(super) fn joinable(&self, wanted: &str) -> Result<&NetworkRecord> {
-        let record = self.find(wanted)?;
+    pub(super) fn find_joinable(&self, reference: &str) -> Result<&NetworkRecord> {
+        let record = self.find(reference)?;
         if record.spec.config_only {
             return Err(Error::forbidden(
                 "cannot create endpoint on configuration-only network",
             ));
         }
-        let of_swarm = !self.is_local(&record.id);
-        if let Some(from) = record.spec.settings_of().filter(|_| of_swarm)
+        let is_swarm = !self.is_local(&record.id);
+        if let Some(from) = record.spec.settings_of().filter(|_| is_swarm)
             && self.template(from)?.spec.ipam.config.is_empty()
         {
             return Err(Error::invalid(format!(
@@ -96,11 +96,14 @@ impl Catalog {
     /// Whether other networks have their settings from this one.
     pub(super) fn is_inherited(&self, record: &NetworkRecord) -> bool {
         let name = record.spec.name.as_str();
-        record.spec.config_only && self.all().any(|of| of.spec.settings_of() == Some(name))
+        record.spec.config_only
+            && self
+                .all()
+                .any(|other| other.spec.settings_of() == Some(name))
     }
 }
 
-fn take_over(spec: &mut NetworkSpec, template: &NetworkSpec) {
+fn copy_settings(spec: &mut NetworkSpec, template: &NetworkSpec) {
     spec.enable_ipv4 = template.enable_ipv4;
     spec.enable_ipv6 = template.enable_ipv6;
     spec.ipam = template.ipam.clone();

@@ -6,7 +6,7 @@
 //! Invariant: only flows that match the given addresses or ports are deleted, and never a TCP flow
 //! that has already closed.
 
-use super::netlink::{Attributes, Conversation, Message, attribute};
+use super::netlink::{Attributes, Message, NetlinkSocket, attribute};
 use super::nft::Protocol;
 use super::sysctl;
 use crate::error::Result;
@@ -15,35 +15,35 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The nfnetlink subsystem ID, which is the high byte of the message type.
-const CONNTRACK: u16 = 1;
-const GET: u16 = 1;
-const DELETE: u16 = 2;
+const NFNL_SUBSYS_CTNETLINK: u16 = 1;
+const IPCTNL_MSG_CT_GET: u16 = 1;
+const IPCTNL_MSG_CT_DELETE: u16 = 2;
 
-const TUPLE_ORIGINAL: u16 = 1;
-const TUPLE_REPLY: u16 = 2;
-const PROTOCOL_STATE: u16 = 4;
-const OF_TCP: u16 = 1;
-const TCP_STATE: u16 = 1;
-const TCP_FLAGS_ORIGINAL: u16 = 4;
-const TCP_FLAGS_REPLY: u16 = 5;
-const TUPLE_ADDRESSES: u16 = 1;
-const TUPLE_PROTOCOL: u16 = 2;
-const SOURCE_V4: u16 = 1;
-const DESTINATION_V4: u16 = 2;
-const SOURCE_V6: u16 = 3;
-const DESTINATION_V6: u16 = 4;
-const PROTOCOL_NUMBER: u16 = 1;
-const DESTINATION_PORT: u16 = 3;
-const FLOW_ID: u16 = 12;
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_PROTOINFO: u16 = 4;
+const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+const CTA_PROTOINFO_TCP_FLAGS_ORIGINAL: u16 = 4;
+const CTA_PROTOINFO_TCP_FLAGS_REPLY: u16 = 5;
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_IP_V4_SRC: u16 = 1;
+const CTA_IP_V4_DST: u16 = 2;
+const CTA_IP_V6_SRC: u16 = 3;
+const CTA_IP_V6_DST: u16 = 4;
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_DST_PORT: u16 = 3;
+const CTA_ID: u16 = 12;
 
 /// `TCP_CONNTRACK_TIME_WAIT`: the first state in which a connection may be closed.
 const TCP_TIME_WAIT: u8 = 7;
 /// `IP_CT_TCP_FLAG_CLOSE_INIT`: this side sent the first FIN.
-const TCP_CLOSED_FIRST: u8 = 4;
+const TCP_FLAG_CLOSE_INIT: u8 = 4;
 
 /// The maximum number of deletions per batch. A container may have 100,000 flows, and each one that
 /// has expired in the meantime causes an error reply, which must fit in the socket buffer.
-const AT_ONCE: usize = 2048;
+const BATCH_MAX: usize = 2048;
 /// The maximum number of batches. Together they cover the usual conntrack limit of 262,144 flows.
 const ROUNDS_MAX: usize = 128;
 
@@ -52,13 +52,13 @@ const ROUNDS_MAX: usize = 128;
 /// SSH.
 const FLOWS_MIN: u32 = 65_536;
 /// Flows per hash bucket, chosen to keep the chains short.
-const FLOWS_A_LIST: u32 = 4;
+const FLOWS_PER_BUCKET: u32 = 4;
 
 /// Selects the flows to delete.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Flows<'a> {
+pub(super) enum FlowFilter<'a> {
     /// Flows whose client or server is one of these addresses, optionally limited to one protocol.
-    Of(&'a BTreeSet<IpAddr>, Option<Protocol>),
+    Addresses(&'a BTreeSet<IpAddr>, Option<Protocol>),
     /// Flows served by an address in `gone`, and stale flows to a VIP.
     ///
     /// A flow to a VIP is stale if its server is not a current backend and one of these holds:
@@ -66,11 +66,11 @@ pub(super) enum Flows<'a> {
     /// - The flow was never DNATed.
     /// - The server is not in `alive`. An empty `alive` means unknown, so every server counts as
     ///   alive.
-    Misled {
+    Stale {
         /// Set before the VIP rules change again. Newer flows may use backends missing from this
         /// snapshot, so from then on only `gone` applies.
         is_outdated: &'a AtomicBool,
-        led: &'a BTreeMap<IpAddr, Vec<IpAddr>>,
+        vips: &'a BTreeMap<IpAddr, Vec<IpAddr>>,
         alive: &'a BTreeSet<IpAddr>,
         gone: &'a BTreeSet<IpAddr>,
     },
@@ -78,16 +78,16 @@ pub(super) enum Flows<'a> {
     NotRedirected(&'a BTreeSet<u16>),
 }
 
-impl Flows<'_> {
+impl FlowFilter<'_> {
     fn families(self) -> BTreeSet<u8> {
         const V4: u8 = libc::AF_INET as u8;
         const V6: u8 = libc::AF_INET6 as u8;
         match self {
-            Self::Of(addresses, _) => addresses
+            Self::Addresses(addresses, _) => addresses
                 .iter()
                 .map(|address| if address.is_ipv4() { V4 } else { V6 })
                 .collect(),
-            Self::Misled { led, gone, .. } => led
+            Self::Stale { vips, gone, .. } => vips
                 .keys()
                 .chain(gone)
                 .map(|address| if address.is_ipv4() { V4 } else { V6 })
@@ -97,20 +97,20 @@ impl Flows<'_> {
         }
     }
 
-    fn contain(self, flow: &Flow) -> bool {
-        !flow.is_over && self.name(flow)
+    fn selects(self, flow: &Flow) -> bool {
+        !flow.is_closed && self.matches(flow)
     }
 
-    fn name(self, flow: &Flow) -> bool {
+    fn matches(self, flow: &Flow) -> bool {
         match self {
-            Self::Of(addresses, only) => {
-                let named = [flow.original.source, flow.reply.source];
-                named.iter().any(|source| addresses.contains(source))
+            Self::Addresses(addresses, only) => {
+                let sources = [flow.original.source, flow.reply.source];
+                sources.iter().any(|source| addresses.contains(source))
                     && only.is_none_or(|only| flow.original.protocol == only.number())
             }
-            Self::Misled {
+            Self::Stale {
                 is_outdated,
-                led,
+                vips,
                 alive,
                 gone,
             } => {
@@ -120,19 +120,19 @@ impl Flows<'_> {
                 if is_outdated.load(Ordering::SeqCst) {
                     return false;
                 }
-                let Some(answerers) = led.get(&flow.original.destination) else {
+                let Some(backends) = vips.get(&flow.original.destination) else {
                     return false;
                 };
-                let answers = flow.reply.source;
-                let stays = match flow.original.protocol == Protocol::Udp.number() {
-                    true => answerers.contains(&answers),
+                let server = flow.reply.source;
+                let is_valid = match flow.original.protocol == Protocol::Udp.number() {
+                    true => backends.contains(&server),
                     false => {
-                        let unknown = alive.is_empty() || alive.contains(&answers);
-                        let is_led = answers != flow.original.destination;
-                        answerers.contains(&answers) || (is_led && unknown)
+                        let may_be_alive = alive.is_empty() || alive.contains(&server);
+                        let is_dnated = server != flow.original.destination;
+                        backends.contains(&server) || (is_dnated && may_be_alive)
                     }
                 };
-                !stays
+                !is_valid
             }
             Self::NotRedirected(ports) => {
                 flow.original.protocol == Protocol::Udp.number()
@@ -159,36 +159,36 @@ struct Flow {
     /// The TCP connection has closed. The kernel replaces such an entry when the client reconnects
     /// from the same port. The new entry has the same ID, so deleting the old one could break the
     /// new connection.
-    is_over: bool,
+    is_closed: bool,
 }
 
 /// Raises the conntrack limits to cover the flows that one container may plausibly open. These
 /// sysctls exist only once the packet filter is set up.
-pub(super) fn make_room() {
-    for (path, least) in [
-        ("nf_conntrack_buckets", FLOWS_MIN / FLOWS_A_LIST),
+pub(super) fn raise_limits() {
+    for (path, minimum) in [
+        ("nf_conntrack_buckets", FLOWS_MIN / FLOWS_PER_BUCKET),
         ("nf_conntrack_max", FLOWS_MIN),
     ] {
         // Only the initial network namespace may set these.
-        if let Err(e) = sysctl::raise(&format!("net/netfilter/{path}"), least) {
+        if let Err(e) = sysctl::raise(&format!("net/netfilter/{path}"), minimum) {
             log::debug!("network: cannot raise {path}: {e}");
         }
     }
 }
 
 /// Deletes the selected conntrack entries.
-pub(super) fn forget(flows: Flows<'_>) -> Result<()> {
-    if flows.families().is_empty() {
+pub(super) fn flush(filter: FlowFilter<'_>) -> Result<()> {
+    if filter.families().is_empty() {
         return Ok(());
     }
-    forget_over(&mut Conversation::open_netfilter()?, flows)
+    flush_with(&mut NetlinkSocket::open_netfilter()?, filter)
 }
 
 /// Deletes the selected conntrack entries in the namespace of the given netfilter socket.
-pub(super) fn forget_over(conversation: &mut Conversation, flows: Flows<'_>) -> Result<()> {
-    for family in flows.families() {
+pub(super) fn flush_with(socket: &mut NetlinkSocket, filter: FlowFilter<'_>) -> Result<()> {
+    for family in filter.families() {
         for _ in 0..ROUNDS_MAX {
-            if forget_some(conversation, flows, family)? < AT_ONCE {
+            if flush_batch(socket, filter, family)? < BATCH_MAX {
                 break;
             }
         }
@@ -196,64 +196,67 @@ pub(super) fn forget_over(conversation: &mut Conversation, flows: Flows<'_>) -> 
     Ok(())
 }
 
-/// Deletes up to [`AT_ONCE`] entries and returns how many matched.
-fn forget_some(conversation: &mut Conversation, flows: Flows<'_>, family: u8) -> Result<usize> {
-    let request = message(GET, family, Attributes::default());
-    let gone = conversation.dump_of(&request, |_, payload, kept| {
-        let flow = payload.get(4..).filter(|_| kept < AT_ONCE)?;
-        let is_meant = flows.contain(&parse(flow)?);
-        is_meant.then(|| deletion(flow, family)).flatten()
+/// Deletes up to [`BATCH_MAX`] entries and returns how many matched.
+fn flush_batch(socket: &mut NetlinkSocket, filter: FlowFilter<'_>, family: u8) -> Result<usize> {
+    let request = message(IPCTNL_MSG_CT_GET, family, Attributes::default());
+    let deletions = socket.dump_filtered(&request, |_, payload, count| {
+        let flow = payload.get(4..).filter(|_| count < BATCH_MAX)?;
+        let is_selected = filter.selects(&parse_flow(flow)?);
+        is_selected.then(|| delete_request(flow, family)).flatten()
     })?;
-    if !gone.is_empty() {
+    if !deletions.is_empty() {
         // Deleting a flow that has already ended fails, which is harmless.
-        conversation.send(&gone)?;
+        socket.send(&deletions)?;
     }
-    Ok(gone.len())
+    Ok(deletions.len())
 }
 
 fn message(kind: u16, family: u8, attributes: Attributes) -> Message {
     let mut payload = vec![family, 0, 0, 0];
     payload.extend(attributes.into_bytes());
     Message {
-        kind: CONNTRACK << 8 | kind,
+        kind: NFNL_SUBSYS_CTNETLINK << 8 | kind,
         flags: 0,
         payload,
     }
 }
 
-fn parse(bytes: &[u8]) -> Option<Flow> {
-    let tcp = attribute(bytes, PROTOCOL_STATE).and_then(|state| attribute(state, OF_TCP));
+fn parse_flow(bytes: &[u8]) -> Option<Flow> {
+    let tcp = attribute(bytes, CTA_PROTOINFO).and_then(|state| attribute(state, CTA_PROTOINFO_TCP));
     Some(Flow {
-        original: tuple(attribute(bytes, TUPLE_ORIGINAL)?)?,
-        reply: tuple(attribute(bytes, TUPLE_REPLY)?)?,
-        is_over: tcp.is_some_and(is_over),
+        original: parse_tuple(attribute(bytes, CTA_TUPLE_ORIG)?)?,
+        reply: parse_tuple(attribute(bytes, CTA_TUPLE_REPLY)?)?,
+        is_closed: tcp.is_some_and(is_tcp_closed),
     })
 }
 
 /// Returns whether a TCP flow was closed with a FIN. A flow that the server reset without a FIN
 /// does not count: for ten seconds the kernel would send a reconnecting client to the same server.
-fn is_over(tcp: &[u8]) -> bool {
+fn is_tcp_closed(tcp: &[u8]) -> bool {
     let byte = |kind: u16| attribute(tcp, kind)?.first().copied();
-    let mut flags = [TCP_FLAGS_ORIGINAL, TCP_FLAGS_REPLY]
-        .into_iter()
-        .filter_map(byte);
-    flags.any(|flags| flags & TCP_CLOSED_FIRST != 0)
-        && byte(TCP_STATE).is_some_and(|state| state >= TCP_TIME_WAIT)
+    let mut flags = [
+        CTA_PROTOINFO_TCP_FLAGS_ORIGINAL,
+        CTA_PROTOINFO_TCP_FLAGS_REPLY,
+    ]
+    .into_iter()
+    .filter_map(byte);
+    flags.any(|flags| flags & TCP_FLAG_CLOSE_INIT != 0)
+        && byte(CTA_PROTOINFO_TCP_STATE).is_some_and(|state| state >= TCP_TIME_WAIT)
 }
 
-fn tuple(bytes: &[u8]) -> Option<Tuple> {
-    let addresses = attribute(bytes, TUPLE_ADDRESSES)?;
-    let protocol = attribute(bytes, TUPLE_PROTOCOL)?;
-    let port = attribute(protocol, DESTINATION_PORT).and_then(|port| port.try_into().ok());
+fn parse_tuple(bytes: &[u8]) -> Option<Tuple> {
+    let addresses = attribute(bytes, CTA_TUPLE_IP)?;
+    let protocol = attribute(bytes, CTA_TUPLE_PROTO)?;
+    let port = attribute(protocol, CTA_PROTO_DST_PORT).and_then(|port| port.try_into().ok());
     Some(Tuple {
-        source: address(addresses, SOURCE_V4, SOURCE_V6)?,
-        destination: address(addresses, DESTINATION_V4, DESTINATION_V6)?,
-        protocol: *attribute(protocol, PROTOCOL_NUMBER)?.first()?,
+        source: parse_address(addresses, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+        destination: parse_address(addresses, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
+        protocol: *attribute(protocol, CTA_PROTO_NUM)?.first()?,
         destination_port: port.map_or(0, u16::from_be_bytes),
     })
 }
 
-fn address(bytes: &[u8], v4: u16, v6: u16) -> Option<IpAddr> {
+fn parse_address(bytes: &[u8], v4: u16, v6: u16) -> Option<IpAddr> {
     if let Some(octets) = attribute(bytes, v4) {
         let octets: [u8; 4] = octets.try_into().ok()?;
         return Some(IpAddr::V4(Ipv4Addr::from(octets)));
@@ -263,14 +266,14 @@ fn address(bytes: &[u8], v4: u16, v6: u16) -> Option<IpAddr> {
 }
 
 /// Builds a delete request that identifies the flow by its original tuple and ID.
-fn deletion(flow: &[u8], family: u8) -> Option<Message> {
+fn delete_request(flow: &[u8], family: u8) -> Option<Message> {
     const NESTED: u16 = 0x8000;
-    let original = attribute(flow, TUPLE_ORIGINAL)?;
-    let mut attributes = Attributes::default().bytes(TUPLE_ORIGINAL | NESTED, original);
-    if let Some(id) = attribute(flow, FLOW_ID) {
-        attributes = attributes.bytes(FLOW_ID, id);
+    let original = attribute(flow, CTA_TUPLE_ORIG)?;
+    let mut attributes = Attributes::default().bytes(CTA_TUPLE_ORIG | NESTED, original);
+    if let Some(id) = attribute(flow, CTA_ID) {
+        attributes = attributes.bytes(CTA_ID, id);
     }
-    Some(message(DELETE, family, attributes))
+    Some(message(IPCTNL_MSG_CT_DELETE, family, attributes))
 }
 
 #[cfg(test)]
@@ -279,48 +282,48 @@ mod tests {
 
     fn tuple(from: [u8; 4], to: [u8; 4], port: u16) -> Attributes {
         let addresses = Attributes::default()
-            .bytes(SOURCE_V4, &from)
-            .bytes(DESTINATION_V4, &to);
+            .bytes(CTA_IP_V4_SRC, &from)
+            .bytes(CTA_IP_V4_DST, &to);
         let protocol = Attributes::default()
-            .bytes(PROTOCOL_NUMBER, &[17])
-            .bytes(DESTINATION_PORT, &port.to_be_bytes());
+            .bytes(CTA_PROTO_NUM, &[17])
+            .bytes(CTA_PROTO_DST_PORT, &port.to_be_bytes());
         Attributes::default()
-            .nest(TUPLE_ADDRESSES, addresses)
-            .nest(TUPLE_PROTOCOL, protocol)
+            .nest(CTA_TUPLE_IP, addresses)
+            .nest(CTA_TUPLE_PROTO, protocol)
     }
 
-    /// A flow from 192.0.2.9 to port 53 of 192.0.2.1, with `answers` as the reply source.
-    fn flow(answers: [u8; 4]) -> Vec<u8> {
+    /// A flow from 192.0.2.9 to port 53 of 192.0.2.1, with `server` as the reply source.
+    fn flow(server: [u8; 4]) -> Vec<u8> {
         Attributes::default()
-            .nest(TUPLE_ORIGINAL, tuple([192, 0, 2, 9], [192, 0, 2, 1], 53))
-            .nest(TUPLE_REPLY, tuple(answers, [192, 0, 2, 9], 4000))
+            .nest(CTA_TUPLE_ORIG, tuple([192, 0, 2, 9], [192, 0, 2, 1], 53))
+            .nest(CTA_TUPLE_REPLY, tuple(server, [192, 0, 2, 9], 4000))
             .into_bytes()
     }
 
     #[test]
     fn selects_only_flows_of_the_given_addresses() {
         let bytes = flow([10, 0, 0, 2]);
-        let flow = parse(&bytes).unwrap();
-        let of = |text: &str| BTreeSet::from([text.parse::<IpAddr>().unwrap()]);
-        assert!(Flows::Of(&of("10.0.0.2"), None).contain(&flow));
-        assert!(Flows::Of(&of("10.0.0.2"), Some(Protocol::Udp)).contain(&flow));
-        assert!(!Flows::Of(&of("10.0.0.2"), Some(Protocol::Tcp)).contain(&flow));
-        assert!(!Flows::Of(&of("10.0.0.3"), None).contain(&flow));
-        let answered_by = |gone: &BTreeSet<IpAddr>| {
-            let (led, alive) = (&BTreeMap::new(), &BTreeSet::new());
+        let flow = parse_flow(&bytes).unwrap();
+        let addresses = |text: &str| BTreeSet::from([text.parse::<IpAddr>().unwrap()]);
+        assert!(FlowFilter::Addresses(&addresses("10.0.0.2"), None).selects(&flow));
+        assert!(FlowFilter::Addresses(&addresses("10.0.0.2"), Some(Protocol::Udp)).selects(&flow));
+        assert!(!FlowFilter::Addresses(&addresses("10.0.0.2"), Some(Protocol::Tcp)).selects(&flow));
+        assert!(!FlowFilter::Addresses(&addresses("10.0.0.3"), None).selects(&flow));
+        let served_by = |gone: &BTreeSet<IpAddr>| {
+            let (vips, alive) = (&BTreeMap::new(), &BTreeSet::new());
             let is_outdated = &AtomicBool::new(true);
-            Flows::Misled {
+            FlowFilter::Stale {
                 is_outdated,
-                led,
+                vips,
                 alive,
                 gone,
             }
-            .contain(&flow)
+            .selects(&flow)
         };
-        assert!(answered_by(&of("10.0.0.2")) && !answered_by(&of("192.0.2.9")));
-        assert!(deletion(&bytes, 2).is_some());
+        assert!(served_by(&addresses("10.0.0.2")) && !served_by(&addresses("192.0.2.9")));
+        assert!(delete_request(&bytes, 2).is_some());
         for end in 0..bytes.len() {
-            parse(&bytes[..end]);
+            parse_flow(&bytes[..end]);
         }
     }
 
@@ -328,51 +331,58 @@ mod tests {
     fn vip_flow_is_kept_while_its_backend_is_valid() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let is_outdated = &AtomicBool::new(false);
-        let chosen = |protocol, answers, alive: &[&str]| {
-            let mut flow = parse(&flow(answers)).unwrap();
+        let is_selected = |protocol, server, alive: &[&str]| {
+            let mut flow = parse_flow(&flow(server)).unwrap();
             flow.original.protocol = protocol;
-            let led = BTreeMap::from([(ip("192.0.2.1"), vec![ip("10.0.0.2")])]);
+            let vips = BTreeMap::from([(ip("192.0.2.1"), vec![ip("10.0.0.2")])]);
             let alive = alive.iter().map(|text| ip(text)).collect();
-            let (led, alive, gone) = (&led, &alive, &BTreeSet::new());
-            Flows::Misled {
+            let (vips, alive, gone) = (&vips, &alive, &BTreeSet::new());
+            FlowFilter::Stale {
                 is_outdated,
-                led,
+                vips,
                 alive,
                 gone,
             }
-            .contain(&flow)
+            .selects(&flow)
         };
         let (tcp, udp) = (6, 17);
-        assert!(!chosen(udp, [10, 0, 0, 2], &[]) && chosen(udp, [10, 0, 0, 3], &[]));
-        assert!(!chosen(tcp, [10, 0, 0, 3], &[]), "it drains");
-        assert!(!chosen(tcp, [10, 0, 0, 3], &["10.0.0.3"]));
-        assert!(chosen(tcp, [10, 0, 0, 3], &["10.0.0.4"]), "it is gone");
-        assert!(chosen(tcp, [192, 0, 2, 1], &[]), "it was never led");
+        assert!(!is_selected(udp, [10, 0, 0, 2], &[]) && is_selected(udp, [10, 0, 0, 3], &[]));
+        assert!(!is_selected(tcp, [10, 0, 0, 3], &[]), "it drains");
+        assert!(!is_selected(tcp, [10, 0, 0, 3], &["10.0.0.3"]));
+        assert!(is_selected(tcp, [10, 0, 0, 3], &["10.0.0.4"]), "it is gone");
+        assert!(is_selected(tcp, [192, 0, 2, 1], &[]), "it was never DNATed");
         is_outdated.store(true, Ordering::SeqCst);
-        assert!(!chosen(tcp, [10, 0, 0, 3], &["10.0.0.4"]), "it may be new");
+        assert!(
+            !is_selected(tcp, [10, 0, 0, 3], &["10.0.0.4"]),
+            "it may be new"
+        );
     }
 
     #[test]
     fn reset_connection_does_not_count_as_closed() {
-        let over = |state: u8, flags: u8| {
+        let closed_with = |state: u8, flags: u8| {
             let tcp = Attributes::default()
-                .bytes(TCP_STATE, &[state])
-                .bytes(TCP_FLAGS_REPLY, &[flags, 0]);
-            is_over(&tcp.into_bytes())
+                .bytes(CTA_PROTOINFO_TCP_STATE, &[state])
+                .bytes(CTA_PROTOINFO_TCP_FLAGS_REPLY, &[flags, 0]);
+            is_tcp_closed(&tcp.into_bytes())
         };
         let (established, closed) = (3, 8);
-        assert!(over(TCP_TIME_WAIT, 0x27) && over(closed, 0x27));
-        assert!(!over(closed, 0x23) && !over(established, 0x23));
+        assert!(closed_with(TCP_TIME_WAIT, 0x27) && closed_with(closed, 0x27));
+        assert!(!closed_with(closed, 0x23) && !closed_with(established, 0x23));
     }
 
     #[test]
     fn dnated_udp_flows_are_kept() {
         let ports = BTreeSet::from([53]);
-        let chosen = |answers| {
-            let flow = parse(&flow(answers)).unwrap();
-            Flows::NotRedirected(&ports).contain(&flow)
+        let is_selected = |server| {
+            let flow = parse_flow(&flow(server)).unwrap();
+            FlowFilter::NotRedirected(&ports).selects(&flow)
         };
-        assert!(chosen([192, 0, 2, 1]) && !chosen([10, 0, 0, 2]));
-        assert!(Flows::NotRedirected(&BTreeSet::new()).families().is_empty());
+        assert!(is_selected([192, 0, 2, 1]) && !is_selected([10, 0, 0, 2]));
+        assert!(
+            FlowFilter::NotRedirected(&BTreeSet::new())
+                .families()
+                .is_empty()
+        );
     }
 }

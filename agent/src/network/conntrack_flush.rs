@@ -8,11 +8,11 @@
 //! container's tables have been updated. A single thread does the work and exits when the queue is
 //! empty.
 
-use super::conntrack::{self, Flows};
-use super::core::warn;
-use super::netlink::Conversation;
+use super::conntrack::{self, FlowFilter};
+use super::core::warn_on_error;
+use super::netlink::NetlinkSocket;
 use super::nft::Protocol;
-use super::vip::Led;
+use super::vip::VipBackends;
 use crate::error::Result;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -23,13 +23,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 const THREAD_STACK_BYTES: usize = 128 << 10;
 
 /// A netfilter netlink socket in a container's namespace.
-pub(super) type Socket = Arc<Mutex<Conversation>>;
+pub(super) type SharedSocket = Arc<Mutex<NetlinkSocket>>;
 
 /// A request to delete one container's stale flows.
-pub(super) struct Task {
-    pub(super) socket: Socket,
+pub(super) struct FlushTask {
+    pub(super) socket: SharedSocket,
     /// The container's VIPs and their backends, per network.
-    pub(super) led: Vec<Arc<Led>>,
+    pub(super) vips: Vec<Arc<VipBackends>>,
     /// Set when the container's tables have changed again and a newer task will follow.
     pub(super) is_outdated: Arc<AtomicBool>,
     /// The addresses of all running containers in the cluster.
@@ -38,58 +38,58 @@ pub(super) struct Task {
     pub(super) gone: BTreeSet<IpAddr>,
 }
 
-impl Task {
-    fn forget(&self) -> Result<()> {
-        let led: Led = self.led.iter().flat_map(|led| (**led).clone()).collect();
-        let flows = Flows::Misled {
+impl FlushTask {
+    fn flush(&self) -> Result<()> {
+        let vips: VipBackends = self.vips.iter().flat_map(|vips| (**vips).clone()).collect();
+        let filter = FlowFilter::Stale {
             is_outdated: &self.is_outdated,
-            led: &led,
+            vips: &vips,
             alive: &self.alive,
             gone: &self.gone,
         };
         let mut socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner);
-        conntrack::forget_over(&mut socket, flows)
+        conntrack::flush_with(&mut socket, filter)
     }
 }
 
 #[derive(Default)]
 struct Queue {
     /// At most one task per container.
-    waiting: VecDeque<Task>,
+    tasks: VecDeque<FlushTask>,
     /// Addresses whose flows are deleted in the host namespace: first for all protocols, then for
     /// UDP only.
-    here: [BTreeSet<IpAddr>; 2],
+    host_addresses: [BTreeSet<IpAddr>; 2],
     is_busy: bool,
 }
 
 #[derive(Clone, Default)]
-pub(super) struct Forgetting(Arc<Mutex<Queue>>);
+pub(super) struct ConntrackFlusher(Arc<Mutex<Queue>>);
 
-impl Forgetting {
+impl ConntrackFlusher {
     /// Queues a cleanup in a container's namespace.
-    pub(super) fn add(&self, mut task: Task) {
+    pub(super) fn enqueue(&self, mut task: FlushTask) {
         let mut queue = self.queue();
-        let mut waiting = queue.waiting.iter_mut();
-        if let Some(same) = waiting.find(|of| Arc::ptr_eq(&of.socket, &task.socket)) {
-            task.gone.append(&mut same.gone);
-            *same = task;
+        let mut tasks = queue.tasks.iter_mut();
+        if let Some(existing) = tasks.find(|queued| Arc::ptr_eq(&queued.socket, &task.socket)) {
+            task.gone.append(&mut existing.gone);
+            *existing = task;
         } else {
-            queue.waiting.push_back(task);
+            queue.tasks.push_back(task);
         }
-        self.wake(queue);
+        self.ensure_worker(queue);
     }
 
     /// Queues the deletion of these addresses' flows in the host namespace.
-    pub(super) fn add_here(&self, gone: BTreeSet<IpAddr>, is_udp_only: bool) {
+    pub(super) fn enqueue_host(&self, gone: BTreeSet<IpAddr>, is_udp_only: bool) {
         if gone.is_empty() {
             return;
         }
         let mut queue = self.queue();
-        queue.here[usize::from(is_udp_only)].extend(gone);
-        self.wake(queue);
+        queue.host_addresses[usize::from(is_udp_only)].extend(gone);
+        self.ensure_worker(queue);
     }
 
-    fn wake(&self, mut queue: MutexGuard<'_, Queue>) {
+    fn ensure_worker(&self, mut queue: MutexGuard<'_, Queue>) {
         if queue.is_busy {
             return;
         }
@@ -98,34 +98,37 @@ impl Forgetting {
         let thread = std::thread::Builder::new()
             .name("flows".into())
             .stack_size(THREAD_STACK_BYTES)
-            .spawn(move || worker.work());
+            .spawn(move || worker.run());
         match thread {
             Ok(_) => queue.is_busy = true,
             // The tasks stay queued until the next change.
-            Err(e) => log::warn!("network: flows to who is gone are kept: {e}"),
+            Err(e) => log::warn!("network: cannot start the conntrack flush thread: {e}"),
         }
     }
 
-    fn work(&self) {
-        while let Some((here, task)) = self.next() {
-            for (gone, only) in here.iter().zip([None, Some(Protocol::Udp)]) {
-                warn("flows", conntrack::forget(Flows::Of(gone, only)));
+    fn run(&self) {
+        while let Some((host_addresses, task)) = self.pop() {
+            for (gone, only) in host_addresses.iter().zip([None, Some(Protocol::Udp)]) {
+                warn_on_error("flows", conntrack::flush(FlowFilter::Addresses(gone, only)));
             }
             if let Some(task) = task {
-                warn(
+                warn_on_error(
                     "failed to flush a container's conntrack entries",
-                    task.forget(),
+                    task.flush(),
                 );
             }
         }
     }
 
     /// Takes the next work from the queue. Returns `None` if it is empty.
-    fn next(&self) -> Option<([BTreeSet<IpAddr>; 2], Option<Task>)> {
+    fn pop(&self) -> Option<([BTreeSet<IpAddr>; 2], Option<FlushTask>)> {
         let mut queue = self.queue();
-        let (here, task) = (std::mem::take(&mut queue.here), queue.waiting.pop_front());
-        queue.is_busy = task.is_some() || here.iter().any(|gone| !gone.is_empty());
-        queue.is_busy.then_some((here, task))
+        let (host_addresses, task) = (
+            std::mem::take(&mut queue.host_addresses),
+            queue.tasks.pop_front(),
+        );
+        queue.is_busy = task.is_some() || host_addresses.iter().any(|gone| !gone.is_empty());
+        queue.is_busy.then_some((host_addresses, task))
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
@@ -134,7 +137,7 @@ impl Forgetting {
 
     /// Waits until the queue has been processed.
     #[cfg(test)]
-    pub(super) fn settle(&self) {
+    pub(super) fn wait_idle(&self) {
         while self.queue().is_busy {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }

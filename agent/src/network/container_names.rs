@@ -6,7 +6,7 @@
 //! Invariant: the subscriber is notified of every change, but several changes may be coalesced into
 //! one notification.
 
-use super::core::Core;
+use super::core::NetworkController;
 use skep_control::model::{ContainerId, ContainerNames, NetworkId};
 use smol::channel::{Receiver, Sender, bounded};
 
@@ -16,41 +16,41 @@ const BYTES_MAX: usize = 64 << 10;
 
 /// The last published names and their subscriber.
 #[derive(Default)]
-pub(super) struct Called {
-    said: Vec<ContainerNames>,
-    listener: Option<Sender<Vec<ContainerNames>>>,
+pub(super) struct ContainerNamePublisher {
+    published: Vec<ContainerNames>,
+    subscriber: Option<Sender<Vec<ContainerNames>>>,
 }
 
-impl Core {
+impl NetworkController {
     /// Returns a channel that receives all names now and after every change.
-    pub(super) fn listen_to_names(&mut self) -> Receiver<Vec<ContainerNames>> {
-        let (to, from) = bounded(1);
-        self.called = Called {
-            listener: Some(to),
-            ..Called::default()
+    pub(super) fn subscribe_names(&mut self) -> Receiver<Vec<ContainerNames>> {
+        let (sender, receiver) = bounded(1);
+        self.name_publisher = ContainerNamePublisher {
+            subscriber: Some(sender),
+            ..ContainerNamePublisher::default()
         };
-        self.tell_names();
-        from
+        self.publish_names();
+        receiver
     }
 
-    pub(super) fn tell_names(&mut self) {
-        let Some(listener) = self.called.listener.clone() else {
+    pub(super) fn publish_names(&mut self) {
+        let Some(subscriber) = self.name_publisher.subscriber.clone() else {
             return;
         };
-        let names = self.names();
+        let names = self.container_names();
         // This replaces a message that has not been received yet.
-        if names != self.called.said && listener.force_send(names.clone()).is_ok() {
-            self.called.said = names;
+        if names != self.name_publisher.published && subscriber.force_send(names.clone()).is_ok() {
+            self.name_publisher.published = names;
         }
     }
 
-    fn names(&self) -> Vec<ContainerNames> {
+    fn container_names(&self) -> Vec<ContainerNames> {
         let mut names = Vec::new();
         let mut bytes = 0;
         for (container, attached) in &self.containers {
-            let wish = &attached.wish;
+            let request = &attached.request;
             // The default hostname is the short ID, which other nodes already know.
-            if wish.is_task && container.starts_with(&wish.hostname) {
+            if request.is_task && container.starts_with(&request.hostname) {
                 continue;
             }
             for endpoint in attached.sandbox.endpoints.values() {
@@ -58,22 +58,22 @@ impl Core {
                 if !network.is_some_and(|network| network.is_overlay()) {
                     continue;
                 }
-                let called = match wish.is_task {
+                let dns_names = match request.is_task {
                     // A reverse lookup returns the first name.
-                    true => vec![wish.name.clone(), wish.hostname.clone()],
+                    true => vec![request.name.clone(), request.hostname.clone()],
                     false => endpoint.dns_names.clone(),
                 };
-                bytes += called.iter().map(String::len).sum::<usize>();
+                bytes += dns_names.iter().map(String::len).sum::<usize>();
                 if bytes > BYTES_MAX {
                     log::warn!(
-                        "network: the names of container {container} and of those behind it are known on this node alone: there are too many"
+                        "network: too many container names to publish: those of container {container} and later ones resolve only on this node"
                     );
                     return names;
                 }
                 names.push(ContainerNames {
                     container: ContainerId(container.clone()),
                     network: NetworkId(endpoint.network_id.clone()),
-                    names: called,
+                    names: dns_names,
                 });
             }
         }

@@ -5,25 +5,25 @@
 //!
 //! Invariant: a call either completes or rolls back everything it started.
 
-use super::attach::{Attach, Sandbox};
+use super::attach::{AttachRequest, Sandbox};
 use super::catalog::{Catalog, is_predefined};
-use super::container_names::Called;
-use super::datapath::Beyond;
+use super::container_names::ContainerNamePublisher;
+use super::datapath::Datapath;
 use super::dns::{NodeResolvers, Server, SharedZone};
-use super::files::append_extra;
+use super::files::append_extra_hosts;
 use super::interfaces::Interfaces;
 use super::ipam::Pool;
 use super::links::Links;
-use super::listeners::Listening;
-use super::macvlan_reconcile::Lans;
-use super::netns::Folder;
+use super::listeners::ListenerCache;
+use super::macvlan_reconcile::MacvlanState;
+use super::netns::NetnsDir;
 use super::overlay::{Tunnels, Underlay};
-use super::ports::Ports;
-use super::return_path::Way;
+use super::ports::PortAllocator;
+use super::return_path::ReturnRoute;
 use super::services::{OpenPorts, Services};
-use super::shape::{Carrier, Shape, shape};
-use super::tables::{Balance, Tables};
-use super::teardown::Leaving;
+use super::shape::{DriverKind, NetworkConfig, network_config};
+use super::tables::{ContainerTables, LoadBalancer};
+use super::teardown::Teardowns;
 use super::{Options, endpoint, publish};
 use crate::disk;
 use crate::error::{Error, Result};
@@ -55,40 +55,40 @@ impl Default for HostFiles {
 }
 
 /// The network state of an attached container.
-pub(super) struct Attached {
-    pub(super) wish: Attach,
+pub(super) struct AttachedContainer {
+    pub(super) request: AttachRequest,
     pub(super) sandbox: Sandbox,
     /// The embedded DNS server. `None` if none of the container's networks has DNS.
     pub(super) resolver: Option<Server>,
     /// The VIP tables in the container's namespace. Like `resolver`, only needed on networks with
     /// DNS, where names resolve to VIPs.
-    pub(super) tables: Option<Tables>,
+    pub(super) tables: Option<ContainerTables>,
 }
 
-pub(super) struct Core {
+pub(super) struct NetworkController {
     pub(super) catalog: Catalog,
     pub(super) pools: BTreeMap<String, Vec<Pool>>,
     /// The endpoints with fixed addresses, each with its network's name or ID.
-    pub(super) fixed: Vec<(String, EndpointSettings)>,
-    pub(super) folder: Folder,
-    pub(super) containers: BTreeMap<String, Attached>,
-    pub(super) ports: Ports,
+    pub(super) static_endpoints: Vec<(String, EndpointSettings)>,
+    pub(super) netns_dir: NetnsDir,
+    pub(super) containers: BTreeMap<String, AttachedContainer>,
+    pub(super) ports: PortAllocator,
     /// The host's interfaces, as of the last link scan.
     pub(super) interfaces: Interfaces,
     /// Bridges that skep did not create, as of the last link scan. A network may be configured to
     /// use one.
     pub(super) foreign_bridges: BTreeSet<String>,
     /// The host's listening ports, as of the last scan.
-    pub(super) listening: Listening,
+    pub(super) listening: ListenerCache,
     pub(super) services: Services,
-    pub(super) balance: Balance,
+    pub(super) balance: LoadBalancer,
     /// Each container's resolver sockets, kept open from the previous agent.
-    pub(super) held: BTreeMap<String, Vec<OwnedFd>>,
+    pub(super) inherited_sockets: BTreeMap<String, Vec<OwnedFd>>,
     /// Addresses of backends that have exited on this node. They are excluded from load balancing
     /// until the cluster state catches up.
-    pub(super) ended: BTreeSet<IpAddr>,
+    pub(super) exited_backends: BTreeSet<IpAddr>,
     /// Services have been received since this agent started.
-    pub(super) is_told: bool,
+    pub(super) has_routes: bool,
     /// The host UDP ports that currently have forwarding rules in the kernel.
     pub(super) udp_ports: BTreeSet<u16>,
     pub(super) links: Links,
@@ -99,55 +99,58 @@ pub(super) struct Core {
     pub(super) underlay: Option<Underlay>,
     pub(super) tunnels: Tunnels,
     /// The overlay datapath and its MTU.
-    pub(super) beyond: Beyond,
-    pub(super) lans: Lans,
-    pub(super) called: Called,
-    pub(super) leaving: Leaving,
+    pub(super) datapath: Datapath,
+    pub(super) macvlan: MacvlanState,
+    pub(super) name_publisher: ContainerNamePublisher,
+    pub(super) teardowns: Teardowns,
     /// RUN/network: the directory where state received from the cluster is saved for the next
     /// agent.
-    pub(super) told: PathBuf,
+    pub(super) state_dir: PathBuf,
     /// Containers that reply to clients through the ingress node, with their installed return
     /// routes.
-    pub(super) returning: BTreeMap<String, (BTreeSet<Way>, OpenPorts)>,
-    /// The container in `returning` that was checked last.
-    pub(super) looked_at: String,
+    pub(super) return_routes: BTreeMap<String, (BTreeSet<ReturnRoute>, OpenPorts)>,
+    /// The container in `return_routes` that was checked last.
+    pub(super) return_scan_cursor: String,
     /// The addresses of all containers in the cluster, as last received.
-    pub(super) living: BTreeSet<IpAddr>,
+    pub(super) cluster_addresses: BTreeSet<IpAddr>,
     /// The operator wants packets forwarded between the node's own links.
     pub(super) is_router: bool,
     /// Active problems to report to the operator.
-    pub(super) troubles: BTreeSet<String>,
+    pub(super) problems: BTreeSet<String>,
 }
 
 /// The parsed `NetworkMode`.
-enum Mode {
+enum NetworkMode {
     Networks,
     Host,
-    Nothing,
+    Disabled,
     /// The namespace of another container, by full id.
     Container(String),
 }
 
-impl Core {
+impl NetworkController {
     pub(super) fn open(options: &Options, host_files: HostFiles, now: WallTime) -> Result<Self> {
-        let folder = Folder::open(&options.run_dir)?;
+        let netns_dir = NetnsDir::open(&options.run_dir)?;
         let mut links = Links::open()?;
-        let (beyond, occupied) = (Beyond::open(&mut links, options.no_vxlan)?, links.routes()?);
+        let (datapath, occupied) = (
+            Datapath::open(&mut links, options.no_vxlan)?,
+            links.routes()?,
+        );
         let mut core = Self {
             catalog: Catalog::open(&options.data_dir, &occupied, now)?,
             pools: BTreeMap::new(),
-            fixed: Vec::new(),
-            folder,
+            static_endpoints: Vec::new(),
+            netns_dir,
             containers: BTreeMap::new(),
-            ports: Ports::default(),
+            ports: PortAllocator::default(),
             interfaces: Interfaces::default(),
             foreign_bridges: BTreeSet::new(),
-            listening: Listening::default(),
+            listening: ListenerCache::default(),
             services: Services::default(),
-            balance: Balance::default(),
-            held: BTreeMap::new(),
-            ended: BTreeSet::new(),
-            is_told: false,
+            balance: LoadBalancer::default(),
+            inherited_sockets: BTreeMap::new(),
+            exited_backends: BTreeSet::new(),
+            has_routes: false,
             udp_ports: BTreeSet::new(),
             links,
             zone: SharedZone::default(),
@@ -155,93 +158,97 @@ impl Core {
             host_files,
             underlay: None,
             tunnels: Tunnels::default(),
-            beyond,
-            lans: Lans::default(),
-            called: Called::default(),
-            leaving: Leaving::default(),
-            told: options.run_dir.join("network"),
-            returning: BTreeMap::new(),
-            looked_at: String::new(),
-            living: BTreeSet::new(),
+            datapath,
+            macvlan: MacvlanState::default(),
+            name_publisher: ContainerNamePublisher::default(),
+            teardowns: Teardowns::default(),
+            state_dir: options.run_dir.join("network"),
+            return_routes: BTreeMap::new(),
+            return_scan_cursor: String::new(),
+            cluster_addresses: BTreeSet::new(),
             is_router: options.is_router,
-            troubles: BTreeSet::new(),
+            problems: BTreeSet::new(),
         };
-        std::fs::create_dir_all(&core.told).map_err(|e| disk::failure("create", &core.told, &e))?;
-        core.recall();
+        std::fs::create_dir_all(&core.state_dir)
+            .map_err(|e| disk::io_error("create", &core.state_dir, &e))?;
+        core.restore_state();
         core.enable_forwarding(super::nft::Family::V4);
         Ok(core)
     }
 
-    pub(super) fn attach(&mut self, wish: Attach) -> Result<Sandbox> {
-        let container = wish.container.clone();
+    pub(super) fn attach(&mut self, request: AttachRequest) -> Result<Sandbox> {
+        let container = request.container.clone();
         if self.containers.contains_key(&container) {
             self.detach(&container);
         }
         // The namespace of the container's previous run has the same path.
-        self.reap(|leaving| leaving == container);
-        let made = match self.mode(&wish)? {
-            Mode::Host => self.attach_host(wish),
-            Mode::Nothing => self.attach_nothing(wish),
-            Mode::Container(of) => self.attach_to(&of, wish),
-            Mode::Networks => self.attach_networks(wish),
+        self.reap(|id| id == container);
+        let result = match self.network_mode(&request)? {
+            NetworkMode::Host => self.attach_host(request),
+            NetworkMode::Disabled => self.attach_none(request),
+            NetworkMode::Container(owner) => self.attach_shared(&owner, request),
+            NetworkMode::Networks => self.attach_networks(request),
         };
-        if made.is_err() {
+        if result.is_err() {
             self.detach(&container);
-            self.reap(|leaving| leaving == container);
+            self.reap(|id| id == container);
         }
-        made
+        result
     }
 
-    fn mode(&self, wish: &Attach) -> Result<Mode> {
-        if let Some(of) = wish.mode.strip_prefix("container:") {
-            return Ok(Mode::Container(of.to_owned()));
+    fn network_mode(&self, request: &AttachRequest) -> Result<NetworkMode> {
+        if let Some(owner) = request.mode.strip_prefix("container:") {
+            return Ok(NetworkMode::Container(owner.to_owned()));
         }
-        for (name, _) in self.wanted_endpoints(wish)? {
-            match shape(self.catalog.joinable(&name)?).carrier {
-                Carrier::Host => return Ok(Mode::Host),
-                Carrier::Nothing => return Ok(Mode::Nothing),
-                Carrier::Bridge | Carrier::Link => {}
+        for (name, _) in self.requested_endpoints(request)? {
+            match network_config(self.catalog.find_joinable(&name)?).driver {
+                DriverKind::Host => return Ok(NetworkMode::Host),
+                DriverKind::Null => return Ok(NetworkMode::Disabled),
+                DriverKind::Bridge | DriverKind::Macvlan => {}
             }
         }
-        Ok(Mode::Networks)
+        Ok(NetworkMode::Networks)
     }
 
     /// Returns the requested endpoint settings by network name, for every network that the
     /// container specifies.
-    fn wanted_endpoints(&self, wish: &Attach) -> Result<BTreeMap<String, EndpointSettings>> {
+    fn requested_endpoints(
+        &self,
+        request: &AttachRequest,
+    ) -> Result<BTreeMap<String, EndpointSettings>> {
         let default = |name: &str| matches!(name, "" | "default").then_some("bridge");
-        let mode = default(&wish.mode).unwrap_or(&wish.mode);
-        let mut wanted = BTreeMap::new();
-        for (name, settings) in &wish.endpoints {
+        let mode = default(&request.mode).unwrap_or(&request.mode);
+        let mut requested = BTreeMap::new();
+        for (name, settings) in &request.endpoints {
             let name = default(name).unwrap_or(name);
             let record = self.catalog.find(name)?;
-            wanted.insert(record.spec.name.clone(), settings.clone());
+            requested.insert(record.spec.name.clone(), settings.clone());
         }
-        let is_chosen = !matches!(wish.mode.as_str(), "" | "default" | "bridge");
-        if wanted.is_empty() || is_chosen {
+        let is_explicit = !matches!(request.mode.as_str(), "" | "default" | "bridge");
+        if requested.is_empty() || is_explicit {
             let record = self.catalog.find(mode)?;
-            wanted.entry(record.spec.name.clone()).or_default();
+            requested.entry(record.spec.name.clone()).or_default();
         }
-        Ok(wanted)
+        Ok(requested)
     }
 
-    fn attach_host(&mut self, wish: Attach) -> Result<Sandbox> {
+    fn attach_host(&mut self, request: AttachRequest) -> Result<Sandbox> {
         let mut hosts = std::fs::read_to_string(&self.host_files.hosts).unwrap_or_default();
-        append_extra(&mut hosts, &wish.extra_hosts, Some("127.0.0.1"));
+        append_extra_hosts(&mut hosts, &request.extra_hosts, Some("127.0.0.1"));
         let sandbox = Sandbox {
             netns: None,
             id: super::random_hex::<32>(),
             endpoints: self.bare_endpoint("host")?,
             ports: BTreeMap::new(),
-            resolv_conf: self.resolv_conf(&wish, &Sandbox::default()),
+            resolv_conf: self.resolv_conf(&request, &Sandbox::default()),
             hosts,
         };
-        self.keep(wish, sandbox.clone());
+        self.record_attached(request, sandbox.clone());
         Ok(sandbox)
     }
 
-    fn attach_nothing(&mut self, wish: Attach) -> Result<Sandbox> {
-        let netns = self.folder.make(&wish.container)?;
+    fn attach_none(&mut self, request: AttachRequest) -> Result<Sandbox> {
+        let netns = self.netns_dir.create(&request.container)?;
         super::sandbox_setup::prepare(&netns)?;
         let mut sandbox = Sandbox {
             netns: Some(netns),
@@ -249,16 +256,17 @@ impl Core {
             endpoints: self.bare_endpoint("none")?,
             ..Sandbox::default()
         };
-        sandbox.ports = publish::take(&mut self.ports, &wish, &sandbox, None, &self.interfaces)?;
-        self.write_texts(&wish, &mut sandbox);
-        self.keep(wish, sandbox.clone());
+        sandbox.ports =
+            publish::allocate_ports(&mut self.ports, &request, &sandbox, None, &self.interfaces)?;
+        self.render_etc_files(&request, &mut sandbox);
+        self.record_attached(request, sandbox.clone());
         Ok(sandbox)
     }
 
     /// Attaches a container that shares another container's namespace, `resolv.conf` and `hosts`.
-    fn attach_to(&mut self, of: &str, wish: Attach) -> Result<Sandbox> {
-        let Some(other) = self.containers.get(of) else {
-            let short = of.get(..12).unwrap_or(of);
+    fn attach_shared(&mut self, owner: &str, request: AttachRequest) -> Result<Sandbox> {
+        let Some(other) = self.containers.get(owner) else {
+            let short = owner.get(..12).unwrap_or(owner);
             return Err(Error::conflict(format!(
                 "cannot join network namespace of a non running container: {short}"
             )));
@@ -271,51 +279,52 @@ impl Core {
             resolv_conf: other.sandbox.resolv_conf.clone(),
             hosts: other.sandbox.hosts.clone(),
         };
-        self.keep(wish, sandbox.clone());
+        self.record_attached(request, sandbox.clone());
         Ok(sandbox)
     }
 
-    fn attach_networks(&mut self, wish: Attach) -> Result<Sandbox> {
-        let container = wish.container.clone();
+    fn attach_networks(&mut self, request: AttachRequest) -> Result<Sandbox> {
+        let container = request.container.clone();
         let mut sandbox = Sandbox {
-            netns: Some(self.folder.path(&container)),
+            netns: Some(self.netns_dir.path(&container)),
             id: super::random_hex::<32>(),
             ..Sandbox::default()
         };
-        let wanted = self.wanted_endpoints(&wish)?;
-        self.keep(wish.clone(), sandbox.clone());
-        for (name, settings) in wanted {
-            let endpoint = self.decide(&name, &settings, &wish)?;
+        let requested = self.requested_endpoints(&request)?;
+        self.record_attached(request.clone(), sandbox.clone());
+        for (name, settings) in requested {
+            let endpoint = self.allocate_endpoint(&name, &settings, &request)?;
             sandbox.endpoints.insert(name, endpoint);
             // Record each endpoint immediately, so that a later error releases all of them.
-            self.keep(wish.clone(), sandbox.clone());
+            self.record_attached(request.clone(), sandbox.clone());
         }
-        let netns = self.folder.make(&container)?;
+        let netns = self.netns_dir.create(&container)?;
         super::sandbox_setup::prepare(&netns)?;
-        self.place(&container)?;
-        let led_to = self.led_to(&sandbox).into_owned();
-        let host_binding = self.host_binding(&led_to, &wish.mode);
+        self.reconcile_for(&container)?;
+        let target = self.without_macvlan(&sandbox).into_owned();
+        let host_binding = self.host_binding(&target, &request.mode);
         let (ports, interfaces) = (&mut self.ports, &self.interfaces);
-        sandbox.ports = publish::take(ports, &wish, &led_to, host_binding, interfaces)?;
-        self.write_texts(&wish, &mut sandbox);
-        self.keep(wish, sandbox.clone());
+        sandbox.ports =
+            publish::allocate_ports(ports, &request, &target, host_binding, interfaces)?;
+        self.render_etc_files(&request, &mut sandbox);
+        self.record_attached(request, sandbox.clone());
         self.refresh_resolver(&container)?;
-        self.refresh_names();
+        self.rebuild_zone();
         self.apply_firewall()?;
-        self.reconcile_returns(false);
-        self.apply_balance()?;
+        self.reconcile_return_routes(false);
+        self.apply_vips()?;
         Ok(sandbox)
     }
 
-    fn keep(&mut self, wish: Attach, sandbox: Sandbox) {
-        let attached = Attached {
+    fn record_attached(&mut self, request: AttachRequest, sandbox: Sandbox) {
+        let attached = AttachedContainer {
             resolver: None,
             tables: None,
             sandbox,
-            wish,
+            request,
         };
         self.containers
-            .insert(attached.wish.container.clone(), attached);
+            .insert(attached.request.container.clone(), attached);
     }
 
     /// Creates an endpoint on `host` or `none`, which has an ID but no address.
@@ -329,53 +338,68 @@ impl Core {
         Ok(BTreeMap::from([(name.to_owned(), endpoint)]))
     }
 
-    pub(super) fn decide(
+    pub(super) fn allocate_endpoint(
         &mut self,
         network: &str,
         settings: &EndpointSettings,
-        wish: &Attach,
+        request: &AttachRequest,
     ) -> Result<EndpointSettings> {
         let record = self.catalog.find(network)?.clone();
-        let shape = shape(&record);
+        let config = network_config(&record);
         self.wait_for_addresses(record.id.as_str(), settings);
-        let settings = &*self.with_mac_of_link(&record, settings)?;
-        if shape.vni == 0 {
-            self.refuse_taken(&record, settings)?;
+        let settings = &*self.with_parent_mac(&record, settings)?;
+        if config.vni == 0 {
+            self.check_address_free(&record, settings)?;
         }
-        let is_here = |name: &str| self.catalog.find(name).is_ok_and(|of| of.id == record.id);
-        let fixed = self.fixed.iter().filter(|(name, _)| is_here(name));
-        let fixed: Vec<IpAddr> = fixed.flat_map(|(_, of)| endpoint::asked(of)).collect();
-        let pools = self.pools_of(&record.id, &shape);
+        let is_same_network = |name: &str| {
+            self.catalog
+                .find(name)
+                .is_ok_and(|other| other.id == record.id)
+        };
+        let fixed = self
+            .static_endpoints
+            .iter()
+            .filter(|(name, _)| is_same_network(name));
+        let fixed: Vec<IpAddr> = fixed
+            .flat_map(|(_, other)| endpoint::static_addresses(other))
+            .collect();
+        let pools = self.network_pools(&record.id, &config);
         for pool in pools.iter_mut() {
             pool.reserve(&fixed);
         }
-        let mut decided = endpoint::decide(wish, settings, &record, &shape, pools);
-        if decided.is_err() && !self.leaving.is_empty() {
+        let mut allocated = endpoint::allocate(request, settings, &record, &config, pools);
+        if allocated.is_err() && !self.teardowns.is_empty() {
             // A container that is being torn down may still hold the address.
             self.reap(|_| true);
-            let pools = self.pools_of(&record.id, &shape);
-            decided = endpoint::decide(wish, settings, &record, &shape, pools);
+            let pools = self.network_pools(&record.id, &config);
+            allocated = endpoint::allocate(request, settings, &record, &config, pools);
         }
-        for prefix in decided.iter().flat_map(endpoint::addresses) {
-            self.ended.remove(&prefix.address);
+        for prefix in allocated.iter().flat_map(endpoint::addresses) {
+            self.exited_backends.remove(&prefix.address);
         }
-        decided
+        allocated
     }
 
     /// Rejects a fixed address that a running container uses. The error names that container.
-    fn refuse_taken(&self, network: &NetworkRecord, settings: &EndpointSettings) -> Result<()> {
-        for address in endpoint::asked(settings) {
-            let has_it = |of: &EndpointSettings| {
-                of.network_id == network.id.0
-                    && endpoint::addresses(of)
+    fn check_address_free(
+        &self,
+        network: &NetworkRecord,
+        settings: &EndpointSettings,
+    ) -> Result<()> {
+        for address in endpoint::static_addresses(settings) {
+            let has_address = |other: &EndpointSettings| {
+                other.network_id == network.id.0
+                    && endpoint::addresses(other)
                         .iter()
-                        .any(|held| held.address == address)
+                        .any(|prefix| prefix.address == address)
             };
             let mut all = self.containers.values();
-            if let Some(holder) = all.find(|of| of.sandbox.endpoints.values().any(has_it)) {
+            if let Some(holder) =
+                all.find(|other| other.sandbox.endpoints.values().any(has_address))
+            {
                 return Err(Error::forbidden(format!(
                     "Address already in use: container {} has {address} on network {}: restart it, or choose another address",
-                    holder.wish.name, network.spec.name
+                    holder.request.name, network.spec.name
                 )));
             }
         }
@@ -385,39 +409,43 @@ impl Core {
     /// Whether an attached container is in that network namespace.
     pub(super) fn is_in_use(&self, netns: &Path) -> bool {
         let mut all = self.containers.values();
-        all.any(|of| of.sandbox.netns.as_deref() == Some(netns))
+        all.any(|attached| attached.sandbox.netns.as_deref() == Some(netns))
     }
 
-    pub(super) fn pools_of(&mut self, network: &NetworkId, shape: &Shape) -> &mut Vec<Pool> {
+    pub(super) fn network_pools(
+        &mut self,
+        network: &NetworkId,
+        config: &NetworkConfig,
+    ) -> &mut Vec<Pool> {
         self.pools.entry(network.0.clone()).or_insert_with(|| {
-            let subnets = shape.subnets.iter();
+            let subnets = config.subnets.iter();
             subnets
-                .map(|s| Pool::new(s.prefix, s.range, &s.taken))
+                .map(|s| Pool::new(s.prefix, s.range, &s.reserved))
                 .collect()
         })
     }
 
     fn host_binding(&self, sandbox: &Sandbox, mode: &str) -> Option<IpAddr> {
-        let (name, _) = publish::endpoint(sandbox, mode)?;
-        shape(self.catalog.find(name).ok()?).host_binding
+        let (name, _) = publish::target_endpoint(sandbox, mode)?;
+        network_config(self.catalog.find(name).ok()?).host_binding
     }
 
     /// Returns whether any of the sandbox's networks provides DNS names.
-    pub(super) fn has_names(&self, sandbox: &Sandbox) -> bool {
+    pub(super) fn has_dns(&self, sandbox: &Sandbox) -> bool {
         let known = sandbox
             .endpoints
             .values()
             .filter_map(|endpoint| self.catalog.get(&endpoint.network_id));
         known
-            .map(shape)
-            .any(|shape| shape.has_names && shape.carrier.has_places())
+            .map(network_config)
+            .any(|config| config.has_dns && config.driver.has_endpoints())
     }
 
     /// Removes all network state of a container. Logs errors and continues.
     pub(super) fn detach(&mut self, container: &str) {
         let Some(attached) = self.containers.remove(container) else {
-            if !self.is_in_use(&self.folder.path(container)) {
-                self.folder.remove(container);
+            if !self.is_in_use(&self.netns_dir.path(container)) {
+                self.netns_dir.remove(container);
             }
             return;
         };
@@ -429,15 +457,19 @@ impl Core {
             .map(|prefix| prefix.address);
         // A container that stops slowly may outlive its network. Another container may have its
         // addresses by then, since a redeployed stack gets the same ones.
-        let holders = self.services.holders();
-        let is_its = |address: &IpAddr| holders.get(address).is_none_or(|of| *of == container);
-        let addresses: BTreeSet<IpAddr> = addresses.filter(is_its).collect();
-        self.ended
+        let holders = self.services.address_owners();
+        let is_owned = |address: &IpAddr| {
+            holders
+                .get(address)
+                .is_none_or(|holder| *holder == container)
+        };
+        let addresses: BTreeSet<IpAddr> = addresses.filter(is_owned).collect();
+        self.exited_backends
             .extend(addresses.intersection(&self.services.backends()));
-        self.refresh_names();
-        warn("rules", self.apply_firewall());
-        warn("virtual addresses", self.apply_balance());
-        self.forget_dead_inside(&addresses);
+        self.rebuild_zone();
+        warn_on_error("rules", self.apply_firewall());
+        warn_on_error("virtual addresses", self.apply_vips());
+        self.flush_container_flows(&addresses);
         drop((attached.resolver, attached.tables));
         // The last user removes a namespace. Until then, a restarted owner reuses it, so the
         // containers that share it get their network back.
@@ -449,23 +481,25 @@ impl Core {
             .as_deref()
             .and_then(|netns| netns.file_name()?.to_str());
         if let Some(other) = owner.filter(|owner| *owner != container) {
-            self.folder.remove(other);
+            self.netns_dir.remove(other);
         }
-        let folder = (owner == Some(container)).then(|| self.folder.clone());
+        let netns_dir = (owner == Some(container)).then(|| self.netns_dir.clone());
         let endpoints = attached.sandbox.endpoints.into_values().collect();
-        let beside = self.lans.leave(container);
-        let gone = self.leaving.begin(container, endpoints, beside, folder);
-        self.give_back(&gone);
+        let macvlan_links = self.macvlan.remove_container(container);
+        let released = self
+            .teardowns
+            .start(container, endpoints, macvlan_links, netns_dir);
+        self.release_addresses(&released);
     }
 
     /// Releases the addresses of containers whose teardown has finished. First waits for the
     /// containers that `wait` selects.
     pub(super) fn reap(&mut self, wait: impl Fn(&str) -> bool) {
-        let gone = self.leaving.reap(wait);
-        self.give_back(&gone);
+        let released = self.teardowns.reap(wait);
+        self.release_addresses(&released);
     }
 
-    pub(super) fn give_back(&mut self, endpoints: &[EndpointSettings]) {
+    pub(super) fn release_addresses(&mut self, endpoints: &[EndpointSettings]) {
         for endpoint in endpoints {
             // The network may be gone. It can return when the node joins again.
             let Some(pools) = self.pools.get_mut(&endpoint.network_id) else {
@@ -474,7 +508,7 @@ impl Core {
             for prefix in endpoint::addresses(endpoint) {
                 for pool in pools.iter_mut() {
                     if pool.subnet().contains(prefix.address) {
-                        pool.give_back(prefix.address);
+                        pool.release(prefix.address);
                     }
                 }
             }
@@ -485,23 +519,23 @@ impl Core {
         let Some(attached) = self.containers.get_mut(container) else {
             return;
         };
-        attached.wish.name = name.to_owned();
+        attached.request.name = name.to_owned();
         for endpoint in attached.sandbox.endpoints.values_mut() {
             if !endpoint.dns_names.is_empty() {
-                endpoint.dns_names = endpoint::names(&attached.wish, &endpoint.aliases);
+                endpoint.dns_names = endpoint::dns_names(&attached.request, &endpoint.aliases);
             }
         }
-        self.refresh_names();
+        self.rebuild_zone();
     }
 
     pub(super) fn create(&mut self, spec: NetworkSpec, now: WallTime) -> Result<NetworkId> {
         let occupied = self.links.routes()?;
         let id = self.catalog.create(spec, &occupied, now)?;
-        let made = self.place(id.as_str());
-        let made = made.and_then(|()| self.apply_firewall());
-        if let Err(e) = made {
-            warn("network table", self.catalog.remove(&id));
-            warn("links", self.reconcile_links());
+        let result = self.reconcile_for(id.as_str());
+        let result = result.and_then(|()| self.apply_firewall());
+        if let Err(e) = result {
+            warn_on_error("network table", self.catalog.remove(&id));
+            warn_on_error("links", self.reconcile_links());
             return Err(e);
         }
         Ok(id)
@@ -539,8 +573,8 @@ impl Core {
         }
         self.catalog.remove(&id)?;
         self.pools.remove(&id.0);
-        warn("links", self.reconcile_links());
-        warn("rules", self.apply_firewall());
+        warn_on_error("links", self.reconcile_links());
+        warn_on_error("rules", self.apply_firewall());
         Ok(())
     }
 
@@ -548,41 +582,41 @@ impl Core {
         if !self.catalog.set_cluster(networks.clone()) {
             return Ok(());
         }
-        self.remember("networks", &networks);
+        self.save_state("networks", &networks);
         let catalog = &self.catalog;
         self.pools.retain(|id, _| catalog.get(id).is_some());
-        self.hold_addresses();
+        self.mark_allocated();
         self.reconcile_links()?;
-        self.refresh_names();
+        self.rebuild_zone();
         self.apply_firewall()
     }
 
     /// Marks the addresses of attached containers as allocated in the pools.
-    pub(super) fn hold_addresses(&mut self) {
-        let held: Vec<EndpointSettings> = self
+    pub(super) fn mark_allocated(&mut self) {
+        let endpoints: Vec<EndpointSettings> = self
             .containers
             .values()
             .flat_map(|attached| attached.sandbox.endpoints.values().cloned())
             .collect();
-        for endpoint in held {
+        for endpoint in endpoints {
             let Some(record) = self.catalog.get(&endpoint.network_id).cloned() else {
                 continue;
             };
-            for pool in self.pools_of(&record.id, &shape(&record)) {
+            for pool in self.network_pools(&record.id, &network_config(&record)) {
                 for prefix in endpoint::addresses(&endpoint) {
-                    pool.hold(prefix.address);
+                    pool.mark_allocated(prefix.address);
                 }
             }
         }
     }
 }
 
-pub(super) fn read(path: &Path) -> String {
+pub(super) fn read_or_empty(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
 /// Logs an error as a warning, so that cleanup can continue.
-pub(super) fn warn(what: &str, result: Result<()>) {
+pub(super) fn warn_on_error(what: &str, result: Result<()>) {
     if let Err(e) = result {
         log::warn!("network: {what}: {e}");
     }

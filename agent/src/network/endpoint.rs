@@ -1,13 +1,13 @@
 //! Validates, allocates and orders a container's network endpoints. No I/O. Only the address pools
 //! are modified.
 
-use super::attach::Attach;
+use super::attach::AttachRequest;
 use super::ipam::Pool;
 use super::nft::Prefix;
-use super::shape::{Shape, mac_for, mac_text, parse_mac};
+use super::shape::{NetworkConfig, default_mac, format_mac, parse_mac};
 use crate::error::{Error, Result};
 use skep_control::model::{ContainerId, EndpointSettings, Network as NetworkRecord};
-use skep_control::routes::{endpoint_id, mac_of};
+use skep_control::routes::{endpoint_id, mac_for_ip};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -40,10 +40,10 @@ pub(super) fn addresses(endpoint: &EndpointSettings) -> Vec<Prefix> {
 }
 
 /// Returns the requested static addresses, skipping any that do not parse.
-pub(super) fn asked(wish: &EndpointSettings) -> Vec<IpAddr> {
-    let asked = wish.ipam_config.iter();
-    asked
-        .flat_map(|asked| [&asked.ipv4_address, &asked.ipv6_address])
+pub(super) fn static_addresses(settings: &EndpointSettings) -> Vec<IpAddr> {
+    let requested = settings.ipam_config.iter();
+    requested
+        .flat_map(|requested| [&requested.ipv4_address, &requested.ipv6_address])
         .filter_map(|address| address.parse().ok())
         .collect()
 }
@@ -58,7 +58,7 @@ pub(super) fn gateways(endpoint: &EndpointSettings) -> Vec<IpAddr> {
 
 /// Returns a container's endpoints, starting with the one for the default route. Sorts by gateway
 /// priority, then prefers endpoints with a gateway, then the network in `mode`, then sorts by name.
-pub(super) fn in_order<'a>(
+pub(super) fn by_priority<'a>(
     endpoints: &'a BTreeMap<String, EndpointSettings>,
     mode: &str,
 ) -> Vec<(&'a String, &'a EndpointSettings)> {
@@ -75,45 +75,49 @@ pub(super) fn in_order<'a>(
 }
 
 /// Allocates an endpoint's addresses. On error, nothing stays allocated.
-pub(super) fn decide(
-    attach: &Attach,
-    wish: &EndpointSettings,
+pub(super) fn allocate(
+    attach: &AttachRequest,
+    settings: &EndpointSettings,
     record: &NetworkRecord,
-    shape: &Shape,
+    config: &NetworkConfig,
     pools: &mut [Pool],
 ) -> Result<EndpointSettings> {
-    let asked = wish.ipam_config.clone().unwrap_or_default();
-    if !shape.has_names {
-        check_nameless(wish)?;
+    let requested = settings.ipam_config.clone().unwrap_or_default();
+    if !config.has_dns {
+        check_default_bridge(settings)?;
     }
     let mut endpoint = EndpointSettings {
-        ipam_config: wish.ipam_config.clone(),
-        links: wish.links.clone(),
-        aliases: wish.aliases.clone(),
-        driver_opts: wish.driver_opts.clone(),
-        gw_priority: wish.gw_priority,
+        ipam_config: settings.ipam_config.clone(),
+        links: settings.links.clone(),
+        aliases: settings.aliases.clone(),
+        driver_opts: settings.driver_opts.clone(),
+        gw_priority: settings.gw_priority,
         network_id: record.id.0.clone(),
-        endpoint_id: match shape.vni {
+        endpoint_id: match config.vni {
             0 => super::random_hex::<32>(),
             _ => endpoint_id(&record.id, &ContainerId(attach.container.clone())),
         },
         ..EndpointSettings::default()
     };
-    let wished_mac = wished_mac(&wish.mac_address)?;
-    let address = if shape.vni == 0 { pooled } else { given };
-    let v4 = address(pools, true, &asked.ipv4_address)?;
-    let wants_v6 = record.spec.enable_ipv6 == Some(true) || !asked.ipv6_address.is_empty();
-    let v6 = match wants_v6.then(|| address(pools, false, &asked.ipv6_address)) {
+    let custom_mac = requested_mac(&settings.mac_address)?;
+    let address = if config.vni == 0 {
+        allocate_from_pool
+    } else {
+        use_assigned
+    };
+    let v4 = address(pools, true, &requested.ipv4_address)?;
+    let wants_v6 = record.spec.enable_ipv6 == Some(true) || !requested.ipv6_address.is_empty();
+    let v6 = match wants_v6.then(|| address(pools, false, &requested.ipv6_address)) {
         None => None,
         Some(Ok(v6)) => v6,
         Some(Err(e)) => {
-            give_back(pools, v4.as_ref());
+            release(pools, v4.as_ref());
             return Err(e);
         }
     };
     let gateway = |prefix: Prefix| {
-        let subnet = shape.subnets.iter().find(|s| s.prefix == prefix)?;
-        (!shape.internal && !shape.is_ingress).then_some(subnet.gateway?.to_string())
+        let subnet = config.subnets.iter().find(|s| s.prefix == prefix)?;
+        (!config.internal && !config.is_ingress).then_some(subnet.gateway?.to_string())
     };
     if let Some((address, prefix)) = v4 {
         endpoint.ip_address = address.to_string();
@@ -127,26 +131,27 @@ pub(super) fn decide(
     }
     let mac = match v4.or(v6) {
         // Other nodes derive an overlay endpoint's MAC address from its IP address.
-        Some((address, _)) if shape.vni != 0 => Some(mac_of(address)),
-        Some((address, _)) => wished_mac.or(Some(mac_for(address, &endpoint.endpoint_id))),
-        None => wished_mac,
+        Some((address, _)) if config.vni != 0 => Some(mac_for_ip(address)),
+        Some((address, _)) => custom_mac.or(Some(default_mac(address, &endpoint.endpoint_id))),
+        None => custom_mac,
     };
-    endpoint.mac_address = mac.map(mac_text).unwrap_or_default();
-    if shape.has_names {
-        endpoint.dns_names = names(attach, &endpoint.aliases);
+    endpoint.mac_address = mac.map(format_mac).unwrap_or_default();
+    if config.has_dns {
+        endpoint.dns_names = dns_names(attach, &endpoint.aliases);
     }
     Ok(endpoint)
 }
 
 /// Rejects static addresses and aliases, which the default bridge does not support.
-fn check_nameless(wish: &EndpointSettings) -> Result<()> {
-    let asked = wish.ipam_config.as_ref();
-    if asked.is_some_and(|of| !of.ipv4_address.is_empty() || !of.ipv6_address.is_empty()) {
+fn check_default_bridge(settings: &EndpointSettings) -> Result<()> {
+    let requested = settings.ipam_config.as_ref();
+    if requested.is_some_and(|ipam| !ipam.ipv4_address.is_empty() || !ipam.ipv6_address.is_empty())
+    {
         return Err(Error::invalid(
             "user specified IP address is supported on user defined networks only",
         ));
     }
-    if !wish.aliases.is_empty() {
+    if !settings.aliases.is_empty() {
         return Err(Error::invalid(
             "network-scoped aliases are only supported for user-defined networks",
         ));
@@ -154,7 +159,7 @@ fn check_nameless(wish: &EndpointSettings) -> Result<()> {
     Ok(())
 }
 
-fn wished_mac(text: &str) -> Result<Option<[u8; 6]>> {
+fn requested_mac(text: &str) -> Result<Option<[u8; 6]>> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -167,80 +172,84 @@ fn wished_mac(text: &str) -> Result<Option<[u8; 6]>> {
 }
 
 /// The result of an allocation: the address and its subnet.
-type Found = Result<Option<(IpAddr, Prefix)>>;
+type Allocation = Result<Option<(IpAddr, Prefix)>>;
 
 /// Takes the overlay address that the leader assigned, which is unique in the cluster. Never
 /// allocates locally, since another node might use the same address.
-fn given(pools: &mut [Pool], v4: bool, asked: &str) -> Found {
-    if asked.is_empty() {
-        return match pools.iter().any(|pool| is_of(pool, v4)) {
+fn use_assigned(pools: &mut [Pool], v4: bool, requested: &str) -> Allocation {
+    if requested.is_empty() {
+        return match pools.iter().any(|pool| has_family(pool, v4)) {
             true => Err(Error::unavailable(
                 "the swarm's leader has given this container no address on an overlay network: try again when it is in reach",
             )),
             false => Ok(None),
         };
     }
-    let (asked, pool) = asked_of(pools, v4, asked)?;
+    let (requested, pool) = find_pool(pools, v4, requested)?;
     let subnet = pool.subnet();
-    pool.hold(asked);
-    Ok(Some((asked, subnet)))
+    pool.mark_allocated(requested);
+    Ok(Some((requested, subnet)))
 }
 
 /// Allocates the requested address if it is free, or any free address if none is requested.
-fn pooled(pools: &mut [Pool], v4: bool, asked: &str) -> Found {
-    if !asked.is_empty() {
-        let (asked, pool) = asked_of(pools, v4, asked)?;
-        pool.claim(asked)?;
-        return Ok(Some((asked, pool.subnet())));
+fn allocate_from_pool(pools: &mut [Pool], v4: bool, requested: &str) -> Allocation {
+    if !requested.is_empty() {
+        let (requested, pool) = find_pool(pools, v4, requested)?;
+        pool.allocate_exact(requested)?;
+        return Ok(Some((requested, pool.subnet())));
     }
-    let mut refused = None;
-    for pool in pools.iter_mut().filter(|pool| is_of(pool, v4)) {
-        match pool.take() {
+    let mut last_error = None;
+    for pool in pools.iter_mut().filter(|pool| has_family(pool, v4)) {
+        match pool.allocate() {
             Ok(address) => return Ok(Some((address, pool.subnet()))),
-            Err(e) => refused = Some(e),
+            Err(e) => last_error = Some(e),
         }
     }
-    refused.map_or(Ok(None), Err)
+    last_error.map_or(Ok(None), Err)
 }
 
-fn is_of(pool: &Pool, v4: bool) -> bool {
+fn has_family(pool: &Pool, v4: bool) -> bool {
     pool.subnet().address.is_ipv4() == v4
 }
 
 /// Parses an address and finds the pool that contains it.
-fn asked_of<'a>(pools: &'a mut [Pool], v4: bool, asked: &str) -> Result<(IpAddr, &'a mut Pool)> {
-    let asked: IpAddr = asked
+fn find_pool<'a>(
+    pools: &'a mut [Pool],
+    v4: bool,
+    requested: &str,
+) -> Result<(IpAddr, &'a mut Pool)> {
+    let requested: IpAddr = requested
         .parse()
         .ok()
-        .filter(|asked: &IpAddr| asked.is_ipv4() == v4)
+        .filter(|requested: &IpAddr| requested.is_ipv4() == v4)
         .ok_or_else(|| {
             let version = if v4 { 4 } else { 6 };
             Error::invalid(format!(
-                "invalid endpoint settings:\ninvalid IPv{version} address: {asked}"
+                "invalid endpoint settings:\ninvalid IPv{version} address: {requested}"
             ))
         })?;
-    let mut of_family = pools.iter_mut().filter(|pool| is_of(pool, v4));
-    let pool = of_family
-        .find(|pool| pool.subnet().contains(asked))
+    let mut candidates = pools.iter_mut().filter(|pool| has_family(pool, v4));
+    let pool = candidates
+        .find(|pool| pool.subnet().contains(requested))
         .ok_or_else(|| {
             Error::invalid(format!(
-                "invalid endpoint settings:\nno configured subnet or ip-range contain the IP address {asked}"
+                "invalid endpoint settings:\nno configured subnet or ip-range contain the IP address {requested}"
             ))
         })?;
-    Ok((asked, pool))
+    Ok((requested, pool))
 }
 
-fn give_back(pools: &mut [Pool], held: Option<&(IpAddr, Prefix)>) {
-    let Some((address, prefix)) = held else {
+fn release(pools: &mut [Pool], allocated: Option<&(IpAddr, Prefix)>) {
+    let Some((address, prefix)) = allocated else {
         return;
     };
     for pool in pools.iter_mut().filter(|pool| pool.subnet() == *prefix) {
-        pool.give_back(*address);
+        pool.release(*address);
     }
 }
 
 /// Returns a container's DNS names on a user-defined network.
-pub(super) fn names(attach: &Attach, aliases: &[String]) -> Vec<String> {
+pub(super) fn dns_names(attach: &AttachRequest, aliases: &[String]) -> Vec<String> {
     let id = &attach.container;
     let short = id.get(..12).unwrap_or(id);
     let mut names: Vec<String> = Vec::new();
@@ -249,7 +258,7 @@ pub(super) fn names(attach: &Attach, aliases: &[String]) -> Vec<String> {
         .chain(aliases.iter().map(String::as_str))
         .chain([short, attach.hostname.as_str()]);
     for name in all {
-        if !name.is_empty() && !names.iter().any(|known| known == name) {
+        if !name.is_empty() && !names.iter().any(|existing| existing == name) {
             names.push(name.to_owned());
         }
     }
@@ -259,10 +268,10 @@ pub(super) fn names(attach: &Attach, aliases: &[String]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::shape::shape;
+    use crate::network::shape::network_config;
     use skep_control::model::{EndpointIpamConfig, IpamConfig};
 
-    fn network() -> (NetworkRecord, Shape, Vec<Pool>) {
+    fn network() -> (NetworkRecord, NetworkConfig, Vec<Pool>) {
         let mut record = NetworkRecord {
             id: "n".into(),
             ..NetworkRecord::default()
@@ -273,38 +282,38 @@ mod tests {
             gateway: "10.0.0.1".into(),
             ..IpamConfig::default()
         }];
-        let shape = shape(&record);
-        let pools = shape
+        let config = network_config(&record);
+        let pools = config
             .subnets
             .iter()
-            .map(|s| Pool::new(s.prefix, s.range, &s.taken))
+            .map(|s| Pool::new(s.prefix, s.range, &s.reserved))
             .collect();
-        (record, shape, pools)
+        (record, config, pools)
     }
 
-    fn attach() -> Attach {
-        Attach {
+    fn attach() -> AttachRequest {
+        AttachRequest {
             container: "c0ffee".repeat(11),
             name: "web".into(),
             hostname: "c0ffeec0ffee".into(),
-            ..Attach::default()
+            ..AttachRequest::default()
         }
     }
 
     #[test]
     fn an_endpoint_has_address_gateway_mac_and_names() {
-        let (record, shape, mut pools) = network();
-        let wish = EndpointSettings {
+        let (record, config, mut pools) = network();
+        let settings = EndpointSettings {
             aliases: vec!["w".into()],
             ..EndpointSettings::default()
         };
-        let endpoint = decide(&attach(), &wish, &record, &shape, &mut pools).unwrap();
+        let endpoint = allocate(&attach(), &settings, &record, &config, &mut pools).unwrap();
         assert_eq!(endpoint.ip_address, "10.0.0.2");
         assert_eq!(endpoint.gateway, "10.0.0.1");
         assert_eq!(endpoint.mac_address, "02:42:0a:00:00:02");
         assert_eq!(endpoint.dns_names, ["web", "w", "c0ffeec0ffee"]);
         assert_eq!(veth_name(&endpoint).len(), 15);
-        let full = decide(&attach(), &wish, &record, &shape, &mut pools);
+        let full = allocate(&attach(), &settings, &record, &config, &mut pools);
         assert!(
             full.unwrap_err()
                 .message
@@ -314,8 +323,8 @@ mod tests {
 
     #[test]
     fn rejected_address_leaves_nothing_allocated() {
-        let (record, shape, mut pools) = network();
-        let mut wish = EndpointSettings {
+        let (record, config, mut pools) = network();
+        let mut settings = EndpointSettings {
             ipam_config: Some(EndpointIpamConfig {
                 ipv4_address: "10.0.0.2".into(),
                 ipv6_address: "fd00::2".into(),
@@ -323,9 +332,9 @@ mod tests {
             }),
             ..EndpointSettings::default()
         };
-        assert!(decide(&attach(), &wish, &record, &shape, &mut pools).is_err());
-        wish.ipam_config.as_mut().unwrap().ipv6_address.clear();
-        assert!(decide(&attach(), &wish, &record, &shape, &mut pools).is_ok());
+        assert!(allocate(&attach(), &settings, &record, &config, &mut pools).is_err());
+        settings.ipam_config.as_mut().unwrap().ipv6_address.clear();
+        assert!(allocate(&attach(), &settings, &record, &config, &mut pools).is_ok());
     }
 
     #[test]
@@ -341,7 +350,7 @@ mod tests {
             ("c".to_owned(), endpoint("10.1.0.1", 0)),
             ("d".to_owned(), endpoint("10.2.0.1", 7)),
         ]);
-        let names: Vec<_> = in_order(&endpoints, "c")
+        let names: Vec<_> = by_priority(&endpoints, "c")
             .into_iter()
             .map(|(n, _)| n)
             .collect();

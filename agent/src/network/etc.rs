@@ -1,26 +1,26 @@
 //! The contents of a container's `/etc/hosts` and `/etc/resolv.conf`.
 
-use super::attach::{Attach, Sandbox};
-use super::core::Core;
+use super::attach::{AttachRequest, Sandbox};
+use super::core::NetworkController;
 use super::endpoint;
-use super::files::hosts;
-use super::shape::{Carrier, shape};
+use super::files::render_hosts;
+use super::shape::{DriverKind, network_config};
 use skep_control::model::EndpointSettings;
 
-impl Core {
+impl NetworkController {
     /// Stores the text of both files in the sandbox.
-    pub(super) fn write_texts(&self, wish: &Attach, sandbox: &mut Sandbox) {
-        sandbox.resolv_conf = self.resolv_conf(wish, sandbox);
-        let ordered = endpoint::in_order(&sandbox.endpoints, &wish.mode);
-        let own: Vec<String> = ordered
+    pub(super) fn render_etc_files(&self, request: &AttachRequest, sandbox: &mut Sandbox) {
+        sandbox.resolv_conf = self.resolv_conf(request, sandbox);
+        let ordered = endpoint::by_priority(&sandbox.endpoints, &request.mode);
+        let addresses: Vec<String> = ordered
             .iter()
             .flat_map(|(_, e)| endpoint::addresses(e))
             .map(|prefix| prefix.address.to_string())
             .collect();
         let gateway = self.host_gateway(ordered.iter().map(|(_, endpoint)| *endpoint));
-        let others = [wish.extra_hosts.clone(), self.linked(wish)].concat();
-        let (hostname, domain) = (&wish.hostname, &wish.domainname);
-        sandbox.hosts = hosts(&own, hostname, domain, &others, gateway.as_deref());
+        let others = [request.extra_hosts.clone(), self.linked_hosts(request)].concat();
+        let (hostname, domain) = (&request.hostname, &request.domainname);
+        sandbox.hosts = render_hosts(&addresses, hostname, domain, &others, gateway.as_deref());
     }
 
     /// Returns the node's address for `host-gateway`. Only a bridge's gateway is the node itself. A
@@ -29,14 +29,15 @@ impl Core {
         &self,
         mut endpoints: impl Iterator<Item = &'a EndpointSettings>,
     ) -> Option<String> {
-        let bridged = endpoints.find(|of| {
-            let network = self.catalog.get(&of.network_id);
-            !of.gateway.is_empty() && network.is_some_and(|of| shape(of).carrier == Carrier::Bridge)
+        let bridged = endpoints.find(|item| {
+            let network = self.catalog.get(&item.network_id);
+            !item.gateway.is_empty()
+                && network.is_some_and(|item| network_config(item).driver == DriverKind::Bridge)
         });
         if let Some(endpoint) = bridged {
             return Some(endpoint.gateway.clone());
         }
-        let default_bridge = shape(self.catalog.find("bridge").ok()?);
+        let default_bridge = network_config(self.catalog.find("bridge").ok()?);
         Some(default_bridge.subnets.first()?.gateway?.to_string())
     }
 }

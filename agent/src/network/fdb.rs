@@ -4,7 +4,7 @@
 //! them. Entries that the kernel created itself are left alone.
 
 use super::links::Links;
-use super::netlink::{Attributes, Dumped, Message, attribute, flag, u32_at};
+use super::netlink::{Attributes, DumpEntry, Message, attribute, flag, u32_at};
 use crate::error::{Error, Result};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,25 +14,25 @@ use std::net::IpAddr;
 const BATCH_MAX: usize = 1024;
 
 /// Constants from the kernel's `rtnetlink.h` and `neighbour.h`.
-const NEW: u16 = 28;
-const DELETE: u16 = 29;
-const GET: u16 = 30;
-const DESTINATION: u16 = 1;
-const LINK_ADDRESS: u16 = 2;
+const RTM_NEWNEIGH: u16 = 28;
+const RTM_DELNEIGH: u16 = 29;
+const RTM_GETNEIGH: u16 = 30;
+const NDA_DST: u16 = 1;
+const NDA_LLADDR: u16 = 2;
 const FAMILY_BRIDGE: u8 = libc::AF_BRIDGE as u8;
 const FAMILY_V4: u8 = libc::AF_INET as u8;
 const FAMILY_V6: u8 = libc::AF_INET6 as u8;
-const OF_DEVICE: u8 = 0x02;
-const OF_BRIDGE: u8 = 0x04;
-const REACHABLE: u16 = 0x02;
-const NOT_RESOLVED: u16 = 0x40;
-const PERMANENT: u16 = 0x80;
+const NTF_SELF: u8 = 0x02;
+const NTF_MASTER: u8 = 0x04;
+const NUD_REACHABLE: u16 = 0x02;
+const NUD_NOARP: u16 = 0x40;
+const NUD_PERMANENT: u16 = 0x80;
 /// Bytes of `struct ndmsg`.
-const HEADER: usize = 12;
+const NDMSG_BYTES: usize = 12;
 
 /// One entry of a tunnel device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Entry {
+pub(super) enum FdbEntry {
     /// A bridge FDB entry: the bridge forwards frames for this MAC address to the device.
     Port { mac: [u8; 6] },
     /// A device FDB entry: the device sends frames for this MAC address to the node at `to`.
@@ -41,13 +41,13 @@ pub(super) enum Entry {
     Neighbour { ip: IpAddr, mac: [u8; 6] },
 }
 
-impl Entry {
+impl FdbEntry {
     fn message(&self, index: u32, is_new: bool) -> Message {
         let (family, state, flags) = match self {
-            Self::Port { .. } => (FAMILY_BRIDGE, NOT_RESOLVED, OF_BRIDGE),
-            Self::Tunnel { .. } => (FAMILY_BRIDGE, NOT_RESOLVED | REACHABLE, OF_DEVICE),
-            Self::Neighbour { ip, .. } if ip.is_ipv4() => (FAMILY_V4, PERMANENT, 0),
-            Self::Neighbour { .. } => (FAMILY_V6, PERMANENT, 0),
+            Self::Port { .. } => (FAMILY_BRIDGE, NUD_NOARP, NTF_MASTER),
+            Self::Tunnel { .. } => (FAMILY_BRIDGE, NUD_NOARP | NUD_REACHABLE, NTF_SELF),
+            Self::Neighbour { ip, .. } if ip.is_ipv4() => (FAMILY_V4, NUD_PERMANENT, 0),
+            Self::Neighbour { .. } => (FAMILY_V6, NUD_PERMANENT, 0),
         };
         let mut payload = vec![family, 0, 0, 0];
         payload.extend(index.to_ne_bytes());
@@ -55,17 +55,17 @@ impl Entry {
         payload.extend([flags, 0]);
         let attributes = Attributes::default();
         let attributes = match self {
-            Self::Port { mac } => attributes.bytes(LINK_ADDRESS, mac),
+            Self::Port { mac } => attributes.bytes(NDA_LLADDR, mac),
             Self::Tunnel { mac, to } => attributes
-                .bytes(LINK_ADDRESS, mac)
-                .bytes(DESTINATION, &octets(*to)),
+                .bytes(NDA_LLADDR, mac)
+                .bytes(NDA_DST, &octets(*to)),
             Self::Neighbour { ip, mac } => attributes
-                .bytes(DESTINATION, &octets(*ip))
-                .bytes(LINK_ADDRESS, mac),
+                .bytes(NDA_DST, &octets(*ip))
+                .bytes(NDA_LLADDR, mac),
         };
         payload.extend(attributes.into_bytes());
         Message {
-            kind: if is_new { NEW } else { DELETE },
+            kind: if is_new { RTM_NEWNEIGH } else { RTM_DELNEIGH },
             flags: if is_new {
                 flag::CREATE | flag::REPLACE
             } else {
@@ -83,69 +83,80 @@ impl Entry {
         let family = *payload.first()?;
         let state = u16::from_ne_bytes(payload.get(8..10)?.try_into().ok()?);
         let flags = *payload.get(10)?;
-        let attributes = payload.get(HEADER..)?;
-        let mac: [u8; 6] = attribute(attributes, LINK_ADDRESS)?.try_into().ok()?;
-        let at = || address(attribute(attributes, DESTINATION)?);
+        let attributes = payload.get(NDMSG_BYTES..)?;
+        let mac: [u8; 6] = attribute(attributes, NDA_LLADDR)?.try_into().ok()?;
+        let destination = || parse_address(attribute(attributes, NDA_DST)?);
         if family != FAMILY_BRIDGE {
-            return Some(Self::Neighbour { ip: at()?, mac }).filter(|_| state & PERMANENT != 0);
+            return Some(Self::Neighbour {
+                ip: destination()?,
+                mac,
+            })
+            .filter(|_| state & NUD_PERMANENT != 0);
         }
-        if flags & OF_DEVICE != 0 {
-            return Some(Self::Tunnel { mac, to: at()? });
+        if flags & NTF_SELF != 0 {
+            return Some(Self::Tunnel {
+                mac,
+                to: destination()?,
+            });
         }
         // Skip the device's own address, which is a permanent entry in the bridge.
-        let is_set = state & NOT_RESOLVED != 0 && state & PERMANENT == 0;
-        is_set.then_some(Self::Port { mac })
+        let is_static = state & NUD_NOARP != 0 && state & NUD_PERMANENT == 0;
+        is_static.then_some(Self::Port { mac })
     }
 }
 
 impl Links {
     /// Lists a tunnel device's static entries.
-    pub(super) fn entries(&mut self, index: u32) -> Result<BTreeSet<Entry>> {
+    pub(super) fn fdb_entries(&mut self, index: u32) -> Result<BTreeSet<FdbEntry>> {
         let mut entries = BTreeSet::new();
         // A `struct ifinfomsg` header makes the kernel dump only this port.
         let mut forwarding = vec![FAMILY_BRIDGE, 0, 0, 0];
         forwarding.extend(index.to_ne_bytes());
         forwarding.extend([0; 8]);
         let neighbours = |family: u8| {
-            let mut payload = vec![0; HEADER];
+            let mut payload = vec![0; NDMSG_BYTES];
             payload.splice(..1, [family]);
             /// Filters the dump by device.
-            const INTERFACE: u16 = 8;
-            let only = Attributes::default().bytes(INTERFACE, &index.to_ne_bytes());
-            payload.extend(only.into_bytes());
+            const NDA_IFINDEX: u16 = 8;
+            let filter = Attributes::default().bytes(NDA_IFINDEX, &index.to_ne_bytes());
+            payload.extend(filter.into_bytes());
             payload
         };
         for payload in [forwarding, neighbours(FAMILY_V4), neighbours(FAMILY_V6)] {
             let request = Message {
-                kind: GET,
+                kind: RTM_GETNEIGH,
                 flags: 0,
                 payload,
             };
-            let answers: Vec<Dumped> = self.0.dump(&request)?;
-            let answers = answers.iter().filter(|(kind, _)| *kind == NEW);
-            entries.extend(answers.filter_map(|(_, payload)| Entry::parse(payload, index)));
+            let replies: Vec<DumpEntry> = self.0.dump(&request)?;
+            let replies = replies.iter().filter(|(kind, _)| *kind == RTM_NEWNEIGH);
+            entries.extend(replies.filter_map(|(_, payload)| FdbEntry::parse(payload, index)));
         }
         Ok(entries)
     }
 
-    /// Reconciles a tunnel device's entries with `wanted`. Returns the number of changes.
-    pub(super) fn set_entries(&mut self, index: u32, wanted: &BTreeSet<Entry>) -> Result<usize> {
-        let found = self.entries(index)?;
-        let gone = found.difference(wanted).map(|entry| (entry, false));
-        let new = wanted.difference(&found).map(|entry| (entry, true));
-        let changes: Vec<(&Entry, bool)> = gone.chain(new).collect();
+    /// Reconciles a tunnel device's entries with `desired`. Returns the number of changes.
+    pub(super) fn set_fdb_entries(
+        &mut self,
+        index: u32,
+        desired: &BTreeSet<FdbEntry>,
+    ) -> Result<usize> {
+        let actual = self.fdb_entries(index)?;
+        let stale = actual.difference(desired).map(|entry| (entry, false));
+        let new = desired.difference(&actual).map(|entry| (entry, true));
+        let changes: Vec<(&FdbEntry, bool)> = stale.chain(new).collect();
         for batch in changes.chunks(BATCH_MAX) {
             let messages: Vec<Message> = batch
                 .iter()
                 .map(|(entry, is_new)| entry.message(index, *is_new))
                 .collect();
-            for refusal in self.0.send(&messages)? {
-                match batch.get(refusal.message) {
+            for error in self.0.send(&messages)? {
+                match batch.get(error.index) {
                     // The entry to delete has already disappeared.
                     Some((_, false)) => {}
-                    of => {
-                        let text = refusal.text();
-                        return Err(Error::internal(format!("network: {of:?}: {text}")));
+                    change => {
+                        let text = error.text();
+                        return Err(Error::internal(format!("network: {change:?}: {text}")));
                     }
                 }
             }
@@ -161,7 +172,7 @@ fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
         .ok()
@@ -175,31 +186,31 @@ mod tests {
     fn entries_round_trip_through_netlink_messages() {
         let mac = [2, 0x42, 10, 0, 1, 5];
         let entries = [
-            Entry::Port { mac },
-            Entry::Tunnel {
+            FdbEntry::Port { mac },
+            FdbEntry::Tunnel {
                 mac,
                 to: "192.0.2.7".parse().unwrap(),
             },
-            Entry::Tunnel {
+            FdbEntry::Tunnel {
                 mac,
                 to: "2001:db8::7".parse().unwrap(),
             },
-            Entry::Neighbour {
+            FdbEntry::Neighbour {
                 ip: "10.0.1.5".parse().unwrap(),
                 mac,
             },
-            Entry::Neighbour {
+            FdbEntry::Neighbour {
                 ip: "fd00::5".parse().unwrap(),
                 mac,
             },
         ];
         for entry in entries {
             let payload = entry.message(7, true).payload;
-            assert_eq!(Entry::parse(&payload, 7), Some(entry));
-            assert_eq!(Entry::parse(&payload, 8), None, "another device's");
+            assert_eq!(FdbEntry::parse(&payload, 7), Some(entry));
+            assert_eq!(FdbEntry::parse(&payload, 8), None, "another device's");
             for end in 0..payload.len() {
                 // A truncated message never parses as a different entry.
-                let cut = Entry::parse(&payload[..end], 7);
+                let cut = FdbEntry::parse(&payload[..end], 7);
                 assert!(cut.is_none_or(|cut| cut == entry));
             }
         }

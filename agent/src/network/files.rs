@@ -1,31 +1,31 @@
 //! Generates a container's `/etc/resolv.conf` and `/etc/hosts`. No I/O.
 
-use super::rules::RESOLVER;
+use super::rules::RESOLVER_IP;
 use crate::error::{Error, Result};
 use skep_control::model::{Config, HostConfig};
 use std::net::IpAddr;
 
 /// Docker's fallback resolvers, used if the node has only loopback resolvers.
-const LAST_RESORT: [&str; 2] = ["8.8.8.8", "8.8.4.4"];
+const FALLBACK_SERVERS: [&str; 2] = ["8.8.8.8", "8.8.4.4"];
 
 /// A parsed `resolv.conf`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Resolvers {
+pub(super) struct ResolvConf {
     pub(super) servers: Vec<String>,
     pub(super) search: Vec<String>,
     pub(super) options: Vec<String>,
 }
 
-impl Resolvers {
+impl ResolvConf {
     pub(super) fn parse(text: &str) -> Self {
         let mut parsed = Self::default();
         for line in text.lines() {
-            let mut words = line.split_whitespace().map(str::to_owned);
-            match words.next().as_deref() {
-                Some("nameserver") => parsed.servers.extend(words.next()),
+            let mut fields = line.split_whitespace().map(str::to_owned);
+            match fields.next().as_deref() {
+                Some("nameserver") => parsed.servers.extend(fields.next()),
                 // The last of several lines counts.
-                Some("search" | "domain") => parsed.search = words.collect(),
-                Some("options") => parsed.options.extend(words),
+                Some("search" | "domain") => parsed.search = fields.collect(),
+                Some("options") => parsed.options.extend(fields),
                 _ => {}
             }
         }
@@ -33,7 +33,7 @@ impl Resolvers {
     }
 
     /// Replaces the node's settings with those that the user specified.
-    pub(super) fn overridden(
+    pub(super) fn with_overrides(
         mut self,
         servers: &[String],
         search: &[String],
@@ -56,21 +56,21 @@ impl Resolvers {
     pub(super) fn without_loopback(mut self) -> Self {
         self.servers.retain(|server| !is_loopback(server));
         if self.servers.is_empty() {
-            self.servers = LAST_RESORT.map(str::to_owned).to_vec();
+            self.servers = FALLBACK_SERVERS.map(str::to_owned).to_vec();
         }
         self
     }
 
     /// Makes the embedded resolver the only server, and defaults `ndots` to 0.
-    pub(super) fn embedded(mut self) -> Self {
-        self.servers = vec![RESOLVER.to_string()];
+    pub(super) fn with_embedded(mut self) -> Self {
+        self.servers = vec![RESOLVER_IP.to_string()];
         if !self.options.iter().any(|o| o.starts_with("ndots:")) {
             self.options.push("ndots:0".into());
         }
         self
     }
 
-    pub(super) fn text(&self) -> String {
+    pub(super) fn render(&self) -> String {
         let mut text = String::from("# Made by skep.\n");
         for server in &self.servers {
             push_line(&mut text, &format!("nameserver {server}"));
@@ -85,9 +85,9 @@ impl Resolvers {
     }
 }
 
-/// Refuses settings that would add a line to `hosts`, `hostname` or `resolv.conf`.
+/// Refuses settings that would add a line to `render_hosts`, `hostname` or `resolv.conf`.
 pub(crate) fn check_names(config: &Config, host: &HostConfig) -> Result<()> {
-    for (what, texts) in [
+    for (setting, texts) in [
         ("hostname", std::slice::from_ref(&config.hostname)),
         ("domain name", std::slice::from_ref(&config.domainname)),
         ("extra host", &host.extra_hosts),
@@ -98,7 +98,7 @@ pub(crate) fn check_names(config: &Config, host: &HostConfig) -> Result<()> {
     ] {
         if let Some(text) = texts.iter().find(|text| text.contains(breaks_line)) {
             return Err(Error::invalid(format!(
-                "invalid {what} {text:?}: remove the control character"
+                "invalid {setting} {text:?}: remove the control character"
             )));
         }
     }
@@ -137,7 +137,7 @@ fn is_loopback(server: &str) -> bool {
     plain.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-const HOSTS: &str = "127.0.0.1\tlocalhost\n\
+const BASE_HOSTS: &str = "127.0.0.1\tlocalhost\n\
 ::1\tlocalhost ip6-localhost ip6-loopback\n\
 fe00::\tip6-localnet\n\
 ff00::\tip6-mcastprefix\n\
@@ -147,18 +147,18 @@ ff02::2\tip6-allrouters\n";
 /// The keyword for the node's own address in `--add-host`.
 const HOST_GATEWAY: &str = "host-gateway";
 
-/// Returns the text of `/etc/hosts`. `own` holds the container's addresses, and `gateway` is the
+/// Returns the text of `/etc/hosts`. `addresses` holds the container's addresses, and `gateway` is the
 /// address for `host-gateway`.
-pub(super) fn hosts(
-    own: &[String],
+pub(super) fn render_hosts(
+    addresses: &[String],
     hostname: &str,
     domainname: &str,
     extra: &[String],
     gateway: Option<&str>,
 ) -> String {
-    let mut text = String::from(HOSTS);
-    append_extra(&mut text, extra, gateway);
-    for address in own {
+    let mut text = String::from(BASE_HOSTS);
+    append_extra_hosts(&mut text, extra, gateway);
+    for address in addresses {
         if hostname.is_empty() {
             continue;
         }
@@ -175,7 +175,7 @@ pub(super) fn hosts(
 }
 
 /// Adds `name:ip` lines.
-pub(super) fn append_extra(text: &mut String, extra: &[String], gateway: Option<&str>) {
+pub(super) fn append_extra_hosts(text: &mut String, extra: &[String], gateway: Option<&str>) {
     if !text.is_empty() && !text.ends_with('\n') {
         text.push('\n');
     }
@@ -198,43 +198,43 @@ pub(super) fn append_extra(text: &mut String, extra: &[String], gateway: Option<
 mod tests {
     use super::*;
 
-    const NODE: &str = "# comment\nnameserver 127.0.0.53\nnameserver 192.0.2.53\n\
+    const NODE_RESOLV_CONF: &str = "# comment\nnameserver 127.0.0.53\nnameserver 192.0.2.53\n\
         domain old.example\nsearch example.org lan\noptions edns0 trust-ad\n";
 
-    fn strings(words: &[&str]) -> Vec<String> {
-        words.iter().map(|w| (*w).to_owned()).collect()
+    fn strings(fields: &[&str]) -> Vec<String> {
+        fields.iter().map(|w| (*w).to_owned()).collect()
     }
 
     #[test]
     fn loopback_resolvers_are_not_passed_to_containers() {
-        let plain = Resolvers::parse(NODE).without_loopback();
+        let plain = ResolvConf::parse(NODE_RESOLV_CONF).without_loopback();
         assert_eq!(
-            plain.text(),
+            plain.render(),
             "# Made by skep.\nnameserver 192.0.2.53\nsearch example.org lan\noptions edns0 trust-ad\n"
         );
-        let none = Resolvers::parse("nameserver ::1\nnameserver 127.0.0.1").without_loopback();
-        assert_eq!(none.servers, LAST_RESORT);
+        let none = ResolvConf::parse("nameserver ::1\nnameserver 127.0.0.1").without_loopback();
+        assert_eq!(none.servers, FALLBACK_SERVERS);
     }
 
     #[test]
     fn user_defined_networks_use_the_embedded_resolver() {
-        let text = Resolvers::parse(NODE)
-            .overridden(&[], &strings(&["."]), &[])
-            .embedded()
-            .text();
+        let text = ResolvConf::parse(NODE_RESOLV_CONF)
+            .with_overrides(&[], &strings(&["."]), &[])
+            .with_embedded()
+            .render();
         assert_eq!(
             text,
             "# Made by skep.\nnameserver 127.0.0.11\noptions edns0 trust-ad ndots:0\n"
         );
-        let kept = Resolvers::default()
-            .overridden(&[], &[], &strings(&["ndots:2"]))
-            .embedded();
+        let kept = ResolvConf::default()
+            .with_overrides(&[], &[], &strings(&["ndots:2"]))
+            .with_embedded();
         assert_eq!(kept.options, ["ndots:2"]);
     }
 
     #[test]
     fn hosts_lists_the_container_and_extra_hosts() {
-        let text = hosts(
+        let text = render_hosts(
             &strings(&["172.17.0.2"]),
             "web",
             "lan",

@@ -4,43 +4,45 @@
 //! bridges, as dockerd does. A file in the run directory records that for the next
 //! agent. Where forwarding was on already, the operator's rules decide.
 
-use super::core::Core;
+use super::core::NetworkController;
 use super::nft::{Expression, Family, Rule};
-use super::shape::Shape;
+use super::shape::NetworkConfig;
 use super::sysctl;
 
 /// Returns the sysctl of a family, and the name of its file in the run directory.
-fn names(family: Family) -> (&'static str, &'static str) {
+fn sysctl_and_marker(family: Family) -> (&'static str, &'static str) {
     match family {
         Family::V4 => ("net/ipv4/ip_forward", "enabled-forwarding-v4"),
         Family::V6 => ("net/ipv6/conf/all/forwarding", "enabled-forwarding-v6"),
     }
 }
 
-impl Core {
+impl NetworkController {
     pub(super) fn enable_forwarding(&mut self, family: Family) {
-        let (path, file) = names(family);
-        if sysctl::is(path, "0") {
-            self.remember(file, &true);
+        let (path, file) = sysctl_and_marker(family);
+        if sysctl::has_value(path, "0") {
+            self.save_state(file, &true);
         }
         if let Err(e) = sysctl::set(path, "1") {
-            let trouble = format!(
+            let problem = format!(
                 "WARNING: /proc/sys/{path} cannot be set ({e}): containers cannot reach \
                  anything outside this node; set it to 1"
             );
-            if self.troubles.insert(trouble.clone()) {
-                log::warn!("network: {trouble}");
+            if self.problems.insert(problem.clone()) {
+                log::warn!("network: {problem}");
             }
         } else {
-            let about = format!("WARNING: /proc/sys/{path} ");
-            self.troubles.retain(|of| !of.starts_with(&about));
+            let prefix = format!("WARNING: /proc/sys/{path} ");
+            self.problems
+                .retain(|existing| !existing.starts_with(&prefix));
         }
     }
 
     /// Returns the rules that end the forward chain.
-    pub(super) fn routing_rules(&self, shapes: &[&Shape]) -> Vec<Rule> {
-        let is_closed =
-            |family: &Family| !self.is_router && self.told.join(names(*family).1).exists();
+    pub(super) fn routing_rules(&self, configs: &[&NetworkConfig]) -> Vec<Rule> {
+        let is_closed = |family: &Family| {
+            !self.is_router && self.state_dir.join(sysctl_and_marker(*family).1).exists()
+        };
         let closed = [Family::V4, Family::V6].into_iter().filter(is_closed);
         let drops: Vec<Rule> = closed
             .map(|family| vec![Expression::Family(family), Expression::Drop])
@@ -49,12 +51,16 @@ impl Core {
             return drops;
         }
         // A Docker daemon on the same node filters its own bridges.
-        let (dockers, others): (Vec<&String>, Vec<&String>) = self
+        let (docker_bridges, others): (Vec<&String>, Vec<&String>) = self
             .foreign_bridges
             .iter()
             .partition(|name| *name == "docker0" || name.starts_with("br-"));
         let mut rules = Vec::new();
-        for bridge in shapes.iter().map(|shape| &shape.bridge).chain(dockers) {
+        for bridge in configs
+            .iter()
+            .map(|config| &config.bridge)
+            .chain(docker_bridges)
+        {
             rules.push(vec![
                 Expression::InputIs(bridge.clone()),
                 Expression::Accept,

@@ -5,14 +5,14 @@
 //! not disturb other flows.
 
 use super::attach::Sandbox;
-use super::core::{Core, warn};
-use super::endpoint::{addresses, gateways, in_order};
-use super::fib_rules::Policy;
-use super::links::{Links, Operation};
-use super::netns::{exists, within};
+use super::core::{NetworkController, warn_on_error};
+use super::endpoint::{addresses, by_priority, gateways};
+use super::fib_rules::PolicyRouting;
+use super::links::{LinkOp, Links};
+use super::netns::{exists, run_in_netns};
 use super::nft::{Firewall, Prefix, RETURN_TABLE};
-use super::return_path::{self, Way, is_closed};
-use super::rules::Published;
+use super::return_path::{self, ReturnRoute, lacks_default_route};
+use super::rules::PublishedPort;
 use super::services::OpenPorts;
 use super::sysctl;
 use crate::error::Result;
@@ -23,59 +23,62 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 /// A container on the ingress network.
-struct Place<'a> {
+struct IngressContainer<'a> {
     /// The container's name.
     task: &'a str,
     netns: PathBuf,
-    own: Vec<Prefix>,
+    addresses: Vec<Prefix>,
     /// The source addresses of its default routes, at most one per IP family.
-    out: Vec<IpAddr>,
+    default_sources: Vec<IpAddr>,
 }
 
 /// Containers checked per periodic scan, in round-robin order. Entering a namespace needs a thread,
 /// and an idle node should stay idle.
-const LOOKS_AT_ONCE: usize = 4;
+const CONTAINERS_PER_SCAN: usize = 4;
 
-impl Core {
+impl NetworkController {
     /// Returns the ingress network, over which nodes forward clients to tasks on other nodes.
     pub(super) fn ingress(&self) -> Option<NetworkId> {
         let mut all = self.catalog.all();
-        let found = all.find(|record| record.spec.ingress);
-        found.map(|record| record.id.clone())
+        let actual = all.find(|record| record.spec.ingress);
+        actual.map(|record| record.id.clone())
     }
 
     /// Returns the service ports that this node has bound, with their backends. Uses only local
     /// backends if there are any.
-    pub(super) fn service_ports(&self) -> Vec<Published> {
-        let near = self.own_addresses();
-        let ports = self.wanted_ports().into_iter().filter(|port| {
-            let Published {
+    pub(super) fn service_ports(&self) -> Vec<PublishedPort> {
+        let local = self.local_addresses();
+        let ports = self.desired_ports().into_iter().filter(|port| {
+            let PublishedPort {
                 host,
                 port: number,
                 protocol,
                 ..
-            } = port.published;
+            } = port.expand_port;
             self.ports.holds(&port.owner, protocol, host, number)
         });
         let ports = ports.map(|port| {
-            let mut published = port.published;
-            let here = port.near.iter().chain(&published.targets);
-            let mut here: Vec<(IpAddr, u16)> = here
-                .filter(|(address, _)| near.contains(address))
+            let mut published = port.expand_port;
+            let backends = port.local_targets.iter().chain(&published.targets);
+            let mut backends: Vec<(IpAddr, u16)> = backends
+                .filter(|(address, _)| local.contains(address))
                 .copied()
                 .collect();
-            if here.iter().all(|(address, _)| self.ended.contains(address)) {
-                here = published.targets;
+            if backends
+                .iter()
+                .all(|(address, _)| self.exited_backends.contains(address))
+            {
+                backends = published.targets;
             }
-            here.retain(|(address, _)| !self.ended.contains(address));
-            published.targets = here;
+            backends.retain(|(address, _)| !self.exited_backends.contains(address));
+            published.targets = backends;
             published
         });
         ports.collect()
     }
 
     /// Addresses of this node's containers.
-    pub(super) fn own_addresses(&self) -> BTreeSet<IpAddr> {
+    pub(super) fn local_addresses(&self) -> BTreeSet<IpAddr> {
         let containers = self.containers.values();
         let endpoints = containers.flat_map(|attached| attached.sandbox.endpoints.values());
         let prefixes = endpoints.flat_map(addresses);
@@ -84,55 +87,72 @@ impl Core {
 
     /// Deletes the conntrack entries of containers that have left the cluster. Further packets of
     /// those flows reach another backend, which rejects them instead of leaving the client waiting.
-    pub(super) fn flush_gone(&mut self, routes: &Routes) {
-        let living = routes.endpoints.iter().map(|of| of.address.ip).collect();
-        let before = std::mem::replace(&mut self.living, living);
-        let gone: BTreeSet<IpAddr> = before.difference(&self.living).copied().collect();
-        self.forget_dead_inside(&gone);
-        self.balance.forgetting.add_here(gone, false);
+    pub(super) fn flush_departed(&mut self, routes: &Routes) {
+        let current = routes
+            .endpoints
+            .iter()
+            .map(|endpoint| endpoint.address.ip)
+            .collect();
+        let before = std::mem::replace(&mut self.cluster_addresses, current);
+        let gone: BTreeSet<IpAddr> = before
+            .difference(&self.cluster_addresses)
+            .copied()
+            .collect();
+        self.flush_container_flows(&gone);
+        self.balance.flusher.enqueue_host(gone, false);
     }
 
     /// Installs return routes in every container on the ingress network, so that replies go through
     /// the ingress node. Failures are logged and retried on the next scan.
     ///
-    /// `is_look` marks the periodic scan, which also rechecks containers whose configuration has
+    /// `is_scan` marks the periodic scan, which also rechecks containers whose configuration has
     /// not changed.
-    pub(super) fn reconcile_returns(&mut self, is_look: bool) {
+    pub(super) fn reconcile_return_routes(&mut self, is_scan: bool) {
         let Some(ingress) = self.ingress() else {
             return;
         };
-        let wired = self.containers.iter().filter_map(|(container, attached)| {
+        let members = self.containers.iter().filter_map(|(container, attached)| {
             let (netns, endpoint) = on_network(&attached.sandbox, &ingress)?;
-            let out = way_out(&attached.sandbox, &attached.wish.mode);
-            let place = Place {
-                task: &attached.wish.name,
+            let sources = default_sources(&attached.sandbox, &attached.request.mode);
+            let member = IngressContainer {
+                task: &attached.request.name,
                 netns,
-                own: addresses(&endpoint),
-                out,
+                addresses: addresses(&endpoint),
+                default_sources: sources,
             };
-            Some((container.clone(), place))
+            Some((container.clone(), member))
         });
-        let mut wired: Vec<(String, Place)> = wired.collect();
-        self.returning
-            .retain(|container, _| wired.iter().any(|(wired, _)| wired == container));
-        if is_look && !wired.is_empty() {
-            let next = wired.partition_point(|(container, _)| *container <= self.looked_at);
-            let count = wired.len();
-            wired.rotate_left(next % count);
-            wired.truncate(LOOKS_AT_ONCE);
-            self.looked_at = wired.last().map_or_else(String::new, |last| last.0.clone());
+        let mut members: Vec<(String, IngressContainer)> = members.collect();
+        self.return_routes
+            .retain(|container, _| members.iter().any(|(members, _)| members == container));
+        if is_scan && !members.is_empty() {
+            let next =
+                members.partition_point(|(container, _)| *container <= self.return_scan_cursor);
+            let count = members.len();
+            members.rotate_left(next % count);
+            members.truncate(CONTAINERS_PER_SCAN);
+            self.return_scan_cursor = members
+                .last()
+                .map_or_else(String::new, |last| last.0.clone());
         }
-        for (container, place) in wired {
-            let (ways, open) = (&self.services.ways, self.services.open_ports(place.task));
-            let told = self.returning.get(&container);
-            if !is_look && told.is_some_and(|(led, known)| led == ways && *known == open) {
+        for (container, member) in members {
+            let (routes, open) = (
+                &self.services.return_routes,
+                self.services.open_ports(member.task),
+            );
+            let installed = self.return_routes.get(&container);
+            if !is_scan
+                && installed.is_some_and(|(old_routes, old_ports)| {
+                    old_routes == routes && *old_ports == open
+                })
+            {
                 continue;
             }
-            match lead_back(&place, ways, &open) {
-                Ok(()) => drop(self.returning.insert(container, (ways.clone(), open))),
+            match install_return_routes(&member, routes, &open) {
+                Ok(()) => drop(self.return_routes.insert(container, (routes.clone(), open))),
                 Err(e) => {
-                    self.returning.remove(&container);
-                    warn(
+                    self.return_routes.remove(&container);
+                    warn_on_error(
                         &format!("failed to set up the return path of container {container}"),
                         Err(e),
                     );
@@ -152,9 +172,9 @@ fn on_network(sandbox: &Sandbox, network: &NetworkId) -> Option<(PathBuf, Endpoi
 }
 
 /// Returns the source addresses of a container's default routes.
-fn way_out(sandbox: &Sandbox, mode: &str) -> Vec<IpAddr> {
-    let ordered = in_order(&sandbox.endpoints, mode);
-    let first_of = |is_v4: bool| {
+fn default_sources(sandbox: &Sandbox, mode: &str) -> Vec<IpAddr> {
+    let ordered = by_priority(&sandbox.endpoints, mode);
+    let first_source = |is_v4: bool| {
         let mut out = ordered.iter().filter(|(_, endpoint)| {
             let mut gateways = gateways(endpoint).into_iter();
             gateways.any(|gateway| gateway.is_ipv4() == is_v4)
@@ -163,28 +183,36 @@ fn way_out(sandbox: &Sandbox, mode: &str) -> Vec<IpAddr> {
         let mut own = own.map(|prefix| prefix.address);
         own.find(|address| address.is_ipv4() == is_v4)
     };
-    [first_of(true), first_of(false)]
+    [first_source(true), first_source(false)]
         .into_iter()
         .flatten()
         .collect()
 }
 
-/// Reconciles a namespace's return routes with `ways`, and its allowed ports with `open`.
-fn lead_back(place: &Place<'_>, ways: &BTreeSet<Way>, open: &OpenPorts) -> Result<()> {
-    let own: Vec<IpAddr> = place.own.iter().map(|prefix| prefix.address).collect();
+/// Reconciles a namespace's return routes with `routes`, and its allowed ports with `open`.
+fn install_return_routes(
+    member: &IngressContainer<'_>,
+    routes: &BTreeSet<ReturnRoute>,
+    open: &OpenPorts,
+) -> Result<()> {
+    let own: Vec<IpAddr> = member
+        .addresses
+        .iter()
+        .map(|prefix| prefix.address)
+        .collect();
     // Skip routes for an IP family that the container does not have.
     let has = |is_v4: bool| own.iter().any(|address| address.is_ipv4() == is_v4);
-    let ways: BTreeSet<Way> = ways
+    let routes: BTreeSet<ReturnRoute> = routes
         .iter()
         .copied()
-        .filter(|way| has(way.gateway.is_ipv4()))
+        .filter(|route| has(route.gateway.is_ipv4()))
         .collect();
-    within(&place.netns, || {
-        let found = Links::open()?.found()?;
-        let mut held = found.addresses.iter();
-        let index = held.find(|(_, held)| own.contains(&held.address));
+    run_in_netns(&member.netns, || {
+        let actual = Links::open()?.snapshot()?;
+        let mut assigned = actual.addresses.iter();
+        let index = assigned.find(|(_, assigned)| own.contains(&assigned.address));
         let index = index.map(|(index, _)| *index);
-        let Some(link) = found.links.iter().find(|link| Some(link.index) == index) else {
+        let Some(link) = actual.links.iter().find(|link| Some(link.index) == index) else {
             return Ok(());
         };
         // Clients can have any address, and a container on internal networks has no route to them.
@@ -193,20 +221,23 @@ fn lead_back(place: &Place<'_>, ways: &BTreeSet<Way>, open: &OpenPorts) -> Resul
             let _ = sysctl::set(&format!("net/ipv4/conf/{name}/rp_filter"), "0");
         }
         // Without a default route, a reply fails before it can be marked.
-        let closed = own.iter().filter(|own| is_closed(**own, &place.out));
-        let begin = closed.filter_map(|own| {
-            let mut ways = ways.iter();
-            let way = ways.find(|way| way.gateway.is_ipv4() == own.is_ipv4())?;
-            Some(Operation::DefaultRoute {
+        let closed = own
+            .iter()
+            .filter(|own| lacks_default_route(**own, &member.default_sources));
+        let default_routes = closed.filter_map(|own| {
+            let mut routes = routes.iter();
+            let route = routes.find(|route| route.gateway.is_ipv4() == own.is_ipv4())?;
+            Some(LinkOp::SetDefaultRoute {
                 name: link.name.clone(),
-                gateway: way.gateway,
+                gateway: route.gateway,
             })
         });
-        Links::open()?.apply(&begin.collect::<Vec<_>>())?;
-        let mut policy = Policy::open()?;
-        let found = policy.found()?;
-        policy.apply(&return_path::plan(&ways, link.index, &found), link.index)?;
-        let rules = return_path::ruleset(&link.name, &place.own, &place.out, open);
+        Links::open()?.apply(&default_routes.collect::<Vec<_>>())?;
+        let mut policy = PolicyRouting::open()?;
+        let actual = policy.snapshot()?;
+        policy.apply(&return_path::plan(&routes, link.index, &actual), link.index)?;
+        let rules =
+            return_path::ruleset(&link.name, &member.addresses, &member.default_sources, open);
         Firewall::open()?.apply_to(RETURN_TABLE, &rules)
     })
 }

@@ -1,55 +1,58 @@
 //! Read-only views of the node's network: attached containers, published ports and warnings for the
 //! operator.
 
-use super::core::Core;
-use super::nft::{Firewall, Prefix, has_drop_policy};
+use super::core::NetworkController;
+use super::nft::{Firewall, Prefix, drop_policy_chains};
 use super::publish;
-use super::rules::Published;
-use super::shape::{Subnet, shape};
+use super::rules::PublishedPort;
+use super::shape::{Subnet, network_config};
 use super::{Member, Network, NetworkView};
 use crate::error::{Error, Result};
 use skep_control::model::{Network as NetworkRecord, NetworkSpec};
 
-impl Core {
+impl NetworkController {
     pub(super) fn views(&self) -> Vec<NetworkView> {
         self.catalog
             .all()
-            .map(|record| self.view_of(record))
+            .map(|record| self.build_view(record))
             .collect()
     }
 
     pub(super) fn view(&self, network: &str) -> Result<NetworkView> {
         self.catalog
             .find(network)
-            .map(|record| self.view_of(record))
+            .map(|record| self.build_view(record))
     }
 
-    fn view_of(&self, record: &NetworkRecord) -> NetworkView {
-        let on_it = self.containers.iter().filter_map(|(id, attached)| {
+    fn build_view(&self, record: &NetworkRecord) -> NetworkView {
+        let members = self.containers.iter().filter_map(|(id, attached)| {
             let mut endpoints = attached.sandbox.endpoints.values();
             let endpoint = endpoints.find(|e| e.network_id == record.id.0)?;
             let member = Member {
-                name: attached.wish.name.clone(),
+                name: attached.request.name.clone(),
                 endpoint: endpoint.clone(),
             };
             Some((id.clone(), member))
         });
         NetworkView {
-            members: on_it.collect(),
+            members: members.collect(),
             network: record.clone(),
         }
     }
 
     /// Returns the warnings as complete sentences for `info`.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let troubles = self.troubles.iter().cloned();
-        let mut warnings: Vec<String> = troubles.chain(self.lans.troubles()).collect();
-        warnings.extend(self.over_own_lan());
-        warnings.extend(self.over_own_networks());
-        match Firewall::open().and_then(|mut tables| has_drop_policy(&mut tables)) {
+        let problems = self.problems.iter().cloned();
+        let mut warnings: Vec<String> = problems.chain(self.macvlan.warnings()).collect();
+        warnings.extend(self.lan_overlap_warnings());
+        warnings.extend(self.bridge_overlap_warnings());
+        match Firewall::open().and_then(|mut tables| drop_policy_chains(&mut tables)) {
             Ok(tables) if !tables.is_empty() => {
-                let bridges = self.realised().into_iter().map(|(_, shape)| shape.bridge);
-                warnings.push(dropped_by(&tables, &bridges.collect::<Vec<_>>()));
+                let bridges = self
+                    .active_bridge_networks()
+                    .into_iter()
+                    .map(|(_, config)| config.bridge);
+                warnings.push(drop_policy_warning(&tables, &bridges.collect::<Vec<_>>()));
             }
             Ok(_) => {}
             Err(e) => {
@@ -61,19 +64,19 @@ impl Core {
 
     /// Returns a warning for each overlay whose subnet contains this node's own address. This
     /// happens if the node joins from a LAN that no node was on when the overlay was created.
-    fn over_own_lan(&self) -> Vec<String> {
-        let Some(here) = &self.tunnels.here else {
+    fn lan_overlap_warnings(&self) -> Vec<String> {
+        let Some(local) = &self.tunnels.local_vtep else {
             return Vec::new();
         };
-        let ip = here.data_path;
+        let ip = local.data_path;
         let mut warnings = Vec::new();
         for record in self.catalog.all() {
-            let shape = shape(record);
-            let mut subnets = shape.subnets.iter();
-            if shape.vni != 0 && subnets.any(|of| of.prefix.contains(ip)) {
+            let config = network_config(record);
+            let mut subnets = config.subnets.iter();
+            if config.vni != 0 && subnets.any(|item| item.prefix.contains(ip)) {
                 let name = &record.spec.name;
                 warnings.push(format!(
-                    "WARNING: network {name} has the addresses of this node's own LAN ({ip}), which may be out of reach while the network is in use here: make it anew with another --subnet"
+                    "WARNING: network {name} has the addresses of this node's own LAN ({ip}), which may be unreachable while the network is in use here: recreate it with another --subnet"
                 ));
             }
         }
@@ -82,37 +85,39 @@ impl Core {
 
     /// Returns a warning for each overlay that overlaps a local bridge network. This happens if it
     /// was created on another node, or before this node joined.
-    fn over_own_networks(&self) -> Vec<String> {
+    fn bridge_overlap_warnings(&self) -> Vec<String> {
         let overlays = self.catalog.all().filter(|record| record.is_overlay());
         let clash = |overlay: &NetworkRecord| {
-            let (name, own) = (&overlay.spec.name, self.bridge_over(&overlay.spec)?);
+            let (name, own) = (&overlay.spec.name, self.overlapping_bridge(&overlay.spec)?);
             Some(format!(
-                "WARNING: network {name} has addresses of this node's network {own}: containers here may not reach each other; make one of them anew with another --subnet"
+                "WARNING: network {name} has addresses of this node's network {own}: containers here may not reach each other; recreate one of them with another --subnet"
             ))
         };
         overlays.filter_map(clash).collect()
     }
 
     /// Returns the name of a local bridge network that overlaps the subnets of `spec`.
-    pub(super) fn bridge_over(&self, spec: &NetworkSpec) -> Option<String> {
-        let blocks = spec.ipam.config.iter();
-        let blocks: Vec<Prefix> = blocks.filter_map(|of| Prefix::parse(&of.subnet)).collect();
-        let overlaps = |own: &Subnet| blocks.iter().any(|block| block.overlaps(own.prefix));
+    pub(super) fn overlapping_bridge(&self, spec: &NetworkSpec) -> Option<String> {
+        let prefixes = spec.ipam.config.iter();
+        let prefixes: Vec<Prefix> = prefixes
+            .filter_map(|item| Prefix::parse(&item.subnet))
+            .collect();
+        let overlaps = |own: &Subnet| prefixes.iter().any(|block| block.overlaps(own.prefix));
         let mut own = self
             .catalog
             .all()
-            .filter(|of| self.catalog.is_local(&of.id));
-        let found =
-            own.find(|of| of.spec.driver == "bridge" && shape(of).subnets.iter().any(overlaps));
-        found.map(|of| of.spec.name.clone())
+            .filter(|item| self.catalog.is_local(&item.id));
+        let found = own.find(|item| {
+            item.spec.driver == "bridge" && network_config(item).subnets.iter().any(overlaps)
+        });
+        found.map(|item| item.spec.name.clone())
     }
 
     /// Returns all published ports, first those of containers and then those of services.
-    pub(super) fn published(&self) -> Vec<Published> {
-        let containers = self
-            .containers
-            .values()
-            .flat_map(|a| publish::published(&self.led_to(&a.sandbox), &a.wish.mode));
+    pub(super) fn published_ports(&self) -> Vec<PublishedPort> {
+        let containers = self.containers.values().flat_map(|a| {
+            publish::published_ports(&self.without_macvlan(&a.sandbox), &a.request.mode)
+        });
         containers.chain(self.service_ports()).collect()
     }
 }
@@ -123,8 +128,11 @@ impl Network {
     ///
     /// # Errors
     /// Fails if their subnets overlap.
-    pub(crate) async fn check_apart(&self, spec: NetworkSpec, host: &str) -> Result<()> {
-        match self.act(move |core| core.bridge_over(&spec)).await {
+    pub(crate) async fn check_no_overlap(&self, spec: NetworkSpec, host: &str) -> Result<()> {
+        match self
+            .with_controller(move |core| core.overlapping_bridge(&spec))
+            .await
+        {
             None => Ok(()),
             Some(own) => Err(Error::forbidden(format!(
                 "invalid pool request: Pool overlaps with other one on this address space: network {own} of node {host}"
@@ -135,7 +143,7 @@ impl Network {
 
 /// Formats the warning about foreign DROP policies. It names every bridge, because if Docker also
 /// runs on the node, even traffic within one bridge passes those tables.
-fn dropped_by(tables: &[String], bridges: &[String]) -> String {
+fn drop_policy_warning(tables: &[String], bridges: &[String]) -> String {
     // IPv4 and IPv6 have tables of the same name.
     let tables: std::collections::BTreeSet<&str> = tables.iter().map(String::as_str).collect();
     format!(
@@ -152,12 +160,15 @@ mod tests {
     #[test]
     fn drop_policy_warning_names_the_tables_and_all_bridges() {
         let [table, own, another] = ["filter FORWARD", "skep0", "br-1"].map(str::to_owned);
-        let told = dropped_by(&[table.clone(), table], &[own, another]);
+        let warning = drop_policy_warning(&[table.clone(), table], &[own, another]);
         assert!(
-            told.contains("the policy of filter FORWARD is drop"),
-            "{told}"
+            warning.contains("the policy of filter FORWARD is drop"),
+            "{warning}"
         );
-        assert!(told.contains("from and to skep0, br-1 there"), "{told}");
-        assert!(told.contains("`ufw default allow routed`"), "{told}");
+        assert!(
+            warning.contains("from and to skep0, br-1 there"),
+            "{warning}"
+        );
+        assert!(warning.contains("`ufw default allow routed`"), "{warning}");
     }
 }

@@ -1,44 +1,44 @@
 //! Connects running containers to networks and disconnects them.
 
-use super::attach::{Attach, Sandbox};
-use super::conntrack::{self, Flows};
-use super::core::{Core, warn};
+use super::attach::{AttachRequest, Sandbox};
+use super::conntrack::{self, FlowFilter};
+use super::core::{NetworkController, warn_on_error};
 use super::endpoint;
-use super::shape::shape;
+use super::shape::network_config;
 use crate::error::{Error, Result};
 use skep_control::model::EndpointSettings;
 
-impl Core {
+impl NetworkController {
     pub(super) fn connect(
         &mut self,
         network: &str,
         container: &str,
         settings: &EndpointSettings,
     ) -> Result<Sandbox> {
-        let record = self.catalog.joinable(network)?;
+        let record = self.catalog.find_joinable(network)?;
         let name = record.spec.name.clone();
-        if !shape(record).carrier.has_places() {
+        if !network_config(record).driver.has_endpoints() {
             return Err(Error::invalid(format!(
                 "container cannot be connected to network {name}: it has no addresses"
             )));
         }
-        let (wish, mut sandbox) = self.joined(container)?;
+        let (request, mut sandbox) = self.connectable(container)?;
         if sandbox.endpoints.contains_key(&name) {
             return Err(Error::forbidden(format!(
                 "endpoint with name {} already exists in network {name}",
-                wish.name
+                request.name
             )));
         }
-        let endpoint = self.decide(&name, settings, &wish)?;
+        let endpoint = self.allocate_endpoint(&name, settings, &request)?;
         sandbox.endpoints.insert(name.clone(), endpoint.clone());
-        match self.change(container, sandbox) {
+        match self.apply_endpoints(container, sandbox) {
             Ok(sandbox) => Ok(sandbox),
             Err(e) => {
                 if let Some(attached) = self.containers.get_mut(container) {
                     attached.sandbox.endpoints.remove(&name);
                 }
-                warn("links", self.reconcile_links());
-                self.give_back(std::slice::from_ref(&endpoint));
+                warn_on_error("links", self.reconcile_links());
+                self.release_addresses(std::slice::from_ref(&endpoint));
                 Err(e)
             }
         }
@@ -46,23 +46,26 @@ impl Core {
 
     pub(super) fn disconnect(&mut self, network: &str, container: &str) -> Result<Sandbox> {
         let name = self.catalog.find(network)?.spec.name.clone();
-        let (_, mut sandbox) = self.joined(container)?;
+        let (_, mut sandbox) = self.connectable(container)?;
         let Some(endpoint) = sandbox.endpoints.remove(&name) else {
             return Err(Error::forbidden(format!(
                 "container {container} is not connected to the network {name}"
             )));
         };
-        let changed = self.change(container, sandbox);
-        let gone = endpoint::addresses(&endpoint);
-        let gone = gone.into_iter().map(|prefix| prefix.address).collect();
-        warn("flows", conntrack::forget(Flows::Of(&gone, None)));
-        self.give_back(std::slice::from_ref(&endpoint));
+        let changed = self.apply_endpoints(container, sandbox);
+        let released = endpoint::addresses(&endpoint);
+        let released = released.into_iter().map(|prefix| prefix.address).collect();
+        warn_on_error(
+            "flows",
+            conntrack::flush(FlowFilter::Addresses(&released, None)),
+        );
+        self.release_addresses(std::slice::from_ref(&endpoint));
         changed
     }
 
     /// Returns a running container's network state. Fails unless it has its own namespace and may
     /// join networks.
-    fn joined(&self, container: &str) -> Result<(Attach, Sandbox)> {
+    fn connectable(&self, container: &str) -> Result<(AttachRequest, Sandbox)> {
         let attached = self
             .containers
             .get(container)
@@ -77,29 +80,29 @@ impl Core {
                 "container cannot be connected to multiple networks with one of the networks in private (none) mode",
             ));
         }
-        Ok((attached.wish.clone(), attached.sandbox.clone()))
+        Ok((attached.request.clone(), attached.sandbox.clone()))
     }
 
     /// Applies a changed set of endpoints to a running container.
-    fn change(&mut self, container: &str, mut sandbox: Sandbox) -> Result<Sandbox> {
+    fn apply_endpoints(&mut self, container: &str, mut sandbox: Sandbox) -> Result<Sandbox> {
         let Some(attached) = self.containers.get_mut(container) else {
             return Ok(sandbox);
         };
         attached.sandbox = sandbox.clone();
-        let wish = attached.wish.clone();
-        self.place(container)?;
-        self.lead_out(container)?;
+        let request = attached.request.clone();
+        self.reconcile_for(container)?;
+        self.set_default_routes(container)?;
         self.refresh_resolver(container)?;
-        self.write_texts(&wish, &mut sandbox);
+        self.render_etc_files(&request, &mut sandbox);
         if let Some(attached) = self.containers.get_mut(container) {
             attached.sandbox = sandbox.clone();
         }
-        self.refresh_names();
+        self.rebuild_zone();
         self.apply_firewall()?;
         // The container's default route may have changed.
-        self.returning.remove(container);
-        self.reconcile_returns(false);
-        self.apply_balance()?;
+        self.return_routes.remove(container);
+        self.reconcile_return_routes(false);
+        self.apply_vips()?;
         Ok(sandbox)
     }
 }

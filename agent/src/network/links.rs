@@ -1,11 +1,11 @@
-//! The I/O layer for the kernel's links, addresses and routes. Translates [`Operation`]s to
+//! The I/O layer for the kernel's links, addresses and routes. Translates [`LinkOp`]s to
 //! rtnetlink and makes no decisions.
 //!
-//! Invariant: every link created here has an alias that starts with [`MARK`], so that a later agent
+//! Invariant: every link created here has an alias that starts with [`ALIAS_PREFIX`], so that a later agent
 //! can distinguish its own links from Docker's or the operator's.
 
-use super::bridge_port::Plug;
-use super::netlink::{Conversation, Message, flag};
+use super::bridge_port::BridgePortKind;
+use super::netlink::{Message, NetlinkSocket, flag};
 use super::nft::Prefix;
 use crate::error::{Error, Result};
 use rtnetlink::packet_core::{NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
@@ -29,10 +29,10 @@ use std::time::Duration;
 /// The number of polls for a new port's carrier, and their interval. They total one second, though
 /// the carrier takes about a millisecond unless the host is overloaded.
 const CARRIER_TRIES: usize = 1000;
-const CARRIER_PAUSE: Duration = Duration::from_millis(1);
+const CARRIER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The first word of the alias of skep's links.
-pub(super) const MARK: &str = "skep";
+pub(super) const ALIAS_PREFIX: &str = "skep";
 
 /// A link as reported by the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub(super) struct Link {
     /// Index of the bridge it is a port of.
     pub(super) controller: Option<u32>,
     /// `None` if the link is not a bridge port, or its flags match none of skep's port kinds.
-    pub(super) plug: Option<Plug>,
+    pub(super) port_kind: Option<BridgePortKind>,
     pub(super) mtu: u32,
     pub(super) is_up: bool,
     pub(super) mac: [u8; 6],
@@ -63,28 +63,28 @@ pub(super) struct Vxlan {
     pub(super) local: Option<IpAddr>,
     /// The device learns addresses, or has a default destination for unknown frames. Never set on
     /// skep's devices.
-    pub(super) is_open: bool,
+    pub(super) learns_or_floods: bool,
     /// The device proxies ARP and NDP. Always set on skep's devices.
-    pub(super) answers: bool,
+    pub(super) proxy: bool,
 }
 
 impl Link {
-    /// Returns the words of the alias after the mark, or `None` if the link is not skep's.
+    /// Returns the words of the alias after the prefix, or `None` if the link is not skep's.
     pub(super) fn owner(&self) -> Option<Vec<&str>> {
-        let mut words = self.alias.split(' ');
-        (words.next() == Some(MARK)).then(|| words.collect())
+        let mut fields = self.alias.split(' ');
+        (fields.next() == Some(ALIAS_PREFIX)).then(|| fields.collect())
     }
 }
 
 /// The links and addresses of a namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct LinkSnapshot {
     pub(super) links: Vec<Link>,
     /// Index of the link, and the address.
     pub(super) addresses: Vec<(u32, Prefix)>,
 }
 
-impl Found {
+impl LinkSnapshot {
     pub(super) fn link(&self, name: &str) -> Option<&Link> {
         self.links.iter().find(|link| link.name == name)
     }
@@ -98,7 +98,7 @@ pub(super) struct Veth {
     pub(super) alias: String,
     pub(super) bridge: String,
     /// The end in the container.
-    pub(super) inside: String,
+    pub(super) peer_name: String,
     pub(super) mac: [u8; 6],
     /// 0 uses the kernel's default.
     pub(super) mtu: u32,
@@ -108,7 +108,7 @@ pub(super) struct Veth {
 
 /// A change to one namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Operation {
+pub(super) enum LinkOp {
     AddBridge {
         name: String,
         alias: String,
@@ -118,7 +118,7 @@ pub(super) enum Operation {
     Remove {
         name: String,
     },
-    Up {
+    SetUp {
         name: String,
     },
     SetMtu {
@@ -144,7 +144,7 @@ pub(super) enum Operation {
     SetController {
         name: String,
         bridge: String,
-        plug: Plug,
+        port_kind: BridgePortKind,
     },
     AddAddress {
         name: String,
@@ -155,28 +155,28 @@ pub(super) enum Operation {
         address: Prefix,
     },
     /// Sets the default route for the gateway's IP family.
-    DefaultRoute {
+    SetDefaultRoute {
         name: String,
         gateway: IpAddr,
     },
     /// Adds an on-link route for the block.
-    OnLink {
+    AddOnLinkRoute {
         name: String,
-        block: Prefix,
+        prefix: Prefix,
     },
 }
 
 /// An rtnetlink socket for the network namespace in which it was opened.
-pub(super) struct Links(pub(super) Conversation);
+pub(super) struct Links(pub(super) NetlinkSocket);
 
 impl Links {
     pub(super) fn open() -> Result<Self> {
         const NETLINK_ROUTE: isize = 0;
-        Conversation::open(NETLINK_ROUTE).map(Self)
+        NetlinkSocket::open(NETLINK_ROUTE).map(Self)
     }
 
-    pub(super) fn found(&mut self) -> Result<Found> {
-        Ok(Found {
+    pub(super) fn snapshot(&mut self) -> Result<LinkSnapshot> {
+        Ok(LinkSnapshot {
             links: self.links()?,
             addresses: self.addresses()?,
         })
@@ -188,11 +188,11 @@ impl Links {
         let brief = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
         request.attributes.push(brief);
         let request = RouteNetlinkMessage::GetLink(request);
-        let answers = self.dump(request)?;
-        Ok(answers
+        let replies = self.dump(request)?;
+        Ok(replies
             .into_iter()
-            .filter_map(|answer| match answer {
-                RouteNetlinkMessage::NewLink(link) => Some(found_link(link)),
+            .filter_map(|reply| match reply {
+                RouteNetlinkMessage::NewLink(link) => Some(parse_link(link)),
                 _ => None,
             })
             .collect())
@@ -200,11 +200,11 @@ impl Links {
 
     fn addresses(&mut self) -> Result<Vec<(u32, Prefix)>> {
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-        let answers = self.dump(request)?;
-        Ok(answers
+        let replies = self.dump(request)?;
+        Ok(replies
             .into_iter()
-            .filter_map(|answer| match answer {
-                RouteNetlinkMessage::NewAddress(address) => found_address(&address),
+            .filter_map(|reply| match reply {
+                RouteNetlinkMessage::NewAddress(address) => parse_address(&address),
                 _ => None,
             })
             .collect())
@@ -213,11 +213,11 @@ impl Links {
     /// Returns the destinations of this namespace's unicast routes, except default routes.
     pub(super) fn routes(&mut self) -> Result<Vec<Prefix>> {
         let request = RouteNetlinkMessage::GetRoute(RouteMessage::default());
-        let answers = self.dump(request)?;
-        Ok(answers
+        let replies = self.dump(request)?;
+        Ok(replies
             .into_iter()
-            .filter_map(|answer| match answer {
-                RouteNetlinkMessage::NewRoute(route) => found_route(&route),
+            .filter_map(|reply| match reply {
+                RouteNetlinkMessage::NewRoute(route) => parse_route(&route),
                 _ => None,
             })
             .collect())
@@ -225,33 +225,33 @@ impl Links {
 
     /// Probes whether the kernel supports a link kind, which loads its module if possible. Only for
     /// kinds with mandatory attributes, such as VXLAN, so that the probe creates no device.
-    pub(super) fn has_kind(&mut self, kind: InfoKind) -> Result<bool> {
-        let bare = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind);
-        let bare = RouteNetlinkMessage::NewLink(bare.name("skep-none").build());
-        let refusals = self.0.send(&[encoded(&bare, flag::CREATE)])?;
-        Ok(refusals.iter().all(|of| of.errno != libc::EOPNOTSUPP))
+    pub(super) fn supports_kind(&mut self, kind: InfoKind) -> Result<bool> {
+        let probe = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind);
+        let probe = RouteNetlinkMessage::NewLink(probe.name("skep-none").build());
+        let errors = self.0.send(&[encode_message(&probe, flag::CREATE)])?;
+        Ok(errors.iter().all(|error| error.errno != libc::EOPNOTSUPP))
     }
 
     fn dump(&mut self, request: RouteNetlinkMessage) -> Result<Vec<RouteNetlinkMessage>> {
-        let answers = self.0.dump(&encoded(&request, 0))?;
-        Ok(answers
+        let replies = self.0.dump(&encode_message(&request, 0))?;
+        Ok(replies
             .into_iter()
-            .filter_map(|(kind, payload)| decoded(kind, &payload))
+            .filter_map(|(kind, payload)| decode_message(kind, &payload))
             .collect())
     }
 
     /// Applies the operations in order and stops at the first failure.
-    pub(super) fn apply(&mut self, operations: &[Operation]) -> Result<()> {
+    pub(super) fn apply(&mut self, operations: &[LinkOp]) -> Result<()> {
         for operation in operations {
             self.apply_one(operation)
-                .map_err(|e| e.within(format!("network: {operation:?}")))?;
+                .map_err(|e| e.context(format!("network: {operation:?}")))?;
         }
         Ok(())
     }
 
-    fn apply_one(&mut self, operation: &Operation) -> Result<()> {
+    fn apply_one(&mut self, operation: &LinkOp) -> Result<()> {
         match operation {
-            Operation::AddBridge {
+            LinkOp::AddBridge {
                 name,
                 alias,
                 mac,
@@ -262,58 +262,63 @@ impl Links {
                     bridge = bridge.mtu(*mtu);
                 }
                 let add = RouteNetlinkMessage::NewLink(bridge.build());
-                let add = encoded(&add, flag::CREATE | flag::EXCLUSIVE);
+                let add = encode_message(&add, flag::CREATE | flag::EXCLUSIVE);
                 self.send(&[add, set_alias(name, alias)])
             }
-            Operation::Remove { name } => {
+            LinkOp::Remove { name } => {
                 let link = LinkUnspec::new_with_name(name).build();
                 let remove = RouteNetlinkMessage::DelLink(link);
-                self.send(&[encoded(&remove, 0)]).or_else(unless_gone)
+                self.send(&[encode_message(&remove, 0)])
+                    .or_else(ignore_not_found)
             }
-            Operation::Up { name } => self.set(LinkUnspec::new_with_name(name).up()),
-            Operation::SetMtu { name, mtu } => self.set(LinkUnspec::new_with_name(name).mtu(*mtu)),
-            Operation::AddVxlan {
+            LinkOp::SetUp { name } => self.set(LinkUnspec::new_with_name(name).up()),
+            LinkOp::SetMtu { name, mtu } => self.set(LinkUnspec::new_with_name(name).mtu(*mtu)),
+            LinkOp::AddVxlan {
                 name,
                 alias,
                 vxlan,
                 mtu,
             } => {
                 let add = RouteNetlinkMessage::NewLink(vxlan_message(name, vxlan, *mtu));
-                let add = encoded(&add, flag::CREATE | flag::EXCLUSIVE);
+                let add = encode_message(&add, flag::CREATE | flag::EXCLUSIVE);
                 self.send(&[add, set_alias(name, alias)])
             }
-            Operation::AddTap { name, alias, mtu } => {
-                super::tap::make(name)?;
+            LinkOp::AddTap { name, alias, mtu } => {
+                super::tap::create(name)?;
                 self.set(LinkUnspec::new_with_name(name).mtu(*mtu).up())?;
                 self.send(&[set_alias(name, alias)])
             }
-            Operation::SetMac { name, mac } => {
+            LinkOp::SetMac { name, mac } => {
                 self.set(LinkUnspec::new_with_name(name).address(mac.to_vec()))
             }
-            Operation::SetController { name, bridge, plug } => {
+            LinkOp::SetController {
+                name,
+                bridge,
+                port_kind,
+            } => {
                 let index = self.index(bridge)?;
                 self.set(LinkUnspec::new_with_name(name).controller(index))?;
-                self.send(&[set_plug(name, *plug)])
+                self.send(&[set_port_kind(name, *port_kind)])
             }
-            Operation::AddAddress { name, address } => {
+            LinkOp::AddAddress { name, address } => {
                 let index = self.index(name)?;
                 let add = RouteNetlinkMessage::NewAddress(address_message(index, *address));
-                self.send(&[encoded(&add, flag::CREATE | flag::REPLACE)])
+                self.send(&[encode_message(&add, flag::CREATE | flag::REPLACE)])
             }
-            Operation::RemoveAddress { name, address } => {
+            LinkOp::RemoveAddress { name, address } => {
                 let index = self.index(name)?;
                 let remove = RouteNetlinkMessage::DelAddress(address_message(index, *address));
-                self.send(&[encoded(&remove, 0)])
+                self.send(&[encode_message(&remove, 0)])
             }
-            Operation::DefaultRoute { name, gateway } => {
+            LinkOp::SetDefaultRoute { name, gateway } => {
                 let index = self.index(name)?;
                 let add = RouteNetlinkMessage::NewRoute(default_route(index, *gateway));
-                self.send(&[encoded(&add, flag::CREATE | flag::REPLACE)])
+                self.send(&[encode_message(&add, flag::CREATE | flag::REPLACE)])
             }
-            Operation::OnLink { name, block } => {
+            LinkOp::AddOnLinkRoute { name, prefix } => {
                 let index = self.index(name)?;
-                let add = RouteNetlinkMessage::NewRoute(route_on_link(index, *block));
-                self.send(&[encoded(&add, flag::CREATE | flag::REPLACE)])
+                let add = RouteNetlinkMessage::NewRoute(route_on_link(index, *prefix));
+                self.send(&[encode_message(&add, flag::CREATE | flag::REPLACE)])
             }
         }
     }
@@ -322,7 +327,7 @@ impl Links {
     pub(super) fn add_veth(&mut self, veth: &Veth, namespace: RawFd) -> Result<()> {
         let bridge = self.index(&veth.bridge)?;
         let mut inside = LinkMessageBuilder::<LinkUnspec>::new()
-            .name(veth.inside.clone())
+            .name(veth.peer_name.clone())
             .address(veth.mac.to_vec())
             .setns_by_fd(namespace);
         let mut outside = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
@@ -335,12 +340,15 @@ impl Links {
         let pair = InfoData::Veth(InfoVeth::Peer(inside.build()));
         let outside = outside.up().set_info_data(pair).build();
         let add = RouteNetlinkMessage::NewLink(outside);
-        let add = encoded(&add, flag::CREATE | flag::EXCLUSIVE);
+        let add = encode_message(&add, flag::CREATE | flag::EXCLUSIVE);
         let mut messages = vec![add, set_alias(&veth.name, &veth.alias)];
         let is_isolated = veth.is_isolated;
-        messages.push(set_plug(&veth.name, Plug::Container { is_isolated }));
+        messages.push(set_port_kind(
+            &veth.name,
+            BridgePortKind::Container { is_isolated },
+        ));
         self.send(&messages)
-            .map_err(|e| e.within(format!("network: veth {} on {}", veth.name, veth.bridge)))
+            .map_err(|e| e.context(format!("network: veth {} on {}", veth.name, veth.bridge)))
     }
 
     /// Waits until a bridge or port is operationally up. The kernel detects the carrier shortly
@@ -348,11 +356,11 @@ impl Links {
     pub(super) fn await_carrier(&mut self, name: &str) -> Result<()> {
         for _ in 0..CARRIER_TRIES {
             let link = LinkUnspec::new_with_name(name).build();
-            let request = encoded(&RouteNetlinkMessage::GetLink(link), 0);
-            let answer = self.0.ask(&request)?;
-            let is_up = answer.is_some_and(|(kind, payload)| {
+            let request = encode_message(&RouteNetlinkMessage::GetLink(link), 0);
+            let reply = self.0.request(&request)?;
+            let is_up = reply.is_some_and(|(kind, payload)| {
                 matches!(
-                    decoded(kind, &payload),
+                    decode_message(kind, &payload),
                     Some(RouteNetlinkMessage::NewLink(link)) if link
                         .attributes
                         .contains(&LinkAttribute::OperState(State::Up))
@@ -361,7 +369,7 @@ impl Links {
             if is_up {
                 return Ok(());
             }
-            std::thread::sleep(CARRIER_PAUSE);
+            std::thread::sleep(CARRIER_POLL_INTERVAL);
         }
         log::debug!("network: {name} has no carrier yet");
         Ok(())
@@ -369,7 +377,7 @@ impl Links {
 
     fn set(&mut self, link: LinkMessageBuilder<LinkUnspec>) -> Result<()> {
         let set = RouteNetlinkMessage::SetLink(link.build());
-        self.send(&[encoded(&set, 0)])
+        self.send(&[encode_message(&set, 0)])
     }
 
     pub(super) fn index(&self, name: &str) -> Result<u32> {
@@ -380,27 +388,25 @@ impl Links {
     pub(super) fn send(&mut self, messages: &[Message]) -> Result<()> {
         match self.0.send(messages)?.first() {
             None => Ok(()),
-            Some(refusal) if refusal.errno == libc::ENODEV => Err(Error::not_found(refusal.text())),
-            Some(refusal) if refusal.errno == libc::EOPNOTSUPP => {
-                Err(Error::not_implemented(refusal.text()))
+            Some(error) if error.errno == libc::ENODEV => Err(Error::not_found(error.text())),
+            Some(error) if error.errno == libc::EOPNOTSUPP => {
+                Err(Error::not_implemented(error.text()))
             }
-            Some(refusal) if refusal.errno == libc::EADDRINUSE => {
-                Err(Error::conflict(refusal.text()))
-            }
-            Some(refusal) => Err(Error::internal(refusal.text())),
+            Some(error) if error.errno == libc::EADDRINUSE => Err(Error::conflict(error.text())),
+            Some(error) => Err(Error::internal(error.text())),
         }
     }
 }
 
 /// Treats "not found" as success when removing a link.
-fn unless_gone(error: Error) -> Result<()> {
+fn ignore_not_found(error: Error) -> Result<()> {
     match error.kind {
         crate::error::Kind::NotFound => Ok(()),
         _ => Err(error),
     }
 }
 
-pub(super) fn encoded(message: &RouteNetlinkMessage, flags: u16) -> Message {
+pub(super) fn encode_message(message: &RouteNetlinkMessage, flags: u16) -> Message {
     let mut payload = vec![0; NetlinkSerializable::buffer_len(message)];
     NetlinkSerializable::serialize(message, &mut payload);
     Message {
@@ -412,7 +418,7 @@ pub(super) fn encoded(message: &RouteNetlinkMessage, flags: u16) -> Message {
 
 /// Decodes a message. Returns `None` if the netlink crate cannot parse it, which means that it is
 /// not about one of skep's objects.
-fn decoded(kind: u16, payload: &[u8]) -> Option<RouteNetlinkMessage> {
+fn decode_message(kind: u16, payload: &[u8]) -> Option<RouteNetlinkMessage> {
     let mut header = NetlinkHeader::default();
     header.message_type = kind;
     RouteNetlinkMessage::deserialize(&header, payload).ok()
@@ -420,22 +426,22 @@ fn decoded(kind: u16, payload: &[u8]) -> Option<RouteNetlinkMessage> {
 
 pub(super) fn set_alias(name: &str, alias: &str) -> Message {
     let link = LinkUnspec::new_with_name(name).alias(alias).build();
-    encoded(&RouteNetlinkMessage::SetLink(link), 0)
+    encode_message(&RouteNetlinkMessage::SetLink(link), 0)
 }
 
-fn set_plug(name: &str, plug: Plug) -> Message {
+fn set_port_kind(name: &str, port_kind: BridgePortKind) -> Message {
     let port = LinkUnspec::new_with_name(name)
         .set_port_kind(InfoPortKind::Bridge)
-        .set_port_data(InfoPortData::BridgePort(plug.settings()))
+        .set_port_data(InfoPortData::BridgePort(port_kind.flags()))
         .build();
-    encoded(&RouteNetlinkMessage::NewLink(port), 0)
+    encode_message(&RouteNetlinkMessage::NewLink(port), 0)
 }
 
 fn vxlan_message(name: &str, vxlan: &Vxlan, mtu: u32) -> LinkMessage {
     let link = LinkVxlan::new(name, vxlan.vni)
         .port(vxlan.port)
-        .learning(vxlan.is_open)
-        .proxy(vxlan.answers)
+        .learning(vxlan.learns_or_floods)
+        .proxy(vxlan.proxy)
         .mtu(mtu)
         .up();
     match vxlan.local {
@@ -480,22 +486,22 @@ fn default_route(index: u32, gateway: IpAddr) -> RouteMessage {
     }
 }
 
-fn route_on_link(index: u32, block: Prefix) -> RouteMessage {
-    match block.address {
+fn route_on_link(index: u32, prefix: Prefix) -> RouteMessage {
+    match prefix.address {
         IpAddr::V4(v4) => RouteMessageBuilder::<Ipv4Addr>::new()
-            .destination_prefix(v4, block.length)
+            .destination_prefix(v4, prefix.length)
             .output_interface(index)
             // Without link scope, a gateway in this block would be rejected.
             .scope(RouteScope::Link)
             .build(),
         IpAddr::V6(v6) => RouteMessageBuilder::<Ipv6Addr>::new()
-            .destination_prefix(v6, block.length)
+            .destination_prefix(v6, prefix.length)
             .output_interface(index)
             .build(),
     }
 }
 
-fn found_link(message: LinkMessage) -> Link {
+fn parse_link(message: LinkMessage) -> Link {
     let mut link = Link {
         index: message.header.index,
         is_up: message.header.flags.contains(LinkFlags::Up),
@@ -513,9 +519,11 @@ fn found_link(message: LinkMessage) -> Link {
                     match info {
                         LinkInfo::Kind(InfoKind::Bridge) => link.is_bridge = true,
                         LinkInfo::Kind(InfoKind::Tun) => link.is_tap = true,
-                        LinkInfo::Data(InfoData::Vxlan(of)) => link.vxlan = Some(found_vxlan(&of)),
-                        LinkInfo::PortData(InfoPortData::BridgePort(of)) => {
-                            link.plug = Plug::of(&of);
+                        LinkInfo::Data(InfoData::Vxlan(data)) => {
+                            link.vxlan = Some(parse_vxlan(&data))
+                        }
+                        LinkInfo::PortData(InfoPortData::BridgePort(data)) => {
+                            link.port_kind = BridgePortKind::from_flags(&data);
                         }
                         _ => {}
                     }
@@ -527,24 +535,24 @@ fn found_link(message: LinkMessage) -> Link {
     link
 }
 
-fn found_vxlan(of: &[InfoVxlan]) -> Vxlan {
+fn parse_vxlan(data: &[InfoVxlan]) -> Vxlan {
     let mut vxlan = Vxlan::default();
-    for attribute in of {
+    for attribute in data {
         match attribute {
             InfoVxlan::Id(vni) => vxlan.vni = *vni,
             InfoVxlan::Port(port) => vxlan.port = *port,
             InfoVxlan::Local(v4) => vxlan.local = Some(IpAddr::V4(*v4)),
             InfoVxlan::Local6(v6) => vxlan.local = Some(IpAddr::V6(*v6)),
-            InfoVxlan::Learning(learns) => vxlan.is_open |= learns,
-            InfoVxlan::Group(_) | InfoVxlan::Group6(_) => vxlan.is_open = true,
-            InfoVxlan::Proxy(answers) => vxlan.answers = *answers,
+            InfoVxlan::Learning(learns) => vxlan.learns_or_floods |= learns,
+            InfoVxlan::Group(_) | InfoVxlan::Group6(_) => vxlan.learns_or_floods = true,
+            InfoVxlan::Proxy(proxy) => vxlan.proxy = *proxy,
             _ => {}
         }
     }
     vxlan
 }
 
-fn found_address(message: &AddressMessage) -> Option<(u32, Prefix)> {
+fn parse_address(message: &AddressMessage) -> Option<(u32, Prefix)> {
     let mut found = None;
     for attribute in &message.attributes {
         match attribute {
@@ -564,7 +572,7 @@ fn found_address(message: &AddressMessage) -> Option<(u32, Prefix)> {
     Some((message.header.index, prefix))
 }
 
-fn found_route(message: &RouteMessage) -> Option<Prefix> {
+fn parse_route(message: &RouteMessage) -> Option<Prefix> {
     let length = message.header.destination_prefix_length;
     if message.header.kind != RouteType::Unicast || length == 0 {
         return None;

@@ -5,9 +5,9 @@
 //! holds for a task or service are never reported.
 
 use super::Network;
-use super::core::Core;
+use super::core::NetworkController;
 use super::nft::Protocol;
-use super::port_owner::{listening, processes, shown, waiting};
+use super::port_owner::{diag_listeners, proc_listeners, process_name, socket_owners};
 use super::ports::EPHEMERAL;
 use skep_control::model::Listener;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,56 +21,59 @@ const NAME_CHARS_MAX: usize = 40;
 
 /// The socket inode of each port, and the listeners last derived from them.
 #[derive(Default)]
-pub(super) struct Listening {
+pub(super) struct ListenerCache {
     sockets: BTreeMap<(u16, Protocol), String>,
-    said: Vec<Listener>,
+    listeners: Vec<Listener>,
     /// The kernel has no `tcp_diag`. Cached, because each attempt makes the kernel search for the
     /// module again.
     lacks_diag: bool,
 }
 
-impl Listening {
-    fn waiting(&mut self, protocol: Protocol) -> BTreeMap<u16, String> {
+impl ListenerCache {
+    fn scan(&mut self, protocol: Protocol) -> BTreeMap<u16, String> {
         if protocol == Protocol::Tcp && !self.lacks_diag {
-            match listening() {
+            match diag_listeners() {
                 Ok(found) => return found,
                 Err(_) => self.lacks_diag = true,
             }
         }
-        waiting(protocol)
+        proc_listeners(protocol)
     }
 }
 
-impl Core {
+impl NetworkController {
     fn listeners(&mut self) -> Vec<Listener> {
         let mut sockets = BTreeMap::new();
         for protocol in [Protocol::Tcp, Protocol::Udp] {
-            for (port, socket) in self.listening.waiting(protocol) {
+            for (port, socket) in self.listening.scan(protocol) {
                 // Ephemeral UDP ports usually belong to short-lived clients.
                 let may_be_client = protocol == Protocol::Udp && EPHEMERAL.contains(&port);
-                if !may_be_client && !self.ports.is_held(protocol, port) {
+                if !may_be_client && !self.ports.is_allocated(protocol, port) {
                     sockets.insert((port, protocol), socket);
                 }
             }
         }
         if sockets != self.listening.sockets {
-            self.listening.said = said(&sockets);
+            self.listening.listeners = describe_listeners(&sockets);
             self.listening.sockets = sockets;
         }
-        let all = self.listening.said.iter().cloned();
-        all.chain(self.of_containers())
+        let all = self.listening.listeners.iter().cloned();
+        all.chain(self.container_listeners())
             .take(LISTENERS_MAX)
             .collect()
     }
 
-    fn of_containers(&self) -> impl Iterator<Item = Listener> {
-        let own = self.containers.values().filter(|of| !of.wish.is_task);
-        own.flat_map(|of| {
-            let ports = self.ports.of(&of.wish.container).into_iter();
+    fn container_listeners(&self) -> impl Iterator<Item = Listener> {
+        let standalone = self
+            .containers
+            .values()
+            .filter(|item| !item.request.is_task);
+        standalone.flat_map(|item| {
+            let ports = self.ports.owned_by(&item.request.container).into_iter();
             ports.map(|(port, protocol)| Listener {
                 protocol: protocol.as_str().to_owned(),
                 port,
-                process: format!("container {:.NAME_CHARS_MAX$}", of.wish.name),
+                process: format!("container {:.NAME_CHARS_MAX$}", item.request.name),
             })
         })
     }
@@ -79,13 +82,13 @@ impl Core {
 impl Network {
     /// Returns the ports used by host processes, followed by those of standalone containers.
     pub(crate) async fn listeners(&self) -> Vec<Listener> {
-        self.act(Core::listeners).await
+        self.with_controller(NetworkController::listeners).await
     }
 }
 
-fn said(sockets: &BTreeMap<(u16, Protocol), String>) -> Vec<Listener> {
+fn describe_listeners(sockets: &BTreeMap<(u16, Protocol), String>) -> Vec<Listener> {
     let names: BTreeSet<&str> = sockets.values().map(String::as_str).collect();
-    let processes = processes(&names);
+    let processes = socket_owners(&names);
     let listeners = sockets.iter().filter_map(|((port, protocol), socket)| {
         let process = processes.get(socket);
         // Skip host-network containers. One comes and goes with its service, which may be published
@@ -94,7 +97,9 @@ fn said(sockets: &BTreeMap<(u16, Protocol), String>) -> Vec<Listener> {
         (!is_ours).then(|| Listener {
             protocol: protocol.as_str().to_owned(),
             port: *port,
-            process: process.and_then(|of| shown(of)).unwrap_or_default(),
+            process: process
+                .and_then(|item| process_name(item))
+                .unwrap_or_default(),
         })
     });
     listeners.collect()
@@ -102,8 +107,8 @@ fn said(sockets: &BTreeMap<(u16, Protocol), String>) -> Vec<Listener> {
 
 /// Returns whether the process is in a different PID namespace than the agent.
 fn is_contained(process: &Path) -> bool {
-    let sees = |process: &Path| fs::read_link(process.join("ns/pid")).ok();
-    sees(process) != sees(Path::new("/proc/self"))
+    let pid_namespace = |process: &Path| fs::read_link(process.join("ns/pid")).ok();
+    pid_namespace(process) != pid_namespace(Path::new("/proc/self"))
 }
 
 #[cfg(test)]
@@ -116,14 +121,14 @@ mod tests {
         let listener = TcpListener::bind("0.0.0.0:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let mut sockets = BTreeMap::new();
-        let socket = waiting(Protocol::Tcp).remove(&port).unwrap();
+        let socket = proc_listeners(Protocol::Tcp).remove(&port).unwrap();
         sockets.insert((port, Protocol::Tcp), socket);
         sockets.insert((4789, Protocol::Udp), "the kernel's".to_owned());
-        let said = said(&sockets);
-        let of = |port: u16| said.iter().find(|of| of.port == port).unwrap();
-        assert_eq!(of(4789).process, "");
-        let own = fs::read_to_string("/proc/self/comm").unwrap();
-        assert_eq!(of(port).process, own.trim_end(), "{said:?}");
-        assert_eq!(of(port).protocol, "tcp");
+        let reported = describe_listeners(&sockets);
+        let item = |port: u16| reported.iter().find(|item| item.port == port).unwrap();
+        assert_eq!(item(4789).process, "");
+        let standalone = fs::read_to_string("/proc/self/comm").unwrap();
+        assert_eq!(item(port).process, standalone.trim_end(), "{reported:?}");
+        assert_eq!(item(port).protocol, "tcp");
     }
 }

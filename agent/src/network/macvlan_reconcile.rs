@@ -5,13 +5,13 @@
 //! Invariant: a failure for one network or container is reported and does not affect the others.
 
 use super::attach::Sandbox;
-use super::core::Core;
-use super::links::{Found, Links, Operation, set_alias};
-use super::macvlan::{Parent, made_for, parent};
-use super::netns::within;
+use super::core::NetworkController;
+use super::links::{LinkOp, LinkSnapshot, Links, set_alias};
+use super::macvlan::{Parent, created_for, parent};
+use super::netns::run_in_netns;
 use super::plan::veth_alias;
 use super::sandbox_setup;
-use super::shape::{mac_text, parse_mac};
+use super::shape::{format_mac, parse_mac};
 use crate::error::{Error, Result};
 use skep_control::model::{EndpointSettings, Network as NetworkRecord};
 use std::borrow::Cow;
@@ -19,32 +19,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 #[derive(Default)]
-pub(super) struct Lans {
+pub(super) struct MacvlanState {
     /// A netlink socket in each container's namespace, so that checking its interfaces needs no
     /// extra thread.
-    inside: BTreeMap<String, Links>,
+    sockets: BTreeMap<String, Links>,
     /// The last setup error of each network or container.
-    failed: BTreeMap<String, Error>,
+    errors: BTreeMap<String, Error>,
 }
 
 /// A macvlan interface that a container should have.
-struct Wanted {
+struct DesiredMacvlan {
     endpoint: EndpointSettings,
     parent: Parent,
 }
 
-impl Lans {
+impl MacvlanState {
     /// Removes an exiting container's state. Returns its netlink socket, for deleting its
     /// interfaces.
-    pub(super) fn leave(&mut self, container: &str) -> Option<Links> {
-        self.failed.remove(container);
-        self.inside.remove(container)
+    pub(super) fn remove_container(&mut self, container: &str) -> Option<Links> {
+        self.errors.remove(container);
+        self.sockets.remove(container)
     }
 
-    pub(super) fn troubles(&self) -> impl Iterator<Item = String> {
-        let failed = self.failed.iter();
-        failed.map(|(of, error)| {
-            let short = of.get(..12).unwrap_or(of);
+    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
+        let errors = self.errors.iter();
+        errors.map(|(id, error)| {
+            let short = id.get(..12).unwrap_or(id);
             format!("WARNING: {short} is not attached to a parent interface on this node: {error}")
         })
     }
@@ -52,81 +52,84 @@ impl Lans {
 
 /// Deletes an exiting container's macvlan interfaces. The next container may need their addresses
 /// before the kernel has destroyed the namespace.
-pub(super) fn see_off(mut inside: Links) -> Result<()> {
-    let found = inside.found()?;
-    let own = found.links.iter().filter(|link| link.owner().is_some());
-    let removals: Vec<Operation> = own
-        .map(|link| Operation::Remove {
+pub(super) fn delete_interfaces(mut socket: Links) -> Result<()> {
+    let snapshot = socket.snapshot()?;
+    let own = snapshot.links.iter().filter(|link| link.owner().is_some());
+    let removals: Vec<LinkOp> = own
+        .map(|link| LinkOp::Remove {
             name: link.name.clone(),
         })
         .collect();
-    inside.apply(&removals)
+    socket.apply(&removals)
 }
 
-impl Core {
-    /// Reconciles all links on behalf of the network or container `of`.
+impl NetworkController {
+    /// Reconciles all links on behalf of the network or container `id`.
     ///
     /// # Errors
-    /// Fails if reconciliation fails, or if the macvlan setup of `of` failed.
-    pub(super) fn place(&mut self, of: &str) -> Result<()> {
+    /// Fails if reconciliation fails, or if the macvlan setup of `id` failed.
+    pub(super) fn reconcile_for(&mut self, id: &str) -> Result<()> {
         self.reconcile_links()?;
-        self.lans.failed.get(of).cloned().map_or(Ok(()), Err)
+        self.macvlan.errors.get(id).cloned().map_or(Ok(()), Err)
     }
 
-    pub(super) fn reconcile_lans(&mut self, found: &Found) {
-        let wanted = self.wanted_beside();
-        let parents = self.parents(&wanted);
-        let made = found.links.iter().filter(|link| made_for(link).is_some());
-        let is_wanted = |name: &str| parents.iter().any(|parent| parent.link == name);
-        let strangers: Vec<Operation> = made
-            .filter(|link| !is_wanted(&link.name))
-            .map(|link| Operation::Remove {
+    pub(super) fn reconcile_macvlans(&mut self, snapshot: &LinkSnapshot) {
+        let desired = self.desired_macvlans();
+        let parents = self.parents(&desired);
+        let created = snapshot
+            .links
+            .iter()
+            .filter(|link| created_for(link).is_some());
+        let is_desired = |name: &str| parents.iter().any(|parent| parent.link == name);
+        let unused: Vec<LinkOp> = created
+            .filter(|link| !is_desired(&link.name))
+            .map(|link| LinkOp::Remove {
                 name: link.name.clone(),
             })
             .collect();
-        super::core::warn(
+        super::core::warn_on_error(
             "failed to remove unused macvlan parent links",
-            self.links.apply(&strangers),
+            self.links.apply(&unused),
         );
-        let mut failed = BTreeMap::new();
+        let mut errors = BTreeMap::new();
         for parent in &parents {
-            if found.link(&parent.link).is_none()
+            if snapshot.link(&parent.link).is_none()
                 && self.links.index(&parent.link).is_err()
-                && let Err(e) = self.links.make_parent(parent)
+                && let Err(e) = self.links.create_parent(parent)
             {
-                failed.insert(parent.network.clone(), e);
+                errors.insert(parent.network.clone(), e);
             }
         }
-        let known = self.lans.inside.keys().cloned();
-        let containers: BTreeSet<String> = known.chain(wanted.keys().cloned()).collect();
+        let known = self.macvlan.sockets.keys().cloned();
+        let containers: BTreeSet<String> = known.chain(desired.keys().cloned()).collect();
         for container in containers {
-            let of = wanted.get(&container).map_or(&[][..], Vec::as_slice);
-            if let Err(e) = self.stand(&container, of) {
-                failed.insert(container, e);
+            let item = desired.get(&container).map_or(&[][..], Vec::as_slice);
+            if let Err(e) = self.sync_macvlans(&container, item) {
+                errors.insert(container, e);
             }
         }
-        for (of, error) in &failed {
-            let before = self.lans.failed.get(of);
+        for (item, error) in &errors {
+            let before = self.macvlan.errors.get(item);
             if before.is_none_or(|before| before.message != error.message) {
-                log::warn!("network: {of}: {error}");
+                log::warn!("network: {item}: {error}");
             }
         }
-        self.lans.failed = failed;
+        self.macvlan.errors = errors;
     }
 
     /// Returns the desired macvlan interfaces by container.
-    fn wanted_beside(&self) -> BTreeMap<String, Vec<Wanted>> {
-        let mut wanted: BTreeMap<String, Vec<Wanted>> = BTreeMap::new();
+    fn desired_macvlans(&self) -> BTreeMap<String, Vec<DesiredMacvlan>> {
+        let mut desired: BTreeMap<String, Vec<DesiredMacvlan>> = BTreeMap::new();
         for (container, attached) in &self.containers {
             for endpoint in attached.sandbox.endpoints.values() {
                 if let Some(parent) = self.parent_of(endpoint) {
                     let endpoint = endpoint.clone();
-                    let of = wanted.entry(container.clone()).or_default();
-                    of.push(Wanted { endpoint, parent });
+                    let list = desired.entry(container.clone()).or_default();
+                    list.push(DesiredMacvlan { endpoint, parent });
                 }
             }
         }
-        wanted
+        desired
     }
 
     fn parent_of(&self, endpoint: &EndpointSettings) -> Option<Parent> {
@@ -135,10 +138,10 @@ impl Core {
 
     /// Returns the parent links of all local networks, and of the swarm networks in use on this
     /// node.
-    fn parents(&self, wanted: &BTreeMap<String, Vec<Wanted>>) -> Vec<Parent> {
+    fn parents(&self, desired: &BTreeMap<String, Vec<DesiredMacvlan>>) -> Vec<Parent> {
         let is_used = |id: &str| {
-            let mut used = wanted.values().flatten();
-            used.any(|wanted| wanted.parent.network == id)
+            let mut used = desired.values().flatten();
+            used.any(|desired| desired.parent.network == id)
         };
         let all = self.catalog.all();
         all.filter(|record| self.catalog.is_local(&record.id) || is_used(record.id.as_str()))
@@ -147,84 +150,87 @@ impl Core {
     }
 
     /// Creates a container's missing macvlan interfaces and removes any surplus ones.
-    fn stand(&mut self, container: &str, wanted: &[Wanted]) -> Result<()> {
+    fn sync_macvlans(&mut self, container: &str, desired: &[DesiredMacvlan]) -> Result<()> {
         let attached = self.containers.get(container);
         let Some(netns) = attached.and_then(|attached| attached.sandbox.netns.clone()) else {
-            self.lans.inside.remove(container);
+            self.macvlan.sockets.remove(container);
             return Ok(());
         };
-        let mut inside = match self.lans.inside.remove(container) {
-            Some(inside) => inside,
-            None => within(&netns, Links::open)?,
+        let mut socket = match self.macvlan.sockets.remove(container) {
+            Some(socket) => socket,
+            None => run_in_netns(&netns, Links::open)?,
         };
-        let alias = |wanted: &Wanted| veth_alias(&wanted.parent.network, container);
-        let found = inside.found()?;
-        let own = found.links.iter().filter(|link| link.owner().is_some());
+        let alias = |desired: &DesiredMacvlan| veth_alias(&desired.parent.network, container);
+        let snapshot = socket.snapshot()?;
+        let own = snapshot.links.iter().filter(|link| link.owner().is_some());
         let (kept, surplus): (Vec<_>, Vec<_>) =
-            own.partition(|link| wanted.iter().any(|wanted| alias(wanted) == link.alias));
+            own.partition(|link| desired.iter().any(|desired| alias(desired) == link.alias));
         for link in surplus {
             let name = link.name.clone();
-            inside.apply(&[Operation::Remove { name }])?;
+            socket.apply(&[LinkOp::Remove { name }])?;
         }
-        let mut missing = wanted.iter().filter(|wanted| {
-            let alias = alias(wanted);
+        let mut missing = desired.iter().filter(|desired| {
+            let alias = alias(desired);
             !kept.iter().any(|link| link.alias == alias)
         });
         let is_changed = missing.clone().next().is_some();
-        missing
-            .try_for_each(|wanted| self.stand_on(wanted, &alias(wanted), &netns, &mut inside))?;
-        if !wanted.is_empty() {
-            self.lans.inside.insert(container.to_owned(), inside);
+        missing.try_for_each(|desired| {
+            self.create_macvlan(desired, &alias(desired), &netns, &mut socket)
+        })?;
+        if !desired.is_empty() {
+            self.macvlan.sockets.insert(container.to_owned(), socket);
         }
         match is_changed {
-            true => self.lead_out(container),
+            true => self.set_default_routes(container),
             false => Ok(()),
         }
     }
 
-    fn stand_on(
+    fn create_macvlan(
         &mut self,
-        wanted: &Wanted,
+        desired: &DesiredMacvlan,
         alias: &str,
         netns: &Path,
-        inside: &mut Links,
+        socket: &mut Links,
     ) -> Result<()> {
-        let endpoint = &wanted.endpoint;
+        let endpoint = &desired.endpoint;
         let name = sandbox_setup::next_interface(netns, endpoint)?;
         let mac = parse_mac(&endpoint.mac_address)
             .ok_or_else(|| Error::internal("network: the endpoint has no MAC address"))?;
-        self.links.add_macvlan(&wanted.parent, &name, mac, netns)?;
-        inside.send(&[set_alias(&name, alias)])?;
+        self.links.add_macvlan(&desired.parent, &name, mac, netns)?;
+        socket.send(&[set_alias(&name, alias)])?;
         sandbox_setup::configure(netns, &name, endpoint, &[])
     }
 
     /// Returns the endpoint settings, with the parent link's MAC address if the network's mode
     /// requires it.
-    pub(super) fn with_mac_of_link<'a>(
+    pub(super) fn with_parent_mac<'a>(
         &mut self,
         record: &NetworkRecord,
-        wish: &'a EndpointSettings,
+        settings: &'a EndpointSettings,
     ) -> Result<Cow<'a, EndpointSettings>> {
-        let Some(parent) = parent(record).filter(Parent::gives_its_mac) else {
-            return Ok(Cow::Borrowed(wish));
+        let Some(parent) = parent(record).filter(Parent::shares_mac) else {
+            return Ok(Cow::Borrowed(settings));
         };
-        let found = self.links.found()?;
-        let mut wish = wish.clone();
-        if let Some(link) = found.link(&parent.link) {
-            wish.mac_address = mac_text(link.mac);
+        let snapshot = self.links.snapshot()?;
+        let mut settings = settings.clone();
+        if let Some(link) = snapshot.link(&parent.link) {
+            settings.mac_address = format_mac(link.mac);
         }
-        Ok(Cow::Owned(wish))
+        Ok(Cow::Owned(settings))
     }
 
     /// Returns the sandbox without its macvlan endpoints. Those are reached directly from the LAN,
     /// so ports are not published to them.
-    pub(super) fn led_to<'a>(&self, sandbox: &'a Sandbox) -> Cow<'a, Sandbox> {
-        let is_beside = |endpoint: &EndpointSettings| self.parent_of(endpoint).is_some();
-        if !sandbox.endpoints.values().any(is_beside) {
+    pub(super) fn without_macvlan<'a>(&self, sandbox: &'a Sandbox) -> Cow<'a, Sandbox> {
+        let is_macvlan = |endpoint: &EndpointSettings| self.parent_of(endpoint).is_some();
+        if !sandbox.endpoints.values().any(is_macvlan) {
             return Cow::Borrowed(sandbox);
         }
-        let mut led_to = sandbox.clone();
-        led_to.endpoints.retain(|_, endpoint| !is_beside(endpoint));
-        Cow::Owned(led_to)
+        let mut filtered = sandbox.clone();
+        filtered
+            .endpoints
+            .retain(|_, endpoint| !is_macvlan(endpoint));
+        Cow::Owned(filtered)
     }
 }

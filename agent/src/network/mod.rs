@@ -64,12 +64,12 @@ mod userspace_overlay;
 mod vip;
 mod vxlan;
 
-pub(crate) use attach::{Attach, Live, Sandbox};
+pub(crate) use attach::{AttachRequest, LiveContainer, Sandbox};
 pub(crate) use files::check_names;
 pub(crate) use overlay::Underlay;
-pub(crate) use userspace_overlay::{Courier, Ferries};
+pub(crate) use userspace_overlay::{Forwarders, FrameSender};
 
-use self::core::{Core, HostFiles};
+use self::core::{HostFiles, NetworkController};
 use crate::error::Result;
 use ring::rand::SecureRandom;
 use skep_control::model::{
@@ -85,16 +85,16 @@ use std::time::{Duration, Instant};
 
 /// The minimum interval between repair scans. State that another program removes is restored within
 /// seconds.
-const REPAIR_EVERY: Duration = Duration::from_secs(2);
-/// With many containers, repair scans run less often, up to an interval of `REPAIR_LATEST`. They
-/// use at most 1/`REPAIR_SHARE` of the time, which is half of an idle agent's budget.
-const REPAIR_SHARE: u32 = 1000;
-const REPAIR_LATEST: Duration = Duration::from_secs(10);
+const REPAIR_INTERVAL_MIN: Duration = Duration::from_secs(2);
+/// With many containers, repair scans run less often, up to an interval of `REPAIR_INTERVAL_MAX`. They
+/// use at most 1/`REPAIR_IDLE_FACTOR` of the time, which is half of an idle agent's budget.
+const REPAIR_IDLE_FACTOR: u32 = 1000;
+const REPAIR_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// How long a restarted agent keeps the previous agent's services if it receives no update. The
 /// engine sends one once the leader and the other nodes have responded, or eight seconds after it
 /// starts.
-const SETTLE: Duration = Duration::from_secs(15);
+const RESTORED_SERVICES_TTL: Duration = Duration::from_secs(15);
 
 /// The node's network configuration.
 #[derive(Clone, Debug)]
@@ -126,51 +126,57 @@ pub(crate) struct NetworkView {
 
 /// The node's network; clones share it.
 #[derive(Clone)]
-pub(crate) struct Network(Arc<Mutex<Core>>);
+pub(crate) struct Network(Arc<Mutex<NetworkController>>);
 
 impl Network {
     /// Loads the node's networks, creating bridge, host and none on first use, and enables IP
     /// forwarding. Leaves the kernel's links and rules unchanged until [`Self::adopt`].
     pub(crate) async fn open(options: Options) -> Result<Self> {
         crate::threads::unblock(move || {
-            let core = Core::open(&options, HostFiles::default(), now())?;
-            Ok(Self(Arc::new(Mutex::new(core))))
+            let controller = NetworkController::open(&options, HostFiles::default(), now())?;
+            Ok(Self(Arc::new(Mutex::new(controller))))
         })
         .await
     }
 
-    /// Runs `act` under the core's lock, on a thread that may block.
-    async fn act<T: Send + 'static>(&self, act: impl FnOnce(&mut Core) -> T + Send + 'static) -> T {
-        let core = Arc::clone(&self.0);
+    /// Runs `operation` under the core's lock, on a thread that may block.
+    async fn with_controller<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce(&mut NetworkController) -> T + Send + 'static,
+    ) -> T {
+        let controller = Arc::clone(&self.0);
         crate::threads::unblock(move || {
-            act(&mut core.lock().unwrap_or_else(PoisonError::into_inner))
+            operation(&mut controller.lock().unwrap_or_else(PoisonError::into_inner))
         })
         .await
     }
 
     /// Sets up the network namespace of a container that is about to start.
-    pub(crate) async fn attach(&self, wish: Attach) -> Result<Sandbox> {
-        self.act(move |core| core.attach(wish)).await
+    pub(crate) async fn attach(&self, request: AttachRequest) -> Result<Sandbox> {
+        self.with_controller(move |controller| controller.attach(request))
+            .await
     }
 
     /// Excludes the static addresses of these endpoints from dynamic allocation. Each endpoint is
     /// paired with its network's name or ID.
     pub(crate) async fn reserve(&self, fixed: Vec<(String, EndpointSettings)>) {
-        self.act(move |core| core.fixed = fixed).await;
+        self.with_controller(move |controller| controller.static_endpoints = fixed)
+            .await;
     }
 
     /// Returns duplicates of a container's resolver sockets, or none if it has no resolver. They
     /// are kept open while no agent runs, so that queries queue in them.
     pub(crate) async fn resolver_sockets(&self, container: &str) -> Vec<OwnedFd> {
         let container = container.to_owned();
-        self.act(move |core| core.resolver_sockets(&container))
+        self.with_controller(move |controller| controller.resolver_sockets(&container))
             .await
     }
 
     /// Removes all network state of an exited container. Idempotent: an unknown ID is not an error.
     pub(crate) async fn detach(&self, container: &str) -> Result<()> {
         let container = container.to_owned();
-        self.act(move |core| core.detach(&container)).await;
+        self.with_controller(move |controller| controller.detach(&container))
+            .await;
         Ok(())
     }
 
@@ -178,34 +184,38 @@ impl Network {
     /// it once, before other operations. The cluster's networks may be set before or after, and
     /// those with an attached container are left alone.
     ///
-    /// `held` maps each container to its resolver sockets that were kept open, with their queued
+    /// `inherited_sockets` maps each container to its resolver sockets that were kept open, with their queued
     /// queries.
     pub(crate) async fn adopt(
         &self,
-        live: &[Live],
-        held: BTreeMap<String, Vec<OwnedFd>>,
+        live: &[LiveContainer],
+        inherited_sockets: BTreeMap<String, Vec<OwnedFd>>,
     ) -> Result<()> {
         let live = live.to_vec();
-        self.act(move |core| {
-            core.held = held;
-            core.adopt(&live)
+        self.with_controller(move |controller| {
+            controller.inherited_sockets = inherited_sockets;
+            controller.adopt(&live)
         })
         .await?;
         let network = self.clone();
         crate::threads::spawn(async move {
-            smol::Timer::after(SETTLE).await;
-            if let Err(e) = network.act(Core::give_services_up).await {
+            smol::Timer::after(RESTORED_SERVICES_TTL).await;
+            if let Err(e) = network
+                .with_controller(NetworkController::expire_restored_services)
+                .await
+            {
                 log::warn!("network: services: {e}");
             }
         })
         .detach();
-        crate::threads::spawn(repair(Arc::downgrade(&self.0))).detach();
+        crate::threads::spawn(repair_loop(Arc::downgrade(&self.0))).detach();
         Ok(())
     }
 
     /// Returns whether traffic to other nodes is still forwarded using the previous agent's state.
-    pub(crate) async fn leads_on(&self) -> bool {
-        self.act(|core| core.leads_on()).await
+    pub(crate) async fn has_tunnel_state(&self) -> bool {
+        self.with_controller(|controller| controller.has_tunnel_state())
+            .await
     }
 
     /// Connects a running container to another network. Returns its updated sandbox.
@@ -213,110 +223,118 @@ impl Network {
         &self,
         network: &str,
         container: &str,
-        wish: EndpointSettings,
+        settings: EndpointSettings,
     ) -> Result<Sandbox> {
         let (network, container) = (network.to_owned(), container.to_owned());
-        self.act(move |core| core.connect(&network, &container, &wish))
+        self.with_controller(move |controller| controller.connect(&network, &container, &settings))
             .await
     }
 
     /// Disconnects a running container from a network. Returns its updated sandbox.
     pub(crate) async fn disconnect(&self, network: &str, container: &str) -> Result<Sandbox> {
         let (network, container) = (network.to_owned(), container.to_owned());
-        self.act(move |core| core.disconnect(&network, &container))
+        self.with_controller(move |controller| controller.disconnect(&network, &container))
             .await
     }
 
     /// Updates DNS after a container was renamed.
     pub(crate) async fn rename(&self, container: &str, name: &str) {
         let (container, name) = (container.to_owned(), name.to_owned());
-        self.act(move |core| core.rename(&container, &name)).await;
+        self.with_controller(move |controller| controller.rename(&container, &name))
+            .await;
     }
 
     /// Updates a container's links after they changed, or after a linked container started or was
     /// renamed. Returns the updated sandbox if its hosts file changed.
-    pub(crate) async fn follow_links(
+    pub(crate) async fn update_links(
         &self,
         container: &str,
         links: Vec<String>,
     ) -> Option<Sandbox> {
         let container = container.to_owned();
-        self.act(move |core| core.follow_links(&container, links))
+        self.with_controller(move |controller| controller.update_links(&container, links))
             .await
     }
 
     /// Subscribes to the names of standalone containers on swarm networks. Sends them now and after
     /// every change. Supports one subscriber.
-    pub(crate) async fn names(&self) -> Receiver<Vec<ContainerNames>> {
-        self.act(Core::listen_to_names).await
+    pub(crate) async fn subscribe_names(&self) -> Receiver<Vec<ContainerNames>> {
+        self.with_controller(NetworkController::subscribe_names)
+            .await
     }
 
     /// Returns the local networks and the last known swarm networks.
     pub(crate) async fn networks(&self) -> Vec<NetworkView> {
-        self.act(|core| core.views()).await
+        self.with_controller(|controller| controller.views()).await
     }
 
     /// Finds a network by full ID, name or unique ID prefix. Fails with `network X not found`.
     pub(crate) async fn network(&self, network: &str) -> Result<NetworkView> {
         let network = network.to_owned();
-        self.act(move |core| core.view(&network)).await
+        self.with_controller(move |controller| controller.view(&network))
+            .await
     }
 
     /// Creates a network with local scope.
     pub(crate) async fn create(&self, spec: NetworkSpec, now: WallTime) -> Result<NetworkId> {
-        self.act(move |core| core.create(spec, now)).await
+        self.with_controller(move |controller| controller.create(spec, now))
+            .await
     }
 
     /// Removes a local network. Fails while a container is attached.
     pub(crate) async fn remove(&self, network: &str) -> Result<()> {
         let network = network.to_owned();
-        self.act(move |core| core.remove(&network)).await
+        self.with_controller(move |controller| controller.remove(&network))
+            .await
     }
 
     /// Sets this node's underlay configuration. Call it on every change, before setting routes.
     pub(crate) async fn set_underlay(&self, underlay: Underlay) -> Result<()> {
-        self.act(move |core| core.set_underlay(underlay)).await
+        self.with_controller(move |controller| controller.set_underlay(underlay))
+            .await
     }
 
     /// Replaces the full set of swarm networks. Call it whenever one changes.
     pub(crate) async fn set_cluster_networks(&self, networks: Vec<NetworkRecord>) -> Result<()> {
-        self.act(move |core| core.set_cluster_networks(networks))
+        self.with_controller(move |controller| controller.set_cluster_networks(networks))
             .await
     }
 
     /// Replaces all service names, published ports and live backends. Once it returns, no new
     /// connection goes to a backend that is not listed.
     pub(crate) async fn set_routes(&self, routes: Routes) -> Result<()> {
-        self.act(move |core| core.set_routes(&routes)).await
+        self.with_controller(move |controller| controller.set_routes(&routes))
+            .await
     }
 
     /// Returns warnings for the operator, as complete sentences for `info`.
     pub(crate) async fn warnings(&self) -> Vec<String> {
-        self.act(|core| core.warnings()).await
+        self.with_controller(|controller| controller.warnings())
+            .await
     }
 }
 
 /// Periodically reverts external changes to the kernel's state, until the `Network` is dropped.
-async fn repair(core: Weak<Mutex<Core>>) {
-    let mut said = String::new();
-    let mut pause = REPAIR_EVERY;
+async fn repair_loop(controller: Weak<Mutex<NetworkController>>) {
+    let mut last_error = String::new();
+    let mut interval = REPAIR_INTERVAL_MIN;
     loop {
-        smol::Timer::after(pause).await;
-        let Some(network) = core.upgrade().map(Network) else {
+        smol::Timer::after(interval).await;
+        let Some(network) = controller.upgrade().map(Network) else {
             return;
         };
-        let look = |core: &mut Core| {
-            let begun = Instant::now();
-            (core.repair(), begun.elapsed())
+        let timed_repair = |controller: &mut NetworkController| {
+            let start = Instant::now();
+            (controller.repair(), start.elapsed())
         };
-        let (repaired, took) = network.act(look).await;
-        pause = (took * REPAIR_SHARE).clamp(REPAIR_EVERY, REPAIR_LATEST);
+        let (repaired, elapsed) = network.with_controller(timed_repair).await;
+        interval = (elapsed * REPAIR_IDLE_FACTOR).clamp(REPAIR_INTERVAL_MIN, REPAIR_INTERVAL_MAX);
         let failed = repaired.err();
         let failed = failed.map_or_else(String::new, |e| e.message);
-        if failed != said && !failed.is_empty() {
+        if failed != last_error && !failed.is_empty() {
             log::warn!("network: repair: {failed}");
         }
-        said = failed;
+        last_error = failed;
     }
 }
 

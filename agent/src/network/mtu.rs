@@ -11,35 +11,35 @@ use std::time::{Duration, Instant};
 
 /// How long an absent node's smaller value still counts. A node upgrades and reboots in less time.
 /// QUIC probes the path MTU every ten minutes, and finds some narrow paths only on the third probe.
-const GROWS_AFTER: Duration = Duration::from_secs(1500);
+const INCREASE_DELAY: Duration = Duration::from_secs(1500);
 
 /// The minimum over all nodes, with increases delayed.
 #[derive(Debug, Default)]
-pub(super) struct Narrowest<T> {
+pub(super) struct MinWithHysteresis<T> {
     /// `None` until a value is known.
-    least: Option<T>,
+    min: Option<T>,
     /// The time since which only larger values have been observed.
     larger_since: Option<Instant>,
 }
 
-impl<T: Copy + Ord> Narrowest<T> {
+impl<T: Copy + Ord> MinWithHysteresis<T> {
     pub(super) fn get(&self) -> Option<T> {
-        self.least
+        self.min
     }
 
-    /// Updates the minimum. `seen` is the current minimum of the nodes that are up. `None` means
+    /// Updates the minimum. `observed` is the current minimum of the nodes that are up. `None` means
     /// unknown and changes nothing.
-    pub(super) fn follow(&mut self, now: Instant, seen: Option<T>) {
-        let Some(seen) = seen else {
+    pub(super) fn update(&mut self, now: Instant, observed: Option<T>) {
+        let Some(observed) = observed else {
             return;
         };
-        if self.least.is_some_and(|least| least < seen) {
+        if self.min.is_some_and(|min| min < observed) {
             let since = *self.larger_since.get_or_insert(now);
-            if now.duration_since(since) < GROWS_AFTER {
+            if now.duration_since(since) < INCREASE_DELAY {
                 return;
             }
         }
-        self.least = Some(seen);
+        self.min = Some(observed);
         self.larger_since = None;
     }
 }
@@ -50,10 +50,10 @@ mod tests {
 
     #[test]
     fn minimum_falls_immediately_and_rises_after_a_delay() {
-        let mut narrowest = Narrowest::default();
+        let mut minimum = MinWithHysteresis::default();
         let begin = Instant::now();
         let minute = Duration::from_secs(60);
-        for (minutes, seen, wanted) in [
+        for (minutes, observed, expected) in [
             (0, None, None),
             (0, Some(9000), Some(9000)),
             (0, Some(1500), Some(1500)),
@@ -67,8 +67,8 @@ mod tests {
             (35, Some(1500), Some(1400)),
             (36, Some(1500), Some(1500)),
         ] {
-            narrowest.follow(begin + minute * minutes, seen);
-            assert_eq!(narrowest.get(), wanted, "after {minutes} minutes");
+            minimum.update(begin + minute * minutes, observed);
+            assert_eq!(minimum.get(), expected, "after {minutes} minutes");
         }
     }
 }

@@ -7,111 +7,119 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The Ethernet header size: two MAC addresses and the EtherType.
-pub(super) const ETHERNET: usize = 14;
-const KIND_ARP: [u8; 2] = [0x08, 0x06];
-const KIND_V6: [u8; 2] = [0x86, 0xdd];
+pub(super) const ETH_HEADER_BYTES: usize = 14;
+const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
+const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
 
 /// The fixed start of an ARP packet: Ethernet, IPv4 and their address lengths. The opcode follows.
-const ARP: [u8; 6] = [0, 1, 8, 0, 6, 4];
+const ARP_PREFIX: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const ARP_REQUEST: [u8; 2] = [0, 1];
 const ARP_REPLY: [u8; 2] = [0, 2];
 
 /// Bytes of an IPv6 header.
-const V6: usize = 40;
-const V6_ICMP: u8 = 58;
+const IPV6_HEADER_BYTES: usize = 40;
+const IPPROTO_ICMPV6: u8 = 58;
 /// The hop limit of a packet that has not crossed a router.
-const HOPS_NEAR: u8 = 255;
+const NDP_HOP_LIMIT: u8 = 255;
 /// The ICMPv6 types of NDP: router and neighbour solicitation and advertisement, and redirect.
-const NEIGHBOURS: std::ops::RangeInclusive<u8> = 133..=137;
+const NDP_TYPES: std::ops::RangeInclusive<u8> = 133..=137;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 /// The Solicited and Override flags of a neighbour advertisement.
 const SOLICITED_OVERRIDE: u8 = 0x60;
 /// The type and length of the Target Link-Layer Address option.
-const TARGET_ADDRESS: [u8; 2] = [2, 1];
+const TARGET_LLADDR_OPTION: [u8; 2] = [2, 1];
 /// The size in bytes of a solicitation without options, and of an advertisement with one option.
-const SOLICITED: usize = 24;
-const ADVERTISED: usize = 32;
+const SOLICITATION_BYTES: usize = 24;
+const ADVERTISEMENT_BYTES: usize = 32;
 
 /// An ARP or NDP packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Talk<'a> {
+pub(super) enum NeighborPacket<'a> {
     /// An ARP request or neighbour solicitation.
-    Question(Question<'a>),
+    Request(NeighborRequest<'a>),
     /// Any other ARP or NDP packet.
     Other,
 }
 
-/// A request for the MAC address of `wanted`.
+/// A request for the MAC address of `target`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Question<'a> {
-    pub(super) wanted: IpAddr,
+pub(super) struct NeighborRequest<'a> {
+    pub(super) target: IpAddr,
     /// The sender's IP address, as given in the request.
-    ip: IpAddr,
-    mac: &'a [u8],
+    sender_ip: IpAddr,
+    sender_mac: &'a [u8],
 }
 
 /// Parses an ARP or NDP frame. Returns `None` for any other frame.
-pub(super) fn read(frame: &[u8]) -> Option<Talk<'_>> {
-    let kind = frame.get(12..ETHERNET)?;
+pub(super) fn parse(frame: &[u8]) -> Option<NeighborPacket<'_>> {
+    let kind = frame.get(12..ETH_HEADER_BYTES)?;
     let mac = frame.get(6..12)?;
-    let rest = frame.get(ETHERNET..)?;
-    if kind == KIND_ARP {
-        return Some(arp(rest).map_or(Talk::Other, Talk::Question));
+    let rest = frame.get(ETH_HEADER_BYTES..)?;
+    if kind == ETHERTYPE_ARP {
+        return Some(parse_arp(rest).map_or(NeighborPacket::Other, NeighborPacket::Request));
     }
-    if kind != KIND_V6 || *rest.get(6)? != V6_ICMP {
+    if kind != ETHERTYPE_IPV6 || *rest.get(6)? != IPPROTO_ICMPV6 {
         return None;
     }
-    let message = rest.get(V6..)?;
-    if !NEIGHBOURS.contains(message.first()?) {
+    let message = rest.get(IPV6_HEADER_BYTES..)?;
+    if !NDP_TYPES.contains(message.first()?) {
         return None;
     }
-    Some(solicitation(rest, message, mac).map_or(Talk::Other, Talk::Question))
+    Some(
+        parse_solicitation(rest, message, mac)
+            .map_or(NeighborPacket::Other, NeighborPacket::Request),
+    )
 }
 
-fn arp(packet: &[u8]) -> Option<Question<'_>> {
-    let is_request = packet.get(..6)? == ARP && packet.get(6..8)? == ARP_REQUEST;
-    Some(Question {
-        mac: packet.get(8..14)?,
-        ip: v4(packet.get(14..18)?)?,
-        wanted: v4(packet.get(24..28)?)?,
+fn parse_arp(packet: &[u8]) -> Option<NeighborRequest<'_>> {
+    let is_request = packet.get(..6)? == ARP_PREFIX && packet.get(6..8)? == ARP_REQUEST;
+    Some(NeighborRequest {
+        sender_mac: packet.get(8..14)?,
+        sender_ip: v4(packet.get(14..18)?)?,
+        target: v4(packet.get(24..28)?)?,
     })
     .filter(|_| is_request)
 }
 
-fn solicitation<'a>(packet: &[u8], message: &[u8], mac: &'a [u8]) -> Option<Question<'a>> {
-    let is_near = *packet.get(7)? == HOPS_NEAR;
-    let is_asked = *message.first()? == SOLICITATION && *message.get(1)? == 0;
+fn parse_solicitation<'a>(
+    packet: &[u8],
+    message: &[u8],
+    mac: &'a [u8],
+) -> Option<NeighborRequest<'a>> {
+    let is_on_link = *packet.get(7)? == NDP_HOP_LIMIT;
+    let is_solicitation = *message.first()? == SOLICITATION && *message.get(1)? == 0;
     let ip = v6(packet.get(8..24)?)?;
     // An unspecified source address means duplicate address detection.
-    let is_somebody = !ip.is_unspecified();
-    Some(Question {
-        wanted: v6(message.get(8..SOLICITED)?)?,
-        ip,
-        mac,
+    let has_source = !ip.is_unspecified();
+    Some(NeighborRequest {
+        target: v6(message.get(8..SOLICITATION_BYTES)?)?,
+        sender_ip: ip,
+        sender_mac: mac,
     })
-    .filter(|_| is_near && is_asked && is_somebody)
+    .filter(|_| is_on_link && is_solicitation && has_source)
 }
 
-impl Question<'_> {
-    /// Builds the reply frame that maps the requested address to `mac`.
-    pub(super) fn answer(&self, mac: [u8; 6]) -> Vec<u8> {
-        let mut frame = Vec::with_capacity(ETHERNET + V6 + ADVERTISED);
-        frame.extend(self.mac);
+impl NeighborRequest<'_> {
+    /// Builds the reply frame that maps the requested address to `sender_mac`.
+    pub(super) fn reply(&self, mac: [u8; 6]) -> Vec<u8> {
+        let mut frame =
+            Vec::with_capacity(ETH_HEADER_BYTES + IPV6_HEADER_BYTES + ADVERTISEMENT_BYTES);
+        frame.extend(self.sender_mac);
         frame.extend(mac);
-        match (self.wanted, self.ip) {
-            (IpAddr::V4(wanted), IpAddr::V4(ip)) => {
-                frame.extend(KIND_ARP);
-                frame.extend(ARP);
+        match (self.target, self.sender_ip) {
+            (IpAddr::V4(target), IpAddr::V4(ip)) => {
+                frame.extend(ETHERTYPE_ARP);
+                frame.extend(ARP_PREFIX);
                 frame.extend(ARP_REPLY);
                 frame.extend(mac);
-                frame.extend(wanted.octets());
-                frame.extend(self.mac);
+                frame.extend(target.octets());
+                frame.extend(self.sender_mac);
                 frame.extend(ip.octets());
             }
-            (IpAddr::V6(wanted), IpAddr::V6(ip)) => {
-                frame.extend(KIND_V6);
-                frame.extend(advertisement(wanted, ip, mac));
+            (IpAddr::V6(target), IpAddr::V6(ip)) => {
+                frame.extend(ETHERTYPE_IPV6);
+                frame.extend(advertisement(target, ip, mac));
             }
             // Both addresses of a request are always of the same family.
             _ => frame.clear(),
@@ -120,17 +128,26 @@ impl Question<'_> {
     }
 }
 
-fn advertisement(wanted: Ipv6Addr, to: Ipv6Addr, mac: [u8; 6]) -> Vec<u8> {
-    let mut packet = vec![0x60, 0, 0, 0, 0, ADVERTISED as u8, V6_ICMP, HOPS_NEAR];
-    packet.extend(wanted.octets());
+fn advertisement(target: Ipv6Addr, to: Ipv6Addr, mac: [u8; 6]) -> Vec<u8> {
+    let mut packet = vec![
+        0x60,
+        0,
+        0,
+        0,
+        0,
+        ADVERTISEMENT_BYTES as u8,
+        IPPROTO_ICMPV6,
+        NDP_HOP_LIMIT,
+    ];
+    packet.extend(target.octets());
     packet.extend(to.octets());
     let mut message = vec![ADVERTISEMENT, 0, 0, 0, SOLICITED_OVERRIDE, 0, 0, 0];
-    message.extend(wanted.octets());
-    message.extend(TARGET_ADDRESS);
+    message.extend(target.octets());
+    message.extend(TARGET_LLADDR_OPTION);
     message.extend(mac);
     // The checksum covers the pseudo-header: both addresses, length and next header.
-    let counted = packet.iter().skip(8).chain(&message);
-    let sum = sum(counted.copied()) + ADVERTISED as u32 + u32::from(V6_ICMP);
+    let covered = packet.iter().skip(8).chain(&message);
+    let sum = sum_words(covered.copied()) + ADVERTISEMENT_BYTES as u32 + u32::from(IPPROTO_ICMPV6);
     let sum = (sum & 0xffff) + (sum >> 16);
     let sum = !((sum & 0xffff) + (sum >> 16)) as u16;
     message.splice(2..4, sum.to_be_bytes());
@@ -139,7 +156,7 @@ fn advertisement(wanted: Ipv6Addr, to: Ipv6Addr, mac: [u8; 6]) -> Vec<u8> {
 }
 
 /// Sums big-endian 16-bit words. One packet cannot overflow the result.
-fn sum(bytes: impl Iterator<Item = u8>) -> u32 {
+fn sum_words(bytes: impl Iterator<Item = u8>) -> u32 {
     let shifted = bytes.enumerate().map(|(at, byte)| match at % 2 {
         0 => u32::from(byte) << 8,
         _ => u32::from(byte),
@@ -159,22 +176,22 @@ fn v6(bytes: &[u8]) -> Option<IpAddr> {
 mod tests {
     use super::*;
 
-    const ASKER: [u8; 6] = [2, 0x42, 10, 0, 1, 5];
-    const WANTED: [u8; 6] = [2, 0x42, 10, 0, 1, 6];
+    const SENDER_MAC: [u8; 6] = [2, 0x42, 10, 0, 1, 5];
+    const TARGET_MAC: [u8; 6] = [2, 0x42, 10, 0, 1, 6];
 
-    fn request() -> Vec<u8> {
+    fn arp_request() -> Vec<u8> {
         let mut frame = vec![0xff; 6];
-        frame.extend(ASKER);
+        frame.extend(SENDER_MAC);
         frame.extend([8, 6, 0, 1, 8, 0, 6, 4, 0, 1]);
-        frame.extend(ASKER);
+        frame.extend(SENDER_MAC);
         frame.extend([10, 0, 1, 5, 0, 0, 0, 0, 0, 0, 10, 0, 1, 6]);
         frame
     }
 
     /// A solicitation as sent by Linux, from fd00:6::5 for fd00:6::6.
-    fn solicited() -> Vec<u8> {
+    fn solicitation_frame() -> Vec<u8> {
         let mut frame = vec![0x33, 0x33, 0xff, 0, 0, 6];
-        frame.extend(ASKER);
+        frame.extend(SENDER_MAC);
         frame.extend([0x86, 0xdd, 0x60, 0, 0, 0, 0, 32, 58, 255]);
         let ip = |text: &str| text.parse::<Ipv6Addr>().unwrap().octets();
         frame.extend(ip("fd00:6::5"));
@@ -182,64 +199,71 @@ mod tests {
         frame.extend([135, 0, 0, 0, 0, 0, 0, 0]);
         frame.extend(ip("fd00:6::6"));
         frame.extend([1, 1]);
-        frame.extend(ASKER);
+        frame.extend(SENDER_MAC);
         frame
     }
 
-    fn question(frame: &[u8]) -> Question<'_> {
-        match read(frame) {
-            Some(Talk::Question(question)) => question,
+    fn expect_request(frame: &[u8]) -> NeighborRequest<'_> {
+        match parse(frame) {
+            Some(NeighborPacket::Request(parsed)) => parsed,
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
     fn replies_to_an_arp_request() {
-        let frame = request();
-        let asked = question(&frame);
-        assert_eq!(asked.wanted, IpAddr::from([10, 0, 1, 6]));
-        let answer = asked.answer(WANTED);
-        assert_eq!(answer[..6], ASKER);
-        assert_eq!(answer[6..12], WANTED);
-        assert_eq!(answer[20..22], ARP_REPLY);
-        assert_eq!(answer[22..28], WANTED);
-        assert_eq!(answer[28..32], [10, 0, 1, 6]);
-        assert_eq!(answer[38..], [10, 0, 1, 5]);
-        assert_eq!(read(&answer), Some(Talk::Other));
+        let frame = arp_request();
+        let parsed = expect_request(&frame);
+        assert_eq!(parsed.target, IpAddr::from([10, 0, 1, 6]));
+        let reply = parsed.reply(TARGET_MAC);
+        assert_eq!(reply[..6], SENDER_MAC);
+        assert_eq!(reply[6..12], TARGET_MAC);
+        assert_eq!(reply[20..22], ARP_REPLY);
+        assert_eq!(reply[22..28], TARGET_MAC);
+        assert_eq!(reply[28..32], [10, 0, 1, 6]);
+        assert_eq!(reply[38..], [10, 0, 1, 5]);
+        assert_eq!(parse(&reply), Some(NeighborPacket::Other));
     }
 
     #[test]
     fn replies_to_a_neighbour_solicitation() {
-        let frame = solicited();
-        let asked = question(&frame);
-        assert_eq!(asked.wanted, "fd00:6::6".parse::<IpAddr>().unwrap());
-        let answer = asked.answer(WANTED);
-        assert_eq!(answer.len(), ETHERNET + V6 + ADVERTISED);
-        assert_eq!(read(&answer), Some(Talk::Other));
+        let frame = solicitation_frame();
+        let parsed = expect_request(&frame);
+        assert_eq!(parsed.target, "fd00:6::6".parse::<IpAddr>().unwrap());
+        let reply = parsed.reply(TARGET_MAC);
+        assert_eq!(
+            reply.len(),
+            ETH_HEADER_BYTES + IPV6_HEADER_BYTES + ADVERTISEMENT_BYTES
+        );
+        assert_eq!(parse(&reply), Some(NeighborPacket::Other));
         // With a correct checksum, the one's complement sum is all ones.
-        let whole = sum(answer[ETHERNET + 8..].iter().copied()) + 32 + 58;
-        let whole = (whole & 0xffff) + (whole >> 16);
-        assert_eq!((whole & 0xffff) + (whole >> 16), 0xffff);
-        let mut doubting = solicited();
-        doubting[ETHERNET + 8..ETHERNET + 24].fill(0);
-        assert_eq!(read(&doubting), Some(Talk::Other), "has no address yet");
+        let full = sum_words(reply[ETH_HEADER_BYTES + 8..].iter().copied()) + 32 + 58;
+        let full = (full & 0xffff) + (full >> 16);
+        assert_eq!((full & 0xffff) + (full >> 16), 0xffff);
+        let mut dad_probe = solicitation_frame();
+        dad_probe[ETH_HEADER_BYTES + 8..ETH_HEADER_BYTES + 24].fill(0);
+        assert_eq!(
+            parse(&dad_probe),
+            Some(NeighborPacket::Other),
+            "has no address yet"
+        );
     }
 
     #[test]
     fn ignores_other_and_truncated_frames() {
-        for whole in [request(), solicited()] {
-            for end in 0..whole.len() {
+        for full in [arp_request(), solicitation_frame()] {
+            for end in 0..full.len() {
                 // A truncated frame that still parses must yield the same request.
-                if let Some(Talk::Question(asked)) = read(&whole[..end]) {
-                    assert_eq!(asked, question(&whole));
+                if let Some(NeighborPacket::Request(parsed)) = parse(&full[..end]) {
+                    assert_eq!(parsed, expect_request(&full));
                 }
             }
-            let mut data = whole.clone();
+            let mut data = full.clone();
             data[12..14].copy_from_slice(&[8, 0]);
-            assert_eq!(read(&data), None);
+            assert_eq!(parse(&data), None);
         }
-        let mut ping = solicited();
-        ping[ETHERNET + V6] = 128;
-        assert_eq!(read(&ping), None);
+        let mut ping = solicitation_frame();
+        ping[ETH_HEADER_BYTES + IPV6_HEADER_BYTES] = 128;
+        assert_eq!(parse(&ping), None);
     }
 }

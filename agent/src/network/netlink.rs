@@ -13,7 +13,7 @@ use rtnetlink::sys::{Socket, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 /// Bytes of a message header.
-const HEADER: usize = 16;
+const HEADER_BYTES: usize = 16;
 /// The send and receive buffer size. A ruleset with thousands of rules is sent as one datagram, and
 /// each message in it may get a reply.
 static BUFFER_BYTES: libc::c_int = 8 << 20;
@@ -34,11 +34,11 @@ pub(super) mod flag {
     pub(in crate::network) const APPEND: u16 = 0x800;
 }
 
-const KIND_ERROR: u16 = 2;
-const KIND_DONE: u16 = 3;
+const NLMSG_ERROR: u16 = 2;
+const NLMSG_DONE: u16 = 3;
 
 /// One message of a dump: its kind and its payload.
-pub(super) type Dumped = (u16, Vec<u8>);
+pub(super) type DumpEntry = (u16, Vec<u8>);
 
 /// One message: kind, flags, payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,29 +50,29 @@ pub(super) struct Message {
 
 /// The kernel's error for one message of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Refusal {
+pub(super) struct NetlinkError {
     /// The message's index in the batch.
-    pub(super) message: usize,
+    pub(super) index: usize,
     /// Positive errno.
     pub(super) errno: i32,
 }
 
-impl Refusal {
+impl NetlinkError {
     pub(super) fn text(&self) -> String {
         std::io::Error::from_raw_os_error(self.errno).to_string()
     }
 }
 
 /// An open netlink socket.
-pub(super) struct Conversation {
+pub(super) struct NetlinkSocket {
     socket: Socket,
     sequence: u32,
 }
 
-impl Conversation {
+impl NetlinkSocket {
     /// Opens a socket. `protocol` is, for example, `NETLINK_ROUTE` or `NETLINK_NETFILTER`.
     pub(super) fn open(protocol: isize) -> Result<Self> {
-        let mut socket = Socket::new(protocol).map_err(|e| failed("open", &e))?;
+        let mut socket = Socket::new(protocol).map_err(|e| io_error("open", &e))?;
         for option in [libc::SO_RCVBUFFORCE, libc::SO_SNDBUFFORCE] {
             // SAFETY: an int option of an open socket, passed with its size. On failure the default
             // size remains, which suffices for small rulesets.
@@ -86,10 +86,10 @@ impl Conversation {
                 );
             }
         }
-        socket.bind_auto().map_err(|e| failed("bind", &e))?;
+        socket.bind_auto().map_err(|e| io_error("bind", &e))?;
         socket
             .connect(&SocketAddr::new(0, 0))
-            .map_err(|e| failed("connect", &e))?;
+            .map_err(|e| io_error("connect", &e))?;
         Ok(Self {
             socket,
             sequence: 0,
@@ -109,60 +109,63 @@ impl Conversation {
 
     /// Sends the messages in one datagram and returns the kernel's errors. Only the last message is
     /// acknowledged, but any of them can produce an error.
-    pub(super) fn send(&mut self, messages: &[Message]) -> Result<Vec<Refusal>> {
+    pub(super) fn send(&mut self, messages: &[Message]) -> Result<Vec<NetlinkError>> {
         let first = self.sequence.wrapping_add(1);
         let mut bytes = Vec::new();
         for (position, message) in messages.iter().enumerate() {
             let last = position + 1 == messages.len();
-            self.put(&mut bytes, message, if last { flag::ACK } else { 0 });
+            self.append_request(&mut bytes, message, if last { flag::ACK } else { 0 });
         }
         self.write(&bytes)?;
-        let mut refusals = Vec::new();
+        let mut errors = Vec::new();
         // The kernel has put every reply into the queue before `send` returned.
         while let Some(datagram) = self.receive()? {
-            for reply in split(&datagram) {
-                if reply.kind != KIND_ERROR {
+            for reply in split_messages(&datagram) {
+                if reply.kind != NLMSG_ERROR {
                     continue;
                 }
                 let errno = errno_of(reply.payload);
                 let message = reply.sequence.wrapping_sub(first) as usize;
                 if errno != 0 && message < messages.len() {
-                    refusals.push(Refusal { message, errno });
+                    errors.push(NetlinkError {
+                        index: message,
+                        errno,
+                    });
                 }
             }
         }
-        Ok(refusals)
+        Ok(errors)
     }
 
     /// Sends a request and returns the type and payload of its single reply.
-    pub(super) fn ask(&mut self, request: &Message) -> Result<Option<(u16, Vec<u8>)>> {
+    pub(super) fn request(&mut self, request: &Message) -> Result<Option<(u16, Vec<u8>)>> {
         self.send_one(request, 0)?;
-        let mut answer = None;
+        let mut response = None;
         while let Some(datagram) = self.receive()? {
-            for reply in split(&datagram) {
-                if reply.sequence == self.sequence && reply.kind != KIND_ERROR {
-                    answer = Some((reply.kind, reply.payload.to_vec()));
+            for reply in split_messages(&datagram) {
+                if reply.sequence == self.sequence && reply.kind != NLMSG_ERROR {
+                    response = Some((reply.kind, reply.payload.to_vec()));
                 }
             }
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Sends a dump request and returns the type and payload of each reply.
-    pub(super) fn dump(&mut self, request: &Message) -> Result<Vec<Dumped>> {
-        self.dump_of(request, |kind, payload, _| Some((kind, payload.to_vec())))
+    pub(super) fn dump(&mut self, request: &Message) -> Result<Vec<DumpEntry>> {
+        self.dump_filtered(request, |kind, payload, _| Some((kind, payload.to_vec())))
     }
 
     /// Dumps a large table and keeps only selected entries. `keep` receives each reply's type and
     /// payload, and the number of entries kept so far.
-    pub(super) fn dump_of<T>(
+    pub(super) fn dump_filtered<T>(
         &mut self,
         request: &Message,
         keep: impl Fn(u16, &[u8], usize) -> Option<T>,
     ) -> Result<Vec<T>> {
         for _ in 0..DUMP_TRIES {
-            if let Some(answers) = self.dump_once(request, &keep)? {
-                return Ok(answers);
+            if let Some(entries) = self.dump_once(request, &keep)? {
+                return Ok(entries);
             }
         }
         Err(Error::internal(
@@ -177,26 +180,26 @@ impl Conversation {
         keep: impl Fn(u16, &[u8], usize) -> Option<T>,
     ) -> Result<Option<Vec<T>>> {
         self.send_one(request, flag::DUMP)?;
-        let mut answers = Vec::new();
-        let mut whole = true;
+        let mut entries = Vec::new();
+        let mut is_consistent = true;
         loop {
             // The kernel produces a dump as it is read, one datagram at a time.
             let Some(datagram) = self.receive()? else {
-                return Err(Error::internal("netlink: a dump ended without its end"));
+                return Err(Error::internal("netlink: a dump ended without NLMSG_DONE"));
             };
-            for reply in split(&datagram) {
+            for reply in split_messages(&datagram) {
                 if reply.sequence != self.sequence {
                     continue;
                 }
-                whole &= reply.flags & flag::DUMP_INTERRUPTED == 0;
+                is_consistent &= reply.flags & flag::DUMP_INTERRUPTED == 0;
                 match reply.kind {
-                    KIND_DONE => return Ok(whole.then_some(answers)),
-                    KIND_ERROR => {
+                    NLMSG_DONE => return Ok(is_consistent.then_some(entries)),
+                    NLMSG_ERROR => {
                         let errno = errno_of(reply.payload);
                         let error = std::io::Error::from_raw_os_error(errno);
-                        return Err(failed("dump from", &error));
+                        return Err(io_error("dump from", &error));
                     }
-                    kind => answers.extend(keep(kind, reply.payload, answers.len())),
+                    kind => entries.extend(keep(kind, reply.payload, entries.len())),
                 }
             }
         }
@@ -204,20 +207,20 @@ impl Conversation {
 
     fn send_one(&mut self, request: &Message, flags: u16) -> Result<()> {
         let mut bytes = Vec::new();
-        self.put(&mut bytes, request, flags);
+        self.append_request(&mut bytes, request, flags);
         self.write(&bytes)
     }
 
     /// Appends a request under the next sequence number.
-    fn put(&mut self, bytes: &mut Vec<u8>, request: &Message, flags: u16) {
+    fn append_request(&mut self, bytes: &mut Vec<u8>, request: &Message, flags: u16) {
         self.sequence = self.sequence.wrapping_add(1);
         let flags = request.flags | flag::REQUEST | flags;
-        frame(bytes, request.kind, flags, self.sequence, &request.payload);
+        append_message(bytes, request.kind, flags, self.sequence, &request.payload);
     }
 
     fn write(&self, bytes: &[u8]) -> Result<()> {
         let sent = self.socket.send(bytes, 0);
-        sent.map(drop).map_err(|e| failed("send to", &e))
+        sent.map(drop).map_err(|e| io_error("send to", &e))
     }
 
     /// Returns the next queued datagram, if any.
@@ -228,18 +231,18 @@ impl Conversation {
                 Ok(_) => return Ok(Some(bytes)),
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
                 Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => return Ok(None),
-                Err(e) => return Err(failed("receive from", &e)),
+                Err(e) => return Err(io_error("receive from", &e)),
             }
         }
     }
 }
 
-fn failed(what: &str, error: &std::io::Error) -> Error {
-    Error::internal(format!("netlink: {what} the kernel: {error}"))
+fn io_error(action: &str, error: &std::io::Error) -> Error {
+    Error::internal(format!("netlink: {action} the kernel: {error}"))
 }
 
-fn frame(bytes: &mut Vec<u8>, kind: u16, flags: u16, sequence: u32, payload: &[u8]) {
-    let length = (HEADER + payload.len()) as u32;
+fn append_message(bytes: &mut Vec<u8>, kind: u16, flags: u16, sequence: u32, payload: &[u8]) {
+    let length = (HEADER_BYTES + payload.len()) as u32;
     bytes.extend_from_slice(&length.to_ne_bytes());
     bytes.extend_from_slice(&kind.to_ne_bytes());
     bytes.extend_from_slice(&flags.to_ne_bytes());
@@ -257,7 +260,7 @@ struct Reply<'a> {
 }
 
 /// Splits a datagram into messages. Ignores a malformed remainder.
-fn split(mut bytes: &[u8]) -> Vec<Reply<'_>> {
+fn split_messages(mut bytes: &[u8]) -> Vec<Reply<'_>> {
     let mut replies = Vec::new();
     while let (Some(length), Some(kind), Some(flags), Some(sequence)) = (
         u32_at(bytes, 0),
@@ -266,7 +269,7 @@ fn split(mut bytes: &[u8]) -> Vec<Reply<'_>> {
         u32_at(bytes, 8),
     ) {
         let length = length as usize;
-        let Some(payload) = bytes.get(HEADER..length) else {
+        let Some(payload) = bytes.get(HEADER_BYTES..length) else {
             break;
         };
         replies.push(Reply {
@@ -371,14 +374,17 @@ mod tests {
     #[test]
     fn truncated_input_stops_parsing_without_a_panic() {
         let mut bytes = Vec::new();
-        frame(&mut bytes, 16, 0, 1, &[1, 2, 3]);
-        frame(&mut bytes, 17, 0, 2, &[]);
-        assert_eq!(split(&bytes).len(), 2);
+        append_message(&mut bytes, 16, 0, 1, &[1, 2, 3]);
+        append_message(&mut bytes, 17, 0, 2, &[]);
+        assert_eq!(split_messages(&bytes).len(), 2);
         for end in 0..bytes.len() {
-            split(&bytes[..end]);
+            split_messages(&bytes[..end]);
             attribute(&bytes[..end], 1);
         }
-        assert!(split(&[0; 64]).is_empty(), "a length of zero must not loop");
+        assert!(
+            split_messages(&[0; 64]).is_empty(),
+            "a length of zero must not loop"
+        );
         assert_eq!(attribute(&[0; 64], 1), None);
     }
 }

@@ -19,22 +19,22 @@ const THREAD_STACK_BYTES: usize = 128 << 10;
 
 /// The directory RUN/netns, with one mount per container.
 #[derive(Clone, Debug)]
-pub(super) struct Folder(PathBuf);
+pub(super) struct NetnsDir(PathBuf);
 
-impl Folder {
+impl NetnsDir {
     /// Makes the directory a shared mount, so that unmounts propagate to other mount namespaces.
     /// Otherwise each running shim's copy of the mount table would pin the namespaces of removed
     /// containers.
     pub(super) fn open(run_dir: &Path) -> Result<Self> {
         let path = run_dir.join("netns");
-        fs::create_dir_all(&path).map_err(|e| failed("make", &path, &e))?;
+        fs::create_dir_all(&path).map_err(|e| io_error("make", &path, &e))?;
         if !is_mount(&path)? {
             rustix::mount::mount_bind_recursive(&path, &path)
-                .map_err(|e| failed("mount", &path, &e.into()))?;
+                .map_err(|e| io_error("mount", &path, &e.into()))?;
         }
         let shared = MountPropagationFlags::SHARED | MountPropagationFlags::REC;
         rustix::mount::mount_change(&path, shared)
-            .map_err(|e| failed("share the mounts of", &path, &e.into()))?;
+            .map_err(|e| io_error("share the mounts of", &path, &e.into()))?;
         Ok(Self(path))
     }
 
@@ -44,7 +44,7 @@ impl Folder {
 
     /// Returns the names of the existing namespaces.
     pub(super) fn list(&self) -> Result<Vec<String>> {
-        let entries = fs::read_dir(&self.0).map_err(|e| failed("read", &self.0, &e))?;
+        let entries = fs::read_dir(&self.0).map_err(|e| io_error("read", &self.0, &e))?;
         Ok(entries
             .flatten()
             .filter_map(|entry| entry.file_name().into_string().ok())
@@ -52,24 +52,24 @@ impl Folder {
     }
 
     /// Creates the container's namespace, or reuses it if it exists.
-    pub(super) fn make(&self, container: &str) -> Result<PathBuf> {
+    pub(super) fn create(&self, container: &str) -> Result<PathBuf> {
         let path = self.path(container);
         if exists(&path) {
             return Ok(path);
         }
         // A reboot or crash may have left a file with no namespace mounted on it.
         let _ = fs::remove_file(&path);
-        File::create(&path).map_err(|e| failed("make", &path, &e))?;
+        File::create(&path).map_err(|e| io_error("make", &path, &e))?;
         let target = path.clone();
-        let made = on_own_thread(move || {
+        let created = run_on_new_thread(move || {
             // SAFETY: this thread was made for this and ends after it; it
             // shares no namespace-bound state with the others.
             unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) }?;
             rustix::mount::mount_bind("/proc/thread-self/ns/net", &target)
         })?;
-        if let Err(e) = made {
+        if let Err(e) = created {
             let _ = fs::remove_file(&path);
-            return Err(failed("create the network namespace", &path, &e.into()));
+            return Err(io_error("create the network namespace", &path, &e.into()));
         }
         Ok(path)
     }
@@ -102,27 +102,30 @@ fn is_mount(path: &Path) -> Result<bool> {
         .any(|at| Path::new(at) == path))
 }
 
-/// Runs `act` inside the namespace at `path`, and waits for it.
-pub(super) fn within<T: Send>(path: &Path, act: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+/// Runs `f` inside the namespace at `path`, and waits for it.
+pub(super) fn run_in_netns<T: Send>(
+    path: &Path,
+    f: impl FnOnce() -> Result<T> + Send,
+) -> Result<T> {
     let flags = rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::CLOEXEC;
     let namespace = rustix::fs::open(path, flags, Mode::empty())
-        .map_err(|e| failed("open the network namespace", path, &e.into()))?;
-    on_own_thread(move || {
+        .map_err(|e| io_error("open the network namespace", path, &e.into()))?;
+    run_on_new_thread(move || {
         rustix::thread::move_into_link_name_space(
             namespace.as_fd(),
             Some(LinkNameSpaceType::Network),
         )
-        .map_err(|e| failed("enter the network namespace", path, &e.into()))?;
-        act()
+        .map_err(|e| io_error("enter the network namespace", path, &e.into()))?;
+        f()
     })?
 }
 
-fn on_own_thread<T: Send>(act: impl FnOnce() -> T + Send) -> Result<T> {
+fn run_on_new_thread<T: Send>(f: impl FnOnce() -> T + Send) -> Result<T> {
     std::thread::scope(|scope| {
         std::thread::Builder::new()
             .name("netns".into())
             .stack_size(THREAD_STACK_BYTES)
-            .spawn_scoped(scope, act)
+            .spawn_scoped(scope, f)
             .map_err(|e| {
                 Error::internal(format!(
                     "network: cannot start a thread for a namespace: {e}"
@@ -133,9 +136,9 @@ fn on_own_thread<T: Send>(act: impl FnOnce() -> T + Send) -> Result<T> {
     })
 }
 
-fn failed(what: &str, path: &Path, error: &io::Error) -> Error {
+fn io_error(action: &str, path: &Path, error: &io::Error) -> Error {
     Error::internal(format!(
-        "network: cannot {what} {}: {error}",
+        "network: cannot {action} {}: {error}",
         path.display()
     ))
 }

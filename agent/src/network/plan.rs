@@ -3,14 +3,14 @@
 //!
 //! Invariant: planning again after applying a plan yields no operations.
 
-use super::bridge_port::Plug;
-use super::links::{Found, Link, MARK, Operation, Vxlan};
+use super::bridge_port::BridgePortKind;
+use super::links::{ALIAS_PREFIX, Link, LinkOp, LinkSnapshot, Vxlan};
 use super::nft::Prefix;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A desired bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct WantedBridge {
+pub(super) struct DesiredBridge {
     pub(super) name: String,
     pub(super) network: String,
     /// The gateway addresses, each with its subnet's prefix length.
@@ -22,171 +22,172 @@ pub(super) struct WantedBridge {
 
 /// A desired bridge port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct WantedPort {
+pub(super) struct DesiredPort {
     /// The link's name. For a container, this is the host end of its veth.
     pub(super) name: String,
     pub(super) bridge: String,
-    pub(super) plug: Plug,
+    pub(super) port_kind: BridgePortKind,
     /// 0 uses the kernel's default.
     pub(super) mtu: u32,
 }
 
 /// A desired tunnel device, attached to its network's bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct WantedTunnel {
+pub(super) struct DesiredTunnel {
     pub(super) network: String,
     /// `None` means a TAP device, whose frames are sent in QUIC datagrams.
     pub(super) vxlan: Option<Vxlan>,
-    pub(super) port: WantedPort,
+    pub(super) port: DesiredPort,
 }
 
 /// The desired links of the host namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Wanted {
-    pub(super) bridges: Vec<WantedBridge>,
-    pub(super) tunnels: Vec<WantedTunnel>,
-    pub(super) ports: Vec<WantedPort>,
+pub(super) struct DesiredLinks {
+    pub(super) bridges: Vec<DesiredBridge>,
+    pub(super) tunnels: Vec<DesiredTunnel>,
+    pub(super) ports: Vec<DesiredPort>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Plan {
-    pub(super) operations: Vec<Operation>,
+pub(super) struct LinkPlan {
+    pub(super) operations: Vec<LinkOp>,
     /// The operations for each tunnel, by device name. They are separate so that one failing tunnel
     /// does not block the others.
-    pub(super) tunnels: BTreeMap<String, Vec<Operation>>,
+    pub(super) tunnels: BTreeMap<String, Vec<LinkOp>>,
     /// Ports whose veth does not exist and must be created.
     pub(super) missing: BTreeSet<String>,
 }
 
 /// The alias that marks a network's bridge.
 pub(super) fn bridge_alias(network: &str) -> String {
-    format!("{MARK} {network}")
+    format!("{ALIAS_PREFIX} {network}")
 }
 
 /// The alias that marks a container's veth.
 pub(super) fn veth_alias(network: &str, container: &str) -> String {
-    format!("{MARK} {network} {container}")
+    format!("{ALIAS_PREFIX} {network} {container}")
 }
 
 /// Returns the changes needed in the host namespace.
-pub(super) fn plan(wanted: &Wanted, found: &Found) -> Plan {
-    let mut plan = Plan::default();
-    remove_strangers(wanted, found, &mut plan.operations);
-    for bridge in &wanted.bridges {
-        plan_bridge(bridge, found, &mut plan.operations);
+pub(super) fn plan(desired: &DesiredLinks, actual: &LinkSnapshot) -> LinkPlan {
+    let mut plan = LinkPlan::default();
+    plan_removals(desired, actual, &mut plan.operations);
+    for bridge in &desired.bridges {
+        plan_bridge(bridge, actual, &mut plan.operations);
     }
-    for tunnel in &wanted.tunnels {
-        let operations = plan_tunnel(tunnel, found);
+    for tunnel in &desired.tunnels {
+        let operations = plan_tunnel(tunnel, actual);
         if !operations.is_empty() {
             plan.tunnels.insert(tunnel.port.name.clone(), operations);
         }
     }
-    for port in &wanted.ports {
-        if found.link(&port.name).is_none() {
+    for port in &desired.ports {
+        if actual.link(&port.name).is_none() {
             plan.missing.insert(port.name.clone());
         }
-        plan_port(port, found, &mut plan.operations);
+        plan_port(port, actual, &mut plan.operations);
     }
     plan
 }
 
 /// Returns operations that restore the routes to bridge subnets that are missing from `routes`.
-pub(super) fn lost_routes(bridges: &[WantedBridge], routes: &[Prefix]) -> Vec<Operation> {
+pub(super) fn plan_missing_routes(bridges: &[DesiredBridge], routes: &[Prefix]) -> Vec<LinkOp> {
     let mut operations = Vec::new();
     for bridge in bridges {
-        let blocks = bridge.addresses.iter().map(|address| address.block());
-        let lost = blocks.filter(|block| !routes.contains(block));
-        operations.extend(lost.map(|block| Operation::OnLink {
+        let subnets = bridge.addresses.iter().map(|address| address.network());
+        let missing = subnets.filter(|prefix| !routes.contains(prefix));
+        operations.extend(missing.map(|prefix| LinkOp::AddOnLinkRoute {
             name: bridge.name.clone(),
-            block,
+            prefix,
         }));
     }
     operations
 }
 
 /// Plans the changes to an existing port.
-fn plan_port(port: &WantedPort, found: &Found, operations: &mut Vec<Operation>) {
-    let Some(link) = found.link(&port.name) else {
+fn plan_port(port: &DesiredPort, actual: &LinkSnapshot, operations: &mut Vec<LinkOp>) {
+    let Some(link) = actual.link(&port.name) else {
         return;
     };
     let name = || port.name.clone();
-    let bridge = found.link(&port.bridge).map(|bridge| bridge.index);
-    if bridge.is_none() || link.controller != bridge || link.plug != Some(port.plug) {
-        operations.push(Operation::SetController {
+    let bridge = actual.link(&port.bridge).map(|bridge| bridge.index);
+    if bridge.is_none() || link.controller != bridge || link.port_kind != Some(port.port_kind) {
+        operations.push(LinkOp::SetController {
             name: name(),
             bridge: port.bridge.clone(),
-            plug: port.plug,
+            port_kind: port.port_kind,
         });
     }
     if port.mtu != 0 && link.mtu != port.mtu {
-        operations.push(Operation::SetMtu {
+        operations.push(LinkOp::SetMtu {
             name: name(),
             mtu: port.mtu,
         });
     }
     if !link.is_up {
-        operations.push(Operation::Up { name: name() });
+        operations.push(LinkOp::SetUp { name: name() });
     }
 }
 
-fn plan_tunnel(tunnel: &WantedTunnel, found: &Found) -> Vec<Operation> {
+fn plan_tunnel(tunnel: &DesiredTunnel, actual: &LinkSnapshot) -> Vec<LinkOp> {
     let mut operations = Vec::new();
     let port = &tunnel.port;
-    let link = found.link(&port.name);
-    let is_right = |link: &&Link| link.vxlan == tunnel.vxlan && link.is_tap != link.vxlan.is_some();
-    if link.filter(is_right).is_some() {
-        plan_port(port, found, &mut operations);
+    let link = actual.link(&port.name);
+    let is_current =
+        |link: &&Link| link.vxlan == tunnel.vxlan && link.is_tap != link.vxlan.is_some();
+    if link.filter(is_current).is_some() {
+        plan_port(port, actual, &mut operations);
         return operations;
     }
     if link.is_some_and(|link| link.owner().is_some()) {
-        operations.push(Operation::Remove {
+        operations.push(LinkOp::Remove {
             name: port.name.clone(),
         });
     }
     let (name, alias) = (port.name.clone(), bridge_alias(&tunnel.network));
     let mtu = port.mtu;
     operations.push(match tunnel.vxlan.clone() {
-        Some(vxlan) => Operation::AddVxlan {
+        Some(vxlan) => LinkOp::AddVxlan {
             name,
             alias,
             vxlan,
             mtu,
         },
-        None => Operation::AddTap { name, alias, mtu },
+        None => LinkOp::AddTap { name, alias, mtu },
     });
-    operations.push(Operation::SetController {
+    operations.push(LinkOp::SetController {
         name: port.name.clone(),
         bridge: port.bridge.clone(),
-        plug: port.plug,
+        port_kind: port.port_kind,
     });
     operations
 }
 
 /// Plans the removal of links that have skep's mark but are not desired.
-fn remove_strangers(wanted: &Wanted, found: &Found, operations: &mut Vec<Operation>) {
-    let bridges = wanted.bridges.iter().map(|bridge| bridge.name.as_str());
-    let tunnels = wanted.tunnels.iter().map(|tunnel| &tunnel.port);
-    let ports = wanted.ports.iter().chain(tunnels);
-    let wanted: BTreeSet<&str> = bridges
+fn plan_removals(desired: &DesiredLinks, actual: &LinkSnapshot, operations: &mut Vec<LinkOp>) {
+    let bridges = desired.bridges.iter().map(|bridge| bridge.name.as_str());
+    let tunnels = desired.tunnels.iter().map(|tunnel| &tunnel.port);
+    let ports = desired.ports.iter().chain(tunnels);
+    let desired: BTreeSet<&str> = bridges
         .chain(ports.map(|port| port.name.as_str()))
         .collect();
-    let strangers = found
+    let stale = actual
         .links
         .iter()
-        .filter(|link| link.owner().is_some() && !wanted.contains(link.name.as_str()));
-    operations.extend(strangers.map(|link| Operation::Remove {
+        .filter(|link| link.owner().is_some() && !desired.contains(link.name.as_str()));
+    operations.extend(stale.map(|link| LinkOp::Remove {
         name: link.name.clone(),
     }));
 }
 
-fn plan_bridge(bridge: &WantedBridge, found: &Found, operations: &mut Vec<Operation>) {
+fn plan_bridge(bridge: &DesiredBridge, actual: &LinkSnapshot, operations: &mut Vec<LinkOp>) {
     let name = || bridge.name.clone();
-    let add = |address: &Prefix| Operation::AddAddress {
+    let add = |address: &Prefix| LinkOp::AddAddress {
         name: name(),
         address: *address,
     };
-    let Some(link) = found.link(&bridge.name) else {
-        operations.push(Operation::AddBridge {
+    let Some(link) = actual.link(&bridge.name) else {
+        operations.push(LinkOp::AddBridge {
             name: name(),
             alias: bridge_alias(&bridge.network),
             mac: bridge.mac,
@@ -195,7 +196,7 @@ fn plan_bridge(bridge: &WantedBridge, found: &Found, operations: &mut Vec<Operat
         operations.extend(bridge.addresses.iter().map(add));
         return;
     };
-    let has: Vec<Prefix> = found
+    let assigned: Vec<Prefix> = actual
         .addresses
         .iter()
         .filter(|(index, _)| *index == link.index)
@@ -203,30 +204,30 @@ fn plan_bridge(bridge: &WantedBridge, found: &Found, operations: &mut Vec<Operat
         .collect();
     // An operator's bridge that a network is configured to use keeps its addresses.
     let is_ours = link.owner().is_some();
-    let surplus = has
+    let surplus = assigned
         .iter()
         .filter(|_| is_ours)
         .filter(|address| !is_link_local(address) && !bridge.addresses.contains(address));
-    operations.extend(surplus.map(|address| Operation::RemoveAddress {
+    operations.extend(surplus.map(|address| LinkOp::RemoveAddress {
         name: name(),
         address: *address,
     }));
-    let missing = bridge.addresses.iter().filter(|a| !has.contains(a));
+    let missing = bridge.addresses.iter().filter(|a| !assigned.contains(a));
     operations.extend(missing.map(add));
     if is_ours && link.mac != bridge.mac {
-        operations.push(Operation::SetMac {
+        operations.push(LinkOp::SetMac {
             name: name(),
             mac: bridge.mac,
         });
     }
     if is_ours && bridge.mtu != 0 && link.mtu != bridge.mtu {
-        operations.push(Operation::SetMtu {
+        operations.push(LinkOp::SetMtu {
             name: name(),
             mtu: bridge.mtu,
         });
     }
     if !link.is_up {
-        operations.push(Operation::Up { name: name() });
+        operations.push(LinkOp::SetUp { name: name() });
     }
 }
 
@@ -242,8 +243,8 @@ fn is_link_local(prefix: &Prefix) -> bool {
 mod tests {
     use super::*;
 
-    fn bridge(name: &str, address: &str) -> WantedBridge {
-        WantedBridge {
+    fn bridge(name: &str, address: &str) -> DesiredBridge {
+        DesiredBridge {
             name: name.into(),
             network: format!("net-{name}"),
             addresses: vec![Prefix::parse(address).unwrap()],
@@ -252,27 +253,27 @@ mod tests {
         }
     }
 
-    fn port(name: &str, bridge: &str) -> WantedPort {
-        WantedPort {
+    fn port(name: &str, bridge: &str) -> DesiredPort {
+        DesiredPort {
             name: name.into(),
             bridge: bridge.into(),
-            plug: Plug::Container { is_isolated: false },
+            port_kind: BridgePortKind::Container { is_isolated: false },
             mtu: 0,
         }
     }
 
-    fn tunnel(name: &str, bridge: &str) -> WantedTunnel {
-        WantedTunnel {
+    fn tunnel(name: &str, bridge: &str) -> DesiredTunnel {
+        DesiredTunnel {
             network: format!("net-{bridge}"),
             vxlan: Some(Vxlan {
                 vni: 4097,
                 port: 4789,
                 local: "192.0.2.1".parse().ok(),
-                is_open: false,
-                answers: true,
+                learns_or_floods: false,
+                proxy: true,
             }),
-            port: WantedPort {
-                plug: Plug::Tunnel,
+            port: DesiredPort {
+                port_kind: BridgePortKind::Tunnel,
                 mtu: 1450,
                 ..port(name, bridge)
             },
@@ -280,21 +281,22 @@ mod tests {
     }
 
     /// Simulates an operation's effect on the kernel state that the planner sees.
-    fn apply(found: &mut Found, operation: &Operation) {
-        let index = |found: &Found, name: &str| found.link(name).map(|link| link.index);
-        let next = |found: &Found| found.links.iter().map(|l| l.index).max().unwrap_or(0) + 1;
-        let link = |found: &'_ mut Found, name: &str| -> usize {
-            let mut links = found.links.iter();
+    fn apply(actual: &mut LinkSnapshot, operation: &LinkOp) {
+        let index = |actual: &LinkSnapshot, name: &str| actual.link(name).map(|link| link.index);
+        let next =
+            |actual: &LinkSnapshot| actual.links.iter().map(|l| l.index).max().unwrap_or(0) + 1;
+        let link = |actual: &'_ mut LinkSnapshot, name: &str| -> usize {
+            let mut links = actual.links.iter();
             links.position(|link| link.name == name).unwrap()
         };
         match operation {
-            Operation::AddBridge {
+            LinkOp::AddBridge {
                 name,
                 alias,
                 mtu,
                 mac,
-            } => found.links.push(Link {
-                index: next(found),
+            } => actual.links.push(Link {
+                index: next(actual),
                 name: name.clone(),
                 is_bridge: true,
                 alias: alias.clone(),
@@ -303,13 +305,13 @@ mod tests {
                 mac: *mac,
                 ..Link::default()
             }),
-            Operation::AddVxlan {
+            LinkOp::AddVxlan {
                 name,
                 alias,
                 mtu,
                 vxlan,
-            } => found.links.push(Link {
-                index: next(found),
+            } => actual.links.push(Link {
+                index: next(actual),
                 name: name.clone(),
                 alias: alias.clone(),
                 mtu: *mtu,
@@ -317,8 +319,8 @@ mod tests {
                 vxlan: Some(vxlan.clone()),
                 ..Link::default()
             }),
-            Operation::AddTap { name, alias, mtu } => found.links.push(Link {
-                index: next(found),
+            LinkOp::AddTap { name, alias, mtu } => actual.links.push(Link {
+                index: next(actual),
                 name: name.clone(),
                 alias: alias.clone(),
                 mtu: *mtu,
@@ -326,39 +328,45 @@ mod tests {
                 is_tap: true,
                 ..Link::default()
             }),
-            Operation::Remove { name } => found.links.retain(|link| link.name != *name),
-            Operation::SetController { name, bridge, plug } => {
-                let (at, bridge) = (link(found, name), index(found, bridge));
-                found.links[at].controller = bridge;
-                found.links[at].plug = Some(*plug);
+            LinkOp::Remove { name } => actual.links.retain(|link| link.name != *name),
+            LinkOp::SetController {
+                name,
+                bridge,
+                port_kind,
+            } => {
+                let (at, bridge) = (link(actual, name), index(actual, bridge));
+                actual.links[at].controller = bridge;
+                actual.links[at].port_kind = Some(*port_kind);
             }
-            Operation::SetMac { name, mac } => {
-                let at = link(found, name);
-                found.links[at].mac = *mac;
+            LinkOp::SetMac { name, mac } => {
+                let at = link(actual, name);
+                actual.links[at].mac = *mac;
             }
-            Operation::SetMtu { name, mtu } => {
-                let at = link(found, name);
-                found.links[at].mtu = *mtu;
+            LinkOp::SetMtu { name, mtu } => {
+                let at = link(actual, name);
+                actual.links[at].mtu = *mtu;
             }
-            Operation::Up { name } => {
-                let at = link(found, name);
-                found.links[at].is_up = true;
+            LinkOp::SetUp { name } => {
+                let at = link(actual, name);
+                actual.links[at].is_up = true;
             }
-            Operation::AddAddress { name, address } => {
-                let index = index(found, name).unwrap();
-                found.addresses.push((index, *address));
+            LinkOp::AddAddress { name, address } => {
+                let index = index(actual, name).unwrap();
+                actual.addresses.push((index, *address));
             }
-            Operation::RemoveAddress { name, address } => {
-                let index = index(found, name).unwrap();
-                found.addresses.retain(|held| *held != (index, *address));
+            LinkOp::RemoveAddress { name, address } => {
+                let index = index(actual, name).unwrap();
+                actual
+                    .addresses
+                    .retain(|assigned| *assigned != (index, *address));
             }
-            other => panic!("{other:?} is no part of a node's plan"),
+            other => panic!("{other:?} must not occur in a host plan"),
         }
     }
 
     #[test]
     fn replanning_after_apply_yields_no_operations() {
-        let wanted = Wanted {
+        let desired = DesiredLinks {
             bridges: vec![
                 bridge("skep0", "172.17.0.1/16"),
                 bridge("br-1", "10.0.0.1/24"),
@@ -366,14 +374,14 @@ mod tests {
             tunnels: vec![
                 tunnel("vx-1", "br-1"),
                 tunnel("vx-2", "skep0"),
-                WantedTunnel {
+                DesiredTunnel {
                     vxlan: None,
                     ..tunnel("qx-1", "br-1")
                 },
             ],
             ports: vec![port("veth1", "br-1")],
         };
-        let mut found = Found {
+        let mut actual = LinkSnapshot {
             links: vec![
                 Link {
                     index: 1,
@@ -411,33 +419,30 @@ mod tests {
             ],
             addresses: vec![(4, Prefix::parse("10.9.0.1/24").unwrap())],
         };
-        let first = plan(&wanted, &found);
+        let first = plan(&desired, &actual);
         assert!(first.missing.is_empty());
         let tunnels = first.tunnels.values().flatten();
         let all = first.operations.iter().chain(tunnels);
-        all.for_each(|op| apply(&mut found, op));
-        assert!(found.link("docker0").is_some(), "another's bridge stays");
-        assert!(found.link("br-old").is_none());
-        assert_eq!(plan(&wanted, &found), Plan::default());
+        all.for_each(|op| apply(&mut actual, op));
+        assert!(actual.link("docker0").is_some(), "another's bridge stays");
+        assert!(actual.link("br-old").is_none());
+        assert_eq!(plan(&desired, &actual), LinkPlan::default());
         // Simulate another program enabling learning on the tunnel port.
-        let mut links = found.links.iter_mut();
+        let mut links = actual.links.iter_mut();
         let tunnel = links.find(|link| link.name == "vx-1").unwrap();
-        tunnel.plug = None;
-        let again = plan(&wanted, &found).tunnels;
-        assert!(matches!(
-            again["vx-1"][..],
-            [Operation::SetController { .. }]
-        ));
+        tunnel.port_kind = None;
+        let again = plan(&desired, &actual).tunnels;
+        assert!(matches!(again["vx-1"][..], [LinkOp::SetController { .. }]));
     }
 
     #[test]
     fn port_without_a_veth_is_reported_as_missing() {
-        let found = Found::default();
-        let wanted = Wanted {
+        let actual = LinkSnapshot::default();
+        let desired = DesiredLinks {
             ports: vec![port("veth1", "br-1")],
-            ..Wanted::default()
+            ..DesiredLinks::default()
         };
-        let plan = plan(&wanted, &found);
+        let plan = plan(&desired, &actual);
         assert_eq!(plan.missing.into_iter().collect::<Vec<_>>(), ["veth1"]);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The search scans every process, so it is only used for failed binds and for new ports.
 
-use super::netlink::{Conversation, Message, u32_at};
+use super::netlink::{Message, NetlinkSocket, u32_at};
 use super::nft::Protocol;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -11,46 +11,46 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 /// The inode that `/proc/net` shows for a socket that no longer belongs to a process.
-const NONE: &str = "0";
+const NO_INODE: &str = "0";
 
 /// Returns the name of the process that holds the address, or `None` if none is visible.
-pub(super) fn holder(protocol: Protocol, address: SocketAddr) -> Option<String> {
+pub(super) fn owning_process(protocol: Protocol, address: SocketAddr) -> Option<String> {
     let (ip, port) = (address.ip(), address.port());
-    let own = written(ip);
+    let own = to_proc_hex(ip);
     let collides = |other: &str| ip.is_unspecified() || is_any(other) || other == own;
     let family = if ip.is_ipv4() { "" } else { "6" };
-    let socket = socket_at(&table(protocol, family), port, collides);
+    let socket = find_socket(&read_table(protocol, family), port, collides);
     // A dual-stack IPv6 socket may also hold the IPv4 port.
-    let socket = socket.or_else(|| socket_at(&table(protocol, "6"), port, is_any))?;
-    shown(processes(&BTreeSet::from([socket.as_str()])).get(&socket)?)
+    let socket = socket.or_else(|| find_socket(&read_table(protocol, "6"), port, is_any))?;
+    process_name(socket_owners(&BTreeSet::from([socket.as_str()])).get(&socket)?)
 }
 
 /// Returns whether the port is bound on loopback, and on other addresses only by this agent.
 pub(super) fn is_only_on_loopback(protocol: Protocol, port: u16) -> bool {
-    let tables = ["", "6"].map(|family| table(protocol, family));
+    let tables = ["", "6"].map(|family| read_table(protocol, family));
     let rows = tables
         .iter()
         .flat_map(|table| listeners_in(protocol, table.as_bytes()));
     let (loopback, others): (Vec<_>, Vec<_>) = rows
-        .filter(|(_, at, _)| *at == port)
-        .partition(|(is, ..)| *is);
-    !loopback.is_empty() && others.iter().all(|(.., socket)| has_socket(socket))
+        .filter(|(_, local_port, _)| *local_port == port)
+        .partition(|(on_loopback, ..)| *on_loopback);
+    !loopback.is_empty() && others.iter().all(|(.., socket)| agent_has_socket(socket))
 }
 
 /// Whether the port's IPv4 sockets, if any are left, are all this agent's.
-pub(super) fn is_own(protocol: Protocol, port: u16) -> bool {
-    let table = table(protocol, "");
+pub(super) fn is_held_by_agent(protocol: Protocol, port: u16) -> bool {
+    let table = read_table(protocol, "");
     let mut rows = listeners_in(protocol, table.as_bytes());
-    rows.all(|(_, at, socket)| at != port || has_socket(&socket))
+    rows.all(|(_, local_port, socket)| local_port != port || agent_has_socket(&socket))
 }
 
-fn has_socket(socket: &str) -> bool {
+fn agent_has_socket(socket: &str) -> bool {
     let name = PathBuf::from(format!("socket:[{socket}]"));
     let mut open = fs::read_dir("/proc/self/fd")
         .into_iter()
         .flatten()
         .flatten();
-    open.any(|fd| fs::read_link(fd.path()).is_ok_and(|to| to == name))
+    open.any(|fd| fs::read_link(fd.path()).is_ok_and(|target| target == name))
 }
 
 /// Whether an address in the kernel's tables is in 127.0.0.0/8, mapped or not, or `::1`.
@@ -71,13 +71,13 @@ fn is_loopback_octets(octets: &[u8]) -> bool {
 
 /// Returns a process's name for messages. Omits the PID, because a process that keeps restarting
 /// would cause an update to every node.
-pub(super) fn shown(process: &Path) -> Option<String> {
+pub(super) fn process_name(process: &Path) -> Option<String> {
     let name = fs::read_to_string(process.join("comm")).ok()?;
     Some(name.trim_end().escape_debug().to_string())
 }
 
 /// Returns the `/proc` directory of the first process that holds each socket.
-pub(super) fn processes(sockets: &BTreeSet<&str>) -> BTreeMap<String, PathBuf> {
+pub(super) fn socket_owners(sockets: &BTreeSet<&str>) -> BTreeMap<String, PathBuf> {
     let mut found = BTreeMap::new();
     for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let name = process.file_name();
@@ -87,10 +87,12 @@ pub(super) fn processes(sockets: &BTreeSet<&str>) -> BTreeMap<String, PathBuf> {
         }
         let process = process.path();
         for open in fs::read_dir(process.join("fd")).into_iter().flatten() {
-            let to = open.and_then(|open| fs::read_link(open.path()));
-            let to = to.unwrap_or_default();
-            let socket = to.to_str().and_then(|to| to.strip_prefix("socket:["));
-            let socket = socket.and_then(|to| to.strip_suffix(']'));
+            let target = open.and_then(|open| fs::read_link(open.path()));
+            let target = target.unwrap_or_default();
+            let socket = target
+                .to_str()
+                .and_then(|target| target.strip_prefix("socket:["));
+            let socket = socket.and_then(|target| target.strip_suffix(']'));
             if let Some(socket) = socket.filter(|socket| sockets.contains(socket)) {
                 let first = found.entry(socket.to_owned());
                 first.or_insert_with(|| process.clone());
@@ -102,39 +104,39 @@ pub(super) fn processes(sockets: &BTreeSet<&str>) -> BTreeMap<String, PathBuf> {
 
 /// Returns the path of a protocol's socket table for this thread's network namespace. `family` is
 /// empty or `6`.
-fn path(protocol: Protocol, family: &str) -> String {
+fn table_path(protocol: Protocol, family: &str) -> String {
     format!("/proc/thread-self/net/{}{family}", protocol.as_str())
 }
 
-fn table(protocol: Protocol, family: &str) -> String {
-    fs::read_to_string(path(protocol, family)).unwrap_or_default()
+fn read_table(protocol: Protocol, family: &str) -> String {
+    fs::read_to_string(table_path(protocol, family)).unwrap_or_default()
 }
 
 /// Returns the ports with a non-loopback listener, each with its socket inode.
-pub(super) fn waiting(protocol: Protocol) -> BTreeMap<u16, String> {
+pub(super) fn proc_listeners(protocol: Protocol) -> BTreeMap<u16, String> {
     let mut found = BTreeMap::new();
     for family in ["", "6"] {
-        let Ok(table) = fs::File::open(path(protocol, family)) else {
+        let Ok(table) = fs::File::open(table_path(protocol, family)) else {
             // The host has no IPv6.
             continue;
         };
-        for (port, socket) in waiting_in(protocol, BufReader::new(table)) {
+        for (port, socket) in external_listeners_in(protocol, BufReader::new(table)) {
             found.entry(port).or_insert(socket);
         }
     }
     found
 }
 
-/// Does the same as `waiting` for TCP, but through `sock_diag`. Reading the table in `/proc` walks
+/// Does the same as `proc_listeners` for TCP, but through `sock_diag`. Reading the table in `/proc` walks
 /// the whole connection hash table, which takes 10 ms on a host with a lot of memory.
 ///
 /// # Errors
 /// Fails if the kernel has no `tcp_diag`.
-pub(super) fn listening() -> crate::error::Result<BTreeMap<u16, String>> {
-    const SOCK_DIAG: isize = 4;
-    const BY_FAMILY: u16 = 20;
+pub(super) fn diag_listeners() -> crate::error::Result<BTreeMap<u16, String>> {
+    const NETLINK_SOCK_DIAG: isize = 4;
+    const SOCK_DIAG_BY_FAMILY: u16 = 20;
     const STATE_LISTEN: u32 = 1 << 10;
-    let mut kernel = Conversation::open(SOCK_DIAG)?;
+    let mut diag = NetlinkSocket::open(NETLINK_SOCK_DIAG)?;
     let mut found = BTreeMap::new();
     // IPv4 and IPv6.
     for family in [2, 10] {
@@ -143,15 +145,15 @@ pub(super) fn listening() -> crate::error::Result<BTreeMap<u16, String>> {
         // Match any port and address.
         payload.extend([0; 48]);
         let request = Message {
-            kind: BY_FAMILY,
+            kind: SOCK_DIAG_BY_FAMILY,
             flags: 0,
             payload,
         };
-        let listeners = kernel.dump_of(&request, |_, listener, _| {
+        let listeners = diag.dump_filtered(&request, |_, listener, _| {
             let port = u16::from_be_bytes([*listener.get(4)?, *listener.get(5)?]);
             let socket = u32_at(listener, 68)?.to_string();
             let address = listener.get(8..if family == 2 { 12 } else { 24 })?;
-            (socket != NONE && !is_loopback_octets(address)).then_some((port, socket))
+            (socket != NO_INODE && !is_loopback_octets(address)).then_some((port, socket))
         })?;
         for (port, socket) in listeners {
             found.entry(port).or_insert(socket);
@@ -160,7 +162,10 @@ pub(super) fn listening() -> crate::error::Result<BTreeMap<u16, String>> {
     Ok(found)
 }
 
-fn waiting_in(protocol: Protocol, table: impl BufRead) -> impl Iterator<Item = (u16, String)> {
+fn external_listeners_in(
+    protocol: Protocol,
+    table: impl BufRead,
+) -> impl Iterator<Item = (u16, String)> {
     listeners_in(protocol, table)
         .filter_map(|(is_loopback, port, socket)| (!is_loopback).then_some((port, socket)))
 }
@@ -174,13 +179,13 @@ fn listeners_in(
     let is_tcp = protocol == Protocol::Tcp;
     // A connected UDP socket belongs to a client, so match only unconnected ones.
     let state = if is_tcp { "0A" } else { "07" };
-    let waits = move |line: &String| line.split_whitespace().nth(3) == Some(state);
+    let is_listening = move |line: &String| line.split_whitespace().nth(3) == Some(state);
     let lines = table.lines().skip(1).map_while(Result::ok);
-    let lines = lines.take_while(move |line| !is_tcp || waits(line));
-    lines.filter(waits).filter_map(|line| {
+    let lines = lines.take_while(move |line| !is_tcp || is_listening(line));
+    lines.filter(is_listening).filter_map(|line| {
         let mut fields = line.split_whitespace();
         let (address, port) = fields.nth(1)?.split_once(':')?;
-        let socket = fields.nth(7).filter(|socket| *socket != NONE)?;
+        let socket = fields.nth(7).filter(|socket| *socket != NO_INODE)?;
         Some((
             is_loopback(address),
             u16::from_str_radix(port, 16).ok()?,
@@ -189,16 +194,16 @@ fn listeners_in(
     })
 }
 
-/// Returns the inode of the first socket in `table` that is bound to `port` at an address accepted
+/// Returns the inode of the first socket in `read_table` that is bound to `port` at an address accepted
 /// by `addresses`.
-fn socket_at(table: &str, port: u16, addresses: impl Fn(&str) -> bool) -> Option<String> {
+fn find_socket(table: &str, port: u16, addresses: impl Fn(&str) -> bool) -> Option<String> {
     let port = format!("{port:04X}");
     table.lines().skip(1).find_map(|line| {
         let mut fields = line.split_whitespace();
-        let (address, at) = fields.nth(1)?.split_once(':')?;
+        let (address, local_port) = fields.nth(1)?.split_once(':')?;
         let socket = fields.nth(7)?;
-        let is_it = at == port && socket != NONE && addresses(address);
-        is_it.then(|| socket.to_owned())
+        let is_match = local_port == port && socket != NO_INODE && addresses(address);
+        is_match.then(|| socket.to_owned())
     })
 }
 
@@ -207,7 +212,7 @@ fn is_any(address: &str) -> bool {
 }
 
 /// Formats an address as in `/proc/net`: hexadecimal 32-bit words in native byte order.
-fn written(address: IpAddr) -> String {
+fn to_proc_hex(address: IpAddr) -> String {
     let word = |word: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(word));
     match address {
         IpAddr::V4(v4) => word(v4.octets()),
@@ -230,7 +235,7 @@ mod tests {
                 "   0: {local} 00000000:0000 {state} 00000000:00000000 00:00000000 00000000     0        0 {socket} 1 0 100 0 0 10 0\n"
             )
         };
-        let resolved = written("127.0.0.53".parse().unwrap());
+        let resolved = to_proc_hex("127.0.0.53".parse().unwrap());
         let table = [
             "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n",
             &line("00000000:0050", "0A", "0"),
@@ -241,25 +246,25 @@ mod tests {
             &line("00000000:0018", "0A", "4715"),
         ]
         .concat();
-        assert_eq!(socket_at(&table, 80, is_any).as_deref(), Some("4711"));
-        assert_eq!(socket_at(&table, 53, is_any), None);
-        let found = socket_at(&table, 53, |address| address == resolved);
+        assert_eq!(find_socket(&table, 80, is_any).as_deref(), Some("4711"));
+        assert_eq!(find_socket(&table, 53, is_any), None);
+        let found = find_socket(&table, 53, |address| address == resolved);
         assert_eq!(found.as_deref(), Some("4712"));
-        let waiting = |protocol: Protocol| -> Vec<(u16, String)> {
-            waiting_in(protocol, table.as_bytes()).collect()
+        let listeners = |protocol: Protocol| -> Vec<(u16, String)> {
+            external_listeners_in(protocol, table.as_bytes()).collect()
         };
         let listen = [(80, "4711".to_owned())];
-        assert_eq!(waiting(Protocol::Tcp), listen, "none after a connection");
-        assert_eq!(waiting(Protocol::Udp), [(23, "4714".to_owned())]);
+        assert_eq!(listeners(Protocol::Tcp), listen, "none after a connection");
+        assert_eq!(listeners(Protocol::Udp), [(23, "4714".to_owned())]);
     }
 
     #[test]
     fn sock_diag_and_proc_report_the_same_listener() {
         let listener = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let socket = waiting(Protocol::Tcp).remove(&port);
+        let socket = proc_listeners(Protocol::Tcp).remove(&port);
         assert!(socket.is_some());
-        let mut found = listening().expect("this test needs a kernel with tcp_diag");
+        let mut found = diag_listeners().expect("this test needs a kernel with tcp_diag");
         assert_eq!(found.remove(&port), socket);
     }
 
@@ -275,7 +280,7 @@ mod tests {
             if address.is_ipv6() {
                 address.set_ip([127, 0, 0, 1].into());
             }
-            let found = holder(Protocol::Udp, address);
+            let found = owning_process(Protocol::Udp, address);
             assert_eq!(found.as_deref(), Some(own.trim_end()), "{address}");
         }
     }

@@ -6,9 +6,9 @@
 //! broadcasts, is proxied to the container (see [`super::userland_proxy`]).
 
 use super::nft::Protocol;
-use super::port_owner::{holder, is_only_on_loopback, is_own};
-use super::rules::Published;
-use super::userland_proxy::Relay;
+use super::port_owner::{is_held_by_agent, is_only_on_loopback, owning_process};
+use super::rules::PublishedPort;
+use super::userland_proxy::UserlandProxy;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, sockopt};
 use rustix::process::{Resource, getrlimit};
@@ -25,245 +25,262 @@ use std::time::{Duration, Instant};
 pub(super) const EPHEMERAL: RangeInclusive<u16> = 32768..=60999;
 
 /// This file exists if the kernel has SCTP connection tracking, which DNAT of SCTP ports requires.
-const TRACKS_SCTP: &str = "/proc/sys/net/netfilter/nf_conntrack_sctp_timeout_established";
+const SCTP_CONNTRACK_SYSCTL: &str = "/proc/sys/net/netfilter/nf_conntrack_sctp_timeout_established";
 
 /// The prefix of an owner that is a swarm service. A service's port is bound on every node, even at
 /// an address that the node does not have, or not yet.
-pub(super) const SERVICE: &str = "service ";
+pub(super) const SERVICE_OWNER_PREFIX: &str = "service ";
 
 /// How long a port that a host process used must stay free before a service takes it. Otherwise a
 /// restarting sshd could lose its port.
-const FREE_FOR: Duration = Duration::from_secs(60);
+const PORT_COOLDOWN: Duration = Duration::from_secs(60);
 
 /// The reason why a port cannot be allocated, displayed with Docker's error text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum PortError {
     /// The port is bound by a socket that this allocator does not manage.
     InUse(Protocol, SocketAddr),
     Other(String),
 }
 
-struct Held {
+struct Allocation {
     owner: String,
     host: IpAddr,
-    hold: Hold,
+    reservation: Reservation,
 }
 
 /// How a port is reserved.
-enum Hold {
+enum Reservation {
     /// No socket is bound: the kernel lacks the socket type, or the agent is short of file
     /// descriptors.
-    Nothing,
+    Unbound,
     /// A process of the host listens at a loopback address, such as 127.0.0.53:53. It
     /// keeps that address, and a service has all others.
-    BesideLoopback,
-    Silent {
+    SharedWithLoopback,
+    Bound {
         _socket: OwnedFd,
     },
-    Answered(Relay),
+    Proxied(UserlandProxy),
 }
 
-pub(super) struct Ports {
-    held: BTreeMap<(Protocol, u16), Vec<Held>>,
-    /// The total number of entries in `held`.
+pub(super) struct PortAllocator {
+    allocations: BTreeMap<(Protocol, u16), Vec<Allocation>>,
+    /// The total number of entries in `allocations`.
     count: usize,
     /// Ports that a service wants but a host process uses or recently used, with the time when that
     /// was last observed.
-    had: BTreeMap<(Protocol, IpAddr, u16), Instant>,
+    last_in_use: BTreeMap<(Protocol, IpAddr, u16), Instant>,
     /// The next ephemeral port to try.
     next: u16,
 }
 
-impl Default for Ports {
+impl Default for PortAllocator {
     fn default() -> Self {
         Self {
-            held: BTreeMap::new(),
+            allocations: BTreeMap::new(),
             count: 0,
-            had: BTreeMap::new(),
+            last_in_use: BTreeMap::new(),
             next: *EPHEMERAL.start(),
         }
     }
 }
 
-impl Ports {
+impl PortAllocator {
     /// Allocates the first port in `range` that is free on all of `hosts`. `None` selects an
     /// ephemeral port.
-    pub(super) fn take(
+    pub(super) fn allocate(
         &mut self,
         owner: &str,
         protocol: Protocol,
         hosts: &[IpAddr],
         range: Option<RangeInclusive<u16>>,
-    ) -> Result<u16, Refusal> {
+    ) -> Result<u16, PortError> {
         let Some(range) = range else {
-            return self.take_ephemeral(owner, protocol, hosts);
+            return self.allocate_ephemeral(owner, protocol, hosts);
         };
-        let mut last = Refusal::Other("no port was requested".into());
+        let mut last = PortError::Other("no port was requested".into());
         for port in range {
-            match self.take_exactly(owner, protocol, hosts, port) {
+            match self.allocate_exact(owner, protocol, hosts, port) {
                 Ok(()) => return Ok(port),
-                Err(refusal) => last = refusal,
+                Err(error) => last = error,
             }
         }
         Err(last)
     }
 
-    fn take_ephemeral(
+    fn allocate_ephemeral(
         &mut self,
         owner: &str,
         protocol: Protocol,
         hosts: &[IpAddr],
-    ) -> Result<u16, Refusal> {
+    ) -> Result<u16, PortError> {
         for _ in EPHEMERAL {
             let port = self.next;
             self.next = match port {
                 port if port >= *EPHEMERAL.end() => *EPHEMERAL.start(),
                 port => port + 1,
             };
-            if self.take_exactly(owner, protocol, hosts, port).is_ok() {
+            if self.allocate_exact(owner, protocol, hosts, port).is_ok() {
                 return Ok(port);
             }
         }
-        Err(Refusal::Other("all ports are allocated".into()))
+        Err(PortError::Other("all ports are allocated".into()))
     }
 
-    fn take_exactly(
+    fn allocate_exact(
         &mut self,
         owner: &str,
         protocol: Protocol,
         hosts: &[IpAddr],
         port: u16,
-    ) -> Result<(), Refusal> {
-        let mut taken = Vec::new();
+    ) -> Result<(), PortError> {
+        let mut allocated = Vec::new();
         for host in hosts {
-            let collides = |held: &Held| {
-                held.host.is_ipv4() == host.is_ipv4()
-                    && (held.host == *host || held.host.is_unspecified() || host.is_unspecified())
+            let collides = |allocation: &Allocation| {
+                allocation.host.is_ipv4() == host.is_ipv4()
+                    && (allocation.host == *host
+                        || allocation.host.is_unspecified()
+                        || host.is_unspecified())
             };
-            if let Some(held) = self.at(protocol, port).find(|held| collides(held)) {
-                let whose = match &held.owner {
-                    service if service.starts_with(SERVICE) => service.clone(),
+            if let Some(allocation) = self
+                .allocations_at(protocol, port)
+                .find(|allocation| collides(allocation))
+            {
+                let holder = match &allocation.owner {
+                    service if service.starts_with(SERVICE_OWNER_PREFIX) => service.clone(),
                     id => format!("container {}", id.get(..12).unwrap_or(id)),
                 };
-                return Err(Refusal::Other(format!(
-                    "Bind for {} failed: port is already allocated to {whose}",
+                return Err(PortError::Other(format!(
+                    "Bind for {} failed: port is already allocated to {holder}",
                     SocketAddr::new(*host, port)
                 )));
             }
-            let is_service = owner.starts_with(SERVICE);
-            let hold = match bind(protocol, *host, port, is_service) {
-                Err(Refusal::InUse(..))
+            let is_service = owner.starts_with(SERVICE_OWNER_PREFIX);
+            let reservation = match reserve(protocol, *host, port, is_service) {
+                Err(PortError::InUse(..))
                     if is_service
                         && host.is_unspecified()
                         && is_only_on_loopback(protocol, port) =>
                 {
-                    Hold::BesideLoopback
+                    Reservation::SharedWithLoopback
                 }
-                hold => hold?,
+                reservation => reservation?,
             };
-            taken.push(Held {
+            allocated.push(Allocation {
                 owner: owner.to_owned(),
                 host: *host,
-                hold: if matches!(hold, Hold::BesideLoopback) || self.has_spare_files() {
-                    hold
+                reservation: if matches!(reservation, Reservation::SharedWithLoopback)
+                    || self.has_spare_fds()
+                {
+                    reservation
                 } else {
-                    Hold::Nothing
+                    Reservation::Unbound
                 },
             });
         }
-        self.count += taken.len();
-        self.held.entry((protocol, port)).or_default().extend(taken);
+        self.count += allocated.len();
+        self.allocations
+            .entry((protocol, port))
+            .or_default()
+            .extend(allocated);
         Ok(())
     }
 
-    fn at(&self, protocol: Protocol, port: u16) -> impl Iterator<Item = &Held> {
-        self.held.get(&(protocol, port)).into_iter().flatten()
+    fn allocations_at(&self, protocol: Protocol, port: u16) -> impl Iterator<Item = &Allocation> {
+        self.allocations
+            .get(&(protocol, port))
+            .into_iter()
+            .flatten()
     }
 
     /// Returns whether another socket may be bound. Ports may use half of the agent's file
     /// descriptors. Further ports are published by DNAT alone, without a reservation or the IPv6
     /// proxy.
-    fn has_spare_files(&self) -> bool {
-        let most = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 2;
-        if self.count as u64 == most {
+    fn has_spare_fds(&self) -> bool {
+        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 2;
+        if self.count as u64 == limit {
             log::warn!(
-                "network: published ports use {most} file descriptors; further ports are \
+                "network: published ports use {limit} file descriptors; further ports are \
                  not reachable over IPv6: raise LimitNOFILE"
             );
         }
-        (self.count as u64) < most
+        (self.count as u64) < limit
     }
 
     /// Allocates a port for a service, unless a host process uses it or used it recently.
-    pub(super) fn take_if_left(
+    pub(super) fn allocate_after_cooldown(
         &mut self,
         owner: &str,
         protocol: Protocol,
         host: IpAddr,
         port: u16,
         now: Instant,
-    ) -> Result<(), Refusal> {
-        let place = (protocol, host, port);
-        let is_recent = |seen: &&mut Instant| now.saturating_duration_since(**seen) < FREE_FOR;
-        if let Some(last) = self.had.get_mut(&place).filter(is_recent) {
-            if bound(protocol, host, port, true).is_err() && !is_only_on_loopback(protocol, port) {
+    ) -> Result<(), PortError> {
+        let key = (protocol, host, port);
+        let is_recent = |at: &&mut Instant| now.saturating_duration_since(**at) < PORT_COOLDOWN;
+        if let Some(last) = self.last_in_use.get_mut(&key).filter(is_recent) {
+            if bind_socket(protocol, host, port, true).is_err()
+                && !is_only_on_loopback(protocol, port)
+            {
                 *last = now;
             }
-            return Err(Refusal::InUse(protocol, SocketAddr::new(host, port)));
+            return Err(PortError::InUse(protocol, SocketAddr::new(host, port)));
         }
-        let taken = self.take_exactly(owner, protocol, &[host], port);
-        match taken {
-            Err(Refusal::InUse(..)) => self.had.insert(place, now),
-            _ => self.had.remove(&place),
+        let allocated = self.allocate_exact(owner, protocol, &[host], port);
+        match allocated {
+            Err(PortError::InUse(..)) => self.last_in_use.insert(key, now),
+            _ => self.last_in_use.remove(&key),
         };
-        taken
+        allocated
     }
 
     /// Returns whether `owner` holds this port on exactly this address.
     pub(super) fn holds(&self, owner: &str, protocol: Protocol, host: IpAddr, port: u16) -> bool {
-        let mut held = self.at(protocol, port);
-        held.any(|held| held.owner == owner && held.host == host)
+        let mut allocation = self.allocations_at(protocol, port);
+        allocation.any(|allocation| allocation.owner == owner && allocation.host == host)
     }
 
     /// Returns the ports that `owner` holds on any address.
-    pub(super) fn of(&self, owner: &str) -> BTreeSet<(u16, Protocol)> {
+    pub(super) fn owned_by(&self, owner: &str) -> BTreeSet<(u16, Protocol)> {
         let own = self
-            .held
+            .allocations
             .iter()
-            .filter(|(_, all)| all.iter().any(|held| held.owner == owner));
+            .filter(|(_, all)| all.iter().any(|allocation| allocation.owner == owner));
         own.map(|((protocol, port), _)| (*port, *protocol))
             .collect()
     }
 
     /// The ports whose IPv4 loopback addresses belong to a process of the host.
-    pub(super) fn beside_loopback(&self) -> impl Iterator<Item = (Protocol, u16)> {
-        let is_beside =
-            |held: &Held| held.host.is_ipv4() && matches!(held.hold, Hold::BesideLoopback);
+    pub(super) fn shared_with_loopback(&self) -> impl Iterator<Item = (Protocol, u16)> {
+        let is_shared = |allocation: &Allocation| {
+            allocation.host.is_ipv4()
+                && matches!(allocation.reservation, Reservation::SharedWithLoopback)
+        };
         let shared = self
-            .held
+            .allocations
             .iter()
-            .filter(move |(_, all)| all.iter().any(is_beside));
+            .filter(move |(_, all)| all.iter().any(is_shared));
         shared.map(|(port, _)| *port)
     }
 
     /// Returns whether this port is allocated to any owner on any address.
-    pub(super) fn is_held(&self, protocol: Protocol, port: u16) -> bool {
-        self.at(protocol, port).next().is_some()
+    pub(super) fn is_allocated(&self, protocol: Protocol, port: u16) -> bool {
+        self.allocations_at(protocol, port).next().is_some()
     }
 
     /// Sets the targets of the userspace proxies, which handle the traffic that DNAT misses.
-    pub(super) fn lead(&self, published: &[Published]) {
+    pub(super) fn set_proxy_targets(&self, published: &[PublishedPort]) {
         let targets = published
             .iter()
             .rev()
-            .map(|of| ((of.protocol, of.port, of.host), &of.targets[..]));
+            .map(|entry| ((entry.protocol, entry.port, entry.host), &entry.targets[..]));
         let targets: BTreeMap<_, _> = targets.collect();
-        for ((protocol, port), all) in &self.held {
-            for held in all {
-                if let Hold::Answered(relay) = &held.hold {
-                    relay.lead_to(
+        for ((protocol, port), all) in &self.allocations {
+            for allocation in all {
+                if let Reservation::Proxied(proxy) = &allocation.reservation {
+                    proxy.set_targets(
                         targets
-                            .get(&(*protocol, *port, held.host))
+                            .get(&(*protocol, *port, allocation.host))
                             .unwrap_or(&&[][..]),
                     );
                 }
@@ -273,35 +290,37 @@ impl Ports {
 
     /// Releases the owner's ports for which `keep` returns false.
     pub(super) fn release(&mut self, owner: &str, keep: impl Fn(Protocol, IpAddr, u16) -> bool) {
-        self.retain(|of, (protocol, host, port)| of != owner || keep(protocol, host, port));
+        self.retain(|holder, (protocol, host, port)| holder != owner || keep(protocol, host, port));
     }
 
     /// Releases all ports for which `keep` returns false. `keep` receives the owner and the port.
     pub(super) fn retain(&mut self, keep: impl Fn(&str, (Protocol, IpAddr, u16)) -> bool) {
-        self.held.retain(|(protocol, port), all| {
-            all.retain(|held| keep(&held.owner, (*protocol, held.host, *port)));
+        self.allocations.retain(|(protocol, port), all| {
+            all.retain(|allocation| keep(&allocation.owner, (*protocol, allocation.host, *port)));
             !all.is_empty()
         });
-        self.count = self.held.values().map(Vec::len).sum();
+        self.count = self.allocations.values().map(Vec::len).sum();
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for PortError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::InUse(protocol, address) => {
-                f.write_str(&not_bound(*protocol, *address, "address already in use"))
-            }
+            Self::InUse(protocol, address) => f.write_str(&bind_error_text(
+                *protocol,
+                *address,
+                "address already in use",
+            )),
             Self::Other(reason) => f.write_str(reason),
         }
     }
 }
 
-impl Refusal {
+impl PortError {
     /// Returns the error text, prefixed with the name of the process that holds the port.
     pub(super) fn with_holder(&self) -> String {
         let holder = match self {
-            Self::InUse(protocol, address) => holder(*protocol, *address),
+            Self::InUse(protocol, address) => owning_process(*protocol, *address),
             Self::Other(_) => None,
         };
         holder.map_or_else(
@@ -311,44 +330,53 @@ impl Refusal {
     }
 }
 
-fn not_bound(protocol: Protocol, address: SocketAddr, reason: &str) -> String {
+fn bind_error_text(protocol: Protocol, address: SocketAddr, reason: &str) -> String {
     let version = if address.is_ipv4() { 4 } else { 6 };
     let protocol = protocol.as_str();
     format!("listen {protocol}{version} {address}: bind: {reason}")
 }
 
-fn bind(protocol: Protocol, host: IpAddr, port: u16, is_anywhere: bool) -> Result<Hold, Refusal> {
-    let Some(socket) = bound(protocol, host, port, is_anywhere)? else {
-        return Ok(Hold::Nothing);
+fn reserve(
+    protocol: Protocol,
+    host: IpAddr,
+    port: u16,
+    freebind: bool,
+) -> Result<Reservation, PortError> {
+    let Some(socket) = bind_socket(protocol, host, port, freebind)? else {
+        return Ok(Reservation::Unbound);
     };
     // Every node holds a service's port, so each would answer the same broadcast.
-    let gets_broadcasts = protocol == Protocol::Udp && host.is_unspecified() && !is_anywhere;
+    let gets_broadcasts = protocol == Protocol::Udp && host.is_unspecified() && !freebind;
     if (host.is_ipv4() && !gets_broadcasts) || protocol == Protocol::Sctp {
-        return Ok(Hold::Silent { _socket: socket });
+        return Ok(Reservation::Bound { _socket: socket });
     }
     let address = SocketAddr::new(host, port);
-    match Relay::start(protocol, socket) {
-        Ok(relay) => Ok(Hold::Answered(relay)),
-        Err(e) if e.kind() == ErrorKind::AddrInUse => Err(Refusal::InUse(protocol, address)),
-        Err(e) => Err(Refusal::Other(not_bound(protocol, address, &e.to_string()))),
+    match UserlandProxy::start(protocol, socket) {
+        Ok(proxy) => Ok(Reservation::Proxied(proxy)),
+        Err(e) if e.kind() == ErrorKind::AddrInUse => Err(PortError::InUse(protocol, address)),
+        Err(e) => Err(PortError::Other(bind_error_text(
+            protocol,
+            address,
+            &e.to_string(),
+        ))),
     }
 }
 
 /// Binds a socket to the port. Returns `None` if the kernel does not support that protocol or IP
 /// family.
-fn bound(
+fn bind_socket(
     protocol: Protocol,
     host: IpAddr,
     port: u16,
-    is_anywhere: bool,
-) -> Result<Option<OwnedFd>, Refusal> {
+    freebind: bool,
+) -> Result<Option<OwnedFd>, PortError> {
     let (kind, number) = match protocol {
         Protocol::Tcp => (SocketType::STREAM, None),
         Protocol::Udp => (SocketType::DGRAM, None),
         Protocol::Sctp => (SocketType::STREAM, Some(ipproto::SCTP)),
     };
-    if protocol == Protocol::Sctp && !Path::new(TRACKS_SCTP).exists() {
-        return Err(Refusal::Other(
+    if protocol == Protocol::Sctp && !Path::new(SCTP_CONNTRACK_SYSCTL).exists() {
+        return Err(PortError::Other(
             "cannot publish an SCTP port: this node's kernel has no SCTP connection \
              tracking (CONFIG_NF_CT_PROTO_SCTP)"
                 .into(),
@@ -362,11 +390,13 @@ fn bound(
     let open = || -> rustix::io::Result<OwnedFd> {
         let socket = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, number)?;
         if host.is_ipv4() {
-            sockopt::set_ip_freebind(&socket, is_anywhere)?;
+            sockopt::set_ip_freebind(&socket, freebind)?;
             return match rustix::net::bind(&socket, &address) {
                 // A relay that was just dropped keeps its socket, with `SO_REUSEADDR`, until its
                 // task ends.
-                Err(Errno::ADDRINUSE) if protocol == Protocol::Udp && is_own(protocol, port) => {
+                Err(Errno::ADDRINUSE)
+                    if protocol == Protocol::Udp && is_held_by_agent(protocol, port) =>
+                {
                     sockopt::set_socket_reuseaddr(&socket, true)?;
                     rustix::net::bind(&socket, &address)?;
                     sockopt::set_socket_reuseaddr(&socket, false).map(|()| socket)
@@ -375,7 +405,7 @@ fn bound(
             };
         }
         sockopt::set_ipv6_v6only(&socket, true)?;
-        sockopt::set_ipv6_freebind(&socket, is_anywhere)?;
+        sockopt::set_ipv6_freebind(&socket, freebind)?;
         // Set `SO_REUSEADDR` to bind despite leftovers of earlier proxied connections. No other
         // socket can use this to bind: TCP listens immediately, and UDP clears the option again.
         sockopt::set_socket_reuseaddr(&socket, true)?;
@@ -383,14 +413,14 @@ fn bound(
         sockopt::set_socket_reuseaddr(&socket, protocol != Protocol::Udp)?;
         Ok(socket)
     };
-    let refusal = |reason: &str| Err(Refusal::Other(not_bound(protocol, address, reason)));
+    let error = |reason: &str| Err(PortError::Other(bind_error_text(protocol, address, reason)));
     match open() {
         Ok(socket) => Ok(Some(socket)),
         Err(Errno::PROTONOSUPPORT | Errno::SOCKTNOSUPPORT | Errno::AFNOSUPPORT) => Ok(None),
-        Err(Errno::ADDRINUSE) => Err(Refusal::InUse(protocol, address)),
-        Err(Errno::ADDRNOTAVAIL) => refusal("cannot assign requested address"),
-        Err(Errno::ACCESS) => refusal("permission denied"),
-        Err(other) => refusal(&other.to_string()),
+        Err(Errno::ADDRINUSE) => Err(PortError::InUse(protocol, address)),
+        Err(Errno::ADDRNOTAVAIL) => error("cannot assign requested address"),
+        Err(Errno::ACCESS) => error("permission denied"),
+        Err(other) => error(&other.to_string()),
     }
 }
 
@@ -427,34 +457,40 @@ mod tests {
 
     #[test]
     fn port_has_one_owner_until_released() {
-        let mut ports = Ports::default();
-        let port = ports.take("a", Protocol::Tcp, &[LOOPBACK], None).unwrap();
-        let wanted = Some(port..=port);
-        let refusal = ports.take("b", Protocol::Tcp, &[LOOPBACK], wanted.clone());
+        let mut ports = PortAllocator::default();
+        let port = ports
+            .allocate("a", Protocol::Tcp, &[LOOPBACK], None)
+            .unwrap();
+        let range = Some(port..=port);
+        let error = ports.allocate("b", Protocol::Tcp, &[LOOPBACK], range.clone());
         assert_eq!(
-            refusal.unwrap_err().to_string(),
+            error.unwrap_err().to_string(),
             format!("Bind for 127.0.0.1:{port} failed: port is already allocated to container a")
         );
         assert!(TcpListener::bind((LOOPBACK, port)).is_err());
         assert!(ports.holds("a", Protocol::Tcp, LOOPBACK, port));
         ports.release("a", |_, _, _| false);
-        assert!(ports.take("b", Protocol::Tcp, &[LOOPBACK], wanted).is_ok());
+        assert!(
+            ports
+                .allocate("b", Protocol::Tcp, &[LOOPBACK], range)
+                .is_ok()
+        );
     }
 
     #[test]
     fn port_of_a_host_process_is_reported_as_in_use_and_skipped() {
         let listener = TcpListener::bind((LOOPBACK, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
-        let mut ports = Ports::default();
-        let refusal = ports.take("a", Protocol::Tcp, &[ANY], Some(port..=port));
+        let mut ports = PortAllocator::default();
+        let error = ports.allocate("a", Protocol::Tcp, &[ANY], Some(port..=port));
         assert_eq!(
-            refusal.unwrap_err().to_string(),
+            error.unwrap_err().to_string(),
             format!("listen tcp4 0.0.0.0:{port}: bind: address already in use")
         );
-        let next = ports.take("a", Protocol::Tcp, &[ANY], Some(port..=port + 20));
+        let next = ports.allocate("a", Protocol::Tcp, &[ANY], Some(port..=port + 20));
         assert!(
             next.unwrap() > port,
-            "the range goes on behind a taken port"
+            "allocation continues past a port in use"
         );
     }
 
@@ -462,21 +498,25 @@ mod tests {
     fn host_process_keeps_its_port_across_a_restart() {
         let listener = TcpListener::bind((ANY, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
-        let mut ports = Ports::default();
-        let begun = Instant::now();
-        let mut takes = |after: Duration| {
-            let taken = ports.take_if_left("service a", Protocol::Tcp, ANY, port, begun + after);
-            taken.is_ok()
+        let mut ports = PortAllocator::default();
+        let start = Instant::now();
+        let mut allocates = |after: Duration| {
+            let allocated =
+                ports.allocate_after_cooldown("service a", Protocol::Tcp, ANY, port, start + after);
+            allocated.is_ok()
         };
-        assert!(!takes(Duration::ZERO));
-        assert!(!takes(FREE_FOR / 2), "it is there");
+        assert!(!allocates(Duration::ZERO));
+        assert!(
+            !allocates(PORT_COOLDOWN / 2),
+            "the host process still listens"
+        );
         drop(listener);
-        assert!(!takes(FREE_FOR), "it may come back");
+        assert!(!allocates(PORT_COOLDOWN), "it may come back");
         let listener = TcpListener::bind((ANY, port)).unwrap();
-        assert!(!takes(FREE_FOR), "it came back");
+        assert!(!allocates(PORT_COOLDOWN), "it came back");
         drop(listener);
-        assert!(!takes(FREE_FOR + FREE_FOR / 2));
-        assert!(takes(FREE_FOR * 2), "it is gone for good");
+        assert!(!allocates(PORT_COOLDOWN + PORT_COOLDOWN / 2));
+        assert!(allocates(PORT_COOLDOWN * 2), "it is gone for good");
     }
 
     #[test]

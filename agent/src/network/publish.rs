@@ -1,11 +1,11 @@
 //! Allocates a container's published host ports and derives their DNAT targets.
 
-use super::attach::{Attach, Sandbox};
-use super::endpoint::{addresses, in_order};
+use super::attach::{AttachRequest, Sandbox};
+use super::endpoint::{addresses, by_priority};
 use super::interfaces::Interfaces;
 use super::nft::{Family, Protocol};
-use super::ports::{Ports, has_v6, parse_port, parse_range};
-use super::rules::Published;
+use super::ports::{PortAllocator, has_v6, parse_port, parse_range};
+use super::rules::PublishedPort;
 use crate::error::{Error, Result};
 use skep_control::model::{EndpointSettings, PortBinding, interface};
 use std::collections::BTreeMap;
@@ -19,55 +19,55 @@ pub(super) const ANY_V6: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
 /// Returns the endpoint that published ports are forwarded to, which is the one with the default
 /// route.
-pub(super) fn endpoint<'a>(
+pub(super) fn target_endpoint<'a>(
     sandbox: &'a Sandbox,
     mode: &str,
 ) -> Option<(&'a String, &'a EndpointSettings)> {
-    in_order(&sandbox.endpoints, mode)
+    by_priority(&sandbox.endpoints, mode)
         .into_iter()
         .find(|(_, endpoint)| !endpoint.gateway.is_empty() || !endpoint.ipv6_gateway.is_empty())
 }
 
 /// Allocates the host ports that the container requests and returns the bindings. On error, the
 /// caller must release the container's ports.
-pub(super) fn take(
-    ports: &mut Ports,
-    wish: &Attach,
+pub(super) fn allocate_ports(
+    ports: &mut PortAllocator,
+    request: &AttachRequest,
     sandbox: &Sandbox,
     host_binding: Option<IpAddr>,
     interfaces: &Interfaces,
 ) -> Result<BTreeMap<String, Vec<PortBinding>>> {
-    let mut wanted = exposed(&wish.exposed)?;
-    for (port, bindings) in &wish.ports {
+    let mut requested = expand_exposed(&request.exposed)?;
+    for (port, bindings) in &request.ports {
         let (number, protocol) = container_port(port)?;
         let key = format!("{number}/{}", protocol.as_str());
-        wanted
+        requested
             .entry(key)
             .or_default()
             .extend(bindings.iter().cloned());
     }
-    if wish.publish_all {
-        for bindings in wanted.values_mut().filter(|b| b.is_empty()) {
+    if request.publish_all {
+        for bindings in requested.values_mut().filter(|b| b.is_empty()) {
             bindings.push(PortBinding::default());
         }
     }
-    let Some((_, endpoint)) = endpoint(sandbox, &wish.mode) else {
+    let Some((_, endpoint)) = target_endpoint(sandbox, &request.mode) else {
         // No endpoint is reachable from outside, so the ports are exposed but not published.
-        wanted.values_mut().for_each(Vec::clear);
-        return Ok(wanted);
+        requested.values_mut().for_each(Vec::clear);
+        return Ok(requested);
     };
-    let is_in_v6 = !endpoint.global_ipv6_address.is_empty();
+    let container_has_v6 = !endpoint.global_ipv6_address.is_empty();
     // If the container has no IPv6 address, IPv6 clients are proxied to it.
-    let has_v6 = is_in_v6 || has_v6();
-    let mut taken = BTreeMap::new();
-    for (port, bindings) in wanted {
+    let has_v6 = container_has_v6 || has_v6();
+    let mut allocated = BTreeMap::new();
+    for (port, bindings) in requested {
         let (_, protocol) = container_port(&port)?;
         let mut chosen = Vec::new();
         for binding in bindings {
-            let has_v6 = has_v6 && (is_in_v6 || protocol != Protocol::Sctp);
+            let has_v6 = has_v6 && (container_has_v6 || protocol != Protocol::Sctp);
             let hosts = match interface(&binding.host_ip) {
                 Some(name) => interfaces.addresses(name).collect(),
-                None => hosts(&binding.host_ip, host_binding, has_v6)?,
+                None => host_addresses(&binding.host_ip, host_binding, has_v6)?,
             };
             let range = parse_range(&binding.host_port).ok_or_else(|| {
                 Error::invalid(format!(
@@ -76,13 +76,13 @@ pub(super) fn take(
                 ))
             })?;
             let number = ports
-                .take(&wish.container, protocol, &hosts, range)
-                .map_err(|refusal| {
+                .allocate(&request.container, protocol, &hosts, range)
+                .map_err(|error| {
                     Error::internal(format!(
                         "driver failed programming external connectivity on endpoint {} ({}): {}",
-                        wish.name,
+                        request.name,
                         endpoint.endpoint_id,
-                        refusal.with_holder()
+                        error.with_holder()
                     ))
                 })?;
             chosen.extend(hosts.iter().map(|host| PortBinding {
@@ -90,9 +90,9 @@ pub(super) fn take(
                 host_port: number.to_string(),
             }));
         }
-        taken.insert(port, chosen);
+        allocated.insert(port, chosen);
     }
-    Ok(taken)
+    Ok(allocated)
 }
 
 fn container_port(text: &str) -> Result<(u16, Protocol)> {
@@ -101,16 +101,16 @@ fn container_port(text: &str) -> Result<(u16, Protocol)> {
 }
 
 /// Parses the exposed ports and expands ranges such as `8000-8010/udp`.
-fn exposed(ports: &[String]) -> Result<BTreeMap<String, Vec<PortBinding>>> {
+fn expand_exposed(ports: &[String]) -> Result<BTreeMap<String, Vec<PortBinding>>> {
     let mut all = BTreeMap::new();
     for text in ports {
-        let wrong = || Error::invalid(format!("invalid port specification: \"{text}\""));
+        let invalid = || Error::invalid(format!("invalid port specification: \"{text}\""));
         let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        let protocol = Protocol::parse(protocol).ok_or_else(wrong)?;
-        let range = parse_range(numbers).flatten().ok_or_else(wrong)?;
+        let protocol = Protocol::parse(protocol).ok_or_else(invalid)?;
+        let range = parse_range(numbers).flatten().ok_or_else(invalid)?;
         for number in range {
             if all.len() == EXPOSED_MAX {
-                return Err(wrong());
+                return Err(invalid());
             }
             all.insert(format!("{number}/{}", protocol.as_str()), Vec::new());
         }
@@ -119,8 +119,8 @@ fn exposed(ports: &[String]) -> Result<BTreeMap<String, Vec<PortBinding>>> {
 }
 
 /// Returns the host addresses for a binding's host IP.
-fn hosts(wished: &str, default: Option<IpAddr>, has_v6: bool) -> Result<Vec<IpAddr>> {
-    if wished.is_empty() {
+fn host_addresses(host_ip: &str, default: Option<IpAddr>, has_v6: bool) -> Result<Vec<IpAddr>> {
+    if host_ip.is_empty() {
         let v4 = default.unwrap_or(ANY_V4);
         return Ok(if has_v6 && v4.is_unspecified() {
             vec![ANY_V4, ANY_V6]
@@ -128,16 +128,16 @@ fn hosts(wished: &str, default: Option<IpAddr>, has_v6: bool) -> Result<Vec<IpAd
             vec![v4]
         });
     }
-    let plain = wished.trim_matches(['[', ']']);
+    let plain = host_ip.trim_matches(['[', ']']);
     let address = plain
         .parse()
-        .map_err(|_| Error::invalid(format!("invalid IP address: {wished}")))?;
+        .map_err(|_| Error::invalid(format!("invalid IP address: {host_ip}")))?;
     Ok(vec![address])
 }
 
 /// Returns the container's published ports with their targets.
-pub(super) fn published(sandbox: &Sandbox, mode: &str) -> Vec<Published> {
-    let Some((_, endpoint)) = endpoint(sandbox, mode) else {
+pub(super) fn published_ports(sandbox: &Sandbox, mode: &str) -> Vec<PublishedPort> {
+    let Some((_, endpoint)) = target_endpoint(sandbox, mode) else {
         return Vec::new();
     };
     let targets = addresses(endpoint);
@@ -152,10 +152,11 @@ pub(super) fn published(sandbox: &Sandbox, mode: &str) -> Vec<Published> {
                 continue;
             };
             let host: IpAddr = host;
-            let mut same = targets.iter();
-            let same = same.find(|target| Family::of(target.address) == Family::of(host));
-            let target = same.or_else(|| targets.first().filter(|_| host.is_ipv6()));
-            published.extend(target.map(|target| Published {
+            let mut same_family = targets.iter();
+            let same_family =
+                same_family.find(|target| Family::of(target.address) == Family::of(host));
+            let target = same_family.or_else(|| targets.first().filter(|_| host.is_ipv6()));
+            published.extend(target.map(|target| PublishedPort {
                 host,
                 port: host_port,
                 protocol,
@@ -170,13 +171,13 @@ pub(super) fn published(sandbox: &Sandbox, mode: &str) -> Vec<Published> {
 mod tests {
     use super::*;
 
-    fn wish() -> Attach {
-        Attach {
+    fn attach_request() -> AttachRequest {
+        AttachRequest {
             container: "c".into(),
             name: "web".into(),
             mode: "front".into(),
             exposed: vec!["80/tcp".into(), "9000-9002/udp".into()],
-            ..Attach::default()
+            ..AttachRequest::default()
         }
     }
 
@@ -196,15 +197,16 @@ mod tests {
 
     #[test]
     fn all_exposed_ports_get_a_port_of_the_host() {
-        let mut ports = Ports::default();
-        let mut wish = wish();
-        wish.publish_all = true;
+        let mut ports = PortAllocator::default();
+        let mut request = attach_request();
+        request.publish_all = true;
         let mut sandbox = sandbox("10.0.0.1");
-        sandbox.ports = take(&mut ports, &wish, &sandbox, None, &Interfaces::default()).unwrap();
+        sandbox.ports =
+            allocate_ports(&mut ports, &request, &sandbox, None, &Interfaces::default()).unwrap();
         assert_eq!(sandbox.ports.len(), 4);
-        let published = published(&sandbox, "front");
-        let of_v4 = published.iter().filter(|p| p.host == ANY_V4);
-        assert_eq!(of_v4.count(), 4);
+        let published = published_ports(&sandbox, "front");
+        let v4_ports = published.iter().filter(|p| p.host == ANY_V4);
+        assert_eq!(v4_ports.count(), 4);
         assert!(
             published
                 .iter()
@@ -222,32 +224,34 @@ mod tests {
 
     #[test]
     fn an_internal_network_publishes_nothing() {
-        let mut wish = wish();
-        wish.publish_all = true;
-        let taken = take(
-            &mut Ports::default(),
-            &wish,
+        let mut request = attach_request();
+        request.publish_all = true;
+        let allocated = allocate_ports(
+            &mut PortAllocator::default(),
+            &request,
             &sandbox(""),
             None,
             &Interfaces::default(),
         )
         .unwrap();
-        assert!(taken.len() == 4 && taken.values().all(Vec::is_empty));
+        assert!(allocated.len() == 4 && allocated.values().all(Vec::is_empty));
     }
 
     #[test]
     fn allocated_port_is_rejected_with_the_docker_message() {
-        let mut ports = Ports::default();
-        let free = ports.take("other", Protocol::Tcp, &[ANY_V4], None).unwrap();
-        let mut wish = wish();
+        let mut ports = PortAllocator::default();
+        let free = ports
+            .allocate("other", Protocol::Tcp, &[ANY_V4], None)
+            .unwrap();
+        let mut request = attach_request();
         let binding = PortBinding {
             host_port: free.to_string(),
             ..PortBinding::default()
         };
-        wish.ports.insert("80/tcp".into(), vec![binding]);
-        let refused = take(
+        request.ports.insert("80/tcp".into(), vec![binding]);
+        let refused = allocate_ports(
             &mut ports,
-            &wish,
+            &request,
             &sandbox("10.0.0.1"),
             None,
             &Interfaces::default(),

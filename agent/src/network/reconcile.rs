@@ -1,20 +1,22 @@
 //! Level-triggered reconciliation: recomputes the desired state, dumps the kernel's state and
 //! applies the difference.
 
-use super::attach::{Live, Sandbox};
-use super::bridge_port::Plug;
-use super::conntrack::Flows;
-use super::core::{Attached, Core, warn};
-use super::dns::{Asker, Server, Service, Sockets, SrvPort, Zone, upstreams};
-use super::endpoint::{self, in_order};
-use super::links::{Operation, Veth};
-use super::nft::{Family, Firewall, Prefix, Prepared, Protocol, TABLE};
-use super::plan::{Wanted, WantedBridge, WantedPort, lost_routes, plan, veth_alias};
-use super::rules::{self, Published};
-use super::services::Place;
-use super::shape::{Carrier, Shape, parse_mac, shape};
+use super::attach::{LiveContainer, Sandbox};
+use super::bridge_port::BridgePortKind;
+use super::conntrack::FlowFilter;
+use super::core::{AttachedContainer, NetworkController, warn_on_error};
+use super::dns::{ClientView, Server, Service, Sockets, SrvPort, Zone, select_upstreams};
+use super::endpoint::{self, by_priority};
+use super::links::{LinkOp, Veth};
+use super::nft::{Family, Firewall, Prefix, PreparedTable, Protocol, TABLE};
+use super::plan::{
+    DesiredBridge, DesiredLinks, DesiredPort, plan, plan_missing_routes, veth_alias,
+};
+use super::rules::{self, PublishedPort};
+use super::services::ServiceAttachment;
+use super::shape::{DriverKind, NetworkConfig, network_config, parse_mac};
 use super::sysctl;
-use super::tables::Tables;
+use super::tables::ContainerTables;
 use super::{conntrack, netns, sandbox_setup};
 use crate::error::{Error, Result};
 use skep_control::model::{EndpointSettings, Network as NetworkRecord};
@@ -26,94 +28,96 @@ use std::sync::{Arc, PoisonError};
 use std::time::Instant;
 
 /// An endpoint that needs a veth.
-struct Wired {
+struct VethEndpoint {
     container: String,
     netns: PathBuf,
     endpoint: EndpointSettings,
-    shape: Shape,
+    config: NetworkConfig,
 }
 
-impl Core {
+impl NetworkController {
     /// Reconciles bridges, tunnels, veths and macvlan interfaces.
     pub(super) fn reconcile_links(&mut self) -> Result<()> {
-        let found = self.links.found()?;
-        self.beyond.measure(Instant::now(), &self.tunnels, &found);
-        self.follow_interfaces(&found);
-        let foreign = found
+        let actual = self.links.snapshot()?;
+        self.datapath
+            .update_mtu(Instant::now(), &self.tunnels, &actual);
+        self.update_interfaces(&actual);
+        let foreign = actual
             .links
             .iter()
-            .filter(|of| of.is_bridge && of.owner().is_none());
-        self.foreign_bridges = foreign.map(|of| of.name.clone()).collect();
-        let realised = self.realised();
-        let wired = self.wired();
-        let wanted = Wanted {
-            bridges: self.wanted_bridges(&realised),
-            tunnels: self.wanted_tunnels(&realised, &found),
-            ports: wired.iter().map(wanted_port).collect(),
+            .filter(|item| item.is_bridge && item.owner().is_none());
+        self.foreign_bridges = foreign.map(|item| item.name.clone()).collect();
+        let networks = self.active_bridge_networks();
+        let veth = self.veth_endpoints();
+        let desired = DesiredLinks {
+            bridges: self.desired_bridges(&networks),
+            tunnels: self.desired_tunnels(&networks, &actual),
+            ports: veth.iter().map(desired_port).collect(),
         };
-        let mut plan = plan(&wanted, &found);
+        let mut plan = plan(&desired, &actual);
         // Keep the links of networks that are not known yet. Swarm networks arrive later.
         let kept = self.unknown_networks();
-        let network = |name: &str| Some((*found.link(name)?.owner()?.first()?).to_owned());
+        let network = |name: &str| Some((*actual.link(name)?.owner()?.first()?).to_owned());
         plan.operations.retain(|operation| match operation {
-            Operation::Remove { name } => {
-                !self.leaving.has_link(name) && !network(name).is_some_and(|id| kept.contains(&id))
+            LinkOp::Remove { name } => {
+                !self.teardowns.has_link(name)
+                    && !network(name).is_some_and(|id| kept.contains(&id))
             }
             _ => true,
         });
         for operation in &plan.operations {
-            if let Operation::SetMtu { name, mtu } = operation {
-                set_mtu_inside(&wired, name, *mtu)?;
+            if let LinkOp::SetMtu { name, mtu } = operation {
+                set_peer_mtu(&veth, name, *mtu)?;
             }
             self.links.apply(std::slice::from_ref(operation))?;
-            if let Operation::AddBridge { name, .. } = operation {
-                self.set_up_bridge(name, &wanted.bridges)?;
+            if let LinkOp::AddBridge { name, .. } = operation {
+                self.set_up_bridge(name, &desired.bridges)?;
             }
         }
-        self.reconcile_tunnels(&wanted.tunnels, plan.tunnels, &realised);
-        let missing: Vec<&Wired> = wired
+        self.reconcile_tunnels(&desired.tunnels, plan.tunnels, &networks);
+        let missing: Vec<&VethEndpoint> = veth
             .iter()
-            .filter(|wired| plan.missing.contains(&endpoint::veth_name(&wired.endpoint)))
+            .filter(|veth| plan.missing.contains(&endpoint::veth_name(&veth.endpoint)))
             .collect();
-        for wired in &missing {
-            self.plug(wired)?;
+        for veth in &missing {
+            self.create_veth(veth)?;
         }
         let mut awaited: BTreeSet<String> = missing
             .iter()
-            .flat_map(|wired| {
+            .flat_map(|veth| {
                 [
-                    endpoint::veth_name(&wired.endpoint),
-                    wired.shape.bridge.clone(),
+                    endpoint::veth_name(&veth.endpoint),
+                    veth.config.bridge.clone(),
                 ]
             })
             .collect();
         for operation in plan.operations {
-            if let Operation::SetController { name, bridge, .. } = operation {
+            if let LinkOp::SetController { name, bridge, .. } = operation {
                 awaited.extend([name, bridge]);
             }
         }
         for name in &awaited {
             self.links.await_carrier(name)?;
         }
-        self.reconcile_lans(&found);
+        self.reconcile_macvlans(&actual);
         Ok(())
     }
 
     /// Restores missing routes to skep's bridges. The kernel creates these routes only when an
     /// address is added.
-    pub(super) fn repair_ways(&mut self) -> Result<()> {
-        let mut realised = self.realised();
-        realised.retain(|(_, shape)| !shape.is_foreign);
-        let bridges = self.wanted_bridges(&realised);
+    pub(super) fn repair_bridge_routes(&mut self) -> Result<()> {
+        let mut networks = self.active_bridge_networks();
+        networks.retain(|(_, config)| !config.is_foreign);
+        let bridges = self.desired_bridges(&networks);
         for bridge in &bridges {
             allow_loopback(&bridge.name)?;
         }
         let routes = self.links.routes()?;
-        self.links.apply(&lost_routes(&bridges, &routes))
+        self.links.apply(&plan_missing_routes(&bridges, &routes))
     }
 
     /// Sets the sysctls of a newly created bridge.
-    fn set_up_bridge(&mut self, bridge: &str, bridges: &[WantedBridge]) -> Result<()> {
+    fn set_up_bridge(&mut self, bridge: &str, bridges: &[DesiredBridge]) -> Result<()> {
         allow_loopback(bridge)?;
         let has_v6 = bridges
             .iter()
@@ -124,7 +128,7 @@ impl Core {
             set?;
             // Do not accept router advertisements from containers.
             sysctl::set(&format!("net/ipv6/conf/{bridge}/accept_ra"), "0")?;
-            sysctl::keep_hearing_routers();
+            sysctl::keep_accepting_ra();
             self.enable_forwarding(Family::V6);
         }
         Ok(())
@@ -132,58 +136,58 @@ impl Core {
 
     /// Returns the networks that need a bridge on this node: all local bridge networks, swarm
     /// networks with a container here, and the ingress network once a port is published.
-    pub(super) fn realised(&self) -> Vec<(String, Shape)> {
+    pub(super) fn active_bridge_networks(&self) -> Vec<(String, NetworkConfig)> {
         let used: BTreeSet<&str> = self
             .containers
             .values()
             .flat_map(|attached| attached.sandbox.endpoints.values())
             .map(|endpoint| endpoint.network_id.as_str())
             .collect();
-        let leads = !self.services.ports.is_empty();
+        let has_ports = !self.services.ports.is_empty();
         let is_used = |record: &NetworkRecord| {
-            used.contains(record.id.as_str()) || leads && record.spec.ingress
+            used.contains(record.id.as_str()) || has_ports && record.spec.ingress
         };
         self.catalog
             .all()
             .filter(|record| self.catalog.is_local(&record.id) || is_used(record))
-            .map(|record| (record.id.0.clone(), self.shape_of(record)))
-            .filter(|(_, shape)| shape.carrier == Carrier::Bridge)
+            .map(|record| (record.id.0.clone(), self.network_config(record)))
+            .filter(|(_, config)| config.driver == DriverKind::Bridge)
             .collect()
     }
 
-    fn wanted_bridges(&self, realised: &[(String, Shape)]) -> Vec<WantedBridge> {
-        let bridges = realised.iter().map(|(network, shape)| WantedBridge {
-            name: shape.bridge.clone(),
+    fn desired_bridges(&self, networks: &[(String, NetworkConfig)]) -> Vec<DesiredBridge> {
+        let bridges = networks.iter().map(|(network, config)| DesiredBridge {
+            name: config.bridge.clone(),
             network: network.clone(),
-            addresses: self.bridge_addresses(network, shape),
-            mac: shape.mac,
-            mtu: shape.mtu,
+            addresses: self.bridge_addresses(network, config),
+            mac: config.mac,
+            mtu: config.mtu,
         });
         bridges.collect()
     }
 
-    fn wired(&self) -> Vec<Wired> {
-        let mut wired = Vec::new();
+    fn veth_endpoints(&self) -> Vec<VethEndpoint> {
+        let mut veths = Vec::new();
         for (container, attached) in &self.containers {
             let Some(netns) = &attached.sandbox.netns else {
                 continue;
             };
-            for (_, endpoint) in in_order(&attached.sandbox.endpoints, &attached.wish.mode) {
+            for (_, endpoint) in by_priority(&attached.sandbox.endpoints, &attached.request.mode) {
                 let Some(record) = self.catalog.get(&endpoint.network_id) else {
                     continue;
                 };
-                let shape = self.shape_of(record);
-                if shape.carrier == Carrier::Bridge {
-                    wired.push(Wired {
+                let config = self.network_config(record);
+                if config.driver == DriverKind::Bridge {
+                    veths.push(VethEndpoint {
                         container: container.clone(),
                         netns: netns.clone(),
                         endpoint: endpoint.clone(),
-                        shape,
+                        config,
                     });
                 }
             }
         }
-        wired
+        veths
     }
 
     fn unknown_networks(&self) -> BTreeSet<String> {
@@ -196,35 +200,35 @@ impl Core {
     }
 
     /// Attaches a container to a bridge with a new veth pair.
-    fn plug(&mut self, wired: &Wired) -> Result<()> {
-        let endpoint = &wired.endpoint;
-        if !netns::exists(&wired.netns) {
+    fn create_veth(&mut self, target: &VethEndpoint) -> Result<()> {
+        let endpoint = &target.endpoint;
+        if !netns::exists(&target.netns) {
             return Err(Error::internal(format!(
-                "network: the namespace {} of container {} is not there",
-                wired.netns.display(),
-                wired.container
+                "network: the namespace {} of container {} does not exist",
+                target.netns.display(),
+                target.container
             )));
         }
-        let name = sandbox_setup::next_interface(&wired.netns, endpoint)?;
+        let name = sandbox_setup::next_interface(&target.netns, endpoint)?;
         let veth = Veth {
             name: endpoint::veth_name(endpoint),
-            alias: veth_alias(&endpoint.network_id, &wired.container),
-            bridge: wired.shape.bridge.clone(),
-            inside: name.clone(),
+            alias: veth_alias(&endpoint.network_id, &target.container),
+            bridge: target.config.bridge.clone(),
+            peer_name: name.clone(),
             mac: parse_mac(&endpoint.mac_address)
                 .ok_or_else(|| Error::internal("network: the endpoint has no MAC address"))?,
-            mtu: wired.shape.mtu,
-            is_isolated: !wired.shape.between_containers,
+            mtu: target.config.mtu,
+            is_isolated: !target.config.icc,
         };
-        let namespace = std::fs::File::open(&wired.netns)?;
+        let namespace = std::fs::File::open(&target.netns)?;
         self.links.add_veth(&veth, namespace.as_raw_fd())?;
         // The host end of the veth needs no IPv6 of its own.
         let _ = sysctl::set(&format!("net/ipv6/conf/{}/disable_ipv6", veth.name), "1");
-        sandbox_setup::configure(&wired.netns, &name, endpoint, &wired.shape.subnets)?;
-        self.lead_out(&wired.container)
+        sandbox_setup::configure(&target.netns, &name, endpoint, &target.config.subnets)?;
+        self.set_default_routes(&target.container)
     }
 
-    pub(super) fn lead_out(&self, container: &str) -> Result<()> {
+    pub(super) fn set_default_routes(&self, container: &str) -> Result<()> {
         let Some(attached) = self.containers.get(container) else {
             return Ok(());
         };
@@ -232,54 +236,63 @@ impl Core {
             return Ok(());
         };
         let ordered: Vec<&EndpointSettings> =
-            in_order(&attached.sandbox.endpoints, &attached.wish.mode)
+            by_priority(&attached.sandbox.endpoints, &attached.request.mode)
                 .into_iter()
                 .map(|(_, endpoint)| endpoint)
                 .collect();
-        sandbox_setup::lead_out(netns, &ordered)
+        sandbox_setup::set_default_routes(netns, &ordered)
     }
 
     /// Reconciles the host's nftables table atomically.
     pub(super) fn apply_firewall(&mut self) -> Result<()> {
-        let shapes: Vec<Shape> = self.realised().into_iter().map(|(_, s)| s).collect();
-        let shapes: Vec<&Shape> = shapes.iter().collect();
-        let published = self.published();
-        let mut ruleset = rules::node(&shapes, &published, self.tunnel_port());
+        let configs: Vec<NetworkConfig> = self
+            .active_bridge_networks()
+            .into_iter()
+            .map(|(_, s)| s)
+            .collect();
+        let configs: Vec<&NetworkConfig> = configs.iter().collect();
+        let published = self.published_ports();
+        let mut ruleset = rules::host_ruleset(&configs, &published, self.tunnel_port());
         if let Some(chain) = ruleset
             .chains
             .iter_mut()
-            .find(|chain| chain.name == rules::FORWARD)
+            .find(|chain| chain.name == rules::FORWARD_CHAIN)
         {
-            chain.rules.extend(self.routing_rules(&shapes));
+            chain.rules.extend(self.routing_rules(&configs));
         }
-        rules::spare_loopback(&mut ruleset, self.ports.beside_loopback());
+        rules::exempt_loopback(&mut ruleset, self.ports.shared_with_loopback());
         Firewall::open()?.apply(&ruleset)?;
         // Enable the proxies after the DNAT rules, or they would hide early clients' addresses.
-        self.ports.lead(&published);
-        let leads = |port: &&Published| port.protocol == Protocol::Udp && !port.targets.is_empty();
-        let udp_ports: BTreeSet<u16> = published.iter().filter(leads).map(|p| p.port).collect();
+        self.ports.set_proxy_targets(&published);
+        let is_udp_forwarded =
+            |port: &&PublishedPort| port.protocol == Protocol::Udp && !port.targets.is_empty();
+        let udp_ports: BTreeSet<u16> = published
+            .iter()
+            .filter(is_udp_forwarded)
+            .map(|p| p.port)
+            .collect();
         let new: BTreeSet<u16> = udp_ports.difference(&self.udp_ports).copied().collect();
         self.udp_ports = udp_ports;
         // Flows that began before the port had a DNAT rule would keep bypassing it.
-        warn("flows", conntrack::forget(Flows::NotRedirected(&new)));
+        warn_on_error("flows", conntrack::flush(FlowFilter::NotRedirected(&new)));
         Ok(())
     }
 
     /// Rebuilds the DNS zone.
-    pub(super) fn refresh_names(&mut self) {
+    pub(super) fn rebuild_zone(&mut self) {
         let mut zone = Zone::default();
         for record in self.catalog.all() {
-            let shape = shape(record);
-            if shape.has_names && shape.carrier.has_places() {
-                let blocks = shape.subnets.iter().map(|subnet| subnet.prefix);
-                zone.add_network(record.id.as_str(), &record.spec.name, blocks.collect());
+            let config = network_config(record);
+            if config.has_dns && config.driver.has_endpoints() {
+                let subnets = config.subnets.iter().map(|subnet| subnet.prefix);
+                zone.add_network(record.id.as_str(), &record.spec.name, subnets.collect());
             }
         }
         // The ingress network gets no names, since it only serves published ports.
         let ingress = self.ingress().map(|network| network.0);
         for attached in self.containers.values() {
             let endpoints = attached.sandbox.endpoints.values();
-            for endpoint in endpoints.filter(|of| ingress.as_ref() != Some(&of.network_id)) {
+            for endpoint in endpoints.filter(|item| ingress.as_ref() != Some(&item.network_id)) {
                 for prefix in endpoint::addresses(endpoint) {
                     for name in &endpoint.dns_names {
                         zone.add(&endpoint.network_id, name, Some(prefix.address));
@@ -287,45 +300,48 @@ impl Core {
                 }
             }
         }
-        for other in &self.services.others {
-            for (name, address) in pairs(&other.names, &other.addresses) {
-                zone.add(&other.network, name, Some(*address));
+        for remote in &self.services.remote_containers {
+            for (name, address) in pairs(&remote.names, &remote.addresses) {
+                zone.add(&remote.network, name, Some(*address));
             }
         }
-        for place in &self.services.places {
-            self.name_place(&mut zone, place);
+        for entry in &self.services.attachments {
+            self.add_service_names(&mut zone, entry);
         }
-        self.tell_names();
+        self.publish_names();
         *self.zone.write().unwrap_or_else(PoisonError::into_inner) = zone;
     }
 
     /// Adds the names of a service and its tasks to the zone.
-    fn name_place(&self, zone: &mut Zone, place: &Place) {
+    fn add_service_names(&self, zone: &mut Zone, entry: &ServiceAttachment) {
         let mut tasks = Vec::new();
-        for task in &place.tasks {
-            let alive = task.addresses.iter().filter(|a| !self.ended.contains(a));
+        for task in &entry.tasks {
+            let alive = task
+                .addresses
+                .iter()
+                .filter(|a| !self.exited_backends.contains(a));
             let addresses: Vec<IpAddr> = alive.copied().collect();
             let short = task.container.get(..12).unwrap_or(&task.container);
             for name in [task.name.as_str(), short] {
                 for address in addresses.iter().filter(|_| !name.is_empty()) {
-                    zone.add(&place.network, name, Some(*address));
+                    zone.add(&entry.network, name, Some(*address));
                 }
             }
             tasks.push((task.name.clone(), addresses));
         }
-        let ports = place.ports.iter().map(|port| SrvPort {
+        let ports = entry.ports.iter().map(|port| SrvPort {
             name: port.name.to_lowercase(),
             protocol: port.protocol.clone(),
-            published: port.published,
+            published: port.expand_port,
             target: port.target,
         });
         let service = Service {
-            virtual_ips: place.virtual_ips.clone(),
+            virtual_ips: entry.virtual_ips.clone(),
             tasks,
             ports: ports.collect(),
         };
-        for name in &place.names {
-            zone.add_service(&place.network, name, &service);
+        for name in &entry.names {
+            zone.add_service(&entry.network, name, &service);
         }
     }
 
@@ -337,27 +353,30 @@ impl Core {
         let Some(netns) = attached.sandbox.netns.clone() else {
             return Ok(());
         };
-        if attached.sandbox.id.is_empty() || !self.has_names(&attached.sandbox) {
+        if attached.sandbox.id.is_empty() || !self.has_dns(&attached.sandbox) {
             return Ok(());
         }
-        let asker = self.asker(attached);
+        let client = self.client_view(attached);
         if let Some(resolver) = &attached.resolver {
-            resolver.set_asker(asker);
+            resolver.set_client(client);
             return Ok(());
         }
-        let held = self.held.remove(container).unwrap_or_default();
-        let sockets = match Sockets::kept(held) {
+        let inherited = self.inherited_sockets.remove(container).unwrap_or_default();
+        let sockets = match Sockets::from_inherited(inherited) {
             Some(sockets) => sockets,
             None => sandbox_setup::open_resolver(&netns, container)?,
         };
         let (udp, tcp) = sockets.ports()?;
-        let mut tables = Tables::open(&netns)?;
-        tables.lead_to_resolver(Prepared::new(TABLE, &rules::container(udp, tcp)))?;
+        let mut tables = ContainerTables::open(&netns)?;
+        tables.redirect_dns(PreparedTable::new(
+            TABLE,
+            &rules::container_ruleset(udp, tcp),
+        ))?;
         let resolver = Server::start(
             sockets,
             Arc::clone(&self.zone),
             Arc::clone(&self.node_resolvers),
-            asker,
+            client,
             netns,
         )?;
         if let Some(attached) = self.containers.get_mut(container) {
@@ -367,8 +386,8 @@ impl Core {
         Ok(())
     }
 
-    fn asker(&self, attached: &Attached) -> Asker {
-        let ordered = in_order(&attached.sandbox.endpoints, &attached.wish.mode);
+    fn client_view(&self, attached: &AttachedContainer) -> ClientView {
+        let ordered = by_priority(&attached.sandbox.endpoints, &attached.request.mode);
         let links = ordered
             .iter()
             .flat_map(|(_, endpoint)| &endpoint.links)
@@ -385,58 +404,59 @@ impl Core {
             .flat_map(|(_, endpoint)| endpoint::addresses(endpoint))
             .collect();
         // A container on internal networks only must not send DNS queries outside either.
-        let leads_out = ordered
+        let has_external_route = ordered
             .iter()
             .any(|(_, endpoint)| !endpoint::gateways(endpoint).is_empty());
-        Asker {
+        ClientView {
             networks: ordered
                 .iter()
                 .map(|(_, endpoint)| endpoint.network_id.clone())
                 .collect(),
             links: links.collect::<BTreeMap<_, _>>(),
-            upstreams: upstreams(&attached.wish.dns, &own, leads_out),
+            upstreams: select_upstreams(&attached.request.dns, &own, has_external_route),
         }
     }
 
     /// Takes over the running containers after an agent restart.
-    pub(super) fn adopt(&mut self, live: &[Live]) -> Result<()> {
+    pub(super) fn adopt(&mut self, live: &[LiveContainer]) -> Result<()> {
         for live in live {
-            let (wish, sandbox) = (live.attach.clone(), live.sandbox.clone());
-            self.readopt_ports(&wish.container, &sandbox);
-            let attached = Attached {
-                wish,
+            let (request, sandbox) = (live.attach.clone(), live.sandbox.clone());
+            self.readopt_ports(&request.container, &sandbox);
+            let attached = AttachedContainer {
+                request,
                 sandbox,
                 resolver: None,
                 tables: None,
             };
             self.containers
-                .insert(attached.wish.container.clone(), attached);
+                .insert(attached.request.container.clone(), attached);
         }
-        self.hold_addresses();
-        let alive = self.own_addresses();
-        self.services.keep_backends(&alive);
-        self.take_service_ports();
-        warn("bridges and veths", self.reconcile_links());
-        self.reconcile_returns(false);
-        self.refresh_names();
+        self.mark_allocated();
+        let alive = self.local_addresses();
+        self.services.retain_backends(&alive);
+        self.allocate_service_ports();
+        warn_on_error("bridges and veths", self.reconcile_links());
+        self.reconcile_return_routes(false);
+        self.rebuild_zone();
         let containers: Vec<String> = self.containers.keys().cloned().collect();
         for container in &containers {
-            warn("resolver", self.refresh_resolver(container));
+            warn_on_error("resolver", self.refresh_resolver(container));
         }
-        warn("virtual addresses", self.apply_balance());
-        for name in self.folder.list()? {
-            if !self.containers.contains_key(&name) && !self.is_in_use(&self.folder.path(&name)) {
-                self.folder.remove(&name);
+        warn_on_error("virtual addresses", self.apply_vips());
+        for name in self.netns_dir.list()? {
+            if !self.containers.contains_key(&name) && !self.is_in_use(&self.netns_dir.path(&name))
+            {
+                self.netns_dir.remove(&name);
             }
         }
         if let Err(e) = self.apply_firewall() {
             // Continue anyway: containers without a network can still run.
-            let trouble =
+            let problem =
                 format!("WARNING: published ports and outbound connections do not work: {e}");
-            log::error!("network: {trouble}");
-            self.troubles.insert(trouble);
+            log::error!("network: {problem}");
+            self.problems.insert(problem);
         }
-        conntrack::make_room();
+        conntrack::raise_limits();
         Ok(())
     }
 
@@ -453,10 +473,10 @@ impl Core {
                     continue;
                 };
                 let range = Some(number..=number);
-                if let Err(refusal) = self.ports.take(container, protocol, &[host], range) {
+                if let Err(error) = self.ports.allocate(container, protocol, &[host], range) {
                     log::warn!(
                         "network: cannot reserve port {number} again for container \
-                         {container}, which keeps it: {refusal}"
+                         {container}, which keeps it: {error}"
                     );
                 }
             }
@@ -471,10 +491,10 @@ fn allow_loopback(bridge: &str) -> std::io::Result<()> {
 
 /// Sets the MTU of a veth's inner end. This must precede the host end, which is the only one that
 /// reconciliation checks. Otherwise a failure here would go unnoticed.
-fn set_mtu_inside(wired: &[Wired], veth: &str, mtu: u32) -> Result<()> {
-    let mut wired = wired.iter();
-    match wired.find(|wired| endpoint::veth_name(&wired.endpoint) == veth) {
-        Some(wired) => sandbox_setup::set_mtu(&wired.netns, &wired.endpoint, mtu),
+fn set_peer_mtu(veths: &[VethEndpoint], veth: &str, mtu: u32) -> Result<()> {
+    let mut veths = veths.iter();
+    match veths.find(|veths| endpoint::veth_name(&veths.endpoint) == veth) {
+        Some(veths) => sandbox_setup::set_mtu(&veths.netns, &veths.endpoint, mtu),
         None => Ok(()),
     }
 }
@@ -487,13 +507,13 @@ fn pairs<'a>(
     each.flat_map(|name| addresses.iter().map(move |address| (name, address)))
 }
 
-fn wanted_port(wired: &Wired) -> WantedPort {
-    WantedPort {
-        name: endpoint::veth_name(&wired.endpoint),
-        bridge: wired.shape.bridge.clone(),
-        plug: Plug::Container {
-            is_isolated: !wired.shape.between_containers,
+fn desired_port(target: &VethEndpoint) -> DesiredPort {
+    DesiredPort {
+        name: endpoint::veth_name(&target.endpoint),
+        bridge: target.config.bridge.clone(),
+        port_kind: BridgePortKind::Container {
+            is_isolated: !target.config.icc,
         },
-        mtu: wired.shape.mtu,
+        mtu: target.config.mtu,
     }
 }

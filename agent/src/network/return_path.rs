@@ -9,11 +9,11 @@
 //! nftables rule changes when nodes join or leave.
 
 use super::nft::{ChainType, Expression, Family, Hook, Prefix, Protocol, Rule, Ruleset};
-use super::rules::{PRIORITY_DESTINATION_NAT, base, single};
+use super::rules::{PRIORITY_DESTINATION_NAT, base_chain, host_prefix};
 use super::services::OpenPorts;
 use serde::{Deserialize, Serialize};
 use skep_control::model::NetworkId;
-use skep_control::routes::{NodePlace, mac_on};
+use skep_control::routes::{NodeRoute, mac_on_network};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -21,43 +21,43 @@ use std::net::IpAddr;
 const PRIORITY_MANGLE: i32 = -150;
 
 /// Routing table numbers below this are left to the kernel.
-const TABLES_OF_THE_KERNEL: u32 = 256;
+const RESERVED_TABLES: u32 = 256;
 
 /// A return route: flows with `mark` are routed through `gateway`, an ingress node's address. The
 /// mark is also the number of the routing table, which holds one route per IP family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Way {
+pub(super) struct ReturnRoute {
     pub(super) mark: u32,
     pub(super) gateway: IpAddr,
 }
 
 /// Identifies a return route's policy rule and routing table in the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Key {
+pub(super) struct RouteKey {
     pub(super) is_v4: bool,
     pub(super) mark: u32,
 }
 
 /// The return rules and routes of skep that exist in the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct FoundWays {
-    pub(super) rules: BTreeSet<Key>,
+pub(super) struct InstalledRoutes {
+    pub(super) rules: BTreeSet<RouteKey>,
     /// Each route's gateway and outgoing link index.
-    pub(super) routes: BTreeMap<Key, (IpAddr, u32)>,
+    pub(super) routes: BTreeMap<RouteKey, (IpAddr, u32)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum RouteOp {
     /// Replaces the table's route.
-    SetRoute(Way),
-    RemoveRoute(Key),
-    AddRule(Key),
-    RemoveRule(Key),
+    SetRoute(ReturnRoute),
+    RemoveRoute(RouteKey),
+    AddRule(RouteKey),
+    RemoveRule(RouteKey),
 }
 
-impl Way {
-    pub(super) fn key(self) -> Key {
-        Key {
+impl ReturnRoute {
+    pub(super) fn key(self) -> RouteKey {
+        RouteKey {
             is_v4: self.gateway.is_ipv4(),
             mark: self.mark,
         }
@@ -65,31 +65,34 @@ impl Way {
 }
 
 /// Returns the return routes through every node on the ingress network `network`.
-pub(super) fn ways(nodes: &[NodePlace], network: &NetworkId) -> BTreeSet<Way> {
-    let mut ways = BTreeSet::new();
+pub(super) fn return_routes(nodes: &[NodeRoute], network: &NetworkId) -> BTreeSet<ReturnRoute> {
+    let mut routes = BTreeSet::new();
     for node in nodes {
-        let Some([_, _, tail @ ..]) = mac_on(&node.addresses, network) else {
+        let Some([_, _, tail @ ..]) = mac_on_network(&node.addresses, network) else {
             continue;
         };
         // The mark is in native byte order, which is how the kernel reads the register.
         let mark = u32::from_ne_bytes(tail);
-        if mark >= TABLES_OF_THE_KERNEL {
-            let here = node.addresses.iter().filter(|of| of.network == *network);
-            ways.extend(here.map(|of| Way {
+        if mark >= RESERVED_TABLES {
+            let addresses = node
+                .addresses
+                .iter()
+                .filter(|address| address.network == *network);
+            routes.extend(addresses.map(|address| ReturnRoute {
                 mark,
-                gateway: of.ip,
+                gateway: address.ip,
             }));
         }
     }
-    ways
+    routes
 }
 
 /// Builds the table that marks flows arriving on `interface`. `own` holds the task's addresses
-/// there, `open` its allowed ports, and `out` the source addresses of its default routes.
+/// there, `open` its allowed ports, and `default_sources` the source addresses of its default routes.
 pub(super) fn ruleset(
     interface: &str,
     own: &[Prefix],
-    out: &[IpAddr],
+    default_sources: &[IpAddr],
     open: &OpenPorts,
 ) -> Ruleset {
     let mark = vec![
@@ -97,29 +100,29 @@ pub(super) fn ruleset(
         Expression::MarkFlowBySender,
     ];
     let mut arriving = vec![mark];
-    arriving.extend(admitted(interface, open));
+    arriving.extend(admission_rules(interface, open));
     Ruleset {
         chains: vec![
-            base(
+            base_chain(
                 "arriving",
                 ChainType::Filter,
                 Hook::Prerouting,
                 PRIORITY_MANGLE,
                 arriving,
             ),
-            base(
+            base_chain(
                 "datagrams",
                 ChainType::Nat,
                 Hook::Prerouting,
                 PRIORITY_DESTINATION_NAT,
-                datagrams(interface, own, out),
+                udp_dnat_rules(interface, own, default_sources),
             ),
-            base(
+            base_chain(
                 "answering",
                 ChainType::Route,
                 Hook::Output,
                 PRIORITY_MANGLE,
-                answering(interface, own, out),
+                reply_rules(interface, own, default_sources),
             ),
         ],
     }
@@ -128,15 +131,19 @@ pub(super) fn ruleset(
 /// Returns rules that admit only the published ports from the ingress network. This also applies to
 /// other containers on it, which can reach other ports only over a network that both have
 /// explicitly joined.
-fn admitted(interface: &str, open: &OpenPorts) -> Vec<Rule> {
+fn admission_rules(interface: &str, open: &OpenPorts) -> Vec<Rule> {
     let Some(open) = open else {
         return Vec::new();
     };
-    let here = || Expression::InputIs(interface.into());
-    let mut rules = vec![vec![here(), Expression::Established, Expression::Accept]];
+    let on_interface = || Expression::InputIs(interface.into());
+    let mut rules = vec![vec![
+        on_interface(),
+        Expression::Established,
+        Expression::Accept,
+    ]];
     rules.extend(open.iter().map(|(protocol, port)| {
         vec![
-            here(),
+            on_interface(),
             Expression::Protocol(*protocol),
             Expression::DestinationPort(*port),
             Expression::Accept,
@@ -145,7 +152,7 @@ fn admitted(interface: &str, open: &OpenPorts) -> Vec<Rule> {
     let closed = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
     let closed = closed.map(|protocol| {
         let protocol = Expression::Protocol(protocol);
-        vec![here(), protocol, Expression::Drop]
+        vec![on_interface(), protocol, Expression::Drop]
     });
     rules.extend(closed);
     rules
@@ -154,18 +161,20 @@ fn admitted(interface: &str, open: &OpenPorts) -> Vec<Rule> {
 /// Returns rules that route replies by their flow's mark. A container without a default route gets
 /// one on the ingress interface so that it can reply, and these rules reject its other traffic on
 /// that route.
-fn answering(interface: &str, own: &[Prefix], out: &[IpAddr]) -> Vec<Rule> {
-    let closed = own.iter().filter(|own| is_closed(own.address, out));
-    let closed: Vec<&Prefix> = closed.collect();
-    if closed.is_empty() {
+fn reply_rules(interface: &str, own: &[Prefix], default_sources: &[IpAddr]) -> Vec<Rule> {
+    let unrouted = own
+        .iter()
+        .filter(|own| lacks_default_route(own.address, default_sources));
+    let unrouted: Vec<&Prefix> = unrouted.collect();
+    if unrouted.is_empty() {
         return vec![vec![Expression::RestoreMark]];
     }
     let mut rules = vec![vec![Expression::RestoreMark, Expression::Accept]];
-    for prefix in closed {
+    for prefix in unrouted {
         let family = || Expression::Family(Family::of(prefix.address));
         rules.push(vec![
             family(),
-            Expression::Destination(prefix.block()),
+            Expression::Destination(prefix.network()),
             Expression::Accept,
         ]);
         // The node would drop this traffic anyway. Rejecting it here makes it fail immediately.
@@ -174,7 +183,7 @@ fn answering(interface: &str, own: &[Prefix], out: &[IpAddr]) -> Vec<Rule> {
                 family(),
                 Expression::OutputIs(interface.into()),
                 Expression::Protocol(protocol),
-                Expression::Unreachable,
+                Expression::RejectUnreachable,
             ]);
         }
     }
@@ -182,50 +191,66 @@ fn answering(interface: &str, own: &[Prefix], out: &[IpAddr]) -> Vec<Rule> {
 }
 
 /// Returns whether the container has no default route for this address's IP family.
-pub(super) fn is_closed(own: IpAddr, out: &[IpAddr]) -> bool {
-    out.iter().all(|out| out.is_ipv4() != own.is_ipv4())
+pub(super) fn lacks_default_route(own: IpAddr, default_sources: &[IpAddr]) -> bool {
+    default_sources
+        .iter()
+        .all(|default_sources| default_sources.is_ipv4() != own.is_ipv4())
 }
 
 /// Returns rules that DNAT external clients' UDP datagrams to the source address of the container's
 /// default route. A wildcard-bound socket replies from that address, because it is chosen before
 /// any mark applies.
-fn datagrams(interface: &str, own: &[Prefix], out: &[IpAddr]) -> Vec<Rule> {
+fn udp_dnat_rules(interface: &str, own: &[Prefix], default_sources: &[IpAddr]) -> Vec<Rule> {
     let mut rules = Vec::new();
     for prefix in own {
         let is_v4 = prefix.address.is_ipv4();
-        let Some(out) = out.iter().find(|out| out.is_ipv4() == is_v4) else {
+        let Some(default_sources) = default_sources
+            .iter()
+            .find(|default_sources| default_sources.is_ipv4() == is_v4)
+        else {
             continue;
         };
         rules.push(vec![
             Expression::InputIs(interface.into()),
             Expression::Family(Family::of(prefix.address)),
-            Expression::SourceNot(prefix.block()),
-            Expression::Destination(single(prefix.address)),
+            Expression::SourceNot(prefix.network()),
+            Expression::Destination(host_prefix(prefix.address)),
             Expression::Protocol(Protocol::Udp),
-            Expression::LeadTo(*out),
+            Expression::DnatAddress(*default_sources),
         ]);
     }
     rules
 }
 
-/// Returns the steps that reconcile the kernel's return routes with `ways`, using the link with
+/// Returns the steps that reconcile the kernel's return routes with `desired`, using the link with
 /// index `link`.
-pub(super) fn plan(ways: &BTreeSet<Way>, link: u32, found: &FoundWays) -> Vec<Step> {
-    let wanted: BTreeMap<Key, Way> = ways.iter().map(|way| (way.key(), *way)).collect();
+pub(super) fn plan(
+    desired: &BTreeSet<ReturnRoute>,
+    link: u32,
+    installed: &InstalledRoutes,
+) -> Vec<RouteOp> {
+    let by_key: BTreeMap<RouteKey, ReturnRoute> =
+        desired.iter().map(|route| (route.key(), *route)).collect();
     let mut steps = Vec::new();
-    for (key, way) in &wanted {
-        if found.routes.get(key) != Some(&(way.gateway, link)) {
-            steps.push(Step::SetRoute(*way));
+    for (key, route) in &by_key {
+        if installed.routes.get(key) != Some(&(route.gateway, link)) {
+            steps.push(RouteOp::SetRoute(*route));
         }
         // Add the rule after its route, so that it never points to an empty table.
-        if !found.rules.contains(key) {
-            steps.push(Step::AddRule(*key));
+        if !installed.rules.contains(key) {
+            steps.push(RouteOp::AddRule(*key));
         }
     }
-    let rules = found.rules.iter().filter(|key| !wanted.contains_key(key));
-    steps.extend(rules.map(|key| Step::RemoveRule(*key)));
-    let routes = found.routes.keys().filter(|key| !wanted.contains_key(key));
-    steps.extend(routes.map(|key| Step::RemoveRoute(*key)));
+    let rules = installed
+        .rules
+        .iter()
+        .filter(|key| !by_key.contains_key(key));
+    steps.extend(rules.map(|key| RouteOp::RemoveRule(*key)));
+    let routes = installed
+        .routes
+        .keys()
+        .filter(|key| !by_key.contains_key(key));
+    steps.extend(routes.map(|key| RouteOp::RemoveRoute(*key)));
     steps
 }
 
@@ -237,8 +262,8 @@ mod tests {
     #[test]
     fn container_without_default_route_may_only_send_replies() {
         let own = [Prefix::parse("10.0.0.5/24").unwrap()];
-        let last = |out: &[IpAddr]| {
-            let rules = answering("eth0", &own, out);
+        let last = |default_sources: &[IpAddr]| {
+            let rules = reply_rules("eth0", &own, default_sources);
             (
                 rules.len(),
                 rules.last().and_then(|rule| rule.last()).cloned(),
@@ -246,16 +271,16 @@ mod tests {
         };
         let outside: IpAddr = "10.0.1.5".parse().unwrap();
         assert_eq!(last(&[outside]), (1, Some(Expression::RestoreMark)));
-        assert_eq!(last(&[]), (4, Some(Expression::Unreachable)));
+        assert_eq!(last(&[]), (4, Some(Expression::RejectUnreachable)));
     }
 
-    fn node(name: &str, addresses: &[&str]) -> NodePlace {
+    fn node(name: &str, addresses: &[&str]) -> NodeRoute {
         let address = |text: &&str| Address {
             network: "ingress".into(),
             ip: text.parse().unwrap(),
             prefix_len: 24,
         };
-        NodePlace {
+        NodeRoute {
             node: name.into(),
             data_path: "192.0.2.1".parse().unwrap(),
             port: 2377,
@@ -266,12 +291,14 @@ mod tests {
     }
 
     /// Simulates a step's effect on the kernel.
-    fn apply(found: &mut FoundWays, step: Step, link: u32) {
+    fn apply(installed: &mut InstalledRoutes, step: RouteOp, link: u32) {
         match step {
-            Step::SetRoute(way) => drop(found.routes.insert(way.key(), (way.gateway, link))),
-            Step::RemoveRoute(key) => drop(found.routes.remove(&key)),
-            Step::AddRule(key) => drop(found.rules.insert(key)),
-            Step::RemoveRule(key) => drop(found.rules.remove(&key)),
+            RouteOp::SetRoute(route) => {
+                drop(installed.routes.insert(route.key(), (route.gateway, link)))
+            }
+            RouteOp::RemoveRoute(key) => drop(installed.routes.remove(&key)),
+            RouteOp::AddRule(key) => drop(installed.rules.insert(key)),
+            RouteOp::RemoveRule(key) => drop(installed.rules.remove(&key)),
         }
     }
 
@@ -282,38 +309,42 @@ mod tests {
             node("b", &["10.0.0.3"]),
             node("c", &[]),
         ];
-        let ways = ways(&nodes, &"ingress".into());
-        assert_eq!(ways.len(), 3);
-        let marks: BTreeSet<u32> = ways.iter().map(|way| way.mark).collect();
+        let routes = return_routes(&nodes, &"ingress".into());
+        assert_eq!(routes.len(), 3);
+        let marks: BTreeSet<u32> = routes.iter().map(|route| route.mark).collect();
         assert_eq!(
             marks,
             [[10, 0, 0, 2], [10, 0, 0, 3]]
                 .map(u32::from_ne_bytes)
                 .into()
         );
-        assert!(super::ways(&nodes, &"other".into()).is_empty());
+        assert!(super::return_routes(&nodes, &"other".into()).is_empty());
     }
 
     #[test]
     fn plan_is_idempotent_and_leaves_unchanged_routes_alone() {
         let nodes = |last: &[&str]| {
-            let nodes: Vec<NodePlace> = last.iter().map(|last| node(last, &[last])).collect();
-            ways(&nodes, &"ingress".into())
+            let nodes: Vec<NodeRoute> = last.iter().map(|last| node(last, &[last])).collect();
+            return_routes(&nodes, &"ingress".into())
         };
-        let mut found = FoundWays::default();
-        for wanted in [
+        let mut installed = InstalledRoutes::default();
+        for by_key in [
             nodes(&["10.0.0.2", "10.0.0.3"]),
             nodes(&["10.0.0.3", "10.0.0.4"]),
         ] {
-            for step in plan(&wanted, 7, &found) {
-                apply(&mut found, step, 7);
+            for step in plan(&by_key, 7, &installed) {
+                apply(&mut installed, step, 7);
             }
-            assert_eq!(plan(&wanted, 7, &found), []);
+            assert_eq!(plan(&by_key, 7, &installed), []);
         }
-        let stays = nodes(&["10.0.0.3"]);
-        let steps = plan(&stays, 7, &found);
+        let remaining = nodes(&["10.0.0.3"]);
+        let steps = plan(&remaining, 7, &installed);
         assert_eq!(steps.len(), 2, "one rule and one route go: {steps:?}");
-        let moved = plan(&nodes(&["10.0.0.3", "10.0.0.4"]), 8, &found);
-        assert!(moved.iter().all(|step| matches!(step, Step::SetRoute(_))));
+        let moved = plan(&nodes(&["10.0.0.3", "10.0.0.4"]), 8, &installed);
+        assert!(
+            moved
+                .iter()
+                .all(|step| matches!(step, RouteOp::SetRoute(_)))
+        );
     }
 }

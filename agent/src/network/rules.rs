@@ -7,14 +7,16 @@
 //! - Nothing leaves an internal bridge.
 //! - No container can send VXLAN packets to a node.
 
-use super::nft::{Base, Chain, ChainType, Expression, Family, Hook, Prefix, Protocol, Ruleset};
-use super::shape::{Carrier, Shape};
+use super::nft::{
+    BaseChain, Chain, ChainType, Expression, Family, Hook, Prefix, Protocol, Ruleset,
+};
+use super::shape::{DriverKind, NetworkConfig};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The address of Docker's embedded resolver, which users hard-code.
-pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+pub(super) const RESOLVER_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const DNS_PORT: u16 = 53;
 
 /// The standard nft priorities `raw`, `dstnat`, `filter` and `srcnat`.
@@ -24,12 +26,12 @@ pub(super) const PRIORITY_FILTER: i32 = 0;
 const PRIORITY_SOURCE_NAT: i32 = 100;
 
 /// Name of the chain with all published ports.
-const PUBLISHED: &str = "published";
-pub(super) const FORWARD: &str = "forward";
+const PUBLISHED_CHAIN: &str = "published";
+pub(super) const FORWARD_CHAIN: &str = "forward";
 
 /// A published host port and its backends.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Published {
+pub(super) struct PublishedPort {
     /// The unspecified address stands for all of the node's addresses of that IP family.
     pub(super) host: IpAddr,
     pub(super) port: u16,
@@ -40,97 +42,105 @@ pub(super) struct Published {
     pub(super) targets: Vec<(IpAddr, u16)>,
 }
 
-/// Builds the table for the host namespace. `tunnels` is the VXLAN UDP port, if the node is in a
+/// Builds the table for the host namespace. `vxlan_port` is the VXLAN UDP port, if the node is in a
 /// swarm.
-pub(super) fn node(shapes: &[&Shape], published: &[Published], tunnels: Option<u16>) -> Ruleset {
-    let bridges: Vec<&Shape> = shapes
+pub(super) fn host_ruleset(
+    configs: &[&NetworkConfig],
+    published: &[PublishedPort],
+    vxlan_port: Option<u16>,
+) -> Ruleset {
+    let bridges: Vec<&NetworkConfig> = configs
         .iter()
         .copied()
-        .filter(|shape| shape.carrier == Carrier::Bridge)
+        .filter(|config| config.driver == DriverKind::Bridge)
         .collect();
     Ruleset {
         chains: vec![
             Chain {
-                name: PUBLISHED.into(),
+                name: PUBLISHED_CHAIN.into(),
                 base: None,
                 rules: published_rules(published),
             },
-            base(
+            base_chain(
                 "guard",
                 ChainType::Filter,
                 Hook::Prerouting,
                 PRIORITY_RAW,
-                guard(&bridges),
+                loopback_guard_rules(&bridges),
             ),
-            base(
+            base_chain(
                 "prerouting",
                 ChainType::Nat,
                 Hook::Prerouting,
                 PRIORITY_DESTINATION_NAT,
-                vec![not_to_loopback(), to_published()],
+                vec![skip_loopback(), jump_to_published()],
             ),
-            base(
+            base_chain(
                 "output",
                 ChainType::Nat,
                 Hook::Output,
                 PRIORITY_DESTINATION_NAT,
-                vec![to_published()],
+                vec![jump_to_published()],
             ),
-            base(
+            base_chain(
                 "postrouting",
                 ChainType::Nat,
                 Hook::Postrouting,
                 PRIORITY_SOURCE_NAT,
-                postrouting(&bridges),
+                postrouting_rules(&bridges),
             ),
-            base(
-                FORWARD,
+            base_chain(
+                FORWARD_CHAIN,
                 ChainType::Filter,
                 Hook::Forward,
                 PRIORITY_FILTER,
-                forward(&bridges, tunnels),
+                forward_rules(&bridges, vxlan_port),
             ),
-            base(
+            base_chain(
                 "input",
                 ChainType::Filter,
                 Hook::Input,
                 PRIORITY_FILTER,
-                forged_frames(&bridges, tunnels, false),
+                vxlan_guard_rules(&bridges, vxlan_port, false),
             ),
         ],
     }
 }
 
 /// Leaves these ports at 127.0.0.0/8 to the host's own listeners.
-pub(super) fn spare_loopback(ruleset: &mut Ruleset, ports: impl Iterator<Item = (Protocol, u16)>) {
+pub(super) fn exempt_loopback(ruleset: &mut Ruleset, ports: impl Iterator<Item = (Protocol, u16)>) {
     let rules = ports.map(|(protocol, port)| {
         vec![
             Expression::Family(Family::V4),
-            Expression::Destination(loopback_block()),
+            Expression::Destination(loopback_prefix()),
             Expression::Protocol(protocol),
             Expression::DestinationPort(port),
             Expression::Return,
         ]
     });
-    if let Some(chain) = ruleset.chains.iter_mut().find(|of| of.name == PUBLISHED) {
+    if let Some(chain) = ruleset
+        .chains
+        .iter_mut()
+        .find(|candidate| candidate.name == PUBLISHED_CHAIN)
+    {
         chain.rules.splice(0..0, rules);
     }
 }
 
 /// Builds the table for a container's namespace. It redirects port 53 of the resolver's address to
 /// the resolver's real ports, so that the container can serve DNS itself.
-pub(super) fn container(udp_port: u16, tcp_port: u16) -> Ruleset {
+pub(super) fn container_ruleset(udp_port: u16, tcp_port: u16) -> Ruleset {
     let to_resolver = |protocol, port| {
         vec![
             Expression::Family(Family::V4),
-            Expression::Destination(single(IpAddr::V4(RESOLVER))),
+            Expression::Destination(host_prefix(IpAddr::V4(RESOLVER_IP))),
             Expression::Protocol(protocol),
             Expression::DestinationPort(DNS_PORT),
-            Expression::RedirectTo(IpAddr::V4(RESOLVER), port),
+            Expression::DnatTo(IpAddr::V4(RESOLVER_IP), port),
         ]
     };
     Ruleset {
-        chains: vec![base(
+        chains: vec![base_chain(
             "output",
             ChainType::Nat,
             Hook::Output,
@@ -143,7 +153,7 @@ pub(super) fn container(udp_port: u16, tcp_port: u16) -> Ruleset {
     }
 }
 
-pub(super) fn base(
+pub(super) fn base_chain(
     name: &str,
     kind: ChainType,
     hook: Hook,
@@ -152,7 +162,7 @@ pub(super) fn base(
 ) -> Chain {
     Chain {
         name: name.into(),
-        base: Some(Base {
+        base: Some(BaseChain {
             kind,
             hook,
             priority,
@@ -161,46 +171,49 @@ pub(super) fn base(
     }
 }
 
-pub(super) fn single(address: IpAddr) -> Prefix {
+pub(super) fn host_prefix(address: IpAddr) -> Prefix {
     Prefix {
         address,
         length: if address.is_ipv4() { 32 } else { 128 },
     }
 }
 
-fn loopback_block() -> Prefix {
+fn loopback_prefix() -> Prefix {
     Prefix {
         address: IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)),
         length: 8,
     }
 }
 
-fn to_published() -> Vec<Expression> {
-    vec![Expression::ToLocal, Expression::Jump(PUBLISHED.into())]
+fn jump_to_published() -> Vec<Expression> {
+    vec![
+        Expression::ToLocal,
+        Expression::Jump(PUBLISHED_CHAIN.into()),
+    ]
 }
 
 /// Returns a rule that skips DNAT for external packets addressed to 127.0.0.0/8. The kernel drops
 /// them as martians, unless DNAT rewrites them first.
-fn not_to_loopback() -> Vec<Expression> {
+fn skip_loopback() -> Vec<Expression> {
     vec![
         Expression::Family(Family::V4),
-        Expression::Destination(loopback_block()),
+        Expression::Destination(loopback_prefix()),
         Expression::Return,
     ]
 }
 
-fn published_rules(published: &[Published]) -> Vec<Vec<Expression>> {
+fn published_rules(published: &[PublishedPort]) -> Vec<Vec<Expression>> {
     let mut rules = Vec::new();
     if published.iter().any(|p| p.host.is_ipv6()) {
         // IPv6 cannot route replies back to loopback, so those clients are proxied.
         rules.push(vec![
             Expression::Family(Family::V6),
-            Expression::Destination(single(IpAddr::V6(Ipv6Addr::LOCALHOST))),
+            Expression::Destination(host_prefix(IpAddr::V6(Ipv6Addr::LOCALHOST))),
             Expression::Return,
         ]);
     }
     // Put specific addresses before wildcards, so that the narrower binding wins.
-    let sorted: BTreeSet<(bool, &Published)> = published
+    let sorted: BTreeSet<(bool, &PublishedPort)> = published
         .iter()
         .map(|p| (p.host.is_unspecified(), p))
         .collect();
@@ -213,14 +226,14 @@ fn published_rules(published: &[Published]) -> Vec<Vec<Expression>> {
         }
         let mut rule = vec![Expression::Family(Family::of(port.host))];
         if !port.host.is_unspecified() {
-            rule.push(Expression::Destination(single(port.host)));
+            rule.push(Expression::Destination(host_prefix(port.host)));
         }
         rule.push(Expression::Protocol(port.protocol));
         rule.push(Expression::DestinationPort(port.port));
         rule.push(if more.is_empty() {
-            Expression::RedirectTo(first.0, first.1)
+            Expression::DnatTo(first.0, first.1)
         } else {
-            Expression::RedirectToAny(port.targets.clone())
+            Expression::DnatToAny(port.targets.clone())
         });
         rules.push(rule);
     }
@@ -230,54 +243,54 @@ fn published_rules(published: &[Published]) -> Vec<Vec<Expression>> {
 /// Returns rules that drop packets arriving on a bridge for 127.0.0.0/8. Bridges have
 /// `route_localnet` set for ports published at 127.0.0.1, so the kernel would accept such forged
 /// packets.
-fn guard(bridges: &[&Shape]) -> Vec<Vec<Expression>> {
-    let forged = |shape: &&Shape| {
+fn loopback_guard_rules(bridges: &[&NetworkConfig]) -> Vec<Vec<Expression>> {
+    let forged = |config: &&NetworkConfig| {
         vec![
-            Expression::InputIs(shape.bridge.clone()),
+            Expression::InputIs(config.bridge.clone()),
             Expression::Family(Family::V4),
-            Expression::Destination(loopback_block()),
+            Expression::Destination(loopback_prefix()),
             Expression::Drop,
         ]
     };
     bridges.iter().map(forged).collect()
 }
 
-fn postrouting(bridges: &[&Shape]) -> Vec<Vec<Expression>> {
+fn postrouting_rules(bridges: &[&NetworkConfig]) -> Vec<Vec<Expression>> {
     let mut rules = Vec::new();
-    for shape in bridges {
-        let out = || Expression::OutputIs(shape.bridge.clone());
-        for subnet in &shape.subnets {
+    for config in bridges {
+        let out = || Expression::OutputIs(config.bridge.clone());
+        for subnet in &config.subnets {
             // Hairpin NAT: without SNAT, the reply would go straight to the client, from an address
             // that the client never contacted.
             rules.push(vec![
                 Expression::Family(Family::of(subnet.prefix.address)),
                 Expression::Source(subnet.prefix),
                 out(),
-                Expression::Redirected,
+                Expression::Dnated,
                 Expression::Masquerade,
             ]);
         }
         rules.push(vec![
             Expression::Family(Family::V4),
-            Expression::Source(loopback_block()),
+            Expression::Source(loopback_prefix()),
             out(),
             Expression::Masquerade,
         ]);
     }
-    rules.extend(to_ingress(bridges));
-    for shape in bridges {
+    rules.extend(ingress_snat_rules(bridges));
+    for config in bridges {
         rules.push(vec![
-            Expression::OutputIs(shape.bridge.clone()),
-            Expression::Redirected,
+            Expression::OutputIs(config.bridge.clone()),
+            Expression::Dnated,
             Expression::Accept,
         ]);
     }
-    for shape in bridges.iter().filter(|s| s.masquerade && !s.internal) {
-        for subnet in &shape.subnets {
+    for config in bridges.iter().filter(|s| s.masquerade && !s.internal) {
+        for subnet in &config.subnets {
             rules.push(vec![
                 Expression::Family(Family::of(subnet.prefix.address)),
                 Expression::Source(subnet.prefix),
-                Expression::OutputIsNot(shape.bridge.clone()),
+                Expression::OutputIsNot(config.bridge.clone()),
                 Expression::Masquerade,
             ]);
         }
@@ -288,18 +301,18 @@ fn postrouting(bridges: &[&Shape]) -> Vec<Vec<Expression>> {
 /// Returns rules that masquerade local containers' traffic to a published port over the ingress
 /// network. On the task's node, their addresses are unroutable, or belong to another container or
 /// the task itself.
-fn to_ingress(bridges: &[&Shape]) -> Vec<Vec<Expression>> {
-    let Some(ingress) = bridges.iter().find(|shape| shape.is_ingress) else {
+fn ingress_snat_rules(bridges: &[&NetworkConfig]) -> Vec<Vec<Expression>> {
+    let Some(ingress) = bridges.iter().find(|config| config.is_ingress) else {
         return Vec::new();
     };
-    let others = bridges.iter().filter(|shape| !shape.is_ingress);
-    let subnets = others.flat_map(|shape| &shape.subnets);
+    let others = bridges.iter().filter(|config| !config.is_ingress);
+    let subnets = others.flat_map(|config| &config.subnets);
     let rule = |prefix: Prefix| {
         vec![
             Expression::Family(Family::of(prefix.address)),
             Expression::Source(prefix),
             Expression::OutputIs(ingress.bridge.clone()),
-            Expression::Redirected,
+            Expression::Dnated,
             Expression::Masquerade,
         ]
     };
@@ -309,42 +322,46 @@ fn to_ingress(bridges: &[&Shape]) -> Vec<Vec<Expression>> {
 /// Returns rules that drop containers' packets to the VXLAN port. VXLAN accepts any sender at any
 /// node address, so a container could inject frames into networks that it has not joined. An
 /// operator's own bridge is exempt, since real nodes' packets may arrive over it.
-fn forged_frames(bridges: &[&Shape], port: Option<u16>, leave: bool) -> Vec<Vec<Expression>> {
-    let rule = |shape: &&Shape| {
+fn vxlan_guard_rules(
+    bridges: &[&NetworkConfig],
+    port: Option<u16>,
+    outbound_only: bool,
+) -> Vec<Vec<Expression>> {
+    let rule = |config: &&NetworkConfig| {
         let mut rule = vec![
             Expression::Protocol(Protocol::Udp),
-            Expression::DestinationPort(port.filter(|_| !shape.is_foreign)?),
-            Expression::InputIs(shape.bridge.clone()),
+            Expression::DestinationPort(port.filter(|_| !config.is_foreign)?),
+            Expression::InputIs(config.bridge.clone()),
         ];
-        rule.extend(leave.then(|| Expression::OutputIsNot(shape.bridge.clone())));
+        rule.extend(outbound_only.then(|| Expression::OutputIsNot(config.bridge.clone())));
         rule.push(Expression::Drop);
         Some(rule)
     };
     bridges.iter().filter_map(rule).collect()
 }
 
-fn forward(bridges: &[&Shape], tunnels: Option<u16>) -> Vec<Vec<Expression>> {
-    let leaving = |shape: &&Shape| {
+fn forward_rules(bridges: &[&NetworkConfig], vxlan_port: Option<u16>) -> Vec<Vec<Expression>> {
+    let leaving = |config: &&NetworkConfig| {
         vec![
-            Expression::InputIs(shape.bridge.clone()),
-            Expression::OutputIsNot(shape.bridge.clone()),
+            Expression::InputIs(config.bridge.clone()),
+            Expression::OutputIsNot(config.bridge.clone()),
             Expression::Drop,
         ]
     };
-    let entering = |shape: &&Shape| {
+    let entering = |config: &&NetworkConfig| {
         vec![
-            Expression::OutputIs(shape.bridge.clone()),
-            Expression::InputIsNot(shape.bridge.clone()),
+            Expression::OutputIs(config.bridge.clone()),
+            Expression::InputIsNot(config.bridge.clone()),
             Expression::Drop,
         ]
     };
-    let internal = || bridges.iter().filter(|shape| shape.internal);
+    let internal = || bridges.iter().filter(|config| config.internal);
     let mut rules: Vec<Vec<Expression>> = internal().map(leaving).collect();
     rules.extend(internal().map(entering));
     // This must precede the established rule: a raw socket can forge the flow's first packet.
-    rules.extend(forged_frames(bridges, tunnels, true));
+    rules.extend(vxlan_guard_rules(bridges, vxlan_port, true));
     rules.push(vec![Expression::Established, Expression::Accept]);
-    rules.push(vec![Expression::Redirected, Expression::Accept]);
+    rules.push(vec![Expression::Dnated, Expression::Accept]);
     // The ingress bridge only admits clients and allows no outbound connections.
     rules.extend(bridges.iter().filter(|s| s.is_ingress).map(leaving));
     rules.extend(bridges.iter().filter(|s| !s.internal).map(entering));
@@ -354,10 +371,10 @@ fn forward(bridges: &[&Shape], tunnels: Option<u16>) -> Vec<Vec<Expression>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::shape::shape;
+    use crate::network::shape::network_config;
     use skep_control::model::{IpamConfig, Network as NetworkRecord};
 
-    fn bridge(id: &str, subnet: &str, internal: bool) -> Shape {
+    fn bridge(id: &str, subnet: &str, internal: bool) -> NetworkConfig {
         let mut record = NetworkRecord {
             id: id.into(),
             ..NetworkRecord::default()
@@ -368,15 +385,15 @@ mod tests {
             subnet: subnet.into(),
             ..IpamConfig::default()
         }];
-        shape(&record)
+        network_config(&record)
     }
 
     fn chain<'a>(ruleset: &'a Ruleset, name: &str) -> &'a Chain {
         ruleset.chains.iter().find(|c| c.name == name).unwrap()
     }
 
-    fn published(host: &str, targets: &[&str]) -> Published {
-        Published {
+    fn published(host: &str, targets: &[&str]) -> PublishedPort {
+        PublishedPort {
             host: host.parse().unwrap(),
             port: 8000,
             protocol: Protocol::Tcp,
@@ -386,8 +403,8 @@ mod tests {
 
     #[test]
     fn internal_bridge_has_no_external_connectivity() {
-        let shapes = [bridge("aaaaaaaaaaaa", "10.0.0.0/24", true)];
-        let ruleset = node(&shapes.iter().collect::<Vec<_>>(), &[], None);
+        let configs = [bridge("aaaaaaaaaaaa", "10.0.0.0/24", true)];
+        let ruleset = host_ruleset(&configs.iter().collect::<Vec<_>>(), &[], None);
         let forward = chain(&ruleset, "forward");
         assert_eq!(forward.rules[0].last(), Some(&Expression::Drop));
         assert_eq!(forward.rules[1].last(), Some(&Expression::Drop));
@@ -406,23 +423,23 @@ mod tests {
             published("0.0.0.0", &[]),
             published("2001:db8::1", &["10.0.0.2"]),
         ];
-        let ruleset = node(&[], &ports, None);
-        let rules = &chain(&ruleset, PUBLISHED).rules;
+        let ruleset = host_ruleset(&[], &ports, None);
+        let rules = &chain(&ruleset, PUBLISHED_CHAIN).rules;
         assert_eq!(rules.len(), 3, "and one that leaves ::1 alone");
         assert_eq!(
             rules[1].last(),
-            Some(&Expression::RedirectTo("10.0.0.3".parse().unwrap(), 80))
+            Some(&Expression::DnatTo("10.0.0.3".parse().unwrap(), 80))
         );
     }
 
     #[test]
     fn several_backends_are_balanced() {
-        let ruleset = node(
+        let ruleset = host_ruleset(
             &[],
             &[published("0.0.0.0", &["10.0.0.2", "10.0.0.3"])],
             None,
         );
-        let rule = chain(&ruleset, PUBLISHED).rules[0].clone();
-        assert!(matches!(rule.last(), Some(Expression::RedirectToAny(t)) if t.len() == 2));
+        let rule = chain(&ruleset, PUBLISHED_CHAIN).rules[0].clone();
+        assert!(matches!(rule.last(), Some(Expression::DnatToAny(t)) if t.len() == 2));
     }
 }

@@ -2,8 +2,8 @@
 
 use super::dns::Sockets;
 use super::endpoint::{addresses, gateways};
-use super::links::{Found, Links, Operation};
-use super::netns::within;
+use super::links::{LinkOp, LinkSnapshot, Links};
+use super::netns::run_in_netns;
 use super::nft::Prefix;
 use super::shape::Subnet;
 use super::sysctl;
@@ -18,22 +18,22 @@ const INTERFACES_MAX: usize = 256;
 
 /// Prepares a new namespace: brings up loopback and disables IPv6 by default on new interfaces.
 pub(super) fn prepare(netns: &Path) -> Result<()> {
-    within(netns, || {
+    run_in_netns(netns, || {
         // A kernel without IPv6 has no such file.
         let _ = sysctl::set("net/ipv6/conf/default/disable_ipv6", "1");
-        Links::open()?.apply(&[Operation::Up { name: "lo".into() }])
+        Links::open()?.apply(&[LinkOp::SetUp { name: "lo".into() }])
     })
 }
 
 /// Returns the interface name that the endpoint requests, or else the first free `ethN`.
 pub(super) fn next_interface(netns: &Path, endpoint: &EndpointSettings) -> Result<String> {
-    if let Some(name) = endpoint_options::name(endpoint)? {
+    if let Some(name) = endpoint_options::interface_name(endpoint)? {
         return Ok(name.to_owned());
     }
-    let found = within(netns, || Links::open()?.found())?;
+    let snapshot = run_in_netns(netns, || Links::open()?.snapshot())?;
     (0..INTERFACES_MAX)
         .map(|number| format!("eth{number}"))
-        .find(|name| found.link(name).is_none())
+        .find(|name| snapshot.link(name).is_none())
         .ok_or_else(|| {
             Error::forbidden(format!("a container has at most {INTERFACES_MAX} networks"))
         })
@@ -50,9 +50,9 @@ pub(super) fn configure(
     endpoint: &EndpointSettings,
     subnets: &[Subnet],
 ) -> Result<()> {
-    within(netns, || {
+    run_in_netns(netns, || {
         let addresses = addresses(endpoint);
-        let link_local = endpoint_options::link_local(endpoint)?.into_iter();
+        let link_local = endpoint_options::link_local_ips(endpoint)?.into_iter();
         let mut all = addresses.clone();
         all.extend(link_local.map(|(address, length)| Prefix { address, length }));
         if all.iter().any(|prefix| prefix.address.is_ipv6()) {
@@ -62,21 +62,21 @@ pub(super) fn configure(
             sysctl::set(&path, value)
                 .map_err(|e| Error::invalid(format!("sysctl {path}={value}: {e}")))?;
         }
-        let mut operations: Vec<Operation> = all
+        let mut operations: Vec<LinkOp> = all
             .iter()
-            .map(|address| Operation::AddAddress {
+            .map(|address| LinkOp::AddAddress {
                 name: name.to_owned(),
                 address: *address,
             })
             .collect();
-        operations.push(Operation::Up {
+        operations.push(LinkOp::SetUp {
             name: name.to_owned(),
         });
-        let blocks = subnets.iter().map(|subnet| subnet.prefix);
-        let others = blocks.filter(|block| is_other(*block, &addresses));
-        operations.extend(others.map(|block| Operation::OnLink {
+        let prefixes = subnets.iter().map(|subnet| subnet.prefix);
+        let others = prefixes.filter(|subnet_prefix| is_other_subnet(*subnet_prefix, &addresses));
+        operations.extend(others.map(|subnet_prefix| LinkOp::AddOnLinkRoute {
             name: name.to_owned(),
-            block,
+            prefix: subnet_prefix,
         }));
         Links::open()?.apply(&operations)
     })
@@ -84,50 +84,52 @@ pub(super) fn configure(
 
 /// Returns whether `own` has an address of the block's IP family, and that address is outside the
 /// block.
-fn is_other(block: Prefix, own: &[Prefix]) -> bool {
-    let is_v4 = block.address.is_ipv4();
+fn is_other_subnet(subnet_prefix: Prefix, own: &[Prefix]) -> bool {
+    let is_v4 = subnet_prefix.address.is_ipv4();
     let own = own.iter().find(|own| own.address.is_ipv4() == is_v4);
-    own.is_some_and(|own| !block.contains(own.address))
+    own.is_some_and(|own| !subnet_prefix.contains(own.address))
 }
 
 /// Sets the MTU of the interface that has the endpoint's addresses.
 pub(super) fn set_mtu(netns: &Path, endpoint: &EndpointSettings, mtu: u32) -> Result<()> {
-    within(netns, || {
+    run_in_netns(netns, || {
         let mut links = Links::open()?;
-        let found = links.found()?;
+        let snapshot = links.snapshot()?;
         let own = addresses(endpoint);
-        let mut own = own.iter().filter_map(|own| link_with(&found, *own));
+        let mut own = own
+            .iter()
+            .filter_map(|own| link_with_address(&snapshot, *own));
         match own.next() {
-            Some(name) => links.apply(&[Operation::SetMtu { name, mtu }]),
+            Some(name) => links.apply(&[LinkOp::SetMtu { name, mtu }]),
             None => Ok(()),
         }
     })
 }
 
 /// Sets the default route of each IP family through the first endpoint that has a gateway for it.
-pub(super) fn lead_out(netns: &Path, in_order: &[&EndpointSettings]) -> Result<()> {
-    let first_of = |v4: bool| {
-        in_order.iter().find_map(|endpoint| {
+pub(super) fn set_default_routes(netns: &Path, endpoints: &[&EndpointSettings]) -> Result<()> {
+    let first_gateway = |v4: bool| {
+        endpoints.iter().find_map(|endpoint| {
             let mut gateways = gateways(endpoint).into_iter();
             let gateway = gateways.find(|gateway| gateway.is_ipv4() == v4)?;
             Some((*endpoint, gateway))
         })
     };
-    let wanted: Vec<_> = [first_of(true), first_of(false)]
+    let defaults: Vec<_> = [first_gateway(true), first_gateway(false)]
         .into_iter()
         .flatten()
         .collect();
-    if wanted.is_empty() {
+    if defaults.is_empty() {
         return Ok(());
     }
-    within(netns, || {
+    run_in_netns(netns, || {
         let mut links = Links::open()?;
-        let found = links.found()?;
-        let routes: Vec<Operation> = wanted
+        let snapshot = links.snapshot()?;
+        let routes: Vec<LinkOp> = defaults
             .iter()
             .filter_map(|(endpoint, gateway)| {
-                let name = interface_of(&found, endpoint, *gateway)?;
-                Some(Operation::DefaultRoute {
+                let name = endpoint_interface(&snapshot, endpoint, *gateway)?;
+                Some(LinkOp::SetDefaultRoute {
                     name,
                     gateway: *gateway,
                 })
@@ -137,20 +139,27 @@ pub(super) fn lead_out(netns: &Path, in_order: &[&EndpointSettings]) -> Result<(
     })
 }
 
-fn interface_of(found: &Found, endpoint: &EndpointSettings, gateway: IpAddr) -> Option<String> {
+fn endpoint_interface(
+    snapshot: &LinkSnapshot,
+    endpoint: &EndpointSettings,
+    gateway: IpAddr,
+) -> Option<String> {
     let own: Prefix = addresses(endpoint)
         .into_iter()
         .find(|own| own.address.is_ipv4() == gateway.is_ipv4())?;
-    link_with(found, own)
+    link_with_address(snapshot, own)
 }
 
-fn link_with(found: &Found, own: Prefix) -> Option<String> {
-    let (index, _) = found.addresses.iter().find(|(_, has)| *has == own)?;
-    let link = found.links.iter().find(|link| link.index == *index)?;
+fn link_with_address(snapshot: &LinkSnapshot, own: Prefix) -> Option<String> {
+    let (index, _) = snapshot
+        .addresses
+        .iter()
+        .find(|(_, assigned)| *assigned == own)?;
+    let link = snapshot.links.iter().find(|link| link.index == *index)?;
     Some(link.name.clone())
 }
 
 /// Opens the resolver's sockets at 127.0.0.11.
 pub(super) fn open_resolver(netns: &Path, container: &str) -> Result<Sockets> {
-    within(netns, || Sockets::open(container))
+    run_in_netns(netns, || Sockets::open(container))
 }

@@ -5,10 +5,10 @@
 //! it receives new routes.
 
 use super::nft::Protocol;
-use super::ports::SERVICE;
+use super::ports::SERVICE_OWNER_PREFIX;
 use super::publish::{ANY_V4, ANY_V6};
-use super::return_path::{Way, ways};
-use super::rules::Published;
+use super::return_path::{ReturnRoute, return_routes};
+use super::rules::PublishedPort;
 use serde::{Deserialize, Serialize};
 use skep_control::model::{NetworkId, PortConfig};
 use skep_control::routes::{Backend, NamedContainer, Routes, ServiceRoute};
@@ -21,14 +21,16 @@ pub(super) struct ServicePort {
     /// The port's owner, `service NAME`. The prefix distinguishes it from a container ID.
     pub(super) owner: String,
     /// If set, the port is published at this interface's addresses of the same IP family as
-    /// `published.host`. If empty, it is published at `published.host`.
+    /// `expand_port.host`. If empty, it is published at `expand_port.host`.
     #[serde(default)]
     pub(super) interface: String,
     /// The port and its backends on the ingress network, which every node can reach.
-    pub(super) published: Published,
+    #[serde(rename = "published")]
+    pub(super) expand_port: PublishedPort,
     /// Backends that are not on the ingress network, which only their own node can reach.
     #[serde(default)]
-    pub(super) near: Vec<(IpAddr, u16)>,
+    #[serde(rename = "near")]
+    pub(super) local_targets: Vec<(IpAddr, u16)>,
     /// The port that the tasks listen on. `None` in state saved by an older agent.
     #[serde(default)]
     pub(super) target: Option<u16>,
@@ -39,21 +41,21 @@ pub(super) type OpenPorts = Option<BTreeSet<(Protocol, u16)>>;
 
 /// A service's names, VIPs and tasks on one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Place {
+pub(super) struct ServiceAttachment {
     pub(super) network: String,
     /// The service's name, followed by its aliases.
     pub(super) names: Vec<String>,
     /// If empty, the names resolve to the tasks' addresses.
     pub(super) virtual_ips: Vec<IpAddr>,
     /// The running, healthy tasks.
-    pub(super) tasks: Vec<TaskPlace>,
+    pub(super) tasks: Vec<TaskAddresses>,
     /// Clients are balanced only to tasks on this node, if there are any.
     pub(super) prefers_local: bool,
     pub(super) ports: Vec<NamedPort>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct TaskPlace {
+pub(super) struct TaskAddresses {
     /// The name of the task's container.
     pub(super) name: String,
     /// The container's full ID.
@@ -66,7 +68,8 @@ pub(super) struct TaskPlace {
 pub(super) struct NamedPort {
     pub(super) name: String,
     pub(super) protocol: String,
-    pub(super) published: u16,
+    #[serde(rename = "published")]
+    pub(super) expand_port: u16,
     pub(super) target: u16,
 }
 
@@ -74,20 +77,24 @@ pub(super) struct NamedPort {
 #[serde(default)]
 pub(super) struct Services {
     pub(super) ports: Vec<ServicePort>,
-    pub(super) places: Vec<Place>,
+    #[serde(rename = "places")]
+    pub(super) attachments: Vec<ServiceAttachment>,
     /// The return routes through the ingress nodes.
-    pub(super) ways: BTreeSet<Way>,
+    #[serde(rename = "ways")]
+    pub(super) return_routes: BTreeSet<ReturnRoute>,
     /// The backend addresses that belonged to this node's containers when the routes arrived.
-    pub(super) here: BTreeSet<IpAddr>,
+    #[serde(rename = "here")]
+    pub(super) local_backends: BTreeSet<IpAddr>,
     /// Standalone containers on other nodes.
-    pub(super) others: Vec<Other>,
+    #[serde(rename = "others")]
+    pub(super) remote_containers: Vec<RemoteContainer>,
     /// Services that publish nothing, by name.
     pub(super) unpublished: BTreeSet<String>,
 }
 
 /// The names and addresses of a remote container on one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Other {
+pub(super) struct RemoteContainer {
     pub(super) network: String,
     pub(super) names: Vec<String>,
     pub(super) addresses: Vec<IpAddr>,
@@ -96,28 +103,40 @@ pub(super) struct Other {
 impl Services {
     /// Derives the services from `routes`. `ingress` is the network over which nodes reach remote
     /// backends. `own` holds the addresses of this node's containers.
-    pub(super) fn of(routes: &Routes, ingress: Option<&NetworkId>, own: &BTreeSet<IpAddr>) -> Self {
+    pub(super) fn from_routes(
+        routes: &Routes,
+        ingress: Option<&NetworkId>,
+        own: &BTreeSet<IpAddr>,
+    ) -> Self {
         let services = routes.services.iter().map(|service| &**service);
-        let ports = services.clone().flat_map(|service| ports(service, ingress));
+        let ports = services
+            .clone()
+            .flat_map(|service| service_ports(service, ingress));
         let unpublished = services.clone().filter(|service| service.ports.is_empty());
         let unpublished = unpublished.map(|service| service.name.clone()).collect();
-        let mut of = Self {
+        let mut state = Self {
             ports: ports.collect(),
-            places: services.flat_map(places).collect(),
-            ways: ingress.map_or_else(BTreeSet::new, |ingress| ways(&routes.nodes, ingress)),
-            here: BTreeSet::new(),
-            others: routes.containers.iter().map(other).collect(),
+            attachments: services.flat_map(service_attachments).collect(),
+            return_routes: ingress.map_or_else(BTreeSet::new, |ingress| {
+                return_routes(&routes.nodes, ingress)
+            }),
+            local_backends: BTreeSet::new(),
+            remote_containers: routes.containers.iter().map(remote_container).collect(),
             unpublished,
         };
-        of.here = of.backends().intersection(own).copied().collect();
-        of
+        state.local_backends = state.backends().intersection(own).copied().collect();
+        state
     }
 
     /// Returns the addresses of all backends.
     pub(super) fn backends(&self) -> BTreeSet<IpAddr> {
         let ports = self.ports.iter();
-        let ports = ports.flat_map(|port| port.near.iter().chain(&port.published.targets));
-        let tasks = self.places.iter().flat_map(|place| &place.tasks);
+        let ports =
+            ports.flat_map(|port| port.local_targets.iter().chain(&port.expand_port.targets));
+        let tasks = self
+            .attachments
+            .iter()
+            .flat_map(|attachment| &attachment.tasks);
         ports
             .map(|(address, _)| *address)
             .chain(tasks.flat_map(|task| task.addresses.iter().copied()))
@@ -128,58 +147,61 @@ impl Services {
     /// service's name.
     pub(super) fn open_ports(&self, task: &str) -> OpenPorts {
         let service = task.split('.').next().unwrap_or_default();
-        let owner = format!("{SERVICE}{service}");
+        let owner = format!("{SERVICE_OWNER_PREFIX}{service}");
         let ports = self.ports.iter().filter(|port| port.owner == owner);
-        let ports = ports.map(|port| Some((port.published.protocol, port.target?)));
+        let ports = ports.map(|port| Some((port.expand_port.protocol, port.target?)));
         let open: BTreeSet<(Protocol, u16)> = ports.collect::<Option<_>>()?;
         (!open.is_empty() || self.unpublished.contains(service)).then_some(open)
     }
 
     /// Returns the full container ID for each task address.
-    pub(super) fn holders(&self) -> BTreeMap<IpAddr, &str> {
-        let tasks = self.places.iter().flat_map(|place| &place.tasks);
-        let held = tasks.flat_map(|task| {
+    pub(super) fn address_owners(&self) -> BTreeMap<IpAddr, &str> {
+        let tasks = self
+            .attachments
+            .iter()
+            .flat_map(|attachment| &attachment.tasks);
+        let owned = tasks.flat_map(|task| {
             let addresses = task.addresses.iter();
             addresses.map(|address| (*address, task.container.as_str()))
         });
-        held.collect()
+        owned.collect()
     }
 
     /// Removes the local backends that are not in `alive`.
-    pub(super) fn keep_backends(&mut self, alive: &BTreeSet<IpAddr>) {
-        let here = &self.here;
-        let is_kept = |address: &IpAddr| !here.contains(address) || alive.contains(address);
+    pub(super) fn retain_backends(&mut self, alive: &BTreeSet<IpAddr>) {
+        let local = &self.local_backends;
+        let is_kept = |address: &IpAddr| !local.contains(address) || alive.contains(address);
         for port in &mut self.ports {
-            let targets = &mut port.published.targets;
+            let targets = &mut port.expand_port.targets;
             targets.retain(|(address, _)| is_kept(address));
-            port.near.retain(|(address, _)| is_kept(address));
+            port.local_targets.retain(|(address, _)| is_kept(address));
         }
-        for place in &mut self.places {
-            for task in &mut place.tasks {
+        for attachment in &mut self.attachments {
+            for task in &mut attachment.tasks {
                 task.addresses.retain(is_kept);
             }
-            place.tasks.retain(|task| !task.addresses.is_empty());
+            attachment.tasks.retain(|task| !task.addresses.is_empty());
         }
     }
 }
 
-fn other(of: &NamedContainer) -> Other {
-    Other {
-        network: of.names.network.0.clone(),
-        names: of.names.names.clone(),
-        addresses: of.addresses.clone(),
+fn remote_container(container: &NamedContainer) -> RemoteContainer {
+    RemoteContainer {
+        network: container.names.network.0.clone(),
+        names: container.names.names.clone(),
+        addresses: container.addresses.clone(),
     }
 }
 
-fn ports(service: &ServiceRoute, ingress: Option<&NetworkId>) -> Vec<ServicePort> {
+fn service_ports(service: &ServiceRoute, ingress: Option<&NetworkId>) -> Vec<ServicePort> {
     let ports = service.ports.iter();
     ports
-        .flat_map(|port| published(service, port, ingress))
+        .flat_map(|port| expand_port(service, port, ingress))
         .collect()
 }
 
 /// Returns one entry per IP family, or a single one if the port has an explicit host address.
-fn published(
+fn expand_port(
     service: &ServiceRoute,
     port: &PortConfig,
     ingress: Option<&NetworkId>,
@@ -198,32 +220,33 @@ fn published(
         return Vec::new();
     };
     let backends = |is_v4: bool| {
-        let (mut targets, mut near) = (Vec::new(), Vec::new());
+        let (mut targets, mut local_targets) = (Vec::new(), Vec::new());
         for backend in &service.backends {
-            let by_ingress = ingress.and_then(|ingress| address(backend, is_v4, Some(ingress)));
+            let by_ingress =
+                ingress.and_then(|ingress| backend_address(backend, is_v4, Some(ingress)));
             targets.extend(by_ingress.map(|ip| (ip, target)));
             if by_ingress.is_none() {
-                near.extend(address(backend, is_v4, None).map(|ip| (ip, target)));
+                local_targets.extend(backend_address(backend, is_v4, None).map(|ip| (ip, target)));
             }
         }
-        (targets, near)
+        (targets, local_targets)
     };
     let to_family = |host: IpAddr| {
-        let (mut targets, mut near) = backends(host.is_ipv4());
-        if host.is_ipv6() && targets.is_empty() && near.is_empty() {
+        let (mut targets, mut local_targets) = backends(host.is_ipv4());
+        if host.is_ipv6() && targets.is_empty() && local_targets.is_empty() {
             // There are no IPv6 backends, so IPv6 clients are proxied to the IPv4 ones.
-            (targets, near) = backends(true);
+            (targets, local_targets) = backends(true);
         }
         ServicePort {
-            owner: format!("{SERVICE}{}", service.name),
+            owner: format!("{SERVICE_OWNER_PREFIX}{}", service.name),
             interface: port.interface().unwrap_or_default().to_owned(),
-            published: Published {
+            expand_port: PublishedPort {
                 host,
                 port: number,
                 protocol,
                 targets,
             },
-            near,
+            local_targets,
             target: Some(target),
         }
     };
@@ -236,21 +259,21 @@ fn published(
 }
 
 /// Returns a backend's first address of the given IP family, on `network` if one is given.
-fn address(backend: &Backend, is_v4: bool, network: Option<&NetworkId>) -> Option<IpAddr> {
+fn backend_address(backend: &Backend, is_v4: bool, network: Option<&NetworkId>) -> Option<IpAddr> {
     let mut addresses = backend.addresses.iter().filter(|address| {
         address.ip.is_ipv4() == is_v4 && network.is_none_or(|network| address.network == *network)
     });
     addresses.next().map(|address| address.ip)
 }
 
-fn places(service: &ServiceRoute) -> Vec<Place> {
-    let on = |network: &NetworkId| {
+fn service_attachments(service: &ServiceRoute) -> Vec<ServiceAttachment> {
+    let tasks_on = |network: &NetworkId| {
         let backends = service.backends.iter().map(|backend| {
-            let here = backend.addresses.iter().filter(|a| a.network == *network);
-            TaskPlace {
+            let local = backend.addresses.iter().filter(|a| a.network == *network);
+            TaskAddresses {
                 name: backend.name.clone(),
                 container: backend.container.0.clone(),
-                addresses: here.map(|address| address.ip).collect(),
+                addresses: local.map(|address| address.ip).collect(),
             }
         });
         backends.filter(|task| !task.addresses.is_empty()).collect()
@@ -259,27 +282,27 @@ fn places(service: &ServiceRoute) -> Vec<Place> {
         Some(NamedPort {
             name: port.name.clone(),
             protocol: port.protocol().to_owned(),
-            published: port.published_port.try_into().ok()?,
+            expand_port: port.published_port.try_into().ok()?,
             target: port.target_port.try_into().ok()?,
         })
     });
     let ports: Vec<NamedPort> = ports.collect();
-    let places = service.names.iter().map(|names| Place {
+    let attachments = service.names.iter().map(|names| ServiceAttachment {
         network: names.network.0.clone(),
         names: names.names.clone(),
         virtual_ips: names.virtual_ips.clone(),
-        tasks: on(&names.network),
+        tasks: tasks_on(&names.network),
         prefers_local: service.prefers_local,
         ports: ports.clone(),
     });
-    places.collect()
+    attachments.collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use skep_control::model::Address;
-    use skep_control::routes::{Backend, Names};
+    use skep_control::routes::{Backend, ServiceNames};
 
     fn route() -> ServiceRoute {
         let backend = |ip: &str| Backend {
@@ -305,7 +328,7 @@ mod tests {
             name: "web".into(),
             is_dnsrr: false,
             ports: vec![port(""), port("host")],
-            names: vec![Names {
+            names: vec![ServiceNames {
                 network: "front".into(),
                 names: vec!["web".into(), "w".into()],
                 virtual_ips: Vec::new(),
@@ -322,23 +345,27 @@ mod tests {
             ..Routes::default()
         };
         let own = BTreeSet::from(["10.0.0.2".parse().unwrap()]);
-        let mut services = Services::of(&routes, Some(&"front".into()), &own);
+        let mut services = Services::from_routes(&routes, Some(&"front".into()), &own);
         assert_eq!(services.ports.len(), 2, "host mode is the container's own");
         for port in &services.ports {
-            assert_eq!(port.published.targets.len(), 2, "IPv6 is carried: {port:?}");
+            assert_eq!(
+                port.expand_port.targets.len(),
+                2,
+                "IPv6 is proxied: {port:?}"
+            );
         }
-        assert_eq!(services.places[0].names, ["web", "w"]);
-        assert_eq!(services.places[0].tasks.len(), 2);
-        assert_eq!(services.places[0].ports[0].target, 80);
+        assert_eq!(services.attachments[0].names, ["web", "w"]);
+        assert_eq!(services.attachments[0].tasks.len(), 2);
+        assert_eq!(services.attachments[0].ports[0].target, 80);
         let open = BTreeSet::from([(Protocol::Tcp, 80)]);
         assert_eq!(services.open_ports("web.1.x"), Some(open));
         assert_eq!(services.open_ports("we.1.x"), None, "not known yet");
-        services.keep_backends(&own);
+        services.retain_backends(&own);
         assert_eq!(services.backends().len(), 2, "one is another node's");
-        services.keep_backends(&BTreeSet::new());
+        services.retain_backends(&BTreeSet::new());
         assert_eq!(services.backends().len(), 1);
-        assert_eq!(services.ports[0].published.targets.len(), 1);
-        assert_eq!(services.places[0].tasks.len(), 1);
+        assert_eq!(services.ports[0].expand_port.targets.len(), 1);
+        assert_eq!(services.attachments[0].tasks.len(), 1);
     }
 
     #[test]
@@ -349,8 +376,8 @@ mod tests {
             services: vec![service.into()],
             ..Routes::default()
         };
-        let services = Services::of(&routes, Some(&"front".into()), &BTreeSet::new());
-        let hosts: Vec<IpAddr> = services.ports.iter().map(|p| p.published.host).collect();
+        let services = Services::from_routes(&routes, Some(&"front".into()), &BTreeSet::new());
+        let hosts: Vec<IpAddr> = services.ports.iter().map(|p| p.expand_port.host).collect();
         assert_eq!(hosts, ["192.0.2.1".parse::<IpAddr>().unwrap()]);
         assert!(services.ports[0].interface.is_empty());
     }
@@ -361,8 +388,11 @@ mod tests {
             services: vec![route().into()],
             ..Routes::default()
         };
-        let services = Services::of(&routes, Some(&"ingress".into()), &BTreeSet::new());
+        let services = Services::from_routes(&routes, Some(&"ingress".into()), &BTreeSet::new());
         let port = &services.ports[0];
-        assert_eq!((port.published.targets.len(), port.near.len()), (0, 2));
+        assert_eq!(
+            (port.expand_port.targets.len(), port.local_targets.len()),
+            (0, 2)
+        );
     }
 }

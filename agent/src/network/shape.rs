@@ -25,21 +25,21 @@ pub(super) const DEFAULT_BRIDGE: &str = "skep0";
 
 /// The kind of network driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Carrier {
+pub(super) enum DriverKind {
     /// A bridge on this node. An overlay's bridge has a tunnel device among its ports.
     Bridge,
     /// macvlan interfaces on one of the node's links.
-    Link,
+    Macvlan,
     /// The node's own namespace.
     Host,
     /// Nothing but loopback.
-    Nothing,
+    Null,
 }
 
-impl Carrier {
+impl DriverKind {
     /// Returns whether containers get their own addresses and names on such a network.
-    pub(super) fn has_places(self) -> bool {
-        matches!(self, Self::Bridge | Self::Link)
+    pub(super) fn has_endpoints(self) -> bool {
+        matches!(self, Self::Bridge | Self::Macvlan)
     }
 }
 
@@ -50,12 +50,12 @@ pub(super) struct Subnet {
     pub(super) gateway: Option<IpAddr>,
     pub(super) range: Option<Prefix>,
     /// Addresses that are never allocated.
-    pub(super) taken: Vec<IpAddr>,
+    pub(super) reserved: Vec<IpAddr>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Shape {
-    pub(super) carrier: Carrier,
+pub(super) struct NetworkConfig {
+    pub(super) driver: DriverKind,
     pub(super) bridge: String,
     /// The bridge is the operator's, and was there before the network.
     pub(super) is_foreign: bool,
@@ -69,9 +69,9 @@ pub(super) struct Shape {
     /// Outbound packets are SNATed to the node's address.
     pub(super) masquerade: bool,
     /// Containers on it may talk to each other.
-    pub(super) between_containers: bool,
+    pub(super) icc: bool,
     /// The network has embedded DNS at 127.0.0.11.
-    pub(super) has_names: bool,
+    pub(super) has_dns: bool,
     /// The default host address for published ports.
     pub(super) host_binding: Option<IpAddr>,
     /// The overlay's VNI, or 0 if the network is not an overlay.
@@ -80,14 +80,14 @@ pub(super) struct Shape {
     pub(super) is_encrypted: bool,
 }
 
-impl Shape {
+impl NetworkConfig {
     /// Returns the name of the VXLAN device that connects the bridge to other nodes.
-    pub(super) fn tunnel(&self) -> String {
+    pub(super) fn vxlan_name(&self) -> String {
         format!("vx-{}", self.short_id())
     }
 
     /// Returns the name of the TAP device for frames sent over QUIC.
-    pub(super) fn ferry(&self) -> String {
+    pub(super) fn tap_name(&self) -> String {
         format!("qx-{}", self.short_id())
     }
 
@@ -96,43 +96,43 @@ impl Shape {
             Some(id) => id.to_owned(),
             // A bridge that the operator named.
             None => {
-                let [_, a, b, c, d, e] = mac_of(&self.bridge);
+                let [_, a, b, c, d, e] = hashed_mac(&self.bridge);
                 format!("{a:02x}{b:02x}{c:02x}{d:02x}{e:02x}")
             }
         }
     }
 }
 
-pub(super) fn shape(record: &NetworkRecord) -> Shape {
+pub(super) fn network_config(record: &NetworkRecord) -> NetworkConfig {
     let spec = &record.spec;
     let is_true = |key: &str| {
-        let value = spec.options.get(key).and_then(|value| truth(value));
+        let value = spec.options.get(key).and_then(|value| parse_bool(value));
         value.unwrap_or(true)
     };
     let is_default = spec.options.contains_key(option::DEFAULT);
     let id = record.id.as_str();
     let bridge = spec.options.get(option::NAME).cloned();
-    Shape {
-        carrier: match spec.driver.as_str() {
-            "host" => Carrier::Host,
-            "null" => Carrier::Nothing,
-            super::macvlan::DRIVER => Carrier::Link,
-            _ => Carrier::Bridge,
+    NetworkConfig {
+        driver: match spec.driver.as_str() {
+            "host" => DriverKind::Host,
+            "null" => DriverKind::Null,
+            super::macvlan::DRIVER => DriverKind::Macvlan,
+            _ => DriverKind::Bridge,
         },
         bridge: bridge.unwrap_or_else(|| format!("br-{}", id.get(..12).unwrap_or(id))),
         is_foreign: false,
-        mac: mac_of(id),
+        mac: hashed_mac(id),
         mtu: spec
             .options
             .get(option::MTU)
             .and_then(|mtu| mtu.parse().ok())
             .unwrap_or(0),
-        subnets: subnets(spec),
-        internal: spec.internal || super::macvlan::is_alone(spec),
+        subnets: parse_subnets(spec),
+        internal: spec.internal || super::macvlan::is_parentless(spec),
         is_ingress: spec.ingress,
         masquerade: is_true(option::MASQUERADE),
-        between_containers: is_true(option::ICC),
-        has_names: !is_default,
+        icc: is_true(option::ICC),
+        has_dns: !is_default,
         host_binding: spec
             .options
             .get(option::HOST_BINDING)
@@ -143,7 +143,7 @@ pub(super) fn shape(record: &NetworkRecord) -> Shape {
 }
 
 /// Parses a boolean as Docker does. Returns `None` if it is invalid.
-pub(super) fn truth(text: &str) -> Option<bool> {
+pub(super) fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -153,21 +153,24 @@ pub(super) fn truth(text: &str) -> Option<bool> {
 
 /// Returns the network's subnets. A local bridge's gateway defaults to the subnet's first host
 /// address.
-fn subnets(spec: &NetworkSpec) -> Vec<Subnet> {
-    let mut subnets: Vec<Subnet> = spec.ipam.config.iter().filter_map(subnet).collect();
+fn parse_subnets(spec: &NetworkSpec) -> Vec<Subnet> {
+    let mut subnets: Vec<Subnet> = spec.ipam.config.iter().filter_map(parse_subnet).collect();
     if spec.driver == "bridge" {
-        for subnet in subnets.iter_mut().filter(|of| of.gateway.is_none()) {
-            let first = subnet.prefix.at(1);
+        for subnet in subnets
+            .iter_mut()
+            .filter(|subnet_config| subnet_config.gateway.is_none())
+        {
+            let first = subnet.prefix.nth(1);
             subnet.gateway = Some(first);
-            subnet.taken.push(first);
+            subnet.reserved.push(first);
         }
     }
     subnets
 }
 
 /// Parses an IPAM config. Returns `None` if its subnet is invalid.
-pub(super) fn subnet(config: &IpamConfig) -> Option<Subnet> {
-    let prefix = Prefix::parse(&config.subnet)?.block();
+pub(super) fn parse_subnet(config: &IpamConfig) -> Option<Subnet> {
+    let prefix = Prefix::parse(&config.subnet)?.network();
     // Some clients write the gateway with the subnet's length.
     let plain = |text: &str| text.split('/').next()?.parse::<IpAddr>().ok();
     let gateway = plain(&config.gateway);
@@ -175,8 +178,8 @@ pub(super) fn subnet(config: &IpamConfig) -> Option<Subnet> {
     Some(Subnet {
         prefix,
         gateway,
-        range: Prefix::parse(&config.ip_range).map(Prefix::block),
-        taken: gateway
+        range: Prefix::parse(&config.ip_range).map(Prefix::network),
+        reserved: gateway
             .into_iter()
             .chain(auxiliary.filter_map(|text| plain(text)))
             .collect(),
@@ -184,7 +187,7 @@ pub(super) fn subnet(config: &IpamConfig) -> Option<Subnet> {
 }
 
 /// Derives a locally administered MAC address deterministically from `text`.
-pub(super) fn mac_of(text: &str) -> [u8; 6] {
+pub(super) fn hashed_mac(text: &str) -> [u8; 6] {
     let mut hasher = DefaultHasher::new();
     text.hash(&mut hasher);
     let [a, b, c, d, e, ..] = hasher.finish().to_be_bytes();
@@ -192,17 +195,17 @@ pub(super) fn mac_of(text: &str) -> [u8; 6] {
 }
 
 /// Returns a container's default MAC address.
-pub(super) fn mac_for(address: IpAddr, endpoint: &str) -> [u8; 6] {
+pub(super) fn default_mac(address: IpAddr, endpoint: &str) -> [u8; 6] {
     match address {
         IpAddr::V4(v4) => {
             let [a, b, c, d] = v4.octets();
             [0x02, 0x42, a, b, c, d]
         }
-        IpAddr::V6(_) => mac_of(endpoint),
+        IpAddr::V6(_) => hashed_mac(endpoint),
     }
 }
 
-pub(super) fn mac_text(mac: [u8; 6]) -> String {
+pub(super) fn format_mac(mac: [u8; 6]) -> String {
     let [a, b, c, d, e, f] = mac;
     format!("{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{f:02x}")
 }
@@ -224,9 +227,9 @@ mod tests {
     #[test]
     fn mac_addresses_round_trip_through_text() {
         let mac = [0x02, 0x42, 0xac, 0x11, 0, 2];
-        assert_eq!(mac_for("172.17.0.2".parse().unwrap(), ""), mac);
-        assert_eq!(mac_text(mac), "02:42:ac:11:00:02");
-        assert_eq!(parse_mac(&mac_text(mac)), Some(mac));
+        assert_eq!(default_mac("172.17.0.2".parse().unwrap(), ""), mac);
+        assert_eq!(format_mac(mac), "02:42:ac:11:00:02");
+        assert_eq!(parse_mac(&format_mac(mac)), Some(mac));
         for bad in [
             "",
             "02:42",
@@ -236,7 +239,11 @@ mod tests {
         ] {
             assert_eq!(parse_mac(bad), None, "{bad}");
         }
-        assert_eq!(mac_of("a")[0] & 3, 2, "local, and to one station");
+        assert_eq!(
+            hashed_mac("a")[0] & 3,
+            2,
+            "locally administered and unicast"
+        );
     }
 
     #[test]
@@ -246,9 +253,9 @@ mod tests {
             ..NetworkRecord::default()
         };
         record.spec.driver = "bridge".into();
-        let plain = shape(&record);
+        let plain = network_config(&record);
         assert_eq!(plain.bridge, "br-0123456789ab");
-        assert!(plain.masquerade && plain.between_containers && plain.has_names);
+        assert!(plain.masquerade && plain.icc && plain.has_dns);
         record
             .spec
             .options
@@ -257,8 +264,8 @@ mod tests {
             .spec
             .options
             .insert(option::NAME.into(), "mine".into());
-        let changed = shape(&record);
-        assert!(!changed.between_containers);
+        let changed = network_config(&record);
+        assert!(!changed.icc);
         assert_eq!(changed.bridge, "mine");
     }
 }

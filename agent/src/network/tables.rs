@@ -8,13 +8,13 @@
 //! The netlink sockets stay open for the container's lifetime, because entering a namespace needs a
 //! thread.
 
-use super::conntrack_flush::{Forgetting, Socket, Task};
-use super::core::Core;
+use super::conntrack_flush::{ConntrackFlusher, FlushTask, SharedSocket};
+use super::core::NetworkController;
 use super::dns::Server;
-use super::netlink::Conversation;
-use super::netns::within;
-use super::nft::{Firewall, Prepared};
-use super::vip::{self, Led};
+use super::netlink::NetlinkSocket;
+use super::netns::run_in_netns;
+use super::nft::{Firewall, PreparedTable};
+use super::vip::{self, VipBackends};
 use crate::error::Result;
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,79 +25,79 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// A network's VIP backends and the encoded table for them.
-type Shared = (Arc<Led>, Arc<Prepared>);
+type VipTable = (Arc<VipBackends>, Arc<PreparedTable>);
 /// The VIP tables by network ID.
-type Given = BTreeMap<String, Shared>;
+type VipTables = BTreeMap<String, VipTable>;
 
 /// The load-balancing state shared by all containers.
 #[derive(Default)]
-pub(super) struct Balance {
-    networks: Given,
-    pub(super) forgetting: Forgetting,
+pub(super) struct LoadBalancer {
+    networks: VipTables,
+    pub(super) flusher: ConntrackFlusher,
 }
 
 #[cfg(test)]
-impl Balance {
-    pub(super) fn led(&self, network: &str) -> Led {
-        let led = self.networks.get(network).map(|(led, _)| (**led).clone());
-        led.unwrap_or_default()
+impl LoadBalancer {
+    pub(super) fn vip_backends(&self, network: &str) -> VipBackends {
+        let vips = self.networks.get(network).map(|(vips, _)| (**vips).clone());
+        vips.unwrap_or_default()
     }
 }
 
 /// One container's tables.
-pub(super) struct Tables {
+pub(super) struct ContainerTables {
     firewall: Firewall,
-    flows: Socket,
-    resolver: Option<Arc<Prepared>>,
+    conntrack: SharedSocket,
+    resolver: Option<Arc<PreparedTable>>,
     /// The VIP tables that were last assigned.
-    given: Given,
+    vip_tables: VipTables,
     /// Set when the tables change, to notify a conntrack cleanup that is still pending or running.
     is_outdated: Arc<AtomicBool>,
 }
 
-impl Tables {
+impl ContainerTables {
     pub(super) fn open(netns: &Path) -> Result<Self> {
-        let open = || Ok((Firewall::open()?, Conversation::open_netfilter()?));
-        let (firewall, flows) = within(netns, open)?;
+        let open = || Ok((Firewall::open()?, NetlinkSocket::open_netfilter()?));
+        let (firewall, conntrack) = run_in_netns(netns, open)?;
         Ok(Self {
             firewall,
-            flows: Arc::new(Mutex::new(flows)),
+            conntrack: Arc::new(Mutex::new(conntrack)),
             resolver: None,
-            given: BTreeMap::new(),
+            vip_tables: BTreeMap::new(),
             is_outdated: Arc::default(),
         })
     }
 
     /// Installs the table that redirects DNS queries to the container's resolver.
-    pub(super) fn lead_to_resolver(&mut self, prepared: Prepared) -> Result<()> {
+    pub(super) fn redirect_dns(&mut self, prepared: PreparedTable) -> Result<()> {
         self.resolver = Some(Arc::new(prepared));
-        self.put_right()
+        self.reconcile()
     }
 
     /// Installs the VIP tables of exactly these networks. Returns whether they changed.
-    fn give(&mut self, wanted: Given) -> Result<bool> {
-        let is_same = |(network, (_, table)): (&String, &Shared)| {
-            let given = self.given.get(network);
-            given.is_some_and(|(_, given)| Arc::ptr_eq(given, table))
+    fn set_vip_tables(&mut self, desired: VipTables) -> Result<bool> {
+        let is_same = |(network, (_, table)): (&String, &VipTable)| {
+            let current = self.vip_tables.get(network);
+            current.is_some_and(|(_, current)| Arc::ptr_eq(current, table))
         };
-        if wanted.len() == self.given.len() && wanted.iter().all(is_same) {
+        if desired.len() == self.vip_tables.len() && desired.iter().all(is_same) {
             return Ok(false);
         }
         std::mem::take(&mut self.is_outdated).store(true, Ordering::SeqCst);
-        self.given = wanted;
-        self.put_right().map(|()| true)
+        self.vip_tables = desired;
+        self.reconcile().map(|()| true)
     }
 
     /// Builds the conntrack cleanup task for this container. UDP clients keep their source port and
     /// would otherwise stay with a removed backend. TCP connections may continue until their
     /// backend is gone.
-    fn misled(&self, alive: &Arc<BTreeSet<IpAddr>>, gone: &BTreeSet<IpAddr>) -> Task {
-        Task {
-            socket: Arc::clone(&self.flows),
-            led: self
-                .given
+    fn flush_task(&self, alive: &Arc<BTreeSet<IpAddr>>, gone: &BTreeSet<IpAddr>) -> FlushTask {
+        FlushTask {
+            socket: Arc::clone(&self.conntrack),
+            vips: self
+                .vip_tables
                 .values()
-                .map(|(led, _)| Arc::clone(led))
+                .map(|(vips, _)| Arc::clone(vips))
                 .collect(),
             is_outdated: Arc::clone(&self.is_outdated),
             alive: Arc::clone(alive),
@@ -106,19 +106,19 @@ impl Tables {
     }
 
     /// Reconciles the container's tables in the kernel.
-    pub(super) fn put_right(&mut self) -> Result<()> {
-        let present = self.firewall.present()?;
-        let tables = self.given.values().map(|(_, table)| table);
-        let wanted: Vec<&Arc<Prepared>> = tables.chain(&self.resolver).collect();
-        for prepared in &wanted {
-            if !present.has(prepared) {
-                self.firewall.change(&present, prepared)?;
+    pub(super) fn reconcile(&mut self) -> Result<()> {
+        let installed = self.firewall.installed()?;
+        let tables = self.vip_tables.values().map(|(_, table)| table);
+        let desired: Vec<&Arc<PreparedTable>> = tables.chain(&self.resolver).collect();
+        for prepared in &desired {
+            if !installed.is_current(prepared) {
+                self.firewall.install(&installed, prepared)?;
             }
         }
         let prefix = vip::table_name("");
-        let known = |name: &str| wanted.iter().any(|table| table.table == name);
-        for name in present.tables() {
-            if name.starts_with(&prefix) && !known(name) {
+        let is_desired = |name: &str| desired.iter().any(|table| table.table == name);
+        for name in installed.tables() {
+            if name.starts_with(&prefix) && !is_desired(name) {
                 self.firewall.remove(name)?;
             }
         }
@@ -126,46 +126,52 @@ impl Tables {
     }
 }
 
-impl Core {
+impl NetworkController {
     /// Updates the VIP tables of every container from the current services.
-    pub(super) fn apply_balance(&mut self) -> Result<()> {
-        let local = self.own_addresses();
-        let led = vip::led(&self.services.places, &self.ended, &local);
+    pub(super) fn apply_vips(&mut self) -> Result<()> {
+        let local = self.local_addresses();
+        let vips =
+            vip::backends_by_network(&self.services.attachments, &self.exited_backends, &local);
         let mut before = std::mem::take(&mut self.balance.networks);
-        for (network, led) in led {
-            let known = before.remove(&network).filter(|(known, _)| **known == led);
-            let kept = known.unwrap_or_else(|| {
-                let table = Prepared::new(&vip::table_name(&network), &vip::table(&led));
-                (Arc::new(led), Arc::new(table))
+        for (network, vips) in vips {
+            let existing = before
+                .remove(&network)
+                .filter(|(existing, _)| **existing == vips);
+            let entry = existing.unwrap_or_else(|| {
+                let table = PreparedTable::new(&vip::table_name(&network), &vip::table(&vips));
+                (Arc::new(vips), Arc::new(table))
             });
-            self.balance.networks.insert(network, kept);
+            self.balance.networks.insert(network, entry);
         }
-        let mut first = Ok(());
-        let living = &self.living;
+        let mut result = Ok(());
+        let addresses = &self.cluster_addresses;
         // Clone lazily: the set is large in a big cluster, and usually nothing has changed.
-        let alive = LazyCell::new(|| Arc::new(living.clone()));
-        let nobody = BTreeSet::new();
+        let alive = LazyCell::new(|| Arc::new(addresses.clone()));
+        let none_gone = BTreeSet::new();
         for attached in self.containers.values_mut() {
             let Some(tables) = &mut attached.tables else {
                 continue;
             };
             let endpoints = attached.sandbox.endpoints.values();
             let networks = endpoints.map(|endpoint| &endpoint.network_id);
-            let wanted = networks.filter_map(|network| {
-                let (led, table) = self.balance.networks.get(network)?;
-                Some((network.clone(), (Arc::clone(led), Arc::clone(table))))
+            let desired = networks.filter_map(|network| {
+                let (vips, table) = self.balance.networks.get(network)?;
+                Some((network.clone(), (Arc::clone(vips), Arc::clone(table))))
             });
-            match tables.give(wanted.collect()) {
+            match tables.set_vip_tables(desired.collect()) {
                 Ok(false) => {}
-                Ok(true) => self.balance.forgetting.add(tables.misled(&alive, &nobody)),
+                Ok(true) => self
+                    .balance
+                    .flusher
+                    .enqueue(tables.flush_task(&alive, &none_gone)),
                 Err(e) => {
-                    let container = &attached.wish.container;
+                    let container = &attached.request.container;
                     log::warn!("network: failed to update the VIPs of container {container}: {e}");
-                    first = first.and(Err(e));
+                    result = result.and(Err(e));
                 }
             }
         }
-        first
+        result
     }
 
     /// Returns duplicates of a container's resolver sockets.
@@ -179,7 +185,7 @@ impl Core {
     pub(super) fn repair_tables(&mut self) {
         for (container, attached) in &mut self.containers {
             if let Some(tables) = &mut attached.tables
-                && let Err(e) = tables.put_right()
+                && let Err(e) = tables.reconcile()
             {
                 log::warn!(
                     "network: failed to repair the nftables tables of container {container}: \
@@ -191,14 +197,19 @@ impl Core {
 
     /// Queues the deletion of containers' conntrack entries for the addresses in `gone`, which have
     /// left the cluster or exited here. Those flows would otherwise be black-holed.
-    pub(super) fn forget_dead_inside(&mut self, gone: &BTreeSet<IpAddr>) {
+    pub(super) fn flush_container_flows(&mut self, gone: &BTreeSet<IpAddr>) {
         if gone.is_empty() {
             return;
         }
-        let alive = Arc::new(self.living.clone());
-        let tables = self.containers.values().flat_map(|of| &of.tables);
-        for tables in tables.filter(|tables| !tables.given.is_empty()) {
-            self.balance.forgetting.add(tables.misled(&alive, gone));
+        let alive = Arc::new(self.cluster_addresses.clone());
+        let tables = self
+            .containers
+            .values()
+            .flat_map(|attached| &attached.tables);
+        for tables in tables.filter(|tables| !tables.vip_tables.is_empty()) {
+            self.balance
+                .flusher
+                .enqueue(tables.flush_task(&alive, gone));
         }
     }
 }

@@ -6,11 +6,11 @@
 //! Invariants: an address is released only after its link has been deleted, and no other code
 //! touches links that are being torn down.
 
-use super::conntrack::{self, Flows};
+use super::conntrack::{self, FlowFilter};
 use super::endpoint;
-use super::links::{Links, Operation};
+use super::links::{LinkOp, Links};
 use super::macvlan_reconcile;
-use super::netns::Folder;
+use super::netns::NetnsDir;
 use skep_control::model::EndpointSettings;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,15 +19,15 @@ use std::thread::JoinHandle;
 
 /// The limit on concurrent teardowns. The next one waits for the oldest. The kernel serializes link
 /// changes anyway.
-const LEAVING_MAX: usize = 16;
+const TEARDOWNS_MAX: usize = 16;
 /// The stack size of a teardown thread.
 const THREAD_STACK_BYTES: usize = 128 << 10;
 
 /// The teardowns in progress, oldest first.
 #[derive(Default)]
-pub(super) struct Leaving(Vec<One>);
+pub(super) struct Teardowns(Vec<Teardown>);
 
-struct One {
+struct Teardown {
     container: String,
     veths: Vec<String>,
     endpoints: Vec<EndpointSettings>,
@@ -35,51 +35,51 @@ struct One {
     thread: Option<JoinHandle<()>>,
 }
 
-impl Leaving {
+impl Teardowns {
     /// Starts tearing down a container's conntrack entries, veths, macvlan interfaces (through
-    /// `beside`) and namespace (if `folder` is given). Returns the endpoints of earlier teardowns
+    /// `macvlan_links`) and namespace (if `netns_dir` is given). Returns the endpoints of earlier teardowns
     /// that have finished.
-    pub(super) fn begin(
+    pub(super) fn start(
         &mut self,
         container: &str,
         endpoints: Vec<EndpointSettings>,
-        beside: Option<Links>,
-        folder: Option<Folder>,
+        macvlan_links: Option<Links>,
+        netns_dir: Option<NetnsDir>,
     ) -> Vec<EndpointSettings> {
-        let mut gone = self.reap(|_| false);
-        if self.0.len() >= LEAVING_MAX
-            && let Some(oldest) = self.0.first().map(|one| one.container.clone())
+        let mut finished = self.reap(|_| false);
+        if self.0.len() >= TEARDOWNS_MAX
+            && let Some(oldest) = self.0.first().map(|teardown| teardown.container.clone())
         {
-            gone.extend(self.reap(|container| container == oldest));
+            finished.extend(self.reap(|container| container == oldest));
         }
         let addresses: BTreeSet<IpAddr> = endpoints
             .iter()
             .flat_map(endpoint::addresses)
             .map(|prefix| prefix.address)
             .collect();
-        let wired = endpoints
+        let addressed = endpoints
             .iter()
             .filter(|e| !endpoint::addresses(e).is_empty());
-        let veths: Vec<String> = wired.map(endpoint::veth_name).collect();
+        let veths: Vec<String> = addressed.map(endpoint::veth_name).collect();
         let (id, links) = (container.to_owned(), veths.clone());
-        let see_off = move || see_off(&id, &addresses, &links, beside, folder.as_ref());
-        let work = Arc::new(Mutex::new(Some(see_off)));
-        let there = work.clone();
+        let job = move || tear_down(&id, &addresses, &links, macvlan_links, netns_dir.as_ref());
+        let work = Arc::new(Mutex::new(Some(job)));
+        let shared = work.clone();
         let thread = std::thread::Builder::new()
             .name("leave".into())
             .stack_size(THREAD_STACK_BYTES)
-            .spawn(move || take_up(&there));
+            .spawn(move || run_once(&shared));
         if thread.is_err() {
             // No thread is available, so run the teardown inline.
-            take_up(&work);
+            run_once(&work);
         }
-        self.0.push(One {
+        self.0.push(Teardown {
             container: container.to_owned(),
             veths,
             endpoints,
             thread: thread.ok(),
         });
-        gone
+        finished
     }
 
     /// Collects finished teardowns, waiting for those that `wait` selects. Returns their endpoints,
@@ -87,31 +87,39 @@ impl Leaving {
     #[must_use]
     pub(super) fn reap(&mut self, wait: impl Fn(&str) -> bool) -> Vec<EndpointSettings> {
         let mut free = Vec::new();
-        for one in std::mem::take(&mut self.0) {
-            let is_done = one.thread.as_ref().is_none_or(JoinHandle::is_finished);
-            if !is_done && !wait(&one.container) {
-                self.0.push(one);
+        for teardown in std::mem::take(&mut self.0) {
+            let is_done = teardown.thread.as_ref().is_none_or(JoinHandle::is_finished);
+            if !is_done && !wait(&teardown.container) {
+                self.0.push(teardown);
                 continue;
             }
-            if let Some(thread) = one.thread
+            if let Some(thread) = teardown.thread
                 && thread.join().is_err()
             {
-                log::error!("network: teardown of container {} panicked", one.container);
+                log::error!(
+                    "network: teardown of container {} panicked",
+                    teardown.container
+                );
             }
-            free.extend(one.endpoints);
+            free.extend(teardown.endpoints);
         }
         free
     }
 
     /// Returns the containers being torn down that hold any of these addresses on the network.
-    pub(super) fn holders(&self, network: &str, addresses: &[IpAddr]) -> BTreeSet<String> {
+    pub(super) fn address_owners(&self, network: &str, addresses: &[IpAddr]) -> BTreeSet<String> {
         let has = |endpoint: &EndpointSettings| {
-            let held = endpoint::addresses(endpoint);
+            let assigned = endpoint::addresses(endpoint);
             endpoint.network_id == network
-                && held.iter().any(|held| addresses.contains(&held.address))
+                && assigned
+                    .iter()
+                    .any(|assigned| addresses.contains(&assigned.address))
         };
-        let holders = self.0.iter().filter(|one| one.endpoints.iter().any(has));
-        holders.map(|one| one.container.clone()).collect()
+        let owners = self
+            .0
+            .iter()
+            .filter(|teardown| teardown.endpoints.iter().any(has));
+        owners.map(|teardown| teardown.container.clone()).collect()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -122,43 +130,43 @@ impl Leaving {
     pub(super) fn has_link(&self, link: &str) -> bool {
         self.0
             .iter()
-            .any(|one| one.veths.iter().any(|veth| veth == link))
+            .any(|teardown| teardown.veths.iter().any(|veth| veth == link))
     }
 }
 
 /// Runs the work unless it has already run.
-fn take_up(work: &Mutex<Option<impl FnOnce()>>) {
+fn run_once(work: &Mutex<Option<impl FnOnce()>>) {
     let work = work.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let Some(work) = work {
         work();
     }
 }
 
-fn see_off(
+fn tear_down(
     container: &str,
     addresses: &BTreeSet<IpAddr>,
     veths: &[String],
-    beside: Option<Links>,
-    folder: Option<&Folder>,
+    macvlan_links: Option<Links>,
+    netns_dir: Option<&NetnsDir>,
 ) {
-    let removals: Vec<Operation> = veths
+    let removals: Vec<LinkOp> = veths
         .iter()
-        .map(|name| Operation::Remove { name: name.clone() })
+        .map(|name| LinkOp::Remove { name: name.clone() })
         .collect();
     let removed = Links::open().and_then(|mut links| links.apply(&removals));
-    let forgotten = conntrack::forget(Flows::Of(addresses, None));
+    let flushed = conntrack::flush(FlowFilter::Addresses(addresses, None));
     // Run every step even if an earlier one failed.
-    let beside = beside.map_or(Ok(()), macvlan_reconcile::see_off);
-    for (what, done) in [
+    let macvlan_links = macvlan_links.map_or(Ok(()), macvlan_reconcile::delete_interfaces);
+    for (what, result) in [
         ("links", removed),
-        ("flows", forgotten),
-        ("interfaces", beside),
+        ("flows", flushed),
+        ("interfaces", macvlan_links),
     ] {
-        if let Err(e) = done {
+        if let Err(e) = result {
             log::warn!("network: failed to remove the {what} of container {container}: {e}");
         }
     }
-    if let Some(folder) = folder {
-        folder.remove(container);
+    if let Some(netns_dir) = netns_dir {
+        netns_dir.remove(container);
     }
 }

@@ -15,10 +15,10 @@ mod repair;
 mod rules;
 mod sctp;
 
-use super::attach::{Attach, Live, Sandbox};
-use super::core::{Core, HostFiles};
-use super::links::{Found, Links, Operation};
-use super::netns::{Folder, within};
+use super::attach::{AttachRequest, LiveContainer, Sandbox};
+use super::core::{HostFiles, NetworkController};
+use super::links::{LinkOp, LinkSnapshot, Links};
+use super::netns::{NetnsDir, run_in_netns};
 use super::nft::Prefix;
 use super::{Options, random_hex};
 use rustix::mount::UnmountFlags;
@@ -26,7 +26,7 @@ use skep_control::model::{
     Address, EndpointIpamConfig, EndpointSettings, IpamConfig, NetworkSpec, PortBinding,
     PortConfig, WallTime,
 };
-use skep_control::routes::{Backend, Names, Routes, ServiceRoute};
+use skep_control::routes::{Backend, Routes, ServiceNames, ServiceRoute};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -34,16 +34,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The timeout for socket operations in tests.
-const PATIENCE: Duration = Duration::from_secs(5);
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A test node in its own namespace, which the calling thread has entered.
-struct Lab {
+struct TestNode {
     dir: PathBuf,
-    core: Option<Core>,
+    controller: Option<NetworkController>,
 }
 
-impl Lab {
-    fn open_core(dir: &Path) -> Core {
+impl TestNode {
+    fn open_controller(dir: &Path) -> NetworkController {
         let options = Options {
             data_dir: dir.join("data"),
             run_dir: dir.join("run"),
@@ -55,22 +55,22 @@ impl Lab {
             resolv_conf_behind_stub: dir.join("absent"),
             hosts: dir.join("absent"),
         };
-        Core::open(&options, files, WallTime::default()).unwrap()
+        NetworkController::open(&options, files, WallTime::default()).unwrap()
     }
 
-    fn core(&mut self) -> &mut Core {
-        self.core.as_mut().unwrap()
+    fn controller(&mut self) -> &mut NetworkController {
+        self.controller.as_mut().unwrap()
     }
 
     /// Simulates an agent crash and restart.
-    fn restart(&mut self, live: &[Live]) {
-        drop(self.core.take());
-        let mut core = Self::open_core(&self.dir);
-        core.adopt(live).unwrap();
-        self.core = Some(core);
+    fn restart(&mut self, live: &[LiveContainer]) {
+        drop(self.controller.take());
+        let mut controller = Self::open_controller(&self.dir);
+        controller.adopt(live).unwrap();
+        self.controller = Some(controller);
     }
 
-    fn attach(&mut self, name: &str, network: &str) -> (Live, PathBuf) {
+    fn attach(&mut self, name: &str, network: &str) -> (LiveContainer, PathBuf) {
         self.attach_with(name, network, |_| {})
     }
 
@@ -78,28 +78,31 @@ impl Lab {
         &mut self,
         name: &str,
         network: &str,
-        change: impl FnOnce(&mut Attach),
-    ) -> (Live, PathBuf) {
-        let mut attach = wish(name, network);
+        change: impl FnOnce(&mut AttachRequest),
+    ) -> (LiveContainer, PathBuf) {
+        let mut attach = attach_request(name, network);
         change(&mut attach);
-        let sandbox = self.core().attach(attach.clone()).unwrap();
+        let sandbox = self.controller().attach(attach.clone()).unwrap();
         let netns = sandbox.netns.clone().unwrap();
-        (Live { attach, sandbox }, netns)
+        (LiveContainer { attach, sandbox }, netns)
     }
 
-    fn network(&mut self, name: &str, change: impl FnOnce(&mut NetworkSpec)) -> String {
+    fn create_network(&mut self, name: &str, change: impl FnOnce(&mut NetworkSpec)) -> String {
         let mut spec = NetworkSpec {
             name: name.into(),
             ..NetworkSpec::default()
         };
         change(&mut spec);
-        self.core().create(spec, WallTime::default()).unwrap().0
+        self.controller()
+            .create(spec, WallTime::default())
+            .unwrap()
+            .0
     }
 
     /// Returns the link names and addresses in the node's namespace. Omits link indexes, which keep
     /// growing.
-    fn kernel(&self) -> (Vec<String>, Vec<String>) {
-        let Found { links, addresses } = Links::open().unwrap().found().unwrap();
+    fn kernel_state(&self) -> (Vec<String>, Vec<String>) {
+        let LinkSnapshot { links, addresses } = Links::open().unwrap().snapshot().unwrap();
         let mut names: Vec<String> = links.into_iter().map(|link| link.name).collect();
         names.sort();
         let mut addresses: Vec<String> = addresses.iter().map(|(_, a)| a.to_string()).collect();
@@ -108,18 +111,18 @@ impl Lab {
     }
 
     /// Creates an external host at 192.0.2.2, on a separate link to the node at 192.0.2.1.
-    fn neighbour(&mut self) -> PathBuf {
-        let path = Folder::open(&self.dir.join("street")).unwrap();
-        let path = path.make("neighbour").unwrap();
+    fn external_host(&mut self) -> PathBuf {
+        let path = NetnsDir::open(&self.dir.join("street")).unwrap();
+        let path = path.create("neighbour").unwrap();
         super::sandbox_setup::prepare(&path).unwrap();
         let mut links = Links::open().unwrap();
-        let bridge = Operation::AddBridge {
+        let bridge = LinkOp::AddBridge {
             name: "wire".into(),
             alias: "test".into(),
             mac: [2, 0, 0, 0, 0, 9],
             mtu: 0,
         };
-        let address = |name: &str, address: &str| Operation::AddAddress {
+        let address = |name: &str, address: &str| LinkOp::AddAddress {
             name: name.into(),
             address: Prefix::parse(address).unwrap(),
         };
@@ -130,7 +133,7 @@ impl Lab {
             name: "wire0".into(),
             alias: "test".into(),
             bridge: "wire".into(),
-            inside: "eth0".into(),
+            peer_name: "eth0".into(),
             mac: [2, 0, 0, 0, 0, 8],
             mtu: 0,
             is_isolated: false,
@@ -138,10 +141,10 @@ impl Lab {
         use std::os::fd::AsRawFd;
         let namespace = std::fs::File::open(&path).unwrap();
         links.add_veth(&veth, namespace.as_raw_fd()).unwrap();
-        within(&path, || {
+        run_in_netns(&path, || {
             Links::open()?.apply(&[
                 address("eth0", "192.0.2.2/24"),
-                Operation::Up {
+                LinkOp::SetUp {
                     name: "eth0".into(),
                 },
             ])
@@ -153,14 +156,14 @@ impl Lab {
     }
 }
 
-impl Drop for Lab {
+impl Drop for TestNode {
     fn drop(&mut self) {
-        if let Some(core) = &mut self.core {
-            let containers: Vec<String> = core.containers.keys().cloned().collect();
+        if let Some(controller) = &mut self.controller {
+            let containers: Vec<String> = controller.containers.keys().cloned().collect();
             containers
                 .iter()
-                .for_each(|container| core.detach(container));
-            core.reap(|_| true);
+                .for_each(|container| controller.detach(container));
+            controller.reap(|_| true);
         }
         for netns in ["run/netns", "street/netns"].map(|netns| self.dir.join(netns)) {
             for entry in std::fs::read_dir(&netns).into_iter().flatten().flatten() {
@@ -173,9 +176,9 @@ impl Drop for Lab {
 }
 
 /// Runs a test on a thread that is alone in a new namespace.
-fn lab(test: impl FnOnce(&mut Lab) + Send) {
+fn with_node(test: impl FnOnce(&mut TestNode) + Send) {
     crate::require_root();
-    let run = move || test(&mut enter());
+    let run = move || test(&mut enter_new_node());
     let done = std::thread::scope(|scope| scope.spawn(run).join());
     if let Err(panic) = done {
         std::panic::resume_unwind(panic);
@@ -184,30 +187,30 @@ fn lab(test: impl FnOnce(&mut Lab) + Send) {
 
 /// Moves the calling thread, which ends with its test, into a new namespace and sets up a node
 /// there.
-fn enter() -> Lab {
+fn enter_new_node() -> TestNode {
     // SAFETY: this thread was made for the test and ends with it.
     unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNET) }.unwrap();
-    let up = Operation::Up { name: "lo".into() };
+    let up = LinkOp::SetUp { name: "lo".into() };
     Links::open().unwrap().apply(&[up]).unwrap();
     let dir = std::env::temp_dir().join(format!("skep-net-{}", random_hex::<6>()));
     std::fs::create_dir_all(&dir).unwrap();
     std::fs::write(dir.join("resolv.conf"), "nameserver 127.0.0.1\n").unwrap();
-    let core = Lab::open_core(&dir);
-    let mut lab = Lab {
+    let controller = TestNode::open_controller(&dir);
+    let mut node = TestNode {
         dir,
-        core: Some(core),
+        controller: Some(controller),
     };
-    lab.core().adopt(&[]).unwrap();
-    lab
+    node.controller().adopt(&[]).unwrap();
+    node
 }
 
-fn wish(name: &str, network: &str) -> Attach {
-    Attach {
+fn attach_request(name: &str, network: &str) -> AttachRequest {
+    AttachRequest {
         container: random_hex::<32>(),
         name: name.into(),
         hostname: name.into(),
         mode: network.into(),
-        ..Attach::default()
+        ..AttachRequest::default()
     }
 }
 
@@ -224,7 +227,7 @@ fn binding(host_ip: &str, host_port: u16) -> Vec<PortBinding> {
 
 /// Starts a TCP server in a namespace that replies with `name` and the client's address.
 fn serve(netns: &Path, name: &'static str, port: u16) {
-    let listener = within(netns, || Ok(TcpListener::bind(("0.0.0.0", port))?)).unwrap();
+    let listener = run_in_netns(netns, || Ok(TcpListener::bind(("0.0.0.0", port))?)).unwrap();
     std::thread::spawn(move || {
         while let Ok((mut stream, from)) = listener.accept() {
             let _ = write!(stream, "{name} {}", from.ip());
@@ -232,16 +235,16 @@ fn serve(netns: &Path, name: &'static str, port: u16) {
     });
 }
 
-fn ask_here(server: SocketAddr) -> std::io::Result<String> {
+fn fetch_local(server: SocketAddr) -> std::io::Result<String> {
     let mut stream = TcpStream::connect_timeout(&server, Duration::from_secs(1))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
     Ok(text)
 }
 
-fn ask(netns: &Path, server: (IpAddr, u16)) -> Option<String> {
-    within(netns, || Ok(ask_here(server.into()).ok())).unwrap()
+fn fetch(netns: &Path, server: (IpAddr, u16)) -> Option<String> {
+    run_in_netns(netns, || Ok(fetch_local(server.into()).ok())).unwrap()
 }
 
 fn ip(text: &str) -> IpAddr {
@@ -260,9 +263,9 @@ fn resolve(netns: &Path, name: &str) -> (u8, Vec<IpAddr>) {
         false,
     ));
     let query = query.build_bytes_vec().unwrap();
-    let bytes = within(netns, || {
+    let bytes = run_in_netns(netns, || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(IO_TIMEOUT))?;
         socket.connect("127.0.0.11:53")?;
         socket.send(&query)?;
         let mut bytes = [0; 512];
@@ -283,23 +286,23 @@ fn resolve(netns: &Path, name: &str) -> (u8, Vec<IpAddr>) {
 
 #[test]
 fn two_containers_communicate_and_detach_leaves_nothing() {
-    lab(|lab| {
-        let before = lab.kernel();
+    with_node(|node| {
+        let before = node.kernel_state();
         assert!(before.0.contains(&"skep0".to_owned()), "{before:?}");
-        let (one, one_ns) = lab.attach("one", "bridge");
-        let (two, two_ns) = lab.attach("two", "");
+        let (one, one_ns) = node.attach("one", "bridge");
+        let (two, two_ns) = node.attach("two", "");
         assert_eq!(address(&one.sandbox, "bridge"), ip("172.17.0.2"));
         assert_eq!(address(&two.sandbox, "bridge"), ip("172.17.0.3"));
         assert!(!one.sandbox.resolv_conf.contains("127.0.0.1"));
         serve(&one_ns, "one", 80);
-        let answer = ask(&two_ns, (address(&one.sandbox, "bridge"), 80));
-        assert_eq!(answer.as_deref(), Some("one 172.17.0.3"));
-        lab.core().detach(&one.attach.container);
-        lab.core().detach(&two.attach.container);
-        lab.core().reap(|_| true);
-        assert_eq!(lab.kernel(), before);
-        assert!(lab.core().folder.list().unwrap().is_empty());
-        let (third, _) = lab.attach("three", "bridge");
+        let response = fetch(&two_ns, (address(&one.sandbox, "bridge"), 80));
+        assert_eq!(response.as_deref(), Some("one 172.17.0.3"));
+        node.controller().detach(&one.attach.container);
+        node.controller().detach(&two.attach.container);
+        node.controller().reap(|_| true);
+        assert_eq!(node.kernel_state(), before);
+        assert!(node.controller().netns_dir.list().unwrap().is_empty());
+        let (third, _) = node.attach("three", "bridge");
         assert_eq!(
             address(&third.sandbox, "bridge"),
             ip("172.17.0.4"),
@@ -310,75 +313,75 @@ fn two_containers_communicate_and_detach_leaves_nothing() {
 
 #[test]
 fn published_port_preserves_the_client_address() {
-    lab(|lab| {
-        let neighbour = lab.neighbour();
-        lab.network("front", |_| {});
-        let (web, web_ns) = lab.attach_with("web", "bridge", |attach| {
+    with_node(|node| {
+        let external = node.external_host();
+        node.create_network("front", |_| {});
+        let (web, web_ns) = node.attach_with("web", "bridge", |attach| {
             attach.ports.insert("80/tcp".into(), binding("", 8000));
             attach
                 .ports
                 .insert("81/tcp".into(), binding("127.0.0.1", 8001));
         });
-        let (_, beside) = lab.attach("beside", "bridge");
-        let (far, far_ns) = lab.attach("far", "front");
+        let (_, same_bridge) = node.attach("beside", "bridge");
+        let (far, far_ns) = node.attach("far", "front");
         serve(&web_ns, "web", 80);
         serve(&web_ns, "local", 81);
-        let node = ip("192.0.2.1");
+        let node_addr = ip("192.0.2.1");
         assert_eq!(
-            ask(&neighbour, (node, 8000)).as_deref(),
+            fetch(&external, (node_addr, 8000)).as_deref(),
             Some("web 192.0.2.2")
         );
-        let own = ask_here((node, 8000).into()).unwrap();
+        let own = fetch_local((node_addr, 8000).into()).unwrap();
         assert!(own.starts_with("web "), "from the node itself: {own}");
         assert_eq!(
-            ask_here("127.0.0.1:8000".parse().unwrap()).unwrap(),
+            fetch_local("127.0.0.1:8000".parse().unwrap()).unwrap(),
             "web 172.17.0.1"
         );
         assert_eq!(
-            ask_here("127.0.0.1:8001".parse().unwrap()).unwrap(),
+            fetch_local("127.0.0.1:8001".parse().unwrap()).unwrap(),
             "local 172.17.0.1"
         );
         assert_eq!(
-            ask(&neighbour, (node, 8001)),
+            fetch(&external, (node_addr, 8001)),
             None,
             "bound to loopback only"
         );
         assert_eq!(
-            ask(&beside, (node, 8000)).as_deref(),
+            fetch(&same_bridge, (node_addr, 8000)).as_deref(),
             Some("web 172.17.0.1")
         );
         assert_eq!(
-            ask(&web_ns, (node, 8000)).as_deref(),
+            fetch(&web_ns, (node_addr, 8000)).as_deref(),
             Some("web 172.17.0.1"),
             "hairpin"
         );
         let from_far = format!("web {}", address(&far.sandbox, "front"));
         assert_eq!(
-            ask(&far_ns, (node, 8000)),
+            fetch(&far_ns, (node_addr, 8000)),
             Some(from_far),
             "from another bridge"
         );
         let direct = (address(&web.sandbox, "bridge"), 80);
-        assert_eq!(ask(&far_ns, direct), None, "bridges are apart");
-        lab.core().detach(&web.attach.container);
-        assert_eq!(ask(&neighbour, (node, 8000)), None);
+        assert_eq!(fetch(&far_ns, direct), None, "bridges are isolated");
+        node.controller().detach(&web.attach.container);
+        assert_eq!(fetch(&external, (node_addr, 8000)), None);
         assert!(
             TcpListener::bind("0.0.0.0:8000").is_ok(),
-            "the port is given back"
+            "the port is released"
         );
     });
 }
 
 #[test]
 fn port_conflicts_are_reported_and_failed_attaches_roll_back() {
-    lab(|lab| {
-        let (first, _) = lab.attach_with("first", "bridge", |attach| {
+    with_node(|node| {
+        let (first, _) = node.attach_with("first", "bridge", |attach| {
             attach.ports.insert("80/tcp".into(), binding("", 8000));
         });
-        let before = lab.kernel();
-        let mut second = wish("second", "bridge");
+        let before = node.kernel_state();
+        let mut second = attach_request("second", "bridge");
         second.ports.insert("80/tcp".into(), binding("", 8000));
-        let refused = lab.core().attach(second).unwrap_err().message;
+        let refused = node.controller().attach(second).unwrap_err().message;
         assert!(
             refused.starts_with(
                 "driver failed programming external connectivity on endpoint second ("
@@ -387,40 +390,46 @@ fn port_conflicts_are_reported_and_failed_attaches_roll_back() {
             ),
             "{refused}"
         );
-        assert_eq!(lab.kernel(), before);
+        assert_eq!(node.kernel_state(), before);
         let _listener = TcpListener::bind("0.0.0.0:8002").unwrap();
-        let mut third = wish("third", "bridge");
+        let mut third = attach_request("third", "bridge");
         third.ports.insert("80/tcp".into(), binding("", 8002));
-        let refused = lab.core().attach(third).unwrap_err().message;
+        let refused = node.controller().attach(third).unwrap_err().message;
         let reason = "listen tcp4 0.0.0.0:8002: bind: address already in use";
         assert!(refused.ends_with(reason));
         assert!(refused.contains("in use by process "), "{refused}");
-        let routes = service("none", &[&first], 8002);
-        lab.core().set_routes(&routes).unwrap();
-        let troubles = lab.core().troubles.clone();
+        let routes = service_routes("none", &[&first], 8002);
+        node.controller().set_routes(&routes).unwrap();
+        let problems = node.controller().problems.clone();
         let what = "WARNING: port 8002 of service web is not published on this node: the port ";
         assert!(
-            troubles
+            problems
                 .iter()
-                .any(|of| of.starts_with(what) && of.ends_with(reason)),
-            "{troubles:?}"
+                .any(|problem| problem.starts_with(what) && problem.ends_with(reason)),
+            "{problems:?}"
         );
-        lab.core().set_routes(&routes).unwrap();
-        assert_eq!(lab.core().troubles, troubles, "told once");
-        lab.core().repair().unwrap();
-        assert_eq!(lab.core().troubles, troubles, "and not again");
-        assert!(lab.core().service_ports().is_empty(), "nor by IPv6");
-        assert_eq!(lab.core().folder.list().unwrap(), [first.attach.container]);
-        let refused = lab.core().attach(wish("x", "nowhere")).unwrap_err();
+        node.controller().set_routes(&routes).unwrap();
+        assert_eq!(node.controller().problems, problems, "reported once");
+        node.controller().repair().unwrap();
+        assert_eq!(node.controller().problems, problems, "and not again");
+        assert!(node.controller().service_ports().is_empty(), "nor by IPv6");
+        assert_eq!(
+            node.controller().netns_dir.list().unwrap(),
+            [first.attach.container]
+        );
+        let refused = node
+            .controller()
+            .attach(attach_request("x", "nowhere"))
+            .unwrap_err();
         assert_eq!(refused.message, "network nowhere not found");
     });
 }
 
 #[test]
 fn dns_follows_container_and_service_changes() {
-    lab(|lab| {
-        let id = lab.network("front", |_| {});
-        let (one, one_ns) = lab.attach_with("one", "front", |attach| {
+    with_node(|node| {
+        let id = node.create_network("front", |_| {});
+        let (one, one_ns) = node.attach_with("one", "front", |attach| {
             let endpoint = EndpointSettings {
                 aliases: vec!["uno".into()],
                 ..EndpointSettings::default()
@@ -428,32 +437,32 @@ fn dns_follows_container_and_service_changes() {
             attach.endpoints.insert("front".into(), endpoint);
             attach.hostname = "first-host".into();
         });
-        let (two, two_ns) = lab.attach("two", "front");
+        let (two, two_ns) = node.attach("two", "front");
         assert!(one.sandbox.resolv_conf.contains("nameserver 127.0.0.11"));
-        let wanted = vec![address(&one.sandbox, "front")];
+        let expected = vec![address(&one.sandbox, "front")];
         let short_id = &one.attach.container[..12];
         for name in ["one", "UNO", "one.front", "first-host", short_id] {
-            assert_eq!(resolve(&two_ns, name), (0, wanted.clone()), "{name}");
+            assert_eq!(resolve(&two_ns, name), (0, expected.clone()), "{name}");
         }
         assert_eq!(
             resolve(&two_ns, "nobody").0,
             2,
             "no resolver of the node's: server failure"
         );
-        lab.core()
-            .set_routes(&service(&id, &[&one, &two], 0))
+        node.controller()
+            .set_routes(&service_routes(&id, &[&one, &two], 0))
             .unwrap();
         for name in ["web", "tasks.web", "w"] {
             assert_eq!(resolve(&one_ns, name).1.len(), 2, "{name}");
         }
-        lab.core().rename(&one.attach.container, "eins");
-        assert_eq!(resolve(&two_ns, "eins").1, wanted);
-        lab.core().detach(&one.attach.container);
+        node.controller().rename(&one.attach.container, "eins");
+        assert_eq!(resolve(&two_ns, "eins").1, expected);
+        node.controller().detach(&one.attach.container);
         assert_eq!(resolve(&two_ns, "eins").0, 2);
     });
 }
 
-fn service(network: &str, backends: &[&Live], port: u32) -> Routes {
+fn service_routes(network: &str, backends: &[&LiveContainer], port: u32) -> Routes {
     let backends = backends.iter().map(|live| Backend {
         task: "t".into(),
         name: live.attach.name.clone(),
@@ -484,7 +493,7 @@ fn service(network: &str, backends: &[&Live], port: u32) -> Routes {
                 name: "web".into(),
                 is_dnsrr: false,
                 ports: (port != 0).then_some(published).into_iter().collect(),
-                names: vec![Names {
+                names: vec![ServiceNames {
                     network: network.into(),
                     names: vec!["web".into(), "w".into()],
                     virtual_ips: Vec::new(),
@@ -500,84 +509,91 @@ fn service(network: &str, backends: &[&Live], port: u32) -> Routes {
 
 #[test]
 fn a_services_port_is_balanced_over_live_backends() {
-    lab(|lab| {
-        let neighbour = lab.neighbour();
-        let id = lab.network("front", |_| {});
-        let (one, one_ns) = lab.attach("one", "front");
-        let (two, two_ns) = lab.attach("two", "front");
+    with_node(|node| {
+        let external = node.external_host();
+        let id = node.create_network("front", |_| {});
+        let (one, one_ns) = node.attach("one", "front");
+        let (two, two_ns) = node.attach("two", "front");
         serve(&one_ns, "one", 80);
         serve(&two_ns, "two", 80);
-        let node = (ip("192.0.2.1"), 9000);
+        let node_addr = (ip("192.0.2.1"), 9000);
         let counts = || {
             let mut counts = BTreeMap::new();
             for _ in 0..40 {
-                let answer = ask(&neighbour, node).unwrap();
-                *counts.entry(answer).or_insert(0) += 1;
+                let response = fetch(&external, node_addr).unwrap();
+                *counts.entry(response).or_insert(0) += 1;
             }
             counts
         };
-        lab.core()
-            .set_routes(&service(&id, &[&one, &two], 9000))
+        node.controller()
+            .set_routes(&service_routes(&id, &[&one, &two], 9000))
             .unwrap();
         let both = counts();
-        let (three, _) = lab.attach("three", "front");
-        let all = service(&id, &[&one, &two, &three], 9000);
-        lab.core().set_routes(&all).unwrap();
-        lab.core().detach(&three.attach.container);
+        let (three, _) = node.attach("three", "front");
+        let all = service_routes(&id, &[&one, &two, &three], 9000);
+        node.controller().set_routes(&all).unwrap();
+        node.controller().detach(&three.attach.container);
         assert_eq!(
             counts().len(),
             2,
-            "who ended is left out before the cluster knows"
+            "an exited backend is excluded before the routes are updated"
         );
         assert_eq!(
             both.keys().collect::<Vec<_>>(),
             ["one 192.0.2.2", "two 192.0.2.2"]
         );
-        lab.core().set_routes(&service(&id, &[&two], 9000)).unwrap();
+        node.controller()
+            .set_routes(&service_routes(&id, &[&two], 9000))
+            .unwrap();
         assert_eq!(counts().keys().collect::<Vec<_>>(), ["two 192.0.2.2"]);
-        lab.restart(&[one.clone(), two.clone()]);
+        node.restart(&[one.clone(), two.clone()]);
         assert_eq!(counts().keys().collect::<Vec<_>>(), ["two 192.0.2.2"]);
         assert_eq!(resolve(&one_ns, "web").1, [address(&two.sandbox, "front")]);
-        lab.restart(std::slice::from_ref(&one));
-        assert_eq!(ask(&neighbour, node), None, "its backend did not live on");
-        lab.core().set_routes(&Routes::default()).unwrap();
-        assert_eq!(ask(&neighbour, node), None);
+        node.restart(std::slice::from_ref(&one));
+        assert_eq!(
+            fetch(&external, node_addr),
+            None,
+            "its backend exited during the restart"
+        );
+        node.controller().set_routes(&Routes::default()).unwrap();
+        assert_eq!(fetch(&external, node_addr), None);
     });
 }
 
 #[test]
 fn restarted_agent_leaves_correct_state_unchanged() {
-    lab(|lab| {
-        let neighbour = lab.neighbour();
-        lab.network("front", |_| {});
-        let (web, web_ns) = lab.attach_with("web", "front", |attach| {
+    with_node(|node| {
+        let external = node.external_host();
+        node.create_network("front", |_| {});
+        let (web, web_ns) = node.attach_with("web", "front", |attach| {
             attach.ports.insert("80/tcp".into(), binding("", 8000));
         });
-        let (gone, _) = lab.attach("gone", "front");
+        let (gone, _) = node.attach("gone", "front");
         serve(&web_ns, "web", 80);
-        let (_, before) = lab.kernel();
-        let links = || Links::open().unwrap().found().unwrap().links;
-        let mut wanted = links();
-        lab.restart(std::slice::from_ref(&web));
+        let (_, before) = node.kernel_state();
+        let links = || Links::open().unwrap().snapshot().unwrap().links;
+        let mut expected = links();
+        node.restart(std::slice::from_ref(&web));
         let veth = super::endpoint::veth_name(&gone.sandbox.endpoints["front"]);
-        wanted.retain(|link| link.name != veth);
-        assert_eq!(links(), wanted, "same links, same indices");
-        assert_eq!(lab.kernel().1, before);
+        expected.retain(|link| link.name != veth);
+        assert_eq!(links(), expected, "same links, same indices");
+        assert_eq!(node.kernel_state().1, before);
         assert_eq!(
-            ask(&neighbour, (ip("192.0.2.1"), 8000)).as_deref(),
+            fetch(&external, (ip("192.0.2.1"), 8000)).as_deref(),
             Some("web 192.0.2.2")
         );
         assert_eq!(resolve(&web_ns, "web").1, [address(&web.sandbox, "front")]);
         assert!(TcpListener::bind("0.0.0.0:8000").is_err(), "held again");
-        let (next, _) = lab.attach("next", "front");
+        let (next, _) = node.attach("next", "front");
         assert!(address(&next.sandbox, "front") > address(&web.sandbox, "front"));
         // A deleted bridge is recreated, and its ports are reattached.
-        let bridge = super::shape::shape(lab.core().catalog.find("front").unwrap()).bridge;
-        let remove = Operation::Remove { name: bridge };
+        let bridge =
+            super::shape::network_config(node.controller().catalog.find("front").unwrap()).bridge;
+        let remove = LinkOp::Remove { name: bridge };
         Links::open().unwrap().apply(&[remove]).unwrap();
-        lab.restart(std::slice::from_ref(&web));
+        node.restart(std::slice::from_ref(&web));
         assert_eq!(
-            ask(&neighbour, (ip("192.0.2.1"), 8000)).as_deref(),
+            fetch(&external, (ip("192.0.2.1"), 8000)).as_deref(),
             Some("web 192.0.2.2")
         );
     });
@@ -585,41 +601,44 @@ fn restarted_agent_leaves_correct_state_unchanged() {
 
 #[test]
 fn internal_networks_and_disabled_icc_block_traffic() {
-    lab(|lab| {
-        let neighbour = lab.neighbour();
-        serve(&neighbour, "outside", 80);
-        lab.network("inner", |spec| spec.internal = true);
-        lab.network("quiet", |spec| {
+    with_node(|node| {
+        let external = node.external_host();
+        serve(&external, "outside", 80);
+        node.create_network("inner", |spec| spec.internal = true);
+        node.create_network("quiet", |spec| {
             let icc = super::shape::option::ICC.to_owned();
             spec.options.insert(icc, "false".into());
         });
-        let (one, one_ns) = lab.attach("one", "inner");
-        let (_, two_ns) = lab.attach("two", "inner");
-        let (three, three_ns) = lab.attach("three", "quiet");
-        let (_, four_ns) = lab.attach("four", "quiet");
+        let (one, one_ns) = node.attach("one", "inner");
+        let (_, two_ns) = node.attach("two", "inner");
+        let (three, three_ns) = node.attach("three", "quiet");
+        let (_, four_ns) = node.attach("four", "quiet");
         serve(&one_ns, "one", 80);
         serve(&three_ns, "three", 80);
         let outside = (ip("192.0.2.2"), 80);
-        assert!(ask(&two_ns, (address(&one.sandbox, "inner"), 80)).is_some());
-        assert_eq!(ask(&one_ns, outside), None, "no way out");
-        let through = ask(&three_ns, outside);
+        assert!(fetch(&two_ns, (address(&one.sandbox, "inner"), 80)).is_some());
+        assert_eq!(fetch(&one_ns, outside), None, "no way out");
+        let through = fetch(&three_ns, outside);
         assert_eq!(through.as_deref(), Some("outside 192.0.2.1"), "masqueraded");
-        assert_eq!(ask(&four_ns, (address(&three.sandbox, "quiet"), 80)), None);
+        assert_eq!(
+            fetch(&four_ns, (address(&three.sandbox, "quiet"), 80)),
+            None
+        );
     });
 }
 
 #[test]
 fn custom_dns_server_is_queried_from_the_container_namespace() {
-    lab(|lab| {
-        lab.network("inner", |spec| spec.internal = true);
-        let (server, server_ns) = lab.attach("server", "inner");
-        let wished = address(&server.sandbox, "inner").to_string();
-        let (client, client_ns) = lab.attach_with("client", "inner", |attach| {
-            attach.dns = vec![wished];
+    with_node(|node| {
+        node.create_network("inner", |spec| spec.internal = true);
+        let (server, server_ns) = node.attach("server", "inner");
+        let dns_server = address(&server.sandbox, "inner").to_string();
+        let (client, client_ns) = node.attach_with("client", "inner", |attach| {
+            attach.dns = vec![dns_server];
         });
-        let socket = within(&server_ns, || Ok(UdpSocket::bind("0.0.0.0:53")?)).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
-        let asked = std::thread::spawn(move || {
+        let socket = run_in_netns(&server_ns, || Ok(UdpSocket::bind("0.0.0.0:53")?)).unwrap();
+        socket.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
+        let server_thread = std::thread::spawn(move || {
             let mut bytes = [0; 512];
             let (length, from) = socket.recv_from(&mut bytes).unwrap();
             // Echo the query as a response: the name exists but has no address.
@@ -628,26 +647,29 @@ fn custom_dns_server_is_queried_from_the_container_namespace() {
             from.ip()
         });
         assert_eq!(resolve(&client_ns, "example.org"), (0, Vec::new()));
-        assert_eq!(asked.join().unwrap(), address(&client.sandbox, "inner"));
+        assert_eq!(
+            server_thread.join().unwrap(),
+            address(&client.sandbox, "inner")
+        );
     });
 }
 
 #[test]
 fn running_container_connects_to_and_disconnects_from_networks() {
-    lab(|lab| {
-        lab.network("front", |_| {});
-        lab.network("back", |spec| {
+    with_node(|node| {
+        node.create_network("front", |_| {});
+        node.create_network("back", |spec| {
             spec.ipam.config = vec![IpamConfig {
                 subnet: "10.77.0.0/24".into(),
                 ..IpamConfig::default()
             }];
         });
-        let (web, web_ns) = lab.attach("web", "front");
-        let (db, db_ns) = lab.attach("db", "back");
+        let (web, web_ns) = node.attach("web", "front");
+        let (db, db_ns) = node.attach("db", "back");
         serve(&db_ns, "db", 80);
-        let there = (address(&db.sandbox, "back"), 80);
-        assert_eq!(ask(&web_ns, there), None);
-        let wish = EndpointSettings {
+        let db_address = (address(&db.sandbox, "back"), 80);
+        assert_eq!(fetch(&web_ns, db_address), None);
+        let settings = EndpointSettings {
             ipam_config: Some(EndpointIpamConfig {
                 ipv4_address: "10.77.0.99".into(),
                 ..EndpointIpamConfig::default()
@@ -655,33 +677,43 @@ fn running_container_connects_to_and_disconnects_from_networks() {
             ..EndpointSettings::default()
         };
         let container = web.attach.container.clone();
-        let joined = lab.core().connect("back", &container, &wish).unwrap();
+        let joined = node
+            .controller()
+            .connect("back", &container, &settings)
+            .unwrap();
         assert_eq!(address(&joined, "back"), ip("10.77.0.99"));
-        assert_eq!(ask(&web_ns, there).as_deref(), Some("db 10.77.0.99"));
-        assert_eq!(resolve(&web_ns, "db").1, [there.0]);
-        assert!(lab.core().connect("back", &container, &wish).is_err());
-        let refused = lab.core().remove("back").unwrap_err().message;
+        assert_eq!(fetch(&web_ns, db_address).as_deref(), Some("db 10.77.0.99"));
+        assert_eq!(resolve(&web_ns, "db").1, [db_address.0]);
+        assert!(
+            node.controller()
+                .connect("back", &container, &settings)
+                .is_err()
+        );
+        let refused = node.controller().remove("back").unwrap_err().message;
         assert!(
             refused.contains("network back has active endpoints"),
             "{refused}"
         );
         // The default route moves to another network when its own is disconnected.
-        lab.core().disconnect("front", &container).unwrap();
-        let left = lab.core().disconnect("front", &container).unwrap_err();
+        node.controller().disconnect("front", &container).unwrap();
+        let left = node
+            .controller()
+            .disconnect("front", &container)
+            .unwrap_err();
         assert!(
             left.message
                 .contains("is not connected to the network front")
         );
-        let neighbour = lab.neighbour();
-        serve(&neighbour, "outside", 80);
-        let outside = ask(&web_ns, (ip("192.0.2.2"), 80));
+        let external = node.external_host();
+        serve(&external, "outside", 80);
+        let outside = fetch(&web_ns, (ip("192.0.2.2"), 80));
         assert_eq!(outside.as_deref(), Some("outside 192.0.2.1"));
-        lab.core().detach(&container);
-        lab.core().detach(&db.attach.container);
-        lab.core().remove("back").unwrap();
-        lab.core().remove("front").unwrap();
+        node.controller().detach(&container);
+        node.controller().detach(&db.attach.container);
+        node.controller().remove("back").unwrap();
+        node.controller().remove("front").unwrap();
         assert_eq!(
-            lab.core().remove("bridge").unwrap_err().message,
+            node.controller().remove("bridge").unwrap_err().message,
             "bridge is a pre-defined network and cannot be removed"
         );
     });
@@ -689,8 +721,8 @@ fn running_container_connects_to_and_disconnects_from_networks() {
 
 #[test]
 fn ipv6_works_when_enabled() {
-    lab(|lab| {
-        let id = lab.network("six", |spec| {
+    with_node(|node| {
+        let id = node.create_network("six", |spec| {
             spec.enable_ipv6 = Some(true);
             spec.ipam.config = vec![IpamConfig {
                 subnet: "fd00:5::/64".into(),
@@ -698,51 +730,54 @@ fn ipv6_works_when_enabled() {
             }];
         });
         let bridge = format!("/proc/sys/net/ipv6/conf/br-{}", &id[..12]);
-        let heard = std::fs::read_to_string(format!("{bridge}/accept_ra")).unwrap();
-        assert_eq!(heard, "0\n", "a container could pass for a router");
-        let (one, one_ns) = lab.attach("one", "six");
-        let (_, two_ns) = lab.attach("two", "six");
+        let accept_ra = std::fs::read_to_string(format!("{bridge}/accept_ra")).unwrap();
+        assert_eq!(accept_ra, "0\n", "a container could pass for a router");
+        let (one, one_ns) = node.attach("one", "six");
+        let (_, two_ns) = node.attach("two", "six");
         let v6 = one.sandbox.endpoints["six"].global_ipv6_address.clone();
         assert_eq!(v6, "fd00:5::2");
-        let listener = within(&one_ns, || Ok(TcpListener::bind("[::]:80")?)).unwrap();
+        let listener = run_in_netns(&one_ns, || Ok(TcpListener::bind("[::]:80")?)).unwrap();
         std::thread::spawn(move || {
             let mut stream = listener.accept().unwrap().0;
             let _ = stream.write_all(b"six");
         });
-        assert_eq!(ask(&two_ns, (ip(&v6), 80)).as_deref(), Some("six"));
+        assert_eq!(fetch(&two_ns, (ip(&v6), 80)).as_deref(), Some("six"));
     });
 }
 
 #[test]
 fn repair_re_enables_ip_forwarding() {
-    lab(|lab| {
+    with_node(|node| {
         let path = "/proc/sys/net/ipv4/ip_forward";
         std::fs::write(path, "0").unwrap();
-        lab.core().repair().unwrap();
+        node.controller().repair().unwrap();
         assert_eq!(std::fs::read_to_string(path).unwrap(), "1\n");
     });
 }
 
 #[test]
 fn sysctl_is_raised_and_never_lowered() {
-    lab(|_| {
+    with_node(|_| {
         let path = "net/ipv4/ip_default_ttl";
-        for (least, wanted) in [(10, "64\n"), (70, "70\n"), (64, "70\n")] {
-            super::sysctl::raise(path, least).unwrap();
+        for (minimum, expected) in [(10, "64\n"), (70, "70\n"), (64, "70\n")] {
+            super::sysctl::raise(path, minimum).unwrap();
             let now = std::fs::read_to_string(format!("/proc/sys/{path}"));
-            assert_eq!(now.unwrap(), wanted);
+            assert_eq!(now.unwrap(), expected);
         }
     });
 }
 
 #[test]
 fn host_none_and_container_modes_use_the_right_namespace() {
-    lab(|lab| {
-        let host = lab.core().attach(wish("host", "host")).unwrap();
+    with_node(|node| {
+        let host = node
+            .controller()
+            .attach(attach_request("host", "host"))
+            .unwrap();
         assert_eq!(host.netns, None);
         assert!(host.endpoints["host"].ip_address.is_empty());
-        let (none, none_ns) = lab.attach("none", "none");
-        let found = within(&none_ns, || Links::open()?.found()).unwrap();
+        let (none, none_ns) = node.attach("none", "none");
+        let found = run_in_netns(&none_ns, || Links::open()?.snapshot()).unwrap();
         assert!(
             found
                 .links
@@ -750,11 +785,14 @@ fn host_none_and_container_modes_use_the_right_namespace() {
                 .all(|link| link.name == "lo" || !link.is_up)
         );
         assert!(none.sandbox.endpoints.contains_key("none"));
-        let (web, web_ns) = lab.attach("web", "bridge");
+        let (web, web_ns) = node.attach("web", "bridge");
         let with = format!("container:{}", web.attach.container);
-        let shared = lab.core().attach(wish("side", &with)).unwrap();
+        let shared = node
+            .controller()
+            .attach(attach_request("side", &with))
+            .unwrap();
         assert_eq!(shared.netns, Some(web_ns));
-        let gone = wish("lost", "container:feed");
-        assert!(lab.core().attach(gone).is_err());
+        let gone = attach_request("lost", "container:feed");
+        assert!(node.controller().attach(gone).is_err());
     });
 }

@@ -11,8 +11,8 @@
 //! from its own address.
 
 use super::nft::{Chain, ChainType, Expression, Family, Hook, Protocol, Ruleset, TABLE};
-use super::rules::{PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, base, single};
-use super::services::Place;
+use super::rules::{PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, base_chain, host_prefix};
+use super::services::ServiceAttachment;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -23,29 +23,32 @@ const ID_LENGTH: usize = 12;
 pub(super) const TABLE_PREFIX: &str = "to-";
 
 /// The backends of each VIP. The list may be empty.
-pub(super) type Led = BTreeMap<IpAddr, Vec<IpAddr>>;
+pub(super) type VipBackends = BTreeMap<IpAddr, Vec<IpAddr>>;
 
 /// Returns the VIP backends by network ID. Addresses in `gone` are excluded. `local` holds the
 /// addresses of this node's containers.
-pub(super) fn led(
-    places: &[Place],
+pub(super) fn backends_by_network(
+    services: &[ServiceAttachment],
     gone: &BTreeSet<IpAddr>,
     local: &BTreeSet<IpAddr>,
-) -> BTreeMap<String, Led> {
-    let mut networks: BTreeMap<String, Led> = BTreeMap::new();
-    for place in places {
-        for virtual_ip in &place.virtual_ips {
-            let addresses = place.tasks.iter().flat_map(|task| &task.addresses);
-            let answers: Vec<IpAddr> = addresses
+) -> BTreeMap<String, VipBackends> {
+    let mut networks: BTreeMap<String, VipBackends> = BTreeMap::new();
+    for service in services {
+        for virtual_ip in &service.virtual_ips {
+            let addresses = service.tasks.iter().flat_map(|task| &task.addresses);
+            let backends: Vec<IpAddr> = addresses
                 .filter(|address| address.is_ipv4() == virtual_ip.is_ipv4())
                 .filter(|address| !gone.contains(address))
                 .copied()
                 .collect();
-            let near = answers.iter().filter(|address| local.contains(address));
-            let near: Vec<IpAddr> = near.copied().collect();
-            let led = networks.entry(place.network.clone()).or_default();
-            let prefers_near = place.prefers_local && !near.is_empty();
-            led.insert(*virtual_ip, if prefers_near { near } else { answers });
+            let local_backends = backends.iter().filter(|address| local.contains(address));
+            let local_backends: Vec<IpAddr> = local_backends.copied().collect();
+            let vips = networks.entry(service.network.clone()).or_default();
+            let use_local = service.prefers_local && !local_backends.is_empty();
+            vips.insert(
+                *virtual_ip,
+                if use_local { local_backends } else { backends },
+            );
         }
     }
     networks
@@ -57,46 +60,46 @@ pub(super) fn table_name(network: &str) -> String {
 }
 
 /// Builds the ruleset for one network's table.
-pub(super) fn table(led: &Led) -> Ruleset {
-    let mut leading = Vec::new();
-    let mut refusing = Vec::new();
-    for (virtual_ip, answers) in led {
-        let to_it = || {
+pub(super) fn table(vips: &VipBackends) -> Ruleset {
+    let mut dnat_rules = Vec::new();
+    let mut reject_rules = Vec::new();
+    for (virtual_ip, backends) in vips {
+        let match_vip = || {
             vec![
                 Expression::Family(Family::of(*virtual_ip)),
-                Expression::Destination(single(*virtual_ip)),
+                Expression::Destination(host_prefix(*virtual_ip)),
             ]
         };
-        let then = |steps: &[Expression]| [to_it(), steps.to_vec()].concat();
-        match answers.as_slice() {
+        let rule = |steps: &[Expression]| [match_vip(), steps.to_vec()].concat();
+        match backends.as_slice() {
             [] => {
-                refusing.push(then(&[
+                reject_rules.push(rule(&[
                     Expression::Protocol(Protocol::Tcp),
-                    Expression::Reset,
+                    Expression::RejectReset,
                 ]));
-                refusing.push(then(&[Expression::Unreachable]));
+                reject_rules.push(rule(&[Expression::RejectUnreachable]));
             }
-            [only] => leading.push(then(&[Expression::LeadTo(*only)])),
-            _ => leading.push(then(&[Expression::LeadToAny(answers.clone())])),
+            [only] => dnat_rules.push(rule(&[Expression::DnatAddress(*only)])),
+            _ => dnat_rules.push(rule(&[Expression::DnatAddressAny(backends.clone())])),
         }
     }
-    let lead = base(
+    let dnat_chain = base_chain(
         "lead",
         ChainType::Nat,
         Hook::Output,
         PRIORITY_DESTINATION_NAT,
-        leading,
+        dnat_rules,
     );
-    let mut chains: Vec<Chain> = vec![lead];
-    if !refusing.is_empty() {
+    let mut chains: Vec<Chain> = vec![dnat_chain];
+    if !reject_rules.is_empty() {
         // Every packet traverses this chain, so accept established flows first.
-        refusing.insert(0, vec![Expression::Established, Expression::Accept]);
-        chains.push(base(
+        reject_rules.insert(0, vec![Expression::Established, Expression::Accept]);
+        chains.push(base_chain(
             "refuse",
             ChainType::Filter,
             Hook::Output,
             PRIORITY_FILTER,
-            refusing,
+            reject_rules,
         ));
     }
     Ruleset { chains }
@@ -105,18 +108,18 @@ pub(super) fn table(led: &Led) -> Ruleset {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::services::TaskPlace;
+    use crate::network::services::TaskAddresses;
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()
     }
 
-    fn place(prefers_local: bool) -> Place {
-        let task = |addresses: [&str; 2]| TaskPlace {
+    fn service_endpoint(prefers_local: bool) -> ServiceAttachment {
+        let task = |addresses: [&str; 2]| TaskAddresses {
             addresses: addresses.map(ip).to_vec(),
-            ..TaskPlace::default()
+            ..TaskAddresses::default()
         };
-        Place {
+        ServiceAttachment {
             network: "0123456789abcdef".into(),
             virtual_ips: vec![ip("10.0.0.2"), ip("fd00::2")],
             tasks: vec![
@@ -125,7 +128,7 @@ mod tests {
                 task(["10.0.0.7", "fd00::7"]),
             ],
             prefers_local,
-            ..Place::default()
+            ..ServiceAttachment::default()
         }
     }
 
@@ -133,29 +136,33 @@ mod tests {
     fn vip_backends_match_its_family_and_exclude_gone_tasks() {
         let gone = BTreeSet::from([ip("10.0.0.7")]);
         let local = BTreeSet::from([ip("10.0.0.5"), ip("10.0.0.7")]);
-        let all = led(&[place(false)], &gone, &local);
+        let all = backends_by_network(&[service_endpoint(false)], &gone, &local);
         let all = &all["0123456789abcdef"];
         assert_eq!(all[&ip("10.0.0.2")], [ip("10.0.0.5"), ip("10.0.0.6")]);
         assert_eq!(all[&ip("fd00::2")].len(), 3);
-        let near = led(&[place(true)], &gone, &local);
-        let near = &near["0123456789abcdef"];
-        assert_eq!(near[&ip("10.0.0.2")], [ip("10.0.0.5")]);
-        assert_eq!(near[&ip("fd00::2")].len(), 3, "none of them is here");
+        let local_backends = backends_by_network(&[service_endpoint(true)], &gone, &local);
+        let local_backends = &local_backends["0123456789abcdef"];
+        assert_eq!(local_backends[&ip("10.0.0.2")], [ip("10.0.0.5")]);
+        assert_eq!(
+            local_backends[&ip("fd00::2")].len(),
+            3,
+            "no backend is local"
+        );
     }
 
     #[test]
     fn vip_without_backends_is_rejected() {
-        let led = Led::from([
+        let vips = VipBackends::from([
             (ip("10.0.0.2"), vec![ip("10.0.0.5")]),
             (ip("10.0.0.3"), vec![ip("10.0.0.6"), ip("10.0.0.7")]),
         ]);
-        let quiet = table(&led);
+        let ruleset = table(&vips);
         assert_eq!(table_name("0123456789abcdef"), "skep-to-0123456789ab");
-        assert_eq!(quiet.chains.len(), 1, "nothing that each packet must pass");
-        assert_eq!(quiet.chains[0].rules.len(), 2);
-        let empty = Led::from([(ip("fd00::2"), Vec::new())]);
-        let refusing = table(&empty);
-        assert!(refusing.chains[0].rules.is_empty());
-        assert_eq!(refusing.chains[1].rules.len(), 3);
+        assert_eq!(ruleset.chains.len(), 1, "no per-packet filter chain");
+        assert_eq!(ruleset.chains[0].rules.len(), 2);
+        let empty = VipBackends::from([(ip("fd00::2"), Vec::new())]);
+        let reject_rules = table(&empty);
+        assert!(reject_rules.chains[0].rules.is_empty());
+        assert_eq!(reject_rules.chains[1].rules.len(), 3);
     }
 }

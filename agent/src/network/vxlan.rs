@@ -3,15 +3,15 @@
 //! Invariants: the cluster assigns overlay addresses, and this node uses them unchanged. A tunnel
 //! that cannot be created causes a warning and does not affect anything else.
 
-use super::bridge_port::Plug;
-use super::core::Core;
+use super::bridge_port::BridgePortKind;
+use super::core::NetworkController;
 use super::endpoint;
-use super::fdb::Entry;
-use super::links::{Found, Operation, Vxlan};
+use super::fdb::FdbEntry;
+use super::links::{LinkOp, LinkSnapshot, Vxlan};
 use super::nft::Prefix;
-use super::overlay::{Carried, PORT, Tunnels, Underlay};
-use super::plan::{WantedPort, WantedTunnel};
-use super::shape::{Shape, shape};
+use super::overlay::{QuicScope, Tunnels, Underlay, VXLAN_PORT};
+use super::plan::{DesiredPort, DesiredTunnel};
+use super::shape::{NetworkConfig, network_config};
 use super::sysctl;
 use crate::error::{Error, Kind, Result};
 use skep_control::model::{EndpointSettings, Network as NetworkRecord};
@@ -20,22 +20,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 /// The prefix of all tunnel warnings.
-pub(super) const TROUBLE: &str = "WARNING: overlay networks ";
+pub(super) const WARNING_PREFIX: &str = "WARNING: overlay networks ";
 
-impl Core {
+impl NetworkController {
     /// Sets this node's ID and VXLAN port.
     pub(super) fn set_underlay(&mut self, underlay: Underlay) -> Result<()> {
         if self.underlay.as_ref() == Some(&underlay) {
             return Ok(());
         }
-        self.remember("underlay", &underlay);
+        self.save_state("underlay", &underlay);
         let port = underlay.port;
         self.underlay = Some(underlay);
-        if self.tunnels.here.is_none() || self.tunnels.port == port {
+        if self.tunnels.local_vtep.is_none() || self.tunnels.port == port {
             return Ok(());
         }
         self.tunnels.port = port;
-        self.remember("tunnels", &self.tunnels);
+        self.save_state("tunnels", &self.tunnels);
         self.reconcile_links()
     }
 
@@ -44,51 +44,56 @@ impl Core {
         let tunnels = self
             .underlay
             .as_ref()
-            .map_or_else(Tunnels::default, |underlay| Tunnels::of(routes, underlay));
+            .map_or_else(Tunnels::default, |underlay| {
+                Tunnels::from_routes(routes, underlay)
+            });
         if tunnels == self.tunnels {
             return Ok(());
         }
         self.tunnels = tunnels;
-        self.remember("tunnels", &self.tunnels);
-        if self.tunnels.here.is_none() {
+        self.save_state("tunnels", &self.tunnels);
+        if self.tunnels.local_vtep.is_none() {
             // Clear the path MTU, also for the next agent, since the next cluster has different
             // paths.
-            self.set_paths(&BTreeMap::new());
+            self.set_path_mtus(&BTreeMap::new());
         }
         self.reconcile_links()
     }
 
     /// Returns a network's configuration with this node's MTU, bridge MAC address and bridge
     /// ownership.
-    pub(super) fn shape_of(&self, record: &NetworkRecord) -> Shape {
-        let mut shape = shape(record);
-        if shape.vni != 0 && shape.mtu == 0 {
-            shape.mtu = self.beyond.mtu(&shape);
+    pub(super) fn network_config(&self, record: &NetworkRecord) -> NetworkConfig {
+        let mut config = network_config(record);
+        if config.vni != 0 && config.mtu == 0 {
+            config.mtu = self.datapath.mtu(&config);
         }
-        if let Some(mac) = self.tunnels.mac(&record.id) {
-            shape.mac = mac;
+        if let Some(mac) = self.tunnels.bridge_mac(&record.id) {
+            config.mac = mac;
         }
-        shape.is_foreign = self.foreign_bridges.contains(&shape.bridge);
-        shape
+        config.is_foreign = self.foreign_bridges.contains(&config.bridge);
+        config
     }
 
     /// The UDP port of VXLAN; `None` outside of a swarm.
     pub(super) fn tunnel_port(&self) -> Option<u16> {
-        self.tunnels.here.as_ref().map(|_| match self.tunnels.port {
-            0 => PORT,
-            port => port,
-        })
+        self.tunnels
+            .local_vtep
+            .as_ref()
+            .map(|_| match self.tunnels.port {
+                0 => VXLAN_PORT,
+                port => port,
+            })
     }
 
     /// The addresses of a network's bridge.
-    pub(super) fn bridge_addresses(&self, network: &str, shape: &Shape) -> Vec<Prefix> {
-        if shape.is_ingress {
-            return self.tunnels.own(network);
+    pub(super) fn bridge_addresses(&self, network: &str, config: &NetworkConfig) -> Vec<Prefix> {
+        if config.is_ingress {
+            return self.tunnels.node_addresses(network);
         }
-        if shape.vni != 0 && shape.internal {
+        if config.vni != 0 && config.internal {
             return Vec::new();
         }
-        let gateways = shape.subnets.iter().filter_map(|subnet| {
+        let gateways = config.subnets.iter().filter_map(|subnet| {
             Some(Prefix {
                 address: subnet.gateway?,
                 length: subnet.prefix.length,
@@ -97,115 +102,114 @@ impl Core {
         gateways.collect()
     }
 
-    pub(super) fn wanted_tunnels(
+    pub(super) fn desired_tunnels(
         &self,
-        realised: &[(String, Shape)],
-        found: &Found,
-    ) -> Vec<WantedTunnel> {
-        let (Some(here), Some(port)) = (&self.tunnels.here, self.tunnel_port()) else {
+        active: &[(String, NetworkConfig)],
+        links: &LinkSnapshot,
+    ) -> Vec<DesiredTunnel> {
+        let (Some(local_vtep), Some(port)) = (&self.tunnels.local_vtep, self.tunnel_port()) else {
             return Vec::new();
         };
-        let local = self.tunnels.local(found);
+        let local = self.tunnels.source_address(links);
         // A VXLAN device without a local address would use IPv4.
         let any = IpAddr::V6(std::net::Ipv6Addr::UNSPECIFIED);
-        let local = local.or_else(|| here.data_path.is_ipv6().then_some(any));
-        let vxlan = |shape: &Shape| Vxlan {
-            vni: shape.vni,
+        let local = local.or_else(|| local_vtep.data_path.is_ipv6().then_some(any));
+        let vxlan = |config: &NetworkConfig| Vxlan {
+            vni: config.vni,
             port,
             local,
-            is_open: false,
-            answers: true,
+            learns_or_floods: false,
+            proxy: true,
         };
-        let mut wanted = Vec::new();
-        for (network, shape) in realised.iter().filter(|(_, shape)| shape.vni != 0) {
-            let mut want = |name: String, vxlan: Option<Vxlan>| {
-                wanted.push(WantedTunnel {
+        let mut desired = Vec::new();
+        for (network, config) in active.iter().filter(|(_, config)| config.vni != 0) {
+            let mut add_tunnel = |name: String, vxlan: Option<Vxlan>| {
+                desired.push(DesiredTunnel {
                     network: network.clone(),
                     vxlan,
-                    port: WantedPort {
+                    port: DesiredPort {
                         name,
-                        bridge: shape.bridge.clone(),
-                        plug: Plug::Tunnel,
-                        mtu: shape.mtu,
+                        bridge: config.bridge.clone(),
+                        port_kind: BridgePortKind::Tunnel,
+                        mtu: config.mtu,
                     },
                 });
             };
-            let carried = self.beyond.carried(shape);
-            if carried == Carried::Rest {
-                want(shape.tunnel(), Some(vxlan(shape)));
+            let quic_scope = self.datapath.quic_scope(config);
+            if quic_scope == QuicScope::Fallback {
+                add_tunnel(config.vxlan_name(), Some(vxlan(config)));
             }
-            if carried == Carried::All || self.tunnels.has_carried(network, carried) {
-                want(shape.ferry(), None);
+            if quic_scope == QuicScope::All || self.tunnels.uses_quic(network, quic_scope) {
+                add_tunnel(config.tap_name(), None);
             }
         }
-        wanted
+        desired
     }
 
     /// Reconciles the tunnel devices and their entries.
     pub(super) fn reconcile_tunnels(
         &mut self,
-        wanted: &[WantedTunnel],
-        mut operations: BTreeMap<String, Vec<Operation>>,
-        realised: &[(String, Shape)],
+        desired: &[DesiredTunnel],
+        mut operations: BTreeMap<String, Vec<LinkOp>>,
+        active: &[(String, NetworkConfig)],
     ) {
-        let mut troubles = Vec::new();
-        for tunnel in wanted {
+        let mut warnings = Vec::new();
+        for tunnel in desired {
             let operations = operations.remove(&tunnel.port.name).unwrap_or_default();
-            let mut shapes = realised.iter();
-            let Some((_, shape)) = shapes.find(|(network, _)| *network == tunnel.network) else {
+            let mut configs = active.iter();
+            let Some((_, config)) = configs.find(|(network, _)| *network == tunnel.network) else {
                 continue;
             };
-            if let Err(e) = self.dig(tunnel, &operations, shape) {
-                troubles.push(trouble(&e, tunnel));
+            if let Err(e) = self.reconcile_tunnel(tunnel, &operations, config) {
+                warnings.push(tunnel_warning(&e, tunnel));
             }
         }
-        self.disembark(wanted, realised);
-        if self.tunnels.here.is_some() {
-            troubles.extend(self.beyond.advice());
+        self.close_unused_taps(desired, active);
+        if self.tunnels.local_vtep.is_some() {
+            warnings.extend(self.datapath.warning());
         }
-        let is_new = |trouble: &String| !self.troubles.contains(trouble);
-        for trouble in troubles.iter().filter(|trouble| is_new(trouble)) {
-            log::warn!("network: {trouble}");
+        let is_new = |warning: &String| !self.problems.contains(warning);
+        for warning in warnings.iter().filter(|warning| is_new(warning)) {
+            log::warn!("network: {warning}");
         }
-        self.troubles
-            .retain(|trouble| !trouble.starts_with(TROUBLE));
-        self.troubles.extend(troubles);
+        self.problems
+            .retain(|warning| !warning.starts_with(WARNING_PREFIX));
+        self.problems.extend(warnings);
     }
 
     /// Reconciles one tunnel device and its entries.
-    fn dig(
+    fn reconcile_tunnel(
         &mut self,
-        tunnel: &WantedTunnel,
-        operations: &[Operation],
-        shape: &Shape,
+        tunnel: &DesiredTunnel,
+        operations: &[LinkOp],
+        config: &NetworkConfig,
     ) -> Result<()> {
         let name = &tunnel.port.name;
         let mut is_new = false;
         for operation in operations {
             self.links.apply(std::slice::from_ref(operation))?;
-            let is_made = matches!(
-                operation,
-                Operation::AddVxlan { .. } | Operation::AddTap { .. }
-            );
-            if is_made {
+            let is_created = matches!(operation, LinkOp::AddVxlan { .. } | LinkOp::AddTap { .. });
+            if is_created {
                 is_new = true;
-                speaks_for_others(tunnel, shape);
+                disable_ipv6_autoconf(tunnel, config);
             }
         }
         if tunnel.vxlan.is_some() {
-            let entries = self.tunnels.entries(&tunnel.network);
+            let entries = self.tunnels.vxlan_entries(&tunnel.network);
             return self.set_entries(name, &entries);
         }
-        let carried = self.beyond.carried(shape);
-        let entries = self.tunnels.carried(&tunnel.network, carried);
+        let quic_scope = self.datapath.quic_scope(config);
+        let entries = self.tunnels.tap_entries(&tunnel.network, quic_scope);
         self.set_entries(name, &entries)?;
-        let behind = self.tunnels.behind(&tunnel.network, carried);
-        self.beyond.ferries.open(shape.vni, name, is_new, behind)
+        let table = self.tunnels.forwarding_table(&tunnel.network, quic_scope);
+        self.datapath
+            .forwarders
+            .open(config.vni, name, is_new, table)
     }
 
-    pub(super) fn set_entries(&mut self, name: &str, entries: &BTreeSet<Entry>) -> Result<()> {
+    pub(super) fn set_entries(&mut self, name: &str, entries: &BTreeSet<FdbEntry>) -> Result<()> {
         let index = self.links.index(name)?;
-        let changed = self.links.set_entries(index, entries)?;
+        let changed = self.links.set_fdb_entries(index, entries)?;
         if changed > 0 {
             log::debug!("network: {changed} entries of {name} changed");
         }
@@ -214,9 +218,9 @@ impl Core {
 
     /// Waits for the teardown of any containers that still hold the addresses assigned to this
     /// endpoint.
-    pub(super) fn wait_for_addresses(&mut self, network: &str, given: &EndpointSettings) {
-        let given = endpoint::asked(given);
-        let holders = self.leaving.holders(network, &given);
+    pub(super) fn wait_for_addresses(&mut self, network: &str, requested: &EndpointSettings) {
+        let requested = endpoint::static_addresses(requested);
+        let holders = self.teardowns.address_owners(network, &requested);
         if !holders.is_empty() {
             self.reap(|container| holders.contains(container));
         }
@@ -227,34 +231,35 @@ impl Core {
         self.reap(|_| false);
         self.enable_forwarding(super::nft::Family::V4);
         self.reconcile_links()?;
-        self.reconcile_returns(true);
+        self.reconcile_return_routes(true);
         self.repair_tables();
-        self.take_left_ports();
+        self.retry_service_ports();
         self.apply_firewall()?;
-        self.repair_ways()
+        self.repair_bridge_routes()
     }
 }
 
 /// Prevents a tunnel device from getting an IPv6 address of its own. IPv6 stays enabled only on a
 /// VXLAN device that must proxy NDP.
-fn speaks_for_others(tunnel: &WantedTunnel, shape: &Shape) {
-    let mut subnets = shape.subnets.iter();
-    let answers = tunnel.vxlan.is_some() && subnets.any(|of| of.prefix.address.is_ipv6());
-    let disabled = if answers { "0" } else { "1" };
+fn disable_ipv6_autoconf(tunnel: &DesiredTunnel, config: &NetworkConfig) {
+    let mut subnets = config.subnets.iter();
+    let proxies_ndp =
+        tunnel.vxlan.is_some() && subnets.any(|subnet| subnet.prefix.address.is_ipv6());
+    let disabled = if proxies_ndp { "0" } else { "1" };
     // A kernel without IPv6 has no such file.
     for (key, value) in [("addr_gen_mode", "1"), ("disable_ipv6", disabled)] {
         let _ = sysctl::set(&format!("net/ipv6/conf/{}/{key}", tunnel.port.name), value);
     }
 }
 
-fn trouble(error: &Error, tunnel: &WantedTunnel) -> String {
+fn tunnel_warning(error: &Error, tunnel: &DesiredTunnel) -> String {
     let (name, network) = (&tunnel.port.name, &tunnel.network);
-    let why = match &tunnel.vxlan {
+    let reason = match &tunnel.vxlan {
         Some(vxlan) if error.kind == Kind::Conflict => format!(
             "UDP port {} is taken by what `ss -ulpn` names: end that, or start the agent with --no-vxlan",
             vxlan.port
         ),
         _ => format!("{name} of network {network}: {error}"),
     };
-    format!("{TROUBLE}end at this node, where containers still reach each other: {why}")
+    format!("{WARNING_PREFIX}end at this node, where containers still reach each other: {reason}")
 }

@@ -75,24 +75,24 @@ impl Capabilities {
 
     /// Returns Docker's default set plus `add` and minus `drop`. Either list may contain `ALL`.
     /// Capabilities that the node itself lacks (not in `available`) are omitted.
-    pub(crate) fn choose(add: &[String], drop: &[String], available: Self) -> Result<Self> {
+    pub(crate) fn resolve(add: &[String], drop: &[String], available: Self) -> Result<Self> {
         Self::check(add, drop)?;
-        let everything = |list: &[String]| list.iter().any(|c| c.eq_ignore_ascii_case("ALL"));
+        let has_all = |list: &[String]| list.iter().any(|c| c.eq_ignore_ascii_case("ALL"));
         let mut chosen = Self(0);
-        if everything(add) {
+        if has_all(add) {
             chosen = available;
-        } else if !everything(drop) {
+        } else if !has_all(drop) {
             for name in DEFAULT {
-                chosen.0 |= Self::of(name)?.0;
+                chosen.0 |= Self::parse(name)?.0;
             }
         }
-        if !everything(drop) {
+        if !has_all(drop) {
             for name in drop {
-                chosen.0 &= !Self::of(name)?.0;
+                chosen.0 &= !Self::parse(name)?.0;
             }
         }
         for name in add.iter().filter(|c| !c.eq_ignore_ascii_case("ALL")) {
-            chosen.0 |= Self::of(name)?.0;
+            chosen.0 |= Self::parse(name)?.0;
         }
         Ok(Self(chosen.0 & available.0))
     }
@@ -101,14 +101,14 @@ impl Capabilities {
     pub(crate) fn check(add: &[String], drop: &[String]) -> Result<()> {
         for (field, names) in [("CapAdd", add), ("CapDrop", drop)] {
             for name in names.iter().filter(|c| !c.eq_ignore_ascii_case("ALL")) {
-                Self::of(name).map_err(|e| e.within(format!("invalid {field}")))?;
+                Self::parse(name).map_err(|e| e.context(format!("invalid {field}")))?;
             }
         }
         Ok(())
     }
 
     /// Parses a name such as `NET_ADMIN`, `cap_net_admin` or `CAP_NET_ADMIN`.
-    pub(crate) fn of(name: &str) -> Result<Self> {
+    pub(crate) fn parse(name: &str) -> Result<Self> {
         let upper = name.to_ascii_uppercase();
         let bare = upper.strip_prefix("CAP_").unwrap_or(&upper);
         NAMES
@@ -147,9 +147,9 @@ mod tests {
 
     const ALL: Capabilities = Capabilities((1 << 41) - 1);
 
-    fn choose(add: &[&str], drop: &[&str]) -> u64 {
-        let list = |of: &[&str]| of.iter().map(|c| (*c).to_owned()).collect::<Vec<_>>();
-        Capabilities::choose(&list(add), &list(drop), ALL)
+    fn resolve(add: &[&str], drop: &[&str]) -> u64 {
+        let list = |names: &[&str]| names.iter().map(|c| (*c).to_owned()).collect::<Vec<_>>();
+        Capabilities::resolve(&list(add), &list(drop), ALL)
             .unwrap()
             .0
     }
@@ -157,26 +157,26 @@ mod tests {
     #[test]
     fn default_set_matches_docker() {
         // This is the value in /proc/PID/status of a dockerd container.
-        assert_eq!(choose(&[], &[]), 0x0000_0000_a804_25fb);
+        assert_eq!(resolve(&[], &[]), 0x0000_0000_a804_25fb);
     }
 
     #[test]
     fn additions_and_drops_combine_as_in_docker() {
-        assert_eq!(choose(&["net_admin"], &["ALL"]), 1 << 12);
+        assert_eq!(resolve(&["net_admin"], &["ALL"]), 1 << 12);
         assert_eq!(
-            choose(&["CAP_SYS_ADMIN"], &["CAP_MKNOD"]),
+            resolve(&["CAP_SYS_ADMIN"], &["CAP_MKNOD"]),
             0xa004_25fb_u64 & !(1 << 27) | 1 << 21
         );
         assert_eq!(
-            choose(&["ALL"], &["SYS_ADMIN"]),
+            resolve(&["ALL"], &["SYS_ADMIN"]),
             ((1 << 41) - 1) & !(1 << 21)
         );
-        assert_eq!(choose(&[], &["ALL"]), 0);
-        let few = Capabilities::choose(&["ALL".to_owned()], &[], Capabilities(5)).unwrap();
+        assert_eq!(resolve(&[], &["ALL"]), 0);
+        let few = Capabilities::resolve(&["ALL".to_owned()], &[], Capabilities(5)).unwrap();
         assert_eq!(few, Capabilities(5));
-        let wrong = Capabilities::choose(&["CAP_FLY".to_owned()], &[], ALL).unwrap_err();
+        let error = Capabilities::resolve(&["CAP_FLY".to_owned()], &[], ALL).unwrap_err();
         assert_eq!(
-            wrong.message,
+            error.message,
             "invalid CapAdd: unknown capability: \"CAP_FLY\""
         );
     }

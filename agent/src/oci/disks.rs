@@ -12,7 +12,7 @@ use std::path::Path;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DiskLimit {
     /// Docker's name for it.
-    pub(crate) what: &'static str,
+    pub(crate) name: &'static str,
     /// Alternative cgroup files and their values. The first write that succeeds is enough.
     pub(crate) files: Vec<(&'static str, String)>,
 }
@@ -28,15 +28,15 @@ pub(crate) fn disk_limits(
 ) -> Result<Vec<DiskLimit>> {
     let mut limits = Vec::new();
     if host.blkio_weight > 0 {
-        let files = weight("", host.blkio_weight, cgroup_v2);
-        let what = "Block I/O weight";
-        limits.push(DiskLimit { what, files });
+        let files = weight_files("", host.blkio_weight, cgroup_v2);
+        let name = "Block I/O weight";
+        limits.push(DiskLimit { name, files });
     }
     for entry in &host.blkio_weight_device {
-        let device = format!("{} ", numbers(&entry.path, devices)?);
-        let files = weight(&device, entry.weight, cgroup_v2);
-        let what = "Block I/O weight_device";
-        limits.push(DiskLimit { what, files });
+        let device = format!("{} ", device_numbers(&entry.path, devices)?);
+        let files = weight_files(&device, entry.weight, cgroup_v2);
+        let name = "Block I/O weight_device";
+        limits.push(DiskLimit { name, files });
     }
     let read = "blkio.throttle.read_bps_device";
     let write = "blkio.throttle.write_bps_device";
@@ -50,13 +50,13 @@ pub(crate) fn disk_limits(
     ];
     for (file, key, entries) in throttles {
         for entry in entries {
-            let (device, rate) = (numbers(&entry.path, devices)?, entry.rate);
+            let (device, rate) = (device_numbers(&entry.path, devices)?, entry.rate);
             let file = match cgroup_v2 {
                 true => ("io.max", format!("{device} {key}={rate}")),
                 false => (file, format!("{device} {rate}")),
             };
-            let (what, files) = ("Block I/O throttling", vec![file]);
-            limits.push(DiskLimit { what, files });
+            let (name, files) = ("Block I/O throttling", vec![file]);
+            limits.push(DiskLimit { name, files });
         }
     }
     Ok(limits)
@@ -64,13 +64,13 @@ pub(crate) fn disk_limits(
 
 /// Returns the files for a weight. `device` is `MAJOR:MINOR` followed by a space, or empty for all
 /// devices.
-fn weight(device: &str, weight: u16, cgroup_v2: bool) -> Vec<(&'static str, String)> {
+fn weight_files(device: &str, weight: u16, cgroup_v2: bool) -> Vec<(&'static str, String)> {
     let plain = format!("{device}{weight}");
     if cgroup_v2 {
         // Scale Docker's range of 10 to 1000 to `io.weight`'s range of 1 to 10000.
-        let stretched = 1 + u32::from(weight).saturating_sub(10) * 9999 / 990;
-        let stretched = format!("{device}{stretched}");
-        return vec![("io.bfq.weight", plain), ("io.weight", stretched)];
+        let scaled = 1 + u32::from(weight).saturating_sub(10) * 9999 / 990;
+        let scaled = format!("{device}{scaled}");
+        return vec![("io.bfq.weight", plain), ("io.weight", scaled)];
     }
     let files = match device {
         "" => ["blkio.weight", "blkio.bfq.weight"],
@@ -79,7 +79,7 @@ fn weight(device: &str, weight: u16, cgroup_v2: bool) -> Vec<(&'static str, Stri
     files.map(|file| (file, plain.clone())).into()
 }
 
-fn numbers(path: &str, devices: &[Device]) -> Result<String> {
+fn device_numbers(path: &str, devices: &[Device]) -> Result<String> {
     let device = devices.iter().find(|d| d.host == Path::new(path));
     let device = device.ok_or_else(|| Error::invalid(format!("no such device: \"{path}\"")))?;
     Ok(format!("{}:{}", device.major, device.minor))
@@ -96,8 +96,8 @@ mod tests {
             path: "/dev/sda".to_owned(),
             rate: 1024,
         });
-        let refused = disk_limits(&host, &[], true).unwrap_err();
-        assert_eq!(refused.message, "no such device: \"/dev/sda\"");
+        let error = disk_limits(&host, &[], true).unwrap_err();
+        assert_eq!(error.message, "no such device: \"/dev/sda\"");
         let devices = [Device {
             host: "/dev/sda".into(),
             block: true,

@@ -1,30 +1,30 @@
 //! Translates resource limits for a running container into cgroup file writes.
 
-use super::Facts;
+use super::HostFacts;
 use super::resources::{cpu_quota, swap_limit};
 use skep_control::model::HostConfig;
 
 /// The writes to perform, in order: cgroup v1 controller name, file and value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Settings {
+pub(crate) struct CgroupWrites {
     pub(crate) values: Vec<(&'static str, &'static str, String)>,
     pub(crate) warnings: Vec<String>,
 }
 
 /// Returns the writes for all nonzero limits in `host`, except block I/O.
-pub(crate) fn live_settings(host: &HostConfig, facts: &Facts) -> Settings {
-    let mut settings = Settings::default();
-    let machine = &facts.machine;
-    if machine.cgroup_v2 {
-        unified(host, facts, &mut settings);
+pub(crate) fn cgroup_writes(host: &HostConfig, facts: &HostFacts) -> CgroupWrites {
+    let mut settings = CgroupWrites::default();
+    let kernel = &facts.kernel;
+    if kernel.cgroup_v2 {
+        add_v2_writes(host, facts, &mut settings);
     } else {
-        divided(host, facts, &mut settings);
+        add_v1_writes(host, facts, &mut settings);
     }
     let present = |controller: &str| match controller {
-        "memory" => machine.memory,
-        "cpu" => machine.cpu,
-        "cpuset" => machine.cpuset,
-        _ => machine.pids,
+        "memory" => kernel.memory,
+        "cpu" => kernel.cpu,
+        "cpuset" => kernel.cpuset,
+        _ => kernel.pids,
     };
     let (kept, missing): (Vec<_>, Vec<_>) = settings
         .values
@@ -43,7 +43,7 @@ pub(crate) fn live_settings(host: &HostConfig, facts: &Facts) -> Settings {
     settings
 }
 
-fn unified(host: &HostConfig, facts: &Facts, settings: &mut Settings) {
+fn add_v2_writes(host: &HostConfig, facts: &HostFacts, settings: &mut CgroupWrites) {
     let max = |number: i64| match number {
         number if number < 0 => "max".to_owned(),
         number => number.to_string(),
@@ -53,13 +53,13 @@ fn unified(host: &HostConfig, facts: &Facts, settings: &mut Settings) {
         set("memory", "memory.max", host.memory.to_string());
     }
     // cgroup v2 limits swap alone, while Docker's value is memory plus swap.
-    if let Some(swap) = swap_limit(host).filter(|_| facts.machine.swap) {
-        let beside = if swap < 0 {
+    if let Some(swap) = swap_limit(host).filter(|_| facts.kernel.swap) {
+        let swap_only = if swap < 0 {
             -1
         } else {
             (swap - host.memory).max(0)
         };
-        set("memory", "memory.swap.max", max(beside));
+        set("memory", "memory.swap.max", max(swap_only));
     }
     if host.memory_reservation > 0 {
         set("memory", "memory.low", host.memory_reservation.to_string());
@@ -84,12 +84,12 @@ fn unified(host: &HostConfig, facts: &Facts, settings: &mut Settings) {
     }
 }
 
-fn divided(host: &HostConfig, facts: &Facts, settings: &mut Settings) {
+fn add_v1_writes(host: &HostConfig, facts: &HostFacts, settings: &mut CgroupWrites) {
     let mut set = |controller, file, value| settings.values.push((controller, file, value));
     if host.memory > 0 {
         set("memory", "memory.limit_in_bytes", host.memory.to_string());
     }
-    if let Some(swap) = swap_limit(host).filter(|_| facts.machine.swap) {
+    if let Some(swap) = swap_limit(host).filter(|_| facts.kernel.swap) {
         set("memory", "memory.memsw.limit_in_bytes", swap.to_string());
     }
     if host.memory_reservation > 0 {
@@ -124,7 +124,7 @@ fn divided(host: &HostConfig, facts: &Facts, settings: &mut Settings) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Machine;
+    use super::super::KernelFeatures;
     use super::*;
 
     #[test]
@@ -137,18 +137,18 @@ mod tests {
             pids_limit: Some(-1),
             ..HostConfig::default()
         };
-        let mut facts = Facts {
-            machine: Machine {
+        let mut facts = HostFacts {
+            kernel: KernelFeatures {
                 memory: true,
                 swap: true,
                 cpu: true,
                 pids: true,
-                ..Machine::default()
+                ..KernelFeatures::default()
             },
-            ..Facts::default()
+            ..HostFacts::default()
         };
-        let files = |facts: &Facts| {
-            let settings = live_settings(&host, facts);
+        let files = |facts: &HostFacts| {
+            let settings = cgroup_writes(&host, facts);
             let line = |(_, file, text): (_, &str, String)| format!("{file} {text}");
             settings.values.into_iter().map(line).collect::<Vec<_>>()
         };
@@ -163,7 +163,7 @@ mod tests {
                 "pids.max max",
             ]
         );
-        facts.machine.cgroup_v2 = true;
+        facts.kernel.cgroup_v2 = true;
         assert_eq!(
             files(&facts),
             [
@@ -174,8 +174,8 @@ mod tests {
                 "pids.max max",
             ]
         );
-        facts.machine.memory = false;
-        let settings = live_settings(&host, &facts);
+        facts.kernel.memory = false;
+        let settings = cgroup_writes(&host, &facts);
         assert_eq!((settings.values.len(), settings.warnings.len()), (3, 1));
     }
 }

@@ -63,10 +63,10 @@ fn merge_env(user: &mut Vec<String>, image: &[String]) {
 /// Merges entrypoint and command. A user-specified entrypoint does not inherit the image's command.
 /// An entrypoint of one empty string clears the image's entrypoint.
 fn merge_command(user: &mut Config, image: &Config) {
-    let given = |argv: &Option<skep_control::model::Argv>| {
+    let is_set = |argv: &Option<skep_control::model::Argv>| {
         argv.as_ref().is_some_and(|argv| !argv.0.is_empty())
     };
-    if given(&user.entrypoint) {
+    if is_set(&user.entrypoint) {
         if let Some(argv) = &mut user.entrypoint
             && argv.0.iter().all(String::is_empty)
         {
@@ -74,7 +74,7 @@ fn merge_command(user: &mut Config, image: &Config) {
         }
         return;
     }
-    if !given(&user.cmd) {
+    if !is_set(&user.cmd) {
         user.cmd.clone_from(&image.cmd);
     }
     if user.entrypoint.is_none() {
@@ -87,8 +87,8 @@ mod tests {
     use super::*;
     use skep_control::model::{Argv, HealthConfig};
 
-    fn argv(words: &[&str]) -> Option<Argv> {
-        Some(Argv(words.iter().map(|w| (*w).to_owned()).collect()))
+    fn argv(args: &[&str]) -> Option<Argv> {
+        Some(Argv(args.iter().map(|w| (*w).to_owned()).collect()))
     }
 
     fn image() -> Config {

@@ -23,10 +23,10 @@ pub(crate) mod user;
 
 pub(crate) use capabilities::Capabilities;
 pub(crate) use disks::{DiskLimit, disk_limits};
-pub(crate) use live::live_settings;
+pub(crate) use live::cgroup_writes;
 pub(crate) use merge::merge;
-pub(crate) use mounts::{MASKED, READ_ONLY};
-pub(crate) use process::{Tenant, tenant_process};
+pub(crate) use mounts::{MASKED_PATHS, READONLY_PATHS};
+pub(crate) use process::{ExecConfig, exec_process};
 pub(crate) use spec::{check_security, runtime_spec};
 
 use serde::{Deserialize, Serialize};
@@ -52,10 +52,10 @@ pub(crate) struct BindMount {
 /// Devices that every container has, below `/dev`.
 pub(crate) const DEFAULT_DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
 
-impl Inputs {
+impl SpecInputs {
     /// Returns whether the mounts below a bind's source are read-only too. That is
     /// the default for a read-only bind, as in Docker.
-    pub(crate) fn is_read_only_below(&self, bind: &BindMount) -> bool {
+    pub(crate) fn is_recursive_read_only(&self, bind: &BindMount) -> bool {
         let mut mounts = self.create.host.mounts.iter();
         let mount = mounts.find(|mount| Path::new(&mount.target) == bind.target);
         let options = mount.and_then(|mount| mount.bind_options.as_ref());
@@ -63,11 +63,14 @@ impl Inputs {
     }
 
     /// Returns the targets of the user's other mounts that lie below this bind.
-    pub(crate) fn below<'a>(&'a self, bind: &'a BindMount) -> impl Iterator<Item = &'a Path> {
+    pub(crate) fn nested_targets<'a>(
+        &'a self,
+        bind: &'a BindMount,
+    ) -> impl Iterator<Item = &'a Path> {
         let host = &self.create.host;
-        let tmpfs = host.mounts.iter().filter(|of| of.kind == "tmpfs");
-        let tmpfs = tmpfs.map(|of| &of.target).chain(host.tmpfs.keys());
-        let binds = self.mounts.iter().map(|of| of.target.as_path());
+        let tmpfs = host.mounts.iter().filter(|entry| entry.kind == "tmpfs");
+        let tmpfs = tmpfs.map(|entry| &entry.target).chain(host.tmpfs.keys());
+        let binds = self.mounts.iter().map(|entry| entry.target.as_path());
         let all = binds.chain(tmpfs.map(Path::new));
         all.filter(|target| target.starts_with(&bind.target) && *target != bind.target)
     }
@@ -77,12 +80,12 @@ impl BindMount {
     /// Returns whether the target is `/dev` or a default device. The runtime creates those itself
     /// and fails if they exist. Such a mount is therefore left out of the spec, and the shim mounts
     /// it afterwards.
-    pub(crate) fn covers_runtime(&self) -> bool {
+    pub(crate) fn shadows_default_device(&self) -> bool {
         let Ok(below) = self.target.strip_prefix("/dev") else {
             return false;
         };
-        let mut made = DEFAULT_DEVICES.iter().chain(&[""]);
-        made.any(|name| below.as_os_str() == *name)
+        let mut defaults = DEFAULT_DEVICES.iter().chain(&[""]);
+        defaults.any(|name| below.as_os_str() == *name)
     }
 
     /// Returns whether mounts that the container makes below it should propagate to the host.
@@ -105,7 +108,7 @@ pub(crate) enum Namespace {
 
 /// The inputs of the runtime spec, as resolved by the agent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Inputs {
+pub(crate) struct SpecInputs {
     /// The container ID: 64 hexadecimal characters.
     pub(crate) id: String,
     /// The create request, with the image's configuration merged in ([`merge()`]).
@@ -144,7 +147,7 @@ pub(crate) struct Device {
 
 /// Information gathered from the host and the image just before the container starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Facts {
+pub(crate) struct HostFacts {
     /// The path of the mounted root file system.
     pub(crate) root: PathBuf,
     /// The image's own `/etc/passwd` and `/etc/group`; empty when missing.
@@ -152,7 +155,7 @@ pub(crate) struct Facts {
     pub(crate) group: String,
     /// The contents of the file mounted at `/etc/passwd`, if there is one.
     pub(crate) mounted_passwd: Option<String>,
-    pub(crate) machine: Machine,
+    pub(crate) kernel: KernelFeatures,
     /// The devices named by the device, throttle and weight settings in `create`. With
     /// `privileged`, all of the host's devices.
     pub(crate) devices: Vec<Device>,
@@ -164,7 +167,7 @@ pub(crate) struct Facts {
 
 /// The features that the kernel supports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Machine {
+pub(crate) struct KernelFeatures {
     pub(crate) cgroup_v2: bool,
     pub(crate) memory: bool,
     /// `memsw` on v1, `memory.swap` on v2.
@@ -183,13 +186,13 @@ pub(crate) struct Machine {
 
 /// Everything needed to start a container's init process.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Plan {
+pub(crate) struct LaunchPlan {
     /// The runtime spec, `config.json`.
     pub(crate) spec: serde_json::Value,
-    pub(crate) user: user::Identity,
+    pub(crate) user: user::ResolvedUser,
     pub(crate) capabilities: Capabilities,
     pub(crate) no_new_privileges: bool,
-    pub(crate) seccomp: seccomp::Choice,
+    pub(crate) seccomp: seccomp::Policy,
     pub(crate) disks: Vec<DiskLimit>,
     pub(crate) warnings: Vec<String>,
 }

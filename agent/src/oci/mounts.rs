@@ -1,7 +1,7 @@
 //! Builds the container's mount table: Docker's system mounts, then the user's mounts, sorted so
 //! that no mount hides one below it.
 
-use super::{BindMount, Facts, Inputs};
+use super::{BindMount, HostFacts, SpecInputs};
 use crate::error::{Error, Result};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 const SHM_BYTES_DEFAULT: i64 = 64 << 20;
 
 /// Paths that are hidden behind an empty file or directory, unless `masked_paths` overrides them.
-pub(crate) const MASKED: [&str; 12] = [
+pub(crate) const MASKED_PATHS: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
     "/proc/interrupts",
@@ -26,7 +26,7 @@ pub(crate) const MASKED: [&str; 12] = [
 ];
 
 /// Paths that are made read-only, unless `readonly_paths` overrides them.
-pub(crate) const READ_ONLY: [&str; 5] = [
+pub(crate) const READONLY_PATHS: [&str; 5] = [
     "/proc/bus",
     "/proc/fs",
     "/proc/irq",
@@ -40,16 +40,16 @@ fn mount(target: &str, kind: &str, source: &str, options: &[&str]) -> Value {
 
 /// Returns all mounts of the container.
 pub(super) fn mounts(
-    inputs: &Inputs,
-    facts: &Facts,
+    inputs: &SpecInputs,
+    facts: &HostFacts,
     init: Option<&Path>,
     writable_cgroups: Option<bool>,
 ) -> Result<Vec<Value>> {
     let user = user_mounts(inputs, init)?;
-    let taken = |target: &Value| user.iter().any(|m| &m["destination"] == target);
+    let is_overridden = |target: &Value| user.iter().any(|m| &m["destination"] == target);
     let mut all: Vec<Value> = system_mounts(inputs, facts.shm.as_deref(), writable_cgroups)
         .into_iter()
-        .filter(|m| !taken(&m["destination"]))
+        .filter(|m| !is_overridden(&m["destination"]))
         .collect();
     let mut user = user;
     // The sort is stable, so mounts of equal depth keep their order and the later one wins.
@@ -59,10 +59,13 @@ pub(super) fn mounts(
 }
 
 /// Returns a warning for each bind that requests shared propagation but has another mount below it.
-pub(super) fn unshared(inputs: &Inputs) -> impl Iterator<Item = String> {
+pub(super) fn propagation_warnings(inputs: &SpecInputs) -> impl Iterator<Item = String> {
     let shared = inputs.mounts.iter().filter(|bind| bind.is_shared());
     shared.filter_map(|bind| {
-        let (target, inner) = (bind.target.display(), inputs.below(bind).next()?.display());
+        let (target, inner) = (
+            bind.target.display(),
+            inputs.nested_targets(bind).next()?.display(),
+        );
         Some(format!(
             "File systems mounted in {target} are not shared with the host, because it \
              contains the mount {inner}."
@@ -75,7 +78,7 @@ fn depth(target: &str) -> usize {
 }
 
 fn system_mounts(
-    inputs: &Inputs,
+    inputs: &SpecInputs,
     shm: Option<&Path>,
     writable_cgroups: Option<bool>,
 ) -> Vec<Value> {
@@ -109,7 +112,7 @@ fn system_mounts(
         "sysfs",
         &["nosuid", "noexec", "nodev", writable],
     ));
-    let writable = writable_cgroups.map_or(writable, |is| if is { "rw" } else { "ro" });
+    let writable = writable_cgroups.map_or(writable, |enabled| if enabled { "rw" } else { "ro" });
     let options = ["nosuid", "noexec", "nodev", "relatime", writable];
     table.push(mount("/sys/fs/cgroup", "cgroup", "cgroup", &options));
     // Mount a new mqueue, which shows the IPC namespace's queues. Not every host has one to bind.
@@ -144,9 +147,13 @@ fn system_mounts(
     table
 }
 
-fn user_mounts(inputs: &Inputs, init: Option<&Path>) -> Result<Vec<Value>> {
+fn user_mounts(inputs: &SpecInputs, init: Option<&Path>) -> Result<Vec<Value>> {
     let mut table = Vec::new();
-    for bind in inputs.mounts.iter().filter(|bind| !bind.covers_runtime()) {
+    for bind in inputs
+        .mounts
+        .iter()
+        .filter(|bind| !bind.shadows_default_device())
+    {
         table.push(bind_mount(bind, inputs)?);
     }
     if let Some(binary) = init {
@@ -162,15 +169,15 @@ fn user_mounts(inputs: &Inputs, init: Option<&Path>) -> Result<Vec<Value>> {
     }
     let host = &inputs.create.host;
     for (target, options) in &host.tmpfs {
-        let given = options.split(',').filter(|o| !o.is_empty());
-        table.push(tmpfs(target, given.map(str::to_owned).collect())?);
+        let user_options = options.split(',').filter(|o| !o.is_empty());
+        table.push(tmpfs(target, user_options.map(str::to_owned).collect())?);
     }
-    for wanted in host.mounts.iter().filter(|m| m.kind == "tmpfs") {
+    for requested in host.mounts.iter().filter(|m| m.kind == "tmpfs") {
         let mut options = Vec::new();
-        if wanted.read_only {
+        if requested.read_only {
             options.push("ro".to_owned());
         }
-        if let Some(tmpfs) = &wanted.tmpfs_options {
+        if let Some(tmpfs) = &requested.tmpfs_options {
             if tmpfs.size_bytes > 0 {
                 options.push(format!("size={}", tmpfs.size_bytes));
             }
@@ -179,26 +186,26 @@ fn user_mounts(inputs: &Inputs, init: Option<&Path>) -> Result<Vec<Value>> {
             }
             options.extend(tmpfs.options.iter().map(|pair| pair.join("=")));
         }
-        table.push(tmpfs(&wanted.target, options)?);
+        table.push(tmpfs(&requested.target, options)?);
     }
     Ok(table)
 }
 
 /// Builds a tmpfs mount with Docker's default flags, which the user's options override.
-fn tmpfs(target: &str, given: Vec<String>) -> Result<Value> {
-    absolute(Path::new(target))?;
+fn tmpfs(target: &str, user_options: Vec<String>) -> Result<Value> {
+    check_absolute(Path::new(target))?;
     let mut options = Vec::new();
     for (default, opposite) in [("noexec", "exec"), ("nosuid", "suid"), ("nodev", "dev")] {
-        if !given.iter().any(|o| o == opposite) {
+        if !user_options.iter().any(|o| o == opposite) {
             options.push(default.to_owned());
         }
     }
-    options.extend(given);
+    options.extend(user_options);
     Ok(json!({"destination": target, "type": "tmpfs", "source": "tmpfs", "options": options}))
 }
 
-fn bind_mount(bind: &BindMount, inputs: &Inputs) -> Result<Value> {
-    absolute(&bind.target)?;
+fn bind_mount(bind: &BindMount, inputs: &SpecInputs) -> Result<Value> {
+    check_absolute(&bind.target)?;
     let kind = if bind.non_recursive { "bind" } else { "rbind" };
     let propagation = match bind.propagation.as_str() {
         "" => "rprivate",
@@ -213,7 +220,7 @@ fn bind_mount(bind: &BindMount, inputs: &Inputs) -> Result<Value> {
     if bind.read_only {
         options.push("ro");
     }
-    if inputs.is_read_only_below(bind) {
+    if inputs.is_recursive_read_only(bind) {
         options.push("rro");
     }
     Ok(json!({
@@ -221,7 +228,7 @@ fn bind_mount(bind: &BindMount, inputs: &Inputs) -> Result<Value> {
     }))
 }
 
-fn absolute(target: &Path) -> Result<()> {
+fn check_absolute(target: &Path) -> Result<()> {
     if target.is_absolute() && target != Path::new("/") {
         return Ok(());
     }
@@ -245,7 +252,7 @@ mod tests {
 
     #[test]
     fn user_mounts_are_sorted_by_depth_and_replace_system_mounts() {
-        let mut inputs = Inputs::default();
+        let mut inputs = SpecInputs::default();
         for (source, target) in [("/a", "/data/deep"), ("/b", "/data"), ("/c", "/dev/shm")] {
             inputs.mounts.push(BindMount {
                 source: source.into(),
@@ -269,7 +276,13 @@ mod tests {
             }),
             ..Mount::default()
         });
-        let table = mounts(&inputs, &Facts::default(), Some(Path::new("/skep")), None).unwrap();
+        let table = mounts(
+            &inputs,
+            &HostFacts::default(),
+            Some(Path::new("/skep")),
+            None,
+        )
+        .unwrap();
         let at = |target: &str| {
             table
                 .iter()
@@ -300,7 +313,7 @@ mod tests {
                 target: target.into(),
                 ..BindMount::default()
             };
-            assert!(bind_mount(&bind, &Inputs::default()).is_err());
+            assert!(bind_mount(&bind, &SpecInputs::default()).is_err());
         }
         let bind = BindMount {
             target: "/x".into(),
@@ -308,7 +321,7 @@ mod tests {
             ..BindMount::default()
         };
         assert!(
-            bind_mount(&bind, &Inputs::default())
+            bind_mount(&bind, &SpecInputs::default())
                 .unwrap_err()
                 .message
                 .contains("sideways")
@@ -317,17 +330,17 @@ mod tests {
 
     #[test]
     fn only_private_ipc_has_a_private_shm() {
-        let mut inputs = Inputs::default();
+        let mut inputs = SpecInputs::default();
         inputs.create.host.ipc_mode = "host".to_owned();
-        let table = mounts(&inputs, &Facts::default(), None, None).unwrap();
+        let table = mounts(&inputs, &HostFacts::default(), None, None).unwrap();
         assert_eq!(find(&table, "/dev/shm")[0]["type"], "bind");
         assert_eq!(find(&table, "/dev/mqueue")[0]["type"], "mqueue");
         inputs.create.host.ipc_mode = "none".to_owned();
-        let table = mounts(&inputs, &Facts::default(), None, None).unwrap();
+        let table = mounts(&inputs, &HostFacts::default(), None, None).unwrap();
         assert!(find(&table, "/dev/shm").is_empty());
-        let facts = Facts {
+        let facts = HostFacts {
             shm: Some("/run/x/shm".into()),
-            ..Facts::default()
+            ..HostFacts::default()
         };
         inputs.create.host.ipc_mode = "container:x".to_owned();
         let table = mounts(&inputs, &facts, None, None).unwrap();

@@ -1,7 +1,7 @@
 //! Builds the `process` object of the runtime spec: command, user, environment and limits.
 
 use super::capabilities::Capabilities;
-use super::user::Identity;
+use super::user::ResolvedUser;
 use crate::error::{Error, Result};
 use serde_json::{Value, json};
 use skep_control::model::{Config, HostConfig, Ulimit};
@@ -15,11 +15,11 @@ pub(super) const INIT_PATH: &str = "/sbin/docker-init";
 
 /// Returns the command line: the entrypoint followed by the command.
 pub(super) fn args(config: &Config, init: bool) -> Result<Vec<String>> {
-    let words = |argv: &Option<skep_control::model::Argv>| {
+    let to_args = |argv: &Option<skep_control::model::Argv>| {
         argv.as_ref().map(|a| a.0.clone()).unwrap_or_default()
     };
-    let mut args = words(&config.entrypoint);
-    args.extend(words(&config.cmd));
+    let mut args = to_args(&config.entrypoint);
+    args.extend(to_args(&config.cmd));
     if args.is_empty() {
         return Err(Error::invalid("no command specified"));
     }
@@ -62,19 +62,19 @@ pub(super) fn env(config: &Config, hostname: &str, home: &str) -> Vec<String> {
 
 /// Returns the capability sets of the spec.
 ///
-/// Installing a seccomp filter without `no_new_privs` requires CAP_SYS_ADMIN. With `lend_admin`,
+/// Installing a seccomp filter without `no_new_privs` requires CAP_SYS_ADMIN. With `needs_sys_admin`,
 /// the process gets it in the permitted and effective sets for that call, and drops it before
 /// `exec`.
-pub(super) fn capability_sets(capabilities: Capabilities, lend_admin: bool) -> Value {
-    let lent = if lend_admin {
+pub(super) fn capability_sets(capabilities: Capabilities, needs_sys_admin: bool) -> Value {
+    let permitted = if needs_sys_admin {
         capabilities.with(Capabilities::SYS_ADMIN)
     } else {
         capabilities
     };
     json!({
         "bounding": capabilities.names(),
-        "effective": lent.names(),
-        "permitted": lent.names(),
+        "effective": permitted.names(),
+        "permitted": permitted.names(),
         "inheritable": [],
         "ambient": [],
     })
@@ -119,18 +119,18 @@ pub(super) fn rlimits(ulimits: &[Ulimit]) -> Result<Vec<Value>> {
 }
 
 /// The settings that every process in the container has.
-pub(super) struct Common<'a> {
+pub(super) struct ProcessConfig<'a> {
     pub(super) args: &'a [String],
     pub(super) env: &'a [String],
     pub(super) tty: bool,
     pub(super) working_dir: &'a str,
-    pub(super) user: &'a Identity,
+    pub(super) user: &'a ResolvedUser,
     pub(super) capabilities: Capabilities,
-    pub(super) lend_admin: bool,
+    pub(super) needs_sys_admin: bool,
     pub(super) no_new_privileges: bool,
 }
 
-impl Common<'_> {
+impl ProcessConfig<'_> {
     /// Returns the `process` object of the runtime spec.
     pub(super) fn spec(&self, host: &HostConfig) -> Result<Value> {
         let cwd = if self.working_dir.is_empty() {
@@ -148,7 +148,7 @@ impl Common<'_> {
             "args": self.args,
             "env": self.env,
             "cwd": cwd,
-            "capabilities": capability_sets(self.capabilities, self.lend_admin),
+            "capabilities": capability_sets(self.capabilities, self.needs_sys_admin),
             "rlimits": rlimits(&host.ulimits)?,
             "noNewPrivileges": self.no_new_privileges,
             "oomScoreAdj": host.oom_score_adj,
@@ -158,7 +158,7 @@ impl Common<'_> {
 
 /// An exec: a command to run in an already running container.
 #[derive(Clone, Debug)]
-pub(crate) struct Tenant<'a> {
+pub(crate) struct ExecConfig<'a> {
     pub(crate) args: &'a [String],
     pub(crate) env: &'a [String],
     pub(crate) tty: bool,
@@ -175,72 +175,73 @@ pub(crate) struct Tenant<'a> {
 
 /// Derives an exec's `process` object from the container's `spec`. Also returns the exec's user and
 /// the capabilities that it keeps.
-pub(crate) fn tenant_process(
+pub(crate) fn exec_process(
     spec: &Value,
-    tenant: &Tenant<'_>,
+    exec: &ExecConfig<'_>,
     passwd: &str,
     group: &str,
-) -> Result<(Value, Identity, Capabilities)> {
+) -> Result<(Value, ResolvedUser, Capabilities)> {
     let init = spec
         .get("process")
         .ok_or_else(|| Error::internal("the container's spec has no process"))?;
     let mut process = init.clone();
-    let identity = if tenant.user.is_empty() {
+    let identity = if exec.user.is_empty() {
         init_identity(init)
     } else {
-        super::user::resolve(tenant.user, tenant.group_add, passwd, group)?
+        super::user::resolve(exec.user, exec.group_add, passwd, group)?
     };
     let strings = |value: Option<&Value>| -> Vec<String> {
         let list = value.and_then(Value::as_array).into_iter().flatten();
         list.filter_map(|v| v.as_str().map(str::to_owned)).collect()
     };
     let mut env = strings(init.get("env"));
-    if !tenant.user.is_empty() {
-        // A `HOME` equal to the container user's home directory was set by default. Any other value
+    if !exec.user.is_empty() {
+        // A `SHIM_CGROUP` equal to the container user's home directory was set by default. Any other value
         // was set explicitly and also applies to other users.
         let init = init_identity(init).uid.to_string();
-        let filled_in = super::user::resolve(&init, &[], passwd, group)?.home;
-        let is_asked_for = env
+        let default_home = super::user::resolve(&init, &[], passwd, group)?.home;
+        let is_explicit = env
             .iter()
             .filter_map(|v| v.strip_prefix("HOME="))
-            .any(|home| home != filled_in);
-        if !is_asked_for {
+            .any(|home| home != default_home);
+        if !is_explicit {
             env = overlay_env(env, &[format!("HOME={}", identity.home)]);
         }
     }
-    if tenant.tty && !env.iter().any(|v| v.starts_with("TERM=")) {
+    if exec.tty && !env.iter().any(|v| v.starts_with("TERM=")) {
         env.push("TERM=xterm".to_owned());
     }
-    env = overlay_env(env, tenant.env);
+    env = overlay_env(env, exec.env);
     let mut capabilities = Capabilities::default();
     for name in strings(init.pointer("/capabilities/bounding")) {
-        capabilities = capabilities.with(Capabilities::of(&name)?);
+        capabilities = capabilities.with(Capabilities::parse(&name)?);
     }
-    if tenant.privileged {
-        capabilities = tenant.available;
+    if exec.privileged {
+        capabilities = exec.available;
     }
-    let lent = init.pointer("/capabilities/permitted") != init.pointer("/capabilities/bounding");
-    process["args"] = json!(tenant.args);
+    let needs_sys_admin =
+        init.pointer("/capabilities/permitted") != init.pointer("/capabilities/bounding");
+    process["args"] = json!(exec.args);
     process["env"] = json!(env);
-    process["terminal"] = json!(tenant.tty);
-    process["capabilities"] = capability_sets(capabilities, lent);
+    process["terminal"] = json!(exec.tty);
+    process["capabilities"] = capability_sets(capabilities, needs_sys_admin);
     process["user"] = json!({
         "uid": identity.uid, "gid": identity.gid, "additionalGids": identity.groups,
     });
-    if !tenant.working_dir.is_empty() {
-        process["cwd"] = json!(tenant.working_dir);
+    if !exec.working_dir.is_empty() {
+        process["cwd"] = json!(exec.working_dir);
     }
     Ok((process, identity, capabilities))
 }
 
-fn init_identity(process: &Value) -> Identity {
-    let number = |at: &str| {
-        let value = process.pointer(at).and_then(Value::as_u64);
+fn init_identity(process: &Value) -> ResolvedUser {
+    let number = |pointer: &str| {
+        let value = process.pointer(pointer).and_then(Value::as_u64);
         value.and_then(|v| u32::try_from(v).ok()).unwrap_or(0)
     };
     let groups = process.pointer("/user/additionalGids");
     let groups = groups.and_then(Value::as_array).into_iter().flatten();
-    Identity {
+    ResolvedUser {
         uid: number("/user/uid"),
         gid: number("/user/gid"),
         groups: groups
@@ -255,8 +256,8 @@ mod tests {
     use super::*;
     use skep_control::model::Argv;
 
-    fn strings(words: &[&str]) -> Vec<String> {
-        words.iter().map(|w| (*w).to_owned()).collect()
+    fn strings(to_args: &[&str]) -> Vec<String> {
+        to_args.iter().map(|w| (*w).to_owned()).collect()
     }
 
     #[test]
@@ -297,7 +298,7 @@ mod tests {
         }});
         let command = strings(&["sh"]);
         let added = strings(&["A=2"]);
-        let mut tenant = Tenant {
+        let mut exec = ExecConfig {
             group_add: &[],
             args: &command,
             env: &added,
@@ -307,7 +308,7 @@ mod tests {
             privileged: false,
             available: Capabilities(7),
         };
-        let (process, identity, capabilities) = tenant_process(&spec, &tenant, "", "").unwrap();
+        let (process, identity, capabilities) = exec_process(&spec, &exec, "", "").unwrap();
         assert_eq!((identity.uid, identity.groups), (33, vec![33, 50]));
         assert_eq!(capabilities.names(), ["CAP_CHOWN"]);
         assert_eq!(
@@ -320,21 +321,21 @@ mod tests {
             json!(["CAP_CHOWN", "CAP_SYS_ADMIN"])
         );
 
-        tenant.user = "0";
-        tenant.privileged = true;
-        tenant.working_dir = "/tmp";
+        exec.user = "0";
+        exec.privileged = true;
+        exec.working_dir = "/tmp";
         let passwd = "root:x:0:0::/root:/bin/sh\nwww:x:33:33::/srv:/bin/sh\n";
-        let (process, identity, capabilities) = tenant_process(&spec, &tenant, passwd, "").unwrap();
+        let (process, identity, capabilities) = exec_process(&spec, &exec, passwd, "").unwrap();
         assert_eq!((identity.uid, identity.gid), (0, 0));
         assert_eq!(capabilities, Capabilities(7));
         assert_eq!(process["cwd"], "/tmp");
         let has_home = |process: &Value, home: &str| {
-            let wanted = json!(format!("HOME={home}"));
-            process["env"].as_array().unwrap().contains(&wanted)
+            let expected = json!(format!("HOME={home}"));
+            process["env"].as_array().unwrap().contains(&expected)
         };
         assert!(has_home(&process, "/root"), "{process}");
-        // `HOME` differs from the container user's home, so it counts as explicit.
-        let (process, ..) = tenant_process(&spec, &tenant, "", "").unwrap();
+        // `SHIM_CGROUP` differs from the container user's home, so it counts as explicit.
+        let (process, ..) = exec_process(&spec, &exec, "", "").unwrap();
         assert!(has_home(&process, "/srv"), "{process}");
     }
 }

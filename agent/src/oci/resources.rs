@@ -1,7 +1,7 @@
 //! Translates Docker's resource limits into cgroup settings, for the controllers that this kernel
 //! has.
 
-use super::{Device, Facts};
+use super::{Device, HostFacts};
 use crate::error::{Error, Result};
 use serde_json::{Map, Value, json};
 use skep_control::model::HostConfig;
@@ -10,49 +10,54 @@ use skep_control::model::HostConfig;
 const CPU_PERIOD: i64 = 100_000;
 
 /// Returns the `resources` object, and a warning for each discarded limit.
-pub(super) fn resources(host: &HostConfig, facts: &Facts) -> Result<(Value, Vec<String>)> {
-    let machine = &facts.machine;
+pub(super) fn resources(host: &HostConfig, facts: &HostFacts) -> Result<(Value, Vec<String>)> {
+    let kernel = &facts.kernel;
     let mut warnings = Vec::new();
-    let mut missing = |present: bool, asked: bool, what: &str, name: &str| {
-        if asked && !present {
+    let mut check_support = |present: bool, requested: bool, what: &str, name: &str| {
+        if requested && !present {
             warnings.push(format!(
                 "Your kernel does not support {what} or the cgroup is not mounted. {name} discarded."
             ));
         }
-        asked && present
+        requested && present
     };
     let mut all = Map::new();
-    if machine.devices || machine.cgroup_v2 {
+    if kernel.devices || kernel.cgroup_v2 {
         all.insert(
             "devices".to_owned(),
             json!(device_rules(host, &facts.devices)?),
         );
     }
-    let asked = host.memory > 0 || host.memory_reservation > 0;
-    if missing(
-        machine.memory,
-        asked,
+    let requested = host.memory > 0 || host.memory_reservation > 0;
+    if check_support(
+        kernel.memory,
+        requested,
         "memory limit capabilities",
         "Limitation",
     ) {
         // Warn about missing swap support only if a swap limit was set explicitly.
-        missing(
-            machine.swap,
+        check_support(
+            kernel.swap,
             host.memory_swap != 0,
             "swap limit capabilities",
             "Swap limit",
         );
         // cgroup v2 has a separate swap limit, which the shim sets.
-        let swap = swap_limit(host).filter(|_| machine.swap && !machine.cgroup_v2);
-        all.insert("memory".to_owned(), memory(host, swap, machine.cgroup_v2));
+        let swap = swap_limit(host).filter(|_| kernel.swap && !kernel.cgroup_v2);
+        all.insert("memory".to_owned(), memory(host, swap, kernel.cgroup_v2));
     }
-    let asked = host.pids_limit.is_some_and(|limit| limit > 0);
-    if missing(machine.pids, asked, "pids limit capabilities", "PIDs limit") {
+    let requested = host.pids_limit.is_some_and(|limit| limit > 0);
+    if check_support(
+        kernel.pids,
+        requested,
+        "pids limit capabilities",
+        "PIDs limit",
+    ) {
         // Creating a container needs two processes. The shim applies a limit of one itself.
         let limit = host.pids_limit.map(|limit| limit.max(2));
         all.insert("pids".to_owned(), json!({"limit": limit}));
     }
-    let cpu = cpu(host, &mut missing, machine.cpu, machine.cpuset);
+    let cpu = cpu(host, &mut check_support, kernel.cpu, kernel.cpuset);
     if !cpu.is_empty() {
         all.insert("cpu".to_owned(), Value::Object(cpu));
     }
@@ -100,16 +105,16 @@ pub(super) fn cpu_quota(host: &HostConfig) -> (i64, i64) {
 
 fn cpu(
     host: &HostConfig,
-    missing: &mut impl FnMut(bool, bool, &str, &str) -> bool,
+    check_support: &mut impl FnMut(bool, bool, &str, &str) -> bool,
     has_cpu: bool,
     has_cpuset: bool,
 ) -> Map<String, Value> {
     let mut cpu = Map::new();
-    if missing(has_cpu, host.cpu_shares > 0, "CPU shares", "Shares") {
+    if check_support(has_cpu, host.cpu_shares > 0, "CPU shares", "Shares") {
         cpu.insert("shares".to_owned(), json!(host.cpu_shares));
     }
     let (period, quota) = cpu_quota(host);
-    if missing(has_cpu, period > 0 || quota > 0, "CPU CFS quota", "Quota") {
+    if check_support(has_cpu, period > 0 || quota > 0, "CPU CFS quota", "Quota") {
         if period > 0 {
             cpu.insert("period".to_owned(), json!(period));
         }
@@ -118,7 +123,7 @@ fn cpu(
         }
     }
     let sets = !host.cpuset_cpus.is_empty() || !host.cpuset_mems.is_empty();
-    if missing(has_cpuset, sets, "cpuset", "Cpuset") {
+    if check_support(has_cpuset, sets, "cpuset", "Cpuset") {
         if !host.cpuset_cpus.is_empty() {
             cpu.insert("cpus".to_owned(), json!(host.cpuset_cpus));
         }
@@ -166,31 +171,31 @@ fn device_rules(host: &HostConfig, devices: &[Device]) -> Result<Vec<Value>> {
         rules.push(allow(kind, major, Some(minor), &device.permissions));
     }
     for rule in &host.device_cgroup_rules {
-        rules.push(parse_rule(rule)?);
+        rules.push(parse_device_rule(rule)?);
     }
     Ok(rules)
 }
 
 /// Parses a device cgroup rule such as `c 42:* rmw`.
-fn parse_rule(text: &str) -> Result<Value> {
-    let wrong = || Error::invalid(format!("invalid device cgroup rule format: '{text}'"));
-    let mut words = text.split_whitespace();
+fn parse_device_rule(text: &str) -> Result<Value> {
+    let invalid = || Error::invalid(format!("invalid device cgroup rule format: '{text}'"));
+    let mut fields = text.split_whitespace();
     let (Some(kind), Some(numbers), Some(access), None) =
-        (words.next(), words.next(), words.next(), words.next())
+        (fields.next(), fields.next(), fields.next(), fields.next())
     else {
-        return Err(wrong());
+        return Err(invalid());
     };
-    let (major, minor) = numbers.split_once(':').ok_or_else(wrong)?;
-    let known = matches!(kind, "a" | "b" | "c")
+    let (major, minor) = numbers.split_once(':').ok_or_else(invalid)?;
+    let is_valid = matches!(kind, "a" | "b" | "c")
         && !access.is_empty()
         && access.chars().all(|c| "rwm".contains(c));
-    if !known {
-        return Err(wrong());
+    if !is_valid {
+        return Err(invalid());
     }
     let mut rule = json!({"allow": true, "type": kind, "access": access});
     for (name, number) in [("major", major), ("minor", minor)] {
         if number != "*" {
-            rule[name] = json!(number.parse::<i64>().map_err(|_| wrong())?);
+            rule[name] = json!(number.parse::<i64>().map_err(|_| invalid())?);
         }
     }
     Ok(rule)
@@ -198,12 +203,12 @@ fn parse_rule(text: &str) -> Result<Value> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Machine;
+    use super::super::KernelFeatures;
     use super::*;
 
-    fn full() -> Facts {
-        Facts {
-            machine: Machine {
+    fn all_controllers() -> HostFacts {
+        HostFacts {
+            kernel: KernelFeatures {
                 memory: true,
                 swap: true,
                 pids: true,
@@ -211,9 +216,9 @@ mod tests {
                 cpuset: true,
                 blkio: true,
                 devices: true,
-                ..Machine::default()
+                ..KernelFeatures::default()
             },
-            ..Facts::default()
+            ..HostFacts::default()
         }
     }
 
@@ -229,7 +234,7 @@ mod tests {
 
     #[test]
     fn limits_become_settings() {
-        let (all, warnings) = resources(&host(), &full()).unwrap();
+        let (all, warnings) = resources(&host(), &all_controllers()).unwrap();
         assert!(warnings.is_empty());
         assert_eq!(
             all["memory"],
@@ -241,20 +246,20 @@ mod tests {
         );
         assert_eq!(all["pids"], json!({"limit": 100}));
         assert_eq!(all["devices"][0], json!({"allow": false, "access": "rwm"}));
-        let mut facts = full();
-        facts.machine.cgroup_v2 = true;
+        let mut facts = all_controllers();
+        facts.kernel.cgroup_v2 = true;
         let (all, _) = resources(&host(), &facts).unwrap();
         assert_eq!(all["memory"], json!({"limit": 67_108_864}));
     }
 
     #[test]
     fn missing_controllers_are_warnings() {
-        let (all, warnings) = resources(&host(), &Facts::default()).unwrap();
+        let (all, warnings) = resources(&host(), &HostFacts::default()).unwrap();
         assert_eq!(all, json!({}));
         assert_eq!(warnings.len(), 4);
         assert!(warnings[0].starts_with("Your kernel does not support memory limit capabilities"));
-        let mut facts = full();
-        facts.machine.swap = false;
+        let mut facts = all_controllers();
+        facts.kernel.swap = false;
         let (all, warnings) = resources(&host(), &facts).unwrap();
         assert_eq!(
             (&all["memory"], warnings.len()),
@@ -265,10 +270,10 @@ mod tests {
     #[test]
     fn device_rules_parse_or_are_refused() {
         assert_eq!(
-            parse_rule("c 42:* rw").unwrap(),
+            parse_device_rule("c 42:* rw").unwrap(),
             json!({"allow": true, "type": "c", "major": 42, "access": "rw"})
         );
-        for wrong in [
+        for invalid in [
             "",
             "c 1:2",
             "x 1:2 r",
@@ -277,11 +282,11 @@ mod tests {
             "c a:b r",
             "c 1:2 r more",
         ] {
-            assert!(parse_rule(wrong).is_err(), "{wrong}");
+            assert!(parse_device_rule(invalid).is_err(), "{invalid}");
         }
         let mut privileged = host();
         privileged.privileged = true;
-        let (all, _) = resources(&privileged, &full()).unwrap();
+        let (all, _) = resources(&privileged, &all_controllers()).unwrap();
         assert_eq!(all["devices"], json!([{"allow": true, "access": "rwm"}]));
     }
 }

@@ -1,8 +1,11 @@
 //! Assembles the OCI runtime spec.
 
 use super::capabilities::Capabilities;
-use super::process::Common;
-use super::{BindMount, Facts, Inputs, Namespace, Plan, mounts, process, resources, seccomp, user};
+use super::process::ProcessConfig;
+use super::{
+    BindMount, HostFacts, LaunchPlan, Namespace, SpecInputs, mounts, process, resources, seccomp,
+    user,
+};
 use crate::error::{Error, Result};
 use serde_json::{Map, Value, json};
 use skep_control::model::HostConfig;
@@ -10,7 +13,7 @@ use std::path::Path;
 
 /// The parsed `--security-opt` options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Security {
+struct SecurityOptions {
     no_new_privileges: bool,
     /// `unconfined`, a profile's JSON text or a file name. `None` selects Docker's default.
     seccomp: Option<String>,
@@ -23,42 +26,47 @@ struct Security {
 /// # Errors
 /// Fails on an invalid user, capability, ulimit, propagation mode, device rule, security option or
 /// seccomp profile.
-pub(crate) fn runtime_spec(inputs: &Inputs, facts: &Facts) -> Result<Plan> {
+pub(crate) fn runtime_spec(inputs: &SpecInputs, facts: &HostFacts) -> Result<LaunchPlan> {
     let (config, host) = (&inputs.create.config, &inputs.create.host);
-    let security = security(&host.security_opt)?;
-    let who = user::resolve(&config.user, &host.group_add, &facts.passwd, &facts.group)?;
-    let available = facts.machine.capabilities;
+    let security = parse_security_options(&host.security_opt)?;
+    let identity = user::resolve(&config.user, &host.group_add, &facts.passwd, &facts.group)?;
+    let available = facts.kernel.capabilities;
     let capabilities = if host.privileged {
         available
     } else {
-        Capabilities::choose(&host.cap_add, &host.cap_drop, available)?
+        Capabilities::resolve(&host.cap_add, &host.cap_drop, available)?
     };
     let mut warnings = security.warnings;
-    let capabilities = without_nodes(capabilities, host, facts, &mut warnings);
-    let filter = filter(inputs, security.seccomp, capabilities, facts, &mut warnings)?;
+    let capabilities = restrict_mknod(capabilities, host, facts, &mut warnings);
+    let filter = seccomp_policy(inputs, security.seccomp, capabilities, facts, &mut warnings)?;
     // As in Docker, the init is only used if the container has its own PID namespace.
     let init = host.init == Some(true) && host.pid_mode.is_empty();
-    let (hostname, domainname) = names(inputs);
+    let (hostname, domainname) = host_names(inputs);
     let args = process::args(config, init)?;
     // runc reads the home directory after the mounts are made.
     let mounted = facts.mounted_passwd.as_ref();
-    let account = mounted.and_then(|text| user::resolve(&who.uid.to_string(), &[], text, "").ok());
-    let env = process::env(config, &hostname, &account.as_ref().unwrap_or(&who).home);
-    let process = Common {
+    let account =
+        mounted.and_then(|text| user::resolve(&identity.uid.to_string(), &[], text, "").ok());
+    let env = process::env(
+        config,
+        &hostname,
+        &account.as_ref().unwrap_or(&identity).home,
+    );
+    let process = ProcessConfig {
         args: &args,
         env: &env,
         tty: config.tty,
         working_dir: &config.working_dir,
-        user: &who,
+        user: &identity,
         capabilities,
-        lend_admin: filter != seccomp::Choice::Unconfined
+        needs_sys_admin: filter != seccomp::Policy::Unconfined
             && !security.no_new_privileges
             && !capabilities.contains(Capabilities::SYS_ADMIN),
         no_new_privileges: security.no_new_privileges,
     };
-    let (limits, left_out) = resources::resources(host, facts)?;
-    warnings.extend(left_out);
-    warnings.extend(mounts::unshared(inputs));
+    let (limits, discarded) = resources::resources(host, facts)?;
+    warnings.extend(discarded);
+    warnings.extend(mounts::propagation_warnings(inputs));
     let init_file = init.then_some(facts.init.as_path());
     let mut spec = json!({
         "ociVersion": "1.2.0",
@@ -73,42 +81,42 @@ pub(crate) fn runtime_spec(inputs: &Inputs, facts: &Facts) -> Result<Plan> {
             spec["domainname"] = json!(domainname);
         }
     }
-    Ok(Plan {
+    Ok(LaunchPlan {
         spec,
-        user: who,
+        user: identity,
         capabilities,
         no_new_privileges: security.no_new_privileges,
         seccomp: filter,
-        disks: super::disk_limits(host, &facts.devices, facts.machine.cgroup_v2)?,
+        disks: super::disk_limits(host, &facts.devices, facts.kernel.cgroup_v2)?,
         warnings,
     })
 }
 
 /// Drops CAP_MKNOD if the kernel cannot enforce device rules, unless it was requested explicitly.
 /// Otherwise the container could create device nodes and access the host's disks.
-fn without_nodes(
+fn restrict_mknod(
     chosen: Capabilities,
     host: &HostConfig,
-    facts: &Facts,
+    facts: &HostFacts,
     warnings: &mut Vec<String>,
 ) -> Capabilities {
-    let asks = |name: &String| {
+    let grants_mknod = |name: &String| {
         name.eq_ignore_ascii_case("ALL")
-            || Capabilities::of(name).is_ok_and(|asked| asked == Capabilities::MKNOD)
+            || Capabilities::parse(name).is_ok_and(|capability| capability == Capabilities::MKNOD)
     };
-    let is_asked_for = host.privileged || host.cap_add.iter().any(asks);
-    if facts.machine.devices || is_asked_for || !chosen.contains(Capabilities::MKNOD) {
+    let is_requested = host.privileged || host.cap_add.iter().any(grants_mknod);
+    if facts.kernel.devices || is_requested || !chosen.contains(Capabilities::MKNOD) {
         return chosen;
     }
     let warning = "Your kernel does not support device rules (CONFIG_CGROUP_BPF, or the devices \
                    cgroup of version 1). CAP_MKNOD discarded: it would open the host's disks to \
-                   the container; --cap-add MKNOD gives it all the same.";
+                   the container; use --cap-add MKNOD to grant it anyway.";
     warnings.push(warning.to_owned());
     chosen.without(Capabilities::MKNOD)
 }
 
 /// Returns the hostname and domain name. The hostname defaults to the short container ID.
-fn names(inputs: &Inputs) -> (String, String) {
+fn host_names(inputs: &SpecInputs) -> (String, String) {
     let config = &inputs.create.config;
     let hostname = if config.hostname.is_empty() {
         inputs.id.get(..12).unwrap_or(&inputs.id).to_owned()
@@ -118,39 +126,39 @@ fn names(inputs: &Inputs) -> (String, String) {
     (hostname, config.domainname.clone())
 }
 
-fn filter(
-    inputs: &Inputs,
-    wanted: Option<String>,
+fn seccomp_policy(
+    inputs: &SpecInputs,
+    option: Option<String>,
     capabilities: Capabilities,
-    facts: &Facts,
+    facts: &HostFacts,
     warnings: &mut Vec<String>,
-) -> Result<seccomp::Choice> {
+) -> Result<seccomp::Policy> {
     let file = inputs.seccomp_profile.clone();
-    let choice = match wanted.as_deref() {
-        Some("unconfined") => seccomp::Choice::Unconfined,
-        None | Some("builtin") if inputs.create.host.privileged => seccomp::Choice::Unconfined,
-        None | Some("builtin") => seccomp::Choice::Docker { capabilities },
+    let policy = match option.as_deref() {
+        Some("unconfined") => seccomp::Policy::Unconfined,
+        None | Some("builtin") if inputs.create.host.privileged => seccomp::Policy::Unconfined,
+        None | Some("builtin") => seccomp::Policy::Docker { capabilities },
         Some(text) => {
             let text = file.as_deref().unwrap_or(text);
-            seccomp::Choice::Profile(seccomp::parse(text, capabilities)?)
+            seccomp::Policy::Profile(seccomp::parse(text, capabilities)?)
         }
     };
-    if choice != seccomp::Choice::Unconfined && !facts.machine.seccomp {
+    if policy != seccomp::Policy::Unconfined && !facts.kernel.seccomp {
         warnings.push("Your kernel does not support seccomp. Profile discarded.".to_owned());
-        return Ok(seccomp::Choice::Unconfined);
+        return Ok(seccomp::Policy::Unconfined);
     }
-    Ok(choice)
+    Ok(policy)
 }
 
 /// Checks `--security-opt`, and returns a warning for each option without effect.
 pub(crate) fn check_security(options: &[String]) -> Result<Vec<String>> {
-    security(options).map(|security| security.warnings)
+    parse_security_options(options).map(|security| security.warnings)
 }
 
 /// Parses options such as `no-new-privileges`, `seccomp=…`, `apparmor=…` and `label=…`. Also
 /// accepts `:` instead of `=`, as older clients send it.
-fn security(options: &[String]) -> Result<Security> {
-    let mut security = Security::default();
+fn parse_security_options(options: &[String]) -> Result<SecurityOptions> {
+    let mut security = SecurityOptions::default();
     for option in options {
         let (key, value) = match option.as_str() {
             key @ ("no-new-privileges" | "writable-cgroups") => (key, "true"),
@@ -189,17 +197,22 @@ fn security(options: &[String]) -> Result<Security> {
     Ok(security)
 }
 
-fn linux(inputs: &Inputs, facts: &Facts, resources: Value) -> Result<Value> {
+fn linux(inputs: &SpecInputs, facts: &HostFacts, resources: Value) -> Result<Value> {
     let host = &inputs.create.host;
-    let paths = |given: &Option<Vec<String>>, default: &[&str]| -> Vec<String> {
-        match given {
+    let paths = |custom: &Option<Vec<String>>, default: &[&str]| -> Vec<String> {
+        match custom {
             _ if host.privileged => Vec::new(),
             Some(list) => list.clone(),
             None => default.iter().map(|p| (*p).to_owned()).collect(),
         }
     };
     // Create no device node under a bind, which has the host's node. Its cgroup rule stays.
-    let binds = || inputs.mounts.iter().filter(|bind| !bind.covers_runtime());
+    let binds = || {
+        inputs
+            .mounts
+            .iter()
+            .filter(|bind| !bind.shadows_default_device())
+    };
     let is_bound = |path: &Path| binds().any(|bind| path.starts_with(&bind.target));
     let devices: Vec<Value> = facts
         .devices
@@ -220,12 +233,12 @@ fn linux(inputs: &Inputs, facts: &Facts, resources: Value) -> Result<Value> {
         "devices": devices,
         "sysctl": sysctls(inputs, host),
         "rootfsPropagation": propagation(inputs),
-        "maskedPaths": paths(&host.masked_paths, &mounts::MASKED),
-        "readonlyPaths": paths(&host.readonly_paths, &mounts::READ_ONLY),
+        "maskedPaths": paths(&host.masked_paths, &mounts::MASKED_PATHS),
+        "readonlyPaths": paths(&host.readonly_paths, &mounts::READONLY_PATHS),
     }))
 }
 
-fn namespaces(inputs: &Inputs, facts: &Facts) -> Result<Vec<Value>> {
+fn namespaces(inputs: &SpecInputs, facts: &HostFacts) -> Result<Vec<Value>> {
     let host = &inputs.create.host;
     let mut list = vec![json!({"type": "mount"})];
     match &inputs.network {
@@ -236,13 +249,21 @@ fn namespaces(inputs: &Inputs, facts: &Facts) -> Result<Vec<Value>> {
     if host.uts_mode != "host" {
         list.push(json!({"type": "uts"}));
     }
-    list.extend(shared("pid", &host.pid_mode, inputs.pid.as_deref())?);
-    list.extend(shared("ipc", &host.ipc_mode, inputs.ipc.as_deref())?);
+    list.extend(namespace_entry(
+        "pid",
+        &host.pid_mode,
+        inputs.pid.as_deref(),
+    )?);
+    list.extend(namespace_entry(
+        "ipc",
+        &host.ipc_mode,
+        inputs.ipc.as_deref(),
+    )?);
     // Docker's default is a private namespace on cgroup v2, and the host's on v1.
     let private = match host.cgroupns_mode.as_str() {
         "private" => true,
         "host" => false,
-        _ => facts.machine.cgroup_v2,
+        _ => facts.kernel.cgroup_v2,
     };
     if private {
         list.push(json!({"type": "cgroup"}));
@@ -250,7 +271,7 @@ fn namespaces(inputs: &Inputs, facts: &Facts) -> Result<Vec<Value>> {
     Ok(list)
 }
 
-fn shared(kind: &str, mode: &str, path: Option<&Path>) -> Result<Option<Value>> {
+fn namespace_entry(kind: &str, mode: &str, path: Option<&Path>) -> Result<Option<Value>> {
     if mode == "host" {
         return Ok(None);
     }
@@ -267,7 +288,7 @@ fn shared(kind: &str, mode: &str, path: Option<&Path>) -> Result<Option<Value>> 
 
 /// Returns the user's sysctls, applied over two defaults that allow binding low ports and using
 /// `ping` without capabilities.
-fn sysctls(inputs: &Inputs, host: &HostConfig) -> Map<String, Value> {
+fn sysctls(inputs: &SpecInputs, host: &HostConfig) -> Map<String, Value> {
     let mut all = Map::new();
     if inputs.network != Namespace::Host && !host.network_mode.starts_with("container:") {
         all.insert("net.ipv4.ip_unprivileged_port_start".to_owned(), json!("0"));
@@ -282,12 +303,13 @@ fn sysctls(inputs: &Inputs, host: &HostConfig) -> Map<String, Value> {
     all
 }
 
-/// Returns the root file system's propagation. It is never `shared`, because the shim's copy of the
+/// Returns the root file system's propagation. It is never `namespace_entry`, because the shim's copy of the
 /// host mount provides the sharing. Binds in one peer group here would propagate mounts to each
 /// other, and so to the host.
-fn propagation(inputs: &Inputs) -> &'static str {
-    let follows = |bind: &BindMount| bind.is_shared() || bind.propagation.ends_with("slave");
-    match inputs.mounts.iter().any(follows) {
+fn propagation(inputs: &SpecInputs) -> &'static str {
+    let receives_mounts =
+        |bind: &BindMount| bind.is_shared() || bind.propagation.ends_with("slave");
+    match inputs.mounts.iter().any(receives_mounts) {
         true => "slave",
         false => "private",
     }
@@ -295,36 +317,36 @@ fn propagation(inputs: &Inputs) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Machine;
+    use super::super::KernelFeatures;
     use super::*;
     use skep_control::model::{Argv, ContainerCreate};
 
-    fn inputs() -> Inputs {
+    fn inputs() -> SpecInputs {
         let mut create = ContainerCreate::default();
         create.config.cmd = Some(Argv(vec!["sleep".to_owned(), "9".to_owned()]));
-        Inputs {
+        SpecInputs {
             id: "0123456789abcdef".repeat(4),
             create,
             cgroup_path: "/skep/x".into(),
-            ..Inputs::default()
+            ..SpecInputs::default()
         }
     }
 
-    fn facts() -> Facts {
-        Facts {
+    fn facts() -> HostFacts {
+        HostFacts {
             root: "/root-fs".into(),
-            machine: Machine {
+            kernel: KernelFeatures {
                 cgroup_v2: true,
                 devices: true,
                 capabilities: Capabilities((1 << 41) - 1),
                 seccomp: true,
-                ..Machine::default()
+                ..KernelFeatures::default()
             },
-            ..Facts::default()
+            ..HostFacts::default()
         }
     }
 
-    fn kinds(plan: &Plan) -> Vec<&str> {
+    fn namespace_types(plan: &LaunchPlan) -> Vec<&str> {
         let list = plan.spec["linux"]["namespaces"].as_array().unwrap();
         list.iter().map(|n| n["type"].as_str().unwrap()).collect()
     }
@@ -333,7 +355,7 @@ mod tests {
     fn a_plain_container_is_confined() {
         let plan = runtime_spec(&inputs(), &facts()).unwrap();
         assert_eq!(
-            kinds(&plan),
+            namespace_types(&plan),
             ["mount", "network", "uts", "pid", "ipc", "cgroup"]
         );
         assert_eq!(plan.spec["hostname"], "0123456789ab");
@@ -348,13 +370,13 @@ mod tests {
             .unwrap();
         assert!(
             permitted.contains(&json!("CAP_SYS_ADMIN")),
-            "lent for the filter"
+            "needed temporarily to install the filter"
         );
         let bounding = plan.spec["process"]["capabilities"]["bounding"]
             .as_array()
             .unwrap();
         assert_eq!((bounding.len(), plan.capabilities.0), (14, 0xa804_25fb));
-        assert!(matches!(plan.seccomp, seccomp::Choice::Docker { .. }));
+        assert!(matches!(plan.seccomp, seccomp::Policy::Docker { .. }));
         assert!(plan.spec["linux"]["maskedPaths"].as_array().unwrap().len() > 8);
         assert!(plan.warnings.is_empty());
         serde_json::from_value::<oci_spec::runtime::Spec>(plan.spec).unwrap();
@@ -363,7 +385,7 @@ mod tests {
     #[test]
     fn without_device_rules_mknod_must_be_requested_explicitly() {
         let mut facts = facts();
-        facts.machine.devices = false;
+        facts.kernel.devices = false;
         let mut inputs = inputs();
         let plan = runtime_spec(&inputs, &facts).unwrap();
         assert_eq!(plan.capabilities.0, 0xa804_25fb & !(1 << 27));
@@ -382,8 +404,8 @@ mod tests {
         inputs.network = Namespace::Host;
         inputs.create.host.uts_mode = "host".to_owned();
         let plan = runtime_spec(&inputs, &facts()).unwrap();
-        assert_eq!(kinds(&plan), ["mount", "ipc", "cgroup"]);
-        assert_eq!(plan.seccomp, seccomp::Choice::Unconfined);
+        assert_eq!(namespace_types(&plan), ["mount", "ipc", "cgroup"]);
+        assert_eq!(plan.seccomp, seccomp::Policy::Unconfined);
         assert_eq!(plan.spec["linux"]["maskedPaths"], json!([]));
         assert_eq!(plan.spec["linux"]["sysctl"], json!({}));
         assert_eq!(plan.spec.get("hostname"), None);
@@ -391,24 +413,28 @@ mod tests {
 
     #[test]
     fn parses_docker_security_options() {
-        let of = |options: &[&str]| {
-            security(&options.iter().map(|o| (*o).to_owned()).collect::<Vec<_>>())
+        let parse = |options: &[&str]| {
+            parse_security_options(&options.iter().map(|o| (*o).to_owned()).collect::<Vec<_>>())
         };
-        assert!(of(&["no-new-privileges"]).unwrap().no_new_privileges);
-        assert!(!of(&["no-new-privileges:false"]).unwrap().no_new_privileges);
+        assert!(parse(&["no-new-privileges"]).unwrap().no_new_privileges);
+        assert!(
+            !parse(&["no-new-privileges:false"])
+                .unwrap()
+                .no_new_privileges
+        );
         assert_eq!(
-            of(&["seccomp=unconfined"]).unwrap().seccomp.unwrap(),
+            parse(&["seccomp=unconfined"]).unwrap().seccomp.unwrap(),
             "unconfined"
         );
         assert!(
-            of(&["apparmor=unconfined", "label=disable"])
+            parse(&["apparmor=unconfined", "label=disable"])
                 .unwrap()
                 .warnings
                 .is_empty()
         );
-        assert_eq!(of(&["apparmor=mine"]).unwrap().warnings.len(), 1);
-        assert!(of(&["colour=blue"]).is_err());
-        assert!(of(&["nonsense"]).is_err());
+        assert_eq!(parse(&["apparmor=mine"]).unwrap().warnings.len(), 1);
+        assert!(parse(&["colour=blue"]).is_err());
+        assert!(parse(&["nonsense"]).is_err());
     }
 
     #[test]

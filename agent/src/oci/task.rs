@@ -15,7 +15,7 @@ pub(crate) const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 
 /// The identifiers from which a task's container name and labels are built.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Identity<'a> {
+pub(crate) struct TaskIdentity<'a> {
     pub(crate) service_id: &'a str,
     pub(crate) service_name: &'a str,
     pub(crate) task_id: &'a str,
@@ -24,7 +24,7 @@ pub(crate) struct Identity<'a> {
     pub(crate) node_id: &'a str,
 }
 
-impl Identity<'_> {
+impl TaskIdentity<'_> {
     /// Returns `SERVICE.SLOT.TASK`, or `SERVICE.NODE.TASK` for a global service.
     pub(crate) fn container_name(&self) -> String {
         if self.slot == 0 {
@@ -59,7 +59,7 @@ impl Identity<'_> {
 /// configs separately, as files.
 pub(crate) fn container_create(
     spec: &ServiceSpec,
-    task: Identity<'_>,
+    task: TaskIdentity<'_>,
     addresses: &[Address],
 ) -> ContainerCreate {
     let container = &spec.task_template.container_spec;
@@ -77,18 +77,18 @@ pub(crate) fn container_create(
         healthcheck: container.healthcheck.clone(),
         stop_signal: container.stop_signal.clone(),
         stop_timeout: Some(container.stop_grace_period.unwrap_or(STOP_GRACE_DEFAULT) / SECOND),
-        exposed_ports: exposed(spec),
+        exposed_ports: exposed_ports(spec),
         ..Config::default()
     };
     ContainerCreate {
         config,
-        host: host(spec),
+        host: host_config(spec),
         networking: networking(spec, addresses),
     }
 }
 
-fn argv(words: &[String]) -> Option<Argv> {
-    (!words.is_empty()).then(|| Argv(words.to_vec()))
+fn argv(args: &[String]) -> Option<Argv> {
+    (!args.is_empty()).then(|| Argv(args.to_vec()))
 }
 
 fn ports(spec: &ServiceSpec) -> impl Iterator<Item = &PortConfig> {
@@ -97,7 +97,7 @@ fn ports(spec: &ServiceSpec) -> impl Iterator<Item = &PortConfig> {
 }
 
 /// Returns the container-side name of a port, such as `80/tcp`.
-fn inner(port: &PortConfig) -> String {
+fn port_key(port: &PortConfig) -> String {
     let protocol = match port.protocol.as_str() {
         "" => "tcp",
         protocol => protocol,
@@ -105,14 +105,14 @@ fn inner(port: &PortConfig) -> String {
     format!("{}/{protocol}", port.target_port)
 }
 
-fn exposed(spec: &ServiceSpec) -> BTreeMap<String, Empty> {
+fn exposed_ports(spec: &ServiceSpec) -> BTreeMap<String, Empty> {
     let all = ports(spec);
-    all.map(|port| (inner(port), Empty::default())).collect()
+    all.map(|port| (port_key(port), Empty::default())).collect()
 }
 
 /// Returns the bindings for ports in `host` mode, which are published with the container as in
 /// `docker run`.
-fn bindings(spec: &ServiceSpec) -> BTreeMap<String, Vec<PortBinding>> {
+fn port_bindings(spec: &ServiceSpec) -> BTreeMap<String, Vec<PortBinding>> {
     let mut bindings: BTreeMap<String, Vec<PortBinding>> = BTreeMap::new();
     for port in ports(spec).filter(|port| port.publish_mode == "host") {
         let host_port = match port.published_port {
@@ -125,15 +125,15 @@ fn bindings(spec: &ServiceSpec) -> BTreeMap<String, Vec<PortBinding>> {
             host_ip: port.clone().filled_in(&spec.labels).host_ip,
             host_port,
         };
-        bindings.entry(inner(port)).or_default().push(binding);
+        bindings.entry(port_key(port)).or_default().push(binding);
     }
     bindings
 }
 
-fn host(spec: &ServiceSpec) -> HostConfig {
+fn host_config(spec: &ServiceSpec) -> HostConfig {
     let template = &spec.task_template;
     let container = &template.container_spec;
-    let shared = |label: &str| spec.labels.get(label).cloned().unwrap_or_default();
+    let label_value = |label: &str| spec.labels.get(label).cloned().unwrap_or_default();
     let mut host = HostConfig {
         mounts: container.mounts.clone(),
         readonly_rootfs: container.read_only,
@@ -146,10 +146,10 @@ fn host(spec: &ServiceSpec) -> HostConfig {
         group_add: container.groups.clone(),
         isolation: container.isolation.clone(),
         extra_hosts: extra_hosts(&container.hosts),
-        port_bindings: bindings(spec),
+        port_bindings: port_bindings(spec),
         network_mode: network_mode(spec),
-        pid_mode: shared(PID_LABEL),
-        ipc_mode: shared(IPC_LABEL),
+        pid_mode: label_value(PID_LABEL),
+        ipc_mode: label_value(IPC_LABEL),
         privileged: is_privileged(&spec.labels),
         // Invalid values were rejected when the spec was submitted.
         devices: DeviceMapping::of_service(&spec.labels).unwrap_or_default(),
@@ -184,12 +184,12 @@ fn host(spec: &ServiceSpec) -> HostConfig {
         host.memory_swappiness = resources.memory_swappiness;
     }
     if let Some(privileges) = &container.privileges {
-        host.security_opt = security(privileges);
+        host.security_opt = security_options(privileges);
     }
     host
 }
 
-fn security(privileges: &skep_control::model::Privileges) -> Vec<String> {
+fn security_options(privileges: &skep_control::model::Privileges) -> Vec<String> {
     let mut options = Vec::new();
     if privileges.no_new_privileges {
         options.push("no-new-privileges=true".to_owned());
@@ -197,7 +197,7 @@ fn security(privileges: &skep_control::model::Privileges) -> Vec<String> {
     if let Some(seccomp) = &privileges.seccomp {
         match seccomp.mode.as_str() {
             "unconfined" => options.push("seccomp=unconfined".to_owned()),
-            "custom" => options.push(format!("seccomp={}", unbase64(&seccomp.profile))),
+            "custom" => options.push(format!("seccomp={}", decode_base64(&seccomp.profile))),
             _ => {}
         }
     }
@@ -205,7 +205,7 @@ fn security(privileges: &skep_control::model::Privileges) -> Vec<String> {
 }
 
 /// Decodes a profile, which the API's JSON carries in base64. Returns other text unchanged.
-fn unbase64(text: &str) -> String {
+fn decode_base64(text: &str) -> String {
     let digit = |c: u8| {
         let at = match c {
             b'A'..=b'Z' => c - b'A',
@@ -237,9 +237,9 @@ fn unbase64(text: &str) -> String {
 fn extra_hosts(hosts: &[String]) -> Vec<String> {
     let mut list = Vec::new();
     for line in hosts {
-        let mut words = line.split_whitespace();
-        if let Some(address) = words.next() {
-            list.extend(words.map(|name| format!("{name}:{address}")));
+        let mut fields = line.split_whitespace();
+        if let Some(address) = fields.next() {
+            list.extend(fields.map(|name| format!("{name}:{address}")));
         }
     }
     list
@@ -255,7 +255,10 @@ fn networks(spec: &ServiceSpec) -> &[NetworkAttachmentConfig] {
 /// Returns `host` if the service uses the host network. That mode also gives the container the
 /// node's hostname, unless the spec sets one.
 fn network_mode(spec: &ServiceSpec) -> String {
-    match networks(spec).iter().any(|of| of.target == "host") {
+    match networks(spec)
+        .iter()
+        .any(|network| network.target == "host")
+    {
         true => "host".to_owned(),
         false => String::new(),
     }
@@ -279,11 +282,11 @@ fn networking(spec: &ServiceSpec, addresses: &[Address]) -> NetworkingConfig {
     }
     for address in addresses {
         let endpoint = endpoints.entry(address.network.0.clone()).or_default();
-        let given = endpoint.ipam_config.get_or_insert_default();
+        let ipam = endpoint.ipam_config.get_or_insert_default();
         let ip = address.ip.to_string();
         match address.ip.is_ipv4() {
-            true => given.ipv4_address = ip,
-            false => given.ipv6_address = ip,
+            true => ipam.ipv4_address = ip,
+            false => ipam.ipv6_address = ip,
         }
     }
     NetworkingConfig {
@@ -296,7 +299,7 @@ mod tests {
     use super::*;
     use skep_control::model::{Limits, Privileges, ResourceRequirements, SeccompOpts};
 
-    const TASK: Identity<'_> = Identity {
+    const TASK: TaskIdentity<'_> = TaskIdentity {
         service_id: "s1",
         service_name: "web",
         task_id: "t1",
@@ -307,7 +310,10 @@ mod tests {
     #[test]
     fn names_and_labels_match_swarm() {
         assert_eq!(TASK.container_name(), "web.2.t1");
-        assert_eq!(Identity { slot: 0, ..TASK }.container_name(), "web.n1.t1");
+        assert_eq!(
+            TaskIdentity { slot: 0, ..TASK }.container_name(),
+            "web.n1.t1"
+        );
         let create = container_create(&ServiceSpec::default(), TASK, &[]);
         assert_eq!(
             create.config.labels["com.docker.swarm.task.name"],
@@ -373,9 +379,12 @@ mod tests {
         assert_eq!(create.networking.endpoints_config["net1"].aliases, ["www"]);
         assert!(create.config.exposed_ports.contains_key("80/tcp"));
         let bound = &create.host.port_bindings;
-        assert!(!bound.contains_key("80/tcp"), "the node's matter, not its");
+        assert!(
+            !bound.contains_key("80/tcp"),
+            "the node publishes ingress ports"
+        );
         assert_eq!(bound["81/tcp"][0].host_port, "8081");
-        assert_eq!(bound["82/tcp"][0].host_port, "", "any that is free");
+        assert_eq!(bound["82/tcp"][0].host_port, "", "any free port");
         assert_eq!(create.host.network_mode, "");
         spec.task_template.networks[0].target = "host".to_owned();
         spec.labels.insert(PID_LABEL.to_owned(), "host".to_owned());

@@ -1,17 +1,17 @@
 //! Golden tests. Each file holds an image configuration, a service spec and the complete runtime
 //! spec that they produce, so that any change shows up as a diff to review.
 
-use super::{BindMount, Capabilities, Device, Facts, Inputs, Machine, Namespace};
+use super::{BindMount, Capabilities, Device, HostFacts, KernelFeatures, Namespace, SpecInputs};
 use super::{merge, runtime_spec, task};
 use serde_json::Value;
 
 /// Returns facts for a node with all cgroup controllers and an image with a few users and groups.
-fn facts(cgroup_v2: bool) -> Facts {
-    Facts {
+fn facts(cgroup_v2: bool) -> HostFacts {
+    HostFacts {
         root: "/root-fs".into(),
         passwd: "root:x:0:0::/root:/bin/sh\napp:x:1000:1000::/srv/app:/bin/sh\n".to_owned(),
         group: "staff:x:500:app\n".to_owned(),
-        machine: Machine {
+        kernel: KernelFeatures {
             cgroup_v2,
             memory: true,
             swap: true,
@@ -24,34 +24,34 @@ fn facts(cgroup_v2: bool) -> Facts {
             seccomp: true,
         },
         init: "/skep".into(),
-        ..Facts::default()
+        ..HostFacts::default()
     }
 }
 
 #[track_caller]
-fn becomes(document: &str, mounts: Vec<BindMount>, network: Namespace, facts: &Facts) {
+fn assert_golden(document: &str, mounts: Vec<BindMount>, network: Namespace, facts: &HostFacts) {
     let golden: Value = serde_json::from_str(document).unwrap();
-    let part = |name: &str| golden[name].clone();
-    let service = serde_json::from_value(part("service")).unwrap();
-    let who = task::Identity {
+    let section = |name: &str| golden[name].clone();
+    let service = serde_json::from_value(section("service")).unwrap();
+    let identity = task::TaskIdentity {
         service_id: "s1",
         service_name: "web",
         task_id: "t1",
         slot: 1,
         node_id: "n1",
     };
-    let mut create = task::container_create(&service, who, &[]);
+    let mut create = task::container_create(&service, identity, &[]);
     merge(
         &mut create.config,
-        &serde_json::from_value(part("image")).unwrap(),
+        &serde_json::from_value(section("image")).unwrap(),
     );
-    let inputs = Inputs {
+    let inputs = SpecInputs {
         id: "0123456789abcdef".repeat(4),
         create,
         mounts,
         network,
         cgroup_path: "/skep/web".into(),
-        ..Inputs::default()
+        ..SpecInputs::default()
     };
     let plan = runtime_spec(&inputs, facts).unwrap();
     assert!(plan.warnings.is_empty(), "{:?}", plan.warnings);
@@ -62,7 +62,7 @@ fn becomes(document: &str, mounts: Vec<BindMount>, network: Namespace, facts: &F
 #[test]
 fn minimal_service_gets_docker_defaults() {
     let document = include_str!("golden/plain.json");
-    becomes(document, Vec::new(), Namespace::Private, &facts(true));
+    assert_golden(document, Vec::new(), Namespace::Private, &facts(true));
 }
 
 #[test]
@@ -84,5 +84,5 @@ fn service_with_many_options_matches_the_golden_spec() {
     });
     let network = Namespace::Path("/netns/web".into());
     let document = include_str!("golden/much.json");
-    becomes(document, vec![volume], network, &facts);
+    assert_golden(document, vec![volume], network, &facts);
 }

@@ -7,7 +7,7 @@ use crate::error::{Error, Result};
 
 /// The user and groups of a process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Identity {
+pub(crate) struct ResolvedUser {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     /// The primary group first, then the supplementary ones.
@@ -34,24 +34,29 @@ struct Group<'a> {
 ///
 /// # Errors
 /// Fails with Docker's message if the image has no such user or group.
-pub(crate) fn resolve(user: &str, extra: &[String], passwd: &str, group: &str) -> Result<Identity> {
+pub(crate) fn resolve(
+    user: &str,
+    extra: &[String],
+    passwd: &str,
+    group: &str,
+) -> Result<ResolvedUser> {
     let (name, group_name) = match user.split_once(':') {
         Some((name, group)) => (name, Some(group).filter(|g| !g.is_empty())),
         None => (user, None),
     };
     let name = if name.is_empty() { "0" } else { name };
-    let number = number(name)?;
+    let number = parse_id(name)?;
     let account = accounts(passwd).find(|a| a.name == name || Some(a.uid) == number);
     let mut identity = match (&account, number) {
-        (Some(account), _) => Identity {
+        (Some(account), _) => ResolvedUser {
             uid: account.uid,
             gid: account.gid,
             groups: Vec::new(),
             home: account.home.to_owned(),
         },
-        (None, Some(uid)) => Identity {
+        (None, Some(uid)) => ResolvedUser {
             uid,
-            ..Identity::default()
+            ..ResolvedUser::default()
         },
         (None, None) => {
             return Err(Error::invalid(format!(
@@ -63,8 +68,8 @@ pub(crate) fn resolve(user: &str, extra: &[String], passwd: &str, group: &str) -
         identity.home = "/".to_owned();
     }
     match group_name {
-        Some(wanted) => {
-            identity.gid = find_group(wanted, group)?;
+        Some(requested) => {
+            identity.gid = find_group(requested, group)?;
             identity.groups.push(identity.gid);
         }
         None => {
@@ -89,7 +94,7 @@ pub(crate) fn resolve(user: &str, extra: &[String], passwd: &str, group: &str) -
 
 /// Parses a numeric user or group ID. Returns `None` for a name, and fails if the ID is out of
 /// range.
-fn number(name: &str) -> Result<Option<u32>> {
+fn parse_id(name: &str) -> Result<Option<u32>> {
     match name.parse::<i64>() {
         Err(_) => Ok(None),
         Ok(id) if (0..=i64::from(i32::MAX)).contains(&id) => Ok(u32::try_from(id).ok()),
@@ -100,7 +105,7 @@ fn number(name: &str) -> Result<Option<u32>> {
 }
 
 fn find_group(name: &str, text: &str) -> Result<u32> {
-    let number = number(name)?;
+    let number = parse_id(name)?;
     groups(text)
         .find(|g| g.name == name || Some(g.gid) == number)
         .map(|g| g.gid)
@@ -151,13 +156,13 @@ mod tests {
                           web:x:33:33:www:/var/www:/bin/false\nnohome:x:40:41::";
     const GROUP: &str = "root:x:0:\nwww:x:33:\nstaff:x:50:web,joe\naudio:x:29:joe,web";
 
-    fn who(user: &str, extra: &[&str]) -> Result<Identity> {
+    fn resolve_user(user: &str, extra: &[&str]) -> Result<ResolvedUser> {
         let extra: Vec<String> = extra.iter().map(|e| (*e).to_owned()).collect();
         resolve(user, &extra, PASSWD, GROUP)
     }
 
-    fn identity(uid: u32, gid: u32, groups: &[u32], home: &str) -> Identity {
-        Identity {
+    fn identity(uid: u32, gid: u32, groups: &[u32], home: &str) -> ResolvedUser {
+        ResolvedUser {
             uid,
             gid,
             groups: groups.to_vec(),
@@ -167,21 +172,27 @@ mod tests {
 
     #[test]
     fn names_and_numbers_are_found_in_the_images_files() {
-        assert_eq!(who("", &[]).unwrap(), identity(0, 0, &[0], "/root"));
-        let web = identity(33, 33, &[33, 50, 29], "/var/www");
-        assert_eq!(who("web", &[]).unwrap(), web);
-        assert_eq!(who("33", &[]).unwrap(), web);
         assert_eq!(
-            who("web:staff", &[]).unwrap(),
+            resolve_user("", &[]).unwrap(),
+            identity(0, 0, &[0], "/root")
+        );
+        let web = identity(33, 33, &[33, 50, 29], "/var/www");
+        assert_eq!(resolve_user("web", &[]).unwrap(), web);
+        assert_eq!(resolve_user("33", &[]).unwrap(), web);
+        assert_eq!(
+            resolve_user("web:staff", &[]).unwrap(),
             identity(33, 50, &[50], "/var/www")
         );
         assert_eq!(
-            who("web:7", &[]).unwrap(),
+            resolve_user("web:7", &[]).unwrap(),
             identity(33, 7, &[7], "/var/www")
         );
-        assert_eq!(who("1000", &[]).unwrap(), identity(1000, 0, &[0], "/"));
         assert_eq!(
-            who("nohome", &["audio", "99"]).unwrap(),
+            resolve_user("1000", &[]).unwrap(),
+            identity(1000, 0, &[0], "/")
+        );
+        assert_eq!(
+            resolve_user("nohome", &["audio", "99"]).unwrap(),
             identity(40, 41, &[41, 29, 99], "/")
         );
         assert_eq!(resolve("", &[], "", "").unwrap(), identity(0, 0, &[0], "/"));
@@ -190,16 +201,16 @@ mod tests {
     #[test]
     fn unknown_names_are_rejected_with_docker_messages() {
         assert_eq!(
-            who("ghost", &[]).unwrap_err().message,
+            resolve_user("ghost", &[]).unwrap_err().message,
             "unable to find user ghost: no matching entries in passwd file"
         );
         assert_eq!(
-            who("web:ghosts", &[]).unwrap_err().message,
+            resolve_user("web:ghosts", &[]).unwrap_err().message,
             "unable to find group ghosts: no matching entries in group file"
         );
         for user in ["99999999999", "-1", "web:2147483648"] {
             assert_eq!(
-                who(user, &[]).unwrap_err().message,
+                resolve_user(user, &[]).unwrap_err().message,
                 "uids and gids must be in range 0-2147483647"
             );
         }

@@ -5,7 +5,7 @@
 //! accesses the cgroup files directly.
 
 use crate::error::{Error, Result};
-use crate::oci::{Capabilities, DiskLimit, Facts, Machine};
+use crate::oci::{Capabilities, DiskLimit, HostFacts, KernelFeatures};
 use skep_control::model::HostConfig;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 const ROOT: &str = "/sys/fs/cgroup";
 
 /// The cgroup v1 controllers under which a container may have a directory.
-const V1: [&str; 13] = [
+const V1_CONTROLLERS: [&str; 13] = [
     "cpu",
     "cpuacct",
     "cpu,cpuacct",
@@ -30,7 +30,7 @@ const V1: [&str; 13] = [
 ];
 
 /// How long killed processes may take to leave their cgroup.
-const SWEEP_TIMEOUT: Duration = Duration::from_secs(5);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn is_v2() -> bool {
     Path::new(ROOT).join("cgroup.controllers").exists()
@@ -41,27 +41,27 @@ fn relative(cgroup: &Path) -> &Path {
 }
 
 /// Returns the container's cgroup v2 directory, or `None` on a v1 or hybrid host.
-pub(super) fn unified(cgroup: &Path) -> Option<PathBuf> {
+pub(super) fn unified_dir(cgroup: &Path) -> Option<PathBuf> {
     is_v2().then(|| Path::new(ROOT).join(relative(cgroup)))
 }
 
 /// Returns the container's cgroup directory for `controller`.
-pub(super) fn folder(cgroup: &Path, controller: &str) -> PathBuf {
-    match unified(cgroup) {
-        Some(folder) => folder,
+pub(super) fn controller_dir(cgroup: &Path, controller: &str) -> PathBuf {
+    match unified_dir(cgroup) {
+        Some(dir) => dir,
         None => Path::new(ROOT).join(controller).join(relative(cgroup)),
     }
 }
 
 /// Writes to an existing file. Never creates it, because the directory may exist without a mounted
 /// hierarchy.
-fn put(path: &Path, text: &str) -> std::io::Result<()> {
+fn write_existing(path: &Path, text: &str) -> std::io::Result<()> {
     let mut file = std::fs::OpenOptions::new().write(true).open(path)?;
     std::io::Write::write_all(&mut file, text.as_bytes())
 }
 
 fn write(path: &Path, text: &str) -> Result<()> {
-    put(path, text).map_err(|e| {
+    write_existing(path, text).map_err(|e| {
         Error::internal(format!(
             "cannot write \"{text}\" to {}: {e}",
             path.display()
@@ -70,7 +70,7 @@ fn write(path: &Path, text: &str) -> Result<()> {
 }
 
 /// Returns this process's capability bounding set.
-pub(crate) fn capabilities() -> Capabilities {
+pub(crate) fn bounding_set() -> Capabilities {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bounding = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
     let bits = bounding.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok());
@@ -78,7 +78,7 @@ pub(crate) fn capabilities() -> Capabilities {
 }
 
 /// Detects the cgroup controllers and security features that the kernel supports.
-pub(crate) fn machine() -> Machine {
+pub(crate) fn detect_features() -> KernelFeatures {
     let v2 = is_v2();
     let root = Path::new(ROOT);
     let controllers = std::fs::read_to_string(root.join("cgroup.controllers")).unwrap_or_default();
@@ -90,7 +90,7 @@ pub(crate) fn machine() -> Machine {
             root.join(name).join("cgroup.procs").exists()
         }
     };
-    Machine {
+    KernelFeatures {
         cgroup_v2: v2,
         memory: has("memory"),
         swap: if v2 {
@@ -103,13 +103,13 @@ pub(crate) fn machine() -> Machine {
         cpuset: has("cpuset"),
         blkio: has("blkio"),
         devices: !v2 && has("devices"),
-        capabilities: capabilities(),
+        capabilities: bounding_set(),
         seccomp: Path::new("/proc/sys/kernel/seccomp").exists(),
     }
 }
 
 /// Returns the available CPUs or memory nodes. `name` is `cpuset.cpus` or `cpuset.mems`.
-pub(crate) fn available(name: &str) -> String {
+pub(crate) fn available_cpuset(name: &str) -> String {
     let file = match is_v2() {
         true => format!("{name}.effective"),
         false => format!("cpuset/{name}"),
@@ -120,31 +120,26 @@ pub(crate) fn available(name: &str) -> String {
 
 /// Freezes or thaws the cgroup and waits until the kernel has done so.
 pub(crate) fn freeze(cgroup: &Path, frozen: bool) -> Result<()> {
-    let folder = folder(cgroup, "freezer");
-    if !folder.exists() {
+    let dir = controller_dir(cgroup, "freezer");
+    if !dir.exists() {
         // The cgroup is removed after its last process exits.
-        let folder = folder.display();
-        return Err(Error::not_found(format!(
-            "there is no control group {folder}"
-        )));
+        let dir = dir.display();
+        return Err(Error::not_found(format!("there is no control group {dir}")));
     }
     if is_v2() {
-        write(
-            &folder.join("cgroup.freeze"),
-            if frozen { "1" } else { "0" },
-        )?;
+        write(&dir.join("cgroup.freeze"), if frozen { "1" } else { "0" })?;
     } else {
         write(
-            &folder.join("freezer.state"),
+            &dir.join("freezer.state"),
             if frozen { "FROZEN" } else { "THAWED" },
         )?;
     }
-    let deadline = Instant::now() + SWEEP_TIMEOUT;
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
     while is_frozen(cgroup) != frozen {
         if Instant::now() > deadline {
             return Err(Error::internal(format!(
                 "timed out changing the freezer state of {}",
-                folder.display()
+                dir.display()
             )));
         }
         std::thread::sleep(Duration::from_millis(1));
@@ -154,8 +149,8 @@ pub(crate) fn freeze(cgroup: &Path, frozen: bool) -> Result<()> {
 
 /// Returns true if the kernel reports the cgroup as frozen.
 pub(crate) fn is_frozen(cgroup: &Path) -> bool {
-    let folder = folder(cgroup, "freezer");
-    let read = |name| std::fs::read_to_string(folder.join(name)).unwrap_or_default();
+    let dir = controller_dir(cgroup, "freezer");
+    let read = |name| std::fs::read_to_string(dir.join(name)).unwrap_or_default();
     if is_v2() {
         read("cgroup.events").lines().any(|line| line == "frozen 1")
     } else {
@@ -165,8 +160,8 @@ pub(crate) fn is_frozen(cgroup: &Path) -> bool {
 
 /// Creates the parent of the container's cgroup on v2. libcontainer fails if another container's
 /// start creates it concurrently, which happens after each boot.
-pub(super) fn make_parent(cgroup: &Path) {
-    if let Some(parent) = unified(cgroup).as_deref().and_then(Path::parent) {
+pub(super) fn create_parent(cgroup: &Path) {
+    if let Some(parent) = unified_dir(cgroup).as_deref().and_then(Path::parent) {
         // libcontainer will report any failure.
         let _ = std::fs::create_dir_all(parent);
     }
@@ -183,39 +178,38 @@ pub(crate) fn warm_up() {
         let (_, named) = line.split_once(':')?;
         named.split_once(':')
     });
-    let wanted = if is_v2() { "" } else { "pids" };
-    for (controllers, path) in hierarchies.filter(|(name, _)| *name == wanted) {
-        let folder = Path::new(ROOT)
+    let controller = if is_v2() { "" } else { "pids" };
+    for (controllers, path) in hierarchies.filter(|(name, _)| *name == controller) {
+        let dir = Path::new(ROOT)
             .join(controllers)
             .join(relative(Path::new(path)));
-        let _ = put(
-            &folder.join("cgroup.procs"),
-            &std::process::id().to_string(),
-        );
+        let _ = write_existing(&dir.join("cgroup.procs"), &std::process::id().to_string());
     }
 }
 
 /// Returns the host PIDs of the container's processes, including those in child cgroups.
 pub(crate) fn pids(cgroup: &Path) -> Result<Vec<i32>> {
     let mut pids = Vec::new();
-    collect(&some_folder(cgroup), &mut pids)
+    collect_pids(&any_controller_dir(cgroup), &mut pids)
         .map_err(|e| Error::internal(format!("cgroup {}: {e}", cgroup.display())))?;
     Ok(pids)
 }
 
 /// Returns the cgroup's directory in any hierarchy; all of them list the same PIDs.
-fn some_folder(cgroup: &Path) -> PathBuf {
-    let mut all = V1.iter().map(|controller| folder(cgroup, controller));
-    all.find(|folder| folder.exists())
-        .unwrap_or_else(|| folder(cgroup, "freezer"))
+fn any_controller_dir(cgroup: &Path) -> PathBuf {
+    let mut all = V1_CONTROLLERS
+        .iter()
+        .map(|controller| controller_dir(cgroup, controller));
+    all.find(|dir| dir.exists())
+        .unwrap_or_else(|| controller_dir(cgroup, "freezer"))
 }
 
-fn collect(folder: &Path, pids: &mut Vec<i32>) -> std::io::Result<()> {
-    let text = std::fs::read_to_string(folder.join("cgroup.procs"))?;
+fn collect_pids(dir: &Path, pids: &mut Vec<i32>) -> std::io::Result<()> {
+    let text = std::fs::read_to_string(dir.join("cgroup.procs"))?;
     pids.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()));
-    for entry in std::fs::read_dir(folder)?.flatten() {
+    for entry in std::fs::read_dir(dir)?.flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            collect(&entry.path(), pids)?;
+            collect_pids(&entry.path(), pids)?;
         }
     }
     Ok(())
@@ -223,8 +217,8 @@ fn collect(folder: &Path, pids: &mut Vec<i32>) -> std::io::Result<()> {
 
 /// Kills every process in the cgroup.
 pub(crate) fn kill(cgroup: &Path) -> Result<()> {
-    if let Some(folder) = unified(cgroup)
-        && put(&folder.join("cgroup.kill"), "1").is_ok()
+    if let Some(dir) = unified_dir(cgroup)
+        && write_existing(&dir.join("cgroup.kill"), "1").is_ok()
     {
         return Ok(());
     }
@@ -238,22 +232,28 @@ pub(crate) fn kill(cgroup: &Path) -> Result<()> {
 }
 
 /// Removes an empty cgroup from all hierarchies. Returns true if it no longer exists.
-pub(crate) fn clear(cgroup: &Path) -> bool {
-    let mut folders: Vec<PathBuf> = V1.iter().map(|c| folder(cgroup, c)).collect();
-    folders.dedup();
-    folders.iter().filter(|f| f.exists() && !remove(f)).count() == 0
+pub(crate) fn try_remove(cgroup: &Path) -> bool {
+    let mut dirs: Vec<PathBuf> = V1_CONTROLLERS
+        .iter()
+        .map(|c| controller_dir(cgroup, c))
+        .collect();
+    dirs.dedup();
+    dirs.iter()
+        .filter(|f| f.exists() && !remove_tree(f))
+        .count()
+        == 0
 }
 
 /// Kills the remaining processes of a cgroup and removes it from all hierarchies.
-pub(crate) fn sweep(cgroup: &Path) -> Result<()> {
+pub(crate) fn destroy(cgroup: &Path) -> Result<()> {
     if relative(cgroup).as_os_str().is_empty() {
         return Err(Error::internal(
             "refusing to kill and remove the root cgroup",
         ));
     }
-    let deadline = Instant::now() + SWEEP_TIMEOUT;
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
     loop {
-        if clear(cgroup) {
+        if try_remove(cgroup) {
             return Ok(());
         }
         if Instant::now() > deadline {
@@ -268,27 +268,27 @@ pub(crate) fn sweep(cgroup: &Path) -> Result<()> {
 }
 
 /// Removes a cgroup and those below it.
-fn remove(folder: &Path) -> bool {
-    if std::fs::remove_dir(folder).is_ok() {
+fn remove_tree(dir: &Path) -> bool {
+    if std::fs::remove_dir(dir).is_ok() {
         return true;
     }
-    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            remove(&entry.path());
+            remove_tree(&entry.path());
         }
     }
-    std::fs::remove_dir(folder).is_ok() || !folder.exists()
+    std::fs::remove_dir(dir).is_ok() || !dir.exists()
 }
 
 /// Returns the number of OOM kills in the cgroup.
 pub(crate) fn oom_kills(cgroup: &Path) -> u64 {
-    let folder = folder(cgroup, "memory");
+    let dir = controller_dir(cgroup, "memory");
     let name = if is_v2() {
         "memory.events"
     } else {
         "memory.oom_control"
     };
-    let text = std::fs::read_to_string(folder.join(name)).unwrap_or_default();
+    let text = std::fs::read_to_string(dir.join(name)).unwrap_or_default();
     let count = text.lines().find_map(|line| line.strip_prefix("oom_kill "));
     count.and_then(|n| n.trim().parse().ok()).unwrap_or(0)
 }
@@ -296,9 +296,9 @@ pub(crate) fn oom_kills(cgroup: &Path) -> u64 {
 /// Applies a PID limit of 1 to a created, not yet started container. It cannot be set earlier,
 /// because creation needs two processes.
 pub(super) fn limit_pids(cgroup: &Path, host: &HostConfig) -> std::io::Result<()> {
-    let folder = folder(cgroup, "pids");
+    let dir = controller_dir(cgroup, "pids");
     match host.pids_limit {
-        Some(1) if machine().pids => put(&folder.join("pids.max"), "1"),
+        Some(1) if detect_features().pids => write_existing(&dir.join("pids.max"), "1"),
         _ => Ok(()),
     }
 }
@@ -308,11 +308,11 @@ pub(super) fn limit_pids(cgroup: &Path, host: &HostConfig) -> std::io::Result<()
 ///
 /// libcontainer treats a limit of zero as unlimited there, and fails the start if the kernel has no
 /// swap accounting.
-pub(super) fn limit_swap(cgroup: &Path, host: &HostConfig, facts: &Facts) -> Option<String> {
+pub(super) fn limit_swap(cgroup: &Path, host: &HostConfig, facts: &HostFacts) -> Option<String> {
     const FILE: &str = "memory.swap.max";
-    let settings = crate::oci::live_settings(host, facts);
+    let settings = crate::oci::cgroup_writes(host, facts);
     let (_, _, value) = settings.values.iter().find(|(_, file, _)| *file == FILE)?;
-    let error = put(&unified(cgroup)?.join(FILE), value).err()?;
+    let error = write_existing(&unified_dir(cgroup)?.join(FILE), value).err()?;
     (host.memory_swap != 0).then(|| {
         format!(
             "Your kernel does not support swap limit capabilities ({error}). Swap limit discarded."
@@ -323,21 +323,21 @@ pub(super) fn limit_swap(cgroup: &Path, host: &HostConfig, facts: &Facts) -> Opt
 /// Applies block I/O limits to a created container. Returns a warning for each limit that the
 /// kernel rejects.
 pub(super) fn limit_disks(cgroup: &Path, limits: &[DiskLimit]) -> Vec<String> {
-    let folder = folder(cgroup, "blkio");
-    let refused = |limit: &DiskLimit| {
+    let dir = controller_dir(cgroup, "blkio");
+    let try_apply = |limit: &DiskLimit| {
         let mut last = None;
         for (file, text) in &limit.files {
-            match put(&folder.join(file), text) {
+            match write_existing(&dir.join(file), text) {
                 Ok(()) => return None,
                 Err(error) => last = Some(format!("\"{text}\" to {file}: {error}")),
             }
         }
-        let (what, error) = (limit.what, last?);
+        let (name, error) = (limit.name, last?);
         Some(format!(
-            "Your kernel does not support {what} ({error}). Limit discarded."
+            "Your kernel does not support {name} ({error}). Limit discarded."
         ))
     };
-    limits.iter().filter_map(refused).collect()
+    limits.iter().filter_map(try_apply).collect()
 }
 
 /// Applies the non-zero limits in `host` to a running container. Returns warnings for unsupported
@@ -346,29 +346,29 @@ pub(super) fn limit_disks(cgroup: &Path, limits: &[DiskLimit]) -> Vec<String> {
 /// # Errors
 /// The kernel rejects a value, for example a memory limit below the current usage.
 pub(crate) fn update(cgroup: &Path, host: &HostConfig) -> Result<Vec<String>> {
-    let machine = machine();
-    let facts = Facts {
-        machine,
+    let kernel = detect_features();
+    let facts = HostFacts {
+        kernel,
         ..Default::default()
     };
-    let mut settings = crate::oci::live_settings(host, &facts);
+    let mut settings = crate::oci::cgroup_writes(host, &facts);
     // The memory+swap limit must never be below the memory limit, so the right write order depends
     // on whether they grow. Rejected writes are retried once.
-    let mut refused = Vec::new();
+    let mut rejected = Vec::new();
     for (controller, file, value) in &settings.values {
-        let path = folder(cgroup, controller).join(file);
+        let path = controller_dir(cgroup, controller).join(file);
         if write(&path, value).is_err() {
-            refused.push((path, value));
+            rejected.push((path, value));
         }
     }
-    for (path, value) in refused.iter().rev() {
+    for (path, value) in rejected.iter().rev() {
         write(path, value)?;
     }
     let weight = HostConfig {
         blkio_weight: host.blkio_weight,
         ..HostConfig::default()
     };
-    let disks = crate::oci::disk_limits(&weight, &[], facts.machine.cgroup_v2)?;
+    let disks = crate::oci::disk_limits(&weight, &[], facts.kernel.cgroup_v2)?;
     settings.warnings.extend(limit_disks(cgroup, &disks));
     Ok(settings.warnings)
 }

@@ -3,12 +3,13 @@
 //! Every call opens a new connection, so an adopted shim is handled exactly like one that this
 //! agent launched. After a shim exits, its result is on disk ([`ExitRecord`]).
 
-use super::fd_store::HELD_MAX;
+use super::fd_store::STORED_FDS_MAX;
 use super::files;
 use super::record::ExitRecord;
 use super::wire::{
-    Answer, Attach, CHUNK_BYTES_MAX, Chunk, ExecSpec, Failure, LAUNCH_BYTES_MAX, Launch, PROTOCOL,
-    REQUEST_BYTES_MAX, Request, Source, Started, TAG_STDERR, WAITING_MAX,
+    AttachOptions, CHUNK_BYTES_MAX, Chunk, EARLY_CLIENTS_MAX, ExecSpec, LAUNCH_BYTES_MAX,
+    LaunchSpec, PROTOCOL, REQUEST_BYTES_MAX, Request, Response, Source, StartFailure, StartInfo,
+    TAG_STDERR,
 };
 use crate::error::{Error, Result};
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
@@ -26,13 +27,13 @@ use std::time::Duration;
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Delay before retrying a failed request to a shim that is still alive.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Delay before reconnecting to a shim whose listen backlog is full.
-const QUEUE_PAUSE: Duration = Duration::from_millis(100);
+const BACKLOG_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Maximum number of file descriptors passed with a launch.
-pub(super) const PASSED_MAX: usize = WAITING_MAX + HELD_MAX;
+pub(super) const PASSED_FDS_MAX: usize = EARLY_CLIENTS_MAX + STORED_FDS_MAX;
 
 /// A live shim and its container.
 #[derive(Clone, Debug)]
@@ -40,7 +41,7 @@ pub(crate) struct Shim {
     id: String,
     run_dir: PathBuf,
     task_dir: PathBuf,
-    started: Started,
+    started: StartInfo,
 }
 
 /// A client's stdio streams. Dropping both of them detaches.
@@ -59,22 +60,23 @@ pub(crate) struct Exec {
 }
 
 /// Creates and starts a container in a new shim. Also returns the streams of the clients that
-/// attached before the start, in the order of `launch.waiting`.
+/// attached before the start, in the order of `launch.early_clients`.
 ///
-/// The shim keeps `held` (at most three sockets) open until it exits. [`Shim::held`] and
+/// The shim keeps `stored_fds` (at most three sockets) open until it exits. [`Shim::stored_sockets`] and
 /// [`super::held_listeners`] retrieve them.
 ///
 /// # Errors
 /// The container did not start. Only `task_dir` remains.
 pub(crate) async fn launch(
-    launch: Launch,
-    held: Vec<OwnedFd>,
-) -> Result<(Shim, Vec<Attachment>), Failure> {
+    launch: LaunchSpec,
+    stored_fds: Vec<OwnedFd>,
+) -> Result<(Shim, Vec<Attachment>), StartFailure> {
     crate::threads::unblock(move || {
-        let (started, connections) = spawn(&launch, held)?;
+        let (started, connections) = spawn(&launch, stored_fds)?;
         let mut attached = Vec::new();
-        for (connection, attach) in connections.into_iter().zip(&launch.waiting) {
-            let connection = Async::new(connection).map_err(|e| Failure::from(Error::from(e)))?;
+        for (connection, attach) in connections.into_iter().zip(&launch.early_clients) {
+            let connection =
+                Async::new(connection).map_err(|e| StartFailure::from(Error::from(e)))?;
             attached.push(Attachment::new(Arc::new(connection), *attach));
         }
         let shim = Shim {
@@ -91,7 +93,7 @@ pub(crate) async fn launch(
 /// Returns true if the shim of container `id` is alive. Does not wait for a response, because the
 /// shim may be blocked on a slow disk. Also returns true if the check is inconclusive, such as when
 /// the agent is out of file descriptors.
-pub(crate) fn lives(run_dir: &Path, id: &str) -> bool {
+pub(crate) fn is_alive(run_dir: &Path, id: &str) -> bool {
     use rustix::io::Errno;
     let control = match dial(run_dir, id) {
         Ok(control) => control,
@@ -102,10 +104,11 @@ pub(crate) fn lives(run_dir: &Path, id: &str) -> bool {
     let Ok(peer) = net::sockopt::socket_peercred(&control) else {
         return false;
     };
-    let line = std::fs::read(format!("/proc/{}/cmdline", peer.pid.as_raw_nonzero()));
-    let line = line.unwrap_or_default();
-    line.split(|byte| *byte == 0)
-        .any(|word| word == id.as_bytes())
+    let cmdline = std::fs::read(format!("/proc/{}/cmdline", peer.pid.as_raw_nonzero()));
+    let cmdline = cmdline.unwrap_or_default();
+    cmdline
+        .split(|byte| *byte == 0)
+        .any(|arg| arg == id.as_bytes())
 }
 
 /// Reconnects to the shim of container `id` after an agent restart.
@@ -118,11 +121,11 @@ pub(crate) async fn connect(id: &str, run_dir: &Path, task_dir: &Path) -> Result
         id: id.to_owned(),
         run_dir: run_dir.to_owned(),
         task_dir: task_dir.to_owned(),
-        started: Started::default(),
+        started: StartInfo::default(),
     };
-    match shim.ask(&Request::State).await? {
-        Answer::State(started) => shim.started = started,
-        other => return Err(unexpected(&other)),
+    match shim.call(&Request::State).await? {
+        Response::State(started) => shim.started = started,
+        other => return Err(unexpected_response(&other)),
     }
     Ok(shim)
 }
@@ -134,7 +137,7 @@ impl Shim {
     }
 
     /// Returns the start time in nanoseconds since the Unix epoch.
-    pub(crate) fn started(&self) -> i64 {
+    pub(crate) fn started_at(&self) -> i64 {
         self.started.started
     }
 
@@ -145,12 +148,12 @@ impl Shim {
 
     /// Sends a signal to the container's init process, or to all its processes.
     pub(crate) async fn signal(&self, signal: i32, all: bool) -> Result<()> {
-        self.done(&Request::Signal { signal, all }).await
+        self.call_unit(&Request::Signal { signal, all }).await
     }
 
     /// Sets the size of the container's terminal.
     pub(crate) async fn resize(&self, height: u16, width: u16) -> Result<()> {
-        self.done(&Request::Resize {
+        self.call_unit(&Request::Resize {
             exec: None,
             height,
             width,
@@ -160,7 +163,7 @@ impl Shim {
 
     /// Sets the size of an exec's terminal.
     pub(crate) async fn resize_exec(&self, exec: &str, height: u16, width: u16) -> Result<()> {
-        self.done(&Request::Resize {
+        self.call_unit(&Request::Resize {
             exec: Some(exec.to_owned()),
             height,
             width,
@@ -169,12 +172,12 @@ impl Shim {
     }
 
     /// Attaches to the container's stdio. Earlier output is not replayed.
-    pub(crate) async fn attach(&self, attach: Attach) -> Result<Attachment> {
+    pub(crate) async fn attach(&self, attach: AttachOptions) -> Result<Attachment> {
         let connection = self.send(&Request::Attach(attach)).await?;
         match receive(&connection).await? {
-            Answer::Done => Ok(Attachment::new(connection, attach)),
-            Answer::Failed(failure) => Err(failure.into()),
-            other => Err(unexpected(&other)),
+            Response::Done => Ok(Attachment::new(connection, attach)),
+            Response::Failed(failure) => Err(failure.into()),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -182,22 +185,22 @@ impl Shim {
     ///
     /// # Errors
     /// The failure has Docker's exit code: 127 if not found, 126 if not executable.
-    pub(crate) async fn exec(&self, spec: ExecSpec) -> Result<Exec, Failure> {
+    pub(crate) async fn exec(&self, spec: ExecSpec) -> Result<Exec, StartFailure> {
         let (id, attach) = (spec.id.clone(), spec.attach);
-        let asked = async {
+        let exchange = async {
             let connection = self.send(&Request::Exec(spec)).await?;
-            let answer = receive(&connection).await?;
-            Ok::<_, Error>((connection, answer))
+            let response = receive(&connection).await?;
+            Ok::<_, Error>((connection, response))
         };
-        match asked.await {
-            Ok((connection, Answer::Started(started))) => Ok(Exec {
+        match exchange.await {
+            Ok((connection, Response::StartInfo(started))) => Ok(Exec {
                 id,
                 pid: started.pid,
                 streams: Attachment::new(connection, attach),
             }),
-            Ok((_, Answer::Failed(failure))) => Err(failure),
-            Ok((_, other)) => Err(Failure::from(unexpected(&other))),
-            Err(e) => Err(Failure::from(e)),
+            Ok((_, Response::Failed(failure))) => Err(failure),
+            Ok((_, other)) => Err(StartFailure::from(unexpected_response(&other))),
+            Err(e) => Err(StartFailure::from(e)),
         }
     }
 
@@ -206,10 +209,10 @@ impl Shim {
         let request = Request::ExecWait {
             exec: exec.to_owned(),
         };
-        match self.ask(&request).await {
-            Ok(Answer::ExecExited(code)) => Ok(code),
-            Ok(Answer::Failed(failure)) => Err(failure.into()),
-            Ok(other) => Err(unexpected(&other)),
+        match self.call(&request).await {
+            Ok(Response::ExecExited(code)) => Ok(code),
+            Ok(Response::Failed(failure)) => Err(failure.into()),
+            Ok(other) => Err(unexpected_response(&other)),
             Err(_) => Ok(137),
         }
     }
@@ -218,28 +221,28 @@ impl Shim {
     /// record; the caller must then clean up the cgroup ([`super::cgroup`]).
     pub(crate) async fn wait(&self) -> Option<ExitRecord> {
         loop {
-            if let Ok(Answer::Exited(record)) = self.ask(&Request::Wait).await {
+            if let Ok(Response::Exited(record)) = self.call(&Request::Wait).await {
                 return Some(record);
             }
-            let of = self.clone();
-            let (record, lives) = crate::threads::unblock(move || {
-                let lives = lives(&of.run_dir, &of.id);
+            let shim = self.clone();
+            let (record, alive) = crate::threads::unblock(move || {
+                let alive = is_alive(&shim.run_dir, &shim.id);
                 // Read after the liveness check: a shim writes the record before it exits.
-                (ExitRecord::read(&of.task_dir), lives)
+                (ExitRecord::read(&shim.task_dir), alive)
             })
             .await;
-            if record.is_some() || !lives {
+            if record.is_some() || !alive {
                 return record;
             }
-            smol::Timer::after(ASK_AGAIN).await;
+            smol::Timer::after(RETRY_DELAY).await;
         }
     }
 
-    async fn done(&self, request: &Request) -> Result<()> {
-        match self.ask(request).await? {
-            Answer::Done => Ok(()),
-            Answer::Failed(failure) => Err(failure.into()),
-            other => Err(unexpected(&other)),
+    async fn call_unit(&self, request: &Request) -> Result<()> {
+        match self.call(request).await? {
+            Response::Done => Ok(()),
+            Response::Failed(failure) => Err(failure.into()),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -248,7 +251,7 @@ impl Shim {
         Ok(dial(&self.run_dir, &self.id).map_err(std::io::Error::from)?)
     }
 
-    async fn ask(&self, request: &Request) -> Result<Answer> {
+    async fn call(&self, request: &Request) -> Result<Response> {
         let connection = self.send(request).await?;
         receive(&connection).await
     }
@@ -266,7 +269,7 @@ impl Shim {
         let dialled = loop {
             match dial(&self.run_dir, &self.id) {
                 Err(rustix::io::Errno::AGAIN) => {
-                    smol::Timer::after(QUEUE_PAUSE).await;
+                    smol::Timer::after(BACKLOG_RETRY_DELAY).await;
                 }
                 dialled => break dialled,
             }
@@ -277,12 +280,12 @@ impl Shim {
         connection
             .write_with(|fd| Ok(net::send(fd, &packet, SendFlags::NOSIGNAL)?))
             .await
-            .map_err(gone)?;
+            .map_err(map_disconnect)?;
         Ok(Arc::new(connection))
     }
 }
 
-impl From<Error> for Failure {
+impl From<Error> for StartFailure {
     fn from(error: Error) -> Self {
         Self {
             exit_code: 128,
@@ -291,12 +294,12 @@ impl From<Error> for Failure {
     }
 }
 
-fn unexpected(answer: &Answer) -> Error {
-    Error::internal(format!("the shim's answer makes no sense here: {answer:?}"))
+fn unexpected_response(response: &Response) -> Error {
+    Error::internal(format!("unexpected response from the shim: {response:?}"))
 }
 
 impl Attachment {
-    fn new(connection: Arc<Async<OwnedFd>>, attach: Attach) -> Self {
+    fn new(connection: Arc<Async<OwnedFd>>, attach: AttachOptions) -> Self {
         let stdin = Stdin {
             connection: Arc::clone(&connection),
         };
@@ -317,9 +320,9 @@ pub(crate) struct Stdin {
 impl Stdin {
     /// Sends `data` to the shim. Waits while the process is not reading.
     pub(crate) async fn write_all(&mut self, data: &[u8]) -> Result<()> {
-        for piece in data.chunks(CHUNK_BYTES_MAX) {
+        for chunk in data.chunks(CHUNK_BYTES_MAX) {
             self.connection
-                .write_with(|fd| Ok(net::send(fd, piece, SendFlags::NOSIGNAL)?))
+                .write_with(|fd| Ok(net::send(fd, chunk, SendFlags::NOSIGNAL)?))
                 .await?;
         }
         Ok(())
@@ -372,13 +375,12 @@ impl Output {
 ///
 /// Returns `EAGAIN` if the listen backlog is full: a stuck shim must not block the agent.
 pub(super) fn dial(run_dir: &Path, id: &str) -> rustix::io::Result<OwnedFd> {
-    let folder = rustix::fs::open(
+    let dir = rustix::fs::open(
         run_dir,
         rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC,
         rustix::fs::Mode::empty(),
     )?;
-    let address =
-        net::SocketAddrUnix::new(format!("/proc/self/fd/{}/{id}.sock", folder.as_raw_fd()))?;
+    let address = net::SocketAddrUnix::new(format!("/proc/self/fd/{}/{id}.sock", dir.as_raw_fd()))?;
     let socket = net::socket_with(
         AddressFamily::UNIX,
         SocketType::SEQPACKET,
@@ -389,30 +391,30 @@ pub(super) fn dial(run_dir: &Path, id: &str) -> rustix::io::Result<OwnedFd> {
     Ok(socket)
 }
 
-fn ended() -> Error {
+fn exited_error() -> Error {
     Error::not_found("the container exited during the request")
 }
 
 /// Maps `EPIPE` and `ECONNRESET` to a not-found error. An exiting shim stops reading, and the
 /// kernel resets connections that have unread data.
-fn gone(error: std::io::Error) -> Error {
+fn map_disconnect(error: std::io::Error) -> Error {
     use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
     match error.kind() {
-        BrokenPipe | ConnectionReset => ended(),
+        BrokenPipe | ConnectionReset => exited_error(),
         _ => error.into(),
     }
 }
 
-async fn receive(connection: &Async<OwnedFd>) -> Result<Answer> {
+async fn receive(connection: &Async<OwnedFd>) -> Result<Response> {
     // Peek at the length before allocating. A response may not arrive until the container exits,
     // and a maximum-size buffer would be held all that time.
-    let look = RecvFlags::PEEK | RecvFlags::TRUNC;
+    let peek = RecvFlags::PEEK | RecvFlags::TRUNC;
     let (_, length) = connection
-        .read_with(|fd| Ok(net::recv(fd, &mut [0; 1][..], look)?))
+        .read_with(|fd| Ok(net::recv(fd, &mut [0; 1][..], peek)?))
         .await
-        .map_err(gone)?;
+        .map_err(map_disconnect)?;
     if length == 0 {
-        return Err(ended());
+        return Err(exited_error());
     }
     let mut packet = vec![0; length.min(REQUEST_BYTES_MAX)];
     net::recv(connection, &mut packet[..], RecvFlags::empty()).map_err(std::io::Error::from)?;
@@ -421,8 +423,11 @@ async fn receive(connection: &Async<OwnedFd>) -> Result<Answer> {
 }
 
 /// Starts the shim process, sends it `launch` and reads the result.
-fn spawn(launch: &Launch, held: Vec<OwnedFd>) -> Result<(Started, Vec<OwnedFd>), Failure> {
-    let fail = |e: std::io::Error| Failure {
+fn spawn(
+    launch: &LaunchSpec,
+    stored_fds: Vec<OwnedFd>,
+) -> Result<(StartInfo, Vec<OwnedFd>), StartFailure> {
+    let fail = |e: std::io::Error| StartFailure {
         exit_code: 128,
         message: format!("container {}: cannot start its shim: {e}", launch.id),
     };
@@ -434,7 +439,7 @@ fn spawn(launch: &Launch, held: Vec<OwnedFd>) -> Result<(Started, Vec<OwnedFd>),
         ))));
     }
     let (mut clients, mut passed) = (Vec::new(), Vec::new());
-    for _ in launch.waiting.iter().take(WAITING_MAX) {
+    for _ in launch.early_clients.iter().take(EARLY_CLIENTS_MAX) {
         let (client, theirs) = net::socketpair(
             AddressFamily::UNIX,
             SocketType::SEQPACKET,
@@ -445,7 +450,7 @@ fn spawn(launch: &Launch, held: Vec<OwnedFd>) -> Result<(Started, Vec<OwnedFd>),
         clients.push(client);
         passed.push(theirs);
     }
-    passed.extend(held.into_iter().take(HELD_MAX));
+    passed.extend(stored_fds.into_iter().take(STORED_FDS_MAX));
     let (mut ours, theirs) = UnixStream::pair().map_err(fail)?;
     ours.set_read_timeout(Some(LAUNCH_TIMEOUT)).map_err(fail)?;
     // The spawned process forks and exits, so the shim is not the agent's child and the agent never
@@ -454,46 +459,42 @@ fn spawn(launch: &Launch, held: Vec<OwnedFd>) -> Result<(Started, Vec<OwnedFd>),
         .arg0("skep-shim")
         .args(["shim", &launch.id])
         .env_clear()
-        .envs(files::inherited())
-        .envs(super::home::variable())
+        .envs(files::env_var())
+        .envs(super::home::env_var())
         .current_dir("/")
         .stdin(Stdio::from(OwnedFd::from(theirs)))
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
         .map_err(fail)?;
-    let written = send_first(&ours, &bytes, &passed)
+    let written = send_with_fds(&ours, &bytes, &passed)
         .and_then(|sent| ours.write_all(bytes.get(sent..).unwrap_or_default()))
         .and_then(|()| ours.shutdown(std::net::Shutdown::Write));
     // Close our copies, so that a client's stream ends when the shim closes it.
     drop(passed);
     let _ = child.wait();
     written.map_err(fail)?;
-    let mut answer = Vec::new();
-    ours.read_to_end(&mut answer).map_err(fail)?;
-    match postcard::from_bytes(&answer) {
-        Ok(Answer::Started(started)) => Ok((started, clients)),
-        Ok(Answer::Failed(failure)) => Err(failure),
-        _ => Err(fail(std::io::Error::other("it ended without a word"))),
+    let mut response = Vec::new();
+    ours.read_to_end(&mut response).map_err(fail)?;
+    match postcard::from_bytes(&response) {
+        Ok(Response::StartInfo(started)) => Ok((started, clients)),
+        Ok(Response::Failed(failure)) => Err(failure),
+        _ => Err(fail(std::io::Error::other("it exited without a response"))),
     }
 }
 
 /// Sends a prefix of `bytes` together with the descriptors. Returns the number of bytes sent.
-fn send_first(to: &UnixStream, bytes: &[u8], passed: &[OwnedFd]) -> std::io::Result<usize> {
+fn send_with_fds(to: &UnixStream, bytes: &[u8], passed: &[OwnedFd]) -> std::io::Result<usize> {
     use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage};
     let borrowed: Vec<_> = passed.iter().map(AsFd::as_fd).collect();
-    let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(PASSED_MAX))];
+    let mut space =
+        [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(PASSED_FDS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !borrowed.is_empty() && !control.push(SendAncillaryMessage::ScmRights(&borrowed)) {
         return Err(std::io::Error::other(
             "too many clients are waiting for the container to start",
         ));
     }
-    let pieces = [std::io::IoSlice::new(bytes)];
-    Ok(net::sendmsg(
-        to,
-        &pieces,
-        &mut control,
-        SendFlags::NOSIGNAL,
-    )?)
+    let iov = [std::io::IoSlice::new(bytes)];
+    Ok(net::sendmsg(to, &iov, &mut control, SendFlags::NOSIGNAL)?)
 }

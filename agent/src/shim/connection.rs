@@ -1,6 +1,6 @@
 //! The shim's side of a client connection.
 
-use super::wire::{Answer, Attach, REQUEST_BYTES_MAX, Source};
+use super::wire::{AttachOptions, REQUEST_BYTES_MAX, Response, Source};
 use rustix::io::Errno;
 use rustix::net::{self, RecvFlags, SendFlags};
 use std::collections::VecDeque;
@@ -9,21 +9,21 @@ use std::time::{Duration, Instant};
 
 /// The current purpose of a connection.
 #[derive(Clone, Debug)]
-pub(super) enum Role {
+pub(super) enum ClientState {
     /// Idle: the client may send a request.
-    Asking,
+    Idle,
     /// Waiting for the container to exit.
     Waiting,
     /// Waiting for this exec to exit.
     WaitingForExec(String),
     /// Streaming stdio. Holds the process's session number and the selected streams.
-    Streaming(u64, Attach),
+    Streaming(u64, AttachOptions),
 }
 
-impl PartialEq for Role {
+impl PartialEq for ClientState {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Asking, Self::Asking) | (Self::Waiting, Self::Waiting) => true,
+            (Self::Idle, Self::Idle) | (Self::Waiting, Self::Waiting) => true,
             (Self::WaitingForExec(a), Self::WaitingForExec(b)) => a == b,
             (Self::Streaming(a, _), Self::Streaming(b, _)) => a == b,
             _ => false,
@@ -34,7 +34,7 @@ impl PartialEq for Role {
 pub(super) struct Client {
     pub(super) id: u64,
     pub(super) fd: OwnedFd,
-    pub(super) role: Role,
+    pub(super) state: ClientState,
     /// Packets that did not fit into the socket buffer. The queue stays short, because the
     /// process's output is not read while it is non-empty.
     queue: VecDeque<Vec<u8>>,
@@ -50,7 +50,7 @@ impl Client {
         Self {
             id,
             fd,
-            role: Role::Asking,
+            state: ClientState::Idle,
             queue: VecDeque::new(),
             blocked_since: None,
             input_ended: false,
@@ -59,8 +59,8 @@ impl Client {
         }
     }
 
-    pub(super) fn answer(&mut self, answer: &Answer) {
-        if let Ok(packet) = postcard::to_allocvec(answer) {
+    pub(super) fn respond(&mut self, response: &Response) {
+        if let Ok(packet) = postcard::to_allocvec(response) {
             self.send(&packet);
         }
     }
@@ -71,7 +71,7 @@ impl Client {
             match net::send(&self.fd, packet, SendFlags::NOSIGNAL | SendFlags::DONTWAIT) {
                 Ok(_) => return,
                 Err(Errno::AGAIN | Errno::NOBUFS | Errno::INTR) => {}
-                Err(_) => return self.die(),
+                Err(_) => return self.disconnect(),
             }
         }
         self.blocked_since.get_or_insert_with(Instant::now);
@@ -86,7 +86,7 @@ impl Client {
                     self.blocked_since = Some(Instant::now());
                 }
                 Err(Errno::AGAIN | Errno::NOBUFS | Errno::INTR) => return,
-                Err(_) => return self.die(),
+                Err(_) => return self.disconnect(),
             }
         }
         self.blocked_since = None;
@@ -105,8 +105,8 @@ impl Client {
     /// Receives a request into a new buffer, which is empty at EOF.
     pub(super) fn receive_request(&self) -> Option<Vec<u8>> {
         // Peek at the packet's full length.
-        let look = RecvFlags::DONTWAIT | RecvFlags::PEEK | RecvFlags::TRUNC;
-        let length = match net::recv(&self.fd, &mut [0; 1][..], look) {
+        let peek = RecvFlags::DONTWAIT | RecvFlags::PEEK | RecvFlags::TRUNC;
+        let length = match net::recv(&self.fd, &mut [0; 1][..], peek) {
             Ok((_, length)) => length.min(REQUEST_BYTES_MAX),
             Err(Errno::AGAIN | Errno::INTR) => return None,
             Err(_) => 0,
@@ -128,7 +128,7 @@ impl Client {
         self.flush();
     }
 
-    pub(super) fn die(&mut self) {
+    pub(super) fn disconnect(&mut self) {
         self.dead = true;
     }
 
@@ -136,43 +136,44 @@ impl Client {
         self.dead
     }
 
-    pub(super) fn blocked(&self) -> bool {
+    pub(super) fn is_blocked(&self) -> bool {
         !self.queue.is_empty()
     }
 
     pub(super) fn blocked_for(&self) -> Option<Duration> {
         self.blocked_since
-            .filter(|_| self.blocked())
+            .filter(|_| self.is_blocked())
             .map(|since| since.elapsed())
     }
 
     /// Returns true if the connection should be polled for a request or EOF, and not for stdin.
-    pub(super) fn is_asking(&self) -> bool {
-        !matches!(self.role, Role::Streaming(..))
+    pub(super) fn expects_request(&self) -> bool {
+        !matches!(self.state, ClientState::Streaming(..))
     }
 
-    pub(super) fn stream(&self) -> Option<(u64, Attach)> {
-        match self.role {
-            Role::Streaming(number, attach) => Some((number, attach)),
+    pub(super) fn stream(&self) -> Option<(u64, AttachOptions)> {
+        match self.state {
+            ClientState::Streaming(number, attach) => Some((number, attach)),
             _ => None,
         }
     }
 
-    pub(super) fn streams(&self, number: u64) -> bool {
-        self.stream().is_some_and(|(of, _)| of == number)
+    pub(super) fn is_attached_to(&self, number: u64) -> bool {
+        self.stream()
+            .is_some_and(|(attached, _)| attached == number)
     }
 
     pub(super) fn sends_input(&self) -> bool {
         !self.input_ended && self.stream().is_some_and(|(_, attach)| attach.stdin)
     }
 
-    pub(super) fn wants(&self, number: u64, source: Source) -> bool {
-        self.stream().is_some_and(|(of, attach)| {
-            let asked = match source {
+    pub(super) fn wants_output(&self, number: u64, source: Source) -> bool {
+        self.stream().is_some_and(|(attached, attach)| {
+            let selected = match source {
                 Source::Stdout => attach.stdout,
                 Source::Stderr => attach.stderr,
             };
-            of == number && asked && !self.closing
+            attached == number && selected && !self.closing
         })
     }
 }

@@ -4,13 +4,13 @@
 //! low OOM score and non-dumpable flag therefore do not affect the shim. The new process is
 //! reparented to the shim, which is a subreaper.
 
-use super::binds::Late;
-use super::error_pipe::Verdict;
-use super::executor::{Confined, reason, start_failure};
-use super::wire::{ExecSpec, Failure, Launch, Started};
+use super::binds::DeferredMount;
+use super::error_pipe::ErrorPipeWriter;
+use super::executor::{SeccompExecutor, os_error_text, start_failure};
+use super::wire::{ExecSpec, LaunchSpec, StartFailure, StartInfo};
 use super::{binds, cgroup, devices, host_info, kernel, log_capture, mountpoints, rootfs, shm};
 use crate::error::Error;
-use crate::oci::{self, Plan, seccomp};
+use crate::oci::{self, LaunchPlan, seccomp};
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::syscall::linux::{MountOption, MountRecursive};
 use libcontainer::syscall::syscall::SyscallType;
@@ -27,7 +27,7 @@ const UMASK: rustix::fs::Mode = rustix::fs::Mode::from_raw_mode(0o022);
 pub(super) struct Bundle(pub(super) PathBuf);
 
 impl Bundle {
-    pub(super) fn of(launch: &Launch) -> Self {
+    pub(super) fn for_launch(launch: &LaunchSpec) -> Self {
         Self(launch.run_dir.join(&launch.id))
     }
     /// Removes the bundle, unless the root mount point is in use. Never deletes through a mount.
@@ -69,16 +69,16 @@ impl Bundle {
 
 /// The container's ends of its stdio. All are `None` with a terminal.
 #[derive(Default)]
-pub(super) struct Ends {
+pub(super) struct ChildStdio {
     pub(super) stdin: Option<OwnedFd>,
     pub(super) stdout: Option<OwnedFd>,
     pub(super) stderr: Option<OwnedFd>,
 }
 
-impl Ends {
+impl ChildStdio {
     /// Changes the owner of the pipes. A non-root process can reopen /dev/stdout only if it owns
     /// the pipe.
-    fn give_to(&self, uid: u32, gid: u32) {
+    fn chown(&self, uid: u32, gid: u32) {
         let owner = (
             rustix::fs::Uid::from_raw(uid),
             rustix::fs::Gid::from_raw(gid),
@@ -87,24 +87,24 @@ impl Ends {
             .into_iter()
             .flatten()
         {
-            let regular = rustix::fs::fstat(pipe)
+            let is_fifo = rustix::fs::fstat(pipe)
                 .is_ok_and(|s| rustix::fs::FileType::from_raw_mode(s.st_mode).is_fifo());
-            if regular {
+            if is_fifo {
                 let _ = rustix::fs::fchown(pipe.as_fd(), Some(owner.0), Some(owner.1));
             }
         }
     }
 }
 
-fn refused(error: &Error) -> Failure {
-    Failure {
+fn spec_failure(error: &Error) -> StartFailure {
+    StartFailure {
         exit_code: 128,
         message: error.message.clone(),
     }
 }
 
 /// Derives Docker's exit code from the error text, as dockerd does.
-fn create_failure(tenant: bool, reason: &str) -> Failure {
+fn create_failure(is_exec: bool, reason: &str) -> StartFailure {
     let lower = reason.to_lowercase();
     let code = if lower.contains("no such file") || lower.contains("executable file not found") {
         127
@@ -113,51 +113,52 @@ fn create_failure(tenant: bool, reason: &str) -> Failure {
     } else {
         128
     };
-    start_failure(tenant, code, reason)
+    start_failure(is_exec, code, reason)
 }
 
 /// Explains a failed creation. libcontainer does not report which mount or sysctl failed, so this
 /// checks for the common mistakes.
-fn not_made(inputs: &oci::Inputs, reason: &str) -> Failure {
+fn explain_create_error(inputs: &oci::SpecInputs, reason: &str) -> StartFailure {
     let host = &inputs.create.host;
     let sysctl = host_info::unknown_sysctl(host).filter(|_| reason.contains("subpath in procfs"));
     if let Some(file) = sysctl {
         let reason = format!("open {}: no such file or directory", file.display());
         return create_failure(false, &reason);
     }
-    let odd = odd_option(host).filter(|_| reason.contains("rootfs"));
-    if let Some((target, option)) = odd {
+    let unknown = unknown_tmpfs_option(host).filter(|_| reason.contains("rootfs"));
+    if let Some((target, option)) = unknown {
         let reason = format!("invalid tmpfs option \"{option}\" for {target}");
         return create_failure(false, &reason);
     }
     create_failure(false, reason)
 }
 
-fn not_prepared(refusal: &mountpoints::Refusal) -> Failure {
-    if !refusal.is_mismatch {
-        return create_failure(false, &refusal.message);
+fn mountpoint_failure(error: &mountpoints::MountError) -> StartFailure {
+    if !error.is_mismatch {
+        return create_failure(false, &error.message);
     }
     // Docker uses 127 for this case only; other "not a directory" errors give 126.
-    let mut failure = start_failure(false, 127, &refusal.message);
+    let mut failure = start_failure(false, 127, &error.message);
     failure.message += ": Are you trying to mount a directory onto a file (or vice-versa)? \
                         Check if the specified host path exists and is the expected type";
     failure
 }
 
 /// Returns the target and the option of the first tmpfs that has an unknown mount flag.
-fn odd_option(host: &HostConfig) -> Option<(&str, &str)> {
+fn unknown_tmpfs_option(host: &HostConfig) -> Option<(&str, &str)> {
     // The kernel's tmpfs options that take no value.
     const KNOWN: [&str; 4] = ["", "noswap", "inode32", "inode64"];
-    let is_odd = |word: &&str| {
-        let is_flag = MountOption::from_str(word).is_ok() || MountRecursive::from_str(word).is_ok();
-        !is_flag && !word.contains('=') && !KNOWN.contains(word)
+    let is_unknown = |option: &&str| {
+        let is_flag =
+            MountOption::from_str(option).is_ok() || MountRecursive::from_str(option).is_ok();
+        !is_flag && !option.contains('=') && !KNOWN.contains(option)
     };
     host.tmpfs
         .iter()
-        .find_map(|(target, options)| Some((target.as_str(), options.split(',').find(is_odd)?)))
+        .find_map(|(target, options)| Some((target.as_str(), options.split(',').find(is_unknown)?)))
 }
 
-fn chain(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {
@@ -170,94 +171,104 @@ fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Creates and starts the container, reports the result to `verdict` and exits.
-pub(super) fn make(launch: &Launch, late: &[Late], ends: Ends, verdict: &Verdict) -> ! {
-    match create(launch, late, ends, verdict) {
-        Ok(started) => verdict.start(started),
-        Err(failure) => verdict.fail(&failure),
+/// Creates and starts the container, reports the result to `error_pipe` and exits.
+pub(super) fn run_create(
+    launch: &LaunchSpec,
+    deferred: &[DeferredMount],
+    stdio: ChildStdio,
+    error_pipe: &ErrorPipeWriter,
+) -> ! {
+    match create(launch, deferred, stdio, error_pipe) {
+        Ok(started) => error_pipe.report_started(started),
+        Err(failure) => error_pipe.report_failure(&failure),
     }
     kernel::exit_now(0)
 }
 
 fn create(
-    launch: &Launch,
-    late: &[Late],
-    ends: Ends,
-    verdict: &Verdict,
-) -> Result<Started, Failure> {
-    let bundle = Bundle::of(launch);
+    launch: &LaunchSpec,
+    deferred: &[DeferredMount],
+    stdio: ChildStdio,
+    error_pipe: &ErrorPipeWriter,
+) -> Result<StartInfo, StartFailure> {
+    let bundle = Bundle::for_launch(launch);
     let io = |what: &'static str| {
-        move |e: std::io::Error| create_failure(false, &format!("{what}: {}", reason(&e)))
+        move |e: std::io::Error| create_failure(false, &format!("{what}: {}", os_error_text(&e)))
     };
     rustix::process::umask(UMASK);
     let mut inputs = launch.inputs.clone();
-    binds::pin_parts(&mut inputs.mounts, &bundle.0).map_err(io("cannot access subpath"))?;
-    binds::make_way(&bundle.root()).map_err(io("the root file system"))?;
+    binds::pin_subpaths(&mut inputs.mounts, &bundle.0).map_err(io("cannot access subpath"))?;
+    binds::remove_dangling_symlinks(&bundle.root()).map_err(io("the root file system"))?;
     let inputs = &inputs;
     let gathered = host_info::gather(inputs, &bundle.root(), bundle.init());
-    let mut facts = gathered.map_err(|e| Failure {
+    let mut facts = gathered.map_err(|e| StartFailure {
         exit_code: 127,
         message: e.to_string(),
     })?;
     if let Some(ipc) = &inputs.ipc {
-        shm::borrow(ipc, &bundle.shm()).map_err(io("/dev/shm of the other container"))?;
+        shm::share(ipc, &bundle.shm()).map_err(io("/dev/shm of the other container"))?;
         facts.shm = Some(bundle.shm());
     }
-    let mut plan = oci::runtime_spec(inputs, &facts).map_err(|e| refused(&e))?;
-    let late_cwd = mountpoints::prepare(&mut plan.spec, &bundle.root(), &launch.layers)
-        .map_err(|refusal| not_prepared(&refusal))?;
+    let mut plan = oci::runtime_spec(inputs, &facts).map_err(|e| spec_failure(&e))?;
+    let deferred_cwd = mountpoints::prepare(&mut plan.spec, &bundle.root(), &launch.layers)
+        .map_err(|error| mountpoint_failure(&error))?;
     let filter = write_plan(&bundle, &plan).map_err(io("bundle"))?;
-    ends.give_to(plan.user.uid, plan.user.gid);
-    let executor = Confined {
-        lent: lent(&plan.spec),
+    stdio.chown(plan.user.uid, plan.user.gid);
+    let executor = SeccompExecutor {
+        has_temporary_caps: has_temporary_caps(&plan.spec),
         filter,
         capabilities: plan.capabilities.0,
-        tenant: false,
-        late_cwd: late_cwd.clone(),
-        verdict: verdict.clone(),
+        is_exec: false,
+        deferred_cwd: deferred_cwd.clone(),
+        error_pipe: error_pipe.clone(),
     };
     let terminal = inputs.create.config.tty.then(|| bundle.console());
-    cgroup::make_parent(&inputs.cgroup_path);
-    let overheard = log_capture::listen();
-    let mut container = builder(&launch.id, &bundle.state(), executor, terminal, ends)?
+    cgroup::create_parent(&inputs.cgroup_path);
+    let captured_log = log_capture::start();
+    let mut container = builder(&launch.id, &bundle.state(), executor, terminal, stdio)?
         .as_init(&bundle.0)
         .with_systemd(false)
         .build()
-        .map_err(|e| not_made(inputs, &overheard.explain(chain(&e))))?;
+        .map_err(|e| explain_create_error(inputs, &captured_log.explain(error_chain(&e))))?;
     let pid = container.pid().map_or(0, |pid| pid.as_raw());
-    binds::mount_late(late, pid).map_err(io("bind mounts"))?;
-    if let Some(cwd) = &late_cwd {
-        make_late_cwd(&bundle, &mut plan, pid, cwd).map_err(io("the working directory"))?;
+    binds::attach_deferred(deferred, pid).map_err(io("bind mounts"))?;
+    if let Some(cwd) = &deferred_cwd {
+        create_deferred_cwd(&bundle, &mut plan, pid, cwd).map_err(io("the working directory"))?;
     }
     cgroup::limit_pids(&inputs.cgroup_path, &inputs.create.host)
         .map_err(io("cannot set the PID limit"))?;
     let mut warnings = plan.warnings;
     warnings.extend(cgroup::limit_disks(&inputs.cgroup_path, &plan.disks));
-    if facts.machine.cgroup_v2 {
+    if facts.kernel.cgroup_v2 {
         let host = &inputs.create.host;
         warnings.extend(cgroup::limit_swap(&inputs.cgroup_path, host, &facts));
-        warnings.extend(devices::confine(&inputs.cgroup_path, &plan.spec));
+        warnings.extend(devices::apply_rules(&inputs.cgroup_path, &plan.spec));
     }
     container
         .start()
-        .map_err(|e| create_failure(false, &chain(&e)))?;
-    Ok(Started {
+        .map_err(|e| create_failure(false, &error_chain(&e)))?;
+    Ok(StartInfo {
         pid,
         warnings,
-        ..Started::default()
+        ..StartInfo::default()
     })
 }
 
 /// Creates the working directory in a created, not yet started container, and writes it to the spec
 /// for later execs.
-fn make_late_cwd(bundle: &Bundle, plan: &mut Plan, pid: i32, cwd: &Path) -> std::io::Result<()> {
-    host_info::make_folder(Path::new(&format!("/proc/{pid}/root")), cwd)?;
+fn create_deferred_cwd(
+    bundle: &Bundle,
+    plan: &mut LaunchPlan,
+    pid: i32,
+    cwd: &Path,
+) -> std::io::Result<()> {
+    host_info::create_dir_in_root(Path::new(&format!("/proc/{pid}/root")), cwd)?;
     plan.spec["process"]["cwd"] = cwd.to_string_lossy().into();
     std::fs::write(bundle.spec(), serde_json::to_vec(&plan.spec)?)
 }
 
 /// Returns true if the spec temporarily permits more capabilities than the process keeps.
-fn lent(spec: &serde_json::Value) -> bool {
+fn has_temporary_caps(spec: &serde_json::Value) -> bool {
     let set = |name: &str| spec.pointer(&format!("/process/capabilities/{name}"));
     set("permitted") != set("bounding")
 }
@@ -265,38 +276,39 @@ fn lent(spec: &serde_json::Value) -> bool {
 fn builder(
     id: &str,
     state: &Path,
-    executor: Confined,
+    executor: SeccompExecutor,
     terminal: Option<PathBuf>,
-    ends: Ends,
-) -> Result<ContainerBuilder, Failure> {
-    let tenant = executor.tenant;
+    stdio: ChildStdio,
+) -> Result<ContainerBuilder, StartFailure> {
+    let is_exec = executor.is_exec;
     let mut builder = ContainerBuilder::new(id.to_owned(), SyscallType::default())
         .with_root_path(state)
-        .map_err(|e| create_failure(tenant, &chain(&e)))?
+        .map_err(|e| create_failure(is_exec, &error_chain(&e)))?
         .with_executor(executor)
         .with_console_socket(terminal);
-    if let Some(stdin) = ends.stdin {
+    if let Some(stdin) = stdio.stdin {
         builder = builder.with_stdin(stdin);
     }
-    if let Some(stdout) = ends.stdout {
+    if let Some(stdout) = stdio.stdout {
         builder = builder.with_stdout(stdout);
     }
-    if let Some(stderr) = ends.stderr {
+    if let Some(stderr) = stdio.stderr {
         builder = builder.with_stderr(stderr);
     }
     Ok(builder)
 }
 
 /// Writes the spec for libcontainer and the seccomp filter for later execs. Returns the filter.
-fn write_plan(bundle: &Bundle, plan: &Plan) -> std::io::Result<Vec<seccomp::Instruction>> {
+fn write_plan(bundle: &Bundle, plan: &LaunchPlan) -> std::io::Result<Vec<seccomp::Instruction>> {
     std::fs::create_dir_all(bundle.state())?;
     std::fs::write(bundle.spec(), serde_json::to_vec(&plan.spec)?)?;
     let Some(profile) = plan.seccomp.profile() else {
         return Ok(Vec::new());
     };
     let filter = seccomp::compile(&profile, seccomp::Arch::native());
-    let words: Vec<(u16, u8, u8, u32)> = filter.iter().map(|i| (i.code, i.jt, i.jf, i.k)).collect();
-    let bytes = postcard::to_allocvec(&words).map_err(std::io::Error::other)?;
+    let fields: Vec<(u16, u8, u8, u32)> =
+        filter.iter().map(|i| (i.code, i.jt, i.jf, i.k)).collect();
+    let bytes = postcard::to_allocvec(&fields).map_err(std::io::Error::other)?;
     std::fs::write(bundle.filter(), bytes)?;
     Ok(filter)
 }
@@ -306,18 +318,18 @@ fn read_filter(bundle: &Bundle) -> std::io::Result<Vec<seccomp::Instruction>> {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
         other => other?,
     };
-    let words: Vec<(u16, u8, u8, u32)> =
+    let fields: Vec<(u16, u8, u8, u32)> =
         postcard::from_bytes(&bytes).map_err(std::io::Error::other)?;
     let instruction = |(code, jt, jf, k)| seccomp::Instruction { code, jt, jf, k };
-    Ok(words.into_iter().map(instruction).collect())
+    Ok(fields.into_iter().map(instruction).collect())
 }
 
 /// Parameters of an exec in a running container.
-pub(super) struct Joining<'a> {
+pub(super) struct ExecContext<'a> {
     pub(super) id: &'a str,
     pub(super) bundle: &'a Bundle,
     /// PID of the container's init process.
-    pub(super) init: i32,
+    pub(super) init_pid: i32,
     pub(super) spec: &'a ExecSpec,
     /// The container's `--group-add`.
     pub(super) group_add: &'a [String],
@@ -325,7 +337,7 @@ pub(super) struct Joining<'a> {
     pub(super) number: u64,
 }
 
-impl Joining<'_> {
+impl ExecContext<'_> {
     pub(super) fn console(&self) -> PathBuf {
         self.bundle.0.join(format!("console-{}.sock", self.number))
     }
@@ -356,91 +368,99 @@ impl Joining<'_> {
     /// Cgroup v2 allows no processes in a cgroup that enables controllers for its children.
     fn sub_cgroup(&self, spec: &serde_json::Value) -> Option<String> {
         let own = spec.pointer("/linux/cgroupsPath")?.as_str()?;
-        let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", self.init)).ok()?;
+        let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", self.init_pid)).ok()?;
         // On cgroup v1 the file does not start with `0::`.
         let (_, below) = groups.strip_prefix("0::")?.split_once(&format!("{own}/"))?;
         Some(below.trim_end().to_owned())
     }
 }
 
-/// Starts a process in the container, reports the result to `verdict` and exits.
-pub(super) fn join(joining: &Joining<'_>, ends: Ends, verdict: &Verdict) -> ! {
+/// Starts a process in the container, reports the result to `error_pipe` and exits.
+pub(super) fn run_exec(
+    context: &ExecContext<'_>,
+    stdio: ChildStdio,
+    error_pipe: &ErrorPipeWriter,
+) -> ! {
     rustix::process::umask(UMASK);
-    let entered = enter(joining, ends, verdict);
-    let _ = std::fs::remove_dir_all(joining.state());
-    match entered {
-        Ok(pid) => verdict.start(Started {
+    let result = start_exec(context, stdio, error_pipe);
+    let _ = std::fs::remove_dir_all(context.state());
+    match result {
+        Ok(pid) => error_pipe.report_started(StartInfo {
             pid,
-            ..Started::default()
+            ..StartInfo::default()
         }),
-        Err(failure) => verdict.fail(&failure),
+        Err(failure) => error_pipe.report_failure(&failure),
     }
     kernel::exit_now(0)
 }
 
-fn enter(joining: &Joining<'_>, ends: Ends, verdict: &Verdict) -> Result<i32, Failure> {
-    let bundle = joining.bundle;
+fn start_exec(
+    context: &ExecContext<'_>,
+    stdio: ChildStdio,
+    error_pipe: &ErrorPipeWriter,
+) -> Result<i32, StartFailure> {
+    let bundle = context.bundle;
     let io = |e: std::io::Error| create_failure(true, &e.to_string());
     let spec: serde_json::Value =
         serde_json::from_slice(&std::fs::read(bundle.spec()).map_err(io)?)
             .map_err(|e| io(e.into()))?;
-    let exec = joining.spec;
-    let root = PathBuf::from(format!("/proc/{}/root", joining.init));
-    let tenant = oci::Tenant {
+    let exec = context.spec;
+    let root = PathBuf::from(format!("/proc/{}/root", context.init_pid));
+    let exec_config = oci::ExecConfig {
         args: &exec.args,
         env: &exec.env,
         tty: exec.tty,
         working_dir: &exec.working_dir,
         user: &exec.user,
-        group_add: joining.group_add,
+        group_add: context.group_add,
         privileged: exec.privileged,
-        available: cgroup::capabilities(),
+        available: cgroup::bounding_set(),
     };
     let (passwd, group) = if exec.user.is_empty() {
         Default::default()
     } else {
-        let read = |path| host_info::read_inside(&root, path);
+        let read = |path| host_info::read_in_root(&root, path);
         (read("etc/passwd"), read("etc/group"))
     };
     let (process, user, capabilities) =
-        oci::tenant_process(&spec, &tenant, &passwd, &group).map_err(|e| refused(&e))?;
+        oci::exec_process(&spec, &exec_config, &passwd, &group).map_err(|e| spec_failure(&e))?;
     if !exec.working_dir.is_empty() {
-        let folder = &exec.working_dir;
-        let told = |e: std::io::Error| {
+        let dir = &exec.working_dir;
+        let describe = |e: std::io::Error| {
             format!(
-                "chdir to cwd (\"{folder}\") set in config.json failed: {}",
-                reason(&e)
+                "chdir to cwd (\"{dir}\") set in config.json failed: {}",
+                os_error_text(&e)
             )
         };
-        host_info::find_folder(&root, Path::new(folder))
-            .map_err(|e| create_failure(true, &told(e)))?;
+        host_info::check_dir_in_root(&root, Path::new(dir))
+            .map_err(|e| create_failure(true, &describe(e)))?;
     }
-    let file = joining.prepare(&process).map_err(io)?;
-    ends.give_to(user.uid, user.gid);
-    let executor = Confined {
+    let file = context.prepare(&process).map_err(io)?;
+    stdio.chown(user.uid, user.gid);
+    let executor = SeccompExecutor {
         filter: read_filter(bundle).map_err(io)?,
         capabilities: capabilities.0,
-        lent: lent(&serde_json::json!({ "process": process })),
-        tenant: true,
-        late_cwd: None,
-        verdict: verdict.clone(),
+        has_temporary_caps: has_temporary_caps(&serde_json::json!({ "process": process })),
+        is_exec: true,
+        deferred_cwd: None,
+        error_pipe: error_pipe.clone(),
     };
-    let terminal = exec.tty.then(|| joining.console());
-    let overheard = log_capture::listen();
-    builder(joining.id, &joining.state(), executor, terminal, ends)?
+    let terminal = exec.tty.then(|| context.console());
+    let captured_log = log_capture::start();
+    builder(context.id, &context.state(), executor, terminal, stdio)?
         .as_tenant()
         .with_process(Some(&file))
-        .with_sub_cgroup(joining.sub_cgroup(&spec))
+        .with_sub_cgroup(context.sub_cgroup(&spec))
         .with_detach(true)
         .build()
         .map(|pid| pid.as_raw())
-        .map_err(|e| create_failure(true, &overheard.explain(chain(&e))))
+        .map_err(|e| create_failure(true, &captured_log.explain(error_chain(&e))))
 }
 
 /// Mounts the root file system. Runs in the shim itself, whose mount namespace holds the mount.
-pub(super) fn mount_root(launch: &Launch) -> Result<(), Failure> {
-    let bundle = Bundle::of(launch);
-    let own = rootfs::Own::of(&launch.task_dir);
+pub(super) fn mount_root(launch: &LaunchSpec) -> Result<(), StartFailure> {
+    let bundle = Bundle::for_launch(launch);
+    let own = rootfs::OverlayDirs::new(&launch.task_dir);
     let mounted = rootfs::mount(&launch.layers, &own, &bundle.root(), &bundle.links());
     mounted.map_err(|e| create_failure(false, &format!("error mounting the root file system: {e}")))
 }

@@ -1,14 +1,16 @@
 //! Entry point of the binary when it runs as a shim or as a container's init. Runs before any
 //! thread is created.
 
-use super::client::PASSED_MAX;
+use super::client::PASSED_FDS_MAX;
 use super::create::{self, Bundle};
 use super::error_pipe;
 use super::kernel::{self, Fork};
 use super::monitor::Monitor;
 use super::record::ExitRecord;
-use super::session::Session;
-use super::wire::{Answer, Failure, LAUNCH_BYTES_MAX, Launch, Started, WAITING_MAX};
+use super::session::ProcessIo;
+use super::wire::{
+    EARLY_CLIENTS_MAX, LAUNCH_BYTES_MAX, LaunchSpec, Response, StartFailure, StartInfo,
+};
 use super::{binds, cgroup, files, init, rootfs};
 use rustix::mount::MountPropagationFlags;
 use std::ffi::{OsStr, OsString};
@@ -20,7 +22,7 @@ use std::path::Path;
 pub(crate) const INIT_NAME: &str = "docker-init";
 
 /// Path of the running executable. It works even after the file was replaced or deleted.
-const OWN_BINARY: &str = "/proc/self/exe";
+const SELF_EXE: &str = "/proc/self/exe";
 
 /// Makes the shim the OOM killer's last choice, because it must outlive its container.
 const OOM_SCORE: &str = "-999";
@@ -28,10 +30,10 @@ const OOM_SCORE: &str = "-999";
 /// Runs the shim. `args` is the full argument vector.
 ///
 /// The launch is read from fd 0 with `recvmsg`, because its first byte may carry the connections of
-/// clients that attached before the start ([`super::wire::Launch::waiting`]).
+/// clients that attached before the start ([`super::wire::LaunchSpec::early_clients`]).
 pub(crate) fn main(args: &[OsString]) -> ! {
-    let called = args.first().and_then(|path| Path::new(path).file_name());
-    if called == Some(OsStr::new(INIT_NAME)) {
+    let program = args.first().and_then(|path| Path::new(path).file_name());
+    if program == Some(OsStr::new(INIT_NAME)) {
         let rest = args.get(1..).unwrap_or_default();
         init::run(rest.strip_prefix(&[OsString::from("--")]).unwrap_or(rest));
     }
@@ -53,24 +55,28 @@ pub(crate) fn main(args: &[OsString]) -> ! {
     let Some((launch, mut connections)) = read_launch() else {
         kernel::exit_now(1);
     };
-    if super::monitor::alive(&launch.run_dir, &launch.id) {
+    if super::monitor::is_listening(&launch.run_dir, &launch.id) {
         let error = format!("container {} is already running", launch.id);
-        answer(&Answer::Failed(failure("shim", error)));
+        respond(&Response::Failed(failure("shim", error)));
         kernel::exit_now(0);
     }
-    match begin(&launch) {
+    match start_container(&launch) {
         Ok((mut monitor, started)) => {
-            let waiting = launch.waiting.len().min(WAITING_MAX).min(connections.len());
+            let waiting = launch
+                .early_clients
+                .len()
+                .min(EARLY_CLIENTS_MAX)
+                .min(connections.len());
             // The remaining sockets are only held open for the agent.
             std::mem::forget(connections.split_off(waiting));
-            monitor.attach_waiting(&launch.waiting, connections);
-            answer(&Answer::Started(started));
+            monitor.attach_waiting(&launch.early_clients, connections);
+            respond(&Response::StartInfo(started));
             drop(launch);
             monitor.run()
         }
         Err(failure) => {
             clean_up(&launch);
-            answer(&Answer::Failed(failure));
+            respond(&Response::Failed(failure));
             kernel::exit_now(0)
         }
     }
@@ -78,17 +84,18 @@ pub(crate) fn main(args: &[OsString]) -> ! {
 
 /// Reads the launch and its descriptors: first the waiting clients' connections, then the sockets
 /// to hold open.
-fn read_launch() -> Option<(Launch, Vec<OwnedFd>)> {
+fn read_launch() -> Option<(LaunchSpec, Vec<OwnedFd>)> {
     use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
     let mut bytes = Vec::new();
     let mut connections = Vec::new();
     let mut buffer = [0; 8 * 1024];
-    let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(PASSED_MAX))];
+    let mut space =
+        [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(PASSED_FDS_MAX))];
     loop {
         let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-        let pieces = &mut [std::io::IoSliceMut::new(&mut buffer)];
+        let iov = &mut [std::io::IoSliceMut::new(&mut buffer)];
         let stdin = rustix::stdio::stdin();
-        let message = recvmsg(stdin, pieces, &mut ancillary, RecvFlags::CMSG_CLOEXEC).ok()?;
+        let message = recvmsg(stdin, iov, &mut ancillary, RecvFlags::CMSG_CLOEXEC).ok()?;
         for part in ancillary.drain() {
             if let RecvAncillaryMessage::ScmRights(fds) = part {
                 connections.extend(fds);
@@ -107,8 +114,8 @@ fn read_launch() -> Option<(Launch, Vec<OwnedFd>)> {
 
 /// Sends the response to the launch, then redirects fd 0 to /dev/null, because the agent reads
 /// until EOF.
-fn answer(answer: &Answer) {
-    let bytes = postcard::to_allocvec(answer).unwrap_or_default();
+fn respond(response: &Response) {
+    let bytes = postcard::to_allocvec(response).unwrap_or_default();
     if let Ok(socket) = rustix::io::dup(rustix::stdio::stdin()) {
         let mut socket = std::fs::File::from(socket);
         let _ = socket.write_all(&bytes);
@@ -118,8 +125,8 @@ fn answer(answer: &Answer) {
     }
 }
 
-fn failure(what: &str, error: impl std::fmt::Display) -> Failure {
-    Failure {
+fn failure(what: &str, error: impl std::fmt::Display) -> StartFailure {
+    StartFailure {
         exit_code: 128,
         message: format!("{what}: {error}"),
     }
@@ -127,49 +134,49 @@ fn failure(what: &str, error: impl std::fmt::Display) -> Failure {
 
 /// Returns a detached bind mount of this binary. Returns `None` if an upgrade has unlinked it,
 /// because the kernel cannot bind-mount a deleted file.
-fn own_binary() -> std::io::Result<Option<OwnedFd>> {
+fn clone_self_exe() -> std::io::Result<Option<OwnedFd>> {
     use rustix::mount::OpenTreeFlags;
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    match rustix::mount::open_tree(rustix::fs::CWD, OWN_BINARY, flags) {
+    match rustix::mount::open_tree(rustix::fs::CWD, SELF_EXE, flags) {
         Err(rustix::io::Errno::NOENT) => Ok(None),
         opened => Ok(Some(opened?)),
     }
 }
 
-/// Bind-mounts the init binary at `at`. If `binary` is `None`, mounts a copy in the task directory,
+/// Bind-mounts the init binary at `target`. If `binary` is `None`, mounts a copy in the task directory,
 /// because the run directory may be `noexec`.
-fn place_init(binary: Option<&OwnedFd>, launch: &Launch, at: &Path) -> std::io::Result<()> {
-    std::fs::File::create(at)?;
+fn mount_init(binary: Option<&OwnedFd>, launch: &LaunchSpec, target: &Path) -> std::io::Result<()> {
+    std::fs::File::create(target)?;
     let Some(binary) = binary else {
         let copy = launch.task_dir.join("init");
-        std::fs::copy(OWN_BINARY, &copy)?;
-        return Ok(rustix::mount::mount_bind(&copy, at)?);
+        std::fs::copy(SELF_EXE, &copy)?;
+        return Ok(rustix::mount::mount_bind(&copy, target)?);
     };
     let empty = rustix::mount::MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
     Ok(rustix::mount::move_mount(
         binary,
         "",
         rustix::fs::CWD,
-        at,
+        target,
         empty,
     )?)
 }
 
 /// Creates and starts the container. After a failure none of its processes run.
-fn begin(launch: &Launch) -> Result<(Monitor, Started), Failure> {
-    let bundle = Bundle::of(launch);
-    let late = binds::take_late(&launch.inputs).map_err(|e| failure("bind mounts", e))?;
+fn start_container(launch: &LaunchSpec) -> Result<(Monitor, StartInfo), StartFailure> {
+    let bundle = Bundle::for_launch(launch);
+    let deferred = binds::clone_deferred(&launch.inputs).map_err(|e| failure("bind mounts", e))?;
     let prepare = || -> std::io::Result<OwnedFd> {
         std::fs::create_dir_all(&bundle.0)?;
         let init = launch.inputs.create.host.init == Some(true);
         // This must happen in the mount namespace that contains the binary.
-        let binary = init.then(own_binary).transpose()?;
+        let binary = init.then(clone_self_exe).transpose()?;
         // Use a slave mount namespace: host mounts propagate in, ours do not propagate out.
-        kernel::own_mounts()?;
+        kernel::unshare_mounts()?;
         let flags = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
         rustix::mount::mount_change("/", flags)?;
         if let Some(binary) = binary {
-            place_init(binary.as_ref(), launch, &bundle.init())?;
+            mount_init(binary.as_ref(), launch, &bundle.init())?;
         }
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         super::monitor::bind(&launch.run_dir, &launch.id)
@@ -177,31 +184,31 @@ fn begin(launch: &Launch) -> Result<(Monitor, Started), Failure> {
     let listener = prepare().map_err(|e| failure("shim", e))?;
     ExitRecord::remove(&launch.task_dir).map_err(|e| failure("exit record", e))?;
     create::mount_root(launch)?;
-    let children = kernel::watch_children().map_err(|e| failure("shim", e))?;
+    let children = kernel::sigchld_fd().map_err(|e| failure("shim", e))?;
     let config = &launch.inputs.create.config;
-    let (mut session, ends) = Session::open(config.tty, config.open_stdin, &bundle.console())
+    let (mut session, stdio) = ProcessIo::open(config.tty, config.open_stdin, &bundle.console())
         .map_err(|e| failure("stdio", e))?;
-    let (mut pending, verdict) = error_pipe::pipe().map_err(|e| failure("shim", e))?;
+    let (mut reader, writer) = error_pipe::pipe().map_err(|e| failure("shim", e))?;
     match kernel::fork().map_err(|e| failure("shim", e))? {
         Fork::Child => {
-            drop(pending);
-            create::make(launch, &late, ends, &verdict)
+            drop(reader);
+            create::run_create(launch, &deferred, stdio, &writer)
         }
         Fork::Parent(_) => {
-            drop(verdict);
-            drop(ends);
-            drop(late);
+            drop(writer);
+            drop(stdio);
+            drop(deferred);
         }
     }
-    let mut started = pending
+    let mut started = reader
         .read()
-        .unwrap_or_else(|| Err(failure("shim", "no verdict")))?;
-    started.started = super::monitor::wall();
+        .unwrap_or_else(|| Err(failure("shim", "no start result")))?;
+    started.started = super::monitor::unix_nanos();
     let size = &launch.inputs.create.host.console_size;
     session
-        .take_terminal()
+        .receive_terminal()
         .map_err(|e| failure("terminal", e))?;
-    session.give_terminal(started.pid);
+    session.chown_terminal(started.pid);
     if let [height, width] = size.as_slice() {
         session.resize(
             u16::try_from(*height).unwrap_or(0),
@@ -213,9 +220,9 @@ fn begin(launch: &Launch) -> Result<(Monitor, Started), Failure> {
 }
 
 /// Cleans up after a failed start.
-fn clean_up(launch: &Launch) {
-    let bundle = Bundle::of(launch);
-    let _ = cgroup::sweep(&launch.inputs.cgroup_path);
+fn clean_up(launch: &LaunchSpec) {
+    let bundle = Bundle::for_launch(launch);
+    let _ = cgroup::destroy(&launch.inputs.cgroup_path);
     rootfs::unmount(&bundle.root());
     rootfs::unmount(&bundle.init());
     bundle.remove();
@@ -224,7 +231,7 @@ fn clean_up(launch: &Launch) {
 
 /// Removes the bundle and socket that a killed shim left in the run directory, which would block
 /// the container's next start. The shim's mounts vanished with its namespace.
-pub(crate) fn forget(run_dir: &Path, id: &str) {
+pub(crate) fn remove_stale_files(run_dir: &Path, id: &str) {
     Bundle(run_dir.join(id)).remove();
     let _ = std::fs::remove_file(run_dir.join(format!("{id}.sock")));
 }

@@ -4,7 +4,7 @@
 //! which is close-on-exec. A process that fails writes the reason. EOF therefore means that all are
 //! done and, if none reported a failure, that the program is running.
 
-use super::wire::{Failure, Started};
+use super::wire::{StartFailure, StartInfo};
 use rustix::pipe::PipeFlags;
 use serde::{Deserialize, Serialize};
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,75 +15,76 @@ const BYTES_MAX: usize = 32 * 1024;
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Message {
-    Started(Started),
-    Failed(Failure),
+    Started(StartInfo),
+    Failed(StartFailure),
 }
 
 /// The write end of the pipe.
 #[derive(Clone)]
-pub(super) struct Verdict(Rc<OwnedFd>);
+pub(super) struct ErrorPipeWriter(Rc<OwnedFd>);
 
 /// The read end of the pipe, and the bytes read so far.
-pub(super) struct Pending {
+pub(super) struct ErrorPipeReader {
     pub(super) pipe: OwnedFd,
     bytes: Vec<u8>,
 }
 
-pub(super) fn pipe() -> std::io::Result<(Pending, Verdict)> {
+pub(super) fn pipe() -> std::io::Result<(ErrorPipeReader, ErrorPipeWriter)> {
     let (reader, writer) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC)?;
-    let pending = Pending {
+    let error_reader = ErrorPipeReader {
         pipe: reader,
         bytes: Vec::new(),
     };
-    Ok((pending, Verdict(Rc::new(writer))))
+    Ok((error_reader, ErrorPipeWriter(Rc::new(writer))))
 }
 
-impl Verdict {
-    pub(super) fn fail(&self, failure: &Failure) {
-        self.say(&Message::Failed(Failure {
+impl ErrorPipeWriter {
+    pub(super) fn report_failure(&self, failure: &StartFailure) {
+        self.send(&Message::Failed(StartFailure {
             exit_code: failure.exit_code,
             message: failure.message.chars().take(BYTES_MAX / 16).collect(),
         }));
     }
 
-    pub(super) fn start(&self, started: Started) {
-        self.say(&Message::Started(started));
+    pub(super) fn report_started(&self, started: StartInfo) {
+        self.send(&Message::Started(started));
     }
 
-    fn say(&self, message: &Message) {
+    fn send(&self, message: &Message) {
         if let Ok(bytes) = postcard::to_allocvec_cobs(message) {
             let _ = rustix::io::write(self.0.as_fd(), &bytes);
         }
     }
 }
 
-impl Pending {
+impl ErrorPipeReader {
     /// Reads the available data. Returns `None` until all writers have closed the pipe.
-    pub(super) fn read(&mut self) -> Option<Result<Started, Failure>> {
+    pub(super) fn read(&mut self) -> Option<Result<StartInfo, StartFailure>> {
         let mut buffer = [0; 512];
         loop {
             match rustix::io::read(&self.pipe, &mut buffer) {
-                Ok(0) => return Some(self.verdict()),
+                Ok(0) => return Some(self.decode()),
                 Ok(length) if self.bytes.len() < BYTES_MAX => {
                     self.bytes.extend(buffer.iter().take(length));
                 }
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(rustix::io::Errno::AGAIN) => return None,
-                Err(_) => return Some(self.verdict()),
+                Err(_) => return Some(self.decode()),
             }
         }
     }
 
     /// Decodes the result. The first failure wins, because it caused the later ones.
-    fn verdict(&mut self) -> Result<Started, Failure> {
-        let mut started = Err(Failure {
+    fn decode(&mut self) -> Result<StartInfo, StartFailure> {
+        let mut started = Err(StartFailure {
             exit_code: 128,
-            message: "OCI runtime create failed: the runtime ended without a word".to_owned(),
+            message: "OCI runtime create failed: the runtime exited without reporting a result"
+                .to_owned(),
         });
         for frame in self.bytes.split_mut(|byte| *byte == 0) {
             match postcard::from_bytes_cobs(frame) {
                 Ok(Message::Failed(failure)) => return Err(failure),
-                Ok(Message::Started(there)) => started = Ok(there),
+                Ok(Message::Started(reported)) => started = Ok(reported),
                 Err(_) => {}
             }
         }
@@ -97,27 +98,27 @@ mod tests {
 
     #[test]
     fn the_first_failure_wins_and_an_empty_pipe_is_a_failure() {
-        let (mut pending, verdict) = pipe().unwrap();
-        drop(verdict);
-        assert!(pending.read().unwrap().is_err());
+        let (mut reader, writer) = pipe().unwrap();
+        drop(writer);
+        assert!(reader.read().unwrap().is_err());
 
-        let (mut pending, verdict) = pipe().unwrap();
-        verdict.start(Started {
+        let (mut reader, writer) = pipe().unwrap();
+        writer.report_started(StartInfo {
             pid: 7,
-            ..Started::default()
+            ..StartInfo::default()
         });
-        drop(verdict);
-        assert_eq!(pending.read().unwrap().unwrap().pid, 7);
+        drop(writer);
+        assert_eq!(reader.read().unwrap().unwrap().pid, 7);
 
-        let (mut pending, verdict) = pipe().unwrap();
+        let (mut reader, writer) = pipe().unwrap();
         for reason in ["cause", "consequence"] {
-            verdict.fail(&Failure {
+            writer.report_failure(&StartFailure {
                 exit_code: 127,
                 message: reason.to_owned(),
             });
         }
-        verdict.start(Started::default());
-        drop(verdict);
-        assert_eq!(pending.read().unwrap().unwrap_err().message, "cause");
+        writer.report_started(StartInfo::default());
+        drop(writer);
+        assert_eq!(reader.read().unwrap().unwrap_err().message, "cause");
     }
 }

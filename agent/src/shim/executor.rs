@@ -5,9 +5,9 @@
 //! user, so permission checks apply to that user. libcontainer's own seccomp support needs a C
 //! library and is compiled out; it would only log a warning and start the container unconfined.
 
-use super::error_pipe::Verdict;
+use super::error_pipe::ErrorPipeWriter;
 use super::kernel;
-use super::wire::Failure;
+use super::wire::StartFailure;
 use crate::oci::seccomp::Instruction;
 use libcontainer::oci_spec::runtime::Spec;
 use libcontainer::workload::{
@@ -23,10 +23,10 @@ const CREATE_PREFIX: &str = "failed to create task for container: failed to crea
 const EXEC_PREFIX: &str =
     "OCI runtime exec failed: exec failed: unable to start container process: ";
 
-/// Formats a start failure as Docker does. `tenant` is true for an exec.
-pub(super) fn start_failure(tenant: bool, exit_code: i32, reason: &str) -> Failure {
-    let prefix = if tenant { EXEC_PREFIX } else { CREATE_PREFIX };
-    Failure {
+/// Formats a start failure as Docker does. `is_exec` is true for an exec.
+pub(super) fn start_failure(is_exec: bool, exit_code: i32, reason: &str) -> StartFailure {
+    let prefix = if is_exec { EXEC_PREFIX } else { CREATE_PREFIX };
+    StartFailure {
         exit_code,
         message: format!("{prefix}{reason}: unknown"),
     }
@@ -34,26 +34,26 @@ pub(super) fn start_failure(tenant: bool, exit_code: i32, reason: &str) -> Failu
 
 /// A libcontainer executor that starts the program under a seccomp filter.
 #[derive(Clone)]
-pub(super) struct Confined {
+pub(super) struct SeccompExecutor {
     /// The seccomp filter. Empty means unconfined.
     pub(super) filter: Vec<Instruction>,
     /// Bit mask of the capabilities that the process keeps.
     pub(super) capabilities: u64,
     /// Whether CAP_SYS_ADMIN was added temporarily to install the seccomp filter.
-    pub(super) lent: bool,
-    pub(super) tenant: bool,
+    pub(super) has_temporary_caps: bool,
+    pub(super) is_exec: bool,
     /// A working directory that did not exist yet when libcontainer changed directory.
-    pub(super) late_cwd: Option<PathBuf>,
-    pub(super) verdict: Verdict,
+    pub(super) deferred_cwd: Option<PathBuf>,
+    pub(super) error_pipe: ErrorPipeWriter,
 }
 
-impl Executor for Confined {
+impl Executor for SeccompExecutor {
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
-        match find(spec) {
+        match resolve_program(spec) {
             Ok(_) => Ok(()),
             Err((exit_code, reason)) => {
-                let failure = start_failure(self.tenant, exit_code, &reason);
-                self.verdict.fail(&failure);
+                let failure = start_failure(self.is_exec, exit_code, &reason);
+                self.error_pipe.report_failure(&failure);
                 Err(ExecutorValidationError::ArgValidationError(reason))
             }
         }
@@ -66,39 +66,49 @@ impl Executor for Confined {
 
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
         let fail = |reason: String| {
-            self.verdict.fail(&start_failure(self.tenant, 128, &reason));
+            self.error_pipe
+                .report_failure(&start_failure(self.is_exec, 128, &reason));
             ExecutorError::Other(reason)
         };
-        if let Some(cwd) = &self.late_cwd {
-            std::env::set_current_dir(cwd)
-                .map_err(|e| fail(format!("chdir to cwd ({cwd:?}) failed: {}", reason(&e))))?;
+        if let Some(cwd) = &self.deferred_cwd {
+            std::env::set_current_dir(cwd).map_err(|e| {
+                fail(format!(
+                    "chdir to cwd ({cwd:?}) failed: {}",
+                    os_error_text(&e)
+                ))
+            })?;
         }
-        let path = find(spec).map_err(|(_, reason)| fail(reason))?;
-        let text = |s: &str| CString::new(s).map_err(|_| fail(format!("{s:?} has a zero byte")));
-        let texts = |list: Vec<String>| list.iter().map(|s| text(s)).collect::<Result<Vec<_>, _>>();
-        let program = text(&path.to_string_lossy())?;
-        let (args, env) = (texts(args(spec))?, texts(env(spec))?);
+        let path = resolve_program(spec).map_err(|(_, reason)| fail(reason))?;
+        let c_string =
+            |s: &str| CString::new(s).map_err(|_| fail(format!("{s:?} has a zero byte")));
+        let c_strings = |list: Vec<String>| {
+            list.iter()
+                .map(|s| c_string(s))
+                .collect::<Result<Vec<_>, _>>()
+        };
+        let program = c_string(&path.to_string_lossy())?;
+        let (args, env) = (c_strings(args(spec))?, c_strings(env(spec))?);
         kernel::reset_signals();
         if !self.filter.is_empty() {
             kernel::install_filter(&self.filter)
                 .map_err(|e| fail(format!("error installing the seccomp filter: {e}")))?;
         }
-        if self.lent {
+        if self.has_temporary_caps {
             kernel::set_capabilities(self.capabilities)
                 .map_err(|e| fail(format!("error dropping capabilities: {e}")))?;
         }
-        let error = kernel::execute(&program, &args, &env);
+        let error = kernel::execve(&program, &args, &env);
         // As in runc, the container counts as started even though `execve` failed.
-        let reason = reason(&error);
+        let reason = os_error_text(&error);
         eprintln!("exec {}: {reason}", path.display());
         kernel::exit_now(255)
     }
 }
 
 /// Returns the OS error text in lower case, without Rust's "(os error 8)" suffix.
-pub(super) fn reason(error: &std::io::Error) -> String {
-    let text = error.to_string();
-    let bare = text.split(" (os error").next().unwrap_or_default();
+pub(super) fn os_error_text(error: &std::io::Error) -> String {
+    let c_string = error.to_string();
+    let bare = c_string.split(" (os error").next().unwrap_or_default();
     bare.to_lowercase()
 }
 
@@ -114,22 +124,22 @@ fn env(spec: &Spec) -> Vec<String> {
 
 /// Resolves the program as the container's user. On failure, returns Docker's exit code and Go's
 /// error text, which is what Docker shows.
-fn find(spec: &Spec) -> Result<PathBuf, (i32, String)> {
+fn resolve_program(spec: &Spec) -> Result<PathBuf, (i32, String)> {
     use rustix::fs::{Access, access};
     let args = args(spec);
     let name = args.first().map(String::as_str).unwrap_or_default();
     let executable = |path: &str| access(path, Access::EXEC_OK);
     if name.contains('/') {
-        let found = std::fs::metadata(name).map_err(|e| match e.kind() {
+        let metadata = std::fs::metadata(name).map_err(|e| match e.kind() {
             std::io::ErrorKind::PermissionDenied => {
                 (126, format!("exec: \"{name}\": permission denied"))
             }
             _ => (
                 127,
-                format!("exec: \"{name}\": stat {name}: {}", reason(&e)),
+                format!("exec: \"{name}\": stat {name}: {}", os_error_text(&e)),
             ),
         })?;
-        if found.is_dir() {
+        if metadata.is_dir() {
             return Err((126, format!("exec: \"{name}\": is a directory")));
         }
         return match executable(name) {
@@ -138,13 +148,13 @@ fn find(spec: &Spec) -> Result<PathBuf, (i32, String)> {
         };
     }
     let env = env(spec);
-    let folders = env
+    let dirs = env
         .iter()
         .find_map(|v| v.strip_prefix("PATH="))
         .unwrap_or_default();
-    for folder in folders.split(':').filter(|_| !name.is_empty()) {
-        let folder = if folder.is_empty() { "." } else { folder };
-        let path = format!("{folder}/{name}");
+    for dir in dirs.split(':').filter(|_| !name.is_empty()) {
+        let dir = if dir.is_empty() { "." } else { dir };
+        let path = format!("{dir}/{name}");
         let file = std::fs::metadata(&path).is_ok_and(|m| m.is_file());
         if file && executable(&path).is_ok() {
             return Ok(PathBuf::from(path));

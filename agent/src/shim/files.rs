@@ -10,41 +10,41 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::sync::OnceLock;
 
 /// Environment variable that passes the agent's original limit to a shim.
-const VARIABLE: &str = "SKEP_OPEN_FILES";
+const ENV_VAR: &str = "SKEP_OPEN_FILES";
 
 /// The agent's original soft limit. Set only if the limit was raised.
-static INHERITED: OnceLock<u64> = OnceLock::new();
+static ORIGINAL_LIMIT: OnceLock<u64> = OnceLock::new();
 
 /// Raises the agent's soft limit to the hard limit.
 pub(crate) fn raise() {
     let limit = getrlimit(Resource::Nofile);
-    let Some(inherited) = limit.current.filter(|_| limit.current != limit.maximum) else {
+    let Some(original) = limit.current.filter(|_| limit.current != limit.maximum) else {
         return;
     };
-    match set(limit.maximum) {
+    match set_soft_limit(limit.maximum) {
         Ok(()) => {
-            let _ = INHERITED.set(inherited);
+            let _ = ORIGINAL_LIMIT.set(original);
         }
-        Err(e) => log::warn!("no more than {inherited} files may be open: {e}"),
+        Err(e) => log::warn!("cannot raise the open file limit above {original}: {e}"),
     }
 }
 
 /// Returns the environment variable for a new shim, if the limit was raised.
-pub(super) fn inherited() -> Option<(&'static str, String)> {
-    let inherited = INHERITED.get()?;
-    Some((VARIABLE, inherited.to_string()))
+pub(super) fn env_var() -> Option<(&'static str, String)> {
+    let original = ORIGINAL_LIMIT.get()?;
+    Some((ENV_VAR, original.to_string()))
 }
 
 /// Restores the agent's original limit in a shim.
 pub(super) fn restore() {
-    let told = std::env::var(VARIABLE).ok();
-    if let Some(inherited) = told.and_then(|text| text.parse().ok()) {
+    let value = std::env::var(ENV_VAR).ok();
+    if let Some(original) = value.and_then(|text| text.parse().ok()) {
         // On failure the higher limit stays, which is harmless.
-        let _ = set(Some(inherited));
+        let _ = set_soft_limit(Some(original));
     }
 }
 
-fn set(current: Option<u64>) -> io::Result<()> {
+fn set_soft_limit(current: Option<u64>) -> io::Result<()> {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current, ..limit })
 }

@@ -8,28 +8,28 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 /// Environment variable that names the cgroup for a shim to join.
-const VARIABLE: &str = "SKEP_SHIM_CGROUP";
+const ENV_VAR: &str = "SKEP_SHIM_CGROUP";
 
-static HOME: OnceLock<PathBuf> = OnceLock::new();
+static SHIM_CGROUP: OnceLock<PathBuf> = OnceLock::new();
 
 /// Selects `PARENT/shims` as the shims' cgroup, if systemd runs the agent on cgroup v2.
-pub(crate) fn choose(parent: &str) {
+pub(crate) fn configure(parent: &str) {
     if std::env::var_os("INVOCATION_ID").is_some()
-        && let Some(home) = cgroup::unified(&Path::new(parent).join("shims"))
+        && let Some(dir) = cgroup::unified_dir(&Path::new(parent).join("shims"))
     {
-        let _ = HOME.set(home);
+        let _ = SHIM_CGROUP.set(dir);
     }
 }
 
 /// Returns the variable for a new shim's environment.
-pub(super) fn variable() -> Option<(&'static str, &'static PathBuf)> {
-    HOME.get().map(|home| (VARIABLE, home))
+pub(super) fn env_var() -> Option<(&'static str, &'static PathBuf)> {
+    SHIM_CGROUP.get().map(|dir| (ENV_VAR, dir))
 }
 
 /// Moves the calling shim into that cgroup. On failure it stays in its current one.
 pub(super) fn enter() {
-    if let Some(home) = std::env::var_os(VARIABLE).map(PathBuf::from) {
-        let _ = std::fs::create_dir_all(&home)
-            .and_then(|()| std::fs::write(home.join("cgroup.procs"), "0"));
+    if let Some(dir) = std::env::var_os(ENV_VAR).map(PathBuf::from) {
+        let _ = std::fs::create_dir_all(&dir)
+            .and_then(|()| std::fs::write(dir.join("cgroup.procs"), "0"));
     }
 }

@@ -1,10 +1,10 @@
 //! Reads the properties of the host and the image that the OCI runtime spec depends on, at the time
 //! of the start.
 
-use super::executor::reason;
-use super::rootfs::open_below;
+use super::executor::os_error_text;
+use super::rootfs::open_in_root;
 use super::{cgroup, kernel};
-use crate::oci::{DEFAULT_DEVICES, Device, Facts, Inputs};
+use crate::oci::{DEFAULT_DEVICES, Device, HostFacts, SpecInputs};
 use rustix::fs::{Mode, OFlags};
 use skep_control::model::HostConfig;
 use std::collections::BTreeSet;
@@ -20,20 +20,24 @@ const ACCOUNTS_BYTES_MAX: u64 = 1 << 20;
 const DEVICES_MAX: usize = 1024;
 
 /// Gathers the facts for a container whose root is mounted at `root`.
-pub(super) fn gather(inputs: &Inputs, root: &Path, init: PathBuf) -> std::io::Result<Facts> {
-    let mut machine = cgroup::machine();
-    if machine.cgroup_v2 {
-        machine.devices = super::devices::is_supported();
+pub(super) fn gather(
+    inputs: &SpecInputs,
+    root: &Path,
+    init: PathBuf,
+) -> std::io::Result<HostFacts> {
+    let mut features = cgroup::detect_features();
+    if features.cgroup_v2 {
+        features.devices = super::devices::is_supported();
     }
-    Ok(Facts {
+    Ok(HostFacts {
         root: root.to_owned(),
-        passwd: read_inside(root, "etc/passwd"),
-        group: read_inside(root, "etc/group"),
+        passwd: read_in_root(root, "etc/passwd"),
+        group: read_in_root(root, "etc/group"),
         mounted_passwd: (inputs.mounts.iter())
             .find(|bind| bind.target == Path::new("/etc/passwd"))
-            .map(|bind| read_inside(Path::new("/"), &bind.source.to_string_lossy())),
-        machine,
-        devices: devices(inputs)?,
+            .map(|bind| read_in_root(Path::new("/"), &bind.source.to_string_lossy())),
+        kernel: features,
+        devices: collect_devices(inputs)?,
         init,
         shm: None,
     })
@@ -41,12 +45,12 @@ pub(super) fn gather(inputs: &Inputs, root: &Path, init: PathBuf) -> std::io::Re
 
 /// Reads a file in the container, resolving symlinks inside `root`. Opens only regular files: the
 /// image may have a device node at that path, and opening some devices has side effects.
-pub(super) fn read_inside(root: &Path, path: &str) -> String {
+pub(super) fn read_in_root(root: &Path, path: &str) -> String {
     let mut bytes = Vec::new();
     let open = || -> std::io::Result<std::fs::File> {
-        let folder = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        let dir = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let flags = OFlags::PATH | OFlags::CLOEXEC;
-        let fd = open_below(&folder, Path::new(path), flags, Mode::empty())?;
+        let fd = open_in_root(&dir, Path::new(path), flags, Mode::empty())?;
         let mode = rustix::fs::fstat(&fd)?.st_mode;
         match rustix::fs::FileType::from_raw_mode(mode).is_file() {
             true => std::fs::File::open(format!("/proc/self/fd/{}", fd.as_raw_fd())),
@@ -62,19 +66,19 @@ pub(super) fn read_inside(root: &Path, path: &str) -> String {
 
 /// Creates a directory and its parents below `root`, owned by root as in Docker,
 /// without following a symlink out of it.
-pub(super) fn make_folder(root: &Path, path: &Path) -> std::io::Result<()> {
-    let whole = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-    let mut parent = rustix::io::dup(&whole)?;
-    let mut done = PathBuf::new();
+pub(super) fn create_dir_in_root(root: &Path, path: &Path) -> std::io::Result<()> {
+    let root_fd = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    let mut parent = rustix::io::dup(&root_fd)?;
+    let mut prefix = PathBuf::new();
     for component in path.components() {
         let std::path::Component::Normal(name) = component else {
             continue;
         };
-        done.push(name);
+        prefix.push(name);
         let flags = OFlags::PATH | OFlags::CLOEXEC | OFlags::DIRECTORY;
-        let open = || open_below(&whole, &done, flags, Mode::empty());
+        let open = || open_in_root(&root_fd, &prefix, flags, Mode::empty());
         parent = match open() {
-            Ok(folder) => folder,
+            Ok(dir) => dir,
             Err(rustix::io::Errno::NOENT) => {
                 match rustix::fs::mkdirat(&parent, name, Mode::from_raw_mode(0o755)) {
                     Ok(()) | Err(rustix::io::Errno::EXIST) => open()?,
@@ -88,10 +92,10 @@ pub(super) fn make_folder(root: &Path, path: &Path) -> std::io::Result<()> {
 }
 
 /// Checks that `path` is a directory in the container's root file system.
-pub(super) fn find_folder(root: &Path, path: &Path) -> std::io::Result<()> {
-    let whole = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+pub(super) fn check_dir_in_root(root: &Path, path: &Path) -> std::io::Result<()> {
+    let root_fd = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let flags = OFlags::PATH | OFlags::CLOEXEC | OFlags::DIRECTORY;
-    open_below(&whole, path, flags, Mode::empty())?;
+    open_in_root(&root_fd, path, flags, Mode::empty())?;
     Ok(())
 }
 
@@ -103,11 +107,11 @@ pub(super) fn unknown_sysctl(host: &HostConfig) -> Option<PathBuf> {
     unknown.min_by_key(|file| file.components().any(|part| part.as_os_str() == "conf"))
 }
 
-fn devices(inputs: &Inputs) -> std::io::Result<Vec<Device>> {
+fn collect_devices(inputs: &SpecInputs) -> std::io::Result<Vec<Device>> {
     let host = &inputs.create.host;
     let mut found = Vec::new();
     if host.privileged {
-        walk(Path::new("/dev"), Path::new("/dev"), "rwm", &mut found);
+        walk_devices(Path::new("/dev"), Path::new("/dev"), "rwm", &mut found);
     }
     for mapping in &host.devices {
         let from = Path::new(&mapping.path_on_host);
@@ -120,18 +124,19 @@ fn devices(inputs: &Inputs) -> std::io::Result<Vec<Device>> {
             "" => "rwm",
             given => given,
         };
-        let resolved = std::fs::canonicalize(from).map_err(|e| no_device(from, &reason(&e)))?;
+        let resolved =
+            std::fs::canonicalize(from).map_err(|e| device_error(from, &os_error_text(&e)))?;
         let before = found.len();
         match resolved.is_dir() {
-            true => walk(&resolved, to, permissions, &mut found),
-            false => found.extend(device(&resolved, to, permissions)),
+            true => walk_devices(&resolved, to, permissions, &mut found),
+            false => found.extend(stat_device(&resolved, to, permissions)),
         }
         if found.len() == before {
-            let why = match resolved.is_dir() {
+            let cause = match resolved.is_dir() {
                 true => "not a device node, and the directory holds none: name a symlink in it",
                 false => "not a device node",
             };
-            return Err(no_device(from, why));
+            return Err(device_error(from, cause));
         }
     }
     // Drop duplicates: every container has the default devices, and a privileged one has all.
@@ -139,7 +144,7 @@ fn devices(inputs: &Inputs) -> std::io::Result<Vec<Device>> {
         .iter()
         .map(|name| Path::new("/dev").join(name))
         .collect();
-    found.retain(|of| paths.insert(of.path.clone()));
+    found.retain(|device| paths.insert(device.path.clone()));
     // Throttles and weights may name devices that are not mapped into the container.
     let throttled = host
         .blkio_device_read_bps
@@ -150,42 +155,42 @@ fn devices(inputs: &Inputs) -> std::io::Result<Vec<Device>> {
         .map(|t| &t.path);
     for path in throttled.chain(host.blkio_weight_device.iter().map(|w| &w.path)) {
         let path = Path::new(path);
-        found.extend(device(path, path, ""));
+        found.extend(stat_device(path, path, ""));
     }
     Ok(found)
 }
 
-fn no_device(path: &Path, why: &str) -> std::io::Error {
+fn device_error(path: &Path, cause: &str) -> std::io::Error {
     std::io::Error::other(format!(
-        "error gathering device information while adding custom device \"{}\": {why}",
+        "error gathering device information while adding custom device \"{}\": {cause}",
         path.display()
     ))
 }
 
-fn device(host: &Path, path: &Path, permissions: &str) -> Option<Device> {
-    let found = std::fs::metadata(host).ok()?;
-    let kind = found.file_type();
+fn stat_device(host: &Path, path: &Path, permissions: &str) -> Option<Device> {
+    let metadata = std::fs::metadata(host).ok()?;
+    let kind = metadata.file_type();
     if !kind.is_block_device() && !kind.is_char_device() {
         return None;
     }
-    let (major, minor) = kernel::device_numbers(found.rdev());
+    let (major, minor) = kernel::device_numbers(metadata.rdev());
     Some(Device {
         host: host.to_owned(),
         path: path.to_owned(),
         block: kind.is_block_device(),
         major,
         minor,
-        mode: found.mode() & 0o7777,
-        uid: found.uid(),
-        gid: found.gid(),
+        mode: metadata.mode() & 0o7777,
+        uid: metadata.uid(),
+        gid: metadata.gid(),
         permissions: permissions.to_owned(),
     })
 }
 
-/// Collects the device nodes below `folder`, except those that every container gets anyway.
-fn walk(folder: &Path, target: &Path, permissions: &str, found: &mut Vec<Device>) {
-    const OWN: [&str; 7] = ["pts", "shm", "fd", "mqueue", "console", "ptmx", ".udev"];
-    let Ok(entries) = std::fs::read_dir(folder) else {
+/// Collects the device nodes below `dir`, except those that every container gets anyway.
+fn walk_devices(dir: &Path, target: &Path, permissions: &str, found: &mut Vec<Device>) {
+    const SKIPPED: [&str; 7] = ["pts", "shm", "fd", "mqueue", "console", "ptmx", ".udev"];
+    let Ok(entries) = std::fs::read_dir(dir) else {
         return;
     };
     for entry in entries.flatten() {
@@ -194,14 +199,14 @@ fn walk(folder: &Path, target: &Path, permissions: &str, found: &mut Vec<Device>
         let Ok(kind) = entry.file_type() else {
             continue;
         };
-        if known(&OWN) || known(&DEFAULT_DEVICES) || found.len() >= DEVICES_MAX {
+        if known(&SKIPPED) || known(&DEFAULT_DEVICES) || found.len() >= DEVICES_MAX {
             continue;
         }
         let (from, to) = (entry.path(), target.join(&name));
         if kind.is_dir() {
-            walk(&from, &to, permissions, found);
+            walk_devices(&from, &to, permissions, found);
         } else if !kind.is_symlink() {
-            found.extend(device(&from, &to, permissions));
+            found.extend(stat_device(&from, &to, permissions));
         }
     }
 }

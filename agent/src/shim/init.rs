@@ -1,7 +1,7 @@
 //! A minimal init for containers started with `--init`. It forwards signals to its child, reaps
 //! orphans and exits with the child's status.
 
-use super::executor::reason;
+use super::executor::os_error_text;
 use super::kernel::{self, Fork};
 use std::ffi::{CString, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -19,7 +19,7 @@ pub(super) fn run(command: &[OsString]) -> ! {
     let Some(program) = command.first() else {
         fail("no command", 1);
     };
-    let signals = block_all();
+    let signals = block_signals();
     match kernel::fork() {
         Err(e) => fail(&e.to_string(), 1),
         Ok(Fork::Child) => {
@@ -30,7 +30,7 @@ pub(super) fn run(command: &[OsString]) -> ! {
             if let Ok(own) = rustix::process::getpgid(None) {
                 let _ = rustix::termios::tcsetpgrp(rustix::stdio::stdin(), own);
             }
-            let path = find(program);
+            let path = resolve_program(program);
             let env: Vec<CString> = std::env::vars_os()
                 .filter_map(|(k, v)| {
                     let pair = [k.as_bytes(), b"=", v.as_bytes()].concat();
@@ -41,12 +41,12 @@ pub(super) fn run(command: &[OsString]) -> ! {
                 .iter()
                 .filter_map(|a| CString::new(a.as_bytes()).ok())
                 .collect();
-            let mut error = kernel::execute(&path, &args, &env);
+            let mut error = kernel::execve(&path, &args, &env);
             // As `execvp` does, hand a script without `#!` to the shell.
             if error.raw_os_error() == Some(libc::ENOEXEC) {
                 let script = [SHELL.to_owned(), path].into_iter();
                 let args: Vec<CString> = script.chain(args.into_iter().skip(1)).collect();
-                error = kernel::execute(SHELL, &args, &env);
+                error = kernel::execve(SHELL, &args, &env);
             }
             let code = if error.kind() == std::io::ErrorKind::NotFound {
                 127
@@ -54,22 +54,22 @@ pub(super) fn run(command: &[OsString]) -> ! {
                 126
             };
             fail(
-                &format!("exec {}: {}", program.display(), reason(&error)),
+                &format!("exec {}: {}", program.display(), os_error_text(&error)),
                 code,
             )
         }
-        Ok(Fork::Parent(child)) => watch(child, &signals),
+        Ok(Fork::Parent(child)) => forward_signals(child, &signals),
     }
 }
 
 /// Resolves `program` through `PATH`, as a shell does.
-fn find(program: &OsString) -> CString {
+fn resolve_program(program: &OsString) -> CString {
     let text = |bytes: &[u8]| CString::new(bytes).unwrap_or_default();
     if program.as_bytes().contains(&b'/') {
         return text(program.as_bytes());
     }
-    let folders = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
-    let paths = std::env::split_paths(&folders).map(|folder| folder.join(program));
+    let dirs = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
+    let paths = std::env::split_paths(&dirs).map(|dir| dir.join(program));
     let files: Vec<_> = paths.filter(|path| path.is_file()).collect();
     let can_run =
         |path: &&std::path::PathBuf| rustix::fs::access(*path, rustix::fs::Access::EXEC_OK).is_ok();
@@ -78,7 +78,7 @@ fn find(program: &OsString) -> CString {
     found.map_or_else(CString::default, |path| text(path.as_os_str().as_bytes()))
 }
 
-fn block_all() -> libc::sigset_t {
+fn block_signals() -> libc::sigset_t {
     // SAFETY: sigfillset initialises the set before it is used.
     unsafe {
         let mut set = std::mem::zeroed();
@@ -88,7 +88,7 @@ fn block_all() -> libc::sigset_t {
     }
 }
 
-fn watch(child: i32, signals: &libc::sigset_t) -> ! {
+fn forward_signals(child: i32, signals: &libc::sigset_t) -> ! {
     // tini's switch for signalling the child's whole process group.
     let to_group = std::env::var_os("TINI_KILL_PROCESS_GROUP").is_some();
     loop {

@@ -32,8 +32,8 @@ pub(super) fn exit_now(code: i32) -> ! {
 pub(super) fn close_from(first: u32) {
     // SAFETY: nothing in this process owns a descriptor at or above `first`
     // yet: it is called first thing, with only stdio open.
-    let done = unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, 0) };
-    if done != 0 {
+    let ret = unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, 0) };
+    if ret != 0 {
         // Kernels before 5.9.
         for fd in first..1024 {
             // SAFETY: as above.
@@ -43,7 +43,7 @@ pub(super) fn close_from(first: u32) {
 }
 
 /// Moves this process into a new mount namespace.
-pub(super) fn own_mounts() -> Result<()> {
+pub(super) fn unshare_mounts() -> Result<()> {
     // SAFETY: a new mount namespace shares no memory or descriptors; the
     // process has one thread.
     Ok(unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }?)
@@ -59,7 +59,7 @@ pub(super) fn make_read_only(tree: &OwnedFd) -> Result<()> {
         libc::AT_EMPTY_PATH | libc::AT_RECURSIVE,
     );
     // SAFETY: the path and the attributes outlive the call, and the size matches.
-    let done = unsafe {
+    let ret = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
             fd,
@@ -69,7 +69,7 @@ pub(super) fn make_read_only(tree: &OwnedFd) -> Result<()> {
             size_of_val(&attributes),
         )
     };
-    if done == 0 {
+    if ret == 0 {
         Ok(())
     } else {
         Err(Error::last_os_error())
@@ -77,7 +77,7 @@ pub(super) fn make_read_only(tree: &OwnedFd) -> Result<()> {
 }
 
 /// Blocks SIGCHLD and returns a signalfd for it. Also ignores SIGPIPE.
-pub(super) fn watch_children() -> Result<OwnedFd> {
+pub(super) fn sigchld_fd() -> Result<OwnedFd> {
     // SAFETY: the set is initialised by sigemptyset before it is used, and a
     // descriptor that signalfd returns is ours alone.
     unsafe {
@@ -126,10 +126,10 @@ pub(super) fn kill(pid: i32, signal: i32) -> Result<()> {
 }
 
 /// Calls `execve`. Returns only on failure.
-pub(super) fn execute(path: &CStr, args: &[CString], env: &[CString]) -> Error {
+pub(super) fn execve(path: &CStr, args: &[CString], env: &[CString]) -> Error {
     let pointers = |list: &[CString]| -> Vec<*const libc::c_char> {
-        let ends = std::iter::once(std::ptr::null());
-        list.iter().map(|s| s.as_ptr()).chain(ends).collect()
+        let terminator = std::iter::once(std::ptr::null());
+        list.iter().map(|s| s.as_ptr()).chain(terminator).collect()
     };
     let (args, env) = (pointers(args), pointers(env));
     // SAFETY: both arrays end with a null and outlive the call.
@@ -147,8 +147,8 @@ pub(super) fn install_filter(program: &[Instruction]) -> Result<()> {
     const SET_MODE_FILTER: libc::c_uint = 1;
     // SAFETY: Instruction has the layout of sock_filter (repr(C), same
     // fields), and the header and the program outlive the call, which copies.
-    let done = unsafe { libc::syscall(libc::SYS_seccomp, SET_MODE_FILTER, 0, &header) };
-    if done == 0 {
+    let ret = unsafe { libc::syscall(libc::SYS_seccomp, SET_MODE_FILTER, 0, &header) };
+    if ret == 0 {
         Ok(())
     } else {
         Err(Error::last_os_error())
@@ -158,9 +158,9 @@ pub(super) fn install_filter(program: &[Instruction]) -> Result<()> {
 /// Drops to exactly these capabilities, effective and permitted.
 pub(super) fn set_capabilities(bits: u64) -> Result<()> {
     let mut sets = rustix::thread::capabilities(None)?;
-    let wanted = rustix::thread::CapabilitySet::from_bits_retain(bits);
-    sets.effective = wanted;
-    sets.permitted = wanted;
+    let caps = rustix::thread::CapabilitySet::from_bits_retain(bits);
+    sets.effective = caps;
+    sets.permitted = caps;
     Ok(rustix::thread::set_capabilities(None, sets)?)
 }
 
@@ -177,7 +177,7 @@ pub(super) fn load_device_program(program: &[u64]) -> Result<OwnedFd> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     #[repr(C)]
     #[derive(Default)]
-    struct Load {
+    struct ProgLoadAttr {
         program_type: u32,
         instructions: u32,
         program: u64,
@@ -188,18 +188,18 @@ pub(super) fn load_device_program(program: &[u64]) -> Result<OwnedFd> {
         kernel_version: u32,
         flags: u32,
     }
-    const LOAD: libc::c_int = 5;
+    const BPF_PROG_LOAD: libc::c_int = 5;
     /// BPF_PROG_TYPE_CGROUP_DEVICE.
-    const TYPE: u32 = 15;
+    const PROG_TYPE: u32 = 15;
     let license = c"Apache-2.0";
-    let load = Load {
-        program_type: TYPE,
+    let load = ProgLoadAttr {
+        program_type: PROG_TYPE,
         instructions: program.len() as u32,
         program: program.as_ptr() as u64,
         license: license.as_ptr() as u64,
-        ..Load::default()
+        ..ProgLoadAttr::default()
     };
-    let usual = getrlimit(Resource::Memlock);
+    let original = getrlimit(Resource::Memlock);
     let lifted = Rlimit {
         current: None,
         maximum: None,
@@ -208,12 +208,17 @@ pub(super) fn load_device_program(program: &[u64]) -> Result<OwnedFd> {
     // SAFETY: `load` is a prefix of the kernel's struct (the rest is treated as zero), and
     // everything it points to outlives the call. We own the returned descriptor.
     let loaded = unsafe {
-        match libc::syscall(libc::SYS_bpf, LOAD, &load, size_of::<Load>()) {
+        match libc::syscall(
+            libc::SYS_bpf,
+            BPF_PROG_LOAD,
+            &load,
+            size_of::<ProgLoadAttr>(),
+        ) {
             fd if fd < 0 => Err(Error::last_os_error()),
             fd => Ok(OwnedFd::from_raw_fd(fd as i32)),
         }
     };
-    let _ = setrlimit(Resource::Memlock, usual);
+    let _ = setrlimit(Resource::Memlock, original);
     loaded
 }
 
@@ -221,27 +226,34 @@ pub(super) fn load_device_program(program: &[u64]) -> Result<OwnedFd> {
 pub(super) fn attach_device_program(cgroup: &OwnedFd, program: &[u64]) -> Result<()> {
     #[repr(C)]
     #[derive(Default)]
-    struct Attach {
+    struct ProgAttachAttr {
         target: u32,
         program: u32,
         kind: u32,
         flags: u32,
     }
-    const ATTACH: libc::c_int = 8;
+    const BPF_PROG_ATTACH: libc::c_int = 8;
     /// BPF_CGROUP_DEVICE.
-    const KIND: u32 = 6;
+    const ATTACH_TYPE: u32 = 6;
     /// BPF_F_ALLOW_MULTI: programs of ancestor cgroups also run, and all must allow access.
-    const MULTI: u32 = 2;
+    const ALLOW_MULTI: u32 = 2;
     let loaded = load_device_program(program)?;
-    let attach = Attach {
+    let attach = ProgAttachAttr {
         target: cgroup.as_raw_fd() as u32,
         program: loaded.as_raw_fd() as u32,
-        kind: KIND,
-        flags: MULTI,
+        kind: ATTACH_TYPE,
+        flags: ALLOW_MULTI,
     };
     // SAFETY: as above; the kernel keeps the program when `loaded` is closed.
-    let done = unsafe { libc::syscall(libc::SYS_bpf, ATTACH, &attach, size_of::<Attach>()) };
-    match done < 0 {
+    let ret = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            BPF_PROG_ATTACH,
+            &attach,
+            size_of::<ProgAttachAttr>(),
+        )
+    };
+    match ret < 0 {
         true => Err(Error::last_os_error()),
         false => Ok(()),
     }

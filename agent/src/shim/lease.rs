@@ -12,82 +12,85 @@ use skep_control::model::FENCE_GRACE_MS;
 
 /// Maximum milliseconds between checks. Timers do not count suspended time, but leases expire
 /// during it. Each check rereads the lease, so there are several attempts before expiry.
-const LOOK_MS: u64 = 1_000;
+const POLL_INTERVAL_MS: u64 = 1_000;
 
 /// Milliseconds that the shim waits after expiry, so that a live agent stops the container first
 /// and records a more precise reason.
-const AHEAD_MS: u64 = 300;
+const AGENT_GRACE_MS: u64 = 300;
 
 /// The reason recorded when the shim stops the container.
-const OVER: &str = "no agent renewed its lease, and the service is fenced";
+const EXPIRED_REASON: &str = "no agent renewed its lease, and the service is fenced";
 
 /// A lease that the shim enforces.
-pub(super) struct Held {
+pub(super) struct LeaseWatchdog {
     lease: Lease,
     /// Expiry, as last read. All times here are milliseconds of `CLOCK_BOOTTIME`.
-    until: u64,
+    expires_at: u64,
     /// When to reread the lease file.
     read_at: u64,
     /// The stop signal has been sent.
-    is_told: bool,
+    stop_sent: bool,
 }
 
 /// The action to take on the container now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Due {
+enum LeaseAction {
     Nothing,
     Stop,
     Kill,
 }
 
-impl Held {
+impl LeaseWatchdog {
     pub(super) fn new(lease: Lease) -> Self {
         Self {
             lease,
-            until: 0,
+            expires_at: 0,
             read_at: 0,
-            is_told: false,
+            stop_sent: false,
         }
     }
 
     /// Returns the action that is due and the milliseconds until the next check.
-    fn look(&mut self, now: u64) -> (Due, u64) {
-        let is_over = self.until.saturating_add(AHEAD_MS) <= now;
-        if !self.is_told && (is_over || self.read_at <= now) {
-            self.read_at = now.saturating_add(LOOK_MS);
+    fn poll(&mut self, now: u64) -> (LeaseAction, u64) {
+        let is_expired = self.expires_at.saturating_add(AGENT_GRACE_MS) <= now;
+        if !self.stop_sent && (is_expired || self.read_at <= now) {
+            self.read_at = now.saturating_add(POLL_INTERVAL_MS);
             let text = std::fs::read_to_string(&self.lease.file).unwrap_or_default();
-            self.until = text.parse().unwrap_or(self.until);
+            self.expires_at = text.parse().unwrap_or(self.expires_at);
         }
-        let kill_at = self.until.saturating_add(FENCE_GRACE_MS);
-        let next = match self.is_told {
+        let kill_at = self.expires_at.saturating_add(FENCE_GRACE_MS);
+        let next = match self.stop_sent {
             true => kill_at,
-            false => self.until.saturating_add(AHEAD_MS),
+            false => self.expires_at.saturating_add(AGENT_GRACE_MS),
         };
         if next > now {
-            return (Due::Nothing, LOOK_MS.min(next - now));
+            return (LeaseAction::Nothing, POLL_INTERVAL_MS.min(next - now));
         }
-        if self.is_told {
-            return (Due::Kill, LOOK_MS);
+        if self.stop_sent {
+            return (LeaseAction::Kill, POLL_INTERVAL_MS);
         }
-        self.is_told = true;
-        (Due::Stop, LOOK_MS.min(kill_at.saturating_sub(now)))
+        self.stop_sent = true;
+        (
+            LeaseAction::Stop,
+            POLL_INTERVAL_MS.min(kill_at.saturating_sub(now)),
+        )
     }
 }
 
 impl Monitor {
     /// Stops the container if its lease has expired, as the agent would. Returns the timeout for
     /// the next poll, or `None` if there is no lease.
-    pub(super) fn keep_lease(&mut self) -> Option<Timespec> {
-        let held = self.lease.as_mut()?;
-        let (due, wait_ms) = held.look(now());
-        let stop_signal = held.lease.stop_signal;
-        match due {
-            Due::Nothing => {}
-            Due::Stop => {
-                OVER.clone_into(&mut self.trouble);
+    pub(super) fn enforce_lease(&mut self) -> Option<Timespec> {
+        let watchdog = self.lease.as_mut()?;
+        let (action, wait_ms) = watchdog.poll(now());
+        let stop_signal = watchdog.lease.stop_signal;
+        match action {
+            LeaseAction::Nothing => {}
+            LeaseAction::Stop => {
+                EXPIRED_REASON.clone_into(&mut self.error);
                 let _ = self.signal(stop_signal, false);
             }
-            Due::Kill => {
+            LeaseAction::Kill => {
                 let _ = self.signal(libc::SIGKILL, false);
             }
         }
@@ -120,26 +123,52 @@ mod tests {
             file: file.clone(),
             stop_signal: libc::SIGTERM,
         };
-        let mut held = Held::new(lease.clone());
+        let mut watchdog = LeaseWatchdog::new(lease.clone());
         renew(6_000);
-        assert_eq!(held.look(1_000), (Due::Nothing, LOOK_MS));
+        assert_eq!(
+            watchdog.poll(1_000),
+            (LeaseAction::Nothing, POLL_INTERVAL_MS)
+        );
         std::fs::remove_file(&file).unwrap();
-        assert_eq!(held.look(5_000), (Due::Nothing, LOOK_MS), "not read once");
-        assert_eq!(held.look(5_900), (Due::Nothing, 100 + AHEAD_MS));
+        assert_eq!(
+            watchdog.poll(5_000),
+            (LeaseAction::Nothing, POLL_INTERVAL_MS),
+            "one failed read keeps the last expiry"
+        );
+        assert_eq!(
+            watchdog.poll(5_900),
+            (LeaseAction::Nothing, 100 + AGENT_GRACE_MS)
+        );
         // The agent came back and renewed the lease in time.
         renew(9_000);
-        assert_eq!(held.look(6_000 + AHEAD_MS), (Due::Nothing, LOOK_MS));
-        let left = FENCE_GRACE_MS - AHEAD_MS;
-        assert_eq!(held.look(9_000 + AHEAD_MS), (Due::Stop, left));
+        assert_eq!(
+            watchdog.poll(6_000 + AGENT_GRACE_MS),
+            (LeaseAction::Nothing, POLL_INTERVAL_MS)
+        );
+        let left = FENCE_GRACE_MS - AGENT_GRACE_MS;
+        assert_eq!(
+            watchdog.poll(9_000 + AGENT_GRACE_MS),
+            (LeaseAction::Stop, left)
+        );
         // This renewal is too late: a replacement may already be starting.
         renew(20_000);
-        assert_eq!(held.look(9_001 + AHEAD_MS), (Due::Nothing, left - 1));
+        assert_eq!(
+            watchdog.poll(9_001 + AGENT_GRACE_MS),
+            (LeaseAction::Nothing, left - 1)
+        );
         let killed = 9_000 + FENCE_GRACE_MS;
-        assert_eq!(held.look(killed), (Due::Kill, LOOK_MS));
-        assert_eq!(held.look(killed + LOOK_MS), (Due::Kill, LOOK_MS));
+        assert_eq!(watchdog.poll(killed), (LeaseAction::Kill, POLL_INTERVAL_MS));
+        assert_eq!(
+            watchdog.poll(killed + POLL_INTERVAL_MS),
+            (LeaseAction::Kill, POLL_INTERVAL_MS)
+        );
 
         std::fs::remove_file(&file).unwrap();
-        let mut held = Held::new(lease);
-        assert_eq!(held.look(1_000).0, Due::Stop, "nobody knows until when");
+        let mut watchdog = LeaseWatchdog::new(lease);
+        assert_eq!(
+            watchdog.poll(1_000).0,
+            LeaseAction::Stop,
+            "the expiry is unknown"
+        );
     }
 }

@@ -42,34 +42,40 @@ impl Log for Logger {
 }
 
 /// The receiving end of the captured log.
-pub(super) struct Overheard(Option<UnixDatagram>);
+pub(super) struct CapturedLog(Option<UnixDatagram>);
 
 /// Starts capturing the log of this process and of its future children.
-pub(super) fn listen() -> Overheard {
-    let Ok((ear, mouth)) = UnixDatagram::pair() else {
-        return Overheard(None);
+pub(super) fn start() -> CapturedLog {
+    let Ok((receiver, sender)) = UnixDatagram::pair() else {
+        return CapturedLog(None);
     };
-    let _ = ear.set_nonblocking(true);
-    let _ = mouth.set_nonblocking(true);
+    let _ = receiver.set_nonblocking(true);
+    let _ = sender.set_nonblocking(true);
     // The leak is short-lived: this process exits once the container runs.
-    let _ = log::set_logger(Box::leak(Box::new(Logger(mouth))));
+    let _ = log::set_logger(Box::leak(Box::new(Logger(sender))));
     log::set_max_level(LevelFilter::Error);
-    Overheard(Some(ear))
+    CapturedLog(Some(receiver))
 }
 
-impl Overheard {
+impl CapturedLog {
     /// Appends the first logged line, which is the root cause, to the error text.
     pub(super) fn explain(&self, error: String) -> String {
         let mut line = [0; LINE_BYTES_MAX];
-        let length = self.0.as_ref().and_then(|ear| ear.recv(&mut line).ok());
+        let length = self
+            .0
+            .as_ref()
+            .and_then(|receiver| receiver.recv(&mut line).ok());
         let line = line.get(..length.unwrap_or(0)).unwrap_or_default();
-        join(plain(&error), &plain(&String::from_utf8_lossy(line)))
+        append_cause(
+            strip_debug(&error),
+            &strip_debug(&String::from_utf8_lossy(line)),
+        )
     }
 }
 
 /// Removes Rust's debug output. A mount becomes its destination and options, another
 /// structure its first string, and `e=ENOENT` the errno's text.
-fn plain(text: &str) -> String {
+fn strip_debug(text: &str) -> String {
     let (mut flat, mut rest) = (String::new(), text);
     while let Some((before, inside)) = rest.split_once(" { ") {
         let mut depth = 1;
@@ -90,7 +96,8 @@ fn plain(text: &str) -> String {
     let words = flat.split(' ').map(|word| {
         let value = word.split_once('=').map_or("", |(_, value)| value);
         let named = ERRNOS.iter().find(|(name, _)| value.contains(name));
-        let text = |errno: i32| super::executor::reason(&std::io::Error::from_raw_os_error(errno));
+        let text =
+            |errno: i32| super::executor::os_error_text(&std::io::Error::from_raw_os_error(errno));
         named.map_or_else(
             || word.to_owned(),
             |(_, errno)| format!("({})", text(*errno)),
@@ -100,10 +107,10 @@ fn plain(text: &str) -> String {
 }
 
 /// Appends `line` to `error`, unless it only repeats the error.
-fn join(error: String, line: &str) -> String {
+fn append_cause(error: String, line: &str) -> String {
     let cause = line.split_once(": ").map_or(line, |(_, cause)| cause);
-    let is_told = format!(": {error}: ").contains(&format!(": {cause}: "));
-    match is_told || line.is_empty() {
+    let is_repeat = format!(": {error}: ").contains(&format!(": {cause}: "));
+    match is_repeat || line.is_empty() {
         true => error,
         false => format!("{error}: {line}"),
     }
@@ -111,22 +118,25 @@ fn join(error: String, line: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::join;
+    use super::append_cause;
 
     #[test]
     fn plain_removes_rust_debug_output() {
         let line = r#"failed to mount Mount { destination: "/c", o: Some(X { a: 1 }) }: bad"#;
-        assert_eq!(super::plain(line), "failed to mount /c: bad");
-        let plain = super::plain("failed to chdir e=Nix(EACCES)");
+        assert_eq!(super::strip_debug(line), "failed to mount /c: bad");
+        let plain = super::strip_debug("failed to chdir e=Nix(EACCES)");
         assert_eq!(plain, "failed to chdir (permission denied)");
     }
 
     #[test]
     fn a_log_line_that_repeats_the_error_is_omitted() {
         let error = || "exec failed: no such thing".to_owned();
-        assert_eq!(join(error(), ""), error());
-        assert_eq!(join(error(), "failed to begin: no such thing"), error());
-        let more = join(error(), "failed to set a=b: no");
+        assert_eq!(append_cause(error(), ""), error());
+        assert_eq!(
+            append_cause(error(), "failed to begin: no such thing"),
+            error()
+        );
+        let more = append_cause(error(), "failed to set a=b: no");
         assert_eq!(more, "exec failed: no such thing: failed to set a=b: no");
     }
 }

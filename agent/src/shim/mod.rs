@@ -14,8 +14,8 @@
 //!
 //! ```text
 //!  agent (threads)                       shim (one thread)
-//!  client::launch ── Launch on fd 0 ──►  mount overlay, fork the maker
-//!                                          maker: runs libcontainer, exits
+//!  client::launch ── Launch on fd 0 ──►  mount overlay, fork a helper
+//!                                          helper: runs libcontainer, exits
 //!                 ◄── Started | Failed ──  poll loop: stdio, SIGCHLD, socket
 //!  client::connect ── RUN/shim/<id>.sock ─► state, wait, signal, attach, exec
 //!                                        exit: write TASK/exit, shim exits
@@ -48,11 +48,11 @@ mod shm;
 pub(crate) mod stats;
 mod wire;
 
-pub(crate) use client::{Attachment, Shim, Stdin, connect, launch, lives};
-pub(crate) use entry::{INIT_NAME, forget, main};
-pub(crate) use fd_store::{as_if_held, held_listeners};
+pub(crate) use client::{Attachment, Shim, Stdin, connect, is_alive, launch};
+pub(crate) use entry::{INIT_NAME, main, remove_stale_files};
+pub(crate) use fd_store::{dup_via_pidfd, stored_listeners};
 pub(crate) use record::ExitRecord;
-pub(crate) use wire::{Attach, ExecSpec, Failure, Launch, Lease, Source};
+pub(crate) use wire::{AttachOptions, ExecSpec, LaunchSpec, Lease, Source, StartFailure};
 
 #[cfg(test)]
 mod tests;

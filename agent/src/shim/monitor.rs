@@ -2,21 +2,22 @@
 //! input, reaps children and serves the control socket.
 //!
 //! Backpressure: if an attached client stops reading, the shim stops reading that process's output,
-//! which blocks the process, as under dockerd. After [`STALL`] the client is disconnected.
+//! which blocks the process, as under dockerd. After [`CLIENT_STALL_TIMEOUT`] the client is disconnected.
 //! Otherwise the container waits only while the log writer reports that it is full.
 //!
 //! A full or broken disk does not block the container. The output is lost, and the exit record
 //! reports the error.
 
-use super::connection::{Client, Role};
+use super::connection::{Client, ClientState};
 use super::create::Bundle;
-use super::error_pipe::Pending;
+use super::error_pipe::ErrorPipeReader;
 use super::kernel;
-use super::lease::Held;
+use super::lease::LeaseWatchdog;
 use super::record::ExitRecord;
-use super::session::Session;
+use super::session::ProcessIo;
 use super::wire::{
-    Answer, Attach, CHUNK_BYTES_MAX, ExecSpec, Launch, Source, Started, TAG_STDERR, TAG_STDOUT,
+    AttachOptions, CHUNK_BYTES_MAX, ExecSpec, LaunchSpec, Response, Source, StartInfo, TAG_STDERR,
+    TAG_STDOUT,
 };
 use super::{cgroup, rootfs};
 use crate::logs;
@@ -29,23 +30,23 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// How long a client may leave its output unread.
-const STALL: Duration = Duration::from_secs(10);
+const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to keep sending to a log server after the container has exited.
-const LOG_STALL: Duration = Duration::from_secs(3);
+const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of connections. An agent uses one to wait for the exit and a few for streams.
 const CLIENTS_MAX: usize = 192;
 
 /// Limit for long-lived connections, such as abandoned shells. The remainder is reserved so that
 /// the container can still be stopped.
-pub(super) const STAYING_MAX: usize = CLIENTS_MAX - 16;
+pub(super) const LONG_LIVED_MAX: usize = CLIENTS_MAX - 16;
 
 /// Number of exec exit codes kept for late wait requests.
 const FINISHED_MAX: usize = 64;
 
 /// Number of exit codes kept for children reaped before their exec's PID was known.
-const STRANGERS_MAX: usize = 32;
+const EARLY_EXITS_MAX: usize = 32;
 
 /// Maximum chunks read per stream after exit: twice the capacity of the two pipes.
 const DRAIN_CHUNKS_MAX: usize = 64;
@@ -58,7 +59,7 @@ pub(super) const BUFFER_BYTES: usize = CHUNK_BYTES_MAX + 1;
 pub(super) const CONTAINER: u64 = 0;
 
 /// Returns the wall-clock time in nanoseconds since the Unix epoch.
-pub(super) fn wall() -> i64 {
+pub(super) fn unix_nanos() -> i64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
     now.tv_sec
         .saturating_mul(1_000_000_000)
@@ -66,7 +67,7 @@ pub(super) fn wall() -> i64 {
 }
 
 /// Returns true if a shim listens for this container, even if its backlog is full.
-pub(super) fn alive(run_dir: &Path, id: &str) -> bool {
+pub(super) fn is_listening(run_dir: &Path, id: &str) -> bool {
     match super::client::dial(run_dir, id) {
         Err(error) => error == rustix::io::Errno::AGAIN,
         Ok(_) => true,
@@ -98,15 +99,15 @@ pub(super) struct Process {
     /// Empty for the container itself.
     pub(super) exec_id: String,
     pub(super) pid: i32,
-    pub(super) session: Session,
+    pub(super) session: ProcessIo,
 }
 
 /// An exec that is being started.
-pub(super) struct Starting {
+pub(super) struct PendingExec {
     pub(super) process: Process,
     pub(super) client: u64,
     pub(super) spec: ExecSpec,
-    pub(super) pending: Pending,
+    pub(super) error_pipe: ErrorPipeReader,
 }
 
 /// Identifies a polled descriptor.
@@ -115,7 +116,7 @@ enum Token {
     Listener,
     Output(u64, Source),
     Stdin(u64),
-    Verdict(u64),
+    ErrorPipe(u64),
     Client(u64),
     Log,
 }
@@ -128,43 +129,43 @@ pub(super) struct Monitor {
     pub(super) socket_path: PathBuf,
     pub(super) cgroup: PathBuf,
     pub(super) group_add: Vec<String>,
-    pub(super) started: Started,
+    pub(super) started: StartInfo,
     pub(super) stdin_once: bool,
     /// The PID namespace is shared, so other processes survive init and must be killed.
     pub(super) shared_pids: bool,
     pub(super) listener: OwnedFd,
-    pub(super) children: OwnedFd,
+    pub(super) sigchld: OwnedFd,
     pub(super) log: Option<logs::Writer>,
     pub(super) processes: Vec<Process>,
-    pub(super) starting: Vec<Starting>,
+    pub(super) starting: Vec<PendingExec>,
     pub(super) clients: Vec<Client>,
     pub(super) finished: VecDeque<(String, i32)>,
-    pub(super) strangers: VecDeque<(i32, i32)>,
-    pub(super) numbers: u64,
-    pub(super) trouble: String,
-    pub(super) lease: Option<Held>,
+    pub(super) early_exits: VecDeque<(i32, i32)>,
+    pub(super) last_id: u64,
+    pub(super) error: String,
+    pub(super) lease: Option<LeaseWatchdog>,
 }
 
 impl Monitor {
     pub(super) fn new(
-        launch: &Launch,
-        started: &Started,
-        session: Session,
+        launch: &LaunchSpec,
+        started: &StartInfo,
+        session: ProcessIo,
         listener: OwnedFd,
-        children: OwnedFd,
+        sigchld: OwnedFd,
     ) -> Self {
         let host = &launch.inputs.create.host;
-        let mut trouble = String::new();
+        let mut error = String::new();
         let log = match logs::Writer::open(&launch.task_dir, &launch.log) {
             Ok(log) => log,
             Err(e) => {
-                trouble = format!("log: {e}");
+                error = format!("log: {e}");
                 None
             }
         };
         Self {
             id: launch.id.clone(),
-            bundle: Bundle::of(launch),
+            bundle: Bundle::for_launch(launch),
             task_dir: launch.task_dir.clone(),
             socket_path: launch.run_dir.join(format!("{}.sock", launch.id)),
             cgroup: launch.inputs.cgroup_path.clone(),
@@ -173,7 +174,7 @@ impl Monitor {
             stdin_once: launch.inputs.create.config.stdin_once,
             shared_pids: !host.pid_mode.is_empty() && host.pid_mode != "private",
             listener,
-            children,
+            sigchld,
             log,
             processes: vec![Process {
                 number: CONTAINER,
@@ -184,55 +185,55 @@ impl Monitor {
             starting: Vec::new(),
             clients: Vec::new(),
             finished: VecDeque::new(),
-            strangers: VecDeque::new(),
-            numbers: CONTAINER,
-            trouble,
-            lease: launch.lease.clone().map(Held::new),
+            early_exits: VecDeque::new(),
+            last_id: CONTAINER,
+            error,
+            lease: launch.lease.clone().map(LeaseWatchdog::new),
         }
     }
 
     /// Attaches the clients that were passed with the launch. They receive all output from the
     /// first byte.
-    pub(super) fn attach_waiting(&mut self, waiting: &[Attach], connections: Vec<OwnedFd>) {
+    pub(super) fn attach_waiting(&mut self, waiting: &[AttachOptions], connections: Vec<OwnedFd>) {
         for (attach, fd) in waiting.iter().zip(connections) {
-            self.numbers += 1;
-            let mut client = Client::new(self.numbers, fd);
-            client.role = Role::Streaming(CONTAINER, *attach);
+            self.last_id += 1;
+            let mut client = Client::new(self.last_id, fd);
+            client.state = ClientState::Streaming(CONTAINER, *attach);
             self.clients.push(client);
         }
     }
 
     pub(super) fn run(mut self) -> ! {
-        rootfs::forget_namespaces();
+        rootfs::unmount_namespace_files();
         // Release code pages: from here on the shim is mostly idle.
-        text::let_go();
+        text::release_pages();
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
-            let patience = self.keep_lease();
-            for (token, ready) in self.wait(patience) {
+            let timeout = self.enforce_lease();
+            for (token, ready) in self.poll(timeout) {
                 match token {
                     Token::Children => {
                         if let Some(status) = self.reap(&mut buffer) {
-                            self.finish(status, &mut buffer);
+                            self.handle_exit(status, &mut buffer);
                         }
                     }
                     Token::Listener => self.accept(),
                     Token::Output(number, source) => {
-                        self.pump(number, source, &mut buffer);
+                        self.copy_output(number, source, &mut buffer);
                     }
                     Token::Stdin(number) => {
                         if let Some(process) = self.process(number) {
                             process.session.flush_stdin();
                         }
                     }
-                    Token::Verdict(number) => self.judge(number),
-                    Token::Client(id) => self.serve(id, ready, &mut buffer),
+                    Token::ErrorPipe(number) => self.finish_exec_start(number),
+                    Token::Client(id) => self.handle_client(id, ready, &mut buffer),
                     // Handled by `log.send()` below, together with retries.
                     Token::Log => {}
                 }
             }
             if let Some(log) = &mut self.log {
-                log.send();
+                log.flush_remote();
             }
             self.drop_stalled();
         }
@@ -242,20 +243,20 @@ impl Monitor {
         self.processes.iter_mut().find(|p| p.number == number)
     }
 
-    /// Polls and returns the ready descriptors. Returns none after the timeout `patience`, which is
+    /// Polls and returns the ready descriptors. Returns none after the timeout `timeout`, which is
     /// at most one second.
-    fn wait(&self, patience: Option<Timespec>) -> Vec<(Token, PollFlags)> {
+    fn poll(&self, timeout: Option<Timespec>) -> Vec<(Token, PollFlags)> {
         let mut fds = vec![
-            PollFd::new(&self.children, PollFlags::IN),
+            PollFd::new(&self.sigchld, PollFlags::IN),
             PollFd::new(&self.listener, PollFlags::IN),
         ];
         let mut tokens = vec![Token::Children, Token::Listener];
         for process in &self.processes {
             let number = process.number;
-            let streams = || self.clients.iter().filter(|c| c.streams(number));
+            let streams = || self.clients.iter().filter(|c| c.is_attached_to(number));
             let log = self.log.as_ref().filter(|_| number == CONTAINER);
-            let is_held = log.is_some_and(logs::Writer::is_full);
-            if !is_held && streams().all(|c| !c.blocked()) {
+            let log_is_full = log.is_some_and(logs::Writer::is_full);
+            if !log_is_full && streams().all(|c| !c.is_blocked()) {
                 for (source, fd) in process.session.outputs() {
                     fds.push(PollFd::from_borrowed_fd(fd, PollFlags::IN));
                     tokens.push(Token::Output(number, source));
@@ -267,31 +268,31 @@ impl Monitor {
             }
         }
         for starting in &self.starting {
-            fds.push(PollFd::new(&starting.pending.pipe, PollFlags::IN));
-            tokens.push(Token::Verdict(starting.process.number));
+            fds.push(PollFd::new(&starting.error_pipe.pipe, PollFlags::IN));
+            tokens.push(Token::ErrorPipe(starting.process.number));
         }
         for client in &self.clients {
-            let takes = self.processes.iter().any(|p| {
-                client.streams(p.number) && client.sends_input() && p.session.takes_input()
+            let accepts_input = self.processes.iter().any(|p| {
+                client.is_attached_to(p.number) && client.sends_input() && p.session.accepts_input()
             });
-            let mut wanted = PollFlags::empty();
-            wanted.set(PollFlags::IN, takes || client.is_asking());
-            wanted.set(PollFlags::OUT, client.blocked());
-            fds.push(PollFd::from_borrowed_fd(client.fd.as_fd(), wanted));
+            let mut events = PollFlags::empty();
+            events.set(PollFlags::IN, accepts_input || client.expects_request());
+            events.set(PollFlags::OUT, client.is_blocked());
+            fds.push(PollFd::from_borrowed_fd(client.fd.as_fd(), events));
             tokens.push(Token::Client(client.id));
         }
         let second = Timespec {
             tv_sec: 1,
             tv_nsec: 0,
         };
-        if let Some((fd, wanted)) = self.log.as_ref().and_then(logs::Writer::blocked) {
-            fds.push(PollFd::from_borrowed_fd(fd, wanted));
+        if let Some((fd, events)) = self.log.as_ref().and_then(logs::Writer::poll_interest) {
+            fds.push(PollFd::from_borrowed_fd(fd, events));
             tokens.push(Token::Log);
         }
-        let blocked = self.clients.iter().any(Client::blocked)
-            || self.log.as_ref().is_some_and(logs::Writer::is_waiting);
-        let patience = patience.or(blocked.then_some(second));
-        if rustix::event::poll(&mut fds, patience.as_ref()).is_err() {
+        let blocked = self.clients.iter().any(Client::is_blocked)
+            || self.log.as_ref().is_some_and(logs::Writer::has_pending);
+        let timeout = timeout.or(blocked.then_some(second));
+        if rustix::event::poll(&mut fds, timeout.as_ref()).is_err() {
             return Vec::new();
         }
         let ready: Vec<PollFlags> = fds.iter().map(PollFd::revents).collect();
@@ -305,14 +306,14 @@ impl Monitor {
             if self.clients.len() >= CLIENTS_MAX {
                 return;
             }
-            self.numbers += 1;
-            self.clients.push(Client::new(self.numbers, fd));
+            self.last_id += 1;
+            self.clients.push(Client::new(self.last_id, fd));
         }
     }
 
     /// Copies one chunk of output to the log and the attached clients. Returns false if there was
     /// none.
-    fn pump(&mut self, number: u64, source: Source, buffer: &mut [u8]) -> bool {
+    fn copy_output(&mut self, number: u64, source: Source, buffer: &mut [u8]) -> bool {
         let Some((tag, space)) = buffer.split_first_mut() else {
             return false;
         };
@@ -333,13 +334,13 @@ impl Monitor {
             && let Some(log) = &mut self.log
         {
             let data = space.get(..length).unwrap_or_default();
-            if let Err(e) = log.write(source == Source::Stderr, wall(), data) {
-                self.trouble = format!("log: {e}");
+            if let Err(e) = log.write(source == Source::Stderr, unix_nanos(), data) {
+                self.error = format!("log: {e}");
             }
         }
         let packet = buffer.get(..=length).unwrap_or_default();
         for client in &mut self.clients {
-            if client.wants(number, source) {
+            if client.wants_output(number, source) {
                 client.send(packet);
             }
         }
@@ -347,18 +348,18 @@ impl Monitor {
     }
 
     /// Handles a poll event of a client: a request, input, writability or disconnect.
-    fn serve(&mut self, id: u64, ready: PollFlags, buffer: &mut [u8]) {
+    fn handle_client(&mut self, id: u64, ready: PollFlags, buffer: &mut [u8]) {
         let Some(client) = self.clients.iter_mut().find(|c| c.id == id) else {
             return;
         };
         if ready.contains(PollFlags::OUT) {
             client.flush();
         }
-        if ready.contains(PollFlags::IN) && client.is_asking() {
+        if ready.contains(PollFlags::IN) && client.expects_request() {
             match client.receive_request() {
                 None => {}
-                Some(packet) if packet.is_empty() => client.die(),
-                Some(packet) => self.request(id, &packet),
+                Some(packet) if packet.is_empty() => client.disconnect(),
+                Some(packet) => self.handle_request(id, &packet),
             }
         } else if ready.contains(PollFlags::IN) {
             match (client.receive(buffer), client.stream()) {
@@ -376,7 +377,7 @@ impl Monitor {
             }
         } else if ready.intersects(PollFlags::HUP | PollFlags::ERR) {
             let stream = client.stream().filter(|_| client.sends_input());
-            client.die();
+            client.disconnect();
             if let Some((number, _)) = stream {
                 self.end_input(number);
             }
@@ -386,20 +387,20 @@ impl Monitor {
 
     /// Handles EOF from a client. Closes the stdin of an exec, or of a container with `StdinOnce`.
     fn end_input(&mut self, number: u64) {
-        let ends = number != CONTAINER || self.stdin_once;
+        let should_close = number != CONTAINER || self.stdin_once;
         if let Some(process) = self.process(number)
-            && ends
+            && should_close
             && !process.session.has_terminal()
         {
-            process.session.end_stdin();
+            process.session.close_stdin();
         }
     }
 
     /// Reaps all exited children. Returns the container's exit code and signal if it has exited.
     fn reap(&mut self, buffer: &mut [u8]) -> Option<(i32, i32)> {
         use rustix::process::{WaitOptions, wait};
-        let mut information = [0; 128];
-        while rustix::io::read(&self.children, &mut information).is_ok() {}
+        let mut siginfo = [0; 128];
+        while rustix::io::read(&self.sigchld, &mut siginfo).is_ok() {}
         let mut ended = None;
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
             let pid = pid.as_raw_nonzero().get();
@@ -412,14 +413,14 @@ impl Monitor {
                 .map(|p| p.number);
             match number {
                 Some(CONTAINER) => ended = Some((code, signal)),
-                Some(number) => self.exec_ended(number, code, buffer),
+                Some(number) => self.handle_exec_exit(number, code, buffer),
                 // Do not record unknown PIDs here: the kernel reuses them, and a later exec could
                 // appear to have exited already.
                 None if self.starting.is_empty() => {}
                 None => {
-                    self.strangers.push_back((pid, code));
-                    if self.strangers.len() > STRANGERS_MAX {
-                        self.strangers.pop_front();
+                    self.early_exits.push_back((pid, code));
+                    if self.early_exits.len() > EARLY_EXITS_MAX {
+                        self.early_exits.pop_front();
                     }
                 }
             }
@@ -431,33 +432,33 @@ impl Monitor {
     fn drain(&mut self, number: u64, buffer: &mut [u8]) {
         for source in [Source::Stdout, Source::Stderr] {
             for _ in 0..DRAIN_CHUNKS_MAX {
-                if !self.pump(number, source, buffer) {
+                if !self.copy_output(number, source, buffer) {
                     break;
                 }
             }
         }
     }
 
-    pub(super) fn exec_ended(&mut self, number: u64, code: i32, buffer: &mut [u8]) {
+    pub(super) fn handle_exec_exit(&mut self, number: u64, code: i32, buffer: &mut [u8]) {
         self.drain(number, buffer);
         let Some(at) = self.processes.iter().position(|p| p.number == number) else {
             return;
         };
         let process = self.processes.swap_remove(at);
         for client in &mut self.clients {
-            if client.streams(number) {
+            if client.is_attached_to(number) {
                 client.close();
-            } else if client.role == Role::WaitingForExec(process.exec_id.clone()) {
-                client.answer(&Answer::ExecExited(code));
+            } else if client.state == ClientState::WaitingForExec(process.exec_id.clone()) {
+                client.respond(&Response::ExecExited(code));
                 client.close();
             }
         }
         self.clients.retain(|c| !c.is_dead());
-        self.note_finished(process.exec_id, code);
+        self.record_exec_exit(process.exec_id, code);
     }
 
     /// Stores an exec's exit code for late wait requests.
-    pub(super) fn note_finished(&mut self, exec: String, code: i32) {
+    pub(super) fn record_exec_exit(&mut self, exec: String, code: i32) {
         self.finished.push_back((exec, code));
         if self.finished.len() > FINISHED_MAX {
             self.finished.pop_front();
@@ -465,23 +466,23 @@ impl Monitor {
     }
 
     /// Handles the container's exit: writes the exit record, cleans up, notifies clients and exits.
-    fn finish(&mut self, (code, signal): (i32, i32), buffer: &mut [u8]) -> ! {
+    fn handle_exit(&mut self, (code, signal): (i32, i32), buffer: &mut [u8]) -> ! {
         if self.shared_pids {
             let _ = cgroup::kill(&self.cgroup);
         }
         self.drain(CONTAINER, buffer);
         if let Some(log) = &mut self.log
-            && let Err(e) = log.finish(wall())
+            && let Err(e) = log.finish(unix_nanos())
         {
-            self.trouble = format!("log: {e}");
+            self.error = format!("log: {e}");
         }
         let mut record = ExitRecord {
             code,
             signal,
             oom_killed: cgroup::oom_kills(&self.cgroup) > 0,
-            error: std::mem::take(&mut self.trouble),
+            error: std::mem::take(&mut self.error),
             started: self.started.started,
-            finished: wall(),
+            finished: unix_nanos(),
             pid: self.started.pid,
         };
         // Order: release the cgroup and mounts, write the record, remove the socket. An agent that
@@ -494,11 +495,11 @@ impl Monitor {
                 None
             }
         };
-        self.tidy();
+        self.remove_run_files();
         for client in &mut self.clients {
-            match &client.role {
-                Role::Waiting => client.answer(&Answer::Exited(record.clone())),
-                Role::WaitingForExec(_) => client.answer(&Answer::ExecExited(137)),
+            match &client.state {
+                ClientState::Waiting => client.respond(&Response::Exited(record.clone())),
+                ClientState::WaitingForExec(_) => client.respond(&Response::ExecExited(137)),
                 _ => {}
             }
             client.close();
@@ -512,12 +513,12 @@ impl Monitor {
     }
 
     fn release(&self) {
-        let _ = cgroup::sweep(&self.cgroup);
+        let _ = cgroup::destroy(&self.cgroup);
         rootfs::unmount(&self.bundle.root());
         rootfs::unmount(&self.bundle.init());
     }
 
-    fn tidy(&self) {
+    fn remove_run_files(&self) {
         // Remove the bundle only if the mount point is empty: never delete through a mount.
         if std::fs::remove_dir(self.bundle.root()).is_ok() {
             let _ = std::fs::remove_dir_all(&self.bundle.0);
@@ -527,8 +528,8 @@ impl Monitor {
 
     /// Sends the remaining output to clients and the log server, with a timeout.
     fn linger(&mut self) {
-        let begun = Instant::now();
-        let deadline = begun + STALL;
+        let start = Instant::now();
+        let deadline = start + CLIENT_STALL_TIMEOUT;
         let second = Timespec {
             tv_sec: 1,
             tv_nsec: 0,
@@ -536,20 +537,20 @@ impl Monitor {
         loop {
             self.clients.retain(|c| !c.is_dead());
             if let Some(log) = &mut self.log {
-                log.send();
+                log.flush_remote();
             }
             // An unreachable log server gets one or two more attempts.
-            let is_telling = self.log.as_ref().is_some_and(logs::Writer::is_waiting)
-                && begun.elapsed() < LOG_STALL;
-            if (self.clients.is_empty() && !is_telling) || Instant::now() > deadline {
+            let log_pending = self.log.as_ref().is_some_and(logs::Writer::has_pending)
+                && start.elapsed() < LOG_FLUSH_TIMEOUT;
+            if (self.clients.is_empty() && !log_pending) || Instant::now() > deadline {
                 return;
             }
             let clients = self.clients.iter();
             let clients = clients.map(|client| (client.fd.as_fd(), PollFlags::OUT));
-            let log = self.log.as_ref().and_then(logs::Writer::blocked);
+            let log = self.log.as_ref().and_then(logs::Writer::poll_interest);
             let mut fds: Vec<PollFd<'_>> = clients
-                .chain(log.filter(|_| is_telling))
-                .map(|(fd, wanted)| PollFd::from_borrowed_fd(fd, wanted))
+                .chain(log.filter(|_| log_pending))
+                .map(|(fd, events)| PollFd::from_borrowed_fd(fd, events))
                 .collect();
             let _ = rustix::event::poll(&mut fds, Some(&second));
             for client in &mut self.clients {
@@ -560,8 +561,11 @@ impl Monitor {
 
     fn drop_stalled(&mut self) {
         for client in &mut self.clients {
-            if client.blocked_for().is_some_and(|time| time > STALL) {
-                client.die();
+            if client
+                .blocked_for()
+                .is_some_and(|time| time > CLIENT_STALL_TIMEOUT)
+            {
+                client.disconnect();
             }
         }
         self.clients.retain(|c| !c.is_dead());

@@ -8,9 +8,9 @@
 //! Invariant: paths are opened with `RESOLVE_IN_ROOT`, so no symlink leads out of the
 //! root or out of a bind's source.
 
-use super::executor::reason;
-use super::host_info::make_folder;
-use super::rootfs::open_below;
+use super::executor::os_error_text;
+use super::host_info::create_dir_in_root;
+use super::rootfs::open_in_root;
 use rustix::fs::{FileType, Mode, OFlags};
 use serde_json::{Value, json};
 use std::ffi::OsString;
@@ -25,14 +25,14 @@ const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
 /// Why the container cannot start.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct MountError {
     pub(super) message: String,
     /// A directory was to be mounted on a file, or the reverse.
     pub(super) is_mismatch: bool,
 }
 
 /// The container's file tree as it will be after the mounts so far.
-struct Tree {
+struct MountTree {
     root: Mount,
     mounts: Vec<Mount>,
 }
@@ -52,8 +52,8 @@ pub(super) fn prepare(
     spec: &mut Value,
     root: &Path,
     layers: &[PathBuf],
-) -> Result<Option<PathBuf>, Refusal> {
-    let mut tree = Tree {
+) -> Result<Option<PathBuf>, MountError> {
+    let mut tree = MountTree {
         root: Mount {
             target: "/".into(),
             source: Some(root.to_owned()),
@@ -64,28 +64,29 @@ pub(super) fn prepare(
     for mount in spec["mounts"].as_array_mut().into_iter().flatten() {
         let text = |key: &str| mount[key].as_str().unwrap_or_default().to_owned();
         let (source, destination) = (text("source"), text("destination"));
-        tree.add(mount, layers).map_err(|e| Refusal {
+        tree.add(mount, layers).map_err(|e| MountError {
             message: format!(
                 "error mounting {source:?} to rootfs at {destination:?}: {}",
-                reason(&e)
+                os_error_text(&e)
             ),
             is_mismatch: e.kind() == io::ErrorKind::NotADirectory,
         })?;
     }
-    let asked = PathBuf::from(spec["process"]["cwd"].as_str().unwrap_or("/"));
-    let failed = |e: io::Error| Refusal {
-        message: format!("cannot mkdir: {asked:?}: {}", reason(&e)),
+    let requested = PathBuf::from(spec["process"]["cwd"].as_str().unwrap_or("/"));
+    let failed = |e: io::Error| MountError {
+        message: format!("cannot mkdir: {requested:?}: {}", os_error_text(&e)),
         is_mismatch: false,
     };
-    let cwd = tree.resolve(&asked).map_err(failed)?;
-    let (mount, below) = tree.locate(&cwd);
-    let is_late = mount.source.is_none() && !below.as_os_str().is_empty();
-    mount.create(below, true).map_err(failed)?;
-    spec["process"]["cwd"] = json!(if is_late { &mount.target } else { &cwd }.to_string_lossy());
-    Ok(is_late.then_some(cwd))
+    let cwd = tree.resolve(&requested).map_err(failed)?;
+    let (mount, relative) = tree.locate(&cwd);
+    let is_deferred = mount.source.is_none() && !relative.as_os_str().is_empty();
+    mount.create(relative, true).map_err(failed)?;
+    spec["process"]["cwd"] =
+        json!(if is_deferred { &mount.target } else { &cwd }.to_string_lossy());
+    Ok(is_deferred.then_some(cwd))
 }
 
-impl Tree {
+impl MountTree {
     fn add(&mut self, mount: &mut Value, layers: &[PathBuf]) -> io::Result<()> {
         let path = |key: &str| PathBuf::from(mount[key].as_str().unwrap_or_default());
         let target = self.resolve(&path("destination"))?;
@@ -94,12 +95,12 @@ impl Tree {
         }
         let source = (mount["type"] == "bind").then(|| path("source"));
         let metadata = source.as_deref().map(std::fs::metadata).transpose()?;
-        let (parent, below) = self.locate(&target);
+        let (parent, relative) = self.locate(&target);
         // A mount point that an earlier run created has no mode worth keeping.
-        let is_given = parent.target != self.root.target
-            || layers.iter().any(|layer| open_in(layer, below).is_ok());
-        let covered = parent.mode(below).filter(|_| is_given);
-        parent.create(below, metadata.is_none_or(|of| of.is_dir()))?;
+        let preexists = parent.target != self.root.target
+            || layers.iter().any(|layer| open_in(layer, relative).is_ok());
+        let covered = parent.mode(relative).filter(|_| preexists);
+        parent.create(relative, metadata.is_none_or(|entry| entry.is_dir()))?;
         mount["destination"] = json!(target.to_string_lossy());
         let is_tmpfs = mount["type"] == "tmpfs";
         let mut is_read_only = false;
@@ -121,7 +122,8 @@ impl Tree {
     /// Returns the mount that holds a resolved path, and the path inside it.
     fn locate<'a>(&self, path: &'a Path) -> (&Mount, &'a Path) {
         let mut latest_first = self.mounts.iter().rev();
-        let found = latest_first.find_map(|of| Some((of, path.strip_prefix(&of.target).ok()?)));
+        let found =
+            latest_first.find_map(|entry| Some((entry, path.strip_prefix(&entry.target).ok()?)));
         found.unwrap_or((&self.root, path.strip_prefix("/").unwrap_or(path)))
     }
 
@@ -137,8 +139,8 @@ impl Tree {
                 Component::CurDir | Component::Prefix(_) => {}
                 Component::Normal(name) => {
                     resolved.push(name);
-                    let (mount, below) = self.locate(&resolved);
-                    if let Some(link) = mount.read_link(below) {
+                    let (mount, relative) = self.locate(&resolved);
+                    if let Some(link) = mount.read_link(relative) {
                         symlinks += 1;
                         resolved.pop();
                         next = link.join(next);
@@ -155,25 +157,29 @@ impl Tree {
 }
 
 impl Mount {
-    fn open(&self, below: &Path) -> Option<OwnedFd> {
-        open_in(self.source.as_ref()?, below).ok()
+    fn open(&self, relative: &Path) -> Option<OwnedFd> {
+        open_in(self.source.as_ref()?, relative).ok()
     }
 
-    fn mode(&self, below: &Path) -> Option<u32> {
-        Some(rustix::fs::fstat(self.open(below)?).ok()?.st_mode)
+    fn mode(&self, relative: &Path) -> Option<u32> {
+        Some(rustix::fs::fstat(self.open(relative)?).ok()?.st_mode)
     }
 
-    fn read_link(&self, below: &Path) -> Option<PathBuf> {
-        let link = rustix::fs::readlinkat(self.open(below)?, "", Vec::new()).ok()?;
+    fn read_link(&self, relative: &Path) -> Option<PathBuf> {
+        let link = rustix::fs::readlinkat(self.open(relative)?, "", Vec::new()).ok()?;
         Some(OsString::from_vec(link.into_bytes()).into())
     }
 
     /// Creates a directory or an empty file, unless one is there.
-    fn create(&self, below: &Path, is_directory: bool) -> io::Result<()> {
-        let Some(source) = self.source.as_ref().filter(|_| below.file_name().is_some()) else {
+    fn create(&self, relative: &Path, is_directory: bool) -> io::Result<()> {
+        let Some(source) = self
+            .source
+            .as_ref()
+            .filter(|_| relative.file_name().is_some())
+        else {
             return Ok(());
         };
-        match open_in(source, below) {
+        match open_in(source, relative) {
             Ok(found) => {
                 let kind = FileType::from_raw_mode(rustix::fs::fstat(found)?.st_mode);
                 match kind.is_dir() == is_directory {
@@ -183,12 +189,12 @@ impl Mount {
             }
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
             Err(_) if self.is_read_only => Err(rustix::io::Errno::ROFS.into()),
-            Err(_) if is_directory => make_folder(source, below),
+            Err(_) if is_directory => create_dir_in_root(source, relative),
             Err(_) => {
-                make_folder(source, below.parent().unwrap_or(below))?;
-                let top = rustix::fs::open(source, PATH_ONLY, Mode::empty())?;
+                create_dir_in_root(source, relative.parent().unwrap_or(relative))?;
+                let base = rustix::fs::open(source, PATH_ONLY, Mode::empty())?;
                 let flags = OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-                match open_below(top, below, flags, Mode::from_raw_mode(0o644)) {
+                match open_in_root(base, relative, flags, Mode::from_raw_mode(0o644)) {
                     // `EEXIST`: another container with the same bind created it first.
                     Ok(_) | Err(rustix::io::Errno::EXIST) => Ok(()),
                     Err(e) => Err(e.into()),
@@ -199,11 +205,11 @@ impl Mount {
 }
 
 /// Opens a path below a directory, without following a final symlink.
-fn open_in(top: &Path, below: &Path) -> io::Result<OwnedFd> {
-    let top = rustix::fs::open(top, PATH_ONLY, Mode::empty())?;
-    let path = Path::new(".").join(below);
-    Ok(open_below(
-        top,
+fn open_in(base: &Path, relative: &Path) -> io::Result<OwnedFd> {
+    let base = rustix::fs::open(base, PATH_ONLY, Mode::empty())?;
+    let path = Path::new(".").join(relative);
+    Ok(open_in_root(
+        base,
         &path,
         PATH_ONLY | OFlags::NOFOLLOW,
         Mode::empty(),

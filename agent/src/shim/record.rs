@@ -77,7 +77,11 @@ mod tests {
         assert_eq!(ExitRecord::read(&dir), Some(record));
         let bytes = file.metadata().unwrap().len();
         std::fs::write(dir.join(FILE), vec![0; bytes as usize]).unwrap();
-        assert_eq!(ExitRecord::read(&dir), None, "what a power cut leaves");
+        assert_eq!(
+            ExitRecord::read(&dir),
+            None,
+            "a zero-filled file is not a record"
+        );
         ExitRecord::remove(&dir).unwrap();
         ExitRecord::remove(&dir).unwrap();
         assert_eq!(ExitRecord::read(&dir), None);

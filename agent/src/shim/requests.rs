@@ -2,16 +2,16 @@
 //! immediately or when the awaited event occurs.
 
 use super::cgroup;
-use super::connection::Role;
-use super::create::{self, Joining};
-use super::error_pipe::{self, Pending};
+use super::connection::ClientState;
+use super::create::{self, ExecContext};
+use super::error_pipe::{self, ErrorPipeReader};
 use super::kernel::{self, Fork};
-use super::monitor::{BUFFER_BYTES, CONTAINER, Monitor, Process, STAYING_MAX, Starting};
-use super::session::Session;
-use super::wire::{Answer, ExecSpec, Failure, PROTOCOL, Request};
+use super::monitor::{BUFFER_BYTES, CONTAINER, LONG_LIVED_MAX, Monitor, PendingExec, Process};
+use super::session::ProcessIo;
+use super::wire::{ExecSpec, PROTOCOL, Request, Response, StartFailure};
 
 impl Monitor {
-    pub(super) fn request(&mut self, id: u64, packet: &[u8]) {
+    pub(super) fn handle_request(&mut self, id: u64, packet: &[u8]) {
         let request = match packet.split_first() {
             Some((&PROTOCOL, rest)) => postcard::from_bytes(rest).map_err(|e| e.to_string()),
             Some((version, _)) => Err(format!(
@@ -20,29 +20,30 @@ impl Monitor {
             )),
             None => Err("empty".to_owned()),
         };
-        let answer = match request {
-            Ok(request) => self.answer(id, request),
+        let response = match request {
+            Ok(request) => self.dispatch(id, request),
             Err(e) => Some(failed(format!("shim {}: request: {e}", self.id))),
         };
-        if let (Some(answer), Some(client)) = (answer, self.clients.iter_mut().find(|c| c.id == id))
+        if let (Some(response), Some(client)) =
+            (response, self.clients.iter_mut().find(|c| c.id == id))
         {
-            client.answer(&answer);
+            client.respond(&response);
         }
     }
 
     /// Executes a request. Returns `None` if the response is sent later.
-    fn answer(&mut self, id: u64, request: Request) -> Option<Answer> {
-        let is_crowded = self.clients.len() > STAYING_MAX;
+    fn dispatch(&mut self, id: u64, request: Request) -> Option<Response> {
+        let at_limit = self.clients.len() > LONG_LIVED_MAX;
         let client = self.clients.iter_mut().find(|c| c.id == id)?;
         match request {
-            Request::Attach(_) | Request::Exec(_) if is_crowded => {
+            Request::Attach(_) | Request::Exec(_) if at_limit => {
                 return Some(failed(format!(
-                    "container {} has {STAYING_MAX} execs and attached clients: end some (see \"top\"), or restart it",
+                    "container {} has {LONG_LIVED_MAX} execs and attached clients: end some (see \"top\"), or restart it",
                     self.id
                 )));
             }
-            Request::State => return Some(Answer::State(self.started.clone())),
-            Request::Wait => client.role = Role::Waiting,
+            Request::State => return Some(Response::State(self.started.clone())),
+            Request::Wait => client.state = ClientState::Waiting,
             Request::Signal { signal, all } => return Some(self.signal(signal, all)),
             Request::Resize {
                 exec,
@@ -55,16 +56,16 @@ impl Monitor {
                     return Some(failed(format!("No such exec instance: {name}")));
                 };
                 process.session.resize(height, width);
-                return Some(Answer::Done);
+                return Some(Response::Done);
             }
             Request::Attach(attach) => {
-                client.role = Role::Streaming(CONTAINER, attach);
-                return Some(Answer::Done);
+                client.state = ClientState::Streaming(CONTAINER, attach);
+                return Some(Response::Done);
             }
-            Request::Exec(spec) => return self.exec(id, spec).err().map(failed),
+            Request::Exec(spec) => return self.start_exec(id, spec).err().map(failed),
             Request::ExecWait { exec } => {
                 if let Some((_, code)) = self.finished.iter().rev().find(|(id, _)| *id == exec) {
-                    return Some(Answer::ExecExited(*code));
+                    return Some(Response::ExecExited(*code));
                 }
                 let known = |p: &Process| p.exec_id == exec;
                 if !self.processes.iter().any(known)
@@ -72,13 +73,13 @@ impl Monitor {
                 {
                     return Some(failed(format!("No such exec instance: {exec}")));
                 }
-                client.role = Role::WaitingForExec(exec);
+                client.state = ClientState::WaitingForExec(exec);
             }
         }
         None
     }
 
-    pub(super) fn signal(&self, signal: i32, all: bool) -> Answer {
+    pub(super) fn signal(&self, signal: i32, all: bool) -> Response {
         let pids = if all {
             cgroup::pids(&self.cgroup).unwrap_or_default()
         } else {
@@ -93,10 +94,10 @@ impl Monitor {
         if signal == libc::SIGKILL && cgroup::is_frozen(&self.cgroup) {
             let _ = cgroup::freeze(&self.cgroup, false);
         }
-        Answer::Done
+        Response::Done
     }
 
-    fn exec(&mut self, client: u64, spec: ExecSpec) -> Result<(), String> {
+    fn start_exec(&mut self, client: u64, spec: ExecSpec) -> Result<(), String> {
         if cgroup::is_frozen(&self.cgroup) {
             return Err(format!(
                 "Container {} is paused, unpause the container before exec",
@@ -104,29 +105,30 @@ impl Monitor {
             ));
         }
         if self.starting.is_empty() {
-            self.strangers.clear();
+            self.early_exits.clear();
         }
-        self.numbers += 1;
-        let number = self.numbers;
-        let joining = Joining {
+        self.last_id += 1;
+        let number = self.last_id;
+        let context = ExecContext {
             id: &self.id,
             bundle: &self.bundle,
-            init: self.started.pid,
+            init_pid: self.started.pid,
             spec: &spec,
             group_add: &self.group_add,
             number,
         };
-        let start = || -> std::io::Result<(Session, Pending)> {
-            let (session, ends) = Session::open(spec.tty, spec.attach.stdin, &joining.console())?;
-            let (pending, verdict) = error_pipe::pipe()?;
+        let start = || -> std::io::Result<(ProcessIo, ErrorPipeReader)> {
+            let (session, stdio) =
+                ProcessIo::open(spec.tty, spec.attach.stdin, &context.console())?;
+            let (reader, writer) = error_pipe::pipe()?;
             if let Fork::Child = kernel::fork()? {
-                create::join(&joining, ends, &verdict);
+                create::run_exec(&context, stdio, &writer);
             }
-            rustix::io::ioctl_fionbio(&pending.pipe, true)?;
-            Ok((session, pending))
+            rustix::io::ioctl_fionbio(&reader.pipe, true)?;
+            Ok((session, reader))
         };
-        let (session, pending) = start().map_err(|e| format!("exec {}: {e}", spec.id))?;
-        self.starting.push(Starting {
+        let (session, reader) = start().map_err(|e| format!("exec {}: {e}", spec.id))?;
+        self.starting.push(PendingExec {
             process: Process {
                 number,
                 exec_id: spec.id.clone(),
@@ -135,13 +137,13 @@ impl Monitor {
             },
             client,
             spec,
-            pending,
+            error_pipe: reader,
         });
         Ok(())
     }
 
     /// Reads the result of an exec's start, if it has arrived, and responds to the client.
-    pub(super) fn judge(&mut self, number: u64) {
+    pub(super) fn finish_exec_start(&mut self, number: u64) {
         let Some(at) = self
             .starting
             .iter()
@@ -152,48 +154,48 @@ impl Monitor {
         let Some(starting) = self.starting.get_mut(at) else {
             return;
         };
-        let Some(verdict) = starting.pending.read() else {
+        let Some(result) = starting.error_pipe.read() else {
             return;
         };
         let mut starting = self.starting.swap_remove(at);
-        let verdict = verdict.and_then(|started| {
-            let taken = starting.process.session.take_terminal();
-            taken.map(|()| started).map_err(|e| Failure {
+        let result = result.and_then(|started| {
+            let received = starting.process.session.receive_terminal();
+            received.map(|()| started).map_err(|e| StartFailure {
                 exit_code: 128,
                 message: format!("exec {}: terminal: {e}", starting.spec.id),
             })
         });
         let client = self.clients.iter_mut().find(|c| c.id == starting.client);
-        match verdict {
+        match result {
             Ok(started) => {
                 let spec = &starting.spec;
-                starting.process.session.give_terminal(started.pid);
+                starting.process.session.chown_terminal(started.pid);
                 starting.process.session.resize(spec.height, spec.width);
                 starting.process.pid = started.pid;
                 if let Some(client) = client {
-                    client.answer(&Answer::Started(started.clone()));
-                    client.role = Role::Streaming(number, spec.attach);
+                    client.respond(&Response::StartInfo(started.clone()));
+                    client.state = ClientState::Streaming(number, spec.attach);
                 }
                 self.processes.push(starting.process);
                 // The process may have been reaped before its PID was known.
-                let early = self.strangers.iter().find(|(pid, _)| *pid == started.pid);
+                let early = self.early_exits.iter().find(|(pid, _)| *pid == started.pid);
                 if let Some((_, code)) = early.copied() {
-                    self.exec_ended(number, code, &mut vec![0; BUFFER_BYTES]);
+                    self.handle_exec_exit(number, code, &mut vec![0; BUFFER_BYTES]);
                 }
             }
             Err(failure) => {
                 let code = failure.exit_code;
                 if let Some(client) = client {
-                    client.answer(&Answer::Failed(failure));
+                    client.respond(&Response::Failed(failure));
                 }
-                self.note_finished(starting.spec.id, code);
+                self.record_exec_exit(starting.spec.id, code);
             }
         }
     }
 }
 
-fn failed(message: String) -> Answer {
-    Answer::Failed(Failure {
+fn failed(message: String) -> Response {
+    Response::Failed(StartFailure {
         exit_code: 128,
         message,
     })

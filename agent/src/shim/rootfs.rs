@@ -18,7 +18,7 @@ pub(crate) const UPPER: &str = "upper";
 pub(crate) const WORK: &str = "work";
 /// Suffix of the upper directory's temporary name, next to the task directory, during the mount
 /// call.
-pub(crate) const APART_SUFFIX: &str = ".upper";
+pub(crate) const STAGING_SUFFIX: &str = ".upper";
 
 /// The upper and work directories of a container's overlay.
 ///
@@ -26,37 +26,39 @@ pub(crate) const APART_SUFFIX: &str = ".upper";
 /// it. Each extra directory costs 8 kB of disk writes (its block and the journal copy). So the task
 /// directory serves as the workdir, and the upper directory is moved out during the mount call.
 /// Overlayfs keeps using it after it is moved back.
-pub(crate) struct Own {
+pub(crate) struct OverlayDirs {
     task_dir: PathBuf,
     upper: PathBuf,
     /// Where `upper` is while the overlay is being mounted.
-    apart: PathBuf,
+    staging: PathBuf,
 }
 
-impl Own {
-    pub(crate) fn of(task_dir: &Path) -> Self {
-        let mut apart = task_dir.as_os_str().to_owned();
-        apart.push(APART_SUFFIX);
+impl OverlayDirs {
+    pub(crate) fn new(task_dir: &Path) -> Self {
+        let mut staging = task_dir.as_os_str().to_owned();
+        staging.push(STAGING_SUFFIX);
         Self {
             task_dir: task_dir.to_owned(),
             upper: task_dir.join(UPPER),
-            apart: apart.into(),
+            staging: staging.into(),
         }
     }
 
     /// Moves the upper directory out of the task directory, or creates it outside.
-    fn part(&self) -> Result<()> {
-        self.join()?;
+    fn stage_upper(&self) -> Result<()> {
+        self.restore_upper()?;
         std::fs::create_dir_all(&self.task_dir)?;
-        match std::fs::rename(&self.upper, &self.apart) {
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => std::fs::create_dir(&self.apart),
+        match std::fs::rename(&self.upper, &self.staging) {
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+                std::fs::create_dir(&self.staging)
+            }
             moved => moved,
         }
     }
 
     /// Moves the upper directory back. Also recovers from a crash during mounting.
-    pub(crate) fn join(&self) -> Result<()> {
-        match std::fs::rename(&self.apart, &self.upper) {
+    pub(crate) fn restore_upper(&self) -> Result<()> {
+        match std::fs::rename(&self.staging, &self.upper) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(e),
             _ => Ok(()),
         }
@@ -64,7 +66,7 @@ impl Own {
 }
 
 /// Opens `path` as if `root` were the root directory (`RESOLVE_IN_ROOT`).
-pub(crate) fn open_below(
+pub(crate) fn open_in_root(
     root: impl AsFd,
     path: &Path,
     flags: OFlags,
@@ -82,17 +84,20 @@ pub(crate) fn open_below(
 
 /// Returns the mtime of the overlay's work directory, or `None` if the root was never mounted. This
 /// needs no container record.
-pub(crate) fn ever_mounted(task_dir: &Path) -> Option<std::time::SystemTime> {
+pub(crate) fn last_mounted(task_dir: &Path) -> Option<std::time::SystemTime> {
     let meta = std::fs::metadata(task_dir.join(WORK)).ok()?;
     meta.modified().ok()
 }
 
 /// Creates the overlay as a detached mount, which lasts until its descriptor is closed. It is
-/// read-only if `own` is `None`.
+/// read-only if `dirs` is `None`.
 ///
 /// # Errors
 /// `ENOSYS` or `EINVAL` on kernels without `lowerdir+`.
-pub(crate) fn detached(layers: &[PathBuf], own: Option<&Own>) -> rustix::io::Result<OwnedFd> {
+pub(crate) fn create_detached(
+    layers: &[PathBuf],
+    dirs: Option<&OverlayDirs>,
+) -> rustix::io::Result<OwnedFd> {
     use rustix::mount::{fsconfig_create, fsconfig_set_string, fsmount, fsopen};
     // An older kernel would log the attempt as an error.
     if !crate::kernel::is_at_least(6, 8) {
@@ -104,9 +109,9 @@ pub(crate) fn detached(layers: &[PathBuf], own: Option<&Own>) -> rustix::io::Res
     for layer in layers.iter().rev() {
         fsconfig_set_string(&context, "lowerdir+", layer)?;
     }
-    if let Some(own) = own {
-        fsconfig_set_string(&context, "upperdir", &own.apart)?;
-        fsconfig_set_string(&context, "workdir", &own.task_dir)?;
+    if let Some(dirs) = dirs {
+        fsconfig_set_string(&context, "upperdir", &dirs.staging)?;
+        fsconfig_set_string(&context, "workdir", &dirs.task_dir)?;
     }
     fsconfig_create(&context)?;
     fsmount(
@@ -117,13 +122,18 @@ pub(crate) fn detached(layers: &[PathBuf], own: Option<&Own>) -> rustix::io::Res
 }
 
 /// Mounts the overlay at `target`. `links` is a directory for the short symlinks.
-pub(super) fn mount(layers: &[PathBuf], own: &Own, target: &Path, links: &Path) -> Result<()> {
+pub(super) fn mount(
+    layers: &[PathBuf],
+    dirs: &OverlayDirs,
+    target: &Path,
+    links: &Path,
+) -> Result<()> {
     if layers.is_empty() {
         return Err(Error::other("the image has no layers"));
     }
     std::fs::create_dir_all(target)?;
-    own.part()?;
-    let mounted = match detached(layers, Some(own)) {
+    dirs.stage_upper()?;
+    let mounted = match create_detached(layers, Some(dirs)) {
         Ok(overlay) => rustix::mount::move_mount(
             &overlay,
             "",
@@ -132,12 +142,17 @@ pub(super) fn mount(layers: &[PathBuf], own: &Own, target: &Path, links: &Path) 
             MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
         )
         .map_err(Error::from),
-        Err(_) => mount_by_links(layers, own, target, links),
+        Err(_) => mount_by_links(layers, dirs, target, links),
     };
-    own.join().and(mounted)
+    dirs.restore_upper().and(mounted)
 }
 
-fn mount_by_links(layers: &[PathBuf], own: &Own, target: &Path, links: &Path) -> Result<()> {
+fn mount_by_links(
+    layers: &[PathBuf],
+    dirs: &OverlayDirs,
+    target: &Path,
+    links: &Path,
+) -> Result<()> {
     std::fs::create_dir_all(links)?;
     let link = |name: &str, to: &Path| {
         let at = links.join(name);
@@ -150,8 +165,8 @@ fn mount_by_links(layers: &[PathBuf], own: &Own, target: &Path, links: &Path) ->
         link(&name, layer)?;
         names.push(name);
     }
-    link("u", &own.apart)?;
-    link("w", &own.task_dir)?;
+    link("u", &dirs.staging)?;
+    link("w", &dirs.task_dir)?;
     let options = format!("lowerdir={},upperdir=u,workdir=w", names.join(":"));
     let options = std::ffi::CString::new(options)?;
     // The kernel resolves the relative names from the working directory.
@@ -174,7 +189,7 @@ pub(super) fn unmount(target: &Path) {
 
 /// Unmounts the namespace files that this mount namespace inherited. On a host with private mounts
 /// they would keep other containers' network namespaces alive until this shim exits.
-pub(super) fn forget_namespaces() {
+pub(super) fn unmount_namespace_files() {
     // Read line by line: a large mount table would otherwise stay in the shim's heap for its whole
     // lifetime.
     let Ok(table) = std::fs::File::open("/proc/self/mountinfo") else {
@@ -204,7 +219,7 @@ mod tests {
         let done = std::thread::spawn({
             let base = base.clone();
             move || {
-                super::super::kernel::own_mounts().unwrap();
+                super::super::kernel::unshare_mounts().unwrap();
                 let flags = rustix::mount::MountPropagationFlags::PRIVATE
                     | rustix::mount::MountPropagationFlags::REC;
                 rustix::mount::mount_change("/", flags).unwrap();
@@ -217,22 +232,22 @@ mod tests {
                     std::fs::write(layer.join(format!("f{n}")), "").unwrap();
                 }
                 let target = base.join("root");
-                for way in ["one", "two"] {
-                    let own = Own::of(&base.join(way));
-                    if way == "one" {
-                        mount(&layers, &own, &target, &base.join("links")).unwrap();
+                for method in ["one", "two"] {
+                    let dirs = OverlayDirs::new(&base.join(method));
+                    if method == "one" {
+                        mount(&layers, &dirs, &target, &base.join("links")).unwrap();
                     } else {
-                        own.part().unwrap();
-                        mount_by_links(&layers, &own, &target, &base.join("links")).unwrap();
-                        own.join().unwrap();
+                        dirs.stage_upper().unwrap();
+                        mount_by_links(&layers, &dirs, &target, &base.join("links")).unwrap();
+                        dirs.restore_upper().unwrap();
                     }
                     assert_eq!(std::fs::read_to_string(target.join("top")).unwrap(), "129");
                     assert!(target.join("f0").exists());
                     std::fs::write(target.join("mine"), "x").unwrap();
-                    assert!(own.upper.join("mine").exists());
+                    assert!(dirs.upper.join("mine").exists());
                     // Exercise the operations that need the overlay's work directory.
-                    assert!(own.task_dir.join(WORK).exists() && !own.apart.exists());
-                    assert_eq!(std::fs::read_dir(&own.task_dir).unwrap().count(), 2);
+                    assert!(dirs.task_dir.join(WORK).exists() && !dirs.staging.exists());
+                    assert_eq!(std::fs::read_dir(&dirs.task_dir).unwrap().count(), 2);
                     std::fs::write(target.join("f1"), "copied up").unwrap();
                     std::fs::remove_file(target.join("f2")).unwrap();
                     std::fs::create_dir(target.join("f2")).unwrap();

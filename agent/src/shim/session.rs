@@ -3,7 +3,7 @@
 //! Invariant: pending input is written to the process before more is read from a client, so at most
 //! one packet is buffered here.
 
-use super::create::Ends;
+use super::create::ChildStdio;
 use super::wire::Source;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 /// The shim's side of one process's stdio.
 #[derive(Default)]
-pub(super) struct Session {
+pub(super) struct ProcessIo {
     /// The console socket on which the pty master arrives. `None` once it has arrived.
     console: Option<(UnixListener, PathBuf)>,
     terminal: Option<OwnedFd>,
@@ -26,10 +26,10 @@ pub(super) struct Session {
     /// Input received from a client and not yet written to the process.
     unwritten: Vec<u8>,
     /// Close stdin when `unwritten` is written.
-    ending: bool,
+    close_pending: bool,
 }
 
-fn nonblocking(fd: &OwnedFd) -> Result<()> {
+fn set_nonblocking(fd: &OwnedFd) -> Result<()> {
     let flags = rustix::fs::fcntl_getfl(fd)?;
     Ok(rustix::fs::fcntl_setfl(fd, flags | OFlags::NONBLOCK)?)
 }
@@ -42,41 +42,41 @@ fn pipe(ours_reads: bool) -> Result<(OwnedFd, OwnedFd)> {
     } else {
         (writer, reader)
     };
-    nonblocking(&ours)?;
+    set_nonblocking(&ours)?;
     Ok((ours, theirs))
 }
 
-impl Session {
+impl ProcessIo {
     /// Creates both ends of the stdio. With `tty`, only listens on `console`; the pty master must
     /// be received there after the start.
-    pub(super) fn open(tty: bool, stdin: bool, console: &Path) -> Result<(Self, Ends)> {
+    pub(super) fn open(tty: bool, stdin: bool, console: &Path) -> Result<(Self, ChildStdio)> {
         let mut session = Self::default();
-        let mut ends = Ends::default();
+        let mut child = ChildStdio::default();
         if tty {
             let _ = std::fs::remove_file(console);
-            let (folder, name) = (console.parent(), console.file_name());
+            let (dir, name) = (console.parent(), console.file_name());
             // The full path may be too long for a socket address.
-            std::env::set_current_dir(folder.unwrap_or(Path::new("/")))?;
+            std::env::set_current_dir(dir.unwrap_or(Path::new("/")))?;
             let listener = UnixListener::bind(Path::new(name.unwrap_or_default()))?;
             std::env::set_current_dir("/")?;
             session.console = Some((listener, console.to_owned()));
-            return Ok((session, ends));
+            return Ok((session, child));
         }
         if stdin {
             let (ours, theirs) = pipe(false)?;
-            (session.stdin, ends.stdin) = (Some(ours), Some(theirs));
+            (session.stdin, child.stdin) = (Some(ours), Some(theirs));
         } else {
-            ends.stdin = Some(std::fs::File::open("/dev/null")?.into());
+            child.stdin = Some(std::fs::File::open("/dev/null")?.into());
         }
         let (ours, theirs) = pipe(true)?;
-        (session.stdout, ends.stdout) = (Some(ours), Some(theirs));
+        (session.stdout, child.stdout) = (Some(ours), Some(theirs));
         let (ours, theirs) = pipe(true)?;
-        (session.stderr, ends.stderr) = (Some(ours), Some(theirs));
-        Ok((session, ends))
+        (session.stderr, child.stderr) = (Some(ours), Some(theirs));
+        Ok((session, child))
     }
 
     /// Receives the pty master that the started process has sent.
-    pub(super) fn take_terminal(&mut self) -> Result<()> {
+    pub(super) fn receive_terminal(&mut self) -> Result<()> {
         let Some((listener, path)) = self.console.take() else {
             return Ok(());
         };
@@ -96,7 +96,7 @@ impl Session {
         for message in ancillary.drain() {
             if let RecvAncillaryMessage::ScmRights(fds) = message {
                 for fd in fds {
-                    nonblocking(&fd)?;
+                    set_nonblocking(&fd)?;
                     self.terminal = Some(fd);
                 }
             }
@@ -111,7 +111,7 @@ impl Session {
 
     /// Makes the process's user the owner of the pty, so that it can reopen `/dev/pts/0`. The slave
     /// is opened through the master, because the process may have replaced that path.
-    pub(super) fn give_terminal(&self, pid: i32) {
+    pub(super) fn chown_terminal(&self, pid: i32) {
         use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer};
         use std::os::unix::fs::MetadataExt;
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
@@ -178,7 +178,7 @@ impl Session {
     }
 
     /// Whether a client may send more.
-    pub(super) fn takes_input(&self) -> bool {
+    pub(super) fn accepts_input(&self) -> bool {
         self.unwritten.is_empty()
     }
 
@@ -206,14 +206,14 @@ impl Session {
             self.unwritten.clear();
         }
         self.unwritten.shrink_to(0);
-        if self.ending {
+        if self.close_pending {
             self.stdin = None;
         }
     }
 
     /// Closes stdin after the pending input is written. Has no effect on a terminal.
-    pub(super) fn end_stdin(&mut self) {
-        self.ending = true;
+    pub(super) fn close_stdin(&mut self) {
+        self.close_pending = true;
         self.flush_stdin();
     }
 }

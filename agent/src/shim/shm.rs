@@ -6,7 +6,7 @@
 //! Invariant: the mount never appears in the shim's own mount namespace, where the bundle directory
 //! is removed recursively.
 
-use super::binds::among_mounts;
+use super::binds::with_mount_namespace;
 use super::kernel;
 use rustix::fs::CWD;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
@@ -14,15 +14,15 @@ use std::io::Result;
 use std::os::fd::AsFd;
 use std::path::Path;
 
-/// Creates the directory `at`, moves the caller into a new mount namespace and mounts the other
+/// Creates the directory `target`, moves the caller into a new mount namespace and mounts the other
 /// container's /dev/shm there. `ipc` is that container's `/proc/PID/ns/ipc`. The caller must be
 /// single-threaded and must not use relative paths.
 ///
 /// # Errors
 /// The other container has exited, or the kernel is older than 5.2.
-pub(super) fn borrow(ipc: &Path, at: &Path) -> Result<()> {
-    std::fs::create_dir_all(at)?;
-    kernel::own_mounts()?;
+pub(super) fn share(ipc: &Path, target: &Path) -> Result<()> {
+    std::fs::create_dir_all(target)?;
+    kernel::unshare_mounts()?;
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     let copy = || {
         Ok(open_tree(
@@ -31,7 +31,7 @@ pub(super) fn borrow(ipc: &Path, at: &Path) -> Result<()> {
             flags | OpenTreeFlags::AT_SYMLINK_NOFOLLOW,
         )?)
     };
-    let from = among_mounts(&ipc.with_file_name("mnt"), copy)?;
+    let from = with_mount_namespace(&ipc.with_file_name("mnt"), copy)?;
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
-    Ok(move_mount(from.as_fd(), "", CWD, at, flags)?)
+    Ok(move_mount(from.as_fd(), "", CWD, target, flags)?)
 }

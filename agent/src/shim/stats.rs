@@ -11,37 +11,37 @@ use std::path::{Path, PathBuf};
 
 /// Nanoseconds in one tick of /proc/stat and of v1's cpuacct.stat: the kernel
 /// reports both in hundredths of a second on all our architectures.
-const TICK: u64 = 10_000_000;
+const TICK_NANOS: u64 = 10_000_000;
 
 /// Reads all statistics. `pid` is a process in the container's network namespace. The caller sets
 /// the timestamp.
 pub(crate) fn read(cgroup: &Path, pid: i32) -> Stats {
     let mut stats = Stats::default();
-    match cgroup::unified(cgroup) {
-        Some(folder) => unified(&Files(folder), &mut stats),
-        None => divided(cgroup, &mut stats),
+    match cgroup::unified_dir(cgroup) {
+        Some(dir) => read_v2(&CgroupDir(dir), &mut stats),
+        None => read_v1(cgroup, &mut stats),
     }
-    let total = machine_memory(&text("/proc/meminfo"));
+    let total = host_memory(&read_text("/proc/meminfo"));
     if stats.memory.limit == 0 || stats.memory.limit > total {
         stats.memory.limit = total;
     }
-    (stats.cpu.system, stats.cpu.online) = machine_cpu(&text("/proc/stat"));
-    stats.networks = networks(&text(&format!("/proc/{pid}/net/dev")));
+    (stats.cpu.system, stats.cpu.online) = host_cpu(&read_text("/proc/stat"));
+    stats.networks = parse_net_dev(&read_text(&format!("/proc/{pid}/net/dev")));
     stats
 }
 
 /// Reads only the autoscaling metrics, from two small files.
 pub(crate) fn usage(cgroup: &Path, pid: impl std::fmt::Display) -> Usage {
-    let cpu_nanos = match cgroup::unified(cgroup) {
-        Some(folder) => {
-            let cpu = Files(folder).table("cpu.stat");
+    let cpu_nanos = match cgroup::unified_dir(cgroup) {
+        Some(dir) => {
+            let cpu = CgroupDir(dir).table("cpu.stat");
             cpu.get("usage_usec").copied().unwrap_or(0) * 1000
         }
-        None => Files(cgroup::folder(cgroup, "cpuacct")).number("cpuacct.usage"),
+        None => CgroupDir(cgroup::controller_dir(cgroup, "cpuacct")).number("cpuacct.usage"),
     };
     Usage {
         cpu_nanos,
-        connections: passive_opens(&text(&format!("/proc/{pid}/net/snmp"))),
+        connections: passive_opens(&read_text(&format!("/proc/{pid}/net/snmp"))),
     }
 }
 
@@ -57,14 +57,14 @@ fn passive_opens(snmp: &str) -> u64 {
     found.and_then(|(_, value)| value.parse().ok()).unwrap_or(0)
 }
 
-fn text(path: &str) -> String {
+fn read_text(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
 /// Reads the files of one directory. A missing file reads as empty.
-struct Files(PathBuf);
+struct CgroupDir(PathBuf);
 
-impl Files {
+impl CgroupDir {
     fn text(&self, name: &str) -> String {
         std::fs::read_to_string(self.0.join(name)).unwrap_or_default()
     }
@@ -73,12 +73,12 @@ impl Files {
         self.text(name).trim().parse().unwrap_or(0)
     }
     fn table(&self, name: &str) -> BTreeMap<String, u64> {
-        table(&self.text(name))
+        parse_table(&self.text(name))
     }
 }
 
 /// Parses lines of the form `name number`.
-fn table(text: &str) -> BTreeMap<String, u64> {
+fn parse_table(text: &str) -> BTreeMap<String, u64> {
     let pair = |line: &str| {
         let (name, number) = line.split_once(' ')?;
         Some((name.to_owned(), number.trim().parse().ok()?))
@@ -86,15 +86,15 @@ fn table(text: &str) -> BTreeMap<String, u64> {
     text.lines().filter_map(pair).collect()
 }
 
-fn unified(files: &Files, stats: &mut Stats) {
+fn read_v2(files: &CgroupDir, stats: &mut Stats) {
     let cpu = files.table("cpu.stat");
-    let of = |name: &str| cpu.get(name).copied().unwrap_or(0);
-    stats.cpu.total = of("usage_usec") * 1000;
-    stats.cpu.user = of("user_usec") * 1000;
-    stats.cpu.kernel = of("system_usec") * 1000;
-    stats.cpu.periods = of("nr_periods");
-    stats.cpu.throttled_periods = of("nr_throttled");
-    stats.cpu.throttled_time = of("throttled_usec") * 1000;
+    let get = |name: &str| cpu.get(name).copied().unwrap_or(0);
+    stats.cpu.total = get("usage_usec") * 1000;
+    stats.cpu.user = get("user_usec") * 1000;
+    stats.cpu.kernel = get("system_usec") * 1000;
+    stats.cpu.periods = get("nr_periods");
+    stats.cpu.throttled_periods = get("nr_throttled");
+    stats.cpu.throttled_time = get("throttled_usec") * 1000;
     stats.memory.usage = files.number("memory.current");
     stats.memory.limit = files.number("memory.max");
     stats.memory.failures = files
@@ -105,26 +105,26 @@ fn unified(files: &Files, stats: &mut Stats) {
     stats.memory.details = files.table("memory.stat");
     stats.pids.current = files.number("pids.current");
     stats.pids.limit = files.number("pids.max");
-    stats.block = block_io_unified(&files.text("io.stat"));
+    stats.block = parse_block_io_v2(&files.text("io.stat"));
 }
 
-fn divided(cgroup: &Path, stats: &mut Stats) {
-    let files = |controller: &str| Files(cgroup::folder(cgroup, controller));
+fn read_v1(cgroup: &Path, stats: &mut Stats) {
+    let files = |controller: &str| CgroupDir(cgroup::controller_dir(cgroup, controller));
     let usage = files("cpuacct");
     stats.cpu.total = usage.number("cpuacct.usage");
     let split = usage.table("cpuacct.stat");
-    stats.cpu.user = split.get("user").copied().unwrap_or(0) * TICK;
-    stats.cpu.kernel = split.get("system").copied().unwrap_or(0) * TICK;
+    stats.cpu.user = split.get("user").copied().unwrap_or(0) * TICK_NANOS;
+    stats.cpu.kernel = split.get("system").copied().unwrap_or(0) * TICK_NANOS;
     let cores = usage.text("cpuacct.usage_percpu");
     stats.cpu.per_cpu = cores
         .split_whitespace()
         .filter_map(|n| n.parse().ok())
         .collect();
     let throttling = files("cpu").table("cpu.stat");
-    let of = |name: &str| throttling.get(name).copied().unwrap_or(0);
-    stats.cpu.periods = of("nr_periods");
-    stats.cpu.throttled_periods = of("nr_throttled");
-    stats.cpu.throttled_time = of("throttled_time");
+    let get = |name: &str| throttling.get(name).copied().unwrap_or(0);
+    stats.cpu.periods = get("nr_periods");
+    stats.cpu.throttled_periods = get("nr_throttled");
+    stats.cpu.throttled_time = get("throttled_time");
     let memory = files("memory");
     stats.memory.usage = memory.number("memory.usage_in_bytes");
     stats.memory.max_usage = memory.number("memory.max_usage_in_bytes");
@@ -135,28 +135,28 @@ fn divided(cgroup: &Path, stats: &mut Stats) {
     stats.pids.current = pids.number("pids.current");
     stats.pids.limit = pids.number("pids.max");
     let io = files("blkio");
-    stats.block = block_io_divided(
+    stats.block = parse_block_io_v1(
         &io.text("blkio.throttle.io_service_bytes_recursive"),
         &io.text("blkio.throttle.io_serviced_recursive"),
     );
 }
 
-fn device(numbers: &str) -> Option<(u64, u64)> {
+fn parse_device(numbers: &str) -> Option<(u64, u64)> {
     let (major, minor) = numbers.split_once(':')?;
     Some((major.parse().ok()?, minor.parse().ok()?))
 }
 
 /// Parses cgroup v2 lines: `8:0 rbytes=1 wbytes=2 rios=3 wios=4 …`.
-fn block_io_unified(text: &str) -> Vec<BlockStats> {
+fn parse_block_io_v2(text: &str) -> Vec<BlockStats> {
     let line = |line: &str| {
-        let mut words = line.split_whitespace();
-        let (major, minor) = device(words.next()?)?;
+        let mut fields = line.split_whitespace();
+        let (major, minor) = parse_device(fields.next()?)?;
         let mut io = BlockStats {
             major,
             minor,
             ..BlockStats::default()
         };
-        for (name, number) in words.filter_map(|word| word.split_once('=')) {
+        for (name, number) in fields.filter_map(|field| field.split_once('=')) {
             let number = number.parse().unwrap_or(0);
             match name {
                 "rbytes" => io.read_bytes = number,
@@ -172,15 +172,15 @@ fn block_io_unified(text: &str) -> Vec<BlockStats> {
 }
 
 /// Parses cgroup v1 lines (`8:0 Read 1`) from one file of bytes and one of operations.
-fn block_io_divided(bytes: &str, operations: &str) -> Vec<BlockStats> {
+fn parse_block_io_v1(bytes: &str, operations: &str) -> Vec<BlockStats> {
     let mut devices: BTreeMap<(u64, u64), BlockStats> = BTreeMap::new();
     for (text, counts_bytes) in [(bytes, true), (operations, false)] {
         for line in text.lines() {
-            let words: Vec<&str> = line.split_whitespace().collect();
-            let [numbers, kind, count] = words.as_slice() else {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            let [numbers, kind, count] = fields.as_slice() else {
                 continue;
             };
-            let (Some(at), Ok(count)) = (device(numbers), count.parse()) else {
+            let (Some(at), Ok(count)) = (parse_device(numbers), count.parse()) else {
                 continue;
             };
             let io = devices.entry(at).or_default();
@@ -197,7 +197,7 @@ fn block_io_divided(bytes: &str, operations: &str) -> Vec<BlockStats> {
     devices.into_values().collect()
 }
 
-fn machine_memory(meminfo: &str) -> u64 {
+fn host_memory(meminfo: &str) -> u64 {
     let line = meminfo
         .lines()
         .find_map(|line| line.strip_prefix("MemTotal:"));
@@ -207,15 +207,15 @@ fn machine_memory(meminfo: &str) -> u64 {
 
 /// Returns the total CPU time of all cores in nanoseconds, and the number of cores. Skips guest
 /// time, which is already included in user time.
-fn machine_cpu(stat: &str) -> (u64, u32) {
+fn host_cpu(stat: &str) -> (u64, u32) {
     let mut total = 0;
     let mut cores = 0;
     for line in stat.lines() {
-        let mut words = line.split_whitespace();
-        match words.next() {
+        let mut fields = line.split_whitespace();
+        match fields.next() {
             Some("cpu") => {
-                let numbers = words.take(8).filter_map(|n| n.parse::<u64>().ok());
-                total = numbers.sum::<u64>() * TICK;
+                let numbers = fields.take(8).filter_map(|n| n.parse::<u64>().ok());
+                total = numbers.sum::<u64>() * TICK_NANOS;
             }
             Some(name) if name.starts_with("cpu") => cores += 1,
             _ => {}
@@ -225,7 +225,7 @@ fn machine_cpu(stat: &str) -> (u64, u32) {
 }
 
 /// Parses /proc/PID/net/dev.
-fn networks(text: &str) -> BTreeMap<String, InterfaceStats> {
+fn parse_net_dev(text: &str) -> BTreeMap<String, InterfaceStats> {
     let line = |line: &str| {
         let (name, counters) = line.split_once(':')?;
         let n: Vec<u64> = counters
@@ -262,15 +262,12 @@ mod tests {
 
     #[test]
     fn parses_proc_and_cgroup_statistics() {
-        assert_eq!(
-            machine_memory("MemFree: 1 kB\nMemTotal:   2048 kB\n"),
-            2 << 20
-        );
+        assert_eq!(host_memory("MemFree: 1 kB\nMemTotal:   2048 kB\n"), 2 << 20);
         let stat = "cpu  1 2 3 4 5 6 7 8 9 10\ncpu0 1 2\ncpu1 3 4\nintr 5\n";
-        assert_eq!(machine_cpu(stat), (36 * TICK, 2));
+        assert_eq!(host_cpu(stat), (36 * TICK_NANOS, 2));
         let dev = "Inter-| x\n face |y\n    lo: 1 1 0 0 0 0 0 0 1 1 0 0 0 0 0 0\n  \
                    eth0: 10 2 3 4 0 0 0 0 50 6 7 8 0 0 0 0\n";
-        let networks = networks(dev);
+        let networks = parse_net_dev(dev);
         assert_eq!(networks.len(), 1);
         let eth0 = &networks["eth0"];
         assert_eq!(
@@ -282,8 +279,8 @@ mod tests {
             ),
             (10, 4, 50, 8)
         );
-        let new = block_io_unified("8:0 rbytes=1 wbytes=2 rios=3 wios=4 dbytes=0\n");
-        let old = block_io_divided(
+        let new = parse_block_io_v2("8:0 rbytes=1 wbytes=2 rios=3 wios=4 dbytes=0\n");
+        let old = parse_block_io_v1(
             "8:0 Read 1\n8:0 Write 2\n8:0 Total 3\n",
             "8:0 Read 3\n8:0 Write 4\nTotal 7\n",
         );
@@ -292,6 +289,6 @@ mod tests {
             (new[0].major, new[0].read_bytes, new[0].write_operations),
             (8, 1, 4)
         );
-        assert_eq!(table("a 1\nb x\nc 3\n").len(), 2);
+        assert_eq!(parse_table("a 1\nb x\nc 3\n").len(), 2);
     }
 }

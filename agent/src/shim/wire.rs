@@ -30,7 +30,7 @@ pub(super) const LAUNCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Maximum number of clients attached before a start. One message can carry 253 descriptors, but a
 /// few are enough.
-pub(super) const WAITING_MAX: usize = 32;
+pub(super) const EARLY_CLIENTS_MAX: usize = 32;
 
 /// Tags of the output packets sent to a client.
 pub(super) const TAG_STDOUT: u8 = 1;
@@ -52,7 +52,7 @@ pub(crate) struct Chunk {
 
 /// Everything that a shim needs to create its container.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Launch {
+pub(crate) struct LaunchSpec {
     /// 64 hexadecimal characters.
     pub(crate) id: String,
     /// DATA/tasks/ID: `upper/` and `work/` of the overlay, `log/`, `exit`.
@@ -62,12 +62,13 @@ pub(crate) struct Launch {
     /// Unpacked layers, lowest first.
     pub(crate) layers: Vec<PathBuf>,
     /// Inputs for the OCI runtime spec.
-    pub(crate) inputs: oci::Inputs,
+    pub(crate) inputs: oci::SpecInputs,
     pub(crate) log: logs::Options,
     /// Clients that attached before the start, as `docker run` does, and must not miss any output.
     /// Their connections are passed in this order as `SCM_RIGHTS` with the launch's first byte.
     /// They then behave as after a successful [`Request::Attach`].
-    pub(crate) waiting: Vec<Attach>,
+    #[serde(rename = "waiting")]
+    pub(crate) early_clients: Vec<AttachOptions>,
     /// Set for a fenced task.
     pub(crate) lease: Option<Lease>,
 }
@@ -84,7 +85,7 @@ pub(crate) struct Lease {
 
 /// The result of a successful start.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Started {
+pub(crate) struct StartInfo {
     /// Host PID of the started process.
     pub(crate) pid: i32,
     /// Start time in nanoseconds since the Unix epoch.
@@ -95,22 +96,22 @@ pub(crate) struct Started {
 
 /// Why a container or an exec did not start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Failure {
+pub(crate) struct StartFailure {
     /// Docker's exit code: 127 if not found, 126 if not executable, otherwise 128.
     pub(crate) exit_code: i32,
     /// The error text, worded as in Docker.
     pub(crate) message: String,
 }
 
-impl std::fmt::Display for Failure {
+impl std::fmt::Display for StartFailure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-impl From<Failure> for crate::error::Error {
+impl From<StartFailure> for crate::error::Error {
     /// Classifies the failure as dockerd does: a bad command is a client error.
-    fn from(failure: Failure) -> Self {
+    fn from(failure: StartFailure) -> Self {
         match failure.exit_code {
             126 | 127 => Self::invalid(failure.message),
             _ => Self::internal(failure.message),
@@ -120,7 +121,7 @@ impl From<Failure> for crate::error::Error {
 
 /// Which streams a client wants.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Attach {
+pub(crate) struct AttachOptions {
     pub(crate) stdin: bool,
     pub(crate) stdout: bool,
     pub(crate) stderr: bool,
@@ -141,7 +142,7 @@ pub(crate) struct ExecSpec {
     pub(crate) tty: bool,
     pub(crate) privileged: bool,
     /// The streams to forward. All false means detached.
-    pub(crate) attach: Attach,
+    pub(crate) attach: AttachOptions,
     /// Terminal rows and columns. Zero keeps the default size.
     pub(crate) height: u16,
     pub(crate) width: u16,
@@ -150,32 +151,33 @@ pub(crate) struct ExecSpec {
 /// A request to a running shim.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Response: [`Answer::State`].
+    /// Response: [`Response::State`].
     State,
-    /// Response: [`Answer::Exited`], when the container exits.
+    /// Response: [`Response::Exited`], when the container exits.
     Wait,
-    /// Signals the init process, or all processes in the cgroup. Response: [`Answer::Done`].
+    /// Signals the init process, or all processes in the cgroup. Response: [`Response::Done`].
     Signal { signal: i32, all: bool },
-    /// Resizes the terminal of the container or of an exec. Response: [`Answer::Done`].
+    /// Resizes the terminal of the container or of an exec. Response: [`Response::Done`].
     Resize {
         exec: Option<String>,
         height: u16,
         width: u16,
     },
-    /// Response: [`Answer::Done`], then the stream.
-    Attach(Attach),
-    /// Response: [`Answer::Started`] and then the stream, or [`Answer::Failed`].
+    /// Response: [`Response::Done`], then the stream.
+    Attach(AttachOptions),
+    /// Response: [`Response::StartInfo`] and then the stream, or [`Response::Failed`].
     Exec(ExecSpec),
-    /// Response: [`Answer::ExecExited`], when the exec exits.
+    /// Response: [`Response::ExecExited`], when the exec exits.
     ExecWait { exec: String },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Answer {
+pub(super) enum Response {
     Done,
-    State(Started),
-    Started(Started),
-    Failed(Failure),
+    State(StartInfo),
+    #[serde(rename = "Started")]
+    StartInfo(StartInfo),
+    Failed(StartFailure),
     Exited(super::ExitRecord),
     ExecExited(i32),
 }
@@ -187,8 +189,8 @@ mod compat {
     #[test]
     fn reads_format_1() {
         skep_compat::bytes("shim-tags", &[PROTOCOL, TAG_STDOUT, TAG_STDERR]);
-        skep_compat::postcard::<Launch>("shim-launch");
+        skep_compat::postcard::<LaunchSpec>("shim-launch");
         skep_compat::postcard::<Request>("shim-request");
-        skep_compat::postcard::<Answer>("shim-response");
+        skep_compat::postcard::<Response>("shim-response");
     }
 }

@@ -20,7 +20,7 @@ pub(crate) trait Device {
     /// Writes at an offset. Creates the file if needed.
     fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<()>;
     /// Fills the bytes from `from` to `to` with zeros.
-    fn fill(&mut self, name: &str, from: u64, to: u64) -> Result<()>;
+    fn zero_fill(&mut self, name: &str, from: u64, to: u64) -> Result<()>;
     /// Makes a file's data and its directory entry durable.
     fn sync(&mut self, name: &str) -> Result<()>;
     fn rename(&mut self, from: &str, to: &str) -> Result<()>;
@@ -29,32 +29,32 @@ pub(crate) trait Device {
     /// Removes a file. Succeeds if it does not exist.
     fn remove(&mut self, name: &str) -> Result<()>;
     /// Fsyncs the directory.
-    fn sync_folder(&mut self) -> Result<()>;
+    fn sync_dir(&mut self) -> Result<()>;
 }
 
 /// A directory on a real disk.
-pub(crate) struct Folder {
+pub(crate) struct Directory {
     path: PathBuf,
     /// Name and open handle of the last file written.
     open: Option<(String, File)>,
     /// A file was created and the directory has not been fsynced since.
-    new_names: bool,
+    dir_dirty: bool,
 }
 
-impl Folder {
+impl Directory {
     pub(crate) fn open(path: &Path) -> Result<Self> {
-        fs::create_dir_all(path).map_err(|e| disk::failure("mkdir", path, &e))?;
+        fs::create_dir_all(path).map_err(|e| disk::io_error("mkdir", path, &e))?;
         Ok(Self {
             path: path.to_owned(),
             open: None,
-            new_names: false,
+            dir_dirty: false,
         })
     }
 
     fn file(&mut self, name: &str) -> io::Result<&File> {
         if self.open.as_ref().is_none_or(|(open, _)| open != name) {
             let path = self.path.join(name);
-            self.new_names |= !path.exists();
+            self.dir_dirty |= !path.exists();
             let file = OpenOptions::new()
                 .write(true)
                 .create(true)
@@ -69,12 +69,12 @@ impl Folder {
         }
     }
 
-    fn told<T>(&self, action: &str, name: &str, result: io::Result<T>) -> Result<T> {
-        result.map_err(|e| disk::failure(action, &self.path.join(name), &e))
+    fn with_context<T>(&self, action: &str, name: &str, result: io::Result<T>) -> Result<T> {
+        result.map_err(|e| disk::io_error(action, &self.path.join(name), &e))
     }
 }
 
-impl Device for Folder {
+impl Device for Directory {
     fn read(&mut self, name: &str, limit: u64) -> Result<Option<Vec<u8>>> {
         let mut bytes = Vec::new();
         let read = match File::open(self.path.join(name)) {
@@ -82,28 +82,28 @@ impl Device for Folder {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => Err(e),
         };
-        self.told("read", name, read).map(|_| Some(bytes))
+        self.with_context("read", name, read).map(|_| Some(bytes))
     }
 
     fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
         let written = self
             .file(name)
             .and_then(|file| file.write_all_at(bytes, offset));
-        self.told("write", name, written)
+        self.with_context("write", name, written)
     }
 
-    fn fill(&mut self, name: &str, from: u64, to: u64) -> Result<()> {
+    fn zero_fill(&mut self, name: &str, from: u64, to: u64) -> Result<()> {
         let zeros = vec![0_u8; FILL_BYTES];
         let mut at = from;
         while at < to {
             let length = usize::try_from(to - at)
                 .unwrap_or(FILL_BYTES)
                 .min(FILL_BYTES);
-            let piece = zeros.get(..length).unwrap_or(&zeros);
+            let chunk = zeros.get(..length).unwrap_or(&zeros);
             let written = self
                 .file(name)
-                .and_then(|file| file.write_all_at(piece, at));
-            self.told("write", name, written)?;
+                .and_then(|file| file.write_all_at(chunk, at));
+            self.with_context("write", name, written)?;
             at += length as u64;
         }
         Ok(())
@@ -111,11 +111,11 @@ impl Device for Folder {
 
     fn sync(&mut self, name: &str) -> Result<()> {
         let synced = self.file(name).and_then(File::sync_data);
-        self.told("sync", name, synced)?;
-        if self.new_names {
-            self.sync_folder()?;
+        self.with_context("sync", name, synced)?;
+        if self.dir_dirty {
+            self.sync_dir()?;
             // Clear this only after success, so that a retry syncs the directory again.
-            self.new_names = false;
+            self.dir_dirty = false;
         }
         Ok(())
     }
@@ -123,14 +123,14 @@ impl Device for Folder {
     fn rename(&mut self, from: &str, to: &str) -> Result<()> {
         self.open = None;
         let renamed = fs::rename(self.path.join(from), self.path.join(to));
-        self.told("rename", from, renamed)
+        self.with_context("rename", from, renamed)
     }
 
     fn link(&mut self, from: &str, to: &str) -> Result<()> {
         use io::ErrorKind::{AlreadyExists, NotFound};
         match fs::hard_link(self.path.join(from), self.path.join(to)) {
             Err(e) if matches!(e.kind(), AlreadyExists | NotFound) => Ok(()),
-            other => self.told("link", from, other),
+            other => self.with_context("link", from, other),
         }
     }
 
@@ -138,13 +138,13 @@ impl Device for Folder {
         self.open = None;
         match fs::remove_file(self.path.join(name)) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => self.told("remove", name, other),
+            other => self.with_context("remove", name, other),
         }
     }
 
-    fn sync_folder(&mut self) -> Result<()> {
-        let synced = disk::sync_folder(&self.path);
-        self.told("sync", "", synced)
+    fn sync_dir(&mut self) -> Result<()> {
+        let synced = disk::sync_dir(&self.path);
+        self.with_context("sync", "", synced)
     }
 }
 
@@ -161,26 +161,26 @@ pub(super) mod crash {
     pub(in super::super) enum Crash {
         /// The process was killed, but the page cache survived.
         Killed,
-        PowerCut,
+        PowerLoss,
     }
 
     type Files = BTreeMap<String, Vec<u8>>;
 
     #[derive(Clone, Default)]
     struct State {
-        seen: Files,
+        page_cache: Files,
         durable: Files,
         /// Writes since the last sync: (name, offset, bytes).
-        loose: Vec<(String, usize, Vec<u8>)>,
+        unsynced: Vec<(String, usize, Vec<u8>)>,
         operations: usize,
         fails_after: usize,
         seed: u64,
     }
 
     #[derive(Clone)]
-    pub(in super::super) struct Disk(Arc<Mutex<State>>);
+    pub(in super::super) struct SimDisk(Arc<Mutex<State>>);
 
-    impl Disk {
+    impl SimDisk {
         pub(in super::super) fn new(fails_after: usize, seed: u64) -> Self {
             Self(Arc::new(Mutex::new(State {
                 fails_after,
@@ -198,44 +198,44 @@ pub(super) mod crash {
             let state = self.with(|state| state.clone());
             let mut files = state.durable.clone();
             if how == Crash::Killed {
-                files.clone_from(&state.seen);
+                files.clone_from(&state.page_cache);
             } else {
                 let mut random = state.seed;
-                for (name, offset, bytes) in &state.loose {
+                for (name, offset, bytes) in &state.unsynced {
                     random = random
                         .wrapping_mul(6_364_136_223_846_793_005)
                         .wrapping_add(1);
                     // None, half or all of the write reached the disk.
                     let length = bytes.len() * ((random >> 33) as usize % 3) / 2;
                     if let Some(file) = files.get_mut(name) {
-                        put(file, *offset, &bytes[..length]);
+                        write_at(file, *offset, &bytes[..length]);
                     }
                 }
             }
-            let sound = Self::new(usize::MAX, 0);
-            sound.with(|state| {
-                state.seen.clone_from(&files);
+            let recovered = Self::new(usize::MAX, 0);
+            recovered.with(|state| {
+                state.page_cache.clone_from(&files);
                 state.durable = files;
             });
-            sound
+            recovered
         }
 
-        fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
-            act(&mut self.0.lock().expect("no test panics while it holds it"))
+        fn with<T>(&self, action: impl FnOnce(&mut State) -> T) -> T {
+            action(&mut self.0.lock().expect("the mutex is not poisoned"))
         }
 
-        fn operate<T>(&self, act: impl FnOnce(&mut State) -> T) -> Result<T> {
+        fn operate<T>(&self, action: impl FnOnce(&mut State) -> T) -> Result<T> {
             self.with(|state| {
                 if state.operations >= state.fails_after {
                     return Err(Error::internal("the disk failed"));
                 }
                 state.operations += 1;
-                Ok(act(state))
+                Ok(action(state))
             })
         }
     }
 
-    fn put(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
+    fn write_at(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
         let end = offset + bytes.len();
         if file.len() < end {
             file.resize(end, 0);
@@ -243,39 +243,43 @@ pub(super) mod crash {
         file[offset..end].copy_from_slice(bytes);
     }
 
-    impl Device for Disk {
+    impl Device for SimDisk {
         fn read(&mut self, name: &str, _limit: u64) -> Result<Option<Vec<u8>>> {
-            Ok(self.with(|state| state.seen.get(name).cloned()))
+            Ok(self.with(|state| state.page_cache.get(name).cloned()))
         }
 
         fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
             self.operate(|state| {
                 let offset = offset as usize;
-                put(state.seen.entry(name.into()).or_default(), offset, bytes);
-                state.loose.push((name.into(), offset, bytes.to_vec()));
+                write_at(
+                    state.page_cache.entry(name.into()).or_default(),
+                    offset,
+                    bytes,
+                );
+                state.unsynced.push((name.into(), offset, bytes.to_vec()));
             })
         }
 
-        fn fill(&mut self, name: &str, from: u64, to: u64) -> Result<()> {
+        fn zero_fill(&mut self, name: &str, from: u64, to: u64) -> Result<()> {
             self.write(name, from, &vec![0; (to - from) as usize])
         }
 
         fn sync(&mut self, name: &str) -> Result<()> {
             self.operate(|state| {
-                if let Some(file) = state.seen.get(name) {
+                if let Some(file) = state.page_cache.get(name) {
                     state.durable.insert(name.into(), file.clone());
                 }
-                state.loose.retain(|(loose, ..)| loose != name);
+                state.unsynced.retain(|(unsynced, ..)| unsynced != name);
             })
         }
 
         fn rename(&mut self, from: &str, to: &str) -> Result<()> {
             self.operate(|state| {
-                if let Some(file) = state.seen.remove(from) {
-                    state.seen.insert(to.into(), file);
+                if let Some(file) = state.page_cache.remove(from) {
+                    state.page_cache.insert(to.into(), file);
                 }
                 // Discard the unsynced writes of the replaced file.
-                state.loose.retain(|(loose, ..)| loose != to);
+                state.unsynced.retain(|(unsynced, ..)| unsynced != to);
                 // A rename may become durable at once or only at the directory fsync. The seed
                 // selects which.
                 if state.seed % 2 == 0
@@ -288,32 +292,32 @@ pub(super) mod crash {
 
         fn link(&mut self, from: &str, to: &str) -> Result<()> {
             self.operate(|state| {
-                if let Some(file) = state.seen.get(from).cloned() {
-                    state.seen.entry(to.into()).or_insert(file);
+                if let Some(file) = state.page_cache.get(from).cloned() {
+                    state.page_cache.entry(to.into()).or_insert(file);
                 }
             })
         }
 
         fn remove(&mut self, name: &str) -> Result<()> {
-            if self.with(|state| !state.seen.contains_key(name)) {
+            if self.with(|state| !state.page_cache.contains_key(name)) {
                 return Ok(());
             }
             self.operate(|state| {
-                state.seen.remove(name);
+                state.page_cache.remove(name);
             })
         }
 
-        fn sync_folder(&mut self) -> Result<()> {
+        fn sync_dir(&mut self) -> Result<()> {
             self.operate(|state| {
                 let names: Vec<String> = state.durable.keys().cloned().collect();
                 for name in names {
-                    if !state.seen.contains_key(&name) {
+                    if !state.page_cache.contains_key(&name) {
                         // The file was removed, or its data is under a new name.
                         state.durable.remove(&name);
                     }
                 }
-                for (name, file) in &state.seen {
-                    if !state.loose.iter().any(|(loose, ..)| loose == name) {
+                for (name, file) in &state.page_cache {
+                    if !state.unsynced.iter().any(|(unsynced, ..)| unsynced == name) {
                         state.durable.insert(name.clone(), file.clone());
                     }
                 }

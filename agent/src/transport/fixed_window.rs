@@ -12,15 +12,15 @@ use std::time::Instant;
 
 /// A congestion controller with a fixed window.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Steady;
+pub(super) struct FixedWindow;
 
-impl Controller for Steady {
+impl Controller for FixedWindow {
     fn on_congestion_event(&mut self, _: Instant, _: Instant, _: bool, _: u64) {}
 
     fn on_mtu_update(&mut self, _: u16) {}
 
     fn window(&self) -> u64 {
-        limits::FRAMES_UNDER_WAY
+        limits::FRAMES_WINDOW
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
@@ -36,7 +36,7 @@ impl Controller for Steady {
     }
 }
 
-impl ControllerFactory for Steady {
+impl ControllerFactory for FixedWindow {
     fn build(self: Arc<Self>, _: Instant, _: u16) -> Box<dyn Controller> {
         Box::new(*self)
     }

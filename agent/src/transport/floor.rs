@@ -12,17 +12,19 @@ use std::sync::Arc;
 use std::time::Instant;
 
 #[derive(Debug, Default)]
-pub(super) struct FlooredCubic;
+pub(super) struct MinWindowCubic;
 
-struct Floored(Box<dyn Controller>);
+struct MinWindowController(Box<dyn Controller>);
 
-impl ControllerFactory for FlooredCubic {
+impl ControllerFactory for MinWindowCubic {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(Floored(Arc::new(CubicConfig::default()).build(now, mtu)))
+        Box::new(MinWindowController(
+            Arc::new(CubicConfig::default()).build(now, mtu),
+        ))
     }
 }
 
-impl Controller for Floored {
+impl Controller for MinWindowController {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet: u64) {
         self.0.on_sent(now, bytes, last_packet);
     }

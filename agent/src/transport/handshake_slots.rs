@@ -14,90 +14,94 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 
-pub(super) struct Places {
+pub(super) struct SlotPool {
     max: usize,
-    held: Mutex<Held>,
+    state: Mutex<PoolState>,
 }
 
 /// Slot holders by sequence number, oldest first.
 type Holders = BTreeMap<u64, (IpAddr, Sender<()>)>;
 
 #[derive(Default)]
-struct Held {
+struct PoolState {
     /// The next sequence number.
     next: u64,
-    by: Holders,
+    holders: Holders,
 }
 
 /// A slot. Dropping it frees it.
-pub(super) struct Place {
-    of: Arc<Places>,
+pub(super) struct SlotPermit {
+    pool: Arc<SlotPool>,
     number: u64,
-    lost: Receiver<()>,
+    evicted: Receiver<()>,
 }
 
-impl Places {
+impl SlotPool {
     pub(super) fn new(max: usize) -> Arc<Self> {
         Arc::new(Self {
             max,
-            held: Mutex::default(),
+            state: Mutex::default(),
         })
     }
 
-    pub(super) fn taken(&self) -> usize {
-        lock(&self.held).by.len()
+    pub(super) fn in_use(&self) -> usize {
+        lock(&self.state).holders.len()
     }
 
     /// Takes a slot. Returns `None` if the pool is full and no holder can be evicted for `from`.
-    pub(super) fn take(self: &Arc<Self>, from: IpAddr) -> Option<Place> {
+    pub(super) fn acquire(self: &Arc<Self>, from: IpAddr) -> Option<SlotPermit> {
         let from = from.to_canonical();
-        let mut held = lock(&self.held);
-        if held.by.len() >= self.max {
-            let number = yielding(&held.by, from)?;
+        let mut state = lock(&self.state);
+        if state.holders.len() >= self.max {
+            let number = choose_victim(&state.holders, from)?;
             // Dropping the sender notifies the evicted holder.
-            held.by.remove(&number);
+            state.holders.remove(&number);
         }
-        let number = held.next;
-        held.next += 1;
-        let (keeps, lost) = smol::channel::bounded(1);
-        held.by.insert(number, (from, keeps));
-        let of = self.clone();
-        Some(Place { of, number, lost })
+        let number = state.next;
+        state.next += 1;
+        let (sender, evicted) = smol::channel::bounded(1);
+        state.holders.insert(number, (from, sender));
+        let pool = self.clone();
+        Some(SlotPermit {
+            pool,
+            number,
+            evicted,
+        })
     }
 }
 
-impl Place {
+impl SlotPermit {
     /// Waits until this slot is evicted.
-    pub(super) async fn lost(&self) {
+    pub(super) async fn evicted(&self) {
         // Nothing is ever sent.
-        let _ = self.lost.recv().await;
+        let _ = self.evicted.recv().await;
     }
 }
 
-impl Drop for Place {
+impl Drop for SlotPermit {
     fn drop(&mut self) {
-        lock(&self.of.held).by.remove(&self.number);
+        lock(&self.pool.state).holders.remove(&self.number);
     }
 }
 
 /// Chooses the slot to evict for `from`: the oldest one of the peer that holds the most.
-fn yielding(held: &Holders, from: IpAddr) -> Option<u64> {
+fn choose_victim(holders: &Holders, from: IpAddr) -> Option<u64> {
     let mut counts: BTreeMap<(IpAddr, Option<IpAddr>), usize> = BTreeMap::new();
-    for (addr, _) in held.values() {
+    for (addr, _) in holders.values() {
         *counts.entry((network(*addr), None)).or_default() += 1;
         *counts.entry((network(*addr), Some(*addr))).or_default() += 1;
     }
     let count = |key: (IpAddr, Option<IpAddr>)| counts.get(&key).copied().unwrap_or(0);
-    let has = |addr: IpAddr| {
+    let usage = |addr: IpAddr| {
         let network = network(addr);
         (count((network, None)), count((network, Some(addr))))
     };
-    let all = held.iter();
-    let most = all.max_by_key(|(number, (addr, _))| (has(*addr), Reverse(**number)));
+    let all = holders.iter();
+    let most = all.max_by_key(|(number, (addr, _))| (usage(*addr), Reverse(**number)));
     let (number, (addr, _)) = most?;
-    let (own, other) = (has(from), has(*addr));
-    let is_beside = network(from) == network(*addr) && own.1 + 1 < other.1;
-    (own.0 + 1 < other.0 || is_beside).then_some(*number)
+    let (own, other) = (usage(from), usage(*addr));
+    let same_network = network(from) == network(*addr) && own.1 + 1 < other.1;
+    (own.0 + 1 < other.0 || same_network).then_some(*number)
 }
 
 /// Returns the /64 prefix of an IPv6 address, because one host can use many addresses in it. IPv4
@@ -116,34 +120,37 @@ fn network(addr: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    fn at(addr: &str) -> IpAddr {
+    fn ip(addr: &str) -> IpAddr {
         addr.parse().expect("an address")
     }
 
     #[test]
     fn a_peer_that_holds_all_slots_loses_half_to_another() {
         for (greedy, other) in [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")] {
-            let places = Places::new(4);
-            let first = || places.take(at(greedy));
-            let all: Vec<Place> = (0..4).filter_map(|_| first()).collect();
+            let pool = SlotPool::new(4);
+            let first = || pool.acquire(ip(greedy));
+            let all: Vec<SlotPermit> = (0..4).filter_map(|_| first()).collect();
             assert_eq!((all.len(), first().is_none()), (4, true));
-            let others: Vec<Place> = (0..4).filter_map(|_| places.take(at(other))).collect();
-            assert_eq!((others.len(), places.taken()), (2, 4));
-            let lost: Vec<bool> = all.iter().map(|place| place.lost.is_closed()).collect();
-            assert_eq!(lost, [true, true, false, false], "the oldest first");
+            let others: Vec<SlotPermit> = (0..4).filter_map(|_| pool.acquire(ip(other))).collect();
+            assert_eq!((others.len(), pool.in_use()), (2, 4));
+            let evicted: Vec<bool> = all
+                .iter()
+                .map(|permit| permit.evicted.is_closed())
+                .collect();
+            assert_eq!(evicted, [true, true, false, false], "the oldest first");
             drop((all, others));
-            assert_eq!(places.taken(), 0);
+            assert_eq!(pool.in_use(), 0);
         }
     }
 
     #[test]
     fn an_ipv6_prefix_counts_as_one_share() {
-        let places = Places::new(4);
-        let many = (1..=4).filter_map(|host| places.take(at(&format!("2001:db8::{host}"))));
-        let many: Vec<Place> = many.collect();
+        let pool = SlotPool::new(4);
+        let many = (1..=4).filter_map(|host| pool.acquire(ip(&format!("2001:db8::{host}"))));
+        let many: Vec<SlotPermit> = many.collect();
         assert_eq!(many.len(), 4);
-        assert!(places.take(at("2001:db8::5")).is_none());
-        assert!(places.take(at("2001:db8:1::1")).is_some());
-        assert!(places.take(at("::ffff:10.0.0.1")).is_some());
+        assert!(pool.acquire(ip("2001:db8::5")).is_none());
+        assert!(pool.acquire(ip("2001:db8:1::1")).is_some());
+        assert!(pool.acquire(ip("::ffff:10.0.0.1")).is_some());
     }
 }

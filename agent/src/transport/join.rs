@@ -5,7 +5,7 @@
 //! or by a CA that the node already trusts as a member. The connection carries one request and is
 //! then closed.
 
-use super::frame::{self, Fault, soon};
+use super::frame::{self, FrameError, with_timeout};
 use super::link::{CloseCode, close};
 use super::{Event, Shared, dial, limits, socket, tls};
 use crate::error::{Error, Result};
@@ -13,7 +13,7 @@ use crate::identity::Membership;
 use quinn::{Connection, RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
 use skep_control::model::{Availability, ClusterId};
-use skep_control::wire::{Contact, Kind};
+use skep_control::wire::{Contact, StreamKind};
 use smol::Timer;
 use smol::channel::Sender;
 use smol::future::or;
@@ -24,11 +24,12 @@ use std::sync::atomic::Ordering;
 
 /// A request for a node certificate.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct JoinAsk {
+pub(crate) struct JoinRequest {
     /// The join token. `None` when an existing member renews its certificate.
     pub(crate) token: Option<String>,
     /// The CSR, in DER. It proves possession of the key, which identifies the node.
-    pub(crate) request: Vec<u8>,
+    #[serde(rename = "request")]
+    pub(crate) csr: Vec<u8>,
     /// The node's description, encoded by the caller.
     pub(crate) description: Vec<u8>,
     /// The address to advertise. `None` means the request's source address.
@@ -37,13 +38,14 @@ pub(crate) struct JoinAsk {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum JoinAnswer {
-    Admitted(Box<Admitted>),
+pub(crate) enum JoinDecision {
+    Admitted(Box<Admission>),
     Refused {
         /// The error text, worded as in Docker where possible.
         reason: String,
         /// The failure is temporary: a retry, or another manager, may succeed.
-        is_passing: bool,
+        #[serde(rename = "is_passing")]
+        is_transient: bool,
     },
     /// The node that requested a renewal is no longer a member.
     NotAMember,
@@ -51,7 +53,7 @@ pub(crate) enum JoinAnswer {
 
 /// The certificate and cluster information that an admitted node receives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Admitted {
+pub(crate) struct Admission {
     pub(crate) cluster: ClusterId,
     /// PEM: the node's certificate, then its issuer's.
     pub(crate) chain_pem: String,
@@ -64,9 +66,9 @@ pub(crate) struct Admitted {
     pub(crate) ca_crosses_pem: Vec<String>,
 }
 
-impl Admitted {
+impl Admission {
     /// Converts this into the stored form, with `addr` as the advertised address.
-    pub(crate) fn membership(self, addr: SocketAddr) -> Membership {
+    pub(crate) fn into_membership(self, addr: SocketAddr) -> Membership {
         Membership {
             cluster: self.cluster,
             chain_pem: self.chain_pem,
@@ -80,99 +82,109 @@ impl Admitted {
 
 /// Sends the response to a join request. If it is dropped unused, the client gets a temporary
 /// failure.
-pub(crate) struct JoinReply(Sender<JoinAnswer>);
+pub(crate) struct JoinResponder(Sender<JoinDecision>);
 
-impl JoinReply {
-    pub(crate) fn answer(self, answer: JoinAnswer) {
+impl JoinResponder {
+    pub(crate) fn respond(self, response: JoinDecision) {
         // The client may have disconnected.
-        let _ = self.0.try_send(answer);
+        let _ = self.0.try_send(response);
     }
 }
 
 /// Sends a join request to the manager at `addr`.
-pub(super) async fn ask(
+pub(super) async fn send_request(
     shared: &Arc<Shared>,
     addr: SocketAddr,
     digests: &[String],
-    ask: &JoinAsk,
-) -> Result<JoinAnswer> {
-    let within = |e: &dyn Display| Error::unavailable(format!("manager at {addr}: {e}"));
-    let judge = shared.standing().map(|standing| standing.judge.clone());
-    let config = tls::stranger(digests, judge, &shared.clock)?;
-    let connection = dial::handshake(shared, config, addr, tls::STRANGER).await;
-    let connection = connection.map_err(|e| within(&e))?;
-    let answer = soon(
-        limits::JOIN + limits::FRAME_STALL,
-        converse(&connection, ask),
+    request: &JoinRequest,
+) -> Result<JoinDecision> {
+    let context = |e: &dyn Display| Error::unavailable(format!("manager at {addr}: {e}"));
+    let verifier = shared.tls().map(|tls_state| tls_state.verifier.clone());
+    let config = tls::join_client_config(digests, verifier, &shared.clock)?;
+    let connection = dial::handshake(shared, config, addr, tls::JOIN_SERVER_NAME).await;
+    let connection = connection.map_err(|e| context(&e))?;
+    let response = with_timeout(
+        limits::JOIN_TIMEOUT + limits::READ_TIMEOUT,
+        exchange(&connection, request),
     )
     .await;
-    let why = connection.close_reason();
-    dial::done(&connection);
+    let reason = connection.close_reason();
+    dial::close_normally(&connection);
     // The peer's close reason is more informative than the stream error.
-    answer.map_err(|fault| match why {
-        Some(why) => within(&why),
-        None => within(&fault),
+    response.map_err(|error| match reason {
+        Some(reason) => context(&reason),
+        None => context(&error),
     })
 }
 
-async fn converse(connection: &Connection, ask: &JoinAsk) -> Result<JoinAnswer, Fault> {
+async fn exchange(
+    connection: &Connection,
+    request: &JoinRequest,
+) -> Result<JoinDecision, FrameError> {
     let streams = connection.open_bi().await;
-    let (mut send, mut receive) = streams.map_err(|e| Fault::Gone(e.to_string()))?;
-    frame::write_hello(&mut send, tls::version(connection), Kind::Join).await?;
-    let asked = frame::encode(ask).ok_or(Fault::Garbage("question"))?;
-    frame::write(&mut send, &asked).await?;
+    let (mut send, mut receive) = streams.map_err(|e| FrameError::Closed(e.to_string()))?;
+    frame::write_hello(
+        &mut send,
+        tls::negotiated_version(connection),
+        StreamKind::Join,
+    )
+    .await?;
+    let encoded = frame::encode(request).ok_or(FrameError::Malformed("join request"))?;
+    frame::write(&mut send, &encoded).await?;
     let _ = send.finish();
     let bytes = frame::read(&mut receive, |_| limits::JOIN_FRAME_MAX).await?;
-    frame::decode(&bytes.ok_or(Fault::Half)?, "answer")
+    frame::decode(&bytes.ok_or(FrameError::Truncated)?, "join response")
 }
 
 /// Serves a connection without a client certificate. It may send one join request.
-pub(super) async fn stranger(shared: &Arc<Shared>, connection: &Connection) {
+pub(super) async fn serve_anonymous(shared: &Arc<Shared>, connection: &Connection) {
     let from = socket::remote(connection);
-    let Some(place) = shared.strangers.take(from.ip()) else {
+    let Some(permit) = shared.anonymous.acquire(from.ip()) else {
         return close(
             connection,
             CloseCode::Busy,
             "too many nodes are joining at once",
         );
     };
-    let heard = soon(limits::JOIN + limits::FRAME_STALL, async {
-        let streams = soon(limits::FRAME_STALL, async {
+    let served = with_timeout(limits::JOIN_TIMEOUT + limits::READ_TIMEOUT, async {
+        let streams = with_timeout(limits::READ_TIMEOUT, async {
             let streams = connection.accept_bi().await;
-            streams.map_err(|e| Fault::Gone(e.to_string()))
+            streams.map_err(|e| FrameError::Closed(e.to_string()))
         });
         let (mut send, mut receive) = streams.await?;
         match frame::read_hello(&mut receive).await? {
-            Kind::Join => serve(shared, from, &mut send, &mut receive).await,
+            StreamKind::Join => serve(shared, from, &mut send, &mut receive).await,
             kind if kind.may_open(None) => Ok(()),
             kind => {
-                shared.tell_of(from, &format!("{kind:?} without a certificate"));
+                shared.log_anonymous(from, &format!("{kind:?} without a certificate"));
                 close(
                     connection,
                     CloseCode::Violation,
-                    "without a certificate one may only join",
+                    "a peer without a certificate may only join",
                 );
                 Ok(())
             }
         }
     });
-    let crowded_out = async {
-        place.lost().await;
-        Err(Fault::Gone("evicted to admit other joining nodes".into()))
+    let evicted = async {
+        permit.evicted().await;
+        Err(FrameError::Closed(
+            "evicted to admit other joining nodes".into(),
+        ))
     };
-    if let Err(fault) = or(heard, crowded_out).await {
-        shared.tell_of(from, &format!("join: {fault}"));
-        close(connection, CloseCode::Violation, &fault.to_string());
+    if let Err(error) = or(served, evicted).await {
+        shared.log_anonymous(from, &format!("join: {error}"));
+        close(connection, CloseCode::Violation, &error.to_string());
     }
     // The client closes the connection after it has read the response.
-    let gone = async {
+    let closed = async {
         connection.closed().await;
     };
-    or(gone, async {
+    or(closed, async {
         Timer::after(limits::LINGER).await;
     })
     .await;
-    dial::done(connection);
+    dial::close_normally(connection);
 }
 
 /// Reads one join request and writes the response.
@@ -181,59 +193,67 @@ pub(super) async fn serve(
     from: SocketAddr,
     send: &mut SendStream,
     receive: &mut RecvStream,
-) -> Result<(), Fault> {
-    let asked = frame::read(receive, |_| limits::JOIN_FRAME_MAX);
-    let bytes = soon(limits::FRAME_STALL, asked).await?;
-    let ask = frame::decode(&bytes.ok_or(Fault::Half)?, "question")?;
+) -> Result<(), FrameError> {
+    let read = frame::read(receive, |_| limits::JOIN_FRAME_MAX);
+    let bytes = with_timeout(limits::READ_TIMEOUT, read).await?;
+    let request = frame::decode(&bytes.ok_or(FrameError::Truncated)?, "join request")?;
     // Count the request only while it is evaluated. Otherwise a member that opens streams and
     // stalls could keep all others from getting certificates.
-    let judging = Judging::begin(shared);
-    let answer = match shared.joins.load(Ordering::Relaxed) > limits::JOINS_MAX {
-        true => passing("too many nodes are joining at once"),
-        false => judge(shared, from, ask).await,
+    let guard = JoinGuard::new(shared);
+    let response = match shared.joins.load(Ordering::Relaxed) > limits::JOINS_MAX {
+        true => transient_failure("too many nodes are joining at once"),
+        false => evaluate(shared, from, request).await,
     };
-    drop(judging);
-    let bytes = frame::encode(&answer).ok_or(Fault::Garbage("answer"))?;
+    drop(guard);
+    let bytes = frame::encode(&response).ok_or(FrameError::Malformed("join response"))?;
     frame::write(send, &bytes).await?;
     let _ = send.finish();
     Ok(())
 }
 
 /// Guard that counts a join request while it is being evaluated.
-struct Judging(Arc<Shared>);
+struct JoinGuard(Arc<Shared>);
 
-impl Judging {
-    fn begin(shared: &Arc<Shared>) -> Self {
+impl JoinGuard {
+    fn new(shared: &Arc<Shared>) -> Self {
         shared.joins.fetch_add(1, Ordering::Relaxed);
         Self(shared.clone())
     }
 }
 
-impl Drop for Judging {
+impl Drop for JoinGuard {
     fn drop(&mut self) {
         self.0.joins.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-async fn judge(shared: &Shared, from: SocketAddr, ask: JoinAsk) -> JoinAnswer {
-    let (reply, answer) = smol::channel::bounded(1);
-    let reply = JoinReply(reply);
-    shared.tell(Event::Join { from, ask, reply }).await;
-    let late = async {
-        Timer::after(limits::JOIN).await;
-        passing("the managers did not respond in time")
+async fn evaluate(shared: &Shared, from: SocketAddr, request: JoinRequest) -> JoinDecision {
+    let (reply, response) = smol::channel::bounded(1);
+    let reply = JoinResponder(reply);
+    shared
+        .emit(Event::Join {
+            from,
+            request,
+            reply,
+        })
+        .await;
+    let timeout = async {
+        Timer::after(limits::JOIN_TIMEOUT).await;
+        transient_failure("the managers did not respond in time")
     };
-    let answered = async {
-        let answer = answer.recv().await;
-        answer.unwrap_or_else(|_| passing("this manager cannot handle the join request now"))
+    let responded = async {
+        let response = response.recv().await;
+        response.unwrap_or_else(|_| {
+            transient_failure("this manager cannot handle the join request now")
+        })
     };
-    or(answered, late).await
+    or(responded, timeout).await
 }
 
-fn passing(reason: &str) -> JoinAnswer {
-    JoinAnswer::Refused {
+fn transient_failure(reason: &str) -> JoinDecision {
+    JoinDecision::Refused {
         reason: reason.into(),
-        is_passing: true,
+        is_transient: true,
     }
 }
 
@@ -243,7 +263,7 @@ mod compat {
 
     #[test]
     fn reads_format_1() {
-        skep_compat::postcard::<JoinAsk>("join-request");
-        skep_compat::postcard::<JoinAnswer>("join-response");
+        skep_compat::postcard::<JoinRequest>("join-request");
+        skep_compat::postcard::<JoinDecision>("join-response");
     }
 }

@@ -1,18 +1,18 @@
 //! One connection to an authenticated peer.
 //!
-//! One task drives the connection: it runs a writer for each lane and accepts incoming streams and
+//! One task drives the connection: it runs a writer for each channel and accepts incoming streams and
 //! datagrams. Each stream that the peer opens gets its own task, up to the stream limit.
 
-use super::frame::{self, Fault, StreamCode};
+use super::frame::{self, FrameError, StreamCode};
 use super::limits;
-use super::path_mtu::Width;
-use super::peers::{Slot, superseded};
-use super::stream::{Held, Stream};
+use super::path_mtu::PathMtu;
+use super::peers::{PeerEntry, superseded};
+use super::stream::{Stream, StreamGuard};
 use super::{Event, Shared, frames, join, lanes, socket, tls};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, TransportErrorCode, VarInt};
 use rustls::pki_types::CertificateDer;
 use skep_control::model::{NodeId, NodeRole};
-use skep_control::wire::{Heard, Kind, Lane, Peer};
+use skep_control::wire::{Channel, Peer, StreamKind, TransportEvent};
 use smol::Timer;
 use smol::future::{or, zip};
 use smol::lock::{OnceCell, Semaphore};
@@ -36,29 +36,29 @@ pub(super) enum CloseCode {
     /// Too much data is queued; the peer should reconnect.
     Overflow = 4,
     Busy = 5,
-    Silent = 6,
+    Unresponsive = 6,
     /// This node left the cluster.
     Left = 7,
     /// The exchange is complete.
     Done = 8,
     /// Two nodes have the same key.
-    Copy = 9,
+    DuplicateKey = 9,
 }
 
 /// Closes a connection; the text is for the other side's log.
-pub(super) fn close(connection: &Connection, code: CloseCode, why: &str) {
+pub(super) fn close(connection: &Connection, code: CloseCode, reason: &str) {
     /// Fits in one packet.
     const TEXT_MAX: usize = 256;
-    let text = why.as_bytes();
+    let text = reason.as_bytes();
     let text = text.get(..TEXT_MAX).unwrap_or(text);
     connection.close(VarInt::from_u32(code as u32), text);
 }
 
 /// Returns true if the peer closed the connection because this node is no longer a member.
-pub(super) fn is_removal(why: &ConnectionError) -> bool {
+pub(super) fn is_removal(reason: &ConnectionError) -> bool {
     /// The TLS alert sent for the certificate of a removed node.
     const CERTIFICATE_REVOKED: u8 = 44;
-    match why {
+    match reason {
         ConnectionError::ApplicationClosed(close) => {
             close.error_code == VarInt::from_u32(CloseCode::Removed as u32)
         }
@@ -70,28 +70,28 @@ pub(super) fn is_removal(why: &ConnectionError) -> bool {
 }
 
 /// Returns true if the peer closed the connection because this node's certificate has expired.
-pub(super) fn is_expiry(why: &ConnectionError) -> bool {
+pub(super) fn is_expiry(reason: &ConnectionError) -> bool {
     /// The TLS alert `certificate_expired`.
     const CERTIFICATE_EXPIRED: u8 = 45;
-    matches!(why, ConnectionError::ConnectionClosed(close)
+    matches!(reason, ConnectionError::ConnectionClosed(close)
         if close.error_code == TransportErrorCode::crypto(CERTIFICATE_EXPIRED))
 }
 
-/// Returns the close reason for a node whose key is already in use at `first`. [`first_of_copies`]
+/// Returns the close reason for a node whose key is already in use at `first`. [`parse_duplicate_reason`]
 /// parses it.
-pub(super) fn copy_text(first: SocketAddr) -> String {
+pub(super) fn duplicate_reason(first: SocketAddr) -> String {
     format!("this node is at {first} already, with the same key")
 }
 
 /// Returns the address of the other node with this node's key, if the peer rejected this node as a
 /// duplicate.
-pub(super) fn first_of_copies(why: &ConnectionError) -> Option<SocketAddr> {
-    let ConnectionError::ApplicationClosed(close) = why else {
+pub(super) fn parse_duplicate_reason(reason: &ConnectionError) -> Option<SocketAddr> {
+    let ConnectionError::ApplicationClosed(close) = reason else {
         return None;
     };
     let text = str::from_utf8(&close.reason).ok()?;
-    let is_so = close.error_code == VarInt::from_u32(CloseCode::Copy as u32);
-    let mut words = text.split(' ').filter(|_| is_so);
+    let is_duplicate = close.error_code == VarInt::from_u32(CloseCode::DuplicateKey as u32);
+    let mut words = text.split(' ').filter(|_| is_duplicate);
     words.find_map(|word| word.parse().ok())
 }
 
@@ -103,73 +103,73 @@ pub(super) struct Link {
     pub(super) node: NodeId,
     pub(super) role: NodeRole,
     /// The certificate that this node presented.
-    pub(super) own: Arc<CertificateDer<'static>>,
+    pub(super) local_cert: Arc<CertificateDer<'static>>,
     /// This node's role according to that certificate.
-    pub(super) own_role: NodeRole,
+    pub(super) local_role: NodeRole,
     /// Whether this node dialed.
     pub(super) dialed: bool,
-    pub(super) since: Instant,
+    pub(super) established: Instant,
     /// Number of open bidirectional streams and large messages in flight. A replaced connection
     /// stays open until it is zero.
     pub(super) streams: AtomicUsize,
     /// Allows only one large frame to be read at a time.
     pub(super) large_in: Semaphore,
     pub(super) large_out: Arc<Semaphore>,
-    /// Send halves of the lane streams that the peer opened, kept until the lane has a message to
+    /// Send halves of the channel streams that the peer opened, kept until the channel has a message to
     /// send.
-    pub(super) answers: Mutex<BTreeMap<Lane, SendStream>>,
+    pub(super) reply_streams: Mutex<BTreeMap<Channel, SendStream>>,
     /// Set when another connection takes over.
     pub(super) superseded: OnceCell<()>,
-    pub(super) pulse: Mutex<Pulse>,
-    pub(super) width: Mutex<Width>,
+    pub(super) liveness: Mutex<Liveness>,
+    pub(super) path_mtu: Mutex<PathMtu>,
     /// The peer's address at the last check.
-    at: Mutex<SocketAddr>,
+    last_addr: Mutex<SocketAddr>,
 }
 
 /// Counters for the periodic liveness check.
 #[derive(Default)]
-pub(super) struct Pulse {
+pub(super) struct Liveness {
     pub(super) received: u64,
     pub(super) sent: u64,
     /// Number of checks since a packet was last received.
-    pub(super) quiet: u32,
+    pub(super) idle_checks: u32,
     /// Since when sent data has gone without any response.
     pub(super) waiting_since: Option<Instant>,
 }
 
 /// Arguments for creating a link.
-pub(super) struct Made {
+pub(super) struct LinkParams {
     pub(super) connection: Connection,
     pub(super) node: NodeId,
     pub(super) role: NodeRole,
-    pub(super) own: Arc<CertificateDer<'static>>,
-    pub(super) own_role: NodeRole,
+    pub(super) local_cert: Arc<CertificateDer<'static>>,
+    pub(super) local_role: NodeRole,
     pub(super) dialed: bool,
 }
 
 impl Link {
-    pub(super) fn new(made: Made) -> Arc<Self> {
-        let one_way = VarInt::from_u32(limits::STREAMS_ONE_WAY);
-        made.connection.set_max_concurrent_uni_streams(one_way);
-        let both_ways = VarInt::from_u32(limits::STREAMS_AT_FIRST);
-        made.connection.set_max_concurrent_bi_streams(both_ways);
+    pub(super) fn new(params: LinkParams) -> Arc<Self> {
+        let uni_limit = VarInt::from_u32(limits::UNI_STREAMS_MAX);
+        params.connection.set_max_concurrent_uni_streams(uni_limit);
+        let bi_limit = VarInt::from_u32(limits::BI_STREAMS_INITIAL);
+        params.connection.set_max_concurrent_bi_streams(bi_limit);
         Arc::new(Self {
-            version: tls::version(&made.connection),
-            at: Mutex::new(socket::remote(&made.connection)),
-            connection: made.connection,
-            node: made.node,
-            role: made.role,
-            own: made.own,
-            own_role: made.own_role,
-            dialed: made.dialed,
-            since: Instant::now(),
+            version: tls::negotiated_version(&params.connection),
+            last_addr: Mutex::new(socket::remote(&params.connection)),
+            connection: params.connection,
+            node: params.node,
+            role: params.role,
+            local_cert: params.local_cert,
+            local_role: params.local_role,
+            dialed: params.dialed,
+            established: Instant::now(),
             streams: AtomicUsize::new(0),
             large_in: Semaphore::new(1),
-            large_out: Arc::new(Semaphore::new(limits::LARGE_AT_ONCE)),
-            answers: Mutex::default(),
+            large_out: Arc::new(Semaphore::new(limits::LARGE_SENDS_MAX)),
+            reply_streams: Mutex::default(),
             superseded: OnceCell::new(),
-            pulse: Mutex::default(),
-            width: Mutex::default(),
+            liveness: Mutex::default(),
+            path_mtu: Mutex::default(),
         })
     }
 
@@ -182,8 +182,8 @@ impl Link {
     }
 
     /// Returns the certificate chain that the peer presented.
-    pub(super) fn shown(&self) -> Result<tls::Shown, rustls::Error> {
-        tls::peer(&self.connection).ok_or(rustls::Error::NoCertificatesPresented)
+    pub(super) fn peer_chain(&self) -> Result<tls::PeerCertChain, rustls::Error> {
+        tls::peer_chain(&self.connection).ok_or(rustls::Error::NoCertificatesPresented)
     }
 
     /// Returns the peer's current address.
@@ -194,7 +194,7 @@ impl Link {
     /// Returns true if the peer's address has changed since the last call.
     pub(super) fn has_moved(&self) -> bool {
         let now = self.remote();
-        std::mem::replace(&mut *super::lock(&self.at), now) != now
+        std::mem::replace(&mut *super::lock(&self.last_addr), now) != now
     }
 
     /// Marks this connection as replaced by another.
@@ -209,70 +209,76 @@ impl Link {
 
     /// Returns true if two nodes use the same key: the peer dialed although `old`, an earlier
     /// connection to a different address, is still alive.
-    pub(super) async fn is_copy_beside(&self, old: &Self) -> bool {
-        if self.dialed || old.since.elapsed() < limits::AT_ONCE || old.remote() == self.remote() {
+    pub(super) async fn is_duplicate_of(&self, old: &Self) -> bool {
+        if self.dialed
+            || old.established.elapsed() < limits::SIMULTANEOUS_DIAL
+            || old.remote() == self.remote()
+        {
             return false;
         }
-        old.is_alive(limits::ALIVE).await
+        old.is_alive(limits::PROBE_TIMEOUT).await
     }
 
     /// Returns true if nothing has been received for a long time. The peer may have lost power
     /// since.
-    pub(super) fn rests(&self) -> bool {
-        super::lock(&self.pulse).quiet >= limits::REST_LOOKS
+    pub(super) fn is_idle(&self) -> bool {
+        super::lock(&self.liveness).idle_checks >= limits::IDLE_CHECKS
     }
 
-    /// Probes the peer. Returns true if it responds within `patience`.
-    pub(super) async fn is_alive(&self, patience: Duration) -> bool {
-        let asked = async {
-            let mut stream = lanes::open_one_way(self, Lane::Gossip).await?;
+    /// Probes the peer. Returns true if it responds within `timeout`.
+    pub(super) async fn is_alive(&self, timeout: Duration) -> bool {
+        let probe = async {
+            let mut stream = lanes::open_uni(self, Channel::Gossip).await?;
             let _ = stream.finish();
-            let arrived = stream.stopped().await;
-            arrived.map_err(|e| Fault::Gone(e.to_string()))
+            let acked = stream.stopped().await;
+            acked.map_err(|e| FrameError::Closed(e.to_string()))
         };
-        or(async { asked.await.is_ok() }, async {
-            Timer::after(patience).await;
+        or(async { probe.await.is_ok() }, async {
+            Timer::after(timeout).await;
             false
         })
         .await
     }
 
     /// Closes the connection because the peer's role may not open this kind of stream.
-    fn forbid(&self, kind: Kind) {
-        self.accuse(&format!("a {:?} may not open {kind:?}", self.role));
+    fn reject_kind(&self, kind: StreamKind) {
+        self.close_for_violation(&format!("a {:?} may not open {kind:?}", self.role));
     }
 
     /// Logs a protocol violation and closes the connection.
-    pub(super) fn accuse(&self, why: &str) {
+    pub(super) fn close_for_violation(&self, reason: &str) {
         log::warn!(
-            "node {} at {}: {why}; connection closed",
+            "node {} at {}: {reason}; connection closed",
             self.node,
             self.remote()
         );
-        close(&self.connection, CloseCode::Violation, why);
+        close(&self.connection, CloseCode::Violation, reason);
     }
 }
 
 /// Drives a connection until it closes.
-pub(super) async fn run(shared: Arc<Shared>, slot: Arc<Slot>, link: Arc<Link>) {
-    let write = |lane| lanes::write(&shared, &slot, &link, lane);
+pub(super) async fn run(shared: Arc<Shared>, peer: Arc<PeerEntry>, link: Arc<Link>) {
+    let write = |channel| lanes::write(&shared, &peer, &link, channel);
     let writers = zip(
-        zip(write(Lane::Consensus), write(Lane::Control)),
-        zip(write(Lane::Gossip), write(Lane::Sync)),
+        zip(write(Channel::Consensus), write(Channel::Control)),
+        zip(write(Channel::Gossip), write(Channel::Sync)),
     );
     let readers = zip(
-        accept_one_way(&shared, &link),
-        zip(accept_both_ways(&shared, &link), datagrams(&shared, &link)),
+        accept_uni_streams(&shared, &link),
+        zip(
+            accept_bi_streams(&shared, &link),
+            read_datagrams(&shared, &link),
+        ),
     );
     let work = zip(writers, zip(readers, linger(&link)));
     let ended = async {
-        let why = link.connection.closed().await;
-        log::debug!("node {}: connection ended: {why}", link.node);
+        let reason = link.connection.closed().await;
+        log::debug!("node {}: connection ended: {reason}", link.node);
         // Match the output type of `work`. Wrapping `work` would store that future twice.
         Default::default()
     };
     or(ended, work).await;
-    shared.ended(&slot, &link).await;
+    shared.on_closed(&peer, &link).await;
 }
 
 /// Closes a replaced connection once it has no active streams.
@@ -280,43 +286,49 @@ async fn linger(link: &Link) {
     superseded(link).await;
     // Keep probing: a restarted peer has lost this connection, and a stream that only reads would
     // never notice.
-    while Box::pin(link.is_alive(limits::SILENCE)).await {
+    while Box::pin(link.is_alive(limits::DEAD_PEER_TIMEOUT)).await {
         Timer::after(limits::LINGER).await;
         if link.streams.load(Ordering::Relaxed) == 0 {
             return close(&link.connection, CloseCode::Replaced, "replaced");
         }
     }
-    close(&link.connection, CloseCode::Silent, "no answer");
+    close(&link.connection, CloseCode::Unresponsive, "no answer");
 }
 
-async fn datagrams(shared: &Shared, link: &Link) {
+async fn read_datagrams(shared: &Shared, link: &Link) {
     while let Ok(bytes) = link.connection.read_datagram().await {
         let (from, bytes) = (link.peer(), bytes.to_vec());
-        shared.hear(Heard::Datagram { from, bytes }).await;
+        shared
+            .notify_engine(TransportEvent::Datagram { from, bytes })
+            .await;
     }
 }
 
-async fn accept_one_way(shared: &Arc<Shared>, link: &Arc<Link>) {
+async fn accept_uni_streams(shared: &Arc<Shared>, link: &Arc<Link>) {
     while let Ok(mut stream) = link.connection.accept_uni().await {
         let (shared, link) = (shared.clone(), link.clone());
         crate::threads::spawn(async move {
             match frame::read_hello(&mut stream).await {
-                Ok(kind) if !kind.may_open(Some(link.role)) => link.forbid(kind),
-                Ok(Kind::Messages(lane)) => lanes::listen(&shared, &link, lane, stream),
-                Ok(kind) => link.accuse(&format!("{kind:?} requires a bidirectional stream")),
-                Err(fault) => refuse(&link, None, &mut stream, fault),
+                Ok(kind) if !kind.may_open(Some(link.role)) => link.reject_kind(kind),
+                Ok(StreamKind::Messages(channel)) => {
+                    lanes::spawn_reader(&shared, &link, channel, stream)
+                }
+                Ok(kind) => {
+                    link.close_for_violation(&format!("{kind:?} requires a bidirectional stream"))
+                }
+                Err(error) => handle_stream_error(&link, None, &mut stream, error),
             }
         })
         .detach();
     }
 }
 
-async fn accept_both_ways(shared: &Arc<Shared>, link: &Arc<Link>) {
+async fn accept_bi_streams(shared: &Arc<Shared>, link: &Arc<Link>) {
     let mut opened = 0_u32;
     while let Ok((send, receive)) = link.connection.accept_bi().await {
         opened = opened.saturating_add(1);
-        if opened == limits::EXCHANGES + 1 {
-            let all = VarInt::from_u32(limits::STREAMS_BOTH_WAYS);
+        if opened == limits::BI_CHANNELS + 1 {
+            let all = VarInt::from_u32(limits::BI_STREAMS_MAX);
             link.connection.set_max_concurrent_bi_streams(all);
         }
         let (shared, link) = (shared.clone(), link.clone());
@@ -330,62 +342,62 @@ async fn serve(
     mut send: SendStream,
     mut receive: RecvStream,
 ) {
-    let held = Held::new(link.clone());
+    let guard = StreamGuard::new(link.clone());
     match frame::read_hello(&mut receive).await {
-        Ok(kind) if !kind.may_open(Some(link.role)) => link.forbid(kind),
-        Ok(Kind::Exchange(lane)) => {
-            lanes::accept_exchange(shared, &link, lane, (send, receive)).await;
+        Ok(kind) if !kind.may_open(Some(link.role)) => link.reject_kind(kind),
+        Ok(StreamKind::Exchange(channel)) => {
+            lanes::accept_bi(shared, &link, channel, (send, receive)).await;
         }
-        Ok(Kind::Api) => {
-            let stream = Stream::new(send, receive, held);
+        Ok(StreamKind::Api) => {
+            let stream = Stream::new(send, receive, guard);
             let from = link.peer();
-            shared.tell(Event::Api { from, stream }).await;
+            shared.emit(Event::Api { from, stream }).await;
         }
-        Ok(Kind::File) => {
-            let stream = Stream::new(send, receive, held);
+        Ok(StreamKind::File) => {
+            let stream = Stream::new(send, receive, guard);
             let from = link.peer();
-            shared.tell(Event::File { from, stream }).await;
+            shared.emit(Event::File { from, stream }).await;
         }
-        Ok(Kind::Image) => {
+        Ok(StreamKind::Image) => {
             // Control traffic has priority over image transfers.
             let _ = send.set_priority(limits::IMAGE_PRIORITY);
-            let stream = Stream::new(send, receive, held);
+            let stream = Stream::new(send, receive, guard);
             let from = link.peer();
-            shared.tell(Event::Image { from, stream }).await;
+            shared.emit(Event::Image { from, stream }).await;
         }
-        Ok(Kind::Join) => {
+        Ok(StreamKind::Join) => {
             let from = link.remote();
-            if let Err(fault) = join::serve(shared, from, &mut send, &mut receive).await {
-                refuse(&link, Some(&mut send), &mut receive, fault);
+            if let Err(error) = join::serve(shared, from, &mut send, &mut receive).await {
+                handle_stream_error(&link, Some(&mut send), &mut receive, error);
             }
         }
-        Ok(Kind::Frames) => frames::asked(shared, &link).await,
-        Ok(kind) => link.accuse(&format!("{kind:?} requires a unidirectional stream")),
-        Err(fault) => refuse(&link, Some(&mut send), &mut receive, fault),
+        Ok(StreamKind::Frames) => frames::dial_back(shared, &link).await,
+        Ok(kind) => link.close_for_violation(&format!("{kind:?} requires a unidirectional stream")),
+        Err(error) => handle_stream_error(&link, Some(&mut send), &mut receive, error),
     }
 }
 
 /// Handles a fault on a stream. Aborts the stream, or closes the connection if the fault is a
 /// protocol violation.
-pub(super) fn refuse(
+pub(super) fn handle_stream_error(
     link: &Link,
     send: Option<&mut SendStream>,
     receive: &mut RecvStream,
-    fault: Fault,
+    error: FrameError,
 ) {
-    match fault {
-        Fault::Gone(_) => {
-            let _ = receive.stop(VarInt::from_u32(StreamCode::Gone as u32));
+    match error {
+        FrameError::Closed(_) => {
+            let _ = receive.stop(VarInt::from_u32(StreamCode::Cancelled as u32));
         }
-        fault => match fault.stream_code() {
+        error => match error.stream_code() {
             Some(code) => {
-                log::warn!("node {}: refused {fault}", link.node);
+                log::warn!("node {}: refused {error}", link.node);
                 let _ = receive.stop(code);
                 if let Some(send) = send {
                     let _ = send.reset(code);
                 }
             }
-            None => link.accuse(&fault.to_string()),
+            None => link.close_for_violation(&error.to_string()),
         },
     }
 }

@@ -16,8 +16,8 @@
 //! peer, and a forged response wastes one dial attempt in three. Responses for unknown nodes
 //! are ignored, so memory is bounded. One socket serves IPv4 and IPv6.
 
-use super::{Shared, limits, spread};
-use crate::mdns::{PACKET_MAX, PORT, join, open, parse, send};
+use super::{Shared, limits, random_byte};
+use crate::mdns::{PACKET_MAX, PORT, join_groups, open, parse, send};
 use simple_dns::rdata::{AAAA, PTR, RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, ResourceRecord, TYPE};
 use skep_control::model::{ClusterId, NodeId};
@@ -31,40 +31,40 @@ use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 /// TTL of the records in a response, in seconds.
-const KEPT: u32 = 120;
+const TTL_SECS: u32 = 120;
 /// Maximum number of members read from one packet.
-const FOUND_MAX: usize = 16;
+const MEMBERS_MAX: usize = 16;
 /// Maximum number of addresses listed in a response.
-const NAMED_MAX: usize = 4;
+const ADDRESSES_MAX: usize = 4;
 /// Minimum interval between this node's queries.
-const ASK_EVERY: Duration = Duration::from_secs(10);
+const QUERY_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum interval between this node's responses.
-const ANSWER_EVERY: Duration = Duration::from_secs(1);
+const RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before reopening the socket after a failure.
-const RETRY: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// An event of the mDNS loop.
-enum Next {
-    Heard(usize, SocketAddr),
-    Lost,
+enum MdnsEvent {
+    Received(usize, SocketAddr),
+    Triggered,
     Failed(io::Error),
     Ended,
 }
 
-/// Sends a query whenever `lost` is signalled, and responds to queries, until the transport is
+/// Sends a query whenever `trigger` is signalled, and responds to queries, until the transport is
 /// dropped.
-pub(super) async fn run(shared: Weak<Shared>, lost: Receiver<()>, interfaces: fn() -> Vec<u32>) {
+pub(super) async fn run(shared: Weak<Shared>, trigger: Receiver<()>, interfaces: fn() -> Vec<u32>) {
     loop {
         let error = match open(PORT) {
-            Ok(socket) => match speak(&shared, &lost, &socket, interfaces).await {
+            Ok(socket) => match serve(&shared, &trigger, &socket, interfaces).await {
                 Some(error) => error,
                 None => return,
             },
             Err(error) => error,
         };
         log::debug!("mDNS discovery of cluster members failed: {error}");
-        Timer::after(RETRY).await;
-        if lost.is_closed() {
+        Timer::after(RETRY_DELAY).await;
+        if trigger.is_closed() {
             return;
         }
     }
@@ -72,57 +72,66 @@ pub(super) async fn run(shared: Weak<Shared>, lost: Receiver<()>, interfaces: fn
 
 /// Runs the mDNS loop. Returns the error if the socket fails, or `None` when the transport is
 /// dropped.
-async fn speak(
+async fn serve(
     shared: &Weak<Shared>,
-    lost: &Receiver<()>,
+    trigger: &Receiver<()>,
     socket: &UdpSocket,
     interfaces: fn() -> Vec<u32>,
 ) -> Option<io::Error> {
     // A random query ID lets this node ignore its own queries.
-    let id = u16::from_le_bytes([spread(), spread()]);
+    let id = u16::from_le_bytes([random_byte(), random_byte()]);
     let mut packet = [0; PACKET_MAX];
-    let (mut asked, mut answered) = (None, None);
-    join(socket, &interfaces());
+    let (mut last_query, mut last_response) = (None, None);
+    join_groups(socket, &interfaces());
     loop {
-        let heard = async {
+        let received = async {
             match socket.recv_from(&mut packet).await {
-                Ok((length, from)) => Next::Heard(length, from),
-                Err(error) => Next::Failed(error),
+                Ok((length, from)) => MdnsEvent::Received(length, from),
+                Err(error) => MdnsEvent::Failed(error),
             }
         };
-        let told = async { lost.recv().await.map_or(Next::Ended, |()| Next::Lost) };
-        let next = or(heard, told).await;
+        let triggered = async {
+            trigger
+                .recv()
+                .await
+                .map_or(MdnsEvent::Ended, |()| MdnsEvent::Triggered)
+        };
+        let next = or(received, triggered).await;
         let shared = shared.upgrade()?;
-        let Some(cluster) = shared.standing().map(|it| it.cluster.clone()) else {
+        let Some(cluster) = shared.tls().map(|it| it.cluster.clone()) else {
             continue;
         };
         match next {
-            Next::Ended => return None,
-            Next::Failed(error) => return Some(error),
-            Next::Lost if is_due(&mut asked, ASK_EVERY) => {
+            MdnsEvent::Ended => return None,
+            MdnsEvent::Failed(error) => return Some(error),
+            MdnsEvent::Triggered if is_due(&mut last_query, QUERY_INTERVAL) => {
                 log::debug!("sending an mDNS query for cluster members");
-                let question = question(&cluster, id);
+                let question = build_query(&cluster, id);
                 send(socket, &interfaces(), |_| question.clone()).await;
             }
-            Next::Lost => {}
-            Next::Heard(length, from) => {
+            MdnsEvent::Triggered => {}
+            MdnsEvent::Received(length, from) => {
                 let bytes = packet.get(..length).unwrap_or_default();
-                for (node, addr) in found(bytes, &cluster, from.ip().to_canonical()) {
-                    shared.nearby(&node, addr);
+                for (node, addr) in parse_response(bytes, &cluster, from.ip().to_canonical()) {
+                    shared.set_mdns_addr(&node, addr);
                 }
-                if asks(bytes, &cluster, id) && is_due(&mut answered, ANSWER_EVERY) {
+                if is_peer_query(bytes, &cluster, id)
+                    && is_due(&mut last_response, RESPONSE_INTERVAL)
+                {
                     let port = shared.endpoint.local_addr().map_or(0, |addr| addr.port());
-                    let answer = |index| answer(&cluster, &shared.node, port, &named(index));
-                    send(socket, &interfaces(), answer).await;
+                    let response = |index| {
+                        build_response(&cluster, &shared.node, port, &global_addresses(index))
+                    };
+                    send(socket, &interfaces(), response).await;
                 }
             }
         }
     }
 }
 
-/// Rate limiter: returns true and updates `last` if `every` has elapsed since then.
-fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
-    let is_due = last.is_none_or(|last| last.elapsed() >= every);
+/// Rate limiter: returns true and updates `last` if `interval` has elapsed since then.
+fn is_due(last: &mut Option<Instant>, interval: Duration) -> bool {
+    let is_due = last.is_none_or(|last| last.elapsed() >= interval);
     if is_due {
         *last = Some(Instant::now());
     }
@@ -130,32 +139,35 @@ fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
 }
 
 /// Returns the global-scope IPv6 addresses of an interface.
-fn named(index: u32) -> Vec<Ipv6Addr> {
+fn global_addresses(index: u32) -> Vec<Ipv6Addr> {
     let text = std::fs::read_to_string("/proc/self/net/if_inet6").unwrap_or_default();
-    addresses(&text, index)
+    parse_if_inet6(&text, index)
 }
 
-fn addresses(text: &str, index: u32) -> Vec<Ipv6Addr> {
+fn parse_if_inet6(text: &str, index: u32) -> Vec<Ipv6Addr> {
     // Address, index, length, scope, flags, name; all but the name hexadecimal.
-    let of_line = |line: &str| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let [address, on, _, scope, ..] = words[..] else {
+    let parse_line = |line: &str| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [address, interface, _, scope, ..] = fields[..] else {
             return None;
         };
-        let is_told = u32::from_str_radix(on, 16) == Ok(index) && scope == "00";
+        let is_global = u32::from_str_radix(interface, 16) == Ok(index) && scope == "00";
         let address = u128::from_str_radix(address, 16).ok()?;
-        is_told.then_some(Ipv6Addr::from_bits(address))
+        is_global.then_some(Ipv6Addr::from_bits(address))
     };
-    text.lines().filter_map(of_line).take(NAMED_MAX).collect()
+    text.lines()
+        .filter_map(parse_line)
+        .take(ADDRESSES_MAX)
+        .collect()
 }
 
-fn service(cluster: &ClusterId) -> String {
+fn service_name(cluster: &ClusterId) -> String {
     format!("{cluster}._sub.{SERVICE}")
 }
 const SERVICE: &str = "_skep._udp.local";
 
-fn question(cluster: &ClusterId, id: u16) -> Option<Vec<u8>> {
-    let name = service(cluster);
+fn build_query(cluster: &ClusterId, id: u16) -> Option<Vec<u8>> {
+    let name = service_name(cluster);
     let (kind, class) = (QTYPE::TYPE(TYPE::PTR), QCLASS::CLASS(CLASS::IN));
     let mut packet = Packet::new_query(id);
     let question = Question::new(Name::new(&name).ok()?, kind, class, false);
@@ -163,19 +175,19 @@ fn question(cluster: &ClusterId, id: u16) -> Option<Vec<u8>> {
     packet.build_bytes_vec().ok()
 }
 
-fn answer(
+fn build_response(
     cluster: &ClusterId,
     node: &NodeId,
     port: u16,
     addresses: &[Ipv6Addr],
 ) -> Option<Vec<u8>> {
-    let (service, instance) = (service(cluster), format!("{node}.{SERVICE}"));
+    let (service, instance) = (service_name(cluster), format!("{node}.{SERVICE}"));
     let service = Name::new(&service).ok()?;
     let instance = Name::new(&instance).ok()?;
     let mut packet = Packet::new_reply(0);
     packet.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
     let pointer = RData::PTR(PTR(instance.clone()));
-    let place = RData::SRV(SRV {
+    let srv = RData::SRV(SRV {
         priority: 0,
         weight: 0,
         port,
@@ -186,32 +198,32 @@ fn answer(
         (instance.clone(), RData::AAAA(AAAA { address }))
     });
     let addresses: Vec<_> = addresses.collect();
-    let said = [(service, pointer), (instance, place)];
-    for (name, data) in said.into_iter().chain(addresses) {
-        let record = ResourceRecord::new(name, CLASS::IN, KEPT, data);
+    let records = [(service, pointer), (instance, srv)];
+    for (name, data) in records.into_iter().chain(addresses) {
+        let record = ResourceRecord::new(name, CLASS::IN, TTL_SECS, data);
         packet.answers.push(record);
     }
     packet.build_bytes_vec_compressed().ok()
 }
 
 /// Returns true if the packet is another node's query for this cluster.
-fn asks(bytes: &[u8], cluster: &ClusterId, own: u16) -> bool {
+fn is_peer_query(bytes: &[u8], cluster: &ClusterId, own_id: u16) -> bool {
     let Some(packet) = parse(bytes) else {
         return false;
     };
-    let service = service(cluster);
-    let is_it = |question: &Question<'_>| is_name(&question.qname, &service);
+    let service = service_name(cluster);
+    let matches_service = |question: &Question<'_>| is_name(&question.qname, &service);
     !packet.has_flags(PacketFlag::RESPONSE)
-        && packet.id() != own
-        && packet.questions.iter().any(is_it)
+        && packet.id() != own_id
+        && packet.questions.iter().any(matches_service)
 }
 
 /// Returns the node IDs and unverified addresses in a response for this cluster.
-fn found(bytes: &[u8], cluster: &ClusterId, from: IpAddr) -> Vec<(NodeId, SocketAddr)> {
+fn parse_response(bytes: &[u8], cluster: &ClusterId, from: IpAddr) -> Vec<(NodeId, SocketAddr)> {
     let Some(packet) = parse(bytes) else {
         return Vec::new();
     };
-    let service = service(cluster);
+    let service = service_name(cluster);
     let is_ours = packet
         .answers
         .iter()
@@ -241,8 +253,8 @@ fn found(bytes: &[u8], cluster: &ClusterId, from: IpAddr) -> Vec<(NodeId, Socket
         }
         _ => None,
     };
-    let places = packet.answers.iter().filter_map(place);
-    places.take(FOUND_MAX).collect()
+    let members = packet.answers.iter().filter_map(place);
+    members.take(MEMBERS_MAX).collect()
 }
 
 fn is_name(name: &Name<'_>, text: &str) -> bool {
@@ -251,18 +263,18 @@ fn is_name(name: &Name<'_>, text: &str) -> bool {
 
 impl Shared {
     /// Records an address found by mDNS as a dial candidate for a known member.
-    fn nearby(&self, node: &NodeId, addr: SocketAddr) {
-        let slot = self.members().slots.get(node).cloned();
-        if let Some(slot) = slot {
-            slot.state().dial.nearby = Some(addr);
-            log::debug!("node {node} says on the local link that it is at {addr}");
+    fn set_mdns_addr(&self, node: &NodeId, addr: SocketAddr) {
+        let peer = self.members().peers.get(node).cloned();
+        if let Some(peer) = peer {
+            peer.state().dial.mdns = Some(addr);
+            log::debug!("node {node} was found by mDNS at {addr}");
         }
     }
 
     /// Triggers an mDNS query once enough dials to a member have failed.
-    pub(super) fn search(&self, failures: u32) {
-        if failures >= limits::SEARCH_AFTER {
-            let _ = self.lost.try_send(());
+    pub(super) fn trigger_mdns(&self, failures: u32) {
+        if failures >= limits::MDNS_AFTER_FAILURES {
+            let _ = self.mdns_trigger.try_send(());
         }
     }
 }
@@ -270,37 +282,40 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mdns::listed;
+    use crate::mdns::parse_interfaces;
 
     #[test]
     fn queries_and_responses_match_only_their_own_cluster() {
         let (ours, theirs) = (ClusterId::from("c1"), ClusterId::from("c2"));
-        let asked = question(&ours, 7).expect("builds");
-        assert!(asks(&asked, &ours, 8));
-        assert!(!asks(&asked, &ours, 7), "its own");
-        assert!(!asks(&asked, &theirs, 8));
+        let query = build_query(&ours, 7).expect("builds");
+        assert!(is_peer_query(&query, &ours, 8));
+        assert!(!is_peer_query(&query, &ours, 7), "its own");
+        assert!(!is_peer_query(&query, &theirs, 8));
         let (v4, v6) = (IpAddr::from([192, 0, 2, 7]), "fe80::7".parse().unwrap());
-        assert!(found(&asked, &ours, v4).is_empty());
-        let (node, named) = (NodeId::from("n0de"), ["fd00::7".parse().unwrap()]);
-        let answered = answer(&ours, &node, 2377, &named).expect("builds");
+        assert!(parse_response(&query, &ours, v4).is_empty());
+        let (node, addrs) = (NodeId::from("n0de"), ["fd00::7".parse().unwrap()]);
+        let response = build_response(&ours, &node, 2377, &addrs).expect("builds");
         for (from, at) in [(v4, "192.0.2.7:2377"), (v6, "[fd00::7]:2377")] {
             let at = (node.clone(), at.parse().unwrap());
-            assert_eq!(found(&answered, &ours, from), [at]);
+            assert_eq!(parse_response(&response, &ours, from), [at]);
         }
-        let without = answer(&ours, &node, 2377, &[]).expect("builds");
-        assert!(found(&without, &ours, v6).is_empty(), "no place to tell");
-        assert!(found(&answered, &theirs, v4).is_empty());
-        assert!(!asks(&answered, &ours, 8));
-        for cut in 0..answered.len() {
-            found(&answered[..cut], &ours, v6);
-            asks(&answered[..cut], &ours, 8);
+        let without = build_response(&ours, &node, 2377, &[]).expect("builds");
+        assert!(
+            parse_response(&without, &ours, v6).is_empty(),
+            "the response lists no address"
+        );
+        assert!(parse_response(&response, &theirs, v4).is_empty());
+        assert!(!is_peer_query(&response, &ours, 8));
+        for cut in 0..response.len() {
+            parse_response(&response[..cut], &ours, v6);
+            is_peer_query(&response[..cut], &ours, 8);
         }
     }
 
     #[test]
     fn headers_with_inflated_record_counts_are_rejected() {
         let (ours, node) = (ClusterId::from("c1"), NodeId::from("n0de"));
-        let good = answer(&ours, &node, 2377, &[]).expect("builds");
+        let good = build_response(&ours, &node, 2377, &[]).expect("builds");
         assert!(parse(&good).is_some());
         for at in [4, 6, 8, 10] {
             let mut header = [0; 12];
@@ -312,8 +327,8 @@ mod tests {
     #[test]
     fn corrupted_packets_do_not_cause_a_panic() {
         let (ours, from) = (ClusterId::from("c1"), IpAddr::from([192, 0, 2, 7]));
-        let (node, named) = (NodeId::from("n0de"), ["fd00::7".parse().unwrap()]);
-        let good = answer(&ours, &node, 2377, &named).expect("builds");
+        let (node, addrs) = (NodeId::from("n0de"), ["fd00::7".parse().unwrap()]);
+        let good = build_response(&ours, &node, 2377, &addrs).expect("builds");
         let mut seed = 0x9e37_79b9_7f4a_7c15u64;
         let mut random = move || {
             seed ^= seed << 13;
@@ -328,8 +343,8 @@ mod tests {
                 bytes[at] = random() as u8;
             }
             bytes.truncate(random() % (2 * good.len()));
-            found(&bytes, &ours, from);
-            asks(&bytes, &ours, 8);
+            parse_response(&bytes, &ours, from);
+            is_peer_query(&bytes, &ours, 8);
         }
     }
 
@@ -339,7 +354,7 @@ mod tests {
             1\tlo        :     1      V3\n\t\t\t\t010000E0     1 0:00000000\t\t0\n\
             4\teth0      :     1      V3\n\t\t\t\t010000E0     1 0:00000000\t\t0\n\
             9\tvethab    :     1      V3\n12\tbr-3f     :     1      V3\n";
-        assert_eq!(listed(text), [4]);
+        assert_eq!(parse_interfaces(text), [4]);
     }
 
     #[test]
@@ -348,7 +363,10 @@ mod tests {
             fd000000000000000000000000000002 04 40 00 82     eth0\n\
             fd000000000000000000000000000009 0a 40 00 82     eth1\n\
             00000000000000000000000000000001 01 80 10 80       lo\n";
-        assert_eq!(addresses(text, 4), ["fd00::2".parse::<Ipv6Addr>().unwrap()]);
-        assert!(addresses(text, 1).is_empty());
+        assert_eq!(
+            parse_if_inet6(text, 4),
+            ["fd00::2".parse::<Ipv6Addr>().unwrap()]
+        );
+        assert!(parse_if_inet6(text, 1).is_empty());
     }
 }

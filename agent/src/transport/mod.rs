@@ -1,10 +1,10 @@
 //! Connections between nodes: one QUIC endpoint on one UDP port.
 //!
 //! Owns the endpoint, the connections, the send queues and dialing. Uses mutual TLS 1.3 with
-//! ALPN `skep/1`; a node's ID is its server name. A lane is an ordered class of messages.
+//! ALPN `skep/1`; a node's ID is its server name. A channel is an ordered class of messages.
 //!
 //! ```text
-//!   send ──► lane queue ──► writer ──┐                 ┌► stream reader ─► Heard::Received
+//!   send ──► send queue ──► writer ──┐                 ┌► stream reader ─► Heard::Received
 //!   datagram ────────────────────────┼── connection ───┼► Heard::Datagram
 //!   open ──► bidirectional stream ───┘  one per peer   └► Event::Api, File, Image, Join
 //! ```
@@ -13,7 +13,7 @@
 //!
 //! **Invariants:**
 //! - The sender's identity comes from the connection, never from message contents.
-//! - `send` never waits for a peer; it queues or drops according to the lane's policy.
+//! - `send` never waits for a peer; it queues or drops according to the channel's policy.
 //! - Input is read only as fast as events are consumed; QUIC flow control slows the sender.
 //! - Memory is bounded whatever a peer does (see [`limits`]). A peer that violates the
 //!   protocol is disconnected, and the reason is logged.
@@ -47,27 +47,27 @@ mod timer;
 mod tls;
 mod watch;
 
-pub(crate) use frames::Landing;
-pub(crate) use join::{Admitted, JoinAnswer, JoinAsk, JoinReply};
+pub(crate) use frames::FrameHandler;
+pub(crate) use join::{Admission, JoinDecision, JoinRequest, JoinResponder};
 pub(crate) use stream::Stream;
 
 use crate::error::Result;
 use crate::identity::{Clock, Membership, NodeKey, node_id};
-use handshake_slots::Places;
+use handshake_slots::SlotPool;
 use link::{CloseCode, Link, close};
-use peers::{Settled, Slot};
-use queue::Pushed;
+use peers::{LinkOutcome, PeerEntry};
+use queue::PushResult;
 use quinn::{ConnectionError, Endpoint};
 use skep_control::engine::Trust;
 use skep_control::model::NodeId;
-use skep_control::wire::{Contact, DATAGRAM_MAX, Heard, Kind, Message, Peer};
+use skep_control::wire::{Contact, DATAGRAM_MAX, Message, Peer, StreamKind, TransportEvent};
 use smol::channel::Sender;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
-use tls::Standing;
+use tls::TlsState;
 
 /// Configuration of the endpoint.
 pub(crate) struct Settings {
@@ -76,13 +76,13 @@ pub(crate) struct Settings {
     pub(crate) key: Arc<NodeKey>,
     pub(crate) clock: Arc<Clock>,
     /// Callback for received overlay frames.
-    pub(crate) landing: Landing,
+    pub(crate) on_frame: FrameHandler,
 }
 
 /// An event that the transport reports to the agent.
 pub(crate) enum Event {
     /// Input for the engine.
-    Heard(Heard),
+    Engine(TransportEvent),
     /// A node opened an HTTP stream to this node's API.
     Api { from: Peer, stream: Stream },
     /// A node requests a secret or config for one of its tasks.
@@ -93,14 +93,14 @@ pub(crate) enum Event {
     Join {
         /// The request's source address, which is the node's own UDP port.
         from: SocketAddr,
-        ask: JoinAsk,
-        reply: JoinReply,
+        request: JoinRequest,
+        reply: JoinResponder,
     },
     /// That member rejected this node as removed. The claim is unverified; only the managers are
     /// authoritative.
-    Unwelcome(NodeId),
+    RejectedAsRemoved(NodeId),
     /// That member rejected this node's certificate as expired, according to its own clock.
-    Expired(NodeId),
+    RejectedAsExpired(NodeId),
 }
 
 /// Handle to the endpoint. Clones share it.
@@ -114,25 +114,25 @@ struct Shared {
     clock: Arc<Clock>,
     events: Sender<Event>,
     /// Triggers an mDNS query for members.
-    lost: Sender<()>,
+    mdns_trigger: Sender<()>,
     members: Mutex<Members>,
     /// Slots for incoming handshakes.
-    handshakes: Arc<Places>,
+    handshakes: Arc<SlotPool>,
     joins: AtomicUsize,
     /// Slots for unauthenticated connections.
-    strangers: Arc<Places>,
+    anonymous: Arc<SlotPool>,
     /// Rate limit for logging about unauthenticated peers: start of the window, and lines counted
     /// in it.
-    lines: Mutex<Option<(Instant, u32)>>,
-    frames: frames::Ways,
+    log_limit: Mutex<Option<(Instant, u32)>>,
+    frames: frames::FrameRoutes,
 }
 
 /// This node's TLS identity, the removed nodes and the per-peer state.
 #[derive(Default)]
 struct Members {
-    standing: Option<Arc<Standing>>,
+    tls: Option<Arc<TlsState>>,
     removed: BTreeSet<NodeId>,
-    slots: BTreeMap<NodeId, Arc<Slot>>,
+    peers: BTreeMap<NodeId, Arc<PeerEntry>>,
 }
 
 impl Transport {
@@ -147,59 +147,59 @@ impl Transport {
         events: Sender<Event>,
     ) -> Result<Self> {
         let endpoint = socket::endpoint(settings.listen, &settings.key)?;
-        let (lost, losses) = smol::channel::bounded(1);
+        let (trigger, triggers) = smol::channel::bounded(1);
         let shared = Arc::new(Shared {
             endpoint,
             node: node_id(settings.key.public()),
             key: settings.key,
             clock: settings.clock,
             events,
-            lost,
+            mdns_trigger: trigger,
             members: Mutex::default(),
-            handshakes: Places::new(limits::HANDSHAKES_MAX),
+            handshakes: SlotPool::new(limits::HANDSHAKES_MAX),
             joins: AtomicUsize::new(0),
-            strangers: Places::new(limits::STRANGERS_MAX),
-            lines: Mutex::default(),
-            frames: frames::Ways::new(settings.landing),
+            anonymous: SlotPool::new(limits::ANONYMOUS_MAX),
+            log_limit: Mutex::default(),
+            frames: frames::FrameRoutes::new(settings.on_frame),
         });
         let transport = Self(shared.clone());
-        transport.present(member)?;
+        transport.set_membership(member)?;
         crate::threads::spawn(accept::run(shared.clone())).detach();
         crate::threads::spawn(watch::run(Arc::downgrade(&shared), settings.listen)).detach();
-        let searching = mdns::run(Arc::downgrade(&shared), losses, crate::mdns::interfaces);
+        let searching = mdns::run(Arc::downgrade(&shared), triggers, crate::mdns::interfaces);
         crate::threads::spawn(searching).detach();
         Ok(transport)
     }
 
     /// Switches to a new certificate or set of CAs. Connections that use an older certificate are
     /// replaced without interruption. `None` leaves the cluster and closes all connections.
-    pub(crate) fn present(&self, member: Option<&Membership>) -> Result<()> {
+    pub(crate) fn set_membership(&self, member: Option<&Membership>) -> Result<()> {
         let shared = &self.0;
         let mut members = shared.members();
         let Some(member) = member else {
             shared.endpoint.set_server_config(None);
-            for slot in std::mem::take(&mut *members).slots.into_values() {
-                shared.cut(&slot, CloseCode::Left, "this node left the cluster");
+            for peer in std::mem::take(&mut *members).peers.into_values() {
+                shared.disconnect(&peer, CloseCode::Left, "this node left the cluster");
             }
-            shared.frames.cut(|_, _| true);
+            shared.frames.close_where(|_, _| true);
             return Ok(());
         };
         if members
-            .standing
+            .tls
             .as_ref()
             .is_some_and(|s| s.cluster != member.cluster)
         {
             members.removed.clear();
         }
         let removed = members.removed.clone();
-        let standing = Standing::new(member, removed, &shared.key, &shared.clock)?;
-        let leaf = standing.leaf.clone();
-        shared.stand(&mut members, standing);
-        let slots = members.slots.values().cloned().collect::<Vec<_>>();
+        let tls_state = TlsState::new(member, removed, &shared.key, &shared.clock)?;
+        let leaf = tls_state.leaf.clone();
+        shared.set_tls(&mut members, tls_state);
+        let peers = members.peers.values().cloned().collect::<Vec<_>>();
         drop(members);
-        for slot in slots {
-            if slot.link().is_some_and(|link| link.own != leaf) {
-                dial::again_later(shared, &slot);
+        for peer in peers {
+            if peer.link().is_some_and(|link| link.local_cert != leaf) {
+                dial::spawn_redial(shared, &peer);
             }
         }
         Ok(())
@@ -207,37 +207,40 @@ impl Transport {
 
     /// Updates the trusted CAs and the removed nodes. Closes the connections of removed nodes and
     /// of peers whose CA is no longer trusted, so reissue certificates before dropping a CA.
-    pub(crate) fn trust(&self, trust: &Trust) -> Result<()> {
+    pub(crate) fn set_trust(&self, trust: &Trust) -> Result<()> {
         let shared = &self.0;
         let mut members = shared.members();
         members.removed.clone_from(&trust.removed);
-        let Some(standing) = members.standing.clone() else {
+        let Some(tls_state) = members.tls.clone() else {
             return Ok(());
         };
         let (key, clock) = (&shared.key, &shared.clock);
-        let changed = standing.with(trust, key, clock)?;
+        let changed = tls_state.with_trust(trust, key, clock)?;
         let Some(changed) = changed else {
             return Ok(());
         };
-        let judge = changed.judge.clone();
-        shared.stand(&mut members, changed);
+        let verifier = changed.verifier.clone();
+        shared.set_tls(&mut members, changed);
         let removed = &trust.removed;
-        let is_gone =
-            |node: &NodeId, shown: &_| removed.contains(node) || judge.still(shown).is_err();
-        shared.frames.cut(is_gone);
+        let is_untrusted =
+            |node: &NodeId, chain: &_| removed.contains(node) || verifier.reverify(chain).is_err();
+        shared.frames.close_where(is_untrusted);
         let gone = members
-            .slots
+            .peers
             .extract_if(.., |node, _| removed.contains(node));
-        for (_, slot) in gone {
-            shared.cut(
-                &slot,
+        for (_, peer) in gone {
+            shared.disconnect(
+                &peer,
                 CloseCode::Removed,
                 "the node was removed from the cluster",
             );
         }
-        let links = |slot: &Arc<Slot>| slot.state().links().cloned().collect::<Vec<_>>();
-        for link in members.slots.values().flat_map(links) {
-            if let Err(error) = link.shown().and_then(|shown| judge.still(&shown)) {
+        let links = |peer: &Arc<PeerEntry>| peer.state().links().cloned().collect::<Vec<_>>();
+        for link in members.peers.values().flat_map(links) {
+            if let Err(error) = link
+                .peer_chain()
+                .and_then(|chain| verifier.reverify(&chain))
+            {
                 log::warn!("node {}: {error}; connection closed", link.node);
                 close(
                     &link.connection,
@@ -251,10 +254,10 @@ impl Transport {
 
     /// Queues a message and dials if there is no connection. Never blocks.
     ///
-    /// A message that cannot be sent is silently dropped, according to its lane's policy. Callers
+    /// A message that cannot be sent is silently dropped, according to its channel's policy. Callers
     /// must rely on the peer's response or on [`Heard::Connected`].
     pub(crate) fn send(&self, to: &Contact, message: &Message) {
-        let Some(slot) = self.0.slot(to) else {
+        let Some(peer) = self.0.peer(to) else {
             return;
         };
         let Some(frame) = frame::encode(message) else {
@@ -264,29 +267,29 @@ impl Transport {
             );
             return;
         };
-        let lane = message.lane();
-        match slot.push(lane, frame, message.since()) {
-            Pushed::Queued => {}
-            Pushed::Dropped => log::debug!(
-                "node {}: {lane:?} send queue is full, message dropped",
+        let channel = message.lane();
+        match peer.push(channel, frame, message.since()) {
+            PushResult::Queued => {}
+            PushResult::Dropped => log::debug!(
+                "node {}: {channel:?} send queue is full, message dropped",
                 to.node
             ),
-            Pushed::Overflowed => {
+            PushResult::Overflowed => {
                 log::warn!(
-                    "node {}: {lane:?} send queue is full; connection closed",
+                    "node {}: {channel:?} send queue is full; connection closed",
                     to.node
                 );
-                if let Some(link) = slot.link() {
+                if let Some(link) = peer.link() {
                     close(&link.connection, CloseCode::Overflow, "send queue overflow");
                 }
             }
         }
-        dial::when_needed(&self.0, &slot);
+        dial::start_if_needed(&self.0, &peer);
     }
 
     /// Sends an unreliable datagram of at most [`DATAGRAM_MAX`] bytes. If there is no connection,
     /// dials and queues the newest few.
-    pub(crate) fn datagram(&self, to: &Contact, bytes: Vec<u8>) {
+    pub(crate) fn send_datagram(&self, to: &Contact, bytes: Vec<u8>) {
         if bytes.len() > DATAGRAM_MAX {
             log::error!(
                 "node {}: a datagram of {} bytes, where {DATAGRAM_MAX} are allowed",
@@ -295,10 +298,10 @@ impl Transport {
             );
             return;
         }
-        let Some(slot) = self.0.slot(to) else {
+        let Some(peer) = self.0.peer(to) else {
             return;
         };
-        let link = slot.link();
+        let link = peer.link();
         match link.filter(|link| link.connection.close_reason().is_none()) {
             Some(link) => {
                 if let Err(e) = link.connection.send_datagram(bytes.into()) {
@@ -306,23 +309,23 @@ impl Transport {
                 }
             }
             None => {
-                slot.keep(bytes);
-                dial::when_needed(&self.0, &slot);
+                peer.queue_datagram(bytes);
+                dial::start_if_needed(&self.0, &peer);
             }
         }
     }
 
     /// Sends an overlay frame to a node. Frames use a separate connection, so they do not delay
     /// heartbeats. Never blocks; drops the frame if it cannot be sent.
-    pub(crate) fn carry(&self, to: &Contact, vni: u32, frame: &[u8]) {
-        frames::carry(&self.0, to, vni, frame);
+    pub(crate) fn send_frame(&self, to: &Contact, vni: u32, frame: &[u8]) {
+        frames::send_frame(&self.0, to, vni, frame);
     }
 
     /// Opens a bidirectional stream to a node.
     ///
     /// # Errors
     /// The node cannot be reached in time.
-    pub(crate) async fn open(&self, to: &Contact, kind: Kind) -> Result<Stream> {
+    pub(crate) async fn open_stream(&self, to: &Contact, kind: StreamKind) -> Result<Stream> {
         dial::open(&self.0, to, kind).await
     }
 
@@ -335,19 +338,19 @@ impl Transport {
         &self,
         addr: SocketAddr,
         digests: &[String],
-        ask: JoinAsk,
-    ) -> Result<JoinAnswer> {
-        join::ask(&self.0, addr, digests, &ask).await
+        request: JoinRequest,
+    ) -> Result<JoinDecision> {
+        join::send_request(&self.0, addr, digests, &request).await
     }
 
     /// Returns a node's candidate addresses: advertised, last connected and found by mDNS.
-    pub(crate) fn places(&self, of: &Contact) -> Vec<SocketAddr> {
-        let slot = self.0.known_slot(of);
-        let mut places = slot.map_or_else(Vec::new, |slot| slot.state().dial.places());
-        if !places.contains(&of.addr) {
-            places.push(of.addr);
+    pub(crate) fn addresses(&self, contact: &Contact) -> Vec<SocketAddr> {
+        let peer = self.0.known_peer(contact);
+        let mut addrs = peer.map_or_else(Vec::new, |peer| peer.state().dial.addresses());
+        if !addrs.contains(&contact.addr) {
+            addrs.push(contact.addr);
         }
-        places
+        addrs
     }
 
     /// Closes all connections and releases the port.
@@ -355,9 +358,9 @@ impl Transport {
         let code = quinn::VarInt::from_u32(CloseCode::Stopping as u32);
         self.0
             .endpoint
-            .close(code, b"it stops, or has left the swarm");
+            .close(code, b"the node is stopping or has left the swarm");
         smol::future::or(self.0.endpoint.wait_idle(), async {
-            smol::Timer::after(limits::FAREWELL).await;
+            smol::Timer::after(limits::SHUTDOWN_TIMEOUT).await;
         })
         .await;
         socket::release(&self.0.endpoint);
@@ -366,10 +369,10 @@ impl Transport {
 
 impl Members {
     /// Verifies a peer again, because trust may have changed during the handshake.
-    fn welcome(&self, node: &NodeId, shown: &tls::Shown) -> bool {
-        let standing = self.standing.as_ref();
-        let is_believed = standing.is_some_and(|it| it.judge.still(shown).is_ok());
-        is_believed && !self.removed.contains(node)
+    fn is_trusted(&self, node: &NodeId, chain: &tls::PeerCertChain) -> bool {
+        let tls_state = self.tls.as_ref();
+        let is_verified = tls_state.is_some_and(|it| it.verifier.reverify(chain).is_ok());
+        is_verified && !self.removed.contains(node)
     }
 }
 
@@ -378,147 +381,154 @@ impl Shared {
         lock(&self.members)
     }
 
-    fn standing(&self) -> Option<Arc<Standing>> {
-        self.members().standing.clone()
+    fn tls(&self) -> Option<Arc<TlsState>> {
+        self.members().tls.clone()
     }
 
-    fn stand(&self, members: &mut Members, standing: Standing) {
+    fn set_tls(&self, members: &mut Members, tls_state: TlsState) {
         self.endpoint
-            .set_server_config(Some(standing.server.clone()));
-        members.standing = Some(Arc::new(standing));
+            .set_server_config(Some(tls_state.server.clone()));
+        members.tls = Some(Arc::new(tls_state));
     }
 
     /// Returns the state of a peer and updates its advertised address. Returns `None` if this node
     /// may not contact it.
-    fn slot(&self, to: &Contact) -> Option<Arc<Slot>> {
-        let slot = self.known_slot(to)?;
-        slot.state().dial.told = to.addr;
-        Some(slot)
+    fn peer(&self, to: &Contact) -> Option<Arc<PeerEntry>> {
+        let peer = self.known_peer(to)?;
+        peer.state().dial.advertised = to.addr;
+        Some(peer)
     }
 
-    /// Like `slot`, but uses the address in `to` only if the peer is new.
-    fn known_slot(&self, to: &Contact) -> Option<Arc<Slot>> {
+    /// Like `peer`, but uses the address in `to` only if the peer is new.
+    fn known_peer(&self, to: &Contact) -> Option<Arc<PeerEntry>> {
         let mut members = self.members();
-        if to.node == self.node || members.standing.is_none() || members.removed.contains(&to.node)
-        {
+        if to.node == self.node || members.tls.is_none() || members.removed.contains(&to.node) {
             log::debug!("not sending to node {}", to.node);
             return None;
         }
-        let slot = members.slots.entry(to.node.clone());
-        let slot = slot.or_insert_with(|| Arc::new(Slot::new(to.node.clone(), to.addr)));
-        Some(slot.clone())
+        let peer = members.peers.entry(to.node.clone());
+        let peer = peer.or_insert_with(|| Arc::new(PeerEntry::new(to.node.clone(), to.addr)));
+        Some(peer.clone())
     }
 
-    fn cut(&self, slot: &Slot, code: CloseCode, why: &str) {
-        let mut state = slot.state();
-        state.give_up();
+    fn disconnect(&self, peer: &PeerEntry, code: CloseCode, reason: &str) {
+        let mut state = peer.state();
+        state.drop_queued();
         for link in state.links() {
-            close(&link.connection, code, why);
+            close(&link.connection, code, reason);
         }
     }
 
-    async fn tell(&self, event: Event) {
+    async fn emit(&self, event: Event) {
         // The receiver is gone only when the agent is stopping.
         let _ = self.events.send(event).await;
     }
 
-    async fn hear(&self, heard: Heard) {
-        self.tell(Event::Heard(heard)).await;
+    async fn notify_engine(&self, event: TransportEvent) {
+        self.emit(Event::Engine(event)).await;
     }
 
     /// Registers a connection to an authenticated peer and spawns its driver task.
-    async fn take(self: &Arc<Self>, link: Arc<Link>) {
-        let slot = {
-            let shown = link.shown();
+    async fn register(self: &Arc<Self>, link: Arc<Link>) {
+        let entry = {
+            let chain = link.peer_chain();
             let mut members = self.members();
-            let is_welcome = shown.is_ok_and(|shown| members.welcome(&link.node, &shown));
-            if !is_welcome || link.node == self.node {
+            let is_trusted = chain.is_ok_and(|chain| members.is_trusted(&link.node, &chain));
+            if !is_trusted || link.node == self.node {
                 drop(members);
                 close(&link.connection, CloseCode::Removed, "not welcome");
                 return;
             }
             let addr = link.remote();
-            let slot = members.slots.entry(link.node.clone());
-            slot.or_insert_with(|| Arc::new(Slot::new(link.node.clone(), addr)))
+            let entry = members.peers.entry(link.node.clone());
+            entry
+                .or_insert_with(|| Arc::new(PeerEntry::new(link.node.clone(), addr)))
                 .clone()
         };
-        if !slot.state().make_room() {
+        if !entry.state().make_room() {
             close(&link.connection, CloseCode::Busy, "too many connections");
             return;
         }
-        if let Some(old) = slot.link()
-            && link.is_copy_beside(&old).await
+        if let Some(old) = entry.link()
+            && link.is_duplicate_of(&old).await
         {
             let (old, new) = (old.remote(), link.remote());
             log::warn!(
-                "node {} is at {old} and at {new} with the same key, as from a copied card; the one at {new} is refused: erase its data folder to make it another node",
+                "node {} is at {old} and at {new} with the same key, as from a cloned disk; the one at {new} is refused: erase its data directory to make it a new node",
                 link.node
             );
-            close(&link.connection, CloseCode::Copy, &link::copy_text(old));
+            close(
+                &link.connection,
+                CloseCode::DuplicateKey,
+                &link::duplicate_reason(old),
+            );
             let (node, addrs) = (link.node.clone(), [old, new]);
-            self.hear(Heard::Copied { node, addrs }).await;
+            self.notify_engine(TransportEvent::Copied { node, addrs })
+                .await;
             return;
         }
-        let _changing = slot.changing.lock().await;
+        let _changing = entry.link_lock.lock().await;
         let peer = link.peer();
-        match slot.settle(&self.node, &link) {
-            Settled::First => {
+        match entry.adopt_link(&self.node, &link) {
+            LinkOutcome::First => {
                 let (node, version) = (&peer.node, link.version);
                 log::info!(
                     "node {node} connected from {}, version {version}",
                     peer.addr
                 );
-                self.hear(Heard::Connected(peer)).await;
+                self.notify_engine(TransportEvent::Connected(peer)).await;
             }
-            Settled::Instead { anew: true } => {
+            LinkOutcome::Replaced { is_reset: true } => {
                 log::info!("node {} reconnected from {}", peer.node, peer.addr);
-                self.hear(Heard::Connected(peer)).await;
+                self.notify_engine(TransportEvent::Connected(peer)).await;
             }
-            Settled::Instead { anew: false } | Settled::Loses => {}
+            LinkOutcome::Replaced { is_reset: false } | LinkOutcome::Superseded => {}
         }
-        // The certificate may have changed during the handshake, before [`present`] could see this
+        // The certificate may have changed during the handshake, before [`set_membership`] could see this
         // connection.
-        if link.is_current() && self.standing().is_some_and(|it| it.leaf != link.own) {
-            dial::again_later(self, &slot);
+        if link.is_current() && self.tls().is_some_and(|it| it.leaf != link.local_cert) {
+            dial::spawn_redial(self, &entry);
         }
-        crate::threads::spawn(link::run(self.clone(), slot.clone(), link)).detach();
+        crate::threads::spawn(link::run(self.clone(), entry.clone(), link)).detach();
     }
 
     /// Cleans up after a connection has closed, and redials if necessary.
-    async fn ended(self: &Arc<Self>, slot: &Arc<Slot>, link: &Arc<Link>) {
-        let _changing = slot.changing.lock().await;
+    async fn on_closed(self: &Arc<Self>, peer: &Arc<PeerEntry>, link: &Arc<Link>) {
+        let _changing = peer.link_lock.lock().await;
         let was_current = {
-            let mut state = slot.state();
-            let is_it = state.link.as_ref().is_some_and(|it| Arc::ptr_eq(it, link));
-            if is_it {
+            let mut state = peer.state();
+            let is_current = state.link.as_ref().is_some_and(|it| Arc::ptr_eq(it, link));
+            if is_current {
                 state.link = None;
-                match link.since.elapsed() > limits::AT_ONCE {
+                match link.established.elapsed() > limits::SIMULTANEOUS_DIAL {
                     true => state.dial.failures = 0,
                     // A connection that closes immediately counts as a failed dial.
-                    false => state.dial.failed(spread()),
+                    false => state.dial.record_failure(random_byte()),
                 }
             } else {
                 state.lingering.retain(|it| !Arc::ptr_eq(it, link));
             }
-            is_it
+            is_current
         };
         if was_current {
-            let why = link.connection.close_reason();
-            if matches!(why, Some(ConnectionError::LocallyClosed)) {
+            let reason = link.connection.close_reason();
+            if matches!(reason, Some(ConnectionError::LocallyClosed)) {
                 // The peer timed out or moved, so its frame connections are dead too.
-                self.frames.cut(|node, _| *node == link.node);
+                self.frames.close_where(|node, _| *node == link.node);
             }
-            if why.as_ref().is_some_and(link::is_removal) {
-                self.tell(Event::Unwelcome(link.node.clone())).await;
+            if reason.as_ref().is_some_and(link::is_removal) {
+                self.emit(Event::RejectedAsRemoved(link.node.clone())).await;
             }
-            if let Some(first) = why.as_ref().and_then(link::first_of_copies) {
+            if let Some(first) = reason.as_ref().and_then(link::parse_duplicate_reason) {
                 let by = link.peer();
-                self.hear(Heard::TakenForCopy { by, first }).await;
+                self.notify_engine(TransportEvent::TakenForCopy { by, first })
+                    .await;
             }
-            let why = why.map_or_else(String::new, |why| format!(": {why}"));
-            log::info!("node {} disconnected{why}", link.node);
-            self.hear(Heard::Disconnected(link.node.clone())).await;
-            dial::when_needed(self, slot);
+            let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
+            log::info!("node {} disconnected{reason}", link.node);
+            self.notify_engine(TransportEvent::Disconnected(link.node.clone()))
+                .await;
+            dial::start_if_needed(self, peer);
         }
     }
 }
@@ -529,7 +539,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Returns a random byte for jitter.
-fn spread() -> u8 {
+fn random_byte() -> u8 {
     let mut byte = [128];
     let _ = rustix::rand::getrandom(&mut byte, rustix::rand::GetRandomFlags::empty());
     byte[0]

@@ -7,9 +7,9 @@
 
 use super::limits;
 use super::link::{CloseCode, Link, close};
-use super::queue::{Frame, Pushed, Queue};
+use super::queue::{Frame, PushResult, Queue};
 use skep_control::model::NodeId;
-use skep_control::wire::Lane;
+use skep_control::wire::Channel;
 use smol::channel::Sender;
 use smol::lock::Semaphore;
 use std::collections::VecDeque;
@@ -17,114 +17,114 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// Number of lanes. The arrays are indexed by `Lane` variant.
-const LANES: usize = 4;
+/// Number of channels. The arrays are indexed by `Channel` variant.
+const CHANNELS: usize = 4;
 
 /// The state of one peer.
-pub(super) struct Slot {
+pub(super) struct PeerEntry {
     pub(super) node: NodeId,
-    state: Mutex<SlotState>,
+    state: Mutex<PeerState>,
     /// Held while the current connection is changed and the event is sent, so that the last event
     /// matches the actual state.
-    pub(super) changing: smol::lock::Mutex<()>,
-    /// Per-lane lock, held by the connection that writes the lane.
-    turns: [smol::lock::Mutex<()>; LANES],
-    /// Wakes a lane's writer when a message is queued. A semaphore is used because a channel would
+    pub(super) link_lock: smol::lock::Mutex<()>,
+    /// Per-channel lock, held by the connection that writes the channel.
+    writer_locks: [smol::lock::Mutex<()>; CHANNELS],
+    /// Wakes a channel's writer when a message is queued. A semaphore is used because a channel would
     /// take 640 bytes.
-    bells: [Semaphore; LANES],
+    wakeups: [Semaphore; CHANNELS],
 }
 
-pub(super) struct SlotState {
-    queues: [Queue; LANES],
+pub(super) struct PeerState {
+    queues: [Queue; CHANNELS],
     datagrams: VecDeque<Vec<u8>>,
     pub(super) link: Option<Arc<Link>>,
     /// Replaced connections that are still open, oldest first.
     pub(super) lingering: Vec<Arc<Link>>,
-    pub(super) dial: Dial,
+    pub(super) dial: DialState,
     /// Tasks waiting for a connection. The senders are dropped if the dial fails.
-    pub(super) waiting: Vec<Sender<Arc<Link>>>,
+    pub(super) waiters: Vec<Sender<Arc<Link>>>,
 }
 
 /// Candidate addresses and backoff state for dialing a peer.
-pub(super) struct Dial {
+pub(super) struct DialState {
     /// The peer's advertised address.
-    pub(super) told: SocketAddr,
+    pub(super) advertised: SocketAddr,
     /// The address of the last connection.
-    pub(super) seen: Option<SocketAddr>,
+    pub(super) last_connected: Option<SocketAddr>,
     /// The address found by mDNS.
-    pub(super) nearby: Option<SocketAddr>,
+    pub(super) mdns: Option<SocketAddr>,
     pub(super) is_running: bool,
     pub(super) failures: u32,
     pub(super) not_before: Instant,
 }
 
-impl Dial {
+impl DialState {
     /// Returns all candidate addresses, without duplicates.
-    pub(super) fn places(&self) -> Vec<SocketAddr> {
-        let mut places = vec![self.told];
-        for place in [self.seen, self.nearby].into_iter().flatten() {
-            if !places.contains(&place) {
-                places.push(place);
+    pub(super) fn addresses(&self) -> Vec<SocketAddr> {
+        let mut addrs = vec![self.advertised];
+        for addr in [self.last_connected, self.mdns].into_iter().flatten() {
+            if !addrs.contains(&addr) {
+                addrs.push(addr);
             }
         }
-        places
+        addrs
     }
 
     /// Returns the next address to try, in round-robin order.
-    pub(super) fn address(&self) -> SocketAddr {
-        let places = self.places();
-        let turn = self.failures as usize % places.len();
-        places.get(turn).copied().unwrap_or(self.told)
+    pub(super) fn next_address(&self) -> SocketAddr {
+        let addrs = self.addresses();
+        let index = self.failures as usize % addrs.len();
+        addrs.get(index).copied().unwrap_or(self.advertised)
     }
 
-    /// Records a failed dial and sets the backoff. `spread` is a random byte.
-    pub(super) fn failed(&mut self, spread: u8) {
+    /// Records a failed dial and sets the backoff. `jitter` is a random byte.
+    pub(super) fn record_failure(&mut self, jitter: u8) {
         let pause = limits::BACKOFF_MIN.saturating_mul(1 << self.failures.min(8));
         let pause = pause.min(limits::BACKOFF_MAX);
         self.failures = self.failures.saturating_add(1);
         // Jitter to 50-100%, so that nodes that failed together do not retry together.
-        let pause = pause.mul_f32(0.5 + f32::from(spread) / 512.0);
+        let pause = pause.mul_f32(0.5 + f32::from(jitter) / 512.0);
         self.not_before = Instant::now() + pause;
     }
 }
 
 /// The outcome of registering a new connection.
-pub(super) enum Settled {
+pub(super) enum LinkOutcome {
     /// There was no connection before.
     First,
-    /// It replaces the old one. `anew` is true if data sent on the old one may be lost, or if
+    /// It replaces the old one. `is_reset` is true if data sent on the old one may be lost, or if
     /// either node's role has changed.
-    Instead { anew: bool },
+    Replaced { is_reset: bool },
     /// The existing connection stays in use.
-    Loses,
+    Superseded,
 }
 
-impl Slot {
-    pub(super) fn new(node: NodeId, told: SocketAddr) -> Self {
+impl PeerEntry {
+    pub(super) fn new(node: NodeId, advertised: SocketAddr) -> Self {
         Self {
             node,
-            state: Mutex::new(SlotState {
+            state: Mutex::new(PeerState {
                 queues: Default::default(),
                 datagrams: VecDeque::new(),
                 link: None,
                 lingering: Vec::new(),
-                dial: Dial {
-                    told,
-                    seen: None,
-                    nearby: None,
+                dial: DialState {
+                    advertised,
+                    last_connected: None,
+                    mdns: None,
                     is_running: false,
                     failures: 0,
                     not_before: Instant::now(),
                 },
-                waiting: Vec::new(),
+                waiters: Vec::new(),
             }),
-            changing: Default::default(),
-            turns: Default::default(),
-            bells: std::array::from_fn(|_| Semaphore::new(0)),
+            link_lock: Default::default(),
+            writer_locks: Default::default(),
+            wakeups: std::array::from_fn(|_| Semaphore::new(0)),
         }
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, SlotState> {
+    pub(super) fn state(&self) -> MutexGuard<'_, PeerState> {
         super::lock(&self.state)
     }
 
@@ -132,77 +132,80 @@ impl Slot {
         self.state().link.clone()
     }
 
-    pub(super) fn turn(&self, lane: Lane) -> &smol::lock::Mutex<()> {
-        &self.turns[lane as usize]
+    pub(super) fn writer_lock(&self, channel: Channel) -> &smol::lock::Mutex<()> {
+        &self.writer_locks[channel as usize]
     }
 
-    /// Queues a message and wakes the lane's writer. `since` is the protocol version that
+    /// Queues a message and wakes the channel's writer. `established` is the protocol version that
     /// introduced the message.
-    pub(super) fn push(&self, lane: Lane, frame: Frame, since: u16) -> Pushed {
-        let pushed = self.state().queues[lane as usize].push(lane, frame, since);
-        let bell = &self.bells[lane as usize];
+    pub(super) fn push(&self, channel: Channel, frame: Frame, since: u16) -> PushResult {
+        let pushed = self.state().queues[channel as usize].push(channel, frame, since);
+        let wakeup = &self.wakeups[channel as usize];
         // One pending wakeup is enough.
-        if bell.available_permits() == 0 {
-            bell.add_permits(1);
+        if wakeup.available_permits() == 0 {
+            wakeup.add_permits(1);
         }
         pushed
     }
 
     /// Pops the next message that protocol `version` supports.
-    pub(super) fn pop(&self, lane: Lane, version: u16) -> Option<Frame> {
-        self.state().queues[lane as usize].pop(version)
+    pub(super) fn pop(&self, channel: Channel, version: u16) -> Option<Frame> {
+        self.state().queues[channel as usize].pop(version)
     }
 
-    /// Waits until a message is queued on the lane. May wake spuriously.
-    pub(super) async fn rung(&self, lane: Lane) {
-        self.bells[lane as usize].acquire().await.forget();
+    /// Waits until a message is queued on the channel. May wake spuriously.
+    pub(super) async fn wait_for_message(&self, channel: Channel) {
+        self.wakeups[channel as usize].acquire().await.forget();
     }
 
     /// Queues a datagram until there is a connection. Keeps only the newest few.
-    pub(super) fn keep(&self, bytes: Vec<u8>) {
+    pub(super) fn queue_datagram(&self, bytes: Vec<u8>) {
         let mut state = self.state();
-        while state.datagrams.len() >= limits::DATAGRAMS_KEPT {
+        while state.datagrams.len() >= limits::QUEUED_DATAGRAMS_MAX {
             state.datagrams.pop_front();
         }
         state.datagrams.push_back(bytes);
     }
 
-    /// Decides which of two connections is used; `own` is this node's id.
-    pub(super) fn settle(&self, own: &NodeId, new: &Arc<Link>) -> Settled {
+    /// Decides which of two connections is used; `local_id` is this node's id.
+    pub(super) fn adopt_link(&self, local_id: &NodeId, new: &Arc<Link>) -> LinkOutcome {
         let mut state = self.state();
-        state.dial.seen = Some(new.remote());
-        let settled = match state.link.take() {
-            None => Settled::First,
-            Some(old) if old.connection.close_reason().is_some() => Settled::Instead { anew: true },
+        state.dial.last_connected = Some(new.remote());
+        let outcome = match state.link.take() {
+            None => LinkOutcome::First,
+            Some(old) if old.connection.close_reason().is_some() => {
+                LinkOutcome::Replaced { is_reset: true }
+            }
             Some(old) => {
-                let at_once = new.dialed != old.dialed && old.since.elapsed() < limits::AT_ONCE;
-                let is_own_lower = *own < self.node;
-                if at_once && new.dialed != is_own_lower {
+                let simultaneous = new.dialed != old.dialed
+                    && old.established.elapsed() < limits::SIMULTANEOUS_DIAL;
+                let is_own_lower = *local_id < self.node;
+                if simultaneous && new.dialed != is_own_lower {
                     state.link = Some(old);
                     new.supersede();
                     state.lingering.push(new.clone());
-                    return Settled::Loses;
+                    return LinkOutcome::Superseded;
                 }
                 old.supersede();
                 state.lingering.push(old.clone());
                 // In a simultaneous dial, one connection may predate a promotion.
-                let roles = |link: &Link| (link.own_role, link.role);
-                let anew = !at_once || roles(new) != roles(&old);
-                Settled::Instead { anew }
+                let roles = |link: &Link| (link.local_role, link.role);
+                let is_reset = !simultaneous || roles(new) != roles(&old);
+                LinkOutcome::Replaced { is_reset }
             }
         };
         state.link = Some(new.clone());
         for bytes in state.datagrams.drain(..) {
             let _ = new.connection.send_datagram(bytes.into());
         }
-        for waiting in state.waiting.drain(..) {
-            let _ = waiting.try_send(new.clone());
+        for waiter in state.waiters.drain(..) {
+            let _ = waiter.try_send(new.clone());
         }
-        settled
+        outcome
     }
 }
 
-impl SlotState {
+impl PeerState {
     /// Returns all open connections: the current one and the replaced ones.
     pub(super) fn links(&self) -> impl Iterator<Item = &Arc<Link>> {
         self.link.iter().chain(&self.lingering)
@@ -213,7 +216,7 @@ impl SlotState {
     /// certificate renewals.
     pub(super) fn make_room(&mut self) -> bool {
         let is_full = self.lingering.len() >= limits::LINGERING_MAX;
-        let is_old = |link: &Arc<Link>| link.since.elapsed() >= limits::IDLE;
+        let is_old = |link: &Arc<Link>| link.established.elapsed() >= limits::IDLE_TIMEOUT;
         if is_full && self.lingering.first().is_some_and(is_old) {
             close(
                 &self.lingering.remove(0).connection,
@@ -226,17 +229,17 @@ impl SlotState {
     }
 
     /// Whether anything needs a connection.
-    pub(super) fn wants(&mut self) -> bool {
-        self.waiting.retain(|waiting| !waiting.is_closed());
-        let is_quiet = self.queues.iter().all(Queue::is_empty);
-        !is_quiet || !self.datagrams.is_empty() || !self.waiting.is_empty()
+    pub(super) fn needs_connection(&mut self) -> bool {
+        self.waiters.retain(|waiter| !waiter.is_closed());
+        let is_empty = self.queues.iter().all(Queue::is_empty);
+        !is_empty || !self.datagrams.is_empty() || !self.waiters.is_empty()
     }
 
     /// Drops everything that is queued. It would arrive late, and the senders will resend it.
-    pub(super) fn give_up(&mut self) {
+    pub(super) fn drop_queued(&mut self) {
         self.queues.iter_mut().for_each(Queue::clear);
         self.datagrams.clear();
-        self.waiting.clear();
+        self.waiters.clear();
     }
 }
 
@@ -245,9 +248,9 @@ pub(super) async fn superseded(link: &Link) {
     link.superseded.wait().await;
 }
 
-/// Sleeps until `moment`. Returns immediately if it has passed.
-pub(super) async fn until(moment: Instant) {
-    let left = moment.saturating_duration_since(Instant::now());
+/// Sleeps until `deadline`. Returns immediately if it has passed.
+pub(super) async fn sleep_until(deadline: Instant) {
+    let left = deadline.saturating_duration_since(Instant::now());
     if left > Duration::ZERO {
         smol::Timer::after(left).await;
     }

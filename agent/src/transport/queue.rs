@@ -1,10 +1,10 @@
-//! The send queue of one lane to one peer.
+//! The send queue of one channel to one peer.
 //!
 //! **Invariant:** the queue is bounded in messages and bytes. In addition it holds one message that
 //! exceeds the byte limit, so that a queued snapshot does not keep other messages out. What happens
-//! when it is full depends on the lane, as documented in `wire`.
+//! when it is full depends on the channel, as documented in `wire`.
 
-use skep_control::wire::Lane;
+use skep_control::wire::Channel;
 use std::collections::VecDeque;
 
 /// An encoded message, including its length prefix.
@@ -18,9 +18,9 @@ const BYTES_MAX: usize = 1 << 20;
 
 /// The result of queueing a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pushed {
+pub(super) enum PushResult {
     Queued,
-    /// The message was dropped. The lane's protocol recovers from that.
+    /// The message was dropped. The channel's protocol recovers from that.
     Dropped,
     /// The whole queue was dropped. The peer must reconnect.
     Overflowed,
@@ -32,31 +32,31 @@ pub(super) struct Queue {
     frames: VecDeque<(u16, Frame)>,
     /// Total size, excluding the oversized message.
     bytes: usize,
-    has_larger: bool,
+    has_oversized: bool,
 }
 
 impl Queue {
-    pub(super) fn push(&mut self, lane: Lane, frame: Frame, since: u16) -> Pushed {
-        let is_larger = frame.len() > BYTES_MAX;
-        let has_place = match is_larger {
-            true => !self.has_larger,
+    pub(super) fn push(&mut self, channel: Channel, frame: Frame, since: u16) -> PushResult {
+        let is_oversized = frame.len() > BYTES_MAX;
+        let fits = match is_oversized {
+            true => !self.has_oversized,
             false => self.bytes + frame.len() <= BYTES_MAX,
         };
-        if !has_place || self.frames.len() >= MESSAGES_MAX {
-            return match lane {
-                Lane::Consensus | Lane::Gossip | Lane::Sync => Pushed::Dropped,
-                Lane::Control => {
+        if !fits || self.frames.len() >= MESSAGES_MAX {
+            return match channel {
+                Channel::Consensus | Channel::Gossip | Channel::Sync => PushResult::Dropped,
+                Channel::Control => {
                     self.clear();
-                    Pushed::Overflowed
+                    PushResult::Overflowed
                 }
             };
         }
-        match is_larger {
-            true => self.has_larger = true,
+        match is_oversized {
+            true => self.has_oversized = true,
             false => self.bytes += frame.len(),
         }
         self.frames.push_back((since, frame));
-        Pushed::Queued
+        PushResult::Queued
     }
 
     /// Pops the next message that a peer of `version` can read. Drops messages that need a newer
@@ -64,7 +64,7 @@ impl Queue {
     pub(super) fn pop(&mut self, version: u16) -> Option<Frame> {
         while let Some((since, frame)) = self.frames.pop_front() {
             match frame.len() > BYTES_MAX {
-                true => self.has_larger = false,
+                true => self.has_oversized = false,
                 false => self.bytes -= frame.len(),
             }
             if since <= version {
@@ -89,19 +89,19 @@ mod tests {
 
     #[test]
     fn a_full_queue_drops_the_new_message_and_control_drops_all() {
-        for (lane, end) in [
-            (Lane::Consensus, Pushed::Dropped),
-            (Lane::Gossip, Pushed::Dropped),
-            (Lane::Sync, Pushed::Dropped),
-            (Lane::Control, Pushed::Overflowed),
+        for (channel, end) in [
+            (Channel::Consensus, PushResult::Dropped),
+            (Channel::Gossip, PushResult::Dropped),
+            (Channel::Sync, PushResult::Dropped),
+            (Channel::Control, PushResult::Overflowed),
         ] {
             let mut queue = Queue::default();
             for _ in 0..MESSAGES_MAX {
-                assert_eq!(queue.push(lane, vec![1], 1), Pushed::Queued);
+                assert_eq!(queue.push(channel, vec![1], 1), PushResult::Queued);
             }
-            assert_eq!(queue.push(lane, vec![2], 1), end);
+            assert_eq!(queue.push(channel, vec![2], 1), end);
             let left = std::iter::from_fn(|| queue.pop(1)).count();
-            let kept = if lane == Lane::Control {
+            let kept = if channel == Channel::Control {
                 0
             } else {
                 MESSAGES_MAX
@@ -115,12 +115,12 @@ mod tests {
     fn messages_too_new_for_the_peer_are_dropped() {
         let mut queue = Queue::default();
         for (byte, since) in [(0, 1), (1, 2), (2, 2), (3, 1)] {
-            queue.push(Lane::Control, vec![byte], since);
+            queue.push(Channel::Control, vec![byte], since);
         }
         let older: Vec<_> = std::iter::from_fn(|| queue.pop(1)).collect();
         assert_eq!(older, [[0], [3]]);
         assert_eq!(queue.bytes, 0);
-        queue.push(Lane::Control, vec![4], 2);
+        queue.push(Channel::Control, vec![4], 2);
         assert_eq!(queue.pop(2), Some(vec![4]));
     }
 
@@ -128,17 +128,29 @@ mod tests {
     fn one_oversized_message_fits_besides_the_byte_limit() {
         let mut queue = Queue::default();
         let large = || vec![0; BYTES_MAX + 1];
-        assert_eq!(queue.push(Lane::Consensus, large(), 1), Pushed::Queued);
-        assert_eq!(queue.push(Lane::Consensus, large(), 1), Pushed::Dropped);
-        assert_eq!(queue.push(Lane::Consensus, vec![0], 1), Pushed::Queued);
+        assert_eq!(
+            queue.push(Channel::Consensus, large(), 1),
+            PushResult::Queued
+        );
+        assert_eq!(
+            queue.push(Channel::Consensus, large(), 1),
+            PushResult::Dropped
+        );
+        assert_eq!(
+            queue.push(Channel::Consensus, vec![0], 1),
+            PushResult::Queued
+        );
         let rest = vec![0; BYTES_MAX];
-        assert_eq!(queue.push(Lane::Consensus, rest, 1), Pushed::Dropped);
+        assert_eq!(queue.push(Channel::Consensus, rest, 1), PushResult::Dropped);
         assert_eq!(queue.pop(1).map(|frame| frame.len()), Some(BYTES_MAX + 1));
-        assert_eq!(queue.push(Lane::Consensus, large(), 1), Pushed::Queued);
+        assert_eq!(
+            queue.push(Channel::Consensus, large(), 1),
+            PushResult::Queued
+        );
         assert_eq!(queue.pop(1).map(|frame| frame.len()), Some(1));
         assert_eq!(
-            queue.push(Lane::Consensus, vec![0; BYTES_MAX], 1),
-            Pushed::Queued
+            queue.push(Channel::Consensus, vec![0; BYTES_MAX], 1),
+            PushResult::Queued
         );
     }
 }

@@ -1,6 +1,6 @@
 //! A bidirectional QUIC stream with `AsyncRead` and `AsyncWrite`, for HTTP.
 
-use super::frame::meaning;
+use super::frame::describe_code;
 use super::link::Link;
 use quinn::{RecvStream, SendStream, WriteError};
 use smol::io::{AsyncRead, AsyncWrite};
@@ -14,31 +14,31 @@ use std::task::{Context, Poll};
 pub(crate) struct Stream {
     send: SendStream,
     receive: RecvStream,
-    _held: Held,
+    _guard: StreamGuard,
 }
 
 /// Guard that keeps a replaced connection open while a stream uses it.
-pub(super) struct Held(Arc<Link>);
+pub(super) struct StreamGuard(Arc<Link>);
 
-impl Held {
+impl StreamGuard {
     pub(super) fn new(link: Arc<Link>) -> Self {
         link.streams.fetch_add(1, Ordering::Relaxed);
         Self(link)
     }
 }
 
-impl Drop for Held {
+impl Drop for StreamGuard {
     fn drop(&mut self) {
         self.0.streams.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl Stream {
-    pub(super) fn new(send: SendStream, receive: RecvStream, held: Held) -> Self {
+    pub(super) fn new(send: SendStream, receive: RecvStream, guard: StreamGuard) -> Self {
         Self {
             send,
             receive,
-            _held: held,
+            _guard: guard,
         }
     }
 }
@@ -52,7 +52,7 @@ impl AsyncRead for Stream {
         self.receive
             .poll_read(context, buffer)
             .map_err(|e| match e {
-                quinn::ReadError::Reset(code) => told(code),
+                quinn::ReadError::Reset(code) => reset_error(code),
                 e => e.into(),
             })
     }
@@ -66,7 +66,7 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         let send = Pin::new(&mut self.send);
         send.poll_write(context, bytes).map_err(|e| match e {
-            WriteError::Stopped(code) => told(code),
+            WriteError::Stopped(code) => reset_error(code),
             e => e.into(),
         })
     }
@@ -83,6 +83,6 @@ impl AsyncWrite for Stream {
     }
 }
 
-fn told(code: quinn::VarInt) -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionReset, meaning(code))
+fn reset_error(code: quinn::VarInt) -> io::Error {
+    io::Error::new(io::ErrorKind::ConnectionReset, describe_code(code))
 }

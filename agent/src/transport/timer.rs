@@ -109,25 +109,25 @@ mod tests {
         wait(soon(30));
         wait(soon(60));
         wait(soon(0));
-        let begun = Instant::now();
+        let start = Instant::now();
         wait(soon(20));
-        assert!(begun.elapsed() < Duration::from_secs(10));
+        assert!(start.elapsed() < Duration::from_secs(10));
     }
 
     #[test]
     fn resetting_a_timer_to_an_earlier_time_wakes_its_task() {
         let mut timer = TimerRuntime.new_timer(Instant::now() + Duration::from_secs(60));
-        let begun = Instant::now();
+        let start = Instant::now();
         let mut is_set = false;
         let waited = std::future::poll_fn(|context| {
-            let over = timer.as_mut().poll(context);
-            if over.is_pending() && !is_set {
+            let poll = timer.as_mut().poll(context);
+            if poll.is_pending() && !is_set {
                 is_set = true;
-                timer.as_mut().reset(begun + Duration::from_millis(30));
+                timer.as_mut().reset(start + Duration::from_millis(30));
             }
-            over
+            poll
         });
         smol::future::block_on(waited);
-        assert!(begun.elapsed() < Duration::from_secs(10));
+        assert!(start.elapsed() < Duration::from_secs(10));
     }
 }

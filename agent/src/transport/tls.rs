@@ -10,7 +10,7 @@
 //! A certificate that is not *yet* valid shows that the local clock is behind. The certificate
 //! clock is then advanced, because a CA signed that time.
 
-use super::fixed_window::Steady;
+use super::fixed_window::FixedWindow;
 use super::{frames, limits, path_mtu};
 use crate::error::{Error, Result};
 use crate::identity::{self, Certificate, Clock, Membership, NodeKey};
@@ -38,37 +38,37 @@ const ALPN: &str = "skep/";
 /// The full ALPN identifier of frame connections.
 const ALPN_FRAMES: &[u8] = b"skep-frames/1";
 /// The server name that a joining node uses, since it does not know the manager's ID yet.
-pub(super) const STRANGER: &str = "manager.skep";
+pub(super) const JOIN_SERVER_NAME: &str = "manager.skep";
 
 /// The preferred cipher on CPUs without AES instructions.
-const WITHOUT_AES: CipherSuite = CipherSuite::TLS13_CHACHA20_POLY1305_SHA256;
+const NO_AES_CIPHER: CipherSuite = CipherSuite::TLS13_CHACHA20_POLY1305_SHA256;
 
 /// Maximum certificates after the leaf: its issuer, plus a cross-signed certificate for each CA
 /// that may be retiring.
 const ISSUERS_MAX: usize = 4;
 
 /// The certificate chain that a peer presented.
-pub(super) struct Shown {
+pub(super) struct PeerCertChain {
     pub(super) leaf: CertificateDer<'static>,
     issuers: Vec<CertificateDer<'static>>,
 }
 
 /// This node's TLS identity, trusted CAs and QUIC configurations.
-pub(super) struct Standing {
+pub(super) struct TlsState {
     pub(super) cluster: ClusterId,
     /// The leaf certificate that this node presents.
     pub(super) leaf: Arc<CertificateDer<'static>>,
     chain_pem: String,
     ca_certs_pem: Vec<String>,
     ca_crosses_pem: Vec<String>,
-    pub(super) judge: Arc<Judge>,
+    pub(super) verifier: Arc<MemberVerifier>,
     pub(super) client: quinn::ClientConfig,
     pub(super) server: quinn::ServerConfig,
-    pub(super) frames: Configs,
+    pub(super) frames: QuicConfigs,
 }
 
 /// QUIC configurations for frame connections, which use the same certificates.
-pub(super) struct Configs {
+pub(super) struct QuicConfigs {
     pub(super) client: quinn::ClientConfig,
     pub(super) server: quinn::ServerConfig,
 }
@@ -76,18 +76,18 @@ pub(super) struct Configs {
 /// Whether a connection carries control traffic or overlay frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
-    Talk,
+    Control,
     Frames,
 }
 
-impl Standing {
+impl TlsState {
     pub(super) fn new(
         member: &Membership,
         removed: BTreeSet<NodeId>,
         key: &NodeKey,
         clock: &Arc<Clock>,
     ) -> Result<Self> {
-        Self::of(
+        Self::build(
             member.cluster.clone(),
             member.chain_pem.clone(),
             (member.ca_certs_pem.clone(), member.ca_crosses_pem.clone()),
@@ -97,65 +97,65 @@ impl Standing {
     }
 
     /// Returns a copy with the CAs and removed nodes of `trust`, or `None` if nothing changed.
-    pub(super) fn with(
+    pub(super) fn with_trust(
         &self,
         trust: &Trust,
         key: &NodeKey,
         clock: &Arc<Clock>,
     ) -> Result<Option<Self>> {
-        let now = (&self.ca_certs_pem, &self.ca_crosses_pem);
-        let told = match trust.ca_certs_pem.is_empty() {
-            true => now,
+        let current = (&self.ca_certs_pem, &self.ca_crosses_pem);
+        let cas = match trust.ca_certs_pem.is_empty() {
+            true => current,
             false => (&trust.ca_certs_pem, &trust.ca_crosses_pem),
         };
-        if told == now && trust.removed == self.judge.removed {
+        if cas == current && trust.removed == self.verifier.removed {
             return Ok(None);
         }
-        let told = (told.0.clone(), told.1.clone());
+        let cas = (cas.0.clone(), cas.1.clone());
         let (cluster, chain) = (self.cluster.clone(), self.chain_pem.clone());
-        Self::of(cluster, chain, told, trust.removed.clone(), (key, clock)).map(Some)
+        Self::build(cluster, chain, cas, trust.removed.clone(), (key, clock)).map(Some)
     }
 
-    fn of(
+    fn build(
         cluster: ClusterId,
         chain_pem: String,
         (ca_certs_pem, ca_crosses_pem): (Vec<String>, Vec<String>),
         removed: BTreeSet<NodeId>,
         (key, clock): (&NodeKey, &Arc<Clock>),
     ) -> Result<Self> {
-        let mut chain = identity::certificates(&chain_pem)?;
+        let mut chain = identity::parse_pem_certs(&chain_pem)?;
         for pem in &ca_crosses_pem {
-            chain.extend(identity::certificates(pem)?);
+            chain.extend(identity::parse_pem_certs(pem)?);
         }
         let leaf = chain.first().cloned();
         let leaf = leaf.ok_or_else(|| Error::internal("no certificate in the chain"))?;
-        let judge = Judge::new(&ca_certs_pem, cluster.clone(), removed, clock)?;
-        let judge = Arc::new(judge);
-        let client = builder_client(clock)?
-            .with_custom_certificate_verifier(judge.clone())
+        let verifier = MemberVerifier::new(&ca_certs_pem, cluster.clone(), removed, clock)?;
+        let verifier = Arc::new(verifier);
+        let client = client_builder(clock)?
+            .with_custom_certificate_verifier(verifier.clone())
             .with_client_auth_cert(chain.clone(), key.private())
-            .map_err(failure)?;
+            .map_err(tls_error)?;
         let server = rustls::ServerConfig::builder_with_details(provider(), clock.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(failure)?
-            .with_client_cert_verifier(judge.clone())
+            .map_err(tls_error)?
+            .with_client_cert_verifier(verifier.clone())
             .with_single_cert(chain, key.private())
-            .map_err(failure)?;
-        let mut to_frames = client_config(client.clone(), Purpose::Frames)?;
-        to_frames.initial_dst_cid_provider(Arc::new(frames::first_id));
+            .map_err(tls_error)?;
+        let mut frames_client = client_config(client.clone(), Purpose::Frames)?;
+        frames_client.initial_dst_cid_provider(Arc::new(frames::initial_cid));
         Ok(Self {
             cluster,
             leaf: Arc::new(leaf),
             chain_pem,
             ca_certs_pem,
             ca_crosses_pem,
-            judge,
-            frames: Configs {
-                client: to_frames,
+            verifier,
+            frames: QuicConfigs {
+                client: frames_client,
                 server: server_config(server.clone(), Purpose::Frames)?,
             },
-            client: client_config(client, Purpose::Talk)?,
-            server: server_config(server, Purpose::Talk)?,
+            client: client_config(client, Purpose::Control)?,
+            server: server_config(server, Purpose::Control)?,
         })
     }
 }
@@ -191,7 +191,7 @@ macro_rules! verify_signatures {
 
 /// Verifies the certificates of members.
 #[derive(Debug)]
-pub(super) struct Judge {
+pub(super) struct MemberVerifier {
     cluster: ClusterId,
     removed: BTreeSet<NodeId>,
     clock: Arc<Clock>,
@@ -199,7 +199,7 @@ pub(super) struct Judge {
     clients: Arc<dyn ClientCertVerifier>,
 }
 
-impl Judge {
+impl MemberVerifier {
     fn new(
         ca_certs_pem: &[String],
         cluster: ClusterId,
@@ -208,8 +208,8 @@ impl Judge {
     ) -> Result<Self> {
         let mut roots = RootCertStore::empty();
         for pem in ca_certs_pem {
-            for der in identity::certificates(pem)? {
-                roots.add(der).map_err(failure)?;
+            for der in identity::parse_pem_certs(pem)? {
+                roots.add(der).map_err(tls_error)?;
             }
         }
         let roots = Arc::new(roots);
@@ -219,36 +219,36 @@ impl Judge {
             cluster,
             removed,
             clock: clock.clone(),
-            servers: servers.build().map_err(untrusting)?,
+            servers: servers.build().map_err(no_ca_error)?,
             // A joining node has no certificate yet.
             clients: clients
                 .clear_root_hint_subjects()
                 .allow_unauthenticated()
                 .build()
-                .map_err(untrusting)?,
+                .map_err(no_ca_error)?,
         })
     }
 
     /// Verifies the chain of an open connection against the current CAs and removed nodes.
-    pub(super) fn still(&self, shown: &Shown) -> Result<(), rustls::Error> {
-        let Shown { leaf, issuers } = shown;
-        let certificate = self.read(leaf, issuers)?;
+    pub(super) fn reverify(&self, chain: &PeerCertChain) -> Result<(), rustls::Error> {
+        let PeerCertChain { leaf, issuers } = chain;
+        let certificate = self.check_membership(leaf, issuers)?;
         // Ignore expiry here. It is checked at the next handshake.
         let time = UnixTime::since_unix_epoch(Duration::from_secs(certificate.signed_at()));
         let verified = self.clients.verify_client_cert(leaf, issuers, time);
         verified.map(drop)
     }
 
-    fn read(
+    fn check_membership(
         &self,
         leaf: &CertificateDer<'_>,
         issuers: &[CertificateDer<'_>],
     ) -> Result<Certificate, rustls::Error> {
-        bounded(issuers)?;
+        check_chain_length(issuers)?;
         let certificate =
             Certificate::parse(leaf).map_err(|e| rustls::Error::General(e.message))?;
         if certificate.cluster != self.cluster {
-            return Err(refused(format!(
+            return Err(rejection(format!(
                 "node {} belongs to cluster {}, not {}",
                 certificate.node, certificate.cluster, self.cluster
             )));
@@ -261,7 +261,7 @@ impl Judge {
     }
 }
 
-impl ServerCertVerifier for Judge {
+impl ServerCertVerifier for MemberVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -270,19 +270,19 @@ impl ServerCertVerifier for Judge {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let certificate = self.read(leaf, issuers)?;
-        let time = at(now, &certificate);
+        let certificate = self.check_membership(leaf, issuers)?;
+        let time = verification_time(now, &certificate);
         let verified = self
             .servers
             .verify_server_cert(leaf, issuers, name, &[], time)?;
-        self.clock.saw(certificate.signed_at());
+        self.clock.observe(certificate.signed_at());
         Ok(verified)
     }
 
     verify_signatures!();
 }
 
-impl ClientCertVerifier for Judge {
+impl ClientCertVerifier for MemberVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -297,10 +297,10 @@ impl ClientCertVerifier for Judge {
         issuers: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let certificate = self.read(leaf, issuers)?;
-        let time = at(now, &certificate);
+        let certificate = self.check_membership(leaf, issuers)?;
+        let time = verification_time(now, &certificate);
         let verified = self.clients.verify_client_cert(leaf, issuers, time)?;
-        self.clock.saw(certificate.signed_at());
+        self.clock.observe(certificate.signed_at());
         Ok(verified)
     }
 
@@ -310,15 +310,15 @@ impl ClientCertVerifier for Judge {
 /// Accepts a manager whose certificate was issued by a pinned CA or, if this node is a member, by a
 /// CA that it already trusts.
 #[derive(Debug)]
-struct Pinned {
+struct PinnedCaVerifier {
     /// Digests of the accepted CAs.
     digests: Vec<String>,
     /// The node's own verifier, if it is a member. It may know only a retiring CA.
-    judge: Option<Arc<Judge>>,
+    verifier: Option<Arc<MemberVerifier>>,
     clock: Arc<Clock>,
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedCaVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -327,38 +327,38 @@ impl ServerCertVerifier for Pinned {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        bounded(issuers)?;
+        check_chain_length(issuers)?;
         let Some(issuer) = issuers.first() else {
-            return Err(refused(
+            return Err(rejection(
                 "received a certificate without its CA certificate".into(),
             ));
         };
         let is_pinned = self.digests.contains(&identity::digest(issuer));
-        let judge = self.judge.as_ref().filter(|_| !is_pinned);
-        if !is_pinned && judge.is_none() {
+        let member_verifier = self.verifier.as_ref().filter(|_| !is_pinned);
+        if !is_pinned && member_verifier.is_none() {
             // Swarm's error text.
-            return Err(refused("remote CA does not match fingerprint".into()));
+            return Err(rejection("remote CA does not match fingerprint".into()));
         }
         let certificate =
             Certificate::parse(leaf).map_err(|e| rustls::Error::General(e.message))?;
         if certificate.role != NodeRole::Manager {
-            return Err(refused(format!(
+            return Err(rejection(format!(
                 "node {} is not a manager",
                 certificate.node
             )));
         }
         let name = ServerName::try_from(certificate.node.as_str());
-        let name = name.map_err(|e| refused(e.to_string()))?;
-        if let Some(judge) = judge {
-            return judge.verify_server_cert(leaf, issuers, &name, &[], now);
+        let name = name.map_err(|e| rejection(e.to_string()))?;
+        if let Some(member_verifier) = member_verifier {
+            return member_verifier.verify_server_cert(leaf, issuers, &name, &[], now);
         }
         let mut roots = RootCertStore::empty();
         roots.add(issuer.clone())?;
         let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider());
-        let verifier = verifier.build().map_err(|e| refused(e.to_string()))?;
-        let time = at(now, &certificate);
+        let verifier = verifier.build().map_err(|e| rejection(e.to_string()))?;
+        let time = verification_time(now, &certificate);
         let verified = verifier.verify_server_cert(leaf, &[], &name, &[], time)?;
-        self.clock.saw(certificate.signed_at());
+        self.clock.observe(certificate.signed_at());
         Ok(verified)
     }
 
@@ -366,46 +366,46 @@ impl ServerCertVerifier for Pinned {
 }
 
 /// Returns a client configuration for joining: it verifies the server by CA digest and presents no
-/// certificate. `judge` is the node's own verifier, if it is a member.
-pub(super) fn stranger(
+/// certificate. `verifier` is the node's own verifier, if it is a member.
+pub(super) fn join_client_config(
     digests: &[String],
-    judge: Option<Arc<Judge>>,
+    verifier: Option<Arc<MemberVerifier>>,
     clock: &Arc<Clock>,
 ) -> Result<quinn::ClientConfig> {
-    let pinned = Pinned {
+    let pinned = PinnedCaVerifier {
         digests: digests.to_vec(),
-        judge,
+        verifier,
         clock: clock.clone(),
     };
-    let client = builder_client(clock)?
+    let client = client_builder(clock)?
         .with_custom_certificate_verifier(Arc::new(pinned))
         .with_no_client_auth();
-    client_config(client, Purpose::Talk)
+    client_config(client, Purpose::Control)
 }
 
 /// Returns the peer's certificate chain, or `None` if it presented none.
-pub(super) fn peer(connection: &quinn::Connection) -> Option<Shown> {
+pub(super) fn peer_chain(connection: &quinn::Connection) -> Option<PeerCertChain> {
     let chain = connection.peer_identity()?;
     let chain = chain.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     let mut chain = chain.into_iter();
-    Some(Shown {
+    Some(PeerCertChain {
         leaf: chain.next()?,
         issuers: chain.collect(),
     })
 }
 
 /// Limits the chain length, so that a peer cannot force more signature checks than a member needs.
-fn bounded(issuers: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+fn check_chain_length(issuers: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
     match issuers.len() {
         0..=ISSUERS_MAX => Ok(()),
-        many => Err(refused(format!(
-            "certificate chain has {many} issuers, at most {ISSUERS_MAX} are allowed"
+        count => Err(rejection(format!(
+            "certificate chain has {count} issuers, at most {ISSUERS_MAX} are allowed"
         ))),
     }
 }
 
 /// Returns the supported ALPN identifiers, newest first.
-fn protocols(purpose: Purpose) -> Vec<Vec<u8>> {
+fn alpn_protocols(purpose: Purpose) -> Vec<Vec<u8>> {
     if purpose == Purpose::Frames {
         return vec![ALPN_FRAMES.to_vec()];
     }
@@ -416,33 +416,33 @@ fn protocols(purpose: Purpose) -> Vec<Vec<u8>> {
 }
 
 /// Returns the negotiated protocol version: the newest that both sides support.
-pub(super) fn version(connection: &quinn::Connection) -> u16 {
-    let settled = || {
+pub(super) fn negotiated_version(connection: &quinn::Connection) -> u16 {
+    let negotiated = || {
         let data = connection.handshake_data()?;
         let data = data.downcast::<HandshakeData>().ok()?;
         let protocol = String::from_utf8(data.protocol?).ok()?;
         protocol.strip_prefix(ALPN)?.parse().ok()
     };
     // QUIC fails the handshake if there is no common protocol.
-    settled().unwrap_or(VERSION_MIN)
+    negotiated().unwrap_or(VERSION_MIN)
 }
 
 /// Returns the verification time: the later of `now` and the certificate's signing time.
-fn at(now: UnixTime, certificate: &Certificate) -> UnixTime {
+fn verification_time(now: UnixTime, certificate: &Certificate) -> UnixTime {
     let signed = certificate.signed_at().min(certificate.not_after);
     UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs().max(signed)))
 }
 
-fn builder_client(
+fn client_builder(
     clock: &Arc<Clock>,
 ) -> Result<rustls::client::danger::DangerousClientConfigBuilder> {
     let builder = rustls::ClientConfig::builder_with_details(provider(), clock.clone());
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]);
-    Ok(builder.map_err(failure)?.dangerous())
+    Ok(builder.map_err(tls_error)?.dangerous())
 }
 
 fn client_config(mut tls: rustls::ClientConfig, purpose: Purpose) -> Result<quinn::ClientConfig> {
-    tls.alpn_protocols = protocols(purpose);
+    tls.alpn_protocols = alpn_protocols(purpose);
     tls.resumption = Resumption::disabled();
     let tls = QuicClientConfig::try_from(tls).map_err(|e| Error::internal(e.to_string()))?;
     let mut config = quinn::ClientConfig::new(Arc::new(tls));
@@ -451,7 +451,7 @@ fn client_config(mut tls: rustls::ClientConfig, purpose: Purpose) -> Result<quin
 }
 
 fn server_config(mut tls: rustls::ServerConfig, purpose: Purpose) -> Result<quinn::ServerConfig> {
-    tls.alpn_protocols = protocols(purpose);
+    tls.alpn_protocols = alpn_protocols(purpose);
     tls.session_storage = Arc::new(NoServerSessionStorage {});
     tls.send_tls13_tickets = 0;
     // Follow the client's cipher preference, unless this node is slow at AES.
@@ -472,34 +472,42 @@ fn server_config(mut tls: rustls::ServerConfig, purpose: Purpose) -> Result<quin
 /// Frame connections send fewer ACKs, because frames are never retransmitted.
 fn transport_config(purpose: Purpose) -> Result<TransportConfig> {
     let (idle, datagrams_in, datagrams_out) = match purpose {
-        Purpose::Talk => (limits::IDLE, limits::DATAGRAMS_IN, limits::DATAGRAMS_OUT),
-        Purpose::Frames => (limits::FRAMES_IDLE, limits::FRAMES_IN, limits::FRAMES_OUT),
+        Purpose::Control => (
+            limits::IDLE_TIMEOUT,
+            limits::DATAGRAM_RECV_BUFFER,
+            limits::DATAGRAM_SEND_BUFFER,
+        ),
+        Purpose::Frames => (
+            limits::FRAMES_IDLE_TIMEOUT,
+            limits::FRAMES_RECV_BUFFER,
+            limits::FRAMES_SEND_BUFFER,
+        ),
     };
     let idle = IdleTimeout::try_from(idle);
     let mut config = TransportConfig::default();
     config
         .max_idle_timeout(Some(idle.map_err(|e| Error::internal(e.to_string()))?))
         .keep_alive_interval(None)
-        .initial_rtt(limits::FIRST_ROUND_TRIP)
+        .initial_rtt(limits::INITIAL_RTT)
         .stream_receive_window(limits::STREAM_WINDOW.into())
         .receive_window(limits::CONNECTION_WINDOW.into())
         .send_window(limits::SEND_WINDOW)
         .datagram_receive_buffer_size(Some(datagrams_in))
         .datagram_send_buffer_size(datagrams_out)
-        .crypto_buffer_size(limits::HANDSHAKE_BYTES)
+        .crypto_buffer_size(limits::CRYPTO_BUFFER)
         // Raised once the peer is authenticated.
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .max_concurrent_bidi_streams(limits::STREAMS_ANONYMOUS.into());
     match purpose {
-        Purpose::Talk => config
-            .mtu_discovery_config(Some(path_mtu::search()))
-            .congestion_controller_factory(Arc::new(super::floor::FlooredCubic)),
+        Purpose::Control => config
+            .mtu_discovery_config(Some(path_mtu::discovery_config()))
+            .congestion_controller_factory(Arc::new(super::floor::MinWindowCubic)),
         Purpose::Frames => {
-            let mut seldom = AckFrequencyConfig::default();
-            seldom.ack_eliciting_threshold(limits::FRAMES_UNANSWERED.into());
+            let mut ack_frequency = AckFrequencyConfig::default();
+            ack_frequency.ack_eliciting_threshold(limits::FRAMES_ACK_THRESHOLD.into());
             config
-                .ack_frequency_config(Some(seldom))
-                .congestion_controller_factory(Arc::new(Steady))
+                .ack_frequency_config(Some(ack_frequency))
+                .congestion_controller_factory(Arc::new(FixedWindow))
         }
     };
     Ok(config)
@@ -512,7 +520,7 @@ fn provider() -> Arc<CryptoProvider> {
 fn provider_for(has_aes: bool) -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     if !has_aes {
-        let is_slow = |suite: &SupportedCipherSuite| suite.suite() != WITHOUT_AES;
+        let is_slow = |suite: &SupportedCipherSuite| suite.suite() != NO_AES_CIPHER;
         provider.cipher_suites.sort_by_key(is_slow);
     }
     Arc::new(provider)
@@ -529,17 +537,17 @@ fn has_aes() -> bool {
     return false;
 }
 
-fn refused(why: String) -> rustls::Error {
+fn rejection(reason: String) -> rustls::Error {
     // Debug level only: the handshake's caller reports the failure.
-    log::debug!("rejected a certificate: {why}");
-    rustls::Error::General(why)
+    log::debug!("rejected a certificate: {reason}");
+    rustls::Error::General(reason)
 }
 
-fn failure(error: rustls::Error) -> Error {
+fn tls_error(error: rustls::Error) -> Error {
     Error::internal(format!("TLS: {error}"))
 }
 
-fn untrusting(error: rustls::server::VerifierBuilderError) -> Error {
+fn no_ca_error(error: rustls::server::VerifierBuilderError) -> Error {
     Error::internal(format!("no trusted cluster CA: {error}"))
 }
 
@@ -552,7 +560,7 @@ mod tests {
         for has_aes in [true, false] {
             let suites = &provider_for(has_aes).cipher_suites;
             let first = suites.first().map(SupportedCipherSuite::suite);
-            assert_eq!(first == Some(WITHOUT_AES), !has_aes, "{first:?}");
+            assert_eq!(first == Some(NO_AES_CIPHER), !has_aes, "{first:?}");
             // QUIC Initial packets always use this cipher.
             let initial = CipherSuite::TLS13_AES_128_GCM_SHA256;
             assert!(suites.iter().any(|suite| suite.suite() == initial));

@@ -24,52 +24,49 @@ const ENTRIES_MAX: usize = 2_000_000;
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
 /// A volume entry, addressed through a descriptor of its parent directory.
-struct Spot {
-    _folder: OwnedFd,
+struct PinnedPath {
+    _parent: OwnedFd,
     /// A path through `/proc/self/fd`, which stays valid if the directory is renamed.
     path: PathBuf,
 }
 
-impl Spot {
-    /// Opens the parent of `place` in the volume, without following symlinks. `place` need not
+impl PinnedPath {
+    /// Opens the parent of `relative` in the volume, without following symlinks. `relative` need not
     /// exist.
-    fn of(volume: &OwnedFd, place: &Path) -> io::Result<Self> {
-        let parent = Path::new(".").join(place.parent().unwrap_or(place));
+    fn open(volume: &OwnedFd, relative: &Path) -> io::Result<Self> {
+        let parent = Path::new(".").join(relative.parent().unwrap_or(relative));
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let folder = openat2(
+        let dir = openat2(
             volume,
             parent,
             flags,
             Mode::empty(),
             ResolveFlags::NO_SYMLINKS,
         )?;
-        let path = name_of(&folder).join(place.file_name().unwrap_or(".".as_ref()));
-        Ok(Self {
-            _folder: folder,
-            path,
-        })
+        let path = fd_path(&dir).join(relative.file_name().unwrap_or(".".as_ref()));
+        Ok(Self { _parent: dir, path })
     }
 }
 
-fn name_of(fd: &OwnedFd) -> PathBuf {
+fn fd_path(fd: &OwnedFd) -> PathBuf {
     format!("/proc/self/fd/{}", fd.as_raw_fd()).into()
 }
 
 /// Fills an empty `volume` from `image`, a directory in a mounted view of the image.
 pub(crate) fn copy_up(image: &Path, volume: &Path) -> Result<()> {
-    let top = fs::File::open(volume).map_err(|e| disk::failure("read", volume, &e))?;
+    let top = fs::File::open(volume).map_err(|e| disk::io_error("read", volume, &e))?;
     copy_tree(image, &top.into()).map_err(|(path, e)| {
         // `AlreadyExists` means that another node is filling a shared (NFS) volume: keep its files.
         if e.kind() != io::ErrorKind::AlreadyExists {
-            take_back(image, volume);
+            remove_partial_copy(image, volume);
         }
-        disk::failure("copy", &path, &e)
+        disk::io_error("copy", &path, &e)
     })
 }
 
 /// Removes a partial copy, such as one left by a full disk. At the next start it would count as the
 /// volume's data and never be completed.
-fn take_back(image: &Path, volume: &Path) {
+fn remove_partial_copy(image: &Path, volume: &Path) {
     for entry in fs::read_dir(image).into_iter().flatten().flatten() {
         let copy = volume.join(entry.file_name());
         // Entries that were not copied yet do not exist.
@@ -84,54 +81,60 @@ fn take_back(image: &Path, volume: &Path) {
 fn copy_tree(image: &Path, volume: &OwnedFd) -> Result<(), (PathBuf, io::Error)> {
     // (device, inode) → the first copy: hard links stay hard links.
     let mut links: HashMap<(u64, u64), PathBuf> = HashMap::new();
-    let mut folders = vec![PathBuf::new()];
+    let mut dirs = vec![PathBuf::new()];
     let mut finished = Vec::new();
     let mut count = 0;
-    while let Some(folder) = folders.pop() {
-        let source = image.join(&folder);
-        let at = |e| (source.clone(), e);
-        for entry in fs::read_dir(&source).map_err(at)? {
+    while let Some(dir) = dirs.pop() {
+        let source = image.join(&dir);
+        let with_path = |e| (source.clone(), e);
+        for entry in fs::read_dir(&source).map_err(with_path)? {
             count += 1;
             if count > ENTRIES_MAX {
                 return Err((source, io::Error::other("too many entries to copy")));
             }
-            let place = folder.join(entry.map_err(at)?.file_name());
-            let path = image.join(&place);
+            let relative = dir.join(entry.map_err(with_path)?.file_name());
+            let path = image.join(&relative);
             let meta = fs::symlink_metadata(&path).map_err(|e| (path.clone(), e))?;
-            copy_entry(&path, (volume, &place), &meta, &mut links).map_err(|e| (path, e))?;
+            copy_entry(&path, (volume, &relative), &meta, &mut links).map_err(|e| (path, e))?;
             if meta.is_dir() {
-                folders.push(place);
+                dirs.push(relative);
             }
         }
-        finished.push(folder);
+        finished.push(dir);
     }
     // Set directory attributes last, because creating entries changes a directory's times.
-    for place in finished.iter().rev() {
-        let path = image.join(place);
-        let describe = || attributes(&path, &Spot::of(volume, place)?.path, &fs::metadata(&path)?);
-        describe().map_err(|e| (path.clone(), e))?;
+    for relative in finished.iter().rev() {
+        let path = image.join(relative);
+        let apply = || {
+            copy_attributes(
+                &path,
+                &PinnedPath::open(volume, relative)?.path,
+                &fs::metadata(&path)?,
+            )
+        };
+        apply().map_err(|e| (path.clone(), e))?;
     }
     Ok(())
 }
 
 fn copy_entry(
     from: &Path,
-    (volume, place): (&OwnedFd, &Path),
+    (volume, relative): (&OwnedFd, &Path),
     meta: &Metadata,
     links: &mut HashMap<(u64, u64), PathBuf>,
 ) -> io::Result<()> {
-    let spot = Spot::of(volume, place)?;
-    let to = &spot.path;
+    let pinned = PinnedPath::open(volume, relative)?;
+    let to = &pinned.path;
     if meta.is_dir() {
         return fs::create_dir(to);
     }
     if meta.nlink() > 1 {
         let key = (meta.dev(), meta.ino());
         if let Some(first) = links.get(&key) {
-            let first = Spot::of(volume, first)?;
+            let first = PinnedPath::open(volume, first)?;
             return Ok(linkat(CWD, &first.path, CWD, to, AtFlags::empty())?);
         }
-        links.insert(key, place.to_owned());
+        links.insert(key, relative.to_owned());
     }
     let kind = meta.file_type();
     if kind.is_symlink() {
@@ -139,7 +142,7 @@ fn copy_entry(
     } else if kind.is_file() {
         io::copy(&mut fs::File::open(from)?, &mut fs::File::create_new(to)?)?;
     } else {
-        let made = if kind.is_fifo() {
+        let file_type = if kind.is_fifo() {
             FileType::Fifo
         } else if kind.is_socket() {
             FileType::Socket
@@ -148,13 +151,19 @@ fn copy_entry(
         } else {
             FileType::BlockDevice
         };
-        mknodat(CWD, to, made, Mode::from_raw_mode(meta.mode()), meta.rdev())?;
+        mknodat(
+            CWD,
+            to,
+            file_type,
+            Mode::from_raw_mode(meta.mode()),
+            meta.rdev(),
+        )?;
     }
-    attributes(from, to, meta)
+    copy_attributes(from, to, meta)
 }
 
 /// Copies the owner, mode, times and extended attributes.
-fn attributes(from: &Path, to: &Path, meta: &Metadata) -> io::Result<()> {
+fn copy_attributes(from: &Path, to: &Path, meta: &Metadata) -> io::Result<()> {
     let owner = (Uid::from_raw(meta.uid()), Gid::from_raw(meta.gid()));
     chownat(
         CWD,
@@ -165,12 +174,12 @@ fn attributes(from: &Path, to: &Path, meta: &Metadata) -> io::Result<()> {
     )?;
     // chmod follows symlinks, so open the entry first and check its type.
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let made = rustix::fs::open(to, flags, Mode::empty())?;
-    if !FileType::from_raw_mode(rustix::fs::fstat(&made)?.st_mode).is_symlink() {
+    let fd = rustix::fs::open(to, flags, Mode::empty())?;
+    if !FileType::from_raw_mode(rustix::fs::fstat(&fd)?.st_mode).is_symlink() {
         // After the owner: a change of owner clears the set-id bits.
-        rustix::fs::chmod(name_of(&made), Mode::from_raw_mode(meta.mode() & 0o7777))?;
+        rustix::fs::chmod(fd_path(&fd), Mode::from_raw_mode(meta.mode() & 0o7777))?;
     }
-    extended_attributes(from, to)?;
+    copy_xattrs(from, to)?;
     let times = Timestamps {
         last_access: rustix::fs::Timespec {
             tv_sec: meta.atime(),
@@ -184,7 +193,7 @@ fn attributes(from: &Path, to: &Path, meta: &Metadata) -> io::Result<()> {
     Ok(utimensat(CWD, to, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
-fn extended_attributes(from: &Path, to: &Path) -> io::Result<()> {
+fn copy_xattrs(from: &Path, to: &Path) -> io::Result<()> {
     let mut names = vec![0; XATTR_BYTES_MAX];
     let length = match rustix::fs::llistxattr(from, &mut names[..]) {
         Ok(length) => length,
@@ -215,17 +224,17 @@ fn extended_attributes(from: &Path, to: &Path) -> io::Result<()> {
 pub(crate) fn tree_size(root: &Path) -> u64 {
     let mut total = 0_u64;
     let mut seen: HashMap<(u64, u64), ()> = HashMap::new();
-    let mut folders = vec![root.to_owned()];
+    let mut dirs = vec![root.to_owned()];
     let mut count = 0;
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
             count += 1;
             if count > ENTRIES_MAX {
                 return total;
             }
             let Ok(meta) = entry.metadata() else { continue };
             if meta.is_dir() {
-                folders.push(entry.path());
+                dirs.push(entry.path());
             } else if meta.nlink() == 1 || seen.insert((meta.dev(), meta.ino()), ()).is_none() {
                 total = total.saturating_add(meta.size());
             }
@@ -265,7 +274,7 @@ mod tests {
         assert_eq!(tree_size(&volume), 4 + 8);
 
         fs::write(volume.join("own"), "x").expect("writes");
-        take_back(&image, &volume);
+        remove_partial_copy(&image, &volume);
         let left = fs::read_dir(&volume).expect("lists");
         let left: Vec<_> = left.flatten().map(|entry| entry.file_name()).collect();
         assert_eq!(left, ["own"]);
@@ -280,14 +289,14 @@ mod tests {
         std::os::unix::fs::symlink(&base, volume.join("sub")).expect("links");
         let (from, links) = (image.join("b"), &mut HashMap::new());
         let meta = fs::metadata(&from).expect("is there");
-        for place in ["b", "sub/outside", "sub/new"] {
+        for relative in ["b", "sub/outside", "sub/new"] {
             links.clear();
             assert!(
-                copy_entry(&from, (&top, place.as_ref()), &meta, links).is_err(),
-                "{place}"
+                copy_entry(&from, (&top, relative.as_ref()), &meta, links).is_err(),
+                "{relative}"
             );
         }
-        attributes(&from, &volume.join("b"), &meta).expect("of the link");
+        copy_attributes(&from, &volume.join("b"), &meta).expect("of the link");
         assert_eq!(fs::read_to_string(&outside).expect("reads"), "the host's");
         assert_eq!(fs::metadata(&outside).expect("is there").mode() & 0o4000, 0);
         let _ = fs::remove_dir_all(&base);

@@ -28,7 +28,7 @@ const NAME_CHARS_MAX: usize = 255;
 const DATA: &str = "_data";
 const RECORD: &str = "record";
 /// A volume that is being deleted is renamed to `.<name>` plus this suffix.
-const REMOVED: &str = ".removed";
+const REMOVED_SUFFIX: &str = ".removed";
 
 /// A volume's stored record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,13 +51,13 @@ pub(crate) struct Volumes {
 }
 
 /// Per-volume lock, held while the volume is mounted, unmounted or filled.
-type Turn = Arc<Mutex<()>>;
+type VolumeLock = Arc<Mutex<()>>;
 
 #[derive(Debug, Default)]
 struct State {
     volumes: BTreeMap<String, Volume>,
     /// Per-volume locks, so that an unreachable server blocks only its own volume.
-    turns: BTreeMap<String, Turn>,
+    locks: BTreeMap<String, VolumeLock>,
     /// Volume → containers, running or not, that mount it.
     users: BTreeMap<String, BTreeSet<String>>,
 }
@@ -66,25 +66,25 @@ impl Volumes {
     /// Loads the volumes under `root`. A volume with a damaged record keeps its data and loses its
     /// labels, with a warning.
     pub(crate) fn open(root: &Path) -> Result<Self> {
-        fs::create_dir_all(root).map_err(|e| disk::failure("create", root, &e))?;
+        fs::create_dir_all(root).map_err(|e| disk::io_error("create", root, &e))?;
         let mut state = State::default();
-        let entries = fs::read_dir(root).map_err(|e| disk::failure("read", root, &e))?;
+        let entries = fs::read_dir(root).map_err(|e| disk::io_error("read", root, &e))?;
         for entry in entries.flatten() {
             let Ok(name) = entry.file_name().into_string() else {
                 continue;
             };
-            let folder = entry.path();
-            if name.starts_with('.') && name.ends_with(REMOVED) {
+            let dir = entry.path();
+            if name.starts_with('.') && name.ends_with(REMOVED_SUFFIX) {
                 // The previous agent did not finish deleting this.
-                if let Err(e) = erase(&folder) {
-                    log::warn!("{}", disk::failure("remove", &folder, &e));
+                if let Err(e) = erase(&dir) {
+                    log::warn!("{}", disk::io_error("remove", &dir, &e));
                 }
                 continue;
             }
-            if !folder.join(DATA).is_dir() {
+            if !dir.join(DATA).is_dir() {
                 continue;
             }
-            let volume = disk::read_record::<Volume>(&folder.join(RECORD)).unwrap_or_else(|e| {
+            let volume = disk::read_record::<Volume>(&dir.join(RECORD)).unwrap_or_else(|e| {
                 log::warn!("volume {name}: failed to read its metadata, labels are lost: {e}");
                 None
             });
@@ -108,32 +108,32 @@ impl Volumes {
     pub(crate) fn create(&self, volume: Volume) -> Result<Volume> {
         check_name(&volume.name)?;
         DeviceMount::parse(&volume.options)
-            .map_err(|e| e.within(format!("create {}", volume.name)))?;
+            .map_err(|e| e.context(format!("create {}", volume.name)))?;
         let mut state = self.state();
-        if let Some(there) = state.volumes.get(&volume.name) {
-            return Ok(there.clone());
+        if let Some(existing) = state.volumes.get(&volume.name) {
+            return Ok(existing.clone());
         }
-        let folder = self.root.join(&volume.name);
-        let made = self.make(&folder, &volume);
-        if made.is_err() {
-            let _ = fs::remove_dir_all(&folder);
+        let dir = self.root.join(&volume.name);
+        let created = self.create_on_disk(&dir, &volume);
+        if created.is_err() {
+            let _ = fs::remove_dir_all(&dir);
         }
-        made.map_err(|e| e.within(format!("create {}", volume.name)))?;
+        created.map_err(|e| e.context(format!("create {}", volume.name)))?;
         state.volumes.insert(volume.name.clone(), volume.clone());
         Ok(volume)
     }
 
-    fn make(&self, folder: &Path, volume: &Volume) -> Result<()> {
-        let data = folder.join(DATA);
-        fs::create_dir_all(&data).map_err(|e| disk::failure("mkdir", &data, &e))?;
+    fn create_on_disk(&self, dir: &Path, volume: &Volume) -> Result<()> {
+        let data = dir.join(DATA);
+        fs::create_dir_all(&data).map_err(|e| disk::io_error("mkdir", &data, &e))?;
         // An anonymous volume needs no fsync: its container's record refers to it.
         let durability = match volume.anonymous {
             true => Durability::Cached,
             false => Durability::Synced,
         };
-        disk::write_record(&folder.join(RECORD), volume, durability)?;
+        disk::write_record(&dir.join(RECORD), volume, durability)?;
         if durability == Durability::Synced {
-            disk::sync_folder(&self.root).map_err(|e| disk::failure("sync", &self.root, &e))?;
+            disk::sync_dir(&self.root).map_err(|e| disk::io_error("sync", &self.root, &e))?;
         }
         Ok(())
     }
@@ -149,13 +149,13 @@ impl Volumes {
         options: &Labels,
         is_busy: impl FnOnce() -> bool,
     ) -> Result<()> {
-        let (path, turn) = (self.path(name), self.turn(name));
-        let _turn = turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let (path, lock) = (self.path(name), self.volume_lock(name));
+        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut volume = self.get(name)?;
         if volume.options == *options {
             return Ok(());
         }
-        DeviceMount::parse(options).map_err(|e| e.within(format!("volume {name}")))?;
+        DeviceMount::parse(options).map_err(|e| e.context(format!("volume {name}")))?;
         if volume.options.is_empty()
             && fs::read_dir(&path).is_ok_and(|mut all| all.next().is_some())
         {
@@ -242,23 +242,23 @@ impl Volumes {
             )));
         }
         unmount(&self.path(name))?;
-        let folder = self.root.join(name);
+        let dir = self.root.join(name);
         // Rename first, so that a crash leaves no half-deleted volume.
-        let doomed = self.root.join(format!(".{name}{REMOVED}"));
-        let failed = |e: std::io::Error| disk::failure("remove", &folder, &e);
-        if doomed.exists() {
+        let trash = self.root.join(format!(".{name}{REMOVED_SUFFIX}"));
+        let failed = |e: std::io::Error| disk::io_error("remove", &dir, &e);
+        if trash.exists() {
             // Left over from an earlier volume of the same name.
-            erase(&doomed).map_err(failed)?;
+            erase(&trash).map_err(failed)?;
         }
-        fs::rename(&folder, &doomed).map_err(failed)?;
-        if let Err(e) = uncover(&doomed) {
-            let _ = fs::rename(&doomed, &folder);
+        fs::rename(&dir, &trash).map_err(failed)?;
+        if let Err(e) = ensure_not_mounted(&trash) {
+            let _ = fs::rename(&trash, &dir);
             return Err(failed(e));
         }
         state.volumes.remove(name);
-        state.turns.remove(name);
+        state.locks.remove(name);
         drop(state);
-        erase(&doomed).map_err(failed)
+        erase(&trash).map_err(failed)
     }
 
     /// Returns the host path of a volume's data.
@@ -285,8 +285,8 @@ impl Volumes {
             return Ok(());
         };
         let target = self.path(name);
-        let turn = self.turn(name);
-        let _turn = turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = self.volume_lock(name);
+        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
         if options::is_mounted(&target) {
             return Ok(());
         }
@@ -296,11 +296,15 @@ impl Volumes {
         })
     }
 
-    /// Calls `fill` with a volume's directory if it is empty. Concurrent callers wait, so that no
+    /// Calls `fill_if_empty` with a volume's directory if it is empty. Concurrent callers wait, so that no
     /// container starts with a partial copy.
-    pub(crate) fn fill(&self, name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
-        let (path, turn) = (self.path(name), self.turn(name));
-        let _turn = turn.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn fill_if_empty(
+        &self,
+        name: &str,
+        fill: impl FnOnce(&Path) -> Result<()>,
+    ) -> Result<()> {
+        let (path, lock) = (self.path(name), self.volume_lock(name));
+        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
         let is_empty = std::fs::read_dir(&path).is_ok_and(|mut all| all.next().is_none());
         if is_empty { fill(&path) } else { Ok(()) }
     }
@@ -311,17 +315,17 @@ impl Volumes {
         if self.get(name)?.options.is_empty() {
             return Ok(());
         }
-        let turn = self.turn(name);
-        let _turn = turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = self.volume_lock(name);
+        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
         match is_used() {
             true => Ok(()),
             false => unmount(&self.path(name)),
         }
     }
 
-    fn turn(&self, name: &str) -> Turn {
+    fn volume_lock(&self, name: &str) -> VolumeLock {
         let mut state = self.state();
-        Turn::clone(state.turns.entry(name.to_owned()).or_default())
+        VolumeLock::clone(state.locks.entry(name.to_owned()).or_default())
     }
 }
 
@@ -329,23 +333,23 @@ impl Volumes {
 fn unmount(target: &Path) -> Result<()> {
     while options::is_mounted(target) {
         rustix::mount::unmount(target, rustix::mount::UnmountFlags::DETACH)
-            .map_err(|e| disk::failure("unmount", target, &e.into()))?;
+            .map_err(|e| disk::io_error("unmount", target, &e.into()))?;
     }
     Ok(())
 }
 
 /// Renames the data directory of a volume that is being deleted. The kernel refuses this while it
 /// is a mount point, so files on a server or in a bound directory are never deleted.
-fn uncover(doomed: &Path) -> std::io::Result<()> {
-    match fs::rename(doomed.join(DATA), doomed.join("data")) {
+fn ensure_not_mounted(trash: &Path) -> std::io::Result<()> {
+    match fs::rename(trash.join(DATA), trash.join("data")) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(e),
         _ => Ok(()),
     }
 }
 
-fn erase(doomed: &Path) -> std::io::Result<()> {
-    uncover(doomed)?;
-    disk::remove_tree(doomed)
+fn erase(trash: &Path) -> std::io::Result<()> {
+    ensure_not_mounted(trash)?;
+    disk::remove_tree(trash)
 }
 
 /// Validates a volume name by the rules of Docker's local driver.
@@ -372,15 +376,15 @@ mod tests {
     use super::*;
     use crate::error::Kind;
 
-    struct Folder(PathBuf);
-    impl Folder {
+    struct TempDir(PathBuf);
+    impl TempDir {
         fn new(name: &str) -> Self {
             let path = std::env::temp_dir().join(format!("skep-{name}-{}", std::process::id()));
             let _ = fs::remove_dir_all(&path);
             Self(path)
         }
     }
-    impl Drop for Folder {
+    impl Drop for TempDir {
         fn drop(&mut self) {
             let _ = fs::remove_dir_all(&self.0);
         }
@@ -403,8 +407,8 @@ mod tests {
 
     #[test]
     fn volumes_persist_and_cannot_be_removed_while_in_use() {
-        let folder = Folder::new("volumes");
-        let volumes = Volumes::open(&folder.0).expect("opens");
+        let dir = TempDir::new("volumes");
+        let volumes = Volumes::open(&dir.0).expect("opens");
         let labels = Labels::from([("a".to_owned(), "b".to_owned())]);
         volumes
             .create(Volume {
@@ -414,30 +418,30 @@ mod tests {
             .expect("creates");
         fs::write(volumes.path("data").join("file"), "kept").expect("writes");
 
-        let volumes = Volumes::open(&folder.0).expect("opens again");
+        let volumes = Volumes::open(&dir.0).expect("opens again");
         assert_eq!(volumes.get("data").expect("is there").labels, labels);
         volumes.create(named("data")).expect("twice is no error");
         volumes.acquire("data", "c1").expect("binds");
-        let told = volumes.remove("data").expect_err("in use");
-        assert_eq!(told.message, "remove data: volume is in use - [c1]");
+        let error = volumes.remove("data").expect_err("in use");
+        assert_eq!(error.message, "remove data: volume is in use - [c1]");
         volumes.release("c1");
         volumes.remove("data").expect("free now");
         assert_eq!(volumes.get("data").expect_err("gone").kind, Kind::NotFound);
-        assert_eq!(fs::read_dir(&folder.0).expect("lists").count(), 0);
+        assert_eq!(fs::read_dir(&dir.0).expect("lists").count(), 0);
     }
 
     #[test]
     fn a_half_deleted_volume_is_cleaned_up_and_does_not_block_its_name() {
-        let folder = Folder::new("volumes-half");
-        let half = folder.0.join(".data.removed");
+        let dir = TempDir::new("volumes-half");
+        let half = dir.0.join(".data.removed");
         fs::create_dir_all(half.join(DATA).join("old")).expect("makes");
-        let volumes = Volumes::open(&folder.0).expect("opens");
+        let volumes = Volumes::open(&dir.0).expect("opens");
         assert!(volumes.list().is_empty() && !half.exists());
 
         volumes.create(named("data")).expect("creates");
         fs::create_dir_all(half.join("data").join("old")).expect("makes");
         volumes.remove("data").expect("removes both");
-        assert_eq!(fs::read_dir(&folder.0).expect("lists").count(), 0);
+        assert_eq!(fs::read_dir(&dir.0).expect("lists").count(), 0);
     }
 
     /// Needs root; mounts only in a namespace of the test's own thread.
@@ -446,8 +450,8 @@ mod tests {
         use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
         use rustix::thread::{UnshareFlags, unshare_unsafe};
         crate::require_root();
-        let folder = Folder::new("volumes-mounted");
-        let (volume, others) = (folder.0.join("volume"), folder.0.join("others"));
+        let dir = TempDir::new("volumes-mounted");
+        let (volume, others) = (dir.0.join("volume"), dir.0.join("others"));
         fs::create_dir_all(volume.join(DATA)).expect("makes");
         fs::create_dir_all(&others).expect("makes");
         fs::write(others.join("file"), "precious").expect("writes");
@@ -468,11 +472,11 @@ mod tests {
 
     #[test]
     fn a_volume_with_a_damaged_record_is_still_loaded() {
-        let folder = Folder::new("volumes-torn");
-        let volumes = Volumes::open(&folder.0).expect("opens");
+        let dir = TempDir::new("volumes-torn");
+        let volumes = Volumes::open(&dir.0).expect("opens");
         volumes.create(named("data")).expect("creates");
-        fs::write(folder.0.join("data").join(RECORD), "torn").expect("tears");
-        let volumes = Volumes::open(&folder.0).expect("opens all the same");
+        fs::write(dir.0.join("data").join(RECORD), "torn").expect("tears");
+        let volumes = Volumes::open(&dir.0).expect("opens despite the damage");
         assert_eq!(volumes.get("data").expect("is there"), named("data"));
     }
 }

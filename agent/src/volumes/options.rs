@@ -68,12 +68,12 @@ impl DeviceMount {
         let (source, kind) = (required("device")?, required("type")?);
         let mut flags = MountFlags::empty();
         let mut data = Vec::new();
-        for word in options.get("o").map_or("", String::as_str).split(',') {
-            match FLAGS.iter().find(|(name, ..)| *name == word) {
+        for option in options.get("o").map_or("", String::as_str).split(',') {
+            match FLAGS.iter().find(|(name, ..)| *name == option) {
                 Some((_, flag, true)) => flags |= *flag,
                 Some((_, flag, false)) => flags &= !*flag,
-                None if word.is_empty() || word == "defaults" => {}
-                None => data.push(word.to_owned()),
+                None if option.is_empty() || option == "defaults" => {}
+                None => data.push(option.to_owned()),
             }
         }
         Ok(Some(Self {
@@ -85,18 +85,18 @@ impl DeviceMount {
     }
 
     /// Returns the mount data with the host name in `addr=` resolved to an IP address.
-    fn resolved(&self) -> Result<String, String> {
+    fn resolved_data(&self) -> Result<String, String> {
         if !matches!(self.kind.as_str(), "nfs" | "nfs4" | "cifs") {
             return Ok(self.data.clone());
         }
-        let words = self
+        let parts = self
             .data
             .split(',')
-            .map(|word| match word.strip_prefix("addr=") {
+            .map(|option| match option.strip_prefix("addr=") {
                 Some(name) => resolve(name).map(|address| format!("addr={address}")),
-                None => Ok(word.to_owned()),
+                None => Ok(option.to_owned()),
             });
-        Ok(words.collect::<Result<Vec<_>, _>>()?.join(","))
+        Ok(parts.collect::<Result<Vec<_>, _>>()?.join(","))
     }
 
     /// Mounts the device at `target`.
@@ -104,22 +104,22 @@ impl DeviceMount {
     /// # Errors
     /// The mount arguments and the kernel's error, in Docker's format.
     pub(super) fn mount(&self, target: &Path) -> Result<(), String> {
-        let data = self.resolved()?;
-        self.ask_kernel(target, &data).map_err(|error| {
-            let mut asked = format!("mount {}:{}", self.source, target.display());
+        let data = self.resolved_data()?;
+        self.mount_syscall(target, &data).map_err(|error| {
+            let mut call = format!("mount {}:{}", self.source, target.display());
             if self.flags != 0 {
-                asked += &format!(", flags: {:#x}", self.flags);
+                call += &format!(", flags: {:#x}", self.flags);
             }
             if !data.is_empty() {
-                asked += &format!(", data: {}", without_password(&data));
+                call += &format!(", data: {}", mask_passwords(&data));
             }
-            let why = error.to_string().to_lowercase();
-            let why = why.split(" (os error").next().unwrap_or_default();
-            format!("failed to mount local volume: {asked}: {why}")
+            let reason = error.to_string().to_lowercase();
+            let reason = reason.split(" (os error").next().unwrap_or_default();
+            format!("failed to mount local volume: {call}: {reason}")
         })
     }
 
-    fn ask_kernel(&self, target: &Path, data: &str) -> io::Result<()> {
+    fn mount_syscall(&self, target: &Path, data: &str) -> io::Result<()> {
         let flags = MountFlags::from_bits_retain(self.flags);
         let (source, kind) = (self.source.as_str(), self.kind.as_str());
         let options = CString::new(data)?;
@@ -138,20 +138,21 @@ fn resolve(name: &str) -> Result<IpAddr, String> {
     if let Ok(address) = name.parse() {
         return Ok(address);
     }
-    let wrong =
-        |why: &str| format!("error resolving passed in network volume address: {name}: {why}");
-    let found = crate::lookup::host(name, 0).map_err(|e| wrong(&e.to_string()))?;
-    let address = found.first().ok_or_else(|| wrong("no such host"))?;
+    let error = |reason: &str| {
+        format!("error resolving passed in network volume address: {name}: {reason}")
+    };
+    let found = crate::lookup::resolve_host(name, 0).map_err(|e| error(&e.to_string()))?;
+    let address = found.first().ok_or_else(|| error("no such host"))?;
     Ok(address.ip())
 }
 
 /// Masks the passwords in mount data, for error messages.
-fn without_password(data: &str) -> String {
-    let words = data.split(',').map(|word| match word.split_once('=') {
+fn mask_passwords(data: &str) -> String {
+    let parts = data.split(',').map(|option| match option.split_once('=') {
         Some((name @ ("password" | "pass"), _)) => format!("{name}=********"),
-        _ => word.to_owned(),
+        _ => option.to_owned(),
     });
-    words.collect::<Vec<_>>().join(",")
+    parts.collect::<Vec<_>>().join(",")
 }
 
 /// Returns true if `target` is a mount point.
@@ -169,10 +170,10 @@ pub(super) fn is_mounted(target: &Path) -> bool {
 
 fn mounted_in(mountinfo: &str, target: &Path) -> bool {
     // The kernel escapes spaces in paths as octal.
-    let wanted = target.to_string_lossy().replace(' ', "\\040");
+    let escaped = target.to_string_lossy().replace(' ', "\\040");
     mountinfo
         .lines()
-        .any(|line| line.split(' ').nth(4) == Some(wanted.as_str()))
+        .any(|line| line.split(' ').nth(4) == Some(escaped.as_str()))
 }
 
 #[cfg(test)]
@@ -202,10 +203,10 @@ mod tests {
 
     #[test]
     fn refusals_are_dockers() {
-        let told = |options: &[(&str, &str)]| parse(options).expect_err("refused").message;
-        assert_eq!(told(&[("x", "1")]), "invalid option: \"x\"");
+        let message = |options: &[(&str, &str)]| parse(options).expect_err("refused").message;
+        assert_eq!(message(&[("x", "1")]), "invalid option: \"x\"");
         assert_eq!(
-            told(&[("type", "tmpfs")]),
+            message(&[("type", "tmpfs")]),
             "missing required option: \"device\""
         );
     }
@@ -221,7 +222,7 @@ mod tests {
             assert_eq!((&*got.kind, &*got.source), (kind, ":/x y"));
             assert_eq!(got.flags, MountFlags::RDONLY.bits());
             let data = format!("addr={server},nolock,soft,vers=4.2");
-            assert_eq!(got.resolved(), Ok(data));
+            assert_eq!(got.resolved_data(), Ok(data));
         }
     }
 
@@ -230,9 +231,9 @@ mod tests {
         let options = "username=me,password=s3cret,pass=s3cret,vers=3.0";
         let got = parse(&[("type", "none such"), ("device", "//x/y"), ("o", options)]);
         let got = got.expect("is valid").expect("has a device");
-        let told = got.mount(Path::new("/nowhere")).expect_err("is refused");
+        let message = got.mount(Path::new("/nowhere")).expect_err("is refused");
         let data = "data: username=me,password=********,pass=********,vers=3.0: ";
-        assert!(told.contains(data), "{told}");
+        assert!(message.contains(data), "{message}");
     }
 
     #[test]
@@ -241,13 +242,13 @@ mod tests {
             let options = format!("{server},vers=4");
             let got = parse(&[("type", "nfs"), ("device", ":/x"), ("o", &options)]);
             let got = got.expect("is valid").expect("has a device");
-            got.resolved()
+            got.resolved_data()
         };
         assert_eq!(data("addr=10.0.0.1"), Ok("addr=10.0.0.1,vers=4".into()));
-        let local = data("addr=localhost").expect("every machine knows it");
+        let local = data("addr=localhost").expect("localhost resolves");
         assert!(["addr=127.0.0.1,vers=4", "addr=::1,vers=4"].contains(&&*local));
-        let wrong = data("addr=nobody.invalid").expect_err("nobody is called so");
-        assert!(wrong.contains("network volume address: nobody.invalid"));
+        let error = data("addr=nobody.invalid").expect_err("the name does not resolve");
+        assert!(error.contains("network volume address: nobody.invalid"));
     }
 
     #[test]

@@ -17,13 +17,13 @@ const DAY: i64 = 24 * HOUR;
 /// The largest daylight saving shift, in seconds.
 const SHIFT_MAX: i64 = 3 * HOUR;
 /// How far ahead to search, in seconds: the longest gap between two 29 Februaries.
-const AHEAD: i64 = 8 * 366 * DAY;
+const SEARCH_HORIZON: i64 = 8 * 366 * DAY;
 /// Maximum length of a time zone rule: twice the longest real one.
 const ZONE_LEN_MAX: usize = 100;
 
 /// A cron schedule with a resolution of one minute.
 #[derive(Clone, Debug)]
-pub(super) struct Calendar {
+pub(super) struct CronExpression {
     /// Bit sets of the matching values.
     minutes: u64,
     hours: u64,
@@ -33,7 +33,7 @@ pub(super) struct Calendar {
     /// The hour field starts with `*`.
     is_hourly: bool,
     /// Both day of month and day of week are restricted, so a match of either is enough.
-    is_either: bool,
+    matches_either_day: bool,
     zone: TimeZone,
 }
 
@@ -62,7 +62,7 @@ const FIELDS: [Field; 5] = [
 ];
 
 /// Schedule aliases and their expansions.
-const WORDS: &[(&str, &str)] = &[
+const ALIASES: &[(&str, &str)] = &[
     ("@hourly", "0 * * * *"),
     ("@daily", "0 0 * * *"),
     ("@midnight", "0 0 * * *"),
@@ -72,15 +72,15 @@ const WORDS: &[(&str, &str)] = &[
     ("@annually", "0 0 1 1 *"),
 ];
 
-impl Calendar {
+impl CronExpression {
     /// Parses five crontab fields and a time zone. The zone is a name such as `Europe/Berlin` or a
     /// POSIX rule such as `CET-1CEST,M3.5.0,M10.5.0/3`.
     ///
     /// # Errors
     /// The message names the invalid field and the expected format.
     pub(super) fn parse(text: &str, zone: &str) -> Result<Self, String> {
-        let word = WORDS.iter().find(|(word, _)| *word == text.trim());
-        let parts: Vec<&str> = word
+        let alias = ALIASES.iter().find(|(alias, _)| *alias == text.trim());
+        let parts: Vec<&str> = alias
             .map_or(text, |(_, fields)| fields)
             .split_whitespace()
             .collect();
@@ -91,49 +91,50 @@ impl Calendar {
         };
         let mut bits = [0; 5];
         for ((part, field), bits) in parts.iter().zip(&FIELDS).zip(&mut bits) {
-            *bits = read_field(part, field)?;
+            *bits = parse_field(part, field)?;
         }
         let [minutes, hours, days, months, weekdays] = bits;
-        let is_open = |part: &str| part.starts_with('*');
-        let calendar = Self {
+        let is_wildcard = |part: &str| part.starts_with('*');
+        let expression = Self {
             minutes,
             hours,
             days,
             months,
             weekdays: weekdays | (weekdays >> 7),
-            is_hourly: is_open(parts[1]),
-            is_either: !is_open(parts[2]) && !is_open(parts[4]),
-            zone: zone_of(zone)?,
+            is_hourly: is_wildcard(parts[1]),
+            matches_either_day: !is_wildcard(parts[2]) && !is_wildcard(parts[4]),
+            zone: parse_zone(zone)?,
         };
-        match calendar.after(0) {
-            Some(_) => Ok(calendar),
+        match expression.next_after(0) {
+            Some(_) => Ok(expression),
             None => Err(format!("{text:?} never comes: there is no such date")),
         }
     }
 
-    /// Returns the first scheduled time after `after`. Both are Unix seconds.
-    pub(super) fn after(&self, after: i64) -> Option<i64> {
+    /// Returns the first scheduled time after `next_after`. Both are Unix seconds.
+    pub(super) fn next_after(&self, after: i64) -> Option<i64> {
         let mut at = (after.div_euclid(MINUTE) + 1) * MINUTE;
-        let end = at.checked_add(AHEAD)?;
+        let end = at.checked_add(SEARCH_HORIZON)?;
         let mut before = self.offset(at - MINUTE);
         while at < end {
             let offset = self.offset(at);
             let local = at + offset;
-            let is_due = self.fits(local) && (self.is_hourly || !self.is_second(at, offset));
-            let left_out = || (local - (offset - before)..local).step_by(MINUTE as usize);
-            if is_due || (!self.is_hourly && left_out().any(|local| self.fits(local))) {
+            let is_due =
+                self.matches(local) && (self.is_hourly || !self.is_repeated_time(at, offset));
+            let skipped = || (local - (offset - before)..local).step_by(MINUTE as usize);
+            if is_due || (!self.is_hourly && skipped().any(|local| self.matches(local))) {
                 return Some(at);
             }
             before = offset;
-            at += self.pause(at, local, offset);
+            at += self.skip_seconds(at, local, offset);
         }
         None
     }
 
     /// Returns how many seconds the search can skip. Clock changes happen on quarter hours.
-    fn pause(&self, at: i64, local: i64, offset: i64) -> i64 {
+    fn skip_seconds(&self, at: i64, local: i64, offset: i64) -> i64 {
         let to_next = |unit: i64| unit - local.rem_euclid(unit);
-        if !self.has_day(local) {
+        if !self.matches_day(local) {
             // The next day begins earlier if the clocks go forward before then.
             let next = to_next(DAY);
             let forward = self.offset(at + next) - offset;
@@ -146,22 +147,22 @@ impl Calendar {
         }
     }
 
-    fn fits(&self, local: i64) -> bool {
+    fn matches(&self, local: i64) -> bool {
         let Some(time) = DateTime::from_timestamp(local, 0) else {
             return false;
         };
         self.minutes >> time.minute() & 1 == 1
             && self.hours >> time.hour() & 1 == 1
-            && self.has_day(local)
+            && self.matches_day(local)
     }
 
-    fn has_day(&self, local: i64) -> bool {
+    fn matches_day(&self, local: i64) -> bool {
         let Some(time) = DateTime::from_timestamp(local, 0) else {
             return false;
         };
         let day = self.days >> time.day() & 1 == 1;
         let weekday = self.weekdays >> time.weekday().num_days_from_sunday() & 1 == 1;
-        let has_day = match self.is_either {
+        let has_day = match self.matches_either_day {
             true => day || weekday,
             false => day && weekday,
         };
@@ -169,7 +170,7 @@ impl Calendar {
     }
 
     /// Returns true if this local time occurs for the second time, after the clocks went back.
-    fn is_second(&self, at: i64, offset: i64) -> bool {
+    fn is_repeated_time(&self, at: i64, offset: i64) -> bool {
         let back = self.offset(at - SHIFT_MAX) - offset;
         back > 0 && self.offset(at - back) == offset + back
     }
@@ -183,9 +184,9 @@ impl Calendar {
 
 /// Parses a field into a bit set: `*`, `5`, `mon-fri`, `*/15`, `10-20/2`, or a comma-separated list
 /// of these.
-fn read_field(text: &str, field: &Field) -> Result<u64, String> {
+fn parse_field(text: &str, field: &Field) -> Result<u64, String> {
     let (name, first, last, names) = field;
-    let wrong = || {
+    let invalid = || {
         format!(
             "{text:?} is no {name}: it is a number from {first} to {last}, a range (1-5), a step (*/15), a list of these, or *"
         )
@@ -199,12 +200,12 @@ fn read_field(text: &str, field: &Field) -> Result<u64, String> {
             .or_else(|| text.parse().ok());
         number
             .filter(|number| (first..=last).contains(&number))
-            .ok_or_else(wrong)
+            .ok_or_else(invalid)
     };
     let mut bits = 0;
     for part in text.split(',') {
         let (range, step) = match part.split_once('/') {
-            Some((range, step)) => (range, Some(step.parse().map_err(|_| wrong())?)),
+            Some((range, step)) => (range, Some(step.parse().map_err(|_| invalid())?)),
             None => (part, None),
         };
         let (from, to) = match range.split_once('-') {
@@ -215,7 +216,7 @@ fn read_field(text: &str, field: &Field) -> Result<u64, String> {
         };
         let step: usize = step.unwrap_or(1);
         if step == 0 || from > to {
-            return Err(wrong());
+            return Err(invalid());
         }
         for value in (from..=to).step_by(step) {
             bits |= 1 << value;
@@ -225,10 +226,10 @@ fn read_field(text: &str, field: &Field) -> Result<u64, String> {
 }
 
 /// Parses a time zone name or POSIX rule.
-fn zone_of(text: &str) -> Result<TimeZone, String> {
+fn parse_zone(text: &str) -> Result<TimeZone, String> {
     /// A TZif v3 block without transitions. Two of them and a rule form a TZif file, whose parser
     /// accepts every rule that real zone files use.
-    const HEAD: &[u8] = b"TZif3\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\x04\0\0\0\0\0\0UTC\0";
+    const TZIF_BLOCK: &[u8] = b"TZif3\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\x04\0\0\0\0\0\0UTC\0";
     let mut rule = text;
     let mut current = "";
     for line in include_str!("zones.txt").lines() {
@@ -241,7 +242,7 @@ fn zone_of(text: &str) -> Result<TimeZone, String> {
             None => current = line,
         }
     }
-    let file = [HEAD, HEAD, b"\n", rule.as_bytes(), b"\n"].concat();
+    let file = [TZIF_BLOCK, TZIF_BLOCK, b"\n", rule.as_bytes(), b"\n"].concat();
     let is_rule = !rule.is_empty() && rule.len() <= ZONE_LEN_MAX && !rule.contains('\n');
     let zone = is_rule.then(|| TimeZone::from_tz_data(&file).ok());
     zone.flatten().ok_or_else(|| {
@@ -259,11 +260,12 @@ mod tests {
     }
 
     /// Returns the next `count` scheduled times after `from`, formatted in UTC.
-    fn times(cron: &str, zone: &str, from: &str, count: usize) -> Vec<String> {
-        let calendar = Calendar::parse(cron, zone).unwrap_or_else(|why| panic!("{why}"));
+    fn next_runs(cron: &str, zone: &str, from: &str, count: usize) -> Vec<String> {
+        let expression =
+            CronExpression::parse(cron, zone).unwrap_or_else(|reason| panic!("{reason}"));
         let mut at = seconds(from);
         let next = || {
-            at = calendar.after(at).expect("there is always another");
+            at = expression.next_after(at).expect("there is always another");
             let time = DateTime::from_timestamp(at, 0).expect("it is a time");
             time.format("%m-%d %H:%M").to_string()
         };
@@ -273,7 +275,7 @@ mod tests {
     #[test]
     fn fields_follow_crontab_syntax() {
         let from = "2026-12-30T10:07:30Z";
-        for (cron, wanted) in [
+        for (cron, expected) in [
             (
                 "*/15 * * * *",
                 ["12-30 10:15", "12-30 10:30", "12-30 10:45"],
@@ -293,9 +295,9 @@ mod tests {
             ("@yearly", ["01-01 00:00", "01-01 00:00", "01-01 00:00"]),
             ("0 12 29 2 *", ["02-29 12:00", "02-29 12:00", "02-29 12:00"]),
         ] {
-            assert_eq!(times(cron, "UTC", from, 3), wanted, "{cron}");
+            assert_eq!(next_runs(cron, "UTC", from, 3), expected, "{cron}");
         }
-        for (cron, why) in [
+        for (cron, reason) in [
             ("* * * *", "write five fields"),
             (
                 "60 * * * *",
@@ -307,14 +309,14 @@ mod tests {
             ("5-1 * * * *", "is no minute"),
             ("0 0 30 2 *", "there is no such date"),
         ] {
-            let said = Calendar::parse(cron, "UTC").map(|_| ()).unwrap_err();
-            assert!(said.contains(why), "{cron}: {said}");
+            let error = CronExpression::parse(cron, "UTC").map(|_| ()).unwrap_err();
+            assert!(error.contains(reason), "{cron}: {error}");
         }
     }
 
     #[test]
     fn daylight_saving_changes_neither_skip_nor_repeat_runs() {
-        let berlin = |cron, from| times(cron, "Europe/Berlin", from, 3);
+        let berlin = |cron, from| next_runs(cron, "Europe/Berlin", from, 3);
         // 02:00 becomes 03:00.
         let spring = "2026-03-28T12:00:00Z";
         assert_eq!(
@@ -338,14 +340,14 @@ mod tests {
         let hourly = berlin("30 * * * *", "2026-10-25T00:00:00Z");
         assert_eq!(hourly, ["10-25 00:30", "10-25 01:30", "10-25 02:30"]);
         // Lord Howe shifts by half an hour, and Cairo shifts at midnight.
-        let island = times(
+        let island = next_runs(
             "15 2 * * *",
             "Australia/Lord_Howe",
             "2026-10-03T00:00:00Z",
             2,
         );
         assert_eq!(island, ["10-03 15:30", "10-04 15:15"]);
-        let cairo = times("30 0 24 4 *", "Africa/Cairo", "2026-04-20T00:00:00Z", 1);
+        let cairo = next_runs("30 0 24 4 *", "Africa/Cairo", "2026-04-20T00:00:00Z", 1);
         assert_eq!(cairo, ["04-23 22:00"]);
     }
 
@@ -355,11 +357,11 @@ mod tests {
         for line in include_str!("zones.txt").lines() {
             match line.strip_prefix(' ') {
                 Some(names) => count += names.split(' ').count(),
-                None => assert!(zone_of(line).is_ok(), "{line}"),
+                None => assert!(parse_zone(line).is_ok(), "{line}"),
             }
         }
         assert!(count > 500, "{count}");
-        let rule = times(
+        let rule = next_runs(
             "0 9 * * *",
             "EST5EDT,M3.2.0,M11.1.0",
             "2026-07-01T00:00:00Z",
@@ -367,11 +369,11 @@ mod tests {
         );
         assert_eq!(
             rule,
-            times("0 9 * * *", "america/new_york", "2026-07-01T00:00:00Z", 1)
+            next_runs("0 9 * * *", "america/new_york", "2026-07-01T00:00:00Z", 1)
         );
         for zone in ["", "Europe/Atlantis", "UTC0\nUTC0", &"x".repeat(101)] {
-            let said = zone_of(zone).map(|_| ()).unwrap_err();
-            assert!(said.contains("such as Europe/Berlin"), "{said}");
+            let error = parse_zone(zone).map(|_| ()).unwrap_err();
+            assert!(error.contains("such as Europe/Berlin"), "{error}");
         }
     }
 }

@@ -7,7 +7,7 @@ mod cron;
 
 use crate::model::{Labels, SECOND};
 use crate::units;
-use cron::Calendar;
+use cron::CronExpression;
 
 /// Label that makes a job scheduled. Its value is the five fields of a crontab.
 const SCHEDULE_LABEL: &str = "skep.schedule";
@@ -23,16 +23,16 @@ const CATCH_UP_SECONDS_MIN: i64 = 60;
 
 /// A job's schedule.
 #[derive(Clone, Debug)]
-pub(crate) struct Timetable {
-    calendar: Calendar,
+pub(crate) struct CronSchedule {
+    expression: CronExpression,
     /// A new run stops the previous one.
-    pub(crate) replaces: bool,
-    late_seconds: i64,
+    pub(crate) replaces_previous: bool,
+    catch_up_seconds: i64,
 }
 
 /// When the next run is due, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Due {
+pub(crate) enum NextRun {
     Now,
     At(i64),
     Never,
@@ -43,12 +43,12 @@ pub(crate) fn is_scheduled(labels: &Labels) -> bool {
     labels.contains_key(SCHEDULE_LABEL)
 }
 
-impl Timetable {
+impl CronSchedule {
     /// Parses the schedule in a service's labels. Returns `None` if it has none.
     ///
     /// # Errors
     /// The message names the invalid label and the expected format.
-    pub(crate) fn of(labels: &Labels) -> Result<Option<Self>, String> {
+    pub(crate) fn from_labels(labels: &Labels) -> Result<Option<Self>, String> {
         const KNOWN: [&str; 4] = [SCHEDULE_LABEL, ZONE_LABEL, OVERLAP_LABEL, CATCH_UP_LABEL];
         let mut own = labels
             .keys()
@@ -69,7 +69,7 @@ impl Timetable {
                 None => Ok(None),
             };
         };
-        let calendar = Calendar::parse(text, get(ZONE_LABEL).unwrap_or("UTC"));
+        let expression = CronExpression::parse(text, get(ZONE_LABEL).unwrap_or("UTC"));
         let replaces = match get(OVERLAP_LABEL) {
             None | Some("wait") => false,
             Some("replace") => true,
@@ -79,24 +79,24 @@ impl Timetable {
                 ));
             }
         };
-        let late = get(CATCH_UP_LABEL).map_or(Ok(0), units::parse_duration);
-        let late = late.map_err(|_| {
+        let catch_up = get(CATCH_UP_LABEL).map_or(Ok(0), units::parse_duration);
+        let catch_up = catch_up.map_err(|_| {
             format!("label {CATCH_UP_LABEL} is a duration such as 12h: by how much a run may begin too late")
         })?;
         Ok(Some(Self {
-            calendar: calendar.map_err(|why| format!("label {SCHEDULE_LABEL}: {why}"))?,
-            replaces,
-            late_seconds: (late / SECOND).max(CATCH_UP_SECONDS_MIN),
+            expression: expression.map_err(|reason| format!("label {SCHEDULE_LABEL}: {reason}"))?,
+            replaces_previous: replaces,
+            catch_up_seconds: (catch_up / SECOND).max(CATCH_UP_SECONDS_MIN),
         }))
     }
 
     /// Returns when the next run is due, given that the previous one started at `last`.
-    pub(crate) fn due(&self, last: i64, now: i64) -> Due {
-        let from = last.max(now.saturating_sub(self.late_seconds));
-        match self.calendar.after(from) {
-            Some(due) if due <= now => Due::Now,
-            Some(due) => Due::At(due),
-            None => Due::Never,
+    pub(crate) fn next_run(&self, last: i64, now: i64) -> NextRun {
+        let from = last.max(now.saturating_sub(self.catch_up_seconds));
+        match self.expression.next_after(from) {
+            Some(due) if due <= now => NextRun::Now,
+            Some(due) => NextRun::At(due),
+            None => NextRun::Never,
         }
     }
 }
@@ -111,16 +111,17 @@ mod tests {
         all.iter().map(label).collect()
     }
 
-    fn table(all: &[(&str, &str)]) -> Timetable {
-        let table = Timetable::of(&labels(all)).unwrap_or_else(|why| panic!("{why}"));
-        table.expect("there is a timetable")
+    fn schedule(all: &[(&str, &str)]) -> CronSchedule {
+        let schedule =
+            CronSchedule::from_labels(&labels(all)).unwrap_or_else(|reason| panic!("{reason}"));
+        schedule.expect("there is a schedule")
     }
 
     #[test]
     fn labels_are_right_or_say_what_would_be() {
-        assert!(Timetable::of(&Labels::new()).is_ok_and(|table| table.is_none()));
-        assert!(table(&[("", "@daily"), (".overlap", "replace")]).replaces);
-        for (all, why) in [
+        assert!(CronSchedule::from_labels(&Labels::new()).is_ok_and(|schedule| schedule.is_none()));
+        assert!(schedule(&[("", "@daily"), (".overlap", "replace")]).replaces_previous);
+        for (all, reason) in [
             (
                 &[("", "daily")][..],
                 "label skep.schedule: \"daily\" is not a cron schedule",
@@ -143,8 +144,10 @@ mod tests {
             ),
             (&[(".zone", "UTC")], "says nothing without skep.schedule"),
         ] {
-            let said = Timetable::of(&labels(all)).map(|_| ()).unwrap_err();
-            assert!(said.contains(why), "{said}");
+            let error = CronSchedule::from_labels(&labels(all))
+                .map(|_| ())
+                .unwrap_err();
+            assert!(error.contains(reason), "{error}");
         }
     }
 
@@ -152,24 +155,26 @@ mod tests {
     fn one_missed_run_is_caught_up_within_the_catch_up_time() {
         const DAY: i64 = 86_400;
         const HOUR: i64 = 3600;
-        let due = |late, last, now| table(&[("", "0 3 * * *"), (".catch-up", late)]).due(last, now);
+        let due = |catch_up, last, now| {
+            schedule(&[("", "0 3 * * *"), (".catch-up", catch_up)]).next_run(last, now)
+        };
         let three = 100 * DAY + 3 * HOUR;
         let last = three - DAY;
-        assert_eq!(due("0s", last, three - 1), Due::At(three));
-        assert_eq!(due("0s", last, three), Due::Now);
+        assert_eq!(due("0s", last, three - 1), NextRun::At(three));
+        assert_eq!(due("0s", last, three), NextRun::Now);
         assert_eq!(
             due("0s", three, three),
-            Due::At(three + DAY),
+            NextRun::At(three + DAY),
             "it has begun"
         );
-        assert_eq!(due("0s", last, three + 59), Due::Now);
-        assert_eq!(due("0s", last, three + 61), Due::At(three + DAY));
+        assert_eq!(due("0s", last, three + 59), NextRun::Now);
+        assert_eq!(due("0s", last, three + 61), NextRun::At(three + DAY));
         // The cluster was off for five days and is back at 08:00.
         let now = three + 5 * HOUR;
-        assert_eq!(due("6h", last - 5 * DAY, now), Due::Now);
-        assert_eq!(due("6h", now, now + 1), Due::At(three + DAY), "once");
-        assert_eq!(due("4h", last - 5 * DAY, now), Due::At(three + DAY));
+        assert_eq!(due("6h", last - 5 * DAY, now), NextRun::Now);
+        assert_eq!(due("6h", now, now + 1), NextRun::At(three + DAY), "once");
+        assert_eq!(due("4h", last - 5 * DAY, now), NextRun::At(three + DAY));
         // Setting the clock back does not repeat a run.
-        assert_eq!(due("6h", three, three - 10), Due::At(three + DAY));
+        assert_eq!(due("6h", three, three - 10), NextRun::At(three + DAY));
     }
 }

@@ -2,9 +2,9 @@
 //! without effect are reported, and keys that cannot safely be ignored are rejected.
 
 use super::extensions;
-use super::node::{Entry, Merge, Node, Value};
-use super::part::{Dropped, unknown};
-use super::problem::Problem;
+use super::node::{Entry, MergeMode, Node, Value};
+use super::part::{DroppedKeys, handle_unknown_key};
+use super::problem::ComposeError;
 use super::security;
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ const UNSUPPORTED: &[&str] = &[
 ];
 
 /// Unsupported options that do work with the value `host`, which shares the node's namespace.
-const SHARED: &[&str] = &["ipc", "network_mode", "pid"];
+const HOST_NAMESPACE_KEYS: &[&str] = &["ipc", "network_mode", "pid"];
 
 /// Options that have no effect and are not needed, each with its explanation.
 const DEPRECATED: &[(&str, &str)] = &[
@@ -79,40 +79,41 @@ pub struct Ineffective {
     pub deprecated: BTreeSet<(&'static str, &'static str)>,
 }
 
-/// Rewrites one service into stack file syntax and records ineffective options in `found`.
+/// Rewrites one service into stack file syntax and records ineffective options in `ineffective`.
 pub(super) fn translate(
     service: &mut Node,
-    asked: extensions::Asked,
-    found: &mut Ineffective,
-) -> Result<(), Problem> {
+    defaults: extensions::ExtensionDefaults,
+    ineffective: &mut Ineffective,
+) -> Result<(), ComposeError> {
     let Value::Map(entries) = &mut service.value else {
         return Ok(());
     };
     let has_networks = entries.iter().any(|entry| entry.key == "networks");
-    let stated = entries.iter();
-    for entry in stated.filter(|entry| entry.node.merge != Merge::Neither) {
-        let is = |word: &&str| entry.key == *word;
-        let is_shared = SHARED.iter().any(is)
+    let present = entries.iter();
+    for entry in present.filter(|entry| entry.node.merge != MergeMode::Reset) {
+        let is_key = |key: &&str| entry.key == *key;
+        let is_shared = HOST_NAMESPACE_KEYS.iter().any(is_key)
             && matches!(&entry.node.value, Value::Text(mode) if mode == "host")
             && !(has_networks && entry.key == "network_mode");
         if !is_shared {
-            let unsupported = UNSUPPORTED.iter().filter(|word| is(word));
-            found.unsupported.extend(unsupported);
+            let unsupported = UNSUPPORTED.iter().filter(|key| is_key(key));
+            ineffective.unsupported.extend(unsupported);
         }
-        found
+        ineffective
             .deprecated
-            .extend(DEPRECATED.iter().filter(|(word, _)| is(word)));
-        if entry.key == "security_opt" && !security::is_heeded(&entry.node) {
-            found.unsupported.insert("security_opt");
+            .extend(DEPRECATED.iter().filter(|(key, _)| is_key(key)));
+        if entry.key == "security_opt" && !security::all_supported(&entry.node) {
+            ineffective.unsupported.insert("security_opt");
         }
-        if let Some((word, instead)) = FORBIDDEN.iter().find(|(word, _)| is(word)) {
-            let what = format!("{word} is not supported in a stack: {instead}");
-            return Err(Problem::new(entry.place, what));
+        if let Some((key, instead)) = FORBIDDEN.iter().find(|(key, _)| is_key(key)) {
+            let message = format!("{key} is not supported in a stack: {instead}");
+            return Err(ComposeError::new(entry.position, message));
         }
     }
     for devices in entries.iter_mut().filter(|entry| entry.key == "devices") {
         if let Value::List(items) = &mut devices.node.value {
-            shorten(items, &mut found.dropped).map_err(|problem| problem.within("devices"))?;
+            shorten_devices(items, &mut ineffective.dropped)
+                .map_err(|problem| problem.within("devices"))?;
         }
     }
     // The short form of `build` is its context.
@@ -121,28 +122,28 @@ pub(super) fn translate(
             build.node.value = Value::map([("context", Value::text(context))]);
         }
     }
-    for (word, path) in MOVED {
-        if let Some(at) = entries.iter().position(|entry| entry.key == *word) {
+    for (key, path) in MOVED {
+        if let Some(at) = entries.iter().position(|entry| entry.key == *key) {
             let moved = entries.remove(at);
-            put(entries, path, moved);
+            insert_if_absent(entries, path, moved);
         }
     }
-    extensions::translate(entries, asked, &mut found.dropped)
+    extensions::translate(entries, defaults, &mut ineffective.dropped)
 }
 
 /// Converts devices from the long form to the short form, `SOURCE:TARGET:PERMISSIONS`.
-fn shorten(devices: &mut [Node], dropped: &mut Dropped) -> Result<(), Problem> {
-    const WORDS: &[&str] = &["source", "target", "permissions"];
+fn shorten_devices(devices: &mut [Node], dropped: &mut DroppedKeys) -> Result<(), ComposeError> {
+    const KEYS: &[&str] = &["source", "target", "permissions"];
     for (number, device) in devices.iter_mut().enumerate() {
         let Value::Map(entries) = &device.value else {
             continue;
         };
         let mut parts = [""; 3];
         for entry in entries {
-            let within = |problem: Problem| problem.within(number.to_string());
-            match WORDS.iter().position(|word| *word == entry.key) {
+            let within = |problem: ComposeError| problem.within(number.to_string());
+            match KEYS.iter().position(|key| *key == entry.key) {
                 Some(at) => parts[at] = entry.node.text().map_err(within)?,
-                None => unknown(entry, WORDS, &[], dropped).map_err(within)?,
+                None => handle_unknown_key(entry, KEYS, &[], dropped).map_err(within)?,
             }
         }
         let short = match parts {
@@ -157,7 +158,7 @@ fn shorten(devices: &mut [Node], dropped: &mut Dropped) -> Result<(), Problem> {
 }
 
 /// Inserts the value at `path`, unless a value is already there.
-pub(super) fn put(entries: &mut Vec<Entry>, path: &[&str], moved: Entry) {
+pub(super) fn insert_if_absent(entries: &mut Vec<Entry>, path: &[&str], moved: Entry) {
     let [first, rest @ ..] = path else {
         return;
     };
@@ -166,25 +167,25 @@ pub(super) fn put(entries: &mut Vec<Entry>, path: &[&str], moved: Entry) {
         let mut node = moved.node.clone();
         if !rest.is_empty() {
             let mut inner = Vec::new();
-            put(&mut inner, rest, moved.clone());
+            insert_if_absent(&mut inner, rest, moved.clone());
             node = Node {
-                place: node.place,
+                position: node.position,
                 value: Value::Map(inner),
                 ..Node::default()
             };
         }
         entries.push(Entry {
             key: (*first).to_owned(),
-            place: moved.place,
+            position: moved.position,
             node,
         });
         return;
     };
-    let there = &mut entries[at].node.value;
-    if matches!(there, Value::Null) {
-        *there = Value::Map(Vec::new());
+    let existing = &mut entries[at].node.value;
+    if matches!(existing, Value::Null) {
+        *existing = Value::Map(Vec::new());
     }
-    if let Value::Map(inner) = there {
-        put(inner, rest, moved);
+    if let Value::Map(inner) = existing {
+        insert_if_absent(inner, rest, moved);
     }
 }

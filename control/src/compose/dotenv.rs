@@ -6,7 +6,7 @@
 
 use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
 use super::interpolate::{Grammar, Lookup, substitute};
-use super::problem::{Place, Problem};
+use super::problem::{ComposeError, Position};
 use std::collections::BTreeMap;
 
 /// Maximum total bytes of all values in one file, after substitution.
@@ -16,13 +16,13 @@ const VALUES_BYTES_MAX: usize = 16 << 20;
 pub(super) struct DotEnv {
     pub(super) variables: BTreeMap<String, String>,
     /// Lines that were skipped because they are not statements. Compose rejects them.
-    pub(super) skipped: Vec<Problem>,
-    pub(super) warnings: Vec<Problem>,
+    pub(super) skipped: Vec<ComposeError>,
+    pub(super) warnings: Vec<ComposeError>,
 }
 
 impl DotEnv {
     /// Fails if any line was skipped.
-    pub(super) fn complete(mut self) -> Result<Self, Problem> {
+    pub(super) fn reject_skipped(mut self) -> Result<Self, ComposeError> {
         match self.skipped.is_empty() {
             true => Ok(self),
             false => Err(self.skipped.swap_remove(0)),
@@ -30,7 +30,7 @@ impl DotEnv {
     }
 }
 
-pub(super) fn parse(text: &str, lookup: Lookup<'_>) -> Result<DotEnv, Problem> {
+pub(super) fn parse(text: &str, lookup: Lookup<'_>) -> Result<DotEnv, ComposeError> {
     let mut parser = Parser {
         rest: text.trim_start_matches('\u{feff}'),
         line: 1,
@@ -45,7 +45,7 @@ pub(super) fn parse(text: &str, lookup: Lookup<'_>) -> Result<DotEnv, Problem> {
         } else if parser.rest.starts_with('#') {
             parser.take_line();
         } else {
-            parser.statement()?;
+            parser.parse_statement()?;
         }
     }
 }
@@ -78,12 +78,12 @@ impl<'a> Parser<'a> {
         line
     }
 
-    fn statement(&mut self) -> Result<(), Problem> {
-        let place = Place {
+    fn parse_statement(&mut self) -> Result<(), ComposeError> {
+        let position = Position {
             line: self.line,
             column: 1,
         };
-        let problem = |what: String| Problem::new(place, what);
+        let problem = |message: String| ComposeError::new(position, message);
         let exported = self.rest.strip_prefix("export");
         if let Some(rest) = exported.filter(|rest| rest.starts_with([' ', '\t'])) {
             self.advance_to(rest.trim_start_matches(is_blank));
@@ -97,8 +97,8 @@ impl<'a> Parser<'a> {
             // Labels have names such as `example.org/owner`.
             let is_named = !name.is_empty() && !name.contains(char::is_whitespace);
             if !(is_named && rest.starts_with('=')) {
-                let what = "this line is not NAME=VALUE: correct it, or start it with #";
-                self.file.skipped.push(problem(what.to_owned()));
+                let message = "this line is not NAME=VALUE: correct it, or start it with #";
+                self.file.skipped.push(problem(message.to_owned()));
                 self.take_line();
                 return Ok(());
             }
@@ -106,7 +106,7 @@ impl<'a> Parser<'a> {
         let value = match value {
             Some(value) => {
                 self.advance_to(value.trim_start_matches(is_blank));
-                Some(self.value(place).map_err(problem)?)
+                Some(self.parse_value(position).map_err(problem)?)
             }
             None => {
                 self.advance_to(rest);
@@ -115,22 +115,22 @@ impl<'a> Parser<'a> {
         };
         let Some(value) = value else { return Ok(()) };
         if value.contains(UNDECODABLE) {
-            let what = format!("the value of {name} {SAVE_AS_UTF8}");
-            self.file.warnings.push(problem(what));
+            let message = format!("the value of {name} {SAVE_AS_UTF8}");
+            self.file.warnings.push(problem(message));
         }
         self.bytes += value.len();
         if self.bytes > VALUES_BYTES_MAX {
-            let what = format!("the values total more than {VALUES_BYTES_MAX} bytes");
-            return Err(problem(what));
+            let message = format!("the values total more than {VALUES_BYTES_MAX} bytes");
+            return Err(problem(message));
         }
         self.file.variables.insert(name.to_owned(), value);
         Ok(())
     }
 
-    fn value(&mut self, place: Place) -> Result<String, String> {
+    fn parse_value(&mut self, position: Position) -> Result<String, String> {
         let template = match self.rest.chars().next() {
-            Some('\'') => return self.quoted('\'', place),
-            Some('"') => unescape(&self.quoted('"', place)?),
+            Some('\'') => return self.parse_quoted('\'', position),
+            Some('"') => unescape(&self.parse_quoted('"', position)?),
             _ => {
                 let line = self.take_line();
                 let (value, _comment) = line.split_once(" #").unwrap_or((line, ""));
@@ -139,14 +139,16 @@ impl<'a> Parser<'a> {
         };
         let earlier = &self.file.variables;
         let lookup = |name: &str| (self.lookup)(name).or_else(|| earlier.get(name).cloned());
-        let filled = substitute(&template, Grammar::Compose, &lookup)?;
-        let warnings = filled.warnings().map(|what| Problem::new(place, what));
+        let expanded = substitute(&template, Grammar::Compose, &lookup)?;
+        let warnings = expanded
+            .warnings()
+            .map(|message| ComposeError::new(position, message));
         self.file.warnings.extend(warnings);
-        Ok(filled.text)
+        Ok(expanded.text)
     }
 
     /// Reads up to the closing quote, and removes the backslash from escaped quotes.
-    fn quoted(&mut self, quote: char, place: Place) -> Result<String, String> {
+    fn parse_quoted(&mut self, quote: char, position: Position) -> Result<String, String> {
         let mut value = String::new();
         let mut chars = self.rest[1..].chars();
         loop {
@@ -167,11 +169,13 @@ impl<'a> Parser<'a> {
         self.advance_to(chars.as_str());
         let after = self.rest.trim_start_matches(is_blank);
         if !after.is_empty() && !after.starts_with(['\n', '#']) {
-            let what = format!(
+            let message = format!(
                 "the value ends at its second {quote}, before the end of the line: \
                  write \\{quote} for a quote inside it"
             );
-            self.file.warnings.push(Problem::new(place, what));
+            self.file
+                .warnings
+                .push(ComposeError::new(position, message));
         }
         Ok(value)
     }
@@ -197,7 +201,7 @@ fn unescape(text: &str) -> String {
             bytes => {
                 let at = bytes
                     .first()
-                    .and_then(|c| b"abfnrtv\"\\".iter().position(|of| of == c));
+                    .and_then(|c| b"abfnrtv\"\\".iter().position(|item| item == c));
                 match at {
                     Some(at) => (char::from(b"\x07\x08\x0c\n\r\t\x0b\"\\"[at]).into(), 1),
                     None => ("\\".to_owned(), 0),
@@ -214,7 +218,7 @@ fn unescape(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<DotEnv, Problem> {
+    fn read(text: &str) -> Result<DotEnv, ComposeError> {
         parse(text, &|name| (name == "HOME").then(|| "/root".to_owned()))
     }
 
@@ -247,14 +251,18 @@ mod tests {
     #[test]
     fn nothing_is_dropped_silently() {
         let file = read("A=pa$word\nB='a'b\njust words\nC=\u{ffff}\n# \u{ffff}").unwrap();
-        let lines = |all: &[Problem]| all.iter().map(|of| of.place.line).collect::<Vec<_>>();
+        let lines = |all: &[ComposeError]| {
+            all.iter()
+                .map(|item| item.position.line)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(lines(&file.warnings), [1, 2, 4]);
         assert_eq!(lines(&file.skipped), [3]);
     }
 
     #[test]
     fn errors_name_their_line() {
-        let error = |text: &str| read(text).unwrap_err().of_file(".env").to_string();
+        let error = |text: &str| read(text).unwrap_err().in_file(".env").to_string();
         assert!(error("A='1\n'\nB=\"b").starts_with(".env:3:1: unterminated quoted value"));
         assert!(error("A=1\nB=${").starts_with(".env:2:1: has an invalid"));
         assert!(error(&format!("A=1\n{}", "A=$A$A\n".repeat(60))).contains("more than"));

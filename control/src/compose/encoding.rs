@@ -1,6 +1,6 @@
 //! Decodes stack files and env files, and finds characters that mislead.
 
-use super::problem::{Place, Problem};
+use super::problem::{ComposeError, Position};
 
 /// Replaces undecodable bytes. YAML forbids this character, so no valid file contains it.
 pub(super) const UNDECODABLE: char = '\u{ffff}';
@@ -32,20 +32,20 @@ pub fn decode(bytes: &[u8]) -> String {
 }
 
 /// Returns the line and column of a byte offset.
-pub(super) fn place_of(text: &str, offset: usize) -> Place {
+pub(super) fn position_at(text: &str, offset: usize) -> Position {
     let before = &text[..offset];
     let line_start = before.rfind('\n').map_or(0, |at| at + 1);
-    Place {
+    Position {
         line: before.matches('\n').count() + 1,
         column: before[line_start..].chars().count() + 1,
     }
 }
 
 /// Refuses a file with undecodable bytes, or with the NULs of UTF-16 or UTF-32.
-pub(super) fn check(text: &str) -> Result<(), Problem> {
+pub(super) fn check(text: &str) -> Result<(), ComposeError> {
     match text.find([UNDECODABLE, '\0']) {
-        Some(at) => Err(Problem::new(
-            place_of(text, at),
+        Some(at) => Err(ComposeError::new(
+            position_at(text, at),
             format!("this {SAVE_AS_UTF8}"),
         )),
         None => Ok(()),
@@ -54,24 +54,24 @@ pub(super) fn check(text: &str) -> Result<(), Problem> {
 
 /// Finds a character that looks like a space where YAML needs a real one: in an
 /// indentation, or after a key's colon. Web pages and word processors insert them.
-pub(super) fn false_space(text: &str) -> Option<Problem> {
-    let is_false = |c: char| (c.is_whitespace() && !c.is_ascii()) || c == '\u{200b}';
+pub(super) fn find_fake_space(text: &str) -> Option<ComposeError> {
+    let is_fake = |c: char| (c.is_whitespace() && !c.is_ascii()) || c == '\u{200b}';
     text.lines().enumerate().find_map(|(number, line)| {
         let content = line.trim_start_matches([' ', '-']);
         let is_key = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
         let after_key = content.trim_start_matches(is_key).strip_prefix(':');
         let mut rests = [content].into_iter().chain(after_key);
-        let rest = rests.find(|rest| rest.starts_with(is_false))?;
-        let place = Place {
+        let rest = rests.find(|rest| rest.starts_with(is_fake))?;
+        let position = Position {
             line: number + 1,
             column: line[..line.len() - rest.len()].chars().count() + 1,
         };
-        let what = format!(
+        let message = format!(
             "a no-break space or the like (U+{:04X}) stands where YAML needs a space: \
              replace it with an ordinary space",
             u32::from(rest.chars().next()?)
         );
-        Some(Problem::new(place, what))
+        Some(ComposeError::new(position, message))
     })
 }
 
@@ -90,16 +90,13 @@ mod tests {
     #[test]
     fn invalid_bytes_are_reported_with_their_position() {
         let problem = check(&decode(b"a: 1\nb: K\xfcche")).unwrap_err();
-        let shown = problem.of_file("s.yml").to_string();
-        assert_eq!(
-            shown,
-            "s.yml:2:5: this is not UTF-8: save the file as UTF-8"
-        );
+        let text = problem.in_file("s.yml").to_string();
+        assert_eq!(text, "s.yml:2:5: this is not UTF-8: save the file as UTF-8");
     }
 
     #[test]
     fn a_no_break_space_counts_only_where_yaml_needs_a_space() {
-        let column = |text: &str| false_space(text).map(|problem| problem.place.column);
+        let column = |text: &str| find_fake_space(text).map(|problem| problem.position.column);
         assert_eq!(column("a:\n  \u{a0}b: 1"), Some(3));
         assert_eq!(column("a:\u{a0}1"), Some(3));
         assert_eq!(column("-\u{202f}1"), Some(2));

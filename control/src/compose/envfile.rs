@@ -16,13 +16,13 @@ pub(super) fn read(
     lookup: Lookup<'_>,
     warnings: &mut Vec<String>,
 ) -> Result<BTreeMap<String, String>, String> {
-    let by_compose = || dotenv::parse(text, lookup).and_then(dotenv::DotEnv::complete);
-    let variables: BTreeMap<String, String> = match lines(text, lookup) {
+    let parse_as_compose = || dotenv::parse(text, lookup).and_then(dotenv::DotEnv::reject_skipped);
+    let variables: BTreeMap<String, String> = match parse_literal(text, lookup) {
         Ok(pairs) if is_raw => pairs.into_iter().collect(),
-        Err(what) if is_raw => return Err(what),
+        Err(message) if is_raw => return Err(message),
         Ok(pairs) => {
             let literal: BTreeMap<String, String> = pairs.into_iter().collect();
-            let other = by_compose().map_or_else(|_| literal.clone(), |file| file.variables);
+            let other = parse_as_compose().map_or_else(|_| literal.clone(), |file| file.variables);
             let mut differing: Vec<&str> = (literal.keys().chain(other.keys()))
                 .filter(|name| literal.get(*name) != other.get(*name))
                 .map(String::as_str)
@@ -39,17 +39,20 @@ pub(super) fn read(
             }
             literal
         }
-        Err(what) => {
-            let file = by_compose().map_err(|_| what)?;
-            let located = file.warnings.into_iter().map(|of| of.of_file(path));
+        Err(message) => {
+            let file = parse_as_compose().map_err(|_| message)?;
+            let located = file
+                .warnings
+                .into_iter()
+                .map(|warning| warning.in_file(path));
             warnings.extend(located.map(|problem| problem.to_string()));
             file.variables
         }
     };
-    refuse_undecodable(variables)
+    reject_undecodable(variables)
 }
 
-pub(super) fn refuse_undecodable(
+pub(super) fn reject_undecodable(
     variables: BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, String>, String> {
     let is_bad = |text: &str| text.contains([UNDECODABLE, '\0']);
@@ -64,7 +67,7 @@ pub(super) fn refuse_undecodable(
 
 /// Parses `NAME=VALUE` lines as Docker's client does: the value is everything after `=`, including
 /// quotes. A bare name takes its value from `lookup`.
-fn lines(text: &str, lookup: Lookup<'_>) -> Result<Vec<(String, String)>, String> {
+fn parse_literal(text: &str, lookup: Lookup<'_>) -> Result<Vec<(String, String)>, String> {
     let mut pairs = Vec::new();
     for line in text.trim_start_matches('\u{feff}').lines() {
         let line = line.trim_start();
@@ -90,7 +93,7 @@ fn lines(text: &str, lookup: Lookup<'_>) -> Result<Vec<(String, String)>, String
 mod tests {
     use super::*;
 
-    fn shown(pairs: Vec<(String, String)>) -> Vec<String> {
+    fn format_pairs(pairs: Vec<(String, String)>) -> Vec<String> {
         pairs.iter().map(|(k, v)| format!("{k}={v}")).collect()
     }
 
@@ -103,11 +106,11 @@ mod tests {
         let text = "\u{feff}# x\n\nA=\"1\" # 2\n  B=$A=b \nC=\nHOME\nNONE\r\n";
         let read = ["A=\"1\" # 2", "B=$A=b ", "C=", "HOME=/root"];
         assert_eq!(
-            lines(text, &home).map(shown),
+            parse_literal(text, &home).map(format_pairs),
             Ok(read.map(str::to_owned).into())
         );
-        assert!(lines("A b=1", &home).is_err());
-        assert!(lines("=1", &home).is_err());
+        assert!(parse_literal("A b=1", &home).is_err());
+        assert!(parse_literal("=1", &home).is_err());
     }
 
     #[test]

@@ -1,22 +1,22 @@
 //! skep's extensions to the stack file format. The extra keys are translated to service labels, so
 //! the printed form of a file can be deployed with Docker's client and has the same meaning.
 
-use super::docker_keys::put;
+use super::docker_keys::insert_if_absent;
 use super::model::Service;
-use super::node::{Entry, Merge, Node, Value};
-use super::part::{Dropped, unknown};
-use super::problem::{Place, Problem, nearest};
+use super::node::{Entry, MergeMode, Node, Value};
+use super::part::{DroppedKeys, handle_unknown_key};
+use super::problem::{ComposeError, Position, closest_match};
 use super::value::Dependency;
 use crate::model::{DEPENDS_LABEL, PREFETCH_LABEL};
 use std::collections::BTreeSet;
 
 /// Key that makes a service wait for its `depends_on` services. At the top level it applies to all
 /// services.
-const DEPENDS: &str = "x-skep-depends";
+const DEPENDS_KEY: &str = "x-skep-depends";
 
 /// Key that pulls a service's image to all its nodes first. Allowed per service or at the top
 /// level.
-const PREFETCH: &str = "x-skep-prefetch";
+const PREFETCH_KEY: &str = "x-skep-prefetch";
 
 /// Compose's `depends_on` conditions and their names in the label.
 const CONDITIONS: &[(&str, &str)] = &[
@@ -25,8 +25,8 @@ const CONDITIONS: &[(&str, &str)] = &[
     ("service_completed_successfully", "completed"),
 ];
 
-/// The keys under `deploy.schedule`, and their labels.
-const SCHEDULE: &[(&str, &str)] = &[
+/// The keys under `deploy.translate_schedule`, and their labels.
+const SCHEDULE_KEYS: &[(&str, &str)] = &[
     ("cron", "skep.schedule"),
     ("zone", "skep.schedule.zone"),
     ("overlap", "skep.schedule.overlap"),
@@ -35,38 +35,38 @@ const SCHEDULE: &[(&str, &str)] = &[
 
 /// File-level defaults, which a service can override.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Asked {
+pub(super) struct ExtensionDefaults {
     /// Wait for all dependencies.
     waits: bool,
     /// Prefetch the image.
     prefetches: bool,
 }
 
-impl Asked {
+impl ExtensionDefaults {
     /// Reads the defaults from the file's top-level entries.
-    pub(super) fn of(top: &[Entry]) -> Result<Self, Problem> {
-        Self::default().or(top)
+    pub(super) fn parse(top: &[Entry]) -> Result<Self, ComposeError> {
+        Self::default().overridden_by(top)
     }
 
     /// Returns these settings, overridden by `entries`.
-    fn or(self, entries: &[Entry]) -> Result<Self, Problem> {
-        let says = |key: &str, otherwise: bool| {
+    fn overridden_by(self, entries: &[Entry]) -> Result<Self, ComposeError> {
+        let flag = |key: &str, otherwise: bool| {
             let own = entries.iter().find(|entry| entry.key == key);
-            let problem = |problem: Problem| problem.within(key);
+            let problem = |problem: ComposeError| problem.within(key);
             own.map_or(Ok(otherwise), |own| own.node.boolean().map_err(problem))
         };
         Ok(Self {
-            waits: says(DEPENDS, self.waits)?,
-            prefetches: says(PREFETCH, self.prefetches)?,
+            waits: flag(DEPENDS_KEY, self.waits)?,
+            prefetches: flag(PREFETCH_KEY, self.prefetches)?,
         })
     }
 }
 
-/// Returns the labels that a service key translates to. `word` is the key's path.
-pub(super) fn labels_of(word: &[String]) -> Vec<&'static str> {
-    match word {
-        [deploy, word] if deploy == "deploy" && word == "schedule" => {
-            SCHEDULE.iter().map(|(_, label)| *label).collect()
+/// Returns the labels that a service key translates to. `key` is the key's path.
+pub(super) fn labels_of(key: &[String]) -> Vec<&'static str> {
+    match key {
+        [deploy, key] if deploy == "deploy" && key == "schedule" => {
+            SCHEDULE_KEYS.iter().map(|(_, label)| *label).collect()
         }
         _ => Vec::new(),
     }
@@ -75,37 +75,44 @@ pub(super) fn labels_of(word: &[String]) -> Vec<&'static str> {
 /// Translates one service's extension keys into labels.
 pub(super) fn translate(
     service: &mut Vec<Entry>,
-    asked: Asked,
-    dropped: &mut Dropped,
-) -> Result<(), Problem> {
-    schedule(service)?;
-    let Asked { waits, prefetches } = asked.or(service)?;
+    defaults: ExtensionDefaults,
+    dropped: &mut DroppedKeys,
+) -> Result<(), ComposeError> {
+    translate_schedule(service)?;
+    let ExtensionDefaults { waits, prefetches } = defaults.overridden_by(service)?;
     if prefetches {
-        let place = service.first().map(|of| of.place).unwrap_or_default();
-        label(service, PREFETCH_LABEL, place, Value::text("true"));
+        let position = service
+            .first()
+            .map(|first| first.position)
+            .unwrap_or_default();
+        add_label(service, PREFETCH_LABEL, position, Value::text("true"));
     }
     let mut stated = service
         .iter_mut()
-        .filter(|entry| entry.node.merge != Merge::Neither);
+        .filter(|entry| entry.node.merge != MergeMode::Reset);
     match stated.find(|entry| entry.key == "depends_on") {
-        Some(others) => dependencies(&mut others.node, waits, dropped)
+        Some(others) => normalize_depends_on(&mut others.node, waits, dropped)
             .map_err(|problem| problem.within("depends_on")),
         None => Ok(()),
     }
 }
 
 /// Normalizes `depends_on`. If `waits` is set, each dependency becomes `[condition, required]`.
-fn dependencies(others: &mut Node, waits: bool, dropped: &mut Dropped) -> Result<(), Problem> {
+fn normalize_depends_on(
+    others: &mut Node,
+    waits: bool,
+    dropped: &mut DroppedKeys,
+) -> Result<(), ComposeError> {
     if let Value::List(items) = &others.value
         && waits
     {
         let named = |item: &Node| {
-            item.merges()?;
-            Ok::<_, Problem>(Entry {
+            item.reject_merge_tag()?;
+            Ok::<_, ComposeError>(Entry {
                 key: item.text()?.to_owned(),
-                place: item.place,
+                position: item.position,
                 node: Node {
-                    place: item.place,
+                    position: item.position,
                     ..Node::default()
                 },
             })
@@ -116,33 +123,36 @@ fn dependencies(others: &mut Node, waits: bool, dropped: &mut Dropped) -> Result
         return Ok(());
     };
     let stated = entries.iter_mut();
-    for entry in stated.filter(|entry| entry.node.merge != Merge::Neither) {
-        let asked = condition(entry, waits, dropped);
-        let (condition, is_required) = asked.map_err(|problem| problem.within(&entry.key))?;
+    for entry in stated.filter(|entry| entry.node.merge != MergeMode::Reset) {
+        let parsed = parse_dependency(entry, waits, dropped);
+        let (condition, is_required) = parsed.map_err(|problem| problem.within(&entry.key))?;
         if waits {
             entry.node.value = Value::list([Value::text(condition), Value::Bool(is_required)]);
         } else if condition != "started" {
             // Ignoring start order needs no warning: Swarm restarts a task that started too early.
-            dropped.insert(format!("depends_on.condition (without {DEPENDS}: true)"));
+            dropped.insert(format!(
+                "depends_on.condition (without {DEPENDS_KEY}: true)"
+            ));
         }
     }
     Ok(())
 }
 
 /// Sets a service's dependency label from the merged `depends_on` of all files, unless the label is
-/// set explicitly. `known` has all services of the stack.
-pub(super) fn wait(service: &mut Service, known: &BTreeSet<String>) {
+/// set explicitly. `parse_condition` has all services of the stack.
+pub(super) fn set_depends_label(service: &mut Service, known: &BTreeSet<String>) {
     let labels = &mut service.deploy.labels.0;
     if labels.contains_key(DEPENDS_LABEL) {
-        for of in &mut service.depends_on.0 {
-            of.condition = None;
+        for dependency in &mut service.depends_on.0 {
+            dependency.condition = None;
         }
         return;
     }
-    let all = awaited(&service.depends_on.0).into_iter();
-    let all = all.filter(|(of, _)| of.is_required || known.contains(&of.service));
+    let all = awaited_dependencies(&service.depends_on.0).into_iter();
+    let all =
+        all.filter(|(dependency, _)| dependency.is_required || known.contains(&dependency.service));
     let all: Vec<String> = all
-        .map(|(of, condition)| format!("{}:{condition}", of.service))
+        .map(|(dependency, condition)| format!("{}:{condition}", dependency.service))
         .collect();
     if !all.is_empty() {
         labels.insert(DEPENDS_LABEL.to_owned(), all.join(","));
@@ -150,16 +160,19 @@ pub(super) fn wait(service: &mut Service, known: &BTreeSet<String>) {
 }
 
 /// Returns the dependencies to wait for, each with its condition.
-pub(super) fn awaited(others: &[Dependency]) -> Vec<(&Dependency, &str)> {
+pub(super) fn awaited_dependencies(others: &[Dependency]) -> Vec<(&Dependency, &str)> {
     let mut all: Vec<(&Dependency, &str)> = Vec::new();
-    for of in others {
-        let Some(condition) = of.condition.as_deref() else {
+    for dependency in others {
+        let Some(condition) = dependency.condition.as_deref() else {
             continue;
         };
         // A later file overrides an earlier one.
-        match all.iter_mut().find(|known| known.0.service == of.service) {
-            Some(known) => *known = (of, condition),
-            None => all.push((of, condition)),
+        match all
+            .iter_mut()
+            .find(|known| known.0.service == dependency.service)
+        {
+            Some(known) => *known = (dependency, condition),
+            None => all.push((dependency, condition)),
         }
     }
     all
@@ -167,40 +180,41 @@ pub(super) fn awaited(others: &[Dependency]) -> Vec<(&Dependency, &str)> {
 
 /// Parses an entry such as `db: {condition: service_healthy, required: false}`. `required` has an
 /// effect only if `waits` is set.
-fn condition(
+fn parse_dependency(
     entry: &Entry,
     waits: bool,
-    dropped: &mut Dropped,
-) -> Result<(&'static str, bool), Problem> {
+    dropped: &mut DroppedKeys,
+) -> Result<(&'static str, bool), ComposeError> {
     let (mut condition, mut is_required) = ("started", true);
     for stated in entry.node.entries()? {
         match stated.key.as_str() {
             "condition" => {
-                condition = known(&stated.node).map_err(|problem| problem.within("condition"))?;
+                condition =
+                    parse_condition(&stated.node).map_err(|problem| problem.within("condition"))?;
             }
             "required" if waits => {
-                let said = stated.node.boolean();
-                is_required = said.map_err(|problem| problem.within("required"))?;
+                let value = stated.node.boolean();
+                is_required = value.map_err(|problem| problem.within("required"))?;
             }
             key if key.starts_with("x-") => {}
-            _ => unknown(stated, &["condition"], &["required", "restart"], dropped)?,
+            _ => handle_unknown_key(stated, &["condition"], &["required", "restart"], dropped)?,
         }
     }
     Ok((condition, is_required))
 }
 
 /// Translates a Compose `depends_on` condition to its name in the `skep.depends-on` label.
-fn known(node: &Node) -> Result<&'static str, Problem> {
+fn parse_condition(node: &Node) -> Result<&'static str, ComposeError> {
     let text = node.text()?;
-    let known = CONDITIONS.iter().find(|(word, _)| *word == text);
-    known.map(|(_, word)| *word).ok_or_else(|| {
-        let words = CONDITIONS.iter().map(|(word, _)| *word);
-        node.must_be(&words.collect::<Vec<_>>().join(", or "))
+    let known = CONDITIONS.iter().find(|(key, _)| *key == text);
+    known.map(|(_, key)| *key).ok_or_else(|| {
+        let keys = CONDITIONS.iter().map(|(key, _)| *key);
+        node.type_error(&keys.collect::<Vec<_>>().join(", or "))
     })
 }
 
-/// Translates `deploy.schedule`, a cron string or a map, into labels.
-fn schedule(service: &mut Vec<Entry>) -> Result<(), Problem> {
+/// Translates `deploy.translate_schedule`, a cron string or a map, into labels.
+fn translate_schedule(service: &mut Vec<Entry>) -> Result<(), ComposeError> {
     let deploy = service.iter_mut().find(|entry| entry.key == "deploy");
     let Some(Value::Map(deploy)) = deploy.map(|entry| &mut entry.node.value) else {
         return Ok(());
@@ -209,43 +223,48 @@ fn schedule(service: &mut Vec<Entry>) -> Result<(), Problem> {
         return Ok(());
     };
     let stated = deploy.remove(at);
-    if stated.node.merge != Merge::Both {
+    if stated.node.merge != MergeMode::Combine {
         // Marks the labels of an earlier file's schedule for removal by `replace`.
         let mut cleared = stated.clone();
-        cleared.node.merge = Merge::Neither;
+        cleared.node.merge = MergeMode::Reset;
         deploy.push(cleared);
     }
-    if stated.node.merge == Merge::Neither {
+    if stated.node.merge == MergeMode::Reset {
         return Ok(());
     }
-    let within = |problem: Problem| problem.within("schedule").within("deploy");
+    let within = |problem: ComposeError| problem.within("schedule").within("deploy");
     let Value::Map(entries) = &stated.node.value else {
         let text = stated.node.text().map_err(within)?.to_owned();
-        label(service, SCHEDULE[0].1, stated.place, Value::Text(text));
+        add_label(
+            service,
+            SCHEDULE_KEYS[0].1,
+            stated.position,
+            Value::Text(text),
+        );
         return Ok(());
     };
     for entry in entries {
-        let known = SCHEDULE.iter().find(|(word, _)| *word == entry.key);
+        let known = SCHEDULE_KEYS.iter().find(|(key, _)| *key == entry.key);
         let Some((_, name)) = known else {
-            let hint = nearest(&entry.key, SCHEDULE.iter().map(|(word, _)| *word));
-            let hint = hint.map_or(String::new(), |word| format!(": did you mean {word}?"));
-            let what = format!("Additional property {} is not allowed{hint}", entry.key);
-            return Err(within(Problem::new(entry.place, what)));
+            let hint = closest_match(&entry.key, SCHEDULE_KEYS.iter().map(|(key, _)| *key));
+            let hint = hint.map_or(String::new(), |key| format!(": did you mean {key}?"));
+            let message = format!("Additional property {} is not allowed{hint}", entry.key);
+            return Err(within(ComposeError::new(entry.position, message)));
         };
         let text = entry
             .node
             .text()
             .map_err(|problem| within(problem.within(&entry.key)))?;
         let value = Value::text(text);
-        label(service, name, entry.place, value);
+        add_label(service, name, entry.position, value);
     }
     Ok(())
 }
 
-/// Adds a label to the service, unless it is already set. `place` is its source position.
-fn label(service: &mut Vec<Entry>, name: &str, place: Place, value: Value) {
+/// Adds a label to the service, unless it is already set. `position` is its source position.
+fn add_label(service: &mut Vec<Entry>, name: &str, position: Position, value: Value) {
     let node = Node {
-        place,
+        position,
         value,
         ..Node::default()
     };
@@ -253,15 +272,15 @@ fn label(service: &mut Vec<Entry>, name: &str, place: Place, value: Value) {
     if let Some(Value::Map(deploy)) = deploy.map(|entry| &mut entry.node.value) {
         let labels = deploy.iter_mut().find(|entry| entry.key == "labels");
         if let Some(Value::List(labels)) = labels.map(|entry| &mut entry.node.value) {
-            let begin = format!("{name}=");
-            let is_it =
-                |item: &Node| matches!(&item.value, Value::Text(text) if text.starts_with(&begin));
+            let prefix = format!("{name}=");
+            let has_label =
+                |item: &Node| matches!(&item.value, Value::Text(text) if text.starts_with(&prefix));
             if let Value::Text(text) = node.value
-                && !labels.iter().any(is_it)
+                && !labels.iter().any(has_label)
             {
-                let value = Value::Text(begin + &text);
+                let value = Value::Text(prefix + &text);
                 labels.push(Node {
-                    place,
+                    position,
                     value,
                     ..Node::default()
                 });
@@ -270,9 +289,13 @@ fn label(service: &mut Vec<Entry>, name: &str, place: Place, value: Value) {
         }
     }
     let key = name.to_owned();
-    put(
+    insert_if_absent(
         service,
         &["deploy", "labels", name],
-        Entry { key, place, node },
+        Entry {
+            key,
+            position,
+            node,
+        },
     );
 }

@@ -5,8 +5,8 @@
 //! including file is merged over it. From an `extends` file, only the extended services are used.
 
 use super::node::{Entry, Node, Value};
-use super::part::{Dropped, unknown};
-use super::problem::{Place, Problem};
+use super::part::{DroppedKeys, handle_unknown_key};
+use super::problem::{ComposeError, Position};
 use super::select::Base;
 use super::{File, PROFILES, Surroundings, dotenv, interpolate, read, resolve};
 use std::collections::BTreeMap;
@@ -24,67 +24,71 @@ pub type Fetch<'a> = dyn FnMut(&str) -> Result<String, String> + 'a;
 /// A file is unreadable or includes itself. The error gives the position of the reference.
 pub fn with_included(
     files: Vec<File>,
-    surroundings: &Surroundings,
+    context: &Surroundings,
     fetch: &mut Fetch<'_>,
-) -> Result<Vec<File>, Problem> {
+) -> Result<Vec<File>, ComposeError> {
     let mut all = Vec::new();
     for file in files {
-        add(file, surroundings, fetch, &mut Vec::new(), &mut all)?;
+        add_with_references(file, context, fetch, &mut Vec::new(), &mut all)?;
     }
     Ok(all)
 }
 
-/// Appends the files that `file` references, then `file` itself. `above` is the chain of including
+/// Appends the files that `file` references, then `file` itself. `ancestors` is the chain of including
 /// files.
-fn add(
+fn add_with_references(
     file: File,
-    surroundings: &Surroundings,
+    context: &Surroundings,
     fetch: &mut Fetch<'_>,
-    above: &mut Vec<String>,
+    ancestors: &mut Vec<String>,
     all: &mut Vec<File>,
-) -> Result<(), Problem> {
-    let own = surroundings.of(&file);
+) -> Result<(), ComposeError> {
+    let own = context.for_file(&file);
     let mut apart = all.len();
-    for other in named(&file, &own)? {
+    for other in references(&file, &own)? {
         if other.is_first {
             apart = all.len();
         }
-        let name = resolve::absolute(&own.folder, &resolve::in_home(&other.path, &own));
-        let (word, verb) = word(other.is_base);
-        let wrong = |what: String| {
-            let problem = Problem::new(other.place, what).within(word);
-            Err(problem.of_file(&file.name))
+        let name = resolve::absolute_path(&own.folder, &resolve::expand_home(&other.path, &own));
+        let (key, verb) = key_and_verb(other.is_base);
+        let fail = |message: String| {
+            let problem = ComposeError::new(other.position, message).within(key);
+            Err(problem.in_file(&file.name))
         };
-        if above.contains(&name) {
-            return wrong(format!("{name} {verb} itself"));
+        if ancestors.contains(&name) {
+            return fail(format!("{name} {verb} itself"));
         }
-        if other.is_base && all.iter().any(|of| of.is_base && of.name == name) {
+        if other.is_base
+            && all
+                .iter()
+                .any(|loaded| loaded.is_base && loaded.name == name)
+        {
             continue;
         }
-        if all.len() + above.len() >= FILES_MAX {
-            return wrong(format!("a stack has at most {FILES_MAX} files"));
+        if all.len() + ancestors.len() >= FILES_MAX {
+            return fail(format!("a stack has at most {FILES_MAX} files"));
         }
         let text = match fetch(&name) {
             Ok(text) => text,
-            Err(why) => return wrong(format!("open {name}: {why}")),
+            Err(reason) => return fail(format!("open {name}: {reason}")),
         };
-        let folder = resolve::absolute(&own.folder, &resolve::in_home(&other.from, &own));
+        let dir = resolve::absolute_path(&own.folder, &resolve::expand_home(&other.base_dir, &own));
         let mut variables = match other.is_base {
             true => BTreeMap::new(),
-            false => variables(&file.name, &other, &folder, &own, fetch)?,
+            false => default_variables(&file.name, &other, &dir, &own, fetch)?,
         };
         variables.extend(file.variables.clone());
         let next = File {
-            folder: Some(folder),
+            folder: Some(dir),
             variables,
             name: name.clone(),
             text,
             apart,
             is_base: other.is_base,
         };
-        above.push(name);
-        add(next, surroundings, fetch, above, all)?;
-        above.pop();
+        ancestors.push(name);
+        add_with_references(next, context, fetch, ancestors, all)?;
+        ancestors.pop();
     }
     all.push(file);
     Ok(())
@@ -92,24 +96,24 @@ fn add(
 
 /// Returns an included file's default variables: those in its `env_file` files or, without any, in
 /// the `.env` of its project directory. `name` and `own` belong to the including file.
-fn variables(
+fn default_variables(
     name: &str,
-    included: &Named,
-    folder: &str,
+    included: &FileReference,
+    dir: &str,
     own: &Surroundings,
     fetch: &mut Fetch<'_>,
-) -> Result<BTreeMap<String, String>, Problem> {
+) -> Result<BTreeMap<String, String>, ComposeError> {
     let mut texts = Vec::new();
-    for (place, path) in &included.env_files {
-        let path = resolve::absolute(&own.folder, &resolve::in_home(path, own));
-        let text = fetch(&path).map_err(|why| {
-            let problem = Problem::new(*place, format!("open {path}: {why}"));
-            problem.within("env_file").within("include").of_file(name)
+    for (position, path) in &included.env_files {
+        let path = resolve::absolute_path(&own.folder, &resolve::expand_home(path, own));
+        let text = fetch(&path).map_err(|reason| {
+            let problem = ComposeError::new(*position, format!("open {path}: {reason}"));
+            problem.within("env_file").within("include").in_file(name)
         })?;
         texts.push((path, text));
     }
     if included.env_files.is_empty() {
-        let path = resolve::absolute(folder, ".env");
+        let path = resolve::absolute_path(dir, ".env");
         // The default `.env` is optional.
         texts.extend(fetch(&path).ok().map(|text| (path, text)));
     }
@@ -119,8 +123,8 @@ fn variables(
             let earlier = || variables.get(name).cloned();
             own.variable(name).or_else(earlier)
         };
-        let pairs = dotenv::parse(&text, &known).and_then(dotenv::DotEnv::complete);
-        variables.extend(pairs.map_err(|problem| problem.of_file(&path))?.variables);
+        let pairs = dotenv::parse(&text, &known).and_then(dotenv::DotEnv::reject_skipped);
+        variables.extend(pairs.map_err(|problem| problem.in_file(&path))?.variables);
     }
     // Active profiles are set for the whole stack, not per file.
     variables.remove(PROFILES);
@@ -128,7 +132,7 @@ fn variables(
 }
 
 /// Returns the key and the verb that error messages use for this kind of reference.
-fn word(is_base: bool) -> (&'static str, &'static str) {
+fn key_and_verb(is_base: bool) -> (&'static str, &'static str) {
     match is_base {
         true => ("extends", "extends"),
         false => ("include", "includes"),
@@ -136,41 +140,41 @@ fn word(is_base: bool) -> (&'static str, &'static str) {
 }
 
 /// A reference to another file.
-struct Named {
-    place: Place,
+struct FileReference {
+    position: Position,
     path: String,
     /// The directory that its paths are relative to.
-    from: String,
+    base_dir: String,
     /// Its own env files, each with the position where it is named.
-    env_files: Vec<(Place, String)>,
+    env_files: Vec<(Position, String)>,
     /// It is the first file of an application, which the following files belong to.
     is_first: bool,
     is_base: bool,
 }
 
 /// Returns the files that `file` includes or extends.
-fn named(file: &File, surroundings: &Surroundings) -> Result<Vec<Named>, Problem> {
+fn references(file: &File, context: &Surroundings) -> Result<Vec<FileReference>, ComposeError> {
     let mut all = Vec::new();
-    let says = |word: &str| file.text.contains(word);
-    if !says("include") && !says("extends") {
+    let mentions = |keyword: &str| file.text.contains(keyword);
+    if !mentions("include") && !mentions("extends") {
         return Ok(all);
     }
-    let lookup = |name: &str| surroundings.variable(name);
+    let lookup = |name: &str| context.variable(name);
     // The warnings are collected when the whole file is read.
-    let fill = |node: &mut Node| match surroundings.interpolates {
+    let substitute = |node: &mut Node| match context.interpolates {
         true => interpolate::interpolate(node, &lookup, &mut Vec::new()),
         false => Ok(()),
     };
-    let located = |problem: Problem| problem.of_file(&file.name);
-    let (top, _) = read::document(&file.text)
+    let located = |problem: ComposeError| problem.in_file(&file.name);
+    let (top, _) = read::read_document(&file.text)
         .map_err(|problem| super::with_cause(located(problem), std::slice::from_ref(file)))?;
     for Entry { key, mut node, .. } in top {
         match key.as_str() {
-            "services" => all.extend(extended(node, &fill)),
+            "services" => all.extend(extends_references(node, &substitute)),
             // Ignore the includes of a file that is only extended.
             "include" if !file.is_base => {
-                let found = fill(&mut node).and_then(|()| included(&node));
-                let located = |problem: Problem| problem.within("include").of_file(&file.name);
+                let found = substitute(&mut node).and_then(|()| include_references(&node));
+                let located = |problem: ComposeError| problem.within("include").in_file(&file.name);
                 all.extend(found.map_err(located)?);
             }
             _ => {}
@@ -181,20 +185,23 @@ fn named(file: &File, surroundings: &Surroundings) -> Result<Vec<Named>, Problem
 
 /// Returns the files named under `extends`. Syntax errors are reported later, when the services are
 /// parsed.
-fn extended(services: Node, fill: &dyn Fn(&mut Node) -> Result<(), Problem>) -> Vec<Named> {
+fn extends_references(
+    services: Node,
+    substitute: &dyn Fn(&mut Node) -> Result<(), ComposeError>,
+) -> Vec<FileReference> {
     let entries = |node: Node| match node.value {
         Value::Map(entries) => entries,
         _ => Vec::new(),
     };
     let services = entries(services).into_iter();
-    let words = services.flat_map(|service| entries(service.node));
-    let extends = words.filter(|word| word.key == "extends");
+    let keys = services.flat_map(|service| entries(service.node));
+    let extends = keys.filter(|key| key.key == "extends");
     let named = extends.filter_map(|mut extends| {
-        fill(&mut extends.node).ok()?;
-        let (place, path) = Base::read(&extends.node).ok()?.file?;
-        Some(Named {
-            place,
-            from: parent(&path).to_owned(),
+        substitute(&mut extends.node).ok()?;
+        let (position, path) = Base::read(&extends.node).ok()?.file?;
+        Some(FileReference {
+            position,
+            base_dir: parent(&path).to_owned(),
             path,
             env_files: Vec::new(),
             is_first: true,
@@ -207,32 +214,32 @@ fn extended(services: Node, fill: &dyn Fn(&mut Node) -> Result<(), Problem>) -> 
 /// Parses `include`: a list of paths, or of mappings with one or more paths. The paths of one
 /// mapping form one application. Its directory is `project_directory`, or else that of its first
 /// file.
-fn included(stated: &Node) -> Result<Vec<Named>, Problem> {
-    const WORDS: &[&str] = &["path", "project_directory", "env_file"];
-    stated.merges()?;
+fn include_references(node: &Node) -> Result<Vec<FileReference>, ComposeError> {
+    const KEYS: &[&str] = &["path", "project_directory", "env_file"];
+    node.reject_merge_tag()?;
     let mut all = Vec::new();
-    for item in stated.items()? {
-        let (mut paths, mut from, mut env_files) = (Vec::new(), None, Vec::new());
+    for item in node.items()? {
+        let (mut paths, mut base_dir, mut env_files) = (Vec::new(), None, Vec::new());
         match &item.value {
             Value::Map(entries) => {
                 for entry in entries {
                     match entry.key.as_str() {
-                        "path" => paths = texts(&entry.node)?,
-                        "project_directory" => from = Some(entry.node.text()?.to_owned()),
-                        "env_file" => env_files = texts(&entry.node)?,
-                        _ => unknown(entry, WORDS, &[], &mut Dropped::new())?,
+                        "path" => paths = read_strings(&entry.node)?,
+                        "project_directory" => base_dir = Some(entry.node.text()?.to_owned()),
+                        "env_file" => env_files = read_strings(&entry.node)?,
+                        _ => handle_unknown_key(entry, KEYS, &[], &mut DroppedKeys::new())?,
                     }
                 }
             }
-            _ => paths.push((item.place, item.text()?.to_owned())),
+            _ => paths.push((item.position, item.text()?.to_owned())),
         }
         let first = paths.first().map_or(".", |(_, path)| parent(path));
-        let from = from.unwrap_or_else(|| first.to_owned());
+        let base_dir = base_dir.unwrap_or_else(|| first.to_owned());
         let files = paths.into_iter().enumerate();
-        all.extend(files.map(|(number, (place, path))| Named {
-            place,
+        all.extend(files.map(|(number, (position, path))| FileReference {
+            position,
             path,
-            from: from.clone(),
+            base_dir: base_dir.clone(),
             env_files: env_files.clone(),
             is_first: number == 0,
             is_base: false,
@@ -242,12 +249,12 @@ fn included(stated: &Node) -> Result<Vec<Named>, Problem> {
 }
 
 /// Reads a string or a list of strings, with their positions.
-fn texts(node: &Node) -> Result<Vec<(Place, String)>, Problem> {
+fn read_strings(node: &Node) -> Result<Vec<(Position, String)>, ComposeError> {
     let items = match &node.value {
         Value::List(items) => items.as_slice(),
         _ => std::slice::from_ref(node),
     };
-    let text = |item: &Node| Ok((item.place, item.text()?.to_owned()));
+    let text = |item: &Node| Ok((item.position, item.text()?.to_owned()));
     items.iter().map(text).collect()
 }
 
@@ -255,7 +262,7 @@ fn texts(node: &Node) -> Result<Vec<(Place, String)>, Problem> {
 fn parent(path: &str) -> &str {
     match path.rsplit_once('/') {
         Some(("", _)) => "/",
-        Some((folder, _)) => folder,
+        Some((dir, _)) => dir,
         None => ".",
     }
 }

@@ -6,10 +6,10 @@
 
 use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
 use super::node::{Node, Value};
-use super::problem::Problem;
+use super::problem::ComposeError;
 
 /// Deepest nesting of `${...}` in defaults.
-const NESTED_MAX: usize = 16;
+const DEPTH_MAX: usize = 16;
 /// Longest value after substitution, in bytes. Variables that are defined by each
 /// other can double in size with every line.
 const VALUE_BYTES_MAX: usize = 4 << 20;
@@ -29,25 +29,29 @@ pub(super) enum Grammar {
 pub(super) fn interpolate(
     node: &mut Node,
     lookup: Lookup<'_>,
-    warnings: &mut Vec<Problem>,
-) -> Result<(), Problem> {
-    let place = node.place;
+    warnings: &mut Vec<ComposeError>,
+) -> Result<(), ComposeError> {
+    let position = node.position;
     match &mut node.value {
         Value::Text(text) if text.contains('$') => {
-            let filled = substitute(text, Grammar::Stack, lookup);
-            let filled = filled.map_err(|what| Problem::new(place, what))?;
-            if filled.text.contains(UNDECODABLE) {
-                let what = format!("uses a variable whose value in .env {SAVE_AS_UTF8}");
-                return Err(Problem::new(place, what));
+            let expanded = substitute(text, Grammar::Stack, lookup);
+            let expanded = expanded.map_err(|message| ComposeError::new(position, message))?;
+            if expanded.text.contains(UNDECODABLE) {
+                let message = format!("uses a variable whose value in .env {SAVE_AS_UTF8}");
+                return Err(ComposeError::new(position, message));
             }
-            warnings.extend(filled.warnings().map(|what| Problem::new(place, what)));
+            warnings.extend(
+                expanded
+                    .warnings()
+                    .map(|message| ComposeError::new(position, message)),
+            );
             let by_compose = substitute(text, Grammar::Compose, lookup);
-            if by_compose.is_ok_and(|other| other.text != filled.text) {
-                let what = "a $ in this default is kept as it is, while Compose would substitute \
+            if by_compose.is_ok_and(|other| other.text != expanded.text) {
+                let message = "a $ in this default is kept as it is, while Compose would substitute \
                     it: write ${NAME} for a variable";
-                warnings.push(Problem::new(place, what));
+                warnings.push(ComposeError::new(position, message));
             }
-            *text = filled.text;
+            *text = expanded.text;
         }
         Value::List(items) => {
             for (number, item) in items.iter_mut().enumerate() {
@@ -66,13 +70,13 @@ pub(super) fn interpolate(
 
 /// A text after substitution.
 #[derive(Debug, Default)]
-pub(super) struct Filled {
+pub(super) struct Expanded {
     pub(super) text: String,
     /// Unset variables that were replaced by an empty string.
     unset: Vec<String>,
 }
 
-impl Filled {
+impl Expanded {
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
         self.unset.iter().map(|name| {
             format!(
@@ -88,80 +92,82 @@ pub(super) fn substitute(
     text: &str,
     grammar: Grammar,
     lookup: Lookup<'_>,
-) -> Result<Filled, String> {
+) -> Result<Expanded, String> {
     let mut substitution = Substitution {
-        whole: text,
+        source: text,
         grammar,
         lookup,
-        filled: Filled::default(),
+        output: Expanded::default(),
     };
     substitution.expand(text, 0)?;
-    Ok(substitution.filled)
+    Ok(substitution.output)
 }
 
 struct Substitution<'a> {
-    whole: &'a str,
+    source: &'a str,
     grammar: Grammar,
     lookup: Lookup<'a>,
-    filled: Filled,
+    output: Expanded,
 }
 
 impl Substitution<'_> {
     /// Expands and appends `text`, which is nested in `depth` defaults.
     fn expand(&mut self, text: &str, depth: usize) -> Result<(), String> {
-        if depth > NESTED_MAX {
-            return Err(self.invalid());
+        if depth > DEPTH_MAX {
+            return Err(self.syntax_error());
         }
         let is_literal = self.grammar == Grammar::Stack && depth > 0;
         let mut rest = text;
         while let Some((before, after)) = rest.split_once('$') {
             self.push(before)?;
             rest = if let Some(inner) = after.strip_prefix('{') {
-                let end = self.closing(inner).ok_or_else(|| self.invalid())?;
-                self.braced(&inner[..end], depth)?;
+                let end = self
+                    .find_closing_brace(inner)
+                    .ok_or_else(|| self.syntax_error())?;
+                self.expand_braced(&inner[..end], depth)?;
                 &inner[end + 1..]
             } else if after.starts_with(if is_literal { "${" } else { "$" }) {
                 self.push("$")?;
                 &after[1..]
-            } else if let Some((name, after)) = name(after).filter(|_| !is_literal) {
-                self.variable(name)?;
+            } else if let Some((name, after)) = split_name(after).filter(|_| !is_literal) {
+                self.push_variable(name)?;
                 after
             } else if is_literal || self.grammar == Grammar::Compose {
                 self.push("$")?;
                 after
             } else {
-                return Err(self.invalid());
+                return Err(self.syntax_error());
             };
         }
         self.push(rest)
     }
 
     fn push(&mut self, text: &str) -> Result<(), String> {
-        if self.filled.text.len() + text.len() > VALUE_BYTES_MAX {
+        if self.output.text.len() + text.len() > VALUE_BYTES_MAX {
             return Err(format!(
                 "has more than {VALUE_BYTES_MAX} bytes with its variables substituted"
             ));
         }
-        self.filled.text += text;
+        self.output.text += text;
         Ok(())
     }
 
-    fn variable(&mut self, name: &str) -> Result<(), String> {
+    fn push_variable(&mut self, name: &str) -> Result<(), String> {
         match (self.lookup)(name) {
             Some(value) => return self.push(&value),
-            None => self.filled.unset.push(name.to_owned()),
+            None => self.output.unset.push(name.to_owned()),
         }
         Ok(())
     }
 
     /// Appends the value of `${expression}`.
-    fn braced(&mut self, expression: &str, depth: usize) -> Result<(), String> {
-        let (name, rest) = name(expression).ok_or_else(|| self.invalid())?;
+    fn expand_braced(&mut self, expression: &str, depth: usize) -> Result<(), String> {
+        let (name, rest) = split_name(expression).ok_or_else(|| self.syntax_error())?;
         let value = (self.lookup)(name);
         // With a colon, an empty value counts as unset.
         let (value, operation) = match rest.strip_prefix(':') {
             Some(operation) => (value.filter(|value| !value.is_empty()), operation),
-            None if rest.is_empty() => return self.variable(name),
+            None if rest.is_empty() => return self.push_variable(name),
             None => (value, rest),
         };
         match (operation.split_at_checked(1), value) {
@@ -173,13 +179,13 @@ impl Substitution<'_> {
             (Some(("?", message)), None) => Err(format!(
                 "required variable {name} is missing a value: {message}"
             )),
-            _ => Err(self.invalid()),
+            _ => Err(self.syntax_error()),
         }
     }
 
     /// Finds the brace that closes the one before `text`. Compose pairs all braces,
     /// within one line, and takes the line's last if they do not pair up.
-    fn closing(&self, text: &str) -> Option<usize> {
+    fn find_closing_brace(&self, text: &str) -> Option<usize> {
         let is_compose = self.grammar == Grammar::Compose;
         let (mut depth, mut before, mut last) = (1, ' ', None);
         for (at, c) in text.char_indices() {
@@ -201,16 +207,16 @@ impl Substitution<'_> {
         last.filter(|_| is_compose)
     }
 
-    fn invalid(&self) -> String {
+    fn syntax_error(&self) -> String {
         format!(
             "has an invalid interpolation format: {:?}; you may need to escape any $ with another $",
-            self.whole
+            self.source
         )
     }
 }
 
 /// Splits a leading variable name from the rest of `text`.
-fn name(text: &str) -> Option<(&str, &str)> {
+fn split_name(text: &str) -> Option<(&str, &str)> {
     let is_letter = |c: char| c == '_' || c.is_ascii_alphabetic();
     if !text.starts_with(is_letter) {
         return None;
@@ -223,18 +229,18 @@ fn name(text: &str) -> Option<(&str, &str)> {
 mod tests {
     use super::*;
 
-    fn with(text: &str) -> Result<String, String> {
+    fn expand(text: &str) -> Result<String, String> {
         let lookup = |name: &str| match name {
             "A" => Some("1".to_owned()),
             "EMPTY" => Some(String::new()),
             _ => None,
         };
-        substitute(text, Grammar::Stack, &lookup).map(|filled| filled.text)
+        substitute(text, Grammar::Stack, &lookup).map(|expanded| expanded.text)
     }
 
     #[test]
     fn all_substitution_operators_work() {
-        for (text, filled) in [
+        for (text, expanded) in [
             ("x:$A-alpine", "x:1-alpine"),
             ("${A}${NONE}$EMPTY", "1"),
             ("$$A $${A}", "$A ${A}"),
@@ -248,14 +254,14 @@ mod tests {
             ("${NONE:-{\"a\":1}}", "{\"a\":1}"),
             ("${NONE:-x$${A}}", "x${A}"),
         ] {
-            assert_eq!(with(text), Ok(filled.to_owned()), "{text}");
+            assert_eq!(expand(text), Ok(expanded.to_owned()), "{text}");
         }
     }
 
     #[test]
     fn what_cannot_be_filled_in_says_why() {
         assert_eq!(
-            with("${NONE:?set it}"),
+            expand("${NONE:?set it}"),
             Err("required variable NONE is missing a value: set it".into())
         );
         for text in [
@@ -268,10 +274,10 @@ mod tests {
             "${A:}",
             "${NONE:-${}}",
         ] {
-            let refused = with(text).expect_err(text);
-            assert!(refused.contains("escape any $ with another $"), "{refused}");
+            let error = expand(text).expect_err(text);
+            assert!(error.contains("escape any $ with another $"), "{error}");
         }
         let bomb = "${NONE:-".repeat(100_000) + &"}".repeat(100_000);
-        assert!(with(&bomb).is_err());
+        assert!(expand(&bomb).is_err());
     }
 }

@@ -53,18 +53,19 @@ pub use include::{Fetch, with_included};
 pub use model::*;
 pub use mounts::{Bind, Cluster, ImageOptions, Mount, Mounts, Tmpfs, VolumeOptions};
 pub use ports::{HostIp, Port, Ports};
-pub use problem::{Place, Problem};
+pub use problem::{ComposeError, Position};
 pub use read::FILE_BYTES_MAX;
 pub use references::{Mode, Reference, References};
 pub use security::SecurityOption;
 pub use specs::{IMAGE_LABEL, NAMESPACE_LABEL, NewFile, Specs};
 pub use value::{
     Attachments, Bytes, Command, Dependencies, Dependency, Duration, EnvFile, EnvFiles,
-    Environment, External, Hosts, Pairs, Ratio, Scalar, Size, Test, Texts, Ulimit, Variable,
+    Environment, External, HealthTest, Hosts, Pairs, Ratio, Scalar, Size, StringList, Ulimit,
+    Variable,
 };
 
 use node::{Entry, Node, Value};
-use part::Part;
+use part::Section;
 use select::{Bases, Selection};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -102,19 +103,19 @@ pub struct Surroundings {
 
 impl Surroundings {
     /// Adds the variables of a `.env` file that the environment does not set.
-    pub fn add_dot_env(&mut self, file: &File) -> Result<(), Problem> {
+    pub fn add_dot_env(&mut self, file: &File) -> Result<(), ComposeError> {
         self.read_dot_env(file).map(|_warnings| ())
     }
 
     /// As [`Self::add_dot_env`], and returns the warnings about the file.
-    pub fn read_dot_env(&mut self, file: &File) -> Result<Vec<String>, Problem> {
+    pub fn read_dot_env(&mut self, file: &File) -> Result<Vec<String>, ComposeError> {
         let mut read = dotenv::parse(&file.text, &|name| self.variable(name))
-            .map_err(|problem| problem.of_file(&file.name))?;
+            .map_err(|problem| problem.in_file(&file.name))?;
         read.variables.append(&mut self.environment);
         self.environment = read.variables;
         let warnings = read.skipped.into_iter().chain(read.warnings);
         Ok(warnings
-            .map(|of| of.of_file(&file.name).to_string())
+            .map(|warning| warning.in_file(&file.name).to_string())
             .collect())
     }
 
@@ -123,7 +124,7 @@ impl Surroundings {
     }
 
     /// Returns the context for one file: its own directory, and its own variables as defaults.
-    fn of(&self, file: &File) -> Self {
+    fn for_file(&self, file: &File) -> Self {
         let mut environment = file.variables.clone();
         environment.extend(self.environment.clone());
         Self {
@@ -145,21 +146,21 @@ pub struct Remarks {
 
 /// One file's part of the stack.
 #[derive(Clone, Debug)]
-struct Layer {
+struct StackLayer {
     name: String,
     stack: Stack,
     /// The file's own directory and environment.
-    surroundings: Surroundings,
+    context: Surroundings,
 }
 
 /// Parsed stack files, before the files that their services name have been read.
 #[derive(Clone, Debug)]
 pub struct Draft {
-    files: Vec<Layer>,
+    files: Vec<StackLayer>,
     /// The files' syntax trees, used to locate errors.
     sources: Vec<(String, Node)>,
-    remarks: Remarks,
-    left_out: BTreeSet<String>,
+    warnings: Remarks,
+    inactive: BTreeSet<String>,
 }
 
 /// A stack, merged from all its files.
@@ -169,110 +170,110 @@ pub struct Loaded {
     pub remarks: Remarks,
     sources: Vec<(String, Node)>,
     /// Services that are in no active profile.
-    left_out: BTreeSet<String>,
+    inactive: BTreeSet<String>,
 }
 
 /// Parses stack files in order; the first file has no special role. The files that they include or
 /// extend must be in `files`: see [`with_included`].
-pub fn read(files: &[File], surroundings: Surroundings) -> Result<Draft, Problem> {
-    let mut draft = read_all(files, surroundings).map_err(|problem| with_cause(problem, files))?;
-    let false_spaces = files.iter().filter_map(false_space);
-    let warnings = &mut draft.remarks.warnings;
-    warnings.extend(false_spaces.map(|problem| problem.to_string()));
+pub fn read(files: &[File], context: Surroundings) -> Result<Draft, ComposeError> {
+    let mut draft = read_all(files, context).map_err(|problem| with_cause(problem, files))?;
+    let fake_spaces = files.iter().filter_map(find_fake_space);
+    let warnings = &mut draft.warnings.warnings;
+    warnings.extend(fake_spaces.map(|problem| problem.to_string()));
     Ok(draft)
 }
 
-fn false_space(file: &File) -> Option<Problem> {
-    encoding::false_space(&file.text).map(|problem| problem.of_file(&file.name))
+fn find_fake_space(file: &File) -> Option<ComposeError> {
+    encoding::find_fake_space(&file.text).map(|problem| problem.in_file(&file.name))
 }
 
 /// An invisible character makes the parser report something else, so name it too.
-fn with_cause(problem: Problem, files: &[File]) -> Problem {
+fn with_cause(problem: ComposeError, files: &[File]) -> ComposeError {
     let file = files.iter().find(|file| file.name == problem.file);
-    match file.and_then(false_space) {
+    match file.and_then(find_fake_space) {
         Some(cause) => problem.followed_by(&cause),
         None => problem,
     }
 }
 
-fn read_all(files: &[File], surroundings: Surroundings) -> Result<Draft, Problem> {
+fn read_all(files: &[File], context: Surroundings) -> Result<Draft, ComposeError> {
     let mut draft = Draft {
         files: Vec::new(),
         sources: Vec::new(),
-        remarks: Remarks::default(),
-        left_out: BTreeSet::new(),
+        warnings: Remarks::default(),
+        inactive: BTreeSet::new(),
     };
     let mut bases = Bases::new();
-    let parsed = parse_all(files, &surroundings, &mut draft.remarks)?;
-    for (file, top, selection) in parsed {
-        draft.left_out.extend(selection.left_out.iter().cloned());
-        let surroundings = surroundings.of(file);
+    let parsed = parse_all(files, &context, &mut draft.warnings)?;
+    for (file, root, selection) in parsed {
+        draft.inactive.extend(selection.inactive.iter().cloned());
+        let context = context.for_file(file);
         let apart = files.iter().take(file.apart);
         let apart = apart.filter(|file| !file.is_base).count();
         let earlier = draft.files.iter_mut().skip(apart);
         for layer in earlier.filter(|_| !file.is_base) {
             for path in &selection.replaced {
-                layer.stack.forget(path);
+                layer.stack.reset(path);
             }
         }
         // Discard most warnings of a base file: only its services are used.
-        let mut unheard = Remarks::default();
+        let mut discarded = Remarks::default();
         let remarks = match file.is_base {
-            true => &mut unheard,
-            false => &mut draft.remarks,
+            true => &mut discarded,
+            false => &mut draft.warnings,
         };
-        let stack = make(file, &top, selection, &surroundings, &bases, remarks);
+        let stack = build_stack(file, &root, selection, &context, &bases, remarks);
         if file.is_base {
-            let sources = [(file.name.clone(), top)];
-            let located = |problem: Problem| problem.of_file(&file.name).located(&sources);
+            let sources = [(file.name.clone(), root)];
+            let located = |problem: ComposeError| problem.in_file(&file.name).locate(&sources);
             bases.insert(file.name.clone(), stack.map_err(located)?.services);
-            let dropped = &mut draft.remarks.ineffective.dropped;
-            dropped.append(&mut unheard.ineffective.dropped);
+            let dropped = &mut draft.warnings.ineffective.dropped;
+            dropped.append(&mut discarded.ineffective.dropped);
             continue;
         }
-        draft.sources.push((file.name.clone(), top));
-        let located = |problem: Problem| problem.of_file(&file.name).located(&draft.sources);
-        draft.files.push(Layer {
+        draft.sources.push((file.name.clone(), root));
+        let located = |problem: ComposeError| problem.in_file(&file.name).locate(&draft.sources);
+        draft.files.push(StackLayer {
             name: file.name.clone(),
             stack: stack.map_err(located)?,
-            surroundings,
+            context,
         });
     }
-    resolve::version(&mut draft.files, &draft.sources)?;
+    resolve::unify_versions(&mut draft.files, &draft.sources)?;
     Ok(draft)
 }
 
 /// Builds the stack of a single file, before merging.
-fn make(
+fn build_stack(
     file: &File,
-    top: &Node,
+    root: &Node,
     selection: Selection,
-    surroundings: &Surroundings,
+    context: &Surroundings,
     bases: &Bases,
     remarks: &mut Remarks,
-) -> Result<Stack, Problem> {
-    let mut stack = Stack::read(top, &mut remarks.ineffective.dropped)?;
-    let folder = &surroundings.folder;
-    let selected = selection.apply(&mut stack, bases, folder);
+) -> Result<Stack, ComposeError> {
+    let mut stack = Stack::read(root, &mut remarks.ineffective.dropped)?;
+    let dir = &context.folder;
+    let selected = selection.apply(&mut stack, bases, dir);
     selected.map_err(|problem| problem.within("services"))?;
-    resolve::file(&mut stack, surroundings, remarks)?;
+    resolve::resolve_file(&mut stack, context, remarks)?;
     if file.folder.is_none() {
         return Ok(stack);
     }
     // Resolve paths and variables now: this file's directory and variables are its own.
     for service in stack.services.values_mut() {
         for file in &mut service.env_file.0 {
-            file.path = resolve::absolute(folder, &file.path);
+            file.path = resolve::absolute_path(dir, &file.path);
         }
         for path in &mut service.label_file.0 {
-            *path = resolve::absolute(folder, path);
+            *path = resolve::absolute_path(dir, path);
         }
         for option in &mut service.security_opt {
-            option.start_from(folder);
+            option.resolve_path(dir);
         }
         let environment = service.environment.0.iter_mut();
         for (name, value) in environment.filter(|(_, value)| value.is_none()) {
-            *value = surroundings.variable(name);
+            *value = context.variable(name);
         }
     }
     Ok(stack)
@@ -281,32 +282,32 @@ fn make(
 /// Parses all files and selects the active services, which depends on all files together.
 fn parse_all<'a>(
     files: &'a [File],
-    surroundings: &Surroundings,
+    context: &Surroundings,
     remarks: &mut Remarks,
-) -> Result<Vec<(&'a File, Node, Selection)>, Problem> {
+) -> Result<Vec<(&'a File, Node, Selection)>, ComposeError> {
     let mut parsed: Vec<(&File, Node, Selection)> = Vec::new();
     for file in files {
-        let (top, selection) = parse(file, &surroundings.of(file), remarks)
-            .map_err(|problem| problem.of_file(&file.name))?;
+        let (root, selection) = parse(file, &context.for_file(file), remarks)
+            .map_err(|problem| problem.in_file(&file.name))?;
         let earlier = parsed.iter_mut().skip(file.apart);
         for (_, _, earlier) in earlier.filter(|_| !file.is_base) {
             selection.replace_profiles(earlier);
         }
-        parsed.push((file, top, selection));
+        parsed.push((file, root, selection));
     }
-    let active = surroundings.variable(PROFILES).unwrap_or_default();
+    let active = context.variable(PROFILES).unwrap_or_default();
     let own = parsed.iter().filter(|(file, ..)| !file.is_base);
-    let left_out = select::left_out(own.map(|(_, _, selection)| selection), &active);
-    if left_out.is_empty() {
+    let inactive = select::inactive_services(own.map(|(_, _, selection)| selection), &active);
+    if inactive.is_empty() {
         return Ok(parsed);
     }
-    let names: Vec<&str> = left_out.iter().map(String::as_str).collect();
+    let names: Vec<&str> = inactive.iter().map(String::as_str).collect();
     remarks.warnings.push(format!(
         "left out, for none of their profiles is active (--profile, or {PROFILES}): {}",
         names.join(", ")
     ));
     for (_, _, selection) in parsed.iter_mut().filter(|(file, ..)| !file.is_base) {
-        selection.left_out.clone_from(&left_out);
+        selection.inactive.clone_from(&inactive);
     }
     Ok(parsed)
 }
@@ -314,43 +315,49 @@ fn parse_all<'a>(
 /// Parses a file, substitutes its variables and translates Compose keys to stack file keys.
 fn parse(
     file: &File,
-    surroundings: &Surroundings,
+    context: &Surroundings,
     remarks: &mut Remarks,
-) -> Result<(Node, Selection), Problem> {
+) -> Result<(Node, Selection), ComposeError> {
     let mut selection = Selection::default();
-    let (entries, more) = read::document(&file.text)?;
-    let mut top = Node {
-        place: Place { line: 1, column: 1 },
+    let (entries, more) = read::read_document(&file.text)?;
+    let mut root = Node {
+        position: Position { line: 1, column: 1 },
         value: Value::Map(entries),
         ..Node::default()
     };
     let ignored = "only the first YAML document is read, as by docker stack, so the rest is \
         ignored: merge it into the first, or move it to a second file";
-    let mut warnings = Vec::from_iter(more.map(|place| Problem::new(place, ignored)));
-    if surroundings.interpolates {
-        let lookup = |name: &str| surroundings.variable(name);
-        interpolate::interpolate(&mut top, &lookup, &mut warnings)?;
+    let mut warnings = Vec::from_iter(more.map(|position| ComposeError::new(position, ignored)));
+    if context.interpolates {
+        let lookup = |name: &str| context.variable(name);
+        interpolate::interpolate(&mut root, &lookup, &mut warnings)?;
     }
-    let located = warnings.into_iter().map(|of| of.of_file(&file.name));
-    remarks.warnings.extend(located.map(|of| of.to_string()));
-    if let Value::Map(entries) = &mut top.value {
-        let asked = extensions::Asked::of(entries)?;
+    let located = warnings
+        .into_iter()
+        .map(|warning| warning.in_file(&file.name));
+    remarks
+        .warnings
+        .extend(located.map(|warning| warning.to_string()));
+    if let Value::Map(entries) = &mut root.value {
+        let defaults = extensions::ExtensionDefaults::parse(entries)?;
         // The included files were loaded earlier.
         entries.retain(|entry| entry.key != "include");
         let services = section(entries, "services");
-        selection = Selection::take(services).map_err(|problem| problem.within("services"))?;
+        selection = Selection::extract(services).map_err(|problem| problem.within("services"))?;
         for service in services {
-            docker_keys::translate(&mut service.node, asked, &mut remarks.ineffective)
+            docker_keys::translate(&mut service.node, defaults, &mut remarks.ineffective)
                 .map_err(|problem| problem.within(&service.key).within("services"))?;
         }
     }
-    selection.replaced.extend(replace::take(&mut top)?);
-    Ok((top, selection))
+    selection
+        .replaced
+        .extend(replace::take_replaced_paths(&mut root)?);
+    Ok((root, selection))
 }
 
 /// Returns the entries of a top-level section.
-fn section<'a>(top: &'a mut [Entry], name: &str) -> &'a mut [Entry] {
-    match top.iter_mut().find(|entry| entry.key == name) {
+fn section<'a>(root: &'a mut [Entry], name: &str) -> &'a mut [Entry] {
+    match root.iter_mut().find(|entry| entry.key == name) {
         Some(Entry {
             node:
                 Node {
@@ -369,7 +376,7 @@ impl Draft {
         self.files.iter().flat_map(|layer| {
             let services = layer.stack.services.values();
             let files = services.flat_map(Service::named_files);
-            files.map(move |path| resolve::absolute(&layer.surroundings.folder, path))
+            files.map(move |path| resolve::absolute_path(&layer.context.folder, path))
         })
     }
 
@@ -378,32 +385,36 @@ impl Draft {
     pub fn finish(
         self,
         read: &BTreeMap<String, Result<String, String>>,
-    ) -> Result<Loaded, Problem> {
-        let mut whole: Option<Stack> = None;
-        let mut remarks = self.remarks;
+    ) -> Result<Loaded, ComposeError> {
+        let mut merged: Option<Stack> = None;
+        let mut remarks = self.warnings;
         for layer in self.files {
             let mut stack = layer.stack;
             for (service_name, service) in &mut stack.services {
                 let warnings = &mut remarks.warnings;
-                resolve::named_files(service, &layer.surroundings, read, warnings).map_err(
+                resolve::apply_referenced_files(service, &layer.context, read, warnings).map_err(
                     |problem| {
                         let problem = problem.within(service_name).within("services");
-                        problem.of_file(&layer.name).located(&self.sources)
+                        problem.in_file(&layer.name).locate(&self.sources)
                     },
                 )?;
             }
-            match &mut whole {
-                Some(whole) => whole.add(stack),
-                None => whole = Some(stack),
+            match &mut merged {
+                Some(merged) => merged.merge_stack(stack),
+                None => merged = Some(stack),
             }
         }
-        let mut stack = whole.unwrap_or_default();
+        let mut stack = merged.unwrap_or_default();
         let names = stack.services.keys().cloned().collect();
         for service in stack.services.values_mut() {
-            extensions::wait(service, &names);
+            extensions::set_depends_label(service, &names);
         }
-        remarks.warnings.extend(specs::passed_over(&stack));
-        remarks.warnings.extend(specs::discarded(&stack));
+        remarks
+            .warnings
+            .extend(specs::ignored_address_warnings(&stack));
+        remarks
+            .warnings
+            .extend(specs::discarded_port_warnings(&stack));
         // Several services may share a file or an anchor.
         let mut seen = BTreeSet::new();
         remarks
@@ -413,16 +424,16 @@ impl Draft {
             stack,
             remarks,
             sources: self.sources,
-            left_out: self.left_out,
+            inactive: self.inactive,
         })
     }
 }
 
 impl Loaded {
     /// Returns the API specs for deploying the stack as `name`.
-    pub fn specs(&self, name: &str) -> Result<Specs, Problem> {
-        let specs = specs::specs(&self.stack, &self.left_out, name);
-        specs.map_err(|problem| problem.located(&self.sources))
+    pub fn specs(&self, name: &str) -> Result<Specs, ComposeError> {
+        let specs = specs::build_specs(&self.stack, &self.inactive, name);
+        specs.map_err(|problem| problem.locate(&self.sources))
     }
 }
 
@@ -431,16 +442,19 @@ impl Service {
     fn named_files(&self) -> impl Iterator<Item = &str> {
         let variables = self.env_file.0.iter().map(|file| file.path.as_str());
         let labels = self.label_file.0.iter().map(String::as_str);
-        let rights = self.security_opt.iter().filter_map(SecurityOption::file);
-        variables.chain(labels).chain(rights)
+        let profiles = self
+            .security_opt
+            .iter()
+            .filter_map(SecurityOption::profile_path);
+        variables.chain(labels).chain(profiles)
     }
 }
 
 impl Stack {
     /// Merges a later file's stack into this one. Services are merged; all other objects are
     /// replaced by name.
-    fn add(&mut self, over: Self) {
-        self.services.lay_over(over.services);
+    fn merge_stack(&mut self, over: Self) {
+        self.services.merge_from(over.services);
         self.networks.extend(over.networks);
         self.volumes.extend(over.volumes);
         self.secrets.extend(over.secrets);
@@ -449,8 +463,8 @@ impl Stack {
 
     /// Prints the stack as YAML in long syntax, exactly as Docker's client does.
     pub fn to_yaml(&self) -> String {
-        let mut top = self.print();
-        if let Value::Map(entries) = &mut top
+        let mut root = self.print();
+        if let Value::Map(entries) = &mut root
             && self.services.is_empty()
         {
             let services = Entry {
@@ -460,6 +474,6 @@ impl Stack {
             };
             entries.insert(1, services);
         }
-        print::document(&top)
+        print::print_document(&root)
     }
 }

@@ -7,8 +7,8 @@ use super::ports::Ports;
 use super::references::References;
 use super::security::SecurityOption;
 use super::value::{
-    Attachments, Bytes, Command, Dependencies, Duration, EnvFiles, Environment, External, Hosts,
-    Pairs, Ratio, Scalar, Test, Texts, Ulimit, Variable,
+    Attachments, Bytes, Command, Dependencies, Duration, EnvFiles, Environment, External,
+    HealthTest, Hosts, Pairs, Ratio, Scalar, StringList, Ulimit, Variable,
 };
 use std::collections::BTreeMap;
 
@@ -41,8 +41,8 @@ record! {
         depends_on: Dependencies = "depends_on",
         deploy: Deploy = "deploy",
         devices: Vec<String> = "devices",
-        dns: Texts = "dns",
-        dns_search: Texts = "dns_search",
+        dns: StringList = "dns",
+        dns_search: StringList = "dns_search",
         domainname: String = "domainname",
         entrypoint: Command = "entrypoint",
         environment: Environment = "environment",
@@ -74,7 +74,7 @@ record! {
         stop_grace_period: Option<Duration> = "stop_grace_period",
         stop_signal: String = "stop_signal",
         sysctls: Pairs = "sysctls",
-        tmpfs: Texts = "tmpfs",
+        tmpfs: StringList = "tmpfs",
         tty: bool = "tty",
         ulimits: BTreeMap<String, Ulimit> = "ulimits",
         user: String = "user",
@@ -86,7 +86,7 @@ record! {
         dns_opt: Vec<String> = "dns_opt",
         group_add: Vec<Scalar> = "group_add",
         /// Once these files are read, their labels are added to `labels`.
-        label_file: Texts = "label_file",
+        label_file: StringList = "label_file",
     }
     ignored [
         "annotations", "attach", "blkio_config", "cgroup", "cpu_count", "cpu_percent", "cpu_period",
@@ -103,7 +103,7 @@ record! {
         dockerfile: String = "dockerfile",
         args: Environment = "args",
         labels: Pairs = "labels",
-        cache_from: Texts = "cache_from",
+        cache_from: StringList = "cache_from",
         extra_hosts: Hosts = "extra_hosts",
         network: String = "network",
         target: String = "target",
@@ -141,7 +141,7 @@ record! {
 
 record! {
     pub struct Healthcheck {
-        test: Test = "test",
+        test: HealthTest = "test",
         timeout: Option<Duration> = "timeout",
         interval: Option<Duration> = "interval",
         retries: Option<u64> = "retries",

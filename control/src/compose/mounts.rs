@@ -1,8 +1,8 @@
 //! A service's mounts, in short syntax (`data:/var/lib:ro`) or long syntax.
 
 use super::node::{Node, Value};
-use super::part::{Dropped, Part, lay_over_by_key, record};
-use super::problem::Problem;
+use super::part::{DroppedKeys, Section, merge_by_key, record};
+use super::problem::ComposeError;
 use super::references::Mode;
 
 record! {
@@ -62,14 +62,16 @@ record! {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Mounts(pub Vec<Mount>);
 
-impl Part for Mounts {
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
+impl Section for Mounts {
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let mount = |(number, item): (usize, &Node)| {
             let mount = match &item.value {
-                Value::Text(text) => short(text).map_err(|what| item.wrong(what)),
+                Value::Text(text) => {
+                    parse_short_syntax(text).map_err(|message| item.error(message))
+                }
                 _ => Mount::read(item, dropped).and_then(|mount| match mount.kind.as_str() {
                     "" => {
-                        Err(item.wrong("type is required: volume, bind, tmpfs, image or cluster"))
+                        Err(item.error("type is required: volume, bind, tmpfs, image or cluster"))
                     }
                     _ => Ok(mount),
                 }),
@@ -81,8 +83,8 @@ impl Part for Mounts {
     }
 
     /// A later file's mount replaces the one with the same target.
-    fn lay_over(&mut self, over: Self) {
-        lay_over_by_key(&mut self.0, over.0, |mount| mount.target.clone());
+    fn merge_from(&mut self, over: Self) {
+        merge_by_key(&mut self.0, over.0, |mount| mount.target.clone());
     }
     fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -94,7 +96,7 @@ impl Part for Mounts {
 
 /// Parses `[SOURCE:]TARGET[:OPTION,...]`. A single letter before a colon is a Windows drive, as in
 /// Docker's client.
-fn short(text: &str) -> Result<Mount, String> {
+fn parse_short_syntax(text: &str) -> Result<Mount, String> {
     let mut mount = Mount::default();
     if text.is_empty() {
         return Err("invalid empty volume spec".to_owned());
@@ -111,7 +113,7 @@ fn short(text: &str) -> Result<Mount, String> {
             && letters.next().is_some_and(char::is_alphabetic)
             && letters.next().is_none();
     }
-    let invalid = |what: &str| Err(format!("invalid spec: {text}: {what}"));
+    let invalid = |message: &str| Err(format!("invalid spec: {text}: {message}"));
     if text.len() > 2 && parts.iter().any(String::is_empty) {
         return invalid("empty section between colons");
     }
@@ -123,7 +125,7 @@ fn short(text: &str) -> Result<Mount, String> {
             target.clone_into(&mut mount.target);
             match options {
                 [] => {}
-                [options] => set(&mut mount, options),
+                [options] => apply_options(&mut mount, options),
                 _ => return invalid("too many colons"),
             }
         }
@@ -135,7 +137,7 @@ fn short(text: &str) -> Result<Mount, String> {
 }
 
 /// Applies the known options and ignores the others, as Docker's client does.
-fn set(mount: &mut Mount, options: &str) {
+fn apply_options(mount: &mut Mount, options: &str) {
     const PROPAGATIONS: &[&str] = &[
         "private", "rprivate", "shared", "rshared", "slave", "rslave",
     ];
@@ -180,7 +182,7 @@ mod tests {
             ("C:\\x:/x", "bind", "C:\\x", "/x", false),
             ("a:/a", "volume", "", "a:/a", false),
         ] {
-            let mount = short(text).expect(text);
+            let mount = parse_short_syntax(text).expect(text);
             let read = (
                 mount.kind.as_str(),
                 mount.source.as_str(),
@@ -189,7 +191,7 @@ mod tests {
             );
             assert_eq!(read, (kind, source, target, read_only), "{text}");
         }
-        let mount = short("/a:/b:rshared").expect("it is a bind");
+        let mount = parse_short_syntax("/a:/b:rshared").expect("it is a bind");
         assert_eq!(
             mount.bind.map(|bind| bind.propagation),
             Some("rshared".into())
@@ -199,7 +201,7 @@ mod tests {
     #[test]
     fn invalid_mounts_are_rejected() {
         for text in ["", "data::ro", ":/data", "data:/data:ro:x", "data:"] {
-            assert!(short(text).is_err(), "{text}");
+            assert!(parse_short_syntax(text).is_err(), "{text}");
         }
     }
 }

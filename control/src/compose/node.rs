@@ -1,25 +1,25 @@
 //! The syntax tree of a stack file, with a source position for every value.
 
-use super::problem::{Place, Problem};
+use super::problem::{ComposeError, Position};
 
 /// A value and its position in the file.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Node {
-    pub(super) place: Place,
+    pub(super) position: Position,
     pub(super) value: Value,
-    pub(super) merge: Merge,
+    pub(super) merge: MergeMode,
 }
 
 /// How a value combines with the same field of an earlier file or an extended service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Merge {
+pub(super) enum MergeMode {
     /// Merges the earlier and the later file's values, by the usual rule for the field.
     #[default]
-    Both,
+    Combine,
     /// `!override`: use only the new value.
-    New,
+    Override,
     /// `!reset`: discard both values.
-    Neither,
+    Reset,
 }
 
 /// The YAML value types that stack files need.
@@ -41,7 +41,7 @@ pub(super) enum Value {
 pub(super) struct Entry {
     pub(super) key: String,
     /// The position of the key.
-    pub(super) place: Place,
+    pub(super) position: Position,
     pub(super) node: Node,
 }
 
@@ -63,7 +63,7 @@ impl Value {
     pub(super) fn map<K: Into<String>>(entries: impl IntoIterator<Item = (K, Self)>) -> Self {
         let entry = |(key, value): (K, Self)| Entry {
             key: key.into(),
-            place: Place::default(),
+            position: Position::default(),
             node: value.into(),
         };
         Self::Map(entries.into_iter().map(entry).collect())
@@ -78,14 +78,14 @@ impl Value {
 impl Node {
     /// Follows a path of keys and indexes as far as it exists. Returns the depth and the position
     /// reached.
-    pub(super) fn reach<'a>(&self, path: impl Iterator<Item = &'a str>) -> (usize, Place) {
+    pub(super) fn locate<'a>(&self, path: impl Iterator<Item = &'a str>) -> (usize, Position) {
         let mut reached = (0, self);
-        for word in path {
+        for key in path {
             let next = match &reached.1.value {
-                Value::Map(entries) => entries.iter().find(|e| e.key == word).map(|e| &e.node),
+                Value::Map(entries) => entries.iter().find(|e| e.key == key).map(|e| &e.node),
                 Value::List(items) => {
-                    let by_number = word.parse().ok().and_then(|at: usize| items.get(at));
-                    by_number.or_else(|| items.iter().find(|item| item.value == Value::text(word)))
+                    let by_number = key.parse().ok().and_then(|at: usize| items.get(at));
+                    by_number.or_else(|| items.iter().find(|item| item.value == Value::text(key)))
                 }
                 _ => None,
             };
@@ -94,14 +94,14 @@ impl Node {
             };
             reached = (reached.0 + 1, next);
         }
-        (reached.0, reached.1.place)
+        (reached.0, reached.1.position)
     }
 
     /// Rejects `!reset` and `!override` on a node where they would have no effect.
-    pub(super) fn merges(&self) -> Result<(), Problem> {
+    pub(super) fn reject_merge_tag(&self) -> Result<(), ComposeError> {
         match self.merge {
-            Merge::Both => Ok(()),
-            Merge::New | Merge::Neither => Err(self.wrong(
+            MergeMode::Combine => Ok(()),
+            MergeMode::Override | MergeMode::Reset => Err(self.error(
                 "has the tag !reset or !override, which only a named entry or a whole field can \
                  have, but not extends and include: put it there, or leave it out",
             )),
@@ -109,59 +109,59 @@ impl Node {
     }
 
     /// Returns an error at this node's position.
-    pub(super) fn wrong(&self, what: impl Into<String>) -> Problem {
-        Problem::new(self.place, what)
+    pub(super) fn error(&self, what: impl Into<String>) -> ComposeError {
+        ComposeError::new(self.position, what)
     }
 
     /// Returns a type error, worded as in Docker.
-    pub(super) fn must_be(&self, what: &str) -> Problem {
+    pub(super) fn type_error(&self, what: &str) -> ComposeError {
         let found = match &self.value {
-            Value::Null => return self.wrong(format!("must be {what}, but has no value")),
-            Value::Text(text) => format!("{:?}", shortened(text)),
+            Value::Null => return self.error(format!("must be {what}, but has no value")),
+            Value::Text(text) => format!("{:?}", truncate(text)),
             Value::List(_) => "a list".to_owned(),
             Value::Map(_) => "a mapping".to_owned(),
-            scalar => super::scalar::shown(scalar).unwrap_or_default(),
+            scalar => super::scalar::to_text(scalar).unwrap_or_default(),
         };
-        self.wrong(format!("must be {what}, not {found}"))
+        self.error(format!("must be {what}, not {found}"))
     }
 
     /// Returns the entries of a mapping. Null counts as empty.
-    pub(super) fn entries(&self) -> Result<&[Entry], Problem> {
+    pub(super) fn entries(&self) -> Result<&[Entry], ComposeError> {
         match &self.value {
             Value::Map(entries) => Ok(entries),
             Value::Null => Ok(&[]),
-            _ => Err(self.must_be("a mapping")),
+            _ => Err(self.type_error("a mapping")),
         }
     }
 
     /// Returns the items of a list. Null counts as empty.
-    pub(super) fn items(&self) -> Result<&[Self], Problem> {
+    pub(super) fn items(&self) -> Result<&[Self], ComposeError> {
         match &self.value {
             Value::List(items) => Ok(items),
             Value::Null => Ok(&[]),
-            _ => Err(self.must_be("a list")),
+            _ => Err(self.type_error("a list")),
         }
     }
 
     /// Returns a string. Numbers are rejected, because `user: 0100` would become 64.
-    pub(super) fn text(&self) -> Result<&str, Problem> {
+    pub(super) fn text(&self) -> Result<&str, ComposeError> {
         match &self.value {
             Value::Text(text) => Ok(text),
-            Value::Null | Value::List(_) | Value::Map(_) => Err(self.must_be("a string")),
+            Value::Null | Value::List(_) | Value::Map(_) => Err(self.type_error("a string")),
             scalar => {
-                let shown = super::scalar::shown(scalar).unwrap_or_default();
-                Err(self.wrong(format!("must be a string, not {shown}: put it in quotes")))
+                let shown = super::scalar::to_text(scalar).unwrap_or_default();
+                Err(self.error(format!("must be a string, not {shown}: put it in quotes")))
             }
         }
     }
 
     /// Returns a string, number or boolean as text, formatted as by Docker's client.
-    pub(super) fn scalar(&self) -> Result<String, Problem> {
-        super::scalar::shown(&self.value).ok_or_else(|| self.must_be("a string or a number"))
+    pub(super) fn scalar(&self) -> Result<String, ComposeError> {
+        super::scalar::to_text(&self.value).ok_or_else(|| self.type_error("a string or a number"))
     }
 
     /// Returns an integer. Also accepts a string, which quoting or a variable produces.
-    pub(super) fn integer(&self) -> Result<i64, Problem> {
+    pub(super) fn integer(&self) -> Result<i64, ComposeError> {
         let number = match &self.value {
             Value::Int(number) => i64::try_from(*number).ok(),
             Value::Float(number) if number.fract() == 0.0 && number.abs() < 1e15 => {
@@ -170,16 +170,16 @@ impl Node {
             Value::Text(text) => text.parse().ok(),
             _ => None,
         };
-        number.ok_or_else(|| self.must_be("an integer"))
+        number.ok_or_else(|| self.type_error("an integer"))
     }
 
     /// Returns a non-negative integer.
-    pub(super) fn count(&self) -> Result<u64, Problem> {
-        u64::try_from(self.integer()?).map_err(|_| self.must_be("0 or more"))
+    pub(super) fn count(&self) -> Result<u64, ComposeError> {
+        u64::try_from(self.integer()?).map_err(|_| self.type_error("0 or more"))
     }
 
     /// Returns a finite number. Also accepts a string, which quoting or a variable produces.
-    pub(super) fn float(&self) -> Result<f64, Problem> {
+    pub(super) fn float(&self) -> Result<f64, ComposeError> {
         let number = match &self.value {
             Value::Int(number) => Some(*number as f64),
             Value::Float(number) => Some(*number),
@@ -188,25 +188,25 @@ impl Node {
         };
         number
             .filter(|number| number.is_finite())
-            .ok_or_else(|| self.must_be("a number"))
+            .ok_or_else(|| self.type_error("a number"))
     }
 
     /// Returns a boolean. Also accepts the YAML 1.1 forms, such as `yes` and `off`.
-    pub(super) fn boolean(&self) -> Result<bool, Problem> {
+    pub(super) fn boolean(&self) -> Result<bool, ComposeError> {
         match &self.value {
-            Value::Bool(is) => Ok(*is),
+            Value::Bool(value) => Ok(*value),
             Value::Text(text) => match text.to_ascii_lowercase().as_str() {
                 "y" | "yes" | "true" | "on" => Ok(true),
                 "n" | "no" | "false" | "off" => Ok(false),
-                _ => Err(self.must_be("true or false")),
+                _ => Err(self.type_error("true or false")),
             },
-            _ => Err(self.must_be("true or false")),
+            _ => Err(self.type_error("true or false")),
         }
     }
 }
 
 /// Truncates a long text for an error message.
-fn shortened(text: &str) -> String {
+fn truncate(text: &str) -> String {
     /// Enough to find it in the file.
     const CHARS_MAX: usize = 60;
     match text.char_indices().nth(CHARS_MAX) {

@@ -5,25 +5,25 @@
 //! their own modules.
 
 use super::node::{Node, Value};
-use super::print::natural;
-use super::problem::{Problem, nearest};
+use super::print::natural_cmp;
+use super::problem::{ComposeError, closest_match};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A part of a stack file.
-pub(super) trait Part: Sized + Default {
+pub(super) trait Section: Sized + Default {
     /// Parses the part from any of its syntaxes.
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem>;
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError>;
 
     /// Merges a later file's part into this one. An empty value does not override.
-    fn lay_over(&mut self, over: Self);
+    fn merge_from(&mut self, over: Self);
     /// Merges a value that the later file is known to state, so that even an empty one may win.
-    fn lay_stated_over(&mut self, over: Self) {
-        self.lay_over(over);
+    fn merge_explicit(&mut self, over: Self) {
+        self.merge_from(over);
     }
 
     /// Resets the value at `path`. Resets the whole part if the path is empty or the part has no
     /// named children.
-    fn forget(&mut self, _path: &[String]) {
+    fn reset(&mut self, _path: &[String]) {
         *self = Self::default();
     }
 
@@ -36,26 +36,26 @@ pub(super) trait Part: Sized + Default {
 
 /// The Compose Specification fields that were present but dropped, because a swarm does not use
 /// them.
-pub(super) type Dropped = BTreeSet<String>;
+pub(super) type DroppedKeys = BTreeSet<String>;
 
 /// Handles an unknown field: records it as dropped if it is in `ignored`, and otherwise returns an
 /// error with a suggestion.
-pub(super) fn unknown(
+pub(super) fn handle_unknown_key(
     key: &super::node::Entry,
     known: &[&'static str],
     ignored: &[&'static str],
-    dropped: &mut Dropped,
-) -> Result<(), Problem> {
+    dropped: &mut DroppedKeys,
+) -> Result<(), ComposeError> {
     if ignored.contains(&key.key.as_str()) {
         dropped.insert(key.key.clone());
         return Ok(());
     }
-    let hint = match nearest(&key.key, known.iter().copied()) {
-        Some(word) => format!(": did you mean {word}?"),
+    let hint = match closest_match(&key.key, known.iter().copied()) {
+        Some(name) => format!(": did you mean {name}?"),
         None => String::new(),
     };
-    let what = format!("Additional property {} is not allowed{hint}", key.key);
-    Err(Problem::new(key.place, what))
+    let message = format!("Additional property {} is not allowed{hint}", key.key);
+    Err(ComposeError::new(key.position, message))
 }
 
 /// Declares a record of a stack file. `"word"` is the field's name in the file;
@@ -81,39 +81,39 @@ macro_rules! record {
             const WORDS: &[&str] = &[$( $word ),*];
         }
 
-        impl $crate::compose::part::Part for $name {
+        impl $crate::compose::part::Section for $name {
             fn read(
                 node: &$crate::compose::node::Node,
-                dropped: &mut $crate::compose::part::Dropped,
-            ) -> Result<Self, $crate::compose::problem::Problem> {
+                dropped: &mut $crate::compose::part::DroppedKeys,
+            ) -> Result<Self, $crate::compose::problem::ComposeError> {
                 let ignored = &[$( $( $ignored ),* )?];
                 let mut record = Self::default();
                 for entry in node.entries()? {
                     match entry.key.as_str() {
                         $( $word => {
-                            record.$field = $crate::compose::part::Part::read(&entry.node, dropped)
+                            record.$field = $crate::compose::part::Section::read(&entry.node, dropped)
                                 .map_err(|problem| problem.within($word))?;
                         } )*
                         key if key.starts_with("x-") => record.extensions.add(entry),
-                        _ => $crate::compose::part::unknown(entry, Self::WORDS, ignored, dropped)?,
+                        _ => $crate::compose::part::handle_unknown_key(entry, Self::WORDS, ignored, dropped)?,
                     }
                 }
                 Ok(record)
             }
 
-            fn lay_over(&mut self, over: Self) {
-                $( self.$field.lay_over(over.$field); )*
-                self.extensions.lay_over(over.extensions);
+            fn merge_from(&mut self, over: Self) {
+                $( self.$field.merge_from(over.$field); )*
+                self.extensions.merge_from(over.extensions);
             }
 
-            fn forget(&mut self, path: &[String]) {
+            fn reset(&mut self, path: &[String]) {
                 let Some(first) = path.first() else {
                     *self = Self::default();
                     return;
                 };
                 match first.as_str() {
-                    $( $word => self.$field.forget(&path[1..]), )*
-                    key if key.starts_with("x-") => self.extensions.forget(path),
+                    $( $word => self.$field.reset(&path[1..]), )*
+                    key if key.starts_with("x-") => self.extensions.reset(path),
                     _ => {}
                 }
             }
@@ -127,7 +127,7 @@ macro_rules! record {
                 $( if !self.$field.is_empty() {
                     entries.push(($word.to_owned(), self.$field.print()));
                 } )*
-                entries.extend(self.extensions.printed());
+                entries.extend(self.extensions.to_entries());
                 $crate::compose::node::Value::map(entries)
             }
         }
@@ -135,11 +135,11 @@ macro_rules! record {
 }
 pub(super) use record;
 
-impl Part for String {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
+impl Section for String {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
         node.text().map(str::to_owned)
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         if !over.is_empty() {
             *self = over;
         }
@@ -152,11 +152,11 @@ impl Part for String {
     }
 }
 
-impl Part for bool {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
+impl Section for bool {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
         node.boolean()
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         *self |= over;
     }
     fn is_empty(&self) -> bool {
@@ -167,11 +167,11 @@ impl Part for bool {
     }
 }
 
-impl Part for i64 {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
+impl Section for i64 {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
         node.integer()
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         if over != 0 {
             *self = over;
         }
@@ -186,16 +186,16 @@ impl Part for i64 {
 
 /// A count. In an `Option`, 0 overrides an earlier file's value, because zero replicas is a valid
 /// request. Elsewhere 0 means that the file did not set the field.
-impl Part for u64 {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
+impl Section for u64 {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
         node.count()
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         if over != 0 {
             *self = over;
         }
     }
-    fn lay_stated_over(&mut self, over: Self) {
+    fn merge_explicit(&mut self, over: Self) {
         *self = over;
     }
     fn is_empty(&self) -> bool {
@@ -207,23 +207,23 @@ impl Part for u64 {
 }
 
 /// An optional part. If present, it is printed even when it is empty.
-impl<T: Part> Part for Option<T> {
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
+impl<T: Section> Section for Option<T> {
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
         match node.value {
             Value::Null => Ok(None),
             _ => T::read(node, dropped).map(Some),
         }
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         match (self.as_mut(), over) {
-            (Some(part), Some(over)) => part.lay_stated_over(over),
+            (Some(part), Some(over)) => part.merge_explicit(over),
             (None, over) => *self = over,
             (Some(_), None) => {}
         }
     }
-    fn forget(&mut self, path: &[String]) {
+    fn reset(&mut self, path: &[String]) {
         match self {
-            Some(part) if !path.is_empty() => part.forget(path),
+            Some(part) if !path.is_empty() => part.reset(path),
             _ => *self = None,
         }
     }
@@ -235,8 +235,8 @@ impl<T: Part> Part for Option<T> {
     }
 }
 
-impl<T: Part> Part for Vec<T> {
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
+impl<T: Section> Section for Vec<T> {
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let items = node.items()?.iter().enumerate();
         items
             .map(|(number, item)| {
@@ -244,7 +244,7 @@ impl<T: Part> Part for Vec<T> {
             })
             .collect()
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         self.extend(over);
     }
     fn is_empty(&self) -> bool {
@@ -256,8 +256,8 @@ impl<T: Part> Part for Vec<T> {
 }
 
 /// A mapping with user-defined keys.
-impl<T: Part> Part for BTreeMap<String, T> {
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
+impl<T: Section> Section for BTreeMap<String, T> {
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let entries = node.entries()?.iter();
         entries
             .map(|entry| match T::read(&entry.node, dropped) {
@@ -266,18 +266,18 @@ impl<T: Part> Part for BTreeMap<String, T> {
             })
             .collect()
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         for (name, over) in over {
-            self.entry(name).or_default().lay_over(over);
+            self.entry(name).or_default().merge_from(over);
         }
     }
-    fn forget(&mut self, path: &[String]) {
+    fn reset(&mut self, path: &[String]) {
         match path {
             [] => self.clear(),
             [name] => drop(self.remove(name)),
             [name, rest @ ..] => {
                 if let Some(part) = self.get_mut(name) {
-                    part.forget(rest);
+                    part.reset(rest);
                 }
             }
         }
@@ -293,13 +293,13 @@ impl<T: Part> Part for BTreeMap<String, T> {
 /// Returns a mapping's entries in printing order.
 pub(super) fn sorted<T>(map: &BTreeMap<String, T>) -> impl Iterator<Item = (&String, &T)> {
     let mut entries: Vec<_> = map.iter().collect();
-    entries.sort_by(|(one, _), (other, _)| natural(one, other));
+    entries.sort_by(|(one, _), (other, _)| natural_cmp(one, other));
     entries.into_iter()
 }
 
 /// Merges a later file's list into an earlier one, replacing items with the same key. The merged
 /// list is sorted by key, as in Docker's client.
-pub(super) fn lay_over_by_key<T, K: Ord>(items: &mut Vec<T>, over: Vec<T>, key: fn(&T) -> K) {
+pub(super) fn merge_by_key<T, K: Ord>(items: &mut Vec<T>, over: Vec<T>, key: fn(&T) -> K) {
     if items.is_empty() {
         *items = over;
         return;
@@ -317,16 +317,16 @@ impl Extensions {
     pub(super) fn add(&mut self, entry: &super::node::Entry) {
         self.0.insert(entry.key.clone(), entry.node.value.clone());
     }
-    pub(super) fn lay_over(&mut self, over: Self) {
+    pub(super) fn merge_from(&mut self, over: Self) {
         for (name, over) in over.0 {
-            cover(self.0.entry(name).or_default(), over);
+            merge_values(self.0.entry(name).or_default(), over);
         }
     }
-    pub(super) fn forget(&mut self, path: &[String]) {
+    pub(super) fn reset(&mut self, path: &[String]) {
         match path {
             [name, rest @ ..] if !rest.is_empty() => {
                 if let Some(value) = self.0.get_mut(name) {
-                    cut(value, rest);
+                    remove_path(value, rest);
                 }
             }
             [name, ..] => drop(self.0.remove(name)),
@@ -336,18 +336,18 @@ impl Extensions {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
-    pub(super) fn printed(&self) -> impl Iterator<Item = (String, Value)> {
-        sorted(&self.0).map(|(name, value)| (name.clone(), in_order(value)))
+    pub(super) fn to_entries(&self) -> impl Iterator<Item = (String, Value)> {
+        sorted(&self.0).map(|(name, value)| (name.clone(), sorted_value(value)))
     }
 }
 
 /// Merges two untyped values: mappings are merged, lists appended and others replaced.
-fn cover(value: &mut Value, over: Value) {
+fn merge_values(value: &mut Value, over: Value) {
     match (value, over) {
         (Value::Map(entries), Value::Map(over)) => {
             for entry in over {
                 match entries.iter_mut().find(|known| known.key == entry.key) {
-                    Some(known) => cover(&mut known.node.value, entry.node.value),
+                    Some(known) => merge_values(&mut known.node.value, entry.node.value),
                     None => entries.push(entry),
                 }
             }
@@ -358,27 +358,27 @@ fn cover(value: &mut Value, over: Value) {
 }
 
 /// Removes the entry at `path`.
-fn cut(value: &mut Value, path: &[String]) {
+fn remove_path(value: &mut Value, path: &[String]) {
     let (Value::Map(entries), Some((name, rest))) = (value, path.split_first()) else {
         return;
     };
     match entries.iter_mut().find(|entry| entry.key == *name) {
-        Some(entry) if !rest.is_empty() => cut(&mut entry.node.value, rest),
+        Some(entry) if !rest.is_empty() => remove_path(&mut entry.node.value, rest),
         _ => entries.retain(|entry| entry.key != *name),
     }
 }
 
 /// Returns the value with all its mappings sorted in printing order.
-fn in_order(value: &Value) -> Value {
+fn sorted_value(value: &Value) -> Value {
     match value {
         Value::Map(entries) => {
             let mut entries: Vec<_> = entries.iter().collect();
-            entries.sort_by(|one, other| natural(&one.key, &other.key));
+            entries.sort_by(|one, other| natural_cmp(&one.key, &other.key));
             let entry =
-                |entry: &super::node::Entry| (entry.key.clone(), in_order(&entry.node.value));
+                |entry: &super::node::Entry| (entry.key.clone(), sorted_value(&entry.node.value));
             Value::map(entries.into_iter().map(entry))
         }
-        Value::List(items) => Value::list(items.iter().map(|item| in_order(&item.value))),
+        Value::List(items) => Value::list(items.iter().map(|item| sorted_value(&item.value))),
         leaf => leaf.clone(),
     }
 }

@@ -2,8 +2,8 @@
 //! form.
 
 use super::node::{Node, Value};
-use super::part::{Dropped, Part, lay_over_by_key, record};
-use super::problem::Problem;
+use super::part::{DroppedKeys, Section, merge_by_key, record};
+use super::problem::ComposeError;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
@@ -26,16 +26,16 @@ record! {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostIp(pub String);
 
-impl Part for HostIp {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
+impl Section for HostIp {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let address = node.text()?;
         match address.parse::<IpAddr>() {
             Ok(_) => Ok(Self(address.to_owned())),
-            Err(_) => Err(node.must_be("an IP address")),
+            Err(_) => Err(node.type_error("an IP address")),
         }
     }
-    fn lay_over(&mut self, over: Self) {
-        self.0.lay_over(over.0);
+    fn merge_from(&mut self, over: Self) {
+        self.0.merge_from(over.0);
     }
     fn is_empty(&self) -> bool {
         true
@@ -49,20 +49,20 @@ impl Part for HostIp {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Ports(pub Vec<Port>);
 
-impl Part for Ports {
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
+impl Section for Ports {
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let mut ports = Vec::new();
         for (number, item) in node.items()?.iter().enumerate() {
             let read = match &item.value {
                 Value::Map(_) => Port::read(item, dropped).and_then(|port| {
                     match port.target.max(port.published) > u16::MAX.into() {
-                        true => Err(item.wrong("has a port greater than 65535")),
+                        true => Err(item.error("has a port greater than 65535")),
                         false => Ok(vec![port]),
                     }
                 }),
-                _ => item
-                    .scalar()
-                    .and_then(|text| short(&text).map_err(|what| item.wrong(what))),
+                _ => item.scalar().and_then(|text| {
+                    parse_short_syntax(&text).map_err(|message| item.error(message))
+                }),
             };
             ports.extend(read.map_err(|problem| problem.within(number.to_string()))?);
         }
@@ -71,8 +71,8 @@ impl Part for Ports {
 
     /// A later file's port replaces the one with the same published port and protocol. Docker's
     /// client ignores the protocol here, and keeps only one of the automatically assigned ports.
-    fn lay_over(&mut self, over: Self) {
-        lay_over_by_key(&mut self.0, over.0, |port| {
+    fn merge_from(&mut self, over: Self) {
+        merge_by_key(&mut self.0, over.0, |port| {
             let chosen = (port.published == 0).then_some(port.target);
             let protocol = match port.protocol.as_str() {
                 "" => "tcp",
@@ -90,7 +90,7 @@ impl Part for Ports {
 }
 
 /// Parses `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`. Ports may be ranges.
-fn short(text: &str) -> Result<Vec<Port>, String> {
+fn parse_short_syntax(text: &str) -> Result<Vec<Port>, String> {
     let (rest, protocol) = match text.rsplit_once('/') {
         Some((rest, "")) => (rest, "tcp".to_owned()),
         Some((rest, protocol)) => (rest, protocol.to_ascii_lowercase()),
@@ -113,18 +113,18 @@ fn short(text: &str) -> Result<Vec<Port>, String> {
     if target.is_empty() {
         return Err(format!("no port specified: {text}<empty>"));
     }
-    let targets = range(target).ok_or_else(|| format!("invalid containerPort: {target}"))?;
+    let targets = parse_range(target).ok_or_else(|| format!("invalid containerPort: {target}"))?;
     let published = match published {
         "" => None,
-        text => Some(range(text).ok_or_else(|| format!("invalid hostPort: {text}"))?),
+        text => Some(parse_range(text).ok_or_else(|| format!("invalid hostPort: {text}"))?),
     };
-    pair(&targets, published.as_ref())
-        .map(|pairs| ports(&pairs, &protocol, address))
+    pair_ranges(&targets, published.as_ref())
+        .map(|pairs| build_ports(&pairs, &protocol, address))
         .ok_or_else(|| format!("invalid ranges specified for container and host Ports: {text}"))
 }
 
 /// Returns (target, published) pairs. A single target may be published on a whole range.
-fn pair(
+fn pair_ranges(
     targets: &RangeInclusive<u16>,
     published: Option<&RangeInclusive<u16>>,
 ) -> Option<Vec<(u16, u16)>> {
@@ -142,7 +142,7 @@ fn pair(
     (targets.len() == published.len()).then(|| targets.clone().zip(published.clone()).collect())
 }
 
-fn ports(pairs: &[(u16, u16)], protocol: &str, address: &str) -> Vec<Port> {
+fn build_ports(pairs: &[(u16, u16)], protocol: &str, address: &str) -> Vec<Port> {
     let port = |(target, published): &(u16, u16)| Port {
         mode: "ingress".to_owned(),
         target: (*target).into(),
@@ -157,7 +157,7 @@ fn ports(pairs: &[(u16, u16)], protocol: &str, address: &str) -> Vec<Port> {
     ports
 }
 
-fn range(text: &str) -> Option<RangeInclusive<u16>> {
+fn parse_range(text: &str) -> Option<RangeInclusive<u16>> {
     let (start, end) = text.split_once('-').unwrap_or((text, text));
     let range = start.parse().ok()?..=end.parse().ok()?;
     (!range.is_empty()).then_some(range)
@@ -169,18 +169,21 @@ mod tests {
 
     /// Returns each port as `published:target/protocol`.
     fn read(text: &str) -> Result<Vec<String>, String> {
-        let shown = |p: &Port| format!("{}:{}/{}", p.published, p.target, p.protocol);
-        short(text).map(|ports| ports.iter().map(shown).collect())
+        let format = |p: &Port| format!("{}:{}/{}", p.published, p.target, p.protocol);
+        parse_short_syntax(text).map(|ports| ports.iter().map(format).collect())
     }
 
     #[test]
     fn short_forms_are_read_with_their_ranges() {
-        let of = |ports: &[&str]| Ok(ports.iter().map(|p| (*p).to_owned()).collect());
-        assert_eq!(read("80"), of(&["0:80/tcp"]));
-        assert_eq!(read("53:53/UDP"), of(&["53:53/udp"]));
-        assert_eq!(read("[::1]:80:8080"), of(&["80:8080/tcp"]));
-        assert_eq!(read("9-10:9-10"), of(&["10:10/tcp", "9:9/tcp"]));
-        assert_eq!(read("8000-8001:80"), of(&["8000:80/tcp", "8001:80/tcp"]));
+        let expected = |ports: &[&str]| Ok(ports.iter().map(|p| (*p).to_owned()).collect());
+        assert_eq!(read("80"), expected(&["0:80/tcp"]));
+        assert_eq!(read("53:53/UDP"), expected(&["53:53/udp"]));
+        assert_eq!(read("[::1]:80:8080"), expected(&["80:8080/tcp"]));
+        assert_eq!(read("9-10:9-10"), expected(&["10:10/tcp", "9:9/tcp"]));
+        assert_eq!(
+            read("8000-8001:80"),
+            expected(&["8000:80/tcp", "8001:80/tcp"])
+        );
     }
 
     #[test]

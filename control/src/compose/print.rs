@@ -11,10 +11,10 @@ const INDENT: usize = 2;
 const KEY_BYTES_MAX: usize = 128;
 
 /// Prints a document whose top level is a mapping.
-pub(super) fn document(top: &Value) -> String {
+pub(super) fn print_document(top: &Value) -> String {
     let mut text = String::new();
     match top {
-        Value::Map(entries) if !entries.is_empty() => mapping(&mut text, entries, 0, true),
+        Value::Map(entries) if !entries.is_empty() => write_mapping(&mut text, entries, 0, true),
         _ => text += "{}",
     }
     text.push('\n');
@@ -22,19 +22,19 @@ pub(super) fn document(top: &Value) -> String {
 }
 
 /// Prints one entry per line. With `starts_here`, the first entry continues the current line.
-fn mapping(text: &mut String, entries: &[Entry], indent: usize, starts_here: bool) {
+fn write_mapping(text: &mut String, entries: &[Entry], indent: usize, starts_here: bool) {
     for (number, entry) in entries.iter().enumerate() {
         if number > 0 || !starts_here {
             new_line(text, indent);
         }
         // A long or multi-line key uses YAML's explicit form: `? key`, then `: value` on the next
         // line.
-        let is_alone = entry.key.len() > KEY_BYTES_MAX || entry.key.contains('\n');
-        if is_alone {
+        let is_explicit_key = entry.key.len() > KEY_BYTES_MAX || entry.key.contains('\n');
+        if is_explicit_key {
             text.push_str("? ");
         }
-        word(text, &entry.key, indent + INDENT);
-        if is_alone {
+        write_string(text, &entry.key, indent + INDENT);
+        if is_explicit_key {
             new_line(text, indent);
             text.push_str(": ");
         } else {
@@ -42,21 +42,21 @@ fn mapping(text: &mut String, entries: &[Entry], indent: usize, starts_here: boo
         }
         match &entry.node.value {
             Value::Map(inner) if !inner.is_empty() => {
-                mapping(text, inner, indent + INDENT, is_alone);
+                write_mapping(text, inner, indent + INDENT, is_explicit_key);
             }
             Value::List(items) if !items.is_empty() => {
-                list(text, items, indent + INDENT, is_alone);
+                write_list(text, items, indent + INDENT, is_explicit_key);
             }
-            value if is_alone => leaf(text, value, indent + INDENT),
+            value if is_explicit_key => write_leaf(text, value, indent + INDENT),
             value => {
                 text.push(' ');
-                leaf(text, value, indent + INDENT);
+                write_leaf(text, value, indent + INDENT);
             }
         }
     }
 }
 
-fn list(text: &mut String, items: &[Node], indent: usize, starts_here: bool) {
+fn write_list(text: &mut String, items: &[Node], indent: usize, starts_here: bool) {
     for (number, item) in items.iter().enumerate() {
         if number > 0 || !starts_here {
             new_line(text, indent);
@@ -64,10 +64,12 @@ fn list(text: &mut String, items: &[Node], indent: usize, starts_here: bool) {
         text.push_str("- ");
         match &item.value {
             Value::Map(entries) if !entries.is_empty() => {
-                mapping(text, entries, indent + INDENT, true);
+                write_mapping(text, entries, indent + INDENT, true);
             }
-            Value::List(inner) if !inner.is_empty() => list(text, inner, indent + INDENT, true),
-            value => leaf(text, value, indent + INDENT),
+            Value::List(inner) if !inner.is_empty() => {
+                write_list(text, inner, indent + INDENT, true)
+            }
+            value => write_leaf(text, value, indent + INDENT),
         }
     }
 }
@@ -77,33 +79,33 @@ fn new_line(text: &mut String, indent: usize) {
     text.extend(std::iter::repeat_n(' ', indent));
 }
 
-fn leaf(text: &mut String, value: &Value, indent: usize) {
+fn write_leaf(text: &mut String, value: &Value, indent: usize) {
     match value {
         Value::Null => text.push_str("null"),
         Value::Map(_) => text.push_str("{}"),
         Value::List(_) => text.push_str("[]"),
-        Value::Text(content) => word(text, content, indent),
+        Value::Text(content) => write_string(text, content, indent),
         Value::Float(number) if !number.is_finite() => text.push_str(match number {
             _ if number.is_nan() => ".nan",
             _ if *number > 0.0 => ".inf",
             _ => "-.inf",
         }),
-        scalar => text.push_str(&scalar::shown(scalar).unwrap_or_default()),
+        scalar => text.push_str(&scalar::to_text(scalar).unwrap_or_default()),
     }
 }
 
 /// Prints a string in the simplest style that preserves it.
-fn word(text: &mut String, content: &str, indent: usize) {
+fn write_string(text: &mut String, content: &str, indent: usize) {
     let needs_escapes = content.chars().any(needs_escape);
     let has_space_at_break = content.contains(" \n");
     if content.contains('\n') {
         if needs_escapes || has_space_at_break || content.ends_with(' ') {
-            double_quoted(text, content);
+            write_double_quoted(text, content);
         } else {
-            block(text, content, indent);
+            write_block_scalar(text, content, indent);
         }
     } else if needs_escapes || content.contains('\t') || scalar::needs_quotes(content) {
-        double_quoted(text, content);
+        write_double_quoted(text, content);
     } else if is_plain(content) {
         text.push_str(content);
     } else {
@@ -145,7 +147,7 @@ fn needs_escape(c: char) -> bool {
     }
 }
 
-fn double_quoted(text: &mut String, content: &str) {
+fn write_double_quoted(text: &mut String, content: &str) {
     text.push('"');
     for c in content.chars() {
         let name = match c {
@@ -183,7 +185,7 @@ fn double_quoted(text: &mut String, content: &str) {
 }
 
 /// Prints a multi-line string as a literal block scalar.
-fn block(text: &mut String, content: &str, indent: usize) {
+fn write_block_scalar(text: &mut String, content: &str, indent: usize) {
     text.push('|');
     if content.starts_with([' ', '\n']) {
         text.push_str(&INDENT.to_string());
@@ -212,7 +214,7 @@ fn block(text: &mut String, content: &str, indent: usize) {
 
 /// Compares user-defined keys in natural order: runs of digits compare as numbers, and non-letters
 /// come first.
-pub(super) fn natural(one: &str, other: &str) -> Ordering {
+pub(super) fn natural_cmp(one: &str, other: &str) -> Ordering {
     let (a, b): (Vec<char>, Vec<char>) = (one.chars().collect(), other.chars().collect());
     let Some(at) = a.iter().zip(&b).position(|(a, b)| a != b) else {
         return a.len().cmp(&b.len());
@@ -232,10 +234,10 @@ pub(super) fn natural(one: &str, other: &str) -> Ordering {
         .rev()
         .take_while(|c| c.is_numeric())
         .any(|c| *c != '0');
-    let lead = u128::from((a[at] == '0' || b[at] == '0') && inside_number);
+    let prefix = u128::from((a[at] == '0' || b[at] == '0') && inside_number);
     let number = |chars: &[char]| {
         let digits = chars[at..].iter().take_while(|c| c.is_numeric());
-        digits.fold((lead, 0_usize), |(number, length), c| {
+        digits.fold((prefix, 0_usize), |(number, length), c| {
             let digit = c.to_digit(10).unwrap_or(0);
             (
                 number.saturating_mul(10).saturating_add(digit.into()),

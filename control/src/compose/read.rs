@@ -4,9 +4,9 @@
 //! The rules follow Docker's client: only the first document is read, duplicate keys are errors,
 //! `<<` adds only missing keys, and the first of several merged mappings wins.
 
-use super::node::{Entry, Merge, Node, Value};
-use super::problem::{Place, Problem};
-use super::yaml::{self, CORE_TAG, Event, Kind};
+use super::node::{Entry, MergeMode, Node, Value};
+use super::problem::{ComposeError, Position};
+use super::yaml::{self, CORE_TAG, Event, EventKind};
 use super::{encoding, scalar};
 use std::collections::BTreeMap;
 
@@ -20,10 +20,10 @@ const TEXT_PER_WEIGHT: usize = 32;
 
 /// Reads the first document of `text`, whose top must be a mapping. Also returns
 /// where a second document starts.
-pub(super) fn document(text: &str) -> Result<(Vec<Entry>, Option<Place>), Problem> {
-    let start = Place { line: 1, column: 1 };
+pub(super) fn read_document(text: &str) -> Result<(Vec<Entry>, Option<Position>), ComposeError> {
+    let start = Position { line: 1, column: 1 };
     if text.len() > FILE_BYTES_MAX {
-        return Err(Problem::new(
+        return Err(ComposeError::new(
             start,
             format!(
                 "a stack file has at most {FILE_BYTES_MAX} bytes, and this one has {}: \
@@ -40,12 +40,12 @@ pub(super) fn document(text: &str) -> Result<(Vec<Entry>, Option<Place>), Proble
         weight: 0,
     };
     let Some(first) = composer.events.next() else {
-        return Err(Problem::new(start, NOT_A_MAPPING));
+        return Err(ComposeError::new(start, NOT_A_MAPPING));
     };
-    let node = composer.node(first)?;
+    let node = composer.read_node(first)?;
     match node.value {
-        Value::Map(entries) => Ok((entries, document.more)),
-        _ => Err(node.wrong(NOT_A_MAPPING)),
+        Value::Map(entries) => Ok((entries, document.trailing)),
+        _ => Err(node.error(NOT_A_MAPPING)),
     }
 }
 
@@ -61,106 +61,117 @@ struct Composer {
 
 impl Composer {
     /// Returns the next event inside the current list or mapping, or `None` at its end.
-    fn next(&mut self) -> Option<Event> {
-        self.events.next().filter(|event| event.kind != Kind::End)
+    fn next_event(&mut self) -> Option<Event> {
+        self.events
+            .next()
+            .filter(|event| event.kind != EventKind::End)
     }
 
     /// Builds the node that starts with `event`. The parser has already bounded the depth.
-    fn node(&mut self, event: Event) -> Result<Node, Problem> {
-        let (place, tag) = (event.place, event.tag.as_deref());
+    fn read_node(&mut self, event: Event) -> Result<Node, ComposeError> {
+        let (position, tag) = (event.position, event.tag.as_deref());
         let before = self.weight;
-        self.weigh(1, place)?;
+        self.add_weight(1, position)?;
         if let Some(anchor) = &event.anchor {
             self.anchors.insert(anchor.clone(), None);
         }
-        refuse_binary(tag, place)?;
+        reject_binary_tag(tag, position)?;
         let value = match event.kind {
-            Kind::Alias(anchor) => return self.alias(&anchor, place),
-            Kind::Scalar { text, is_plain } => {
-                self.weigh(text.len() / TEXT_PER_WEIGHT, place)?;
-                scalar_value(&text, is_plain, tag, place)?
+            EventKind::Alias(anchor) => return self.resolve_alias(&anchor, position),
+            EventKind::Scalar { text, is_plain } => {
+                self.add_weight(text.len() / TEXT_PER_WEIGHT, position)?;
+                scalar_value(&text, is_plain, tag, position)?
             }
-            Kind::ListStart => self.list()?,
-            Kind::MappingStart => self.mapping()?,
-            Kind::End => return Err(Problem::new(place, "a value is missing")),
+            EventKind::ListStart => self.read_list()?,
+            EventKind::MappingStart => self.read_mapping()?,
+            EventKind::End => return Err(ComposeError::new(position, "a value is missing")),
         };
         let node = Node {
-            place,
+            position,
             value,
-            merge: tag.map_or(Merge::Both, merge_of),
+            merge: tag.map_or(MergeMode::Combine, merge_mode),
         };
         // If the node redefines this anchor inside itself, that later definition wins.
         let is_open = |anchor: &String| self.anchors.get(anchor).is_some_and(Option::is_none);
         if let Some(anchor) = event.anchor.filter(is_open) {
             let weight = self.weight - before;
-            self.weigh(weight, place)?;
+            self.add_weight(weight, position)?;
             self.anchors.insert(anchor, Some((node.clone(), weight)));
         }
         Ok(node)
     }
 
-    fn alias(&mut self, anchor: &str, place: Place) -> Result<Node, Problem> {
+    fn resolve_alias(&mut self, anchor: &str, position: Position) -> Result<Node, ComposeError> {
         let weight = match self.anchors.get(anchor) {
             Some(Some((_, weight))) => *weight,
-            Some(None) => return Err(Problem::new(place, "an anchor's value contains itself")),
+            Some(None) => {
+                return Err(ComposeError::new(
+                    position,
+                    "an anchor's value contains itself",
+                ));
+            }
             None => {
-                let what = format!(
+                let message = format!(
                     "yaml: unknown anchor '{anchor}' referenced: define &{anchor} above, \
                      or put the value in quotes"
                 );
-                return Err(Problem::new(place, what));
+                return Err(ComposeError::new(position, message));
             }
         };
-        self.weigh(weight, place)?;
-        let known = self.anchors.get(anchor).and_then(Option::as_ref);
-        Ok(known.map(|(node, _)| node.clone()).unwrap_or_default())
+        self.add_weight(weight, position)?;
+        let anchored = self.anchors.get(anchor).and_then(Option::as_ref);
+        Ok(anchored.map(|(node, _)| node.clone()).unwrap_or_default())
     }
 
-    /// Adds `more` to the weight and fails if it exceeds the limit. Call this before allocating.
-    fn weigh(&mut self, more: usize, place: Place) -> Result<(), Problem> {
-        self.weight += more;
+    /// Adds `weight` to the weight and fails if it exceeds the limit. Call this before allocating.
+    fn add_weight(&mut self, weight: usize, position: Position) -> Result<(), ComposeError> {
+        self.weight += weight;
         if self.weight > WEIGHT_MAX {
-            let what = "document contains excessive aliasing, or is too large for a stack file";
-            return Err(Problem::new(place, what));
+            let message = "document contains excessive aliasing, or is too large for a stack file";
+            return Err(ComposeError::new(position, message));
         }
         Ok(())
     }
 
-    fn list(&mut self) -> Result<Value, Problem> {
+    fn read_list(&mut self) -> Result<Value, ComposeError> {
         let mut items = Vec::new();
-        while let Some(event) = self.next() {
-            items.push(self.node(event)?);
+        while let Some(event) = self.next_event() {
+            items.push(self.read_node(event)?);
         }
         Ok(Value::List(items))
     }
 
-    fn mapping(&mut self) -> Result<Value, Problem> {
+    fn read_mapping(&mut self) -> Result<Value, ComposeError> {
         let mut entries: Vec<Entry> = Vec::new();
         let mut lines: BTreeMap<String, usize> = BTreeMap::new();
         let mut merged = None;
-        while let Some(event) = self.next() {
-            let place = event.place;
-            let merges = is_merge_key(&event);
+        while let Some(event) = self.next_event() {
+            let position = event.position;
+            let is_merge = is_merge_key(&event);
             // A key keeps its spelling: `010` is not 8.
-            let spelled = match &event.kind {
-                Kind::Scalar { text, .. } => Some(text.clone()),
+            let raw_key = match &event.kind {
+                EventKind::Scalar { text, .. } => Some(text.clone()),
                 _ => None,
             };
-            let key = self.node(event)?;
-            let key = spelled
-                .or_else(|| scalar::shown(&key.value))
-                .ok_or_else(|| Problem::new(place, "a mapping's key must be a string"))?;
-            if let Some(line) = lines.insert(key.clone(), place.line) {
-                let what = format!("mapping key {key:?} already defined at line {line}");
-                return Err(Problem::new(place, what));
+            let key = self.read_node(event)?;
+            let key = raw_key
+                .or_else(|| scalar::to_text(&key.value))
+                .ok_or_else(|| ComposeError::new(position, "a mapping's key must be a string"))?;
+            if let Some(line) = lines.insert(key.clone(), position.line) {
+                let message = format!("mapping key {key:?} already defined at line {line}");
+                return Err(ComposeError::new(position, message));
             }
-            let missing = || Problem::new(place, "a value is missing");
-            let event = self.next().ok_or_else(missing)?;
-            let node = self.node(event)?;
-            if merges {
+            let missing = || ComposeError::new(position, "a value is missing");
+            let event = self.next_event().ok_or_else(missing)?;
+            let node = self.read_node(event)?;
+            if is_merge {
                 merged = Some(node);
             } else {
-                entries.push(Entry { key, place, node });
+                entries.push(Entry {
+                    key,
+                    position,
+                    node,
+                });
             }
         }
         if let Some(node) = merged {
@@ -175,18 +186,18 @@ fn merge_into(
     entries: &mut Vec<Entry>,
     lines: &mut BTreeMap<String, usize>,
     merged: Node,
-) -> Result<(), Problem> {
+) -> Result<(), ComposeError> {
     let sources = match merged.value {
         Value::List(items) => items,
         _ => vec![merged],
     };
     for source in sources {
-        let Value::Map(more) = source.value else {
-            return Err(source.wrong("map merge requires map or sequence of maps as the value"));
+        let Value::Map(source_entries) = source.value else {
+            return Err(source.error("map merge requires map or sequence of maps as the value"));
         };
-        for entry in more {
+        for entry in source_entries {
             if !lines.contains_key(&entry.key) {
-                lines.insert(entry.key.clone(), entry.place.line);
+                lines.insert(entry.key.clone(), entry.position.line);
                 entries.push(entry);
             }
         }
@@ -196,9 +207,9 @@ fn merge_into(
 
 fn is_merge_key(event: &Event) -> bool {
     match (&event.kind, &event.tag) {
-        (Kind::Scalar { text, .. }, _) if text != "<<" => false,
-        (Kind::Scalar { .. }, Some(tag)) => tag.strip_prefix(CORE_TAG) == Some("merge"),
-        (Kind::Scalar { is_plain, .. }, None) => *is_plain,
+        (EventKind::Scalar { text, .. }, _) if text != "<<" => false,
+        (EventKind::Scalar { .. }, Some(tag)) => tag.strip_prefix(CORE_TAG) == Some("merge"),
+        (EventKind::Scalar { is_plain, .. }, None) => *is_plain,
         _ => false,
     }
 }
@@ -207,11 +218,11 @@ fn scalar_value(
     text: &str,
     is_plain: bool,
     tag: Option<&str>,
-    place: Place,
-) -> Result<Value, Problem> {
-    let Some(tag) = tag.filter(|tag| merge_of(tag) == Merge::Both) else {
+    position: Position,
+) -> Result<Value, ComposeError> {
+    let Some(tag) = tag.filter(|tag| merge_mode(tag) == MergeMode::Combine) else {
         return Ok(if is_plain {
-            scalar::typed(text)
+            scalar::parse_plain(text)
         } else {
             Value::text(text)
         });
@@ -219,7 +230,7 @@ fn scalar_value(
     let Some(core) = tag.strip_prefix(CORE_TAG) else {
         return Ok(Value::text(text));
     };
-    let value = scalar::typed(text);
+    let value = scalar::parse_plain(text);
     let fits = match (core, &value) {
         ("str" | "merge", _) => return Ok(Value::text(text)),
         ("null", Value::Null) | ("bool", Value::Bool(_)) | ("int", Value::Int(_)) => true,
@@ -230,8 +241,8 @@ fn scalar_value(
     if fits {
         Ok(value)
     } else {
-        let what = format!("cannot decode {text:?} as a !!{core}");
-        Err(Problem::new(place, what))
+        let message = format!("cannot decode {text:?} as a !!{core}");
+        Err(ComposeError::new(position, message))
     }
 }
 
@@ -240,20 +251,20 @@ fn tag_name(tag: &str) -> &str {
     tag.rsplit(['!', ':']).next().unwrap_or(tag)
 }
 
-fn merge_of(tag: &str) -> Merge {
+fn merge_mode(tag: &str) -> MergeMode {
     match tag_name(tag) {
-        "reset" => Merge::Neither,
-        "override" => Merge::New,
-        _ => Merge::Both,
+        "reset" => MergeMode::Reset,
+        "override" => MergeMode::Override,
+        _ => MergeMode::Combine,
     }
 }
 
 /// Unknown tags are ignored, as by Docker's client. Ignoring `!!binary` would leave
 /// the value in base 64.
-fn refuse_binary(tag: Option<&str>, place: Place) -> Result<(), Problem> {
+fn reject_binary_tag(tag: Option<&str>, position: Position) -> Result<(), ComposeError> {
     if tag.map(tag_name) == Some("binary") {
-        let what = "the tag \"binary\" has no meaning in a stack file: leave it out";
-        return Err(Problem::new(place, what));
+        let message = "the tag \"binary\" has no meaning in a stack file: leave it out";
+        return Err(ComposeError::new(position, message));
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! A service's references to secrets and configs: a name, or the long syntax.
 
 use super::node::{Node, Value};
-use super::part::{Dropped, Part, lay_over_by_key, record};
-use super::problem::Problem;
+use super::part::{DroppedKeys, Section, merge_by_key, record};
+use super::problem::ComposeError;
 use super::value::Scalar;
 
 record! {
@@ -21,16 +21,16 @@ record! {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mode(pub u32);
 
-impl Part for Mode {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
+impl Section for Mode {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let mode = match &node.value {
             Value::Text(text) if text.starts_with('0') => u32::from_str_radix(text, 8).ok(),
             _ => u32::try_from(node.count()?).ok(),
         };
         mode.map(Self)
-            .ok_or_else(|| node.must_be("a mode such as 0440"))
+            .ok_or_else(|| node.type_error("a mode such as 0440"))
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         *self = over;
     }
     fn is_empty(&self) -> bool {
@@ -45,9 +45,9 @@ impl Part for Mode {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct References(pub Vec<Reference>);
 
-impl Part for References {
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
-        let reference = |(number, item): (usize, &Node)| {
+impl Section for References {
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
+        let reference = |(index, item): (usize, &Node)| {
             let reference = match &item.value {
                 Value::Text(source) => Ok(Reference {
                     source: source.clone(),
@@ -55,15 +55,15 @@ impl Part for References {
                 }),
                 _ => Reference::read(item, dropped),
             };
-            reference.map_err(|problem| problem.within(number.to_string()))
+            reference.map_err(|error| error.within(index.to_string()))
         };
         let items = node.items()?.iter().enumerate();
         items.map(reference).collect::<Result<_, _>>().map(Self)
     }
 
     /// A later file's reference replaces the one with the same source.
-    fn lay_over(&mut self, over: Self) {
-        lay_over_by_key(&mut self.0, over.0, |reference| reference.source.clone());
+    fn merge_from(&mut self, over: Self) {
+        merge_by_key(&mut self.0, over.0, |reference| reference.source.clone());
     }
     fn is_empty(&self) -> bool {
         self.0.is_empty()

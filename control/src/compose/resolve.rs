@@ -4,52 +4,55 @@
 use super::model::{Content, Service, Stack};
 use super::node::Node;
 use super::part::Extensions;
-use super::problem::{Place, Problem};
+use super::problem::{ComposeError, Position};
 use super::value::{EnvFile, External, Scalar};
-use super::{Layer, Remarks, Surroundings, dotenv, encoding, envfile};
+use super::{Remarks, StackLayer, Surroundings, dotenv, encoding, envfile};
 use std::collections::BTreeMap;
 
 /// The version of a file that specifies none.
-const VERSION: &str = "3.13";
+const DEFAULT_VERSION: &str = "3.13";
 
 /// Sets the same version on all files. Different versions are an error, as in Docker's client.
-pub(super) fn version(files: &mut [Layer], sources: &[(String, Node)]) -> Result<(), Problem> {
-    let mut stated: Option<String> = None;
-    for (Layer { name, stack, .. }, (_, top)) in files.iter_mut().zip(sources) {
-        let (_, place) = top.reach(["version"].into_iter());
+pub(super) fn unify_versions(
+    files: &mut [StackLayer],
+    sources: &[(String, Node)],
+) -> Result<(), ComposeError> {
+    let mut declared: Option<String> = None;
+    for (StackLayer { name, stack, .. }, (_, root)) in files.iter_mut().zip(sources) {
+        let (_, position) = root.locate(["version"].into_iter());
         let version = std::mem::take(&mut stack.version).0;
-        let known = match version.as_str() {
+        let normalized = match version.as_str() {
             "" => continue,
-            "3" => VERSION.to_owned(),
+            "3" => DEFAULT_VERSION.to_owned(),
             // Version 2 files are accepted and printed as version 3.
-            text if text == "2" || text.starts_with("2.") => VERSION.to_owned(),
-            text if is_third(text) => version,
+            text if text == "2" || text.starts_with("2.") => DEFAULT_VERSION.to_owned(),
+            text if is_v3(text) => version,
             _ => {
-                let what = format!(
-                    "unsupported Compose file version: {version}: leave it out, or write {VERSION}"
+                let message = format!(
+                    "unsupported Compose file version: {version}: leave it out, or write {DEFAULT_VERSION}"
                 );
-                return Err(Problem::new(place, what).of_file(name));
+                return Err(ComposeError::new(position, message).in_file(name));
             }
         };
-        match &stated {
-            Some(stated) if *stated != known => {
-                let what = format!(
-                    "version mismatched between two composefiles : {stated} and {known}: \
+        match &declared {
+            Some(declared) if *declared != normalized => {
+                let message = format!(
+                    "version mismatched between two composefiles : {declared} and {normalized}: \
                      write the same in both, or none"
                 );
-                return Err(Problem::new(place, what).of_file(name));
+                return Err(ComposeError::new(position, message).in_file(name));
             }
-            _ => stated = Some(known),
+            _ => declared = Some(normalized),
         }
     }
-    let version = stated.unwrap_or_else(|| VERSION.to_owned());
+    let version = declared.unwrap_or_else(|| DEFAULT_VERSION.to_owned());
     for layer in files {
         layer.stack.version = Scalar(version.clone());
     }
     Ok(())
 }
 
-fn is_third(version: &str) -> bool {
+fn is_v3(version: &str) -> bool {
     let minor = version
         .strip_prefix("3.")
         .and_then(|minor| minor.parse::<u8>().ok());
@@ -57,47 +60,47 @@ fn is_third(version: &str) -> bool {
 }
 
 /// Resolves the names, paths and variables of one file.
-pub(super) fn file(
+pub(super) fn resolve_file(
     stack: &mut Stack,
-    surroundings: &Surroundings,
-    remarks: &mut Remarks,
-) -> Result<(), Problem> {
-    let warnings = &mut remarks.warnings;
+    context: &Surroundings,
+    diagnostics: &mut Remarks,
+) -> Result<(), ComposeError> {
+    let warnings = &mut diagnostics.warnings;
     for (name, network) in &mut stack.networks {
-        let thing = Thing::new("network", name);
-        thing.settle(&mut network.external, &mut network.name, warnings)?;
-        thing.keep(&network.external, &mut network.extensions);
+        let object = ObjectRef::new("network", name);
+        object.resolve_name(&mut network.external, &mut network.name, warnings)?;
+        object.prune_extensions(&network.external, &mut network.extensions);
     }
     for (name, volume) in &mut stack.volumes {
-        let thing = Thing::new("volume", name);
+        let object = ObjectRef::new("volume", name);
         if volume.external.is_external {
-            thing.refuse("driver", !volume.driver.is_empty())?;
-            thing.refuse("driver_opts", !volume.driver_opts.0.is_empty())?;
-            thing.refuse("labels", !volume.labels.0.is_empty())?;
+            object.reject_if_set("driver", !volume.driver.is_empty())?;
+            object.reject_if_set("driver_opts", !volume.driver_opts.0.is_empty())?;
+            object.reject_if_set("labels", !volume.labels.0.is_empty())?;
         }
-        thing.settle(&mut volume.external, &mut volume.name, warnings)?;
-        thing.keep(&volume.external, &mut volume.extensions);
+        object.resolve_name(&mut volume.external, &mut volume.name, warnings)?;
+        object.prune_extensions(&volume.external, &mut volume.extensions);
     }
     let secrets = stack.secrets.iter_mut().map(|secret| ("secret", secret));
     let configs = stack.configs.iter_mut().map(|config| ("config", config));
     for (kind, (name, content)) in secrets.chain(configs) {
-        let thing = Thing::new(kind, name);
-        thing.settle(&mut content.external, &mut content.name, warnings)?;
-        content.file = in_home(&content.file, surroundings);
-        thing.settle_source(content, &surroundings.folder)?;
+        let object = ObjectRef::new(kind, name);
+        object.resolve_name(&mut content.external, &mut content.name, warnings)?;
+        content.file = expand_home(&content.file, context);
+        object.resolve_source(content, &context.folder)?;
         let variable = &mut content.environment;
-        variable.value = surroundings.variable(&variable.name);
+        variable.value = context.variable(&variable.name);
     }
     for (name, service) in &mut stack.services {
         let env_files = service.env_file.0.iter_mut().map(|file| &mut file.path);
         for path in env_files.chain(&mut service.label_file.0) {
-            *path = in_home(path, surroundings);
+            *path = expand_home(path, context);
         }
-        mounts(service, surroundings, warnings)
-            .map_err(|problem| problem.within("volumes").within(name).within("services"))?;
+        resolve_bind_mounts(service, context, warnings)
+            .map_err(|error| error.within("volumes").within(name).within("services"))?;
         let ports = service.ports.0.iter();
-        let at_one_address = ports.filter(|port| !port.host_ip.0.is_empty());
-        remarks.unprintable.extend(at_one_address.map(|port| {
+        let with_host_ip = ports.filter(|port| !port.host_ip.0.is_empty());
+        diagnostics.unprintable.extend(with_host_ip.map(|port| {
             let protocol = match port.protocol.as_str() {
                 "" => "tcp",
                 protocol => protocol,
@@ -112,42 +115,42 @@ pub(super) fn file(
 }
 
 /// One network, volume, secret or config of the file.
-struct Thing<'a> {
+struct ObjectRef<'a> {
     kind: &'a str,
     name: &'a str,
 }
 
-impl<'a> Thing<'a> {
+impl<'a> ObjectRef<'a> {
     fn new(kind: &'a str, name: &'a str) -> Self {
         Self { kind, name }
     }
 
-    fn wrong(&self, what: String) -> Problem {
-        Problem::new(Place::default(), what)
+    fn error(&self, message: String) -> ComposeError {
+        ComposeError::new(Position::default(), message)
             .within(self.name)
             .within(format!("{}s", self.kind))
     }
 
     /// Resolves the name of an external object.
-    fn settle(
+    fn resolve_name(
         &self,
         external: &mut External,
         name: &mut String,
         warnings: &mut Vec<String>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ComposeError> {
         let kind = self.kind;
         if !external.is_external {
             return Ok(());
         }
-        let older = std::mem::take(&mut external.name);
-        if older.is_empty() {
+        let legacy_name = std::mem::take(&mut external.name);
+        if legacy_name.is_empty() {
             if name.is_empty() {
                 self.name.clone_into(name);
             }
             return Ok(());
         }
         if !name.is_empty() {
-            return Err(self.wrong(format!(
+            return Err(self.error(format!(
                 "{kind}.external.name and {kind}.name conflict; only use {kind}.name"
             )));
         }
@@ -155,16 +158,16 @@ impl<'a> Thing<'a> {
             "{kind} {}: {kind}.external.name is deprecated in favor of {kind}.name",
             self.name
         ));
-        *name = older;
+        *name = legacy_name;
         Ok(())
     }
 
     /// Rejects a creation option on an external object, which is never created.
-    fn refuse(&self, word: &str, is_there: bool) -> Result<(), Problem> {
-        if is_there {
+    fn reject_if_set(&self, field: &str, is_set: bool) -> Result<(), ComposeError> {
+        if is_set {
             let kind = self.kind;
-            return Err(self.wrong(format!(
-                "has conflicting parameters \"external\" and {word:?} specified for a {kind}: \
+            return Err(self.error(format!(
+                "has conflicting parameters \"external\" and {field:?} specified for a {kind}: \
                  leave one of them out"
             )));
         }
@@ -172,14 +175,14 @@ impl<'a> Thing<'a> {
     }
 
     /// Drops `x-` fields unless the object is external, as Docker's client does.
-    fn keep(&self, external: &External, extensions: &mut Extensions) {
+    fn prune_extensions(&self, external: &External, extensions: &mut Extensions) {
         if !external.is_external {
             *extensions = Extensions::default();
         }
     }
 
     /// Checks that a secret or config has at most one source, and makes its file path absolute.
-    fn settle_source(&self, content: &mut Content, folder: &str) -> Result<(), Problem> {
+    fn resolve_source(&self, content: &mut Content, dir: &str) -> Result<(), ComposeError> {
         let sources = [
             ("file", &content.file),
             ("driver", &content.driver),
@@ -189,33 +192,33 @@ impl<'a> Thing<'a> {
         let mut given = sources.iter().filter(|(_, source)| !source.is_empty());
         if let (Some((one, _)), Some((other, _))) = (given.next(), given.next()) {
             let kind = self.kind;
-            return Err(self.wrong(format!(
+            return Err(self.error(format!(
                 "{kind}.{other} and {kind}.{one} conflict; only use {kind}.{other}"
             )));
         }
         let has_other = sources[1..].iter().any(|(_, source)| !source.is_empty());
         if !content.external.is_external && !has_other {
-            content.file = absolute(folder, &content.file);
+            content.file = absolute_path(dir, &content.file);
         }
         Ok(())
     }
 }
 
 /// Makes the sources of bind mounts absolute.
-fn mounts(
+fn resolve_bind_mounts(
     service: &mut Service,
-    surroundings: &Surroundings,
+    context: &Surroundings,
     warnings: &mut Vec<String>,
-) -> Result<(), Problem> {
+) -> Result<(), ComposeError> {
     let mounts = service.volumes.0.iter_mut().enumerate();
-    for (number, mount) in mounts.filter(|(_, mount)| mount.kind == "bind") {
+    for (index, mount) in mounts.filter(|(_, mount)| mount.kind == "bind") {
         if mount.source.is_empty() {
-            let what =
+            let message =
                 "has an invalid mount config for type \"bind\": field Source must not be empty";
-            return Err(Problem::new(Place::default(), what).within(number.to_string()));
+            return Err(ComposeError::new(Position::default(), message).within(index.to_string()));
         }
         if mount.source.starts_with('~') {
-            match surroundings.variable("HOME") {
+            match context.variable("HOME") {
                 Some(home) => mount.source.replace_range(..1, &home),
                 None => {
                     let warning = "cannot expand '~', because the environment lacks HOME";
@@ -223,40 +226,40 @@ fn mounts(
                 }
             }
         }
-        if !is_absolute_elsewhere(&mount.source) {
-            mount.source = absolute(&surroundings.folder, &mount.source);
+        if !is_windows_absolute(&mount.source) {
+            mount.source = absolute_path(&context.folder, &mount.source);
         }
     }
     Ok(())
 }
 
 /// Returns true for `C:\x` and `\\server\share`. A node may run a different OS than the client.
-fn is_absolute_elsewhere(path: &str) -> bool {
+fn is_windows_absolute(path: &str) -> bool {
     let is_slash = |c: char| c == '/' || c == '\\';
-    let mut letters = path.chars();
-    let has_drive = letters.next().is_some_and(|c| c.is_ascii_alphabetic())
-        && letters.next() == Some(':')
-        && letters.next().is_some_and(is_slash);
+    let mut chars = path.chars();
+    let has_drive = chars.next().is_some_and(|c| c.is_ascii_alphabetic())
+        && chars.next() == Some(':')
+        && chars.next().is_some_and(is_slash);
     has_drive || path.starts_with("\\\\")
 }
 
 /// Expands a leading `~/`, as Compose does.
-pub(super) fn in_home(path: &str, surroundings: &Surroundings) -> String {
+pub(super) fn expand_home(path: &str, context: &Surroundings) -> String {
     let rest = path.strip_prefix('~');
     let rest = rest.filter(|rest| rest.is_empty() || rest.starts_with('/'));
-    match rest.zip(surroundings.variable("HOME")) {
+    match rest.zip(context.variable("HOME")) {
         Some((rest, home)) => home + rest,
         None => path.to_owned(),
     }
 }
 
-/// Resolves `path` relative to `folder`. An absolute path is returned unchanged.
-pub(super) fn absolute(folder: &str, path: &str) -> String {
+/// Resolves `path` relative to `dir`. An absolute path is returned unchanged.
+pub(super) fn absolute_path(dir: &str, path: &str) -> String {
     if path.starts_with('/') {
         return path.to_owned();
     }
     let mut parts: Vec<&str> = Vec::new();
-    for part in folder.split('/').chain(path.split('/')) {
+    for part in dir.split('/').chain(path.split('/')) {
         match part {
             "" | "." => {}
             ".." => {
@@ -269,60 +272,70 @@ pub(super) fn absolute(folder: &str, path: &str) -> String {
 }
 
 /// The contents of each file, or its read error, by path.
-type Read = BTreeMap<String, Result<String, String>>;
+type FileContents = BTreeMap<String, Result<String, String>>;
 
 /// Applies the contents of the env, label and seccomp files that the service names.
-pub(super) fn named_files(
+pub(super) fn apply_referenced_files(
     service: &mut Service,
-    surroundings: &Surroundings,
-    read: &Read,
+    context: &Surroundings,
+    contents: &FileContents,
     warnings: &mut Vec<String>,
-) -> Result<(), Problem> {
-    environment(service, surroundings, read, warnings)
-        .map_err(|problem| problem.within("env_file"))?;
-    labels(service, surroundings, read, warnings)
-        .map_err(|problem| problem.within("label_file"))?;
-    rights(service, surroundings, read).map_err(|problem| problem.within("security_opt"))
+) -> Result<(), ComposeError> {
+    apply_env_files(service, context, contents, warnings)
+        .map_err(|error| error.within("env_file"))?;
+    apply_label_files(service, context, contents, warnings)
+        .map_err(|error| error.within("label_file"))?;
+    load_seccomp_profiles(service, context, contents).map_err(|error| error.within("security_opt"))
 }
 
-fn text_of<'a>(path: &str, place: Place, read: &'a Read) -> Result<&'a str, Problem> {
-    let why = match read.get(path) {
+fn file_text<'a>(
+    path: &str,
+    position: Position,
+    contents: &'a FileContents,
+) -> Result<&'a str, ComposeError> {
+    let reason = match contents.get(path) {
         Some(Ok(text)) => return Ok(text),
-        Some(Err(why)) => why.as_str(),
+        Some(Err(reason)) => reason.as_str(),
         None => "was not read",
     };
-    Err(Problem::new(place, format!("open {path}: {why}")))
+    Err(ComposeError::new(
+        position,
+        format!("open {path}: {reason}"),
+    ))
 }
 
 /// Merges the service's `environment` over its env files. A variable with a missing or empty value
 /// gets the client's.
-fn environment(
+fn apply_env_files(
     service: &mut Service,
-    surroundings: &Surroundings,
-    read: &Read,
+    context: &Surroundings,
+    contents: &FileContents,
     warnings: &mut Vec<String>,
-) -> Result<(), Problem> {
-    let path_of = |file: &EnvFile| absolute(&surroundings.folder, &file.path);
-    let is_there = |file: &EnvFile| matches!(read.get(&path_of(file)), Some(Ok(_)));
+) -> Result<(), ComposeError> {
+    let path_of = |file: &EnvFile| absolute_path(&context.folder, &file.path);
+    let exists = |file: &EnvFile| matches!(contents.get(&path_of(file)), Some(Ok(_)));
     let files = &mut service.env_file.0;
-    files.retain(|file| !file.is_optional || is_there(file));
+    files.retain(|file| !file.is_optional || exists(file));
     let mut environment = BTreeMap::new();
     for file in files {
         let path = path_of(file);
-        let text = text_of(&path, file.place, read)?;
-        let lookup = |name: &str| surroundings.variable(name);
+        let text = file_text(&path, file.position, contents)?;
+        let lookup = |name: &str| context.variable(name);
         let lines =
-            envfile::read((&path, text), file.is_raw, &lookup, warnings).map_err(|what| {
-                Problem::new(file.place, format!("invalid env file ({path}): {what}"))
+            envfile::read((&path, text), file.is_raw, &lookup, warnings).map_err(|message| {
+                ComposeError::new(
+                    file.position,
+                    format!("invalid env file ({path}): {message}"),
+                )
             })?;
         environment.extend(lines.into_iter().map(|(name, value)| (name, Some(value))));
     }
     environment.append(&mut service.environment.0);
     for (name, value) in &mut environment {
         if value.as_ref().is_none_or(String::is_empty)
-            && let Some(own) = surroundings.variable(name)
+            && let Some(client_value) = context.variable(name)
         {
-            *value = Some(own);
+            *value = Some(client_value);
         }
     }
     service.environment.0 = environment;
@@ -331,24 +344,28 @@ fn environment(
 
 /// Merges the container labels over those of the label files, which are parsed like `.env`, as in
 /// Compose. Clears `label_file`, because Docker's client would reject it.
-fn labels(
+fn apply_label_files(
     service: &mut Service,
-    surroundings: &Surroundings,
-    read: &Read,
+    context: &Surroundings,
+    contents: &FileContents,
     warnings: &mut Vec<String>,
-) -> Result<(), Problem> {
+) -> Result<(), ComposeError> {
     let mut labels = BTreeMap::new();
     for path in std::mem::take(&mut service.label_file.0) {
-        let path = absolute(&surroundings.folder, &path);
-        let text = text_of(&path, Place::default(), read)?;
-        let invalid =
-            |what: String| Problem::new(Place::default(), format!("invalid label file: {what}"));
-        let file = dotenv::parse(text, &|name| surroundings.variable(name))
-            .map_err(|problem| invalid(problem.of_file(&path).to_string()))?;
-        let noted = file.skipped.into_iter().chain(file.warnings);
-        warnings.extend(noted.map(|problem| problem.of_file(&path).to_string()));
-        let pairs = envfile::refuse_undecodable(file.variables);
-        labels.extend(pairs.map_err(|what| invalid(format!("{path}: {what}")))?);
+        let path = absolute_path(&context.folder, &path);
+        let text = file_text(&path, Position::default(), contents)?;
+        let invalid = |message: String| {
+            ComposeError::new(
+                Position::default(),
+                format!("invalid label file: {message}"),
+            )
+        };
+        let file = dotenv::parse(text, &|name| context.variable(name))
+            .map_err(|error| invalid(error.in_file(&path).to_string()))?;
+        let notes = file.skipped.into_iter().chain(file.warnings);
+        warnings.extend(notes.map(|error| error.in_file(&path).to_string()));
+        let pairs = envfile::reject_undecodable(file.variables);
+        labels.extend(pairs.map_err(|message| invalid(format!("{path}: {message}")))?);
     }
     labels.append(&mut service.labels.0);
     service.labels.0 = labels;
@@ -356,16 +373,20 @@ fn labels(
 }
 
 /// Stores each seccomp profile file's contents in its option.
-fn rights(service: &mut Service, surroundings: &Surroundings, read: &Read) -> Result<(), Problem> {
-    for (number, option) in service.security_opt.iter_mut().enumerate() {
-        let Some(path) = option.file() else {
+fn load_seccomp_profiles(
+    service: &mut Service,
+    context: &Surroundings,
+    contents: &FileContents,
+) -> Result<(), ComposeError> {
+    for (index, option) in service.security_opt.iter_mut().enumerate() {
+        let Some(path) = option.profile_path() else {
             continue;
         };
-        let path = absolute(&surroundings.folder, path);
-        let text = text_of(&path, Place::default(), read);
-        let text = text.map_err(|problem| problem.within(number.to_string()))?;
-        encoding::check(text).map_err(|problem| {
-            Problem::new(Place::default(), problem.of_file(&path).to_string())
+        let path = absolute_path(&context.folder, path);
+        let text = file_text(&path, Position::default(), contents);
+        let text = text.map_err(|error| error.within(index.to_string()))?;
+        encoding::check(text).map_err(|error| {
+            ComposeError::new(Position::default(), error.in_file(&path).to_string())
         })?;
         option.profile = Some(text.to_owned());
     }

@@ -8,8 +8,8 @@ use super::node::Value;
 use chrono::NaiveDate;
 
 /// Returns the typed value of an unquoted scalar.
-pub(super) fn typed(word: &str) -> Value {
-    match word {
+pub(super) fn parse_plain(text: &str) -> Value {
+    match text {
         "" | "~" | "null" | "Null" | "NULL" => return Value::Null,
         "true" | "True" | "TRUE" => return Value::Bool(true),
         "false" | "False" | "FALSE" => return Value::Bool(false),
@@ -21,23 +21,23 @@ pub(super) fn typed(word: &str) -> Value {
         _ => {}
     }
     let starts_a_number =
-        word.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.'));
-    if !starts_a_number || is_date(word) {
-        return Value::text(word);
+        text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.'));
+    if !starts_a_number || is_date(text) {
+        return Value::text(text);
     }
-    let plain = word.replace('_', "");
-    integer(&plain)
+    let plain = text.replace('_', "");
+    parse_int(&plain)
         .map(Value::Int)
-        .or_else(|| float(&plain).map(Value::Float))
-        .unwrap_or_else(|| Value::text(word))
+        .or_else(|| parse_float(&plain).map(Value::Float))
+        .unwrap_or_else(|| Value::text(text))
 }
 
 /// Parses a decimal, `0x`, `0b` or `0o` integer. As in C, a leading zero means octal.
-fn integer(word: &str) -> Option<i128> {
-    let (sign, digits) = match word.as_bytes().first()? {
-        b'-' => (-1, &word[1..]),
-        b'+' => (1, &word[1..]),
-        _ => (1, word),
+fn parse_int(text: &str) -> Option<i128> {
+    let (sign, digits) = match text.as_bytes().first()? {
+        b'-' => (-1, &text[1..]),
+        b'+' => (1, &text[1..]),
+        _ => (1, text),
     };
     let (radix, digits) = match digits.as_bytes() {
         [b'0', b'x' | b'X', ..] => (16, &digits[2..]),
@@ -55,18 +55,18 @@ fn integer(word: &str) -> Option<i128> {
         .then_some(number)
 }
 
-fn float(word: &str) -> Option<f64> {
+fn parse_float(text: &str) -> Option<f64> {
     let is_number = |c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.' | 'e' | 'E');
-    let number: f64 = word.chars().all(is_number).then(|| word.parse().ok())??;
+    let number: f64 = text.chars().all(is_number).then(|| text.parse().ok())??;
     number.is_finite().then_some(number)
 }
 
 /// Returns true for a YAML 1.1 timestamp. These stay strings here, but are quoted in the output,
 /// because other parsers would read them as dates.
-fn is_date(word: &str) -> bool {
-    let (date, time) = match word.find(['T', 't', ' ']) {
-        Some(at) => (&word[..at], Some((&word[at..=at], &word[at + 1..]))),
-        None => (word, None),
+fn is_date(text: &str) -> bool {
+    let (date, time) = match text.find(['T', 't', ' ']) {
+        Some(at) => (&text[..at], Some((&text[at..=at], &text[at + 1..]))),
+        None => (text, None),
     };
     let mut parts = date.split('-');
     let mut part = |digits: std::ops::RangeInclusive<usize>| {
@@ -111,12 +111,12 @@ fn is_time(time: &str, has_zone: bool) -> bool {
 
 /// Returns true if a string needs quotes to be read back as a string, here or by YAML 1.1 parsers.
 pub(super) fn needs_quotes(text: &str) -> bool {
-    const TRUTHS: &[&str] = &["y", "yes", "on", "n", "no", "off"];
-    let is_truth = TRUTHS.iter().any(|truth| {
-        let capital = truth[..1].to_ascii_uppercase() + &truth[1..];
-        text == *truth || text == capital || text == truth.to_ascii_uppercase()
+    const BOOL_WORDS: &[&str] = &["y", "yes", "on", "n", "no", "off"];
+    let is_bool = BOOL_WORDS.iter().any(|word| {
+        let capital = word[..1].to_ascii_uppercase() + &word[1..];
+        text == *word || text == capital || text == word.to_ascii_uppercase()
     });
-    is_truth || !matches!(typed(text), Value::Text(_)) || is_date(text) || is_base_60(text)
+    is_bool || !matches!(parse_plain(text), Value::Text(_)) || is_date(text) || is_base_60(text)
 }
 
 /// Returns true for a YAML 1.1 base 60 number, such as `22:22` (1342).
@@ -142,11 +142,11 @@ fn is_base_60(text: &str) -> bool {
 }
 
 /// Formats a scalar as text. Returns `None` for lists, mappings and null.
-pub(super) fn shown(value: &Value) -> Option<String> {
+pub(super) fn to_text(value: &Value) -> Option<String> {
     match value {
-        Value::Bool(is) => Some(is.to_string()),
+        Value::Bool(flag) => Some(flag.to_string()),
         Value::Int(number) => Some(number.to_string()),
-        Value::Float(number) => Some(float_text(*number)),
+        Value::Float(number) => Some(format_float(*number)),
         Value::Text(text) => Some(text.clone()),
         Value::Null | Value::List(_) | Value::Map(_) => None,
     }
@@ -154,7 +154,7 @@ pub(super) fn shown(value: &Value) -> Option<String> {
 
 /// Formats a float as Go does: the shortest exact digits, with a two-digit exponent (`1.5e+06`)
 /// from 1e6 up and below 1e-4.
-pub(super) fn float_text(number: f64) -> String {
+pub(super) fn format_float(number: f64) -> String {
     if !number.is_finite() {
         return match number {
             _ if number.is_nan() => "NaN",
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn plain_scalars_get_the_same_types_as_in_docker() {
-        for (word, value) in [
+        for (text, value) in [
             ("yes", Value::text("yes")),
             ("True", Value::Bool(true)),
             ("~", Value::Null),
@@ -199,7 +199,7 @@ mod tests {
             ("-", Value::text("-")),
             ("0x", Value::text("0x")),
         ] {
-            assert_eq!(typed(word), value, "{word}");
+            assert_eq!(parse_plain(text), value, "{text}");
         }
     }
 
@@ -214,7 +214,7 @@ mod tests {
             (1e-5, "1e-05"),
             (-0.5, "-0.5"),
         ] {
-            assert_eq!(float_text(number), text);
+            assert_eq!(format_float(number), text);
         }
     }
 

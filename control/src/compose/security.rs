@@ -1,9 +1,9 @@
 //! Parses `security_opt`, which has the syntax of `run --security-opt`.
 
 use super::node::{Node, Value};
-use super::part::{Dropped, Part};
-use super::problem::Problem;
-use super::resolve::absolute;
+use super::part::{DroppedKeys, Section};
+use super::problem::ComposeError;
+use super::resolve::absolute_path;
 
 /// One option, such as `no-new-privileges` or `seccomp=profile.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,11 +24,11 @@ impl SecurityOption {
 
     /// Returns the option's name and value.
     pub(super) fn parts(&self) -> (&str, &str) {
-        parts(&self.text)
+        split_option(&self.text)
     }
 
     /// Returns the path of the seccomp profile, unless the profile is built in or inline.
-    pub(super) fn file(&self) -> Option<&str> {
+    pub(super) fn profile_path(&self) -> Option<&str> {
         match self.parts() {
             ("seccomp", "" | "builtin" | "default" | "unconfined") => None,
             ("seccomp", value) => (!value.trim_start().starts_with('{')).then_some(value),
@@ -36,41 +36,43 @@ impl SecurityOption {
         }
     }
 
-    /// Makes the profile's path absolute, relative to `folder`.
-    pub(super) fn start_from(&mut self, folder: &str) {
-        if let Some(path) = self.file() {
-            self.text = format!("seccomp={}", absolute(folder, path));
+    /// Makes the profile's path absolute, relative to `dir`.
+    pub(super) fn resolve_path(&mut self, dir: &str) {
+        if let Some(path) = self.profile_path() {
+            self.text = format!("seccomp={}", absolute_path(dir, path));
         }
     }
 }
 
 /// Splits an option at `=`, or at `:` as in older files.
-fn parts(text: &str) -> (&str, &str) {
+fn split_option(text: &str) -> (&str, &str) {
     text.split_once(['=', ':']).unwrap_or((text, ""))
 }
 
 /// Returns true if all of a service's options take effect. Nodes never apply AppArmor or SELinux
 /// labels, so options that disable them count as effective.
-pub(super) fn is_heeded(options: &Node) -> bool {
-    let is_heeded = |option: &Node| match &option.value {
+pub(super) fn all_supported(options: &Node) -> bool {
+    let is_supported = |option: &Node| match &option.value {
         Value::Text(text) => matches!(
-            parts(text),
+            split_option(text),
             ("no-new-privileges" | "seccomp", _)
                 | ("apparmor", "unconfined")
                 | ("label", "disable")
         ),
         _ => false,
     };
-    options.items().is_ok_and(|all| all.iter().all(is_heeded))
+    options
+        .items()
+        .is_ok_and(|all| all.iter().all(is_supported))
 }
 
-impl Part for SecurityOption {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
+impl Section for SecurityOption {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let text = node.text()?.to_owned();
         let profile = None;
         Ok(Self { text, profile })
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         *self = over;
     }
     fn is_empty(&self) -> bool {

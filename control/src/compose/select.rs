@@ -1,10 +1,10 @@
 //! Selects the services of active profiles and resolves `extends`, within a file and across files.
 
 use super::model::{Service, Stack};
-use super::node::{Entry, Merge, Node, Value};
-use super::part::Part;
-use super::problem::{Place, Problem, nearest};
-use super::replace::Path;
+use super::node::{Entry, MergeMode, Node, Value};
+use super::part::Section;
+use super::problem::{ComposeError, Position, closest_match};
+use super::replace::KeyPath;
 use super::resolve;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,11 +21,11 @@ const COPIED_BYTES_MAX: usize = 64 << 20;
 pub(super) struct Selection {
     profiles: BTreeMap<String, Vec<String>>,
     /// The base of each service that has `extends`.
-    bases: BTreeMap<String, (Place, Base)>,
+    bases: BTreeMap<String, (Position, Base)>,
     /// The paths tagged `!reset` or `!override`, at which earlier values are discarded.
-    pub(super) replaced: Vec<Path>,
+    pub(super) replaced: Vec<KeyPath>,
     /// The services to omit, as computed by [`left_out`].
-    pub(super) left_out: BTreeSet<String>,
+    pub(super) inactive: BTreeSet<String>,
 }
 
 /// A service that another one extends.
@@ -33,40 +33,42 @@ pub(super) struct Selection {
 pub(super) struct Base {
     service: String,
     /// The position of the reference and the file's path. `None` means the same file.
-    pub(super) file: Option<(Place, String)>,
+    pub(super) file: Option<(Position, String)>,
 }
 
 impl Selection {
     /// Removes `profiles` and `extends` from the services and returns them.
-    pub(super) fn take(services: &mut [Entry]) -> Result<Self, Problem> {
+    pub(super) fn extract(services: &mut [Entry]) -> Result<Self, ComposeError> {
         let mut selection = Self::default();
         for service in services {
             let Value::Map(entries) = &mut service.node.value else {
                 continue;
             };
-            if service.node.merge == Merge::Neither {
+            if service.node.merge == MergeMode::Reset {
                 continue;
             }
             let name = &service.key;
-            let mut take = |word: &str| {
-                let at = entries.iter().position(|entry| entry.key == word);
+            let mut take = |key: &str| {
+                let at = entries.iter().position(|entry| entry.key == key);
                 at.map(|at| entries.remove(at))
             };
             if let Some(profiles) = take("profiles") {
-                if profiles.node.merge != Merge::Both {
-                    selection.replaced.push(profiles_of(name));
+                if profiles.node.merge != MergeMode::Combine {
+                    selection.replaced.push(profiles_path(name));
                 }
-                if profiles.node.merge != Merge::Neither {
-                    let names = texts(&profiles.node);
-                    let names = names.map_err(|problem| problem.within("profiles").within(name))?;
+                if profiles.node.merge != MergeMode::Reset {
+                    let names = string_list(&profiles.node);
+                    let names = names.map_err(|error| error.within("profiles").within(name))?;
                     selection.profiles.insert(name.clone(), names);
                 }
             }
             if let Some(extends) = take("extends") {
-                let base = extends.node.merges();
+                let base = extends.node.reject_merge_tag();
                 let base = base.and_then(|()| Base::read(&extends.node));
-                let base = base.map_err(|problem| problem.within("extends").within(name))?;
-                selection.bases.insert(name.clone(), (extends.place, base));
+                let base = base.map_err(|error| error.within("extends").within(name))?;
+                selection
+                    .bases
+                    .insert(name.clone(), (extends.position, base));
             }
         }
         Ok(selection)
@@ -75,51 +77,56 @@ impl Selection {
     /// Clears an earlier file's profiles where this file resets or overrides them.
     pub(super) fn replace_profiles(&self, earlier: &mut Self) {
         earlier.profiles.retain(|service, _| {
-            let path = profiles_of(service);
+            let path = profiles_path(service);
             let mut replaced = self.replaced.iter();
             !replaced.any(|replaced| path.starts_with(replaced))
         });
     }
 
-    /// Resolves `extends` in the file's services, then removes the inactive ones. `folder` is the
+    /// Resolves `extends` in the file's services, then removes the inactive ones. `dir` is the
     /// base directory for the file's paths.
     pub(super) fn apply(
         self,
         stack: &mut Stack,
         bases: &Bases,
-        folder: &str,
-    ) -> Result<(), Problem> {
-        let mut known = Known {
-            own: &stack.services,
+        dir: &str,
+    ) -> Result<(), ComposeError> {
+        let mut scope = ExtendsScope {
+            local: &stack.services,
             bases,
-            folder,
-            whole: BTreeMap::new(),
+            dir,
+            merged: BTreeMap::new(),
             copied_bytes: 0,
         };
         for name in self.bases.keys() {
-            for link in self.chain(&known, name)?.into_iter().rev() {
-                self.extend(&mut known, link)?;
+            for link in self.unmerged_chain(&scope, name)?.into_iter().rev() {
+                self.merge_base(&mut scope, link)?;
             }
         }
-        let whole = known.whole.into_iter();
-        let whole: Vec<_> = whole.map(|(name, (service, _))| (name, service)).collect();
-        stack.services.extend(whole);
-        let left_out = &self.left_out;
-        stack.services.retain(|name, _| !left_out.contains(name));
+        let merged = scope.merged.into_iter();
+        let merged: Vec<_> = merged.map(|(name, (service, _))| (name, service)).collect();
+        stack.services.extend(merged);
+        let inactive = &self.inactive;
+        stack.services.retain(|name, _| !inactive.contains(name));
         Ok(())
     }
 
     /// Returns `name` and the services that it extends, as far as they are not
     /// merged yet.
-    fn chain<'a>(&'a self, known: &Known<'_>, name: &'a str) -> Result<Vec<&'a str>, Problem> {
+    fn unmerged_chain<'a>(
+        &'a self,
+        scope: &ExtendsScope<'_>,
+        name: &'a str,
+    ) -> Result<Vec<&'a str>, ComposeError> {
         let (mut chain, mut seen) = (Vec::new(), BTreeSet::new());
         let mut next = Some(name);
-        while let Some(name) = next.filter(|name| !known.whole.contains_key(*name))
-            && let Some((place, base)) = self.bases.get(name)
+        while let Some(name) = next.filter(|name| !scope.merged.contains_key(*name))
+            && let Some((position, base)) = self.bases.get(name)
         {
             if !seen.insert(name) {
-                let problem = Problem::new(*place, "leads back to the service itself".to_owned());
-                return Err(problem.within("extends").within(name));
+                let error =
+                    ComposeError::new(*position, "leads back to the service itself".to_owned());
+                return Err(error.within("extends").within(name));
             }
             chain.push(name);
             next = base.file.is_none().then_some(&base.service);
@@ -128,54 +135,58 @@ impl Selection {
     }
 
     /// Merges a service with its base, which is merged already.
-    fn extend(&self, known: &mut Known<'_>, name: &str) -> Result<(), Problem> {
-        let Some((place, base)) = self.bases.get(name) else {
+    fn merge_base(&self, scope: &mut ExtendsScope<'_>, name: &str) -> Result<(), ComposeError> {
+        let Some((position, base)) = self.bases.get(name) else {
             return Ok(());
         };
-        let wrong = |what: String| Err(Problem::new(*place, what).within("extends").within(name));
-        let (there, services) = match &base.file {
-            None => ("the same file", known.own),
-            Some((_, file)) => match known.bases.get(&resolve::absolute(known.folder, file)) {
+        let fail = |message: String| {
+            Err(ComposeError::new(*position, message)
+                .within("extends")
+                .within(name))
+        };
+        let (location, services) = match &base.file {
+            None => ("the same file", scope.local),
+            Some((_, file)) => match scope.bases.get(&resolve::absolute_path(scope.dir, file)) {
                 Some(services) => (file.as_str(), services),
-                None => return wrong(format!("names {file}, which was not read")),
+                None => return fail(format!("names {file}, which was not read")),
             },
         };
-        let Some(found) = services.get(&base.service) else {
-            let hint = match nearest(&base.service, services.keys().map(String::as_str)) {
-                Some(known) => format!("did you mean {known}?"),
-                None => format!("define it in {there}"),
+        let Some(parent) = services.get(&base.service) else {
+            let hint = match closest_match(&base.service, services.keys().map(String::as_str)) {
+                Some(scope) => format!("did you mean {scope}?"),
+                None => format!("define it in {location}"),
             };
-            return wrong(format!("undefined service {:?}: {hint}", base.service));
+            return fail(format!("undefined service {:?}: {hint}", base.service));
         };
-        let merged = known
-            .whole
+        let merged = scope
+            .merged
             .get(&base.service)
             .filter(|_| base.file.is_none());
-        let (found, depth) = merged.map_or((found, 1), |(service, depth)| (service, depth + 1));
+        let (parent, depth) = merged.map_or((parent, 1), |(service, depth)| (service, depth + 1));
         if depth > CHAIN_MAX {
-            return wrong(format!(
+            return fail(format!(
                 "the limit \"chain of extends\" is {CHAIN_MAX} services"
             ));
         }
-        known.copied_bytes += size_of_service(found);
-        if known.copied_bytes > COPIED_BYTES_MAX {
-            let most = COPIED_BYTES_MAX >> 20;
-            return wrong(format!(
-                "the limit \"copied by extends\" is {most} MiB: split the stack"
+        scope.copied_bytes += size_of_service(parent);
+        if scope.copied_bytes > COPIED_BYTES_MAX {
+            let limit_mib = COPIED_BYTES_MAX >> 20;
+            return fail(format!(
+                "the limit \"copied by extends\" is {limit_mib} MiB: split the stack"
             ));
         }
-        let mut service = found.clone();
+        let mut service = parent.clone();
         for path in &self.replaced {
-            if let [section, of, field @ ..] = path.as_slice()
+            if let [section, owner, field @ ..] = path.as_slice()
                 && section == "services"
-                && of == name
+                && owner == name
                 && !field.is_empty()
             {
-                service.forget(field);
+                service.reset(field);
             }
         }
-        service.lay_over(known.own.get(name).cloned().unwrap_or_default());
-        known.whole.insert(name.to_owned(), (service, depth));
+        service.merge_from(scope.local.get(name).cloned().unwrap_or_default());
+        scope.merged.insert(name.to_owned(), (service, depth));
         Ok(())
     }
 }
@@ -187,7 +198,7 @@ fn size_of_service(service: &Service) -> usize {
 
 /// Returns the services that are in no active profile, considering all files. `active` is a
 /// comma-separated list of profiles, where `*` means all.
-pub(super) fn left_out<'a>(
+pub(super) fn inactive_services<'a>(
     files: impl Iterator<Item = &'a Selection>,
     active: &str,
 ) -> BTreeSet<String> {
@@ -204,28 +215,28 @@ pub(super) fn left_out<'a>(
 }
 
 /// Returns the path of a service's `profiles` key.
-fn profiles_of(service: &str) -> Path {
+fn profiles_path(service: &str) -> KeyPath {
     ["services", service, "profiles"].map(str::to_owned).into()
 }
 
-fn texts(node: &Node) -> Result<Vec<String>, Problem> {
+fn string_list(node: &Node) -> Result<Vec<String>, ComposeError> {
     let text = |item: &Node| item.text().map(str::to_owned);
     node.items()?.iter().map(text).collect()
 }
 
 /// The services that `extends` can refer to.
-struct Known<'a> {
-    own: &'a BTreeMap<String, Service>,
+struct ExtendsScope<'a> {
+    local: &'a BTreeMap<String, Service>,
     bases: &'a Bases,
-    folder: &'a str,
+    dir: &'a str,
     /// The services merged so far, each with the length of its chain.
-    whole: BTreeMap<String, (Service, usize)>,
+    merged: BTreeMap<String, (Service, usize)>,
     copied_bytes: usize,
 }
 
 impl Base {
     /// Parses `extends: base` or `extends: {service: base, file: common.yml}`.
-    pub(super) fn read(node: &Node) -> Result<Self, Problem> {
+    pub(super) fn read(node: &Node) -> Result<Self, ComposeError> {
         let Value::Map(entries) = &node.value else {
             let service = node.text()?.to_owned();
             return Ok(Self {
@@ -237,14 +248,14 @@ impl Base {
         for entry in entries {
             match entry.key.as_str() {
                 "service" => service = Some(entry.node.text()?.to_owned()),
-                "file" => file = Some((entry.node.place, entry.node.text()?.to_owned())),
+                "file" => file = Some((entry.node.position, entry.node.text()?.to_owned())),
                 other => {
-                    let what = format!("Additional property {other} is not allowed");
-                    return Err(Problem::new(entry.place, what));
+                    let message = format!("Additional property {other} is not allowed");
+                    return Err(ComposeError::new(entry.position, message));
                 }
             }
         }
-        let service = service.ok_or_else(|| node.wrong("does not specify a service"))?;
+        let service = service.ok_or_else(|| node.error("does not specify a service"))?;
         Ok(Self { service, file })
     }
 }

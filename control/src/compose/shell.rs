@@ -16,7 +16,7 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
             '\'' => {
                 let word = word.get_or_insert_default();
                 loop {
-                    match rest.next().ok_or(UNCLOSED)? {
+                    match rest.next().ok_or(UNCLOSED_QUOTE)? {
                         '\'' => break,
                         c => word.push(c),
                     }
@@ -25,15 +25,15 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
             '"' => {
                 let word = word.get_or_insert_default();
                 loop {
-                    match rest.next().ok_or(UNCLOSED)? {
+                    match rest.next().ok_or(UNCLOSED_QUOTE)? {
                         '"' => break,
-                        '\\' => word.push(rest.next().ok_or(UNFINISHED)?),
+                        '\\' => word.push(rest.next().ok_or(TRAILING_BACKSLASH)?),
                         c => word.push(c),
                     }
                 }
             }
             '\\' => {
-                let c = rest.next().ok_or(UNFINISHED)?;
+                let c = rest.next().ok_or(TRAILING_BACKSLASH)?;
                 word.get_or_insert_default().push(c);
             }
             c => word.get_or_insert_default().push(c),
@@ -43,8 +43,8 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-const UNCLOSED: &str = "a quote is not closed: EOF found when expecting closing quote";
-const UNFINISHED: &str = "ends in a backslash: EOF found after escape character";
+const UNCLOSED_QUOTE: &str = "a quote is not closed: EOF found when expecting closing quote";
+const TRAILING_BACKSLASH: &str = "ends in a backslash: EOF found after escape character";
 
 #[cfg(test)]
 mod tests {
@@ -53,14 +53,14 @@ mod tests {
     #[test]
     fn a_command_line_is_split_as_in_a_shell() {
         let words = |line| split(line).map_err(|_| ());
-        let of = |words: &[&str]| Ok(words.iter().map(|w| (*w).to_owned()).collect());
+        let ok = |words: &[&str]| Ok(words.iter().map(|w| (*w).to_owned()).collect());
         assert_eq!(
             words("a 'b  c' \"d\\\"e\"f g\\ h"),
-            of(&["a", "b  c", "d\"ef", "g h"])
+            ok(&["a", "b  c", "d\"ef", "g h"])
         );
-        assert_eq!(words("a '' b#c #d\ne"), of(&["a", "", "b#c", "e"]));
-        assert_eq!(words("  \n\t"), of(&[]));
-        assert_eq!(words("'\\'"), of(&["\\"]));
+        assert_eq!(words("a '' b#c #d\ne"), ok(&["a", "", "b#c", "e"]));
+        assert_eq!(words("  \n\t"), ok(&[]));
+        assert_eq!(words("'\\'"), ok(&["\\"]));
         assert_eq!(words("a 'b"), Err(()));
         assert_eq!(words("a \\"), Err(()));
     }

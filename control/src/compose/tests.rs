@@ -3,7 +3,7 @@
 
 use super::*;
 
-fn surroundings() -> Surroundings {
+fn test_context() -> Surroundings {
     Surroundings {
         folder: "/stacks/web".to_owned(),
         environment: [("HOME", "/me"), ("TAG", "2")]
@@ -13,7 +13,7 @@ fn surroundings() -> Surroundings {
     }
 }
 
-fn load(texts: &[&str]) -> Result<Loaded, Problem> {
+fn load(texts: &[&str]) -> Result<Loaded, ComposeError> {
     let files: Vec<File> = texts
         .iter()
         .enumerate()
@@ -23,31 +23,35 @@ fn load(texts: &[&str]) -> Result<Loaded, Problem> {
             ..File::default()
         })
         .collect();
-    let draft = read(&files, surroundings())?;
+    let draft = read(&files, test_context())?;
     let none = || Err("no such file or directory".to_owned());
     let texts = draft.named_files().map(|path| (path, none())).collect();
     draft.finish(&texts)
 }
 
 #[track_caller]
-fn refused(text: &str) -> String {
+fn load_error(text: &str) -> String {
     match load(&[text]) {
         Ok(loaded) => panic!("{text}\nis accepted as\n{}", loaded.stack.to_yaml()),
-        Err(problem) => problem.to_string(),
+        Err(error) => error.to_string(),
     }
 }
 
 /// Loads a file whose only service, `web`, has `fields`, and returns that service.
 #[track_caller]
-fn service(fields: &str) -> Service {
+fn load_service(fields: &str) -> Service {
     let text = format!("services:\n  web:\n    image: web\n    {fields}\n");
-    let mut loaded = load(&[&text]).unwrap_or_else(|problem| panic!("{problem}\n{text}"));
-    loaded.stack.services.remove("web").expect("it is there")
+    let mut loaded = load(&[&text]).unwrap_or_else(|error| panic!("{error}\n{text}"));
+    loaded
+        .stack
+        .services
+        .remove("web")
+        .expect("the service exists")
 }
 
 #[test]
 fn errors_give_the_position_the_field_and_a_fix() {
-    let service = |fields: &str| refused(&format!("services:\n  web:\n    {fields}\n"));
+    let service = |fields: &str| load_error(&format!("services:\n  web:\n    {fields}\n"));
     for (fields, message) in [
         (
             "imgae: x",
@@ -134,7 +138,7 @@ fn rejects_conflicting_volume_network_and_secret_options() {
             "2:8: secrets.key secret.driver and secret.file conflict; only use secret.driver",
         ),
     ] {
-        assert_eq!(refused(text), format!("a.yml:{message}"));
+        assert_eq!(load_error(text), format!("a.yml:{message}"));
     }
 }
 
@@ -145,18 +149,18 @@ fn rejects_alias_bombs_deep_nesting_and_oversized_files() {
         let aliases = vec![format!("*a{}", level - 1); 10].join(", ");
         bomb += &format!("x-{level}: &a{level} [{aliases}]\n");
     }
-    assert!(refused(&bomb).contains("document contains excessive aliasing"));
+    assert!(load_error(&bomb).contains("document contains excessive aliasing"));
     let long = format!(
         "x-a: &a {}\nx-b: [{}]",
         "x".repeat(500_000),
         "*a, ".repeat(10_000)
     );
-    assert!(refused(&long).contains("document contains excessive aliasing"));
+    assert!(load_error(&long).contains("document contains excessive aliasing"));
     let deep = format!("x-a: {}{}", "[".repeat(100), "]".repeat(100));
-    assert!(refused(&deep).contains("lists and mappings inside each other"));
+    assert!(load_error(&deep).contains("lists and mappings inside each other"));
     let long = format!("x-a: {}", "x".repeat(FILE_BYTES_MAX));
-    assert!(refused(&long).contains("a stack file has at most 1048576 bytes"));
-    assert!(refused("x-a: &a [*a]").contains("contains itself"));
+    assert!(load_error(&long).contains("a stack file has at most 1048576 bytes"));
+    assert!(load_error("x-a: &a [*a]").contains("contains itself"));
 }
 
 #[test]
@@ -178,18 +182,19 @@ fn versions_must_match_or_be_omitted() {
         ),
     ] {
         let texts = texts.each_ref().map(String::as_str);
-        let problem = load(&texts).expect_err(message);
-        assert_eq!(problem.to_string(), message);
+        let error = load(&texts).expect_err(message);
+        assert_eq!(error.to_string(), message);
     }
 }
 
 #[test]
 fn limits_beside_deploy_are_moved_into_it() {
-    let web =
-        service("mem_limit: 64m\n    cpus: 0.5\n    deploy: {resources: {limits: {cpus: '2'}}}");
+    let web = load_service(
+        "mem_limit: 64m\n    cpus: 0.5\n    deploy: {resources: {limits: {cpus: '2'}}}",
+    );
     let limits = web.deploy.resources.limits.expect("there are limits");
     assert_eq!((limits.cpus.0.as_str(), limits.memory.0), ("2", 64 << 20));
-    assert_eq!(service("scale: 3").deploy.replicas, Some(3));
+    assert_eq!(load_service("scale: 3").deploy.replicas, Some(3));
 }
 
 #[test]
@@ -198,8 +203,8 @@ fn a_later_file_can_reset_and_override_fields() {
                environment: {A: 1, B: 2}, env_file: none.env, extra_hosts: ['a=::1', 'b=::2']}";
     let other = "services:\n  old: !reset null\n  web: {ports: !override ['81:81'], mem_limit: !reset 0, \
                  environment: {A: !reset null, C: 3}, env_file: !reset [], extra_hosts: {a: !reset null}}";
-    let mut services = load(&[one, other]).expect("both are sound").stack.services;
-    let web = services.remove("web").expect("it is there");
+    let mut services = load(&[one, other]).expect("both are valid").stack.services;
+    let web = services.remove("web").expect("the service exists");
     assert!(services.is_empty(), "{services:?}");
     assert_eq!(web.image, "web");
     let ports: Vec<_> = web.ports.0.iter().map(|port| port.published).collect();
@@ -212,15 +217,21 @@ fn a_later_file_can_reset_and_override_fields() {
     let extends = "services:\n  base: {image: web, ports: [80], dns: [a], labels: {a: b}}\n  \
                    web: {extends: base, ports: !reset [], dns: !override [b], build: !reset .}\n\
                    volumes: {web: {labels: !override {c: d}}}";
-    let loaded = load(&[extends]).expect("it is sound");
+    let loaded = load(&[extends]).expect("it is valid");
     let web = &loaded.stack.services["web"];
     assert_eq!((web.ports.0.len(), web.dns.0.join(" ")), (0, "b".into()));
-    assert!(web.labels.0.contains_key("a"), "only the volume's are new");
+    assert!(
+        web.labels.0.contains_key("a"),
+        "only the volume's labels are overridden"
+    );
     assert!(loaded.remarks.ineffective.unsupported.is_empty());
 
     for field in ["ports: [!reset 80]", "extends: !reset x"] {
-        let said = refused(&format!("services: {{web: {{image: web, {field}}}}}"));
-        assert!(said.contains("has the tag !reset or !override"), "{said}");
+        let message = load_error(&format!("services: {{web: {{image: web, {field}}}}}"));
+        assert!(
+            message.contains("has the tag !reset or !override"),
+            "{message}"
+        );
     }
 }
 
@@ -232,8 +243,13 @@ fn a_later_file_can_reset_and_override_a_schedule() {
         ("!override '@hourly'", Some("@hourly")),
     ] {
         let other = format!("services: {{web: {{deploy: {{schedule: {stated}}}}}}}");
-        let mut services = load(&[one, &other]).expect("both are sound").stack.services;
-        let labels = services.remove("web").expect("it is there").deploy.labels.0;
+        let mut services = load(&[one, &other]).expect("both are valid").stack.services;
+        let labels = services
+            .remove("web")
+            .expect("the service exists")
+            .deploy
+            .labels
+            .0;
         assert_eq!(labels.get("skep.schedule").map(String::as_str), cron);
         assert!(!labels.contains_key("skep.schedule.zone"), "{labels:?}");
     }
@@ -256,7 +272,7 @@ fn merging_loses_nothing() {
                networks: {n: {driver_opts: {a: 1}}}}}";
     let other = "services: {web: {ports: ['53:54'], healthcheck: {test: b}, \
                  networks: {n: {driver_opts: {b: 2}}}}}";
-    let loaded = load(&[one, other]).expect("both are sound");
+    let loaded = load(&[one, other]).expect("both are valid");
     let web = &loaded.stack.services["web"];
     let ports: Vec<_> = web
         .ports
@@ -277,17 +293,17 @@ fn merging_loses_nothing() {
 #[test]
 fn devices_and_privileges_become_labels() {
     let text = "services: {a: {image: a, privileged: true, devices: ['/dev/a:/dev/b:r', /dev/c]}}";
-    let loaded = load(&[text]).expect("it is sound");
+    let loaded = load(&[text]).expect("it is valid");
     assert!(loaded.remarks.ineffective.unsupported.is_empty());
     let specs = loaded.specs("s");
-    let labels = &specs.expect("it is sound").services[0].labels;
+    let labels = &specs.expect("it is valid").services[0].labels;
     assert_eq!(labels["skep.devices"], "/dev/a:/dev/b:r,/dev/c");
     assert_eq!(labels["skep.privileged"], "true");
-    let wrong = load(&["services: {a: {image: a, devices: [dev]}}"]).expect("it reads");
-    let problem = wrong.specs("s").expect_err("no path");
+    let invalid = load(&["services: {a: {image: a, devices: [dev]}}"]).expect("it reads");
+    let error = invalid.specs("s").expect_err("no path");
     assert!(
-        problem.to_string().contains("dev is not an absolute path"),
-        "{problem}"
+        error.to_string().contains("dev is not an absolute path"),
+        "{error}"
     );
 }
 
@@ -297,9 +313,9 @@ fn tmpfs_and_shm_size_become_tmpfs_mounts() {
     let mounts = |fields: &str| {
         let text = format!("services: {{web: {{image: web, {fields}}}}}");
         let specs = load(&[&text]).and_then(|loaded| loaded.specs("shop"));
-        let mut services = specs.map_err(|problem| problem.to_string())?.services;
+        let mut services = specs.map_err(|error| error.to_string())?.services;
         let mounts = services.remove(0).task_template.container_spec.mounts;
-        let shown = mounts.into_iter().map(|mount| {
+        let rendered = mounts.into_iter().map(|mount| {
             assert_eq!(mount.kind, "tmpfs");
             let options = mount.tmpfs_options.unwrap_or_default();
             let others: Vec<_> = options.options.iter().map(|pair| pair.join("=")).collect();
@@ -310,9 +326,10 @@ fn tmpfs_and_shm_size_become_tmpfs_mounts() {
                 others.join(",")
             )
         });
-        Ok::<_, String>(shown.collect::<Vec<_>>())
+        Ok::<_, String>(rendered.collect::<Vec<_>>())
     };
-    let mounted = |fields: &str| mounts(fields).unwrap_or_else(|why| panic!("{fields}: {why}"));
+    let mounted =
+        |fields: &str| mounts(fields).unwrap_or_else(|expected| panic!("{fields}: {expected}"));
     assert_eq!(mounted("tmpfs: /run"), ["/run 0 0 false "]);
     assert_eq!(
         mounted("tmpfs: ['/t:size=64m,mode=1770,uid=7,exec', '/a/:ro,size=10%', '/t:size=1k']"),
@@ -329,12 +346,12 @@ fn tmpfs_and_shm_size_become_tmpfs_mounts() {
     );
     let own = "shm_size: 1m, volumes: [{type: tmpfs, target: /dev/shm}]";
     assert_eq!(mounted(own), ["/dev/shm 0 0 false "]);
-    for (fields, why) in [
+    for (fields, expected) in [
         ("tmpfs: [run]", "tmpfs.0 \"run\" names no absolute path"),
         ("shm_size: much", "shm_size must be a size such as 64M"),
     ] {
-        let said = mounts(fields).expect_err(why);
-        assert!(said.contains(why), "{said}");
+        let message = mounts(fields).expect_err(expected);
+        assert!(message.contains(expected), "{message}");
     }
 }
 
@@ -347,8 +364,8 @@ fn labels_and_seccomp_profiles_are_read_from_files() {
         text: text.to_owned(),
         ..File::default()
     };
-    let with = |profile: &str| {
-        let draft = read(std::slice::from_ref(&file), surroundings()).expect("it is sound");
+    let load_with = |profile: &str| {
+        let draft = read(std::slice::from_ref(&file), test_context()).expect("it is valid");
         let texts = draft.named_files().map(|path| {
             let text = match path.as_str() {
                 "/stacks/web/web.labels" => "# mine\na=file\nb=\"$TAG\"",
@@ -357,38 +374,47 @@ fn labels_and_seccomp_profiles_are_read_from_files() {
             (path, Ok(text.to_owned()))
         });
         let texts = texts.collect();
-        draft.finish(&texts).expect("it is whole")
+        draft
+            .finish(&texts)
+            .expect("all referenced files were read")
     };
-    let mut loaded = with("{}");
+    let mut loaded = load_with("{}");
     assert!(loaded.remarks.ineffective.unsupported.is_empty());
     assert!(!loaded.stack.to_yaml().contains("label_file"));
-    let specs = loaded.specs("shop").expect("it is sound");
+    let specs = loaded.specs("shop").expect("it is valid");
     let container = &specs.services[0].task_template.container_spec;
     let labels = ["a", "b"].map(|name| container.labels[name].as_str());
     assert_eq!(labels, ["own", "2"]);
-    let rights = container.privileges.clone().unwrap_or_default();
-    let seccomp = rights.seccomp.clone().unwrap_or_default();
-    assert!(rights.no_new_privileges);
+    let privileges = container.privileges.clone().unwrap_or_default();
+    let seccomp = privileges.seccomp.clone().unwrap_or_default();
+    assert!(privileges.no_new_privileges);
     assert_eq!((&*seccomp.mode, &*seccomp.profile), ("custom", "e30="));
 
     // A bundle inlines the profile.
-    let web = loaded.stack.services.get_mut("web").expect("it is there");
+    let web = loaded
+        .stack
+        .services
+        .get_mut("web")
+        .expect("the service exists");
     assert_eq!(web.security_opt[1].text, "seccomp=web.json");
     web.security_opt[1].take_in_file();
     assert_eq!(web.security_opt[1].text, "seccomp={}");
-    let again = loaded.specs("shop").expect("it is sound");
+    let again = loaded.specs("shop").expect("it is valid");
     assert_eq!(again.services, specs.services);
 
-    let wrong = with("").specs("shop").expect_err("it is empty").to_string();
+    let invalid = load_with("")
+        .specs("shop")
+        .expect_err("it is empty")
+        .to_string();
     assert!(
-        wrong.contains("security_opt.1 has a seccomp profile"),
-        "{wrong}"
+        invalid.contains("security_opt.1 has a seccomp profile"),
+        "{invalid}"
     );
 }
 
 #[test]
 fn reports_unsupported_security_options() {
-    for (option, is_named) in [
+    for (option, is_reported) in [
         ("no-new-privileges", false),
         ("seccomp:unconfined", false),
         ("apparmor=unconfined", false),
@@ -397,9 +423,13 @@ fn reports_unsupported_security_options() {
         ("systempaths=unconfined", true),
     ] {
         let text = format!("services: {{web: {{image: web, security_opt: ['{option}']}}}}");
-        let loaded = load(&[&text]).expect("it is sound");
+        let loaded = load(&[&text]).expect("it is valid");
         let unsupported = &loaded.remarks.ineffective.unsupported;
-        assert_eq!(unsupported.contains("security_opt"), is_named, "{option}");
+        assert_eq!(
+            unsupported.contains("security_opt"),
+            is_reported,
+            "{option}"
+        );
         assert!(loaded.specs("shop").is_ok(), "{option}");
     }
 }
@@ -408,22 +438,22 @@ fn reports_unsupported_security_options() {
 fn a_service_can_use_the_host_network_pid_and_ipc_namespaces() {
     let text =
         "services: {a: {image: a, network_mode: host, pid: host, ipc: host, ports: ['80:80']}}";
-    let loaded = load(&[text]).expect("it is sound");
+    let loaded = load(&[text]).expect("it is valid");
     assert!(loaded.remarks.ineffective.unsupported.is_empty());
     let warnings = &loaded.remarks.warnings;
     assert!(warnings[0].contains("ports are discarded"), "{warnings:?}");
-    let specs = loaded.specs("s").expect("it is sound");
-    assert_eq!(specs.networks, [], "nobody is on one");
+    let specs = loaded.specs("s").expect("it is valid");
+    assert_eq!(specs.networks, [], "no service uses a stack network");
     let a = &specs.services[0];
     assert_eq!(a.task_template.networks[0].target, "host");
     assert_eq!(a.endpoint_spec.clone().unwrap_or_default().ports, []);
     assert_eq!([&a.labels["skep.pid"], &a.labels["skep.ipc"]], ["host"; 2]);
 
     let text = "services: {a: {image: a, network_mode: host, networks: [b]}}\nnetworks: {b: {}}";
-    let loaded = load(&[text]).expect("it is sound");
+    let loaded = load(&[text]).expect("it is valid");
     let unsupported = &loaded.remarks.ineffective.unsupported;
     assert!(unsupported.contains("network_mode"), "{unsupported:?}");
-    let specs = loaded.specs("s").expect("it is sound");
+    let specs = loaded.specs("s").expect("it is valid");
     assert_eq!(specs.networks.len(), 1);
 }
 
@@ -434,29 +464,33 @@ fn long_forms_of_the_compose_specification_are_read() {
                 extra_hosts: {a: [10.0.0.1, '::1'], b: 10.0.0.2}\n    \
                 env_file: [{path: none.env, required: false, format: raw}]\n    \
                 volumes:\n      - {type: tmpfs, target: /t, tmpfs: {mode: 0700}}";
-    let loaded = load(&[text]).expect("it is sound");
+    let loaded = load(&[text]).expect("it is valid");
     assert!(loaded.remarks.ineffective.dropped.is_empty());
-    let specs = loaded.specs("shop").expect("it is sound");
+    let specs = loaded.specs("shop").expect("it is valid");
     let web = &specs.services[0];
     assert_eq!(web.labels["skep.devices"], "/dev/a:/dev/b:r,/dev/c");
     let container = &web.task_template.container_spec;
     assert_eq!(container.hosts, ["10.0.0.1 a", "::1 a", "10.0.0.2 b"]);
     let tmpfs = container.mounts[0].tmpfs_options.as_ref();
     assert_eq!(tmpfs.map(|tmpfs| tmpfs.mode), Some(0o700));
-    let wrong = "services: {web: {devices: [{source: /dev/a, traget: /dev/b}]}}";
-    let why = "devices.0 Additional property traget is not allowed: did you mean target?";
-    assert!(refused(wrong).contains(why), "{}", refused(wrong));
+    let invalid = "services: {web: {devices: [{source: /dev/a, traget: /dev/b}]}}";
+    let expected = "devices.0 Additional property traget is not allowed: did you mean target?";
+    assert!(
+        load_error(invalid).contains(expected),
+        "{}",
+        load_error(invalid)
+    );
 }
 
 #[test]
 fn reports_dropped_unsupported_and_deprecated_options() {
     let text = "name: shop\nservices:\n  web: {image: web, pull_policy: always, links: [b], ipc: private, expose: [80]}";
-    let remarks = load(&[text]).expect("it is sound").remarks;
-    let dropped: Vec<_> = remarks.ineffective.dropped.into_iter().collect();
+    let diagnostics = load(&[text]).expect("it is valid").remarks;
+    let dropped: Vec<_> = diagnostics.ineffective.dropped.into_iter().collect();
     assert_eq!(dropped, ["name", "pull_policy"]);
-    let unsupported: Vec<_> = remarks.ineffective.unsupported.into_iter().collect();
+    let unsupported: Vec<_> = diagnostics.ineffective.unsupported.into_iter().collect();
     assert_eq!(unsupported, ["ipc", "links"]);
-    let deprecated = remarks.ineffective.deprecated.into_iter();
+    let deprecated = diagnostics.ineffective.deprecated.into_iter();
     assert_eq!(
         deprecated.map(|(word, _)| word).collect::<Vec<_>>(),
         ["expose"]
@@ -465,7 +499,7 @@ fn reports_dropped_unsupported_and_deprecated_options() {
 
 #[test]
 fn relative_paths_resolve_against_the_stack_directory() {
-    let web = service("volumes: ['.:/a', '../x:/b', '~/y:/c', '/z/:/d']");
+    let web = load_service("volumes: ['.:/a', '../x:/b', '~/y:/c', '/z/:/d']");
     let sources: Vec<_> = web.volumes.0.iter().map(|m| m.source.as_str()).collect();
     assert_eq!(sources, ["/stacks/web", "/stacks/x", "/me/y", "/z/"]);
 }
@@ -500,9 +534,9 @@ fn rejects_undefined_references_and_conflicting_service_options() {
         ),
     ] {
         let other = format!("services:\n  web:\n    {fields}\n");
-        let loaded = load(&[one, &other]).expect("each file is sound");
-        let problem = loaded.specs("shop").expect_err(message);
-        assert_eq!(problem.to_string(), message);
+        let loaded = load(&[one, &other]).expect("each file is valid");
+        let error = loaded.specs("shop").expect_err(message);
+        assert_eq!(error.to_string(), message);
     }
 }
 
@@ -510,13 +544,13 @@ fn rejects_undefined_references_and_conflicting_service_options() {
 fn credential_spec_config_is_added_to_the_service_configs() {
     let text = "services: {web: {image: web, configs: [b], credential_spec: {config: a}}}\n\
                 configs: {a: {file: ./a, name: own}, b: {file: ./b}}";
-    let loaded = load(&[text]).expect("it is sound");
+    let loaded = load(&[text]).expect("it is valid");
     assert!(loaded.remarks.ineffective.unsupported.is_empty());
-    let specs = loaded.specs("shop").expect("it is sound");
+    let specs = loaded.specs("shop").expect("it is valid");
     let container = &specs.services[0].task_template.container_spec;
     let privileges = container.privileges.clone().unwrap_or_default();
-    let account = privileges.credential_spec.unwrap_or_default();
-    assert_eq!(account.config, "own");
+    let credential_spec = privileges.credential_spec.unwrap_or_default();
+    assert_eq!(credential_spec.config, "own");
     let configs = container.configs.iter();
     let configs: Vec<_> = configs
         .map(|of| (of.config_name.as_str(), of.runtime.is_some()))
@@ -530,9 +564,9 @@ fn secrets_and_configs_come_from_files_variables_or_the_stack_itself() {
                 configs:\n  d: {content: \"x$TAG\", name: own, template_driver: golang}";
     let files = load(&[text])
         .and_then(|loaded| loaded.specs("shop"))
-        .expect("it is sound")
+        .expect("it is valid")
         .files;
-    let shown: Vec<_> = files
+    let rendered: Vec<_> = files
         .iter()
         .map(|file| {
             let data = String::from_utf8_lossy(&file.spec.data);
@@ -544,19 +578,19 @@ fn secrets_and_configs_come_from_files_variables_or_the_stack_itself() {
         })
         .collect();
     assert_eq!(
-        shown,
+        rendered,
         [
             ("shop_a", Some("/stacks/web/a"), String::new()),
             ("shop_b", None, "2".to_owned()),
             ("own", None, "x2".to_owned()),
         ]
     );
-    let problem = load(&["configs:\n  d: {environment: NONE}"])
-        .expect("it is sound")
+    let error = load(&["configs:\n  d: {environment: NONE}"])
+        .expect("it is valid")
         .specs("shop");
     let message = "a.yml:2:20: configs.d.environment variable NONE is not set";
     assert_eq!(
-        problem.map_err(|problem| problem.to_string()),
+        error.map_err(|error| error.to_string()),
         Err(message.to_owned())
     );
 }
@@ -570,7 +604,7 @@ fn a_single_task_service_gets_its_static_address() {
              networks:\n  front: {{ipam: {{config: [{{subnet: 10.9.0.0/24}}, {{subnet: 'fd00::/64'}}]}}}}"
         );
         let specs = load(&[&text]).and_then(|loaded| loaded.specs("shop"));
-        let mut specs = specs.unwrap_or_else(|problem| panic!("{problem}\n{text}"));
+        let mut specs = specs.unwrap_or_else(|error| panic!("{error}\n{text}"));
         let mut networks = specs.services.remove(0).task_template.networks;
         let address = networks.remove(0).driver_opts.remove("skep.ip");
         let range = specs.networks[0].ipam.config[0].ip_range.clone();
@@ -600,10 +634,10 @@ fn warns_that_a_static_address_on_an_external_network_is_ignored() {
             "services:\n  web:\n    image: web\n    networks: {{lan: {{{on}}}}}\n\
              networks:\n  lan: {{external: true}}"
         );
-        load(&[&text]).expect("it is sound").remarks.warnings
+        load(&[&text]).expect("it is valid").remarks.warnings
     };
-    let told = warnings("ipv4_address: 10.9.0.5");
-    assert!(told[0].contains("10.9.0.5 is passed over"), "{told:?}");
+    let output = warnings("ipv4_address: 10.9.0.5");
+    assert!(output[0].contains("10.9.0.5 is ignored"), "{output:?}");
     let chosen = "ipv4_address: 10.9.0.5, driver_opts: {skep.ip: 10.9.0.5}";
     assert!(warnings(chosen).is_empty());
     assert!(warnings("aliases: [a]").is_empty());
@@ -616,40 +650,44 @@ fn extension_keys_become_labels() {
         own.map(|(name, value)| format!("{name}={value}"))
             .collect::<Vec<_>>()
     };
-    let job = service("deploy: {mode: replicated-job, schedule: 0 3 * * *}");
+    let job = load_service("deploy: {mode: replicated-job, schedule: 0 3 * * *}");
     assert_eq!(labels(job), ["skep.schedule=0 3 * * *"]);
-    let job = service(
+    let job = load_service(
         "deploy: {labels: [a=b], schedule: {cron: '@daily', zone: Europe/Berlin, catch_up: 12h}}",
     );
-    let wanted = [
+    let expected = [
         "a=b",
         "skep.schedule=@daily",
         "skep.schedule.catch-up=12h",
         "skep.schedule.zone=Europe/Berlin",
     ];
-    assert_eq!(labels(job), wanted);
-    let wrong = "services: {web: {image: web, deploy: {schedule: {corn: '@daily'}}}}";
+    assert_eq!(labels(job), expected);
+    let invalid = "services: {web: {image: web, deploy: {schedule: {corn: '@daily'}}}}";
     let why = "deploy.schedule Additional property corn is not allowed: did you mean cron?";
-    assert!(refused(wrong).contains(why), "{}", refused(wrong));
+    assert!(load_error(invalid).contains(why), "{}", load_error(invalid));
 
     let on = "depends_on: {db: {condition: service_healthy}, seed: {condition: service_completed_successfully}, cache: }";
-    assert_eq!(labels(service(on)), [""; 0], "nobody asked for it");
-    let asked = service(&format!("{on}\n    x-skep-depends: true"));
-    let wanted = ["skep.depends-on=db:healthy,seed:completed,cache:started"];
-    assert_eq!(labels(asked), wanted);
+    assert_eq!(
+        labels(load_service(on)),
+        [""; 0],
+        "x-skep-depends is not set"
+    );
+    let enabled = load_service(&format!("{on}\n    x-skep-depends: true"));
+    let expected = ["skep.depends-on=db:healthy,seed:completed,cache:started"];
+    assert_eq!(labels(enabled), expected);
     let on = "depends_on: {db: !reset null, cache: }\n    x-skep-depends: true";
-    assert_eq!(labels(service(on)), ["skep.depends-on=cache:started"]);
+    assert_eq!(labels(load_service(on)), ["skep.depends-on=cache:started"]);
     let all = "x-skep-depends: true\nservices: {web: {image: web, depends_on: [db]}}";
-    let loaded = load(&[all]).expect("it is sound");
+    let loaded = load(&[all]).expect("it is valid");
     let web = loaded.stack.services["web"].clone();
     assert_eq!(labels(web), ["skep.depends-on=db:started"]);
     let all = "x-skep-prefetch: true\nservices: {web: {image: web}, db: {image: db, x-skep-prefetch: false}}";
-    let services = load(&[all]).expect("it is sound").stack.services;
-    let told: Vec<_> = services.into_values().flat_map(labels).collect();
-    assert_eq!(told, ["skep.prefetch=true"], "of the web alone");
-    let wrong = "services: {web: {x-skep-depends: yes, depends_on: {db: {condition: well}}}}";
+    let services = load(&[all]).expect("it is valid").stack.services;
+    let output: Vec<_> = services.into_values().flat_map(labels).collect();
+    assert_eq!(output, ["skep.prefetch=true"], "only web has the label");
+    let invalid = "services: {web: {x-skep-depends: yes, depends_on: {db: {condition: well}}}}";
     let why = "depends_on.db.condition must be service_started, or service_healthy, or";
-    assert!(refused(wrong).contains(why), "{}", refused(wrong));
+    assert!(load_error(invalid).contains(why), "{}", load_error(invalid));
 }
 
 #[test]
@@ -663,7 +701,7 @@ fn depends_on_is_merged_across_files() {
         ("!override [queue]", "queue:started"),
     ] {
         let other = format!("x-skep-depends: true\nservices: {{web: {{depends_on: {others}}}}}");
-        let services = load(&[one, &other]).expect("both are sound").stack.services;
+        let services = load(&[one, &other]).expect("both are valid").stack.services;
         let labels = &services["web"].deploy.labels.0;
         assert_eq!(labels["skep.depends-on"], label, "{others}");
     }
@@ -677,7 +715,7 @@ fn required_dependencies_must_be_in_the_stack() {
              seed: {{image: db, profiles: [never]}}\n  web:\n    image: web\n    \
              depends_on: {others}\n"
         );
-        load(&[&text]).expect("the file is sound").specs("shop")
+        load(&[&text]).expect("the file is valid").specs("shop")
     };
     for (others, message) in [
         (
@@ -686,11 +724,11 @@ fn required_dependencies_must_be_in_the_stack() {
         ),
         (
             "[cache, seed]",
-            "a.yml:7:25: services.web.depends_on.seed is left out, for none of its profiles is active: activate one, or say required: false",
+            "a.yml:7:25: services.web.depends_on.seed is disabled because none of its profiles is active: activate one, or set required: false",
         ),
     ] {
-        let problem = specs(others).expect_err(message);
-        assert_eq!(problem.to_string(), message);
+        let error = specs(others).expect_err(message);
+        assert_eq!(error.to_string(), message);
     }
     for (others, label) in [
         ("{seed: {required: false}, cache: }", "cache:started"),
@@ -699,8 +737,8 @@ fn required_dependencies_must_be_in_the_stack() {
             "db_other:healthy",
         ),
     ] {
-        let services = specs(others).expect("all are there").services;
-        let web = services.last().expect("it is there");
+        let services = specs(others).expect("all references resolve").services;
+        let web = services.last().expect("the service exists");
         assert_eq!(web.labels["skep.depends-on"], label);
     }
 }
@@ -711,15 +749,19 @@ fn reports_depends_on_conditions_as_dropped_without_x_skep_depends() {
         format!("services: {{web: {{image: web, depends_on: {{db: {db}}}}}, db: {{image: db}}}}")
     };
     let dropped = |db: &str| {
-        let remarks = load(&[&file(db)]).expect("it is sound").remarks;
-        remarks.ineffective.dropped.into_iter().collect::<Vec<_>>()
+        let diagnostics = load(&[&file(db)]).expect("it is valid").remarks;
+        diagnostics
+            .ineffective
+            .dropped
+            .into_iter()
+            .collect::<Vec<_>>()
     };
     assert_eq!(dropped("{condition: service_started}"), [""; 0]);
-    let wanted = ["depends_on.condition (without x-skep-depends: true)"];
-    assert_eq!(dropped("{condition: service_healthy}"), wanted);
-    let wrong = refused(&file("{conditon: service_healthy}"));
+    let expected = ["depends_on.condition (without x-skep-depends: true)"];
+    assert_eq!(dropped("{condition: service_healthy}"), expected);
+    let invalid = load_error(&file("{conditon: service_healthy}"));
     let why = "depends_on.db Additional property conditon is not allowed: did you mean condition?";
-    assert!(wrong.contains(why), "{wrong}");
+    assert!(invalid.contains(why), "{invalid}");
 }
 
 #[test]
@@ -727,30 +769,28 @@ fn profiles_select_services_and_inactive_ones_can_be_extended() {
     let text = "services:\n  base: {image: web, profiles: [none], environment: {A: 1}, ports: [80]}\n  \
                 web: {extends: {service: mid}, environment: {B: 2}}\n  \
                 mid: {extends: base, image: other, profiles: [debug, test]}\n";
-    let with = |profiles: &str| {
-        let mut surroundings = surroundings();
-        surroundings
-            .environment
-            .insert(PROFILES.into(), profiles.into());
+    let load_with = |profiles: &str| {
+        let mut context = test_context();
+        context.environment.insert(PROFILES.into(), profiles.into());
         let file = File {
             name: "a.yml".into(),
             text: text.into(),
             ..File::default()
         };
-        let draft = read(&[file], surroundings).expect("it is sound");
-        draft.finish(&BTreeMap::new()).expect("it is sound")
+        let draft = read(&[file], context).expect("it is valid");
+        draft.finish(&BTreeMap::new()).expect("it is valid")
     };
     let names = |loaded: &Loaded| loaded.stack.services.keys().cloned().collect::<Vec<_>>();
-    let loaded = with("");
+    let loaded = load_with("");
     assert_eq!(names(&loaded), ["web"]);
     let warning = "left out, for none of their profiles is active (--profile, or COMPOSE_PROFILES): base, mid";
     assert_eq!(loaded.remarks.warnings, [warning]);
     let web = &loaded.stack.services["web"];
     assert_eq!((web.image.as_str(), web.ports.0.len()), ("other", 1));
     assert_eq!(web.environment.0.len(), 2);
-    assert_eq!(names(&with("test,x")), ["mid", "web"]);
-    assert_eq!(names(&with("*")), ["base", "mid", "web"]);
-    for (fields, why) in [
+    assert_eq!(names(&load_with("test,x")), ["mid", "web"]);
+    assert_eq!(names(&load_with("*")), ["base", "mid", "web"]);
+    for (fields, expected) in [
         (
             "extends: web",
             "services.web.extends leads back to the service itself",
@@ -760,15 +800,15 @@ fn profiles_select_services_and_inactive_ones_can_be_extended() {
             "services.web.extends names b.yml, which was not read",
         ),
     ] {
-        let said = refused(&format!("services: {{web: {{{fields}}}}}"));
-        assert!(said.contains(why), "{said}");
+        let message = load_error(&format!("services: {{web: {{{fields}}}}}"));
+        assert!(message.contains(expected), "{message}");
     }
 }
 
 #[test]
 fn service_profiles_are_merged_across_files() {
     let one = "services: {web: {image: web, profiles: [debug]}}";
-    for (field, active, is_there) in [
+    for (field, active, is_included) in [
         ("user: me", "", false),
         ("user: me", "debug", true),
         ("profiles: [test]", "debug", true),
@@ -782,14 +822,16 @@ fn service_profiles_are_merged_across_files() {
             text: text.to_owned(),
             ..File::default()
         });
-        let mut surroundings = surroundings();
-        let variables = &mut surroundings.environment;
+        let mut context = test_context();
+        let variables = &mut context.environment;
         variables.insert(PROFILES.to_owned(), active.to_owned());
-        let draft = read(&files, surroundings).expect("they are sound");
-        let loaded = draft.finish(&BTreeMap::new()).expect("it is whole");
+        let draft = read(&files, context).expect("they are valid");
+        let loaded = draft
+            .finish(&BTreeMap::new())
+            .expect("all referenced files were read");
         let found = loaded.stack.services.contains_key("web");
-        assert_eq!(found, is_there, "{field} with {active:?}");
-        assert_eq!(loaded.remarks.warnings.is_empty(), is_there);
+        assert_eq!(found, is_included, "{field} with {active:?}");
+        assert_eq!(loaded.remarks.warnings.is_empty(), is_included);
     }
 }
 
@@ -800,7 +842,7 @@ fn included_files_load_first_and_resolve_their_own_paths() {
         text: text.into(),
         ..File::default()
     };
-    let with = |text: &str| {
+    let load_with = |text: &str| {
         let mut fetch = |path: &str| match path {
             "/stacks/web/db/stack.yml" => Ok("include: [../log.yml]\nservices: {db: {image: db, \
                                               env_file: own.env, volumes: ['./data:/data']}}"
@@ -811,18 +853,23 @@ fn included_files_load_first_and_resolve_their_own_paths() {
             }
             _ => Err("no such file or directory".to_owned()),
         };
-        with_included(vec![file(text)], &surroundings(), &mut fetch)
+        with_included(vec![file(text)], &test_context(), &mut fetch)
     };
-    let files = with("include: [{path: './db/stack.yml'}]\nservices: {db: {image: 'db:$TAG'}}");
-    let draft = read(&files.expect("all are there"), surroundings()).expect("they are sound");
+    let files =
+        load_with("include: [{path: './db/stack.yml'}]\nservices: {db: {image: 'db:$TAG'}}");
+    let draft =
+        read(&files.expect("all references resolve"), test_context()).expect("they are valid");
     let needed: Vec<String> = draft.named_files().collect();
     assert_eq!(needed, ["/stacks/web/db/own.env"]);
     let texts = needed.into_iter().map(|path| (path, Ok("A=1".to_owned())));
-    let stack = draft.finish(&texts.collect()).expect("it is whole").stack;
+    let stack = draft
+        .finish(&texts.collect())
+        .expect("all referenced files were read")
+        .stack;
     let db = &stack.services["db"];
     assert_eq!((db.image.as_str(), db.user.as_str()), ("db:2", "log"));
     assert_eq!(db.volumes.0[0].source, "/stacks/web/db/data");
-    for (text, why) in [
+    for (text, expected) in [
         (
             "include: [none.yml]",
             "a.yml:1:11: include open /stacks/web/none.yml: no such file",
@@ -836,14 +883,14 @@ fn included_files_load_first_and_resolve_their_own_paths() {
             "include Additional property envfile is not allowed: did you mean env_file?",
         ),
     ] {
-        let said = with(text).expect_err(why).to_string();
-        assert!(said.contains(why), "{said}");
+        let message = load_with(text).expect_err(expected).to_string();
+        assert!(message.contains(expected), "{message}");
     }
 }
 
 #[test]
 fn included_files_have_variables_of_their_own() {
-    let with = |include: &str| {
+    let load_with = |include: &str| {
         let mut fetch = |path: &str| match path {
             "/stacks/web/db/stack.yml" => Ok("services: {db: {image: 'db:$TAG$KIND', \
                                               environment: [KIND], volumes: ['.:/x']}}"
@@ -857,13 +904,13 @@ fn included_files_have_variables_of_their_own() {
             text: format!("include: [{include}]\nservices: {{web: {{image: 'web$KIND'}}}}"),
             ..File::default()
         };
-        let files = with_included(vec![file], &surroundings(), &mut fetch)?;
-        let loaded = read(&files, surroundings())?.finish(&BTreeMap::new())?;
+        let files = with_included(vec![file], &test_context(), &mut fetch)?;
+        let loaded = read(&files, test_context())?.finish(&BTreeMap::new())?;
         assert_eq!(loaded.stack.services["web"].image, "web");
         let db = &loaded.stack.services["db"];
         let kind = db.environment.0["KIND"].clone().unwrap_or_default();
-        let folder = db.volumes.0[0].source.clone();
-        Ok::<_, Problem>([db.image.clone(), kind, folder])
+        let dir = db.volumes.0[0].source.clone();
+        Ok::<_, ComposeError>([db.image.clone(), kind, dir])
     };
     for (include, read) in [
         ("db/stack.yml", ["db:2-own", "-own", "/stacks/web/db"]),
@@ -876,12 +923,12 @@ fn included_files_have_variables_of_their_own() {
             ["db:2", "", "/stacks/web"],
         ),
     ] {
-        assert_eq!(with(include), Ok(read.map(str::to_owned)), "{include}");
+        assert_eq!(load_with(include), Ok(read.map(str::to_owned)), "{include}");
     }
-    let missing = with("{path: db/stack.yml, env_file: [none.env]}");
-    let why = "include.env_file open /stacks/web/none.env: no such file";
-    let said = missing.expect_err(why).to_string();
-    assert!(said.contains(why), "{said}");
+    let missing = load_with("{path: db/stack.yml, env_file: [none.env]}");
+    let expected = "include.env_file open /stacks/web/none.env: no such file";
+    let message = missing.expect_err(expected).to_string();
+    assert!(message.contains(expected), "{message}");
 }
 
 #[test]
@@ -898,11 +945,14 @@ fn env_files_and_secrets_of_an_included_file_use_its_variables() {
         text: "include: [db/stack.yml]".into(),
         ..File::default()
     };
-    let files = with_included(vec![file], &surroundings(), &mut fetch);
-    let draft = read(&files.expect("all are there"), surroundings()).expect("they are sound");
+    let files = with_included(vec![file], &test_context(), &mut fetch);
+    let draft =
+        read(&files.expect("all references resolve"), test_context()).expect("they are valid");
     let texts = draft.named_files().map(|path| (path, Ok("KEY".to_owned())));
     let texts = texts.collect();
-    let loaded = draft.finish(&texts).expect("it is whole");
+    let loaded = draft
+        .finish(&texts)
+        .expect("all referenced files were read");
     let environment = &loaded.stack.services["db"].environment.0;
     assert_eq!(environment["KEY"].as_deref(), Some("own"));
     let files = loaded.specs("shop").expect("the variable is set").files;
@@ -929,9 +979,11 @@ fn reset_in_an_included_file_applies_only_within_that_include() {
     let first = "services: {db: {ports: [81]}, web: {image: web, user: me}, \
                  shell: {image: web, profiles: [debug]}}";
     let files = vec![file(first), file("include: [{path: [one.yml, two.yml]}]")];
-    let files = with_included(files, &surroundings(), &mut fetch).expect("all are there");
-    let draft = read(&files, surroundings()).expect("they are sound");
-    let loaded = draft.finish(&BTreeMap::new()).expect("it is whole");
+    let files = with_included(files, &test_context(), &mut fetch).expect("all references resolve");
+    let draft = read(&files, test_context()).expect("they are valid");
+    let loaded = draft
+        .finish(&BTreeMap::new())
+        .expect("all referenced files were read");
     let services = loaded.stack.services;
     assert_eq!(services.keys().collect::<Vec<_>>(), ["db", "web"]);
     assert_eq!(services["web"].user, "me");
@@ -941,7 +993,7 @@ fn reset_in_an_included_file_applies_only_within_that_include() {
 
 #[test]
 fn extends_services_from_other_files() {
-    let with = |text: &str| {
+    let load_with = |text: &str| {
         let mut fetch = |path: &str| {
             match path {
             "/stacks/web/common/base.yml" => Ok("include: [none.yml]\nservices:\n  \
@@ -960,15 +1012,15 @@ fn extends_services_from_other_files() {
             text: text.into(),
             ..File::default()
         };
-        let files = with_included(vec![file], &surroundings(), &mut fetch)?;
-        let draft = read(&files, surroundings())?;
+        let files = with_included(vec![file], &test_context(), &mut fetch)?;
+        let draft = read(&files, test_context())?;
         let texts = draft.named_files().map(|path| (path, Ok("A=1".to_owned())));
         let texts = texts.collect();
         draft.finish(&texts)
     };
     let text = "services:\n  web: {extends: {file: 'common/${NONE:-base}.yml', service: app}, image: 'web:$TAG'}\n  \
                 two: {extends: {file: common/base.yml, service: app}}\n";
-    let stack = with(text).expect("they are sound").stack;
+    let stack = load_with(text).expect("they are valid").stack;
     assert_eq!(stack.services.keys().collect::<Vec<_>>(), ["two", "web"]);
     let web = &stack.services["web"];
     assert_eq!(
@@ -978,7 +1030,7 @@ fn extends_services_from_other_files() {
     assert_eq!(web.volumes.0[0].source, "/stacks/web/common/data");
     assert_eq!(web.environment.0["A"].as_deref(), Some("1"));
     assert_eq!(stack.services["two"].image, "app");
-    for (file, service, why) in [
+    for (file, service, expected) in [
         (
             "none.yml",
             "x",
@@ -997,8 +1049,8 @@ fn extends_services_from_other_files() {
         ),
     ] {
         let text = format!("services: {{web: {{extends: {{file: {file}, service: {service}}}}}}}");
-        let said = with(&text).expect_err(why).to_string();
-        assert!(said.contains(why), "{said}");
+        let message = load_with(&text).expect_err(expected).to_string();
+        assert!(message.contains(expected), "{message}");
     }
 }
 
@@ -1031,19 +1083,19 @@ fn warns_about_input_that_compose_reads_differently() {
         let found = warnings(&format!("{web}{more}"));
         assert!(found.starts_with(warning), "{found}");
     }
-    let error = refused(&format!("{web}    \u{a0}\u{a0}user: a\n"));
+    let error = load_error(&format!("{web}    \u{a0}\u{a0}user: a\n"));
     assert!(error.contains("\na.yml:4:5: a no-break space"), "{error}");
 }
 
 #[test]
 fn a_key_may_have_an_anchor() {
-    let web = service("labels: {&key a: b}\n    user: *key");
+    let web = load_service("labels: {&key a: b}\n    user: *key");
     assert_eq!(web.user, "a");
 }
 
 #[test]
 fn a_tilde_in_a_path_is_the_home_directory() {
-    let error = refused("services:\n  web: {image: web, env_file: ~/a.env}");
+    let error = load_error("services:\n  web: {image: web, env_file: ~/a.env}");
     assert!(error.contains("open /me/a.env"), "{error}");
     let loaded = load(&["secrets:\n  key: {file: ~/key}"]).unwrap();
     assert_eq!(loaded.stack.secrets["key"].file, "/me/key");

@@ -3,8 +3,8 @@
 
 use super::model::Attachment;
 use super::node::{Entry, Node, Value};
-use super::part::{Dropped, Part, sorted};
-use super::problem::{Place, Problem};
+use super::part::{DroppedKeys, Section, sorted};
+use super::problem::{ComposeError, Position};
 use super::shell;
 use crate::units;
 use std::collections::BTreeMap;
@@ -13,15 +13,15 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scalar(pub String);
 
-impl Part for Scalar {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
+impl Section for Scalar {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
         match node.value {
             Value::Null => Ok(Self::default()),
             _ => node.scalar().map(Self),
         }
     }
-    fn lay_over(&mut self, over: Self) {
-        self.0.lay_over(over.0);
+    fn merge_from(&mut self, over: Self) {
+        self.0.merge_from(over.0);
     }
     fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -39,12 +39,12 @@ pub struct Variable {
     pub(super) value: Option<String>,
 }
 
-impl Part for Variable {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
+impl Section for Variable {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let name = node.text()?.to_owned();
         Ok(Self { name, value: None })
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         if !over.is_empty() {
             *self = over;
         }
@@ -61,18 +61,18 @@ impl Part for Variable {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Duration(pub i64);
 
-impl Part for Duration {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
+impl Section for Duration {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let nanos = node
             .text()
             .ok()
             .and_then(|text| units::parse_duration(text).ok());
         nanos
             .map(Self)
-            .ok_or_else(|| node.must_be("a duration with a unit, such as 30s or 1m30s"))
+            .ok_or_else(|| node.type_error("a duration with a unit, such as 30s or 1m30s"))
     }
-    fn lay_over(&mut self, over: Self) {
-        self.0.lay_over(over.0);
+    fn merge_from(&mut self, over: Self) {
+        self.0.merge_from(over.0);
     }
     fn is_empty(&self) -> bool {
         self.0 == 0
@@ -86,14 +86,14 @@ impl Part for Duration {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bytes(pub i64);
 
-impl Part for Bytes {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
+impl Section for Bytes {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
         units::ram_in_bytes(&node.scalar()?)
             .map(Self)
-            .map_err(|_| node.must_be("a size such as 50M"))
+            .map_err(|_| node.type_error("a size such as 50M"))
     }
-    fn lay_over(&mut self, over: Self) {
-        self.0.lay_over(over.0);
+    fn merge_from(&mut self, over: Self) {
+        self.0.merge_from(over.0);
     }
     fn is_empty(&self) -> bool {
         self.0 == 0
@@ -107,12 +107,12 @@ impl Part for Bytes {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Size(pub i64);
 
-impl Part for Size {
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
+impl Section for Size {
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
         Bytes::read(node, dropped).map(|bytes| Self(bytes.0))
     }
-    fn lay_over(&mut self, over: Self) {
-        self.0.lay_over(over.0);
+    fn merge_from(&mut self, over: Self) {
+        self.0.merge_from(over.0);
     }
     fn is_empty(&self) -> bool {
         self.0 == 0
@@ -126,11 +126,11 @@ impl Part for Size {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Ratio(pub f32);
 
-impl Part for Ratio {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
-        node.float().map(|number| Self(number as f32))
+impl Section for Ratio {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
+        node.float().map(|index| Self(index as f32))
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         if over.0 != 0.0 {
             *self = over;
         }
@@ -146,16 +146,16 @@ impl Part for Ratio {
 
 /// A list of strings, or a single string.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Texts(pub Vec<String>);
+pub struct StringList(pub Vec<String>);
 
-impl Part for Texts {
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
+impl Section for StringList {
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
         match &node.value {
             Value::Text(text) => Ok(Self(vec![text.clone()])),
-            _ => Part::read(node, dropped).map(Self),
+            _ => Section::read(node, dropped).map(Self),
         }
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         self.0.extend(over.0);
     }
     fn is_empty(&self) -> bool {
@@ -180,19 +180,19 @@ pub struct Dependency {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Dependencies(pub Vec<Dependency>);
 
-impl Part for Dependencies {
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
+impl Section for Dependencies {
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let Value::Map(entries) = &node.value else {
-            let names: Vec<String> = Part::read(node, dropped)?;
-            let one = |service| Dependency {
+            let names: Vec<String> = Section::read(node, dropped)?;
+            let dependency = |service| Dependency {
                 service,
                 condition: None,
                 is_required: true,
             };
-            return Ok(Self(names.into_iter().map(one).collect()));
+            return Ok(Self(names.into_iter().map(dependency).collect()));
         };
-        // `beyond` has already parsed each entry's options into a `[condition, required]` list.
-        let one = |entry: &Entry| {
+        // `extensions` has already parsed each entry's options into a `[condition, required]` list.
+        let dependency = |entry: &Entry| {
             let (condition, required) = match entry.node.items() {
                 Ok([condition, required]) => (condition.text().ok(), required.boolean().ok()),
                 _ => (None, None),
@@ -203,20 +203,20 @@ impl Part for Dependencies {
                 is_required: required != Some(false),
             }
         };
-        Ok(Self(entries.iter().map(one).collect()))
+        Ok(Self(entries.iter().map(dependency).collect()))
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         self.0.extend(over.0);
     }
-    fn forget(&mut self, path: &[String]) {
+    fn reset(&mut self, path: &[String]) {
         self.0
-            .retain(|known| path.first().is_some_and(|name| *name != known.service));
+            .retain(|dependency| path.first().is_some_and(|name| *name != dependency.service));
     }
     fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
     fn print(&self) -> Value {
-        Value::list(self.0.iter().map(|of| Value::text(&of.service)))
+        Value::list(self.0.iter().map(|item| Value::text(&item.service)))
     }
 }
 
@@ -224,16 +224,16 @@ impl Part for Dependencies {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Command(pub Vec<String>);
 
-impl Part for Command {
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
+impl Section for Command {
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
         match &node.value {
             Value::Text(line) => shell::split(line)
                 .map(Self)
-                .map_err(|what| node.wrong(what)),
-            _ => Part::read(node, dropped).map(Self),
+                .map_err(|message| node.error(message)),
+            _ => Section::read(node, dropped).map(Self),
         }
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         if !over.0.is_empty() {
             *self = over;
         }
@@ -249,17 +249,17 @@ impl Part for Command {
 /// A health check command: `CMD` and arguments, or `CMD-SHELL` and a command line. A plain string
 /// means `CMD-SHELL`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Test(pub Vec<String>);
+pub struct HealthTest(pub Vec<String>);
 
-impl Part for Test {
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
+impl Section for HealthTest {
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
         match &node.value {
             Value::Text(line) => Ok(Self(vec!["CMD-SHELL".to_owned(), line.clone()])),
-            _ => Part::read(node, dropped).map(Self),
+            _ => Section::read(node, dropped).map(Self),
         }
     }
     /// Replaces the command. Docker's client concatenates the two, so the check never passes.
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         if !over.0.is_empty() {
             *self = over;
         }
@@ -276,18 +276,18 @@ impl Part for Test {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pairs(pub BTreeMap<String, String>);
 
-impl Part for Pairs {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
-        let pairs = pairs(node)?.into_iter();
+impl Section for Pairs {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
+        let pairs = parse_pairs(node)?.into_iter();
         Ok(Self(
             pairs.map(|(k, v)| (k, v.unwrap_or_default())).collect(),
         ))
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         self.0.extend(over.0);
     }
-    fn forget(&mut self, path: &[String]) {
-        self.0.forget(path);
+    fn reset(&mut self, path: &[String]) {
+        self.0.reset(path);
     }
     fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -301,11 +301,11 @@ impl Part for Pairs {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Environment(pub BTreeMap<String, Option<String>>);
 
-impl Part for Environment {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
-        Ok(Self(pairs(node)?.into_iter().collect()))
+impl Section for Environment {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
+        Ok(Self(parse_pairs(node)?.into_iter().collect()))
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         for (name, over) in over.0 {
             let value = self.0.entry(name).or_default();
             if value.as_ref().is_none_or(String::is_empty)
@@ -315,8 +315,8 @@ impl Part for Environment {
             }
         }
     }
-    fn forget(&mut self, path: &[String]) {
-        self.0.forget(path);
+    fn reset(&mut self, path: &[String]) {
+        self.0.reset(path);
     }
     fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -328,13 +328,13 @@ impl Part for Environment {
 }
 
 /// The expected type in error messages about key-value pairs.
-const PAIRS: &str = "a mapping or a list";
+const EXPECTED_PAIRS: &str = "a mapping or a list";
 
 /// Parses a mapping, or a list of `name=value` or bare `name` items.
-fn pairs(node: &Node) -> Result<Vec<(String, Option<String>)>, Problem> {
+fn parse_pairs(node: &Node) -> Result<Vec<(String, Option<String>)>, ComposeError> {
     if let Value::List(items) = &node.value {
-        let pair = |(number, item): (usize, &Node)| {
-            let text = item.text().map_err(|p| p.within(number.to_string()))?;
+        let pair = |(index, item): (usize, &Node)| {
+            let text = item.text().map_err(|p| p.within(index.to_string()))?;
             Ok(match text.split_once('=') {
                 Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
                 None => (text.to_owned(), None),
@@ -342,12 +342,14 @@ fn pairs(node: &Node) -> Result<Vec<(String, Option<String>)>, Problem> {
         };
         return items.iter().enumerate().map(pair).collect();
     }
-    let entries = node.entries().map_err(|_| node.must_be(PAIRS))?;
+    let entries = node
+        .entries()
+        .map_err(|_| node.type_error(EXPECTED_PAIRS))?;
     let pair = |entry: &Entry| match entry.node.value {
         Value::Null => Ok((entry.key.clone(), None)),
         _ => match entry.node.scalar() {
             Ok(text) => Ok((entry.key.clone(), Some(text))),
-            Err(problem) => Err(problem.within(&entry.key)),
+            Err(error) => Err(error.within(&entry.key)),
         },
     };
     entries.iter().map(pair).collect()
@@ -358,8 +360,8 @@ fn pairs(node: &Node) -> Result<Vec<(String, Option<String>)>, Problem> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hosts(pub Vec<String>);
 
-impl Part for Hosts {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
+impl Section for Hosts {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let host = |name: &str, address: &str| {
             let bare = address.strip_prefix('[').and_then(|a| a.strip_suffix(']'));
             format!("{name}:{}", bare.unwrap_or(address))
@@ -369,33 +371,34 @@ impl Part for Hosts {
                 let text = item.text()?;
                 let pair = text.split_once('=').or_else(|| text.split_once(':'));
                 pair.map(|(name, address)| host(name, address))
-                    .ok_or_else(|| item.must_be("a name and an address: NAME=ADDRESS"))
+                    .ok_or_else(|| item.type_error("a name and an address: NAME=ADDRESS"))
             };
             return items.iter().map(read).collect::<Result<_, _>>().map(Self);
         }
         let mut hosts = Vec::new();
         let entries = node.entries();
-        for Entry { key, node, .. } in entries.map_err(|_| node.must_be(PAIRS))? {
+        for Entry { key, node, .. } in entries.map_err(|_| node.type_error(EXPECTED_PAIRS))? {
             let addresses: &[Node] = match &node.value {
                 Value::Null => &[],
                 Value::List(items) => items.as_slice(),
                 _ => std::slice::from_ref(node),
             };
             for address in addresses {
-                let address = address.scalar().map_err(|problem| problem.within(key))?;
+                let address = address.scalar().map_err(|error| error.within(key))?;
                 hosts.push(host(key, &address));
             }
         }
         hosts.sort_unstable();
         Ok(Self(hosts))
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         self.0.extend(over.0);
     }
-    fn forget(&mut self, path: &[String]) {
-        let is_of = |host: &str, name: &String| host.split_once(':').is_some_and(|of| of.0 == name);
+    fn reset(&mut self, path: &[String]) {
+        let has_name =
+            |host: &str, name: &String| host.split_once(':').is_some_and(|item| item.0 == name);
         self.0
-            .retain(|host| path.first().is_some_and(|name| !is_of(host, name)));
+            .retain(|host| path.first().is_some_and(|name| !has_name(host, name)));
     }
     fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -414,8 +417,8 @@ pub struct Ulimit {
     is_single: bool,
 }
 
-impl Part for Ulimit {
-    fn read(node: &Node, _: &mut Dropped) -> Result<Self, Problem> {
+impl Section for Ulimit {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let Value::Map(entries) = &node.value else {
             let both = node.integer()?;
             return Ok(Self {
@@ -424,15 +427,12 @@ impl Part for Ulimit {
                 is_single: true,
             });
         };
-        let limit = |word: &str| {
-            let entry = entries.iter().find(|entry| entry.key == word);
-            let missing = || {
-                node.wrong(format!(
-                    "{word} is required: a mapping must set both limits"
-                ))
-            };
+        let limit = |key: &str| {
+            let entry = entries.iter().find(|entry| entry.key == key);
+            let missing =
+                || node.error(format!("{key} is required: a mapping must set both limits"));
             let node = &entry.ok_or_else(missing)?.node;
-            node.integer().map_err(|problem| problem.within(word))
+            node.integer().map_err(|error| error.within(key))
         };
         Ok(Self {
             soft: limit("soft")?,
@@ -440,7 +440,7 @@ impl Part for Ulimit {
             is_single: false,
         })
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         *self = over;
     }
     fn is_empty(&self) -> bool {
@@ -452,7 +452,7 @@ impl Part for Ulimit {
         }
         let limits = [("soft", self.soft), ("hard", self.hard)];
         let limits = limits.into_iter().filter(|(_, limit)| *limit != 0);
-        Value::map(limits.map(|(word, limit)| (word, limit.print())))
+        Value::map(limits.map(|(key, limit)| (key, limit.print())))
     }
 }
 
@@ -464,8 +464,8 @@ pub struct External {
     pub(super) name: String,
 }
 
-impl Part for External {
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
+impl Section for External {
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let Value::Map(entries) = &node.value else {
             return Ok(Self {
                 is_external: node.boolean()?,
@@ -481,12 +481,12 @@ impl Part for External {
                 "name" => {
                     external.name = entry.node.text().map_err(|p| p.within("name"))?.to_owned()
                 }
-                _ => super::part::unknown(entry, &["name"], &[], dropped)?,
+                _ => super::part::handle_unknown_key(entry, &["name"], &[], dropped)?,
             }
         }
         Ok(external)
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         *self = over;
     }
     fn is_empty(&self) -> bool {
@@ -509,14 +509,14 @@ pub struct EnvFile {
     pub is_optional: bool,
     /// `format: raw`: values are taken literally.
     pub(super) is_raw: bool,
-    pub(super) place: Place,
+    pub(super) position: Position,
 }
 
-impl Part for EnvFiles {
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
+impl Section for EnvFiles {
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let mut file = |node: &Node| {
             let mut file = EnvFile {
-                place: node.place,
+                position: node.position,
                 ..EnvFile::default()
             };
             let Value::Map(entries) = &node.value else {
@@ -528,7 +528,12 @@ impl Part for EnvFiles {
                     "path" => entry.node.text()?.clone_into(&mut file.path),
                     "required" => file.is_optional = !entry.node.boolean()?,
                     "format" if entry.node.value == Value::text("raw") => file.is_raw = true,
-                    _ => super::part::unknown(entry, &["path", "required"], &["format"], dropped)?,
+                    _ => super::part::handle_unknown_key(
+                        entry,
+                        &["path", "required"],
+                        &["format"],
+                        dropped,
+                    )?,
                 }
             }
             Ok(file)
@@ -543,7 +548,7 @@ impl Part for EnvFiles {
                 .map(Self),
         }
     }
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         self.0.extend(over.0);
     }
     fn is_empty(&self) -> bool {
@@ -558,28 +563,28 @@ impl Part for EnvFiles {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Attachments(pub BTreeMap<String, Option<Attachment>>);
 
-impl Part for Attachments {
-    fn read(node: &Node, dropped: &mut Dropped) -> Result<Self, Problem> {
+impl Section for Attachments {
+    fn read(node: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
         match &node.value {
             Value::List(_) => {
-                let names: Vec<String> = Part::read(node, dropped)?;
+                let names: Vec<String> = Section::read(node, dropped)?;
                 Ok(Self(names.into_iter().map(|name| (name, None)).collect()))
             }
-            _ => Part::read(node, dropped).map(Self),
+            _ => Section::read(node, dropped).map(Self),
         }
     }
     /// Merges the attachments. A later file's aliases replace the earlier ones.
-    fn lay_over(&mut self, over: Self) {
+    fn merge_from(&mut self, over: Self) {
         for (name, over) in over.0 {
             let attachment = self.0.entry(name).or_default();
             if let (Some(attachment), Some(_)) = (attachment.as_mut(), &over) {
                 attachment.aliases.clear();
             }
-            attachment.lay_over(over);
+            attachment.merge_from(over);
         }
     }
-    fn forget(&mut self, path: &[String]) {
-        self.0.forget(path);
+    fn reset(&mut self, path: &[String]) {
+        self.0.reset(path);
     }
     fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -4,7 +4,7 @@
 //! indentation, so libyaml's grammar comes first. A file that it refuses is still
 //! accepted if it is valid YAML 1.2, because released versions of skep read those.
 
-use super::problem::{Place, Problem};
+use super::problem::{ComposeError, Position};
 use libyaml_safer as libyaml;
 use saphyr_parser as strict;
 
@@ -14,7 +14,7 @@ pub(super) const DEPTH_MAX: usize = 64;
 pub(super) const CORE_TAG: &str = "tag:yaml.org,2002:";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum EventKind {
     Alias(String),
     Scalar {
         text: String,
@@ -28,8 +28,8 @@ pub(super) enum Kind {
 
 #[derive(Clone, Debug)]
 pub(super) struct Event {
-    pub(super) kind: Kind,
-    pub(super) place: Place,
+    pub(super) kind: EventKind,
+    pub(super) position: Position,
     pub(super) anchor: Option<String>,
     /// The resolved tag, such as `!reset` or `tag:yaml.org,2002:str`.
     pub(super) tag: Option<String>,
@@ -39,7 +39,7 @@ pub(super) struct Event {
 pub(super) struct Document {
     pub(super) events: Vec<Event>,
     /// Where content follows the first document, if any does.
-    pub(super) more: Option<Place>,
+    pub(super) trailing: Option<Position>,
     depth: usize,
 }
 
@@ -49,42 +49,41 @@ impl Document {
     }
 
     /// Adds the next event of the stream. Returns whether to go on parsing.
-    fn push(&mut self, event: Event) -> Result<bool, Problem> {
+    fn push(&mut self, event: Event) -> Result<bool, ComposeError> {
         if self.is_complete() {
-            let is_empty =
-                matches!(&event.kind, Kind::Scalar { text, .. } if ["", "~"].contains(&&**text));
-            self.more = (!is_empty).then_some(event.place);
+            let is_empty = matches!(&event.kind, EventKind::Scalar { text, .. } if ["", "~"].contains(&&**text));
+            self.trailing = (!is_empty).then_some(event.position);
             return Ok(is_empty);
         }
         match event.kind {
-            Kind::ListStart | Kind::MappingStart if self.depth == DEPTH_MAX => {
-                let what = format!("more than {DEPTH_MAX} lists and mappings inside each other");
-                return Err(Problem::new(event.place, what));
+            EventKind::ListStart | EventKind::MappingStart if self.depth == DEPTH_MAX => {
+                let message = format!("more than {DEPTH_MAX} lists and mappings inside each other");
+                return Err(ComposeError::new(event.position, message));
             }
-            Kind::ListStart | Kind::MappingStart => self.depth += 1,
-            Kind::End => self.depth = self.depth.saturating_sub(1),
-            Kind::Alias(_) | Kind::Scalar { .. } => {}
+            EventKind::ListStart | EventKind::MappingStart => self.depth += 1,
+            EventKind::End => self.depth = self.depth.saturating_sub(1),
+            EventKind::Alias(_) | EventKind::Scalar { .. } => {}
         }
         self.events.push(event);
         Ok(true)
     }
 
     /// Handles a syntax error. Docker does not look beyond the first document.
-    fn fail(mut self, problem: Problem) -> Result<Self, Problem> {
+    fn fail(mut self, syntax_error: ComposeError) -> Result<Self, ComposeError> {
         if !self.is_complete() {
-            return Err(problem);
+            return Err(syntax_error);
         }
-        self.more = Some(problem.place);
+        self.trailing = Some(syntax_error.position);
         Ok(self)
     }
 }
 
-pub(super) fn parse(text: &str) -> Result<Document, Problem> {
+pub(super) fn parse(text: &str) -> Result<Document, ComposeError> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     if may_have_tag_before_comma(text) {
         return parse_strict(text);
     }
-    parse_lenient(text).or_else(|problem| parse_strict(text).map_err(|_| problem))
+    parse_lenient(text).or_else(|syntax_error| parse_strict(text).map_err(|_| syntax_error))
 }
 
 /// libyaml-safer 0.3 panics on a tag that a comma ends, as in `[!!str, a]`.
@@ -97,12 +96,12 @@ fn may_have_tag_before_comma(text: &str) -> bool {
     })
 }
 
-fn parse_lenient(text: &str) -> Result<Document, Problem> {
+fn parse_lenient(text: &str) -> Result<Document, ComposeError> {
     use libyaml::{EventData as Data, ScalarStyle as Style};
     // libyaml-safer 0.3 panics when the input ends inside a block scalar's line.
     let last_line = text.rsplit(['\n', '\r']).next().unwrap_or_default();
     let terminated = format!("{text}{}", if last_line.is_empty() { "" } else { "\n" });
-    let at = |mark: libyaml::Mark| Place {
+    let to_position = |mark: libyaml::Mark| Position {
         line: mark.line as usize + 1,
         column: mark.column as usize + 1,
     };
@@ -116,10 +115,13 @@ fn parse_lenient(text: &str) -> Result<Document, Problem> {
                 // For an unclosed quote or bracket, its start is the useful place.
                 let ends = |mark: &libyaml::Mark| mark.index as usize >= text.len();
                 let mark = error.problem_mark().filter(|mark| !ends(mark));
-                let place = mark.or(error.context_mark()).map(at).unwrap_or_default();
+                let position = mark
+                    .or(error.context_mark())
+                    .map(to_position)
+                    .unwrap_or_default();
                 let context = error.context().map(|context| format!("{context}, "));
-                let what = format!("yaml: {}{}", context.unwrap_or_default(), error.problem());
-                return document.fail(Problem::new(place, what));
+                let message = format!("yaml: {}{}", context.unwrap_or_default(), error.problem());
+                return document.fail(ComposeError::new(position, message));
             }
         };
         let (kind, anchor, tag) = match event.data {
@@ -127,7 +129,7 @@ fn parse_lenient(text: &str) -> Result<Document, Problem> {
             Data::StreamStart { .. } | Data::DocumentStart { .. } | Data::DocumentEnd { .. } => {
                 continue;
             }
-            Data::Alias { anchor } => (Kind::Alias(anchor), None, None),
+            Data::Alias { anchor } => (EventKind::Alias(anchor), None, None),
             Data::Scalar {
                 anchor,
                 tag,
@@ -142,16 +144,16 @@ fn parse_lenient(text: &str) -> Result<Document, Problem> {
                     value.pop();
                 }
                 let (text, is_plain) = (value, style == Style::Plain);
-                (Kind::Scalar { text, is_plain }, anchor, tag)
+                (EventKind::Scalar { text, is_plain }, anchor, tag)
             }
-            Data::SequenceStart { anchor, tag, .. } => (Kind::ListStart, anchor, tag),
-            Data::MappingStart { anchor, tag, .. } => (Kind::MappingStart, anchor, tag),
-            Data::SequenceEnd | Data::MappingEnd => (Kind::End, None, None),
+            Data::SequenceStart { anchor, tag, .. } => (EventKind::ListStart, anchor, tag),
+            Data::MappingStart { anchor, tag, .. } => (EventKind::MappingStart, anchor, tag),
+            Data::SequenceEnd | Data::MappingEnd => (EventKind::End, None, None),
         };
-        let place = at(event.start_mark);
+        let position = to_position(event.start_mark);
         if !document.push(Event {
             kind,
-            place,
+            position,
             anchor,
             tag,
         })? {
@@ -160,9 +162,9 @@ fn parse_lenient(text: &str) -> Result<Document, Problem> {
     }
 }
 
-fn parse_strict(text: &str) -> Result<Document, Problem> {
+fn parse_strict(text: &str) -> Result<Document, ComposeError> {
     use strict::Event as Data;
-    let at = |marker: &strict::Marker| Place {
+    let to_position = |marker: &strict::Marker| Position {
         line: marker.line(),
         column: marker.col() + 1,
     };
@@ -171,25 +173,25 @@ fn parse_strict(text: &str) -> Result<Document, Problem> {
         let (data, span) = match event {
             Ok(event) => event,
             Err(error) => {
-                let what = format!("yaml: {}", error.info());
-                return document.fail(Problem::new(at(error.marker()), what));
+                let message = format!("yaml: {}", error.info());
+                return document.fail(ComposeError::new(to_position(error.marker()), message));
             }
         };
         // This parser numbers anchors from 1.
         let (kind, anchor, tag) = match data {
-            Data::Alias(anchor) => (Kind::Alias(anchor.to_string()), 0, None),
+            Data::Alias(anchor) => (EventKind::Alias(anchor.to_string()), 0, None),
             Data::Scalar(text, style, anchor, tag) => {
                 let (text, is_plain) = (text.into_owned(), style == strict::ScalarStyle::Plain);
-                (Kind::Scalar { text, is_plain }, anchor, tag)
+                (EventKind::Scalar { text, is_plain }, anchor, tag)
             }
-            Data::SequenceStart(anchor, tag) => (Kind::ListStart, anchor, tag),
-            Data::MappingStart(anchor, tag) => (Kind::MappingStart, anchor, tag),
-            Data::SequenceEnd | Data::MappingEnd => (Kind::End, 0, None),
+            Data::SequenceStart(anchor, tag) => (EventKind::ListStart, anchor, tag),
+            Data::MappingStart(anchor, tag) => (EventKind::MappingStart, anchor, tag),
+            Data::SequenceEnd | Data::MappingEnd => (EventKind::End, 0, None),
             _ => continue,
         };
         if !document.push(Event {
             kind,
-            place: at(&span.start),
+            position: to_position(&span.start),
             anchor: (anchor != 0).then(|| anchor.to_string()),
             tag: tag.map(|tag| format!("{}{}", tag.handle, tag.suffix)),
         })? {
@@ -206,7 +208,7 @@ mod tests {
     fn scalars(text: &str) -> Vec<String> {
         let events = parse(text).expect(text).events.into_iter();
         let texts = events.filter_map(|event| match event.kind {
-            Kind::Scalar { text, .. } => Some(text),
+            EventKind::Scalar { text, .. } => Some(text),
             _ => None,
         });
         texts.collect()
@@ -229,10 +231,10 @@ mod tests {
 
     #[test]
     fn content_after_the_first_document_is_noticed() {
-        let more = |text: &str| parse(text).unwrap().more.map(|place| place.line);
-        assert_eq!(more("a: 1\n---\n# nothing\n---\n"), None);
-        assert_eq!(more("a: 1\n---\n---\nb: 2"), Some(4));
-        assert!(more("a: 1\n---\n\"b").is_some());
+        let trailing = |text: &str| parse(text).unwrap().trailing.map(|position| position.line);
+        assert_eq!(trailing("a: 1\n---\n# nothing\n---\n"), None);
+        assert_eq!(trailing("a: 1\n---\n---\nb: 2"), Some(4));
+        assert!(trailing("a: 1\n---\n\"b").is_some());
     }
 
     #[test]

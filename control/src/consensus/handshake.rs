@@ -15,34 +15,35 @@ const PEERS_MAX: usize = 64;
 
 /// Ticks that an unverified member waits for all other members before it settles for a quorum.
 /// Longer than any election round and than any message is in flight.
-const DOUBT_TICKS: usize = 20;
+const VERIFY_TIMEOUT_TICKS: usize = 20;
 
 /// Interval between handshake requests while unverified, in ticks.
-const ASK_TICKS: usize = 3;
+const RETRY_TICKS: usize = 3;
 
 /// The term increase when a member may have voted in a term that no reachable peer knows. A random
 /// amount of up to the same size is added, because the member may have made such a jump before and
 /// lost the record. A term lasts most of a second at least, so no cluster uses this many in a
 /// hundred years.
-const TERMS_NEVER_REACHED: u64 = 1 << 32;
+const TERM_JUMP: u64 = 1 << 32;
 
-/// Returns a term that no member has reached. `word` must be random.
-fn term_ahead(term: u64, word: u32) -> u64 {
-    let ahead = TERMS_NEVER_REACHED + u64::from(word);
+/// Returns a term that no member has reached. `entropy` must be random.
+fn jump_term(term: u64, entropy: u32) -> u64 {
+    let ahead = TERM_JUMP + u64::from(entropy);
     term.saturating_add(ahead)
 }
 
 /// Returns the term for a member that forces a new single-member cluster. The others may have
-/// jumped ahead with `term_ahead`, and a node that followed one of them ignores leaders of lower
+/// jumped ahead with `jump_term`, and a node that followed one of them ignores leaders of lower
 /// terms, so the result exceeds a hundred such jumps.
-pub(super) fn term_forced(term: u64, word: u32) -> u64 {
-    term_ahead(term.saturating_add(256 * TERMS_NEVER_REACHED), word)
+pub(super) fn forced_term(term: u64, entropy: u32) -> u64 {
+    jump_term(term.saturating_add(256 * TERM_JUMP), entropy)
 }
 
 /// A message between Raft members.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Envelope {
-    Greet(Greet),
+    #[serde(rename = "Greet")]
+    Hello(Hello),
     /// An encoded `raft` message, with the incarnations of the sender and the recipient.
     Raft {
         from: u32,
@@ -54,19 +55,22 @@ pub(super) enum Envelope {
 
 /// A handshake message. It carries the sender's incarnation and may request the recipient's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Greet {
-    pub(super) life: u32,
-    /// The value that the recipient must echo in `answer`, or 0 if no response is requested.
+pub(super) struct Hello {
+    #[serde(rename = "life")]
+    pub(super) incarnation: u32,
+    /// The value that the recipient must echo in `echo`, or 0 if no response is requested.
     pub(super) nonce: u32,
     /// The echoed nonce of the recipient, or 0 if this is not a response.
-    pub(super) answer: u32,
-    pub(super) standing: Standing,
+    #[serde(rename = "answer")]
+    pub(super) echo: u32,
+    #[serde(rename = "standing")]
+    pub(super) position: LogPosition,
 }
 
 /// A member's term and log position. They are durable, or will be before the member sends anything
 /// else.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Standing {
+pub(super) struct LogPosition {
     pub(super) term: u64,
     pub(super) last_term: u64,
     pub(super) last_index: u64,
@@ -76,15 +80,15 @@ pub(super) struct Standing {
     pub(super) voters: Vec<u64>,
 }
 
-impl Standing {
-    fn end(&self) -> (u64, u64) {
+impl LogPosition {
+    fn last_entry(&self) -> (u64, u64) {
         (self.last_term, self.last_index)
     }
 }
 
 /// The voting restrictions that an unverified member accepts in order to rejoin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Terms {
+pub(super) struct VoteLimits {
     /// The member grants no vote in this term or an earlier one.
     pub(super) term: u64,
     /// The member votes only for candidates whose log reaches this (term, index).
@@ -95,188 +99,194 @@ pub(super) struct Terms {
 #[derive(Debug, Default)]
 struct Peer {
     /// The peer's confirmed incarnation.
-    life: Option<u32>,
+    incarnation: Option<u32>,
     /// The nonce of the outstanding request, or 0.
-    asked: u32,
+    pending_nonce: u32,
     /// The log position that the peer has reported since this member became unverified.
-    standing: Option<Standing>,
+    position: Option<LogPosition>,
 }
 
 #[derive(Debug, Default)]
-struct Doubt {
+struct Verification {
     ticks: usize,
 }
 
 /// The result of handling a handshake message.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Greeted {
-    pub(super) reply: Option<Ask>,
+pub(super) struct HelloOutcome {
+    pub(super) reply: Option<Nonces>,
     /// The peer has a new incarnation, so its recorded replication progress is out of date.
-    pub(super) is_new_life: bool,
+    pub(super) is_new_incarnation: bool,
     /// The message echoed the outstanding nonce, so its log position is current.
-    pub(super) is_answer: bool,
+    pub(super) is_response: bool,
 }
 
 /// The nonce fields of an outgoing handshake message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Ask {
+pub(super) struct Nonces {
     pub(super) nonce: u32,
-    pub(super) answer: u32,
+    pub(super) echo: u32,
 }
 
 /// This incarnation's handshake state with all peers.
 #[derive(Debug)]
-pub(super) struct Greeter {
-    life: u32,
-    nonces: u32,
+pub(super) struct Handshake {
+    incarnation: u32,
+    last_nonce: u32,
     peers: BTreeMap<u64, Peer>,
-    doubt: Option<Doubt>,
+    verification: Option<Verification>,
 }
 
-impl Greeter {
-    /// Creates the state for a new incarnation. `word` must be random.
-    pub(super) fn new(word: u64, is_in_doubt: bool) -> Self {
+impl Handshake {
+    /// Creates the state for a new incarnation. `entropy` must be random.
+    pub(super) fn new(entropy: u64, is_unverified: bool) -> Self {
         Self {
-            life: (word as u32).max(1),
-            nonces: (word >> 32) as u32,
+            incarnation: (entropy as u32).max(1),
+            last_nonce: (entropy >> 32) as u32,
             peers: BTreeMap::new(),
-            doubt: is_in_doubt.then(Doubt::default),
+            verification: is_unverified.then(Verification::default),
         }
     }
 
-    pub(super) fn life(&self) -> u32 {
-        self.life
+    pub(super) fn incarnation(&self) -> u32 {
+        self.incarnation
     }
-    pub(super) fn is_in_doubt(&self) -> bool {
-        self.doubt.is_some()
+    pub(super) fn is_unverified(&self) -> bool {
+        self.verification.is_some()
     }
     /// Returns the confirmed incarnation of `peer`.
-    pub(super) fn life_of(&self, peer: u64) -> Option<u32> {
-        self.peers.get(&peer)?.life
+    pub(super) fn peer_incarnation(&self, peer: u64) -> Option<u32> {
+        self.peers.get(&peer)?.incarnation
     }
 
     /// Marks this member as unverified again, as after a restart.
-    pub(super) fn doubt(&mut self) {
-        self.doubt = Some(Doubt::default());
+    pub(super) fn mark_unverified(&mut self) {
+        self.verification = Some(Verification::default());
         for peer in self.peers.values_mut() {
-            peer.standing = None;
+            peer.position = None;
         }
     }
 
     /// Returns a request for the incarnation of `peer`, or `None` if the peer table is full.
-    pub(super) fn ask(&mut self, peer: u64) -> Option<Ask> {
-        let fresh = self.fresh();
+    pub(super) fn request(&mut self, peer: u64) -> Option<Nonces> {
+        let nonce = self.next_nonce();
         let peer = self.peer(peer)?;
-        if peer.asked == 0 {
-            peer.asked = fresh;
+        if peer.pending_nonce == 0 {
+            peer.pending_nonce = nonce;
         }
-        Some(Ask {
-            nonce: peer.asked,
-            answer: 0,
+        Some(Nonces {
+            nonce: peer.pending_nonce,
+            echo: 0,
         })
     }
 
-    pub(super) fn greeted(&mut self, from: u64, greet: &Greet) -> Greeted {
-        let fresh = self.fresh();
-        let is_in_doubt = self.doubt.is_some();
+    pub(super) fn handle_hello(&mut self, from: u64, hello: &Hello) -> HelloOutcome {
+        let nonce = self.next_nonce();
+        let is_unverified = self.verification.is_some();
         let Some(peer) = self.peer(from) else {
-            return Greeted::default();
+            return HelloOutcome::default();
         };
-        let mut greeted = Greeted::default();
-        if greet.answer != 0 && greet.answer == peer.asked {
-            greeted.is_answer = true;
-            greeted.is_new_life = peer.life != Some(greet.life);
-            peer.life = Some(greet.life);
-            peer.asked = 0;
-            peer.standing = is_in_doubt.then(|| greet.standing.clone());
+        let mut outcome = HelloOutcome::default();
+        if hello.echo != 0 && hello.echo == peer.pending_nonce {
+            outcome.is_response = true;
+            outcome.is_new_incarnation = peer.incarnation != Some(hello.incarnation);
+            peer.incarnation = Some(hello.incarnation);
+            peer.pending_nonce = 0;
+            peer.position = is_unverified.then(|| hello.position.clone());
         }
-        if greet.nonce != 0 {
-            let is_known = peer.life == Some(greet.life);
-            if !is_known && peer.asked == 0 {
-                peer.asked = fresh;
+        if hello.nonce != 0 {
+            let is_known = peer.incarnation == Some(hello.incarnation);
+            if !is_known && peer.pending_nonce == 0 {
+                peer.pending_nonce = nonce;
             }
-            greeted.reply = Some(Ask {
-                nonce: if is_known { 0 } else { peer.asked },
-                answer: greet.nonce,
+            outcome.reply = Some(Nonces {
+                nonce: if is_known { 0 } else { peer.pending_nonce },
+                echo: hello.nonce,
             });
         }
-        greeted
+        outcome
     }
 
     /// Advances by one tick and returns the peers to send a request to. `own` is this member's log
     /// position.
-    pub(super) fn tick(&mut self, me: u64, own: &Standing) -> Vec<u64> {
-        let Some(doubt) = &mut self.doubt else {
+    pub(super) fn tick(&mut self, me: u64, own: &LogPosition) -> Vec<u64> {
+        let Some(verification) = &mut self.verification else {
             return Vec::new();
         };
-        doubt.ticks += 1;
-        if doubt.ticks % ASK_TICKS != 1 {
+        verification.ticks += 1;
+        if verification.ticks % RETRY_TICKS != 1 {
             return Vec::new();
         }
-        self.unheard(me, own)
+        self.pending_voters(me, own)
     }
 
     /// Returns the other voters that have not reported their log position.
-    pub(super) fn unheard(&self, me: u64, own: &Standing) -> Vec<u64> {
+    pub(super) fn pending_voters(&self, me: u64, own: &LogPosition) -> Vec<u64> {
         let voters = self.voters(own).iter().copied();
         voters
-            .filter(|id| *id != me && self.said(*id).is_none())
+            .filter(|id| *id != me && self.reported_position(*id).is_none())
             .collect()
     }
 
     /// Ends the unverified state and returns the voting restrictions if enough voters have
     /// responded.
-    pub(super) fn judge(&mut self, me: u64, own: &Standing) -> Option<Terms> {
-        let doubt = self.doubt.as_ref()?;
+    pub(super) fn try_verify(&mut self, me: u64, own: &LogPosition) -> Option<VoteLimits> {
+        let verification = self.verification.as_ref()?;
         let voters = self.voters(own);
         if voters.is_empty() {
             return None;
         }
         let others = voters.iter().filter(|id| **id != me);
         let needed = others.clone().count();
-        let heard = others.filter(|id| self.said(**id).is_some()).count();
+        let responded = others
+            .filter(|id| self.reported_position(**id).is_some())
+            .count();
         let majority = voters.len() / 2 + 1;
         // A member with no state does not count itself: it needs a majority of other voters.
         let is_blank = own.voters.is_empty();
-        let is_certain = heard == needed || heard >= majority;
+        let is_certain = responded == needed || responded >= majority;
         let is_voter = voters.contains(&me);
-        let is_enough = is_certain || (is_voter && !is_blank && heard + 1 >= majority);
-        if heard < needed && (doubt.ticks < DOUBT_TICKS || !is_enough) {
+        let is_enough = is_certain || (is_voter && !is_blank && responded + 1 >= majority);
+        if responded < needed && (verification.ticks < VERIFY_TIMEOUT_TICKS || !is_enough) {
             return None;
         }
-        let said = || {
+        let reported = || {
             self.peers
                 .values()
-                .filter_map(|peer| peer.standing.as_ref())
+                .filter_map(|peer| peer.position.as_ref())
         };
-        let term = said().map(|said| said.term).fold(own.term, u64::max);
-        let floor = said().map(Standing::end).fold(own.end(), Ord::max);
-        self.doubt = None;
-        Some(Terms {
+        let term = reported()
+            .map(|reported| reported.term)
+            .fold(own.term, u64::max);
+        let floor = reported()
+            .map(LogPosition::last_entry)
+            .fold(own.last_entry(), Ord::max);
+        self.verification = None;
+        Some(VoteLimits {
             term: if is_certain {
                 term
             } else {
-                term_ahead(term, self.life)
+                jump_term(term, self.incarnation)
             },
             floor,
         })
     }
 
     /// Returns the voters as known to the member with the highest commit index.
-    fn voters<'a>(&'a self, own: &'a Standing) -> &'a [u64] {
-        let said = self
+    fn voters<'a>(&'a self, own: &'a LogPosition) -> &'a [u64] {
+        let reported = self
             .peers
             .values()
-            .filter_map(|peer| peer.standing.as_ref());
-        let newest = said.fold(own, |newest, said| {
-            let is_newer = said.commit > newest.commit || newest.voters.is_empty();
-            if is_newer { said } else { newest }
+            .filter_map(|peer| peer.position.as_ref());
+        let newest = reported.fold(own, |newest, reported| {
+            let is_newer = reported.commit > newest.commit || newest.voters.is_empty();
+            if is_newer { reported } else { newest }
         });
         &newest.voters
     }
 
-    fn said(&self, peer: u64) -> Option<&Standing> {
-        self.peers.get(&peer)?.standing.as_ref()
+    fn reported_position(&self, peer: u64) -> Option<&LogPosition> {
+        self.peers.get(&peer)?.position.as_ref()
     }
 
     fn peer(&mut self, id: u64) -> Option<&mut Peer> {
@@ -293,9 +303,9 @@ impl Greeter {
         }
     }
 
-    fn fresh(&mut self) -> u32 {
-        self.nonces = self.nonces.wrapping_add(1).max(1);
-        self.nonces
+    fn next_nonce(&mut self) -> u32 {
+        self.last_nonce = self.last_nonce.wrapping_add(1).max(1);
+        self.last_nonce
     }
 }
 
@@ -305,8 +315,8 @@ mod tests {
 
     #[test]
     fn forced_term_exceeds_a_hundred_term_jumps() {
-        let others = (0..100).fold(7, |term, _| term_ahead(term, u32::MAX));
-        assert!(term_forced(7, 0) > others);
+        let others = (0..100).fold(7, |term, _| jump_term(term, u32::MAX));
+        assert!(forced_term(7, 0) > others);
     }
 }
 

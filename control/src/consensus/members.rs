@@ -14,12 +14,12 @@ impl Consensus {
     /// Fails if this node is not the leader, another change is in progress, or the change is
     /// invalid.
     pub fn add_learner(&mut self, raft_id: u64) -> Result<u64, String> {
-        if raft_id == 0 || self.has(raft_id) {
+        if raft_id == 0 || self.is_member(raft_id) {
             return Err(format!(
                 "member {raft_id} is already in the Raft configuration"
             ));
         }
-        self.change(ConfChangeType::AddLearnerNode, raft_id)
+        self.propose_change(ConfChangeType::AddLearnerNode, raft_id)
     }
 
     /// Proposes promoting a learner to voter.
@@ -30,7 +30,7 @@ impl Consensus {
         if !self.learners().contains(&raft_id) {
             return Err(format!("member {raft_id} is not a learner"));
         }
-        self.change(ConfChangeType::AddNode, raft_id)
+        self.propose_change(ConfChangeType::AddNode, raft_id)
     }
 
     /// Proposes removing a member. Its ID must never be reused.
@@ -42,29 +42,29 @@ impl Consensus {
         if raft_id == self.raft_id() {
             return Err("this member is the leader: transfer leadership first".into());
         }
-        if !self.has(raft_id) {
-            return Err(format!("member {raft_id} does not take part"));
+        if !self.is_member(raft_id) {
+            return Err(format!("member {raft_id} is not in the Raft configuration"));
         }
-        self.change(ConfChangeType::RemoveNode, raft_id)
+        self.propose_change(ConfChangeType::RemoveNode, raft_id)
     }
 
-    fn has(&self, raft_id: u64) -> bool {
+    fn is_member(&self, raft_id: u64) -> bool {
         let members = self.members();
         members.voters.contains(&raft_id) || members.learners.contains(&raft_id)
     }
 
-    fn change(&mut self, kind: ConfChangeType, raft_id: u64) -> Result<u64, String> {
+    fn propose_change(&mut self, kind: ConfChangeType, raft_id: u64) -> Result<u64, String> {
         if !self.is_leader() || !self.raw.raft.commit_to_current_term() {
             return Err("this node is not the leader".into());
         }
-        if self.raw.raft.has_pending_conf() || self.wanted > self.stored {
+        if self.raw.raft.has_pending_conf() || self.last_write > self.last_stored {
             return Err("another Raft membership change is in progress: try again".into());
         }
         let mut change = ConfChange::default();
         change.set_change_type(kind);
         change.node_id = raft_id;
         let number = self.proposals + 1;
-        let context = self.context(number);
+        let context = self.encode_context(number);
         self.raw
             .propose_conf_change(context, change)
             .map_err(|e| format!("the change could not be proposed: {e}"))?;
@@ -73,7 +73,7 @@ impl Consensus {
     }
 
     /// Applies a committed membership change. Returns true if it took effect.
-    pub(super) fn change_members(&mut self, entry: &Entry) -> bool {
+    pub(super) fn apply_membership_change(&mut self, entry: &Entry) -> bool {
         if entry.index <= self.raw.store().members_index() {
             return false;
         }
@@ -81,8 +81,9 @@ impl Consensus {
             true => ConfChange::decode(entry.data.as_slice()).ok(),
             false => None,
         };
-        let known = |of: &ConfChange| ConfChangeType::from_i32(of.change_type).is_some();
-        let Some(change) = change.filter(known) else {
+        let is_known =
+            |conf_change: &ConfChange| ConfChangeType::from_i32(conf_change.change_type).is_some();
+        let Some(change) = change.filter(is_known) else {
             log::error!(
                 "entry {} contains an unknown membership change",
                 entry.index
@@ -96,10 +97,11 @@ impl Consensus {
                     learners: state.learners,
                 };
                 self.raw.mut_store().set_members(entry.index, members);
-                let kept = self.members().clone();
-                let is_kept = |id: &u64| kept.voters.contains(id) || kept.learners.contains(id);
-                self.snapshots.retain(|id, _| is_kept(id));
-                self.greeter.prune(|id| is_kept(&id));
+                let current = self.members().clone();
+                let is_member =
+                    |id: &u64| current.voters.contains(id) || current.learners.contains(id);
+                self.snapshots_in_flight.retain(|id, _| is_member(id));
+                self.handshake.prune(|id| is_member(&id));
                 true
             }
             Err(e) => {
@@ -154,7 +156,9 @@ impl Consensus {
             return Err("this node is not the leader".into());
         }
         if raft_id == self.raft_id() || !self.voters().contains(&raft_id) {
-            return Err(format!("member {raft_id} is no other voter"));
+            return Err(format!(
+                "member {raft_id} is the leader itself or is not a voter"
+            ));
         }
         self.raw.transfer_leader(raft_id);
         Ok(())
@@ -165,11 +169,11 @@ impl Consensus {
     pub fn transfer(&mut self) -> Option<u64> {
         let me = self.raft_id();
         let others = self.voters().iter().filter(|id| **id != me);
-        let able = others.filter_map(|id| {
+        let candidates = others.filter_map(|id| {
             let progress = self.progress(*id)?;
             progress.is_active.then_some((progress.matched, *id))
         });
-        let (_, best) = able.max()?;
+        let (_, best) = candidates.max()?;
         self.transfer_to(best).ok()?;
         Some(best)
     }
@@ -180,17 +184,17 @@ impl Consensus {
     }
 
     /// Returns true if only this leader's disk delays the cluster: the followers have committed
-    /// entries that it has not persisted, and its write has stalled for `DISK_TICKS`. If their
+    /// entries that it has not persisted, and its write has stalled for `DISK_STALL_TICKS`. If their
     /// disks are equally busy, another leader would be no faster and could hardly be elected.
     pub fn is_held_up(&self) -> bool {
         let log = &self.raw.raft.raft_log;
-        self.is_leader() && self.writing_ticks >= DISK_TICKS && log.committed > log.persisted
+        self.is_leader() && self.writing_ticks >= DISK_STALL_TICKS && log.committed > log.persisted
     }
 
     /// Reports that a member is unreachable and that messages in flight to it are lost.
     pub fn unreachable(&mut self, raft_id: u64) {
         self.raw.report_unreachable(raft_id);
-        if self.snapshots.remove(&raft_id).is_some() {
+        if self.snapshots_in_flight.remove(&raft_id).is_some() {
             self.raw
                 .report_snapshot(raft_id, raft::SnapshotStatus::Failure);
         }
@@ -199,14 +203,14 @@ impl Consensus {
     /// Returns true if a member needs a snapshot to catch up. Provide one with
     /// [`Consensus::offer_snapshot`].
     pub fn wants_snapshot(&self) -> bool {
-        self.is_leader() && self.raw.store().is_offer_wanted()
+        self.is_leader() && self.raw.store().is_snapshot_requested()
     }
 
     /// Sends a snapshot to the members that need one. `state` must include every entry that was
     /// returned as committed.
     pub fn offer_snapshot(&mut self, state: Vec<u8>) {
         let applied = self.applied;
-        self.raw.mut_store().offer(applied, state);
+        self.raw.mut_store().set_outgoing_snapshot(applied, state);
         let me = self.raft_id();
         let members = self.members().clone();
         for id in members.voters.into_iter().chain(members.learners) {
@@ -215,35 +219,35 @@ impl Consensus {
             }
         }
         // A later request gets a newer snapshot.
-        self.raw.mut_store().drop_offer();
+        self.raw.mut_store().clear_outgoing_snapshot();
     }
 
     /// Handles a heartbeat response from a member that is being sent a snapshot. The snapshot or
     /// its acknowledgement may have been lost.
-    pub(super) fn see_snapshot(&mut self, from: u64) {
-        let Some(ticks) = self.snapshots.get_mut(&from) else {
+    pub(super) fn check_snapshot_progress(&mut self, from: u64) {
+        let Some(ticks) = self.snapshots_in_flight.get_mut(&from) else {
             return;
         };
         let Some(progress) = self.raw.raft.prs().get(from) else {
             return;
         };
         if progress.state != raft::ProgressState::Snapshot {
-            self.snapshots.remove(&from);
+            self.snapshots_in_flight.remove(&from);
         } else if progress.committed_index >= progress.pending_snapshot {
-            self.snapshots.remove(&from);
+            self.snapshots_in_flight.remove(&from);
             self.raw.report_snapshot(from, raft::SnapshotStatus::Finish);
         } else {
             // Messages arrive in order, so a response to a later message suggests a lost snapshot.
-            *ticks += SNAPSHOT_TICKS / SNAPSHOT_PULSES;
+            *ticks += SNAPSHOT_TIMEOUT_TICKS / SNAPSHOT_TIMEOUT_HEARTBEATS;
         }
     }
 
-    /// Treats snapshots as lost if they are not acknowledged within `SNAPSHOT_TICKS`.
+    /// Treats snapshots as lost if they are not acknowledged within `SNAPSHOT_TIMEOUT_TICKS`.
     pub(super) fn tick_snapshots(&mut self) {
         let mut lost = Vec::new();
-        for (id, ticks) in &mut self.snapshots {
+        for (id, ticks) in &mut self.snapshots_in_flight {
             *ticks += 1;
-            if *ticks >= SNAPSHOT_TICKS {
+            if *ticks >= SNAPSHOT_TIMEOUT_TICKS {
                 lost.push(*id);
             }
         }
@@ -251,7 +255,7 @@ impl Consensus {
             self.unreachable(id);
         }
         let prs = self.raw.raft.prs();
-        self.snapshots.retain(|id, _| {
+        self.snapshots_in_flight.retain(|id, _| {
             let state = prs.get(*id).map(|progress| progress.state);
             state == Some(raft::ProgressState::Snapshot)
         });

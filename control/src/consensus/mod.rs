@@ -3,7 +3,7 @@
 //! Invariants:
 //! - Committed entries are returned in log order, once each, identically on every member.
 //! - A message is released only after the state that it promises was reported as stored.
-//! - No peer message makes `raft` panic (see `guard`).
+//! - No peer message makes `raft` panic (see `message_filter`).
 //!
 //! Entries are opaque here, and the caller does all I/O. The types of `raft` stay inside
 //! this module so that the crate can be replaced.
@@ -56,12 +56,14 @@ mod store;
 mod tick;
 mod timeouts;
 
-pub use record::{Changed, Committed, Confirmed, Members, Progress, Ready, Record};
+pub use record::{
+    CommittedEntry, ConfirmedRead, Members, MembershipChange, Progress, Ready, Record,
+};
 pub(crate) use timeouts::TICK_MS;
 
 use crate::model::NodeId;
-use handshake::{Ask, Envelope, Greet, Greeter, Standing};
-use message_filter::{Facts, Verdict};
+use handshake::{Envelope, Handshake, Hello, LogPosition, Nonces};
+use message_filter::{LocalState, Verdict};
 use prost::Message as _;
 use raft::prelude::*;
 use raft::{RawNode, StateRole};
@@ -85,18 +87,18 @@ pub const ELECTION_TICKS: std::ops::RangeInclusive<usize> = 9..=13;
 
 /// Ticks without a leader after which a member with a vote floor repeats the handshake. All
 /// candidates that could reach the floor may have gone down.
-const BOUND_TICKS: usize = 50;
+const VOTE_FLOOR_TICKS: usize = 50;
 
 /// Ticks after which an unacknowledged snapshot counts as lost: 30 s, enough for 20 MB over a poor
 /// wireless link.
-const SNAPSHOT_TICKS: usize = 300;
+const SNAPSHOT_TIMEOUT_TICKS: usize = 300;
 
 /// Heartbeat responses after which an unacknowledged snapshot counts as lost.
-const SNAPSHOT_PULSES: usize = 6;
+const SNAPSHOT_TIMEOUT_HEARTBEATS: usize = 6;
 
 /// Ticks without a completed write after which the disk counts as failed. An SD card that is busy
 /// with an image can stall for five seconds, on all nodes at once.
-const DISK_TICKS: usize = 60;
+const DISK_STALL_TICKS: usize = 60;
 
 /// Largest proposal, in bytes: it must fit a message with room to spare.
 pub const PROPOSAL_BYTES_MAX: usize = 32 << 20;
@@ -111,34 +113,34 @@ pub struct Consensus {
     proposals: u64,
     reads: u64,
     /// The log's last index at startup.
-    found: u64,
+    startup_index: u64,
     /// Distinguishes this incarnation's proposals from those recovered from the log.
     epoch: u64,
-    greeter: Greeter,
+    handshake: Handshake,
     /// The vote floor: this member votes only for candidates whose log reaches this (term, index).
-    floor: Option<(u64, u64)>,
-    bound_ticks: usize,
+    vote_floor: Option<(u64, u64)>,
+    vote_floor_ticks: usize,
     stale: Option<String>,
     timeouts: Timeouts,
 
     /// Added to the ready numbers of `raft`, so that they continue after `force_alone`.
-    offset: u64,
+    ready_offset: u64,
     /// Number of the last `Ready` returned.
-    given: u64,
+    last_ready: u64,
     /// Number of the last `Ready` with records. `stored` is the last durable one.
-    wanted: u64,
-    stored: u64,
+    last_write: u64,
+    last_stored: u64,
     /// Ticks for which a write has been pending without any write completing.
     writing_ticks: usize,
-    /// Messages that may be sent now. Those in `held` wait until their ready number is stored.
+    /// Messages that may be sent now. Those in `deferred` wait until their ready number is stored.
     outbox: Outbox,
-    held: VecDeque<(u64, Outbox)>,
+    deferred: VecDeque<(u64, Outbox)>,
     /// Index of the last entry returned as committed.
     applied: u64,
     /// The ready number and index of a received snapshot that is being persisted.
     restoring: Option<(u64, u64)>,
     /// Members with a snapshot in flight, and the elapsed ticks for each.
-    snapshots: BTreeMap<u64, usize>,
+    snapshots_in_flight: BTreeMap<u64, usize>,
 }
 
 impl Consensus {
@@ -152,7 +154,7 @@ impl Consensus {
             return Err(raft::Error::ProposalDropped);
         }
         let number = self.proposals + 1;
-        self.raw.propose(self.context(number), data)?;
+        self.raw.propose(self.encode_context(number), data)?;
         self.proposals = number;
         Ok(number)
     }
@@ -168,7 +170,7 @@ impl Consensus {
             return Err("this node is not the leader".into());
         }
         self.reads += 1;
-        self.raw.read_index(self.context(self.reads));
+        self.raw.read_index(self.encode_context(self.reads));
         Ok(self.reads)
     }
 
@@ -183,78 +185,84 @@ impl Consensus {
             return Ok(());
         }
         let envelope = postcard::from_bytes(bytes).map_err(|e| {
-            format!("a message from member {from} does not read (a newer version's?): {e}")
+            format!(
+                "failed to decode a message from member {from} (possibly from a newer version): {e}"
+            )
         })?;
         match envelope {
-            Envelope::Greet(greet) => {
-                message_filter::check_standing(from, &greet.standing)?;
-                self.greeted(from, &greet);
+            Envelope::Hello(hello) => {
+                message_filter::check_position(from, &hello.position)?;
+                self.handle_hello(from, &hello);
             }
             Envelope::Raft {
-                from: life,
+                from: incarnation,
                 to,
                 message,
             } => {
-                let is_known = self.greeter.life_of(from) == Some(life);
-                if !is_known || to != self.greeter.life() {
-                    self.ask(from);
+                let is_known = self.handshake.peer_incarnation(from) == Some(incarnation);
+                if !is_known || to != self.handshake.incarnation() {
+                    self.request_handshake(from);
                     return Ok(());
                 }
-                self.timeouts.heard(from);
+                self.timeouts.record_message(from);
                 // Dropping the message is safe, because the sender retries.
-                if self.greeter.is_in_doubt() {
-                    self.ask(from);
+                if self.handshake.is_unverified() {
+                    self.request_handshake(from);
                     return Ok(());
                 }
                 if self.restoring.is_some() {
                     return Ok(());
                 }
-                self.take(from, &message)?;
+                self.step_raft(from, &message)?;
             }
         }
         Ok(())
     }
 
-    fn take(&mut self, from: u64, bytes: &[u8]) -> Result<(), String> {
+    fn step_raft(&mut self, from: u64, bytes: &[u8]) -> Result<(), String> {
         let message = Message::decode(bytes)
-            .map_err(|e| format!("a message from member {from} does not read: {e}"))?;
+            .map_err(|e| format!("failed to decode a message from member {from}: {e}"))?;
         let raft = &self.raw.raft;
         let progress = raft.prs().get(from);
-        let facts = Facts {
+        let local = LocalState {
             me: raft.id,
             term: raft.term,
             role: raft.state,
             leader: raft.leader_id,
-            last: raft.raft_log.last_index(),
+            last_index: raft.raft_log.last_index(),
             matched: progress.map_or(0, |progress| progress.matched),
-            is_writing: self.wanted > self.stored
+            is_writing: self.last_write > self.last_stored
                 || raft.raft_log.persisted < raft.raft_log.last_index(),
             is_voter: raft.promotable(),
             is_member: progress.is_some(),
-            floor: self.floor,
+            vote_floor: self.vote_floor,
         };
         let log = &raft.raft_log;
-        let agreed = log.first_index() - 1..=log.committed;
-        let term_of = |index| agreed.contains(&index).then(|| log.term(index).ok())?;
-        match message_filter::check(&message, from, &facts, term_of) {
+        let committed_range = log.first_index() - 1..=log.committed;
+        let term_of = |index| {
+            committed_range
+                .contains(&index)
+                .then(|| log.term(index).ok())?
+        };
+        match message_filter::check(&message, from, &local, term_of) {
             Verdict::Drop => return Ok(()),
-            Verdict::Contradiction(index, term) => {
-                return Err(self.contradict(from, index, term));
+            Verdict::LogConflict(index, term) => {
+                return Err(self.mark_stale(from, index, term));
             }
-            Verdict::Refuse(reason) => return Err(reason),
-            Verdict::Take => {}
+            Verdict::Reject(reason) => return Err(reason),
+            Verdict::Accept => {}
         }
-        let is_pulse = message.msg_type == MessageType::MsgHeartbeatResponse as i32;
+        let is_heartbeat_response = message.msg_type == MessageType::MsgHeartbeatResponse as i32;
         self.break_tie(&message);
         // An error only means that `raft` ignored the message.
         self.raw.step(message).ok();
-        if is_pulse {
-            self.see_snapshot(from);
+        if is_heartbeat_response {
+            self.check_snapshot_progress(from);
         }
-        if let Some(floor) = self.floor {
+        if let Some(floor) = self.vote_floor {
             let log = &self.raw.raft.raft_log;
             if (log.last_term(), log.last_index()) >= floor {
-                self.floor = None;
+                self.vote_floor = None;
             }
         }
         Ok(())
@@ -262,22 +270,22 @@ impl Consensus {
 
     /// Reports that the records of all readies up to `number` are durable.
     pub fn stored(&mut self, number: u64) {
-        let Some(own) = number.checked_sub(self.offset) else {
+        let Some(raft_number) = number.checked_sub(self.ready_offset) else {
             return;
         };
-        self.stored = self.stored.max(number);
+        self.last_stored = self.last_stored.max(number);
         self.writing_ticks = 0;
-        self.raw.on_persist_ready(own);
+        self.raw.on_persist_ready(raft_number);
         if let Some((waits_for, index)) = self.restoring
             && waits_for <= number
         {
             self.restoring = None;
             self.raw.advance_apply_to(index);
         }
-        while let Some((_, sends)) = self.held.pop_front_if(|(of, _)| *of <= number) {
+        while let Some((_, sends)) = self.deferred.pop_front_if(|(ready, _)| *ready <= number) {
             self.outbox.extend(sends);
         }
-        self.lead_alone();
+        self.campaign_if_sole_voter();
     }
 
     /// Returns all work that has accumulated since the last call, or `None` if there is none.
@@ -287,71 +295,78 @@ impl Consensus {
                 return None;
             }
             return Some(Ready {
-                number: self.given,
+                number: self.last_ready,
                 sends: std::mem::take(&mut self.outbox),
                 ..Ready::default()
             });
         }
-        let mut from = self.raw.ready();
+        let mut raft_ready = self.raw.ready();
         let mut ready = Ready {
-            number: self.offset + from.number(),
+            number: self.ready_offset + raft_ready.number(),
             ..Ready::default()
         };
-        self.given = ready.number;
-        self.restore(&mut from, &mut ready);
-        let is_worth = from.must_sync();
-        if let Some(hard) = from.hs() {
+        self.last_ready = ready.number;
+        self.restore_snapshot(&mut raft_ready, &mut ready);
+        let must_sync = raft_ready.must_sync();
+        if let Some(hard) = raft_ready.hs() {
             self.raw.mut_store().set_hard_state(*hard);
         }
         // Skip the write if only the commit index changed. The next election recovers it.
-        if is_worth {
+        if must_sync {
             ready.records.push(self.raw.store().hard_record());
         }
-        let entries = from.take_entries();
-        ready.records.extend(entries.iter().map(store::record));
+        let entries = raft_ready.take_entries();
+        ready
+            .records
+            .extend(entries.iter().map(store::entry_record));
         self.raw.mut_store().append(entries);
-        ready.reads = self.confirmed(from.take_read_states());
+        ready.reads = self.confirmed_reads(raft_ready.take_read_states());
         ready
             .reads
-            .retain(|confirmed| !self.timeouts.take_read(confirmed.read));
-        let mut now = from.take_messages();
-        let mut later = from.take_persisted_messages();
-        if self.writing_ticks < DISK_TICKS {
+            .retain(|confirmed| !self.timeouts.confirm_read(confirmed.read));
+        let mut immediate = raft_ready.take_messages();
+        let mut deferred = raft_ready.take_persisted_messages();
+        if self.writing_ticks < DISK_STALL_TICKS {
             // Heartbeat responses promise nothing, so send them now. Otherwise slow follower disks
             // would make the leader step down.
-            let pulse = MessageType::MsgHeartbeatResponse as i32;
-            now.extend(later.extract_if(.., |message| message.msg_type == pulse));
+            let heartbeat_response = MessageType::MsgHeartbeatResponse as i32;
+            immediate
+                .extend(deferred.extract_if(.., |message| message.msg_type == heartbeat_response));
         }
-        let (now, later) = (self.pack(now), self.pack(later));
-        let committed = from.take_committed_entries();
-        self.raw.advance_append_async(from);
-        self.commit(committed, &mut ready);
+        let (immediate, deferred) = (self.wrap_messages(immediate), self.wrap_messages(deferred));
+        let committed = raft_ready.take_committed_entries();
+        self.raw.advance_append_async(raft_ready);
+        self.apply_committed(committed, &mut ready);
         if !ready.records.is_empty() {
-            self.wanted = ready.number;
+            self.last_write = ready.number;
         }
-        self.outbox.extend(now);
-        match self.wanted > self.stored {
-            true => self.held.push_back((self.wanted, later)),
-            false => self.outbox.extend(later),
+        self.outbox.extend(immediate);
+        match self.last_write > self.last_stored {
+            true => self.deferred.push_back((self.last_write, deferred)),
+            false => self.outbox.extend(deferred),
         }
         ready.sends = std::mem::take(&mut self.outbox);
-        self.lead_alone();
+        self.campaign_if_sole_voter();
         Some(ready)
     }
 
     /// Starts an election if this member is the only voter and has no pending writes. A single
     /// voter has no election timer.
-    fn lead_alone(&mut self) {
+    fn campaign_if_sole_voter(&mut self) {
         let is_sole = self.voters() == [self.raft_id()];
-        if is_sole && !self.is_leader() && self.wanted <= self.stored && self.stale.is_none() {
+        if is_sole
+            && !self.is_leader()
+            && self.last_write <= self.last_stored
+            && self.stale.is_none()
+        {
             // `raft` refuses while a membership change is unapplied.
             self.raw.campaign().ok();
         }
     }
 
-    /// Replaces the log and the state with the leader's snapshot, if `from` has one.
-    fn restore(&mut self, from: &mut raft::Ready, ready: &mut Ready) {
-        let snapshot = from.snapshot();
+    /// Replaces the log and the state with the leader's snapshot, if `raft_ready` has one.
+    fn restore_snapshot(&mut self, raft_ready: &mut raft::Ready, ready: &mut Ready) {
+        let snapshot = raft_ready.snapshot();
         let metadata = snapshot.get_metadata();
         let (index, term) = (metadata.index, metadata.term);
         if index == 0 {
@@ -376,23 +391,23 @@ impl Consensus {
         self.restoring = Some((ready.number, index));
         self.applied = index;
         // The snapshot supersedes the entries that were in the log at startup.
-        self.found = self.found.min(index);
+        self.startup_index = self.startup_index.min(index);
     }
 
-    fn commit(&mut self, committed: Vec<Entry>, ready: &mut Ready) {
+    fn apply_committed(&mut self, committed: Vec<Entry>, ready: &mut Ready) {
         let Some(last) = committed.last().map(|entry| entry.index) else {
             return;
         };
         for entry in committed {
-            let proposal = self.own(&entry.context);
+            let proposal = self.decode_own_context(&entry.context);
             let index = entry.index;
             if entry.entry_type != EntryType::EntryNormal as i32 {
-                ready.changed.push(Changed { index, proposal });
-                if self.change_members(&entry) {
+                ready.changed.push(MembershipChange { index, proposal });
+                if self.apply_membership_change(&entry) {
                     ready.members = Some(self.members().clone());
                 }
             } else if !entry.data.is_empty() {
-                ready.committed.push(Committed {
+                ready.committed.push(CommittedEntry {
                     index,
                     proposal,
                     data: entry.data,
@@ -406,38 +421,38 @@ impl Consensus {
         self.raw.advance_apply_to(last);
     }
 
-    fn confirmed(&self, states: Vec<raft::ReadState>) -> Vec<Confirmed> {
-        let own = states.into_iter().filter_map(|state| {
-            Some(Confirmed {
-                read: self.own(&state.request_ctx)?,
+    fn confirmed_reads(&self, states: Vec<raft::ReadState>) -> Vec<ConfirmedRead> {
+        let reads = states.into_iter().filter_map(|state| {
+            Some(ConfirmedRead {
+                read: self.decode_own_context(&state.request_ctx)?,
                 index: state.index,
             })
         });
-        own.collect()
+        reads.collect()
     }
 
     /// Wraps each message in an envelope for the recipient's incarnation. If that is unknown, drops
     /// the message and starts a handshake.
-    fn pack(&mut self, messages: Vec<Message>) -> Outbox {
-        let mut packed = Vec::new();
+    fn wrap_messages(&mut self, messages: Vec<Message>) -> Outbox {
+        let mut outbox = Vec::new();
         for message in messages {
             let to = message.to;
             if message.msg_type == MessageType::MsgSnapshot as i32 {
-                self.snapshots.insert(to, 0);
+                self.snapshots_in_flight.insert(to, 0);
             }
-            match self.greeter.life_of(to) {
-                None => self.ask(to),
-                Some(life) => {
+            match self.handshake.peer_incarnation(to) {
+                None => self.request_handshake(to),
+                Some(incarnation) => {
                     let envelope = Envelope::Raft {
-                        from: self.greeter.life(),
-                        to: life,
+                        from: self.handshake.incarnation(),
+                        to: incarnation,
                         message: message.encode_to_vec(),
                     };
-                    packed.push((to, encode(&envelope)));
+                    outbox.push((to, encode(&envelope)));
                 }
             }
         }
-        packed
+        outbox
     }
 
     /// Compacts the log and returns the records that replace it on disk. `state` must include every
@@ -473,8 +488,8 @@ impl Consensus {
     /// also have committed an entry of its own term, and a follower must know a leader.
     pub fn has_caught_up(&self) -> bool {
         match self.is_leader() {
-            true => self.applied > self.found && self.raw.raft.commit_to_current_term(),
-            false => self.leader().is_some() && self.applied >= self.found,
+            true => self.applied > self.startup_index && self.raw.raft.commit_to_current_term(),
+            false => self.leader().is_some() && self.applied >= self.startup_index,
         }
     }
     /// Returns the index of the last entry returned as committed.
@@ -488,7 +503,7 @@ impl Consensus {
     }
     /// Returns true if the entry was already in the log at startup.
     pub fn was_found(&self, index: u64) -> bool {
-        index <= self.found
+        index <= self.startup_index
     }
     /// Returns the index and data of every entry since the last snapshot.
     pub fn log(&self) -> impl Iterator<Item = (u64, &[u8])> {
@@ -517,7 +532,7 @@ impl Consensus {
     }
     /// Returns true while this member is unverified and waits for the log positions of its peers.
     pub fn is_in_doubt(&self) -> bool {
-        self.greeter.is_in_doubt()
+        self.handshake.is_unverified()
     }
     /// Returns the reason if this member's disk was found to be older than the cluster. A stale
     /// member does nothing. The caller must discard its log and state and call [`Consensus::join`]
@@ -526,13 +541,13 @@ impl Consensus {
         self.stale.as_deref()
     }
 
-    fn context(&self, number: u64) -> Vec<u8> {
+    fn encode_context(&self, number: u64) -> Vec<u8> {
         let mut context = self.epoch.to_le_bytes().to_vec();
         context.extend_from_slice(&number.to_le_bytes());
         context
     }
 
-    fn own(&self, context: &[u8]) -> Option<u64> {
+    fn decode_own_context(&self, context: &[u8]) -> Option<u64> {
         let (epoch, number) = context.split_at_checked(8)?;
         let epoch = u64::from_le_bytes(epoch.try_into().ok()?);
         let number = u64::from_le_bytes(number.try_into().ok()?);

@@ -53,7 +53,7 @@ pub enum Record {
 
 /// A committed entry.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Committed {
+pub struct CommittedEntry {
     pub index: u64,
     /// The number from [`super::Consensus::propose`], if this incarnation proposed the entry.
     pub proposal: Option<u64>,
@@ -62,7 +62,7 @@ pub struct Committed {
 
 /// A committed membership change.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Changed {
+pub struct MembershipChange {
     pub index: u64,
     /// The proposal number, if this incarnation proposed the change.
     pub proposal: Option<u64>,
@@ -78,7 +78,7 @@ pub struct Members {
 
 /// A read that a quorum has confirmed. It may be served once `index` is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Confirmed {
+pub struct ConfirmedRead {
     /// The number from [`super::Consensus::read`].
     pub read: u64,
     pub index: u64,
@@ -100,12 +100,12 @@ pub struct Progress {
 impl Progress {
     /// Returns true if the member lags by no more than the entries normally in flight.
     pub fn is_caught_up(&self) -> bool {
-        self.matched > 0 && self.last.saturating_sub(self.matched) <= ON_THE_WAY
+        self.matched > 0 && self.last.saturating_sub(self.matched) <= CAUGHT_UP_LAG_MAX
     }
 }
 
 /// Maximum number of entries in flight to a member that counts as caught up.
-const ON_THE_WAY: u64 = 16;
+const CAUGHT_UP_LAG_MAX: u64 = 16;
 
 /// Work for the caller, in this order: restore the snapshot, apply the entries, write the records.
 /// Messages may be sent at any time.
@@ -117,11 +117,11 @@ pub struct Ready {
     /// A snapshot from the leader that replaces this node's state. It never comes with committed
     /// entries.
     pub restored: Option<Vec<u8>>,
-    pub committed: Vec<Committed>,
-    pub changed: Vec<Changed>,
+    pub committed: Vec<CommittedEntry>,
+    pub changed: Vec<MembershipChange>,
     /// The new membership, if it has changed.
     pub members: Option<Members>,
-    pub reads: Vec<Confirmed>,
+    pub reads: Vec<ConfirmedRead>,
     /// Messages for each recipient's `receive`, with its Raft ID. A vote or acknowledgement appears
     /// only after the records that it depends on were reported as stored.
     pub sends: Vec<(u64, Vec<u8>)>,

@@ -7,12 +7,12 @@ use super::*;
 
 impl Consensus {
     /// Returns this member's term, log position and voters, for a handshake message.
-    pub(super) fn standing(&self) -> Standing {
+    pub(super) fn log_position(&self) -> LogPosition {
         let raft = &self.raw.raft;
         let log = &raft.raft_log;
         // Report only persisted entries, because the others can still be lost.
         let durable = log.persisted;
-        Standing {
+        LogPosition {
             term: raft.term,
             last_term: self.term_at(durable),
             last_index: durable,
@@ -27,52 +27,52 @@ impl Consensus {
         self.raw.raft.raft_log.term(index).unwrap_or_default()
     }
 
-    pub(super) fn ask_around(&mut self) {
-        if self.greeter.is_in_doubt() {
-            let own = self.standing();
-            for peer in self.greeter.unheard(self.raft_id(), &own) {
-                self.ask(peer);
+    pub(super) fn request_positions(&mut self) {
+        if self.handshake.is_unverified() {
+            let own = self.log_position();
+            for peer in self.handshake.pending_voters(self.raft_id(), &own) {
+                self.request_handshake(peer);
             }
         }
     }
 
     /// Requests the current incarnation of `peer`.
-    pub(super) fn ask(&mut self, peer: u64) {
-        if let Some(ask) = self.greeter.ask(peer) {
-            self.greet(peer, ask);
+    pub(super) fn request_handshake(&mut self, peer: u64) {
+        if let Some(nonces) = self.handshake.request(peer) {
+            self.send_hello(peer, nonces);
         }
     }
 
-    fn greet(&mut self, peer: u64, ask: Ask) {
-        let greet = Greet {
-            life: self.greeter.life(),
-            nonce: ask.nonce,
-            answer: ask.answer,
-            standing: self.standing(),
+    fn send_hello(&mut self, peer: u64, nonces: Nonces) {
+        let hello = Hello {
+            incarnation: self.handshake.incarnation(),
+            nonce: nonces.nonce,
+            echo: nonces.echo,
+            position: self.log_position(),
         };
-        self.outbox.push((peer, encode(&Envelope::Greet(greet))));
+        self.outbox.push((peer, encode(&Envelope::Hello(hello))));
     }
 
-    pub(super) fn greeted(&mut self, from: u64, greet: &Greet) {
-        let greeted = self.greeter.greeted(from, greet);
-        if let Some(reply) = greeted.reply {
-            self.greet(from, reply);
+    pub(super) fn handle_hello(&mut self, from: u64, hello: &Hello) {
+        let outcome = self.handshake.handle_hello(from, hello);
+        if let Some(reply) = outcome.reply {
+            self.send_hello(from, reply);
         }
-        if greeted.is_answer {
-            self.compare(from, &greet.standing);
+        if outcome.is_response {
+            self.detect_stale_disk(from, &hello.position);
             // This response may be the first to list the other voters.
-            self.ask_around();
-            self.reconsider();
+            self.request_positions();
+            self.finish_verification();
         }
-        if greeted.is_new_life {
-            self.timeouts.restarted(from);
-            self.forget_progress(from);
+        if outcome.is_new_incarnation {
+            self.timeouts.record_restart(from);
+            self.reset_progress(from);
         }
     }
 
     /// Resets the leader's replication progress for `peer`, whose new incarnation may have lost
     /// entries.
-    fn forget_progress(&mut self, peer: u64) {
+    fn reset_progress(&mut self, peer: u64) {
         let raft = &mut self.raw.raft;
         if raft.state != StateRole::Leader || self.restoring.is_some() {
             return;
@@ -87,68 +87,70 @@ impl Consensus {
         progress.become_probe();
         progress.next_idx = next;
         progress.resume();
-        self.snapshots.remove(&peer);
+        self.snapshots_in_flight.remove(&peer);
         self.raw.raft.send_append(peer);
     }
 
     /// Ends the unverified state if enough peers have responded, and applies the voting
     /// restrictions.
-    pub(super) fn reconsider(&mut self) {
-        let own = self.standing();
+    pub(super) fn finish_verification(&mut self) {
+        let own = self.log_position();
         let me = self.raft_id();
-        let Some(terms) = self.greeter.judge(me, &own) else {
+        let Some(limits) = self.handshake.try_verify(me, &own) else {
             return;
         };
         let raft = &mut self.raw.raft;
-        if terms.term > raft.term {
-            raft.become_follower(terms.term, 0);
+        if limits.term > raft.term {
+            raft.become_follower(limits.term, 0);
         }
         if raft.vote == 0 {
             // Vote for itself so that no other candidate gets its vote in this term.
             raft.vote = me;
         }
-        self.floor = Some(terms.floor).filter(|floor| *floor > (own.last_term, own.last_index));
-        self.bound_ticks = 0;
+        self.vote_floor =
+            Some(limits.floor).filter(|floor| *floor > (own.last_term, own.last_index));
+        self.vote_floor_ticks = 0;
     }
 
-    /// Restarts verification after `BOUND_TICKS` ticks with a vote floor and no election timer
+    /// Restarts verification after `VOTE_FLOOR_TICKS` ticks with a vote floor and no election timer
     /// reset, because no remaining candidate may be able to reach the floor.
-    pub(super) fn tick_bound(&mut self) {
-        if self.floor.is_none() || self.raw.raft.election_elapsed == 0 {
-            self.bound_ticks = 0;
+    pub(super) fn tick_vote_floor(&mut self) {
+        if self.vote_floor.is_none() || self.raw.raft.election_elapsed == 0 {
+            self.vote_floor_ticks = 0;
             return;
         }
-        self.bound_ticks += 1;
-        if self.bound_ticks >= BOUND_TICKS {
-            self.floor = None;
-            self.greeter.doubt();
-            self.ask_around();
+        self.vote_floor_ticks += 1;
+        if self.vote_floor_ticks >= VOTE_FLOOR_TICKS {
+            self.vote_floor = None;
+            self.handshake.mark_unverified();
+            self.request_positions();
         }
     }
 
     /// Detects that a member that considers itself the only voter was restored from an old disk
     /// image: a peer reports an entry that was committed with this member as a voter, but that this
     /// member lacks.
-    fn compare(&mut self, from: u64, theirs: &Standing) {
+    fn detect_stale_disk(&mut self, from: u64, theirs: &LogPosition) {
         let me = self.raft_id();
-        let own = self.raw.store();
-        let is_sole = own.members().voters == [me];
-        let was_more = theirs.voters.len() > 1 && theirs.voters.contains(&me);
-        if !is_sole || !was_more || theirs.commit <= self.found || theirs.commit_term == 0 {
+        let store = self.raw.store();
+        let is_sole = store.members().voters == [me];
+        let had_peers = theirs.voters.len() > 1 && theirs.voters.contains(&me);
+        if !is_sole || !had_peers || theirs.commit <= self.startup_index || theirs.commit_term == 0
+        {
             return;
         }
-        let is_forced = own.members_index() >= theirs.commit;
+        let is_forced = store.members_index() >= theirs.commit;
         if is_forced || theirs.commit < self.raw.raft.raft_log.first_index() {
             return;
         }
         if self.term_at(theirs.commit) != theirs.commit_term {
-            self.contradict(from, theirs.commit, theirs.commit_term);
+            self.mark_stale(from, theirs.commit, theirs.commit_term);
         }
     }
 
     /// Marks this member as stale because its log has diverged from the committed log. Returns the
     /// reason.
-    pub(super) fn contradict(&mut self, from: u64, index: u64, term: u64) -> String {
+    pub(super) fn mark_stale(&mut self, from: u64, index: u64, term: u64) -> String {
         let reason = format!(
             "member {from} and others committed entry {index} in term {term}, but this \
              member has something else at that index: its disk predates the commit, or \

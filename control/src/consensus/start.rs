@@ -16,7 +16,7 @@ impl Consensus {
         raft_id: u64,
         epoch: u64,
     ) -> Result<(Self, Vec<Record>), raft::Error> {
-        Self::begin(node, raft_id, epoch, vec![raft_id])
+        Self::create(node, raft_id, epoch, vec![raft_id])
     }
 
     /// Creates a member that waits to receive the membership from an existing cluster. `raft_id` is
@@ -29,10 +29,10 @@ impl Consensus {
         raft_id: u64,
         epoch: u64,
     ) -> Result<(Self, Vec<Record>), raft::Error> {
-        Self::begin(node, raft_id, epoch, Vec::new())
+        Self::create(node, raft_id, epoch, Vec::new())
     }
 
-    fn begin(
+    fn create(
         node: NodeId,
         raft_id: u64,
         epoch: u64,
@@ -52,7 +52,7 @@ impl Consensus {
     ///
     /// # Errors
     /// Fails if the records are inconsistent.
-    #[allow(clippy::type_complexity, reason = "one caller takes it apart at once")]
+    #[allow(clippy::type_complexity, reason = "the only caller destructures it")]
     pub fn recover(
         records: Vec<Record>,
         epoch: u64,
@@ -71,7 +71,7 @@ impl Consensus {
         for record in records {
             store.replay(record)?;
         }
-        store.replayed();
+        store.finish_replay();
         let snapshot = store.take_snapshot_state();
         let consensus =
             Self::start(node, raft_id, epoch, store, None).map_err(|e| e.to_string())?;
@@ -90,17 +90,17 @@ impl Consensus {
             mut raw,
             epoch,
             applied,
-            given,
+            last_ready,
             ..
         } = self;
         let (raft_id, term) = (raw.raft.id, raw.raft.term);
         let mut store = std::mem::replace(raw.mut_store(), Store::new(Vec::new()));
-        let ahead = handshake::term_forced(term, epoch as u32);
-        store.force_alone(raft_id, ahead);
+        let new_term = handshake::forced_term(term, epoch as u32);
+        store.force_alone(raft_id, new_term);
         let records = vec![store.hard_record(), store.members_record()];
-        let mut again = Self::start(node, raft_id, epoch, store, Some(applied))?;
-        again.offset = given;
-        Ok((again, records))
+        let mut restarted = Self::start(node, raft_id, epoch, store, Some(applied))?;
+        restarted.ready_offset = last_ready;
+        Ok((restarted, records))
     }
 
     fn start(
@@ -126,10 +126,10 @@ impl Consensus {
             max_inflight_msgs: 64,
             ..Config::default()
         };
-        let silent = slog::Logger::root(slog::Discard, slog::o!());
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
         let is_sole = store.members().voters == [raft_id];
-        let found = store.last();
-        let mut raw = RawNode::new(&config, store, &silent)?;
+        let startup_index = store.last();
+        let mut raw = RawNode::new(&config, store, &logger)?;
         if is_sole {
             let term = raw.raft.term;
             if term > 0 {
@@ -144,25 +144,25 @@ impl Consensus {
             raw,
             proposals: 0,
             reads: 0,
-            found,
+            startup_index,
             epoch,
-            greeter: Greeter::new(epoch, !is_sole),
-            floor: None,
-            bound_ticks: 0,
+            handshake: Handshake::new(epoch, !is_sole),
+            vote_floor: None,
+            vote_floor_ticks: 0,
             stale: None,
             timeouts: Timeouts::default(),
-            offset: 0,
-            given: 0,
-            wanted: 0,
-            stored: 0,
+            ready_offset: 0,
+            last_ready: 0,
+            last_write: 0,
+            last_stored: 0,
             writing_ticks: 0,
             outbox: Vec::new(),
-            held: VecDeque::new(),
+            deferred: VecDeque::new(),
             applied,
             restoring: None,
-            snapshots: BTreeMap::new(),
+            snapshots_in_flight: BTreeMap::new(),
         };
-        consensus.ask_around();
+        consensus.request_positions();
         Ok(consensus)
     }
 }

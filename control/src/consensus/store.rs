@@ -19,7 +19,7 @@ pub(super) struct Store {
     /// The index at which `members` took effect.
     members_index: u64,
     /// The membership cannot be derived from the entries up to this index.
-    floor: u64,
+    membership_floor: u64,
     /// Index of the snapshot that the on-disk log starts with.
     snapshot_index: u64,
     snapshot_state: Vec<u8>,
@@ -28,8 +28,8 @@ pub(super) struct Store {
     base_term: u64,
     entries: Vec<Entry>,
     /// The snapshot for members that lag too far to catch up from entries.
-    offer: Option<Snapshot>,
-    is_offer_wanted: Cell<bool>,
+    outgoing_snapshot: Option<Snapshot>,
+    is_snapshot_requested: Cell<bool>,
 }
 
 impl Store {
@@ -42,14 +42,14 @@ impl Store {
             },
             members_index: 0,
             // No entry records the initial voters.
-            floor: 1,
+            membership_floor: 1,
             snapshot_index: 0,
             snapshot_state: Vec::new(),
             base_index: 0,
             base_term: 0,
             entries: Vec::new(),
-            offer: None,
-            is_offer_wanted: Cell::new(false),
+            outgoing_snapshot: None,
+            is_snapshot_requested: Cell::new(false),
         }
     }
 
@@ -101,7 +101,7 @@ impl Store {
                 floor,
             } => {
                 self.set_members(index, Members { voters, learners });
-                self.floor = floor;
+                self.membership_floor = floor;
             }
         }
         Ok(())
@@ -109,7 +109,7 @@ impl Store {
 
     /// Finishes recovery. Clamps the commit index to the log, whose tail a torn write may have
     /// removed.
-    pub(super) fn replayed(&mut self) {
+    pub(super) fn finish_replay(&mut self) {
         let (first, last) = (self.snapshot_index, self.last());
         self.hard.commit = self.hard.commit.clamp(first, last.max(first));
     }
@@ -122,7 +122,7 @@ impl Store {
         self.base_term = term;
         self.entries.clear();
         self.hard.commit = self.hard.commit.max(index);
-        self.offer = None;
+        self.outgoing_snapshot = None;
     }
 
     /// Appends `entries`, replacing those with the same or a higher index.
@@ -152,10 +152,10 @@ impl Store {
             learners: Vec::new(),
         };
         self.set_members(self.last(), members);
-        self.floor = self.last().max(1);
+        self.membership_floor = self.last().max(1);
         self.hard.term = term;
         self.hard.vote = raft_id;
-        self.offer = None;
+        self.outgoing_snapshot = None;
     }
 
     /// Moves the snapshot index to `index` and drops older entries, except the last `KEPT_ENTRIES`.
@@ -164,8 +164,8 @@ impl Store {
         let base = self.snapshot_index.saturating_sub(KEPT_ENTRIES);
         if base > self.base_index {
             self.base_term = self.term_of(base).unwrap_or(self.base_term);
-            let gone = (base - self.base_index) as usize;
-            self.entries.drain(..gone.min(self.entries.len()));
+            let dropped = (base - self.base_index) as usize;
+            self.entries.drain(..dropped.min(self.entries.len()));
             self.base_index = base;
         }
     }
@@ -173,7 +173,7 @@ impl Store {
     /// Returns the records that follow the snapshot on disk: members, hard state and entries.
     pub(super) fn records(&self) -> impl Iterator<Item = Record> {
         let kept = (self.snapshot_index - self.base_index) as usize;
-        let entries = self.entries.iter().skip(kept).map(record);
+        let entries = self.entries.iter().skip(kept).map(entry_record);
         [self.members_record(), self.hard_record()]
             .into_iter()
             .chain(entries)
@@ -192,7 +192,7 @@ impl Store {
             index: self.members_index,
             voters: self.members.voters.clone(),
             learners: self.members.learners.clone(),
-            floor: self.floor,
+            floor: self.membership_floor,
         }
     }
 
@@ -202,7 +202,7 @@ impl Store {
     }
 
     /// Stores the state after `index` as the snapshot for lagging members.
-    pub(super) fn offer(&mut self, index: u64, state: Vec<u8>) {
+    pub(super) fn set_outgoing_snapshot(&mut self, index: u64, state: Vec<u8>) {
         let mut snapshot = Snapshot {
             data: state,
             ..Snapshot::default()
@@ -211,15 +211,15 @@ impl Store {
         metadata.index = index;
         metadata.term = self.term_of(index).unwrap_or_default();
         *metadata.mut_conf_state() = self.conf_state();
-        self.offer = Some(snapshot);
-        self.is_offer_wanted.set(false);
+        self.outgoing_snapshot = Some(snapshot);
+        self.is_snapshot_requested.set(false);
     }
 
-    pub(super) fn is_offer_wanted(&self) -> bool {
-        self.is_offer_wanted.get()
+    pub(super) fn is_snapshot_requested(&self) -> bool {
+        self.is_snapshot_requested.get()
     }
-    pub(super) fn drop_offer(&mut self) {
-        self.offer = None;
+    pub(super) fn clear_outgoing_snapshot(&mut self) {
+        self.outgoing_snapshot = None;
     }
 
     pub(super) fn members(&self) -> &Members {
@@ -289,8 +289,8 @@ impl Storage for Store {
         context: GetEntriesContext,
     ) -> Result<Vec<Entry>> {
         // `raft` allows an asynchronous fetch only for entries that it sends to a peer.
-        let is_for_another = context.can_async();
-        if low <= self.base_index || (is_for_another && low <= self.floor) {
+        let is_for_peer = context.can_async();
+        if low <= self.base_index || (is_for_peer && low <= self.membership_floor) {
             return Err(Error::Store(StorageError::Compacted));
         }
         let from = (low - self.base_index - 1) as usize;
@@ -320,11 +320,13 @@ impl Storage for Store {
     }
 
     fn snapshot(&self, request_index: u64, _to: u64) -> Result<Snapshot> {
-        let lowest = request_index.max(self.floor).max(self.base_index);
-        match &self.offer {
-            Some(offer) if offer.get_metadata().index >= lowest => Ok(offer.clone()),
+        let lowest = request_index
+            .max(self.membership_floor)
+            .max(self.base_index);
+        match &self.outgoing_snapshot {
+            Some(snapshot) if snapshot.get_metadata().index >= lowest => Ok(snapshot.clone()),
             _ => {
-                self.is_offer_wanted.set(true);
+                self.is_snapshot_requested.set(true);
                 Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
             }
         }
@@ -332,7 +334,7 @@ impl Storage for Store {
 }
 
 /// Converts an entry to its log record.
-pub(super) fn record(entry: &Entry) -> Record {
+pub(super) fn entry_record(entry: &Entry) -> Record {
     Record::Entry {
         kind: entry.entry_type,
         term: entry.term,

@@ -10,21 +10,21 @@ impl Consensus {
     /// value from [`ELECTION_TICKS`] and becomes the election timeout if the timer was just reset.
     /// A single manager needs no ticks.
     pub fn tick(&mut self, timeout_ticks: usize) {
-        self.writing_ticks += usize::from(self.wanted > self.stored);
-        let needs_nobody = self.is_alone() && self.is_leader();
-        if needs_nobody || self.restoring.is_some() || self.stale.is_some() {
+        self.writing_ticks += usize::from(self.last_write > self.last_stored);
+        let is_sole_leader = self.is_alone() && self.is_leader();
+        if is_sole_leader || self.restoring.is_some() || self.stale.is_some() {
             return;
         }
-        if self.greeter.is_in_doubt() {
-            let own = self.standing();
-            for peer in self.greeter.tick(self.raft_id(), &own) {
-                self.ask(peer);
+        if self.handshake.is_unverified() {
+            let own = self.log_position();
+            for peer in self.handshake.tick(self.raft_id(), &own) {
+                self.request_handshake(peer);
             }
-            self.reconsider();
+            self.finish_verification();
             return;
         }
         self.tick_links();
-        self.tick_bound();
+        self.tick_vote_floor();
         self.tick_snapshots();
         let raft = &mut self.raw.raft;
         if raft.election_elapsed == 0 {
@@ -32,10 +32,10 @@ impl Consensus {
             raft.set_randomized_election_timeout(timeout);
         }
         let is_due = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
-        let is_bound = self.floor.is_some() || self.wanted > self.stored;
+        let is_blocked = self.vote_floor.is_some() || self.last_write > self.last_stored;
         if raft.state == StateRole::Leader {
             self.extend_leadership();
-        } else if is_due && (self.extend_election() || is_bound) {
+        } else if is_due && (self.extend_election() || is_blocked) {
             // Do not campaign before the log has reached the vote floor and is durable.
             return;
         }
@@ -56,24 +56,24 @@ impl Consensus {
     /// Returns how many of the next ticks only advance counters. The caller may deliver them in a
     /// batch, but before any later input.
     pub fn quiet_ticks(&self) -> usize {
-        let is_counting = self.greeter.is_in_doubt()
-            || self.floor.is_some()
+        let is_counting = self.handshake.is_unverified()
+            || self.vote_floor.is_some()
             || self.restoring.is_some()
             || self.timeouts.is_unconfirmed
-            || !self.snapshots.is_empty();
+            || !self.snapshots_in_flight.is_empty();
         if is_counting {
             return 0;
         }
         let raft = &self.raw.raft;
-        let passed = raft.election_elapsed;
+        let elapsed = raft.election_elapsed;
         let left = match raft.state {
             StateRole::Leader => {
-                let pulse = raft.heartbeat_timeout() - raft.heartbeat_elapsed();
-                pulse.min(raft.election_timeout().saturating_sub(passed))
+                let until_heartbeat = raft.heartbeat_timeout() - raft.heartbeat_elapsed();
+                until_heartbeat.min(raft.election_timeout().saturating_sub(elapsed))
             }
             // The next tick picks the election timeout, so assume the minimum.
-            _ if passed == 0 => *ELECTION_TICKS.start(),
-            _ => raft.randomized_election_timeout().saturating_sub(passed),
+            _ if elapsed == 0 => *ELECTION_TICKS.start(),
+            _ => raft.randomized_election_timeout().saturating_sub(elapsed),
         };
         left.saturating_sub(1)
     }

@@ -28,7 +28,7 @@ const READ_MS_MAX: u64 = *ELECTION_TICKS.start() as u64 * TICK_MS;
 
 #[derive(Debug, Default)]
 struct Link {
-    heard_at: Option<Millis>,
+    last_received: Option<Millis>,
     /// A heartbeat or its response is missing.
     is_overdue: bool,
     stalls: Stalls,
@@ -40,7 +40,7 @@ pub(super) struct Timeouts {
     now: Millis,
     links: BTreeMap<u64, Link>,
     /// How long the current timeout has been extended, in ms.
-    waited_ms: u64,
+    extended_ms: u64,
     /// This leader has missed a quorum check and has not been confirmed since.
     pub(super) is_unconfirmed: bool,
     /// The quorum read that would confirm this leader, and when it was sent.
@@ -51,9 +51,9 @@ pub(super) struct Timeouts {
 
 impl Timeouts {
     /// Notes a Raft message from a peer.
-    pub(super) fn heard(&mut self, peer: u64) {
+    pub(super) fn record_message(&mut self, peer: u64) {
         let link = self.links.entry(peer).or_default();
-        let before = link.heard_at.replace(self.now);
+        let before = link.last_received.replace(self.now);
         if std::mem::take(&mut link.is_overdue)
             && let Some(before) = before
         {
@@ -62,14 +62,14 @@ impl Timeouts {
     }
 
     /// Notes that a peer has restarted, so its silence was no stall.
-    pub(super) fn restarted(&mut self, peer: u64) {
+    pub(super) fn record_restart(&mut self, peer: u64) {
         if let Some(link) = self.links.get_mut(&peer) {
-            (link.heard_at, link.is_overdue) = (None, false);
+            (link.last_received, link.is_overdue) = (None, false);
         }
     }
 
     /// Notes that a quorum has confirmed a read. Returns whether this module sent it.
-    pub(super) fn take_read(&mut self, read: u64) -> bool {
+    pub(super) fn confirm_read(&mut self, read: u64) -> bool {
         let is_fresh = |(number, at)| number == read && self.now.since(at) <= READ_MS_MAX;
         if self.read.is_some_and(is_fresh) {
             (self.is_unconfirmed, self.read) = (false, None);
@@ -81,10 +81,10 @@ impl Timeouts {
     /// false if it is used up.
     fn extend(&mut self, peers: &[u64]) -> bool {
         let links = peers.iter().filter_map(|peer| self.links.get(peer));
-        let longest = links.filter_map(|of| of.stalls.longest_ms(self.now)).max();
+        let longest = links.filter_map(|it| it.stalls.longest_ms(self.now)).max();
         let allowed = (STALL_FACTOR * longest.unwrap_or(0)).min(EXTENSION_MS_MAX);
-        self.waited_ms += TICK_MS;
-        self.waited_ms <= allowed
+        self.extended_ms += TICK_MS;
+        self.extended_ms <= allowed
     }
 }
 
@@ -102,14 +102,16 @@ impl Consensus {
         timeouts.now = now;
         timeouts.links.retain(|peer, link| {
             if raft.state == StateRole::Leader || raft.leader_id == *peer {
-                link.is_overdue |= link.heard_at.is_some_and(|at| now.since(at) > STALL_MS_MIN);
+                link.is_overdue |= link
+                    .last_received
+                    .is_some_and(|at| now.since(at) > STALL_MS_MIN);
             } else if !link.is_overdue {
-                link.heard_at = None;
+                link.last_received = None;
             }
             raft.prs().get(*peer).is_some()
         });
         if raft.election_elapsed == 0 {
-            timeouts.waited_ms = 0;
+            timeouts.extended_ms = 0;
         }
         if raft.state != StateRole::Leader {
             (timeouts.is_unconfirmed, timeouts.read) = (false, None);
@@ -133,7 +135,7 @@ impl Consensus {
         let voters = self.voters().to_vec();
         let raft = &mut self.raw.raft;
         let is_active =
-            |id: &&u64| **id == raft.id || raft.prs().get(**id).is_some_and(|of| of.recent_active);
+            |id: &&u64| **id == raft.id || raft.prs().get(**id).is_some_and(|it| it.recent_active);
         let has_quorum = voters.iter().filter(is_active).count() > voters.len() / 2;
         let is_due = raft.election_elapsed + 1 >= raft.election_timeout();
         if is_due && !has_quorum && self.timeouts.extend(&voters) {
@@ -143,8 +145,9 @@ impl Consensus {
         }
         // The responses that arrive after a stall may be seconds old.
         let now = self.timeouts.now;
-        let is_asked = (self.timeouts.read).is_some_and(|(_, at)| now.since(at) <= READ_MS_MAX);
-        if self.timeouts.is_unconfirmed && has_quorum && !is_asked {
+        let is_read_pending =
+            (self.timeouts.read).is_some_and(|(_, at)| now.since(at) <= READ_MS_MAX);
+        if self.timeouts.is_unconfirmed && has_quorum && !is_read_pending {
             self.timeouts.read = self.read().ok().map(|number| (number, now));
             let own_reads = &mut self.timeouts.own_reads;
             own_reads.extend(self.timeouts.read.map(|(number, _)| number));

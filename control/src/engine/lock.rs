@@ -12,12 +12,12 @@
 
 use super::*;
 use crate::journal::Unreadable;
-use crate::seal::{LogKeys, Seal};
+use crate::seal::{LogCipher, LogKeys};
 
 impl Engine {
     /// Returns true while this manager waits for its data key.
     pub fn is_locked(&self) -> bool {
-        self.locked.is_some()
+        self.locked_log.is_some()
     }
 
     /// Decrypts the locked log with `keys` and uses them for all further writes. Call
@@ -26,30 +26,31 @@ impl Engine {
     /// # Errors
     /// See [`Engine::new`]. The engine then stays locked.
     pub fn unlock(&mut self, keys: &LogKeys) -> Result<(), Unreadable> {
-        let Some(file) = &self.locked else {
+        let Some(file) = &self.locked_log else {
             self.rekey(&keys.now);
             return Ok(());
         };
-        let tables = start::recover_tables(file, keys, self.reads, &mut self.random)?;
-        self.locked = None;
-        self.take_tables(tables);
+        let recovered =
+            start::recover_raft_log(file, keys, self.max_log_version, &mut self.random)?;
+        self.locked_log = None;
+        self.install_raft_state(recovered);
         Ok(())
     }
 
     /// Re-encrypts the entire Raft log with `key`.
     pub(super) fn rekey(&mut self, key: &LogKey) {
-        let seal = Seal::new(key, &mut self.random);
-        self.consensus_disk.rekey(seal);
+        let cipher = LogCipher::new(key, &mut self.random);
+        self.raft_log.rekey(cipher);
     }
 
     /// Emits a finished key change, and the autolock setting if it has changed.
-    pub(super) fn tell_lock(&mut self, effects: &mut Effects) {
-        effects.rekeyed = self.consensus_disk.take_rekeyed();
-        let is_manager_to_be =
+    pub(super) fn emit_lock(&mut self, effects: &mut Effects) {
+        effects.rekeyed = self.raft_log.take_rekeyed();
+        let has_manager_cert =
             (self.member.as_ref()).is_some_and(|member| member.role == NodeRole::Manager);
         let lock = match &self.manager {
             // The setting is unknown until the log has been read.
-            _ if self.locked.is_some() => return,
+            _ if self.locked_log.is_some() => return,
             Some(_) if self.state.cluster().is_none() => return,
             Some(_) => {
                 let lock = self.state.lock();
@@ -61,11 +62,11 @@ impl Engine {
                 }
             }
             // The setting is unknown until this node has the cluster state again.
-            None if is_manager_to_be => return,
+            None if has_manager_cert => return,
             None => Lock::default(),
         };
-        if self.lock_told.as_ref() != Some(&lock) {
-            self.lock_told = Some(lock.clone());
+        if self.last_lock.as_ref() != Some(&lock) {
+            self.last_lock = Some(lock.clone());
             effects.lock = Some(lock);
         }
     }

@@ -2,7 +2,7 @@
 //! and logs each change of state on the leader.
 
 use super::*;
-use crate::outages::Return;
+use crate::outages::OutageEnd;
 
 /// How long a request waits for a leader or for the outcome of its proposal, in ms. Covers a first
 /// stall of 4 s and an election.
@@ -21,36 +21,36 @@ impl Engine {
 
     /// Handles a node that gossip declared down without a leave message.
     pub(super) fn begin_outage(&mut self, now: Millis, node: &NodeId) {
-        let managers: Vec<NodeId> = self.told_managers().cloned().collect();
+        let managers: Vec<NodeId> = self.listed_managers().cloned().collect();
         let Some(gossip) = &mut self.gossip else {
             return;
         };
         self.outages
-            .begin(now, node, gossip.life(node), gossip.detection_ms());
+            .begin(now, node, gossip.boot_id(node), gossip.detection_ms());
         gossip.watch_for_return(now, node, &managers);
         // Wait only for nodes in the cluster state, because a member could invent others.
         let cluster = self.state.node(node).and(self.state.cluster());
         let configured_ms = cluster.map_or(0, Cluster::patience_ms);
         if configured_ms > 0 {
-            self.reach.miss(node, now.plus(configured_ms));
+            self.liveness.mark_stalled(node, now.plus(configured_ms));
         }
     }
 
     /// Handles a node that gossip declared up.
     pub(super) fn end_outage(&mut self, now: Millis, node: &NodeId) {
         let Some(gossip) = &self.gossip else { return };
-        let (life, is_pair) = (gossip.life(node), gossip.members().count() == 1);
-        let Some(back) = self.outages.end(now, node, life) else {
+        let (incarnation, is_pair) = (gossip.boot_id(node), gossip.members().count() == 1);
+        let Some(recovery) = self.outages.end(now, node, incarnation) else {
             return;
         };
         let is_member = self.state.node(node).is_some();
         let is_pair = is_pair && self.state.nodes().nth(2).is_none();
-        if let Some(lead) = self.lead_mut().filter(|_| is_member) {
+        if let Some(leader) = self.leader_state_mut().filter(|_| is_member) {
             // Of two nodes, the leader cannot tell whose link stalled.
-            if back.is_remote_stall || is_pair && !back.has_restarted {
-                lead.reaches.note_stall(now, node);
+            if recovery.is_remote_stall || is_pair && !recovery.has_restarted {
+                leader.liveness.record_stall(now, node);
             }
-            lead.returns.insert(node.clone(), back);
+            leader.recoveries.insert(node.clone(), recovery);
         }
     }
 
@@ -59,37 +59,45 @@ impl Engine {
         let Some(gossip) = self.gossip.as_ref().filter(|_| self.manager.is_some()) else {
             return;
         };
-        let mut has_news = false;
-        for (node, until) in self.outages.deadlines(now, |node| gossip.last_heard(node)) {
-            has_news |= self.state.node(&node).is_some() && self.reach.miss(&node, until);
+        let mut has_changed = false;
+        for (node, until) in self
+            .outages
+            .deadlines(now, |node| gossip.last_received(node))
+        {
+            has_changed |=
+                self.state.node(&node).is_some() && self.liveness.mark_stalled(&node, until);
         }
-        if has_news {
-            self.reach_changed();
+        if has_changed {
+            self.on_liveness_changed();
         }
     }
 
     /// Logs, on the leader, which of these nodes changed their state and why.
-    pub(super) fn log_states(&mut self, now: Millis, touched: &Touched) {
-        let Some(lead) = self.manager.as_mut().and_then(|of| of.lead.as_mut()) else {
+    pub(super) fn log_state_changes(&mut self, now: Millis, dirty: &DirtyNodes) {
+        let Some(leader) = self
+            .manager
+            .as_mut()
+            .and_then(|manager| manager.leader_state.as_mut())
+        else {
             return;
         };
-        let ids = touched.among(self.state.nodes().map(|node| &node.id));
+        let ids = dirty.iter_among(self.state.nodes().map(|node| &node.id));
         for node in ids.filter_map(|id| self.state.node(id)) {
-            let (id, state) = (&node.id, self.reach.state(&node.id));
-            let before = lead.logged.insert(id.clone(), state);
-            let back = lead.returns.remove(id);
+            let (id, state) = (&node.id, self.liveness.state(&node.id));
+            let before = leader.logged_states.insert(id.clone(), state);
+            let recovery = leader.recoveries.remove(id);
             // A new leader does not log nodes that are healthy or have not reported yet.
             if before == Some(state) || before.is_none() && state != NodeState::Down {
                 continue;
             }
             let name = format!("node {} ({id})", node.description.hostname.escape_debug());
             match (state, self.outages.silence_ms(now, id)) {
-                (NodeState::Ready, _) => log::info!("{name} is Ready: {}", why_ready(back)),
+                (NodeState::Ready, _) => log::info!("{name} is Ready: {}", ready_reason(recovery)),
                 (NodeState::Unknown, _) => {
-                    log::info!("{name} is Unknown: {}", self.reach.message(id));
+                    log::info!("{name} is Unknown: {}", self.liveness.message(id));
                 }
-                (_, Some(ms)) => log::warn!("{name} is Down: no answer for {}", seconds(ms)),
-                (_, None) if self.reach.is_gone(id) => {
+                (_, Some(ms)) => log::warn!("{name} is Down: no answer for {}", format_seconds(ms)),
+                (_, None) if self.liveness.is_gone(id) => {
                     log::info!("{name} is Down: it shut down or left the swarm");
                 }
                 (_, None) => log::warn!("{name} is Down: no answer since the last election"),
@@ -98,16 +106,22 @@ impl Engine {
     }
 }
 
-fn why_ready(back: Option<Return>) -> String {
-    match back {
+fn ready_reason(recovery: Option<OutageEnd>) -> String {
+    match recovery {
         None => "it answers the leader".to_owned(),
-        Some(back) if back.has_restarted => {
-            format!("its agent started again after {}", seconds(back.silence_ms))
+        Some(recovery) if recovery.has_restarted => {
+            format!(
+                "its agent started again after {}",
+                format_seconds(recovery.silence_ms)
+            )
         }
-        Some(back) => format!("its link is back after {}", seconds(back.silence_ms)),
+        Some(recovery) => format!(
+            "its link is back after {}",
+            format_seconds(recovery.silence_ms)
+        ),
     }
 }
 
-fn seconds(ms: u64) -> String {
+fn format_seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
 }

@@ -8,7 +8,7 @@
 //! the ID that the leader lists for it.
 
 use super::*;
-use crate::assign::NOWHERE;
+use crate::assign::UNSPECIFIED_ADDR;
 use crate::refusal::WAS_REMOVED;
 use crate::request;
 use crate::state::Change;
@@ -16,68 +16,73 @@ use crate::view::NOT_A_MANAGER;
 
 /// How long a leaving manager waits to be removed from Raft, in milliseconds. It then leaves
 /// anyway, because the leave was forced.
-const LEAVE_MS: u64 = 3_000;
+const LEAVE_TIMEOUT_MS: u64 = 3_000;
 /// Interval between repeated leave announcements, in milliseconds.
-const LEAVE_AGAIN_MS: u64 = 500;
+const LEAVE_RETRY_MS: u64 = 500;
 
 /// A manager's pending leave.
 #[derive(Debug)]
-pub(super) struct Leaving {
+pub(super) struct PendingLeave {
     ticket: Ticket,
-    until: Millis,
-    again_at: Millis,
+    deadline: Millis,
+    retry_at: Millis,
 }
 
 impl Engine {
     /// Creates a cluster with this node as its only member.
-    pub(super) fn found(&mut self, ticket: Ticket, init: &SwarmInit) -> Result<(), Refusal> {
-        if self.erasing.is_some() {
+    pub(super) fn init_cluster(
+        &mut self,
+        ticket: Ticket,
+        init: &SwarmInit,
+    ) -> Result<(), ApiError> {
+        if self.pending_erases.is_some() {
             let message = "the node is still leaving its swarm: try again";
-            return Err(Refusal::unavailable(message));
+            return Err(ApiError::unavailable(message));
         }
         if self.node.is_some() {
-            return Err(request::already());
+            return Err(request::already_in_swarm());
         }
         let node = match init.founding.node.as_str() {
             "" => NodeId::from(self.random.id()),
             _ => init.founding.node.clone(),
         };
         // Never 0, which Raft reserves for "none", and never reused.
-        let raft_id = self.random.word().max(1);
+        let raft_id = self.random.next_u64().max(1);
         let mut init = init.clone();
         if init.advertise_addr.is_empty() {
             init.advertise_addr.clone_from(&self.listen_addr);
         }
-        let changes = request::new_cluster(&init, &node, raft_id, &self.about, &mut self.random)?;
-        let (quorum, records) = Quorum::bootstrap(node.clone(), raft_id, self.random.word())
-            .map_err(|e| Refusal::internal(format!("cannot initialize the cluster: {e}")))?;
-        self.consensus_disk.push(records);
-        self.become_member(Member {
-            cluster: cluster_of(&changes),
+        let changes =
+            request::new_cluster(&init, &node, raft_id, &self.description, &mut self.random)?;
+        let (raft, records) = Quorum::bootstrap(node.clone(), raft_id, self.random.next_u64())
+            .map_err(|e| ApiError::internal(format!("cannot initialize the cluster: {e}")))?;
+        self.raft_log.push(records);
+        self.become_member(NodeMembership {
+            cluster: cluster_id_in(&changes),
             node: node.clone(),
             role: NodeRole::Manager,
-            addr: init.advertise_addr.parse().unwrap_or(NOWHERE),
+            addr: init.advertise_addr.parse().unwrap_or(UNSPECIFIED_ADDR),
             managers: Vec::new(),
         });
-        let first = (ticket, changes, Answer::Node(node));
-        self.manager = Some(Manager::new(quorum, Some(first)));
+        let first = (ticket, changes, RequestReply::Node(node));
+        self.manager = Some(Manager::new(raft, Some(first)));
         Ok(())
     }
 
-    /// Discards all cluster state, and responds to `tickets` once that is durable.
+    /// Discards all cluster state, and responds to `drain_tickets` once that is durable.
     pub(super) fn leave(
         &mut self,
         at: Moment,
         tickets: impl IntoIterator<Item = Ticket>,
         effects: &mut Effects,
     ) {
-        if let Some(leader) = self.leader().filter(|_| !self.leads()).cloned() {
+        if let Some(leader) = self.leader().filter(|_| !self.is_leader()).cloned() {
             self.send(&leader, Message::Leaving, effects);
         }
         if let Some(mut manager) = self.manager.take() {
-            for ticket in manager.tickets() {
-                let refusal = Refusal::unavailable(NOT_A_MANAGER);
-                effects.answers.push((ticket, Err(refusal)));
+            for ticket in manager.drain_tickets() {
+                let error = ApiError::unavailable(NOT_A_MANAGER);
+                effects.answers.push((ticket, Err(error)));
             }
         }
         if let Some(mut gossip) = self.gossip.take() {
@@ -87,106 +92,106 @@ impl Engine {
                 .datagrams
                 .extend(goodbyes.map(|(to, bytes)| Datagram { to, bytes }));
         }
-        self.outcast = None;
-        self.doubted_since = None;
-        self.behind = None;
+        self.eviction = None;
+        self.duplicate_since = None;
+        self.required_log_version = None;
         self.damage = None;
-        self.locked = None;
-        self.lock_told = None;
-        self.is_told = false;
+        self.locked_log = None;
+        self.last_lock = None;
+        self.has_leader_update = false;
         self.is_stopping = false;
         self.is_back_soon = false;
         self.node = None;
         self.member = None;
-        self.bulletin = None;
+        self.cluster_info = None;
         self.restrictions = None;
-        self.trusted = None;
-        self.led = Led::default();
-        self.reporter.follow(None);
-        self.reach.become_node(None);
+        self.last_trust = None;
+        self.known_leader = KnownLeader::default();
+        self.reporter.set_leader(None);
+        self.liveness.reset(None);
         self.outages = Outages::default();
         self.state = State::default();
         self.stale_routes.all = true;
         self.worker.leave(at);
-        self.consensus_disk.forget();
-        self.erasing.get_or_insert_default().extend(tickets);
+        self.raft_log.discard();
+        self.pending_erases.get_or_insert_default().extend(tickets);
     }
 
     /// Starts leaving. One of several managers first waits to be removed from Raft, so that the
     /// quorum does not count on its vote.
-    pub(super) fn begin_to_leave(&mut self, at: Moment, ticket: Ticket, effects: &mut Effects) {
-        let managers = self.managers();
-        let is_missed = self.manager.is_some()
-            && managers.all > 1
-            && managers.reachable > managers.all / 2
+    pub(super) fn start_leave(&mut self, at: Moment, ticket: Ticket, effects: &mut Effects) {
+        let managers = self.manager_counts();
+        let is_needed = self.manager.is_some()
+            && managers.total > 1
+            && managers.reachable > managers.total / 2
             && self.leader().is_some();
-        let earlier = self.leaving.take().map(|of| of.ticket);
-        if !is_missed || earlier.is_some() {
+        let earlier = self.leaving.take().map(|it| it.ticket);
+        if !is_needed || earlier.is_some() {
             return self.leave(at, earlier.into_iter().chain([ticket]), effects);
         }
-        self.leaving = Some(Leaving {
+        self.leaving = Some(PendingLeave {
             ticket,
-            until: at.now.plus(LEAVE_MS),
-            again_at: at.now,
+            deadline: at.now.plus(LEAVE_TIMEOUT_MS),
+            retry_at: at.now,
         });
     }
 
     /// Handles the managers' notice that this node was removed, possibly while it was off or
     /// unreachable.
-    pub(super) fn removed(&mut self, at: Moment) {
-        if self.node.is_none() || self.outcast.is_some() {
+    pub(super) fn on_removed(&mut self, at: Moment) {
+        if self.node.is_none() || self.eviction.is_some() {
             return;
         }
-        log::error!("this node was removed from its swarm: it stops what it ran for it");
-        self.cast_out(at, Outcast::Removed);
+        log::error!("this node was removed from its swarm: stopping its swarm tasks");
+        self.evict(at, Eviction::Removed);
     }
 
     /// Stops all cluster tasks and all communication until this node leaves. The node log records
     /// this first, so that a restart with no reachable manager does not start the tasks again.
-    pub(super) fn cast_out(&mut self, at: Moment, why: Outcast) {
-        self.outcast = Some(why);
+    pub(super) fn evict(&mut self, at: Moment, reason: Eviction) {
+        self.eviction = Some(reason);
         self.gossip = None;
         if self.manager.is_some() {
-            self.cease_to_take_part();
+            self.stop_raft_member();
         }
         self.worker.leave(at);
-        self.bulletin = None;
+        self.cluster_info = None;
         self.restrictions = None;
-        self.is_told = false;
-        self.led = Led::default();
-        self.reporter.follow(None);
-        self.reach.become_node(self.node.clone());
+        self.has_leader_update = false;
+        self.known_leader = KnownLeader::default();
+        self.reporter.set_leader(None);
+        self.liveness.reset(self.node.clone());
         self.stale_routes.all = true;
     }
 
     /// Returns the error for requests while this node is excluded from its cluster.
-    pub(super) fn outcast_refusal(&self) -> Option<Refusal> {
-        let message = match self.outcast? {
-            Outcast::Double(addr) => format!(
-                "this board has the key of the node at {addr}, which was there before (is its card a copy?): leave the swarm by force, remove the data directory and join again"
+    pub(super) fn eviction_error(&self) -> Option<ApiError> {
+        let message = match self.eviction? {
+            Eviction::Duplicate(addr) => format!(
+                "this host has the same key as the existing node at {addr}, possibly from a cloned disk: leave the swarm by force, remove the data directory and join again"
             ),
-            Outcast::Removed => WAS_REMOVED.to_owned(),
+            Eviction::Removed => WAS_REMOVED.to_owned(),
         };
-        Some(Refusal::unavailable(message))
+        Some(ApiError::unavailable(message))
     }
 
     /// Advances a pending leave. Returns true if the node has left.
-    pub(super) fn go_on_leaving(&mut self, at: Moment, effects: &mut Effects) -> bool {
+    pub(super) fn advance_leave(&mut self, at: Moment, effects: &mut Effects) -> bool {
         let Some(leaving) = &mut self.leaving else {
             return false;
         };
-        let (ticket, is_late) = (leaving.ticket, leaving.until <= at.now);
-        if self.manager.is_none() || is_late {
+        let (ticket, is_expired) = (leaving.ticket, leaving.deadline <= at.now);
+        if self.manager.is_none() || is_expired {
             self.leaving = None;
             self.leave(at, Some(ticket), effects);
             return true;
         }
-        if leaving.again_at > at.now {
+        if leaving.retry_at > at.now {
             return false;
         }
-        leaving.again_at = at.now.plus(LEAVE_AGAIN_MS);
-        self.hand_over();
-        if !self.leads()
+        leaving.retry_at = at.now.plus(LEAVE_RETRY_MS);
+        self.transfer_leadership();
+        if !self.is_leader()
             && let Some(leader) = self.leader().cloned()
         {
             self.send(&leader, Message::Leaving, effects);
@@ -194,14 +199,14 @@ impl Engine {
         false
     }
 
-    pub(super) fn leaving_due(&self) -> Option<Millis> {
-        self.leaving.as_ref().map(|of| of.again_at.min(of.until))
+    pub(super) fn leave_deadline(&self) -> Option<Millis> {
+        self.leaving.as_ref().map(|it| it.retry_at.min(it.deadline))
     }
 
     /// Transfers leadership if this node is the leader and another voter is available.
-    pub(super) fn hand_over(&mut self) {
+    pub(super) fn transfer_leadership(&mut self) {
         if let Some(manager) = &mut self.manager {
-            manager.quorum.transfer();
+            manager.raft.transfer();
         }
     }
 
@@ -217,21 +222,21 @@ impl Engine {
             return;
         };
         manager.abandon_unresolved(effects);
-        for (ticket, refusal) in manager.give_up() {
-            effects.answers.push((ticket, Err(refusal)));
+        for (ticket, error) in manager.abort_pending() {
+            effects.answers.push((ticket, Err(error)));
         }
         let waiting = std::mem::take(&mut manager.requests);
-        let (quorum, records) = match manager.quorum.force_alone() {
+        let (raft, records) = match manager.raft.force_alone() {
             Ok(alone) => alone,
             Err(e) => {
                 // The log is unchanged, so a restart recovers it.
-                let message = format!("cannot go on alone: {e}; restart the agent");
-                let refusal = Refusal::internal(message);
-                effects.answers.push((ticket, Err(refusal)));
+                let message = format!("failed to force a new cluster: {e}; restart the agent");
+                let error = ApiError::internal(message);
+                effects.answers.push((ticket, Err(error)));
                 return;
             }
         };
-        self.consensus_disk.push(records);
+        self.raft_log.push(records);
         let others = self.state.nodes().filter(|node| node.id != own);
         let managers =
             others.filter(|node| node.raft_id.is_some() || node.spec.role == NodeRole::Manager);
@@ -241,66 +246,72 @@ impl Engine {
             node.spec.role = NodeRole::Worker;
             Change::PutNode(Box::new(node))
         });
-        let first = (ticket, changes.chain(settings).collect(), Answer::Node(own));
-        let mut manager = Manager::new(quorum, Some(first));
+        let first = (
+            ticket,
+            changes.chain(settings).collect(),
+            RequestReply::Node(own),
+        );
+        let mut manager = Manager::new(raft, Some(first));
         manager.requests = waiting;
         self.manager = Some(manager);
-        self.reporter.follow(None);
+        self.reporter.set_leader(None);
     }
 
     /// Starts or stops the local Raft member to match the leader's list of managers. Returns true
     /// if anything changed.
-    pub(super) fn take_part(&mut self) -> bool {
-        let (Some(member), Some(told)) = (&self.member, &self.bulletin) else {
+    pub(super) fn sync_raft_membership(&mut self) -> bool {
+        let (Some(member), Some(info)) = (&self.member, &self.cluster_info) else {
             return false;
         };
-        let mut managers = told.managers.iter();
-        let named = managers.find(|manager| manager.contact.node == member.node);
-        let named = named.map(|manager| manager.raft_id);
-        match (&self.manager, named) {
-            (None, None) if self.behind.is_some() && self.is_told => {
-                self.cease_to_take_part();
+        let mut managers = info.managers.iter();
+        let listed = managers.find(|manager| manager.contact.node == member.node);
+        let listed = listed.map(|manager| manager.raft_id);
+        match (&self.manager, listed) {
+            (None, None) if self.required_log_version.is_some() && self.has_leader_update => {
+                self.stop_raft_member();
                 true
             }
             (None, Some(raft_id)) => {
                 let is_ready = member.role == NodeRole::Manager
                     // A sole manager has no peer from which to recover a lost log.
-                    && told.managers.len() > 1
-                    && self.outcast.is_none()
-                    && self.erasing.is_none()
-                    && self.locked.is_none()
-                    && self.behind.is_none()
-                    && self.consensus_disk.is_idle();
-                is_ready && self.begin_to_take_part(raft_id)
+                    && info.managers.len() > 1
+                    && self.eviction.is_none()
+                    && self.pending_erases.is_none()
+                    && self.locked_log.is_none()
+                    && self.required_log_version.is_none()
+                    && self.raft_log.is_idle();
+                is_ready && self.start_raft_member(raft_id)
             }
-            (Some(manager), named) => {
-                let is_other = self.is_told && named != Some(manager.quorum.raft_id());
-                let is_out = manager.lead.is_none() && manager.first.is_none() && is_other;
-                if let Some(why) = manager.quorum.stale() {
-                    log::warn!("this node begins anew as a manager: {why}");
-                } else if !is_out {
+            (Some(manager), listed) => {
+                let is_unlisted = self.has_leader_update && listed != Some(manager.raft.raft_id());
+                let should_stop = manager.leader_state.is_none()
+                    && manager.initial_proposal.is_none()
+                    && is_unlisted;
+                if let Some(reason) = manager.raft.stale() {
+                    log::warn!("discarding the Raft log to rejoin as a manager: {reason}");
+                } else if !should_stop {
                     return false;
                 }
-                self.cease_to_take_part();
+                self.stop_raft_member();
                 true
             }
             (None, None) => false,
         }
     }
 
-    fn begin_to_take_part(&mut self, raft_id: u64) -> bool {
+    fn start_raft_member(&mut self, raft_id: u64) -> bool {
         let Some(node) = self.node.clone() else {
             return false;
         };
-        match Quorum::join(node, raft_id, self.random.word()) {
-            Ok((quorum, records)) => {
-                self.consensus_disk.push(records);
-                self.manager = Some(Manager::new(quorum, None));
+        match Quorum::join(node, raft_id, self.random.next_u64()) {
+            Ok((raft, records)) => {
+                self.raft_log.push(records);
+                self.manager = Some(Manager::new(raft, None));
                 self.is_record_stale = true;
                 true
             }
             Err(e) => {
-                log::error!("cannot take part as a manager: {e}");
+                log::error!("failed to start the Raft member: {e}");
                 false
             }
         }
@@ -308,79 +319,79 @@ impl Engine {
 
     /// Discards the Raft log and the cluster state, so that this node becomes a worker or rejoins
     /// Raft.
-    pub(super) fn cease_to_take_part(&mut self) {
-        self.behind = None;
+    pub(super) fn stop_raft_member(&mut self) {
+        self.required_log_version = None;
         self.is_record_stale = true;
-        self.refuse_all();
+        self.drop_manager();
         self.state = State::default();
-        self.consensus_disk.forget();
-        self.erasing.get_or_insert_default();
+        self.raft_log.discard();
+        self.pending_erases.get_or_insert_default();
         let worker = &self.worker;
-        self.seen.retain(|id, _| worker.seen(id).is_some());
+        self.observed.retain(|id, _| worker.seen(id).is_some());
     }
 
     /// Drops the manager state and fails all pending requests.
-    pub(super) fn refuse_all(&mut self) {
+    pub(super) fn drop_manager(&mut self) {
         if let Some(mut manager) = self.manager.take() {
-            for ticket in manager.tickets() {
-                let refusal = Err(self.not_a_manager());
-                self.refusals.push((ticket, refusal));
+            for ticket in manager.drain_tickets() {
+                let error = Err(self.not_leader_error());
+                self.immediate_responses.push((ticket, error));
             }
         }
     }
 
     /// On the leader, makes one change to align the Raft membership and node addresses with the
     /// desired state. Returns true if it did.
-    pub(super) fn adjust_members(&mut self, at: Moment, effects: &mut Effects) -> bool {
+    pub(super) fn reconcile_members(&mut self, at: Moment, effects: &mut Effects) -> bool {
         let (Some(manager), Some(own)) = (&mut self.manager, &self.node) else {
             return false;
         };
-        let Some(lead) = &mut manager.lead else {
+        let Some(leader) = &mut manager.leader_state else {
             return false;
         };
-        if manager.quorum.is_changing() || self.state.cluster().is_none() {
+        if manager.raft.is_changing() || self.state.cluster().is_none() {
             return false;
         }
-        let quorum = &mut manager.quorum;
+        let raft = &mut manager.raft;
         let mut change = None;
         let own_role = self.member.as_ref().map(|member| member.role);
         // For nodes other than managers, only an address change matters here.
-        let touched = &lead.unaddressed;
+        let dirty = &leader.dirty_addresses;
         let managing = self.state.nodes_managing().map(|node| &node.id);
-        let touched = touched.among(self.state.nodes().map(|node| &node.id));
-        let looked_at: BTreeSet<&NodeId> = managing.chain(touched).collect();
-        for node in looked_at.into_iter().filter_map(|id| self.state.node(id)) {
+        let dirty = dirty.iter_among(self.state.nodes().map(|node| &node.id));
+        let candidates: BTreeSet<&NodeId> = managing.chain(dirty).collect();
+        for node in candidates.into_iter().filter_map(|id| self.state.node(id)) {
             let addr = match node.id == *own {
                 true => self.member.as_ref().map(|member| member.addr),
-                false => self.reach.heard(&node.id),
+                false => self.liveness.gossip_addr(&node.id),
             };
-            change = moved(node, addr);
+            change = with_new_address(node, addr);
             if change.is_some() {
                 break;
             }
-            let certified = match node.id == *own {
+            let cert_role = match node.id == *own {
                 true => own_role,
-                false => lead.certified.get(&node.id).copied(),
+                false => leader.cert_roles.get(&node.id).copied(),
             };
-            let step = next_step(node, certified, lead.leaving.contains(&node.id), quorum);
-            let done = match step {
-                Step::None => continue,
-                Step::Listen(raft_id) => quorum.add_learner(raft_id),
-                Step::Vote(raft_id) => quorum.promote(raft_id),
-                Step::PutOut(raft_id) if raft_id == quorum.raft_id() => {
-                    match quorum.transfer() {
+            let step = next_step(node, cert_role, leader.leaving.contains(&node.id), raft);
+            let result = match step {
+                MembershipStep::None => continue,
+                MembershipStep::AddLearner(raft_id) => raft.add_learner(raft_id),
+                MembershipStep::Promote(raft_id) => raft.promote(raft_id),
+                MembershipStep::Remove(raft_id) if raft_id == raft.raft_id() => {
+                    match raft.transfer() {
                         Some(_) => return true,
                         None => log::warn!("no other manager can take over leadership"),
                     }
                     continue;
                 }
-                Step::PutOut(raft_id) => quorum.remove(raft_id),
-                Step::Change(node) => {
+                MembershipStep::Remove(raft_id) => raft.remove(raft_id),
+                MembershipStep::UpdateNode(node) => {
                     change = Some(node);
                     break;
                 }
             };
-            match done {
+            match result {
                 Ok(_) => return true,
                 Err(e) => log::debug!("Raft membership change deferred: {e}"),
             }
@@ -388,23 +399,23 @@ impl Engine {
         if let Some(mut node) = change {
             if node.raft_id == Some(0) {
                 // Never 0, which Raft reserves for "none", and never reused.
-                node.raft_id = Some(self.random.word().max(1));
+                node.raft_id = Some(self.random.next_u64().max(1));
             }
             self.propose(at, vec![Change::PutNode(node)], None, effects);
             return true;
         }
-        lead.unaddressed = Touched::default();
+        leader.dirty_addresses = DirtyNodes::default();
         let nodes = self.state.nodes_managing();
         let known: BTreeSet<u64> = nodes.filter_map(|node| node.raft_id).collect();
-        let members = quorum.members();
+        let members = raft.members();
         let mut all = members.voters.iter().chain(&members.learners);
         let stray = all.find(|id| !known.contains(*id)).copied();
-        stray.is_some_and(|id| quorum.remove(id).is_ok())
+        stray.is_some_and(|id| raft.remove(id).is_ok())
     }
 }
 
 /// Returns the updated node if its address has changed.
-fn moved(node: &Node, addr: Option<std::net::SocketAddr>) -> Option<Box<Node>> {
+fn with_new_address(node: &Node, addr: Option<std::net::SocketAddr>) -> Option<Box<Node>> {
     let addr = addr.filter(|addr| addr.port() != 0 && node.addr.parse() != Ok(*addr))?;
     let mut node = node.clone();
     node.addr = addr.to_string();
@@ -412,44 +423,49 @@ fn moved(node: &Node, addr: Option<std::net::SocketAddr>) -> Option<Box<Node>> {
 }
 
 /// The next step in changing one node's Raft membership.
-enum Step {
+enum MembershipStep {
     None,
     /// Update the node. A Raft ID of 0 requests a new random one.
-    Change(Box<Node>),
-    Listen(u64),
-    Vote(u64),
-    PutOut(u64),
+    UpdateNode(Box<Node>),
+    AddLearner(u64),
+    Promote(u64),
+    Remove(u64),
 }
 
-fn next_step(node: &Node, certified: Option<NodeRole>, is_going: bool, quorum: &Quorum) -> Step {
-    let wants = node.spec.role == NodeRole::Manager;
-    let takes_part = |id: u64| quorum.voters().contains(&id) || quorum.learners().contains(&id);
+fn next_step(
+    node: &Node,
+    cert_role: Option<NodeRole>,
+    is_leaving: bool,
+    raft: &Quorum,
+) -> MembershipStep {
+    let wants_manager = node.spec.role == NodeRole::Manager;
+    let is_member = |id: u64| raft.voters().contains(&id) || raft.learners().contains(&id);
     let change = |change: &dyn Fn(&mut Node)| {
         let mut node = node.clone();
         change(&mut node);
-        Step::Change(Box::new(node))
+        MembershipStep::UpdateNode(Box::new(node))
     };
     match node.raft_id {
-        _ if wants && is_going => change(&|node| node.spec.role = NodeRole::Worker),
-        None if wants && certified == Some(NodeRole::Manager) => {
+        _ if wants_manager && is_leaving => change(&|node| node.spec.role = NodeRole::Worker),
+        None if wants_manager && cert_role == Some(NodeRole::Manager) => {
             change(&|node| node.raft_id = Some(0))
         }
-        None => Step::None,
-        Some(id) if !wants && takes_part(id) => Step::PutOut(id),
-        Some(_) if !wants => change(&|node| node.raft_id = None),
-        Some(id) if !takes_part(id) => Step::Listen(id),
-        Some(id) if quorum.learners().contains(&id) => {
-            let progress = quorum.progress(id);
-            match progress.is_some_and(|of| of.is_active && of.is_caught_up()) {
-                true => Step::Vote(id),
-                false => Step::None,
+        None => MembershipStep::None,
+        Some(id) if !wants_manager && is_member(id) => MembershipStep::Remove(id),
+        Some(_) if !wants_manager => change(&|node| node.raft_id = None),
+        Some(id) if !is_member(id) => MembershipStep::AddLearner(id),
+        Some(id) if raft.learners().contains(&id) => {
+            let progress = raft.progress(id);
+            match progress.is_some_and(|it| it.is_active && it.is_caught_up()) {
+                true => MembershipStep::Promote(id),
+                false => MembershipStep::None,
             }
         }
-        Some(_) => Step::None,
+        Some(_) => MembershipStep::None,
     }
 }
 
-fn cluster_of(changes: &[Change]) -> ClusterId {
+fn cluster_id_in(changes: &[Change]) -> ClusterId {
     let id = changes.iter().find_map(|change| match change {
         Change::PutCluster(cluster) => Some(cluster.id.clone()),
         _ => None,

@@ -5,63 +5,65 @@
 
 use super::manager::Reply;
 use super::*;
-use crate::assign::{Concerned, managers};
-use crate::consensus::{Committed, ELECTION_TICKS, LOG_BYTES_FLOOR, Ready};
+use crate::assign::{AffectedNodes, managers};
+use crate::consensus::{CommittedEntry, ELECTION_TICKS, LOG_BYTES_FLOOR, Ready};
 use crate::consensus::{SNAPSHOT_INTERVAL, TICK_MS};
 use crate::disk::encode;
-use crate::events::event;
+use crate::events::event_for_change;
 use crate::state::Change;
 use crate::wire::ManagerEntry;
 
 /// Delay before planning again after a failed proposal, in milliseconds.
-const AGAIN_MS: u64 = 1_000;
+const REPLAN_DELAY_MS: u64 = 1_000;
 
 /// The payload of a Raft entry: a wall-clock time for display, and the changes.
 pub(super) type Proposal = (WallTime, Vec<Change>);
 
 impl Engine {
     /// Advances Raft, pending requests and planning. Returns true if the worker may have new work.
-    pub(super) fn manage(&mut self, at: Moment, effects: &mut Effects) -> bool {
-        let mut has_news = false;
-        let touched = self.reach.take_touched();
-        if let Some(manager) = self.manager.as_mut().filter(|_| !touched.is_empty()) {
-            manager.sightings.touch(&touched);
-            if let Some(lead) = &mut manager.lead {
-                lead.touch(&touched);
+    pub(super) fn run_manager(&mut self, at: Moment, effects: &mut Effects) -> bool {
+        let mut has_progressed = false;
+        let dirty = self.liveness.take_dirty();
+        if let Some(manager) = self.manager.as_mut().filter(|_| !dirty.is_empty()) {
+            manager.node_events.mark_dirty(&dirty);
+            if let Some(leader) = &mut manager.leader_state {
+                leader.mark_dirty(&dirty);
             }
         }
-        self.log_states(at.now, &touched);
-        self.look(at, effects);
+        self.log_state_changes(at.now, &dirty);
+        self.emit_node_events(at, effects);
         while self.advance(at, effects) {
-            has_news = true;
+            has_progressed = true;
         }
         let wait_ms = self.leader_wait_ms(at.now);
         let Some(manager) = &mut self.manager else {
-            return has_news;
+            return has_progressed;
         };
-        manager.resolve(at.now, wait_ms, effects);
-        let is_stillborn = manager.lead.is_some()
+        manager.expire_unresolved(at.now, wait_ms, effects);
+        let is_init_aborted = manager.leader_state.is_some()
             && self.state.cluster().is_none()
-            && manager.first.is_none()
+            && manager.initial_proposal.is_none()
             && manager.proposal.is_none();
-        if is_stillborn {
+        if is_init_aborted {
             // The node crashed while creating the cluster, before it reported success.
             self.leave(at, None, effects);
             return true;
         }
-        has_news
+        has_progressed
     }
 
     /// Emits events for nodes that went down or came back, and for leader changes.
-    fn look(&mut self, at: Moment, effects: &mut Effects) {
+    fn emit_node_events(&mut self, at: Moment, effects: &mut Effects) {
         let leader = self.manager.as_ref().and_then(|_| self.leader()).cloned();
         let Some(manager) = &mut self.manager else {
             return;
         };
-        let seen = |node: &NodeId| self.reach.state(node);
+        let node_state = |node: &NodeId| self.liveness.state(node);
         let (time, leader) = ((at.now, at.wall), leader.as_ref());
-        let news = manager.sightings.look(time, &self.state, leader, seen);
-        effects.events.extend(news);
+        let events = manager
+            .node_events
+            .poll(time, &self.state, leader, node_state);
+        effects.events.extend(events);
     }
 
     /// Performs the next piece of manager work. Returns false if nothing can be done now.
@@ -69,36 +71,36 @@ impl Engine {
         let Some(manager) = &mut self.manager else {
             return false;
         };
-        if let Some(ready) = manager.quorum.ready() {
-            self.take_ready(at, ready, effects);
+        if let Some(ready) = manager.raft.ready() {
+            self.handle_ready(at, ready, effects);
             return true;
         }
-        if manager.quorum.wants_snapshot() {
-            manager.quorum.offer_snapshot(self.state.to_snapshot());
+        if manager.raft.wants_snapshot() {
+            manager.raft.offer_snapshot(self.state.to_snapshot());
             return true;
         }
-        let leads = manager.lead.as_ref().map(|lead| lead.term);
-        match (manager.term_to_lead(), leads) {
+        let current_term = manager.leader_state.as_ref().map(|leader| leader.term);
+        match (manager.leader_term(), current_term) {
             (Some(term), None) => {
-                self.begin_lead(at, term);
+                self.become_leader(at, term);
                 return true;
             }
-            (fit, Some(leads)) if fit != Some(leads) => {
-                self.end_lead(at.now, effects);
+            (term_now, Some(current_term)) if term_now != Some(current_term) => {
+                self.step_down(at.now, effects);
                 return true;
             }
-            (None, None) => return self.turn_away(at.now, effects),
+            (None, None) => return self.reject_queued(at.now, effects),
             _ => {}
         }
         if !manager.can_propose() {
             return false;
         }
-        if let Some((ticket, changes, answer)) = manager.first.take() {
-            self.propose(at, changes, Some((ticket, answer)), effects);
+        if let Some((ticket, changes, response)) = manager.initial_proposal.take() {
+            self.propose(at, changes, Some((ticket, response)), effects);
             return true;
         }
-        if std::mem::take(&mut manager.is_requests_turn) && !manager.requests.is_empty() {
-            return self.judge(at, effects);
+        if std::mem::take(&mut manager.prefers_requests) && !manager.requests.is_empty() {
+            return self.process_next_request(at, effects);
         }
         let is_stale = manager.is_plan_stale && self.state.cluster().is_some();
         if is_stale && self.may_plan(at.now) {
@@ -108,59 +110,59 @@ impl Engine {
         let Some(manager) = &mut self.manager else {
             return false;
         };
-        if std::mem::take(&mut manager.is_membership_stale) && self.adjust_members(at, effects) {
+        if std::mem::take(&mut manager.is_membership_stale) && self.reconcile_members(at, effects) {
             return true;
         }
-        self.judge(at, effects)
+        self.process_next_request(at, effects)
     }
 
-    fn take_ready(&mut self, at: Moment, ready: Ready, effects: &mut Effects) {
+    fn handle_ready(&mut self, at: Moment, ready: Ready, effects: &mut Effects) {
         let Some(manager) = &mut self.manager else {
             return;
         };
-        manager.queued = ready.number;
+        manager.queued_ready = ready.number;
         manager.is_membership_stale |= ready.members.is_some();
         for read in ready.reads {
-            if let Some((ticket, answer)) = manager.reads.remove(&read.read) {
-                manager.confirmed.push((read.index, ticket, answer));
+            if let Some((ticket, response)) = manager.reads.remove(&read.read) {
+                manager.confirmed_reads.push((read.index, ticket, response));
             }
         }
-        self.consensus_disk.push(ready.records);
-        let mut concerned = Concerned::default();
-        if let Some(tables) = ready.restored {
+        self.raft_log.push(ready.records);
+        let mut affected = AffectedNodes::default();
+        if let Some(snapshot) = ready.restored {
             manager.abandon_unresolved(effects);
-            self.restore(&tables);
-            concerned = Concerned::everybody();
+            self.restore_snapshot(&snapshot);
+            affected = AffectedNodes::everything();
         }
         for committed in ready.committed {
-            self.apply(committed, &mut concerned, effects);
+            self.apply_entry(committed, &mut affected, effects);
         }
-        if self.behind.is_some() {
+        if self.required_log_version.is_some() {
             // Send nothing: this node cannot honor the acknowledgements in these messages.
             return;
         }
         if let Some(manager) = &mut self.manager {
-            manager.sightings.touch(&concerned.rows);
-            let applied = manager.quorum.applied();
-            let is_there = |(index, ..): &mut (u64, Ticket, Answer)| *index <= applied;
-            for (_, ticket, answer) in manager.confirmed.extract_if(.., is_there) {
-                effects.answers.push((ticket, Ok(answer)));
+            manager.node_events.mark_dirty(&affected.node_records);
+            let applied = manager.raft.applied();
+            let is_applied = |(index, ..): &mut (u64, Ticket, RequestReply)| *index <= applied;
+            for (_, ticket, response) in manager.confirmed_reads.extract_if(.., is_applied) {
+                effects.answers.push((ticket, Ok(response)));
             }
         }
         for (raft_id, bytes) in ready.sends {
-            match self.member_named(raft_id) {
+            match self.node_of_raft_id(raft_id) {
                 Some(node) => self.send(&node, Message::Consensus(bytes), effects),
-                None => log::debug!("nobody knows where manager {raft_id} is"),
+                None => log::debug!("no node is known for Raft member {raft_id}: message dropped"),
             }
         }
-        self.concern(at, &concerned);
+        self.schedule_updates(at, &affected);
     }
 
     /// Replaces this node's outdated cluster state with the leader's snapshot.
-    fn restore(&mut self, tables: &[u8]) {
-        match log_version::read_tables(tables, self.reads) {
+    fn restore_snapshot(&mut self, snapshot: &[u8]) {
+        match log_version::decode_snapshot(snapshot, self.max_log_version) {
             Ok(state) => self.state = state,
-            Err(needs) => return self.fall_behind(needs),
+            Err(required) => return self.suspend_for_upgrade(required),
         }
         self.stale_routes.all = true;
         // The snapshot may contain only some of this node's proposals.
@@ -171,7 +173,7 @@ impl Engine {
 
     /// Delivers the elapsed 100 ms ticks to Raft. Must run first in a step, because the ticks
     /// precede the input.
-    pub(super) fn tick(&mut self, now: Millis) {
+    pub(super) fn tick_raft(&mut self, now: Millis) {
         let Some(manager) = &mut self.manager else {
             return;
         };
@@ -183,92 +185,106 @@ impl Engine {
         if due > now {
             return;
         }
-        let owed = now.since(due) / TICK_MS + 1;
-        let most = manager.ticks_asleep(self.is_stopping) + 1;
+        let elapsed = now.since(due) / TICK_MS + 1;
+        let max_ticks = manager.skippable_ticks(self.is_stopping) + 1;
         // A much later wake-up than scheduled means that this process was stalled and received
         // nothing. Count one tick, so that the lost time is not held against the peers.
-        let ticks = if owed > most + 1 { 1 } else { owed.min(most) };
+        let ticks = if elapsed > max_ticks + 1 {
+            1
+        } else {
+            elapsed.min(max_ticks)
+        };
         for _ in 0..ticks {
             let timeouts = ELECTION_TICKS.end() - ELECTION_TICKS.start() + 1;
             let timeout = ELECTION_TICKS.start() + self.random.below(timeouts);
-            manager.quorum.tick(timeout);
+            manager.raft.tick(timeout);
         }
         manager.is_membership_stale = true;
         // This leader's disk may be full or broken.
-        let is_held_up = manager.quorum.is_held_up();
+        let is_disk_stalled = manager.raft.is_held_up();
         let next = due.plus(ticks * TICK_MS);
         manager.tick_due = Some(next.max(now.plus(TICK_MS / 2)));
-        if self.is_stopping || is_held_up {
-            self.hand_over();
+        if self.is_stopping || is_disk_stalled {
+            self.transfer_leadership();
         }
     }
 
     /// Handles a Raft message from another manager.
-    pub(super) fn take_consensus(&mut self, from: &NodeId, bytes: &[u8]) {
+    pub(super) fn handle_raft_message(&mut self, from: &NodeId, bytes: &[u8]) {
         let Some(raft_id) = self.raft_id_of(from) else {
             return;
         };
         let Some(manager) = &mut self.manager else {
             return;
         };
-        if let Err(e) = manager.quorum.receive(raft_id, bytes) {
+        if let Err(e) = manager.raft.receive(raft_id, bytes) {
             log::warn!("{e}");
         }
     }
 
     /// Returns the manager with this Raft ID.
-    fn member_named(&self, raft_id: u64) -> Option<NodeId> {
+    fn node_of_raft_id(&self, raft_id: u64) -> Option<NodeId> {
         let known = self.known_managers();
-        let mut named = known.iter().filter(|known| known.raft_id == raft_id);
-        named.next().map(|known| known.contact.node.clone())
+        let mut matching = known.iter().filter(|known| known.raft_id == raft_id);
+        matching.next().map(|known| known.contact.node.clone())
     }
 
     pub(super) fn raft_id_of(&self, node: &NodeId) -> Option<u64> {
         let known = self.known_managers();
-        let mut of = known.iter().filter(|known| known.contact.node == *node);
-        of.next().map(|known| known.raft_id)
+        let mut matching = known.iter().filter(|known| known.contact.node == *node);
+        matching.next().map(|known| known.raft_id)
     }
 
-    /// Returns the managers from the cluster state and from the leader's bulletin, the newer source
+    /// Returns the managers from the cluster state and from the leader's update, the newer source
     /// first.
     fn known_managers(&self) -> Vec<ManagerEntry> {
-        let tables: Vec<ManagerEntry> = managers(&self.state).collect();
-        let Some(told) = &self.bulletin else {
-            return tables;
+        let from_state: Vec<ManagerEntry> = managers(&self.state).collect();
+        let Some(info) = &self.cluster_info else {
+            return from_state;
         };
-        let told_all = told.managers.iter().cloned();
-        match told.version > self.state.version() {
-            true => told_all.chain(tables).collect(),
-            false => tables.into_iter().chain(told_all).collect(),
+        let from_info = info.managers.iter().cloned();
+        match info.version > self.state.version() {
+            true => from_info.chain(from_state).collect(),
+            false => from_state.into_iter().chain(from_info).collect(),
         }
     }
 
-    fn apply(&mut self, committed: Committed, concerned: &mut Concerned, effects: &mut Effects) {
+    fn apply_entry(
+        &mut self,
+        committed: CommittedEntry,
+        affected: &mut AffectedNodes,
+        effects: &mut Effects,
+    ) {
         let (own, index) = (committed.proposal, committed.index);
-        if self.behind.is_some() {
+        if self.required_log_version.is_some() {
             return;
         }
-        let (wall, changes) = match log_version::read(&committed.data, self.reads) {
+        let (wall, changes) = match log_version::decode_entry(&committed.data, self.max_log_version)
+        {
             Ok(proposal) => proposal,
-            Err(needs) => return self.fall_behind(needs),
+            Err(required) => return self.suspend_for_upgrade(required),
         };
         let manager = self.manager.as_ref();
-        let is_news = manager.is_some_and(|of| !of.quorum.was_found(index));
-        if is_news {
+        let is_new = manager.is_some_and(|it| !it.raft.was_found(index));
+        if is_new {
             let events = changes
                 .iter()
-                .filter_map(|change| event(&self.state, change, wall));
+                .filter_map(|change| event_for_change(&self.state, change, wall));
             effects.events.extend(events);
         }
         for change in &changes {
-            concerned.by(&self.state, change);
-            if let Some(lead) = self.manager.as_mut().and_then(|of| of.lead.as_mut()) {
-                lead.planner.note(&self.state, change);
+            affected.add_change(&self.state, change);
+            if let Some(leader) = self
+                .manager
+                .as_mut()
+                .and_then(|it| it.leader_state.as_mut())
+            {
+                leader.planner.note(&self.state, change);
             }
             if let Change::RemoveAssignment(id) = change
                 && self.worker.seen(id).is_none()
             {
-                self.seen.remove(id);
+                self.observed.remove(id);
             }
         }
         self.state.apply(index, wall, changes);
@@ -279,22 +295,22 @@ impl Engine {
         manager.is_plan_stale = true;
         if let Some((number, _)) = &manager.proposal
             && own == Some(*number)
-            && let Some((_, Some((ticket, answer)))) = manager.proposal.take()
+            && let Some((_, Some((ticket, response)))) = manager.proposal.take()
         {
-            effects.answers.push((ticket, Ok(answer)));
+            effects.answers.push((ticket, Ok(response)));
         }
         let resolved = manager
             .unresolved
-            .extract_if(.., |of| own == Some(of.number));
-        let resolved = resolved.map(|of| (of.ticket, Ok(of.answer)));
+            .extract_if(.., |it| own == Some(it.number));
+        let resolved = resolved.map(|it| (it.ticket, Ok(it.response)));
         effects.answers.extend(resolved);
         let raft = self.state.cluster().map(|cluster| &cluster.spec.raft);
         let interval = raft.map_or(SNAPSHOT_INTERVAL, |raft| raft.snapshot_interval);
-        let is_due = manager.quorum.entries_since_snapshot() >= interval.max(1);
+        let is_due = manager.raft.entries_since_snapshot() >= interval.max(1);
         let kept = raft.and_then(|raft| raft.keep_old_snapshots);
         let kept = usize::try_from(kept.unwrap_or(0)).unwrap_or(usize::MAX);
-        self.consensus_disk
-            .compact(LOG_BYTES_FLOOR, is_due, Older::Keep(kept));
+        self.raft_log
+            .compact(LOG_BYTES_FLOOR, is_due, OldLogPolicy::Keep(kept));
     }
 
     pub(super) fn propose(
@@ -304,17 +320,17 @@ impl Engine {
         reply: Reply,
         effects: &mut Effects,
     ) {
-        let needs = crate::state::needed(&changes);
-        let cannot = self.who_cannot_read(needs);
-        if !cannot.is_empty() {
+        let required = crate::state::required_version(&changes);
+        let outdated = self.outdated_managers(required);
+        if !outdated.is_empty() {
             let message = format!(
-                "this needs version {needs} on every manager, which some do not read: upgrade {} first",
-                cannot.join(", ")
+                "this needs version {required} on every manager, which some do not read: upgrade {} first",
+                outdated.join(", ")
             );
             return match reply {
                 Some((ticket, _)) => {
-                    let refusal = Err(Refusal::unavailable(message));
-                    effects.answers.push((ticket, refusal));
+                    let error = Err(ApiError::unavailable(message));
+                    effects.answers.push((ticket, error));
                 }
                 None => log::error!("{message}"),
             };
@@ -323,17 +339,17 @@ impl Engine {
             return;
         };
         let proposal: Proposal = (at.wall, changes);
-        let entry = crate::state::mark(needs, encode(&proposal));
-        match manager.quorum.propose(entry) {
+        let entry = crate::state::add_marker(required, encode(&proposal));
+        match manager.raft.propose(entry) {
             Ok(number) => manager.proposal = Some((number, reply)),
             Err(e) => {
                 // Delay planning. An immediate retry would fail again, in a busy loop.
-                manager.plan_at(at.now.plus(AGAIN_MS));
+                manager.schedule_plan(at.now.plus(REPLAN_DELAY_MS));
                 let message = format!("the change could not be proposed: {e}");
                 match reply {
                     Some((ticket, _)) => {
-                        let refusal = Refusal::unavailable(message);
-                        effects.answers.push((ticket, Err(refusal)));
+                        let error = ApiError::unavailable(message);
+                        effects.answers.push((ticket, Err(error)));
                     }
                     None => log::warn!("{message}"),
                 }

@@ -8,15 +8,15 @@ use crate::access::Restrictions;
 
 /// How long a node waits for one of the managers that it knows before it accepts
 /// any manager's certificate, in ms. All may have been replaced while it was off.
-const ORPHANED_MS: u64 = 60_000;
+const ORPHAN_TIMEOUT_MS: u64 = 60_000;
 
 impl Engine {
-    /// Takes the restrictions from the bulletin. Returns whether the access changed.
-    pub(super) fn read_restrictions(&mut self) -> bool {
-        let before = self.restrictions.as_ref().map(|of| of.access);
-        self.restrictions = self.bulletin.as_deref().and_then(Restrictions::decode);
+    /// Takes the restrictions from the cluster info. Returns whether the access changed.
+    pub(super) fn update_restrictions(&mut self) -> bool {
+        let before = self.restrictions.as_ref().map(|it| it.access);
+        self.restrictions = self.cluster_info.as_deref().and_then(Restrictions::decode);
         self.restrict_gossip();
-        before != self.restrictions.as_ref().map(|of| of.access)
+        before != self.restrictions.as_ref().map(|it| it.access)
     }
 
     /// Makes gossip accept claims about other nodes only from managers.
@@ -24,28 +24,28 @@ impl Engine {
         let trusted = self
             .restrictions
             .as_ref()
-            .map(|_| self.told_managers().cloned().collect());
+            .map(|_| self.listed_managers().cloned().collect());
         if let Some(gossip) = &mut self.gossip {
             gossip.trust_only(trusted);
         }
     }
 
-    pub(super) fn told_managers(&self) -> impl Iterator<Item = &NodeId> {
-        let managers = self.bulletin.iter().flat_map(|told| &told.managers);
+    pub(super) fn listed_managers(&self) -> impl Iterator<Item = &NodeId> {
+        let managers = self.cluster_info.iter().flat_map(|info| &info.managers);
         managers.map(|manager| &manager.contact.node)
     }
 
     /// Returns the managers that this node vouches for in its gossip record.
     pub(super) fn vouched_managers(&self) -> Vec<NodeId> {
         match self.restrictions.is_some() && self.manager.is_some() {
-            true => self.told_managers().cloned().collect(),
+            true => self.listed_managers().cloned().collect(),
             false => Vec::new(),
         }
     }
 
     /// Returns whether a node with a manager's certificate may act as the leader.
-    pub(super) fn obeys(&mut self, now: Millis, from: &NodeId) -> bool {
-        let is_known = self.told_managers().any(|node| node == from)
+    pub(super) fn authorize_leader(&mut self, now: Millis, from: &NodeId) -> bool {
+        let is_known = self.listed_managers().any(|node| node == from)
             || self
                 .state
                 .node(from)
@@ -55,7 +55,7 @@ impl Engine {
             return true;
         }
         // It may have been promoted while this node was away.
-        let vouched = self.told_managers().filter_map(|node| {
+        let vouched = self.listed_managers().filter_map(|node| {
             let gossip = self.gossip.as_ref().filter(|gossip| gossip.is_up(node))?;
             Some(gossip.record(node)?.managers())
         });
@@ -64,6 +64,6 @@ impl Engine {
             self.orphaned_since = None;
             return vouched.contains(from);
         }
-        now.since(*self.orphaned_since.get_or_insert(now)) >= ORPHANED_MS
+        now.since(*self.orphaned_since.get_or_insert(now)) >= ORPHAN_TIMEOUT_MS
     }
 }

@@ -7,43 +7,43 @@
 //! unrelated containers.
 
 use super::*;
-use crate::view::Everywhere;
+use crate::view::ClusterRoutes;
 
 /// Conservative estimate of the backends, containers and nodes processed per millisecond, including
 /// the kernel update. After new routes, the next update waits for the estimated duration. This
 /// batches the changes of thousands of nodes and adds no delay in a small cluster.
-const ROUTED_PER_MS: usize = 400;
+const ROUTE_ENTRIES_PER_MS: usize = 400;
 /// Maximum delay between route updates, in milliseconds. A caller retries within this time.
-const REST_MS_MAX: u64 = 500;
+const THROTTLE_MS_MAX: u64 = 500;
 
 impl Engine {
-    pub(super) fn route(&mut self, now: Millis, effects: &mut Effects) {
-        let is_resting = now < self.routes_rest_until && !self.has_steps();
-        let has_waited = self.waiting.others_until.is_some();
-        if self.stale_routes.is_empty() || is_resting || self.waits_for_others(now) {
+    pub(super) fn update_routes(&mut self, now: Millis, effects: &mut Effects) {
+        let is_throttled = now < self.routes_throttled_until && !self.has_releasable_steps();
+        let has_waited = self.waiting.peer_wait_until.is_some();
+        if self.stale_routes.is_empty() || is_throttled || self.should_wait_for_peers(now) {
             return;
         }
         let stale = std::mem::take(&mut self.stale_routes);
-        let near = self.near();
-        let is_news = if stale.all || near != self.near {
-            let routing = self.routing_on(&near);
-            let is_news = routing.routes() != self.routing.routes();
+        let relevant = self.relevant_networks();
+        let has_changed = if stale.all || relevant != self.routed_networks {
+            let routing = self.build_routing(&relevant);
+            let has_changed = routing.routes() != self.routing.routes();
             self.routing = routing;
-            is_news
+            has_changed
         } else {
-            let said = stale.nodes.into_iter().map(|node| {
-                let said = self.said_by(&node, &near);
-                (node, said)
+            let endpoints = stale.nodes.into_iter().map(|node| {
+                let endpoints = self.node_endpoints(&node, &relevant);
+                (node, endpoints)
             });
-            let said = said.collect();
-            self.routing.renew(said)
+            let endpoints = endpoints.collect();
+            self.routing.update(endpoints)
         };
-        self.near = near;
+        self.routed_networks = relevant;
         // A node that leaves before emitting any routes must still replace those of the previous
         // agent.
-        if is_news || has_waited && self.node.is_none() {
+        if has_changed || has_waited && self.node.is_none() {
             let routes = self.routing.routes().clone();
-            self.routes_rest_until = now.plus(rest_ms(routes.weight()));
+            self.routes_throttled_until = now.plus(throttle_ms(routes.entry_count()));
             effects.routes = Some(routes);
         }
     }
@@ -52,74 +52,85 @@ impl Engine {
     /// nodes. Routes built earlier would lack remote backends and services that are not on disk
     /// yet, which would close published ports meanwhile. Starting or stopping a local task ends the
     /// wait.
-    fn waits_for_others(&mut self, now: Millis) -> bool {
-        let Some(until) = self.waiting.others_until else {
+    fn should_wait_for_peers(&mut self, now: Millis) -> bool {
+        let Some(until) = self.waiting.peer_wait_until else {
             return false;
         };
-        let has_heard = self.has_heard_leader() && self.has_heard_all();
-        let waits = now < until && !self.waiting.has_turn() && !has_heard;
+        let is_synced = self.has_leader_info() && self.has_all_records();
+        let waits = now < until && !self.waiting.has_lifecycle_step() && !is_synced;
         if !waits {
-            self.waiting.others_until = None;
+            self.waiting.peer_wait_until = None;
         }
         waits
     }
 
     /// Returns true if a leader has sent the services since startup, or none is expected to.
-    fn has_heard_leader(&self) -> bool {
-        let is_out = self.node.is_none() || self.outcast.is_some();
-        is_out || self.is_told || self.leads()
+    fn has_leader_info(&self) -> bool {
+        let is_inactive = self.node.is_none() || self.eviction.is_some();
+        is_inactive || self.has_leader_update || self.is_leader()
     }
 
     /// Returns true if every known node is up and its gossip record has arrived.
-    fn has_heard_all(&self) -> bool {
-        let told = self.bulletin.iter().flat_map(|told| &told.managers);
-        let told = told.map(|manager| &manager.contact.node);
-        let rows = self.state.nodes().map(|node| &node.id);
+    fn has_all_records(&self) -> bool {
+        let info = self.cluster_info.iter().flat_map(|info| &info.managers);
+        let info = info.map(|manager| &manager.contact.node);
+        let nodes = self.state.nodes().map(|node| &node.id);
         let gossip = self.gossip.as_ref();
         let members = gossip.into_iter().flat_map(Gossip::members);
-        let all = told.chain(rows).chain(members.map(|contact| &contact.node));
+        let all = info
+            .chain(nodes)
+            .chain(members.map(|contact| &contact.node));
         let mut others = all.filter(|node| self.node.as_ref() != Some(*node));
-        others.all(|node| gossip.is_some_and(|of| of.is_up(node) && of.record(node).is_some()))
+        others.all(|node| gossip.is_some_and(|it| it.is_up(node) && it.record(node).is_some()))
     }
 
     /// Returns the networks for which this node needs remote endpoints: the ingress network, those
     /// of its tasks, attachable ones (a container may join at any time), and non-overlay ones.
-    fn near(&self) -> BTreeSet<NetworkId> {
-        let own = self.worker.assigned().flat_map(|of| &of.addresses);
-        let own: BTreeSet<&NetworkId> = own.map(|of| &of.network).collect();
-        let all = self.bulletin.iter().flat_map(|told| told.networks.iter());
-        let near = all.filter(|network| {
+    fn relevant_networks(&self) -> BTreeSet<NetworkId> {
+        let own = self.worker.assigned().flat_map(|it| &it.addresses);
+        let own: BTreeSet<&NetworkId> = own.map(|it| &it.network).collect();
+        let all = self
+            .cluster_info
+            .iter()
+            .flat_map(|info| info.networks.iter());
+        let relevant = all.filter(|network| {
             let is_open = network.spec.ingress || network.spec.attachable;
             is_open || !network.is_overlay() || own.contains(&network.id)
         });
-        near.map(|network| network.id.clone()).collect()
+        relevant.map(|network| network.id.clone()).collect()
     }
 
-    fn routing_on(&self, near: &BTreeSet<NetworkId>) -> Routing {
-        let told = self.bulletin.as_ref();
-        let directory = told.map_or(&[][..], |told| &told.directory);
-        let networks = told.map_or(&[][..], |told| &told.networks);
-        let attached = told.map_or(&[][..], |told| &told.attachments);
-        Routing::of(directory, networks, attached, self.said_everywhere(near))
+    fn build_routing(&self, relevant: &BTreeSet<NetworkId>) -> RouteBuilder {
+        let info = self.cluster_info.as_ref();
+        let directory = info.map_or(&[][..], |info| &info.directory);
+        let networks = info.map_or(&[][..], |info| &info.networks);
+        let attached = info.map_or(&[][..], |info| &info.attachments);
+        RouteBuilder::new(directory, networks, attached, self.all_endpoints(relevant))
     }
 
     /// Returns when postponed route updates are due.
     pub(super) fn routes_due(&self) -> Option<Millis> {
-        let due = self.waiting.others_until.unwrap_or(self.routes_rest_until);
+        let due = self
+            .waiting
+            .peer_wait_until
+            .unwrap_or(self.routes_throttled_until);
         (!self.stale_routes.is_empty()).then_some(due)
     }
 }
 
-impl Everywhere for Engine {
+impl ClusterRoutes for Engine {
     fn routes(&self) -> Routes {
-        let all = self.bulletin.iter().flat_map(|told| told.networks.iter());
+        let all = self
+            .cluster_info
+            .iter()
+            .flat_map(|info| info.networks.iter());
         let all = all.map(|network| network.id.clone()).collect();
-        self.routing_on(&all).routes().clone()
+        self.build_routing(&all).routes().clone()
     }
 }
 
-fn rest_ms(weight: usize) -> u64 {
-    ((weight / ROUTED_PER_MS) as u64).min(REST_MS_MAX)
+fn throttle_ms(weight: usize) -> u64 {
+    ((weight / ROUTE_ENTRIES_PER_MS) as u64).min(THROTTLE_MS_MAX)
 }
 
 #[cfg(test)]
@@ -128,8 +139,8 @@ mod tests {
 
     #[test]
     fn route_delay_is_zero_for_small_clusters_and_at_most_half_a_second() {
-        assert_eq!(rest_ms(5 + 50 * 2), 0);
-        assert!((100..=REST_MS_MAX).contains(&rest_ms(5_000 + 100_000)));
-        assert_eq!(rest_ms(usize::MAX), REST_MS_MAX);
+        assert_eq!(throttle_ms(5 + 50 * 2), 0);
+        assert!((100..=THROTTLE_MS_MAX).contains(&throttle_ms(5_000 + 100_000)));
+        assert_eq!(throttle_ms(usize::MAX), THROTTLE_MS_MAX);
     }
 }

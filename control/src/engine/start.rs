@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::journal::{Journal, Recovery, WrongKey};
-use crate::refusal::{damaged, upgrade};
-use crate::seal::{Closed, LogKeys, Seal};
+use crate::refusal::{corrupt_log_message, upgrade_message};
+use crate::seal::{DecryptError, LogCipher, LogKeys};
 use crate::state::{self, VERSION};
 use serde::de::DeserializeOwned;
 use std::borrow::Cow;
@@ -21,195 +21,199 @@ impl Engine {
         recovered: Recovered,
     ) -> Result<Self, Unreadable> {
         let mut random = Random::new(config.seed);
-        let recover = |keys| recover_tables(&recovered.consensus, keys, VERSION, &mut random);
-        let tables = config.log_keys.as_ref().map(recover).transpose()?;
-        let locked = tables.is_none().then_some(recovered.consensus);
-        let found = read(Log::Node, &recovered.node, &[], config.member.is_some())?;
-        let bulletin = last_bulletin(&found, config.member.as_ref());
-        let (worker, seen) = recover_worker(Moment { now, wall }, found.records, recovered.found);
+        let recover = |keys| recover_raft_log(&recovered.consensus, keys, VERSION, &mut random);
+        let raft_recovery = config.log_keys.as_ref().map(recover).transpose()?;
+        let locked = raft_recovery.is_none().then_some(recovered.consensus);
+        let recovery = decode_log(Log::Node, &recovered.node, &[], config.member.is_some())?;
+        let cluster_info = last_cluster_info(&recovery, config.member.as_ref());
+        let (worker, observed) =
+            recover_worker(Moment { now, wall }, recovery.records, recovered.found);
         let node = config.member.as_ref().map(|member| member.node.clone());
-        let term = bulletin.as_ref().map_or(0, |told| told.term);
+        let term = cluster_info.as_ref().map_or(0, |info| info.term);
         let mut engine = Self {
-            reporter: Reporter::new(random.word()),
+            reporter: Reporter::new(random.next_u64()),
             now,
             random,
             listen_addr: config.listen_addr,
-            about: NodeDescription::default(),
+            description: NodeDescription::default(),
             condition: Condition::default(),
             names: Vec::new(),
             state: State::default(),
-            reach: Reach::of(node.clone()),
+            liveness: Liveness::new(node.clone()),
             outages: Outages::default(),
             keys: None,
             gossip: None,
             is_record_stale: true,
-            outcast: None,
-            doubted_since: None,
+            eviction: None,
+            duplicate_since: None,
             node,
             member: config.member,
-            is_trust_stale: bulletin.is_some(),
-            restrictions: bulletin.as_deref().and_then(Restrictions::decode),
+            is_trust_stale: cluster_info.is_some(),
+            restrictions: cluster_info.as_deref().and_then(Restrictions::decode),
             orphaned_since: None,
-            bulletin,
-            is_told: false,
-            led: Led { term, node: None },
-            led_at: now,
-            reads: VERSION,
-            behind: None,
+            cluster_info,
+            has_leader_update: false,
+            known_leader: KnownLeader { term, node: None },
+            leader_contact_at: now,
+            max_log_version: VERSION,
+            required_log_version: None,
             damage: None,
             is_stopping: false,
             is_back_soon: false,
             leaving: None,
-            refusals: Vec::new(),
+            immediate_responses: Vec::new(),
             replies: Vec::new(),
-            trusted: None,
+            last_trust: None,
             manager: None,
             worker,
-            seen,
-            consensus_disk: Disk::new(Journal::new(Log::Consensus), None, false),
-            locked,
-            lock_told: None,
-            node_disk: Disk::new(found.journal, None, found.is_torn),
-            writes: 0,
-            waiting: Waiting::after_start(now, recovered.leads_on),
-            erasing: None,
-            answers: VecDeque::new(),
-            routing: Routing::default(),
-            near: BTreeSet::new(),
-            stale_routes: Touched::all(),
-            routes_rest_until: Millis::default(),
+            observed,
+            raft_log: WriteQueue::new(Journal::new(Log::Consensus), None, false),
+            locked_log: locked,
+            last_lock: None,
+            node_log: WriteQueue::new(recovery.journal, None, recovery.is_torn),
+            last_write: 0,
+            waiting: DeferredWork::at_startup(now, recovered.leads_on),
+            pending_erases: None,
+            pending_responses: VecDeque::new(),
+            routing: RouteBuilder::default(),
+            routed_networks: BTreeSet::new(),
+            stale_routes: DirtyNodes::all(),
+            routes_throttled_until: Millis::default(),
         };
-        if let Some(tables) = tables {
-            engine.take_tables(tables);
+        if let Some(raft_recovery) = raft_recovery {
+            engine.install_raft_state(raft_recovery);
         }
         Ok(engine)
     }
 
     /// Installs the recovered Raft log and cluster state, and resumes as a manager if the log has a
     /// member.
-    pub(super) fn take_tables(&mut self, tables: Tables) {
-        let Tables {
-            disk,
-            quorum,
+    pub(super) fn install_raft_state(&mut self, raft_recovery: RaftRecovery) {
+        let RaftRecovery {
+            log: queue,
+            raft,
             state,
-            behind,
+            required_version,
             damage,
-        } = tables;
-        self.damage = damage.as_ref().map(damaged);
-        self.consensus_disk = disk;
-        self.behind = behind;
-        if let Some(needs) = behind {
-            log::error!("{}", upgrade(needs));
+        } = raft_recovery;
+        self.damage = damage.as_ref().map(corrupt_log_message);
+        self.raft_log = queue;
+        self.required_log_version = required_version;
+        if let Some(required) = required_version {
+            log::error!("{}", upgrade_message(required));
         }
         self.state = state;
-        if let Some(quorum) = quorum {
-            let node = quorum.node().clone();
-            self.reach.become_node(Some(node.clone()));
+        if let Some(raft) = raft {
+            let node = raft.node().clone();
+            self.liveness.reset(Some(node.clone()));
             self.node = Some(node);
-            self.manager = Some(Manager::new(quorum, None));
+            self.manager = Some(Manager::new(raft, None));
         }
         self.stale_routes.all = true;
     }
 }
 
-/// Returns the worker, and the durable state of its tasks, which predates `found`.
+/// Returns the worker, and the durable state of its tasks, which predates `observations`.
 fn recover_worker(
     at: Moment,
     records: Vec<NodeRecord>,
-    found: Vec<Observation>,
-) -> (Worker, BTreeMap<AssignmentId, Seen>) {
+    observations: Vec<Observation>,
+) -> (Worker, BTreeMap<AssignmentId, Observed>) {
     let mut worker = Worker::recover(at, records);
-    let ids = worker.assigned().map(|of| &of.id);
-    let seen = ids.filter_map(|id| Some((id.clone(), worker.seen(id)?.clone())));
-    let seen = seen.collect();
-    worker.go_on(at, found);
-    (worker, seen)
+    let ids = worker.assigned().map(|it| &it.id);
+    let observed = ids.filter_map(|id| Some((id.clone(), worker.seen(id)?.clone())));
+    let observed = observed.collect();
+    worker.go_on(at, observations);
+    (worker, observed)
 }
 
 /// The state recovered from a manager's Raft log.
-pub(super) struct Tables {
-    disk: Disk<Record>,
-    quorum: Option<Quorum>,
+pub(super) struct RaftRecovery {
+    log: WriteQueue<Record>,
+    raft: Option<Quorum>,
     state: State,
     /// The format version that the log requires, if this build cannot read it.
-    behind: Option<u16>,
+    required_version: Option<u16>,
     damage: Option<Corrupt>,
 }
 
 /// Recovers the Raft member and the cluster state from the Raft log file.
-pub(super) fn recover_tables(
+pub(super) fn recover_raft_log(
     file: &[u8],
     keys: &LogKeys,
-    reads: u16,
+    max_version: u16,
     random: &mut Random,
-) -> Result<Tables, Unreadable> {
+) -> Result<RaftRecovery, Unreadable> {
     let all = std::iter::once(&keys.now).chain(&keys.before);
-    let seals: Vec<Seal> = all.map(|key| Seal::new(key, random)).collect();
-    let found = read(Log::Consensus, file, &seals, false)?;
-    let wrong = |reason: String| Corrupt {
+    let ciphers: Vec<LogCipher> = all.map(|key| LogCipher::new(key, random)).collect();
+    let recovery = decode_log(Log::Consensus, file, &ciphers, false)?;
+    let corrupt = |reason: String| Corrupt {
         log: Log::Consensus,
         offset: 0,
         reason,
     };
-    let (quorum, snapshot) = Quorum::recover(found.records, random.word())
-        .map_err(wrong)?
+    let (raft, snapshot) = Quorum::recover(recovery.records, random.next_u64())
+        .map_err(corrupt)?
         .unzip();
     let snapshot = snapshot.flatten();
-    let log = quorum.iter().flat_map(Quorum::log);
-    let needs = log.map(|(_, data)| state::open(data).0);
-    let needs = needs.chain(snapshot.as_ref().map(|bytes| state::open(bytes).0));
-    let behind = needs.max().filter(|needs| *needs > reads);
-    let state = match snapshot.filter(|_| behind.is_none()) {
+    let log = raft.iter().flat_map(Quorum::log);
+    let required = log.map(|(_, data)| state::split_marker(data).0);
+    let required = required.chain(snapshot.as_ref().map(|bytes| state::split_marker(bytes).0));
+    let required_version = required.max().filter(|required| *required > max_version);
+    let state = match snapshot.filter(|_| required_version.is_none()) {
         None => State::default(),
         Some(bytes) => State::from_snapshot(&bytes)
-            .map_err(|e| wrong(format!("its snapshot does not read: {e}")))?,
+            .map_err(|e| corrupt(format!("failed to decode its snapshot: {e}")))?,
     };
     // Leave the log untouched for a binary that can read it.
-    let quorum = quorum.filter(|_| behind.is_none());
-    if let Some(quorum) = &quorum {
-        manager::check(quorum, reads).map_err(wrong)?;
+    let raft = raft.filter(|_| required_version.is_none());
+    if let Some(raft) = &raft {
+        manager::validate_log(raft, max_version).map_err(corrupt)?;
     }
-    let mut seals = seals.into_iter();
-    let mut disk = Disk::new(found.journal, seals.next(), found.is_torn);
+    let mut ciphers = ciphers.into_iter();
+    let mut queue = WriteQueue::new(recovery.journal, ciphers.next(), recovery.is_torn);
     if !keys.before.is_empty() {
         // A key change was interrupted, so resume it.
-        let seal = Seal::new(&keys.now, random);
-        match found.damage {
-            None => disk.rekey(seal),
-            Some(_) => disk.rekey_damaged(seal),
+        let cipher = LogCipher::new(&keys.now, random);
+        match recovery.damage {
+            None => queue.rekey(cipher),
+            Some(_) => queue.rekey_damaged(cipher),
         }
     }
-    Ok(Tables {
-        disk,
-        quorum,
+    Ok(RaftRecovery {
+        log: queue,
+        raft,
         state,
-        behind,
-        damage: found.damage,
+        required_version,
+        damage: recovery.damage,
     })
 }
 
-/// Returns the last bulletin in the node log, unless the node has left that cluster since.
+/// Returns the last cluster info in the node log, unless the node has left that cluster since.
 ///
 /// In a damaged log it may be months old, so the certificate file takes precedence for CAs and
 /// role, and the removed nodes are cleared. A node that trusted only a retired CA could never learn
 /// the current one.
-fn last_bulletin(found: &Found<NodeRecord>, member: Option<&Member>) -> Option<Box<Bulletin>> {
-    let records = found.records.iter();
-    let mut last: Option<Box<Bulletin>> = records.fold(None, |last, record| match record {
-        NodeRecord::Bulletin(told) => Some(told.clone()),
+fn last_cluster_info(
+    recovery: &RecoveredLog<NodeRecord>,
+    member: Option<&NodeMembership>,
+) -> Option<Box<ClusterInfo>> {
+    let records = recovery.records.iter();
+    let mut last: Option<Box<ClusterInfo>> = records.fold(None, |last, record| match record {
+        NodeRecord::Bulletin(info) => Some(info.clone()),
         NodeRecord::Told { node, .. } if *node == NodeId::default() => None,
         _ => last,
     });
-    if let (Some(told), Some(member), Some(_)) = (&mut last, member, &found.damage) {
-        told.ca_certs_pem.clear();
-        told.removed = Arc::default();
-        told.role = member.role;
+    if let (Some(info), Some(member), Some(_)) = (&mut last, member, &recovery.damage) {
+        info.ca_certs_pem.clear();
+        info.removed = Arc::default();
+        info.role = member.role;
     }
     last
 }
 
 /// One recovered log.
-struct Found<R> {
+struct RecoveredLog<R> {
     records: Vec<R>,
     journal: Journal,
     is_torn: bool,
@@ -223,11 +227,11 @@ struct Found<R> {
 /// no cluster, because the node may have left since. A damaged Raft log is treated as empty, and
 /// the other managers replicate it again. A sole manager would lose acknowledged writes that way,
 /// so it does not become leader and its file stays untouched.
-fn readable(log: Log, file: &[u8], is_begin_kept: bool) -> (Recovery<'_>, Option<Corrupt>) {
+fn salvage(log: Log, file: &[u8], keeps_prefix: bool) -> (Recovery<'_>, Option<Corrupt>) {
     let (mut recovery, damage) = Journal::recover_begin(log, file);
     if let Some(damage) = &damage {
-        log::error!("{damage}; what cannot be read is to come from other managers");
-        if !is_begin_kept {
+        log::error!("{damage}; the unreadable part must be restored from other managers");
+        if !keeps_prefix {
             recovery = Journal::recover_begin(log, &[]).0;
         }
         recovery.is_torn = log == Log::Node;
@@ -236,14 +240,14 @@ fn readable(log: Log, file: &[u8], is_begin_kept: bool) -> (Recovery<'_>, Option
 }
 
 /// Decodes the records of one log. For a damaged log, returns those before the damage if
-/// `is_begin_kept`, otherwise none.
-fn read<R: DeserializeOwned>(
+/// `keeps_prefix`, otherwise none.
+fn decode_log<R: DeserializeOwned>(
     log: Log,
     file: &[u8],
-    seals: &[Seal],
-    is_begin_kept: bool,
-) -> Result<Found<R>, Unreadable> {
-    let (recovery, lost) = readable(log, file, is_begin_kept);
+    ciphers: &[LogCipher],
+    keeps_prefix: bool,
+) -> Result<RecoveredLog<R>, Unreadable> {
+    let (recovery, lost) = salvage(log, file, keeps_prefix);
     let damage = |reason: String| Corrupt {
         log,
         offset: 0,
@@ -252,19 +256,22 @@ fn read<R: DeserializeOwned>(
     let mut records = Vec::new();
     let numbers = (0..).map(|count| recovery.first_seq.wrapping_add(count));
     for (seq, payload) in numbers.zip(recovery.payloads) {
-        let opened = match open(seals, seq, payload) {
+        let plaintext = match decrypt(ciphers, seq, payload) {
             None => Cow::Borrowed(payload),
-            Some(Ok(opened)) => Cow::Owned(opened),
-            Some(Err(Closed::WrongKey)) => return Err(WrongKey { log }.into()),
-            Some(Err(Closed::Damaged)) => {
-                return Err(damage("a record does not open".into()).into());
+            Some(Ok(plaintext)) => Cow::Owned(plaintext),
+            Some(Err(DecryptError::WrongKey)) => return Err(WrongKey { log }.into()),
+            Some(Err(DecryptError::Corrupt)) => {
+                return Err(damage("failed to decrypt a record".into()).into());
             }
         };
-        let batch: Vec<R> = postcard::from_bytes(&opened)
-            .map_err(|e| damage(format!("a record does not read (a newer version's?): {e}")))?;
+        let batch: Vec<R> = postcard::from_bytes(&plaintext).map_err(|e| {
+            damage(format!(
+                "failed to decode a record (possibly from a newer version): {e}"
+            ))
+        })?;
         records.extend(batch);
     }
-    Ok(Found {
+    Ok(RecoveredLog {
         records,
         journal: recovery.journal,
         is_torn: recovery.is_torn,
@@ -273,13 +280,17 @@ fn read<R: DeserializeOwned>(
 }
 
 /// Decrypts `payload` with the first matching key. Returns `None` if there are no keys.
-fn open(seals: &[Seal], seq: u64, payload: &[u8]) -> Option<Result<Vec<u8>, Closed>> {
-    let mut opened = None;
-    for seal in seals {
-        opened = Some(seal.open(seq, payload));
-        if !matches!(opened, Some(Err(Closed::WrongKey))) {
+fn decrypt(
+    ciphers: &[LogCipher],
+    seq: u64,
+    payload: &[u8],
+) -> Option<Result<Vec<u8>, DecryptError>> {
+    let mut plaintext = None;
+    for cipher in ciphers {
+        plaintext = Some(cipher.decrypt(seq, payload));
+        if !matches!(plaintext, Some(Err(DecryptError::WrongKey))) {
             break;
         }
     }
-    opened
+    plaintext
 }

@@ -20,26 +20,26 @@ use super::*;
 use crate::journal::SEGMENT_BYTES;
 
 /// An engine with an instant in-memory disk and a manually advanced clock.
-struct Node {
+struct TestNode {
     engine: Engine,
     now: Millis,
-    consensus: Vec<u8>,
+    raft_log: Vec<u8>,
     /// Previous Raft log files, newest first.
-    older: Vec<Vec<u8>>,
-    log: Vec<u8>,
+    old_raft_logs: Vec<Vec<u8>>,
+    node_log: Vec<u8>,
     steps: Vec<Step>,
     events: Vec<Event>,
     routes: Routes,
-    answers: Vec<(Ticket, Result<Answer, Refusal>)>,
+    responses: Vec<(Ticket, Result<RequestReply, ApiError>)>,
     wake_at: Option<Millis>,
-    tickets: u64,
-    sends: Vec<Send>,
+    last_ticket: u64,
+    sends: Vec<OutgoingMessage>,
     datagrams: Vec<Datagram>,
     trust: Option<Trust>,
     lock: Option<Lock>,
     rekeyed: Vec<LogKey>,
     /// Simulates a full disk: writes never complete.
-    is_full: bool,
+    is_disk_full: bool,
 }
 
 fn config(seed: u8) -> Config {
@@ -51,60 +51,60 @@ fn config(seed: u8) -> Config {
     }
 }
 
-fn about() -> NodeDescription {
+fn description() -> NodeDescription {
     NodeDescription {
         hostname: "pi".into(),
         ..NodeDescription::default()
     }
 }
 
-impl Node {
+impl TestNode {
     fn new() -> Self {
         Self::start(1, Recovered::default(), Millis(1000))
     }
 
-    fn swarm() -> Self {
+    fn with_swarm() -> Self {
         let mut node = Self::new();
-        node.ask(Request::SwarmInit(Box::default())).unwrap();
+        node.request(Request::SwarmInit(Box::default())).unwrap();
         node
     }
 
     fn start(seed: u8, recovered: Recovered, now: Millis) -> Self {
-        Self::start_as(config(seed), recovered, now)
+        Self::start_with_config(config(seed), recovered, now)
     }
 
-    fn start_as(config: Config, recovered: Recovered, now: Millis) -> Self {
-        let (consensus, log) = (recovered.consensus.clone(), recovered.node.clone());
+    fn start_with_config(config: Config, recovered: Recovered, now: Millis) -> Self {
+        let (raft_log, log) = (recovered.consensus.clone(), recovered.node.clone());
         let engine = Engine::new(now, WallTime(1), config, recovered).unwrap();
         let mut node = Self {
             engine,
             now,
-            consensus,
-            older: Vec::new(),
-            log,
+            raft_log,
+            old_raft_logs: Vec::new(),
+            node_log: log,
             steps: Vec::new(),
             events: Vec::new(),
             routes: Routes::default(),
-            answers: Vec::new(),
+            responses: Vec::new(),
             wake_at: None,
-            tickets: 0,
+            last_ticket: 0,
             sends: Vec::new(),
             datagrams: Vec::new(),
             trust: None,
             lock: None,
             rekeyed: Vec::new(),
-            is_full: false,
+            is_disk_full: false,
         };
-        node.input(Input::Describe(about()));
+        node.input(Input::Describe(description()));
         node
     }
 
-    /// Simulates an agent crash and restart in which the executor reports `found`.
-    fn restart(self, found: Vec<Observation>) -> Self {
+    /// Simulates an agent crash and restart in which the executor reports `observations`.
+    fn restart(self, observations: Vec<Observation>) -> Self {
         let recovered = Recovered {
-            consensus: self.consensus,
-            node: self.log,
-            found,
+            consensus: self.raft_log,
+            node: self.node_log,
+            found: observations,
             ..Recovered::default()
         };
         Self::start(2, recovered, self.now)
@@ -118,7 +118,7 @@ impl Node {
                 self.routes = routes;
             }
             self.steps.extend(effects.steps);
-            self.answers.extend(effects.answers);
+            self.responses.extend(effects.answers);
             self.events.extend(effects.events);
             self.wake_at = effects.wake_at;
             self.sends.extend(effects.sends);
@@ -130,34 +130,34 @@ impl Node {
                 self.lock = effects.lock;
             }
             self.rekeyed.extend(effects.rekeyed);
-            if self.is_full {
+            if self.is_disk_full {
                 continue;
             }
             if !effects.writes.is_empty() {
                 next = Some(Input::Stored(effects.stored));
             }
             for write in effects.writes {
-                self.put(write);
+                self.apply_write(write);
             }
         }
     }
 
-    fn put(&mut self, write: Write) {
+    fn apply_write(&mut self, write: Write) {
         let (Write::At { log, .. } | Write::Replace { log, .. }) = &write;
         let file = match log {
-            Log::Consensus => &mut self.consensus,
-            Log::Node => &mut self.log,
+            Log::Consensus => &mut self.raft_log,
+            Log::Node => &mut self.node_log,
         };
         match write {
             Write::Replace { bytes, older, .. } => {
                 let before = std::mem::replace(file, bytes);
                 match older {
-                    Older::Stay => {}
-                    Older::Keep(count) => {
-                        self.older.insert(0, before);
-                        self.older.truncate(count);
+                    OldLogPolicy::Stay => {}
+                    OldLogPolicy::Keep(count) => {
+                        self.old_raft_logs.insert(0, before);
+                        self.old_raft_logs.truncate(count);
                     }
-                    Older::Go => self.older.clear(),
+                    OldLogPolicy::Go => self.old_raft_logs.clear(),
                 }
             }
             Write::At { offset, bytes, .. } => {
@@ -170,18 +170,18 @@ impl Node {
         }
     }
 
-    fn ask(&mut self, request: Request) -> Result<Answer, Refusal> {
-        self.tickets += 1;
-        let ticket = Ticket(self.tickets);
+    fn request(&mut self, request: Request) -> Result<RequestReply, ApiError> {
+        self.last_ticket += 1;
+        let ticket = Ticket(self.last_ticket);
         self.input(Input::Request { ticket, request });
-        let (answered, answer) = self.answers.pop().expect("an answer");
-        assert_eq!(answered, ticket);
-        answer
+        let (replied_to, response) = self.responses.pop().expect("a response");
+        assert_eq!(replied_to, ticket);
+        response
     }
 
     fn create(&mut self, name: &str, change: impl FnOnce(&mut ServiceSpec)) -> ServiceId {
         match self.try_create(name, change).unwrap() {
-            Answer::Service { id, .. } => id,
+            RequestReply::Service { id, .. } => id,
             other => panic!("{other:?}"),
         }
     }
@@ -190,25 +190,25 @@ impl Node {
         &mut self,
         name: &str,
         change: impl FnOnce(&mut ServiceSpec),
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<RequestReply, ApiError> {
         let mut spec = ServiceSpec {
             name: name.into(),
             ..ServiceSpec::default()
         };
         spec.task_template.container_spec.image = "web:1".into();
         change(&mut spec);
-        self.ask(Request::ServiceCreate(Box::new(spec)))
+        self.request(Request::ServiceCreate(Box::new(spec)))
     }
 
     fn update(
         &mut self,
         name: &str,
         change: impl FnOnce(&mut ServiceSpec),
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<RequestReply, ApiError> {
         let service = self.engine.view().state().find_service(name).unwrap();
         let (version, mut spec) = (service.meta.version.index, service.spec.clone());
         change(&mut spec);
-        self.ask(Request::ServiceUpdate {
+        self.request(Request::ServiceUpdate {
             service: name.into(),
             version,
             spec: Box::new(spec),
@@ -228,22 +228,22 @@ impl Node {
     fn states(&self) -> Vec<TaskState> {
         self.tasks().iter().map(|task| task.status.state).collect()
     }
-    fn newest(&self) -> TaskId {
+    fn newest_task(&self) -> TaskId {
         self.tasks()[0].id.clone()
     }
 
-    fn see(&mut self, observation: Observation) {
+    fn observe(&mut self, observation: Observation) {
         self.input(Input::Observed(observation));
     }
-    fn run(&mut self, task: &TaskId) {
-        self.see(prepared(task));
-        self.see(started(task));
+    fn run_task(&mut self, task: &TaskId) {
+        self.observe(prepared(task));
+        self.observe(started(task));
     }
-    fn exit(&mut self, task: &TaskId, code: i64) {
-        self.see(exited(task, code));
+    fn exit_task(&mut self, task: &TaskId, code: i64) {
+        self.observe(exited(task, code));
     }
     fn wake(&mut self) {
-        self.now = self.wake_at.expect("it waits for a time");
+        self.now = self.wake_at.expect("a wake-up is scheduled");
         self.input(Input::Wake);
     }
     fn take_steps(&mut self) -> Vec<String> {
@@ -265,7 +265,7 @@ impl Node {
 }
 
 /// Returns the peer identity of a worker in [`net::Net`].
-fn worker(number: usize) -> Peer {
+fn worker_peer(number: usize) -> Peer {
     let node = net::id(number);
     Peer {
         addr: net::addr(&node),
@@ -277,13 +277,13 @@ fn worker(number: usize) -> Peer {
 fn prepared(task: &TaskId) -> Observation {
     Observation::Prepared {
         task: task.clone(),
-        container: container_of(task),
+        container: container_id(task),
     }
 }
 fn started(task: &TaskId) -> Observation {
     Observation::Started {
         task: task.clone(),
-        container: container_of(task),
+        container: container_id(task),
         pid: 42,
         since: WallTime(77),
         addresses: Vec::new(),
@@ -300,9 +300,9 @@ fn exited(task: &TaskId, code: i64) -> Observation {
     }
 }
 
-fn refused(outcome: Result<Answer, Refusal>) -> (u16, String) {
-    let refusal = outcome.unwrap_err();
-    (refusal.kind.status(), refusal.message)
+fn error_of(outcome: Result<RequestReply, ApiError>) -> (u16, String) {
+    let error = outcome.unwrap_err();
+    (error.kind.status(), error.message)
 }
 
 /// Returns a request that sets the snapshot interval to `entries`.
@@ -311,7 +311,7 @@ fn snapshots_every(entries: u64, cluster: &Cluster) -> Request {
 }
 
 /// Publishes an ingress port for the service.
-fn published(spec: &mut ServiceSpec) {
+fn publish_port(spec: &mut ServiceSpec) {
     let port = PortConfig {
         target_port: 80,
         published_port: 8000,
@@ -334,6 +334,6 @@ fn swarm_update(cluster: &Cluster, change: impl FnOnce(&mut ClusterSpec)) -> Req
 }
 
 /// Returns a container ID of Docker's length, derived from the task ID.
-fn container_of(task: &TaskId) -> ContainerId {
+fn container_id(task: &TaskId) -> ContainerId {
     ContainerId(format!("{:c<64}", task.as_str()))
 }

@@ -1,7 +1,7 @@
 //! The functions that Docker adds to Go templates, in the client's `--format` and in log tags.
 
 use super::Context;
-use super::functions::{go_text, kind, takes};
+use super::functions::{check_arity, go_text, kind};
 use crate::json::Value;
 
 /// A template context that provides only Docker's functions.
@@ -16,20 +16,20 @@ impl Docker {
 }
 
 impl Context for Docker {
-    fn call(&self, name: &str, arguments: &[Value]) -> Option<Called> {
-        let wanted = match name {
+    fn call(&self, name: &str, arguments: &[Value]) -> Option<CallResult> {
+        let arity = match name {
             "json" | "title" | "lower" | "upper" => 1,
             "split" | "join" | "truncate" => 2,
             "pad" => 3,
             _ => return None,
         };
-        Some(takes(name, wanted, arguments).and_then(|()| called(name, arguments)))
+        Some(check_arity(name, arity, arguments).and_then(|()| call_function(name, arguments)))
     }
 }
 
-type Called = Result<Value, String>;
+type CallResult = Result<Value, String>;
 
-fn called(name: &str, arguments: &[Value]) -> Called {
+fn call_function(name: &str, arguments: &[Value]) -> CallResult {
     let arg = |i: usize| arguments.get(i).unwrap_or(&Value::Null);
     match name {
         "json" => Ok(arg(0).to_json().into()),
@@ -37,19 +37,22 @@ fn called(name: &str, arguments: &[Value]) -> Called {
             arg(0).str().split(arg(1).str()).map(Value::from).collect(),
         )),
         "join" => join(arg(0), arg(1).str()),
-        "title" => Ok(title(text(arg(0))?).into()),
-        "lower" => Ok(text(arg(0))?.to_lowercase().into()),
-        "upper" => Ok(text(arg(0))?.to_uppercase().into()),
+        "title" => Ok(title(expect_string(arg(0))?).into()),
+        "lower" => Ok(expect_string(arg(0))?.to_lowercase().into()),
+        "upper" => Ok(expect_string(arg(0))?.to_uppercase().into()),
         "pad" => Ok(pad(arg(0).str(), arg(1).as_int(), arg(2).as_int()).into()),
         "truncate" => {
             let length = usize::try_from(arg(1).as_int()).unwrap_or(0);
-            Ok(text(arg(0))?.get(..length).unwrap_or(arg(0).str()).into())
+            Ok(expect_string(arg(0))?
+                .get(..length)
+                .unwrap_or(arg(0).str())
+                .into())
         }
         _ => Err("not defined".to_owned()),
     }
 }
 
-fn text(value: &Value) -> Result<&str, String> {
+fn expect_string(value: &Value) -> Result<&str, String> {
     match value {
         Value::String(s) => Ok(s),
         other => Err(format!(
@@ -59,7 +62,7 @@ fn text(value: &Value) -> Result<&str, String> {
     }
 }
 
-fn join(value: &Value, separator: &str) -> Called {
+fn join(value: &Value, separator: &str) -> CallResult {
     let items: Vec<String> = match value {
         Value::List(items) => items.iter().map(go_text).collect(),
         Value::Map(entries) => {

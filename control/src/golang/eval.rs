@@ -1,8 +1,8 @@
 //! Evaluates a parsed template.
 
-use super::functions::{self, kind, truth};
-use super::tree::{Kind, Node, Pipe, Term};
-use super::{Context, Fault, Missing};
+use super::functions::{self, is_truthy, kind};
+use super::tree::{Node, Pipe, Term, TermKind};
+use super::{Context, ExecError, Missing};
 use crate::json::Value;
 
 /// Work budget of one execution, in bytes. Each step costs [`STEP_BYTES`]. Without it, a short loop
@@ -12,7 +12,7 @@ const STEP_BYTES: usize = 64;
 
 /// Why a list of nodes stopped early.
 enum Flow {
-    On,
+    Normal,
     Break,
     Continue,
 }
@@ -23,7 +23,7 @@ struct Evaluation<'d> {
     variables: Vec<(String, Value)>,
     out: String,
     /// The remaining budget, in bytes.
-    left: usize,
+    budget: usize,
 }
 
 pub(super) fn execute(
@@ -31,25 +31,25 @@ pub(super) fn execute(
     data: &Value,
     context: &dyn Context,
     budget: &mut usize,
-) -> Result<String, Fault> {
+) -> Result<String, ExecError> {
     let mut evaluation = Evaluation {
         root: data,
         context,
         variables: Vec::new(),
         out: String::new(),
-        left: *budget,
+        budget: *budget,
     };
-    evaluation.nodes(body, data)?;
-    *budget = evaluation.left;
+    evaluation.eval_nodes(body, data)?;
+    *budget = evaluation.budget;
     Ok(evaluation.out)
 }
 
 impl Evaluation<'_> {
-    fn nodes(&mut self, nodes: &[Node], dot: &Value) -> Result<Flow, Fault> {
+    fn eval_nodes(&mut self, nodes: &[Node], dot: &Value) -> Result<Flow, ExecError> {
         let outer = self.variables.len();
         for node in nodes {
-            match self.node(node, dot)? {
-                Flow::On => {}
+            match self.eval_node(node, dot)? {
+                Flow::Normal => {}
                 flow => {
                     self.variables.truncate(outer);
                     return Ok(flow);
@@ -57,10 +57,10 @@ impl Evaluation<'_> {
             }
         }
         self.variables.truncate(outer);
-        Ok(Flow::On)
+        Ok(Flow::Normal)
     }
 
-    fn node(&mut self, node: &Node, dot: &Value) -> Result<Flow, Fault> {
+    fn eval_node(&mut self, node: &Node, dot: &Value) -> Result<Flow, ExecError> {
         self.spend(STEP_BYTES)?;
         match node {
             Node::Text(text) => {
@@ -68,9 +68,9 @@ impl Evaluation<'_> {
                 self.out += text;
             }
             Node::Action(pipe) => {
-                let value = self.pipe(pipe, dot)?;
+                let value = self.eval_pipe(pipe, dot)?;
                 if pipe.variables.is_empty() {
-                    let text = self.context.shown(field_of(pipe), &value);
+                    let text = self.context.shown(last_field(pipe), &value);
                     self.spend(text.len())?;
                     self.out += &text;
                 } else {
@@ -83,8 +83,8 @@ impl Evaluation<'_> {
                 otherwise,
             } => {
                 let outer = self.variables.len();
-                let value = self.bound(test, dot)?;
-                let flow = self.nodes(if truth(&value) { then } else { otherwise }, dot);
+                let value = self.eval_and_bind(test, dot)?;
+                let flow = self.eval_nodes(if is_truthy(&value) { then } else { otherwise }, dot);
                 self.variables.truncate(outer);
                 return flow;
             }
@@ -94,11 +94,11 @@ impl Evaluation<'_> {
                 otherwise,
             } => {
                 let outer = self.variables.len();
-                let value = self.bound(value, dot)?;
-                let flow = if truth(&value) {
-                    self.nodes(then, &value)
+                let value = self.eval_and_bind(value, dot)?;
+                let flow = if is_truthy(&value) {
+                    self.eval_nodes(then, &value)
                 } else {
-                    self.nodes(otherwise, dot)
+                    self.eval_nodes(otherwise, dot)
                 };
                 self.variables.truncate(outer);
                 return flow;
@@ -107,15 +107,15 @@ impl Evaluation<'_> {
                 over,
                 body,
                 otherwise,
-            } => return self.range(over, body, otherwise, dot),
+            } => return self.eval_range(over, body, otherwise, dot),
             Node::Break => return Ok(Flow::Break),
             Node::Continue => return Ok(Flow::Continue),
         }
-        Ok(Flow::On)
+        Ok(Flow::Normal)
     }
 
-    fn bound(&mut self, pipe: &Pipe, dot: &Value) -> Result<Value, Fault> {
-        let value = self.pipe(pipe, dot)?;
+    fn eval_and_bind(&mut self, pipe: &Pipe, dot: &Value) -> Result<Value, ExecError> {
+        let value = self.eval_pipe(pipe, dot)?;
         if let Some(name) = pipe.variables.first() {
             self.bind(pipe, name, value.clone());
         }
@@ -130,14 +130,14 @@ impl Evaluation<'_> {
         }
     }
 
-    fn range(
+    fn eval_range(
         &mut self,
         over: &Pipe,
         body: &[Node],
         otherwise: &[Node],
         dot: &Value,
-    ) -> Result<Flow, Fault> {
-        let value = self.pipe(over, dot)?;
+    ) -> Result<Flow, ExecError> {
+        let value = self.eval_pipe(over, dot)?;
         let pairs: Vec<(Value, Value)> = match value {
             Value::List(items) => items
                 .into_iter()
@@ -157,12 +157,12 @@ impl Evaluation<'_> {
             }
             other => {
                 let term = over.commands.first().and_then(|c| c.first());
-                let what = format!("range can't iterate over {}", kind(&other));
-                return Err(self.at(term, &what));
+                let message = format!("range can't iterate over {}", kind(&other));
+                return Err(self.error_at(term, &message));
             }
         };
         if pairs.is_empty() {
-            return self.nodes(otherwise, dot);
+            return self.eval_nodes(otherwise, dot);
         }
         for (key, value) in pairs {
             self.spend(self.variables.len())?;
@@ -175,41 +175,41 @@ impl Evaluation<'_> {
                 }
                 [] => {}
             }
-            let flow = self.nodes(body, &value)?;
+            let flow = self.eval_nodes(body, &value)?;
             self.variables.truncate(outer);
             if matches!(flow, Flow::Break) {
                 break;
             }
         }
-        Ok(Flow::On)
+        Ok(Flow::Normal)
     }
 
-    fn pipe(&mut self, pipe: &Pipe, dot: &Value) -> Result<Value, Fault> {
+    fn eval_pipe(&mut self, pipe: &Pipe, dot: &Value) -> Result<Value, ExecError> {
         let mut piped: Option<Value> = None;
         for command in &pipe.commands {
-            piped = Some(self.command(command, piped, dot)?);
+            piped = Some(self.eval_command(command, piped, dot)?);
         }
         Ok(piped.unwrap_or_default())
     }
 
-    fn command(
+    fn eval_command(
         &mut self,
         terms: &[Term],
         piped: Option<Value>,
         dot: &Value,
-    ) -> Result<Value, Fault> {
+    ) -> Result<Value, ExecError> {
         let searched = self.variables.len();
-        self.spend(terms.iter().map(|term| searched + steps_of(term)).sum())?;
+        self.spend(terms.iter().map(|term| searched + term_cost(term)).sum())?;
         let Some((first, rest)) = terms.split_first() else {
             return Ok(Value::Null);
         };
-        if let Kind::Function(name) = &first.kind {
+        if let TermKind::Function(name) = &first.kind {
             let mut arguments = Vec::with_capacity(rest.len() + 1);
             for term in rest {
-                let argument = self.term(term, dot)?;
-                let decides = functions::decides(name, &argument);
+                let argument = self.eval_term(term, dot)?;
+                let is_decisive = functions::short_circuits(name, &argument);
                 arguments.push(argument);
-                if decides {
+                if is_decisive {
                     return self.call(first, name, &arguments);
                 }
             }
@@ -220,7 +220,7 @@ impl Evaluation<'_> {
             && (!rest.is_empty() || piped.is_some())
         {
             let key = match rest.first() {
-                Some(term) => self.term(term, dot)?,
+                Some(term) => self.eval_term(term, dot)?,
                 None => piped.clone().unwrap_or_default(),
             };
             if let Some(label) = self.context.label(self.root, key.str()) {
@@ -228,39 +228,39 @@ impl Evaluation<'_> {
             }
         }
         if !rest.is_empty() || piped.is_some() {
-            return Err(self.at(Some(first), "can't give argument to non-function"));
+            return Err(self.error_at(Some(first), "can't give argument to non-function"));
         }
-        self.term(first, dot)
+        self.eval_term(first, dot)
     }
 
     /// Calls the function that a term names.
-    fn call(&mut self, term: &Term, name: &str, arguments: &[Value]) -> Result<Value, Fault> {
+    fn call(&mut self, term: &Term, name: &str, arguments: &[Value]) -> Result<Value, ExecError> {
         // Checked first: the result is only counted once it has been built.
-        if functions::padding_max(name, arguments) > self.left {
-            return Err(self.too_long());
+        if functions::padding_max(name, arguments) > self.budget {
+            return Err(self.budget_error());
         }
-        let own = self.context.call(name, arguments);
-        let called = own.unwrap_or_else(|| functions::call(name, arguments));
-        let value = called.map_err(|what| {
-            let mut fault = self.at(Some(term), &what);
-            fault.place += &format!("error calling {name}: ");
-            fault
+        let custom = self.context.call(name, arguments);
+        let result = custom.unwrap_or_else(|| functions::call(name, arguments));
+        let value = result.map_err(|message| {
+            let mut error = self.error_at(Some(term), &message);
+            error.location += &format!("error calling {name}: ");
+            error
         })?;
-        self.spend(bytes_of(&value))?;
-        self.fields(term, value)
+        self.spend(value_size(&value))?;
+        self.select_fields(term, value)
     }
 
-    fn term(&mut self, term: &Term, dot: &Value) -> Result<Value, Fault> {
-        let value = self.value(term, dot)?;
-        self.spend(bytes_of(&value))?;
+    fn eval_term(&mut self, term: &Term, dot: &Value) -> Result<Value, ExecError> {
+        let value = self.term_value(term, dot)?;
+        self.spend(value_size(&value))?;
         Ok(value)
     }
 
-    fn value(&mut self, term: &Term, dot: &Value) -> Result<Value, Fault> {
+    fn term_value(&mut self, term: &Term, dot: &Value) -> Result<Value, ExecError> {
         match &term.kind {
-            Kind::Dot => self.walk(term, dot),
-            Kind::Variable(name) if name.is_empty() => self.walk(term, self.root),
-            Kind::Variable(name) => {
+            TermKind::Dot => self.walk(term, dot),
+            TermKind::Variable(name) if name.is_empty() => self.walk(term, self.root),
+            TermKind::Variable(name) => {
                 let value = self
                     .variables
                     .iter()
@@ -269,19 +269,21 @@ impl Evaluation<'_> {
                     .map(|(_, v)| v);
                 match value {
                     Some(value) => self.walk(term, value),
-                    None => Err(self.at(Some(term), &format!("undefined variable \"${name}\""))),
+                    None => {
+                        Err(self.error_at(Some(term), &format!("undefined variable \"${name}\"")))
+                    }
                 }
             }
-            Kind::Literal(value) => Ok(value.clone()),
-            Kind::Paren(pipe) => {
-                let value = self.pipe(pipe, dot)?;
-                self.fields(term, value)
+            TermKind::Literal(value) => Ok(value.clone()),
+            TermKind::Paren(pipe) => {
+                let value = self.eval_pipe(pipe, dot)?;
+                self.select_fields(term, value)
             }
-            Kind::Function(name) => self.call(term, name, &[]),
+            TermKind::Function(name) => self.call(term, name, &[]),
         }
     }
 
-    fn fields(&self, term: &Term, value: Value) -> Result<Value, Fault> {
+    fn select_fields(&self, term: &Term, value: Value) -> Result<Value, ExecError> {
         if term.fields.is_empty() {
             Ok(value)
         } else {
@@ -289,18 +291,18 @@ impl Evaluation<'_> {
         }
     }
 
-    fn walk(&self, term: &Term, from: &Value) -> Result<Value, Fault> {
+    fn walk(&self, term: &Term, from: &Value) -> Result<Value, ExecError> {
         let mut value = from;
         for name in &term.fields {
             value = match self.context.field(value, name) {
                 Some(field) => field,
-                None => return self.absent(term, name, value),
+                None => return self.missing_field(term, name, value),
             };
         }
         Ok(value.clone())
     }
 
-    fn absent(&self, term: &Term, name: &str, value: &Value) -> Result<Value, Fault> {
+    fn missing_field(&self, term: &Term, name: &str, value: &Value) -> Result<Value, ExecError> {
         let missing = Missing {
             name,
             path: term.source(),
@@ -308,26 +310,26 @@ impl Evaluation<'_> {
             is_root: std::ptr::eq(value, self.root),
         };
         let found = self.context.absent(&missing);
-        found.map_err(|what| self.at(Some(term), &what))
+        found.map_err(|message| self.error_at(Some(term), &message))
     }
 
     /// Charges `bytes` to the budget, and fails if it is exhausted.
-    fn spend(&mut self, bytes: usize) -> Result<(), Fault> {
-        match self.left.checked_sub(bytes) {
+    fn spend(&mut self, bytes: usize) -> Result<(), ExecError> {
+        match self.budget.checked_sub(bytes) {
             Some(left) => {
-                self.left = left;
+                self.budget = left;
                 Ok(())
             }
-            None => Err(self.too_long()),
+            None => Err(self.budget_error()),
         }
     }
 
-    fn too_long(&self) -> Fault {
-        self.at(None, "it becomes too long (limit \"template work\")")
+    fn budget_error(&self) -> ExecError {
+        self.error_at(None, "it becomes too long (limit \"template work\")")
     }
 
-    fn at(&self, term: Option<&Term>, what: &str) -> Fault {
-        let place = match term {
+    fn error_at(&self, term: Option<&Term>, message: &str) -> ExecError {
+        let location = match term {
             Some(t) => format!(
                 "template: :{}:{}: executing \"\" at <{}>: ",
                 t.line,
@@ -336,15 +338,15 @@ impl Evaluation<'_> {
             ),
             None => "template: :1: executing \"\": ".to_owned(),
         };
-        Fault {
-            place,
-            what: what.to_owned(),
+        ExecError {
+            location,
+            what: message.to_owned(),
         }
     }
 }
 
 /// Returns the last field name of a single-command pipeline, or an empty string.
-fn field_of(pipe: &Pipe) -> &str {
+fn last_field(pipe: &Pipe) -> &str {
     match pipe.commands.as_slice() {
         [command] => command
             .first()
@@ -355,18 +357,18 @@ fn field_of(pipe: &Pipe) -> &str {
 }
 
 /// Estimates the cost of evaluating a term, excluding the size of its result.
-fn steps_of(term: &Term) -> usize {
+fn term_cost(term: &Term) -> usize {
     let fields = term.fields.iter().map(|name| STEP_BYTES + name.len());
     STEP_BYTES + fields.sum::<usize>()
 }
 
 /// Estimates the size of a copy of `value`, in bytes.
-fn bytes_of(value: &Value) -> usize {
+fn value_size(value: &Value) -> usize {
     match value {
         Value::String(text) => text.len(),
-        Value::List(items) => items.iter().map(|item| STEP_BYTES + bytes_of(item)).sum(),
+        Value::List(items) => items.iter().map(|item| STEP_BYTES + value_size(item)).sum(),
         Value::Map(entries) => {
-            let entry = |(key, value): &(String, Value)| STEP_BYTES + key.len() + bytes_of(value);
+            let entry = |(key, value): &(String, Value)| STEP_BYTES + key.len() + value_size(value);
             entries.iter().map(entry).sum()
         }
         _ => 0,

@@ -3,16 +3,16 @@
 use crate::json::Value;
 use crate::units::significant;
 
-const KNOWN: &[&str] = &[
+const BUILTINS: &[&str] = &[
     "and", "or", "not", "len", "index", "slice", "print", "printf", "println", "eq", "ne", "lt",
     "le", "gt", "ge", "urlquery",
 ];
 
-pub(super) fn is_known(name: &str) -> bool {
-    KNOWN.contains(&name)
+pub(super) fn is_builtin(name: &str) -> bool {
+    BUILTINS.contains(&name)
 }
 
-pub(super) fn truth(value: &Value) -> bool {
+pub(super) fn is_truthy(value: &Value) -> bool {
     match value {
         Value::Null => false,
         Value::Bool(b) => *b,
@@ -26,10 +26,10 @@ pub(super) fn truth(value: &Value) -> bool {
 
 /// Returns true if `and` or `or` short-circuits at this argument. Later arguments must not be
 /// evaluated, because they may be invalid.
-pub(super) fn decides(name: &str, argument: &Value) -> bool {
+pub(super) fn short_circuits(name: &str, argument: &Value) -> bool {
     match name {
-        "and" => !truth(argument),
-        "or" => truth(argument),
+        "and" => !is_truthy(argument),
+        "or" => is_truthy(argument),
         _ => false,
     }
 }
@@ -71,35 +71,35 @@ pub fn go_text(value: &Value) -> String {
     }
 }
 
-type Called = Result<Value, String>;
+type CallResult = Result<Value, String>;
 
-/// Checks that a function received `wanted` arguments.
+/// Checks that a function received `expected` arguments.
 ///
 /// # Errors
 /// Returns Go's message for a wrong argument count.
-pub fn takes(name: &str, wanted: usize, arguments: &[Value]) -> Result<(), String> {
+pub fn check_arity(name: &str, expected: usize, arguments: &[Value]) -> Result<(), String> {
     let given = arguments.len();
-    if given == wanted {
+    if given == expected {
         return Ok(());
     }
     Err(format!(
-        "wrong number of args for {name}: want {wanted} got {given}"
+        "wrong number of args for {name}: want {expected} got {given}"
     ))
 }
 
-pub(super) fn call(name: &str, arguments: &[Value]) -> Called {
+pub(super) fn call(name: &str, arguments: &[Value]) -> CallResult {
     match name {
-        "not" | "len" => takes(name, 1, arguments)?,
-        "ne" | "lt" | "le" | "gt" | "ge" => takes(name, 2, arguments)?,
+        "not" | "len" => check_arity(name, 1, arguments)?,
+        "ne" | "lt" | "le" | "gt" | "ge" => check_arity(name, 2, arguments)?,
         _ => {}
     }
     let arg = |i: usize| arguments.get(i).unwrap_or(&Value::Null);
     match name {
-        "not" => Ok((!truth(arg(0))).into()),
+        "not" => Ok((!is_truthy(arg(0))).into()),
         "and" | "or" => {
             let at = arguments
                 .iter()
-                .position(|argument| decides(name, argument))
+                .position(|argument| short_circuits(name, argument))
                 .unwrap_or(arguments.len().saturating_sub(1));
             Ok(arg(at).clone())
         }
@@ -112,7 +112,7 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> Called {
             Ok(format!("{}\n", words.join(" ")).into())
         }
         "printf" => Ok(printf(arg(0).str(), arguments.get(1..).unwrap_or(&[])).into()),
-        "urlquery" => Ok(query(&print(arguments)).into()),
+        "urlquery" => Ok(url_escape(&print(arguments)).into()),
         "eq" => {
             if arguments.len() < 2 {
                 return Err("missing argument for comparison".to_owned());
@@ -134,7 +134,7 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> Called {
 }
 
 /// Escapes `text` for a URL query. A space becomes `+`.
-fn query(text: &str) -> String {
+fn url_escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
@@ -148,7 +148,7 @@ fn query(text: &str) -> String {
     out
 }
 
-fn length(value: &Value) -> Called {
+fn length(value: &Value) -> CallResult {
     let n = match value {
         Value::String(s) => s.len(),
         Value::List(items) => items.len(),
@@ -159,7 +159,7 @@ fn length(value: &Value) -> Called {
     Ok(i64::try_from(n).unwrap_or(i64::MAX).into())
 }
 
-fn index(arguments: &[Value]) -> Called {
+fn index(arguments: &[Value]) -> CallResult {
     let Some((first, keys)) = arguments.split_first() else {
         return Err("index of untyped nil".to_owned());
     };
@@ -190,7 +190,7 @@ fn index(arguments: &[Value]) -> Called {
     Ok(value.clone())
 }
 
-fn slice(arguments: &[Value]) -> Called {
+fn slice(arguments: &[Value]) -> CallResult {
     let at = |i: usize, default: usize| match arguments.get(i) {
         Some(Value::Int(n)) => usize::try_from(*n).map_err(|_| format!("index out of range: {n}")),
         _ => Ok(default),
@@ -253,7 +253,7 @@ fn compare(a: &Value, b: &Value) -> Result<std::cmp::Ordering, String> {
 /// Returns the most bytes that a function adds to its arguments, for those that
 /// can multiply their size.
 pub(super) fn padding_max(name: &str, arguments: &[Value]) -> usize {
-    let text = |index: usize| arguments.get(index).map_or(0, |of| of.str().len());
+    let text = |index: usize| arguments.get(index).map_or(0, |value| value.str().len());
     let items = |index: usize| match arguments.get(index) {
         Some(Value::List(items)) => items.len(),
         _ => 0,
@@ -317,7 +317,7 @@ fn printf(format: &str, arguments: &[Value]) -> String {
             out += &format!("%!{verb}(MISSING)");
             continue;
         };
-        let mut text = formatted(verb, value, precision);
+        let mut text = format_verb(verb, value, precision);
         if sign && matches!(value, Value::Int(0..)) {
             text.insert(0, '+');
         }
@@ -331,7 +331,7 @@ fn printf(format: &str, arguments: &[Value]) -> String {
     out
 }
 
-fn formatted(verb: char, value: &Value, precision: Option<usize>) -> String {
+fn format_verb(verb: char, value: &Value, precision: Option<usize>) -> String {
     let float = |v: &Value| {
         if let Value::Float(f) = v {
             *f

@@ -9,13 +9,13 @@ pub(super) enum Token {
     Close,
     /// `.` alone.
     Dot,
-    /// `.Name`. `apart` is true if whitespace precedes it.
+    /// `.Name`. `after_space` is true if whitespace precedes it.
     Field {
         name: String,
-        apart: bool,
+        after_space: bool,
     },
     Variable(String),
-    Word(String),
+    Identifier(String),
     Literal(Value),
     Pipe,
     Comma,
@@ -27,7 +27,7 @@ pub(super) enum Token {
 
 /// A token with its 1-based line and 0-based byte column.
 #[derive(Clone, Debug)]
-pub(super) struct Placed {
+pub(super) struct PositionedToken {
     pub(super) token: Token,
     pub(super) line: usize,
     pub(super) column: usize,
@@ -35,8 +35,8 @@ pub(super) struct Placed {
 
 struct Lexer<'s> {
     source: &'s str,
-    at: usize,
-    out: Vec<Placed>,
+    offset: usize,
+    out: Vec<PositionedToken>,
     /// The offset up to which lines are counted. `line` and `line_start` describe the line at that
     /// offset.
     counted: usize,
@@ -44,10 +44,10 @@ struct Lexer<'s> {
     line_start: usize,
 }
 
-pub(super) fn lex(source: &str) -> Result<Vec<Placed>, String> {
+pub(super) fn lex(source: &str) -> Result<Vec<PositionedToken>, String> {
     let mut lexer = Lexer {
         source,
-        at: 0,
+        offset: 0,
         out: Vec::new(),
         counted: 0,
         line: 1,
@@ -59,19 +59,19 @@ pub(super) fn lex(source: &str) -> Result<Vec<Placed>, String> {
 
 impl<'s> Lexer<'s> {
     fn rest(&self) -> &'s str {
-        self.source.get(self.at..).unwrap_or("")
+        self.source.get(self.offset..).unwrap_or("")
     }
 
     fn push(&mut self, token: Token, at: usize) {
         self.count_to(at);
-        self.out.push(Placed {
+        self.out.push(PositionedToken {
             token,
             line: self.line,
             column: at - self.line_start,
         });
     }
 
-    /// Advances the line count to offset `at`, which must not precede an earlier one.
+    /// Advances the line count to offset `offset`, which must not precede an earlier one.
     fn count_to(&mut self, at: usize) {
         let passed = self.source.as_bytes().get(self.counted..at);
         for (offset, byte) in passed.unwrap_or_default().iter().enumerate() {
@@ -83,11 +83,11 @@ impl<'s> Lexer<'s> {
         self.counted = at;
     }
 
-    fn fail<T>(&self, what: &str) -> Result<T, String> {
-        let passed = self.source.as_bytes().get(self.counted..self.at);
+    fn fail<T>(&self, message: &str) -> Result<T, String> {
+        let passed = self.source.as_bytes().get(self.counted..self.offset);
         let breaks = passed.unwrap_or_default().iter().filter(|b| **b == b'\n');
         let line = self.line + breaks.count();
-        Err(format!("template: :{line}: {what}"))
+        Err(format!("template: :{line}: {message}"))
     }
 
     /// Lexes text and actions up to the end of the input.
@@ -107,15 +107,15 @@ impl<'s> Lexer<'s> {
                 text = text.trim_end();
             }
             if !text.is_empty() {
-                let at = self.at;
+                let at = self.offset;
                 self.push(Token::Text(text.to_owned()), at);
             }
-            self.at += end;
+            self.offset += end;
             if self.rest().is_empty() {
                 return Ok(());
             }
-            let at = self.at;
-            self.at += if trims { 3 } else { 2 };
+            let at = self.offset;
+            self.offset += if trims { 3 } else { 2 };
             if self.rest().trim_start().starts_with("/*") {
                 trim_next = self.comment()?;
                 continue;
@@ -129,7 +129,7 @@ impl<'s> Lexer<'s> {
         let Some(end) = self.rest().find("*/") else {
             return self.fail("unclosed comment");
         };
-        self.at += end + 2;
+        self.offset += end + 2;
         let tail = self.rest().trim_start();
         let skipped = self.rest().len() - tail.len();
         let (length, trims) = match () {
@@ -137,20 +137,20 @@ impl<'s> Lexer<'s> {
             () if tail.starts_with("}}") => (2, false),
             () => return self.fail("comment ends before closing delimiter"),
         };
-        self.at += skipped + length;
+        self.offset += skipped + length;
         Ok(trims)
     }
 
     /// Lexes an action up to its closing braces. Returns true if they trim the following
     /// whitespace.
     fn action(&mut self) -> Result<bool, String> {
-        let mut apart = true;
+        let mut after_space = true;
         loop {
-            let at = self.at;
+            let at = self.offset;
             let rest = self.rest();
             if rest.starts_with("}}") {
                 self.push(Token::Close, at);
-                self.at += 2;
+                self.offset += 2;
                 return Ok(false);
             }
             let Some(first) = rest.chars().next() else {
@@ -158,32 +158,32 @@ impl<'s> Lexer<'s> {
             };
             if first.is_whitespace() {
                 let tail = rest.trim_start();
-                self.at += rest.len() - tail.len();
+                self.offset += rest.len() - tail.len();
                 if tail.starts_with("-}}") {
-                    self.at += 3;
+                    self.offset += 3;
                     self.push(Token::Close, at);
                     return Ok(true);
                 }
-                apart = true;
+                after_space = true;
                 continue;
             }
-            let (token, length) = self.token(first, rest, apart)?;
+            let (token, length) = self.token(first, rest, after_space)?;
             if matches!(token, Token::Field { .. })
-                && let Some(wrong @ ('-' | '/')) = rest[length..].chars().next()
+                && let Some(bad @ ('-' | '/')) = rest[length..].chars().next()
             {
-                let code = u32::from(wrong);
+                let code = u32::from(bad);
                 return self.fail(&format!(
-                    "bad character U+{code:04X} {wrong:?}: a key that has it is read by \
+                    "bad character U+{code:04X} {bad:?}: a key that has it is read by \
                      {{{{index MAP \"KEY\"}}}}"
                 ));
             }
             self.push(token, at);
-            self.at += length;
-            apart = false;
+            self.offset += length;
+            after_space = false;
         }
     }
 
-    fn token(&self, first: char, rest: &str, apart: bool) -> Result<(Token, usize), String> {
+    fn token(&self, first: char, rest: &str, after_space: bool) -> Result<(Token, usize), String> {
         let word = |text: &str| {
             text.find(|c: char| !c.is_alphanumeric() && c != '_')
                 .unwrap_or(text.len())
@@ -205,7 +205,7 @@ impl<'s> Lexer<'s> {
                 length => (
                     Token::Field {
                         name: rest[1..=length].to_owned(),
-                        apart,
+                        after_space,
                     },
                     length + 1,
                 ),
@@ -222,7 +222,7 @@ impl<'s> Lexer<'s> {
                     "true" => Token::Literal(true.into()),
                     "false" => Token::Literal(false.into()),
                     "nil" => Token::Literal(Value::Null),
-                    other => Token::Word(other.to_owned()),
+                    other => Token::Identifier(other.to_owned()),
                 };
                 (token, length)
             }
@@ -258,10 +258,10 @@ impl<'s> Lexer<'s> {
                     let text = String::from_utf8_lossy(&text).into_owned();
                     return Ok((Token::Literal(text.into()), at + length));
                 }
-                '\\' => match escaped(&rest[at + length..]) {
-                    Some((meant, letters)) => {
-                        text.extend(meant);
-                        at += letters;
+                '\\' => match decode_escape(&rest[at + length..]) {
+                    Some((decoded, consumed)) => {
+                        text.extend(decoded);
+                        at += consumed;
                     }
                     None => return self.fail("invalid syntax"),
                 },
@@ -275,8 +275,8 @@ impl<'s> Lexer<'s> {
 
 /// Decodes the escape sequence after a backslash. Returns its bytes and the number of characters
 /// consumed.
-fn escaped(letters: &str) -> Option<(Vec<u8>, usize)> {
-    const SHORT: &[(char, u8)] = &[
+fn decode_escape(input: &str) -> Option<(Vec<u8>, usize)> {
+    const SIMPLE_ESCAPES: &[(char, u8)] = &[
         ('a', 7),
         ('b', 8),
         ('t', b'\t'),
@@ -287,25 +287,25 @@ fn escaped(letters: &str) -> Option<(Vec<u8>, usize)> {
         ('"', b'"'),
         ('\\', b'\\'),
     ];
-    let first = letters.chars().next()?;
+    let first = input.chars().next()?;
     let (from, length, radix) = match first {
         '0'..='7' => (0, 3, 8),
         'x' => (1, 2, 16),
         'u' => (1, 4, 16),
         'U' => (1, 8, 16),
         _ => {
-            let (_, byte) = SHORT.iter().find(|(letter, _)| *letter == first)?;
+            let (_, byte) = SIMPLE_ESCAPES.iter().find(|(letter, _)| *letter == first)?;
             return Some((vec![*byte], 1));
         }
     };
-    let digits = letters.get(from..from + length)?;
+    let digits = input.get(from..from + length)?;
     if !digits.chars().all(|digit| digit.is_digit(radix)) {
         return None;
     }
     let code = u32::from_str_radix(digits, radix).ok()?;
-    let meant = match first {
+    let decoded = match first {
         'u' | 'U' => char::from_u32(code)?.to_string().into_bytes(),
         _ => vec![u8::try_from(code).ok()?],
     };
-    Some((meant, from + length))
+    Some((decoded, from + length))
 }

@@ -19,7 +19,7 @@ use std::fmt;
 use tree::Node;
 
 pub use docker::Docker;
-pub use functions::{go_text, kind, takes};
+pub use functions::{check_arity, go_text, kind};
 
 /// A parsed template.
 #[derive(Debug)]
@@ -29,8 +29,8 @@ pub struct Template {
 
 /// A template execution error, displayed in Go's format.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault {
-    place: String,
+pub struct ExecError {
+    location: String,
     /// The message without the position.
     pub what: String,
 }
@@ -103,7 +103,7 @@ impl Template {
     ///
     /// # Errors
     /// Fails if a field is missing, a function fails, or the work limit is exceeded.
-    pub fn execute(&self, data: &Value, context: &dyn Context) -> Result<String, Fault> {
+    pub fn execute(&self, data: &Value, context: &dyn Context) -> Result<String, ExecError> {
         self.execute_within(data, context, &mut { eval::BYTES_MAX })
     }
 
@@ -114,16 +114,16 @@ impl Template {
         data: &Value,
         context: &dyn Context,
         budget: &mut usize,
-    ) -> Result<String, Fault> {
+    ) -> Result<String, ExecError> {
         eval::execute(&self.body, data, context, budget)
     }
 }
 
-impl std::error::Error for Fault {}
+impl std::error::Error for ExecError {}
 
-impl fmt::Display for Fault {
+impl fmt::Display for ExecError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.place, self.what)
+        write!(f, "{}{}", self.location, self.what)
     }
 }
 
@@ -134,7 +134,7 @@ mod tests {
     fn fill(template: &str) -> Result<String, String> {
         let data = Value::parse(br#"{"L":["a","b"],"M":{"x":"1"}}"#).unwrap();
         let filled = Template::parse(template, &[])?.execute(&data, &Docker);
-        filled.map_err(|fault| fault.to_string())
+        filled.map_err(|error| error.to_string())
     }
 
     #[test]
@@ -148,8 +148,8 @@ mod tests {
             "{{range 9000000000}}{{end}}",
             "{{range 9000}}{{range 9000}}{{range 9000}}{{end}}{{end}}{{end}}",
         ] {
-            let refused = fill(endless).unwrap_err();
-            assert!(refused.contains("it becomes too long"), "{refused}");
+            let result = fill(endless).unwrap_err();
+            assert!(result.contains("it becomes too long"), "{result}");
         }
         assert_eq!(fill("{{range 3}}{{.}}{{end}}").as_deref(), Ok("012"));
     }
@@ -159,9 +159,9 @@ mod tests {
         let text = r#"{{"\u00e9\x41\101\U0001F41D\xc3\xa9 \t\"\\"}}"#;
         assert_eq!(fill(text).as_deref(), Ok("éAA🐝é \t\"\\"));
         for wrong in [r"\d", r"\u00", r"\x+1", r"\400", r"\ud800", r"\'"] {
-            let refused = fill(&format!("{{{{\"{wrong}\"}}}}"));
-            let why = "template: :1: invalid syntax".to_owned();
-            assert_eq!(refused, Err(why), "{wrong}");
+            let result = fill(&format!("{{{{\"{wrong}\"}}}}"));
+            let expected = "template: :1: invalid syntax".to_owned();
+            assert_eq!(result, Err(expected), "{wrong}");
         }
     }
 
@@ -182,17 +182,17 @@ mod tests {
 
     #[test]
     fn errors_do_not_reveal_data_values() {
-        let refused = fill("{{range .M.x}}{{end}}").unwrap_err();
+        let result = fill("{{range .M.x}}{{end}}").unwrap_err();
         assert!(
-            refused.ends_with("range can't iterate over string"),
-            "{refused}"
+            result.ends_with("range can't iterate over string"),
+            "{result}"
         );
         assert_eq!(fill("{{.M.other}}").as_deref(), Ok("<no value>"));
         assert!(fill("{{.Other}}").is_err());
-        let refused = fill("{{.L.Name}}").unwrap_err();
-        let wanted = "template: :1:2: executing \"\" at <.L.Name>: \
+        let result = fill("{{.L.Name}}").unwrap_err();
+        let expected = "template: :1:2: executing \"\" at <.L.Name>: \
                       can't evaluate field Name in type []interface {}";
-        assert_eq!(refused, wanted);
+        assert_eq!(result, expected);
         assert!(fill("{{json .}}").is_err(), "it is not Go's own");
     }
 }

@@ -1,17 +1,17 @@
 //! Parses template tokens into a syntax tree.
 
 use super::functions;
-use super::lex::{Placed, Token};
-use super::tree::{Kind, Node, Pipe, Term};
+use super::lex::{PositionedToken, Token};
+use super::tree::{Node, Pipe, Term, TermKind};
 
 /// Maximum nesting of parentheses and blocks. Templates are untrusted, and each level uses stack.
 const DEPTH_MAX: usize = 100;
 
 pub(super) struct Parser<'a> {
-    tokens: Vec<Placed>,
+    tokens: Vec<PositionedToken>,
     /// Function names allowed in addition to Go's built-ins.
     functions: &'a [&'a str],
-    at: usize,
+    position: usize,
     line: usize,
     depth: usize,
     /// Number of open `range` blocks.
@@ -20,7 +20,7 @@ pub(super) struct Parser<'a> {
 
 /// What ended a block.
 #[derive(PartialEq)]
-enum Ending {
+enum BlockEnd {
     End,
     Else,
     /// `{{else if …}}` or `{{else with …}}`. The keyword after `else` is the next token.
@@ -29,11 +29,11 @@ enum Ending {
 }
 
 impl<'a> Parser<'a> {
-    pub(super) fn new(tokens: Vec<Placed>, functions: &'a [&'a str]) -> Self {
+    pub(super) fn new(tokens: Vec<PositionedToken>, functions: &'a [&'a str]) -> Self {
         Self {
             tokens,
             functions,
-            at: 0,
+            position: 0,
             line: 1,
             depth: 0,
             ranges: 0,
@@ -43,30 +43,30 @@ impl<'a> Parser<'a> {
     pub(super) fn template(mut self) -> Result<Vec<Node>, String> {
         let (nodes, ending) = self.block()?;
         match ending {
-            Ending::Eof => Ok(nodes),
-            Ending::End => self.fail("unexpected {{end}}"),
+            BlockEnd::Eof => Ok(nodes),
+            BlockEnd::End => self.fail("unexpected {{end}}"),
             _ => self.fail("unexpected {{else}}"),
         }
     }
 
-    fn fail<T>(&self, what: &str) -> Result<T, String> {
-        Err(format!("template: :{}: {what}", self.line))
+    fn fail<T>(&self, message: &str) -> Result<T, String> {
+        Err(format!("template: :{}: {message}", self.line))
     }
 
     fn peek(&self) -> Option<&Token> {
-        self.tokens.get(self.at).map(|p| &p.token)
+        self.tokens.get(self.position).map(|p| &p.token)
     }
 
-    fn next(&mut self) -> Option<Placed> {
-        let placed = self.tokens.get(self.at).cloned();
-        if let Some(placed) = &placed {
-            self.line = placed.line;
-            self.at += 1;
+    fn next_token(&mut self) -> Option<PositionedToken> {
+        let positioned = self.tokens.get(self.position).cloned();
+        if let Some(positioned) = &positioned {
+            self.line = positioned.line;
+            self.position += 1;
         }
-        placed
+        positioned
     }
 
-    fn deeper(&mut self) -> Result<(), String> {
+    fn descend(&mut self) -> Result<(), String> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             self.fail("max expression depth exceeded")
@@ -75,36 +75,36 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn block(&mut self) -> Result<(Vec<Node>, Ending), String> {
-        self.deeper()?;
+    fn block(&mut self) -> Result<(Vec<Node>, BlockEnd), String> {
+        self.descend()?;
         let mut nodes = Vec::new();
         loop {
-            let Some(placed) = self.next() else {
+            let Some(positioned) = self.next_token() else {
                 self.depth -= 1;
-                return Ok((nodes, Ending::Eof));
+                return Ok((nodes, BlockEnd::Eof));
             };
-            if let Token::Text(text) = placed.token {
+            if let Token::Text(text) = positioned.token {
                 nodes.push(Node::Text(text));
                 continue;
             }
             let keyword = match self.peek() {
-                Some(Token::Word(word)) => word.clone(),
+                Some(Token::Identifier(word)) => word.clone(),
                 _ => String::new(),
             };
             let ending = match keyword.as_str() {
-                "end" => Ending::End,
-                "else" => Ending::Else,
+                "end" => BlockEnd::End,
+                "else" => BlockEnd::Else,
                 _ => {
                     nodes.push(self.action(&keyword)?);
                     continue;
                 }
             };
-            self.next();
+            self.next_token();
             self.depth -= 1;
-            if ending == Ending::Else
-                && matches!(self.peek(), Some(Token::Word(w)) if w == "if" || w == "with")
+            if ending == BlockEnd::Else
+                && matches!(self.peek(), Some(Token::Identifier(w)) if w == "if" || w == "with")
             {
-                return Ok((nodes, Ending::ElseChained));
+                return Ok((nodes, BlockEnd::ElseChained));
             }
             self.close()?;
             return Ok((nodes, ending));
@@ -112,7 +112,7 @@ impl<'a> Parser<'a> {
     }
 
     fn close(&mut self) -> Result<(), String> {
-        match self.next().map(|p| p.token) {
+        match self.next_token().map(|p| p.token) {
             Some(Token::Close) => Ok(()),
             _ => self.fail("unexpected operand in command"),
         }
@@ -121,11 +121,11 @@ impl<'a> Parser<'a> {
     fn action(&mut self, keyword: &str) -> Result<Node, String> {
         match keyword {
             "if" | "with" | "range" => {
-                self.next();
+                self.next_token();
                 self.control(keyword)
             }
             "break" | "continue" => {
-                self.next();
+                self.next_token();
                 self.close()?;
                 if self.ranges == 0 {
                     return self.fail(&format!("{{{{{keyword}}}}} outside {{{{range}}}}"));
@@ -153,19 +153,19 @@ impl<'a> Parser<'a> {
         let (body, ending) = self.block()?;
         self.ranges -= opened;
         let otherwise = match ending {
-            Ending::End => Vec::new(),
-            Ending::Eof => return self.fail("unexpected EOF"),
-            Ending::Else => match self.block()? {
-                (nodes, Ending::End) => nodes,
-                (_, Ending::Eof) => return self.fail("unexpected EOF"),
+            BlockEnd::End => Vec::new(),
+            BlockEnd::Eof => return self.fail("unexpected EOF"),
+            BlockEnd::Else => match self.block()? {
+                (nodes, BlockEnd::End) => nodes,
+                (_, BlockEnd::Eof) => return self.fail("unexpected EOF"),
                 _ => return self.fail("expected end; found {{else}}"),
             },
-            Ending::ElseChained => {
-                let chained = match self.next().map(|p| p.token) {
-                    Some(Token::Word(word)) => word,
+            BlockEnd::ElseChained => {
+                let chained = match self.next_token().map(|p| p.token) {
+                    Some(Token::Identifier(word)) => word,
                     _ => return self.fail("unexpected {{else}}"),
                 };
-                self.deeper()?;
+                self.descend()?;
                 let chained = self.control(&chained)?;
                 self.depth -= 1;
                 vec![chained]
@@ -192,7 +192,7 @@ impl<'a> Parser<'a> {
 
     /// Parses a pipeline without consuming its closing token.
     fn pipe(&mut self, context: &str) -> Result<Pipe, String> {
-        self.deeper()?;
+        self.descend()?;
         let (variables, assigns) = self.declaration();
         let mut commands = Vec::new();
         let mut command = Vec::new();
@@ -212,7 +212,7 @@ impl<'a> Parser<'a> {
                     });
                 }
                 Some(Token::Pipe) => {
-                    self.next();
+                    self.next_token();
                     if command.is_empty() {
                         return self.fail(&format!("missing value for {context}"));
                     }
@@ -225,7 +225,7 @@ impl<'a> Parser<'a> {
 
     /// Parses `$x :=`, `$k, $v :=` or `$x =` if present. Returns the names, and true for `=`.
     fn declaration(&mut self) -> (Vec<String>, bool) {
-        let token = |ahead: usize| self.tokens.get(self.at + ahead).map(|p| &p.token);
+        let token = |ahead: usize| self.tokens.get(self.position + ahead).map(|p| &p.token);
         let (names, used) = match (token(0), token(1), token(2)) {
             (Some(Token::Variable(k)), Some(Token::Comma), Some(Token::Variable(v))) => {
                 (vec![k.clone(), v.clone()], 3)
@@ -238,46 +238,50 @@ impl<'a> Parser<'a> {
             Some(Token::Assign) => true,
             _ => return (Vec::new(), false),
         };
-        self.at += used + 1;
+        self.position += used + 1;
         (names, assigns)
     }
 
     fn term(&mut self) -> Result<Term, String> {
-        let Some(Placed {
+        let Some(PositionedToken {
             token,
             line,
             column,
-        }) = self.next()
+        }) = self.next_token()
         else {
             return self.fail("unclosed action");
         };
         let mut fields = Vec::new();
         let kind = match token {
-            Token::Dot => Kind::Dot,
+            Token::Dot => TermKind::Dot,
             Token::Field { name, .. } => {
                 fields.push(name);
-                Kind::Dot
+                TermKind::Dot
             }
-            Token::Variable(name) => Kind::Variable(name),
-            Token::Literal(value) => Kind::Literal(value),
-            Token::Word(name)
-                if functions::is_known(&name) || self.functions.contains(&name.as_str()) =>
+            Token::Variable(name) => TermKind::Variable(name),
+            Token::Literal(value) => TermKind::Literal(value),
+            Token::Identifier(name)
+                if functions::is_builtin(&name) || self.functions.contains(&name.as_str()) =>
             {
-                Kind::Function(name)
+                TermKind::Function(name)
             }
-            Token::Word(name) => return self.fail(&format!("function {name:?} not defined")),
+            Token::Identifier(name) => return self.fail(&format!("function {name:?} not defined")),
             Token::ParenOpen => {
                 let pipe = self.pipe("parenthesized pipeline")?;
-                match self.next().map(|p| p.token) {
-                    Some(Token::ParenClose) => Kind::Paren(Box::new(pipe)),
+                match self.next_token().map(|p| p.token) {
+                    Some(Token::ParenClose) => TermKind::Paren(Box::new(pipe)),
                     _ => return self.fail("unclosed left paren"),
                 }
             }
             _ => return self.fail("unexpected token in command"),
         };
-        while let Some(Token::Field { name, apart: false }) = self.peek() {
+        while let Some(Token::Field {
+            name,
+            after_space: false,
+        }) = self.peek()
+        {
             fields.push(name.clone());
-            self.at += 1;
+            self.position += 1;
         }
         Ok(Term {
             kind,

@@ -38,7 +38,7 @@ pub(super) struct Pipe {
 /// An operand with its 1-based line and 0-based byte column.
 #[derive(Debug)]
 pub(super) struct Term {
-    pub(super) kind: Kind,
+    pub(super) kind: TermKind,
     /// Field names read from it, outermost first.
     pub(super) fields: Vec<String>,
     pub(super) line: usize,
@@ -46,7 +46,7 @@ pub(super) struct Term {
 }
 
 #[derive(Debug)]
-pub(super) enum Kind {
+pub(super) enum TermKind {
     Dot,
     Variable(String),
     Function(String),
@@ -58,13 +58,13 @@ impl Term {
     /// Returns the term's source text, for error messages.
     pub(super) fn source(&self) -> String {
         let head = match &self.kind {
-            Kind::Dot if self.fields.is_empty() => ".".to_owned(),
-            Kind::Dot => String::new(),
-            Kind::Variable(name) => format!("${name}"),
-            Kind::Function(name) => name.clone(),
-            Kind::Literal(Value::String(s)) => format!("{s:?}"),
-            Kind::Literal(value) => functions::go_text(value),
-            Kind::Paren(_) => "(...)".to_owned(),
+            TermKind::Dot if self.fields.is_empty() => ".".to_owned(),
+            TermKind::Dot => String::new(),
+            TermKind::Variable(name) => format!("${name}"),
+            TermKind::Function(name) => name.clone(),
+            TermKind::Literal(Value::String(s)) => format!("{s:?}"),
+            TermKind::Literal(value) => functions::go_text(value),
+            TermKind::Paren(_) => "(...)".to_owned(),
         };
         self.fields
             .iter()

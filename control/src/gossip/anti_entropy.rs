@@ -5,9 +5,9 @@
 //! A digest covers the live members and the versions of their records. Dead members are left out,
 //! so that they eventually expire everywhere.
 
-use super::drop_counters::Why;
+use super::drop_counters::DropReason;
 use super::identity::Identity;
-use super::message::{BUCKETS, Entry, Say};
+use super::message::{BUCKETS, DigestEntry, GossipMessage};
 use super::record::Stamp;
 use super::swim::is_down;
 use super::{Gossip, NODES_MAX};
@@ -17,45 +17,49 @@ use foca::Member;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Interval between comparisons with a random neighbour, in ms.
-const QUIET_EVERY: u64 = 30_000;
-/// The comparison interval within [`LATELY`] of a change, in ms.
-const BUSY_EVERY: u64 = 5_000;
+const IDLE_INTERVAL_MS: u64 = 30_000;
+/// The comparison interval within [`RECENT_MS`] of a change, in ms.
+const BUSY_INTERVAL_MS: u64 = 5_000;
 /// How long a change counts as recent, in ms.
-const LATELY: u64 = 20_000;
+const RECENT_MS: u64 = 20_000;
 /// Expected number of members that compare at once with a member that came up.
-const GREETERS: usize = 6;
+const JOIN_SYNC_PEERS: usize = 6;
 /// Minimum interval between such comparisons on one node, in ms. Many members may come up at once.
-const REST: u64 = 250;
+const JOIN_SYNC_GAP_MS: u64 = 250;
 /// Maximum number of entries in a response. The rest follow in the next comparison.
 const ENTRIES_MAX: usize = 8_192;
 
 #[derive(Default)]
-pub(super) struct Sync {
-    at: Option<Millis>,
+pub(super) struct AntiEntropy {
+    next_at: Option<Millis>,
     changed_at: Option<Millis>,
-    greeted_at: Option<Millis>,
+    join_synced_at: Option<Millis>,
 }
 
-impl Sync {
+impl AntiEntropy {
     pub(super) fn due(&self) -> Option<Millis> {
-        self.at
+        self.next_at
     }
 
     pub(super) fn stop(&mut self) {
-        self.at = None;
+        self.next_at = None;
     }
 
-    pub(super) fn something_changed(&mut self, now: Millis) {
+    pub(super) fn record_change(&mut self, now: Millis) {
         self.changed_at = Some(now);
-        let soon = now.plus(BUSY_EVERY);
-        if self.at.is_some_and(|at| at > soon) {
-            self.at = Some(soon);
+        let soon = now.plus(BUSY_INTERVAL_MS);
+        if self.next_at.is_some_and(|at| at > soon) {
+            self.next_at = Some(soon);
         }
     }
 
-    fn every(&self, now: Millis) -> u64 {
-        let is_busy = self.changed_at.is_some_and(|at| now.since(at) < LATELY);
-        if is_busy { BUSY_EVERY } else { QUIET_EVERY }
+    fn interval_ms(&self, now: Millis) -> u64 {
+        let is_busy = self.changed_at.is_some_and(|at| now.since(at) < RECENT_MS);
+        if is_busy {
+            BUSY_INTERVAL_MS
+        } else {
+            IDLE_INTERVAL_MS
+        }
     }
 }
 
@@ -63,113 +67,121 @@ impl Gossip {
     /// Handles a member that came up. A few random members compare with it at once, and a node that
     /// was alone always does. This gives a new node the full state and reconciles the sides of a
     /// partition.
-    pub(super) fn compare_with_new(&mut self, now: Millis, contact: Contact) {
-        self.sync.something_changed(now);
-        self.sync.at.get_or_insert(now.plus(BUSY_EVERY));
-        let is_rested = self.sync.greeted_at.is_none_or(|at| now.since(at) >= REST);
-        if is_rested && self.random.below(self.active.len()) < GREETERS {
-            self.sync.greeted_at = Some(now);
-            let root = root(&self.buckets());
-            self.say(contact, &Say::Root(root));
+    pub(super) fn sync_with_new_member(&mut self, now: Millis, contact: Contact) {
+        self.anti_entropy.record_change(now);
+        self.anti_entropy
+            .next_at
+            .get_or_insert(now.plus(BUSY_INTERVAL_MS));
+        let is_allowed = self
+            .anti_entropy
+            .join_synced_at
+            .is_none_or(|at| now.since(at) >= JOIN_SYNC_GAP_MS);
+        if is_allowed && self.random.below(self.active.len()) < JOIN_SYNC_PEERS {
+            self.anti_entropy.join_synced_at = Some(now);
+            let root = root_hash(&self.bucket_hashes());
+            self.send(contact, &GossipMessage::RootHash(root));
         }
     }
 
-    pub(super) fn compare_if_due(&mut self, now: Millis) {
-        if self.sync.at.is_none_or(|at| at > now) {
+    pub(super) fn sync_if_due(&mut self, now: Millis) {
+        if self.anti_entropy.next_at.is_none_or(|at| at > now) {
             return;
         }
-        self.sync.at = None;
-        let near = self.swim.neighbours();
-        if near.is_empty() {
+        self.anti_entropy.next_at = None;
+        let neighbours = self.swim.neighbours();
+        if neighbours.is_empty() {
             return;
         }
-        let contact = near[self.random.below(near.len())].contact();
-        self.drop_strangers();
-        let every = self.sync.every(now);
-        let jitter = self.random.below(every as usize / 4) as u64;
-        self.sync.at = Some(now.plus(every - every / 8 + jitter));
-        let root = root(&self.buckets());
-        self.say(contact, &Say::Root(root));
+        let contact = neighbours[self.random.below(neighbours.len())].contact();
+        self.drop_orphan_records();
+        let interval = self.anti_entropy.interval_ms(now);
+        let jitter = self.random.below(interval as usize / 4) as u64;
+        self.anti_entropy.next_at = Some(now.plus(interval - interval / 8 + jitter));
+        let root = root_hash(&self.bucket_hashes());
+        self.send(contact, &GossipMessage::RootHash(root));
     }
 
-    pub(super) fn hear(&mut self, now: Millis, from: &NodeId, said: Say) {
-        match said {
-            Say::News(deltas) => self.take_deltas(now, from, deltas, true),
-            Say::Records(deltas) => self.take_deltas(now, from, deltas, false),
-            Say::Want(mut nodes) => {
+    pub(super) fn handle_message(&mut self, now: Millis, from: &NodeId, message: GossipMessage) {
+        match message {
+            GossipMessage::Updates(deltas) => self.merge_deltas(now, from, deltas, true),
+            GossipMessage::Records(deltas) => self.merge_deltas(now, from, deltas, false),
+            GossipMessage::RequestRecords(mut nodes) => {
                 nodes.truncate(NODES_MAX);
                 self.send_records(from, nodes);
             }
-            Say::Root(theirs) => {
-                let own = self.buckets();
-                if root(&own) != theirs {
-                    self.answer(from, &Say::Buckets(own.to_vec()));
+            GossipMessage::RootHash(theirs) => {
+                let own = self.bucket_hashes();
+                if root_hash(&own) != theirs {
+                    self.reply(from, &GossipMessage::Buckets(own.to_vec()));
                 }
             }
-            Say::Buckets(theirs) => self.hear_buckets(from, &theirs),
-            Say::Entries { buckets, entries } => {
-                self.hear_entries(now, from, &entries);
-                self.answer_entries(from, &buckets, &entries);
+            GossipMessage::Buckets(theirs) => self.handle_buckets(from, &theirs),
+            GossipMessage::Entries { buckets, entries } => {
+                self.merge_entries(now, from, &entries);
+                self.send_missing_entries(from, &buckets, &entries);
             }
-            Say::Lacking(entries) => self.hear_entries(now, from, &entries),
-            Say::Down(mut members) => {
+            GossipMessage::MissingEntries(entries) => self.merge_entries(now, from, &entries),
+            GossipMessage::Down(mut members) => {
                 members.retain(|member| is_down(member) && member.id().node != self.me);
-                members.retain(|member| self.swim.known(&member.id().node).is_some());
-                let members = self.vet(now, from, members);
-                self.swim.learn(now, &members);
+                members.retain(|member| self.swim.member(&member.id().node).is_some());
+                let members = self.filter_untrusted(now, from, members);
+                self.swim.merge_members(now, &members);
             }
-            Say::Superseded(known) => {
-                self.claim(now, &known);
+            GossipMessage::Superseded(known) => {
+                self.handle_claim(now, &known);
                 if let Some(contact) = self.contact(from).cloned() {
-                    self.greet_later(now, contact);
+                    self.announce_after_renewal(now, contact);
                 }
             }
-            Say::Translated(seen) => self.hear_translated(from, seen),
-            Say::LastHeard { node, ago_ms } => self.note_witness(now, node, ago_ms),
+            GossipMessage::NatDetected(translation) => self.handle_nat_notice(from, translation),
+            GossipMessage::LastHeard { node, ago_ms } => self.record_witness(now, node, ago_ms),
         }
     }
 
-    fn hear_buckets(&mut self, from: &NodeId, theirs: &[u64]) {
-        let own = self.buckets();
+    fn handle_buckets(&mut self, from: &NodeId, theirs: &[u64]) {
+        let own = self.bucket_hashes();
         let mut buckets = Vec::new();
         let mut entries = Vec::new();
         if theirs.len() != BUCKETS {
-            self.refused.note(Why::Unreadable, from);
+            self.drops.record(DropReason::Unreadable, from);
             return;
         }
-        let mut lines: BTreeMap<usize, Vec<Entry>> = BTreeMap::new();
-        for line in self.lines() {
-            lines.entry(bucket(&line.id.node)).or_default().push(line);
+        let mut local: BTreeMap<usize, Vec<DigestEntry>> = BTreeMap::new();
+        for item in self.digest_entries() {
+            local
+                .entry(bucket_of(&item.id.node))
+                .or_default()
+                .push(item);
         }
         for n in (0..BUCKETS).filter(|n| own[*n] != theirs[*n]) {
             if entries.len() < ENTRIES_MAX {
                 buckets.push(n as u8);
-                entries.extend(lines.remove(&n).unwrap_or_default());
+                entries.extend(local.remove(&n).unwrap_or_default());
             }
         }
         if !buckets.is_empty() {
-            self.answer(from, &Say::Entries { buckets, entries });
+            self.reply(from, &GossipMessage::Entries { buckets, entries });
         }
     }
 
     /// Merges a peer's entries: learns the live members, requests records that are newer there, and
     /// sends those that are newer here.
-    fn hear_entries(&mut self, now: Millis, from: &NodeId, entries: &[Entry]) {
+    fn merge_entries(&mut self, now: Millis, from: &NodeId, entries: &[DigestEntry]) {
         let known: BTreeMap<NodeId, Member<Identity>> = self
             .swim
-            .everyone()
+            .all_members()
             .map(|member| (member.id().node.clone(), member.clone()))
             .collect();
         let (mut alive, mut down) = (Vec::new(), Vec::new());
         let (mut wanted, mut newer) = (Vec::new(), Vec::new());
-        let mut room = NODES_MAX.saturating_sub(known.len());
+        let mut capacity = NODES_MAX.saturating_sub(known.len());
         for entry in entries.iter().take(ENTRIES_MAX) {
             let node = &entry.id.node;
             if self.removed.contains(node) {
                 continue;
             }
             if *node == self.me {
-                self.claim(now, &entry.id);
+                self.handle_claim(now, &entry.id);
             } else {
                 match known.get(node) {
                     Some(member) if is_down(member) && !entry.id.replaces(member.id()) => {
@@ -177,9 +189,9 @@ impl Gossip {
                         continue;
                     }
                     Some(member) if !entry.id.replaces(member.id()) => {}
-                    None if room == 0 => continue,
+                    None if capacity == 0 => continue,
                     known => {
-                        room -= usize::from(known.is_none());
+                        capacity -= usize::from(known.is_none());
                         alive.push(Member::alive(entry.id.clone()));
                     }
                 }
@@ -191,68 +203,68 @@ impl Gossip {
                 newer.push(node.clone());
             }
         }
-        let alive = self.vet(now, from, alive);
-        self.swim.learn(now, &alive);
+        let alive = self.filter_untrusted(now, from, alive);
+        self.swim.merge_members(now, &alive);
         if !down.is_empty() {
-            self.answer(from, &Say::Down(down));
+            self.reply(from, &GossipMessage::Down(down));
         }
-        self.ask(now, from, wanted);
+        self.request_records(now, from, wanted);
         self.send_records(from, newer);
     }
 
     /// Sends the entries in these buckets that the peer lacks or has in an older version.
-    fn answer_entries(&mut self, from: &NodeId, buckets: &[u8], entries: &[Entry]) {
+    fn send_missing_entries(&mut self, from: &NodeId, buckets: &[u8], entries: &[DigestEntry]) {
         let buckets: BTreeSet<usize> = buckets.iter().map(|n| usize::from(*n)).collect();
         let theirs: BTreeMap<&NodeId, &Identity> = entries
             .iter()
             .map(|entry| (&entry.id.node, &entry.id))
             .collect();
-        let mut lines = self.lines();
-        lines.retain(|line| {
+        let mut local = self.digest_entries();
+        local.retain(|item| {
             let is_newer = theirs
-                .get(&line.id.node)
-                .is_none_or(|id| line.id.replaces(id));
-            is_newer && buckets.contains(&bucket(&line.id.node))
+                .get(&item.id.node)
+                .is_none_or(|id| item.id.replaces(id));
+            is_newer && buckets.contains(&bucket_of(&item.id.node))
         });
-        lines.truncate(ENTRIES_MAX);
-        if !lines.is_empty() {
+        local.truncate(ENTRIES_MAX);
+        if !local.is_empty() {
             // The peer then requests the records that it lacks.
-            self.answer(from, &Say::Lacking(lines));
+            self.reply(from, &GossipMessage::MissingEntries(local));
         }
     }
 
-    fn answer(&mut self, to: &NodeId, said: &Say) {
+    fn reply(&mut self, to: &NodeId, message: &GossipMessage) {
         if let Some(contact) = self.contact(to).cloned() {
-            self.say(contact, said);
+            self.send(contact, message);
         }
     }
 
     /// Returns the digest entries of all live members, including this node.
-    fn lines(&self) -> Vec<Entry> {
+    fn digest_entries(&self) -> Vec<DigestEntry> {
         let all = self.swim.active().chain([self.swim.me()]);
         let all = all.filter(|id| !self.removed.contains(&id.node));
-        all.map(|id| Entry {
+        all.map(|id| DigestEntry {
             id: id.clone(),
             stamp: self.stamp(&id.node),
         })
         .collect()
     }
 
-    fn buckets(&self) -> [u64; BUCKETS] {
+    fn bucket_hashes(&self) -> [u64; BUCKETS] {
         let mut buckets = [0u64; BUCKETS];
         let all = self.swim.active().chain([self.swim.me()]);
         for id in all.filter(|id| !self.removed.contains(&id.node)) {
             let stamp = self.stamp(&id.node);
-            let line = hash([
+            let item = hash([
                 id.node.0.as_bytes(),
                 &id.incarnation.to_le_bytes(),
-                &id.life.to_le_bytes(),
+                &id.boot_id.to_le_bytes(),
                 &stamp.epoch.to_le_bytes(),
                 &stamp.version.to_le_bytes(),
             ]);
             // A sum does not depend on the order.
-            let bucket = &mut buckets[bucket(&id.node)];
-            *bucket = bucket.wrapping_add(line);
+            let bucket = &mut buckets[bucket_of(&id.node)];
+            *bucket = bucket.wrapping_add(item);
         }
         buckets
     }
@@ -264,39 +276,39 @@ impl Gossip {
     }
 
     /// Drops the records of nodes that SWIM no longer tracks.
-    fn drop_strangers(&mut self) {
+    fn drop_orphan_records(&mut self) {
         let known: BTreeSet<&NodeId> = self
             .swim
-            .everyone()
+            .all_members()
             .map(|member| &member.id().node)
             .chain([&self.me])
             .collect();
-        let strangers: Vec<NodeId> = self
+        let orphans: Vec<NodeId> = self
             .records
             .keys()
             .filter(|node| !known.contains(node))
             .cloned()
             .collect();
-        for node in strangers {
+        for node in orphans {
             self.drop_record(&node);
         }
     }
 }
 
-fn root(buckets: &[u64; BUCKETS]) -> u64 {
+fn root_hash(buckets: &[u64; BUCKETS]) -> u64 {
     let bytes: Vec<u8> = buckets.iter().flat_map(|sum| sum.to_le_bytes()).collect();
     hash([&bytes[..]])
 }
 
-fn bucket(node: &NodeId) -> usize {
+fn bucket_of(node: &NodeId) -> usize {
     (hash([node.0.as_bytes()]) % BUCKETS as u64) as usize
 }
 
 /// Computes an FNV-1a hash, which is the same on every architecture. It is not collision-resistant,
 /// but an attacker could only hide updates from itself.
-fn hash<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> u64 {
+fn hash<'a>(slices: impl IntoIterator<Item = &'a [u8]>) -> u64 {
     let mut sum = 0xcbf2_9ce4_8422_2325u64;
-    for byte in pieces.into_iter().flatten() {
+    for byte in slices.into_iter().flatten() {
         sum = (sum ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
     }
     // Mix in the upper bits, which are better distributed than the lower ones.

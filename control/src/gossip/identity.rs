@@ -8,18 +8,20 @@ use crate::wire::Contact;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
-/// One identity of a node. The larger in (incarnation, leaving, life, address)
+/// One identity of a node. The larger in (incarnation, leaving, boot ID, address)
 /// replaces the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Written", into = "Written")]
 pub(super) struct Identity {
     /// The compact form of the node ID. It is the same for all identities of a node and cheap to
     /// compare.
-    pub code: Code,
+    #[serde(rename = "code")]
+    pub key: NodeKey,
     pub node: NodeId,
     pub addr: SocketAddr,
     /// Chosen at random at every start. Distinguishes a node's earlier runs from a clone.
-    pub life: u32,
+    #[serde(rename = "life")]
+    pub boot_id: u32,
     /// Raised only by the node itself: when its address changes, when it was declared dead, and
     /// when it sees a higher identity of its own.
     pub incarnation: u64,
@@ -29,12 +31,12 @@ pub(super) struct Identity {
 
 impl Identity {
     /// Returns a placeholder identity for a node of which only the address is known.
-    pub(super) fn stranger(contact: &Contact) -> Self {
+    pub(super) fn placeholder(contact: &Contact) -> Self {
         Self {
-            code: Code::of(&contact.node),
+            key: NodeKey::new(&contact.node),
             node: contact.node.clone(),
             addr: contact.addr,
-            life: 0,
+            boot_id: 0,
             incarnation: 0,
             is_leaving: false,
         }
@@ -53,23 +55,24 @@ impl Identity {
     }
 
     fn rank(&self) -> (u64, bool, u32, SocketAddr) {
-        (self.incarnation, self.is_leaving, self.life, self.addr)
+        (self.incarnation, self.is_leaving, self.boot_id, self.addr)
     }
 }
 
 /// Returns the highest incarnation accepted from a third party for a node last `known` at that
 /// incarnation. No correct node comes near the bound. Beyond it a malicious peer advances only by
 /// `step`, so it never reaches the maximum value, which could not be refuted.
-pub(super) fn believable(known: u64, step: u64) -> u64 {
+pub(super) fn max_plausible(known: u64, step: u64) -> u64 {
     known.max(1 << 62).saturating_add(step)
 }
 
 /// The wire form of an identity.
 #[derive(Serialize, Deserialize)]
 struct Written {
-    node: Name,
+    node: WireNodeId,
     addr: SocketAddr,
-    life: u32,
+    #[serde(rename = "life")]
+    boot_id: u32,
     incarnation: u64,
     is_leaving: bool,
 }
@@ -77,21 +80,21 @@ struct Written {
 /// A node ID on the wire. Its 25 base-36 digits are packed into a 130-bit number, two thirds of the
 /// text's length. Any other ID stays text.
 #[derive(Serialize, Deserialize)]
-enum Name {
-    Number([u8; CODE_LEN]),
+enum WireNodeId {
+    Number([u8; KEY_LEN]),
     Text(String),
 }
 
 impl From<Identity> for Written {
     fn from(id: Identity) -> Self {
-        let node = match id.code {
-            Code { bytes, is_id: true } => Name::Number(bytes),
-            Code { is_id: false, .. } => Name::Text(id.node.0),
+        let node = match id.key {
+            NodeKey { bytes, is_id: true } => WireNodeId::Number(bytes),
+            NodeKey { is_id: false, .. } => WireNodeId::Text(id.node.0),
         };
         Self {
             node,
             addr: id.addr,
-            life: id.life,
+            boot_id: id.boot_id,
             incarnation: id.incarnation,
             is_leaving: id.is_leaving,
         }
@@ -99,39 +102,39 @@ impl From<Identity> for Written {
 }
 
 impl From<Written> for Identity {
-    fn from(written: Written) -> Self {
-        let node = NodeId(match written.node {
-            Name::Number(bytes) => unpack(bytes),
-            Name::Text(text) => text,
+    fn from(wire: Written) -> Self {
+        let node = NodeId(match wire.node {
+            WireNodeId::Number(bytes) => unpack(bytes),
+            WireNodeId::Text(text) => text,
         });
         Self {
-            code: Code::of(&node),
+            key: NodeKey::new(&node),
             node,
-            addr: written.addr,
-            life: written.life,
-            incarnation: written.incarnation,
-            is_leaving: written.is_leaving,
+            addr: wire.addr,
+            boot_id: wire.boot_id,
+            incarnation: wire.incarnation,
+            is_leaving: wire.is_leaving,
         }
     }
 }
 
 /// 17 bytes hold 136 bits.
-const CODE_LEN: usize = 17;
+const KEY_LEN: usize = 17;
 
 /// The comparison key of a node ID: its numeric value, or the last bytes of its text if it is not a
 /// regular ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Code {
-    bytes: [u8; CODE_LEN],
+pub(super) struct NodeKey {
+    bytes: [u8; KEY_LEN],
     is_id: bool,
 }
 
-impl Code {
-    pub(super) fn of(node: &NodeId) -> Self {
+impl NodeKey {
+    pub(super) fn new(node: &NodeId) -> Self {
         let bytes = pack(node.as_str());
         let is_id = bytes.is_some();
         let bytes = bytes.unwrap_or_else(|| {
-            let mut end = [0; CODE_LEN];
+            let mut end = [0; KEY_LEN];
             for (to, from) in end.iter_mut().rev().zip(node.0.bytes().rev()) {
                 *to = from;
             }
@@ -141,22 +144,22 @@ impl Code {
     }
 
     /// Folds all bytes into one `u64`.
-    pub(super) fn word(&self) -> u64 {
+    pub(super) fn fold_u64(&self) -> u64 {
         let fold = |word: u64, byte: &u8| word.rotate_left(8) ^ u64::from(*byte);
         self.bytes.iter().fold(0, fold)
     }
 }
 
 impl foca::Identity for Identity {
-    type Addr = Code;
+    type Addr = NodeKey;
 
     /// Never lets `foca` renew. [`super::Gossip`] does that itself, with a rate limit.
     fn renew(&self) -> Option<Self> {
         None
     }
 
-    fn addr(&self) -> Code {
-        self.code
+    fn addr(&self) -> NodeKey {
+        self.key
     }
 
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
@@ -164,11 +167,11 @@ impl foca::Identity for Identity {
     }
 }
 
-fn pack(text: &str) -> Option<[u8; CODE_LEN]> {
+fn pack(text: &str) -> Option<[u8; KEY_LEN]> {
     if text.len() != ID_LEN {
         return None;
     }
-    let mut number = [0u8; CODE_LEN];
+    let mut number = [0u8; KEY_LEN];
     for digit in text.bytes() {
         let mut carry = BASE36.iter().position(|known| *known == digit)?;
         for byte in number.iter_mut().rev() {
@@ -180,7 +183,7 @@ fn pack(text: &str) -> Option<[u8; CODE_LEN]> {
     Some(number)
 }
 
-fn unpack(mut number: [u8; CODE_LEN]) -> String {
+fn unpack(mut number: [u8; KEY_LEN]) -> String {
     let mut digits = [0u8; ID_LEN];
     for digit in digits.iter_mut().rev() {
         let mut rest = 0;

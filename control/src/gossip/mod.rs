@@ -25,22 +25,22 @@ mod record;
 mod suspicion;
 mod swim;
 
-pub use duplicate_id::Twin;
-pub use nat::Translated;
+pub use duplicate_id::DuplicateNode;
+pub use nat::NatMapping;
 pub use record::{Body, Condition, Endpoint, IMAGES_MAX, Images, Keys, Load, Record, Stamp};
 pub(crate) use swim::PROBE_MS;
 
 use crate::model::{Millis, NodeId};
 use crate::random::Random;
 use crate::wire::Contact;
-use anti_entropy::Sync;
-use broadcast::Spread;
-use drop_counters::{Refused, Why};
-use duplicate_id::Twins;
+use anti_entropy::AntiEntropy;
+use broadcast::Broadcaster;
+use drop_counters::{DropCounters, DropReason};
+use duplicate_id::DuplicateDetector;
 use foca::{Member, OwnedNotification, State};
 use identity::Identity;
-use message::Say;
-use nat::Elsewhere;
+use message::GossipMessage;
+use nat::NatDetector;
 use pings::Pings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -50,24 +50,24 @@ use swim::Swim;
 const NODES_MAX: usize = 16_384;
 /// Minimum interval between identity renewals, in ms. Otherwise two nodes with the same key would
 /// outbid each other at network speed.
-const RENEW_EVERY: u64 = 500;
+const RENEW_INTERVAL_MS: u64 = 500;
 /// Interval between announcements to nodes that are not up, in ms. They let the sides of a
 /// partition find each other again.
-const GREET_EVERY: u64 = 8_000;
+const ANNOUNCE_INTERVAL_MS: u64 = 8_000;
 /// The announcement interval while more nodes are down than up, in ms.
-const GREET_SOON: u64 = 2_000;
-/// Range of the random `life` number, which takes three bytes in every datagram.
-const LIVES: usize = 1 << 20;
+const ANNOUNCE_FAST_INTERVAL_MS: u64 = 2_000;
+/// Range of the random `boot_id` number, which takes three bytes in every datagram.
+const BOOT_ID_RANGE: usize = 1 << 20;
 /// The step by which a renewal follows a forged incarnation. Much larger than what other members
 /// accept in the same time.
 const CLAIM_STEP: u64 = 1 << 32;
-/// Number of times that a node ID alternates between two `life` numbers before it is reported as
+/// Number of times that a node ID alternates between two `boot_id` numbers before it is reported as
 /// cloned.
 const FLIPS_MAX: u32 = 4;
 
 /// The output of gossip: data to send and observed changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Out {
+pub struct GossipOutput {
     /// Datagrams to send, each at most [`crate::wire::DATAGRAM_MAX`] bytes.
     pub datagrams: Vec<(Contact, Vec<u8>)>,
     /// Payloads to send as [`crate::wire::Message::Gossip`].
@@ -80,7 +80,7 @@ pub struct Out {
     /// Nodes whose record changed or was removed.
     pub changed: BTreeSet<NodeId>,
     /// Set if another node has this node's key.
-    pub twin: Option<Twin>,
+    pub twin: Option<DuplicateNode>,
     /// Nodes whose key is used by two hosts, with both addresses.
     pub cloned: Vec<(NodeId, [SocketAddr; 2])>,
 }
@@ -88,7 +88,7 @@ pub struct Out {
 /// This node's gossip state.
 pub struct Gossip {
     me: NodeId,
-    born: Millis,
+    started_at: Millis,
     swim: Swim,
     keys: Box<dyn Keys>,
     random: Random,
@@ -98,24 +98,24 @@ pub struct Gossip {
     active: BTreeMap<NodeId, Contact>,
     removed: BTreeSet<NodeId>,
     records: BTreeMap<NodeId, Record>,
-    spread: Spread,
-    sync: Sync,
-    greet_at: Option<Millis>,
+    broadcaster: Broadcaster,
+    anti_entropy: AntiEntropy,
+    announce_at: Option<Millis>,
     /// The highest incarnation that any peer has claimed for this node's ID.
-    claimed: u64,
+    max_claimed: u64,
     renew_at: Option<Millis>,
     renewed_at: Option<Millis>,
     /// Peers to announce to after the renewal, because they consider this node dead or know another
     /// identity for it.
-    greet_again: BTreeMap<NodeId, Contact>,
-    twins: Twins,
-    /// Per node ID: its previous `life`, and how often it has alternated between two.
+    pending_announces: BTreeMap<NodeId, Contact>,
+    duplicates: DuplicateDetector,
+    /// Per node ID: its previous `boot_id`, and how often it has alternated between two.
     flips: BTreeMap<NodeId, (u32, u32)>,
-    elsewhere: Elsewhere,
+    nat: NatDetector,
     pings: Pings,
     has_left: bool,
-    refused: Refused,
-    out: Out,
+    drops: DropCounters,
+    out: GossipOutput,
 }
 
 impl Gossip {
@@ -123,43 +123,43 @@ impl Gossip {
     /// the peers will correct it.
     pub fn new(now: Millis, me: Contact, epoch: u32, seed: [u8; 32], keys: Box<dyn Keys>) -> Self {
         let mut random = Random::new(seed);
-        let mut fresh = [0u8; 32];
-        for chunk in fresh.chunks_mut(8) {
-            chunk.copy_from_slice(&random.word().to_le_bytes());
+        let mut swim_seed = [0u8; 32];
+        for chunk in swim_seed.chunks_mut(8) {
+            chunk.copy_from_slice(&random.next_u64().to_le_bytes());
         }
         let identity = Identity {
             // Zero is reserved for placeholder identities.
-            life: 1 + random.below(LIVES) as u32,
-            ..Identity::stranger(&me)
+            boot_id: 1 + random.below(BOOT_ID_RANGE) as u32,
+            ..Identity::placeholder(&me)
         };
         Self {
             me: me.node,
-            born: now,
+            started_at: now,
             keys,
             random,
             contacts: BTreeMap::new(),
             active: BTreeMap::new(),
             removed: BTreeSet::new(),
             records: BTreeMap::new(),
-            spread: Spread::new(epoch, identity.life),
-            swim: Swim::new(identity, Random::new(fresh)),
-            sync: Sync::default(),
-            greet_at: None,
-            claimed: 0,
+            broadcaster: Broadcaster::new(epoch, identity.boot_id),
+            swim: Swim::new(identity, Random::new(swim_seed)),
+            anti_entropy: AntiEntropy::default(),
+            announce_at: None,
+            max_claimed: 0,
             renew_at: None,
             renewed_at: None,
-            greet_again: BTreeMap::new(),
-            twins: Twins::default(),
+            pending_announces: BTreeMap::new(),
+            duplicates: DuplicateDetector::default(),
             flips: BTreeMap::new(),
-            elsewhere: Elsewhere::default(),
+            nat: NatDetector::default(),
             pings: Pings::default(),
             has_left: false,
-            refused: Refused::default(),
-            out: Out::default(),
+            drops: DropCounters::default(),
+            out: GossipOutput::default(),
         }
     }
 
-    /// Announces this node to a member known from a join or a bulletin, unless it is already up at
+    /// Announces this node to a member known from a join or the leader, unless it is already up at
     /// that address. The announcement is repeated until the member responds.
     pub fn announce(&mut self, now: Millis, contact: &Contact) {
         if contact.node == self.me || self.has_left || self.removed.contains(&contact.node) {
@@ -170,21 +170,21 @@ impl Gossip {
             return;
         }
         if known.as_ref() != Some(contact) || !self.active.contains_key(&contact.node) {
-            self.swim.announce(now, Identity::stranger(contact));
+            self.swim.announce(now, Identity::placeholder(contact));
         }
-        self.settle(now);
+        self.process_swim_output(now);
     }
 
     /// Handles a new connection to a member. If the member was up at another address, the two
     /// exchange identities: both may have moved, and a node that moved sends no probes until a peer
     /// contacts it.
     pub fn linked(&mut self, now: Millis, contact: &Contact) {
-        self.elsewhere.linked(&contact.node);
+        self.nat.on_connected(&contact.node);
         match self.active.get(&contact.node) {
             None => self.announce(now, contact),
             Some(known) if known.addr != contact.addr && !self.has_left => {
-                self.swim.announce(now, Identity::stranger(contact));
-                self.settle(now);
+                self.swim.announce(now, Identity::placeholder(contact));
+                self.process_swim_output(now);
             }
             Some(_) => {}
         }
@@ -195,51 +195,51 @@ impl Gossip {
         if self.has_left || self.removed.contains(from) {
             return;
         }
-        let Some(parcel) = Swim::read(bytes) else {
-            return self.refused.note(Why::Unreadable, from);
+        let Some(packet) = Swim::parse(bytes) else {
+            return self.drops.record(DropReason::Unreadable, from);
         };
-        if parcel.src.node != *from {
-            return self.refused.note(Why::Forged, from);
+        if packet.src.node != *from {
+            return self.drops.record(DropReason::Forged, from);
         }
         if *from == self.me {
-            self.claim(now, &parcel.src);
-            return self.settle(now);
+            self.handle_claim(now, &packet.src);
+            return self.process_swim_output(now);
         }
-        self.note_heard(now, from);
-        let room = NODES_MAX.saturating_sub(self.swim.len());
-        if parcel.members.len() >= room && self.has_strangers(&parcel) {
-            return self.refused.note(Why::Crowded, from);
+        self.record_received(now, from);
+        let capacity = NODES_MAX.saturating_sub(self.swim.len());
+        if packet.members.len() >= capacity && self.has_unknown_members(&packet) {
+            return self.drops.record(DropReason::TooManyNodes, from);
         }
-        for member in parcel.members.iter().filter(|member| is_up(member)) {
+        for member in packet.members.iter().filter(|member| is_up(member)) {
             if member.id().node == self.me {
-                self.claim(now, member.id());
+                self.handle_claim(now, member.id());
             }
         }
-        let known = self.swim.known(from).map(Member::id);
-        if let Some(known) = known.filter(|known| known.replaces(&parcel.src)) {
+        let known = self.swim.member(from).map(Member::id);
+        if let Some(known) = known.filter(|known| known.replaces(&packet.src)) {
             // The sender uses an outdated identity, which no member accepts. Notify it.
-            let said = Say::Superseded(known.clone());
-            self.say(parcel.src.contact(), &said);
-            return self.settle(now);
+            let message = GossipMessage::Superseded(known.clone());
+            self.send(packet.src.contact(), &message);
+            return self.process_swim_output(now);
         }
         let me = self.swim.me();
         let was = me.incarnation;
         // `foca` silently drops datagrams for this node's earlier identity, so two nodes that both
         // moved would consider each other dead.
-        let meant = parcel.meant.as_ref();
-        let is_for_past = meant.is_some_and(|of| of.node == me.node && me.replaces(of));
-        if parcel.says_down && !self.pings.trusts(from) {
+        let addressee = packet.addressee.as_ref();
+        let is_for_old_identity = addressee.is_some_and(|id| id.node == me.node && me.replaces(id));
+        if packet.declares_down && !self.pings.trusts(from) {
             // `foca` would stop answering probes until the renewal.
-            if !is_for_past {
-                self.renew_soon(now);
+            if !is_for_old_identity {
+                self.schedule_renewal(now);
             }
         } else {
-            let members = self.vet(now, from, parcel.members.clone());
-            self.swim.datagram(now, bytes, &parcel, &members);
+            let members = self.filter_untrusted(now, from, packet.members.clone());
+            self.swim.handle_datagram(now, bytes, &packet, &members);
         }
-        self.settle(now);
-        if is_for_past || self.renew_at.is_some() || self.swim.me().incarnation != was {
-            self.greet_later(now, parcel.src.contact());
+        self.process_swim_output(now);
+        if is_for_old_identity || self.renew_at.is_some() || self.swim.me().incarnation != was {
+            self.announce_after_renewal(now, packet.src.contact());
         }
     }
 
@@ -248,11 +248,11 @@ impl Gossip {
         if self.has_left || self.removed.contains(from) {
             return;
         }
-        match Say::read(bytes) {
-            Some(said) => self.hear(now, from, said),
-            None => self.refused.note(Why::Unreadable, from),
+        match GossipMessage::decode(bytes) {
+            Some(message) => self.handle_message(now, from, message),
+            None => self.drops.record(DropReason::Unreadable, from),
         }
-        self.settle(now);
+        self.process_swim_output(now);
     }
 
     /// Runs the timers. Call it at [`Gossip::due`]. Harmless at any other time.
@@ -261,23 +261,23 @@ impl Gossip {
             return;
         }
         self.swim.wake(now);
-        if self.greet_at.is_some_and(|at| at <= now) {
-            self.greet_at = None;
-            self.greet(now);
+        if self.announce_at.is_some_and(|at| at <= now) {
+            self.announce_at = None;
+            self.announce_to_missing(now);
         }
         self.ping_if_due(now);
-        self.compare_if_due(now);
-        self.settle(now);
+        self.sync_if_due(now);
+        self.process_swim_output(now);
     }
 
     /// Returns when to call [`Gossip::wake`], or `None` if there are no other nodes.
     pub fn due(&self) -> Option<Millis> {
         let timers = [
             self.swim.due(),
-            self.spread.due(),
-            self.sync.due(),
+            self.broadcaster.due(),
+            self.anti_entropy.due(),
             self.pings.due(),
-            self.greet_at,
+            self.announce_at,
             self.renew_at,
         ];
         timers.into_iter().flatten().min()
@@ -294,8 +294,8 @@ impl Gossip {
             ..self.swim.me().clone()
         };
         self.renewed_at = Some(now);
-        self.swim.become_identity(now, me);
-        self.settle(now);
+        self.swim.change_identity(now, me);
+        self.process_swim_output(now);
     }
 
     /// Announces a graceful leave to the other members. Nothing is sent or received afterwards.
@@ -308,20 +308,20 @@ impl Gossip {
             is_leaving: true,
             ..self.swim.me().clone()
         };
-        self.swim.become_identity(now, me);
+        self.swim.change_identity(now, me);
         self.swim.leave(now);
-        self.settle(now);
+        self.process_swim_output(now);
         self.has_left = true;
-        self.spread.stop();
-        self.sync.stop();
+        self.broadcaster.stop();
+        self.anti_entropy.stop();
         self.pings.stop();
-        (self.greet_at, self.renew_at) = (None, None);
+        (self.announce_at, self.renew_at) = (None, None);
     }
 
     /// Marks a member as gone after it announced its leave outside gossip, in case its leave
     /// datagrams were lost. If it is still alive, it receives the update and refutes it.
     pub fn farewell(&mut self, now: Millis, node: &NodeId) {
-        let known = self.swim.known(node).filter(|known| is_up(known));
+        let known = self.swim.member(node).filter(|known| is_up(known));
         if let Some(known) = known.map(Member::id).filter(|_| !self.has_left) {
             let contact = known.contact();
             // Use the same identity as its leave datagrams. Otherwise those would make it come up
@@ -331,9 +331,9 @@ impl Gossip {
                 is_leaving: true,
                 ..known.clone()
             };
-            self.swim.learn(now, &[Member::down(gone)]);
-            self.swim.announce(now, Identity::stranger(&contact));
-            self.settle(now);
+            self.swim.merge_members(now, &[Member::down(gone)]);
+            self.swim.announce(now, Identity::placeholder(&contact));
+            self.process_swim_output(now);
         }
     }
 
@@ -344,11 +344,11 @@ impl Gossip {
         }
         self.contacts.remove(node);
         self.flips.remove(node);
-        self.elsewhere.forget(node);
-        self.pings.forget(node);
+        self.nat.remove(node);
+        self.pings.remove(node);
         self.drop_record(node);
         self.swim.remove(now, node);
-        self.settle(now);
+        self.process_swim_output(now);
     }
 
     /// Accepts removed nodes again once they have rejoined.
@@ -357,7 +357,7 @@ impl Gossip {
     }
 
     /// Returns the output since the last call.
-    pub fn take(&mut self) -> Out {
+    pub fn take(&mut self) -> GossipOutput {
         std::mem::take(&mut self.out)
     }
 
@@ -383,19 +383,20 @@ impl Gossip {
     /// Returns the newest Raft log format version that a node announces it can read.
     pub fn reads(&self, node: &NodeId) -> u16 {
         self.record(node)
-            .map_or(0, |record| record.number(record::READS))
+            .map_or(0, |record| record.numeric_part(record::MAX_LOG_VERSION))
     }
 
     /// Returns the log format version that a manager needs but cannot read, or 0.
     pub fn lacks(&self, node: &NodeId) -> u16 {
-        self.record(node)
-            .map_or(0, |record| record.number(record::LACKS))
+        self.record(node).map_or(0, |record| {
+            record.numeric_part(record::REQUIRED_LOG_VERSION)
+        })
     }
 
     /// Returns true if the node has announced that its agent is restarting.
     pub fn is_back_soon(&self, node: &NodeId) -> bool {
         self.record(node)
-            .is_some_and(|record| record.part(record::BACK_SOON).is_some())
+            .is_some_and(|record| record.part(record::RESTARTING).is_some())
     }
 
     pub fn records(&self) -> impl Iterator<Item = (&NodeId, &Record)> {
@@ -403,44 +404,48 @@ impl Gossip {
     }
 
     /// Processes the output of SWIM until there is none left.
-    fn settle(&mut self, now: Millis) {
+    fn process_swim_output(&mut self, now: Millis) {
         loop {
-            let said = self.swim.take();
-            if said.notes.is_empty() && said.datagrams.is_empty() {
+            let output = self.swim.take();
+            if output.notifications.is_empty() && output.datagrams.is_empty() {
                 break;
             }
-            self.out.datagrams.extend(said.datagrams);
-            for note in said.notes {
-                self.note(now, note);
+            self.out.datagrams.extend(output.datagrams);
+            for notification in output.notifications {
+                self.handle_notification(now, notification);
             }
             self.renew_if_due(now);
         }
         self.renew_if_due(now);
-        let is_missed = self.contacts.len() > self.active.len();
-        if self.greet_at.is_none() && is_missed && !self.has_left {
+        let has_missing = self.contacts.len() > self.active.len();
+        if self.announce_at.is_none() && has_missing && !self.has_left {
             let missing = self.contacts.len() - self.active.len();
             let is_urgent = missing > self.active.len();
-            let every = if is_urgent { GREET_SOON } else { GREET_EVERY };
+            let interval = if is_urgent {
+                ANNOUNCE_FAST_INTERVAL_MS
+            } else {
+                ANNOUNCE_INTERVAL_MS
+            };
             let jitter = self.random.below(500) as u64;
-            self.greet_at = Some(now.plus(every + jitter));
+            self.announce_at = Some(now.plus(interval + jitter));
         }
-        self.spread_if_due(now);
+        self.broadcast_if_due(now);
         self.out.datagrams.extend(self.swim.take().datagrams);
     }
 
-    fn note(&mut self, now: Millis, note: OwnedNotification<Identity>) {
-        match note {
-            OwnedNotification::MemberUp(id) => self.came_up(now, &id),
-            OwnedNotification::MemberDown(id) => self.went_down(&id),
+    fn handle_notification(&mut self, now: Millis, notification: OwnedNotification<Identity>) {
+        match notification {
+            OwnedNotification::MemberUp(id) => self.on_member_up(now, &id),
+            OwnedNotification::MemberDown(id) => self.on_member_down(&id),
             OwnedNotification::Rename(old, new) => {
-                self.flipped(&old, &new);
+                self.record_flip(&old, &new);
                 let active = self.active.get(&new.node);
                 if active.is_some_and(|contact| contact.addr != new.addr) {
-                    self.came_up(now, &new);
+                    self.on_member_up(now, &new);
                 }
             }
             // This node was wrongly declared dead.
-            OwnedNotification::Defunct if !self.swim.me().is_leaving => self.renew_soon(now),
+            OwnedNotification::Defunct if !self.swim.me().is_leaving => self.schedule_renewal(now),
             OwnedNotification::Defunct
             | OwnedNotification::Active
             | OwnedNotification::Idle
@@ -448,7 +453,7 @@ impl Gossip {
         }
     }
 
-    fn came_up(&mut self, now: Millis, id: &Identity) {
+    fn on_member_up(&mut self, now: Millis, id: &Identity) {
         if self.removed.contains(&id.node) {
             return self.swim.remove(now, &id.node);
         }
@@ -463,14 +468,14 @@ impl Gossip {
             .insert(id.node.clone(), contact.clone())
             .is_none()
         {
-            self.compare_with_new(now, contact.clone());
+            self.sync_with_new_member(now, contact.clone());
         }
         self.out.down.retain(|(node, _)| *node != id.node);
         self.out.up.retain(|known| known.node != id.node);
         self.out.up.push(contact);
     }
 
-    fn went_down(&mut self, id: &Identity) {
+    fn on_member_down(&mut self, id: &Identity) {
         if self.active.remove(&id.node).is_none() {
             return;
         }
@@ -483,10 +488,10 @@ impl Gossip {
     }
 
     /// Announces this node to a few random nodes that are not up.
-    fn greet(&mut self, now: Millis) {
-        const AT_ONCE: usize = 2;
+    fn announce_to_missing(&mut self, now: Millis) {
+        const BATCH: usize = 2;
         let missing = self.contacts.len().saturating_sub(self.active.len());
-        for _ in 0..AT_ONCE.min(missing) {
+        for _ in 0..BATCH.min(missing) {
             let pick = self.random.below(missing);
             let mut absent = self.contacts.values();
             let contact = absent
@@ -494,37 +499,39 @@ impl Gossip {
                 .filter(|contact| !self.active.contains_key(&contact.node))
                 .nth(pick);
             if let Some(contact) = contact {
-                self.swim.announce(now, Identity::stranger(contact));
+                self.swim.announce(now, Identity::placeholder(contact));
             }
         }
     }
 
     /// Handles an identity that a peer reports for this node's ID.
-    fn claim(&mut self, now: Millis, claim: &Identity) {
+    fn handle_claim(&mut self, now: Millis, claim: &Identity) {
         if claim.node != self.me {
             return;
         }
         let me = self.swim.me();
-        let twin = self.twins.hear(now, self.born, me, claim);
+        let duplicate = self
+            .duplicates
+            .handle_claim(now, self.started_at, me, claim);
         if claim.replaces(me) {
-            let is_other_life = ![0, me.life].contains(&claim.life);
-            let most = identity::believable(me.incarnation, CLAIM_STEP);
-            self.claimed = self.claimed.max(claim.incarnation.min(most));
-            self.renew_soon(now);
+            let is_other_boot = ![0, me.boot_id].contains(&claim.boot_id);
+            let limit = identity::max_plausible(me.incarnation, CLAIM_STEP);
+            self.max_claimed = self.max_claimed.max(claim.incarnation.min(limit));
+            self.schedule_renewal(now);
             // Fetch the record signed by that identity, which shows whether it is a clone.
-            let near = self.swim.neighbours();
-            if is_other_life && !near.is_empty() {
-                let whom = near[self.random.below(near.len())].node.clone();
-                self.ask(now, &whom, vec![self.me.clone()]);
+            let neighbours = self.swim.neighbours();
+            if is_other_boot && !neighbours.is_empty() {
+                let peer = neighbours[self.random.below(neighbours.len())].node.clone();
+                self.request_records(now, &peer, vec![self.me.clone()]);
             }
         }
-        if twin.is_some() {
-            self.out.twin = twin;
+        if duplicate.is_some() {
+            self.out.twin = duplicate;
         }
     }
 
-    fn renew_soon(&mut self, now: Millis) {
-        let earliest = self.renewed_at.map_or(now, |at| at.plus(RENEW_EVERY));
+    fn schedule_renewal(&mut self, now: Millis) {
+        let earliest = self.renewed_at.map_or(now, |at| at.plus(RENEW_INTERVAL_MS));
         self.renew_at.get_or_insert(earliest.max(now));
     }
 
@@ -538,40 +545,43 @@ impl Gossip {
             incarnation: self.next_incarnation(),
             ..self.swim.me().clone()
         };
-        self.swim.become_identity(now, me);
-        for (_, contact) in std::mem::take(&mut self.greet_again) {
-            self.swim.announce(now, Identity::stranger(&contact));
+        self.swim.change_identity(now, me);
+        for (_, contact) in std::mem::take(&mut self.pending_announces) {
+            self.swim.announce(now, Identity::placeholder(&contact));
         }
     }
 
     /// Returns an incarnation above every claimed one, including forged ones.
     fn next_incarnation(&self) -> u64 {
-        let last = self.swim.me().incarnation.max(self.claimed);
+        let last = self.swim.me().incarnation.max(self.max_claimed);
         last.saturating_add(1)
     }
 
     /// Announces this node's identity to `contact`, after the renewal if one is pending.
-    fn greet_later(&mut self, now: Millis, contact: Contact) {
+    fn announce_after_renewal(&mut self, now: Millis, contact: Contact) {
         if self.renew_at.is_some() {
-            self.greet_again.insert(contact.node.clone(), contact);
+            self.pending_announces.insert(contact.node.clone(), contact);
         } else {
-            self.swim.announce(now, Identity::stranger(&contact));
-            self.settle(now);
+            self.swim.announce(now, Identity::placeholder(&contact));
+            self.process_swim_output(now);
         }
     }
 
-    /// Counts how often a node ID alternates between two `life` numbers, to detect clones.
-    fn flipped(&mut self, old: &Identity, new: &Identity) {
-        let is_crowded = self.flips.len() >= NODES_MAX && !self.flips.contains_key(&new.node);
-        if old.life == new.life || is_crowded || self.removed.contains(&new.node) {
+    /// Counts how often a node ID alternates between two `boot_id` numbers, to detect clones.
+    fn record_flip(&mut self, old: &Identity, new: &Identity) {
+        let is_full = self.flips.len() >= NODES_MAX && !self.flips.contains_key(&new.node);
+        if old.boot_id == new.boot_id || is_full || self.removed.contains(&new.node) {
             return;
         }
-        let flips = self.flips.entry(new.node.clone()).or_insert((old.life, 0));
-        if flips.0 != new.life {
-            *flips = (old.life, flips.1.min(1));
+        let flips = self
+            .flips
+            .entry(new.node.clone())
+            .or_insert((old.boot_id, 0));
+        if flips.0 != new.boot_id {
+            *flips = (old.boot_id, flips.1.min(1));
             return;
         }
-        *flips = (old.life, flips.1 + 1);
+        *flips = (old.boot_id, flips.1 + 1);
         if flips.1 >= FLIPS_MAX {
             flips.1 = 0;
             let both = [old.addr, new.addr];
@@ -579,13 +589,13 @@ impl Gossip {
         }
     }
 
-    fn has_strangers(&self, parcel: &swim::Parcel) -> bool {
-        let mut named = parcel.members.iter().map(Member::id).chain([&parcel.src]);
-        named.any(|id| self.swim.known(&id.node).is_none())
+    fn has_unknown_members(&self, packet: &swim::SwimPacket) -> bool {
+        let mut named = packet.members.iter().map(Member::id).chain([&packet.src]);
+        named.any(|id| self.swim.member(&id.node).is_none())
     }
 
-    fn say(&mut self, to: Contact, said: &Say) {
-        self.out.messages.push((to, said.bytes()));
+    fn send(&mut self, to: Contact, message: &GossipMessage) {
+        self.out.messages.push((to, message.encode()));
     }
 }
 

@@ -6,7 +6,7 @@
 //! Invariant: a member is notified once per connection and address. Without NAT, nothing is sent.
 
 use super::Gossip;
-use super::message::Say;
+use super::message::GossipMessage;
 use crate::model::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,46 +14,46 @@ use std::net::IpAddr;
 
 /// A node's advertised address and the differing source address of its packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Translated {
+pub struct NatMapping {
     pub said: IpAddr,
     pub from: IpAddr,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Elsewhere {
+pub(super) struct NatDetector {
     /// The last notification sent to each member.
-    told: BTreeMap<NodeId, Translated>,
+    sent: BTreeMap<NodeId, NatMapping>,
     /// The last notification received from each member.
-    own: BTreeMap<NodeId, Translated>,
+    received: BTreeMap<NodeId, NatMapping>,
 }
 
-impl Elsewhere {
-    /// Returns true if the member must be notified of `seen`, and records it as notified.
-    fn is_news(&mut self, node: &NodeId, seen: Translated) -> bool {
+impl NatDetector {
+    /// Returns true if the member must be notified of `mapping`, and records it as notified.
+    fn should_notify(&mut self, node: &NodeId, mapping: NatMapping) -> bool {
         // Routers never forward link-local packets, so this is not NAT.
-        let is_of_link = matches!(seen.from, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        if seen.said == seen.from || is_of_link {
+        let is_link_local = matches!(mapping.from, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        if mapping.said == mapping.from || is_link_local {
             return false;
         }
-        self.told.insert(node.clone(), seen) != Some(seen)
+        self.sent.insert(node.clone(), mapping) != Some(mapping)
     }
 
     /// Allows another notification after a new connection, because the member may have restarted.
-    pub(super) fn linked(&mut self, node: &NodeId) {
-        self.told.remove(node);
+    pub(super) fn on_connected(&mut self, node: &NodeId) {
+        self.sent.remove(node);
     }
 
     /// Drops the state of a former member, including its notifications, which may have been false.
-    pub(super) fn forget(&mut self, node: &NodeId) {
-        self.told.remove(node);
-        self.own.remove(node);
+    pub(super) fn remove(&mut self, node: &NodeId) {
+        self.sent.remove(node);
+        self.received.remove(node);
     }
 
     /// Records a notification if it is about this node's current address `at`.
-    fn hear(&mut self, at: IpAddr, from: &NodeId, seen: Translated) {
-        self.own.retain(|_, of| of.said == at);
-        if seen.said == at {
-            self.own.insert(from.clone(), seen);
+    fn record(&mut self, at: IpAddr, from: &NodeId, mapping: NatMapping) {
+        self.received.retain(|_, known| known.said == at);
+        if mapping.said == at {
+            self.received.insert(from.clone(), mapping);
         }
     }
 }
@@ -66,21 +66,21 @@ impl Gossip {
             return;
         };
         let said = contact.addr.ip();
-        let seen = Translated { said, from };
-        if self.elsewhere.is_news(node, seen) {
+        let mapping = NatMapping { said, from };
+        if self.nat.should_notify(node, mapping) {
             let contact = contact.clone();
-            self.say(contact, &Say::Translated(seen));
+            self.send(contact, &GossipMessage::NatDetected(mapping));
         }
     }
 
-    pub(super) fn hear_translated(&mut self, from: &NodeId, seen: Translated) {
+    pub(super) fn handle_nat_notice(&mut self, from: &NodeId, mapping: NatMapping) {
         let at = self.swim.me().addr.ip();
-        self.elsewhere.hear(at, from, seen);
+        self.nat.record(at, from, mapping);
     }
 
     /// Returns the source addresses that peers see for this node instead of its advertised one.
     /// They may be other local addresses.
-    pub fn elsewhere(&self) -> BTreeSet<Translated> {
-        self.elsewhere.own.values().copied().collect()
+    pub fn elsewhere(&self) -> BTreeSet<NatMapping> {
+        self.nat.received.values().copied().collect()
     }
 }

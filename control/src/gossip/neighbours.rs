@@ -24,46 +24,46 @@ pub(super) const NEIGHBOURS: usize = 64;
 /// `foca` has no way to choose probe targets, but it accepts a codec. This codec fails to encode
 /// probes of farther members, and on the retry `foca` moves on to the next member.
 #[derive(Clone, Default)]
-pub(super) struct Horizon(Arc<AtomicU64>);
+pub(super) struct ProbeRadius(Arc<AtomicU64>);
 
 #[derive(Default)]
 pub(super) struct Neighbours {
-    pub(super) horizon: Horizon,
+    pub(super) radius: ProbeRadius,
     /// The cached neighbours. `None` if they must be recomputed.
-    chosen: Option<Vec<Identity>>,
-    are_all: bool,
-    turn: usize,
+    cached: Option<Vec<Identity>>,
+    includes_all: bool,
+    cursor: usize,
 }
 
 impl Neighbours {
     /// Invalidates the cache after a membership change.
-    pub(super) fn outdate(&mut self) {
-        self.chosen = None;
+    pub(super) fn invalidate(&mut self) {
+        self.cached = None;
     }
 
     /// Sets whether all members are neighbours, regardless of their number.
-    pub(super) fn widen(&mut self, are_all: bool) {
-        if std::mem::replace(&mut self.are_all, are_all) != are_all {
-            self.outdate();
+    pub(super) fn set_includes_all(&mut self, includes_all: bool) {
+        if std::mem::replace(&mut self.includes_all, includes_all) != includes_all {
+            self.invalidate();
         }
     }
 
     /// Returns the neighbours of `me` among the members that are up.
-    pub(super) fn of<'a>(
+    pub(super) fn select<'a>(
         &mut self,
         me: &Identity,
         up: impl Iterator<Item = &'a Member<Identity>>,
     ) -> &[Identity] {
-        self.chosen.get_or_insert_with(|| {
+        self.cached.get_or_insert_with(|| {
             let mut up: Vec<&Identity> = up.map(Member::id).collect();
-            let mut horizon = u64::MAX;
-            if !self.are_all && up.len() > NEIGHBOURS {
+            let mut radius = u64::MAX;
+            if !self.includes_all && up.len() > NEIGHBOURS {
                 let mut distances: Vec<u64> = up.iter().map(|id| distance(me, id)).collect();
                 distances.sort_unstable();
-                horizon = distances[NEIGHBOURS - 1];
-                up.retain(|id| distance(me, id) <= horizon);
+                radius = distances[NEIGHBOURS - 1];
+                up.retain(|id| distance(me, id) <= radius);
             }
-            self.horizon.0.store(horizon, Ordering::Relaxed);
+            self.radius.0.store(radius, Ordering::Relaxed);
             up.into_iter().cloned().collect()
         })
     }
@@ -79,13 +79,13 @@ impl Neighbours {
         if header.message != Message::Gossip {
             return None;
         }
-        let turn = self.turn;
-        let chosen = self.of(&header.src, up);
-        if chosen.contains(&header.dst) {
+        let cursor = self.cursor;
+        let neighbours = self.select(&header.src, up);
+        if neighbours.contains(&header.dst) {
             return None;
         }
-        header.dst = chosen[turn.checked_rem(chosen.len())?].clone();
-        self.turn = turn.wrapping_add(1);
+        header.dst = neighbours[cursor.checked_rem(neighbours.len())?].clone();
+        self.cursor = cursor.wrapping_add(1);
         let mut other = Vec::new();
         PostcardCodec.encode_header(&header, &mut other).ok()?;
         other.extend_from_slice(data);
@@ -96,15 +96,15 @@ impl Neighbours {
 /// Returns a symmetric hash of two IDs. Applies the finalizer of SplitMix64 (Steele, Lea and Flood,
 /// 2014) twice.
 fn distance(one: &Identity, other: &Identity) -> u64 {
-    let mix = |word: u64| {
-        let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        word ^ (word >> 31)
+    let mix = |bits: u64| {
+        let bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        bits ^ (bits >> 31)
     };
-    mix(mix(one.code.word()) ^ mix(other.code.word()))
+    mix(mix(one.key.fold_u64()) ^ mix(other.key.fold_u64()))
 }
 
-impl Codec<Identity> for Horizon {
+impl Codec<Identity> for ProbeRadius {
     type Error = postcard::Error;
 
     fn encode_header(

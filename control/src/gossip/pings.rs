@@ -8,7 +8,7 @@
 //! address.
 
 use super::identity::Identity;
-use super::message::Say;
+use super::message::GossipMessage;
 use super::swim::is_down;
 use super::{Gossip, NODES_MAX, PROBE_MS};
 use crate::model::{Millis, NodeId};
@@ -18,33 +18,33 @@ use foca::{Member, State};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Interval between pings of one node, in ms.
-const PING_MS: u64 = 200;
+const PING_INTERVAL_MS: u64 = 200;
 /// Maximum number of nodes pinged at the same time.
 const TARGETS_MAX: usize = 128;
 /// An unknown node is pinged only while there are fewer ping targets than this in total, because a
 /// malicious member can invent unknown nodes.
-const STRANGERS_MAX: usize = 32;
+const UNKNOWN_TARGETS_MAX: usize = 32;
 /// An untrusted member may raise this node's SWIM incarnation up to here. Near
 /// the end of its range the node could not refute a suspicion any more.
 const INCARNATION_MAX: foca::Incarnation = 10_000;
 
-struct Target {
+struct PingTarget {
     contact: Contact,
     next_at: Millis,
     until: Millis,
     /// It is up here, and is declared down unless it answers in time.
-    is_accused: bool,
+    is_suspect: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Pings {
-    targets: BTreeMap<NodeId, Target>,
+    targets: BTreeMap<NodeId, PingTarget>,
     /// When each node's last datagram arrived here.
-    heard_at: BTreeMap<NodeId, Millis>,
+    received_at: BTreeMap<NodeId, Millis>,
     /// When each node's last datagram arrived at another member, as reported by that member.
     witnessed_at: BTreeMap<NodeId, Millis>,
     /// One of these times has changed for a node that is down.
-    has_news: bool,
+    has_changed: bool,
     /// `None`: every member is trusted.
     trusted: Option<BTreeSet<NodeId>>,
 }
@@ -52,12 +52,12 @@ pub(super) struct Pings {
 impl Pings {
     pub(super) fn due(&self) -> Option<Millis> {
         let targets = self.targets.values();
-        targets.map(|of| of.next_at.min(of.until)).min()
+        targets.map(|it| it.next_at.min(it.until)).min()
     }
 
-    pub(super) fn forget(&mut self, node: &NodeId) {
+    pub(super) fn remove(&mut self, node: &NodeId) {
         self.targets.remove(node);
-        self.heard_at.remove(node);
+        self.received_at.remove(node);
         self.witnessed_at.remove(node);
     }
 
@@ -73,14 +73,14 @@ impl Pings {
         self.trusted.as_ref().is_none_or(|all| all.contains(node))
     }
 
-    fn start(&mut self, now: Millis, contact: Contact, for_ms: u64, is_accused: bool) {
+    fn start(&mut self, now: Millis, contact: Contact, duration_ms: u64, is_suspect: bool) {
         if self.targets.len() < TARGETS_MAX {
             let entry = self.targets.entry(contact.node.clone());
-            entry.or_insert(Target {
+            entry.or_insert(PingTarget {
                 contact,
                 next_at: now,
-                until: now.plus(for_ms),
-                is_accused,
+                until: now.plus(duration_ms),
+                is_suspect,
             });
         }
     }
@@ -93,8 +93,10 @@ impl Gossip {
     }
 
     /// Returns the number that a node's process drew at its start.
-    pub(crate) fn life(&self, node: &NodeId) -> u32 {
-        self.swim.known(node).map_or(0, |member| member.id().life)
+    pub(crate) fn boot_id(&self, node: &NodeId) -> u32 {
+        self.swim
+            .member(node)
+            .map_or(0, |member| member.id().boot_id)
     }
 
     /// Returns the minimum time from a node's failure until it is declared down, in ms.
@@ -103,79 +105,80 @@ impl Gossip {
     }
 
     /// Returns when a node's last datagram arrived here or at a witness.
-    pub(crate) fn last_heard(&self, node: &NodeId) -> Option<Millis> {
-        let both = [&self.pings.heard_at, &self.pings.witnessed_at];
-        both.iter().filter_map(|of| of.get(node).copied()).max()
+    pub(crate) fn last_received(&self, node: &NodeId) -> Option<Millis> {
+        let both = [&self.pings.received_at, &self.pings.witnessed_at];
+        both.iter().filter_map(|it| it.get(node).copied()).max()
     }
 
-    /// Returns whether [`Gossip::last_heard`] has changed for a node that is down.
-    pub(crate) fn take_heard_news(&mut self) -> bool {
-        std::mem::take(&mut self.pings.has_news)
+    /// Returns whether [`Gossip::last_received`] has changed for a node that is down.
+    pub(crate) fn take_received_changed(&mut self) -> bool {
+        std::mem::take(&mut self.pings.has_changed)
     }
 
     /// Follows up on a node that went down: reports to the managers when its last datagram arrived
     /// here, and pings it for as long as a stall can last. Among the workers, only those that it
     /// recently contacted do so, which keeps the traffic constant.
     pub(crate) fn watch_for_return(&mut self, now: Millis, node: &NodeId, managers: &[NodeId]) {
-        let ago_ms = self.pings.heard_at.get(node).map(|at| now.since(*at));
+        let ago_ms = self.pings.received_at.get(node).map(|at| now.since(*at));
         let ago_ms = ago_ms.filter(|ago_ms| *ago_ms <= STALL_MS_MAX);
         if let Some(ago_ms) = ago_ms {
-            let said = Say::LastHeard {
+            let message = GossipMessage::LastHeard {
                 node: node.clone(),
                 ago_ms,
             };
-            let up = managers.iter().filter_map(|of| self.active.get(of));
-            let messages = up.map(|to| (to.clone(), said.bytes()));
+            let up = managers.iter().filter_map(|it| self.active.get(it));
+            let messages = up.map(|to| (to.clone(), message.encode()));
             self.out.messages.extend(messages);
         }
-        let is_concerned =
+        let should_ping =
             ago_ms.is_some() || managers.contains(&self.me) || managers.contains(node);
-        if let Some(contact) = self.contact(node).filter(|_| is_concerned).cloned() {
+        if let Some(contact) = self.contact(node).filter(|_| should_ping).cloned() {
             self.pings.start(now, contact, STALL_MS_MAX, false);
         }
     }
 
     /// Notes a datagram that `from` sent itself.
-    pub(super) fn note_heard(&mut self, now: Millis, from: &NodeId) {
+    pub(super) fn record_received(&mut self, now: Millis, from: &NodeId) {
         let pings = &mut self.pings;
-        if let Some(at) = pings.heard_at.get_mut(from) {
+        if let Some(at) = pings.received_at.get_mut(from) {
             *at = now;
-        } else if pings.heard_at.len() < NODES_MAX {
-            pings.heard_at.insert(from.clone(), now);
+        } else if pings.received_at.len() < NODES_MAX {
+            pings.received_at.insert(from.clone(), now);
         }
         match self.active.contains_key(from) {
             true => pings.cancel(from),
-            false => pings.has_news = true,
+            false => pings.has_changed = true,
         }
     }
 
-    pub(super) fn note_witness(&mut self, now: Millis, node: NodeId, ago_ms: u64) {
+    pub(super) fn record_witness(&mut self, now: Millis, node: NodeId, ago_ms: u64) {
         if self.contacts.contains_key(&node) {
-            self.pings.has_news = true;
+            self.pings.has_changed = true;
             let at = self.pings.witnessed_at.entry(node).or_default();
             *at = Millis(now.0.saturating_sub(ago_ms)).max(*at);
         }
     }
 
     pub(super) fn ping_if_due(&mut self, now: Millis) {
-        let over = self.pings.targets.extract_if(.., |_, of| of.until <= now);
-        for (node, target) in over {
+        let expired = self.pings.targets.extract_if(.., |_, it| it.until <= now);
+        for (node, target) in expired {
             // Unsent pings mean that this process was stalled.
-            if target.is_accused && target.next_at >= target.until {
+            if target.is_suspect && target.next_at >= target.until {
                 self.swim.declare_down(now, &node);
             }
         }
         for target in self.pings.targets.values_mut() {
             if target.next_at <= now {
-                target.next_at = now.plus(PING_MS);
-                self.swim.announce(now, Identity::stranger(&target.contact));
+                target.next_at = now.plus(PING_INTERVAL_MS);
+                self.swim
+                    .announce(now, Identity::placeholder(&target.contact));
             }
         }
     }
 
     /// Returns the part of `members` that `from` is trusted with, and starts to
     /// check the rest.
-    pub(super) fn vet(
+    pub(super) fn filter_untrusted(
         &mut self,
         now: Millis,
         from: &NodeId,
@@ -187,10 +190,10 @@ impl Gossip {
         members.retain(|member| {
             let node = &member.id().node;
             if *node == self.me {
-                return self.vet_own(now, member);
+                return self.accept_own_update(now, member);
             }
             if node != from && !self.removed.contains(node) {
-                self.check(now, member);
+                self.verify_claim(now, member);
             }
             node == from
         });
@@ -199,38 +202,39 @@ impl Gossip {
 
     /// Returns true if an untrusted update about this node may be passed to `foca`. `foca` stops
     /// answering probes once this node is reported down, so this node renews its identity instead.
-    fn vet_own(&mut self, now: Millis, member: &Member<Identity>) -> bool {
+    fn accept_own_update(&mut self, now: Millis, member: &Member<Identity>) -> bool {
         let is_refutable = !is_down(member) && member.incarnation() < INCARNATION_MAX;
         if !is_refutable && member.state() != State::Alive && member.id() == self.swim.me() {
-            self.renew_soon(now);
+            self.schedule_renewal(now);
         }
         is_refutable
     }
 
     /// Verifies a claim about a node by pinging that node directly.
-    fn check(&mut self, now: Millis, claim: &Member<Identity>) {
+    fn verify_claim(&mut self, now: Millis, claim: &Member<Identity>) {
         let node = &claim.id().node;
-        let known = self.swim.known(node).map(Member::id);
+        let known = self.swim.member(node).map(Member::id);
         if known.is_some_and(|known| known.replaces(claim.id())) {
             return;
         }
         let is_newer = known.is_none_or(|known| claim.id().replaces(known));
-        let heard_at = self.pings.heard_at.get(node);
-        if heard_at.is_some_and(|at| now.since(*at) < PROBE_MS) {
+        let received_at = self.pings.received_at.get(node);
+        if received_at.is_some_and(|at| now.since(*at) < PROBE_MS) {
             return;
         }
         // Never at the claimed address if one is known: the dial would fail.
         let contact = self.contact(node).cloned();
         match (claim.state(), contact) {
             (State::Alive, Some(contact)) if is_newer => {
-                self.pings.start(now, contact, PING_MS, false);
+                self.pings.start(now, contact, PING_INTERVAL_MS, false);
             }
-            (State::Alive, None) if is_newer && self.pings.targets.len() < STRANGERS_MAX => {
-                self.pings.start(now, claim.id().contact(), PING_MS, false);
+            (State::Alive, None) if is_newer && self.pings.targets.len() < UNKNOWN_TARGETS_MAX => {
+                self.pings
+                    .start(now, claim.id().contact(), PING_INTERVAL_MS, false);
             }
             (State::Suspect | State::Down, Some(contact)) if self.is_up(node) => {
-                let for_ms = self.swim.suspicion_ms();
-                self.pings.start(now, contact, for_ms, true);
+                let duration_ms = self.swim.suspicion_ms();
+                self.pings.start(now, contact, duration_ms, true);
             }
             _ => {}
         }

@@ -126,7 +126,7 @@ pub struct Body {
 
 /// Identifies a part by its kind and by an ID within that kind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Key(u8, String);
+pub(super) struct PartKey(u8, String);
 
 /// The kinds of parts. Add a new kind for new data, and never change an existing one.
 const DESCRIPTION: u8 = 0;
@@ -137,9 +137,9 @@ const DATA_PATH: u8 = 4;
 const ADDRESSES: u8 = 5;
 const LACKS_VXLAN: u8 = 6;
 const NAMES: u8 = 7;
-pub(super) const READS: u8 = 10;
-pub(super) const LACKS: u8 = 11;
-pub(super) const BACK_SOON: u8 = 12;
+pub(super) const MAX_LOG_VERSION: u8 = 10;
+pub(super) const REQUIRED_LOG_VERSION: u8 = 11;
+pub(super) const RESTARTING: u8 = 12;
 const LINK_MTU: u8 = 13;
 const LISTENERS: u8 = 14;
 const MANAGERS: u8 = 15;
@@ -147,7 +147,7 @@ const MANAGERS: u8 = 15;
 const NEXT: u8 = 200;
 
 /// The parts of a body, each encoded with postcard.
-pub(super) type Parts = BTreeMap<Key, Vec<u8>>;
+pub(super) type Parts = BTreeMap<PartKey, Vec<u8>>;
 
 /// Maximum number of parts in a record. A node runs a few hundred tasks at most.
 const PARTS_MAX: usize = 4096;
@@ -159,7 +159,7 @@ impl Body {
         let mut parts = Parts::new();
         let mut put = |kind, id: &str, bytes: Result<Vec<u8>, _>| {
             if let Ok::<_, postcard::Error>(bytes) = bytes {
-                parts.insert(Key(kind, id.to_owned()), bytes);
+                parts.insert(PartKey(kind, id.to_owned()), bytes);
             }
         };
         put(DESCRIPTION, "", postcard::to_allocvec(&self.description));
@@ -181,17 +181,20 @@ impl Body {
         if !self.addresses.is_empty() {
             put(ADDRESSES, "", postcard::to_allocvec(&self.addresses));
         }
-        for of in &self.names {
-            let id = format!("{} {}", of.network, of.container);
-            put(NAMES, &id, postcard::to_allocvec(of));
+        for it in &self.names {
+            let id = format!("{} {}", it.network, it.container);
+            put(NAMES, &id, postcard::to_allocvec(it));
         }
-        for (kind, version) in [(READS, self.reads), (LACKS, self.lacks)] {
+        for (kind, version) in [
+            (MAX_LOG_VERSION, self.reads),
+            (REQUIRED_LOG_VERSION, self.lacks),
+        ] {
             if version != 0 {
                 put(kind, "", postcard::to_allocvec(&version));
             }
         }
         if self.is_back_soon {
-            put(BACK_SOON, "", Ok(Vec::new()));
+            put(RESTARTING, "", Ok(Vec::new()));
         }
         #[cfg(feature = "next")]
         put(NEXT, "", postcard::to_allocvec("of the next version"));
@@ -202,24 +205,24 @@ impl Body {
     }
 
     /// Decodes the parts that this build understands, and skips unknown or undecodable ones.
-    fn of(parts: Pieces<'_>) -> Self {
+    fn decode(parts: PartsView<'_>) -> Self {
         let mut body = Self::default();
         for ((kind, id), bytes) in parts {
             match kind {
-                DESCRIPTION => body.description = read(bytes).unwrap_or_default(),
-                LOAD => body.condition.load = read(bytes).unwrap_or_default(),
-                IMAGES => body.condition.images = read(bytes).unwrap_or_default(),
-                DATA_PATH => body.condition.data_path = read(bytes),
+                DESCRIPTION => body.description = decode_part(bytes).unwrap_or_default(),
+                LOAD => body.condition.load = decode_part(bytes).unwrap_or_default(),
+                IMAGES => body.condition.images = decode_part(bytes).unwrap_or_default(),
+                DATA_PATH => body.condition.data_path = decode_part(bytes),
                 LACKS_VXLAN => body.condition.lacks_vxlan = true,
-                LINK_MTU => body.condition.link_mtu = read(bytes),
-                LISTENERS => body.condition.listeners = read(bytes).unwrap_or_default(),
-                ADDRESSES => body.addresses = read(bytes).unwrap_or_default(),
-                NAMES => body.names.extend(read::<ContainerNames>(bytes)),
-                BACK_SOON => body.is_back_soon = true,
-                READS => body.reads = read(bytes).unwrap_or_default(),
-                LACKS => body.lacks = read(bytes).unwrap_or_default(),
+                LINK_MTU => body.condition.link_mtu = decode_part(bytes),
+                LISTENERS => body.condition.listeners = decode_part(bytes).unwrap_or_default(),
+                ADDRESSES => body.addresses = decode_part(bytes).unwrap_or_default(),
+                NAMES => body.names.extend(decode_part::<ContainerNames>(bytes)),
+                RESTARTING => body.is_back_soon = true,
+                MAX_LOG_VERSION => body.reads = decode_part(bytes).unwrap_or_default(),
+                REQUIRED_LOG_VERSION => body.lacks = decode_part(bytes).unwrap_or_default(),
                 ENDPOINT => {
-                    if let Some(endpoint) = read(bytes) {
+                    if let Some(endpoint) = decode_part(bytes) {
                         body.endpoints.insert(id.into(), endpoint);
                     }
                 }
@@ -230,7 +233,7 @@ impl Body {
     }
 }
 
-fn read<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+fn decode_part<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     postcard::take_from_bytes(bytes)
         .ok()
         .map(|(value, _)| value)
@@ -254,37 +257,39 @@ pub struct Record {
     pub stamp: Stamp,
     /// [`Parts`], encoded with postcard.
     parts: Box<[u8]>,
-    public: Box<[u8]>,
+    public_key: Box<[u8]>,
     pub(super) signature: Box<[u8]>,
 }
 
 /// A borrowed view of the [`Parts`] in a record.
-type Pieces<'a> = Vec<((u8, &'a str), &'a [u8])>;
+type PartsView<'a> = Vec<((u8, &'a str), &'a [u8])>;
 
-/// An update to a record. Applying it to any version from `since` on yields the same record, which
+/// An update to a record. Applying it to any version from `base_version` on yields the same record, which
 /// the signature confirms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Delta {
     pub node: NodeId,
     pub stamp: Stamp,
     /// The base version, in the same epoch. 0 if the delta contains all parts.
-    pub since: u64,
+    #[serde(rename = "since")]
+    pub base_version: u64,
     /// The changed parts. `None` removes a part.
-    pub parts: Vec<(Key, Option<Vec<u8>>)>,
-    pub public: Vec<u8>,
+    pub parts: Vec<(PartKey, Option<Vec<u8>>)>,
+    #[serde(rename = "public")]
+    pub public_key: Vec<u8>,
     pub signature: Vec<u8>,
 }
 
 /// The result of applying a delta.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Merged {
-    News(Box<Record>),
+pub(super) enum MergeOutcome {
+    Updated(Box<Record>),
     /// The local record is the same or newer.
-    Old,
+    Stale,
     /// The delta's base version is missing locally.
     Gap,
     /// The signature is invalid or the record is too large.
-    Bad,
+    Invalid,
 }
 
 impl Record {
@@ -298,112 +303,118 @@ impl Record {
         let mut parts = body.parts();
         if !managers.is_empty() {
             parts.insert(
-                Key(MANAGERS, String::new()),
+                PartKey(MANAGERS, String::new()),
                 postcard::to_allocvec(managers).unwrap_or_default(),
             );
         }
-        let parts = packed(&parts);
+        let parts = encode_parts(&parts);
         Self {
             stamp,
-            public: keys.public().into(),
-            signature: keys.sign(&signed(node, stamp, &parts)).into(),
+            public_key: keys.public().into(),
+            signature: keys.sign(&signing_bytes(node, stamp, &parts)).into(),
             parts,
         }
     }
 
     /// Decodes the record. The result is not cached.
     pub fn body(&self) -> Body {
-        Body::of(self.pieces())
+        Body::decode(self.parts_view())
     }
 
     /// Decodes a numeric part. Returns 0 if it is absent.
-    pub(super) fn number(&self, kind: u8) -> u16 {
-        self.part(kind).and_then(read).unwrap_or_default()
+    pub(super) fn numeric_part(&self, kind: u8) -> u16 {
+        self.part(kind).and_then(decode_part).unwrap_or_default()
     }
 
     /// Decodes only the listeners.
     pub fn listeners(&self) -> Vec<Listener> {
-        self.part(LISTENERS).and_then(read).unwrap_or_default()
+        self.part(LISTENERS)
+            .and_then(decode_part)
+            .unwrap_or_default()
     }
 
     /// Decodes only the description.
     pub fn description(&self) -> NodeDescription {
-        self.part(DESCRIPTION).and_then(read).unwrap_or_default()
+        self.part(DESCRIPTION)
+            .and_then(decode_part)
+            .unwrap_or_default()
     }
 
     /// Returns the managers that its owner vouches for.
     pub(crate) fn managers(&self) -> Vec<NodeId> {
-        self.part(MANAGERS).and_then(read).unwrap_or_default()
+        self.part(MANAGERS)
+            .and_then(decode_part)
+            .unwrap_or_default()
     }
 
     /// Returns true if the record lists an image with this digest prefix.
-    pub fn holds(&self, start: u64) -> bool {
-        let images = self.part(IMAGES).and_then(read::<Images>);
-        images.is_some_and(|images| images.ids.contains(&start))
+    pub fn holds(&self, prefix: u64) -> bool {
+        let images = self.part(IMAGES).and_then(decode_part::<Images>);
+        images.is_some_and(|images| images.ids.contains(&prefix))
     }
 
     /// Returns the assignments in the record, including those whose endpoint this build cannot
     /// decode.
     pub fn tasks(&self) -> BTreeSet<AssignmentId> {
-        let pieces = self.pieces().into_iter();
-        let tasks = pieces.filter(|((kind, _), _)| *kind == ENDPOINT);
+        let view = self.parts_view().into_iter();
+        let tasks = view.filter(|((kind, _), _)| *kind == ENDPOINT);
         tasks.map(|((_, id), _)| id.into()).collect()
     }
 
     /// Returns the part of a kind that occurs at most once.
     pub(super) fn part(&self, kind: u8) -> Option<&[u8]> {
-        let mut pieces = self.pieces().into_iter();
-        pieces.find(|((of, _), _)| *of == kind).map(|of| of.1)
+        let mut view = self.parts_view().into_iter();
+        view.find(|((it, _), _)| *it == kind).map(|it| it.1)
     }
 
     pub(super) fn parts(&self) -> Parts {
-        let pieces = self.pieces().into_iter();
-        pieces
-            .map(|((kind, id), part)| (Key(kind, id.to_owned()), part.to_vec()))
+        let view = self.parts_view().into_iter();
+        view.map(|((kind, id), part)| (PartKey(kind, id.to_owned()), part.to_vec()))
             .collect()
     }
 
-    fn pieces(&self) -> Pieces<'_> {
-        // Cannot fail, because `packed` produced these bytes.
+    fn parts_view(&self) -> PartsView<'_> {
+        // Cannot fail, because `encode_parts` produced these bytes.
         postcard::from_bytes(&self.parts).unwrap_or_default()
     }
 
     /// Returns a delta that contains the entire record.
-    pub(super) fn whole(&self, node: &NodeId) -> Delta {
+    pub(super) fn full_delta(&self, node: &NodeId) -> Delta {
         let parts = self.parts().into_iter();
         self.delta(node, 0, parts.map(|(key, part)| (key, Some(part))))
     }
 
-    /// Returns a delta with the `parts` that changed after version `since`.
+    /// Returns a delta with the `parts` that changed after version `base_version`.
     pub(super) fn delta(
         &self,
         node: &NodeId,
-        since: u64,
-        parts: impl Iterator<Item = (Key, Option<Vec<u8>>)>,
+        base_version: u64,
+        parts: impl Iterator<Item = (PartKey, Option<Vec<u8>>)>,
     ) -> Delta {
         Delta {
             node: node.clone(),
             stamp: self.stamp,
-            since,
+            base_version,
             parts: parts.collect(),
-            public: self.public.to_vec(),
+            public_key: self.public_key.to_vec(),
             signature: self.signature.to_vec(),
         }
     }
 
-    /// Applies `delta` to the local record `had` and verifies the signature.
-    pub(super) fn merge(keys: &dyn Keys, had: Option<&Self>, delta: &Delta) -> Merged {
-        if had.is_some_and(|had| had.stamp >= delta.stamp) {
-            return Merged::Old;
+    /// Applies `delta` to the local record `local` and verifies the signature.
+    pub(super) fn merge(keys: &dyn Keys, local: Option<&Self>, delta: &Delta) -> MergeOutcome {
+        if local.is_some_and(|local| local.stamp >= delta.stamp) {
+            return MergeOutcome::Stale;
         }
-        let mut parts = match had {
-            _ if delta.since == 0 => Parts::new(),
-            Some(had)
-                if had.stamp.epoch == delta.stamp.epoch && had.stamp.version >= delta.since =>
+        let mut parts = match local {
+            _ if delta.base_version == 0 => Parts::new(),
+            Some(local)
+                if local.stamp.epoch == delta.stamp.epoch
+                    && local.stamp.version >= delta.base_version =>
             {
-                had.parts()
+                local.parts()
             }
-            _ => return Merged::Gap,
+            _ => return MergeOutcome::Gap,
         };
         for (key, part) in &delta.parts {
             match part {
@@ -416,20 +427,24 @@ impl Record {
             .map(|(key, part)| key.1.len() + part.len())
             .sum();
         if parts.len() > PARTS_MAX || bytes > BYTES_MAX {
-            return Merged::Bad;
+            return MergeOutcome::Invalid;
         }
-        let parts = packed(&parts);
-        let signed = signed(&delta.node, delta.stamp, &parts);
-        if !keys.verify(&delta.node, &delta.public, &signed, &delta.signature) {
+        let parts = encode_parts(&parts);
+        let signed = signing_bytes(&delta.node, delta.stamp, &parts);
+        if !keys.verify(&delta.node, &delta.public_key, &signed, &delta.signature) {
             // The base may be from another run of the owner with the same stamp. The full record
             // will settle it.
-            let is_whole = delta.since == 0;
-            return if is_whole { Merged::Bad } else { Merged::Gap };
+            let is_full = delta.base_version == 0;
+            return if is_full {
+                MergeOutcome::Invalid
+            } else {
+                MergeOutcome::Gap
+            };
         }
-        Merged::News(Box::new(Self {
+        MergeOutcome::Updated(Box::new(Self {
             stamp: delta.stamp,
             parts,
-            public: delta.public.as_slice().into(),
+            public_key: delta.public_key.as_slice().into(),
             signature: delta.signature.as_slice().into(),
         }))
     }
@@ -437,10 +452,10 @@ impl Record {
 
 impl Delta {
     /// Returns the approximate encoded size, in bytes.
-    pub(super) fn weight(&self) -> usize {
-        const FIXED: usize = 160;
+    pub(super) fn estimated_len(&self) -> usize {
+        const OVERHEAD: usize = 160;
         let parts = self.parts.iter();
-        FIXED
+        OVERHEAD
             + parts
                 .map(|(key, part)| 4 + key.1.len() + part.as_ref().map_or(0, Vec::len))
                 .sum::<usize>()
@@ -448,7 +463,7 @@ impl Delta {
 }
 
 /// Returns the keys of the parts that were added, changed or removed between `old` and `new`.
-pub(super) fn difference(old: &Parts, new: &Parts) -> Vec<Key> {
+pub(super) fn changed_keys(old: &Parts, new: &Parts) -> Vec<PartKey> {
     let changed = new
         .iter()
         .filter(|(key, part)| old.get(key) != Some(part))
@@ -457,12 +472,12 @@ pub(super) fn difference(old: &Parts, new: &Parts) -> Vec<Key> {
     changed.chain(gone).collect()
 }
 
-fn packed(parts: &Parts) -> Box<[u8]> {
+fn encode_parts(parts: &Parts) -> Box<[u8]> {
     postcard::to_allocvec(parts).unwrap_or_default().into()
 }
 
-/// Returns the bytes that the owner signs. `parts` comes from [`packed`].
-fn signed(node: &NodeId, stamp: Stamp, parts: &[u8]) -> Vec<u8> {
+/// Returns the bytes that the owner signs. `parts` comes from [`encode_parts`].
+fn signing_bytes(node: &NodeId, stamp: Stamp, parts: &[u8]) -> Vec<u8> {
     let mut bytes = postcard::to_allocvec(&("skep record 1", node, stamp)).unwrap_or_default();
     bytes.extend_from_slice(parts);
     bytes
@@ -474,11 +489,11 @@ mod tests {
 
     #[test]
     fn tasks_include_endpoints_that_cannot_be_decoded() {
-        let unreadable = (Key(ENDPOINT, "a1".into()), Vec::new());
+        let unreadable = (PartKey(ENDPOINT, "a1".into()), Vec::new());
         let record = Record {
             stamp: Stamp::default(),
-            parts: packed(&Parts::from([unreadable])),
-            public: Box::default(),
+            parts: encode_parts(&Parts::from([unreadable])),
+            public_key: Box::default(),
             signature: Box::default(),
         };
         assert!(record.body().endpoints.is_empty());
@@ -552,12 +567,15 @@ mod compat {
             lacks: 8,
             is_back_soon: true,
         };
-        let parts = packed(&body.parts());
+        let parts = encode_parts(&body.parts());
         let stamp = Stamp {
             epoch: 9,
             version: 10,
         };
-        skep_compat::bytes("gossip-signed-record", &signed(&"n1".into(), stamp, &parts));
+        skep_compat::bytes(
+            "gossip-signed-record",
+            &signing_bytes(&"n1".into(), stamp, &parts),
+        );
         assert_eq!(Body::of(postcard::from_bytes(&parts).unwrap()), body);
     }
 }

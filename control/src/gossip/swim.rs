@@ -1,12 +1,12 @@
 //! SWIM membership: wraps the `foca` crate with its timers and datagrams.
 //!
-//! Invariants: when idle, a node only sends a probe every [`PROBE_EVERY`] and answers those of
+//! Invariants: when idle, a node only sends a probe every [`PROBE_INTERVAL`] and answers those of
 //! others. A late wake-up postpones every deadline, so that a stall of this process is not held
 //! against its peers. A second-hand report alone never marks a member down (see [`suspicion`]).
 
-use super::identity::{Code, Identity, believable};
-use super::neighbours::{Horizon, NEIGHBOURS, Neighbours};
-use super::suspicion::{self, Doubts};
+use super::identity::{Identity, NodeKey, max_plausible};
+use super::neighbours::{NEIGHBOURS, Neighbours, ProbeRadius};
+use super::suspicion::{self, Suspicions};
 use crate::model::{Millis, NodeId};
 use crate::random::Random;
 use crate::wire::{Contact, DATAGRAM_MAX};
@@ -22,78 +22,78 @@ use std::time::Duration;
 
 /// Interval between a member's probes, in ms.
 pub(crate) const PROBE_MS: u64 = 750;
-const PROBE_EVERY: Duration = Duration::from_millis(PROBE_MS);
+const PROBE_INTERVAL: Duration = Duration::from_millis(PROBE_MS);
 /// Timeout of a direct probe, after which indirect probes are sent.
 const PROBE_RTT: Duration = Duration::from_millis(300);
 /// Number of indirect probes. Also the fan-out of membership updates.
-const INDIRECT: NonZeroUsize = NonZeroUsize::new(3).unwrap();
+const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 /// Suspicion timeout in a cluster of five, in ms.
 const SUSPICION_MS: f64 = 1500.0;
 /// Added to the suspicion timeout for each tenfold increase in size, because updates take longer to
 /// spread.
 const SUSPICION_DECADE_MS: f64 = 500.0;
 /// How long down members are remembered, so that stale updates do not revive them.
-const REMEMBER_DOWN: Duration = Duration::from_secs(24 * 60 * 60);
+const DOWN_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 /// Interval between gossip rounds while membership updates are pending, in ms.
-const SPREAD_EVERY: u64 = 100;
+const GOSSIP_INTERVAL_MS: u64 = 100;
 /// A wake-up that is later than this means that the process was stalled, in ms.
-const LATE_MAX: u64 = 150;
+const LATE_MS_MAX: u64 = 150;
 /// The datagram format version, which is the first byte.
 const VERSION: u8 = 1;
 
 /// A parsed SWIM datagram, for inspection before `foca` handles it.
-pub(super) struct Parcel {
+pub(super) struct SwimPacket {
     pub src: Identity,
     pub members: Vec<Member<Identity>>,
     /// The identity that the sender has for this node. `None` in an announcement.
-    pub meant: Option<Identity>,
+    pub addressee: Option<Identity>,
     /// Its sender has declared this node down.
-    pub says_down: bool,
+    pub declares_down: bool,
     /// The datagram acknowledges a probe.
-    is_answer: bool,
+    is_ack: bool,
     /// The byte range of the member updates in the datagram, including their count.
     span: Range<usize>,
 }
 
 /// The output of SWIM: datagrams to send and membership notifications.
 #[derive(Default)]
-pub(super) struct Said {
+pub(super) struct SwimOutput {
     pub datagrams: Vec<(Contact, Vec<u8>)>,
-    pub notes: Vec<OwnedNotification<Identity>>,
+    pub notifications: Vec<OwnedNotification<Identity>>,
 }
 
 pub(super) struct Swim {
-    foca: Foca<Identity, Horizon, Dice, NoCustomBroadcast>,
+    foca: Foca<Identity, ProbeRadius, RngAdapter, NoCustomBroadcast>,
     runtime: AccumulatingRuntime<Identity>,
     /// Timers, ordered by deadline and then by creation.
     timers: BTreeMap<(Millis, u64), Timer<Identity>>,
-    set: u64,
-    spread_at: Option<Millis>,
+    timer_seq: u64,
+    gossip_at: Option<Millis>,
     /// The cluster size that the current configuration is for.
     sized_for: usize,
-    doubts: Doubts,
+    suspicions: Suspicions,
     neighbours: Neighbours,
-    said: Said,
+    output: SwimOutput,
 }
 
 impl Swim {
     pub(super) fn new(me: Identity, random: Random) -> Self {
         let neighbours = Neighbours::default();
         Self {
-            foca: Foca::new(me, config(1), Dice(random), neighbours.horizon.clone()),
+            foca: Foca::new(me, config(1), RngAdapter(random), neighbours.radius.clone()),
             neighbours,
             runtime: AccumulatingRuntime::new(),
             timers: BTreeMap::new(),
-            set: 0,
-            spread_at: None,
+            timer_seq: 0,
+            gossip_at: None,
             sized_for: 1,
-            doubts: Doubts::default(),
-            said: Said::default(),
+            suspicions: Suspicions::default(),
+            output: SwimOutput::default(),
         }
     }
 
     /// Parses a datagram without changing any state.
-    pub(super) fn read(bytes: &[u8]) -> Option<Parcel> {
+    pub(super) fn parse(bytes: &[u8]) -> Option<SwimPacket> {
         let (&version, mut rest) = bytes.split_first()?;
         if version != VERSION || bytes.len() > DATAGRAM_MAX {
             return None;
@@ -109,102 +109,109 @@ impl Swim {
                 members.push(PostcardCodec.decode_member(&mut rest).ok()?);
             }
         }
-        Some(Parcel {
+        Some(SwimPacket {
             src: header.src,
             members,
-            says_down: header.message == Message::TurnUndead,
-            is_answer: matches!(header.message, Message::Ack(_)),
-            meant: (header.message != Message::Announce).then_some(header.dst),
+            declares_down: header.message == Message::TurnUndead,
+            is_ack: matches!(header.message, Message::Ack(_)),
+            addressee: (header.message != Message::Announce).then_some(header.dst),
             span: start..bytes.len() - rest.len(),
         })
     }
 
-    /// Handles a datagram that [`Swim::read`] has parsed, with `members` in place
+    /// Handles a datagram that [`Swim::parse`] has parsed, with `members` in place
     /// of its own member updates.
-    pub(super) fn datagram(
+    pub(super) fn handle_datagram(
         &mut self,
         now: Millis,
         bytes: &[u8],
-        parcel: &Parcel,
+        packet: &SwimPacket,
         members: &[Member<Identity>],
     ) {
-        let members = self.weigh(now, &self.believable(members));
-        let told = if members == parcel.members {
+        let members = self.downgrade_reports(now, &self.filter_plausible(members));
+        let result = if members == packet.members {
             self.foca.handle_data(&bytes[1..], &mut self.runtime)
         } else {
-            let mut data = bytes[1..parcel.span.start].to_vec();
+            let mut data = bytes[1..packet.span.start].to_vec();
             let count = u16::try_from(members.len()).unwrap_or(u16::MAX);
             data.extend(count.to_be_bytes());
             for member in members.iter().take(count.into()) {
                 // Cannot fail, because the member was just decoded from at least as many bytes.
                 let _ = PostcardCodec.encode_member(member, &mut data);
             }
-            data.extend_from_slice(&bytes[parcel.span.end..]);
+            data.extend_from_slice(&bytes[packet.span.end..]);
             self.foca.handle_data(&data, &mut self.runtime)
         };
-        self.drain(now, told);
-        if parcel.is_answer {
-            self.stop_waiting(now, &parcel.src);
+        self.drain(now, result);
+        if packet.is_ack {
+            self.cancel_indirect_probe(now, &packet.src);
         }
     }
 
     /// Fires the indirect probe timer early for a member that has responded. No indirect probe is
     /// needed then, and this saves a wake-up.
-    fn stop_waiting(&mut self, now: Millis, answered: &Identity) {
-        let is_it = |timer: &Timer<Identity>| match timer {
-            Timer::SendIndirectProbe { probed_id, .. } => probed_id == answered,
+    fn cancel_indirect_probe(&mut self, now: Millis, responder: &Identity) {
+        let is_indirect_probe = |timer: &Timer<Identity>| match timer {
+            Timer::SendIndirectProbe { probed_id, .. } => probed_id == responder,
             _ => false,
         };
-        let waits = self.timers.iter().find(|(_, timer)| is_it(timer));
-        if let Some(key) = waits.map(|(key, _)| *key)
+        let pending = self
+            .timers
+            .iter()
+            .find(|(_, timer)| is_indirect_probe(timer));
+        if let Some(key) = pending.map(|(key, _)| *key)
             && let Some(timer) = self.timers.remove(&key)
         {
-            let told = self.foca.handle_timer(timer, &mut self.runtime);
-            self.drain(now, told);
+            let result = self.foca.handle_timer(timer, &mut self.runtime);
+            self.drain(now, result);
         }
     }
 
     /// Drops updates whose incarnation is so high that the member could never refute them.
-    fn believable(&self, members: &[Member<Identity>]) -> Vec<Member<Identity>> {
+    fn filter_plausible(&self, members: &[Member<Identity>]) -> Vec<Member<Identity>> {
         /// More than the renewals that a node can make between two updates about it.
         const STEP: u64 = 256;
-        let may_be = |member: &&Member<Identity>| {
-            let fits = |known: u64| member.id().incarnation <= believable(known, STEP);
-            let known = || self.known(&member.id().node);
+        let is_plausible = |member: &&Member<Identity>| {
+            let fits = |known: u64| member.id().incarnation <= max_plausible(known, STEP);
+            let known = || self.member(&member.id().node);
             fits(0) || known().is_some_and(|known| fits(known.id().incarnation))
         };
-        members.iter().filter(may_be).cloned().collect()
+        members.iter().filter(is_plausible).cloned().collect()
     }
 
     /// Downgrades reports that a live member is down to suspicions until their timeout.
-    fn weigh(&mut self, now: Millis, members: &[Member<Identity>]) -> Vec<Member<Identity>> {
-        let patience = suspicion_ms(self.sized_for);
-        let weighed = members.iter().map(|member| {
+    fn downgrade_reports(
+        &mut self,
+        now: Millis,
+        members: &[Member<Identity>],
+    ) -> Vec<Member<Identity>> {
+        let timeout_ms = suspicion_ms(self.sized_for);
+        let filtered = members.iter().map(|member| {
             let node = &member.id().node;
             let is_own = *node == self.me().node;
-            match self.known(node).filter(|known| !is_own && !is_down(known)) {
-                Some(_) => self.doubts.weigh(now, patience, member),
+            match self.member(node).filter(|known| !is_own && !is_down(known)) {
+                Some(_) => self.suspicions.downgrade(now, timeout_ms, member),
                 None => member.clone(),
             }
         });
-        weighed.collect()
+        filtered.collect()
     }
 
     /// Declares down the members that did not refute a report in time.
-    fn settle_doubts(&mut self, now: Millis) {
-        for doubted in self.doubts.due_by(now) {
-            let known = self.known(&doubted.id().node);
-            if known.is_some_and(|known| *known == doubted) {
-                self.declare_down(now, &doubted.id().node);
+    fn expire_suspicions(&mut self, now: Millis) {
+        for suspected in self.suspicions.take_expired(now) {
+            let known = self.member(&suspected.id().node);
+            if known.is_some_and(|known| *known == suspected) {
+                self.declare_down(now, &suspected.id().node);
             }
         }
     }
 
     /// Marks a member as down and broadcasts that.
     pub(super) fn declare_down(&mut self, now: Millis, node: &NodeId) {
-        let down = self.known(node).map(suspicion::as_down).into_iter();
-        let told = self.foca.apply_many(down, true, &mut self.runtime);
-        self.drain(now, told);
+        let down = self.member(node).map(suspicion::as_down).into_iter();
+        let result = self.foca.apply_many(down, true, &mut self.runtime);
+        self.drain(now, result);
     }
 
     /// Returns how long a suspect has to refute the suspicion, in ms.
@@ -215,8 +222,8 @@ impl Swim {
     pub(super) fn wake(&mut self, now: Millis) {
         if let Some((first, _)) = self.timers.keys().next() {
             let late = now.since(*first);
-            if late > LATE_MAX {
-                self.doubts.put_off(late);
+            if late > LATE_MS_MAX {
+                self.suspicions.postpone(late);
                 let timers = std::mem::take(&mut self.timers).into_iter();
                 self.timers = timers
                     .map(|((at, order), timer)| ((at.plus(late), order), timer))
@@ -227,21 +234,21 @@ impl Swim {
             if first.key().0 > now {
                 break;
             }
-            let told = match first.remove() {
+            let result = match first.remove() {
                 timer @ Timer::ProbeRandomMember(_) => self.probe(&timer),
                 timer => self.foca.handle_timer(timer, &mut self.runtime),
             };
-            self.drain(now, told);
+            self.drain(now, result);
         }
-        self.settle_doubts(now);
-        if self.spread_at.is_some_and(|at| at <= now) {
-            self.spread_at = None;
-            let told = self.foca.gossip(&mut self.runtime);
-            self.drain(now, told);
+        self.expire_suspicions(now);
+        if self.gossip_at.is_some_and(|at| at <= now) {
+            self.gossip_at = None;
+            let result = self.foca.gossip(&mut self.runtime);
+            self.drain(now, result);
         }
     }
 
-    /// Retries the probe timer until `foca` picks a neighbour. See [`Horizon`].
+    /// Retries the probe timer until `foca` picks a neighbour. See [`ProbeRadius`].
     fn probe(&mut self, timer: &Timer<Identity>) -> Result<(), foca::Error> {
         self.neighbours();
         // Enough attempts for the rest of this round and all of the next.
@@ -250,96 +257,103 @@ impl Swim {
                 Err(foca::Error::Encode(_)) => {}
                 // This error refers to the previous member, which was skipped.
                 Err(foca::Error::IncompleteProbeCycle) => return Ok(()),
-                told => return told,
+                result => return result,
             }
         }
-        self.runtime.submit_after(timer.clone(), PROBE_EVERY);
+        self.runtime.submit_after(timer.clone(), PROBE_INTERVAL);
         Ok(())
     }
 
     /// Returns the members that this node contacts on its own initiative.
     pub(super) fn neighbours(&mut self) -> &[Identity] {
         self.neighbours
-            .of(self.foca.identity(), self.foca.iter_members())
+            .select(self.foca.identity(), self.foca.iter_members())
     }
 
     /// Sets whether all members are neighbours, regardless of their number.
-    pub(super) fn widen(&mut self, are_all: bool) {
-        self.neighbours.widen(are_all);
+    pub(super) fn set_includes_all(&mut self, includes_all: bool) {
+        self.neighbours.set_includes_all(includes_all);
     }
 
     pub(super) fn due(&self) -> Option<Millis> {
         let timer = self.timers.keys().next().map(|key| key.0);
-        let others = self.spread_at.into_iter().chain(self.doubts.due());
+        let others = self.gossip_at.into_iter().chain(self.suspicions.due());
         timer.into_iter().chain(others).min()
     }
 
     /// Sends an announcement. The recipient responds with the members that it knows.
     pub(super) fn announce(&mut self, now: Millis, to: Identity) {
-        let told = self.foca.announce(to, &mut self.runtime);
-        self.drain(now, told);
+        let result = self.foca.announce(to, &mut self.runtime);
+        self.drain(now, result);
     }
 
     /// Switches to a new identity and broadcasts it.
-    pub(super) fn become_identity(&mut self, now: Millis, me: Identity) {
-        let told = self.foca.change_identity(me, &mut self.runtime);
-        self.drain(now, told);
+    pub(super) fn change_identity(&mut self, now: Millis, me: Identity) {
+        let result = self.foca.change_identity(me, &mut self.runtime);
+        self.drain(now, result);
     }
 
     /// Broadcasts the leave several times, because this node will not retransmit it later.
     pub(super) fn leave(&mut self, now: Millis) {
-        const GOODBYES: usize = 3;
-        let told = self.foca.leave_cluster(&mut self.runtime);
-        self.drain(now, told);
-        for _ in 1..GOODBYES {
-            let told = self.foca.gossip(&mut self.runtime);
-            self.drain(now, told);
+        const LEAVE_BROADCASTS: usize = 3;
+        let result = self.foca.leave_cluster(&mut self.runtime);
+        self.drain(now, result);
+        for _ in 1..LEAVE_BROADCASTS {
+            let result = self.foca.gossip(&mut self.runtime);
+            self.drain(now, result);
         }
         self.timers.clear();
-        self.spread_at = None;
+        self.gossip_at = None;
     }
 
     /// Applies a peer's member list without rebroadcasting it. Downgraded reports are broadcast,
     /// because the suspect must receive them to refute them.
-    pub(super) fn learn(&mut self, now: Millis, members: &[Member<Identity>]) {
-        let members = self.believable(members);
-        let weighed = self.weigh(now, &members).into_iter().zip(&members);
-        let (believed, doubted): (Vec<_>, Vec<_>) = weighed.partition(|(of, said)| of == *said);
-        self.believe(now, believed.into_iter().map(|(of, _)| of).collect());
-        let doubted = doubted.into_iter().map(|(of, _)| of);
-        let told = self.foca.apply_many(doubted, true, &mut self.runtime);
-        self.drain(now, told);
+    pub(super) fn merge_members(&mut self, now: Millis, members: &[Member<Identity>]) {
+        let members = self.filter_plausible(members);
+        let filtered = self
+            .downgrade_reports(now, &members)
+            .into_iter()
+            .zip(&members);
+        let (accepted, suspected): (Vec<_>, Vec<_>) =
+            filtered.partition(|(update, reported)| update == *reported);
+        self.apply_members(
+            now,
+            accepted.into_iter().map(|(update, _)| update).collect(),
+        );
+        let suspected = suspected.into_iter().map(|(update, _)| update);
+        let result = self.foca.apply_many(suspected, true, &mut self.runtime);
+        self.drain(now, result);
     }
 
-    fn believe(&mut self, now: Millis, members: Vec<Member<Identity>>) {
-        let told = self
+    fn apply_members(&mut self, now: Millis, members: Vec<Member<Identity>>) {
+        let result = self
             .foca
             .apply_many(members.into_iter(), false, &mut self.runtime);
-        self.drain(now, told);
+        self.drain(now, result);
     }
 
     /// Removes a member completely, without keeping it as down.
     pub(super) fn remove(&mut self, now: Millis, node: &NodeId) {
-        let Some(id) = self.known(node).map(|member| member.id().clone()) else {
+        let Some(id) = self.member(node).map(|member| member.id().clone()) else {
             return;
         };
-        self.believe(now, vec![Member::down(id.clone())]);
-        let told = self
+        self.apply_members(now, vec![Member::down(id.clone())]);
+        let result = self
             .foca
             .handle_timer(Timer::RemoveDown(id), &mut self.runtime);
-        self.drain(now, told);
+        self.drain(now, result);
     }
 
-    pub(super) fn take(&mut self) -> Said {
-        std::mem::take(&mut self.said)
+    pub(super) fn take(&mut self) -> SwimOutput {
+        std::mem::take(&mut self.output)
     }
 
     pub(super) fn me(&self) -> &Identity {
         self.foca.identity()
     }
 
-    pub(super) fn known(&self, node: &NodeId) -> Option<&Member<Identity>> {
-        let code = Code::of(node);
+    pub(super) fn member(&self, node: &NodeId) -> Option<&Member<Identity>> {
+        let code = NodeKey::new(node);
         let mut all = self.foca.iter_membership_state();
         all.find(|member| foca::Identity::addr(member.id()) == code)
     }
@@ -349,48 +363,48 @@ impl Swim {
     }
 
     /// Returns all known members, up or down, excluding this node.
-    pub(super) fn everyone(&self) -> impl Iterator<Item = &Member<Identity>> {
+    pub(super) fn all_members(&self) -> impl Iterator<Item = &Member<Identity>> {
         self.foca.iter_membership_state()
     }
 
-    /// Returns the number of members in [`Swim::everyone`].
+    /// Returns the number of members in [`Swim::all_members`].
     pub(super) fn len(&self) -> usize {
         self.foca.iter_membership_state().len()
     }
 
     /// Collects the output of `foca`. Its errors are only logged: they concern a peer's invalid
     /// data or a state that it has already repaired.
-    fn drain(&mut self, now: Millis, told: Result<(), foca::Error>) {
-        if let Err(error) = told {
+    fn drain(&mut self, now: Millis, result: Result<(), foca::Error>) {
+        if let Err(error) = result {
             log::debug!("membership: {error}");
         }
-        while let Some(note) = self.runtime.to_notify() {
-            self.neighbours.outdate();
-            self.said.notes.push(note);
+        while let Some(notification) = self.runtime.to_notify() {
+            self.neighbours.invalidate();
+            self.output.notifications.push(notification);
         }
         while let Some((to, data)) = self.runtime.to_send() {
-            let near = match self.foca.num_members() > NEIGHBOURS {
+            let redirected = match self.foca.num_members() > NEIGHBOURS {
                 true => self.neighbours.redirect(&data, self.foca.iter_members()),
                 false => None,
             };
-            let (to, data) = match &near {
+            let (to, data) = match &redirected {
                 // The new recipient's address may make the datagram too long.
                 Some((to, data)) if data.len() < DATAGRAM_MAX => (to, &data[..]),
                 _ => (&to, &data[..]),
             };
             let bytes = [&[VERSION], data].concat();
-            self.said.datagrams.push((to.contact(), bytes));
+            self.output.datagrams.push((to.contact(), bytes));
         }
         while let Some((after, timer)) = self.runtime.to_schedule() {
-            self.set += 1;
+            self.timer_seq += 1;
             let after = u64::try_from(after.as_millis()).unwrap_or(u64::MAX);
-            self.timers.insert((now.plus(after), self.set), timer);
+            self.timers.insert((now.plus(after), self.timer_seq), timer);
         }
-        if self.spread_at.is_none()
+        if self.gossip_at.is_none()
             && self.foca.updates_backlog() > 0
             && self.foca.num_members() > 0
         {
-            self.spread_at = Some(now.plus(SPREAD_EVERY));
+            self.gossip_at = Some(now.plus(GOSSIP_INTERVAL_MS));
         }
         let members = self.foca.num_members() + 1;
         if members != self.sized_for {
@@ -418,12 +432,12 @@ fn config(members: usize) -> Config {
     // Each member retransmits an update this often: 6 times with five members, 15 times with 500.
     let transmissions = 6.0 + 4.5 * decades(members);
     Config {
-        probe_period: PROBE_EVERY,
+        probe_period: PROBE_INTERVAL,
         probe_rtt: PROBE_RTT,
-        num_indirect_probes: INDIRECT,
+        num_indirect_probes: INDIRECT_PROBES,
         max_transmissions: NonZeroU8::new(transmissions as u8).unwrap_or(NonZeroU8::MAX),
         suspect_to_down_after: Duration::from_millis(suspicion_ms(members)),
-        remove_down_after: Some(REMEMBER_DOWN),
+        remove_down_after: Some(DOWN_RETENTION),
         max_packet_size: NonZeroUsize::new(DATAGRAM_MAX - 1).unwrap_or(NonZeroUsize::MIN),
         notify_down_members: true,
         // This module announces and gossips on demand, so that these timers do not wake an idle
@@ -439,23 +453,23 @@ pub(super) fn is_down(member: &Member<Identity>) -> bool {
 }
 
 /// Adapts `Random` to the RNG trait that `foca` uses.
-struct Dice(Random);
+struct RngAdapter(Random);
 
-impl rand::TryRng for Dice {
+impl rand::TryRng for RngAdapter {
     type Error = Infallible;
 
     #[allow(clippy::cast_possible_truncation)]
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        Ok(self.0.word() as u32)
+        Ok(self.0.next_u64() as u32)
     }
 
     fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        Ok(self.0.word())
+        Ok(self.0.next_u64())
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
         for chunk in bytes.chunks_mut(8) {
-            let word = self.0.word().to_le_bytes();
+            let word = self.0.next_u64().to_le_bytes();
             chunk.copy_from_slice(&word[..chunk.len()]);
         }
         Ok(())
@@ -472,7 +486,7 @@ mod compat {
         skep_compat::postcard::<Member<Identity>>("swim-member");
 
         let [me, peer] = ["a", "b"].map(|node| {
-            Identity::stranger(&Contact {
+            Identity::placeholder(&Contact {
                 node: node.into(),
                 addr: "192.0.2.1:2377".parse().unwrap(),
             })
@@ -481,6 +495,6 @@ mod compat {
         swim.announce(Millis::default(), peer);
         let (_, datagram) = swim.take().datagrams.remove(0);
         skep_compat::bytes("swim-datagram", &datagram);
-        assert_eq!(Swim::read(&datagram).unwrap().src, me);
+        assert_eq!(Swim::parse(&datagram).unwrap().src, me);
     }
 }

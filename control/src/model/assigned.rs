@@ -4,13 +4,13 @@ use super::*;
 
 /// One assignment, with everything that its node needs to run it without a manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Assigned {
+pub struct NodeAssignment {
     pub id: AssignmentId,
     pub service: ServiceId,
     pub service_name: String,
     pub service_labels: Labels,
     pub slot: u64,
-    /// Orders the assignments of a slot.
+    /// Log index at which it was created. Orders the assignments of a slot.
     pub born: u64,
     pub desired: TaskState,
     pub task: TaskSpec,
@@ -19,7 +19,7 @@ pub struct Assigned {
     pub addresses: Vec<Address>,
 }
 
-impl Assigned {
+impl NodeAssignment {
     /// Returns true if the task should run, now or later.
     pub fn is_live(&self) -> bool {
         self.desired <= TaskState::Running
@@ -34,5 +34,5 @@ pub struct AssignmentSet {
     pub generation: u64,
     /// Number of tasks kept per slot, including the running one. Negative means all.
     pub history_limit: i64,
-    pub assignments: Vec<Assigned>,
+    pub assignments: Vec<NodeAssignment>,
 }

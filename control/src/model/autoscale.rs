@@ -30,43 +30,43 @@ impl Autoscale {
     /// # Errors
     /// Names the invalid or missing label and the expected value.
     pub fn of(labels: &Labels) -> Result<Option<Self>, String> {
-        let mut said = [None; 4];
-        const WORDS: [(&str, u64); 4] = [
+        let mut values = [None; 4];
+        const KEYS: [(&str, u64); 4] = [
             ("min", REPLICAS_MAX),
             ("max", REPLICAS_MAX),
             ("cpu", CPU_PERCENT_MAX),
             ("rps", RATE_MAX),
         ];
         for (label, value) in labels {
-            let Some(word) = label.strip_prefix(AUTOSCALE_PREFIX) else {
+            let Some(key) = label.strip_prefix(AUTOSCALE_PREFIX) else {
                 continue;
             };
-            let Some(at) = WORDS.iter().position(|(known, _)| *known == word) else {
-                let why = "it is min, max, cpu or rps";
-                return Err(format!("unknown label {label}: {why}"));
+            let Some(index) = KEYS.iter().position(|(known, _)| *known == key) else {
+                let reason = "it is min, max, cpu or rps";
+                return Err(format!("unknown label {label}: {reason}"));
             };
-            let most = WORDS[at].1;
+            let max_value = KEYS[index].1;
             let number = value.trim_end_matches('%').parse().ok();
-            let Some(number) = number.filter(|number| (1..=most).contains(number)) else {
+            let Some(number) = number.filter(|number| (1..=max_value).contains(number)) else {
                 return Err(format!(
-                    "invalid value {value:?} for label {label}: it is a whole number from 1 to {most}"
+                    "invalid value {value:?} for label {label}: it is a whole number from 1 to {max_value}"
                 ));
             };
-            said[at] = Some(number);
+            values[index] = Some(number);
         }
-        let [min, max, cpu, rate] = said;
-        if said == [None; 4] {
+        let [min, max, cpu, rate] = values;
+        if values == [None; 4] {
             return Ok(None);
         }
         let min = min.unwrap_or(1);
         let Some(max) = max.filter(|max| *max >= min) else {
             return Err(format!(
-                "a service that scales by itself has the label {AUTOSCALE_PREFIX}max, and it is at least {min}"
+                "an autoscaled service has the label {AUTOSCALE_PREFIX}max, and it is at least {min}"
             ));
         };
         if cpu.or(rate).is_none() {
             return Err(format!(
-                "a service that scales by itself has the label {AUTOSCALE_PREFIX}cpu or {AUTOSCALE_PREFIX}rps: what each task is to have"
+                "an autoscaled service needs the label {AUTOSCALE_PREFIX}cpu or {AUTOSCALE_PREFIX}rps: the target per task"
             ));
         }
         Ok(Some(Self {
@@ -92,11 +92,11 @@ impl ServiceSpec {
         let Some(scale) = self.autoscale() else {
             return false;
         };
-        let stated = self.mode.replicas();
+        let requested = self.mode.replicas();
         let before = before.filter(|before| before.autoscale().is_some());
-        let reached = before.map_or(stated, |before| before.mode.replicas());
-        self.set_replicas(reached.clamp(scale.min, scale.max));
-        self.mode.replicas() != stated
+        let current = before.map_or(requested, |before| before.mode.replicas());
+        self.set_replicas(current.clamp(scale.min, scale.max));
+        self.mode.replicas() != requested
     }
 
     /// Sets the replica count of a replicated service.
@@ -130,7 +130,7 @@ mod tests {
 
     fn spec(replicas: u64, labels: &[(&str, &str)]) -> ServiceSpec {
         let label =
-            |(word, value): &(&str, &str)| (format!("{AUTOSCALE_PREFIX}{word}"), (*value).into());
+            |(key, value): &(&str, &str)| (format!("{AUTOSCALE_PREFIX}{key}"), (*value).into());
         let mut spec = ServiceSpec {
             labels: labels.iter().map(label).collect(),
             ..ServiceSpec::default()
@@ -143,16 +143,16 @@ mod tests {
 
     #[test]
     fn labels_are_right_or_say_what_would_be() {
-        let of = |labels: &[(&str, &str)]| Autoscale::of(&spec(1, labels).labels);
-        assert_eq!(of(&[]), Ok(None));
-        let wanted = Autoscale {
+        let parse = |labels: &[(&str, &str)]| Autoscale::of(&spec(1, labels).labels);
+        assert_eq!(parse(&[]), Ok(None));
+        let expected = Autoscale {
             min: 1,
             max: 4,
             cpu: Some(60),
             rate: None,
         };
-        assert_eq!(of(&[("max", "4"), ("cpu", "60%")]), Ok(Some(wanted)));
-        for (labels, why) in [
+        assert_eq!(parse(&[("max", "4"), ("cpu", "60%")]), Ok(Some(expected)));
+        for (labels, reason) in [
             (&[("maximum", "4")][..], "it is min, max, cpu or rps"),
             (&[("max", "many")], "a whole number from 1 to 100000"),
             (&[("max", "0"), ("cpu", "5")], "a whole number from 1"),
@@ -163,27 +163,27 @@ mod tests {
             ),
             (&[("max", "3")], "skep.autoscale.cpu or skep.autoscale.rps"),
         ] {
-            let said = of(labels).unwrap_err();
-            assert!(said.contains(why), "{said}");
+            let message = parse(labels).unwrap_err();
+            assert!(message.contains(reason), "{message}");
         }
     }
 
     #[test]
     fn an_update_keeps_the_autoscaled_replica_count() {
         let labels = &[("min", "2"), ("max", "6"), ("cpu", "50")][..];
-        let (wide, none) = (labels, &[][..]);
-        for (now, before, kept, is_other) in [
-            ((1, wide), None, 2, true),
-            ((3, wide), None, 3, false),
-            ((2, wide), Some((5, wide)), 5, true),
-            ((2, wide), Some((9, wide)), 6, true),
-            ((3, wide), Some((9, none)), 3, false),
-            ((3, none), Some((5, wide)), 3, false),
+        let (scaled, none) = (labels, &[][..]);
+        for (now, before, expected, is_changed) in [
+            ((1, scaled), None, 2, true),
+            ((3, scaled), None, 3, false),
+            ((2, scaled), Some((5, scaled)), 5, true),
+            ((2, scaled), Some((9, scaled)), 6, true),
+            ((3, scaled), Some((9, none)), 3, false),
+            ((3, none), Some((5, scaled)), 3, false),
         ] {
             let before = before.map(|(replicas, labels)| spec(replicas, labels));
             let mut next = spec(now.0, now.1);
-            assert_eq!(next.keep_scale(before.as_ref()), is_other);
-            assert_eq!(next.mode.replicas(), kept);
+            assert_eq!(next.keep_scale(before.as_ref()), is_changed);
+            assert_eq!(next.mode.replicas(), expected);
         }
     }
 }

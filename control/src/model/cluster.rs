@@ -111,8 +111,8 @@ pub struct Cluster {
 impl Cluster {
     /// Returns the certificates of all trusted CAs, starting with the current signing CA.
     pub fn ca_certs_pem(&self) -> Vec<String> {
-        let now = std::iter::once(&self.ca_cert_pem).filter(|pem| !pem.is_empty());
-        now.chain(&self.ca_certs_retiring).cloned().collect()
+        let current = std::iter::once(&self.ca_cert_pem).filter(|pem| !pem.is_empty());
+        current.chain(&self.ca_certs_retiring).cloned().collect()
     }
     /// Returns true while a CA rotation is in progress.
     pub fn is_rotating_ca(&self) -> bool {

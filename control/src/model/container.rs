@@ -10,15 +10,15 @@ use serde::{Deserializer, de};
 pub struct Argv(pub Vec<String>);
 
 impl<'de> Deserialize<'de> for Argv {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct OneOrMany;
         impl<'de> de::Visitor<'de> for OneOrMany {
             type Value = Argv;
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str("a string or a list of strings")
             }
-            fn visit_str<E: de::Error>(self, one: &str) -> Result<Argv, E> {
-                Ok(Argv(vec![one.to_owned()]))
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<Argv, E> {
+                Ok(Argv(vec![text.to_owned()]))
             }
             fn visit_seq<A: de::SeqAccess<'de>>(self, mut seq: A) -> Result<Argv, A::Error> {
                 let mut args = Vec::new();
@@ -28,10 +28,10 @@ impl<'de> Deserialize<'de> for Argv {
                 Ok(Argv(args))
             }
         }
-        if from.is_human_readable() {
-            from.deserialize_any(OneOrMany)
+        if deserializer.is_human_readable() {
+            deserializer.deserialize_any(OneOrMany)
         } else {
-            Vec::deserialize(from).map(Argv)
+            Vec::deserialize(deserializer).map(Argv)
         }
     }
 }
@@ -153,7 +153,8 @@ pub struct TmpfsOptions {
 }
 
 /// Error message for mounts of type `image`, which no node supports.
-pub const IMAGE_MOUNTS: &str = "images cannot be mounted: copy what is needed of it into a volume";
+pub const IMAGE_MOUNT_ERROR: &str =
+    "images cannot be mounted: copy what is needed of it into a volume";
 
 /// A mount in the long (`--mount`) form, used by both containers and services.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

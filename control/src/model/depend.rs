@@ -55,11 +55,11 @@ impl Dependency {
             .filter(|part| !part.is_empty());
         parts
             .map(|part| {
-                let (service, word) = part.split_once(':').unwrap_or((part, "started"));
-                let condition = Condition::ALL.into_iter().find(|of| of.as_str() == word);
+                let (service, keyword) = part.split_once(':').unwrap_or((part, "started"));
+                let condition = Condition::ALL.into_iter().find(|candidate| candidate.as_str() == keyword);
                 let condition = condition.filter(|_| !service.is_empty());
                 let condition = condition.ok_or_else(|| {
-                    format!("label {DEPENDS_LABEL}: {part:?} is no service with a condition, such as db:healthy: it is to be started, healthy or completed")
+                    format!("label {DEPENDS_LABEL}: {part:?} is not a service with a condition, such as db:healthy: the condition must be started, healthy or completed")
                 })?;
                 let service = service.to_owned();
                 Ok(Self { service, condition })
@@ -77,15 +77,15 @@ mod tests {
         let of = |text: &str| Dependency::all(&[(DEPENDS_LABEL.into(), text.into())].into());
         let all = of("db:healthy, once:completed,cache").unwrap();
         let all: Vec<_> = all.iter().map(|of| (&*of.service, of.condition)).collect();
-        let wanted = [
+        let expected = [
             ("db", Condition::Healthy),
             ("once", Condition::Completed),
             ("cache", Condition::Started),
         ];
-        assert_eq!(all, wanted);
+        assert_eq!(all, expected);
         assert_eq!(Dependency::all(&Labels::new()), Ok(Vec::new()));
-        for wrong in ["db:well", ":healthy"] {
-            assert!(of(wrong).unwrap_err().contains("such as db:healthy"));
+        for invalid in ["db:well", ":healthy"] {
+            assert!(of(invalid).unwrap_err().contains("such as db:healthy"));
         }
     }
 }

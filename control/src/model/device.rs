@@ -14,7 +14,7 @@ pub const DEVICES_LABEL: &str = "skep.devices";
 pub const PRIVILEGED_LABEL: &str = "skep.privileged";
 
 /// Label value of a node whose device list is too long to advertise.
-const MANY: &str = "*";
+const TOO_MANY_DEVICES: &str = "*";
 
 /// Maximum size of a node's device list, in bytes. Every other node stores the list. A single-board
 /// computer with all its buses needs about 700.
@@ -22,7 +22,7 @@ const NODE_DEVICES_BYTES_MAX: usize = 2048;
 
 /// Names under `/dev` that are useless for scheduling: every Linux host has them, or they are
 /// created dynamically. Entries that end with a slash are directories.
-const COMMON: &[&str] = &[
+const COMMON_DEVICES: &[&str] = &[
     "autofs",
     "block/",
     "btrfs-control",
@@ -51,7 +51,7 @@ const COMMON: &[&str] = &[
     "zero",
 ];
 
-/// Like `COMMON`, but prefixes that are followed by a number.
+/// Like `COMMON_DEVICES`, but prefixes that are followed by a number.
 const COMMON_NUMBERED: &[&str] = &["dm-", "loop", "nbd", "ram", "tty", "vcs", "vcsa", "vcsu"];
 
 impl DeviceMapping {
@@ -73,8 +73,8 @@ impl DeviceMapping {
             [_, _, mode] => return Err(format!("bad mode specified: {mode}")),
             _ => return Err(format!("bad format for path: {text}")),
         };
-        if let Some(wrong) = [host, container].iter().find(|path| !path.starts_with('/')) {
-            return Err(format!("{wrong} is not an absolute path"));
+        if let Some(relative) = [host, container].iter().find(|path| !path.starts_with('/')) {
+            return Err(format!("{relative} is not an absolute path"));
         }
         Ok(Self {
             path_on_host: host.to_owned(),
@@ -89,8 +89,8 @@ impl DeviceMapping {
     /// As [`DeviceMapping::parse`].
     pub fn of_service(labels: &Labels) -> Result<Vec<Self>, String> {
         let all = labels.get(DEVICES_LABEL).map_or("", String::as_str);
-        let named = all.split(',').filter(|one| !one.trim().is_empty());
-        named.map(Self::parse).collect()
+        let entries = all.split(',').filter(|entry| !entry.trim().is_empty());
+        entries.map(Self::parse).collect()
     }
 }
 
@@ -102,53 +102,57 @@ pub const IPC_LABEL: &str = "skep.ipc";
 
 /// Whether a service with these labels has privileged tasks.
 pub fn is_privileged(labels: &Labels) -> bool {
-    labels.get(PRIVILEGED_LABEL).is_some_and(|is| is == "true")
+    labels
+        .get(PRIVILEGED_LABEL)
+        .is_some_and(|value| value == "true")
 }
 
 /// Returns true if nodes advertise the device with this name under `/dev`.
-pub fn is_device_told(name: &str) -> bool {
+pub fn is_device_advertised(name: &str) -> bool {
     let is_number = |rest: &str| !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_digit());
-    let is_common = COMMON.iter().any(|common| match common.ends_with('/') {
-        true => name.starts_with(common) || Some(name) == common.strip_suffix('/'),
-        false => name == *common,
-    });
+    let is_common = COMMON_DEVICES
+        .iter()
+        .any(|common| match common.ends_with('/') {
+            true => name.starts_with(common) || Some(name) == common.strip_suffix('/'),
+            false => name == *common,
+        });
     let is_numbered = |common: &&str| name.strip_prefix(*common).is_some_and(is_number);
     !is_common && !COMMON_NUMBERED.iter().any(is_numbered)
 }
 
 /// Builds a node's device label from the names under `/dev`.
-pub fn devices_told(names: impl IntoIterator<Item = String>) -> String {
+pub fn devices_label(names: impl IntoIterator<Item = String>) -> String {
     let is_plain = |name: &String| name.bytes().all(|b| b.is_ascii_graphic());
-    let mut told: Vec<String> = names
+    let mut advertised: Vec<String> = names
         .into_iter()
-        .filter(|name| is_device_told(name) && is_plain(name))
+        .filter(|name| is_device_advertised(name) && is_plain(name))
         .collect();
-    told.sort_unstable();
-    let told = told.join(" ");
-    match told.len() <= NODE_DEVICES_BYTES_MAX {
-        true => told,
-        false => MANY.to_owned(),
+    advertised.sort_unstable();
+    let advertised = advertised.join(" ");
+    match advertised.len() <= NODE_DEVICES_BYTES_MAX {
+        true => advertised,
+        false => TOO_MANY_DEVICES.to_owned(),
     }
 }
 
 /// Returns true if the node may have the device at `path`, or devices in that directory. Returns
 /// false for a node without a device label, which cannot provide any.
 pub(crate) fn has_device(node: &NodeDescription, path: &str) -> bool {
-    let Some(told) = node.engine.labels.get(DEVICES_LABEL) else {
+    let Some(advertised) = node.engine.labels.get(DEVICES_LABEL) else {
         return false;
     };
     let name = path
         .strip_prefix("/dev/")
-        .filter(|name| is_device_told(name));
+        .filter(|name| is_device_advertised(name));
     // Paths that nodes do not advertise are assumed to exist.
     let Some(name) = name.map(|name| name.trim_end_matches('/')) else {
         return true;
     };
-    let is_it = |one: &str| {
-        let rest = one.strip_prefix(name);
+    let is_match = |entry: &str| {
+        let rest = entry.strip_prefix(name);
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
-    told == MANY || told.split(' ').any(is_it)
+    advertised == TOO_MANY_DEVICES || advertised.split(' ').any(is_match)
 }
 
 #[cfg(test)]
@@ -158,8 +162,14 @@ mod tests {
     #[test]
     fn parses_docker_device_syntax() {
         let parse = |text: &str| {
-            DeviceMapping::parse(text)
-                .map(|of| [of.path_on_host, of.path_in_container, of.cgroup_permissions].join(" "))
+            DeviceMapping::parse(text).map(|device| {
+                [
+                    device.path_on_host,
+                    device.path_in_container,
+                    device.cgroup_permissions,
+                ]
+                .join(" ")
+            })
         };
         assert_eq!(parse("/dev/a"), Ok("/dev/a /dev/a rwm".into()));
         assert_eq!(parse("/dev/a:r"), Ok("/dev/a /dev/a r".into()));
@@ -167,7 +177,10 @@ mod tests {
         assert_eq!(parse("a"), Err("a is not an absolute path".into()));
         assert_eq!(parse("/a:/b:x"), Err("bad mode specified: x".into()));
         let labels = Labels::from([(DEVICES_LABEL.into(), "/dev/a, /dev/b:r,".into())]);
-        assert_eq!(DeviceMapping::of_service(&labels).map(|of| of.len()), Ok(2));
+        assert_eq!(
+            DeviceMapping::of_service(&labels).map(|device| device.len()),
+            Ok(2)
+        );
     }
 
     #[test]
@@ -181,13 +194,16 @@ mod tests {
             "null",
             "dri/card0",
         ];
-        let told = devices_told(names.map(str::to_owned));
-        assert_eq!(told, "dri/card0 snd/timer ttyUSB0");
+        let advertised = devices_label(names.map(str::to_owned));
+        assert_eq!(advertised, "dri/card0 snd/timer ttyUSB0");
         let mut node = NodeDescription::default();
-        assert!(!has_device(&node, "/dev/null"), "one that tells nothing");
-        let mut has = |told: &str, path: &str| {
+        assert!(
+            !has_device(&node, "/dev/null"),
+            "a node without a device label has no devices"
+        );
+        let mut has = |advertised: &str, path: &str| {
             let labels = &mut node.engine.labels;
-            labels.insert(DEVICES_LABEL.into(), told.into());
+            labels.insert(DEVICES_LABEL.into(), advertised.into());
             has_device(&node, path)
         };
         for path in [
@@ -197,12 +213,15 @@ mod tests {
             "/dev/null",
             "/srv/x",
         ] {
-            assert!(has(&told, path), "{path}");
+            assert!(has(&advertised, path), "{path}");
         }
         for path in ["/dev/ttyUSB1", "/dev/ttyUSB", "/dev/s", "/dev/dri/card1"] {
-            assert!(!has(&told, path), "{path}");
+            assert!(!has(&advertised, path), "{path}");
         }
-        let many = devices_told((0..1000).map(|number| format!("video{number}")));
-        assert!(has(&many, "/dev/ttyUSB1"), "it is to be tried");
+        let many = devices_label((0..1000).map(|number| format!("video{number}")));
+        assert!(
+            has(&many, "/dev/ttyUSB1"),
+            "a node with too many devices may have any"
+        );
     }
 }

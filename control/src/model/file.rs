@@ -14,7 +14,7 @@ pub const VERSION_LABEL: &str = "skep.version-of";
 const LOGIN_PREFIX: &str = ".login.";
 
 /// Returns true if a secret or config with these labels can be rotated.
-pub fn is_rotated(labels: &Labels) -> bool {
+pub fn is_rotatable(labels: &Labels) -> bool {
     labels
         .get(ROTATE_LABEL)
         .is_some_and(|value| value == "true")
@@ -75,9 +75,9 @@ impl std::fmt::Debug for FileSpec {
 
 /// Registry credentials. Stored as a hidden secret.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Login(pub Vec<u8>);
+pub struct RegistryLogin(pub Vec<u8>);
 
-impl std::fmt::Debug for Login {
+impl std::fmt::Debug for RegistryLogin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Login of {} bytes", self.0.len())
     }
@@ -95,7 +95,7 @@ pub struct StoredFile {
 impl StoredFile {
     /// Creates the secret that holds a service's registry credentials. It has the service's id and
     /// a name that users cannot choose.
-    pub fn login(service: &ServiceId, login: Login) -> Self {
+    pub fn login(service: &ServiceId, login: RegistryLogin) -> Self {
         Self {
             id: FileId::from(service.as_str()),
             meta: Meta::default(),
@@ -116,7 +116,7 @@ impl StoredFile {
 
 /// A common view of a container's secret and config references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NamedFile<'a> {
+pub struct FileReference<'a> {
     pub kind: FileKind,
     pub id: &'a str,
     pub name: &'a str,
@@ -126,18 +126,18 @@ pub struct NamedFile<'a> {
 
 impl ContainerSpec {
     /// Returns the secrets and configs that the spec references.
-    pub fn files(&self) -> impl Iterator<Item = NamedFile<'_>> {
-        let secrets = self.secrets.iter().map(|of| NamedFile {
+    pub fn files(&self) -> impl Iterator<Item = FileReference<'_>> {
+        let secrets = self.secrets.iter().map(|reference| FileReference {
             kind: FileKind::Secret,
-            id: &of.secret_id,
-            name: &of.secret_name,
-            target: of.file.as_ref(),
+            id: &reference.secret_id,
+            name: &reference.secret_name,
+            target: reference.file.as_ref(),
         });
-        let configs = self.configs.iter().map(|of| NamedFile {
+        let configs = self.configs.iter().map(|reference| FileReference {
             kind: FileKind::Config,
-            id: &of.config_id,
-            name: &of.config_name,
-            target: of.file.as_ref(),
+            id: &reference.config_id,
+            name: &reference.config_name,
+            target: reference.file.as_ref(),
         });
         secrets.chain(configs)
     }

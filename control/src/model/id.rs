@@ -97,14 +97,14 @@ impl AssignmentId {
 }
 
 /// Returns `len` unbiased base 36 digits drawn from a source of random `u32` values.
-pub(crate) fn base36(mut word: impl FnMut() -> u32, len: usize) -> String {
+pub(crate) fn base36(mut next_u32: impl FnMut() -> u32, len: usize) -> String {
     /// The largest multiple of 36 in 32 bits. Values from here up would bias the digit.
-    const FAIR: u32 = u32::MAX - u32::MAX % 36;
+    const UNBIASED_LIMIT: u32 = u32::MAX - u32::MAX % 36;
     let mut text = String::with_capacity(len);
     while text.len() < len {
-        let drawn = word();
-        if drawn < FAIR {
-            text.push(char::from(BASE36[(drawn % 36) as usize]));
+        let value = next_u32();
+        if value < UNBIASED_LIMIT {
+            text.push(char::from(BASE36[(value % 36) as usize]));
         }
     }
     text

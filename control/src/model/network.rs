@@ -57,13 +57,13 @@ pub struct NetworkSpec {
     pub labels: Labels,
     /// The network that supplies this one's settings. Each node has its own local network of that
     /// name.
-    pub config_from: Option<SettingsReference>,
+    pub config_from: Option<NetworkConfigReference>,
 }
 
 /// The network that another one takes its settings from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct SettingsReference {
+pub struct NetworkConfigReference {
     /// The network's name.
     pub network: String,
 }

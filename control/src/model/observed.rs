@@ -8,10 +8,10 @@ use super::*;
 pub const ATTEMPTS_MAX: usize = 100;
 
 /// Error of a task that ended because its node went down.
-pub const WENT_DOWN: &str = "task: the node went down while it ran";
+pub const NODE_DOWN_ERROR: &str = "task: the node went down while it ran";
 
 /// Prefix of the error of a task whose container never started.
-pub const NOT_STARTED: &str = "starting container failed";
+pub const START_FAILED_PREFIX: &str = "starting container failed";
 
 /// One attempt to run an assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +42,7 @@ impl Attempt {
         self.has_run()
             || match self.status.state {
                 TaskState::Complete => true,
-                TaskState::Failed => !self.status.err.starts_with(NOT_STARTED),
+                TaskState::Failed => !self.status.err.starts_with(START_FAILED_PREFIX),
                 _ => false,
             }
     }
@@ -50,13 +50,13 @@ impl Attempt {
     /// or by its node going down.
     pub fn has_failed(&self) -> bool {
         matches!(self.status.state, TaskState::Failed | TaskState::Rejected)
-            && self.status.err != WENT_DOWN
+            && self.status.err != NODE_DOWN_ERROR
     }
 }
 
 /// The observed state of one assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
+pub struct Observed {
     /// Oldest first; only the last may be alive. Never empty once the node
     /// has accepted the assignment.
     pub attempts: Vec<Attempt>,
@@ -66,7 +66,7 @@ pub struct Seen {
     pub is_gone: bool,
 }
 
-impl Seen {
+impl Observed {
     pub fn latest(&self) -> Option<&Attempt> {
         self.attempts.last()
     }

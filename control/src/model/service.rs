@@ -171,13 +171,13 @@ pub struct Privileges {
 
 impl Privileges {
     /// Returns true if version 1 of the Raft log format can represent all set fields.
-    pub(crate) fn is_of_first(&self) -> bool {
+    pub(crate) fn fits_log_v1(&self) -> bool {
         self.app_armor.is_none() && self.credential_spec.is_none()
     }
 
     /// Clears the fields added after version 1, before the spec is sent to nodes. No node uses
     /// them, and older nodes cannot decode them.
-    pub(crate) fn keep_first(&mut self) {
+    pub(crate) fn strip_to_log_v1(&mut self) {
         self.app_armor = None;
         self.credential_spec = None;
     }
@@ -378,12 +378,12 @@ const INTERFACE_LEN_MAX: usize = 15;
 /// Returns `host` if it is an interface name rather than an address. It must begin with a letter,
 /// as all kernel-assigned names do.
 pub fn interface(host: &str) -> Option<&str> {
-    let is_named = host.starts_with(|c: char| c.is_ascii_alphabetic())
+    let is_interface = host.starts_with(|c: char| c.is_ascii_alphabetic())
         && host.len() <= INTERFACE_LEN_MAX
         && host
             .chars()
             .all(|c| c.is_ascii_graphic() && !"/:%".contains(c));
-    is_named.then_some(host)
+    is_interface.then_some(host)
 }
 
 impl PortConfig {
@@ -461,7 +461,9 @@ pub const PREFETCH_LABEL: &str = "skep.prefetch";
 
 /// Returns true if these service or node labels enable `PREFETCH_LABEL`.
 pub fn is_prefetched(labels: &Labels) -> bool {
-    labels.get(PREFETCH_LABEL).is_some_and(|is| is == "true")
+    labels
+        .get(PREFETCH_LABEL)
+        .is_some_and(|value| value == "true")
 }
 
 /// The desired state of a service.
@@ -480,51 +482,55 @@ pub struct ServiceSpec {
 }
 
 /// Encoding of privileges in the Raft log. Version 1 stored an `Option` of three fields, which
-/// encodes exactly like the first two variants of `Coded`. Older versions can therefore read
+/// encodes exactly like the first two variants of `Encoded`. Older versions can therefore read
 /// privileges that use no newer field, and reject the third variant instead of misreading it.
 mod privileges {
     use super::{Privileges, SeccompOpts, SelinuxContext};
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     #[derive(Serialize, Deserialize)]
-    enum Coded {
+    enum Encoded {
         Absent,
-        First(bool, Option<SeccompOpts>, Option<SelinuxContext>),
-        Second(Privileges),
+        #[serde(rename = "First")]
+        V1(bool, Option<SeccompOpts>, Option<SelinuxContext>),
+        #[serde(rename = "Second")]
+        V2(Privileges),
     }
 
     pub(super) fn serialize<S: Serializer>(
         privileges: &Option<Privileges>,
-        to: S,
+        serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        if to.is_human_readable() {
-            return privileges.serialize(to);
+        if serializer.is_human_readable() {
+            return privileges.serialize(serializer);
         }
-        let coded = match privileges.clone() {
-            None => Coded::Absent,
-            Some(of) if of.is_of_first() => {
-                Coded::First(of.no_new_privileges, of.seccomp, of.selinux_context)
-            }
-            Some(of) => Coded::Second(of),
+        let encoded = match privileges.clone() {
+            None => Encoded::Absent,
+            Some(inner) if inner.fits_log_v1() => Encoded::V1(
+                inner.no_new_privileges,
+                inner.seccomp,
+                inner.selinux_context,
+            ),
+            Some(inner) => Encoded::V2(inner),
         };
-        coded.serialize(to)
+        encoded.serialize(serializer)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
+        deserializer: D,
     ) -> Result<Option<Privileges>, D::Error> {
-        if from.is_human_readable() {
-            return Option::deserialize(from);
+        if deserializer.is_human_readable() {
+            return Option::deserialize(deserializer);
         }
-        Ok(match Coded::deserialize(from)? {
-            Coded::Absent => None,
-            Coded::First(no_new_privileges, seccomp, selinux_context) => Some(Privileges {
+        Ok(match Encoded::deserialize(deserializer)? {
+            Encoded::Absent => None,
+            Encoded::V1(no_new_privileges, seccomp, selinux_context) => Some(Privileges {
                 no_new_privileges,
                 seccomp,
                 selinux_context,
                 ..Privileges::default()
             }),
-            Coded::Second(of) => Some(of),
+            Encoded::V2(privileges) => Some(privileges),
         })
     }
 }
@@ -533,20 +539,20 @@ mod privileges {
 mod ratio {
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub(super) fn serialize<S: Serializer>(ratio: &i32, to: S) -> Result<S::Ok, S::Error> {
-        if to.is_human_readable() {
-            to.serialize_f64(f64::from(*ratio) / 1e6)
+    pub(super) fn serialize<S: Serializer>(ratio: &i32, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            serializer.serialize_f64(f64::from(*ratio) / 1e6)
         } else {
-            to.serialize_i32(*ratio)
+            serializer.serialize_i32(*ratio)
         }
     }
 
     /// Keeps out-of-range values out of range, so that validation reports them.
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<i32, D::Error> {
-        if from.is_human_readable() {
-            f64::deserialize(from).map(|ratio| (ratio * 1e6).round() as i32)
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i32, D::Error> {
+        if deserializer.is_human_readable() {
+            f64::deserialize(deserializer).map(|ratio| (ratio * 1e6).round() as i32)
         } else {
-            i32::deserialize(from)
+            i32::deserialize(deserializer)
         }
     }
 }
@@ -556,26 +562,26 @@ mod tests {
     use super::*;
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Now(#[serde(with = "privileges")] Option<Privileges>, u8);
+    struct CurrentLayout(#[serde(with = "privileges")] Option<Privileges>, u8);
 
     /// The layout of log version 1.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Then(Option<First>, u8);
+    struct V1Layout(Option<V1Privileges>, u8);
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct First {
+    struct V1Privileges {
         no_new_privileges: bool,
         seccomp: Option<SeccompOpts>,
         selinux_context: Option<SelinuxContext>,
     }
 
-    fn bytes(of: &impl Serialize) -> Vec<u8> {
-        postcard::to_allocvec(of).unwrap()
+    fn encode(value: &impl Serialize) -> Vec<u8> {
+        postcard::to_allocvec(value).unwrap()
     }
 
     #[test]
     fn privileges_keep_the_v1_encoding_unless_newer_fields_are_set() {
-        assert_eq!(bytes(&Now(None, 7)), bytes(&Then(None, 7)));
+        assert_eq!(encode(&CurrentLayout(None, 7)), encode(&V1Layout(None, 7)));
         let seccomp = Some(SeccompOpts {
             mode: "custom".into(),
             profile: "e30=".into(),
@@ -584,8 +590,8 @@ mod tests {
             disable: true,
             ..SelinuxContext::default()
         });
-        let then = Then(
-            Some(First {
+        let v1 = V1Layout(
+            Some(V1Privileges {
                 no_new_privileges: true,
                 seccomp: seccomp.clone(),
                 selinux_context: selinux_context.clone(),
@@ -598,16 +604,16 @@ mod tests {
             selinux_context,
             ..Privileges::default()
         };
-        let now = Now(Some(privileges.clone()), 7);
-        assert_eq!(bytes(&now), bytes(&then));
-        assert_eq!(postcard::from_bytes(&bytes(&then)), Ok(now));
+        let current = CurrentLayout(Some(privileges.clone()), 7);
+        assert_eq!(encode(&current), encode(&v1));
+        assert_eq!(postcard::from_bytes(&encode(&v1)), Ok(current));
 
         privileges.credential_spec = Some(CredentialSpec {
             file: "spec.json".into(),
             ..CredentialSpec::default()
         });
-        let more = Now(Some(privileges), 7);
-        assert!(postcard::from_bytes::<Then>(&bytes(&more)).is_err());
-        assert_eq!(postcard::from_bytes(&bytes(&more)), Ok(more));
+        let extended = CurrentLayout(Some(privileges), 7);
+        assert!(postcard::from_bytes::<V1Layout>(&encode(&extended)).is_err());
+        assert_eq!(postcard::from_bytes(&encode(&extended)), Ok(extended));
     }
 }

@@ -42,7 +42,7 @@ pub enum TaskState {
 
 /// The component that may advance a task's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mover {
+pub enum StateOwner {
     /// The leader, which creates and schedules tasks.
     Leader,
     /// Only the node that the task is assigned to.
@@ -55,27 +55,27 @@ impl TaskState {
     /// Returns the only component that may advance this state. With one owner per state, two
     /// writers can never conflict. The node may skip states, because after a restart a task can be
     /// further along than last recorded.
-    pub fn mover(self) -> Mover {
+    pub fn mover(self) -> StateOwner {
         match self {
-            Self::New | Self::Pending => Mover::Leader,
+            Self::New | Self::Pending => StateOwner::Leader,
             Self::Assigned
             | Self::Accepted
             | Self::Preparing
             | Self::Ready
             | Self::Starting
-            | Self::Running => Mover::Node,
+            | Self::Running => StateOwner::Node,
             Self::Complete
             | Self::Shutdown
             | Self::Failed
             | Self::Rejected
             | Self::Remove
-            | Self::Orphaned => Mover::Nobody,
+            | Self::Orphaned => StateOwner::Nobody,
         }
     }
 
-    /// Returns true if `who` may move a task from this state to `next`.
-    pub fn may_become(self, next: Self, who: Mover) -> bool {
-        self < next && self.mover() == who
+    /// Returns true if `owner` may move a task from this state to `next`.
+    pub fn may_become(self, next: Self, owner: StateOwner) -> bool {
+        self < next && self.mover() == owner
     }
 
     /// Returns true if the task is not running and never will again.
@@ -117,11 +117,11 @@ mod tests {
         ];
         for from in all {
             for to in all {
-                for who in [Mover::Leader, Mover::Node, Mover::Nobody] {
-                    let may = from.may_become(to, who);
-                    assert!(!may || from < to);
-                    assert!(!may || who != Mover::Leader || from <= Pending);
-                    assert!(!may || who != Mover::Node || !from.is_terminal());
+                for owner in [StateOwner::Leader, StateOwner::Node, StateOwner::Nobody] {
+                    let is_allowed = from.may_become(to, owner);
+                    assert!(!is_allowed || from < to);
+                    assert!(!is_allowed || owner != StateOwner::Leader || from <= Pending);
+                    assert!(!is_allowed || owner != StateOwner::Node || !from.is_terminal());
                 }
             }
         }

@@ -52,32 +52,32 @@ impl fmt::Display for WallTime {
         if self.is_never() {
             return f.write_str("0001-01-01T00:00:00Z");
         }
-        let at = DateTime::<Utc>::from_timestamp_nanos(self.0);
-        f.write_str(&at.to_rfc3339_opts(SecondsFormat::Nanos, true))
+        let time = DateTime::<Utc>::from_timestamp_nanos(self.0);
+        f.write_str(&time.to_rfc3339_opts(SecondsFormat::Nanos, true))
     }
 }
 
 impl Serialize for WallTime {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        if to.is_human_readable() {
-            to.collect_str(self)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            serializer.collect_str(self)
         } else {
-            to.serialize_i64(self.0)
+            serializer.serialize_i64(self.0)
         }
     }
 }
 
 impl<'de> Deserialize<'de> for WallTime {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        if !from.is_human_readable() {
-            return i64::deserialize(from).map(Self);
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if !deserializer.is_human_readable() {
+            return i64::deserialize(deserializer).map(Self);
         }
-        let text = String::deserialize(from)?;
+        let text = String::deserialize(deserializer)?;
         if text.is_empty() || text.starts_with("0001-01-01") {
             return Ok(Self::NEVER);
         }
-        let at = DateTime::parse_from_rfc3339(&text).map_err(D::Error::custom)?;
-        Ok(Self(at.timestamp_nanos_opt().unwrap_or(0)))
+        let time = DateTime::parse_from_rfc3339(&text).map_err(D::Error::custom)?;
+        Ok(Self(time.timestamp_nanos_opt().unwrap_or(0)))
     }
 }
 

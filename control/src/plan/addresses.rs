@@ -7,73 +7,75 @@
 use super::*;
 
 /// Allocates missing VIPs, and releases those on networks that a service has left.
-pub(super) fn name_services(draft: &mut Draft<'_>) {
-    let state = draft.world.state;
-    for id in draft.scope.clone() {
+pub(super) fn allocate_vips(pass: &mut PlanPass<'_>) {
+    let state = pass.input.state;
+    for id in pass.scope.clone() {
         let Some(service) = state.service(id) else {
             continue;
         };
-        match draft.allocator.virtual_ips(service) {
+        match pass.allocator.virtual_ips(service) {
             Ok(addresses) if addresses == service.virtual_ips => {}
             Ok(addresses) => {
                 let mut service = service.clone();
                 service.virtual_ips = addresses;
                 let put = Change::PutService(Box::new(service));
-                draft.plan.changes.push(put);
+                pass.plan.changes.push(put);
             }
             Err(exhausted) => {
-                let why = exhausted.to_string();
-                draft.release(&exhausted);
-                draft.unaddressed.insert(id.clone(), why);
+                let reason = exhausted.to_string();
+                pass.release(&exhausted);
+                pass.vip_errors.insert(id.clone(), reason);
             }
         }
     }
 }
 
-impl Draft<'_> {
-    /// Allocates the addresses for a new task with the same revision as `of`.
+impl PlanPass<'_> {
+    /// Allocates the addresses for a new task with the same revision as `task`.
     ///
     /// # Errors
     /// Returns a message that names the unavailable address and its network.
-    pub(super) fn addresses_of(&mut self, of: &Assignment) -> Result<Vec<Address>, String> {
-        if let Some(why) = self.unaddressed.get(&of.service) {
-            return Err(why.clone());
+    pub(super) fn allocate_addresses(&mut self, task: &Assignment) -> Result<Vec<Address>, String> {
+        if let Some(reason) = self.vip_errors.get(&task.service) {
+            return Err(reason.clone());
         }
-        let state = self.world.state;
-        let Some(revision) = state.revision(&of.service, of.revision) else {
+        let state = self.input.state;
+        let Some(revision) = state.revision(&task.service, task.revision) else {
             return Ok(Vec::new());
         };
-        self.allocator.of_task(revision).map_err(|exhausted| {
-            self.release(&exhausted);
-            exhausted.to_string()
-        })
+        self.allocator
+            .task_addresses(revision)
+            .map_err(|exhausted| {
+                self.release(&exhausted);
+                exhausted.to_string()
+            })
     }
 
-    /// Releases the addresses of ended tasks that could satisfy `wanted`.
-    fn release(&mut self, wanted: &Exhausted) {
-        if !self.released.insert(wanted.clone()) {
+    /// Releases the addresses of ended tasks that could satisfy `shortage`.
+    fn release(&mut self, shortage: &AllocationError) {
+        if !self.released.insert(shortage.clone()) {
             return;
         }
-        let world = self.world;
-        let is_over = |of: &&Assignment| {
-            !of.is_live()
-                && of.addresses.iter().any(|of| wanted.is_met_by(of))
-                && is_over(world, of)
+        let input = self.input;
+        let is_releasable = |it: &&Assignment| {
+            !it.is_live()
+                && it.addresses.iter().any(|it| shortage.is_resolved_by(it))
+                && has_stopped(input, it)
         };
-        let over = world.state.assignments().filter(is_over);
-        let release = over.map(|of| Change::ReleaseAddresses(of.id.clone()));
+        let releasable = input.state.assignments().filter(is_releasable);
+        let release = releasable.map(|it| Change::ReleaseAddresses(it.id.clone()));
         self.plan.changes.extend(release);
     }
 }
 
 /// Returns true if the task has no process left: it has no node, or its node reported that it
 /// ended. Without a report it may still be running.
-fn is_over(world: World<'_>, of: &Assignment) -> bool {
-    let Some(node) = &of.node else {
+fn has_stopped(input: PlanInput<'_>, task: &Assignment) -> bool {
+    let Some(node) = &task.node else {
         return true;
     };
-    world.state.node(node).is_none()
-        || world
-            .seen(of)
-            .is_some_and(|seen| seen.is_gone || seen.state().is_terminal())
+    input.state.node(node).is_none()
+        || input
+            .observed(task)
+            .is_some_and(|observed| observed.is_gone || observed.state().is_terminal())
 }

@@ -16,82 +16,82 @@ const LABEL: &str = "skep.autopilot";
 const DEAD_MS: u64 = 120_000;
 
 /// Minimum uptime for promotion, in milliseconds.
-const STEADY_MS: u64 = 60_000;
+const UPTIME_MS_MIN: u64 = 60_000;
 
 /// Minimum interval between role changes, in milliseconds, so that Raft can apply the previous one.
-const REST_MS: u64 = 10_000;
+const COOLDOWN_MS: u64 = 10_000;
 
-pub(super) fn plan(draft: &mut Draft<'_>) {
-    let world = draft.world;
-    let label = world
+pub(super) fn plan(pass: &mut PlanPass<'_>) {
+    let input = pass.input;
+    let label = input
         .state
         .cluster()
-        .and_then(|of| of.spec.labels.get(LABEL));
-    let wanted = label.and_then(|label| label.parse::<usize>().ok());
-    let Some(wanted) = wanted.filter(|wanted| *wanted > 0) else {
+        .and_then(|cluster| cluster.spec.labels.get(LABEL));
+    let desired = label.and_then(|label| label.parse::<usize>().ok());
+    let Some(desired) = desired.filter(|desired| *desired > 0) else {
         return;
     };
-    if draft.roles_rest_until > world.now {
-        return draft.wake_nodes(draft.roles_rest_until);
+    if pass.role_cooldown_until > input.now {
+        return pass.wake_nodes(pass.role_cooldown_until);
     }
     let is_changing =
         |node: &&Node| (node.spec.role == NodeRole::Manager) != node.raft_id.is_some();
-    for node in world.state.nodes_managing().filter(is_changing) {
+    for node in input.state.nodes_managing().filter(is_changing) {
         // Wait at most `DEAD_MS` for a promoted node that went down before it joined Raft.
-        let down = world.reaches.down_since(&node.id);
+        let down = input.reaches.down_since(&node.id);
         let dead_at = down.filter(|_| node.raft_id.is_none());
         match dead_at.map(|since| since.plus(DEAD_MS)) {
-            Some(at) if at <= world.now => {}
-            Some(at) => return draft.wake_nodes(at),
+            Some(at) if at <= input.now => {}
+            Some(at) => return pass.wake_nodes(at),
             None => return,
         }
     }
-    let quorum = Quorum::of(world);
-    for node in &quorum.lost {
-        if let Some(since) = world.reaches.down_since(&node.id) {
-            draft.wake_nodes(since.plus(DEAD_MS));
+    let quorum = Managers::collect(input);
+    for node in &quorum.down {
+        if let Some(since) = input.reaches.down_since(&node.id) {
+            pass.wake_nodes(since.plus(DEAD_MS));
         }
     }
-    let change = if quorum.all - quorum.dead.len() < wanted {
-        promote(draft).map(|node| (node, NodeRole::Manager))
-    } else if quorum.all > wanted {
-        demote(world, &quorum, wanted).map(|node| (node, NodeRole::Worker))
+    let change = if quorum.total - quorum.dead.len() < desired {
+        pick_promotion(pass).map(|node| (node, NodeRole::Manager))
+    } else if quorum.total > desired {
+        pick_demotion(input, &quorum, desired).map(|node| (node, NodeRole::Worker))
     } else {
         None
     };
     if let Some((node, role)) = change {
         let mut node = node.clone();
         node.spec.role = role;
-        draft.plan.changes.push(Change::PutNode(Box::new(node)));
-        draft.roles_rest_until = world.now.plus(REST_MS);
+        pass.plan.changes.push(Change::PutNode(Box::new(node)));
+        pass.role_cooldown_until = input.now.plus(COOLDOWN_MS);
     }
 }
 
 /// The managers, grouped by liveness.
-struct Quorum<'a> {
-    all: usize,
+struct Managers<'a> {
+    total: usize,
     up: Vec<&'a Node>,
     /// Down for less than `DEAD_MS`.
-    lost: Vec<&'a Node>,
+    down: Vec<&'a Node>,
     /// Down for at least `DEAD_MS`.
     dead: Vec<&'a Node>,
 }
 
-impl<'a> Quorum<'a> {
-    fn of(world: World<'a>) -> Self {
+impl<'a> Managers<'a> {
+    fn collect(input: PlanInput<'a>) -> Self {
         let mut quorum = Self {
-            all: 0,
+            total: 0,
             up: Vec::new(),
-            lost: Vec::new(),
+            down: Vec::new(),
             dead: Vec::new(),
         };
-        let managers = world.state.nodes_managing();
-        for node in managers.filter(|of| of.spec.role == NodeRole::Manager) {
-            quorum.all += 1;
-            match world.reaches.down_since(&node.id) {
-                Some(since) if since.plus(DEAD_MS) <= world.now => quorum.dead.push(node),
-                Some(_) => quorum.lost.push(node),
-                None if world.reaches.of(&node.id) == Reach::Up => quorum.up.push(node),
+        let managers = input.state.nodes_managing();
+        for node in managers.filter(|it| it.spec.role == NodeRole::Manager) {
+            quorum.total += 1;
+            match input.reaches.down_since(&node.id) {
+                Some(since) if since.plus(DEAD_MS) <= input.now => quorum.dead.push(node),
+                Some(_) => quorum.down.push(node),
+                None if input.reaches.of(&node.id) == NodeLiveness::Up => quorum.up.push(node),
                 None => {}
             }
         }
@@ -100,13 +100,13 @@ impl<'a> Quorum<'a> {
 
     /// Returns true if a majority is still up after one manager is demoted. `is_up` is that
     /// manager's state.
-    fn stands_without(&self, is_up: bool) -> bool {
-        let others = self.all - 1;
+    fn has_quorum_without(&self, is_up: bool) -> bool {
+        let others = self.total - 1;
         self.up.len() - usize::from(is_up) > others / 2
     }
 }
 
-fn is_free(node: &Node) -> bool {
+fn is_managed(node: &Node) -> bool {
     node.spec
         .labels
         .get(LABEL)
@@ -114,40 +114,44 @@ fn is_free(node: &Node) -> bool {
 }
 
 /// Returns the most stable worker that is eligible for promotion.
-fn promote<'a>(draft: &mut Draft<'a>) -> Option<&'a Node> {
-    let world = draft.world;
-    let workers = world.state.nodes().filter(|node| {
+fn pick_promotion<'a>(pass: &mut PlanPass<'a>) -> Option<&'a Node> {
+    let input = pass.input;
+    let workers = input.state.nodes().filter(|node| {
         let is_active = node.spec.availability == Availability::Active;
-        node.spec.role == NodeRole::Worker && is_active && is_free(node)
+        node.spec.role == NodeRole::Worker && is_active && is_managed(node)
     });
     let mut eligible = Vec::new();
     for node in workers {
-        let Some(since) = world.reaches.up_since(&node.id) else {
+        let Some(since) = input.reaches.up_since(&node.id) else {
             continue;
         };
-        if since.plus(STEADY_MS) <= world.now {
-            let falls = world.reaches.falls(&node.id, world.now);
-            eligible.push((falls, since, node));
+        if since.plus(UPTIME_MS_MIN) <= input.now {
+            let outages = input.reaches.falls(&node.id, input.now);
+            eligible.push((outages, since, node));
         } else {
-            draft.wake_nodes(since.plus(STEADY_MS));
+            pass.wake_nodes(since.plus(UPTIME_MS_MIN));
         }
     }
     let best = eligible
         .into_iter()
-        .min_by_key(|(falls, since, node)| (*falls, *since, &node.id));
+        .min_by_key(|(outages, since, node)| (*outages, *since, &node.id));
     best.map(|(_, _, node)| node)
 }
 
-/// Returns the manager to demote: a dead one, or the least stable one if more than `wanted` are up.
-fn demote<'a>(world: World<'a>, quorum: &Quorum<'a>, wanted: usize) -> Option<&'a Node> {
-    let may_go = |node: &&&Node| is_free(node) && node.id != *world.leader;
-    if let Some(dead) = quorum.dead.iter().find(may_go) {
-        return quorum.stands_without(false).then_some(*dead);
+/// Returns the manager to demote: a dead one, or the least stable one if more than `desired` are up.
+fn pick_demotion<'a>(
+    input: PlanInput<'a>,
+    quorum: &Managers<'a>,
+    desired: usize,
+) -> Option<&'a Node> {
+    let is_demotable = |node: &&&Node| is_managed(node) && node.id != *input.leader;
+    if let Some(dead) = quorum.dead.iter().find(is_demotable) {
+        return quorum.has_quorum_without(false).then_some(*dead);
     }
-    let is_surplus = quorum.up.len() > wanted && quorum.stands_without(true);
-    let least = quorum.up.iter().filter(may_go).max_by_key(|node| {
-        let since = world.reaches.up_since(&node.id);
-        (world.reaches.falls(&node.id, world.now), since, &node.id)
+    let is_surplus = quorum.up.len() > desired && quorum.has_quorum_without(true);
+    let least_stable = quorum.up.iter().filter(is_demotable).max_by_key(|node| {
+        let since = input.reaches.up_since(&node.id);
+        (input.reaches.falls(&node.id, input.now), since, &node.id)
     });
-    least.copied().filter(|_| is_surplus)
+    least_stable.copied().filter(|_| is_surplus)
 }

@@ -3,80 +3,82 @@
 //! The leader's wall clock is the time source. While that clock is implausible, jobs wait.
 
 use super::*;
-use crate::calendar::{Due, Timetable};
+use crate::calendar::{CronSchedule, NextRun};
 
 /// 2025-01-01 in seconds since 1970. skep did not exist before then, so an earlier clock was never
 /// set.
-const SET_SINCE: i64 = 1_735_689_600;
+const EARLIEST_VALID_SECS: i64 = 1_735_689_600;
 /// How far the clock may be behind the latest time in the cluster state and still be trusted, in
 /// seconds.
-const BEHIND_MAX: i64 = 60;
+const BEHIND_SECS_MAX: i64 = 60;
 /// A stored time further ahead than this many seconds came from a wrong clock. It is ignored, or it
 /// would block jobs indefinitely.
-const WRONG: i64 = 366 * 86_400;
+const IMPLAUSIBLE_AHEAD_SECS: i64 = 366 * 86_400;
 /// Maximum interval between checks of the wall clock, in milliseconds. A clock step delays a run by
 /// at most this long.
-const LOOK_MS: u64 = 60_000;
+const POLL_INTERVAL_MS: u64 = 60_000;
 /// Interval between warnings that a job is waiting for a valid clock, in milliseconds.
-const SAY_MS: u64 = 3_600_000;
+const WARN_INTERVAL_MS: u64 = 3_600_000;
 
-pub(super) fn plan(draft: &mut Draft<'_>) {
-    let world = draft.world;
-    for id in draft.scope.clone() {
-        let Some((service, job)) = world.state.service(id).and_then(|of| Some((of, of.job?)))
+pub(super) fn plan(pass: &mut PlanPass<'_>) {
+    let input = pass.input;
+    for id in pass.scope.clone() {
+        let Some((service, job)) = input.state.service(id).and_then(|it| Some((it, it.job?)))
         else {
             continue;
         };
         // Stored labels were validated on submission.
-        let Ok(Some(table)) = Timetable::of(&service.spec.labels) else {
+        let Ok(Some(schedule)) = CronSchedule::from_labels(&service.spec.labels) else {
             continue;
         };
-        let Some(now) = agreed(world) else {
-            if world.now.0 % SAY_MS < LOOK_MS {
-                let (name, wall, time) = (&service.spec.name, world.wall, world.state.time());
+        let Some(now) = trusted_time(input) else {
+            if input.now.0 % WARN_INTERVAL_MS < POLL_INTERVAL_MS {
+                let (name, wall, time) = (&service.spec.name, input.wall, input.state.time());
                 log::warn!(
                     "the timetable of {name} is paused: this manager's clock reads \
                      {wall}, but a manager previously recorded {time}; correct the clocks"
                 );
             }
-            draft.wake(id, world.now.plus(LOOK_MS));
+            pass.wake(id, input.now.plus(POLL_INTERVAL_MS));
             continue;
         };
         let last = match job.last_execution {
             never if never.is_never() => service.meta.updated_at,
             last => last,
         };
-        let last = Some(last.seconds()).filter(|last| last - now < WRONG);
-        let due = match table.due(last.unwrap_or(0), now) {
-            Due::Now if draft.is_put(id) => continue,
-            Due::Now if table.replaces || !jobs::is_under_way(world, service) => {
-                begin(draft, service, job);
+        let last = Some(last.seconds()).filter(|last| last - now < IMPLAUSIBLE_AHEAD_SECS);
+        let due = match schedule.next_run(last.unwrap_or(0), now) {
+            NextRun::Now if pass.is_modified(id) => continue,
+            NextRun::Now if schedule.replaces_previous || !jobs::is_in_progress(input, service) => {
+                start_run(pass, service, job);
                 continue;
             }
             // The service is replanned when the previous run ends.
-            Due::Now | Due::Never => LOOK_MS,
-            Due::At(due) => (due - now).unsigned_abs().saturating_mul(1000),
+            NextRun::Now | NextRun::Never => POLL_INTERVAL_MS,
+            NextRun::At(due) => (due - now).unsigned_abs().saturating_mul(1000),
         };
-        draft.wake(id, world.now.plus(due.min(LOOK_MS)));
+        pass.wake(id, input.now.plus(due.min(POLL_INTERVAL_MS)));
     }
 }
 
 /// Returns the time in seconds since 1970, or `None` if this node's clock is implausible.
-fn agreed(world: World<'_>) -> Option<i64> {
-    let now = world.wall.seconds();
-    let ahead = world.state.time().seconds() - now;
-    let own = world.described.get(world.leader);
-    let label = own.and_then(|own| own.engine.labels.get(CLOCK_LABEL));
+fn trusted_time(input: PlanInput<'_>) -> Option<i64> {
+    let now = input.wall.seconds();
+    let ahead = input.state.time().seconds() - now;
+    let description = input.described.get(input.leader);
+    let label = description.and_then(|description| description.engine.labels.get(CLOCK_LABEL));
     let is_restored = label.is_some_and(|value| value == CLOCK_UNSET);
-    let is_set = !is_restored && now >= SET_SINCE && !(BEHIND_MAX + 1..WRONG).contains(&ahead);
+    let is_set = !is_restored
+        && now >= EARLIEST_VALID_SECS
+        && !(BEHIND_SECS_MAX + 1..IMPLAUSIBLE_AHEAD_SECS).contains(&ahead);
     is_set.then_some(now)
 }
 
-fn begin(draft: &mut Draft<'_>, service: &Service, mut job: JobStatus) {
+fn start_run(pass: &mut PlanPass<'_>, service: &Service, mut job: JobStatus) {
     let mut service = service.clone();
     job.job_iteration.index += 1;
-    job.last_execution = draft.world.wall;
+    job.last_execution = pass.input.wall;
     service.job = Some(job);
-    let changes = draft.world.state.revised(service);
-    draft.plan.changes.extend(changes);
+    let changes = pass.input.state.revise_service(service);
+    pass.plan.changes.extend(changes);
 }

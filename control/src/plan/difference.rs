@@ -13,11 +13,11 @@ pub(super) enum Difference {
 /// Determines which tasks already match their service's spec, so that an update skips them.
 /// Comparisons are cached, so use each instance with one state only.
 #[derive(Default)]
-pub struct UpToDate(BTreeMap<(ServiceId, u64), Difference>);
+pub struct RevisionComparer(BTreeMap<(ServiceId, u64), Difference>);
 
-impl UpToDate {
+impl RevisionComparer {
     /// Returns true if a task of `revision` on `node` needs no replacement.
-    pub fn holds(
+    pub fn is_up_to_date(
         &mut self,
         state: &State,
         service: &Service,
@@ -27,14 +27,18 @@ impl UpToDate {
         if revision == service.revision {
             return true;
         }
-        let known = self.0.entry((service.id.clone(), revision));
-        match known.or_insert_with(|| difference(state, service, revision)) {
+        let entry = self.0.entry((service.id.clone(), revision));
+        match entry.or_insert_with(|| difference(state, service, revision)) {
             Difference::None => true,
             Difference::All => false,
             // A pending task is replaced, so that it waits for the right node.
-            Difference::Placement(constraints) => node
-                .and_then(|id| state.node(id))
-                .is_some_and(|node| constraints.iter().all(|of| of.is_met_by(node))),
+            Difference::Placement(constraints) => {
+                node.and_then(|id| state.node(id)).is_some_and(|node| {
+                    constraints
+                        .iter()
+                        .all(|constraint| constraint.is_met_by(node))
+                })
+            }
         }
     }
 }
@@ -47,14 +51,14 @@ pub(super) fn difference(state: &State, service: &Service, revision: u64) -> Dif
     ) else {
         return Difference::All;
     };
-    let (mut old, new) = (sorted(old), &sorted(new));
+    let (mut old, new) = (normalized(old), &normalized(new));
     old.number = new.number;
-    let hardware = |of: &Revision| {
+    let host_access = |rev: &Revision| {
         let labels = [DEVICES_LABEL, PRIVILEGED_LABEL, PID_LABEL, IPC_LABEL];
-        labels.map(|label| of.service_labels.get(label).cloned())
+        labels.map(|label| rev.service_labels.get(label).cloned())
     };
-    let is_fenced = |of: &Revision| is_fenced(&of.service_labels);
-    if hardware(&old) != hardware(new) || is_fenced(&old) != is_fenced(new) {
+    let is_fenced = |rev: &Revision| is_fenced(&rev.service_labels);
+    if host_access(&old) != host_access(new) || is_fenced(&old) != is_fenced(new) {
         return Difference::All;
     }
     // Other service labels do not affect tasks.
@@ -64,7 +68,7 @@ pub(super) fn difference(state: &State, service: &Service, revision: u64) -> Dif
     }
     old.task.placement.clone_from(&new.task.placement);
     if old == *new {
-        Difference::Placement(Constraint::of(new.task.placement.as_ref()))
+        Difference::Placement(Constraint::from_placement(new.task.placement.as_ref()))
     } else {
         Difference::All
     }
@@ -75,13 +79,13 @@ pub(super) fn difference(state: &State, service: &Service, revision: u64) -> Dif
 ///
 /// The sorts are stable and by name, so of two entries with one name the later
 /// still wins. Name servers, search domains and placement preferences keep their order.
-fn sorted(revision: &Revision) -> Revision {
+fn normalized(revision: &Revision) -> Revision {
     let mut revision = revision.clone();
-    let before = |text: &str, sign: char| text.split(sign).next().map(str::to_owned);
+    let prefix = |text: &str, separator: char| text.split(separator).next().map(str::to_owned);
     let path = |file: &Option<FileTarget>| file.as_ref().map(|file| file.name.clone());
-    revision.ports.sort_by_cached_key(|of| {
-        let texts = [&of.protocol, &of.publish_mode, &of.host_ip].map(String::clone);
-        (of.published_port, of.target_port, texts)
+    revision.ports.sort_by_cached_key(|it| {
+        let texts = [&it.protocol, &it.publish_mode, &it.host_ip].map(String::clone);
+        (it.published_port, it.target_port, texts)
     });
     let task = &mut revision.task;
     fill_defaults(task);
@@ -92,22 +96,22 @@ fn sorted(revision: &Revision) -> Revision {
     let reserved = task
         .resources
         .iter_mut()
-        .flat_map(|of| &mut of.reservations);
+        .flat_map(|it| &mut it.reservations);
     for reserved in reserved {
-        let kind = |of: &GenericResource| of.discrete_resource_spec.clone().map(|of| of.kind);
+        let kind = |it: &GenericResource| it.discrete_resource_spec.clone().map(|it| it.kind);
         reserved.generic_resources.sort_by_cached_key(kind);
     }
     let container = &mut task.container_spec;
     container.mounts.sort_by(|a, b| a.target.cmp(&b.target));
-    container.env.sort_by_cached_key(|entry| before(entry, '='));
-    container.secrets.sort_by_cached_key(|of| path(&of.file));
-    container.configs.sort_by_cached_key(|of| path(&of.file));
+    container.env.sort_by_cached_key(|entry| prefix(entry, '='));
+    container.secrets.sort_by_cached_key(|it| path(&it.file));
+    container.configs.sort_by_cached_key(|it| path(&it.file));
     container.ulimits.sort_by(|a, b| a.name.cmp(&b.name));
     container.groups.sort();
     container.capability_add.sort();
     container.capability_drop.sort();
     if let Some(dns) = &mut container.dns_config {
-        dns.options.sort_by_cached_key(|option| before(option, ':'));
+        dns.options.sort_by_cached_key(|option| prefix(option, ':'));
     }
     // For a name that /etc/hosts has twice, the first line wins.
     let names = container.hosts.iter();
@@ -117,9 +121,9 @@ fn sorted(revision: &Revision) -> Revision {
         container.hosts.sort();
     }
     if let Some(devices) = revision.service_labels.get_mut(DEVICES_LABEL) {
-        let mut each: Vec<&str> = devices.split(',').collect();
-        each.sort_unstable();
-        *devices = each.join(",");
+        let mut entries: Vec<&str> = devices.split(',').collect();
+        entries.sort_unstable();
+        *devices = entries.join(",");
     }
     revision
 }
@@ -139,14 +143,14 @@ fn fill_defaults(task: &mut TaskSpec) {
     for options in container
         .mounts
         .iter_mut()
-        .flat_map(|of| &mut of.bind_options)
+        .flat_map(|it| &mut it.bind_options)
     {
         fill(&mut options.propagation, "rprivate");
     }
     for seccomp in container
         .privileges
         .iter_mut()
-        .flat_map(|of| &mut of.seccomp)
+        .flat_map(|it| &mut it.seccomp)
     {
         fill(&mut seccomp.mode, "default");
     }

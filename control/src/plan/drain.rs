@@ -7,31 +7,31 @@
 //!
 //! A task that keeps failing is replaced immediately if there is a node where it does not.
 
-use super::rollout::Rules;
+use super::rollout::UpdatePolicy;
 use super::services::{Slot, SlotKey, Slots};
 use super::*;
 
 /// How long a task stays on a drained node when it fits nowhere else, in milliseconds. Long enough
 /// for another node to reboot.
-const NOWHERE_MS: u64 = 120_000;
+const EVICTION_TIMEOUT_MS: u64 = 120_000;
 
-pub(super) fn plan(draft: &mut Draft<'_>, service: &Service, slots: &Slots<'_>) {
+pub(super) fn plan(pass: &mut PlanPass<'_>, service: &Service, slots: &Slots<'_>) {
     let numbered = slots.iter().filter_map(|(key, slot)| match key {
         SlotKey::Number(number) => Some((*number, slot)),
         // A global task cannot move to another node.
         SlotKey::Node(_) => None,
     });
-    let single: Vec<(u64, &Assignment)> = numbered
-        .filter_map(|(number, slot)| Some((number, steady(draft, service, number, slot)?)))
+    let stable: Vec<(u64, &Assignment)> = numbered
+        .filter_map(|(number, slot)| Some((number, stable_task(pass, service, number, slot)?)))
         .collect();
-    drain(draft, service, slots, &single);
-    evict(draft, service, slots);
-    unless_updating(draft, service, &single);
+    drain(pass, service, slots, &stable);
+    evict(pass, service, slots);
+    move_failing(pass, service, &stable);
 }
 
 /// Returns the slot's only live task, unless the slot is already being changed.
-fn steady<'a>(
-    draft: &Draft<'_>,
+fn stable_task<'a>(
+    pass: &PlanPass<'_>,
     service: &Service,
     number: u64,
     slot: &Slot<'a>,
@@ -39,79 +39,79 @@ fn steady<'a>(
     let [only] = slot.live[..] else {
         return None;
     };
-    let is_touched = !slot.stopping.is_empty()
-        || draft.ended.contains(&only.id)
-        || draft.is_renewed(&service.id, number);
-    (!is_touched).then_some(only)
+    let is_changing = !slot.stopping.is_empty()
+        || pass.ended.contains(&only.id)
+        || pass.is_renewed(&service.id, number);
+    (!is_changing).then_some(only)
 }
 
 fn drain(
-    draft: &mut Draft<'_>,
+    pass: &mut PlanPass<'_>,
     service: &Service,
     slots: &Slots<'_>,
-    single: &[(u64, &Assignment)],
+    stable: &[(u64, &Assignment)],
 ) {
-    let world = draft.world;
-    let displaced: Vec<_> = single
+    let input = pass.input;
+    let draining: Vec<_> = stable
         .iter()
-        .filter(|(_, of)| world.is_displaced(of))
+        .filter(|(_, task)| input.is_draining(task))
         .collect();
-    if displaced.is_empty() {
+    if draining.is_empty() {
         return;
     }
-    let rules = Rules::of(service, false);
-    let on_their_way = slots
+    let policy = UpdatePolicy::for_service(service, false);
+    let starting = slots
         .values()
         .filter_map(|slot| slot.live.last())
-        .filter(|of| of.by_update && world.is_starting(of))
+        .filter(|task| task.by_update && input.is_starting(task))
         .count();
-    let made = draft.new.iter().rev();
-    let made = made.take_while(|of| of.service == service.id);
-    let in_flight = on_their_way + made.filter(|of| of.by_update).count();
-    let room = match rules.parallelism {
-        0 => displaced.len(),
-        most => usize::try_from(most)
+    let created = pass.created.iter().rev();
+    let created = created.take_while(|task| task.service == service.id);
+    let in_flight = starting + created.filter(|task| task.by_update).count();
+    let budget = match policy.parallelism {
+        0 => draining.len(),
+        max => usize::try_from(max)
             .unwrap_or(usize::MAX)
             .saturating_sub(in_flight),
     };
-    for (number, assignment) in displaced.into_iter().take(room) {
-        let desired = match rules.is_start_first {
+    for (number, assignment) in draining.into_iter().take(budget) {
+        let desired = match policy.is_start_first {
             true => TaskState::Running,
             false => TaskState::Ready,
         };
-        if !rules.is_start_first {
-            draft.end(assignment, TaskState::Shutdown);
+        if !policy.is_start_first {
+            pass.end(assignment, TaskState::Shutdown);
         }
-        draft.begin(service, *number, desired).by_update = true;
+        pass.create(service, *number, desired).by_update = true;
     }
 }
 
-/// Stops tasks on drained nodes whose replacements have been unschedulable for `NOWHERE_MS`. The
+/// Stops tasks on drained nodes whose replacements have been unschedulable for `EVICTION_TIMEOUT_MS`. The
 /// replacements stay pending.
-fn evict(draft: &mut Draft<'_>, service: &Service, slots: &Slots<'_>) {
-    let world = draft.world;
+fn evict(pass: &mut PlanPass<'_>, service: &Service, slots: &Slots<'_>) {
+    let input = pass.input;
     let mut newest = slots.values().filter_map(|slot| slot.live.last());
-    let is_stuck = newest.any(|of| of.by_update && of.node.is_none());
+    let is_stuck = newest.any(|task| task.by_update && task.node.is_none());
     let live = slots.values().flat_map(|slot| &slot.live).copied();
-    let displaced = live.filter(|of| world.is_displaced(of) && !draft.ended.contains(&of.id));
-    let displaced: Vec<&Assignment> = displaced.collect();
-    if !is_stuck || displaced.is_empty() {
-        draft.nowhere.remove(&service.id);
+    let draining = live.filter(|task| input.is_draining(task) && !pass.ended.contains(&task.id));
+    let draining: Vec<&Assignment> = draining.collect();
+    if !is_stuck || draining.is_empty() {
+        pass.drain_stuck_since.remove(&service.id);
         return;
     }
-    let since = draft.nowhere.entry(service.id.clone());
-    let until = since.or_insert(world.now).plus(NOWHERE_MS);
-    if until > world.now {
-        return draft.wake(&service.id, until);
+    let since = pass.drain_stuck_since.entry(service.id.clone());
+    let until = since.or_insert(input.now).plus(EVICTION_TIMEOUT_MS);
+    if until > input.now {
+        return pass.wake(&service.id, until);
     }
-    for assignment in displaced {
-        draft.end(assignment, TaskState::Shutdown);
+    for assignment in draining {
+        pass.end(assignment, TaskState::Shutdown);
     }
 }
 
 /// Moves tasks that keep failing, except during an update: its failure detection would miss a task
 /// that was moved.
-fn unless_updating(draft: &mut Draft<'_>, service: &Service, single: &[(u64, &Assignment)]) {
+fn move_failing(pass: &mut PlanPass<'_>, service: &Service, stable: &[(u64, &Assignment)]) {
     let status = service.update_status.as_ref();
     if status.is_some_and(|status| status.state.is_active()) {
         return;
@@ -121,37 +121,37 @@ fn unless_updating(draft: &mut Draft<'_>, service: &Service, single: &[(u64, &As
     }
     let policy = service.spec.task_template.restart_policy.as_ref();
     let attempts_max = policy.and_then(|policy| policy.max_attempts);
-    if attempts_max.is_some_and(|most| most > 0) {
+    if attempts_max.is_some_and(|max| max > 0) {
         // Attempts are counted per node, so a move would reset the limit.
         return;
     }
-    for (number, assignment) in single {
-        let is_moving = draft.ended.contains(&assignment.id);
-        if draft.failing.contains(&assignment.id)
+    for (number, assignment) in stable {
+        let is_moving = pass.ended.contains(&assignment.id);
+        if pass.failing.contains(&assignment.id)
             && !is_moving
-            && has_better_place(draft, service, assignment)
+            && has_better_node(pass, service, assignment)
         {
-            draft.end(assignment, TaskState::Shutdown);
-            draft.begin(service, *number, TaskState::Ready);
+            pass.end(assignment, TaskState::Shutdown);
+            pass.create(service, *number, TaskState::Ready);
         }
     }
 }
 
-fn has_better_place(draft: &mut Draft<'_>, service: &Service, assignment: &Assignment) -> bool {
-    draft.measure();
-    let Some(loads) = &mut draft.loads else {
+fn has_better_node(pass: &mut PlanPass<'_>, service: &Service, assignment: &Assignment) -> bool {
+    pass.ensure_loads();
+    let Some(loads) = &mut pass.loads else {
         return false;
     };
-    let number = loads.service(&service.id);
+    let number = loads.service_index(&service.id);
     let successor = Assignment {
         revision: service.revision,
         ..assignment.clone()
     };
     let requirement = loads.requirement(number, &successor);
-    (0..loads.nodes.len()).any(|place| {
-        let load = &loads.nodes[place];
+    (0..loads.nodes.len()).any(|index| {
+        let load = &loads.nodes[index];
         Some(&load.node.id) != assignment.node.as_ref()
-            && load.aversion(number, service.revision) == 0
-            && loads.miss(place, number, &requirement).is_none()
+            && load.failure_penalty(number, service.revision) == 0
+            && loads.failed_filter(index, number, &requirement).is_none()
     })
 }

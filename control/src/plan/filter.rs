@@ -16,13 +16,13 @@ pub(super) struct Requirement {
     pub(super) host_ports: Vec<(u32, String)>,
     pub(super) replicas_max: u64,
     pub(super) spread: Vec<Spread>,
-    /// The weight of the revision.
+    /// Estimated size of the revision in bytes.
     pub(super) spec_bytes: u64,
 }
 
 /// Why a node does not fit, in the order of the checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Miss {
+pub(super) enum FilterFailure {
     NotReady,
     Resources,
     Constraints,
@@ -35,22 +35,22 @@ pub(super) enum Miss {
 }
 
 /// Number of nodes rejected by each filter.
-pub(super) type Misses = BTreeMap<Miss, usize>;
+pub(super) type FailureCounts = BTreeMap<FilterFailure, usize>;
 
 impl Requirement {
-    pub(super) fn of(revision: &Revision) -> Self {
+    pub(super) fn from_revision(revision: &Revision) -> Self {
         let task = &revision.task;
         let placement = task.placement.as_ref();
         let resources = task.resources.as_ref();
         let reserved = resources.and_then(|resources| resources.reservations.as_ref());
         let mut generic = BTreeMap::new();
-        let counted = reserved.map_or(&[][..], |reserved| &reserved.generic_resources);
-        for counted in counted
+        let discrete = reserved.map_or(&[][..], |reserved| &reserved.generic_resources);
+        for discrete in discrete
             .iter()
-            .filter_map(|of| of.discrete_resource_spec.as_ref())
+            .filter_map(|it| it.discrete_resource_spec.as_ref())
         {
-            let sum: &mut i64 = generic.entry(counted.kind.clone()).or_default();
-            *sum = sum.saturating_add(counted.value);
+            let sum: &mut i64 = generic.entry(discrete.kind.clone()).or_default();
+            *sum = sum.saturating_add(discrete.value);
         }
         let host_ports = revision
             .ports
@@ -60,14 +60,14 @@ impl Requirement {
             nano_cpus: reserved.map_or(0, |reserved| reserved.nano_cpus),
             memory_bytes: reserved.map_or(0, |reserved| reserved.memory_bytes),
             generic,
-            eligibility: Eligibility::of(placement),
-            devices: devices_of(revision),
+            eligibility: Eligibility::from_placement(placement),
+            devices: device_paths(revision),
             host_ports: host_ports
                 .map(|port| (port.published_port, port.protocol().to_owned()))
                 .collect(),
-            replicas_max: placement.map_or(0, |of| of.max_replicas),
-            spread: Spread::of(placement),
-            spec_bytes: crate::limits::weight(revision),
+            replicas_max: placement.map_or(0, |it| it.max_replicas),
+            spread: Spread::from_placement(placement),
+            spec_bytes: crate::limits::estimated_size(revision),
         }
     }
 
@@ -83,16 +83,16 @@ impl Requirement {
 }
 
 /// Returns the host paths of the requested devices. Invalid labels were rejected on submission.
-fn devices_of(revision: &Revision) -> Vec<String> {
+fn device_paths(revision: &Revision) -> Vec<String> {
     let devices = DeviceMapping::of_service(&revision.service_labels).unwrap_or_default();
-    devices.into_iter().map(|of| of.path_on_host).collect()
+    devices.into_iter().map(|it| it.path_on_host).collect()
 }
 
-impl Miss {
-    fn explain(self, nodes: usize, asked: &Requirement) -> String {
+impl FilterFailure {
+    fn explain(self, nodes: usize, requirement: &Requirement) -> String {
         let on = match nodes {
             1 => "on 1 node".to_owned(),
-            more => format!("on {more} nodes"),
+            count => format!("on {count} nodes"),
         };
         match self {
             Self::NotReady if nodes == 1 => "1 node not available for new tasks".to_owned(),
@@ -100,7 +100,7 @@ impl Miss {
             Self::Resources => format!("insufficient resources {on}"),
             Self::Constraints => format!("scheduling constraints not satisfied {on}"),
             Self::Platform => format!("unsupported platform {on}"),
-            Self::Device => format!("{} missing {on}", asked.devices.join(" or ")),
+            Self::Device => format!("{} missing {on}", requirement.devices.join(" or ")),
             Self::HostPort => format!("host-mode port already in use {on}"),
             // swarmkit omits the node count here.
             Self::ReplicasMax => format!("max replicas per node limit exceed {on}"),
@@ -111,12 +111,12 @@ impl Miss {
 }
 
 /// Builds the "no suitable node" message, with the most frequent reason first.
-pub(super) fn explain(misses: &Misses, asked: &Requirement) -> String {
-    let mut ordered: Vec<(&Miss, &usize)> = misses.iter().collect();
+pub(super) fn explain(failures: &FailureCounts, requirement: &Requirement) -> String {
+    let mut ordered: Vec<(&FilterFailure, &usize)> = failures.iter().collect();
     ordered.sort_by(|one, other| other.1.cmp(one.1));
     let reasons: Vec<String> = ordered
         .into_iter()
-        .map(|(miss, nodes)| miss.explain(*nodes, asked))
+        .map(|(failure, nodes)| failure.explain(*nodes, requirement))
         .collect();
     if reasons.is_empty() {
         return "no suitable node".to_owned();

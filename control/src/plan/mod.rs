@@ -1,7 +1,7 @@
 //! The leader's planner: compares desired with observed state and produces changes.
 //!
 //! ```text
-//! nodes ─► autopilot ─► addresses ─► timetable ─► services (slots, failover, rollout, moves)
+//! nodes ─► autopilot ─► addresses ─► cron ─► services (slots, failover, rollout, drain)
 //!       ─► scale ─► rebalance ─► schedule ─► reap
 //! ```
 //! Each stage is a function of the input snapshot and of the earlier stages' draft. The
@@ -33,29 +33,29 @@ mod services;
 mod shed;
 mod sticky;
 
-pub use difference::UpToDate;
+pub use difference::RevisionComparer;
 pub use planner::Planner;
-pub use reach::{Reach, Reaches};
+pub use reach::{LivenessTracker, NodeLiveness};
 
-use crate::allocate::{Allocator, Exhausted};
+use crate::allocate::{AllocationError, Allocator};
 use crate::model::*;
 use crate::random::Random;
 use crate::state::{Change, State};
 use crate::units;
-use filter::{Miss, Misses, Requirement, explain};
-use load::Loads;
+use filter::{FailureCounts, FilterFailure, Requirement, explain};
+use load::NodeLoads;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The planner's input snapshot.
 #[derive(Clone, Copy)]
-pub struct World<'a> {
+pub struct PlanInput<'a> {
     pub state: &'a State,
     /// Observed task state. All times are on this node's clock, whichever node reported them.
-    pub seen: &'a BTreeMap<AssignmentId, Seen>,
+    pub seen: &'a BTreeMap<AssignmentId, Observed>,
     /// Resource usage of the tasks of autoscaled services.
     pub usage: &'a BTreeMap<AssignmentId, TaskLoad>,
     /// Node liveness.
-    pub reaches: &'a Reaches,
+    pub reaches: &'a LivenessTracker,
     /// Node self-descriptions, which may be newer than the cluster state.
     pub described: &'a BTreeMap<NodeId, NodeDescription>,
     /// This node.
@@ -75,19 +75,19 @@ pub struct Plan {
 }
 
 /// The intermediate state that the stages of one pass share.
-struct Draft<'a> {
-    world: World<'a>,
+struct PlanPass<'a> {
+    input: PlanInput<'a>,
     /// The services that this pass examines.
     scope: BTreeSet<&'a ServiceId>,
     plan: Plan,
     random: &'a mut Random,
     allocator: Allocator<'a>,
     /// Services that could not get a VIP, with the reason.
-    unaddressed: BTreeMap<ServiceId, String>,
+    vip_errors: BTreeMap<ServiceId, String>,
     /// Address shortages for which this pass has already released the addresses of ended tasks.
-    released: BTreeSet<Exhausted>,
+    released: BTreeSet<AllocationError>,
     /// Assignments created by this pass.
-    new: Vec<Assignment>,
+    created: Vec<Assignment>,
     /// Stored assignments that this pass shuts down or removes.
     ended: BTreeSet<AssignmentId>,
     /// Slots that get a new assignment.
@@ -95,16 +95,16 @@ struct Draft<'a> {
     /// Stored assignments that keep failing on their node.
     failing: BTreeSet<AssignmentId>,
     /// Stored assignments without a node, each with its service and revision.
-    waiting: Vec<(AssignmentId, (ServiceId, u64))>,
+    unscheduled: Vec<(AssignmentId, (ServiceId, u64))>,
     /// Node resource usage, computed on first use.
-    loads: Option<Loads<'a>>,
+    loads: Option<NodeLoads<'a>>,
     /// Number of stored replacements that have not started yet.
     in_flight: usize,
     /// Services that may be rebalanced.
     candidates: Vec<rebalance::Candidate<'a>>,
     pending: BTreeMap<ServiceId, Unplaced>,
     /// Services that are blocked by something else in the cluster.
-    held: BTreeSet<ServiceId>,
+    blocked: BTreeSet<ServiceId>,
     /// Services that the next pass must continue.
     unfinished: BTreeSet<ServiceId>,
     /// When to replan each service.
@@ -112,23 +112,23 @@ struct Draft<'a> {
     /// When to reconsider node roles.
     nodes_due: Option<Millis>,
     /// No role changes before this time.
-    roles_rest_until: Millis,
+    role_cooldown_until: Millis,
     /// Autoscaler state of each service.
-    trends: BTreeMap<ServiceId, scale::Trend>,
+    scaler_states: BTreeMap<ServiceId, scale::ScalerState>,
     /// Services with tasks that must leave a node but fit nowhere else, and since when.
-    nowhere: BTreeMap<ServiceId, Millis>,
+    drain_stuck_since: BTreeMap<ServiceId, Millis>,
     /// First start time of update tasks that have had an attempt end since.
-    first_up: BTreeMap<AssignmentId, Millis>,
+    first_started: BTreeMap<AssignmentId, Millis>,
     /// Number of assignments examined, as a measure of the pass's cost.
-    looks: u64,
+    cost: u64,
 }
 
 /// Maximum number of assignments created in one pass. The next pass creates the rest. Keeps a log
 /// entry within a few megabytes.
-const NEW_MAX: usize = 20_000;
+const CREATED_MAX: usize = 20_000;
 
-impl<'a> World<'a> {
-    fn seen(&self, assignment: &Assignment) -> Option<&'a Seen> {
+impl<'a> PlanInput<'a> {
+    fn observed(&self, assignment: &Assignment) -> Option<&'a Observed> {
         self.seen.get(&assignment.id)
     }
 
@@ -137,33 +137,44 @@ impl<'a> World<'a> {
         let Some(node) = &assignment.node else {
             return false;
         };
-        let reach = self.reaches.of(node);
-        let seen = self.seen(assignment);
-        self.state.node(node).is_some() && self.is_alive_on(assignment, reach, seen)
+        let liveness = self.reaches.of(node);
+        let observed = self.observed(assignment);
+        self.state.node(node).is_some() && self.is_alive_on(assignment, liveness, observed)
     }
 
     /// Like `is_alive`, for a node that is known to exist.
-    fn is_alive_on(&self, of: &Assignment, reach: Reach, seen: Option<&Seen>) -> bool {
-        if reach == Reach::Down && self.fenced_until(of).is_none() && !self.is_sticky(of) {
+    fn is_alive_on(
+        &self,
+        task: &Assignment,
+        liveness: NodeLiveness,
+        observed: Option<&Observed>,
+    ) -> bool {
+        if liveness == NodeLiveness::Down
+            && self.fenced_until(task).is_none()
+            && !self.is_sticky(task)
+        {
             return false;
         }
-        if self.is_untaken(of, reach, seen) {
+        if self.is_undelivered(task, liveness, observed) {
             return false;
         }
         // Until its node learns that the task was stopped, it may start another attempt.
-        let may_begin = || of.is_live() || (self.reaches.is_unheard(of) && self.is_fenced(of));
-        match seen {
+        let may_start =
+            || task.is_live() || (self.reaches.is_unheard(task) && self.is_fenced(task));
+        match observed {
             // No node has accepted it. Once it is stopped, none will, but a node that has not
             // reported yet may already have it.
-            None => may_begin() || reach != Reach::Up,
-            Some(seen) if seen.is_gone => false,
+            None => may_start() || liveness != NodeLiveness::Up,
+            Some(observed) if observed.is_gone => false,
             // Its node may restart it without the leader.
-            Some(seen) => !seen.state().is_terminal() || (may_begin() && !seen.is_exhausted),
+            Some(observed) => {
+                !observed.state().is_terminal() || (may_start() && !observed.is_exhausted)
+            }
         }
     }
 }
 
-impl World<'_> {
+impl PlanInput<'_> {
     /// Returns until when a fenced task may still be running on its node, if that node is down.
     fn fenced_until(&self, assignment: &Assignment) -> Option<Millis> {
         let since = self.reaches.down_since(assignment.node.as_ref()?)?;
@@ -172,26 +183,27 @@ impl World<'_> {
     }
 
     /// Returns true if the task's node is down.
-    fn is_lost(&self, assignment: &Assignment) -> bool {
+    fn is_on_down_node(&self, assignment: &Assignment) -> bool {
         let node = assignment.node.as_ref();
-        node.is_some_and(|id| self.reaches.of(id) == Reach::Down)
+        node.is_some_and(|id| self.reaches.of(id) == NodeLiveness::Down)
     }
 
     /// Returns true if the task is reported as running and its node is not down.
-    fn runs(&self, assignment: &Assignment) -> bool {
-        !self.is_lost(assignment) && self.seen(assignment).is_some_and(Seen::is_running)
+    fn is_running(&self, assignment: &Assignment) -> bool {
+        !self.is_on_down_node(assignment)
+            && self.observed(assignment).is_some_and(Observed::is_running)
     }
 
     /// Returns until when the service waits for the task's node to return (`RESCHEDULE_LABEL`). It
     /// does not wait for a drained node or one where the task never ran.
-    fn awaited_until(&self, assignment: &Assignment) -> Option<Millis> {
+    fn reschedule_at(&self, assignment: &Assignment) -> Option<Millis> {
         let id = assignment.node.as_ref()?;
         let (node, since) = (self.state.node(id)?, self.reaches.down_since(id)?);
         let service = self.state.service(&assignment.service)?;
-        let patience = service.spec.labels.get(RESCHEDULE_LABEL);
+        let delay = service.spec.labels.get(RESCHEDULE_LABEL);
         // Invalid durations were rejected on submission.
-        let patience = patience.and_then(|text| units::parse_duration(text).ok());
-        let until = since.plus_nanos(patience.unwrap_or(0));
+        let delay = delay.and_then(|text| units::parse_duration(text).ok());
+        let until = since.plus_nanos(delay.unwrap_or(0));
         let is_awaited = until > self.now
             && assignment.is_live()
             && node.spec.availability != Availability::Drain
@@ -203,86 +215,95 @@ impl World<'_> {
         let revision = self
             .state
             .revision(&assignment.service, assignment.revision);
-        revision.is_some_and(|of| is_fenced(&of.service_labels))
+        revision.is_some_and(|it| is_fenced(&it.service_labels))
     }
 
     /// Returns true if the assignment never reached its node, which only the leader cannot reach,
     /// so it may be replaced. Excludes global and sticky tasks, whose successor would wait for the
     /// same node, and fenced tasks, for which a late delivery would be unsafe.
-    fn is_untaken(&self, of: &Assignment, reach: Reach, seen: Option<&Seen>) -> bool {
-        let is_global = of.slot == 0;
-        reach == Reach::Unknown
-            && seen.is_none()
+    fn is_undelivered(
+        &self,
+        task: &Assignment,
+        liveness: NodeLiveness,
+        observed: Option<&Observed>,
+    ) -> bool {
+        let is_global = task.slot == 0;
+        liveness == NodeLiveness::Unknown
+            && observed.is_none()
             && !is_global
-            && self.reaches.is_untaken(of)
-            && !self.is_sticky(of)
-            && !self.is_fenced(of)
+            && self.reaches.is_untaken(task)
+            && !self.is_sticky(task)
+            && !self.is_fenced(task)
     }
 
     /// Returns true if the task's service is sticky. Its successor must wait until it has stopped
     /// on the same node.
     fn is_sticky(&self, assignment: &Assignment) -> bool {
         let service = self.state.service(&assignment.service);
-        service.is_some_and(|of| is_sticky(&of.spec.labels))
+        service.is_some_and(|it| is_sticky(&it.spec.labels))
     }
 
     /// Returns true if the task must leave a drained node.
-    fn is_displaced(&self, assignment: &Assignment) -> bool {
+    fn is_draining(&self, assignment: &Assignment) -> bool {
         let node = assignment.node.as_ref().and_then(|id| self.state.node(id));
         node.is_some_and(|node| node.spec.availability == Availability::Drain)
-            && !self.seen(assignment).is_some_and(|seen| seen.is_exhausted)
+            && !self
+                .observed(assignment)
+                .is_some_and(|observed| observed.is_exhausted)
     }
 
     /// Returns true if no attempt has run or ended yet and the node is not down.
     fn is_starting(&self, assignment: &Assignment) -> bool {
-        let attempts = self.seen(assignment).map_or(&[][..], |of| &of.attempts);
+        let attempts = self
+            .observed(assignment)
+            .map_or(&[][..], |observed| &observed.attempts);
         let mut attempts = attempts.iter();
         let has_started = attempts.any(|attempt| attempt.has_run() || attempt.ended.is_some());
-        !has_started && !self.is_lost(assignment)
+        !has_started && !self.is_on_down_node(assignment)
     }
 }
 
-impl<'a> Draft<'a> {
-    fn new(world: World<'a>, scope: BTreeSet<&'a ServiceId>, random: &'a mut Random) -> Self {
+impl<'a> PlanPass<'a> {
+    fn new(input: PlanInput<'a>, scope: BTreeSet<&'a ServiceId>, random: &'a mut Random) -> Self {
         Self {
-            world,
+            input,
             scope,
             plan: Plan::default(),
             random,
-            allocator: Allocator::new(world.state),
-            unaddressed: BTreeMap::new(),
+            allocator: Allocator::new(input.state),
+            vip_errors: BTreeMap::new(),
             released: BTreeSet::new(),
-            new: Vec::new(),
+            created: Vec::new(),
             ended: BTreeSet::new(),
             renewed: BTreeMap::new(),
             failing: BTreeSet::new(),
-            waiting: Vec::new(),
+            unscheduled: Vec::new(),
             loads: None,
             in_flight: 0,
             candidates: Vec::new(),
             pending: BTreeMap::new(),
-            held: BTreeSet::new(),
+            blocked: BTreeSet::new(),
             unfinished: BTreeSet::new(),
             due: BTreeMap::new(),
             nodes_due: None,
-            roles_rest_until: Millis(0),
-            trends: BTreeMap::new(),
-            nowhere: BTreeMap::new(),
-            first_up: BTreeMap::new(),
-            looks: 0,
+            role_cooldown_until: Millis(0),
+            scaler_states: BTreeMap::new(),
+            drain_stuck_since: BTreeMap::new(),
+            first_started: BTreeMap::new(),
+            cost: 0,
         }
     }
 
-    fn run(&mut self, rows: &mut nodes::Rows) {
-        nodes::plan(self, rows);
+    fn run(&mut self, tracker: &mut nodes::StaleNodes) {
+        nodes::plan(self, tracker);
         autopilot::plan(self);
-        addresses::name_services(self);
+        addresses::allocate_vips(self);
         cron::plan(self);
         services::plan(self);
         scale::plan(self);
         rebalance::plan(self);
         schedule::plan(self);
-        let new = std::mem::take(&mut self.new);
+        let new = std::mem::take(&mut self.created);
         let put = new.into_iter().map(Box::new).map(Change::PutAssignment);
         self.plan.changes.extend(put);
         reap::plan(self);
@@ -297,7 +318,7 @@ impl<'a> Draft<'a> {
         if assignment.desired >= desired {
             return;
         }
-        let is_counted = assignment.is_live() && self.world.is_alive(assignment);
+        let is_counted = assignment.is_live() && self.input.is_alive(assignment);
         if self.ended.insert(assignment.id.clone())
             && is_counted
             && let Some(loads) = &mut self.loads
@@ -317,11 +338,11 @@ impl<'a> Draft<'a> {
 
     /// Returns true if this plan already modifies the service. Further changes must wait for the
     /// next pass.
-    fn is_put(&self, service: &ServiceId) -> bool {
+    fn is_modified(&self, service: &ServiceId) -> bool {
         let mut changes = self.plan.changes.iter();
         changes.any(|change| match change {
-            Change::PutService(of) => of.id == *service,
-            Change::SetUpdateStatus { service: of, .. } => of == service,
+            Change::PutService(it) => it.id == *service,
+            Change::SetUpdateStatus { service: it, .. } => it == service,
             _ => false,
         })
     }
@@ -336,55 +357,62 @@ impl<'a> Draft<'a> {
         }
     }
 
-    fn begin(&mut self, service: &Service, slot: u64, desired: TaskState) -> &mut Assignment {
-        let assignment = self.draw(service, slot, desired);
+    fn create(&mut self, service: &Service, slot: u64, desired: TaskState) -> &mut Assignment {
+        let assignment = self.new_assignment(service, slot, desired);
         self.add(assignment)
     }
 
     /// Returns why a task of the current revision would not fit on `node`, even after all tasks in
     /// `slot` have stopped.
-    fn misfit(&mut self, service: &Service, node: &NodeId, slot: &[&Assignment]) -> Option<String> {
-        self.measure();
+    fn unfit_reason(
+        &mut self,
+        service: &Service,
+        node: &NodeId,
+        slot: &[&Assignment],
+    ) -> Option<String> {
+        self.ensure_loads();
         let loads = self.loads.as_mut()?;
-        let number = loads.service(&service.id);
+        let service_index = loads.service_index(&service.id);
         let requirement =
-            Requirement::of(self.world.state.revision(&service.id, service.revision)?);
-        let missed = loads.place_instead(node, number, &requirement, slot).err();
+            Requirement::from_revision(self.input.state.revision(&service.id, service.revision)?);
+        let failure = loads
+            .fit_replacing(node, service_index, &requirement, slot)
+            .err();
         // The replaced tasks would no longer count toward this limit.
-        let missed = missed.filter(|missed| *missed != Miss::ReplicasMax)?;
-        Some(explain(&Misses::from([(missed, 1)]), &requirement))
+        let failure = failure.filter(|failure| *failure != FilterFailure::ReplicasMax)?;
+        Some(explain(&FailureCounts::from([(failure, 1)]), &requirement))
     }
 
-    /// Like [`Draft::begin`], but on a given node.
+    /// Like [`PlanPass::create`], but on a given node.
     ///
     /// # Errors
     /// Returns why the task does not fit there even once `leaving` have stopped.
-    fn begin_on(
+    fn create_on(
         &mut self,
         service: &Service,
         node: &NodeId,
         desired: TaskState,
         leaving: &[&Assignment],
     ) -> Result<&mut Assignment, String> {
-        self.measure();
-        let mut assignment = self.draw(service, 0, desired);
+        self.ensure_loads();
+        let mut assignment = self.new_assignment(service, 0, desired);
         let Some(mut loads) = self.loads.take() else {
             return Err("no suitable node".to_owned());
         };
-        let number = loads.service(&service.id);
-        let requirement = loads.requirement(number, &assignment);
-        let made = match loads.place_instead(node, number, &requirement, leaving) {
-            Ok(place) => self.addresses_of(&assignment).map(|addresses| {
+        let service_index = loads.service_index(&service.id);
+        let requirement = loads.requirement(service_index, &assignment);
+        let result = match loads.fit_replacing(node, service_index, &requirement, leaving) {
+            Ok(index) => self.allocate_addresses(&assignment).map(|addresses| {
                 assignment.addresses = addresses;
-                loads.without(leaving, |loads| loads.bind(place, &mut assignment));
+                loads.with_released(leaving, |loads| loads.bind(index, &mut assignment));
             }),
-            Err(missed) => Err(explain(&Misses::from([(missed, 1)]), &requirement)),
+            Err(failure) => Err(explain(&FailureCounts::from([(failure, 1)]), &requirement)),
         };
         self.loads = Some(loads);
-        made.map(|()| self.add(assignment))
+        result.map(|()| self.add(assignment))
     }
 
-    fn draw(&mut self, service: &Service, slot: u64, desired: TaskState) -> Assignment {
+    fn new_assignment(&mut self, service: &Service, slot: u64, desired: TaskState) -> Assignment {
         Assignment {
             id: self.random.id().into(),
             service: service.id.clone(),
@@ -398,22 +426,22 @@ impl<'a> Draft<'a> {
     fn add(&mut self, assignment: Assignment) -> &mut Assignment {
         let renewed = self.renewed.entry(assignment.service.clone());
         renewed.or_default().insert(assignment.slot);
-        self.new.push(assignment);
-        let last = self.new.len() - 1;
-        &mut self.new[last]
+        self.created.push(assignment);
+        let last = self.created.len() - 1;
+        &mut self.created[last]
     }
 
     /// Computes the node loads unless this pass has already done so.
-    fn measure(&mut self) {
+    fn ensure_loads(&mut self) {
         if self.loads.is_some() {
             return;
         }
-        let world = self.world;
-        let mut loads = Loads::measure(world);
-        self.looks += world.state.assignments().count() as u64;
+        let input = self.input;
+        let mut loads = NodeLoads::compute(input);
+        self.cost += input.state.assignments().count() as u64;
         for id in &self.ended {
-            let of_tables = world.state.assignment(id);
-            if let Some(assignment) = of_tables.filter(|of| of.is_live() && world.is_alive(of)) {
+            let stored = input.state.assignment(id);
+            if let Some(assignment) = stored.filter(|task| task.is_live() && input.is_alive(task)) {
                 loads.end(assignment);
             }
         }

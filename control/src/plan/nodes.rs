@@ -5,9 +5,9 @@ use super::*;
 
 /// Tracks which node records may be out of date, so that a pass need not check them all.
 #[derive(Debug)]
-pub(super) struct Rows {
+pub(super) struct StaleNodes {
     /// Every node must be checked.
-    all: bool,
+    is_all_stale: bool,
     stale: BTreeSet<NodeId>,
     /// Nodes that could not get an address.
     waiting: BTreeSet<NodeId>,
@@ -15,10 +15,10 @@ pub(super) struct Rows {
     is_any_free: bool,
 }
 
-impl Default for Rows {
+impl Default for StaleNodes {
     fn default() -> Self {
         Self {
-            all: true,
+            is_all_stale: true,
             stale: BTreeSet::new(),
             waiting: BTreeSet::new(),
             is_any_free: false,
@@ -26,17 +26,17 @@ impl Default for Rows {
     }
 }
 
-impl Rows {
+impl StaleNodes {
     /// Marks a node for checking, for example because its description changed.
-    pub(super) fn note(&mut self, node: &NodeId) {
+    pub(super) fn mark_stale(&mut self, node: &NodeId) {
         self.stale.insert(node.clone());
     }
 
     /// Updates the tracking for a change that is about to be applied to `state`.
-    pub(super) fn note_change(&mut self, state: &State, change: &Change) {
+    pub(super) fn on_change(&mut self, state: &State, change: &Change) {
         match change {
-            Change::PutNetwork(_) | Change::RemoveNetwork(_) => self.all = true,
-            Change::PutNode(node) => self.note(&node.id),
+            Change::PutNetwork(_) | Change::RemoveNetwork(_) => self.is_all_stale = true,
+            Change::PutNode(node) => self.mark_stale(&node.id),
             _ => {}
         }
         self.is_any_free |= match change {
@@ -50,20 +50,20 @@ impl Rows {
     }
 }
 
-pub(super) fn plan(draft: &mut Draft<'_>, rows: &mut Rows) {
-    let state = draft.world.state;
-    if std::mem::take(&mut rows.all) {
-        rows.stale = state.nodes().map(|node| node.id.clone()).collect();
-        rows.waiting.clear();
+pub(super) fn plan(pass: &mut PlanPass<'_>, tracker: &mut StaleNodes) {
+    let state = pass.input.state;
+    if std::mem::take(&mut tracker.is_all_stale) {
+        tracker.stale = state.nodes().map(|node| node.id.clone()).collect();
+        tracker.waiting.clear();
     }
-    for id in std::mem::take(&mut rows.stale) {
-        rows.waiting.remove(&id);
-        renew(draft, rows, &id);
+    for id in std::mem::take(&mut tracker.stale) {
+        tracker.waiting.remove(&id);
+        refresh(pass, tracker, &id);
     }
-    if std::mem::take(&mut rows.is_any_free) {
-        while let Some(id) = rows.waiting.pop_first() {
-            renew(draft, rows, &id);
-            if rows.waiting.contains(&id) {
+    if std::mem::take(&mut tracker.is_any_free) {
+        while let Some(id) = tracker.waiting.pop_first() {
+            refresh(pass, tracker, &id);
+            if tracker.waiting.contains(&id) {
                 // The pool is exhausted for the remaining nodes too.
                 return;
             }
@@ -71,26 +71,26 @@ pub(super) fn plan(draft: &mut Draft<'_>, rows: &mut Rows) {
     }
 }
 
-fn renew(draft: &mut Draft<'_>, rows: &mut Rows, id: &NodeId) {
-    let Some(node) = draft.world.state.node(id) else {
+fn refresh(pass: &mut PlanPass<'_>, tracker: &mut StaleNodes, id: &NodeId) {
+    let Some(node) = pass.input.state.node(id) else {
         return;
     };
-    let described = draft.world.described.get(id);
+    let described = pass.input.described.get(id);
     let described = described.filter(|described| node.description != **described);
     // An exhausted pool is reported on the tasks that wait for it.
-    let addresses = draft.allocator.of_node(node).unwrap_or_else(|_| {
-        rows.waiting.insert(id.clone());
+    let addresses = pass.allocator.node_addresses(node).unwrap_or_else(|_| {
+        tracker.waiting.insert(id.clone());
         Vec::new()
     });
     if described.is_none() && addresses == node.addresses {
         return;
     }
     // Keep the node marked until the change is committed.
-    rows.note(id);
+    tracker.mark_stale(id);
     let mut node = node.clone();
     if let Some(described) = described {
         node.description.clone_from(described);
     }
     node.addresses = addresses;
-    draft.plan.changes.push(Change::PutNode(Box::new(node)));
+    pass.plan.changes.push(Change::PutNode(Box::new(node)));
 }

@@ -9,10 +9,10 @@ use super::*;
 /// Conservative estimate of the assignments examined per millisecond. After a pass, the planner
 /// waits for the pass's estimated duration before it reacts to status reports, so planning uses at
 /// most half a core.
-const LOOKS_PER_MS: u64 = 100;
+const COST_PER_MS: u64 = 100;
 /// Cost of a blocked service, in assignments. Each pass builds its requirements and tries every
 /// node.
-const LOOKS_PER_HELD_SERVICE: u64 = 20;
+const COST_PER_BLOCKED_SERVICE: u64 = 20;
 
 /// A service that needs no pass for now.
 #[derive(Debug)]
@@ -20,9 +20,9 @@ struct Settled {
     /// When to replan it if no event occurs first.
     due: Option<Millis>,
     /// It is blocked by something else in the cluster, so any event may unblock it.
-    is_held: bool,
+    is_blocked: bool,
     /// A change to any node affects it.
-    is_wide: bool,
+    depends_on_all_nodes: bool,
 }
 
 /// State carried between passes. The engine keeps one while this node is leader, and notifies it of
@@ -31,22 +31,22 @@ struct Settled {
 pub struct Planner {
     settled: BTreeMap<ServiceId, Settled>,
     /// Services whose observed state has changed.
-    noisy: BTreeSet<ServiceId>,
+    status_changed: BTreeSet<ServiceId>,
     /// An event has occurred since blocked services were last planned.
-    is_stirred: bool,
-    /// `noisy` and blocked services are not replanned before this time.
-    pub(super) rests_until: Millis,
-    /// The mark of [`Reaches`] at the last pass.
-    reaches_mark: u64,
+    has_events: bool,
+    /// `status_changed` and blocked services are not replanned before this time.
+    pub(super) throttled_until: Millis,
+    /// The change counter of [`LivenessTracker`] at the last pass.
+    liveness_version: u64,
     /// When to reconsider node roles.
     nodes_due: Option<Millis>,
     /// No role changes before this time.
-    roles_rest_until: Millis,
+    role_cooldown_until: Millis,
     pending: BTreeMap<ServiceId, Unplaced>,
-    trends: BTreeMap<ServiceId, scale::Trend>,
-    nowhere: BTreeMap<ServiceId, Millis>,
-    first_up: BTreeMap<AssignmentId, Millis>,
-    rows: nodes::Rows,
+    scaler_states: BTreeMap<ServiceId, scale::ScalerState>,
+    drain_stuck_since: BTreeMap<ServiceId, Millis>,
+    first_started: BTreeMap<AssignmentId, Millis>,
+    stale_nodes: nodes::StaleNodes,
     /// Nodes that may have more tasks than they can hold.
     unchecked: BTreeSet<NodeId>,
 }
@@ -54,48 +54,49 @@ pub struct Planner {
 impl Planner {
     /// Marks what is affected by a change that is about to be applied to `state`.
     pub fn note(&mut self, state: &State, change: &Change) {
-        self.rows.note_change(state, change);
+        self.stale_nodes.on_change(state, change);
         match change {
             Change::PutCluster(_) => self.settled.clear(),
-            Change::PutNode(node) => self.stir_node(state, &node.id),
-            Change::RemoveNode(node) => self.stir_node(state, node),
+            Change::PutNode(node) => self.invalidate_node(state, &node.id),
+            Change::RemoveNode(node) => self.invalidate_node(state, node),
             change => {
                 if let Some(service) = service_of(state, change) {
                     self.settled.remove(service);
                 }
             }
         }
-        self.is_stirred = true;
+        self.has_events = true;
     }
 
     /// Records that an assignment's observed state has changed.
     pub fn saw(&mut self, state: &State, assignment: &AssignmentId) {
         if let Some(assignment) = state.assignment(assignment)
-            && !self.noisy.contains(&assignment.service)
+            && !self.status_changed.contains(&assignment.service)
         {
-            self.noisy.insert(assignment.service.clone());
+            self.status_changed.insert(assignment.service.clone());
         }
-        self.is_stirred = true;
+        self.has_events = true;
     }
 
     /// Records that a node's description has changed.
     pub fn described(&mut self, node: &NodeId) {
-        self.rows.note(node);
+        self.stale_nodes.mark_stale(node);
     }
 
-    fn stir_node(&mut self, state: &State, node: &NodeId) {
+    fn invalidate_node(&mut self, state: &State, node: &NodeId) {
         for assignment in state.assignments_on(node) {
             self.settled.remove(&assignment.service);
         }
-        self.settled.retain(|_, of| !of.is_wide && !of.is_held);
-        self.is_stirred = true;
+        self.settled
+            .retain(|_, entry| !entry.depends_on_all_nodes && !entry.is_blocked);
+        self.has_events = true;
     }
 
     /// Runs one pass over the services that are not settled.
-    pub fn plan(&mut self, world: World<'_>, random: &mut Random) -> Plan {
-        self.look(world);
+    pub fn plan(&mut self, input: PlanInput<'_>, random: &mut Random) -> Plan {
+        self.invalidate(input);
         while let Some(node) = self.unchecked.first() {
-            let changes = shed::plan(world, node);
+            let changes = shed::plan(input, node);
             if !changes.is_empty() {
                 return Plan {
                     changes,
@@ -104,106 +105,108 @@ impl Planner {
             }
             self.unchecked.pop_first();
         }
-        let scope: BTreeSet<&ServiceId> = world
+        let scope: BTreeSet<&ServiceId> = input
             .state
             .services()
             .map(|service| &service.id)
-            .chain(world.state.services_assigned())
+            .chain(input.state.services_assigned())
             .filter(|id| !self.settled.contains_key(*id))
             .collect();
-        let mut draft = Draft::new(world, scope, random);
-        draft.roles_rest_until = self.roles_rest_until;
-        draft.trends = std::mem::take(&mut self.trends);
-        draft.nowhere = std::mem::take(&mut self.nowhere);
-        draft.first_up = std::mem::take(&mut self.first_up);
-        draft.run(&mut self.rows);
-        self.settle(draft)
+        let mut pass = PlanPass::new(input, scope, random);
+        pass.role_cooldown_until = self.role_cooldown_until;
+        pass.scaler_states = std::mem::take(&mut self.scaler_states);
+        pass.drain_stuck_since = std::mem::take(&mut self.drain_stuck_since);
+        pass.first_started = std::mem::take(&mut self.first_started);
+        pass.run(&mut self.stale_nodes);
+        self.settle(pass)
     }
 
     /// Marks services as unsettled if they are due or affected by a change in liveness or task
     /// status.
-    fn look(&mut self, world: World<'_>) {
-        if world.reaches.mark() != self.reaches_mark {
-            let changed: Vec<NodeId> = world
+    fn invalidate(&mut self, input: PlanInput<'_>) {
+        if input.reaches.mark() != self.liveness_version {
+            let changed: Vec<NodeId> = input
                 .reaches
-                .changed_since(self.reaches_mark)
+                .changed_since(self.liveness_version)
                 .cloned()
                 .collect();
-            self.reaches_mark = world.reaches.mark();
+            self.liveness_version = input.reaches.mark();
             for node in changed {
-                self.stir_node(world.state, &node);
+                self.invalidate_node(input.state, &node);
                 self.unchecked.insert(node);
             }
         }
-        if self.nodes_due.is_some_and(|due| due <= world.now) {
+        if self.nodes_due.is_some_and(|due| due <= input.now) {
             self.nodes_due = None;
-            self.settled.retain(|_, of| !of.is_wide && !of.is_held);
+            self.settled
+                .retain(|_, entry| !entry.depends_on_all_nodes && !entry.is_blocked);
         }
-        let is_due = |of: &Settled| of.due.is_some_and(|due| due <= world.now);
-        self.settled.retain(|_, of| !is_due(of));
-        if self.is_stirred && self.rests_until <= world.now {
-            self.is_stirred = false;
-            for service in std::mem::take(&mut self.noisy) {
+        let is_due = |entry: &Settled| entry.due.is_some_and(|due| due <= input.now);
+        self.settled.retain(|_, entry| !is_due(entry));
+        if self.has_events && self.throttled_until <= input.now {
+            self.has_events = false;
+            for service in std::mem::take(&mut self.status_changed) {
                 self.settled.remove(&service);
             }
-            self.settled.retain(|_, of| !of.is_held);
+            self.settled.retain(|_, entry| !entry.is_blocked);
         }
     }
 
-    fn settle(&mut self, draft: Draft<'_>) -> Plan {
-        let world = draft.world;
-        let state = world.state;
+    fn settle(&mut self, pass: PlanPass<'_>) -> Plan {
+        let input = pass.input;
+        let state = input.state;
         // A cheap pass must not shorten the wait after an expensive one.
-        let looks = draft.looks + LOOKS_PER_HELD_SERVICE * draft.pending.len() as u64;
-        let rests_until = world.now.plus(looks / LOOKS_PER_MS);
-        self.rests_until = self.rests_until.max(rests_until);
-        self.roles_rest_until = draft.roles_rest_until;
-        self.trends = draft.trends;
-        self.nowhere = draft.nowhere;
-        self.nowhere.retain(|id, _| state.service(id).is_some());
-        self.first_up = draft.first_up;
+        let cost = pass.cost + COST_PER_BLOCKED_SERVICE * pass.pending.len() as u64;
+        let throttled_until = input.now.plus(cost / COST_PER_MS);
+        self.throttled_until = self.throttled_until.max(throttled_until);
+        self.role_cooldown_until = pass.role_cooldown_until;
+        self.scaler_states = pass.scaler_states;
+        self.drain_stuck_since = pass.drain_stuck_since;
+        self.drain_stuck_since
+            .retain(|id, _| state.service(id).is_some());
+        self.first_started = pass.first_started;
         let is_live = |id: &AssignmentId| state.assignment(id).is_some_and(Assignment::is_live);
-        self.first_up.retain(|id, _| is_live(id));
-        let later = self.nodes_due.into_iter().chain(draft.nodes_due);
+        self.first_started.retain(|id, _| is_live(id));
+        let later = self.nodes_due.into_iter().chain(pass.nodes_due);
         self.nodes_due = later.min();
-        let mut plan = draft.plan;
-        let busy: BTreeSet<&ServiceId> = plan
+        let mut plan = pass.plan;
+        let changed: BTreeSet<&ServiceId> = plan
             .changes
             .iter()
             .filter_map(|change| service_of(state, change))
             .collect();
         // A removed service that never had a task does not come into scope again, so drop its entry
         // here.
-        let explained = self.pending.len();
-        let is_known = |id: &ServiceId| state.service(id).is_some() || draft.scope.contains(id);
+        let pending_before = self.pending.len();
+        let is_known = |id: &ServiceId| state.service(id).is_some() || pass.scope.contains(id);
         self.pending.retain(|id, _| is_known(id));
-        let mut is_explained_anew = self.pending.len() != explained;
-        for id in draft.scope {
-            let why = draft.pending.get(id);
-            if self.pending.get(id) != why {
-                is_explained_anew = true;
+        let mut is_pending_changed = self.pending.len() != pending_before;
+        for id in pass.scope {
+            let reasons = pass.pending.get(id);
+            if self.pending.get(id) != reasons {
+                is_pending_changed = true;
                 self.pending.remove(id);
-                let why = why.map(|why| (id.clone(), why.clone()));
-                self.pending.extend(why);
+                let reasons = reasons.map(|reasons| (id.clone(), reasons.clone()));
+                self.pending.extend(reasons);
             }
-            if busy.contains(id) || draft.unfinished.contains(id) {
+            if changed.contains(id) || pass.unfinished.contains(id) {
                 continue;
             }
             let settled = Settled {
-                due: draft.due.get(id).copied(),
-                is_held: why.is_some() || draft.held.contains(id),
-                is_wide: state.service(id).is_some_and(|service| {
-                    service.spec.mode.is_global() || rebalance::is_wanted(state, service)
+                due: pass.due.get(id).copied(),
+                is_blocked: reasons.is_some() || pass.blocked.contains(id),
+                depends_on_all_nodes: state.service(id).is_some_and(|service| {
+                    service.spec.mode.is_global() || rebalance::is_enabled(state, service)
                 }),
             };
             self.settled.insert(id.clone(), settled);
         }
-        if is_explained_anew {
+        if is_pending_changed {
             plan.pending = Some(self.pending.clone());
         }
-        let rest = Some(self.rests_until).filter(|_| self.is_stirred);
-        let due = self.settled.values().filter_map(|of| of.due);
-        plan.wake_at = due.chain(self.nodes_due).chain(rest).min();
+        let throttle = Some(self.throttled_until).filter(|_| self.has_events);
+        let due = self.settled.values().filter_map(|entry| entry.due);
+        plan.wake_at = due.chain(self.nodes_due).chain(throttle).min();
         plan
     }
 }
@@ -219,7 +222,7 @@ fn service_of<'a>(state: &'a State, change: &'a Change) -> Option<&'a ServiceId>
         | Change::SetDesired { assignment, .. }
         | Change::RemoveAssignment(assignment)
         | Change::ReleaseAddresses(assignment) => {
-            state.assignment(assignment).map(|of| &of.service)
+            state.assignment(assignment).map(|task| &task.service)
         }
         Change::PutCluster(_)
         | Change::PutNode(_)

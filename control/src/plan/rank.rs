@@ -8,11 +8,10 @@
 //! Every level stays sorted, so scheduling costs O(tasks * log(nodes)).
 
 use super::filter::Requirement;
-use super::load::{Load, Loads};
+use super::load::{NodeLoad, NodeLoads};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Sort key of a node: aversion, `is_last`, tasks of the service, all tasks, `is_unsteady`, node
-/// index.
+/// Sort key of a node: penalty, `is_last_resort`, service tasks, all tasks, `is_flapping`, index.
 type Rank = (u32, bool, u64, u64, bool, usize);
 
 /// Sort key of a branch: tasks of the service, all tasks, branch index.
@@ -21,7 +20,7 @@ type BranchRank = (u64, u64, usize);
 #[derive(Debug, Default)]
 struct Branch {
     parent: Option<usize>,
-    of_service: u64,
+    service_tasks: u64,
     tasks: u64,
     /// Child branches that contain a candidate node.
     open: BTreeSet<BranchRank>,
@@ -43,13 +42,13 @@ pub(super) struct Ranking {
     /// The first is the root.
     branches: Vec<Branch>,
     /// The leaf branch of each node.
-    homes: Vec<usize>,
+    leaves: Vec<usize>,
 }
 
 impl Ranking {
-    /// Builds the tree without candidates. Add the nodes that fit with [`Ranking::offer`].
+    /// Builds the tree without candidates. Add the nodes that fit with [`Ranking::add_candidate`].
     pub(super) fn new(
-        loads: &Loads<'_>,
+        loads: &NodeLoads<'_>,
         requirement: &Requirement,
         service: usize,
         revision: u64,
@@ -58,15 +57,17 @@ impl Ranking {
             service,
             revision,
             branches: vec![Branch::default()],
-            homes: Vec::with_capacity(loads.nodes.len()),
+            leaves: Vec::with_capacity(loads.nodes.len()),
         };
-        let mut below: BTreeMap<(usize, &str), usize> = BTreeMap::new();
+        let mut children: BTreeMap<(usize, &str), usize> = BTreeMap::new();
         for load in &loads.nodes {
             let mut at = 0;
-            ranking.grow(at, load);
+            ranking.add_counts(at, load);
             for spread in &requirement.spread {
                 let next = ranking.branches.len();
-                let child = *below.entry((at, spread.value(load.node))).or_insert(next);
+                let child = *children
+                    .entry((at, spread.value(load.node)))
+                    .or_insert(next);
                 if child == next {
                     ranking.branches.push(Branch {
                         parent: Some(at),
@@ -74,63 +75,63 @@ impl Ranking {
                     });
                 }
                 at = child;
-                ranking.grow(at, load);
+                ranking.add_counts(at, load);
             }
-            ranking.homes.push(at);
+            ranking.leaves.push(at);
         }
         ranking
     }
 
-    fn grow(&mut self, branch: usize, load: &Load<'_>) {
-        self.branches[branch].of_service += load.of_service(self.service);
+    fn add_counts(&mut self, branch: usize, load: &NodeLoad<'_>) {
+        self.branches[branch].service_tasks += load.service_tasks(self.service);
         self.branches[branch].tasks += load.tasks;
     }
 
     /// Adds a node as a candidate.
-    pub(super) fn offer(&mut self, place: usize, load: &Load<'_>) {
+    pub(super) fn add_candidate(&mut self, index: usize, load: &NodeLoad<'_>) {
         let rank = (
-            load.aversion(self.service, self.revision),
-            load.is_last,
-            load.of_service(self.service),
+            load.failure_penalty(self.service, self.revision),
+            load.is_last_resort,
+            load.service_tasks(self.service),
             load.tasks,
-            load.is_unsteady,
-            place,
+            load.is_flapping,
+            index,
         );
-        let home = self.homes[place];
-        let was_open = self.branches[home].is_open();
-        self.branches[home].nodes.insert(rank);
+        let leaf = self.leaves[index];
+        let was_open = self.branches[leaf].is_open();
+        self.branches[leaf].nodes.insert(rank);
         if !was_open {
-            self.climb(home, 0);
+            self.propagate(leaf, 0);
         }
     }
 
-    /// Records that a node returned by `take` received a task.
-    pub(super) fn placed(&mut self, place: usize) {
-        self.climb(self.homes[place], 1);
+    /// Records that a node returned by `pop_best` received a task.
+    pub(super) fn record_placement(&mut self, index: usize) {
+        self.propagate(self.leaves[index], 1);
     }
 
     /// Removes and returns the best candidate.
-    pub(super) fn take(&mut self) -> Option<usize> {
+    pub(super) fn pop_best(&mut self) -> Option<usize> {
         let mut at = 0;
         while let Some((_, _, child)) = self.branches[at].open.first() {
             at = *child;
         }
-        let (.., place) = self.branches[at].nodes.pop_first()?;
+        let (.., index) = self.branches[at].nodes.pop_first()?;
         if !self.branches[at].is_open() {
-            self.climb(at, 0);
+            self.propagate(at, 0);
         }
-        Some(place)
+        Some(index)
     }
 
-    /// Adds `more` tasks to a branch and its ancestors, and re-sorts each within its parent.
-    fn climb(&mut self, from: usize, more: u64) {
+    /// Adds `added` tasks to a branch and its ancestors, and re-sorts each within its parent.
+    fn propagate(&mut self, from: usize, added: u64) {
         let mut at = from;
         loop {
             let branch = &mut self.branches[at];
-            let before = (branch.of_service, branch.tasks, at);
-            branch.of_service += more;
-            branch.tasks += more;
-            let after = (branch.of_service, branch.tasks, at);
+            let before = (branch.service_tasks, branch.tasks, at);
+            branch.service_tasks += added;
+            branch.tasks += added;
+            let after = (branch.service_tasks, branch.tasks, at);
             let is_open = branch.is_open();
             let Some(parent) = branch.parent else {
                 return;

@@ -1,6 +1,6 @@
 //! The leader's view of node liveness: current state, time of the last change and recent outages.
 //!
-//! Invariant: none of this is replicated. A new leader starts with [`Reach::Unknown`] for every
+//! Invariant: none of this is replicated. A new leader starts with [`NodeLiveness::Unknown`] for every
 //! node.
 
 use crate::model::*;
@@ -8,21 +8,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// How long an outage counts against a node, in milliseconds. After ten minutes without one, a node
 /// is stable.
-const FALLS_MS: u64 = 600_000;
+const OUTAGE_WINDOW_MS: u64 = 600_000;
 
-/// Number of outages remembered per node. The longest hold is reached with fewer.
-const FALLS_MAX: usize = 8;
+/// Number of outages remembered per node. The longest penalty is reached with fewer.
+const OUTAGES_MAX: usize = 8;
 
 /// How long a node is ranked last after its second outage, in milliseconds. Doubles with each
 /// further outage. A single reboot does not count as flapping.
-const HOLD_MS_MIN: u64 = 10_000;
+const PENALTY_MS_MIN: u64 = 10_000;
 
-/// Longest hold, in milliseconds.
-const HOLD_MS_MAX: u64 = 300_000;
+/// Longest time that a node is ranked last, in milliseconds.
+const PENALTY_MS_MAX: u64 = 300_000;
 
 /// A node's liveness.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Reach {
+pub enum NodeLiveness {
     /// The leader lacks information. The node keeps its tasks but gets no new ones.
     #[default]
     Unknown,
@@ -34,161 +34,172 @@ pub enum Reach {
 
 /// What the leader knows of one node.
 #[derive(Clone, Debug, Default)]
-struct Track {
-    reach: Reach,
-    /// When `reach` last changed.
+struct NodeRecord {
+    liveness: NodeLiveness,
+    /// When `liveness` last changed.
     since: Millis,
     /// It has been up since its last outage.
     was_up: bool,
     /// When it went down or its link stalled, oldest first.
-    falls: VecDeque<Millis>,
+    outages: VecDeque<Millis>,
     /// Assignments that were never delivered to the node.
-    untaken: BTreeSet<AssignmentId>,
+    undelivered: BTreeSet<AssignmentId>,
     /// The assignment generation in the node's last report. The leader itself sends no report.
     generation: Option<u64>,
-    /// [`Reaches::mark`] at its last change.
-    mark: u64,
+    /// [`LivenessTracker::version`] at its last change.
+    version: u64,
 }
 
-impl Track {
-    fn fall(&mut self, now: Millis) {
+impl NodeRecord {
+    fn record_outage(&mut self, now: Millis) {
         if std::mem::take(&mut self.was_up) {
-            self.falls.push_back(now);
-            if self.falls.len() > FALLS_MAX {
-                self.falls.pop_front();
+            self.outages.push_back(now);
+            if self.outages.len() > OUTAGES_MAX {
+                self.outages.pop_front();
             }
         }
     }
 }
 
 /// The leader's view of all nodes. The engine creates an empty one when this node becomes leader,
-/// updates it with [`Reaches::note`] and drops it when leadership is lost.
+/// updates it with [`LivenessTracker::note`] and drops it when leadership is lost.
 #[derive(Clone, Debug, Default)]
-pub struct Reaches {
-    tracks: BTreeMap<NodeId, Track>,
+pub struct LivenessTracker {
+    records: BTreeMap<NodeId, NodeRecord>,
     /// Counts changes.
-    mark: u64,
+    version: u64,
 }
 
-impl Reaches {
+impl LivenessTracker {
     /// Sets the liveness of `node`. Idempotent.
     ///
     /// The caller must not respond to reports from a `Down` node, because its fenced tasks are
     /// rescheduled when the lease from the last response expires. Mark the node `Up` before
     /// accepting a report.
-    pub fn note(&mut self, now: Millis, node: &NodeId, reach: Reach) {
+    pub fn note(&mut self, now: Millis, node: &NodeId, liveness: NodeLiveness) {
         let is_same = self
-            .tracks
+            .records
             .get(node)
-            .is_some_and(|track| track.reach == reach);
+            .is_some_and(|record| record.liveness == liveness);
         if is_same {
             return;
         }
-        self.mark += 1;
-        let track = self.tracks.entry(node.clone()).or_default();
-        track.mark = self.mark;
-        if reach == Reach::Down {
-            track.fall(now);
+        self.version += 1;
+        let record = self.records.entry(node.clone()).or_default();
+        record.version = self.version;
+        if liveness == NodeLiveness::Down {
+            record.record_outage(now);
         }
-        track.was_up |= reach == Reach::Up;
-        track.reach = reach;
-        track.since = now;
+        record.was_up |= liveness == NodeLiveness::Up;
+        record.liveness = liveness;
+        record.since = now;
     }
 
     /// Counts a stall of the node's link as an outage, unless it already made the node `Down`.
-    pub(crate) fn note_stall(&mut self, now: Millis, node: &NodeId) {
-        if let Some(track) = self.tracks.get_mut(node) {
-            track.fall(now);
+    pub(crate) fn record_stall(&mut self, now: Millis, node: &NodeId) {
+        if let Some(record) = self.records.get_mut(node) {
+            record.record_outage(now);
         }
     }
 
     /// Sets the assignments that were never delivered to `node`, which other nodes can reach but
-    /// the leader cannot. They may be rescheduled. Call after [`Reaches::note`].
-    pub fn note_untaken(&mut self, node: &NodeId, untaken: BTreeSet<AssignmentId>) {
-        if let Some(track) = self.tracks.get_mut(node)
-            && track.untaken != untaken
+    /// the leader cannot. They may be rescheduled. Call after [`LivenessTracker::note`].
+    pub fn note_untaken(&mut self, node: &NodeId, undelivered: BTreeSet<AssignmentId>) {
+        if let Some(record) = self.records.get_mut(node)
+            && record.undelivered != undelivered
         {
-            self.mark += 1;
-            track.mark = self.mark;
-            track.untaken = untaken;
+            self.version += 1;
+            record.version = self.version;
+            record.undelivered = undelivered;
         }
     }
 
     /// Returns true if the assignment was never delivered to its node.
-    pub fn is_untaken(&self, of: &Assignment) -> bool {
-        let track = of.node.as_ref().and_then(|node| self.tracks.get(node));
-        track.is_some_and(|track| track.untaken.contains(&of.id))
+    pub fn is_untaken(&self, task: &Assignment) -> bool {
+        let record = task.node.as_ref().and_then(|node| self.records.get(node));
+        record.is_some_and(|record| record.undelivered.contains(&task.id))
     }
 
     /// Records the log index of the assignments that `node` reports having, and returns the
     /// previous one.
     pub fn note_generation(&mut self, node: &NodeId, generation: u64) -> u64 {
-        let track = self.tracks.entry(node.clone()).or_default();
-        track.generation.replace(generation).unwrap_or(0)
+        let record = self.records.entry(node.clone()).or_default();
+        record.generation.replace(generation).unwrap_or(0)
     }
 
     /// Returns true if the node's last report predates the assignment's latest change.
-    pub fn is_unheard(&self, of: &Assignment) -> bool {
-        let track = of.node.as_ref().and_then(|node| self.tracks.get(node));
-        let generation = track.and_then(|track| track.generation);
-        generation.is_some_and(|generation| generation < of.meta.version.index)
+    pub fn is_unheard(&self, task: &Assignment) -> bool {
+        let record = task.node.as_ref().and_then(|node| self.records.get(node));
+        let generation = record.and_then(|record| record.generation);
+        generation.is_some_and(|generation| generation < task.meta.version.index)
     }
 
     /// Drops a removed node.
     pub fn forget(&mut self, node: &NodeId) {
-        self.tracks.remove(node);
+        self.records.remove(node);
     }
 
     /// Drops the nodes for which `is_kept` returns false.
     pub fn retain(&mut self, mut is_kept: impl FnMut(&NodeId) -> bool) {
-        self.tracks.retain(|node, _| is_kept(node));
+        self.records.retain(|node, _| is_kept(node));
     }
 
     /// Returns a counter that increases with each change.
     pub fn mark(&self) -> u64 {
-        self.mark
+        self.version
     }
 
-    /// Returns the nodes that changed after `mark`.
-    pub fn changed_since(&self, mark: u64) -> impl Iterator<Item = &NodeId> {
-        let changed = self.tracks.iter().filter(move |(_, of)| of.mark > mark);
+    /// Returns the nodes that changed after `version`.
+    pub fn changed_since(&self, version: u64) -> impl Iterator<Item = &NodeId> {
+        let changed = self
+            .records
+            .iter()
+            .filter(move |(_, record)| record.version > version);
         changed.map(|(node, _)| node)
     }
 
-    pub fn of(&self, node: &NodeId) -> Reach {
-        self.tracks.get(node).map_or(Reach::Unknown, |of| of.reach)
+    pub fn of(&self, node: &NodeId) -> NodeLiveness {
+        self.records
+            .get(node)
+            .map_or(NodeLiveness::Unknown, |record| record.liveness)
     }
 
     /// Returns when the node came up, if it is up.
     pub fn up_since(&self, node: &NodeId) -> Option<Millis> {
-        let up = self.tracks.get(node).filter(|of| of.reach == Reach::Up);
-        up.map(|track| track.since)
+        let up = self
+            .records
+            .get(node)
+            .filter(|it| it.liveness == NodeLiveness::Up);
+        up.map(|record| record.since)
     }
 
     /// Returns when the node went down, if it is down.
     pub fn down_since(&self, node: &NodeId) -> Option<Millis> {
-        let down = self.tracks.get(node).filter(|of| of.reach == Reach::Down);
-        down.map(|track| track.since)
+        let down = self
+            .records
+            .get(node)
+            .filter(|it| it.liveness == NodeLiveness::Down);
+        down.map(|record| record.since)
     }
 
-    /// Returns the number of the node's outages within `FALLS_MS`.
+    /// Returns the number of the node's outages within `OUTAGE_WINDOW_MS`.
     pub fn falls(&self, node: &NodeId, now: Millis) -> usize {
-        let falls = self.tracks.get(node).map(|track| track.falls.iter());
-        let lately = |fall: &&Millis| now.since(**fall) < FALLS_MS;
-        falls.into_iter().flatten().filter(lately).count()
+        let outages = self.records.get(node).map(|record| record.outages.iter());
+        let is_recent = |outage: &&Millis| now.since(**outage) < OUTAGE_WINDOW_MS;
+        outages.into_iter().flatten().filter(is_recent).count()
     }
 
     /// Returns until when a node with repeated outages is ranked last for new tasks, or `None` if
     /// it is not.
     pub fn held_until(&self, node: &NodeId, now: Millis) -> Option<Millis> {
-        let track = self.tracks.get(node)?;
-        if track.reach != Reach::Up {
+        let record = self.records.get(node)?;
+        if record.liveness != NodeLiveness::Up {
             return None;
         }
-        let falls = self.falls(node, now);
-        let doublings = u32::try_from(falls.checked_sub(2)?).unwrap_or(u32::MAX);
-        let hold = HOLD_MS_MIN.saturating_mul(1 << doublings.min(16));
-        let until = track.since.plus(hold.min(HOLD_MS_MAX));
+        let outages = self.falls(node, now);
+        let doublings = u32::try_from(outages.checked_sub(2)?).unwrap_or(u32::MAX);
+        let penalty = PENALTY_MS_MIN.saturating_mul(1 << doublings.min(16));
+        let until = record.since.plus(penalty.min(PENALTY_MS_MAX));
         (until > now).then_some(until)
     }
 }
@@ -199,22 +210,26 @@ mod tests {
 
     #[test]
     fn a_flapping_node_is_ranked_last_for_increasing_periods() {
-        let (mut reaches, node) = (Reaches::default(), NodeId::from("n"));
-        assert_eq!(reaches.of(&node), Reach::Unknown);
+        let (mut tracker, node) = (LivenessTracker::default(), NodeId::from("n"));
+        assert_eq!(tracker.of(&node), NodeLiveness::Unknown);
         let mut now = Millis(1_000);
-        let mut holds = Vec::new();
+        let mut penalties = Vec::new();
         for _ in 0..9 {
-            reaches.note(now, &node, Reach::Up);
-            let until = reaches.held_until(&node, now).unwrap_or(now);
-            holds.push(until.since(now));
+            tracker.note(now, &node, NodeLiveness::Up);
+            let until = tracker.held_until(&node, now).unwrap_or(now);
+            penalties.push(until.since(now));
             now = now.plus(1_000);
-            reaches.note(now, &node, Reach::Down);
-            assert_eq!(reaches.held_until(&node, now), None, "nothing to hold");
+            tracker.note(now, &node, NodeLiveness::Down);
+            assert_eq!(
+                tracker.held_until(&node, now),
+                None,
+                "a down node has no penalty"
+            );
         }
-        let wanted = [0, 0, 10, 20, 40, 80, 160, 300, 300];
-        assert_eq!(holds, wanted.map(|seconds| seconds * 1000));
-        now = now.plus(FALLS_MS);
-        reaches.note(now, &node, Reach::Up);
-        assert_eq!(reaches.held_until(&node, now), None, "it was long ago");
+        let expected = [0, 0, 10, 20, 40, 80, 160, 300, 300];
+        assert_eq!(penalties, expected.map(|seconds| seconds * 1000));
+        now = now.plus(OUTAGE_WINDOW_MS);
+        tracker.note(now, &node, NodeLiveness::Up);
+        assert_eq!(tracker.held_until(&node, now), None, "old outages expire");
     }
 }

@@ -5,7 +5,7 @@
 //! task moves only while all tasks of its service are running, so no move costs a healthy replica.
 
 use super::filter::Requirement;
-use super::load::Loads;
+use super::load::NodeLoads;
 use super::rank::Ranking;
 use super::services::{SlotKey, Slots};
 use super::*;
@@ -17,10 +17,10 @@ const LABEL: &str = "skep.rebalance";
 const MOVES_MAX: usize = 4;
 
 /// Minimum uptime before a node receives rebalanced tasks, in milliseconds.
-const STEADY_MS: u64 = 30_000;
+const UPTIME_MS_MIN: u64 = 30_000;
 
 /// How long all tasks of a service must have been running before the next move, in milliseconds.
-const CALM_MS: u64 = 10_000;
+const STABLE_MS_MIN: u64 = 10_000;
 
 /// A service whose tasks are all up and may be moved.
 pub(super) struct Candidate<'a> {
@@ -30,65 +30,67 @@ pub(super) struct Candidate<'a> {
 
 /// Returns the service as a candidate if it may be rebalanced now.
 pub(super) fn candidate<'a>(
-    draft: &mut Draft<'a>,
+    pass: &mut PlanPass<'a>,
     service: &'a Service,
     slots: &Slots<'a>,
 ) -> Option<Candidate<'a>> {
-    let world = draft.world;
+    let input = pass.input;
     let is_updating = service
         .update_status
         .as_ref()
         .is_some_and(|status| status.state.is_active());
     let labels = &service.spec.labels;
-    let is_bound = is_fenced(labels) || is_sticky(labels);
-    if !is_wanted(world.state, service) || is_updating || is_bound || slots.len() < 2 {
+    let is_pinned = is_fenced(labels) || is_sticky(labels);
+    if !is_enabled(input.state, service) || is_updating || is_pinned || slots.len() < 2 {
         return None;
     }
-    let mut single = Vec::new();
-    let mut calm = world.now;
+    let mut tasks = Vec::new();
+    let mut stable_at = input.now;
     for (key, slot) in slots {
         let (SlotKey::Number(number), [only], true) =
             (key, &slot.live[..], slot.stopping.is_empty())
         else {
             return None;
         };
-        let seen = world.seen(only).filter(|_| world.runs(only))?;
-        let since = seen.latest()?.running_since?;
-        calm = calm.max(since.plus(CALM_MS));
-        let is_renewed = draft.is_renewed(&service.id, *number);
-        if is_renewed || draft.ended.contains(&only.id) {
+        let observed = input.observed(only).filter(|_| input.is_running(only))?;
+        let since = observed.latest()?.running_since?;
+        stable_at = stable_at.max(since.plus(STABLE_MS_MIN));
+        let is_renewed = pass.is_renewed(&service.id, *number);
+        if is_renewed || pass.ended.contains(&only.id) {
             return None;
         }
-        single.push((*number, *only));
+        tasks.push((*number, *only));
     }
-    if calm > world.now {
-        draft.wake(&service.id, calm);
+    if stable_at > input.now {
+        pass.wake(&service.id, stable_at);
         return None;
     }
     Some(Candidate {
         service,
-        slots: single,
+        slots: tasks,
     })
 }
 
-pub(super) fn is_wanted(state: &State, service: &Service) -> bool {
-    let of_service = service.spec.labels.get(LABEL);
-    let of_cluster = state.cluster().and_then(|of| of.spec.labels.get(LABEL));
-    of_service
-        .or(of_cluster)
+pub(super) fn is_enabled(state: &State, service: &Service) -> bool {
+    let service_label = service.spec.labels.get(LABEL);
+    let cluster_label = state
+        .cluster()
+        .and_then(|cluster| cluster.spec.labels.get(LABEL));
+    service_label
+        .or(cluster_label)
         .is_some_and(|value| value == "true")
 }
 
-pub(super) fn plan(draft: &mut Draft<'_>) {
-    for candidate in std::mem::take(&mut draft.candidates) {
-        let made = draft.new.iter().filter(|of| of.by_update).count();
-        if draft.in_flight + made >= MOVES_MAX {
+pub(super) fn plan(pass: &mut PlanPass<'_>) {
+    for candidate in std::mem::take(&mut pass.candidates) {
+        let created = pass.created.iter().filter(|task| task.by_update).count();
+        if pass.in_flight + created >= MOVES_MAX {
             // Each replacement that starts frees capacity and triggers another pass.
-            draft.held.insert(candidate.service.id.clone());
+            pass.blocked.insert(candidate.service.id.clone());
             continue;
         }
-        if let Some((number, _)) = choose(draft, &candidate) {
-            let new = draft.begin(candidate.service, number, TaskState::Running);
+        if let Some((number, _)) = pick_task(pass, &candidate) {
+            let new = pass.create(candidate.service, number, TaskState::Running);
             new.by_update = true;
         }
     }
@@ -96,18 +98,24 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
 
 /// Returns the task to move. Its node, or its branch of the placement preferences, must have at
 /// least two more of the service's tasks than the best target.
-fn choose<'a>(draft: &mut Draft<'_>, candidate: &Candidate<'a>) -> Option<(u64, &'a Assignment)> {
-    draft.measure();
-    let world = draft.world;
+fn pick_task<'a>(
+    pass: &mut PlanPass<'_>,
+    candidate: &Candidate<'a>,
+) -> Option<(u64, &'a Assignment)> {
+    pass.ensure_loads();
+    let input = pass.input;
     let service = candidate.service;
-    let steady_since = |place: usize, loads: &Loads<'_>| {
-        let node = &loads.nodes[place].node.id;
-        let steady = world.reaches.up_since(node)?.plus(STEADY_MS);
-        world.reaches.held_until(node, world.now).max(Some(steady))
+    let eligible_at = |index: usize, loads: &NodeLoads<'_>| {
+        let node = &loads.nodes[index].node.id;
+        let uptime_at = input.reaches.up_since(node)?.plus(UPTIME_MS_MIN);
+        input
+            .reaches
+            .held_until(node, input.now)
+            .max(Some(uptime_at))
     };
     let mut soonest: Option<Millis> = None;
-    let loads = draft.loads.as_mut()?;
-    let number = loads.service(&service.id);
+    let loads = pass.loads.as_mut()?;
+    let number = loads.service_index(&service.id);
     let (_, first) = candidate.slots.first()?;
     let successor = Assignment {
         revision: service.revision,
@@ -115,39 +123,39 @@ fn choose<'a>(draft: &mut Draft<'_>, candidate: &Candidate<'a>) -> Option<(u64, 
     };
     let requirement = loads.requirement(number, &successor);
     let mut ranking = Ranking::new(loads, &requirement, number, service.revision);
-    for place in 0..loads.nodes.len() {
-        let is_averse = loads.nodes[place].aversion(number, service.revision) > 0;
-        if is_averse || loads.miss(place, number, &requirement).is_some() {
+    for index in 0..loads.nodes.len() {
+        let is_penalized = loads.nodes[index].failure_penalty(number, service.revision) > 0;
+        if is_penalized || loads.failed_filter(index, number, &requirement).is_some() {
             continue;
         }
-        match steady_since(place, loads) {
-            Some(at) if at <= world.now => ranking.offer(place, &loads.nodes[place]),
+        match eligible_at(index, loads) {
+            Some(at) if at <= input.now => ranking.add_candidate(index, &loads.nodes[index]),
             at => soonest = soonest.into_iter().chain(at).min(),
         }
     }
-    let best = ranking.take();
+    let best = ranking.pop_best();
     let found = best.and_then(|best| {
-        let excess = Excess::over(loads, &requirement, number, best);
-        let surplus = |(_, of): &&(u64, &Assignment)| {
-            let place = of.node.as_ref().and_then(|node| loads.place(node));
-            place.map_or(0, |place| excess.of(loads, &requirement, place))
+        let imbalance = Imbalance::new(loads, &requirement, number, best);
+        let surplus = |(_, task): &&(u64, &Assignment)| {
+            let index = task.node.as_ref().and_then(|node| loads.node_index(node));
+            index.map_or(0, |index| imbalance.surplus(loads, &requirement, index))
         };
-        let most = candidate
+        let worst = candidate
             .slots
             .iter()
             .max_by_key(|slot| (surplus(slot), slot.1.born))?;
-        (surplus(&most) >= 2).then_some(*most)
+        (surplus(&worst) >= 2).then_some(*worst)
     });
     if found.is_none()
         && let Some(at) = soonest
     {
-        draft.wake(&service.id, at);
+        pass.wake(&service.id, at);
     }
     found
 }
 
 /// Computes how many more tasks of a service a node has than the best target.
-struct Excess<'l> {
+struct Imbalance<'l> {
     service: usize,
     best: usize,
     path: Vec<&'l str>,
@@ -155,42 +163,42 @@ struct Excess<'l> {
     branches: BTreeMap<Vec<&'l str>, u64>,
 }
 
-impl<'l> Excess<'l> {
-    fn over(loads: &Loads<'l>, requirement: &Requirement, service: usize, best: usize) -> Self {
+impl<'l> Imbalance<'l> {
+    fn new(loads: &NodeLoads<'l>, requirement: &Requirement, service: usize, best: usize) -> Self {
         let mut branches: BTreeMap<Vec<&str>, u64> = BTreeMap::new();
         for load in &loads.nodes {
-            let path = path(load.node, requirement);
+            let path = spread_path(load.node, requirement);
             for depth in 1..=path.len() {
-                *branches.entry(path[..depth].to_vec()).or_default() += load.of_service(service);
+                *branches.entry(path[..depth].to_vec()).or_default() += load.service_tasks(service);
             }
         }
         Self {
             service,
             best,
-            path: path(loads.nodes[best].node, requirement),
+            path: spread_path(loads.nodes[best].node, requirement),
             branches,
         }
     }
 
     /// Compares the counts at the level where the two nodes' paths in the tree diverge.
-    fn of(&self, loads: &Loads<'l>, requirement: &Requirement, place: usize) -> u64 {
-        let path = path(loads.nodes[place].node, requirement);
-        let parts = (0..path.len()).find(|depth| path[*depth] != self.path[*depth]);
-        let (there, here) = match parts {
+    fn surplus(&self, loads: &NodeLoads<'l>, requirement: &Requirement, index: usize) -> u64 {
+        let path = spread_path(loads.nodes[index].node, requirement);
+        let fork = (0..path.len()).find(|depth| path[*depth] != self.path[*depth]);
+        let (source, target) = match fork {
             Some(depth) => {
                 let count = |path: &[&str]| self.branches.get(path).copied().unwrap_or(0);
                 (count(&path[..=depth]), count(&self.path[..=depth]))
             }
             None => (
-                loads.nodes[place].of_service(self.service),
-                loads.nodes[self.best].of_service(self.service),
+                loads.nodes[index].service_tasks(self.service),
+                loads.nodes[self.best].service_tasks(self.service),
             ),
         };
-        there.saturating_sub(here)
+        source.saturating_sub(target)
     }
 }
 
-fn path<'l>(node: &'l Node, requirement: &Requirement) -> Vec<&'l str> {
+fn spread_path<'l>(node: &'l Node, requirement: &Requirement) -> Vec<&'l str> {
     let values = requirement.spread.iter().map(|spread| spread.value(node));
     values.collect()
 }

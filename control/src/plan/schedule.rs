@@ -1,109 +1,119 @@
 //! The scheduler: assigns each pending task to a node, or records why none fits.
 
-use super::filter::{Miss, Misses, explain};
-use super::load::Loads;
+use super::filter::{FailureCounts, FilterFailure, explain};
+use super::load::NodeLoads;
 use super::rank::Ranking;
 use super::sticky;
 use super::*;
 
 /// An assignment without a node, either stored or created by this pass.
-pub(super) enum Waiting {
-    Known(AssignmentId),
+pub(super) enum Unscheduled {
+    Stored(AssignmentId),
     New(usize),
 }
 
-pub(super) fn plan(draft: &mut Draft<'_>) {
-    let mut groups: BTreeMap<(ServiceId, u64), Vec<Waiting>> = BTreeMap::new();
-    for (id, key) in std::mem::take(&mut draft.waiting) {
-        if !draft.ended.contains(&id) {
-            groups.entry(key).or_default().push(Waiting::Known(id));
+pub(super) fn plan(pass: &mut PlanPass<'_>) {
+    let mut groups: BTreeMap<(ServiceId, u64), Vec<Unscheduled>> = BTreeMap::new();
+    for (id, key) in std::mem::take(&mut pass.unscheduled) {
+        if !pass.ended.contains(&id) {
+            groups.entry(key).or_default().push(Unscheduled::Stored(id));
         }
     }
-    for (index, assignment) in draft.new.iter().enumerate() {
+    for (index, assignment) in pass.created.iter().enumerate() {
         if assignment.node.is_none() {
             let key = (assignment.service.clone(), assignment.revision);
-            groups.entry(key).or_default().push(Waiting::New(index));
+            groups.entry(key).or_default().push(Unscheduled::New(index));
         }
     }
     for group in groups.into_values() {
-        place(draft, group);
+        schedule_group(pass, group);
     }
 }
 
 /// Schedules a group of assignments with the same service and revision.
-fn place(draft: &mut Draft<'_>, group: Vec<Waiting>) {
-    let state = draft.world.state;
+fn schedule_group(pass: &mut PlanPass<'_>, group: Vec<Unscheduled>) {
+    let state = pass.input.state;
     let first = match &group[0] {
-        Waiting::Known(id) => state.assignment(id),
-        Waiting::New(index) => draft.new.get(*index),
+        Unscheduled::Stored(id) => state.assignment(id),
+        Unscheduled::New(index) => pass.created.get(*index),
     };
     let Some(first) = first.cloned() else {
         return;
     };
     let service = state.service(&first.service);
-    if let Some(why) = service.and_then(|of| depend::reason(draft.world, of)) {
-        return hold(draft, &first.service, &group, &why);
+    if let Some(reason) = service.and_then(|it| depend::wait_reason(pass.input, it)) {
+        return leave_pending(pass, &first.service, &group, &reason);
     }
-    draft.measure();
-    let Some(mut loads) = draft.loads.take() else {
+    pass.ensure_loads();
+    let Some(mut loads) = pass.loads.take() else {
         return;
     };
-    place_on(draft, &mut loads, &first, group);
-    draft.loads = Some(loads);
+    schedule_on_nodes(pass, &mut loads, &first, group);
+    pass.loads = Some(loads);
 }
 
-/// Leaves the group pending with the reason `why`.
-fn hold(draft: &mut Draft<'_>, service: &ServiceId, group: &[Waiting], why: &str) {
+/// Leaves the group pending with the reason `reason`.
+fn leave_pending(
+    pass: &mut PlanPass<'_>,
+    service: &ServiceId,
+    group: &[Unscheduled],
+    reason: &str,
+) {
     let ids = group.iter().filter_map(|waiting| match waiting {
-        Waiting::Known(id) => Some(id.clone()),
-        Waiting::New(index) => draft.new.get(*index).map(|of| of.id.clone()),
+        Unscheduled::Stored(id) => Some(id.clone()),
+        Unscheduled::New(index) => pass.created.get(*index).map(|task| task.id.clone()),
     });
-    let of_service = draft.pending.entry(service.clone()).or_default();
-    let reasons = ids.map(|id| (id, why.to_owned()));
-    of_service.assignments.extend(reasons);
+    let unplaced = pass.pending.entry(service.clone()).or_default();
+    let reasons = ids.map(|id| (id, reason.to_owned()));
+    unplaced.assignments.extend(reasons);
 }
 
-fn place_on(draft: &mut Draft<'_>, loads: &mut Loads<'_>, first: &Assignment, group: Vec<Waiting>) {
-    let service = loads.service(&first.service);
+fn schedule_on_nodes(
+    pass: &mut PlanPass<'_>,
+    loads: &mut NodeLoads<'_>,
+    first: &Assignment,
+    group: Vec<Unscheduled>,
+) {
+    let service = loads.service_index(&first.service);
     let requirement = loads.requirement(service, first);
-    let group = sticky::place(draft, loads, first, &requirement, group);
+    let group = sticky::schedule_on_home(pass, loads, first, &requirement, group);
     if group.is_empty() {
         return;
     }
-    let mut misses = Misses::new();
+    let mut failures = FailureCounts::new();
     let mut ranking = Ranking::new(loads, &requirement, service, first.revision);
     for index in 0..loads.nodes.len() {
-        match loads.miss(index, service, &requirement) {
-            None => ranking.offer(index, &loads.nodes[index]),
-            Some(miss) => *misses.entry(miss).or_default() += 1,
+        match loads.failed_filter(index, service, &requirement) {
+            None => ranking.add_candidate(index, &loads.nodes[index]),
+            Some(failure) => *failures.entry(failure).or_default() += 1,
         }
     }
     let mut unplaced = Vec::new();
     for waiting in group {
         let found = loop {
-            let Some(index) = ranking.take() else {
+            let Some(index) = ranking.pop_best() else {
                 break None;
             };
-            match loads.miss(index, service, &requirement) {
+            match loads.failed_filter(index, service, &requirement) {
                 None => break Some(index),
-                Some(miss) => *misses.entry(miss).or_default() += 1,
+                Some(failure) => *failures.entry(failure).or_default() += 1,
             }
         };
         let Some(index) = found else {
             unplaced.push(waiting);
             continue;
         };
-        if give(draft, loads, first, waiting, Ok(index)) {
-            ranking.placed(index);
+        if assign(pass, loads, first, waiting, Ok(index)) {
+            ranking.record_placement(index);
         }
-        ranking.offer(index, &loads.nodes[index]);
+        ranking.add_candidate(index, &loads.nodes[index]);
     }
-    if stop_predecessors(draft, loads, first, &unplaced) {
-        return place_on(draft, loads, first, unplaced);
+    if stop_predecessors(pass, loads, first, &unplaced) {
+        return schedule_on_nodes(pass, loads, first, unplaced);
     }
-    let why = explain(&misses, &requirement);
+    let reason = explain(&failures, &requirement);
     for waiting in unplaced {
-        give(draft, loads, first, waiting, Err(why.clone()));
+        assign(pass, loads, first, waiting, Err(reason.clone()));
     }
 }
 
@@ -111,28 +121,30 @@ fn place_on(draft: &mut Draft<'_>, loads: &mut Loads<'_>, first: &Assignment, gr
 /// because it holds a host port, a reservation or the node's last allowed replica. Returns true if
 /// it stopped any task.
 fn stop_predecessors(
-    draft: &mut Draft<'_>,
-    loads: &mut Loads<'_>,
+    pass: &mut PlanPass<'_>,
+    loads: &mut NodeLoads<'_>,
     first: &Assignment,
-    unplaced: &[Waiting],
+    unplaced: &[Unscheduled],
 ) -> bool {
-    let world = draft.world;
+    let input = pass.input;
     let assignments = unplaced.iter().filter_map(|waiting| match waiting {
-        Waiting::Known(id) => world.state.assignment(id),
-        Waiting::New(index) => draft.new.get(*index),
+        Unscheduled::Stored(id) => input.state.assignment(id),
+        Unscheduled::New(index) => pass.created.get(*index),
     });
     let blocked: BTreeSet<u64> = assignments
-        .filter(|of| of.by_update)
-        .map(|of| of.slot)
+        .filter(|it| it.by_update)
+        .map(|it| it.slot)
         .collect();
     if blocked.is_empty() {
         return false;
     }
     let mut placed: BTreeMap<u64, &Assignment> = BTreeMap::new();
-    let all = world.state.assignments_of(&first.service);
-    for task in all.filter(|of| of.node.is_some() && world.is_alive(of) && !world.is_lost(of)) {
+    let all = input.state.assignments_of(&first.service);
+    for task in
+        all.filter(|it| it.node.is_some() && input.is_alive(it) && !input.is_on_down_node(it))
+    {
         // A task that is stopping, or that overlaps with its successor, will soon free resources.
-        let stops = !task.is_live() || draft.ended.contains(&task.id);
+        let stops = !task.is_live() || pass.ended.contains(&task.id);
         if stops || placed.insert(task.slot, task).is_some() {
             return false;
         }
@@ -142,31 +154,31 @@ fn stop_predecessors(
     };
     let binds = |change: &Change| match change {
         Change::Bind { assignment, .. } => {
-            let bound = world.state.assignment(assignment);
-            bound.is_some_and(|of| of.service == first.service && placed.contains_key(&of.slot))
+            let bound = input.state.assignment(assignment);
+            bound.is_some_and(|it| it.service == first.service && placed.contains_key(&it.slot))
         }
         _ => false,
     };
-    if draft.new.iter().any(is_successor) || draft.plan.changes.iter().any(binds) {
+    if pass.created.iter().any(is_successor) || pass.plan.changes.iter().any(binds) {
         return false;
     }
-    let service = loads.service(&first.service);
+    let service = loads.service_index(&first.service);
     let requirement = loads.requirement(service, first);
     let mut has_stopped = false;
     for old in blocked.iter().filter_map(|slot| placed.get(slot).copied()) {
         let Some(node) = old.node.as_ref().filter(|_| old.revision != first.revision) else {
             continue;
         };
-        let fits = match loads.place_instead(node, service, &requirement, &[old]) {
+        let fits = match loads.fit_replacing(node, service, &requirement, &[old]) {
             Ok(_) => true,
             // The count still includes the predecessor.
-            Err(Miss::ReplicasMax) => loads
-                .place(node)
-                .is_some_and(|at| loads.nodes[at].of_service(service) <= requirement.replicas_max),
+            Err(FilterFailure::ReplicasMax) => loads.node_index(node).is_some_and(|node_index| {
+                loads.nodes[node_index].service_tasks(service) <= requirement.replicas_max
+            }),
             Err(_) => false,
         };
         if fits {
-            draft.end(old, TaskState::Shutdown);
+            pass.end(old, TaskState::Shutdown);
             loads.end(old);
             has_stopped = true;
         }
@@ -174,56 +186,56 @@ fn stop_predecessors(
     has_stopped
 }
 
-/// Binds an assignment to the node at index `place` and allocates its addresses. `first` is any
-/// assignment of the same service and revision. If `place` is an error or allocation fails, records
+/// Binds an assignment to the node at index `node_index` and allocates its addresses. `first` is any
+/// assignment of the same service and revision. If `node_index` is an error or allocation fails, records
 /// the pending reason and returns false.
-pub(super) fn give(
-    draft: &mut Draft<'_>,
-    loads: &mut Loads<'_>,
+pub(super) fn assign(
+    pass: &mut PlanPass<'_>,
+    loads: &mut NodeLoads<'_>,
     first: &Assignment,
-    waiting: Waiting,
-    place: Result<usize, String>,
+    waiting: Unscheduled,
+    node_index: Result<usize, String>,
 ) -> bool {
-    let state = draft.world.state;
-    let mut known = match &waiting {
-        Waiting::Known(id) => state.assignment(id).cloned(),
-        Waiting::New(_) => None,
+    let state = pass.input.state;
+    let mut stored = match &waiting {
+        Unscheduled::Stored(id) => state.assignment(id).cloned(),
+        Unscheduled::New(_) => None,
     };
-    let assignment = match (&waiting, &known) {
-        (Waiting::New(index), _) => draft.new.get(*index),
-        (Waiting::Known(_), known) => known.as_ref(),
+    let assignment = match (&waiting, &stored) {
+        (Unscheduled::New(index), _) => pass.created.get(*index),
+        (Unscheduled::Stored(_), stored) => stored.as_ref(),
     };
-    let Some(id) = assignment.map(|of| of.id.clone()) else {
+    let Some(id) = assignment.map(|task| task.id.clone()) else {
         return false;
     };
-    let given = place.and_then(|index| Ok((index, draft.addresses_of(first)?)));
-    let (index, addresses) = match given {
-        Ok(given) => given,
-        Err(why) => {
-            let of_service = draft.pending.entry(first.service.clone());
-            of_service.or_default().assignments.insert(id, why);
+    let allocated = node_index.and_then(|index| Ok((index, pass.allocate_addresses(first)?)));
+    let (index, addresses) = match allocated {
+        Ok(allocated) => allocated,
+        Err(reason) => {
+            let unplaced = pass.pending.entry(first.service.clone());
+            unplaced.or_default().assignments.insert(id, reason);
             return false;
         }
     };
-    let assignment = match (&waiting, &mut known) {
-        (Waiting::New(index), _) => draft.new.get_mut(*index),
-        (Waiting::Known(_), known) => known.as_mut(),
+    let assignment = match (&waiting, &mut stored) {
+        (Unscheduled::New(index), _) => pass.created.get_mut(*index),
+        (Unscheduled::Stored(_), stored) => stored.as_mut(),
     };
     let Some(assignment) = assignment else {
         return false;
     };
     assignment.addresses = addresses;
     loads.bind(index, assignment);
-    draft.plan.changes.extend(known.and_then(bind));
+    pass.plan.changes.extend(stored.and_then(bind_change));
     true
 }
 
 /// Returns the change that binds a stored assignment to its node.
-fn bind(known: Assignment) -> Option<Change> {
+fn bind_change(stored: Assignment) -> Option<Change> {
     Some(Change::Bind {
-        assignment: known.id,
-        node: known.node?,
-        generic_resources: known.generic_resources,
-        addresses: known.addresses,
+        assignment: stored.id,
+        node: stored.node?,
+        generic_resources: stored.generic_resources,
+        addresses: stored.addresses,
     })
 }

@@ -1,7 +1,7 @@
 //! Reconciles each service's slots: decides which tasks to stop and which to create.
 
 use super::*;
-use crate::limits::SwarmRoom;
+use crate::limits::SwarmLimits;
 use load::keeps_failing;
 
 /// Replicated services have numbered slots. Global services have one slot per node.
@@ -31,95 +31,95 @@ impl<'a> Slot<'a> {
 
 pub(super) type Slots<'a> = BTreeMap<SlotKey, Slot<'a>>;
 
-pub(super) fn plan(draft: &mut Draft<'_>) {
-    let state = draft.world.state;
-    for id in draft.scope.clone() {
+pub(super) fn plan(pass: &mut PlanPass<'_>) {
+    let state = pass.input.state;
+    for id in pass.scope.clone() {
         let Some(service) = state.service(id) else {
             continue;
         };
-        let mut slots = observe(draft, service);
+        let mut slots = collect_slots(pass, service);
         if service.job.is_some() {
-            jobs::plan(draft, service, &mut slots);
+            jobs::plan(pass, service, &mut slots);
             for slot in slots.values() {
-                take_turns(draft, slot, false);
+                hand_over(pass, slot, false);
             }
             continue;
         }
         if service.spec.mode.is_global() {
-            global(draft, service, &slots, &BTreeSet::new());
+            plan_global(pass, service, &slots, &BTreeSet::new());
         } else {
-            failover::cancel(draft, &mut slots);
-            replicated(draft, service, &mut slots);
-            failover::finish(draft, service, &slots);
+            failover::cancel_replacements(pass, &mut slots);
+            plan_replicated(pass, service, &mut slots);
+            failover::stop_replaced(pass, service, &slots);
         }
-        rollout::plan(draft, service, &slots);
-        drain::plan(draft, service, &slots);
-        let kept = rollout::last_good(draft, service, &slots);
+        rollout::plan(pass, service, &slots);
+        drain::plan(pass, service, &slots);
+        let kept = rollout::fallback_slot(pass, service, &slots);
         for (key, slot) in &slots {
-            take_turns(draft, slot, kept == Some(key));
+            hand_over(pass, slot, kept == Some(key));
         }
-        let candidate = rebalance::candidate(draft, service, &slots);
-        draft.candidates.extend(candidate);
+        let candidate = rebalance::candidate(pass, service, &slots);
+        pass.candidates.extend(candidate);
     }
 }
 
 /// Groups a service's assignments into slots, and stops those that may not stay on their node.
-fn observe<'a>(draft: &mut Draft<'a>, service: &Service) -> Slots<'a> {
-    let world = draft.world;
+fn collect_slots<'a>(pass: &mut PlanPass<'a>, service: &Service) -> Slots<'a> {
+    let input = pass.input;
     let mut requirements: BTreeMap<u64, Requirement> = BTreeMap::new();
     let mut slots = Slots::new();
-    for assignment in world.state.assignments_of(&service.id) {
-        draft.looks += 1;
+    for assignment in input.state.assignments_of(&service.id) {
+        pass.cost += 1;
         let key = match &assignment.node {
             Some(node) if assignment.slot == 0 => SlotKey::Node(node.clone()),
             _ => SlotKey::Number(assignment.slot),
         };
-        let reach = match &assignment.node {
-            Some(node) => world.reaches.of(node),
-            None => Reach::Unknown,
+        let liveness = match &assignment.node {
+            Some(node) => input.reaches.of(node),
+            None => NodeLiveness::Unknown,
         };
-        if reach == Reach::Down {
+        if liveness == NodeLiveness::Down {
             let (fenced, awaited) = (
-                world.fenced_until(assignment),
-                world.awaited_until(assignment),
+                input.fenced_until(assignment),
+                input.reschedule_at(assignment),
             );
             for until in fenced.into_iter().chain(awaited) {
-                draft.wake(&service.id, until);
+                pass.wake(&service.id, until);
             }
         }
         if !assignment.is_live() {
-            if world.is_alive(assignment) {
+            if input.is_alive(assignment) {
                 slots.entry(key).or_default().stopping.push(assignment);
             }
             continue;
         }
-        let seen = world.seen(assignment);
-        if seen.is_some_and(|seen| keeps_failing(seen, world.now)) {
-            draft.failing.insert(assignment.id.clone());
+        let observed = input.observed(assignment);
+        if observed.is_some_and(|observed| keeps_failing(observed, input.now)) {
+            pass.failing.insert(assignment.id.clone());
         }
         // Use the task's own revision. The rolling update applies newer requirements.
         let requirement = requirements.entry(assignment.revision).or_insert_with(|| {
-            let revision = world.state.revision(&service.id, assignment.revision);
-            revision.map_or_else(Requirement::default, |of| Requirement::of(of))
+            let revision = input.state.revision(&service.id, assignment.revision);
+            revision.map_or_else(Requirement::default, |it| Requirement::from_revision(it))
         });
         if assignment.node.is_none() {
             let key = (service.id.clone(), assignment.revision);
-            draft.waiting.push((assignment.id.clone(), key));
+            pass.unscheduled.push((assignment.id.clone(), key));
         }
-        let sight = (reach, seen);
-        if may_stay(world, service, assignment, sight, requirement) {
-            if assignment.by_update && world.is_starting(assignment) {
-                draft.in_flight += 1;
-                draft.held.insert(service.id.clone());
+        let status = (liveness, observed);
+        if may_stay(input, service, assignment, status, requirement) {
+            if assignment.by_update && input.is_starting(assignment) {
+                pass.in_flight += 1;
+                pass.blocked.insert(service.id.clone());
             }
             slots.entry(key).or_default().live.push(assignment);
-        } else if failover::may_return(world, service, assignment, requirement) {
+        } else if failover::may_return(input, service, assignment, requirement) {
             slots.entry(key).or_default().lost.push(assignment);
         } else {
-            if world.is_alive(assignment) {
+            if input.is_alive(assignment) {
                 slots.entry(key).or_default().stopping.push(assignment);
             }
-            draft.end(assignment, TaskState::Shutdown);
+            pass.end(assignment, TaskState::Shutdown);
         }
     }
     for slot in slots.values_mut() {
@@ -129,26 +129,30 @@ fn observe<'a>(draft: &mut Draft<'a>, service: &Service) -> Slots<'a> {
 }
 
 fn may_stay(
-    world: World<'_>,
+    input: PlanInput<'_>,
     service: &Service,
     assignment: &Assignment,
-    (reach, seen): (Reach, Option<&Seen>),
+    (liveness, observed): (NodeLiveness, Option<&Observed>),
     requirement: &Requirement,
 ) -> bool {
     let Some(id) = &assignment.node else {
         return true;
     };
-    let Some(node) = world.state.node(id) else {
+    let Some(node) = input.state.node(id) else {
         return false;
     };
-    if seen.is_some_and(|seen| seen.is_exhausted) {
+    if observed.is_some_and(|observed| observed.is_exhausted) {
         // The task has finished for good, so the node's state does not matter.
         return true;
     }
     match node.spec.availability {
-        _ if reach == Reach::Down && !is_awaited(world, service, node, assignment) => false,
-        _ if world.is_untaken(assignment, reach, seen) => false,
-        // `moves` drains replicas gradually.
+        _ if liveness == NodeLiveness::Down
+            && !waits_for_node(input, service, node, assignment) =>
+        {
+            false
+        }
+        _ if input.is_undelivered(assignment, liveness, observed) => false,
+        // The `drain` stage moves replicas gradually.
         Availability::Drain => !service.spec.mode.is_global(),
         // Pausing also prevents evictions.
         Availability::Pause => true,
@@ -157,30 +161,32 @@ fn may_stay(
 }
 
 /// Returns true if the task's node is down and the task is not being replaced.
-pub(super) fn is_away(world: World<'_>, service: &Service, of: &Assignment) -> bool {
-    let node = of.node.as_ref().and_then(|id| world.state.node(id));
-    world.is_lost(of) && node.is_some_and(|node| is_awaited(world, service, node, of))
+pub(super) fn is_unavailable(input: PlanInput<'_>, service: &Service, task: &Assignment) -> bool {
+    let node = task.node.as_ref().and_then(|id| input.state.node(id));
+    input.is_on_down_node(task)
+        && node.is_some_and(|node| waits_for_node(input, service, node, task))
 }
 
 /// Returns true if a task stays assigned to its down node, because its service delays rescheduling
 /// or its successor could run nowhere else.
-fn is_awaited(world: World<'_>, service: &Service, node: &Node, of: &Assignment) -> bool {
+fn waits_for_node(input: PlanInput<'_>, service: &Service, node: &Node, task: &Assignment) -> bool {
     let mode = &service.spec.mode;
     let is_at_home = || {
         is_sticky(&service.spec.labels)
             && !mode.is_job()
             && node.spec.availability != Availability::Drain
-            && sticky::is_home(world, of)
+            && sticky::is_home(input, task)
     };
-    mode.global.is_some() || is_at_home() || world.awaited_until(of).is_some()
+    mode.global.is_some() || is_at_home() || input.reschedule_at(task).is_some()
 }
 
-fn replicated(draft: &mut Draft<'_>, service: &Service, slots: &mut Slots<'_>) {
-    let wanted = service.spec.mode.replicas();
+fn plan_replicated(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>) {
+    let desired_count = service.spec.mode.replicas();
     let live = slots.values().filter(|slot| !slot.live.is_empty()).count() as u64;
     // An older version may have accepted more than the managers can hold.
-    let held = wanted.min(SwarmRoom::of(draft.world.state.nodes_managing()).tasks);
-    if live < held {
+    let target =
+        desired_count.min(SwarmLimits::for_managers(pass.input.state.nodes_managing()).tasks);
+    if live < target {
         let lost = slots.iter().filter_map(|(key, slot)| match key {
             SlotKey::Number(number) if slot.live.is_empty() && !slot.lost.is_empty() => {
                 Some(*number)
@@ -192,22 +198,22 @@ fn replicated(draft: &mut Draft<'_>, service: &Service, slots: &mut Slots<'_>) {
             slot.is_none_or(|slot| slot.live.is_empty() && slot.lost.is_empty())
         };
         let free = lost.chain((1..).filter(is_unused));
-        let room = NEW_MAX.saturating_sub(draft.new.len());
-        if (room as u64) < held - live {
-            draft.unfinished.insert(service.id.clone());
+        let budget = CREATED_MAX.saturating_sub(pass.created.len());
+        if (budget as u64) < target - live {
+            pass.unfinished.insert(service.id.clone());
         }
-        for number in free.take(room.min((held - live) as usize)) {
-            let desired = first_desired(slots.get(&SlotKey::Number(number)));
-            draft.begin(service, number, desired);
+        for number in free.take(budget.min((target - live) as usize)) {
+            let desired = initial_desired(slots.get(&SlotKey::Number(number)));
+            pass.create(service, number, desired);
         }
-    } else if live > wanted {
-        shrink(draft, service, slots, (live - wanted) as usize);
+    } else if live > desired_count {
+        scale_down(pass, service, slots, (live - desired_count) as usize);
     }
 }
 
 /// Returns a new task's desired state: `Ready` while a predecessor is still stopping, else
 /// `Running`.
-pub(super) fn first_desired(slot: Option<&Slot<'_>>) -> TaskState {
+pub(super) fn initial_desired(slot: Option<&Slot<'_>>) -> TaskState {
     match slot {
         Some(slot) if !slot.stopping.is_empty() => TaskState::Ready,
         _ => TaskState::Running,
@@ -216,8 +222,8 @@ pub(super) fn first_desired(slot: Option<&Slot<'_>>) -> TaskState {
 
 /// Removes `surplus` slots: first those on drained or down nodes, then those on the nodes with the
 /// most tasks of the service, then those that are not running, then the highest numbers.
-fn shrink(draft: &mut Draft<'_>, service: &Service, slots: &mut Slots<'_>, surplus: usize) {
-    let world = draft.world;
+fn scale_down(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>, surplus: usize) {
+    let input = pass.input;
     let desired = match is_sticky(&service.spec.labels) {
         // Keep the assignment, so that the slot returns to its node on scale-up.
         true => TaskState::Shutdown,
@@ -228,7 +234,7 @@ fn shrink(draft: &mut Draft<'_>, service: &Service, slots: &mut Slots<'_>, surpl
         .iter()
         .filter(|(_, slot)| !slot.live.is_empty())
         .map(|(key, slot)| {
-            let runs = |of: &&Assignment| world.runs(of);
+            let runs = |task: &&Assignment| input.is_running(task);
             (!slot.live.iter().any(runs), key)
         })
         .collect();
@@ -238,94 +244,94 @@ fn shrink(draft: &mut Draft<'_>, service: &Service, slots: &mut Slots<'_>, surpl
         .into_iter()
         .map(|(is_idle, key)| {
             let last = slots[key].live.last();
-            let is_away = !slots[key].lost.is_empty()
-                || last.is_some_and(|last| world.is_displaced(last) || world.is_lost(last));
+            let is_unavailable = !slots[key].lost.is_empty()
+                || last.is_some_and(|last| input.is_draining(last) || input.is_on_down_node(last));
             let node = last.and_then(|last| last.node.as_ref());
             let nth = by_node.entry(node).or_default();
             *nth += 1;
-            (is_away, *nth, is_idle, key.clone())
+            (is_unavailable, *nth, is_idle, key.clone())
         })
         .collect();
     ranked.sort();
     for (.., key) in ranked.into_iter().rev().take(surplus) {
         if let Some(slot) = slots.remove(&key) {
             for assignment in slot.live.into_iter().chain(slot.lost) {
-                draft.end(assignment, desired);
+                pass.end(assignment, desired);
             }
         }
     }
 }
 
 /// Creates a task on each eligible node that lacks one, except the nodes in `done`.
-pub(super) fn global(
-    draft: &mut Draft<'_>,
+pub(super) fn plan_global(
+    pass: &mut PlanPass<'_>,
     service: &Service,
     slots: &Slots<'_>,
     done: &BTreeSet<NodeId>,
 ) {
-    let state = draft.world.state;
+    let state = pass.input.state;
     let Some(revision) = state.revision(&service.id, service.revision) else {
         return;
     };
-    let requirement = Requirement::of(revision);
-    let waits_for = depend::reason(draft.world, service);
+    let requirement = Requirement::from_revision(revision);
+    let wait_reason = depend::wait_reason(pass.input, service);
     for node in state.nodes() {
         let key = SlotKey::Node(node.id.clone());
         let slot = slots.get(&key);
-        let has_one = done.contains(&node.id) || slot.is_some_and(|slot| !slot.live.is_empty());
+        let has_task = done.contains(&node.id) || slot.is_some_and(|slot| !slot.live.is_empty());
         let is_eligible = || node.takes_tasks() && requirement.may_stay_on(node);
-        if has_one || !is_eligible() || draft.world.reaches.of(&node.id) != Reach::Up {
+        if has_task || !is_eligible() || pass.input.reaches.of(&node.id) != NodeLiveness::Up {
             continue;
         }
-        let desired = first_desired(slot);
+        let desired = initial_desired(slot);
         let leaving = slot.map_or(&[][..], |slot| &slot.stopping);
-        let begun = match &waits_for {
-            Some(why) => Err(why.clone()),
-            None => draft
-                .begin_on(service, &node.id, desired, leaving)
+        let result = match &wait_reason {
+            Some(reason) => Err(reason.clone()),
+            None => pass
+                .create_on(service, &node.id, desired, leaving)
                 .map(|_| ()),
         };
-        if let Err(why) = begun {
-            let of_service = draft.pending.entry(service.id.clone()).or_default();
-            of_service.nodes.insert(node.id.clone(), why);
+        if let Err(reason) = result {
+            let unplaced = pass.pending.entry(service.id.clone()).or_default();
+            unplaced.nodes.insert(node.id.clone(), reason);
         }
     }
 }
 
 /// Hands a slot over from older tasks to the newest. A `Ready` task starts once its predecessors
 /// have stopped. Once the newest task runs, the older ones are stopped, unless `is_kept`.
-fn take_turns(draft: &mut Draft<'_>, slot: &Slot<'_>, is_kept: bool) {
-    let world = draft.world;
+fn hand_over(pass: &mut PlanPass<'_>, slot: &Slot<'_>, is_kept: bool) {
+    let input = pass.input;
     let Some((newest, older)) = slot.live.split_last() else {
         return;
     };
-    if draft.ended.contains(&newest.id) {
+    if pass.ended.contains(&newest.id) {
         return;
     }
-    let has_no_reason = newest.by_update
+    let is_unneeded = newest.by_update
         && newest.node.is_none()
         && older
             .last()
-            .is_some_and(|old| old.revision == newest.revision && !world.is_displaced(old));
-    if has_no_reason {
+            .is_some_and(|old| old.revision == newest.revision && !input.is_draining(old));
+    if is_unneeded {
         // The node is no longer drained, so the replacement is not needed.
-        draft.end(newest, TaskState::Remove);
+        pass.end(newest, TaskState::Remove);
         return;
     }
     // An older task that was not stopped is meant to overlap. A task on a down node waits, because
     // what still runs there is unknown until the node returns.
-    let is_free = slot.stopping.is_empty()
-        && !older.iter().any(|of| draft.ended.contains(&of.id))
-        && !world.is_lost(newest);
-    if newest.desired == TaskState::Ready && is_free {
-        draft.plan.changes.push(Change::SetDesired {
+    let may_start = slot.stopping.is_empty()
+        && !older.iter().any(|task| pass.ended.contains(&task.id))
+        && !input.is_on_down_node(newest);
+    if newest.desired == TaskState::Ready && may_start {
+        pass.plan.changes.push(Change::SetDesired {
             assignment: newest.id.clone(),
             desired: TaskState::Running,
         });
     }
-    if !older.is_empty() && !is_kept && world.runs(newest) {
+    if !older.is_empty() && !is_kept && input.is_running(newest) {
         for assignment in older {
-            draft.end(assignment, TaskState::Shutdown);
+            pass.end(assignment, TaskState::Shutdown);
         }
     }
 }

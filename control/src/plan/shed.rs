@@ -4,27 +4,31 @@
 //! again, and they stay pending.
 
 use super::*;
-use crate::limits::{NodeRoom, weight};
+use crate::limits::{NodeLimits, estimated_size};
 
 /// Returns the changes that bring a node that has just reported within its capacity.
-pub(super) fn plan(world: World<'_>, id: &NodeId) -> Vec<Change> {
-    let state = world.state;
-    let Some(node) = state.node(id).filter(|_| world.reaches.of(id) == Reach::Up) else {
+pub(super) fn plan(input: PlanInput<'_>, id: &NodeId) -> Vec<Change> {
+    let state = input.state;
+    let Some(node) = state
+        .node(id)
+        .filter(|_| input.reaches.of(id) == NodeLiveness::Up)
+    else {
         return Vec::new();
     };
-    let room = NodeRoom::of(&node.description);
-    let is_active = |of: &&Assignment| of.is_live() && world.is_alive(of);
+    let limits = NodeLimits::for_node(&node.description);
+    let is_active = |task: &&Assignment| task.is_live() && input.is_alive(task);
     let mut live: Vec<&Assignment> = state.assignments_on(id).filter(is_active).collect();
-    live.sort_by_key(|of| (world.seen(of).is_none(), of.born));
-    let mut weights = BTreeMap::new();
+    live.sort_by_key(|task| (input.observed(task).is_none(), task.born));
+    let mut sizes = BTreeMap::new();
     let (mut tasks, mut bytes) = (0, 0);
-    let surplus = live.into_iter().filter(|of| {
-        let known = weights.entry((&of.service, of.revision));
+    let surplus = live.into_iter().filter(|task| {
+        let entry = sizes.entry((&task.service, task.revision));
         tasks += 1;
-        bytes += *known.or_insert_with(|| weight(&state.revision(&of.service, of.revision)));
-        !room.holds(tasks, bytes) && world.seen(of).is_none() && !world.is_fenced(of)
+        bytes +=
+            *entry.or_insert_with(|| estimated_size(&state.revision(&task.service, task.revision)));
+        !limits.fits(tasks, bytes) && input.observed(task).is_none() && !input.is_fenced(task)
     });
     surplus
-        .map(|of| Change::RemoveAssignment(of.id.clone()))
+        .map(|task| Change::RemoveAssignment(task.id.clone()))
         .collect()
 }

@@ -11,7 +11,7 @@ const ATTACHMENTS_MAX: usize = 4096;
 /// A node's request to attach one of its containers to a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Attach {
+pub struct AttachRequest {
     /// Name or id.
     pub network: String,
     pub node: NodeId,
@@ -20,62 +20,62 @@ pub struct Attach {
     pub addresses: Vec<IpAddr>,
 }
 
-pub(super) fn attach(context: &mut Context<'_>, wanted: &Attach) -> Outcome {
+pub(super) fn attach(context: &mut Context<'_>, request: &AttachRequest) -> Outcome {
     let state = context.state;
-    let network = state.find_network(&wanted.network)?;
+    let network = state.find_network(&request.network)?;
     let name = &network.spec.name;
     if !network.spec.attachable || !network.is_overlay() {
         let message = format!(
             "Could not attach to network {name}: rpc error: code = PermissionDenied desc = network {name} not manually attachable"
         );
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
-    if state.node(&wanted.node).is_none() {
-        return Err(not_found("node", wanted.node.as_str()));
+    if state.node(&request.node).is_none() {
+        return Err(not_found("node", request.node.as_str()));
     }
-    check_owner(state, wanted)?;
-    if let Some(there) = state.attachment(&wanted.container, &network.id) {
+    check_owner(state, request)?;
+    if let Some(existing) = state.attachment(&request.container, &network.id) {
         return Ok(Accepted {
             changes: Vec::new(),
-            answer: Answer::Attached(there.addresses.clone()),
+            reply: RequestReply::Attached(existing.addresses.clone()),
         });
     }
     if state.attachments().count() >= ATTACHMENTS_MAX {
         let message =
             format!("{ATTACHMENTS_MAX} containers are already attached: use services instead");
-        return Err(Refusal::conflict(message));
+        return Err(ApiError::conflict(message));
     }
-    for ip in &wanted.addresses {
-        allocate::check_choice(network, *ip)?;
+    for ip in &request.addresses {
+        allocate::check_requested_ip(network, *ip)?;
     }
-    let wished = wanted.addresses.iter().map(|ip| (network.id.clone(), *ip));
-    let wished: Vec<(NetworkId, IpAddr)> = wished.collect();
-    let addresses = Allocator::new(state).fill(&[network], &[], &wished);
-    let addresses = addresses.map_err(|e| Refusal::conflict(e.to_string()))?;
+    let requested = request.addresses.iter().map(|ip| (network.id.clone(), *ip));
+    let requested: Vec<(NetworkId, IpAddr)> = requested.collect();
+    let addresses = Allocator::new(state).allocate(&[network], &[], &requested);
+    let addresses = addresses.map_err(|e| ApiError::conflict(e.to_string()))?;
     let attachment = Attachment {
-        container: wanted.container.clone(),
+        container: request.container.clone(),
         network: network.id.clone(),
-        node: wanted.node.clone(),
+        node: request.node.clone(),
         addresses: addresses.clone(),
     };
     Ok(Accepted {
         changes: vec![Change::PutAttachment(Box::new(attachment))],
-        answer: Answer::Attached(addresses),
+        reply: RequestReply::Attached(addresses),
     })
 }
 
 /// Rejects the request if another node has attached the container. Otherwise a compromised node
 /// could attach it to a further network and prevent the owner from detaching it.
-fn check_owner(state: &State, wanted: &Attach) -> Result<(), Refusal> {
+fn check_owner(state: &State, request: &AttachRequest) -> Result<(), ApiError> {
     let mut attached = state.attachments();
-    let others = attached.find(|of| of.container == wanted.container && of.node != wanted.node);
-    let Some(Attachment { node, .. }) = others else {
+    let foreign = attached.find(|it| it.container == request.container && it.node != request.node);
+    let Some(Attachment { node, .. }) = foreign else {
         return Ok(());
     };
-    Err(Refusal::conflict(format!(
+    Err(ApiError::conflict(format!(
         "container {} is on networks as one of node {node}: only that node puts it on others; if \
          it is gone for good, remove it (\"docker node rm {node}\")",
-        wanted.container
+        request.container
     )))
 }
 
@@ -87,13 +87,13 @@ pub(super) fn detach(
     let state = context.state;
     let only = network.map(|network| state.find_network(network));
     let only = only.transpose()?.map(|network| &network.id);
-    let of_container = state.attachments().filter(|of| of.container == *container);
-    let leaving = of_container.filter(|of| only.is_none_or(|only| of.network == *only));
+    let attached = state.attachments().filter(|it| it.container == *container);
+    let leaving = attached.filter(|it| only.is_none_or(|only| it.network == *only));
     let leaving =
-        leaving.map(|of| Change::RemoveAttachment(of.container.clone(), of.network.clone()));
+        leaving.map(|it| Change::RemoveAttachment(it.container.clone(), it.network.clone()));
     Ok(Accepted {
         changes: leaving.collect(),
-        answer: Answer::Done,
+        reply: RequestReply::Done,
     })
 }
 
@@ -131,30 +131,30 @@ mod tests {
         let nodes = [node("owner"), node("thief")];
         let changes = [network("net1"), network("net2"), attached];
         state.apply(1, WallTime(1), nodes.into_iter().chain(changes).collect());
-        let ask = |node: &str, network: &str| {
+        let try_attach = |node: &str, network: &str| {
             let mut context = Context {
                 state: &state,
                 node: &NodeId::from("owner"),
-                reach: &Reach::default(),
+                liveness: &Liveness::default(),
                 data_paths: &Vec::<IpAddr>::new,
                 listeners: &BTreeMap::<NodeId, Vec<Listener>>::new,
-                has_lapsed: &|_| false,
+                is_lease_expired: &|_| false,
                 wall: WallTime(1),
                 random: &mut Random::new([0; 32]),
             };
-            let wanted = Attach {
+            let request = AttachRequest {
                 network: network.into(),
                 node: node.into(),
                 container: "c1".into(),
                 addresses: Vec::new(),
             };
-            attach(&mut context, &wanted).map(|accepted| accepted.answer)
+            attach(&mut context, &request).map(|accepted| accepted.reply)
         };
         for network in ["net1", "net2"] {
-            let refused = ask("thief", network).unwrap_err();
-            assert!(refused.message.contains("one of node owner"), "{refused}");
+            let error = try_attach("thief", network).unwrap_err();
+            assert!(error.message.contains("one of node owner"), "{error}");
         }
-        let again = ask("owner", "net1");
-        assert_eq!(again, Ok(Answer::Attached(Vec::new())));
+        let again = try_attach("owner", "net1");
+        assert_eq!(again, Ok(RequestReply::Attached(Vec::new())));
     }
 }

@@ -7,7 +7,7 @@ const NAME_LEN_MAX: usize = 64;
 /// Maximum total size of all secrets, configs and registry logins, in bytes. Every manager holds
 /// them in memory and in its log. A snapshot is sent in one frame of at most 64 MiB, and beyond
 /// that a new or lagging manager could not catch up.
-pub(super) const ALL_BYTES_MAX: usize = 32 << 20;
+pub(super) const TOTAL_BYTES_MAX: usize = 32 << 20;
 /// The only supported template driver.
 const GOLANG: &str = "golang";
 
@@ -16,9 +16,9 @@ pub(super) fn create(context: &mut Context<'_>, kind: FileKind, spec: FileSpec) 
     let noun = kind.noun();
     if context.state.file_named(kind, &spec.name).is_some() {
         let message = format!("{noun} {} already exists", spec.name);
-        return Err(Refusal::conflict(message));
+        return Err(ApiError::conflict(message));
     }
-    check_room(context.state, spec.data.len())?;
+    check_capacity(context.state, spec.data.len())?;
     let id = FileId::from(context.random.id());
     let file = StoredFile {
         id: id.clone(),
@@ -28,7 +28,7 @@ pub(super) fn create(context: &mut Context<'_>, kind: FileKind, spec: FileSpec) 
     };
     Ok(Accepted {
         changes: vec![Change::PutFile(Box::new(file))],
-        answer: Answer::File(id),
+        reply: RequestReply::File(id),
     })
 }
 
@@ -37,34 +37,34 @@ pub(super) fn create(context: &mut Context<'_>, kind: FileKind, spec: FileSpec) 
 pub(super) fn update(
     context: &mut Context<'_>,
     kind: FileKind,
-    argument: &str,
+    name_or_id: &str,
     version: u64,
     spec: FileSpec,
 ) -> Outcome {
-    let current = context.state.find_file(kind, argument)?;
+    let current = context.state.find_file(kind, name_or_id)?;
     check_version(version, current.meta.version)?;
     let before = &current.spec;
     let is_same =
         spec.templating == before.templating && (spec.data.is_empty() || spec.data == before.data);
-    let is_named_alike = spec.name == before.name;
-    if !is_same && is_named_alike && is_rotated(&spec.labels) {
+    let is_same_name = spec.name == before.name;
+    if !is_same && is_same_name && is_rotatable(&spec.labels) {
         check(kind, &spec)?;
-        check_room(context.state, spec.data.len())?;
+        check_capacity(context.state, spec.data.len())?;
         return Ok(rotate(context, current, spec));
     }
-    if !is_same || !is_named_alike {
+    if !is_same || !is_same_name {
         let message = format!(
             "only updates to Labels are allowed: make another {} and have services use that, \
              or give it the label {ROTATE_LABEL}=true",
             kind.noun()
         );
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
     let mut file = current.clone();
     file.spec.labels = spec.labels;
     Ok(Accepted {
         changes: vec![Change::PutFile(Box::new(file))],
-        answer: Answer::Done,
+        reply: RequestReply::Done,
     })
 }
 
@@ -90,7 +90,7 @@ fn rotate(context: &mut Context<'_>, current: &StoredFile, spec: FileSpec) -> Ac
         changes: [older, newer]
             .map(|file| Change::PutFile(Box::new(file)))
             .into(),
-        answer: Answer::Done,
+        reply: RequestReply::Done,
     }
 }
 
@@ -108,22 +108,22 @@ pub(super) fn outdated(state: &State, service: &Service) -> Vec<Change> {
     let others = state.services().filter(|other| other.id != service.id);
     let specs = others
         .chain([service])
-        .flat_map(|of| [Some(&of.spec), of.previous_spec.as_ref()]);
+        .flat_map(|it| [Some(&it.spec), it.previous_spec.as_ref()]);
     let specs = specs.flatten().map(|spec| &spec.task_template);
     for task in specs.chain(state.revisions().map(|revision| &revision.task)) {
         for file in task.container_spec.files() {
             older.remove(file.id);
         }
     }
-    let gone = older.into_iter().map(FileId::from);
-    gone.map(Change::RemoveFile).collect()
+    let unused = older.into_iter().map(FileId::from);
+    unused.map(Change::RemoveFile).collect()
 }
 
-pub(super) fn remove(context: &Context<'_>, kind: FileKind, argument: &str) -> Outcome {
-    let file = context.state.find_file(kind, argument)?;
+pub(super) fn remove(context: &Context<'_>, kind: FileKind, name_or_id: &str) -> Outcome {
+    let file = context.state.find_file(kind, name_or_id)?;
     let uses = |service: &&Service| {
         let container = &service.spec.task_template.container_spec;
-        container.files().any(|of| of.id == file.id.as_str())
+        container.files().any(|it| it.id == file.id.as_str())
     };
     let users = context.state.services().filter(uses);
     let users: Vec<&str> = users.map(|service| service.spec.name.as_str()).collect();
@@ -134,56 +134,56 @@ pub(super) fn remove(context: &Context<'_>, kind: FileKind, argument: &str) -> O
         };
         let (noun, name, users) = (kind.noun(), &file.spec.name, users.join(", "));
         let message = format!("{noun} '{name}' is in use by the following {services}: {users}");
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
     Ok(Accepted {
         changes: vec![Change::RemoveFile(file.id.clone())],
-        answer: Answer::Done,
+        reply: RequestReply::Done,
     })
 }
 
 /// Checks that every referenced secret and config exists and that their targets do not conflict.
-pub(super) fn check_named(state: &State, spec: &ContainerSpec) -> Result<(), Refusal> {
+pub(super) fn check_references(state: &State, spec: &ContainerSpec) -> Result<(), ApiError> {
     for kind in [FileKind::Secret, FileKind::Config] {
         let noun = kind.noun();
         let of_kind = || spec.files().filter(|file| file.kind == kind);
-        let is_missing = |file: &NamedFile<'_>| {
-            let known = state.file(&FileId::from(file.id));
-            known.is_none_or(|known| known.kind != kind || known.is_login())
+        let is_missing = |file: &FileReference<'_>| {
+            let stored = state.file(&FileId::from(file.id));
+            stored.is_none_or(|stored| stored.kind != kind || stored.is_login())
         };
         let missing = of_kind().filter(is_missing);
         let missing: Vec<&str> = missing
             .map(|file| [file.name, file.id][usize::from(file.name.is_empty())])
             .collect();
         if !missing.is_empty() {
-            let nouns = if missing.len() == 1 { "" } else { "s" };
-            let message = format!("{noun}{nouns} not found: {}", missing.join(", "));
-            return Err(Refusal::invalid(message));
+            let plural = if missing.len() == 1 { "" } else { "s" };
+            let message = format!("{noun}{plural} not found: {}", missing.join(", "));
+            return Err(ApiError::invalid(message));
         }
-        let mut taken: BTreeMap<&str, &str> = BTreeMap::new();
+        let mut targets: BTreeMap<&str, &str> = BTreeMap::new();
         for file in of_kind() {
             let Some(target) = file.target else { continue };
             if target.name.is_empty() {
                 let message =
                     format!("malformed file {noun} reference, invalid target file name provided");
-                return Err(Refusal::invalid(message));
+                return Err(ApiError::invalid(message));
             }
-            if let Some(other) = taken.insert(&target.name, file.name) {
+            if let Some(other) = targets.insert(&target.name, file.name) {
                 let message = format!(
                     "{noun} references '{other}' and '{}' have a conflicting target: '{}'",
                     file.name, target.name
                 );
-                return Err(Refusal::invalid(message));
+                return Err(ApiError::invalid(message));
             }
         }
     }
     Ok(())
 }
 
-fn check(kind: FileKind, spec: &FileSpec) -> Result<(), Refusal> {
+fn check(kind: FileKind, spec: &FileSpec) -> Result<(), ApiError> {
     let name = &spec.name;
     if name.is_empty() {
-        return Err(Refusal::invalid("name must be provided"));
+        return Err(ApiError::invalid("name must be provided"));
     }
     let is_outer = |c: char| c.is_ascii_alphanumeric();
     let is_inner = |c: char| is_outer(c) || matches!(c, '-' | '_' | '.');
@@ -195,15 +195,15 @@ fn check(kind: FileKind, spec: &FileSpec) -> Result<(), Refusal> {
         let message = format!(
             "invalid name, only {NAME_LEN_MAX} [a-zA-Z0-9-_.] characters allowed, and the start and end character must be [a-zA-Z0-9]"
         );
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
     let (noun, max) = (kind.noun(), kind.bytes_max());
     if spec.data.is_empty() || spec.data.len() >= max {
         let message = format!("{noun} data must be larger than 0 and less than {max} bytes");
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
     match &spec.templating {
-        Some(driver) if driver.name != GOLANG => Err(Refusal::invalid(format!(
+        Some(driver) if driver.name != GOLANG => Err(ApiError::invalid(format!(
             "template driver {:?} is not known: use {GOLANG}, or none",
             driver.name
         ))),
@@ -211,16 +211,16 @@ fn check(kind: FileKind, spec: &FileSpec) -> Result<(), Refusal> {
     }
 }
 
-/// Checks that `more` additional bytes fit within `ALL_BYTES_MAX`.
-pub(super) fn check_room(state: &State, more: usize) -> Result<(), Refusal> {
-    let taken = state.file_bytes();
-    if taken + more > ALL_BYTES_MAX {
+/// Checks that `added` additional bytes fit within `TOTAL_BYTES_MAX`.
+pub(super) fn check_capacity(state: &State, added: usize) -> Result<(), ApiError> {
+    let used = state.file_bytes();
+    if used + added > TOTAL_BYTES_MAX {
         let message = format!(
             "secrets and configs of a swarm, and its services' logins for registries, have room \
-             for {ALL_BYTES_MAX} bytes together, and {taken} are taken: remove some that no \
+             for {TOTAL_BYTES_MAX} bytes together, and {used} are taken: remove some that no \
              service uses, or bring large files in images or volumes"
         );
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
     Ok(())
 }
@@ -233,10 +233,10 @@ mod tests {
     fn total_file_size_is_limited() {
         let mut state = State::default();
         let mut file = StoredFile::default();
-        file.spec.data = vec![7; ALL_BYTES_MAX - 10];
+        file.spec.data = vec![7; TOTAL_BYTES_MAX - 10];
         state.apply(1, WallTime(1), vec![Change::PutFile(Box::new(file))]);
-        assert_eq!(check_room(&state, 10), Ok(()));
-        let refused = check_room(&state, 11).unwrap_err();
-        assert!(refused.message.contains("remove some"), "{refused}");
+        assert_eq!(check_capacity(&state, 10), Ok(()));
+        let error = check_capacity(&state, 11).unwrap_err();
+        assert!(error.message.contains("remove some"), "{error}");
     }
 }

@@ -2,11 +2,11 @@
 //! messages, and takes missing ones from the cluster's address pools.
 
 use super::*;
-use crate::subnet::{Subnet, number};
+use crate::subnet::{Subnet, ip_to_bits};
 use std::net::IpAddr;
 
 /// Docker's default address pool.
-const POOL: &str = "10.0.0.0/8";
+const DEFAULT_POOL: &str = "10.0.0.0/8";
 
 /// Maximum subnets per network. Every address allocation scans all of them.
 const SUBNETS_MAX: usize = 64;
@@ -16,26 +16,29 @@ const LAN_BITS: u32 = 24;
 
 /// Validates a cluster's address pools and subnet prefix length, and returns them with defaults
 /// filled in.
-pub(super) fn check_pools(pools: &[String], asked: u32) -> Result<(Vec<String>, u32), Refusal> {
-    let size = swarm::subnet_size(asked);
+pub(super) fn check_pools(
+    pools: &[String],
+    requested: u32,
+) -> Result<(Vec<String>, u32), ApiError> {
+    let size = swarm::subnet_size(requested);
     let mut blocks: Vec<Subnet> = Vec::new();
     for pool in pools {
         let Some(block) = Subnet::parse(pool) else {
-            return Err(Refusal::invalid(format!("invalid CIDR address: {pool}")));
+            return Err(ApiError::invalid(format!("invalid CIDR address: {pool}")));
         };
-        if block.bits() > size || size > 30 {
+        if block.prefix_len() > size || size > 30 {
             let message =
                 format!("invalid CIDR: {pool:?}. Subnet size is too small for pool: {size}");
-            return Err(Refusal::invalid(message));
+            return Err(ApiError::invalid(message));
         }
         if blocks.iter().any(|other| other.overlaps(block)) {
             let message = format!("default-address-pool {pool} overlaps with another one");
-            return Err(Refusal::invalid(message));
+            return Err(ApiError::invalid(message));
         }
         blocks.push(block);
     }
     let pools = if pools.is_empty() {
-        vec![POOL.to_owned()]
+        vec![DEFAULT_POOL.to_owned()]
     } else {
         pools.to_vec()
     };
@@ -54,13 +57,13 @@ pub(super) fn lans(ips: impl Iterator<Item = IpAddr>) -> Vec<Subnet> {
 ///
 /// # Errors
 /// The request is inconsistent or conflicts with another network, or the pools are exhausted.
-pub(super) fn decide(
+pub(super) fn allocate(
     state: &State,
     cluster: &Cluster,
     lans: &[Subnet],
     spec: &mut NetworkSpec,
     random: &mut Random,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     check_ipam(&spec.ipam)?;
     if spec.ipam.driver.is_empty() {
         spec.ipam.driver = "default".into();
@@ -68,37 +71,37 @@ pub(super) fn decide(
     let configs = &mut spec.ipam.config;
     if configs.len() > SUBNETS_MAX {
         let message = format!("a network cannot have more than {SUBNETS_MAX} subnets");
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
-    let taken = state
+    let used = state
         .networks()
         .flat_map(|network| &network.spec.ipam.config);
-    let mut taken: Vec<Subnet> = taken.filter_map(|of| Subnet::parse(&of.subnet)).collect();
-    claim(configs, &mut taken)?;
+    let mut used: Vec<Subnet> = used.filter_map(|it| Subnet::parse(&it.subnet)).collect();
+    reserve_subnets(configs, &mut used)?;
     let wants_v4 = spec.enable_ipv4 != Some(false);
     let wants_v6 = spec.enable_ipv6 == Some(true);
-    let has = |configs: &[IpamConfig], is_v6: bool| {
-        let mut subnets = configs.iter().filter_map(|of| Subnet::parse(&of.subnet));
-        subnets.any(|of| of.is_v6() == is_v6)
+    let has_family = |configs: &[IpamConfig], is_v6: bool| {
+        let mut subnets = configs.iter().filter_map(|it| Subnet::parse(&it.subnet));
+        subnets.any(|it| it.is_v6() == is_v6)
     };
     // A gateway or range without a subnet was already rejected, so these entries can be dropped.
     configs.retain(|config| !config.subnet.is_empty());
-    if !wants_v6 && has(configs, true) {
-        return Err(Refusal::invalid(
+    if !wants_v6 && has_family(configs, true) {
+        return Err(ApiError::invalid(
             "invalid network config:\ninvalid subnet: IPv6 is not enabled for this network: give --ipv6 with an IPv6 subnet",
         ));
     }
-    if wants_v4 && !has(configs, false) {
-        taken.extend(lans);
-        let Some(free) = free_block(cluster, &taken) else {
-            return Err(Refusal::invalid(
+    if wants_v4 && !has_family(configs, false) {
+        used.extend(lans);
+        let Some(free) = free_block(cluster, &used) else {
+            return Err(ApiError::invalid(
                 "all predefined address pools have been fully subnetted",
             ));
         };
-        configs.push(config(free));
+        configs.push(subnet_config(free));
     }
-    if wants_v6 && !has(configs, true) {
-        configs.push(config(unique_local(random)));
+    if wants_v6 && !has_family(configs, true) {
+        configs.push(subnet_config(unique_local(random)));
     }
     for config in configs {
         if config.gateway.is_empty()
@@ -114,24 +117,24 @@ pub(super) fn decide(
     check_reserved(&spec.ipam.config)
 }
 
-/// Checks that the requested subnets overlap none in `taken`, and adds them to it.
-fn claim(configs: &mut [IpamConfig], taken: &mut Vec<Subnet>) -> Result<(), Refusal> {
+/// Checks that the requested subnets overlap none in `used`, and adds them to it.
+fn reserve_subnets(configs: &mut [IpamConfig], used: &mut Vec<Subnet>) -> Result<(), ApiError> {
     for config in configs {
         let Some(subnet) = Subnet::parse(&config.subnet) else {
             continue;
         };
-        if taken.iter().any(|other| other.overlaps(subnet)) {
-            return Err(Refusal::invalid(
+        if used.iter().any(|other| other.overlaps(subnet)) {
+            return Err(ApiError::invalid(
                 "invalid pool request: Pool overlaps with other one on this address space",
             ));
         }
-        taken.push(subnet);
+        used.push(subnet);
         config.subnet = subnet.to_string();
     }
     Ok(())
 }
 
-fn config(subnet: Subnet) -> IpamConfig {
+fn subnet_config(subnet: Subnet) -> IpamConfig {
     IpamConfig {
         subnet: subnet.to_string(),
         ..IpamConfig::default()
@@ -144,47 +147,47 @@ fn config(subnet: Subnet) -> IpamConfig {
 /// # Errors
 /// The IPAM driver is unsupported, a block is not valid CIDR or has host bits set, or an address or
 /// range is outside its subnet.
-pub fn check_ipam(ipam: &Ipam) -> Result<(), Refusal> {
+pub fn check_ipam(ipam: &Ipam) -> Result<(), ApiError> {
     match ipam.driver.as_str() {
         "" | "default" => {}
-        "null" => return Err(Refusal::invalid("ipv4 pool is empty")),
+        "null" => return Err(ApiError::invalid("ipv4 pool is empty")),
         other => {
             let message = format!("plugin \"{other}\" not found");
-            return Err(Refusal::not_found(message));
+            return Err(ApiError::not_found(message));
         }
     }
-    let mut complaints = Vec::new();
+    let mut errors = Vec::new();
     for config in &ipam.config {
         if config.subnet.is_empty() {
             if !config.gateway.is_empty() || !config.ip_range.is_empty() {
-                complaints.push(
+                errors.push(
                     "invalid subnet : a subnet is needed for a gateway or an ip-range".into(),
                 );
             }
             continue;
         }
-        let Some(subnet) = block("subnet", &config.subnet, &mut complaints) else {
+        let Some(subnet) = parse_block("subnet", &config.subnet, &mut errors) else {
             continue;
         };
         if !config.ip_range.is_empty() {
-            check_range(subnet, &config.ip_range, &mut complaints);
+            check_range(subnet, &config.ip_range, &mut errors);
         }
         let others = config.aux_addresses.iter();
         let others = others.map(|(name, address)| ("auxiliary address", name, address));
         let gateway = (!config.gateway.is_empty()).then_some(&config.gateway);
         let gateway = gateway.map(|gateway| ("gateway", gateway, gateway));
         for (what, name, text) in gateway.into_iter().chain(others) {
-            if let Some(complaint) = misplaced(subnet, text) {
-                complaints.push(format!("invalid {what} {name}: {complaint}"));
+            if let Some(error) = address_error(subnet, text) {
+                errors.push(format!("invalid {what} {name}: {error}"));
             }
         }
     }
-    if complaints.is_empty() {
+    if errors.is_empty() {
         return Ok(());
     }
-    let complaints = complaints.join("\n");
-    Err(Refusal::invalid(format!(
-        "invalid network config:\n{complaints}"
+    let errors = errors.join("\n");
+    Err(ApiError::invalid(format!(
+        "invalid network config:\n{errors}"
     )))
 }
 
@@ -192,56 +195,56 @@ pub fn check_ipam(ipam: &Ipam) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// An address is used twice or is not a host address of its subnet.
-pub fn check_reserved(configs: &[IpamConfig]) -> Result<(), Refusal> {
+pub fn check_reserved(configs: &[IpamConfig]) -> Result<(), ApiError> {
     for config in configs {
         let Some(subnet) = Subnet::parse(&config.subnet) else {
             continue;
         };
-        let (first, last) = subnet.hosts();
-        let mut taken: BTreeSet<IpAddr> = BTreeSet::new();
-        let mut free = |text: &str| {
+        let (first, last) = subnet.host_range();
+        let mut used: BTreeSet<IpAddr> = BTreeSet::new();
+        let mut reserve = |text: &str| {
             let plain = text.split('/').next().unwrap_or_default();
             let ip = plain.parse().ok();
-            ip.is_none_or(|ip| (first..=last).contains(&number(ip)) && taken.insert(ip))
+            ip.is_none_or(|ip| (first..=last).contains(&ip_to_bits(ip)) && used.insert(ip))
         };
-        if !free(&config.gateway) {
+        if !reserve(&config.gateway) {
             let gateway = &config.gateway;
             let message = format!("failed to allocate gateway ({gateway}): Address already in use");
-            return Err(Refusal::internal(message));
+            return Err(ApiError::internal(message));
         }
         for (name, address) in &config.aux_addresses {
-            if !free(address) {
+            if !reserve(address) {
                 let message = format!(
                     "failed to allocate secondary ip address ({name}:{address}): Address already in use"
                 );
-                return Err(Refusal::internal(message));
+                return Err(ApiError::internal(message));
             }
         }
     }
     Ok(())
 }
 
-fn check_range(subnet: Subnet, text: &str, complaints: &mut Vec<String>) {
-    let Some(range) = block("ip-range", text, complaints) else {
+fn check_range(subnet: Subnet, text: &str, errors: &mut Vec<String>) {
+    let Some(range) = parse_block("ip-range", text, errors) else {
         return;
     };
-    let mut complain = |what: String| complaints.push(format!("invalid ip-range {text}: {what}"));
+    let mut add_error = |what: String| errors.push(format!("invalid ip-range {text}: {what}"));
     if range.is_v6() != subnet.is_v6() {
-        complain(format!("parent subnet is an {} block", family(subnet)));
+        add_error(format!("parent subnet is an {} block", family(subnet)));
         return;
     }
-    if range.bits() < subnet.bits() {
-        complain(format!(
+    if range.prefix_len() < subnet.prefix_len() {
+        add_error(format!(
             "CIDR block is bigger than its parent subnet {subnet}"
         ));
     }
     if !subnet.overlaps(range) {
-        complain(format!("parent subnet {subnet} doesn't contain ip-range"));
+        add_error(format!("parent subnet {subnet} doesn't contain ip-range"));
     }
 }
 
 /// Returns why `text` is not an address in `subnet`, or `None` if it is.
-fn misplaced(subnet: Subnet, text: &str) -> Option<String> {
+fn address_error(subnet: Subnet, text: &str) -> Option<String> {
     // Some clients append a prefix length.
     let plain = text.split('/').next().unwrap_or_default();
     match plain.parse::<IpAddr>() {
@@ -260,43 +263,45 @@ fn family(subnet: Subnet) -> &'static str {
     if subnet.is_v6() { "IPv6" } else { "IPv4" }
 }
 
-fn block(what: &str, text: &str, complaints: &mut Vec<String>) -> Option<Subnet> {
+fn parse_block(what: &str, text: &str, errors: &mut Vec<String>) -> Option<Subnet> {
     let Some(block) = Subnet::parse(text) else {
-        complaints.push(format!(
+        errors.push(format!(
             "invalid {what} {text}: invalid CIDR block notation"
         ));
         return None;
     };
     if block.to_string() != *text {
-        let is_other = text
+        let written_base = text
             .split_once('/')
             .and_then(|(ip, _)| ip.parse::<IpAddr>().ok());
         // An IPv6 block may be written in several ways.
-        if is_other != Some(block.base()) {
-            complaints.push(format!("invalid {what} {text}: it should be {block}"));
+        if written_base != Some(block.base()) {
+            errors.push(format!("invalid {what} {text}: it should be {block}"));
         }
     }
     Some(block)
 }
 
 /// Returns the first free block in the cluster's pools.
-fn free_block(cluster: &Cluster, taken: &[Subnet]) -> Option<Subnet> {
+fn free_block(cluster: &Cluster, used: &[Subnet]) -> Option<Subnet> {
     let bits = cluster.subnet_size.clamp(1, 30);
     let pools = cluster.default_addr_pool.iter();
-    let mut taken: Vec<Subnet> = taken.iter().copied().filter(|of| !of.is_v6()).collect();
-    taken.sort_by_key(|of| (of.ends().0, of.bits()));
+    let mut used: Vec<Subnet> = used.iter().copied().filter(|it| !it.is_v6()).collect();
+    used.sort_by_key(|it| (it.bounds().0, it.prefix_len()));
     for pool in pools.filter_map(|pool| Subnet::parse(pool)) {
-        let mut ahead = taken.iter().peekable();
-        let mut block = Some(pool.first(bits)).filter(|_| !pool.is_v6());
-        while let Some(candidate) = block.filter(|of| pool.holds(*of)) {
+        let mut ahead = used.iter().peekable();
+        let mut block = Some(pool.first_block(bits)).filter(|_| !pool.is_v6());
+        while let Some(candidate) = block.filter(|it| pool.contains_subnet(*it)) {
             while ahead
-                .next_if(|of| of.ends().1 < candidate.ends().0)
+                .next_if(|it| it.bounds().1 < candidate.bounds().0)
                 .is_some()
             {}
             match ahead.peek().filter(|other| other.overlaps(candidate)) {
                 None => return Some(candidate),
-                Some(other) if other.bits() < bits => block = other.next().map(|of| of.first(bits)),
-                Some(_) => block = candidate.next(),
+                Some(other) if other.prefix_len() < bits => {
+                    block = other.next_block().map(|it| it.first_block(bits))
+                }
+                Some(_) => block = candidate.next_block(),
             }
         }
     }
@@ -305,11 +310,11 @@ fn free_block(cluster: &Cluster, taken: &[Subnet]) -> Option<Subnet> {
 
 /// Returns a random unique local /64 prefix (RFC 4193).
 fn unique_local(random: &mut Random) -> Subnet {
-    let drawn = random.key();
+    let bytes = random.key();
     let mut octets = [0; 16];
-    octets[..8].copy_from_slice(&drawn[..8]);
+    octets[..8].copy_from_slice(&bytes[..8]);
     octets[0] = 0xfd;
-    Subnet::of_64(octets.into())
+    Subnet::prefix_64(octets.into())
 }
 
 #[cfg(test)]
@@ -323,15 +328,15 @@ mod tests {
             subnet_size: 24,
             ..Cluster::default()
         };
-        let mut taken = Vec::new();
-        for wanted in ["10.0.0.0/24", "10.0.1.0/24", "10.0.2.0/24"] {
-            let block = free_block(&cluster, &taken).unwrap();
-            assert_eq!(block.to_string(), wanted);
-            taken.push(block);
+        let mut used = Vec::new();
+        for expected in ["10.0.0.0/24", "10.0.1.0/24", "10.0.2.0/24"] {
+            let block = free_block(&cluster, &used).unwrap();
+            assert_eq!(block.to_string(), expected);
+            used.push(block);
         }
-        taken[1] = Subnet::parse("10.0.0.0/16").unwrap();
+        used[1] = Subnet::parse("10.0.0.0/16").unwrap();
         assert_eq!(
-            free_block(&cluster, &taken).unwrap().to_string(),
+            free_block(&cluster, &used).unwrap().to_string(),
             "10.1.0.0/24"
         );
     }
@@ -359,7 +364,7 @@ mod tests {
             subnet_size: 24,
             ..Cluster::default()
         };
-        let taken = [Subnet::parse("192.168.0.128/25").unwrap()];
-        assert_eq!(free_block(&cluster, &taken), None);
+        let used = [Subnet::parse("192.168.0.128/25").unwrap()];
+        assert_eq!(free_block(&cluster, &used), None);
     }
 }

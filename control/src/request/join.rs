@@ -26,7 +26,7 @@ pub struct NodeJoin {
 
 /// The data that the agent needs to issue the certificate, and that the node needs to start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Joined {
+pub struct JoinAccepted {
     pub cluster: ClusterId,
     /// The role to put in the certificate.
     pub role: NodeRole,
@@ -40,29 +40,29 @@ pub struct Joined {
     pub ca_crosses_pem: Vec<String>,
 }
 
-pub(super) fn judge(context: &mut Context<'_>, join: NodeJoin) -> Outcome {
-    let cluster = swarm::managed(context)?;
-    let known = context.state.node(&join.node);
+pub(super) fn evaluate(context: &mut Context<'_>, join: NodeJoin) -> Outcome {
+    let cluster = swarm::current_cluster(context)?;
+    let existing = context.state.node(&join.node);
     let (role, changes) = match &join.token {
         Some(token) => {
-            let role = role_of(cluster, token)?;
-            check_alone(context, &join)?;
-            let node = admitted(known, &join, role);
+            let role = token_role(cluster, token)?;
+            check_unique_key(context, &join)?;
+            let node = admitted_node(existing, &join, role);
             let mut changes = vec![Change::PutNode(Box::new(node))];
-            changes.extend(outlived(context.state, &join.node));
+            changes.extend(stop_global_tasks(context.state, &join.node));
             (role, changes)
         }
-        None => match known {
-            Some(node) => (renewed(node, &join)?, Vec::new()),
+        None => match existing {
+            Some(node) => (check_renewal(node, &join)?, Vec::new()),
             None => {
                 return Ok(Accepted {
                     changes: Vec::new(),
-                    answer: Answer::NotAMember,
+                    reply: RequestReply::NotAMember,
                 });
             }
         },
     };
-    let joined = Joined {
+    let response = JoinAccepted {
         cluster: cluster.id.clone(),
         role,
         managers: managers(context),
@@ -72,20 +72,20 @@ pub(super) fn judge(context: &mut Context<'_>, join: NodeJoin) -> Outcome {
     };
     Ok(Accepted {
         changes,
-        answer: Answer::Joined(Box::new(joined)),
+        reply: RequestReply::Joined(Box::new(response)),
     })
 }
 
 /// Returns the record of an admitted node, based on its existing record if there is one.
-fn admitted(known: Option<&Node>, join: &NodeJoin, role: NodeRole) -> Node {
-    let mut node = known.cloned().unwrap_or_else(|| Node {
+fn admitted_node(existing: Option<&Node>, join: &NodeJoin, role: NodeRole) -> Node {
+    let mut node = existing.cloned().unwrap_or_else(|| Node {
         id: join.node.clone(),
         ..Node::default()
     });
     node.addr = join.addr.to_string();
     node.description = join.description.clone();
     node.spec.role = role;
-    if known.is_none() || join.availability != Availability::Active {
+    if existing.is_none() || join.availability != Availability::Active {
         node.spec.availability = join.availability;
     }
     // A joining node has no Raft log, so it must not vote under its former Raft id.
@@ -96,12 +96,12 @@ fn admitted(known: Option<&Node>, join: &NodeJoin, role: NodeRole) -> Node {
 /// Stops the global service tasks of a node that rejoins. The node has no record of them and would
 /// repeat attempts that have already ended. Tasks of other services have been rescheduled, or wait
 /// for their volumes on this node.
-fn outlived(state: &State, node: &NodeId) -> Vec<Change> {
-    let is_job = |id: &ServiceId| state.service(id).is_some_and(|of| of.job.is_some());
-    let waiting = state.assignments_on(node);
-    let waiting = waiting.filter(|of| of.slot == 0 && of.is_live() && !is_job(&of.service));
-    let ended = waiting.map(|of| Change::SetDesired {
-        assignment: of.id.clone(),
+fn stop_global_tasks(state: &State, node: &NodeId) -> Vec<Change> {
+    let is_job = |id: &ServiceId| state.service(id).is_some_and(|it| it.job.is_some());
+    let tasks = state.assignments_on(node);
+    let tasks = tasks.filter(|it| it.slot == 0 && it.is_live() && !is_job(&it.service));
+    let ended = tasks.map(|it| Change::SetDesired {
+        assignment: it.id.clone(),
         desired: TaskState::Shutdown,
     });
     ended.collect()
@@ -109,23 +109,23 @@ fn outlived(state: &State, node: &NodeId) -> Vec<Change> {
 
 /// Rejects a join if a node with the same key is up at another address, as happens with a cloned
 /// disk.
-fn check_alone(context: &Context<'_>, join: &NodeJoin) -> Result<(), Refusal> {
-    let Some(known) = context.state.node(&join.node) else {
+fn check_unique_key(context: &Context<'_>, join: &NodeJoin) -> Result<(), ApiError> {
+    let Some(existing) = context.state.node(&join.node) else {
         return Ok(());
     };
-    if !context.reach.is_up(&join.node) || known.addr == join.addr.to_string() {
+    if !context.liveness.is_up(&join.node) || existing.addr == join.addr.to_string() {
         return Ok(());
     }
-    Err(Refusal::conflict(format!(
-        "node {} is up at {} already, and a node with the same key asks to join from {}: is its card a copy? Give it an identity of its own (remove its data directory), or take the other one down",
-        join.node, known.addr, join.addr
+    Err(ApiError::conflict(format!(
+        "node {} is up at {} already, and a node with the same key asks to join from {}: is its disk a clone? Give it an identity of its own (remove its data directory), or take the other one down",
+        join.node, existing.addr, join.addr
     )))
 }
 
 /// Checks that an existing node may have the requested role, and returns it.
-fn renewed(node: &Node, join: &NodeJoin) -> Result<NodeRole, Refusal> {
+fn check_renewal(node: &Node, join: &NodeJoin) -> Result<NodeRole, ApiError> {
     if join.wants == NodeRole::Manager && node.certified_role() != NodeRole::Manager {
-        return Err(Refusal::unavailable(format!(
+        return Err(ApiError::unavailable(format!(
             "node {} is a worker and gets no manager's certificate: promote it first (\"docker node promote {}\")",
             join.node, join.node
         )));
@@ -134,33 +134,33 @@ fn renewed(node: &Node, join: &NodeJoin) -> Result<NodeRole, Refusal> {
 }
 
 /// Returns the role that a join token grants.
-fn role_of(cluster: &Cluster, token: &str) -> Result<NodeRole, Refusal> {
+fn token_role(cluster: &Cluster, token: &str) -> Result<NodeRole, ApiError> {
     let parts: Vec<&str> = token.split('-').collect();
     let &["SWMTKN", "1", digest, _] = parts.as_slice() else {
-        return Err(Refusal::invalid("invalid join token"));
+        return Err(ApiError::invalid("invalid join token"));
     };
     // Always compare both tokens, so that timing reveals nothing.
-    let is_worker = is_same(token, &cluster.worker_token);
-    let is_manager = is_same(token, &cluster.manager_token);
+    let is_worker = constant_time_eq(token, &cluster.worker_token);
+    let is_manager = constant_time_eq(token, &cluster.manager_token);
     if is_manager {
         return Ok(NodeRole::Manager);
     }
     if is_worker {
         return Ok(NodeRole::Worker);
     }
-    let own = cluster.worker_token.split('-').nth(2).unwrap_or_default();
-    if digest != own {
-        return Err(Refusal::invalid(format!(
+    let own_digest = cluster.worker_token.split('-').nth(2).unwrap_or_default();
+    if digest != own_digest {
+        return Err(ApiError::invalid(format!(
             "remote CA does not match fingerprint. Expected: {digest}: the token is another swarm's, or older than this swarm's root certificate"
         )));
     }
-    Err(Refusal::invalid(
-        "A valid join token is necessary to join this cluster: this one is wrong or was rotated (\"docker swarm join-token worker|manager\" on a manager shows the ones that hold)",
+    Err(ApiError::invalid(
+        "A valid join token is necessary to join this cluster: this one is wrong or was rotated (\"docker swarm join-token worker|manager\" on a manager shows the current ones)",
     ))
 }
 
 /// Compares two strings in time that does not depend on where they differ.
-fn is_same(one: &str, other: &str) -> bool {
+fn constant_time_eq(one: &str, other: &str) -> bool {
     let differing = one
         .bytes()
         .zip(other.bytes())
@@ -172,7 +172,7 @@ fn managers(context: &Context<'_>) -> Vec<Contact> {
     let managers = context.state.nodes().filter(|node| node.raft_id.is_some());
     let mut ranked: Vec<((bool, bool), Contact)> = managers
         .filter_map(|node| {
-            let rank = (node.id != *context.node, !context.reach.is_up(&node.id));
+            let rank = (node.id != *context.node, !context.liveness.is_up(&node.id));
             let addr = node.addr.parse().ok()?;
             let node = node.id.clone();
             Some((rank, Contact { node, addr }))

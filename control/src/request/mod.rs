@@ -18,19 +18,22 @@ mod ports;
 mod service;
 mod swarm;
 
-pub use attach::Attach;
+pub use attach::AttachRequest;
 pub use ipam::{check_ipam, check_reserved};
-pub use join::{Joined, NodeJoin};
+pub use join::{JoinAccepted, NodeJoin};
 pub use network::check_mtu;
 pub use service::insert_defaults;
-pub use swarm::{CaRotate, Founding, SwarmInit};
-pub(crate) use swarm::{Managers, already, check_leave, forced_spec, leave_locked, new_cluster};
+pub use swarm::{BootstrapCa, CaRotate, SwarmInit};
+pub(crate) use swarm::{
+    ManagerCounts, already_in_swarm, check_leave, force_new_changes, locked_leave_error,
+    new_cluster,
+};
 
-pub use crate::refusal::{Kind, Refusal};
+pub use crate::refusal::{ApiError, Kind};
 
 use crate::model::*;
 use crate::random::Random;
-use crate::reach::Reach;
+use crate::reach::Liveness;
 use crate::state::{Change, State};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +64,7 @@ pub enum Request {
     },
     /// A `ServiceCreate` or `ServiceUpdate` with registry credentials.
     WithLogin {
-        login: Login,
+        login: RegistryLogin,
         request: Box<Self>,
     },
     ServiceRemove {
@@ -108,7 +111,7 @@ pub enum Request {
         file: String,
     },
     /// Attaches a node's standalone container to a network.
-    Attach(Box<Attach>),
+    Attach(Box<AttachRequest>),
     /// Detaches a container from a network, or from all networks if none is given.
     Detach {
         container: ContainerId,
@@ -121,9 +124,10 @@ impl Request {
     #[must_use]
     pub fn publishes(&self) -> bool {
         match self {
-            Self::ServiceCreate(spec) | Self::ServiceUpdate { spec, .. } => {
-                spec.endpoint_spec.iter().any(|of| !of.ports.is_empty())
-            }
+            Self::ServiceCreate(spec) | Self::ServiceUpdate { spec, .. } => spec
+                .endpoint_spec
+                .iter()
+                .any(|endpoint| !endpoint.ports.is_empty()),
             Self::WithLogin { request, .. } => request.publishes(),
             _ => false,
         }
@@ -132,7 +136,7 @@ impl Request {
 
 /// The response to an accepted request. Returned only once the changes are durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum RequestReply {
     Done,
     /// For `SwarmInit`: this node's new id.
     Node(NodeId),
@@ -148,7 +152,7 @@ pub enum Answer {
     /// For `Attach`: the container's addresses.
     Attached(Vec<Address>),
     /// For `NodeJoin`.
-    Joined(Box<Joined>),
+    Joined(Box<JoinAccepted>),
     /// For `NodePrune`: the removed nodes.
     Pruned(Vec<NodeId>),
     /// For `NodeJoin` without a token: the node is no longer in the cluster. This is a response and
@@ -161,13 +165,13 @@ pub(crate) struct Context<'a> {
     pub(crate) state: &'a State,
     /// This node.
     pub(crate) node: &'a NodeId,
-    pub(crate) reach: &'a Reach,
+    pub(crate) liveness: &'a Liveness,
     /// Returns the nodes' separate data path addresses, used for container traffic.
     pub(crate) data_paths: &'a dyn Fn() -> Vec<std::net::IpAddr>,
     /// Returns the ports used by host processes on each node.
     pub(crate) listeners: &'a dyn Fn() -> BTreeMap<NodeId, Vec<Listener>>,
     /// Returns true if a node has been down long enough to have stopped its fenced tasks.
-    pub(crate) has_lapsed: &'a dyn Fn(&NodeId) -> bool,
+    pub(crate) is_lease_expired: &'a dyn Fn(&NodeId) -> bool,
     pub(crate) wall: WallTime,
     pub(crate) random: &'a mut Random,
 }
@@ -176,14 +180,14 @@ pub(crate) struct Context<'a> {
 #[derive(Debug)]
 pub(crate) struct Accepted {
     pub(crate) changes: Vec<Change>,
-    pub(crate) answer: Answer,
+    pub(crate) reply: RequestReply,
 }
 
-type Outcome = Result<Accepted, Refusal>;
+type Outcome = Result<Accepted, ApiError>;
 
 /// Validates a request and computes its changes. Creating and leaving a cluster are handled
 /// elsewhere.
-pub(crate) fn judge(context: &mut Context<'_>, request: Request) -> Outcome {
+pub(crate) fn evaluate(context: &mut Context<'_>, request: Request) -> Outcome {
     let accepted = dispatch(context, request)?;
     limits::check(context.state, &accepted.changes)?;
     Ok(accepted)
@@ -193,19 +197,19 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
     match request {
         Request::SwarmInit(init) if init.force_new_cluster => Ok(Accepted {
             // A sole manager is already a quorum.
-            changes: forced_spec(context.state, &init, context.random)?,
-            answer: Answer::Node(context.node.clone()),
+            changes: force_new_changes(context.state, &init, context.random)?,
+            reply: RequestReply::Node(context.node.clone()),
         }),
-        Request::SwarmInit(_) => Err(swarm::already()),
+        Request::SwarmInit(_) => Err(swarm::already_in_swarm()),
         Request::Barrier => Ok(Accepted {
             changes: Vec::new(),
-            answer: Answer::Done,
+            reply: RequestReply::Done,
         }),
-        Request::NodeJoin(join) => join::judge(context, *join),
+        Request::NodeJoin(join) => join::evaluate(context, *join),
         Request::CaRotate(rotate) => swarm::rotate_ca(context, *rotate),
         Request::CaRetire => swarm::retire_ca(context),
         Request::NodePrune => node::prune(context),
-        Request::SwarmLeave { .. } => Err(Refusal::internal(
+        Request::SwarmLeave { .. } => Err(ApiError::internal(
             "a swarm leave request must be handled by the local node",
         )),
         Request::SwarmUpdate {
@@ -215,7 +219,7 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
             rotate_manager_token,
             rotate_manager_unlock_key,
         } => {
-            let rotate = swarm::Rotate {
+            let rotate = swarm::RotateFlags {
                 worker: rotate_worker_token,
                 manager: rotate_manager_token,
                 unlock_key: rotate_manager_unlock_key,
@@ -229,7 +233,7 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
             spec,
             rollback,
         } => service::update(context, &service, version, *spec, rollback),
-        Request::WithLogin { login, request } => login::judge(context, login, *request),
+        Request::WithLogin { login, request } => login::evaluate(context, login, *request),
         Request::ServiceRemove { service } => service::remove(context, &service),
         Request::NodeUpdate {
             node,
@@ -255,10 +259,10 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
 }
 
 /// Checks that the version that the client read is still current.
-fn check_version(read: u64, current: Version) -> Result<(), Refusal> {
+fn check_version(read: u64, current: Version) -> Result<(), ApiError> {
     if read == current.index {
         Ok(())
     } else {
-        Err(Refusal::internal("update out of sequence"))
+        Err(ApiError::internal("update out of sequence"))
     }
 }

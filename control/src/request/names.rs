@@ -2,14 +2,14 @@
 
 use crate::random::Random;
 
-const MOODS: [&str; 32] = [
+const ADJECTIVES: [&str; 32] = [
     "able", "amber", "bold", "brisk", "busy", "calm", "clever", "cosy", "eager", "early", "fair",
     "fond", "gentle", "glad", "golden", "happy", "hardy", "humble", "keen", "kind", "lively",
     "merry", "mild", "nimble", "patient", "proud", "quiet", "ready", "steady", "sunny", "swift",
     "warm",
 ];
 
-const BEINGS: [&str; 32] = [
+const NOUNS: [&str; 32] = [
     "aphid",
     "badger",
     "bee",
@@ -44,8 +44,8 @@ const BEINGS: [&str; 32] = [
     "worker",
 ];
 
-pub(super) fn made_up(random: &mut Random) -> String {
-    let mood = MOODS[random.below(MOODS.len())];
-    let being = BEINGS[random.below(BEINGS.len())];
-    format!("{mood}_{being}")
+pub(super) fn generate(random: &mut Random) -> String {
+    let adjective = ADJECTIVES[random.below(ADJECTIVES.len())];
+    let noun = NOUNS[random.below(NOUNS.len())];
+    format!("{adjective}_{noun}")
 }

@@ -6,14 +6,14 @@ use crate::subnet::Subnet;
 use std::net::SocketAddr;
 
 /// The driver of swarm networks that are configured separately on each node.
-const LOCAL: &str = "macvlan";
+const MACVLAN: &str = "macvlan";
 
 /// Creates the ingress network, with a subnet outside the nodes' `lans`.
 pub(super) fn ingress(
     cluster: &Cluster,
     lans: &[Subnet],
     random: &mut Random,
-) -> Result<Network, Refusal> {
+) -> Result<Network, ApiError> {
     let mut spec = NetworkSpec {
         name: "ingress".into(),
         ingress: true,
@@ -21,7 +21,7 @@ pub(super) fn ingress(
     };
     let empty = State::default();
     complete(&empty, cluster, lans, &mut spec, random)?;
-    let vni = allocate::vni(&empty);
+    let vni = allocate::next_vni(&empty);
     Ok(Network {
         id: random.id().into(),
         meta: Meta::default(),
@@ -32,23 +32,23 @@ pub(super) fn ingress(
 
 pub(super) fn create(context: &mut Context<'_>, mut spec: NetworkSpec) -> Outcome {
     let Some(cluster) = context.state.cluster() else {
-        return Err(Refusal::unavailable(crate::refusal::NOT_A_MANAGER));
+        return Err(ApiError::unavailable(crate::refusal::NOT_A_MANAGER));
     };
     check::name(&spec.name)?;
     if context.state.network_named(&spec.name).is_some() {
         let message = format!("network with name {} already exists", spec.name);
-        return Err(Refusal::conflict(message));
+        return Err(ApiError::conflict(message));
     }
     if spec.ingress && context.state.networks().any(|other| other.spec.ingress) {
         let message = "ingress network is already present";
-        return Err(Refusal::conflict(message));
+        return Err(ApiError::conflict(message));
     }
     check_driver(&spec)?;
     check_mtu(&spec.options)?;
     let lans = lans(context);
     complete(context.state, cluster, &lans, &mut spec, context.random)?;
     let vni = match spec.driver.as_str() {
-        "overlay" => identifier(context.state, &spec)?,
+        "overlay" => choose_vni(context.state, &spec)?,
         _ => 0,
     };
     let id = NetworkId::from(context.random.id());
@@ -60,7 +60,7 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: NetworkSpec) -> Outcom
     };
     Ok(Accepted {
         changes: vec![Change::PutNetwork(Box::new(network))],
-        answer: Answer::Network(id),
+        reply: RequestReply::Network(id),
     })
 }
 
@@ -68,15 +68,15 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: NetworkSpec) -> Outcom
 ///
 /// # Errors
 /// The value is not a number, or is outside the range that IP allows.
-pub fn check_mtu(options: &Labels) -> Result<(), Refusal> {
+pub fn check_mtu(options: &Labels) -> Result<(), ApiError> {
     let Some(mtu) = options.get(MTU_OPTION) else {
         return Ok(());
     };
     match mtu.parse::<i64>() {
         // RFC 791: the minimum is a header with all options plus eight bytes.
         Ok(0 | 68..=65535) => Ok(()),
-        Ok(_) => Err(Refusal::invalid(format!("invalid MTU number: {mtu}"))),
-        Err(_) => Err(Refusal::invalid(format!(
+        Ok(_) => Err(ApiError::invalid(format!("invalid MTU number: {mtu}"))),
+        Err(_) => Err(ApiError::invalid(format!(
             "failed to parse {MTU_OPTION} value: {mtu} (strconv.Atoi: parsing \"{mtu}\": invalid syntax)"
         ))),
     }
@@ -91,24 +91,24 @@ fn lans(context: &Context<'_>) -> Vec<Subnet> {
 }
 
 /// Accepts only overlay without `--config-from`, or macvlan with it.
-fn check_driver(spec: &NetworkSpec) -> Result<(), Refusal> {
+fn check_driver(spec: &NetworkSpec) -> Result<(), ApiError> {
     let message = match (spec.driver.as_str(), spec.settings_of()) {
-        ("" | "overlay", None) | (LOCAL, Some(_)) => return Ok(()),
+        ("" | "overlay", None) | (MACVLAN, Some(_)) => return Ok(()),
         ("" | "overlay", Some(_)) => {
             "an overlay network is the same on every node: give it its settings, and no --config-from".to_owned()
         }
-        (LOCAL, None) => {
-            "a macvlan network of the swarm is another one on each node: make its settings there with \"network create --config-only\", and name them with --config-from".to_owned()
+        (MACVLAN, None) => {
+            "a swarm-scoped macvlan network is configured on each node: create its settings there with \"network create --config-only\", and name them with --config-from".to_owned()
         }
         (driver, _) => format!(
             "network driver {driver} is not supported for a network of the swarm: use overlay or macvlan"
         ),
     };
-    Err(Refusal::invalid(message))
+    Err(ApiError::invalid(message))
 }
 
-pub(super) fn remove(context: &mut Context<'_>, argument: &str) -> Outcome {
-    let network = context.state.find_network(argument)?;
+pub(super) fn remove(context: &mut Context<'_>, name_or_id: &str) -> Outcome {
+    let network = context.state.find_network(name_or_id)?;
     let id = network.id.as_str();
     // Tasks that are shutting down do not count, so that a stack can be removed in one pass.
     let users: Vec<&str> = context
@@ -118,9 +118,9 @@ pub(super) fn remove(context: &mut Context<'_>, argument: &str) -> Outcome {
         .map(|service| service.spec.name.as_str())
         .collect();
     if !users.is_empty() {
-        let (noun, users) = (plural(users.len()), users.join(", "));
+        let (noun, users) = (service_noun(users.len()), users.join(", "));
         let message = format!("network {id} is in use by {noun} {users}");
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
     let mut services = context.state.services();
     if network.spec.ingress
@@ -129,27 +129,27 @@ pub(super) fn remove(context: &mut Context<'_>, argument: &str) -> Outcome {
         let id = &service.id;
         let message =
             format!("ingress network cannot be removed because service {id} depends on it");
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
     let mut attached = context.state.attachments();
-    if let Some(one) = attached.find(|of| of.network == network.id) {
-        let (container, node) = (&one.container, &one.node);
+    if let Some(attachment) = attached.find(|it| it.network == network.id) {
+        let (container, node) = (&attachment.container, &attachment.node);
         let message = format!("network {id} is in use by container {container} of node {node}");
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
     Ok(Accepted {
         changes: vec![Change::RemoveNetwork(network.id.clone())],
-        answer: Answer::Done,
+        reply: RequestReply::Done,
     })
 }
 
-fn plural(count: usize) -> &'static str {
+fn service_noun(count: usize) -> &'static str {
     if count == 1 { "service" } else { "services" }
 }
 
 fn uses(spec: &ServiceSpec, network: &str) -> bool {
-    let of_task = spec.task_template.networks.iter();
-    of_task
+    let task_networks = spec.task_template.networks.iter();
+    task_networks
         .chain(&spec.networks)
         .any(|attachment| attachment.target == network)
 }
@@ -165,46 +165,46 @@ fn complete(
     lans: &[Subnet],
     spec: &mut NetworkSpec,
     random: &mut Random,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     spec.scope = "swarm".into();
     if spec.driver.is_empty() {
         spec.driver = "overlay".into();
     }
     if spec.enable_ipv4 == Some(false) {
-        return Err(Refusal::invalid(
+        return Err(ApiError::invalid(
             "IPv4 cannot be disabled in a Swarm scoped network",
         ));
     }
     spec.enable_ipv4 = Some(true);
     spec.enable_ipv6.get_or_insert(false);
-    if spec.driver == LOCAL {
+    if spec.driver == MACVLAN {
         // Each node configures its own addresses for it.
         return Ok(());
     }
-    ipam::decide(state, cluster, lans, spec, random)
+    ipam::allocate(state, cluster, lans, spec, random)
 }
 
 /// Returns the VNI of a new overlay: the requested one, or the next free one.
-fn identifier(state: &State, spec: &NetworkSpec) -> Result<u32, Refusal> {
-    let Some(asked) = spec.options.get(VNI_OPTION) else {
-        return Ok(allocate::vni(state));
+fn choose_vni(state: &State, spec: &NetworkSpec) -> Result<u32, ApiError> {
+    let Some(requested) = spec.options.get(VNI_OPTION) else {
+        return Ok(allocate::next_vni(state));
     };
-    let Some(vni) = asked
+    let Some(vni) = requested
         .trim()
         .parse()
         .ok()
-        .filter(|vni| allocate::is_vni(*vni))
+        .filter(|vni| allocate::is_valid_vni(*vni))
     else {
         let message =
-            format!("invalid vxlan id value {asked:?} passed: one number from 1 to 16777215");
-        return Err(Refusal::invalid(message));
+            format!("invalid vxlan id value {requested:?} passed: one number from 1 to 16777215");
+        return Err(ApiError::invalid(message));
     };
     match state.networks().find(|other| other.vni == vni) {
         None => Ok(vni),
         Some(other) => {
             let name = &other.spec.name;
             let message = format!("vxlan id {vni} is already used by network {name}");
-            Err(Refusal::invalid(message))
+            Err(ApiError::invalid(message))
         }
     }
 }

@@ -4,11 +4,11 @@ use super::*;
 
 pub(super) fn update(
     context: &mut Context<'_>,
-    argument: &str,
+    name_or_id: &str,
     version: u64,
     spec: NodeSpec,
 ) -> Outcome {
-    let node = context.state.find_node(argument, Some(context.node))?;
+    let node = context.state.find_node(name_or_id, Some(context.node))?;
     check_version(version, node.meta.version)?;
     if !spec.name.is_empty() {
         check::name(&spec.name)?;
@@ -17,30 +17,31 @@ pub(super) fn update(
         check_demotion(context, node)?;
     }
     #[cfg(any(test, feature = "next"))]
-    let later = later(&spec).filter(|later| Some(*later) != self::later(&node.spec));
+    let version_bump = next_version(&spec)
+        .filter(|version_bump| Some(*version_bump) != self::next_version(&node.spec));
     let mut node = node.clone();
     node.spec = spec;
     let changes = [Change::PutNode(Box::new(node))].into_iter();
     #[cfg(any(test, feature = "next"))]
-    let changes = changes.chain(later.map(Change::Next));
+    let changes = changes.chain(version_bump.map(Change::Next));
     Ok(Accepted {
         changes: changes.collect(),
-        answer: Answer::Done,
+        reply: RequestReply::Done,
     })
 }
 
 /// Parses the test label `skep.next`, which triggers a change that needs that log format version.
 #[cfg(any(test, feature = "next"))]
-fn later(spec: &NodeSpec) -> Option<u16> {
+fn next_version(spec: &NodeSpec) -> Option<u16> {
     spec.labels.get("skep.next")?.parse().ok()
 }
 
-fn check_demotion(context: &Context<'_>, node: &Node) -> Result<(), Refusal> {
-    let wanted = context.state.nodes();
-    let wanted = wanted.filter(|other| other.spec.role == NodeRole::Manager);
-    if wanted.count() == 1 {
+fn check_demotion(context: &Context<'_>, node: &Node) -> Result<(), ApiError> {
+    let managers = context.state.nodes();
+    let managers = managers.filter(|other| other.spec.role == NodeRole::Manager);
+    if managers.count() == 1 {
         let message = "attempting to demote the last manager of the swarm";
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
     if node.raft_id.is_none() {
         // It has no vote yet.
@@ -48,32 +49,32 @@ fn check_demotion(context: &Context<'_>, node: &Node) -> Result<(), Refusal> {
     }
     let others = context.state.nodes();
     let others = others.filter(|other| other.raft_id.is_some() && other.id != node.id);
-    let (mut left, mut reachable) = (0, 0);
+    let (mut remaining, mut reachable) = (0, 0);
     for other in others {
-        left += 1;
-        reachable += usize::from(context.reach.is_up(&other.id));
+        remaining += 1;
+        reachable += usize::from(context.liveness.is_up(&other.id));
     }
-    if reachable < left / 2 + 1 {
+    if reachable < remaining / 2 + 1 {
         let message = "can't remove member from the raft: this would result in a loss of quorum";
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
     Ok(())
 }
 
-pub(super) fn remove(context: &mut Context<'_>, argument: &str, force: bool) -> Outcome {
-    let node = context.state.find_node(argument, Some(context.node))?;
+pub(super) fn remove(context: &mut Context<'_>, name_or_id: &str, force: bool) -> Outcome {
+    let node = context.state.find_node(name_or_id, Some(context.node))?;
     let id = &node.id;
     if is_manager(node) {
-        return Err(Refusal::invalid(format!(
+        return Err(ApiError::invalid(format!(
             "node {id} is a cluster manager and is a member of the raft cluster. It must be demoted to worker before removal"
         )));
     }
-    if !force && !context.reach.is_down(id) {
+    if !force && !context.liveness.is_down(id) {
         let message = format!("node {id} is not down and can't be removed");
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
-    if let Some((service, is_live)) = fenced_on(context, id) {
-        return Err(Refusal::invalid(match is_live {
+    if let Some((service, is_live)) = fenced_service_on(context, id) {
+        return Err(ApiError::invalid(match is_live {
             true => format!(
                 "node {id} may still run a task of service {service}, which is fenced: drain the node or switch it off, and try again when the task runs elsewhere, in some ten seconds"
             ),
@@ -84,44 +85,44 @@ pub(super) fn remove(context: &mut Context<'_>, argument: &str, force: bool) -> 
     }
     Ok(Accepted {
         changes: removal(context.state, id),
-        answer: Answer::Done,
+        reply: RequestReply::Done,
     })
 }
 
 pub(super) fn prune(context: &mut Context<'_>) -> Outcome {
     let nodes = context.state.nodes();
     let down: Vec<NodeId> = nodes
-        .filter(|node| !is_manager(node) && context.reach.is_down(&node.id))
-        .filter(|node| fenced_on(context, &node.id).is_none())
+        .filter(|node| !is_manager(node) && context.liveness.is_down(&node.id))
+        .filter(|node| fenced_service_on(context, &node.id).is_none())
         .map(|node| node.id.clone())
         .collect();
     let changes = down.iter().flat_map(|id| removal(context.state, id));
     Ok(Accepted {
         changes: changes.collect(),
-        answer: Answer::Pruned(down),
+        reply: RequestReply::Pruned(down),
     })
 }
 
 /// Returns the name of a fenced service whose task may still run on the node, and whether that task
 /// is live on a node that is not down. Removing the node would delete the task's record, and its
 /// successor would start immediately.
-fn fenced_on<'a>(context: &Context<'a>, id: &NodeId) -> Option<(&'a str, bool)> {
-    if (context.has_lapsed)(id) {
+fn fenced_service_on<'a>(context: &Context<'a>, id: &NodeId) -> Option<(&'a str, bool)> {
+    if (context.is_lease_expired)(id) {
         return None;
     }
     let state = context.state;
-    let may_run = |of: &&Assignment| {
-        let revision = state.revision(&of.service, of.revision);
-        if of.slot == 0 || !revision.is_some_and(|of| is_fenced(&of.service_labels)) {
+    let may_run = |it: &&Assignment| {
+        let revision = state.revision(&it.service, it.revision);
+        if it.slot == 0 || !revision.is_some_and(|it| is_fenced(&it.service_labels)) {
             return false;
         }
-        let mut slot = state.assignments_of(&of.service);
-        of.is_live() || slot.any(|next| next.slot == of.slot && next.desired == TaskState::Ready)
+        let mut slot = state.assignments_of(&it.service);
+        it.is_live() || slot.any(|next| next.slot == it.slot && next.desired == TaskState::Ready)
     };
     let found = state.assignments_on(id).filter(may_run);
-    let found = found.max_by_key(|of| of.is_live())?;
+    let found = found.max_by_key(|it| it.is_live())?;
     let revision = state.revision(&found.service, found.revision)?;
-    let is_live = found.is_live() && !context.reach.is_down(id);
+    let is_live = found.is_live() && !context.liveness.is_down(id);
     Some((revision.service_name.as_str(), is_live))
 }
 
@@ -135,7 +136,7 @@ fn removal(state: &State, id: &NodeId) -> Vec<Change> {
     // would run again.
     let assigned = state
         .assignments_on(id)
-        .filter(|of| of.desired != TaskState::Complete);
+        .filter(|it| it.desired != TaskState::Complete);
     let mut changes: Vec<Change> = assigned
         .map(|assignment| Change::RemoveAssignment(assignment.id.clone()))
         .collect();

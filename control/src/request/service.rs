@@ -7,25 +7,25 @@ use crate::calendar::is_scheduled;
 use crate::state::not_found;
 
 /// Maximum number of nodes named in the warnings about a port that host processes use.
-const NAMED_MAX: usize = 3;
+const LISTED_NODES_MAX: usize = 3;
 
 /// Node-local networks that a service may use.
 const PREDEFINED: [&str; 3] = ["host", "bridge", "none"];
 
 pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcome {
     if spec.name.is_empty() {
-        spec.name = names::made_up(context.random);
+        spec.name = names::generate(context.random);
     }
     let mut spec = prepare(context.state, spec, None)?;
     spec.keep_scale(None);
     if context.state.service_named(&spec.name).is_some() {
-        return Err(Refusal::conflict(format!(
+        return Err(ApiError::conflict(format!(
             "name conflicts with an existing object: service {} already exists",
             spec.name
         )));
     }
     let id = ServiceId::from(context.random.id());
-    let (ports, warnings) = publish(context, &id, &spec, &[])?;
+    let (ports, warnings) = allocate_ports(context, &id, &spec, &[])?;
     let service = Service {
         id,
         ports,
@@ -39,38 +39,38 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
         spec,
         ..Service::default()
     };
-    Ok(revised(context.state, service, warnings))
+    Ok(accept_revision(context.state, service, warnings))
 }
 
-fn revised(state: &State, mut service: Service, mut warnings: Vec<String>) -> Accepted {
-    warnings.extend(check::unheeded(&service.spec.labels));
-    warnings.extend(ports::unreachable(state, &service));
+fn accept_revision(state: &State, mut service: Service, mut warnings: Vec<String>) -> Accepted {
+    warnings.extend(check::unknown_label_warnings(&service.spec.labels));
+    warnings.extend(ports::unreachable_warning(state, &service));
     let id = service.id.clone();
     // If a pool is exhausted, the planner allocates the VIP later.
     if let Ok(addresses) = Allocator::new(state).virtual_ips(&service) {
         service.virtual_ips = addresses;
     }
     Accepted {
-        changes: state.revised(service),
-        answer: Answer::Service { id, warnings },
+        changes: state.revise_service(service),
+        reply: RequestReply::Service { id, warnings },
     }
 }
 
 pub(super) fn update(
     context: &mut Context<'_>,
-    argument: &str,
+    name_or_id: &str,
     version: u64,
     spec: ServiceSpec,
     rollback: bool,
 ) -> Outcome {
-    let current = context.state.find_service(argument)?;
+    let current = context.state.find_service(name_or_id)?;
     check_version(version, current.meta.version)?;
     let mut service = current.clone();
     let previous = service.spec.clone();
     if rollback {
         let Some(before) = service.previous_spec.take() else {
             let message = format!("service {} does not have a previous spec", current.id);
-            return Err(Refusal::invalid(message));
+            return Err(ApiError::invalid(message));
         };
         service.spec = before;
         service.update_status = Some(UpdateStatus {
@@ -84,41 +84,42 @@ pub(super) fn update(
         let spec = prepare(context.state, spec, Some(&previous))?;
         if spec.name != previous.name {
             let message = "renaming services is not supported";
-            return Err(Refusal::not_implemented(message));
+            return Err(ApiError::not_implemented(message));
         }
-        if kind(&spec.mode) != kind(&previous.mode) {
+        if mode_name(&spec.mode) != mode_name(&previous.mode) {
             let message = "service mode change is not allowed";
-            return Err(Refusal::not_implemented(message));
+            return Err(ApiError::not_implemented(message));
         }
         service.spec = spec;
         service.update_status = None;
     }
     service.previous_spec = Some(previous);
-    let keeps_scale = service.spec.keep_scale(Some(&current.spec));
-    run_again(&mut service, current, context.wall);
-    let (ports, mut warnings) = publish(context, &service.id, &service.spec, &current.ports)?;
+    let is_rescaled = service.spec.keep_scale(Some(&current.spec));
+    restart_job(&mut service, current, context.wall);
+    let (ports, mut warnings) =
+        allocate_ports(context, &service.id, &service.spec, &current.ports)?;
     service.ports = ports;
-    warnings.extend(changed_volumes(&current.spec, &service.spec));
+    warnings.extend(volume_warnings(&current.spec, &service.spec));
     let outdated = file::outdated(context.state, &service);
-    if keeps_scale {
+    if is_rescaled {
         let (name, replicas) = (&service.spec.name, service.spec.mode.replicas());
         warnings.push(format!(
             "service {name} has {replicas} replicas: it is autoscaled according to its \
              {AUTOSCALE_PREFIX}* labels"
         ));
     }
-    let mut accepted = revised(context.state, service, warnings);
+    let mut accepted = accept_revision(context.state, service, warnings);
     accepted.changes.extend(outdated);
     Ok(accepted)
 }
 
 /// Warns of volumes whose driver options change, because nodes cannot always apply the change.
-fn changed_volumes(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
+fn volume_warnings(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
     let options = |spec: &ServiceSpec| -> BTreeMap<String, Labels> {
         let mounts = spec.task_template.container_spec.mounts.iter();
-        let named = mounts.filter(|of| of.kind == "volume" && !of.source.is_empty());
+        let named = mounts.filter(|it| it.kind == "volume" && !it.source.is_empty());
         let pairs = named.map(|mount| {
-            let driver = mount.volume_options.clone().and_then(|of| of.driver_config);
+            let driver = mount.volume_options.clone().and_then(|it| it.driver_config);
             (mount.source.clone(), driver.unwrap_or_default().options)
         });
         pairs.collect()
@@ -140,29 +141,29 @@ fn changed_volumes(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
 
 /// Starts a new run of an updated job. A scheduled job runs only on a forced update, not on a
 /// redeploy.
-fn run_again(service: &mut Service, before: &Service, wall: WallTime) {
+fn restart_job(service: &mut Service, before: &Service, wall: WallTime) {
     let Some(job) = &mut service.job else {
         return;
     };
     service.update_status = None;
-    let (now, then) = (&service.spec, &before.spec);
-    let is_forced = now.task_template.force_update != then.task_template.force_update;
-    if is_forced || !is_scheduled(&now.labels) {
+    let (new, old) = (&service.spec, &before.spec);
+    let is_forced = new.task_template.force_update != old.task_template.force_update;
+    if is_forced || !is_scheduled(&new.labels) {
         job.job_iteration.index += 1;
         job.last_execution = wall;
-    } else if now != then {
+    } else if new != old {
         job.last_execution = WallTime::NEVER;
     }
 }
 
-pub(super) fn remove(context: &mut Context<'_>, argument: &str) -> Outcome {
-    let service = context.state.find_service(argument)?;
-    let gone = [Change::RemoveService(service.id.clone())].into_iter();
+pub(super) fn remove(context: &mut Context<'_>, name_or_id: &str) -> Outcome {
+    let service = context.state.find_service(name_or_id)?;
+    let removal = [Change::RemoveService(service.id.clone())].into_iter();
     Ok(Accepted {
-        changes: gone
-            .chain(login::forgotten(context.state, &service.id))
+        changes: removal
+            .chain(login::removal(context.state, &service.id))
             .collect(),
-        answer: Answer::Done,
+        reply: RequestReply::Done,
     })
 }
 
@@ -171,8 +172,8 @@ fn prepare(
     state: &State,
     mut spec: ServiceSpec,
     before: Option<&ServiceSpec>,
-) -> Result<ServiceSpec, Refusal> {
-    if kind(&spec.mode) == "replicated" {
+) -> Result<ServiceSpec, ApiError> {
+    if mode_name(&spec.mode) == "replicated" {
         // Store the count, as dockerd does. Docker's client treats a replicated service without one
         // as an unknown mode.
         let mode = &mut spec.mode.replicated;
@@ -187,7 +188,7 @@ fn prepare(
         spec.task_template.networks = std::mem::take(&mut spec.networks);
     }
     check::service(&spec, before)?;
-    file::check_named(state, &spec.task_template.container_spec)?;
+    file::check_references(state, &spec.task_template.container_spec)?;
     for attachment in &mut spec.task_template.networks {
         if PREDEFINED.contains(&attachment.target.as_str()) {
             continue;
@@ -197,7 +198,7 @@ fn prepare(
         };
         if network.spec.ingress {
             let message = "ingress network cannot be used with services directly";
-            return Err(Refusal::invalid(message));
+            return Err(ApiError::invalid(message));
         }
         check_addresses(
             state,
@@ -208,11 +209,11 @@ fn prepare(
         )?;
         attachment.target = network.id.0.clone();
     }
-    let mut ports = spec.endpoint_spec.iter().flat_map(|of| &of.ports);
+    let mut ports = spec.endpoint_spec.iter().flat_map(|it| &it.ports);
     let has_ingress = state.networks().any(|network| network.spec.ingress);
     if !has_ingress && ports.any(PortConfig::is_ingress) {
         let message = "service needs ingress network, but no ingress network is present";
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
     Ok(spec)
 }
@@ -224,29 +225,32 @@ fn check_addresses(
     network: &Network,
     mode: &ServiceMode,
     update: Option<&UpdateConfig>,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     let Some(text) = attachment.driver_opts.get(ADDRESS_OPTION) else {
         return Ok(());
     };
     if mode.is_global() || mode.replicas() > 1 {
-        return Err(Refusal::invalid(format!(
+        return Err(ApiError::invalid(format!(
             "{ADDRESS_OPTION}={text}: a fixed address is for a service of one replica, and several tasks cannot share it"
         )));
     }
     if update.is_some_and(|update| update.order == "start-first") {
-        return Err(Refusal::invalid(format!(
+        return Err(ApiError::invalid(format!(
             "{ADDRESS_OPTION}={text}: with update order start-first two tasks would need the address at once; use stop-first"
         )));
     }
     for text in text.split(',') {
         let Ok(ip) = text.trim().parse() else {
             let message = format!("{ADDRESS_OPTION}={text}: invalid address");
-            return Err(Refusal::invalid(message));
+            return Err(ApiError::invalid(message));
         };
-        allocate::check_choice(network, ip)?;
-        let is_it = |of: &Address| of.network == network.id && of.ip == ip;
-        if let Some(owner) = state.services().find(|of| of.virtual_ips.iter().any(is_it)) {
-            return Err(Refusal::invalid(format!(
+        allocate::check_requested_ip(network, ip)?;
+        let is_match = |it: &Address| it.network == network.id && it.ip == ip;
+        if let Some(owner) = state
+            .services()
+            .find(|it| it.virtual_ips.iter().any(is_match))
+        {
+            return Err(ApiError::invalid(format!(
                 "{ADDRESS_OPTION}={ip}: that is the virtual address of service {}: choose another, best outside of the network's --ip-range",
                 owner.spec.name
             )));
@@ -257,66 +261,66 @@ fn check_addresses(
 
 /// Allocates a service's published ports, and returns them with any warnings. `before` are its
 /// current ports, which are kept where possible.
-fn publish(
+fn allocate_ports(
     context: &Context<'_>,
     id: &ServiceId,
     spec: &ServiceSpec,
     before: &[PortConfig],
-) -> Result<(Vec<PortConfig>, Vec<String>), Refusal> {
+) -> Result<(Vec<PortConfig>, Vec<String>), ApiError> {
     let Some(endpoint) = &spec.endpoint_spec else {
         return Ok((Vec::new(), Vec::new()));
     };
-    let wanted: Vec<PortConfig> = endpoint
+    let requested: Vec<PortConfig> = endpoint
         .ports
         .iter()
         .map(|port| port.clone().filled_in(&spec.labels))
         .collect();
     let mut others = OtherPorts::new(context.state, id);
-    for port in wanted.iter().filter(|port| port.published_port != 0) {
-        for (taken, by) in others.at(port.published_port) {
-            check_conflict(port, taken, by)?;
+    for port in requested.iter().filter(|port| port.published_port != 0) {
+        for (taken, owner) in others.by_number(port.published_port) {
+            check_conflict(port, taken, owner)?;
         }
     }
-    let processes = match wanted.is_empty() {
+    let listeners = match requested.is_empty() {
         true => Vec::new(),
-        false => processes(context),
+        false => host_listeners(context),
     };
-    let mut free = FreePorts::new(others, &wanted, before, &processes);
+    let mut free = FreePorts::new(others, &requested, before, &listeners);
     let (mut ports, mut warnings) = (Vec::new(), Vec::new());
-    for mut port in wanted {
+    for mut port in requested {
         if port.published_port == 0 && port.is_ingress() {
             port.published_port = free.choose(&port)?;
         }
-        warnings.extend(check_processes(&processes, &port, before)?);
+        warnings.extend(check_listeners(&listeners, &port, before)?);
         ports.push(port);
     }
     Ok((ports, warnings))
 }
 
-fn check_conflict(port: &PortConfig, taken: &PortConfig, by: &Service) -> Result<(), Refusal> {
+fn check_conflict(port: &PortConfig, taken: &PortConfig, owner: &Service) -> Result<(), ApiError> {
     let number = taken.published_port;
     if !port.collides(taken) {
         return Ok(());
     }
-    let name = &by.spec.name;
+    let name = &owner.spec.name;
     let how = match (port.is_ingress(), taken.is_ingress()) {
         (_, true) => "as an ingress port",
         (true, false) => "as a host-published port",
         // Two host-mode ports conflict only on the same node, which the scheduler prevents.
         (false, false) => return Ok(()),
     };
-    Err(Refusal::invalid(format!(
+    Err(ApiError::invalid(format!(
         "port '{number}' is already in use by service '{name}' ({}) {how}",
-        by.id
+        owner.id
     )))
 }
 
 /// Returns the hostname and host process ports of each node that is not down.
-fn processes<'a>(context: &Context<'a>) -> Vec<(&'a str, Vec<Listener>)> {
-    let (state, reach, own) = (context.state, context.reach, context.node);
+fn host_listeners<'a>(context: &Context<'a>) -> Vec<(&'a str, Vec<Listener>)> {
+    let (state, liveness, own_id) = (context.state, context.liveness, context.node);
     let mut listeners = (context.listeners)();
     let nodes = state.nodes();
-    let nodes = nodes.filter(|node| node.id == *own || !reach.is_down(&node.id));
+    let nodes = nodes.filter(|node| node.id == *own_id || !liveness.is_down(&node.id));
     nodes
         .map(|node| {
             let listeners = listeners.remove(&node.id).unwrap_or_default();
@@ -325,33 +329,33 @@ fn processes<'a>(context: &Context<'a>) -> Vec<(&'a str, Vec<Listener>)> {
         .collect()
 }
 
-fn is_at(port: &PortConfig, listener: &Listener) -> bool {
+fn uses_port(port: &PortConfig, listener: &Listener) -> bool {
     port.published_port == u32::from(listener.port) && port.protocol() == listener.protocol
 }
 
 /// Returns warnings for the nodes that cannot publish `port` because a host process uses it.
 /// Rejects the port if that is every node, unless the service already publishes it.
-fn check_processes(
+fn check_listeners(
     nodes: &[(&str, Vec<Listener>)],
     port: &PortConfig,
     before: &[PortConfig],
-) -> Result<Vec<String>, Refusal> {
+) -> Result<Vec<String>, ApiError> {
     if !port.host_ip.is_empty() {
         // The processes may be bound to other addresses.
         return Ok(Vec::new());
     }
     let taken = nodes.iter().filter_map(|(hostname, listeners)| {
         let mut listeners = listeners.iter();
-        let by = listeners.find(|listener| is_at(port, listener))?;
-        Some((*hostname, by))
+        let holder = listeners.find(|listener| uses_port(port, listener))?;
+        Some((*hostname, holder))
     });
     let taken: Vec<(&str, &Listener)> = taken.collect();
-    let Some((hostname, by)) = taken.first() else {
+    let Some((hostname, holder)) = taken.first() else {
         return Ok(Vec::new());
     };
-    let name = format!("port {}/{}", by.port, by.protocol);
-    if taken.len() == nodes.len() && !before.iter().any(|port| is_at(port, by)) {
-        let whose = match by.process.as_str() {
+    let name = format!("port {}/{}", holder.port, holder.protocol);
+    if taken.len() == nodes.len() && !before.iter().any(|port| uses_port(port, holder)) {
+        let by_process = match holder.process.as_str() {
             "" => String::new(),
             process => format!(" by {process}"),
         };
@@ -359,20 +363,23 @@ fn check_processes(
             1 => "",
             _ => ", and so on every other node that is up",
         };
-        return Err(Refusal::invalid(format!(
-            "{name} is already in use on node {hostname}{whose}{others}: choose another port, \
+        return Err(ApiError::invalid(format!(
+            "{name} is already in use on node {hostname}{by_process}{others}: choose another port, \
              or publish at one interface or address with the label {PUBLISH_LABEL}{}=eth0",
-            by.port
+            holder.port
         )));
     }
-    let named = taken.iter().take(NAMED_MAX).map(|(hostname, by)| {
-        let process = match by.process.as_str() {
-            "" => "the node itself",
-            process => process,
-        };
-        format!("{name} is not published on node {hostname}: {process} has it")
-    });
-    let more = taken.len().saturating_sub(NAMED_MAX);
+    let named = taken
+        .iter()
+        .take(LISTED_NODES_MAX)
+        .map(|(hostname, holder)| {
+            let process = match holder.process.as_str() {
+                "" => "the node itself",
+                process => process,
+            };
+            format!("{name} is not published on node {hostname}: {process} has it")
+        });
+    let more = taken.len().saturating_sub(LISTED_NODES_MAX);
     let more = (more > 0).then(|| {
         let all = nodes.len();
         format!("{name} is not published on {more} more of {all} nodes")
@@ -380,7 +387,7 @@ fn check_processes(
     Ok(named.chain(more).collect())
 }
 
-fn kind(mode: &ServiceMode) -> &'static str {
+fn mode_name(mode: &ServiceMode) -> &'static str {
     match mode {
         mode if mode.global.is_some() => "global",
         mode if mode.replicated_job.is_some() => "replicated-job",
@@ -407,12 +414,12 @@ pub fn insert_defaults(spec: &ServiceSpec) -> ServiceSpec {
     };
     for config in [&mut spec.update_config, &mut spec.rollback_config] {
         let config = config.get_or_insert_with(|| default.clone());
-        for (field, word) in [
+        for (field, value) in [
             (&mut config.failure_action, "pause"),
             (&mut config.order, "stop-first"),
         ] {
             if field.is_empty() {
-                *field = word.into();
+                *field = value.into();
             }
         }
         if config.monitor == 0 {

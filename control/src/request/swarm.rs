@@ -43,12 +43,12 @@ pub struct SwarmInit {
     pub spec: ClusterSpec,
     /// Filled in by the node itself, never by a user.
     #[serde(skip)]
-    pub founding: Founding,
+    pub founding: BootstrapCa,
 }
 
 /// The key material for a new cluster, which the agent generates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Founding {
+pub struct BootstrapCa {
     /// The id derived from this node's key. Generated randomly if empty.
     pub node: NodeId,
     /// The CA certificate, PEM.
@@ -66,15 +66,15 @@ pub struct CaRotate {
     pub ca_cert_pem: String,
     /// PEM. Empty if only external CAs hold the key.
     pub ca_key_pem: String,
-    /// As in [`Founding`]. Both join tokens change with it.
+    /// As in [`BootstrapCa`]. Both join tokens change with it.
     pub ca_digest: String,
     /// The new CA's subject and key, cross-signed by the current CA, PEM. Empty if cross-signing
     /// was not possible.
     pub ca_cross_pem: String,
 }
 
-pub(crate) fn already() -> Refusal {
-    Refusal::unavailable(
+pub(crate) fn already_in_swarm() -> ApiError {
+    ApiError::unavailable(
         "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.",
     )
 }
@@ -88,16 +88,20 @@ pub(crate) fn new_cluster(
     init: &SwarmInit,
     node: &NodeId,
     raft_id: u64,
-    about: &NodeDescription,
+    description: &NodeDescription,
     random: &mut Random,
-) -> Result<Vec<Change>, Refusal> {
+) -> Result<Vec<Change>, ApiError> {
     let spec = with_defaults(init.spec.clone());
     check(&spec)?;
     let availability = match init.availability.as_str() {
         "" | "active" => Availability::Active,
         "pause" => Availability::Pause,
         "drain" => Availability::Drain,
-        other => return Err(Refusal::invalid(format!("invalid Availability: {other:?}"))),
+        other => {
+            return Err(ApiError::invalid(format!(
+                "invalid Availability: {other:?}"
+            )));
+        }
     };
     let data_path_port = match init.data_path_port {
         0 => DATA_PATH_PORT,
@@ -105,7 +109,7 @@ pub(crate) fn new_cluster(
         port => {
             let message =
                 format!("Datapath port number is not in valid range (1024-49151) : {port}");
-            return Err(Refusal::invalid(message));
+            return Err(ApiError::invalid(message));
         }
     };
     let (pools, subnet_size) = ipam::check_pools(&init.default_addr_pool, init.subnet_size)?;
@@ -117,16 +121,16 @@ pub(crate) fn new_cluster(
         subnet_size,
         ..Cluster::default()
     };
-    let founding = &init.founding;
-    cluster.ca_cert_pem.clone_from(&founding.ca_cert_pem);
-    cluster.ca_key_pem.clone_from(&founding.ca_key_pem);
+    let ca = &init.founding;
+    cluster.ca_cert_pem.clone_from(&ca.ca_cert_pem);
+    cluster.ca_key_pem.clone_from(&ca.ca_key_pem);
     // Without a CA, use a random value that is unique to this cluster.
-    let digest = match founding.ca_digest.as_str() {
+    let digest = match ca.ca_digest.as_str() {
         "" => random.digits(TOKEN_DIGEST_LEN),
         digest => digest.to_owned(),
     };
-    cluster.worker_token = token(&digest, random);
-    cluster.manager_token = token(&digest, random);
+    cluster.worker_token = new_token(&digest, random);
+    cluster.manager_token = new_token(&digest, random);
     let node = Node {
         id: node.clone(),
         spec: NodeSpec {
@@ -134,14 +138,14 @@ pub(crate) fn new_cluster(
             availability,
             ..NodeSpec::default()
         },
-        description: about.clone(),
+        description: description.clone(),
         raft_id: Some(raft_id),
         addr: init.advertise_addr.clone(),
         ..Node::default()
     };
     let ingress = network::ingress(&cluster, &lans(init), random)?;
-    let locks = cluster.spec.encryption_config.auto_lock_managers;
-    let lock = unlock_key(&Lock::default(), locks, false, random);
+    let autolock = cluster.spec.encryption_config.auto_lock_managers;
+    let lock = unlock_key_change(&Lock::default(), autolock, false, random);
     let mut changes = vec![
         Change::PutCluster(Box::new(cluster)),
         Change::PutNode(Box::new(node)),
@@ -156,20 +160,20 @@ pub(crate) fn new_cluster(
 ///
 /// # Errors
 /// The resulting spec is invalid.
-pub(crate) fn forced_spec(
+pub(crate) fn force_new_changes(
     state: &State,
     init: &SwarmInit,
     random: &mut Random,
-) -> Result<Vec<Change>, Refusal> {
+) -> Result<Vec<Change>, ApiError> {
     let Some(before) = state.cluster() else {
         return Ok(Vec::new());
     };
-    let spec = overlaid(before.spec.clone(), with_defaults(init.spec.clone()));
+    let spec = merge_spec(before.spec.clone(), with_defaults(init.spec.clone()));
     if spec == before.spec {
         return Ok(Vec::new());
     }
     check(&spec)?;
-    let lock = unlock_key(
+    let lock = unlock_key_change(
         state.lock(),
         spec.encryption_config.auto_lock_managers,
         false,
@@ -183,7 +187,7 @@ pub(crate) fn forced_spec(
 }
 
 /// Returns `spec` with the settings of `asked` that differ from the defaults.
-fn overlaid(mut spec: ClusterSpec, asked: ClusterSpec) -> ClusterSpec {
+fn merge_spec(mut spec: ClusterSpec, asked: ClusterSpec) -> ClusterSpec {
     let default = with_defaults(ClusterSpec::default());
     macro_rules! take {
         ($($field:ident).+) => {
@@ -213,8 +217,13 @@ fn lans(init: &SwarmInit) -> Vec<Subnet> {
 
 /// Returns the change that creates, rotates or removes the unlock key, if any. Rotation does
 /// nothing while autolock is off, as in Swarm.
-fn unlock_key(now: &Lock, locks: bool, rotates: bool, random: &mut Random) -> Option<Change> {
-    match (locks, &now.key) {
+fn unlock_key_change(
+    current: &Lock,
+    autolock: bool,
+    rotates: bool,
+    random: &mut Random,
+) -> Option<Change> {
+    match (autolock, &current.key) {
         (true, key) if key.is_none() || rotates => {
             let key = UnlockKey::new(random.key());
             Some(Change::SetUnlockKey(Some(key)))
@@ -225,11 +234,15 @@ fn unlock_key(now: &Lock, locks: bool, rotates: bool, random: &mut Random) -> Op
 }
 
 /// Returns the requested subnet prefix length, or the default if it is 0.
-pub(super) fn subnet_size(asked: u32) -> u32 {
-    if asked == 0 { SUBNET_SIZE } else { asked }
+pub(super) fn subnet_size(requested: u32) -> u32 {
+    if requested == 0 {
+        SUBNET_SIZE
+    } else {
+        requested
+    }
 }
 
-pub(super) struct Rotate {
+pub(super) struct RotateFlags {
     pub(super) worker: bool,
     pub(super) manager: bool,
     pub(super) unlock_key: bool,
@@ -239,9 +252,9 @@ pub(super) fn update(
     context: &mut Context<'_>,
     version: u64,
     spec: ClusterSpec,
-    rotate: Rotate,
+    rotate: RotateFlags,
 ) -> Outcome {
-    let cluster = managed(context)?;
+    let cluster = current_cluster(context)?;
     check_version(version, cluster.meta.version)?;
     let mut spec = spec;
     if spec.name.is_empty() {
@@ -259,32 +272,32 @@ pub(super) fn update(
     let digest = cluster.worker_token.split('-').nth(2).unwrap_or_default();
     let digest = digest.to_owned();
     if rotate.worker {
-        cluster.worker_token = token(&digest, context.random);
+        cluster.worker_token = new_token(&digest, context.random);
     }
     if rotate.manager {
-        cluster.manager_token = token(&digest, context.random);
+        cluster.manager_token = new_token(&digest, context.random);
     }
-    let locks = cluster.spec.encryption_config.auto_lock_managers;
-    let (now, rotates) = (context.state.lock(), rotate.unlock_key);
-    let lock = unlock_key(now, locks, rotates, context.random);
+    let autolock = cluster.spec.encryption_config.auto_lock_managers;
+    let (current, rotates) = (context.state.lock(), rotate.unlock_key);
+    let lock = unlock_key_change(current, autolock, rotates, context.random);
     let cluster = Change::PutCluster(Box::new(cluster));
     Ok(Accepted {
         changes: std::iter::once(cluster).chain(lock).collect(),
-        answer: Answer::Done,
+        reply: RequestReply::Done,
     })
 }
 
 /// The manager counts as seen by a manager that wants to leave.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Managers {
+pub(crate) struct ManagerCounts {
     /// Includes this node.
     pub(crate) reachable: usize,
-    pub(crate) all: usize,
+    pub(crate) total: usize,
 }
 
 /// Returns the error for a locked manager that tries to leave without `--force`.
-pub(crate) fn leave_locked() -> Refusal {
-    Refusal::unavailable(
+pub(crate) fn locked_leave_error() -> ApiError {
+    ApiError::unavailable(
         "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message.",
     )
 }
@@ -293,32 +306,32 @@ pub(crate) fn leave_locked() -> Refusal {
 ///
 /// # Errors
 /// Returns Docker's warning unless `force` is set.
-pub(crate) fn check_leave(force: bool, managers: Managers) -> Result<(), Refusal> {
+pub(crate) fn check_leave(force: bool, managers: ManagerCounts) -> Result<(), ApiError> {
     if force {
         return Ok(());
     }
     let mut message =
         "You are attempting to leave the swarm on a node that is participating as a manager. "
             .to_owned();
-    if managers.all <= 1 {
+    if managers.total <= 1 {
         message.push_str("Removing the last manager erases all current state of the swarm. Use `--force` to ignore this message.");
-        return Err(Refusal::unavailable(message));
+        return Err(ApiError::unavailable(message));
     }
-    let left = managers.reachable.saturating_sub(1);
-    if left < managers.all / 2 + 1 {
+    let remaining = managers.reachable.saturating_sub(1);
+    if remaining < managers.total / 2 + 1 {
         message.push_str(&format!(
-            "Removing this node leaves {left} managers out of {}. Without a Raft quorum your swarm will be inaccessible. ",
-            managers.all
+            "Removing this node leaves {remaining} managers out of {}. Without a Raft quorum your swarm will be inaccessible. ",
+            managers.total
         ));
     }
     message.push_str("The only way to restore a swarm that has lost consensus is to reinitialize it with `--force-new-cluster`. Use `--force` to suppress this message.");
-    Err(Refusal::unavailable(message))
+    Err(ApiError::unavailable(message))
 }
 
 pub(super) fn rotate_ca(context: &mut Context<'_>, rotate: CaRotate) -> Outcome {
-    let mut cluster = managed(context)?.clone();
+    let mut cluster = current_cluster(context)?.clone();
     if rotate.ca_digest.len() != TOKEN_DIGEST_LEN {
-        return Err(Refusal::internal("invalid CA digest length"));
+        return Err(ApiError::internal("invalid CA digest length"));
     }
     cluster.ca_key_pem = rotate.ca_key_pem;
     if rotate.ca_cert_pem != cluster.ca_cert_pem {
@@ -329,29 +342,29 @@ pub(super) fn rotate_ca(context: &mut Context<'_>, rotate: CaRotate) -> Outcome 
             cluster.ca_crosses_pem.insert(0, rotate.ca_cross_pem);
             cluster.ca_crosses_pem.truncate(RETIRING_MAX);
         }
-        cluster.worker_token = token(&rotate.ca_digest, context.random);
-        cluster.manager_token = token(&rotate.ca_digest, context.random);
+        cluster.worker_token = new_token(&rotate.ca_digest, context.random);
+        cluster.manager_token = new_token(&rotate.ca_digest, context.random);
     }
     Ok(Accepted {
         changes: vec![Change::PutCluster(Box::new(cluster))],
-        answer: Answer::Done,
+        reply: RequestReply::Done,
     })
 }
 
 pub(super) fn retire_ca(context: &mut Context<'_>) -> Outcome {
-    let mut cluster = managed(context)?.clone();
+    let mut cluster = current_cluster(context)?.clone();
     let is_rotating = !std::mem::take(&mut cluster.ca_certs_retiring).is_empty();
     cluster.ca_crosses_pem.clear();
     let change = is_rotating.then(|| Change::PutCluster(Box::new(cluster)));
     Ok(Accepted {
         changes: change.into_iter().collect(),
-        answer: Answer::Done,
+        reply: RequestReply::Done,
     })
 }
 
-pub(super) fn managed<'a>(context: &Context<'a>) -> Result<&'a Cluster, Refusal> {
+pub(super) fn current_cluster<'a>(context: &Context<'a>) -> Result<&'a Cluster, ApiError> {
     let cluster = context.state.cluster();
-    cluster.ok_or_else(|| Refusal::unavailable(crate::refusal::NOT_A_MANAGER))
+    cluster.ok_or_else(|| ApiError::unavailable(crate::refusal::NOT_A_MANAGER))
 }
 
 fn with_defaults(mut spec: ClusterSpec) -> ClusterSpec {
@@ -378,37 +391,37 @@ fn with_defaults(mut spec: ClusterSpec) -> ClusterSpec {
     spec
 }
 
-fn check(spec: &ClusterSpec) -> Result<(), Refusal> {
+fn check(spec: &ClusterSpec) -> Result<(), ApiError> {
     if spec.name != "default" {
-        return Err(Refusal::invalid("swarm spec must be named \"default\""));
+        return Err(ApiError::invalid("swarm spec must be named \"default\""));
     }
     if spec.ca_config.node_cert_expiry < CERT_NANOS_MIN {
         let message = "minimum certificate expiry time is: 1h0m0s";
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
     for server in &spec.ca_config.external_cas {
         let (protocol, url) = (&server.protocol, &server.url);
         if !protocol.eq_ignore_ascii_case("cfssl") {
             let message =
                 format!("invalid protocol: {protocol:?}: external CAs must use \"cfssl\"");
-            return Err(Refusal::invalid(message));
+            return Err(ApiError::invalid(message));
         }
         if !url.starts_with("https://") {
             let message =
                 format!("the URL of an external CA must begin with https://, got {url:?}");
-            return Err(Refusal::invalid(message));
+            return Err(ApiError::invalid(message));
         }
     }
     if let Some(access) = spec.labels.get(WORKER_ACCESS_LABEL) {
-        access.parse::<WorkerAccess>().map_err(Refusal::invalid)?;
+        access.parse::<WorkerAccess>().map_err(ApiError::invalid)?;
     }
     if spec.dispatcher.heartbeat_period < 0 {
         let message = "heartbeat time period cannot be a negative duration";
-        return Err(Refusal::invalid(message));
+        return Err(ApiError::invalid(message));
     }
     Ok(())
 }
 
-fn token(digest: &str, random: &mut Random) -> String {
+fn new_token(digest: &str, random: &mut Random) -> String {
     format!("SWMTKN-1-{digest}-{}", random.digits(TOKEN_SECRET_LEN))
 }

@@ -18,17 +18,17 @@ pub(super) struct Cursors {
 
 /// Index of the addresses in use, by network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Held(BTreeMap<NetworkId, BTreeSet<IpAddr>>);
+pub(super) struct UsedAddresses(BTreeMap<NetworkId, BTreeSet<IpAddr>>);
 
 impl State {
     /// Returns true if the address is in use.
-    pub(crate) fn is_held(&self, network: &NetworkId, ip: IpAddr) -> bool {
-        let held = self.held.0.get(network);
-        held.is_some_and(|held| held.contains(&ip))
+    pub(crate) fn is_address_used(&self, network: &NetworkId, ip: IpAddr) -> bool {
+        let used = self.used_addresses.0.get(network);
+        used.is_some_and(|used| used.contains(&ip))
     }
 
     /// Returns the last allocated address of a network and family.
-    pub(crate) fn last_given(&self, network: &NetworkId, is_v6: bool) -> Option<IpAddr> {
+    pub(crate) fn last_allocated(&self, network: &NetworkId, is_v6: bool) -> Option<IpAddr> {
         self.cursors.addresses.get(network)?[usize::from(is_v6)]
     }
 
@@ -39,42 +39,46 @@ impl State {
 
     pub(super) fn attach(&mut self, attachment: Attachment) {
         let key = (attachment.container.clone(), attachment.network.clone());
-        let now = attachment.addresses.clone();
+        let after = attachment.addresses.clone();
         let before = self.attachments.insert(key, attachment);
-        self.rehold(&before.map_or_else(Vec::new, |of| of.addresses), &now);
+        self.reindex_addresses(&before.map_or_else(Vec::new, |it| it.addresses), &after);
     }
 
     pub(super) fn detach(&mut self, container: ContainerId, network: NetworkId) {
-        if let Some(of) = self.attachments.remove(&(container, network)) {
-            self.rehold(&of.addresses, &[]);
+        if let Some(it) = self.attachments.remove(&(container, network)) {
+            self.reindex_addresses(&it.addresses, &[]);
         }
     }
 
     /// Removes all attachments of a node.
     pub(super) fn detach_all(&mut self, node: &NodeId) {
-        let all = self.attachments.values().filter(|of| of.node == *node);
-        let all = all.map(|of| (of.container.clone(), of.network.clone()));
+        let all = self.attachments.values().filter(|it| it.node == *node);
+        let all = all.map(|it| (it.container.clone(), it.network.clone()));
         for (container, network) in all.collect::<Vec<AttachmentKey>>() {
             self.detach(container, network);
         }
     }
 
-    /// Updates the index and the cursors when an object's addresses change from `before` to `now`.
-    pub(super) fn rehold(&mut self, before: &[Address], now: &[Address]) {
-        for address in before.iter().filter(|address| !now.contains(address)) {
-            if let Some(held) = self.held.0.get_mut(&address.network) {
-                held.remove(&address.ip);
-                if held.is_empty() {
-                    self.held.0.remove(&address.network);
+    /// Updates the index and the cursors when an object's addresses change from `before` to `after`.
+    pub(super) fn reindex_addresses(&mut self, before: &[Address], after: &[Address]) {
+        for address in before.iter().filter(|address| !after.contains(address)) {
+            if let Some(used) = self.used_addresses.0.get_mut(&address.network) {
+                used.remove(&address.ip);
+                if used.is_empty() {
+                    self.used_addresses.0.remove(&address.network);
                 }
             }
         }
-        for address in now {
-            let held = self.held.0.entry(address.network.clone()).or_default();
-            held.insert(address.ip);
+        for address in after {
+            let used = self
+                .used_addresses
+                .0
+                .entry(address.network.clone())
+                .or_default();
+            used.insert(address.ip);
             if !before.contains(address) && self.networks.contains_key(&address.network) {
-                let of = self.cursors.addresses.entry(address.network.clone());
-                of.or_default()[usize::from(address.ip.is_ipv6())] = Some(address.ip);
+                let it = self.cursors.addresses.entry(address.network.clone());
+                it.or_default()[usize::from(address.ip.is_ipv6())] = Some(address.ip);
             }
         }
     }

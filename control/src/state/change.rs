@@ -1,7 +1,7 @@
 //! The changes in a log entry, and how they are applied to the cluster state.
 
 use super::*;
-use crate::limits::weight;
+use crate::limits::estimated_size;
 use serde::{Deserialize, Serialize};
 
 /// One state change. Add variants only at the end, because newer versions must read existing logs.
@@ -51,13 +51,13 @@ pub enum Change {
 
 impl Change {
     /// Returns the format version needed to read this change. See [`super::VERSION`].
-    pub(crate) fn since(&self) -> u16 {
+    pub(crate) fn required_version(&self) -> u16 {
         match self {
             #[cfg(any(test, feature = "next"))]
             Self::Next(version) => *version,
-            Self::PutService(service) => version::of_service(service),
-            Self::PutRevision(revision) => version::of_task(&revision.task),
-            _ => super::FIRST,
+            Self::PutService(service) => version::for_service(service),
+            Self::PutRevision(revision) => version::for_task(&revision.task),
+            _ => super::FIRST_VERSION,
         }
     }
 }
@@ -69,8 +69,8 @@ impl State {
         assert!(index > self.version, "log entries are applied in order");
         self.version = index;
         self.time = self.time.max(at);
-        let above_first = super::needed(&changes) - super::FIRST;
-        self.above_first = self.above_first.max(above_first);
+        let offset = super::required_version(&changes) - super::FIRST_VERSION;
+        self.format_offset = self.format_offset.max(offset);
         for change in changes {
             self.apply_one(index, at, change);
         }
@@ -89,12 +89,12 @@ impl State {
             }
             Change::RemoveNode(id) => {
                 if let Some(node) = self.nodes.remove(&id) {
-                    self.rehold(&node.addresses, &[]);
+                    self.reindex_addresses(&node.addresses, &[]);
                 }
                 self.detach_all(&id);
-                self.managing.remove(&id);
+                self.managers.remove(&id);
                 self.removed.insert(id, index);
-                self.forget_first_removed();
+                self.prune_removed();
             }
             Change::PutService(mut service) => {
                 stamp(&mut service.meta, index, at);
@@ -140,13 +140,16 @@ impl State {
 
     pub(super) fn put_node(&mut self, node: Node) {
         if node.spec.role == NodeRole::Manager || node.raft_id.is_some() {
-            self.managing.insert(node.id.clone());
+            self.managers.insert(node.id.clone());
         } else {
-            self.managing.remove(&node.id);
+            self.managers.remove(&node.id);
         }
-        let now = node.addresses.clone();
+        let addresses = node.addresses.clone();
         let before = self.nodes.insert(node.id.clone(), node);
-        self.rehold(&before.map_or_else(Vec::new, |of| of.addresses), &now);
+        self.reindex_addresses(
+            &before.map_or_else(Vec::new, |old| old.addresses),
+            &addresses,
+        );
     }
 
     fn apply_to_assignment(&mut self, index: u64, at: WallTime, change: Change) {
@@ -164,42 +167,42 @@ impl State {
                 generic_resources,
                 addresses,
             } => {
-                let Some(found) = self.assignments.get_mut(&assignment) else {
+                let Some(stored) = self.assignments.get_mut(&assignment) else {
                     return;
                 };
-                if found.node.is_none() {
-                    stamp(&mut found.meta, index, at);
-                    found.node = Some(node.clone());
-                    found.generic_resources = generic_resources;
-                    found.addresses.clone_from(&addresses);
+                if stored.node.is_none() {
+                    stamp(&mut stored.meta, index, at);
+                    stored.node = Some(node.clone());
+                    stored.generic_resources = generic_resources;
+                    stored.addresses.clone_from(&addresses);
                     self.by_node.entry(node).or_default().insert(assignment);
-                    self.rehold(&[], &addresses);
+                    self.reindex_addresses(&[], &addresses);
                 }
             }
             Change::SetDesired {
                 assignment,
                 desired,
             } => {
-                if let Some(found) = self.assignments.get_mut(&assignment)
-                    && found.desired < desired
+                if let Some(stored) = self.assignments.get_mut(&assignment)
+                    && stored.desired < desired
                 {
-                    stamp(&mut found.meta, index, at);
-                    found.desired = desired;
+                    stamp(&mut stored.meta, index, at);
+                    stored.desired = desired;
                 }
             }
             Change::RemoveAssignment(id) => self.remove_assignment(&id),
             Change::ReleaseAddresses(id) => {
-                if let Some(found) = self.assignments.get_mut(&id) {
-                    stamp(&mut found.meta, index, at);
-                    let before = std::mem::take(&mut found.addresses);
-                    self.rehold(&before, &[]);
+                if let Some(stored) = self.assignments.get_mut(&id) {
+                    stamp(&mut stored.meta, index, at);
+                    let before = std::mem::take(&mut stored.addresses);
+                    self.reindex_addresses(&before, &[]);
                 }
             }
             _ => unreachable!("apply_one forwards only assignment changes"),
         }
     }
 
-    fn forget_first_removed(&mut self) {
+    fn prune_removed(&mut self) {
         while self.removed.len() > REMOVED_MAX {
             let first = self.removed.iter().min_by_key(|(_, index)| **index);
             let Some(first) = first.map(|(id, _)| id.clone()) else {
@@ -210,10 +213,11 @@ impl State {
     }
 
     pub(super) fn put_revision(&mut self, revision: Arc<Revision>) {
-        self.totals.add(weight(&revision));
+        self.totals.add(estimated_size(&revision));
         let key = (revision.service.clone(), revision.number);
         let before = self.revisions.insert(key, revision);
-        self.totals.remove(before.map_or(0, |of| weight(&of)));
+        self.totals
+            .remove(before.map_or(0, |old| estimated_size(&old)));
     }
 
     fn put_service(&mut self, service: Service) {
@@ -224,9 +228,12 @@ impl State {
         self.service_names
             .insert(service.spec.name.clone(), service.id.clone());
         let (id, revision) = (service.id.clone(), service.revision);
-        let now = service.virtual_ips.clone();
+        let addresses = service.virtual_ips.clone();
         let before = self.services.insert(id.clone(), service);
-        self.rehold(before.as_ref().map_or(&[], |of| &of.virtual_ips), &now);
+        self.reindex_addresses(
+            before.as_ref().map_or(&[], |old| &old.virtual_ips),
+            &addresses,
+        );
         if let Some(before) = before
             && before.revision != revision
         {
@@ -238,7 +245,7 @@ impl State {
         if let Some(service) = self.services.remove(id) {
             self.totals.remove_service(&service);
             self.service_names.remove(&service.spec.name);
-            self.rehold(&service.virtual_ips, &[]);
+            self.reindex_addresses(&service.virtual_ips, &[]);
             self.drop_revision_unless_used((id.clone(), service.revision));
         }
     }
@@ -256,7 +263,7 @@ impl State {
         }
         let key = (assignment.service.clone(), assignment.revision);
         *self.revision_users.entry(key).or_default() += 1;
-        self.rehold(&[], &assignment.addresses);
+        self.reindex_addresses(&[], &assignment.addresses);
         self.assignments.insert(id, assignment);
     }
 
@@ -264,10 +271,10 @@ impl State {
         let Some(assignment) = self.assignments.remove(id) else {
             return;
         };
-        self.rehold(&assignment.addresses, &[]);
-        if let Some(of_service) = self.by_service.get_mut(&assignment.service) {
-            of_service.remove(&(assignment.slot, id.clone()));
-            if of_service.is_empty() {
+        self.reindex_addresses(&assignment.addresses, &[]);
+        if let Some(ids) = self.by_service.get_mut(&assignment.service) {
+            ids.remove(&(assignment.slot, id.clone()));
+            if ids.is_empty() {
                 self.by_service.remove(&assignment.service);
             }
         }
@@ -296,7 +303,8 @@ impl State {
             .is_some_and(|service| service.revision == key.1);
         if !is_current && !self.revision_users.contains_key(&key) {
             let before = self.revisions.remove(&key);
-            self.totals.remove(before.map_or(0, |of| weight(&of)));
+            self.totals
+                .remove(before.map_or(0, |old| estimated_size(&old)));
         }
     }
 
@@ -310,7 +318,7 @@ impl State {
 
     fn remove_network(&mut self, id: &NetworkId) {
         if let Some(network) = self.networks.remove(id) {
-            self.totals.remove(weight(&network.spec));
+            self.totals.remove(estimated_size(&network.spec));
             self.network_names.remove(&network.spec.name);
             self.cursors.addresses.remove(id);
         }
@@ -320,23 +328,24 @@ impl State {
         if let Some(file) = self.files.remove(id) {
             let key = (file.kind, file.spec.name.clone());
             self.file_names.remove(&key);
-            self.totals.remove(weight(&file.spec.labels));
+            self.totals.remove(estimated_size(&file.spec.labels));
         }
     }
 
     pub(super) fn put_file(&mut self, file: StoredFile) {
         let key = (file.kind, file.spec.name.clone());
         self.file_names.insert(key, file.id.clone());
-        self.totals.add(weight(&file.spec.labels));
+        self.totals.add(estimated_size(&file.spec.labels));
         let before = self.files.insert(file.id.clone(), Arc::new(file));
         self.totals
-            .remove(before.map_or(0, |of| weight(&of.spec.labels)));
+            .remove(before.map_or(0, |old| estimated_size(&old.spec.labels)));
     }
 
     pub(super) fn index_network(&mut self, network: &Network) {
-        self.totals.add(weight(&network.spec));
+        self.totals.add(estimated_size(&network.spec));
         let before = self.networks.get(&network.id);
-        self.totals.remove(before.map_or(0, |of| weight(&of.spec)));
+        self.totals
+            .remove(before.map_or(0, |old| estimated_size(&old.spec)));
         self.network_names
             .insert(network.spec.name.clone(), network.id.clone());
     }

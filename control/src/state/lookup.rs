@@ -2,25 +2,25 @@
 //! unique id prefix.
 
 use super::*;
-use crate::refusal::Refusal;
+use crate::refusal::ApiError;
 
 impl State {
     /// Finds a service by id, name or id prefix.
     ///
     /// # Errors
     /// `service x not found`, or the prefix is ambiguous.
-    pub fn find_service(&self, argument: &str) -> Result<&Service, Refusal> {
-        if let Some(found) = self.services.get(&ServiceId::from(argument)) {
+    pub fn find_service(&self, name_or_id: &str) -> Result<&Service, ApiError> {
+        if let Some(found) = self.services.get(&ServiceId::from(name_or_id)) {
             return Ok(found);
         }
-        if let Some(found) = self.service_named(argument) {
+        if let Some(found) = self.service_named(name_or_id) {
             return Ok(found);
         }
-        let starts = self.services.range(ServiceId::from(argument)..);
-        only(
+        let candidates = self.services.range(ServiceId::from(name_or_id)..);
+        unique_by_prefix(
             "service",
-            argument,
-            starts.map(|(id, of)| (id.as_str(), of)),
+            name_or_id,
+            candidates.map(|(id, object)| (id.as_str(), object)),
         )
     }
 
@@ -28,10 +28,10 @@ impl State {
     ///
     /// # Errors
     /// `node x not found`, or the name or prefix is ambiguous.
-    pub fn find_node(&self, argument: &str, self_id: Option<&NodeId>) -> Result<&Node, Refusal> {
+    pub fn find_node(&self, name_or_id: &str, self_id: Option<&NodeId>) -> Result<&Node, ApiError> {
         let id = match self_id {
-            Some(id) if argument == "self" => id.clone(),
-            _ => NodeId::from(argument),
+            Some(id) if name_or_id == "self" => id.clone(),
+            _ => NodeId::from(name_or_id),
         };
         if let Some(found) = self.nodes.get(&id) {
             return Ok(found);
@@ -39,35 +39,39 @@ impl State {
         let mut named = self
             .nodes
             .values()
-            .filter(|node| node.spec.name == argument || node.description.hostname == argument);
+            .filter(|node| node.spec.name == name_or_id || node.description.hostname == name_or_id);
         if let Some(found) = named.next() {
-            let more = named.count();
-            return if more == 0 {
+            let others = named.count();
+            return if others == 0 {
                 Ok(found)
             } else {
-                Err(ambiguous("node", argument, more + 1))
+                Err(ambiguous("node", name_or_id, others + 1))
             };
         }
-        let starts = self.nodes.range(id..);
-        only("node", argument, starts.map(|(id, of)| (id.as_str(), of)))
+        let candidates = self.nodes.range(id..);
+        unique_by_prefix(
+            "node",
+            name_or_id,
+            candidates.map(|(id, object)| (id.as_str(), object)),
+        )
     }
 
     /// Finds a network by id, name or id prefix.
     ///
     /// # Errors
     /// `network x not found`, or the prefix is ambiguous.
-    pub fn find_network(&self, argument: &str) -> Result<&Network, Refusal> {
-        if let Some(found) = self.networks.get(&NetworkId::from(argument)) {
+    pub fn find_network(&self, name_or_id: &str) -> Result<&Network, ApiError> {
+        if let Some(found) = self.networks.get(&NetworkId::from(name_or_id)) {
             return Ok(found);
         }
-        if let Some(found) = self.network_named(argument) {
+        if let Some(found) = self.network_named(name_or_id) {
             return Ok(found);
         }
-        let starts = self.networks.range(NetworkId::from(argument)..);
-        only(
+        let candidates = self.networks.range(NetworkId::from(name_or_id)..);
+        unique_by_prefix(
             "network",
-            argument,
-            starts.map(|(id, of)| (id.as_str(), of)),
+            name_or_id,
+            candidates.map(|(id, object)| (id.as_str(), object)),
         )
     }
 
@@ -75,48 +79,48 @@ impl State {
     ///
     /// # Errors
     /// `secret x not found`, or the prefix is ambiguous.
-    pub fn find_file(&self, kind: FileKind, argument: &str) -> Result<&StoredFile, Refusal> {
+    pub fn find_file(&self, kind: FileKind, name_or_id: &str) -> Result<&StoredFile, ApiError> {
         let is_kind = |file: &&StoredFile| file.kind == kind && !file.is_login();
-        if let Some(found) = self.file(&FileId::from(argument)).filter(is_kind) {
+        if let Some(found) = self.file(&FileId::from(name_or_id)).filter(is_kind) {
             return Ok(found);
         }
-        if let Some(found) = self.file_named(kind, argument).filter(is_kind) {
+        if let Some(found) = self.file_named(kind, name_or_id).filter(is_kind) {
             return Ok(found);
         }
-        let starts = self.files.range(FileId::from(argument)..);
-        let starts = starts.map(|(id, file)| (id.as_str(), file.as_ref()));
-        let starts = starts.filter(|(_, file)| is_kind(file));
-        only(kind.noun(), argument, starts)
+        let candidates = self.files.range(FileId::from(name_or_id)..);
+        let candidates = candidates.map(|(id, file)| (id.as_str(), file.as_ref()));
+        let candidates = candidates.filter(|(_, file)| is_kind(file));
+        unique_by_prefix(kind.noun(), name_or_id, candidates)
     }
 }
 
-/// Returns the only entry whose id starts with `prefix`. `from` must yield ids in order, starting
+/// Returns the only entry whose id starts with `prefix`. `candidates` must yield ids in order, starting
 /// at `prefix`.
-fn only<'a, T>(
+fn unique_by_prefix<'a, T>(
     noun: &str,
     prefix: &str,
-    from: impl Iterator<Item = (&'a str, T)>,
-) -> Result<T, Refusal> {
+    candidates: impl Iterator<Item = (&'a str, T)>,
+) -> Result<T, ApiError> {
     if prefix.is_empty() {
         return Err(not_found(noun, prefix));
     }
-    let mut matching = from.take_while(|(id, _)| id.starts_with(prefix));
+    let mut matching = candidates.take_while(|(id, _)| id.starts_with(prefix));
     let Some((_, found)) = matching.next() else {
         return Err(not_found(noun, prefix));
     };
     match matching.count() {
         0 => Ok(found),
-        more => Err(ambiguous(noun, prefix, more + 1)),
+        others => Err(ambiguous(noun, prefix, others + 1)),
     }
 }
 
 /// Returns Docker's "not found" error for any object type.
-pub(crate) fn not_found(noun: &str, argument: &str) -> Refusal {
-    Refusal::not_found(format!("{noun} {argument} not found"))
+pub(crate) fn not_found(noun: &str, name_or_id: &str) -> ApiError {
+    ApiError::not_found(format!("{noun} {name_or_id} not found"))
 }
 
-fn ambiguous(noun: &str, argument: &str, matches: usize) -> Refusal {
-    Refusal::invalid(format!(
-        "{noun} {argument} is ambiguous ({matches} matches found)"
+fn ambiguous(noun: &str, name_or_id: &str, matches: usize) -> ApiError {
+    ApiError::invalid(format!(
+        "{noun} {name_or_id} is ambiguous ({matches} matches found)"
     ))
 }

@@ -15,11 +15,11 @@ mod version;
 
 pub use change::Change;
 pub(crate) use lookup::not_found;
-pub use version::{FIRST, VERSION};
-pub(crate) use version::{mark, needed, open};
+pub use version::{FIRST_VERSION, VERSION};
+pub(crate) use version::{add_marker, required_version, split_marker};
 
 use crate::model::*;
-use allocated::{Cursors, Held};
+use allocated::{Cursors, UsedAddresses};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use totals::Totals;
@@ -56,17 +56,17 @@ pub struct State {
     cursors: Cursors,
     /// The highest format version that any change has needed, as an offset from the first. Older
     /// versions must not read this state.
-    above_first: u16,
+    format_offset: u16,
 
     service_names: BTreeMap<String, ServiceId>,
     network_names: BTreeMap<String, NetworkId>,
     file_names: BTreeMap<(FileKind, String), FileId>,
     /// Index of the few nodes that have the manager role or a Raft id.
-    managing: BTreeSet<NodeId>,
+    managers: BTreeSet<NodeId>,
     by_service: BTreeMap<ServiceId, BTreeSet<(u64, AssignmentId)>>,
     by_node: BTreeMap<NodeId, BTreeSet<AssignmentId>>,
     revision_users: BTreeMap<RevisionKey, u32>,
-    held: Held,
+    used_addresses: UsedAddresses,
     totals: Totals,
 }
 
@@ -89,8 +89,8 @@ impl State {
         self.cluster.as_ref()
     }
     /// Returns the format version needed to read this state.
-    pub(crate) fn needs(&self) -> u16 {
-        FIRST + self.above_first
+    pub(crate) fn required_version(&self) -> u16 {
+        FIRST_VERSION + self.format_offset
     }
     /// Returns the autolock state.
     pub fn lock(&self) -> &Lock {
@@ -104,7 +104,7 @@ impl State {
     }
     /// Returns the nodes that have the manager role or are Raft members.
     pub fn nodes_managing(&self) -> impl Iterator<Item = &Node> {
-        let ids = self.managing.iter();
+        let ids = self.managers.iter();
         ids.filter_map(|id| self.nodes.get(id))
     }
     pub fn service(&self, id: &ServiceId) -> Option<&Service> {

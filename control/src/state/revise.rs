@@ -4,14 +4,14 @@ use super::*;
 
 impl State {
     /// Returns the changes that store a service, with a new revision if its task template changed.
-    pub(crate) fn revised(&self, mut service: Service) -> Vec<Change> {
+    pub(crate) fn revise_service(&self, mut service: Service) -> Vec<Change> {
         let mut changes = Vec::new();
-        let mut next = revision(&service);
-        let now = self.revision(&service.id, service.revision);
-        if now.is_none_or(|now| !makes_alike(now, &next)) {
+        let mut next = build_revision(&service);
+        let current = self.revision(&service.id, service.revision);
+        if current.is_none_or(|current| !is_equivalent(current, &next)) {
             // Choose a number above every revision that an assignment still uses.
-            let assigned = self.assignments_of(&service.id);
-            let highest = assigned.map(|assignment| assignment.revision).max();
+            let assignments = self.assignments_of(&service.id);
+            let highest = assignments.map(|assignment| assignment.revision).max();
             service.revision = highest.unwrap_or(0).max(service.revision) + 1;
             next.number = service.revision;
             changes.push(Change::PutRevision(Box::new(next)));
@@ -23,20 +23,20 @@ impl State {
 
 /// Returns true if both revisions produce the same tasks. Once tasks are on the ingress network,
 /// changes to ingress ports do not affect them, so existing connections survive.
-fn makes_alike(now: &Revision, next: &Revision) -> bool {
-    let of_task = |of: &Revision| {
-        let ports = of.ports.iter().filter(|port| !port.is_ingress());
+fn is_equivalent(current: &Revision, next: &Revision) -> bool {
+    let host_ports = |revision: &Revision| {
+        let ports = revision.ports.iter().filter(|port| !port.is_ingress());
         ports.cloned().collect::<Vec<_>>()
     };
-    let is_led_to = |of: &Revision| of.ports.iter().any(PortConfig::is_ingress);
+    let has_ingress = |revision: &Revision| revision.ports.iter().any(PortConfig::is_ingress);
     let mut next = next.clone();
-    if of_task(now) == of_task(&next) && (is_led_to(now) || !is_led_to(&next)) {
-        next.ports.clone_from(&now.ports);
+    if host_ports(current) == host_ports(&next) && (has_ingress(current) || !has_ingress(&next)) {
+        next.ports.clone_from(&current.ports);
     }
-    *now == next
+    *current == next
 }
 
-fn revision(service: &Service) -> Revision {
+fn build_revision(service: &Service) -> Revision {
     let spec = &service.spec;
     Revision {
         service: service.id.clone(),
@@ -62,18 +62,24 @@ mod tests {
             publish_mode: mode.into(),
             ..PortConfig::default()
         };
-        let of = |ports: &[PortConfig]| Revision {
+        let revision = |ports: &[PortConfig]| Revision {
             ports: ports.to_vec(),
             ..Revision::default()
         };
-        let led = of(&[port(8000, "ingress")]);
-        assert!(makes_alike(
-            &led,
-            &of(&[port(8000, "ingress"), port(8001, "ingress")])
+        let ingress = revision(&[port(8000, "ingress")]);
+        assert!(is_equivalent(
+            &ingress,
+            &revision(&[port(8000, "ingress"), port(8001, "ingress")])
         ));
-        assert!(makes_alike(&led, &of(&[])), "its place there is no harm");
-        assert!(!makes_alike(&of(&[]), &led), "it has no place there yet");
-        let host = of(&[port(8000, "ingress"), port(8002, "host")]);
-        assert!(!makes_alike(&led, &host) && !makes_alike(&host, &led));
+        assert!(
+            is_equivalent(&ingress, &revision(&[])),
+            "staying on the ingress network is harmless"
+        );
+        assert!(
+            !is_equivalent(&revision(&[]), &ingress),
+            "it is not on the ingress network yet"
+        );
+        let host = revision(&[port(8000, "ingress"), port(8002, "host")]);
+        assert!(!is_equivalent(&ingress, &host) && !is_equivalent(&host, &ingress));
     }
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// The state without its indexes, which are rebuilt on load. Add fields only at the end.
 #[derive(Serialize, Deserialize)]
-struct Tables {
+struct BaseSection {
     version: u64,
     cluster: Option<Cluster>,
     nodes: Vec<Node>,
@@ -17,30 +17,30 @@ struct Tables {
     time: WallTime,
 }
 
-/// The second snapshot section, appended after `Tables`, where older readers ignore it. Absent in
+/// The second snapshot section, appended after `BaseSection`, where older readers ignore it. Absent in
 /// older snapshots.
 #[derive(Default, Serialize, Deserialize)]
-struct Later {
+struct LockSection {
     lock: Lock,
 }
 
 /// The third snapshot section.
 #[derive(Default, Serialize, Deserialize)]
-struct Latest {
+struct NetworkSection {
     cursors: Cursors,
     attachments: Vec<Attachment>,
 }
 
 /// The fourth snapshot section.
 #[derive(Default, Serialize, Deserialize)]
-struct Newest {
+struct FileSection {
     files: Vec<Arc<StoredFile>>,
 }
 
 impl State {
     /// Serializes the state as postcard, prefixed with the format version that it needs.
     pub fn to_snapshot(&self) -> Vec<u8> {
-        let tables = Tables {
+        let base = BaseSection {
             version: self.version,
             cluster: self.cluster.clone(),
             nodes: self.nodes.values().cloned().collect(),
@@ -51,19 +51,19 @@ impl State {
             removed: self.removed.clone(),
             time: self.time,
         };
-        let later = Later {
+        let locking = LockSection {
             lock: self.lock.clone(),
         };
-        let latest = Latest {
+        let networking = NetworkSection {
             cursors: self.cursors.clone(),
             attachments: self.attachments.values().cloned().collect(),
         };
-        let newest = Newest {
+        let stored = FileSection {
             files: self.files.values().cloned().collect(),
         };
         // In-memory serialization cannot fail for types without maps of unknown length.
-        let bytes = postcard::to_allocvec(&(tables, later, latest, newest)).unwrap_or_default();
-        mark(self.needs(), bytes)
+        let bytes = postcard::to_allocvec(&(base, locking, networking, stored)).unwrap_or_default();
+        add_marker(self.required_version(), bytes)
     }
 
     /// Restores the state from a snapshot.
@@ -71,56 +71,56 @@ impl State {
     /// # Errors
     /// The bytes are corrupt, or were written in a newer format.
     pub fn from_snapshot(bytes: &[u8]) -> Result<Self, postcard::Error> {
-        let (needs, bytes) = open(bytes);
-        let (tables, rest) = postcard::take_from_bytes::<Tables>(bytes)?;
-        let (later, rest) = match rest {
-            [] => (Later::default(), rest),
-            rest => postcard::take_from_bytes::<Later>(rest)?,
+        let (format, bytes) = split_marker(bytes);
+        let (base, rest) = postcard::take_from_bytes::<BaseSection>(bytes)?;
+        let (locking, rest) = match rest {
+            [] => (LockSection::default(), rest),
+            rest => postcard::take_from_bytes::<LockSection>(rest)?,
         };
-        let (latest, rest) = match rest {
-            [] => (Latest::default(), rest),
-            rest => postcard::take_from_bytes::<Latest>(rest)?,
+        let (networking, rest) = match rest {
+            [] => (NetworkSection::default(), rest),
+            rest => postcard::take_from_bytes::<NetworkSection>(rest)?,
         };
-        let newest: Newest = match rest {
-            [] => Newest::default(),
+        let stored: FileSection = match rest {
+            [] => FileSection::default(),
             rest => postcard::from_bytes(rest)?,
         };
         let mut state = Self {
-            version: tables.version,
-            cluster: tables.cluster,
-            removed: tables.removed,
-            time: tables.time,
-            lock: later.lock,
-            above_first: needs - FIRST,
+            version: base.version,
+            cluster: base.cluster,
+            removed: base.removed,
+            time: base.time,
+            lock: locking.lock,
+            format_offset: format - FIRST_VERSION,
             ..Self::default()
         };
-        for node in tables.nodes {
+        for node in base.nodes {
             state.put_node(node);
         }
-        for service in tables.services {
+        for service in base.services {
             let name = service.spec.name.clone();
-            state.rehold(&[], &service.virtual_ips);
+            state.reindex_addresses(&[], &service.virtual_ips);
             state.totals.add_service(&service);
             state.service_names.insert(name, service.id.clone());
             state.services.insert(service.id.clone(), service);
         }
-        for revision in tables.revisions {
+        for revision in base.revisions {
             state.put_revision(revision);
         }
-        for assignment in tables.assignments {
+        for assignment in base.assignments {
             state.put_assignment(assignment);
         }
-        for network in tables.networks {
+        for network in base.networks {
             state.index_network(&network);
             state.networks.insert(network.id.clone(), network);
         }
-        for attachment in latest.attachments {
+        for attachment in networking.attachments {
             state.attach(attachment);
         }
-        for file in newest.files {
+        for file in stored.files {
             state.put_file(Arc::unwrap_or_clone(file));
         }
-        state.cursors = latest.cursors;
+        state.cursors = networking.cursors;
         Ok(state)
     }
 }
@@ -131,7 +131,9 @@ mod compat {
 
     #[test]
     fn reads_format_1() {
-        skep_compat::postcard::<(Tables, Later, Latest, Newest)>("raft-snapshot");
-        skep_compat::bytes("raft-version-mark", &mark(2, vec![7]));
+        skep_compat::postcard::<(BaseSection, LockSection, NetworkSection, FileSection)>(
+            "raft-snapshot",
+        );
+        skep_compat::bytes("raft-version-mark", &add_marker(2, vec![7]));
     }
 }

@@ -2,7 +2,7 @@
 //! depend on the number of services.
 
 use super::*;
-use crate::limits::weight;
+use crate::limits::estimated_size;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Totals {
@@ -17,19 +17,19 @@ pub(super) struct Totals {
 impl Totals {
     pub(super) fn add_service(&mut self, service: &Service) {
         self.replicas = self.replicas.wrapping_add(service.spec.mode.slots());
-        self.add(spec_weight(service));
+        self.add(spec_size(service));
         let ports = service.ports.iter();
         let ports = ports.map(|port| (port.published_port, service.id.clone()));
         self.publishers.extend(ports);
         let mut networks = service.spec.task_template.networks.iter();
-        if networks.any(|of| of.driver_opts.contains_key(ADDRESS_OPTION)) {
+        if networks.any(|network| network.driver_opts.contains_key(ADDRESS_OPTION)) {
             self.with_fixed_address.insert(service.id.clone());
         }
     }
 
     pub(super) fn remove_service(&mut self, service: &Service) {
         self.replicas = self.replicas.wrapping_sub(service.spec.mode.slots());
-        self.remove(spec_weight(service));
+        self.remove(spec_size(service));
         for port in &service.ports {
             self.publishers
                 .remove(&(port.published_port, service.id.clone()));
@@ -48,8 +48,8 @@ impl Totals {
 
 /// Returns the size of a service's current and previous specs. Excludes the status, which changes
 /// in place.
-fn spec_weight(service: &Service) -> u64 {
-    weight(&(&service.spec, &service.previous_spec))
+fn spec_size(service: &Service) -> u64 {
+    estimated_size(&(&service.spec, &service.previous_spec))
 }
 
 impl State {
@@ -65,8 +65,8 @@ impl State {
 
     /// Returns the services that publish a port number, with any protocol.
     pub(crate) fn publishers(&self, port: u32) -> impl Iterator<Item = &Service> {
-        let from = self.totals.publishers.range((port, ServiceId::default())..);
-        let ids = from.take_while(move |(number, _)| *number == port);
+        let range = self.totals.publishers.range((port, ServiceId::default())..);
+        let ids = range.take_while(move |(number, _)| *number == port);
         ids.filter_map(|(_, id)| self.services.get(id))
     }
 

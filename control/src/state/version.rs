@@ -14,54 +14,54 @@ use crate::model::{Service, TaskSpec};
 pub const VERSION: u16 = if cfg!(feature = "next") {
     3
 } else {
-    PRIVILEGES
+    PRIVILEGES_VERSION
 };
 
 /// The version of data without a marker.
-pub const FIRST: u16 = 1;
+pub const FIRST_VERSION: u16 = 1;
 
 /// The version that added AppArmor options and Windows credential specs to services.
-const PRIVILEGES: u16 = 2;
+const PRIVILEGES_VERSION: u16 = 2;
 
 /// The version marker. No postcard varint begins like this, and version 1 entries and snapshots
 /// both begin with a varint.
-const MARK: [u8; 10] = [0xff; 10];
+const MARKER: [u8; 10] = [0xff; 10];
 
 /// Returns the highest version that any of the changes needs.
-pub(crate) fn needed(changes: &[Change]) -> u16 {
-    let all = changes.iter().map(Change::since);
-    all.fold(FIRST, u16::max)
+pub(crate) fn required_version(changes: &[Change]) -> u16 {
+    let versions = changes.iter().map(Change::required_version);
+    versions.fold(FIRST_VERSION, u16::max)
 }
 
 /// Returns the version that a service's current and previous specs need.
-pub(super) fn of_service(service: &Service) -> u16 {
+pub(super) fn for_service(service: &Service) -> u16 {
     let specs = service.previous_spec.iter().chain([&service.spec]);
-    let all = specs.map(|spec| of_task(&spec.task_template));
-    all.fold(FIRST, u16::max)
+    let versions = specs.map(|spec| for_task(&spec.task_template));
+    versions.fold(FIRST_VERSION, u16::max)
 }
 
 /// Returns the version that a task spec needs.
-pub(super) fn of_task(task: &TaskSpec) -> u16 {
+pub(super) fn for_task(task: &TaskSpec) -> u16 {
     match &task.container_spec.privileges {
-        Some(privileges) if !privileges.is_of_first() => PRIVILEGES,
-        _ => FIRST,
+        Some(privileges) if !privileges.fits_log_v1() => PRIVILEGES_VERSION,
+        _ => FIRST_VERSION,
     }
 }
 
 /// Prefixes `bytes` with the marker and version, unless it is the first version.
-pub(crate) fn mark(version: u16, bytes: Vec<u8>) -> Vec<u8> {
+pub(crate) fn add_marker(version: u16, bytes: Vec<u8>) -> Vec<u8> {
     match version {
-        ..=FIRST => bytes,
-        _ => [&MARK[..], &version.to_le_bytes(), &bytes].concat(),
+        ..=FIRST_VERSION => bytes,
+        _ => [&MARKER[..], &version.to_le_bytes(), &bytes].concat(),
     }
 }
 
 /// Splits `bytes` into the version and the payload.
-pub(crate) fn open(bytes: &[u8]) -> (u16, &[u8]) {
-    let marked = bytes.strip_prefix(&MARK);
+pub(crate) fn split_marker(bytes: &[u8]) -> (u16, &[u8]) {
+    let marked = bytes.strip_prefix(&MARKER);
     match marked.and_then(<[u8]>::split_first_chunk) {
-        Some((version, rest)) => (u16::from_le_bytes(*version).max(FIRST), rest),
-        None => (FIRST, bytes),
+        Some((version, rest)) => (u16::from_le_bytes(*version).max(FIRST_VERSION), rest),
+        None => (FIRST_VERSION, bytes),
     }
 }
 
@@ -75,12 +75,12 @@ mod tests {
     fn version_1_has_no_marker_and_cannot_decode_marked_data() {
         let entry = (WallTime(7), Vec::<Change>::new());
         let bytes = postcard::to_allocvec(&entry).unwrap();
-        assert_eq!(mark(FIRST, bytes.clone()), bytes);
-        assert_eq!(open(&bytes), (FIRST, &bytes[..]));
-        let later = mark(3, bytes.clone());
-        assert_eq!(open(&later), (3, &bytes[..]));
-        assert!(postcard::from_bytes::<(WallTime, Vec<Change>)>(&later).is_err());
-        assert!(postcard::from_bytes::<u64>(&later).is_err());
+        assert_eq!(add_marker(FIRST_VERSION, bytes.clone()), bytes);
+        assert_eq!(split_marker(&bytes), (FIRST_VERSION, &bytes[..]));
+        let marked = add_marker(3, bytes.clone());
+        assert_eq!(split_marker(&marked), (3, &bytes[..]));
+        assert!(postcard::from_bytes::<(WallTime, Vec<Change>)>(&marked).is_err());
+        assert!(postcard::from_bytes::<u64>(&marked).is_err());
     }
 
     #[test]
@@ -100,18 +100,18 @@ mod tests {
                 previous_spec,
                 ..Service::default()
             };
-            State::default().revised(service)
+            State::default().revise_service(service)
         };
         let plain = changes(spec(None), Some(spec(None)));
-        assert_eq!(needed(&plain), FIRST);
-        let more = spec(Some(AppArmorOpts::default()));
-        let before = changes(spec(None), Some(more.clone()));
-        assert_eq!(needed(&before), PRIVILEGES);
+        assert_eq!(required_version(&plain), FIRST_VERSION);
+        let extended = spec(Some(AppArmorOpts::default()));
+        let before = changes(spec(None), Some(extended.clone()));
+        assert_eq!(required_version(&before), PRIVILEGES_VERSION);
 
         let mut state = State::default();
-        state.apply(1, WallTime(1), changes(more, None));
+        state.apply(1, WallTime(1), changes(extended, None));
         let snapshot = state.to_snapshot();
-        assert_eq!(open(&snapshot).0, PRIVILEGES);
+        assert_eq!(split_marker(&snapshot).0, PRIVILEGES_VERSION);
         assert_eq!(State::from_snapshot(&snapshot), Ok(state));
     }
 }

@@ -6,31 +6,31 @@ impl View<'_> {
     /// Returns all tasks, with the newest attempt of each slot first.
     pub fn tasks(&self) -> Vec<Task> {
         let mut tasks = self.newest_first(self.state.assignments());
-        tasks.extend(self.pending.keys().flat_map(|id| self.unplaced(id)));
+        tasks.extend(self.pending.keys().flat_map(|id| self.unplaced_tasks(id)));
         tasks
     }
     /// Returns the tasks of one service.
     pub fn tasks_of(&self, service: &ServiceId) -> Vec<Task> {
         let mut tasks = self.newest_first(self.state.assignments_of(service));
-        tasks.extend(self.unplaced(service));
+        tasks.extend(self.unplaced_tasks(service));
         tasks
     }
     /// Finds a task by full id or unique id prefix. Tasks cannot be looked up by name.
     ///
     /// # Errors
     /// `task x not found`, or the prefix is ambiguous.
-    pub fn find_task(&self, argument: &str) -> Result<Task, Refusal> {
+    pub fn find_task(&self, id_prefix: &str) -> Result<Task, ApiError> {
         let mut matching = self
             .tasks()
             .into_iter()
-            .filter(|task| task.id.as_str().starts_with(argument) && !argument.is_empty());
+            .filter(|task| task.id.as_str().starts_with(id_prefix) && !id_prefix.is_empty());
         match (matching.next(), matching.count()) {
             (Some(task), 0) => Ok(task),
-            (Some(_), more) => Err(Refusal::invalid(format!(
-                "task {argument} is ambiguous ({} matches found)",
+            (Some(_), more) => Err(ApiError::invalid(format!(
+                "task {id_prefix} is ambiguous ({} matches found)",
                 more + 1
             ))),
-            (None, _) => Err(crate::state::not_found("task", argument)),
+            (None, _) => Err(crate::state::not_found("task", id_prefix)),
         }
     }
 
@@ -42,32 +42,34 @@ impl View<'_> {
             if service.job.is_some() && assignment.revision != service.revision {
                 continue;
             }
-            let seen = self.seen.get(&assignment.id);
-            let has_completed = seen.is_some_and(|seen| seen.state() == TaskState::Complete);
+            let observed = self.observed.get(&assignment.id);
+            let has_completed =
+                observed.is_some_and(|observed| observed.state() == TaskState::Complete);
             if service.job.is_some() && (has_completed || assignment.desired == TaskState::Complete)
             {
                 counts.completed += 1;
                 continue;
             }
-            if !assignment.is_live() || self.is_lost(assignment) {
+            if !assignment.is_live() || self.is_on_down_node(assignment) {
                 continue;
             }
             // As in Docker, a task that will not be restarted does not count as desired.
-            if !seen.is_some_and(|seen| seen.is_exhausted) {
+            if !observed.is_some_and(|observed| observed.is_exhausted) {
                 live += 1;
             }
-            if seen.is_some_and(Seen::is_running) {
+            if observed.is_some_and(Observed::is_running) {
                 counts.running += 1;
             }
         }
         counts.desired = match &service.spec.mode {
             mode if mode.is_global() => {
                 let unplaced = self.pending.get(&service.id);
-                let nodes = unplaced.iter().flat_map(|of| of.nodes.keys());
+                let nodes = unplaced.iter().flat_map(|it| it.nodes.keys());
                 // Exclude nodes that still run an older task, which is already counted.
-                let is_its = |of: &Assignment| of.is_live() && of.service == service.id;
-                let bare = nodes.filter(|node| !self.state.assignments_on(node).any(is_its));
-                live + bare.count() as u64
+                let is_own_task = |it: &Assignment| it.is_live() && it.service == service.id;
+                let without_task =
+                    nodes.filter(|node| !self.state.assignments_on(node).any(is_own_task));
+                live + without_task.count() as u64
             }
             mode => mode.replicas(),
         };
@@ -75,13 +77,13 @@ impl View<'_> {
     }
 
     /// Returns true if the assignment's node is down.
-    fn is_lost(&self, assignment: &Assignment) -> bool {
+    fn is_on_down_node(&self, assignment: &Assignment) -> bool {
         let node = assignment.node.as_ref();
-        node.is_some_and(|id| self.reach.is_down(id))
+        node.is_some_and(|id| self.liveness.is_down(id))
     }
 
     /// Returns a pending task for each node on which a global service should run but cannot.
-    fn unplaced(&self, service: &ServiceId) -> Vec<Task> {
+    fn unplaced_tasks(&self, service: &ServiceId) -> Vec<Task> {
         let (Some(unplaced), Some(service)) =
             (self.pending.get(service), self.state.service(service))
         else {
@@ -89,7 +91,7 @@ impl View<'_> {
         };
         let revision = self.state.revision(&service.id, service.revision);
         let revision = revision.cloned().unwrap_or_default();
-        let tasks = unplaced.nodes.iter().map(|(node, why)| {
+        let tasks = unplaced.nodes.iter().map(|(node, reason)| {
             let assignment = Assignment {
                 id: AssignmentId::wanted(&service.id, node),
                 meta: service.meta.clone(),
@@ -99,9 +101,9 @@ impl View<'_> {
                 desired: TaskState::Running,
                 ..Assignment::default()
             };
-            let status = waits(&assignment, why.clone());
+            let status = pending_status(&assignment, reason.clone());
             let id = TaskId::of(&assignment.id, 1);
-            task(&assignment, &revision, (id, 1), status)
+            build_task(&assignment, &revision, (id, 1), status)
         });
         tasks.collect()
     }
@@ -109,58 +111,58 @@ impl View<'_> {
     fn newest_first<'b>(&self, assignments: impl Iterator<Item = &'b Assignment>) -> Vec<Task> {
         let mut ordered: Vec<&Assignment> = assignments.collect();
         // Order by log index, because wall clocks can jump.
-        ordered.sort_by_cached_key(|of| {
-            let node = of.node.clone().filter(|_| of.slot == 0);
-            (of.service.clone(), of.slot, node, Reverse(of.born))
+        ordered.sort_by_cached_key(|it| {
+            let node = it.node.clone().filter(|_| it.slot == 0);
+            (it.service.clone(), it.slot, node, Reverse(it.born))
         });
-        let of_slots = ordered.into_iter();
-        let tasks = of_slots.flat_map(|assignment| self.attempts(assignment).into_iter().rev());
+        let sorted = ordered.into_iter();
+        let tasks = sorted.flat_map(|assignment| self.attempt_tasks(assignment).into_iter().rev());
         let mut tasks: Vec<Task> = tasks.collect();
-        age(&mut tasks);
+        clamp_created_at(&mut tasks);
         tasks
     }
 
     /// Returns the attempts of one assignment as tasks, oldest first.
-    fn attempts(&self, assignment: &Assignment) -> Vec<Task> {
+    fn attempt_tasks(&self, assignment: &Assignment) -> Vec<Task> {
         let revision = self
             .state
             .revision(&assignment.service, assignment.revision)
             .cloned()
             .unwrap_or_default();
-        let seen = self.seen.get(&assignment.id);
-        let attempts = seen.map_or(&[][..], |seen| &seen.attempts);
+        let observed = self.observed.get(&assignment.id);
+        let attempts = observed.map_or(&[][..], |observed| &observed.attempts);
         if attempts.is_empty() {
             if !assignment.is_live() {
                 // It never started, or all its attempts have been removed.
                 return Vec::new();
             }
-            let status = self.unseen(assignment);
+            let status = self.unreported_status(assignment);
             let id = TaskId::of(&assignment.id, 1);
-            return vec![task(assignment, &revision, (id, 1), status)];
+            return vec![build_task(assignment, &revision, (id, 1), status)];
         }
         let last = attempts.len() - 1;
-        let is_lost = assignment.is_live() && self.is_lost(assignment);
+        let is_lost = assignment.is_live() && self.is_on_down_node(assignment);
         let tasks = attempts.iter().enumerate().map(|(index, attempt)| {
             let mut status = attempt.status.clone();
             if is_lost && index == last && !status.state.is_terminal() {
                 // Show the same status as a leader would that has no report of the task.
                 let container = status.container;
-                status = self.unseen(assignment);
+                status = self.unreported_status(assignment);
                 status.container = container;
             }
-            let which = (attempt.task.clone(), attempt.number);
-            let mut task = task(assignment, &revision, which, status);
+            let key = (attempt.task.clone(), attempt.number);
+            let mut task = build_task(assignment, &revision, key, status);
             task.meta.created_at = attempt.created_at;
             task.meta.updated_at = attempt.status.timestamp;
             if !attempt.addresses.is_empty() {
                 task.addresses.clone_from(&attempt.addresses);
             }
-            let is_over = attempt.status.state.is_terminal();
+            let has_ended = attempt.status.state.is_terminal();
             let has_completed =
                 revision.job.is_some() && attempt.status.state == TaskState::Complete;
             if assignment.desired <= TaskState::Complete
                 && !has_completed
-                && (index < last || is_over)
+                && (index < last || has_ended)
             {
                 task.desired = TaskState::Shutdown;
             }
@@ -170,48 +172,48 @@ impl View<'_> {
     }
 
     /// Returns why there is no status from a task's node. Kept short, because clients truncate it.
-    fn missing(&self, id: &NodeId) -> String {
+    fn no_status_reason(&self, id: &NodeId) -> String {
         let node = self.state.node(id);
         let name = node.map_or("", |node| node.description.hostname.as_str());
         let name = if name.is_empty() { id.as_str() } else { name };
-        if self.reach.is_down(id) {
+        if self.liveness.is_down(id) {
             format!("waits for {name}, which is down")
-        } else if self.reach.is_silent(id) {
-            format!("node {name}: {}", self.reach.message(id))
+        } else if self.liveness.is_silent(id) {
+            format!("node {name}: {}", self.liveness.message(id))
         } else {
             String::new()
         }
     }
 
     /// Returns the status of an assignment that no node has accepted yet, or whose node is down.
-    fn unseen(&self, assignment: &Assignment) -> TaskStatus {
+    fn unreported_status(&self, assignment: &Assignment) -> TaskStatus {
         if let Some(node) = &assignment.node {
             return TaskStatus {
                 state: TaskState::Assigned,
                 timestamp: assignment.meta.updated_at,
                 message: "scheduler assigned task to node".to_owned(),
-                err: self.missing(node),
+                err: self.no_status_reason(node),
                 ..TaskStatus::default()
             };
         }
         let unplaced = self.pending.get(&assignment.service);
-        let why = unplaced.and_then(|of| of.assignments.get(&assignment.id));
-        waits(assignment, why.cloned().unwrap_or_default())
+        let reason = unplaced.and_then(|it| it.assignments.get(&assignment.id));
+        pending_status(assignment, reason.cloned().unwrap_or_default())
     }
 }
 
 /// Returns the status of a task that has no node, or does not fit on its only possible node.
-fn waits(assignment: &Assignment, why: String) -> TaskStatus {
+fn pending_status(assignment: &Assignment, reason: String) -> TaskStatus {
     TaskStatus {
         state: TaskState::Pending,
         timestamp: assignment.meta.updated_at,
         message: "pending task scheduling".to_owned(),
-        err: why,
+        err: reason,
         ..TaskStatus::default()
     }
 }
 
-fn task(
+fn build_task(
     assignment: &Assignment,
     revision: &Arc<Revision>,
     (id, attempt): (TaskId, u32),
@@ -241,7 +243,7 @@ fn task(
 /// Caps each task's creation time at that of its successor. Clients sort a slot's tasks by creation
 /// time, and a returning node may restart a task that has been replaced. The replacement must still
 /// sort as the newest.
-fn age(tasks: &mut [Task]) {
+fn clamp_created_at(tasks: &mut [Task]) {
     for index in 1..tasks.len() {
         let (newer, older) = tasks.split_at_mut(index);
         let (newer, older) = (&newer[index - 1], &mut older[0]);
@@ -259,22 +261,22 @@ mod tests {
 
     #[test]
     fn a_restarted_old_task_never_sorts_newer_than_its_successor() {
-        let made = |(slot, at)| {
+        let make = |(slot, at)| {
             let meta = Meta {
                 created_at: WallTime(at),
                 ..Meta::default()
             };
-            let of = Assignment {
+            let it = Assignment {
                 slot,
                 meta,
                 ..Assignment::default()
             };
             let id = (TaskId::default(), 1);
-            task(&of, &Arc::default(), id, TaskStatus::default())
+            build_task(&it, &Arc::default(), id, TaskStatus::default())
         };
-        let mut tasks = [(1, 5), (1, 7), (1, 3), (2, 9)].map(made);
-        age(&mut tasks);
-        let times = tasks.map(|of| of.meta.created_at.0);
+        let mut tasks = [(1, 5), (1, 7), (1, 3), (2, 9)].map(make);
+        clamp_created_at(&mut tasks);
+        let times = tasks.map(|it| it.meta.created_at.0);
         assert_eq!(times, [5, 5, 3, 9]);
     }
 }

@@ -7,18 +7,18 @@
 use super::*;
 
 /// How long a restarted agent waits for the leader's first response, in ms.
-const FIRST_ANSWER_MS: u64 = 2_000;
+const FIRST_RESPONSE_MS: u64 = 2_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Fence {
     /// When the lease expires. `None` if the leader has not responded yet.
-    until: Option<Millis>,
+    expires_at: Option<Millis>,
     /// When the last renewal request was sent.
-    asked: Option<Millis>,
+    requested_at: Option<Millis>,
     pub(super) is_isolated: bool,
     /// No leader has responded since the agent started. Running tasks may continue for
-    /// `FIRST_ANSWER_MS`, and none may start.
-    pub(super) is_barred: bool,
+    /// `FIRST_RESPONSE_MS`, and none may start.
+    pub(super) is_start_blocked: bool,
 }
 
 impl Worker {
@@ -29,7 +29,7 @@ impl Worker {
     pub fn renews(&mut self, now: Millis) -> bool {
         let is_due = self.renewal_due().is_some_and(|due| due <= now);
         if is_due {
-            self.fence.asked = Some(now);
+            self.fence.requested_at = Some(now);
         }
         is_due
     }
@@ -37,52 +37,55 @@ impl Worker {
     /// Makes a renewal due before the agent exits, so that the lease lasts until the next agent
     /// starts.
     pub fn renew_before_end(&mut self) {
-        self.fence.asked = None;
+        self.fence.requested_at = None;
     }
 
     /// Renews the lease after a leader with quorum responded to the request sent at `sent`. The
     /// leader confirms its own lease.
     pub fn confirmed(&mut self, at: Moment, sent: Millis) {
         let until = sent.plus(FENCE_LEASE_MS);
-        self.fence.until = self.fence.until.max(Some(until));
-        let was_barred = std::mem::take(&mut self.fence.is_barred);
-        self.keep_fence(at, was_barred);
+        self.fence.expires_at = self.fence.expires_at.max(Some(until));
+        let was_blocked = std::mem::take(&mut self.fence.is_start_blocked);
+        self.enforce_fence(at, was_blocked);
     }
 
     /// Returns the lease's expiry if there are fenced tasks. Only a lease confirmed by a leader
     /// counts.
     pub fn lease(&self) -> Option<Millis> {
         let has_fenced = self.runs.values().any(Run::needs_lease);
-        let until = self.fence.until.filter(|_| !self.fence.is_barred);
+        let until = self
+            .fence
+            .expires_at
+            .filter(|_| !self.fence.is_start_blocked);
         until.filter(|_| has_fenced)
     }
 
-    /// Gives already running tasks only `FIRST_ANSWER_MS` at startup, because the agent's downtime
+    /// Gives already running tasks only `FIRST_RESPONSE_MS` at startup, because the agent's downtime
     /// is unknown.
-    pub(super) fn begin_fence(&mut self, at: Moment) {
-        self.fence.until = Some(at.now.plus(FIRST_ANSWER_MS));
-        self.fence.is_barred = true;
+    pub(super) fn init_fence(&mut self, at: Moment) {
+        self.fence.expires_at = Some(at.now.plus(FIRST_RESPONSE_MS));
+        self.fence.is_start_blocked = true;
     }
 
     /// Returns true if fenced tasks may not start: the leader has not responded yet, or an
     /// untracked container may still be running.
-    pub(super) fn is_barred(&self) -> bool {
-        self.fence.is_barred || !self.strays.is_empty()
+    pub(super) fn is_start_blocked(&self) -> bool {
+        self.fence.is_start_blocked || !self.strays.is_empty()
     }
 
-    /// Stops or releases the fenced tasks when the lease expires or is regained. `is_news` forces
-    /// an update after another change, such as to `is_barred`.
-    pub(super) fn keep_fence(&mut self, at: Moment, is_news: bool) {
-        let is_isolated = self.fence.until.is_none_or(|until| until <= at.now);
-        if is_isolated == self.fence.is_isolated && !is_news {
+    /// Stops or releases the fenced tasks when the lease expires or is regained. `force` forces
+    /// an update after another change, such as to `is_blocked`.
+    pub(super) fn enforce_fence(&mut self, at: Moment, force: bool) {
+        let is_isolated = self.fence.expires_at.is_none_or(|until| until <= at.now);
+        if is_isolated == self.fence.is_isolated && !force {
             return;
         }
         self.fence.is_isolated = is_isolated;
-        let is_barred = self.is_barred();
+        let is_blocked = self.is_start_blocked();
         let fenced = self.runs.iter_mut().filter(|(_, run)| run.is_fenced());
         let ids: Vec<AssignmentId> = fenced
             .map(|(id, run)| {
-                run.isolate(is_isolated, is_barred);
+                run.set_fence_state(is_isolated, is_blocked);
                 id.clone()
             })
             .collect();
@@ -94,14 +97,16 @@ impl Worker {
     /// Returns the time of the next renewal or of the lease's expiry, whichever is earlier.
     pub(super) fn fence_due(&self) -> Option<Millis> {
         let renewal = self.renewal_due()?;
-        let over = self.fence.until.filter(|_| !self.fence.is_isolated);
-        over.into_iter().chain([renewal]).min()
+        let expiry = self.fence.expires_at.filter(|_| !self.fence.is_isolated);
+        expiry.into_iter().chain([renewal]).min()
     }
 
     fn renewal_due(&self) -> Option<Millis> {
         let has_fenced = self.runs.values().any(Run::needs_lease);
-        let asked = self.fence.asked;
-        has_fenced.then(|| asked.map_or(Millis(0), |asked| asked.plus(FENCE_RENEW_MS)))
+        let requested_at = self.fence.requested_at;
+        has_fenced.then(|| {
+            requested_at.map_or(Millis(0), |requested_at| requested_at.plus(FENCE_RENEW_MS))
+        })
     }
 }
 
@@ -118,11 +123,11 @@ mod tests {
 
     fn worker(at: Moment) -> Worker {
         let mut worker = Worker::recover(at, Vec::new());
-        let mut assigned = Assigned {
+        let mut assigned = NodeAssignment {
             id: "a".into(),
             slot: 1,
             desired: TaskState::Running,
-            ..Assigned::default()
+            ..NodeAssignment::default()
         };
         assigned.task.container_spec.stop_grace_period = Some(60 * SECOND);
         let labels = &mut assigned.service_labels;
@@ -171,7 +176,7 @@ mod tests {
 
     #[test]
     fn a_prepared_fenced_task_waits_for_the_leaders_first_response() {
-        // This is within `FIRST_ANSWER_MS`, which covers only tasks that are already running.
+        // This is within `FIRST_RESPONSE_MS`, which covers only tasks that are already running.
         let mut worker = worker(moment(0));
         assert!(worker.renews(Millis(0)));
         prepare(&mut worker, moment(100), 1);
@@ -189,7 +194,7 @@ mod tests {
         worker.confirmed(at, Millis(0));
         assert_eq!(steps(&mut worker), [Step::Remove { task: task(7) }]);
         start(&mut worker, at, 7);
-        assert_eq!(steps(&mut worker), [], "it is told to go once");
+        assert_eq!(steps(&mut worker), [], "it is removed only once");
         worker.observe(at, Observation::Removed { task: task(7) });
         assert_eq!(steps(&mut worker), [Step::Start { task: task(1) }]);
     }
@@ -210,53 +215,57 @@ mod tests {
         assert_eq!(steps(&mut worker), [Step::Start { task: task(1) }]);
         start(&mut worker, moment(2_300), 1);
         // The leader stops responding.
-        let over = FENCE_RENEW_MS + FENCE_LEASE_MS;
+        let expiry = FENCE_RENEW_MS + FENCE_LEASE_MS;
         let mut now = moment(2_300);
-        while now.now.0 < over {
+        while now.now.0 < expiry {
             assert_eq!(steps(&mut worker), []);
             worker.renews(now.now);
             now = moment(worker.due().unwrap().0);
             worker.wake(now);
         }
-        assert_eq!(now.now, Millis(over), "not a moment later");
-        let wanted = Step::Stop {
+        assert_eq!(now.now, Millis(expiry), "not a moment later");
+        let expected = Step::Stop {
             task: task(1),
             grace_ms: FENCE_GRACE_MS,
         };
-        assert_eq!(steps(&mut worker), [wanted]);
+        assert_eq!(steps(&mut worker), [expected]);
         let exited = Observation::Exited {
             task: task(1),
             code: 137,
             oom: false,
             message: String::new(),
         };
-        worker.observe(moment(over + 500), exited);
+        worker.observe(moment(expiry + 500), exited);
         // The task is prepared again and waits for the leader. The stop is not a failure.
-        prepare(&mut worker, moment(over + 600), 2);
+        prepare(&mut worker, moment(expiry + 600), 2);
         assert_eq!(steps(&mut worker), []);
-        let seen = worker.seen(&"a".into()).unwrap();
-        assert_eq!(seen.attempts[0].status.state, TaskState::Shutdown);
-        assert!(!seen.is_exhausted);
-        worker.confirmed(moment(over + 900), Millis(over + 800));
+        let observed = worker.seen(&"a".into()).unwrap();
+        assert_eq!(observed.attempts[0].status.state, TaskState::Shutdown);
+        assert!(!observed.is_exhausted);
+        worker.confirmed(moment(expiry + 900), Millis(expiry + 800));
         assert_eq!(steps(&mut worker), [Step::Start { task: task(2) }]);
     }
 
     #[test]
     fn lease_is_reported_from_confirmation_until_the_task_exits() {
         let mut worker = worker(moment(0));
-        assert_eq!(worker.lease(), None, "the time to ask is no lease");
+        assert_eq!(
+            worker.lease(),
+            None,
+            "the startup grace period is not a lease"
+        );
         prepare(&mut worker, moment(100), 1);
         worker.confirmed(moment(200), Millis(100));
         let lease = Some(Millis(100 + FENCE_LEASE_MS));
         assert_eq!(worker.lease(), lease);
         start(&mut worker, moment(300), 1);
-        let nothing = AssignmentSet {
+        let empty = AssignmentSet {
             node: "n".into(),
             generation: 2,
             history_limit: 5,
             assignments: Vec::new(),
         };
-        worker.assign(moment(400), nothing);
+        worker.assign(moment(400), empty);
         assert_eq!(worker.lease(), lease, "it has a minute to stop");
         let exited = Observation::Exited {
             task: task(1),

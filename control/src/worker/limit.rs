@@ -4,36 +4,36 @@ use crate::model::*;
 use crate::units;
 
 /// Error text for a task that did not start in time.
-pub(super) const TOO_SLOW: &str = "not up within its skep.start-timeout";
+pub(super) const START_TIMEOUT_ERROR: &str = "not up within its skep.start-timeout";
 
 /// Counts the time that an attempt spends preparing and starting. Time spent waiting in `Ready` is
 /// excluded.
 #[derive(Debug, Default)]
-pub(super) struct StartLimit {
+pub(super) struct StartTimer {
     /// `None` if there is no limit.
-    most_ms: Option<u64>,
+    limit_ms: Option<u64>,
     spent_ms: u64,
     busy_since: Option<Millis>,
 }
 
-impl StartLimit {
-    pub(super) fn of(labels: &Labels) -> Self {
-        let limit = labels.get(START_TIMEOUT_LABEL);
+impl StartTimer {
+    pub(super) fn from_labels(labels: &Labels) -> Self {
+        let label = labels.get(START_TIMEOUT_LABEL);
         // Invalid durations were rejected on submission.
-        let nanos = limit.and_then(|text| units::parse_duration(text).ok());
+        let nanos = label.and_then(|text| units::parse_duration(text).ok());
         Self {
-            most_ms: nanos.map(|nanos| Millis(0).plus_nanos(nanos).0),
+            limit_ms: nanos.map(|nanos| Millis(0).plus_nanos(nanos).0),
             ..Self::default()
         }
     }
 
     /// Resets the timer for a new attempt.
-    pub(super) fn begin(&mut self) {
+    pub(super) fn reset(&mut self) {
         (self.spent_ms, self.busy_since) = (0, None);
     }
 
     /// Starts or pauses the timer according to the attempt's new state.
-    pub(super) fn note(&mut self, now: Millis, state: TaskState) {
+    pub(super) fn on_state(&mut self, now: Millis, state: TaskState) {
         if matches!(state, TaskState::Preparing | TaskState::Starting) {
             self.busy_since.get_or_insert(now);
         } else if let Some(since) = self.busy_since.take() {
@@ -42,13 +42,13 @@ impl StartLimit {
     }
 
     /// Returns when the limit expires, if the timer is running.
-    pub(super) fn due(&self) -> Option<Millis> {
-        let left = self.most_ms?.saturating_sub(self.spent_ms);
+    pub(super) fn deadline(&self) -> Option<Millis> {
+        let left = self.limit_ms?.saturating_sub(self.spent_ms);
         self.busy_since.map(|since| since.plus(left))
     }
 
-    pub(super) fn is_over(&self, now: Millis) -> bool {
-        self.due().is_some_and(|due| due <= now)
+    pub(super) fn is_expired(&self, now: Millis) -> bool {
+        self.deadline().is_some_and(|due| due <= now)
     }
 }
 
@@ -59,18 +59,18 @@ mod tests {
     #[test]
     fn only_preparing_and_starting_count_toward_the_limit() {
         let labels = Labels::from([(START_TIMEOUT_LABEL.into(), "10s".into())]);
-        let mut limit = StartLimit::of(&labels);
-        assert_eq!(limit.due(), None);
-        limit.note(Millis(1_000), TaskState::Preparing);
-        assert_eq!(limit.due(), Some(Millis(11_000)));
-        limit.note(Millis(7_000), TaskState::Ready);
-        assert!(!limit.is_over(Millis(100_000)));
-        limit.note(Millis(50_000), TaskState::Starting);
-        assert!(!limit.is_over(Millis(53_999)) && limit.is_over(Millis(54_000)));
-        limit.note(Millis(53_000), TaskState::Running);
-        assert_eq!(limit.due(), None);
-        let mut none = StartLimit::of(&Labels::new());
-        none.note(Millis(1), TaskState::Preparing);
-        assert_eq!(none.due(), None);
+        let mut timer = StartTimer::from_labels(&labels);
+        assert_eq!(timer.deadline(), None);
+        timer.on_state(Millis(1_000), TaskState::Preparing);
+        assert_eq!(timer.deadline(), Some(Millis(11_000)));
+        timer.on_state(Millis(7_000), TaskState::Ready);
+        assert!(!timer.is_expired(Millis(100_000)));
+        timer.on_state(Millis(50_000), TaskState::Starting);
+        assert!(!timer.is_expired(Millis(53_999)) && timer.is_expired(Millis(54_000)));
+        timer.on_state(Millis(53_000), TaskState::Running);
+        assert_eq!(timer.deadline(), None);
+        let mut none = StartTimer::from_labels(&Labels::new());
+        none.on_state(Millis(1), TaskState::Preparing);
+        assert_eq!(none.deadline(), None);
     }
 }

@@ -6,15 +6,15 @@ use crate::model::*;
 use std::collections::BTreeMap;
 
 /// Docker's initial restart delay. Doubles with each restart.
-const PAUSE_MS_MIN: u64 = 100;
+const DELAY_MS_MIN: u64 = 100;
 /// Docker's maximum restart delay.
-const PAUSE_MS_MAX: u64 = 60_000;
+const DELAY_MS_MAX: u64 = 60_000;
 /// After a container has run this long, the delay resets to the minimum, as in Docker.
-const STEADY_MS: u64 = 10_000;
+const RESET_AFTER_MS: u64 = 10_000;
 
 /// The action to take after a container has exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LocalVerdict {
+pub enum RestartDecision {
     Leave,
     RestartIn { millis: u64 },
 }
@@ -37,8 +37,8 @@ pub struct LocalExit<'a> {
 }
 
 /// Applies Docker's restart rules to one exit.
-pub fn decide_local(exit: LocalExit<'_>) -> LocalVerdict {
-    let wanted = match exit.policy.name.as_str() {
+pub fn decide_restart(exit: LocalExit<'_>) -> RestartDecision {
+    let restarts = match exit.policy.name.as_str() {
         // A manual stop lasts until the agent restarts.
         "always" => exit.at_boot || !exit.by_user,
         "unless-stopped" => !exit.by_user,
@@ -48,44 +48,44 @@ pub fn decide_local(exit: LocalExit<'_>) -> LocalVerdict {
         }
         _ => false,
     };
-    if !wanted {
-        return LocalVerdict::Leave;
+    if !restarts {
+        return RestartDecision::Leave;
     }
     let millis = match exit.pause_ms {
         _ if exit.at_boot => 0,
-        0 => PAUSE_MS_MIN,
-        _ if exit.up_ms >= STEADY_MS => PAUSE_MS_MIN,
-        last => last.saturating_mul(2).min(PAUSE_MS_MAX),
+        0 => DELAY_MS_MIN,
+        _ if exit.up_ms >= RESET_AFTER_MS => DELAY_MS_MIN,
+        last => last.saturating_mul(2).min(DELAY_MS_MAX),
     };
-    LocalVerdict::RestartIn { millis }
+    RestartDecision::RestartIn { millis }
 }
 
 /// The restart state of one container.
 #[derive(Clone, Debug, Default)]
-struct Local {
+struct RestartState {
     up_since: Option<Millis>,
     restarts: u32,
-    pause_ms: u64,
+    delay_ms: u64,
     due: Option<Millis>,
 }
 
 /// The restart state of all standalone containers. An entry is dropped when a user starts or stops
 /// the container, and the number of containers bounds the size.
 #[derive(Debug, Default)]
-pub(super) struct Locals {
-    known: BTreeMap<ContainerId, Local>,
+pub(super) struct LocalRestarts {
+    containers: BTreeMap<ContainerId, RestartState>,
 }
 
-impl Locals {
+impl LocalRestarts {
     pub(super) fn observe(&mut self, now: Millis, observation: Observation) {
         match observation {
             Observation::LocalStarted { container } => {
-                let local = self.known.entry(container).or_default();
+                let local = self.containers.entry(container).or_default();
                 local.up_since = Some(now);
                 local.due = None;
             }
             Observation::LocalForgotten { container } => {
-                self.known.remove(&container);
+                self.containers.remove(&container);
             }
             Observation::LocalExited {
                 container,
@@ -94,24 +94,24 @@ impl Locals {
                 by_user,
                 at_boot,
             } => {
-                let local = self.known.entry(container.clone()).or_default();
-                let verdict = decide_local(LocalExit {
+                let local = self.containers.entry(container.clone()).or_default();
+                let decision = decide_restart(LocalExit {
                     policy: &policy,
                     code,
                     by_user,
                     at_boot,
                     restarts: local.restarts,
-                    pause_ms: local.pause_ms,
+                    pause_ms: local.delay_ms,
                     up_ms: local.up_since.map_or(0, |since| now.since(since)),
                 });
-                match verdict {
-                    LocalVerdict::Leave => {
-                        self.known.remove(&container);
+                match decision {
+                    RestartDecision::Leave => {
+                        self.containers.remove(&container);
                     }
-                    LocalVerdict::RestartIn { millis } => {
+                    RestartDecision::RestartIn { millis } => {
                         local.up_since = None;
                         local.restarts = local.restarts.saturating_add(1);
-                        local.pause_ms = millis;
+                        local.delay_ms = millis;
                         local.due = Some(now.plus(millis));
                     }
                 }
@@ -122,7 +122,7 @@ impl Locals {
 
     pub(super) fn wake(&mut self, now: Millis) -> Vec<Step> {
         let mut steps = Vec::new();
-        for (container, local) in &mut self.known {
+        for (container, local) in &mut self.containers {
             if local.due.is_some_and(|due| due <= now) {
                 local.due = None;
                 let container = container.clone();
@@ -133,7 +133,7 @@ impl Locals {
     }
 
     pub(super) fn due(&self) -> Option<Millis> {
-        self.known.values().filter_map(|local| local.due).min()
+        self.containers.values().filter_map(|local| local.due).min()
     }
 }
 
@@ -141,7 +141,7 @@ impl Locals {
 mod tests {
     use super::*;
 
-    fn exit(name: &str, max: i64) -> HostRestartPolicy {
+    fn restart_policy(name: &str, max: i64) -> HostRestartPolicy {
         HostRestartPolicy {
             name: name.into(),
             maximum_retry_count: max,
@@ -149,8 +149,8 @@ mod tests {
     }
 
     fn decide(policy: &str, code: i64, by_user: bool, at_boot: bool) -> bool {
-        let policy = exit(policy, 0);
-        let verdict = decide_local(LocalExit {
+        let policy = restart_policy(policy, 0);
+        let decision = decide_restart(LocalExit {
             policy: &policy,
             code,
             by_user,
@@ -159,7 +159,7 @@ mod tests {
             pause_ms: 0,
             up_ms: 0,
         });
-        verdict != LocalVerdict::Leave
+        decision != RestartDecision::Leave
     }
 
     #[test]
@@ -177,44 +177,44 @@ mod tests {
 
     #[test]
     fn the_delay_doubles_and_resets_after_ten_seconds_of_uptime() {
-        let mut locals = Locals::default();
+        let mut locals = LocalRestarts::default();
         let container = ContainerId::from("c");
         let mut now = Millis(1000);
-        let mut pauses = Vec::new();
+        let mut delays = Vec::new();
         for round in 0..12 {
             let started = Observation::LocalStarted {
                 container: container.clone(),
             };
             locals.observe(now, started);
-            now = now.plus(if round == 11 { STEADY_MS } else { 5 });
+            now = now.plus(if round == 11 { RESET_AFTER_MS } else { 5 });
             let exited = Observation::LocalExited {
                 container: container.clone(),
-                policy: exit("always", 0),
+                policy: restart_policy("always", 0),
                 code: 1,
                 by_user: false,
                 at_boot: false,
             };
             locals.observe(now, exited);
             let due = locals.due().unwrap();
-            pauses.push(due.since(now));
+            delays.push(due.since(now));
             now = due;
             assert_eq!(locals.wake(now).len(), 1);
         }
-        assert_eq!(pauses[..4], [100, 200, 400, 800]);
-        assert_eq!(pauses[10], PAUSE_MS_MAX);
-        assert_eq!(pauses[11], PAUSE_MS_MIN);
+        assert_eq!(delays[..4], [100, 200, 400, 800]);
+        assert_eq!(delays[10], DELAY_MS_MAX);
+        assert_eq!(delays[11], DELAY_MS_MIN);
     }
 
     #[test]
     fn on_failure_stops_at_the_maximum_retry_count() {
-        let mut locals = Locals::default();
+        let mut locals = LocalRestarts::default();
         let container = ContainerId::from("c");
         let mut restarts = 0;
         let mut now = Millis(0);
         for _ in 0..9 {
             let exited = Observation::LocalExited {
                 container: container.clone(),
-                policy: exit("on-failure", 3),
+                policy: restart_policy("on-failure", 3),
                 code: 1,
                 by_user: false,
                 at_boot: false,

@@ -14,13 +14,13 @@ mod record;
 mod restart;
 mod run;
 
-pub use local::{LocalVerdict, decide_local};
+pub use local::{RestartDecision, decide_restart};
 pub use record::NodeRecord;
 
 use crate::model::*;
 use fence::Fence;
-use local::Locals;
-use measure::Gauges;
+use local::LocalRestarts;
+use measure::UsageTracker;
 pub use run::Moment;
 use run::Run;
 use serde::{Deserialize, Serialize};
@@ -49,7 +49,7 @@ pub struct TaskRun {
 
 impl TaskRun {
     /// Builds the parameters for one attempt of an assignment.
-    fn of(assigned: &Assigned, node: &NodeId, task: &TaskId) -> Self {
+    fn new(assigned: &NodeAssignment, node: &NodeId, task: &TaskId) -> Self {
         Self {
             task: task.clone(),
             name: task_name(&assigned.service_name, assigned.slot, Some(node), task),
@@ -199,17 +199,17 @@ pub struct Worker {
     strays: BTreeSet<TaskId>,
     /// The secrets and configs in the last `KeepFiles` step.
     files: BTreeSet<FileId>,
-    locals: Locals,
+    locals: LocalRestarts,
     fence: Fence,
-    gauges: Gauges,
+    usage: UsageTracker,
     /// The node's capacity. `None` if not known yet.
-    room: Option<crate::limits::NodeRoom>,
-    out: Out,
+    limits: Option<crate::limits::NodeLimits>,
+    out: WorkerOutput,
 }
 
 /// The output accumulated since the last `take`.
 #[derive(Debug, Default)]
-pub struct Out {
+pub struct WorkerOutput {
     /// Steps to execute in order, but only once any `records` are durable.
     pub steps: Vec<Step>,
     pub records: Vec<NodeRecord>,
@@ -223,7 +223,7 @@ impl Worker {
     /// Rebuilds the worker from the node's log. Call [`Worker::go_on`] next.
     pub fn recover(at: Moment, records: Vec<NodeRecord>) -> Self {
         let mut worker = Self::default();
-        worker.begin_fence(at);
+        worker.init_fence(at);
         for record in records {
             worker.replay(at, record);
         }
@@ -234,19 +234,19 @@ impl Worker {
     pub fn go_on(&mut self, at: Moment, found: Vec<Observation>) {
         self.shed_unstarted(&found);
         for observation in found {
-            self.observe_found(at, observation);
+            self.observe_recovered(at, observation);
         }
         let ids: Vec<AssignmentId> = self.runs.keys().cloned().collect();
         // No node id means that the node has left the cluster, so all tasks are leftovers.
-        let is_left = self.node == NodeId::default();
+        let has_left = self.node == NodeId::default();
         for id in ids {
-            if is_left && let Some(run) = self.runs.get_mut(&id) {
-                let _is_news = run.retire();
+            if has_left && let Some(run) = self.runs.get_mut(&id) {
+                let _is_changed = run.retire();
             }
             self.drive(at, &id);
             self.out.changed.insert(id);
         }
-        self.tell_files();
+        self.sync_files();
     }
 
     /// Applies an assignment set from the leader. An older generation is ignored, because it would
@@ -259,35 +259,35 @@ impl Worker {
         if set.node != self.node || set.history_limit != self.history_limit {
             self.node = set.node;
             self.history_limit = set.history_limit;
-            self.out.records.push(self.told());
+            self.out.records.push(self.header_record());
         }
         self.admit(&mut set.assignments);
-        let mut named = BTreeSet::new();
+        let mut listed = BTreeSet::new();
         for assigned in set.assignments {
-            named.insert(assigned.id.clone());
+            listed.insert(assigned.id.clone());
             self.assign_one(at, assigned);
         }
-        let unnamed: Vec<AssignmentId> = self
+        let unlisted: Vec<AssignmentId> = self
             .runs
             .keys()
-            .filter(|id| !named.contains(*id))
+            .filter(|id| !listed.contains(*id))
             .cloned()
             .collect();
-        for id in unnamed {
+        for id in unlisted {
             self.retire(at, &id);
         }
-        self.tell_files();
+        self.sync_files();
     }
 
     /// Emits `KeepFiles` when the set of files that live tasks use changes.
-    fn tell_files(&mut self) {
+    fn sync_files(&mut self) {
         let live = self
             .runs
             .values()
             .map(Run::assigned)
-            .filter(|of| of.is_live());
-        let named = live.flat_map(|of| of.task.container_spec.files());
-        let files: BTreeSet<FileId> = named.map(|file| file.id.into()).collect();
+            .filter(|it| it.is_live());
+        let listed = live.flat_map(|it| it.task.container_spec.files());
+        let files: BTreeSet<FileId> = listed.map(|file| file.id.into()).collect();
         if files != self.files {
             self.files.clone_from(&files);
             self.out.steps.push(Step::KeepFiles { files });
@@ -305,7 +305,7 @@ impl Worker {
     }
 
     /// Returns all assignments that this node still tracks.
-    pub fn assigned(&self) -> impl Iterator<Item = &Assigned> {
+    pub fn assigned(&self) -> impl Iterator<Item = &NodeAssignment> {
         self.runs.values().map(Run::assigned)
     }
 
@@ -315,10 +315,10 @@ impl Worker {
         self.generation = 0;
     }
 
-    fn assign_one(&mut self, at: Moment, assigned: Assigned) {
+    fn assign_one(&mut self, at: Moment, assigned: NodeAssignment) {
         let id = assigned.id.clone();
         let is_changed = match self.runs.get_mut(&id) {
-            Some(run) => run.want(assigned.desired),
+            Some(run) => run.set_desired(assigned.desired),
             None => {
                 self.insert(Run::new(assigned));
                 true
@@ -354,7 +354,7 @@ impl Worker {
     /// Handles an event from the executor.
     pub fn observe(&mut self, at: Moment, observation: Observation) {
         if let Observation::Used { task, usage } = observation {
-            return self.used(at.now, &task, usage);
+            return self.record_usage(at.now, &task, usage);
         }
         let Some(task) = observation.task() else {
             self.locals.observe(at.now, observation);
@@ -364,7 +364,7 @@ impl Worker {
             // A stray's events must not be applied to a later attempt with the same id.
             if let Observation::Removed { task } = observation {
                 self.strays.remove(&task);
-                self.keep_fence(at, true);
+                self.enforce_fence(at, true);
             }
             return;
         }
@@ -381,7 +381,7 @@ impl Worker {
         let task = task.clone();
         if let Some(run) = self.runs.get_mut(&id) {
             run.observe(at, number, observation);
-            if !run.has(number) {
+            if !run.has_attempt(number) {
                 // Otherwise the index would grow without bound for a task that fails for months.
                 self.tasks.remove(&task);
             }
@@ -390,7 +390,7 @@ impl Worker {
     }
 
     /// Like [`Worker::observe`], but for startup: known tasks are not advanced yet.
-    fn observe_found(&mut self, at: Moment, observation: Observation) {
+    fn observe_recovered(&mut self, at: Moment, observation: Observation) {
         let known = observation.task().and_then(|task| self.tasks.get(task));
         let Some((id, number)) = known.cloned() else {
             return self.observe(at, observation);
@@ -404,8 +404,8 @@ impl Worker {
 
     /// Handles all expired timers.
     pub fn wake(&mut self, at: Moment) {
-        self.keep_fence(at, false);
-        self.keep_measuring(at.now);
+        self.enforce_fence(at, false);
+        self.sample_if_due(at.now);
         let due: Vec<AssignmentId> = self
             .runs
             .iter()
@@ -427,13 +427,13 @@ impl Worker {
     }
 
     /// Returns and clears the accumulated output.
-    pub fn take(&mut self) -> Out {
+    pub fn take(&mut self) -> WorkerOutput {
         std::mem::take(&mut self.out)
     }
 
     /// Returns the observed state of an assignment.
-    pub fn seen(&self, id: &AssignmentId) -> Option<&Seen> {
-        self.runs.get(id).map(Run::seen)
+    pub fn seen(&self, id: &AssignmentId) -> Option<&Observed> {
+        self.runs.get(id).map(Run::observed)
     }
 
     /// Advances one assignment until it must wait for the executor or a timer.
@@ -441,19 +441,19 @@ impl Worker {
         let Some(run) = self.runs.get_mut(id) else {
             return;
         };
-        let before = run.seen().attempts.len();
+        let before = run.observed().attempts.len();
         run.drive(at, &self.node, &mut self.out.steps);
-        for attempt in &run.seen().attempts[before.min(run.seen().attempts.len())..] {
+        for attempt in &run.observed().attempts[before.min(run.observed().attempts.len())..] {
             let task = attempt.task.clone();
             self.tasks.insert(task, (id.clone(), attempt.number));
         }
         let slot = run.slot();
-        self.trim(&slot);
-        self.settle(id);
+        self.trim_history(&slot);
+        self.flush_run(id);
     }
 
     /// Removes the slot's attempts beyond the history limit.
-    fn trim(&mut self, slot: &(ServiceId, u64)) {
+    fn trim_history(&mut self, slot: &(ServiceId, u64)) {
         let keep = usize::try_from(self.history_limit).unwrap_or(ATTEMPTS_MAX);
         let Some(ids) = self.slots.get(slot) else {
             return;
@@ -471,21 +471,21 @@ impl Worker {
     }
 
     /// Emits a run's changes and records, and drops the run once it is over.
-    fn settle(&mut self, id: &AssignmentId) {
+    fn flush_run(&mut self, id: &AssignmentId) {
         let Some(run) = self.runs.get_mut(id) else {
             return;
         };
         if run.take_changed() {
             self.out.changed.insert(id.clone());
         }
-        if run.is_over() {
+        if run.is_finished() {
             self.drop_run(id);
             self.out.changed.insert(id.clone());
             self.out.records.push(NodeRecord::Dropped(id.clone()));
             // Persist the generation, or an older set could revive the assignment.
-            self.out.records.push(self.told());
+            self.out.records.push(self.header_record());
         } else if run.take_dirty() {
-            let record = run.record();
+            let record = run.to_record();
             self.out.records.push(record);
         }
     }
@@ -496,23 +496,23 @@ impl Worker {
             return;
         };
         let slot = run.slot();
-        for attempt in &run.seen().attempts {
+        for attempt in &run.observed().attempts {
             self.tasks.remove(&attempt.task);
         }
-        if let Some(of_slot) = self.slots.get_mut(&slot) {
-            of_slot.remove(&(run.assigned().born, id.clone()));
-            if of_slot.is_empty() {
+        if let Some(slot_runs) = self.slots.get_mut(&slot) {
+            slot_runs.remove(&(run.assigned().born, id.clone()));
+            if slot_runs.is_empty() {
                 self.slots.remove(&slot);
             }
         }
     }
 
     fn insert(&mut self, mut run: Run) {
-        run.isolate(self.fence.is_isolated, self.is_barred());
+        run.set_fence_state(self.fence.is_isolated, self.is_start_blocked());
         let id = run.assigned().id.clone();
-        let of_slot = self.slots.entry(run.slot()).or_default();
-        of_slot.insert((run.assigned().born, id.clone()));
-        for attempt in &run.seen().attempts {
+        let slot_runs = self.slots.entry(run.slot()).or_default();
+        slot_runs.insert((run.assigned().born, id.clone()));
+        for attempt in &run.observed().attempts {
             let task = attempt.task.clone();
             self.tasks.insert(task, (id.clone(), attempt.number));
         }
@@ -536,16 +536,19 @@ mod tests {
             history_limit: 5,
             assignments,
         };
-        let one = Assigned {
+        let one = NodeAssignment {
             id: "a".into(),
             slot: 1,
             desired: TaskState::Running,
-            ..Assigned::default()
+            ..NodeAssignment::default()
         };
         let mut worker = Worker::recover(at, Vec::new());
         worker.assign(at, set(2, Vec::new()));
         worker.assign(at, set(1, vec![one.clone()]));
-        assert!(worker.seen(&"a".into()).is_none(), "it is over");
+        assert!(
+            worker.seen(&"a".into()).is_none(),
+            "an older generation is ignored"
+        );
         worker.begin_term();
         worker.assign(at, set(1, vec![one]));
         assert!(worker.seen(&"a".into()).is_some());
@@ -557,12 +560,12 @@ mod tests {
             now: Millis(0),
             wall: WallTime(1),
         };
-        let assigned = |id: &str, born, desired| Assigned {
+        let assigned = |id: &str, born, desired| NodeAssignment {
             id: id.into(),
             slot: 1,
             born,
             desired,
-            ..Assigned::default()
+            ..NodeAssignment::default()
         };
         let set = |generation, desired| AssignmentSet {
             node: "n".into(),

@@ -3,7 +3,7 @@
 //! They are written when an attempt is created or ends, never while a task just runs.
 
 use super::*;
-use crate::wire::Bulletin;
+use crate::wire::ClusterInfo;
 
 /// One record of the node's log; later ones override earlier ones. Variants
 /// are only ever added at the end.
@@ -16,20 +16,20 @@ pub enum NodeRecord {
     },
     Assigned {
         generation: u64,
-        assigned: Box<Assigned>,
+        assigned: Box<NodeAssignment>,
     },
     Seen {
         assignment: AssignmentId,
-        seen: Seen,
+        seen: Observed,
         /// Number of attempts so far, including removed ones.
         attempts: u32,
         /// Restarts that count against the policy.
         restarts: u32,
     },
     Dropped(AssignmentId),
-    /// The last bulletin from the leader. The engine reads it. The worker uses only its list of
+    /// The leader's last cluster info. The engine reads it. The worker uses only its list of
     /// measured services.
-    Bulletin(Box<Bulletin>),
+    Bulletin(Box<ClusterInfo>),
 }
 
 impl Worker {
@@ -51,7 +51,7 @@ impl Worker {
                 self.generation = self.generation.max(generation);
                 match self.runs.get_mut(&assigned.id) {
                     Some(run) => {
-                        run.want(assigned.desired);
+                        run.set_desired(assigned.desired);
                     }
                     None => self.insert(Run::new(*assigned)),
                 }
@@ -65,23 +65,23 @@ impl Worker {
                 let Some(run) = self.runs.get_mut(&assignment) else {
                     return;
                 };
-                for attempt in &run.seen().attempts {
+                for attempt in &run.observed().attempts {
                     self.tasks.remove(&attempt.task);
                 }
                 run.restore(at.now, seen, attempts, restarts);
-                for attempt in &run.seen().attempts {
-                    let place = (assignment.clone(), attempt.number);
-                    self.tasks.insert(attempt.task.clone(), place);
+                for attempt in &run.observed().attempts {
+                    let entry = (assignment.clone(), attempt.number);
+                    self.tasks.insert(attempt.task.clone(), entry);
                 }
             }
-            NodeRecord::Bulletin(told) => self.measure(&told.measured),
+            NodeRecord::Bulletin(info) => self.measure(&info.measured),
             NodeRecord::Dropped(id) => {
                 self.drop_run(&id);
             }
         }
     }
 
-    pub(super) fn told(&self) -> NodeRecord {
+    pub(super) fn header_record(&self) -> NodeRecord {
         NodeRecord::Told {
             node: self.node.clone(),
             generation: self.generation,
@@ -96,9 +96,9 @@ impl Worker {
                 generation: self.generation,
                 assigned: Box::new(run.assigned().clone()),
             };
-            [assigned, run.record()]
+            [assigned, run.to_record()]
         });
-        std::iter::once(self.told()).chain(runs).collect()
+        std::iter::once(self.header_record()).chain(runs).collect()
     }
 }
 

@@ -14,10 +14,10 @@ const UNSTARTED_MS_MAX: u64 = 30_000;
 const CRASH_MS: u64 = 10_000;
 /// Minimum delay after each consecutive crash, in ms. The last value repeats. A task that is killed
 /// only a few times is still replaced immediately.
-const CRASH_PAUSES_MS: [u64; 8] = [0, 0, 0, 500, 2_000, 8_000, 30_000, 60_000];
+const CRASH_DELAYS_MS: [u64; 8] = [0, 0, 0, 500, 2_000, 8_000, 30_000, 60_000];
 /// The least time between two starts of a task that keeps ending soon after
 /// [`CRASH_MS`], in ms. A restart writes about 200 kB, so this is 36 MB an hour.
-const CYCLE_MS: u64 = 20_000;
+const CYCLE_MS_MIN: u64 = 20_000;
 /// Number of consecutive short runs that are restarted without this extra delay.
 const SHORT_RUNS_FREE: usize = 3;
 
@@ -30,20 +30,20 @@ pub(super) struct Backoff {
 
 impl Backoff {
     /// Records an attempt that ran for `ran_ms`, and returns the minimum restart delay in ms.
-    pub(super) fn pause_ms(&mut self, ran_ms: u64) -> u64 {
+    pub(super) fn next_delay_ms(&mut self, ran_ms: u64) -> u64 {
         if ran_ms < CRASH_MS {
-            let pause_ms = CRASH_PAUSES_MS[self.crashes];
-            self.crashes = (self.crashes + 1).min(CRASH_PAUSES_MS.len() - 1);
-            return pause_ms;
+            let delay_ms = CRASH_DELAYS_MS[self.crashes];
+            self.crashes = (self.crashes + 1).min(CRASH_DELAYS_MS.len() - 1);
+            return delay_ms;
         }
         self.crashes = 0;
-        self.short_runs = if ran_ms < CYCLE_MS {
+        self.short_runs = if ran_ms < CYCLE_MS_MIN {
             self.short_runs + 1
         } else {
             0
         };
         match self.short_runs > SHORT_RUNS_FREE {
-            true => CYCLE_MS - ran_ms,
+            true => CYCLE_MS_MIN - ran_ms,
             false => 0,
         }
     }
@@ -51,7 +51,7 @@ impl Backoff {
 
 /// Returns true if the policy allows another attempt. `restarts` holds the times of earlier
 /// restarts.
-pub(super) fn allows(
+pub(super) fn allows_restart(
     policy: Option<&RestartPolicy>,
     ended: TaskState,
     restarts: &[Millis],
@@ -83,7 +83,7 @@ pub(super) fn delay_nanos(policy: Option<&RestartPolicy>) -> i64 {
 }
 
 /// Returns the minimum delay in ms after `failures` consecutive attempts that never ran.
-pub(super) fn unstarted_ms(failures: u32) -> u64 {
+pub(super) fn unstarted_delay_ms(failures: u32) -> u64 {
     let doubled = UNSTARTED_MS_MIN.saturating_mul(1 << failures.saturating_sub(1).min(16));
     doubled.min(UNSTARTED_MS_MAX)
 }
@@ -113,27 +113,32 @@ mod tests {
             (Any, TaskState::Complete, true),
             (Any, TaskState::Failed, true),
         ];
-        for (condition, ended, wanted) in table {
+        for (condition, ended, expected) in table {
             let policy = policy(condition, 0, 0);
             assert_eq!(
-                allows(Some(&policy), ended, &[], Millis(0)),
-                wanted,
+                allows_restart(Some(&policy), ended, &[], Millis(0)),
+                expected,
                 "{condition:?} {ended:?}"
             );
         }
-        assert!(allows(Option::None, TaskState::Complete, &[], Millis(0)));
+        assert!(allows_restart(
+            Option::None,
+            TaskState::Complete,
+            &[],
+            Millis(0)
+        ));
     }
 
     #[test]
     fn attempts_are_counted_within_the_window_only() {
         let (now, failed) = (Millis(100_000), TaskState::Failed);
         let at = [Millis(10_000), Millis(95_000)];
-        let ever = policy(RestartCondition::Any, 2, 0);
-        assert!(!allows(Some(&ever), failed, &at, now));
-        let lately = policy(RestartCondition::Any, 2, 30);
-        assert!(allows(Some(&lately), failed, &at, now));
+        let unlimited = policy(RestartCondition::Any, 2, 0);
+        assert!(!allows_restart(Some(&unlimited), failed, &at, now));
+        let windowed = policy(RestartCondition::Any, 2, 30);
+        assert!(allows_restart(Some(&windowed), failed, &at, now));
         let strict = policy(RestartCondition::Any, 1, 30);
-        assert!(!allows(Some(&strict), failed, &at, now));
+        assert!(!allows_restart(Some(&strict), failed, &at, now));
     }
 
     #[test]
@@ -141,18 +146,18 @@ mod tests {
         for ran_ms in [0, 900, 9_999, 10_000, 15_000, 20_000] {
             let (mut backoff, mut elapsed, mut restarts) = (Backoff::default(), 0, 0);
             while elapsed < 3_600_000 {
-                elapsed += ran_ms + backoff.pause_ms(ran_ms);
+                elapsed += ran_ms + backoff.next_delay_ms(ran_ms);
                 restarts += 1;
             }
             assert!(restarts <= 190, "{restarts} runs of {ran_ms} ms");
-            assert_eq!(backoff.pause_ms(CYCLE_MS), 0, "it ran for a while");
+            assert_eq!(backoff.next_delay_ms(CYCLE_MS_MIN), 0, "it ran for a while");
         }
     }
 
     #[test]
     fn attempts_that_never_ran_back_off_exponentially() {
-        let pauses: Vec<u64> = (1..=12).map(unstarted_ms).collect();
-        assert_eq!(pauses[..3], [100, 200, 400]);
-        assert_eq!(pauses[11], UNSTARTED_MS_MAX);
+        let delays: Vec<u64> = (1..=12).map(unstarted_delay_ms).collect();
+        assert_eq!(delays[..3], [100, 200, 400]);
+        assert_eq!(delays[11], UNSTARTED_MS_MAX);
     }
 }

@@ -9,20 +9,20 @@
 
 mod stop;
 
-use super::limit::{StartLimit, TOO_SLOW};
+use super::limit::{START_TIMEOUT_ERROR, StartTimer};
 use super::restart;
 use super::{NodeRecord, Observation, Step, TaskRun};
 use crate::model::*;
 use std::collections::BTreeSet;
-use stop::Told;
+use stop::StopState;
 
 /// Delay between removing a task from load balancing and stopping it, in ms. By then every node
 /// routes elsewhere: gossip updates leave within 200 ms and reach a few hundred nodes in four
 /// rounds of 100 ms, and a busy node needs a moment to update its load balancer.
-const LEAVING_MS: u64 = 1_000;
+const DRAIN_DELAY_MS: u64 = 1_000;
 
 /// Error text for a fenced task that its own node stopped.
-const ISOLATED: &str = "the leader is out of reach, and the service is fenced";
+const ISOLATED_ERROR: &str = "the leader is out of reach, and the service is fenced";
 
 /// The current time: monotonic for decisions, and wall time for display.
 #[derive(Clone, Copy, Debug, Default)]
@@ -33,8 +33,8 @@ pub struct Moment {
 
 #[derive(Debug, Default)]
 pub(super) struct Run {
-    assigned: Assigned,
-    seen: Seen,
+    assigned: NodeAssignment,
+    observed: Observed,
     /// Number of attempts so far, including removed ones.
     attempts: u32,
     /// Restarts that count against the policy.
@@ -46,11 +46,11 @@ pub(super) struct Run {
     /// Attempts in a row that never ran.
     unstarted: u32,
     backoff: restart::Backoff,
-    limit: StartLimit,
+    start_timer: StartTimer,
     /// Why the node itself stops the latest attempt.
-    verdict: Option<&'static str>,
+    stop_reason: Option<&'static str>,
     is_stopping: bool,
-    told: Told,
+    stop_state: StopState,
     /// When to send the stop, once the task is no longer desired.
     stop_at: Option<Millis>,
     /// Attempts whose `Remove` is under way.
@@ -60,7 +60,7 @@ pub(super) struct Run {
     /// It is fenced and the leader is unreachable, so it may not run.
     is_isolated: bool,
     /// It is fenced and may not start yet, for example because no leader has responded.
-    is_barred: bool,
+    is_start_blocked: bool,
     /// It is no longer in the leader's assignment set.
     is_retired: bool,
     /// The state must be persisted.
@@ -70,10 +70,10 @@ pub(super) struct Run {
 }
 
 impl Run {
-    pub(super) fn new(assigned: Assigned) -> Self {
+    pub(super) fn new(assigned: NodeAssignment) -> Self {
         Self {
             is_fenced: is_fenced(&assigned.service_labels),
-            limit: StartLimit::of(&assigned.service_labels),
+            start_timer: StartTimer::from_labels(&assigned.service_labels),
             assigned,
             is_changed: true,
             ..Self::default()
@@ -81,14 +81,20 @@ impl Run {
     }
 
     /// Restores the state from a log record.
-    pub(super) fn restore(&mut self, now: Millis, seen: Seen, attempts: u32, restarts: u32) {
-        self.seen = seen;
-        self.seen.forget_clock();
+    pub(super) fn restore(
+        &mut self,
+        now: Millis,
+        observed: Observed,
+        attempts: u32,
+        restarts: u32,
+    ) {
+        self.observed = observed;
+        self.observed.forget_clock();
         self.attempts = attempts;
         // The restart times were on a clock that may have been reset. Assume the latest possible
         // time, now, which errs toward fewer restarts.
         self.restarts = vec![now; restarts as usize];
-        if let Some(last) = self.seen.attempts.last_mut()
+        if let Some(last) = self.observed.attempts.last_mut()
             && !is_terminal(last)
         {
             // The executor reports how far the attempt got. Preparing it again is harmless.
@@ -101,30 +107,34 @@ impl Run {
     /// Cancels all delays, so that a pending start or restart is due now.
     pub(super) fn skip_delay(&mut self, now: Millis) {
         self.start_at = now;
-        let is_over = self.seen.latest().is_some_and(is_terminal);
-        self.next_at = (is_over && !self.seen.is_exhausted).then_some(now);
+        let has_ended = self.observed.latest().is_some_and(is_terminal);
+        self.next_at = (has_ended && !self.observed.is_exhausted).then_some(now);
     }
 
     /// Sets the fencing state, which affects only fenced tasks. An isolated task must stop. A
     /// barred task may keep running but may not start.
-    pub(super) fn isolate(&mut self, is_isolated: bool, is_barred: bool) {
+    pub(super) fn set_fence_state(&mut self, is_isolated: bool, is_blocked: bool) {
         self.is_isolated = self.is_fenced && is_isolated;
-        self.is_barred = self.is_fenced && is_barred;
+        self.is_start_blocked = self.is_fenced && is_blocked;
     }
     pub(super) fn is_fenced(&self) -> bool {
         self.is_fenced
     }
     /// Returns true if the task is fenced and either should run or has not ended yet.
     pub(super) fn needs_lease(&self) -> bool {
-        let may_run = || self.seen.latest().is_some_and(|last| !is_terminal(last));
+        let may_run = || {
+            self.observed
+                .latest()
+                .is_some_and(|last| !is_terminal(last))
+        };
         self.is_fenced && (self.assigned.is_live() || may_run())
     }
     fn may_start(&self) -> bool {
-        self.assigned.desired == TaskState::Running && !self.is_isolated && !self.is_barred
+        self.assigned.desired == TaskState::Running && !self.is_isolated && !self.is_start_blocked
     }
 
     /// Advances the desired state, never backward. Returns true if it changed.
-    pub(super) fn want(&mut self, desired: TaskState) -> bool {
+    pub(super) fn set_desired(&mut self, desired: TaskState) -> bool {
         if desired <= self.assigned.desired {
             return false;
         }
@@ -135,12 +145,12 @@ impl Run {
     /// Marks the run for removal. Returns true if the desired state changed.
     pub(super) fn retire(&mut self) -> bool {
         self.is_retired = true;
-        self.want(TaskState::Remove)
+        self.set_desired(TaskState::Remove)
     }
 
     /// Advances the run until it must wait for the executor or a timer.
     pub(super) fn drive(&mut self, at: Moment, node: &NodeId, steps: &mut Vec<Step>) {
-        self.press(at, steps);
+        self.retry_stop(at, steps);
         match self.assigned.desired {
             TaskState::Shutdown => self.drive_down(at, steps),
             TaskState::Remove => {
@@ -151,47 +161,47 @@ impl Run {
             TaskState::Complete => {}
             _ => self.drive_up(at, node, steps),
         }
-        let is_gone = !self.assigned.is_live() && self.seen.attempts.is_empty();
-        if is_gone && !self.seen.is_gone {
-            self.seen.is_gone = true;
-            self.mark();
+        let is_gone = !self.assigned.is_live() && self.observed.attempts.is_empty();
+        if is_gone && !self.observed.is_gone {
+            self.observed.is_gone = true;
+            self.mark_dirty();
         }
     }
 
     fn drive_up(&mut self, at: Moment, node: &NodeId, steps: &mut Vec<Step>) {
-        let is_due = match self.seen.latest() {
+        let is_due = match self.observed.latest() {
             None => true,
             Some(last) if is_terminal(last) => self.next_at.is_some_and(|next| next <= at.now),
             Some(_) => false,
         };
         if is_due {
-            self.begin(at);
+            self.begin_attempt(at);
         }
-        if self.limit.is_over(at.now) {
-            self.give_up(at);
+        if self.start_timer.is_expired(at.now) {
+            self.fail_slow_start(at);
         }
-        let Some(last) = self.seen.latest() else {
+        let Some(last) = self.observed.latest() else {
             return;
         };
         let task = last.task.clone();
         match last.status.state {
             TaskState::Accepted => {
-                steps.push(Step::Prepare(Box::new(TaskRun::of(
+                steps.push(Step::Prepare(Box::new(TaskRun::new(
                     &self.assigned,
                     node,
                     &task,
                 ))));
-                self.become_state(at, TaskState::Preparing, "preparing");
+                self.advance_state(at, TaskState::Preparing, "preparing");
             }
             TaskState::Ready if self.may_start() && self.start_at <= at.now => {
                 steps.push(Step::Start { task });
-                self.become_state(at, TaskState::Starting, "starting");
+                self.advance_state(at, TaskState::Starting, "starting");
             }
             TaskState::Starting | TaskState::Running
-                if (self.verdict.is_some() || self.is_isolated) && !self.is_stopping =>
+                if (self.stop_reason.is_some() || self.is_isolated) && !self.is_stopping =>
             {
                 if self.is_isolated {
-                    self.verdict = Some(ISOLATED);
+                    self.stop_reason = Some(ISOLATED_ERROR);
                 }
                 steps.push(self.stop(at.now, task));
             }
@@ -201,19 +211,19 @@ impl Run {
 
     /// Fails an attempt that exceeded its start timeout. One that is still preparing is removed
     /// later, with the slot's history.
-    fn give_up(&mut self, at: Moment) {
-        let state = self.seen.state();
+    fn fail_slow_start(&mut self, at: Moment) {
+        let state = self.observed.state();
         if state == TaskState::Preparing {
-            let err = format!("task: {TOO_SLOW}");
-            self.end(at, TaskState::Rejected, "preparing", err);
+            let err = format!("task: {START_TIMEOUT_ERROR}");
+            self.end_attempt(at, TaskState::Rejected, "preparing", err);
         } else if state == TaskState::Starting {
-            self.verdict.get_or_insert(TOO_SLOW);
+            self.stop_reason.get_or_insert(START_TIMEOUT_ERROR);
         }
     }
 
     fn drive_down(&mut self, at: Moment, steps: &mut Vec<Step>) {
         self.next_at = None;
-        let Some(last) = self.seen.latest() else {
+        let Some(last) = self.observed.latest() else {
             return;
         };
         let (number, state) = (last.number, last.status.state);
@@ -223,18 +233,18 @@ impl Run {
         }
         if state < TaskState::Starting {
             // The container never ran, so there is nothing worth keeping.
-            self.end(at, TaskState::Shutdown, "shutdown", String::new());
+            self.end_attempt(at, TaskState::Shutdown, "shutdown", String::new());
             if self.removing.insert(number) {
                 steps.push(Step::Remove { task });
             }
         } else if !self.is_stopping {
             // A task without an address on a cluster network receives no load-balanced traffic.
-            let is_led_to = state == TaskState::Running && !self.assigned.addresses.is_empty();
-            let leaving = if is_led_to { LEAVING_MS } else { 0 };
+            let is_backend = state == TaskState::Running && !self.assigned.addresses.is_empty();
+            let delay_ms = if is_backend { DRAIN_DELAY_MS } else { 0 };
             let stop_at = *self.stop_at.get_or_insert_with(|| {
                 // Notify other nodes now, not only when the task has ended.
                 self.is_changed = true;
-                at.now.plus(leaving)
+                at.now.plus(delay_ms)
             });
             if stop_at <= at.now {
                 steps.push(self.stop(at.now, task));
@@ -243,7 +253,7 @@ impl Run {
     }
 
     fn remove_all(&mut self, steps: &mut Vec<Step>) {
-        for attempt in &self.seen.attempts {
+        for attempt in &self.observed.attempts {
             if is_terminal(attempt) && self.removing.insert(attempt.number) {
                 let task = attempt.task.clone();
                 steps.push(Step::Remove { task });
@@ -255,8 +265,8 @@ impl Run {
     /// attempts already counted. Returns that count plus this run's kept attempts.
     pub(super) fn trim(&mut self, kept: usize, keep: usize, steps: &mut Vec<Step>) -> usize {
         let mut kept = kept;
-        let last = self.seen.latest().map(|attempt| attempt.number);
-        for attempt in self.seen.attempts.iter().rev() {
+        let last = self.observed.latest().map(|attempt| attempt.number);
+        for attempt in self.observed.attempts.iter().rev() {
             let is_needed =
                 !is_terminal(attempt) || (self.assigned.is_live() && Some(attempt.number) == last);
             if is_needed || kept < keep {
@@ -272,26 +282,29 @@ impl Run {
     /// Applies an executor event to attempt `number`.
     pub(super) fn observe(&mut self, at: Moment, number: u32, observation: Observation) {
         if let Observation::Removed { .. } = observation {
-            return self.removed(at, number);
+            return self.on_removed(at, number);
         }
-        let is_latest = self.seen.latest().is_some_and(|last| last.number == number);
-        if !is_latest || self.seen.latest().is_some_and(is_terminal) {
+        let is_latest = self
+            .observed
+            .latest()
+            .is_some_and(|last| last.number == number);
+        if !is_latest || self.observed.latest().is_some_and(is_terminal) {
             return;
         }
         match observation {
             Observation::Prepared { container, .. } => {
-                self.note_container(container, 0);
-                self.become_state(at, TaskState::Ready, "prepared");
+                self.set_container(container, 0);
+                self.advance_state(at, TaskState::Ready, "prepared");
             }
             Observation::Preparing { message, .. } => {
-                let last = self.seen.attempts.last_mut();
-                if let Some(last) = last.filter(|of| of.status.state == TaskState::Preparing) {
+                let last = self.observed.attempts.last_mut();
+                if let Some(last) = last.filter(|it| it.status.state == TaskState::Preparing) {
                     last.status.message = message;
                     self.is_changed = true;
                 }
             }
             Observation::Rejected { message, .. } => {
-                self.end(at, TaskState::Rejected, "preparing", message);
+                self.end_attempt(at, TaskState::Rejected, "preparing", message);
             }
             Observation::Started {
                 container,
@@ -307,23 +320,23 @@ impl Run {
                 } else {
                     Moment { wall: since, ..at }
                 };
-                self.note_container(container, pid);
-                if let Some(last) = self.seen.attempts.last_mut() {
+                self.set_container(container, pid);
+                if let Some(last) = self.observed.attempts.last_mut() {
                     last.addresses = addresses;
                     last.status.ports = ports;
                 }
-                self.become_state(at, TaskState::Starting, "starting");
-                self.judge(at, health);
+                self.advance_state(at, TaskState::Starting, "starting");
+                self.on_health(at, health);
             }
-            Observation::Health { health, .. } => self.judge(at, health),
+            Observation::Health { health, .. } => self.on_health(at, health),
             Observation::Exited {
                 code, oom, message, ..
-            } => self.exited(at, code, oom, &message),
+            } => self.on_exited(at, code, oom, &message),
             Observation::Lost { .. } => {
-                let err = WENT_DOWN.to_owned();
+                let err = NODE_DOWN_ERROR.to_owned();
                 // The task did not cause this, so it does not count against the restart policy.
                 let counted = std::mem::take(&mut self.restarts);
-                self.end(at, TaskState::Failed, "started", err);
+                self.end_attempt(at, TaskState::Failed, "started", err);
                 self.restarts = counted;
                 self.skip_delay(at.now);
             }
@@ -331,8 +344,8 @@ impl Run {
         }
     }
 
-    fn judge(&mut self, at: Moment, health: Health) {
-        let Some(last) = self.seen.attempts.last_mut() else {
+    fn on_health(&mut self, at: Moment, health: Health) {
+        let Some(last) = self.observed.attempts.last_mut() else {
             return;
         };
         last.health = health;
@@ -343,60 +356,63 @@ impl Run {
                 last.running_since.get_or_insert(at.now);
                 self.unstarted = 0;
                 if is_new {
-                    self.become_state(at, TaskState::Running, "started");
+                    self.advance_state(at, TaskState::Running, "started");
                 }
             }
             Health::Starting => {}
-            Health::Unhealthy => self.verdict = Some("dockerexec: unhealthy container"),
+            Health::Unhealthy => self.stop_reason = Some("dockerexec: unhealthy container"),
         }
     }
 
-    fn exited(&mut self, at: Moment, code: i64, oom: bool, message: &str) {
-        if let Some(last) = self.seen.attempts.last_mut()
+    fn on_exited(&mut self, at: Moment, code: i64, oom: bool, message: &str) {
+        if let Some(last) = self.observed.attempts.last_mut()
             && let Some(container) = &mut last.status.container
         {
             container.exit_code = code;
             container.pid = 0;
         }
         if !self.assigned.is_live() {
-            return self.end(at, TaskState::Shutdown, "shutdown", String::new());
+            return self.end_attempt(at, TaskState::Shutdown, "shutdown", String::new());
         }
-        if self.verdict == Some(ISOLATED) {
+        if self.stop_reason == Some(ISOLATED_ERROR) {
             // The task did not cause this. It restarts when the leader responds.
             let counted = self.restarts.clone();
-            let err = format!("task: {ISOLATED}");
-            self.end(at, TaskState::Shutdown, "shutdown", err);
+            let err = format!("task: {ISOLATED_ERROR}");
+            self.end_attempt(at, TaskState::Shutdown, "shutdown", err);
             self.restarts = counted;
-            self.seen.is_exhausted = false;
+            self.observed.is_exhausted = false;
             return self.skip_delay(at.now);
         }
-        if code == 0 && message.is_empty() && self.verdict.is_none() {
-            return self.end(at, TaskState::Complete, "finished", String::new());
+        if code == 0 && message.is_empty() && self.stop_reason.is_none() {
+            return self.end_attempt(at, TaskState::Complete, "finished", String::new());
         }
         let mut err = if message.is_empty() {
             format!("task: non-zero exit ({code})")
         } else {
-            format!("{NOT_STARTED}: {message}")
+            format!("{START_FAILED_PREFIX}: {message}")
         };
-        if let Some(verdict) = self.verdict {
-            err = format!("{err}: {verdict}");
+        if let Some(reason) = self.stop_reason {
+            err = format!("{err}: {reason}");
         } else if oom {
             err.push_str(": out of memory");
         }
-        let before = self.seen.latest().map(|last| last.status.message.clone());
-        self.end(at, TaskState::Failed, &before.unwrap_or_default(), err);
+        let before = self
+            .observed
+            .latest()
+            .map(|last| last.status.message.clone());
+        self.end_attempt(at, TaskState::Failed, &before.unwrap_or_default(), err);
     }
 
-    fn removed(&mut self, at: Moment, number: u32) {
+    fn on_removed(&mut self, at: Moment, number: u32) {
         if self.removing.remove(&number) {
-            self.seen
+            self.observed
                 .attempts
                 .retain(|attempt| attempt.number != number);
-            self.mark();
+            self.mark_dirty();
             return;
         }
         // The container was removed externally.
-        let last = self.seen.latest().filter(|last| last.number == number);
+        let last = self.observed.latest().filter(|last| last.number == number);
         if let Some(last) = last.filter(|last| !is_terminal(last)) {
             let container = last.status.container.as_ref();
             let id = container
@@ -407,19 +423,19 @@ impl Run {
             } else {
                 TaskState::Shutdown
             };
-            self.end(at, state, "started", format!("No such container: {id}"));
+            self.end_attempt(at, state, "started", format!("No such container: {id}"));
         }
     }
 
     /// Creates the next attempt.
-    fn begin(&mut self, at: Moment) {
+    fn begin_attempt(&mut self, at: Moment) {
         self.attempts += 1;
         self.next_at = None;
-        self.verdict = None;
+        self.stop_reason = None;
         self.is_stopping = false;
-        self.told = Told::default();
-        self.limit.begin();
-        self.seen.attempts.push(Attempt {
+        self.stop_state = StopState::default();
+        self.start_timer.reset();
+        self.observed.attempts.push(Attempt {
             task: TaskId::of(&self.assigned.id, self.attempts),
             number: self.attempts,
             created_at: at.wall,
@@ -431,56 +447,56 @@ impl Run {
             },
             ..Attempt::default()
         });
-        self.mark();
+        self.mark_dirty();
     }
 
     /// Ends the latest attempt, and schedules the next one if the restart policy allows it.
-    fn end(&mut self, at: Moment, state: TaskState, message: &str, err: String) {
-        let Some(last) = self.seen.attempts.last_mut() else {
+    fn end_attempt(&mut self, at: Moment, state: TaskState, message: &str, err: String) {
+        let Some(last) = self.observed.attempts.last_mut() else {
             return;
         };
         assert!(
-            last.status.state.may_become(state, Mover::Node),
-            "a task that is over does not end again"
+            last.status.state.may_become(state, StateOwner::Node),
+            "a finished task cannot end again"
         );
         last.status.state = state;
         last.status.timestamp = at.wall;
         last.status.message = message.to_owned();
         last.status.err = err;
         last.ended = Some(at.now);
-        self.limit.note(at.now, state);
+        self.start_timer.on_state(at.now, state);
         last.health = Health::None;
         let ran_ms = last.running_since.map(|since| at.now.since(since));
         if let Some(container) = &mut last.status.container {
             container.pid = 0;
         }
-        self.mark();
+        self.mark_dirty();
         if !self.assigned.is_live() {
             return;
         }
         let policy = self.assigned.task.restart_policy.as_ref();
-        if !restart::allows(policy, state, &self.restarts, at.now) {
-            self.seen.is_exhausted = true;
+        if !restart::allows_restart(policy, state, &self.restarts, at.now) {
+            self.observed.is_exhausted = true;
             return;
         }
         let due = at.now.plus_nanos(restart::delay_nanos(policy));
         self.restarts.push(at.now);
-        self.forget_old_restarts(at.now);
+        self.prune_restarts(at.now);
         if let Some(ran_ms) = ran_ms {
             // Prepare immediately, so that preparation overlaps with the delay.
             self.next_at = Some(at.now);
-            self.start_at = due.max(at.now.plus(self.backoff.pause_ms(ran_ms)));
+            self.start_at = due.max(at.now.plus(self.backoff.next_delay_ms(ran_ms)));
         } else {
             self.unstarted = self.unstarted.saturating_add(1);
-            let least = at.now.plus(restart::unstarted_ms(self.unstarted));
-            self.next_at = Some(due.max(least).max(self.start_at));
+            let earliest = at.now.plus(restart::unstarted_delay_ms(self.unstarted));
+            self.next_at = Some(due.max(earliest).max(self.start_at));
             self.start_at = at.now;
         }
     }
 
     /// Drops restart times that no longer count: all if there is no attempt limit, else those
     /// outside the window.
-    fn forget_old_restarts(&mut self, now: Millis) {
+    fn prune_restarts(&mut self, now: Millis) {
         let policy = self.assigned.task.restart_policy.as_ref();
         let limit = policy.and_then(|policy| policy.max_attempts).unwrap_or(0);
         if limit == 0 {
@@ -493,21 +509,21 @@ impl Run {
     }
 
     /// Advances the latest attempt's state, never backward.
-    fn become_state(&mut self, at: Moment, state: TaskState, message: &str) {
-        let Some(last) = self.seen.attempts.last_mut() else {
+    fn advance_state(&mut self, at: Moment, state: TaskState, message: &str) {
+        let Some(last) = self.observed.attempts.last_mut() else {
             return;
         };
-        if last.status.state.may_become(state, Mover::Node) {
+        if last.status.state.may_become(state, StateOwner::Node) {
             last.status.state = state;
             last.status.timestamp = at.wall;
             last.status.message = message.to_owned();
-            self.limit.note(at.now, state);
+            self.start_timer.on_state(at.now, state);
             self.is_changed = true;
         }
     }
 
-    fn note_container(&mut self, container: ContainerId, pid: u32) {
-        if let Some(last) = self.seen.attempts.last_mut() {
+    fn set_container(&mut self, container: ContainerId, pid: u32) {
+        if let Some(last) = self.observed.attempts.last_mut() {
             last.status.container = Some(ContainerStatus {
                 container,
                 pid,
@@ -516,16 +532,16 @@ impl Run {
         }
     }
 
-    fn mark(&mut self) {
+    fn mark_dirty(&mut self) {
         self.is_dirty = true;
         self.is_changed = true;
     }
 
     /// Returns when the next timer expires.
     pub(super) fn due(&self) -> Option<Millis> {
-        let last = self.seen.latest()?;
-        if let Some(late_at) = self.late_at() {
-            return Some(late_at);
+        let last = self.observed.latest()?;
+        if let Some(deadline) = self.stop_deadline() {
+            return Some(deadline);
         }
         if !self.assigned.is_live() {
             return self.stop_at.filter(|_| !is_terminal(last));
@@ -534,12 +550,14 @@ impl Run {
             return self.next_at;
         }
         let waits = last.status.state == TaskState::Ready && self.may_start();
-        waits.then_some(self.start_at).or(self.limit.due())
+        waits
+            .then_some(self.start_at)
+            .or(self.start_timer.deadline())
     }
 
     /// Returns true if the run is retired and all its attempts have been removed.
-    pub(super) fn is_over(&self) -> bool {
-        self.is_retired && self.seen.attempts.is_empty()
+    pub(super) fn is_finished(&self) -> bool {
+        self.is_retired && self.observed.attempts.is_empty()
     }
 
     pub(super) fn take_changed(&mut self) -> bool {
@@ -549,27 +567,27 @@ impl Run {
         std::mem::take(&mut self.is_dirty)
     }
 
-    pub(super) fn record(&self) -> NodeRecord {
+    pub(super) fn to_record(&self) -> NodeRecord {
         NodeRecord::Seen {
             assignment: self.assigned.id.clone(),
-            seen: self.seen.clone(),
+            seen: self.observed.clone(),
             attempts: self.attempts,
             restarts: self.restarts.len() as u32,
         }
     }
 
     /// Returns true if the attempt has not been removed yet.
-    pub(super) fn has(&self, attempt: u32) -> bool {
-        self.seen.attempts.iter().any(|of| of.number == attempt)
+    pub(super) fn has_attempt(&self, attempt: u32) -> bool {
+        self.observed.attempts.iter().any(|it| it.number == attempt)
     }
     pub(super) fn slot(&self) -> (ServiceId, u64) {
         (self.assigned.service.clone(), self.assigned.slot)
     }
-    pub(super) fn assigned(&self) -> &Assigned {
+    pub(super) fn assigned(&self) -> &NodeAssignment {
         &self.assigned
     }
-    pub(super) fn seen(&self) -> &Seen {
-        &self.seen
+    pub(super) fn observed(&self) -> &Observed {
+        &self.observed
     }
 }
 
@@ -587,28 +605,28 @@ mod tests {
             now: Millis(now),
             wall: WallTime(1),
         };
-        let mut run = Run::new(Assigned {
+        let mut run = Run::new(NodeAssignment {
             id: "a".into(),
             desired: TaskState::Running,
             addresses,
-            ..Assigned::default()
+            ..NodeAssignment::default()
         });
         let (node, mut steps) = ("n".into(), Vec::new());
         run.drive(at(0), &node, &mut steps);
         for state in [TaskState::Ready, TaskState::Starting, TaskState::Running] {
-            run.become_state(at(0), state, "");
+            run.advance_state(at(0), state, "");
         }
         run.take_changed();
-        run.want(TaskState::Shutdown);
+        run.set_desired(TaskState::Shutdown);
         let mut now = Millis(10_000);
         for _ in 0..2 {
             steps.clear();
             run.drive(at(now.0), &node, &mut steps);
             if matches!(steps.as_slice(), [Step::Stop { .. }]) {
-                assert!(run.due() > Some(now), "if it does not stop");
+                assert!(run.due() > Some(now), "a stop deadline is set");
                 return Some(now);
             }
-            assert!(run.take_changed(), "the others are to know before");
+            assert!(run.take_changed(), "other nodes are notified first");
             now = run.due()?;
         }
         None
@@ -622,7 +640,7 @@ mod tests {
             ip: [10, 0, 1, 2].into(),
             prefix_len: 24,
         };
-        let later = Millis(10_000 + LEAVING_MS);
+        let later = Millis(10_000 + DRAIN_DELAY_MS);
         assert_eq!(stopped_at(vec![address]), Some(later));
     }
 
@@ -633,16 +651,16 @@ mod tests {
             wall: WallTime(1),
         };
         let (node, mut steps) = ("n".into(), Vec::new());
-        let mut run = Run::new(Assigned {
+        let mut run = Run::new(NodeAssignment {
             id: "a".into(),
             desired: TaskState::Running,
             service_labels: Labels::from([(START_TIMEOUT_LABEL.into(), "5s".into())]),
-            ..Assigned::default()
+            ..NodeAssignment::default()
         });
         run.drive(at(0), &node, &mut steps);
         assert_eq!(run.due(), Some(Millis(5_000)));
         run.drive(at(5_000), &node, &mut steps);
-        let first = run.seen.latest().unwrap().clone();
+        let first = run.observed.latest().unwrap().clone();
         assert_eq!(first.status.state, TaskState::Rejected);
         assert_eq!(
             first.status.err,
@@ -652,16 +670,16 @@ mod tests {
         let next = run.due().unwrap();
         run.drive(at(next.0), &node, &mut steps);
         for state in [TaskState::Ready, TaskState::Starting] {
-            run.become_state(at(next.0), state, "");
+            run.advance_state(at(next.0), state, "");
         }
         steps.clear();
         run.drive(at(next.0 + 5_000), &node, &mut steps);
         assert!(matches!(steps[..], [Step::Stop { .. }]), "{steps:?}");
-        run.exited(at(next.0 + 5_100), 137, false, "");
-        let second = run.seen.latest().unwrap();
+        run.on_exited(at(next.0 + 5_100), 137, false, "");
+        let second = run.observed.latest().unwrap();
         assert_eq!(second.status.state, TaskState::Failed);
         assert!(
-            second.status.err.ends_with(TOO_SLOW),
+            second.status.err.ends_with(START_TIMEOUT_ERROR),
             "{}",
             second.status.err
         );

@@ -2,9 +2,9 @@
 //! `commit` adds a container's changes on top of its image's layers.
 
 use crate::{
-    archive::load::{gather, layer_type, write_document},
+    archive::load::{build_record, layer_type, store_manifest},
     changes::apply_all,
-    compression::{Compression, Decoder, as_layer},
+    compression::{Compression, Decoder, to_layer_stream},
     config::{ContainerDefaults, HistoryStep, ImageConfig},
     digest::Digest,
     digest::HashingReader,
@@ -12,7 +12,9 @@ use crate::{
     manifest::{Descriptor, Document, Manifest, OCI_CONFIG, OCI_MANIFEST},
     platform::Platform,
     reference::Reference,
-    store::{ImportOptions, Inner, Lease, Place, chain_ids, find_id, lock, note_layers, now},
+    store::{
+        ImportOptions, LayerRef, Lease, StoreInner, chain_ids, find_by_id, lock, now, record_layers,
+    },
 };
 use std::{
     io::{self, Read},
@@ -21,21 +23,21 @@ use std::{
 };
 
 /// Docker's default comment for an import.
-const COMMENT: &str = "Imported from -";
+const DEFAULT_COMMENT: &str = "Imported from -";
 
 pub(crate) fn import(
-    inner: &Arc<Inner>,
-    from: &mut dyn Read,
+    inner: &Arc<StoreInner>,
+    reader: &mut dyn Read,
     options: &ImportOptions,
 ) -> Result<Digest> {
     // Do the cheap validation before reading the tar.
-    let name = new_name(options)?;
-    let config = described(options)?;
-    let mut from = as_layer(from, inner.limits)?;
-    add(
+    let name = parse_name(options)?;
+    let config = import_config(options)?;
+    let mut reader = to_layer_stream(reader, inner.limits)?;
+    add_layer(
         inner,
         Lease::new(inner),
-        &mut from,
+        &mut reader,
         config,
         Vec::new(),
         name,
@@ -43,31 +45,31 @@ pub(crate) fn import(
 }
 
 pub(crate) fn commit(
-    inner: &Arc<Inner>,
-    from: &mut dyn Read,
-    below: &Digest,
+    inner: &Arc<StoreInner>,
+    reader: &mut dyn Read,
+    base: &Digest,
     config: ContainerDefaults,
     options: &ImportOptions,
 ) -> Result<Digest> {
-    let name = new_name(options)?;
+    let name = parse_name(options)?;
     let mut lease = Lease::new(inner);
-    lease.pin(*below);
-    let (_, variant) = find_id(&lock(&inner.state).table, below)
-        .ok_or_else(|| Error::not_found(format!("No such image: {below}")))?;
-    let manifest = inner.blobs.document(&variant.manifest)?;
+    lease.pin(*base);
+    let (_, variant) = find_by_id(&lock(&inner.state).table, base)
+        .ok_or_else(|| Error::not_found(format!("No such image: {base}")))?;
+    let manifest = inner.blobs.read_document(&variant.manifest)?;
     let Document::Manifest(manifest) = Document::parse(&manifest)? else {
-        let message = format!("{}: it is no image's manifest", variant.manifest);
+        let message = format!("{}: not an image manifest", variant.manifest);
         return Err(Error::internal(message));
     };
-    let below = ImageConfig {
-        parent: below.to_string(),
-        ..ImageConfig::parse(&inner.blobs.document(below)?)?
+    let base = ImageConfig {
+        parent: base.to_string(),
+        ..ImageConfig::parse(&inner.blobs.read_document(base)?)?
     };
-    let config = continued(below, config, options)?;
-    add(inner, lease, from, config, manifest.layers, name)
+    let config = commit_config(base, config, options)?;
+    add_layer(inner, lease, reader, config, manifest.layers, name)
 }
 
-fn new_name(options: &ImportOptions) -> Result<Option<Reference>> {
+fn parse_name(options: &ImportOptions) -> Result<Option<Reference>> {
     let name = match &options.name {
         None => return Ok(None),
         Some(name) => name.parse::<Reference>()?.tagged(),
@@ -79,25 +81,25 @@ fn new_name(options: &ImportOptions) -> Result<Option<Reference>> {
 }
 
 /// Adds a layer on top of `layers`, which `config` already lists, and stores the resulting image.
-fn add(
-    inner: &Arc<Inner>,
+fn add_layer(
+    inner: &Arc<StoreInner>,
     mut lease: Lease,
-    from: &mut dyn Read,
+    reader: &mut dyn Read,
     mut config: ImageConfig,
     mut layers: Vec<Descriptor>,
     name: Option<Reference>,
 ) -> Result<Digest> {
-    let layer = lease.write(from, None)?;
+    let layer = lease.write(reader, None)?;
     let diff_id = uncompressed_digest(inner, &layer.digest)?;
     config.rootfs.kind = "layers".into();
     config.rootfs.diff_ids.push(diff_id);
     let chain = chain_ids(&config.rootfs.diff_ids);
-    let place = Place {
+    let position = LayerRef {
         chain: &chain,
         diff_id,
         blob: layer.digest,
     };
-    lease.ensure(place, &mut |_| {})?;
+    lease.ensure_unpacked(position, &mut |_| {})?;
     layers.push(Descriptor::new("", layer.digest, layer.size));
     for layer in &mut layers {
         // Docker manifests use different media types, so set the OCI ones.
@@ -105,7 +107,7 @@ fn add(
     }
     let bytes = serde_json::to_vec(&config).map_err(|e| Error::internal(e.to_string()))?;
     let stored = lease.write(&mut bytes.as_slice(), None)?;
-    let target = write_document(
+    let target = store_manifest(
         &mut lease,
         &Manifest {
             schema_version: 2,
@@ -114,10 +116,10 @@ fn add(
             layers,
         },
     )?;
-    let record = gather(inner, &mut lease, &target)?;
+    let record = build_record(inner, &mut lease, &target)?;
     inner.sync()?;
     inner.commit(|table, unpacked| {
-        note_layers(table, unpacked, &chain);
+        record_layers(table, unpacked, &chain);
         table.records.insert(target.digest, record);
         if let Some(name) = name {
             table.tag(name.to_string(), target.digest, now());
@@ -127,7 +129,7 @@ fn add(
 }
 
 /// Builds the config of an imported image, without its layer.
-fn described(options: &ImportOptions) -> Result<ImageConfig> {
+fn import_config(options: &ImportOptions) -> Result<ImageConfig> {
     let platform = options
         .platform
         .clone()
@@ -138,7 +140,7 @@ fn described(options: &ImportOptions) -> Result<ImageConfig> {
         .message
         .clone()
         .filter(|m| !m.is_empty())
-        .unwrap_or(COMMENT.into());
+        .unwrap_or(DEFAULT_COMMENT.into());
     let mut config = ImageConfig {
         architecture: platform.architecture,
         variant: platform.variant,
@@ -158,8 +160,8 @@ fn described(options: &ImportOptions) -> Result<ImageConfig> {
 
 /// Builds the config of a committed image from the parent image's config and the container's
 /// settings.
-fn continued(
-    below: ImageConfig,
+fn commit_config(
+    base: ImageConfig,
     config: ContainerDefaults,
     options: &ImportOptions,
 ) -> Result<ImageConfig> {
@@ -178,19 +180,19 @@ fn continued(
         docker_version: String::new(),
         created,
         config,
-        ..below
+        ..base
     };
     // History steps are matched to layers in order, so every layer needs one.
     let history = &mut image.history;
-    let told = history.iter().filter(|step| !step.empty_layer).count();
-    let untold = image.rootfs.diff_ids.len().saturating_sub(told);
-    history.resize(history.len() + untold, HistoryStep::default());
+    let listed = history.iter().filter(|step| !step.empty_layer).count();
+    let unlisted = image.rootfs.diff_ids.len().saturating_sub(listed);
+    history.resize(history.len() + unlisted, HistoryStep::default());
     history.push(step);
     apply_all(&options.changes, &mut image.config)?;
     Ok(image)
 }
 
-fn uncompressed_digest(inner: &Inner, blob: &Digest) -> Result<Digest> {
+fn uncompressed_digest(inner: &StoreInner, blob: &Digest) -> Result<Digest> {
     // The digest of an uncompressed blob is already known, which saves a slow disk read.
     if inner.blobs.compression(blob)? == Compression::Plain {
         return Ok(*blob);

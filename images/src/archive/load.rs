@@ -3,7 +3,7 @@
 //! atomically.
 
 use crate::{
-    archive::ingest::{self, Contents},
+    archive::ingest::{self, ArchiveContents},
     compression::Compression,
     config::{ImageConfig, null_as_default},
     digest::Digest,
@@ -16,8 +16,8 @@ use crate::{
     platform::Platform,
     reference::Reference,
     store::{
-        Blobs, Inner, Lease, LoadProgress, Loaded, Place, Record, Table, Variant, chain_ids,
-        note_layers, now,
+        BlobStore, ImageRecord, ImageTable, LayerRef, Lease, LoadProgress, LoadedImage, StoreInner,
+        Variant, chain_ids, now, record_layers,
     },
 };
 use serde::Deserialize;
@@ -31,15 +31,15 @@ use std::{
 const NESTING_MAX: usize = 4;
 
 /// An image whose blobs are all stored, but which is not in the image table yet.
-struct Incoming {
-    record: Record,
+struct StagedImage {
+    record: ImageRecord,
     names: Vec<Reference>,
 }
 
 /// One entry of Docker's `manifest.json`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Saved {
+pub(crate) struct DockerManifestEntry {
     pub(crate) config: String,
     #[serde(default, deserialize_with = "null_as_default")]
     pub(crate) repo_tags: Vec<String>,
@@ -48,83 +48,88 @@ pub(crate) struct Saved {
 }
 
 pub(crate) fn load_stream(
-    inner: &Arc<Inner>,
-    from: &mut dyn Read,
+    inner: &Arc<StoreInner>,
+    reader: &mut dyn Read,
     progress: &mut dyn FnMut(LoadProgress),
-) -> Result<Vec<Loaded>> {
+) -> Result<Vec<LoadedImage>> {
     let mut lease = Lease::new(inner);
-    let contents = ingest::from_stream(inner, &mut lease, from)?;
-    finish(inner, &mut lease, &contents, progress)
+    let contents = ingest::from_stream(inner, &mut lease, reader)?;
+    commit_images(inner, &mut lease, &contents, progress)
 }
 
 /// Creates the images that the archive describes and commits them atomically.
-pub(crate) fn finish(
-    inner: &Arc<Inner>,
+pub(crate) fn commit_images(
+    inner: &Arc<StoreInner>,
     lease: &mut Lease,
-    contents: &Contents,
+    contents: &ArchiveContents,
     progress: &mut dyn FnMut(LoadProgress),
-) -> Result<Vec<Loaded>> {
-    let mut incoming = read_layout(inner, lease, contents)?;
-    read_saved(inner, lease, contents, &mut incoming)?;
-    if incoming.is_empty() {
+) -> Result<Vec<LoadedImage>> {
+    let mut staged = read_layout(inner, lease, contents)?;
+    read_docker_manifest(inner, lease, contents, &mut staged)?;
+    if staged.is_empty() {
         return Err(Error::invalid(
             "invalid archive: it contains no image: neither a usable index.json nor a manifest.json",
         ));
     }
-    for one in &incoming {
+    for image in &staged {
         // Unpack only the variant that this node would run. The others are unpacked on demand.
-        if let Some(variant) = crate::store::choose(&one.record, None) {
+        if let Some(variant) = crate::store::select_variant(&image.record, None) {
             unpack_variant(inner, lease, variant, progress)?;
         }
     }
     inner.sync()?;
     inner.commit(|table, unpacked| {
-        incoming
+        staged
             .iter()
-            .flat_map(|one| enter(table, unpacked, one))
+            .flat_map(|image| insert_image(table, unpacked, image))
             .collect()
     })
 }
 
 /// Adds one image and its tags to the image table.
-fn enter(table: &mut Table, unpacked: &BTreeMap<Digest, u64>, one: &Incoming) -> Vec<Loaded> {
-    let target = one.record.target.digest;
+fn insert_image(
+    table: &mut ImageTable,
+    unpacked: &BTreeMap<Digest, u64>,
+    image: &StagedImage,
+) -> Vec<LoadedImage> {
+    let target = image.record.target.digest;
     // Record only this variant's layers. Another thread may be unpacking those of a different
     // variant, and they are not synced to disk yet.
-    if let Some(variant) = crate::store::choose(&one.record, None) {
-        note_layers(table, unpacked, &variant.chain);
+    if let Some(variant) = crate::store::select_variant(&image.record, None) {
+        record_layers(table, unpacked, &variant.chain);
     }
     let record = table
         .records
         .entry(target)
-        .or_insert_with(|| one.record.clone());
+        .or_insert_with(|| image.record.clone());
     record.is_removed = false;
-    record.came_by_itself = false;
-    for variant in &one.record.variants {
-        let is_same = |known: &&mut Variant| known.told() == variant.told();
+    record.auto_fetched = false;
+    for variant in &image.record.variants {
+        let is_same =
+            |existing: &&mut Variant| existing.published_digest() == variant.published_digest();
         match record.variants.iter_mut().find(is_same) {
             // Replace it, because this archive may also contain the original compressed layers.
-            Some(known) => known.clone_from(variant),
+            Some(existing) => existing.clone_from(variant),
             None => record.variants.push(variant.clone()),
         }
     }
-    record.blobs.extend(&one.record.blobs);
-    let Some(id) = crate::store::id_of(table, &target) else {
+    record.blobs.extend(&image.record.blobs);
+    let Some(id) = crate::store::image_id(table, &target) else {
         return Vec::new();
     };
-    if one.names.is_empty() {
-        return vec![Loaded {
+    if image.names.is_empty() {
+        return vec![LoadedImage {
             name: None,
             id,
             replaced: None,
         }];
     }
     let mut loaded = Vec::new();
-    for name in &one.names {
+    for name in &image.names {
         let before = table.tag(name.to_string(), target, now());
-        let replaced = before.and_then(|before| crate::store::id_of(table, &before));
+        let replaced = before.and_then(|before| crate::store::image_id(table, &before));
         let replaced = replaced.filter(|before| *before != id);
-        loaded.push(Loaded {
+        loaded.push(LoadedImage {
             name: Some(name.familiar()),
             id,
             replaced,
@@ -135,13 +140,13 @@ fn enter(table: &mut Table, unpacked: &BTreeMap<Digest, u64>, one: &Incoming) ->
 
 /// Unpacks all layers of a variant that are not unpacked yet.
 pub(crate) fn unpack_variant(
-    inner: &Inner,
+    inner: &StoreInner,
     lease: &mut Lease,
     variant: &Variant,
     progress: &mut dyn FnMut(LoadProgress),
 ) -> Result<()> {
-    let manifest = inner.blobs.document(&variant.manifest)?;
-    let config = ImageConfig::parse(&inner.blobs.document(&variant.id)?)?;
+    let manifest = inner.blobs.read_document(&variant.manifest)?;
+    let config = ImageConfig::parse(&inner.blobs.read_document(&variant.id)?)?;
     let Document::Manifest(manifest) = Document::parse(&manifest)? else {
         return Err(Error::invalid(format!(
             "{} is not a manifest",
@@ -153,25 +158,25 @@ pub(crate) fn unpack_variant(
     for chain in &variant.chain {
         lease.pin(*chain);
     }
-    let packed = inner.packed(&manifest.layers, &config.rootfs.diff_ids);
-    inner.check_room(0, packed)?;
-    let spare = inner.free()?.saturating_sub(packed);
+    let compressed_bytes = inner.estimate_unpack_bytes(&manifest.layers, &config.rootfs.diff_ids);
+    inner.ensure_space(0, compressed_bytes)?;
+    let spare = inner.free_bytes()?.saturating_sub(compressed_bytes);
     let layers = manifest.layers.iter().zip(&config.rootfs.diff_ids);
     for (depth, (layer, diff_id)) in layers.enumerate() {
-        let place = Place {
+        let position = LayerRef {
             chain: variant.chain.get(..=depth).unwrap_or_default(),
             diff_id: *diff_id,
             blob: layer.digest,
         };
-        let unpacked = lease.ensure(place, &mut |current| {
+        let unpacked = lease.ensure_unpacked(position, &mut |current| {
             progress(LoadProgress {
                 layer: *diff_id,
                 current,
                 total: layer.size,
             });
         });
-        if unpacked.as_ref().is_err_and(Error::is_full) {
-            inner.outgrew(layer, spare);
+        if unpacked.as_ref().is_err_and(Error::is_disk_full) {
+            inner.record_underestimate(layer, spare);
         }
         unpacked?;
     }
@@ -179,36 +184,43 @@ pub(crate) fn unpack_variant(
 }
 
 /// Reads `index.json`, where each entry is an image manifest or an index of variants.
-fn read_layout(inner: &Inner, lease: &mut Lease, contents: &Contents) -> Result<Vec<Incoming>> {
+fn read_layout(
+    inner: &StoreInner,
+    lease: &mut Lease,
+    contents: &ArchiveContents,
+) -> Result<Vec<StagedImage>> {
     let Some(index) = contents.find("index.json") else {
         return Ok(Vec::new());
     };
-    let index =
-        Index::parse(&inner.blobs.document(&index.digest)?).map_err(|e| e.within("index.json"))?;
-    let mut incoming: Vec<Incoming> = Vec::new();
+    let index = Index::parse(&inner.blobs.read_document(&index.digest)?)
+        .map_err(|e| e.within("index.json"))?;
+    let mut staged: Vec<StagedImage> = Vec::new();
     for descriptor in index
         .manifests
         .iter()
         .filter(|descriptor| descriptor.is_image())
     {
-        let name = name_of(descriptor, None)?;
-        let same = |one: &&mut Incoming| one.record.target.digest == descriptor.digest;
-        if let Some(known) = incoming.iter_mut().find(same) {
-            known.names.extend(name);
+        let name = annotated_name(descriptor, None)?;
+        let same = |image: &&mut StagedImage| image.record.target.digest == descriptor.digest;
+        if let Some(existing) = staged.iter_mut().find(same) {
+            existing.names.extend(name);
             continue;
         }
-        let record = gather(inner, lease, descriptor)?;
-        incoming.push(Incoming {
+        let record = build_record(inner, lease, descriptor)?;
+        staged.push(StagedImage {
             record,
             names: name.into_iter().collect(),
         });
     }
-    Ok(incoming)
+    Ok(staged)
 }
 
 /// Returns the image name from an index entry's annotations. The OCI annotation may be a bare tag,
 /// in which case `base` (the layout directory's name) supplies the repository.
-pub(crate) fn name_of(descriptor: &Descriptor, base: Option<&str>) -> Result<Option<Reference>> {
+pub(crate) fn annotated_name(
+    descriptor: &Descriptor,
+    base: Option<&str>,
+) -> Result<Option<Reference>> {
     let annotation = |key| descriptor.annotations.get(key).map(String::as_str);
     let text = match (
         annotation(NAME_ANNOTATION),
@@ -220,10 +232,10 @@ pub(crate) fn name_of(descriptor: &Descriptor, base: Option<&str>) -> Result<Opt
         (None, Some(tag), Some(base)) => format!("{base}:{tag}"),
         _ => return Ok(None),
     };
-    named(&text).map(Some)
+    parse_name(&text).map(Some)
 }
 
-fn named(text: &str) -> Result<Reference> {
+fn parse_name(text: &str) -> Result<Reference> {
     let name: Reference = text
         .parse()
         .map_err(|e: Error| e.within(format_args!("invalid tag {text:?}")))?;
@@ -236,49 +248,50 @@ fn named(text: &str) -> Result<Reference> {
 
 /// Reads `manifest.json`. Adds its tags to the images found in the OCI layout, and generates
 /// manifests for images that the layout does not have.
-fn read_saved(
-    inner: &Inner,
+fn read_docker_manifest(
+    inner: &StoreInner,
     lease: &mut Lease,
-    contents: &Contents,
-    incoming: &mut Vec<Incoming>,
+    contents: &ArchiveContents,
+    staged: &mut Vec<StagedImage>,
 ) -> Result<()> {
     let Some(file) = contents.find("manifest.json") else {
         return Ok(());
     };
-    let all: Vec<Saved> = serde_json::from_slice(&inner.blobs.document(&file.digest)?)
-        .map_err(|e| Error::invalid(format!("manifest.json: {e}")))?;
-    if all.len() > INDEX_ENTRIES_MAX {
+    let entries: Vec<DockerManifestEntry> =
+        serde_json::from_slice(&inner.blobs.read_document(&file.digest)?)
+            .map_err(|e| Error::invalid(format!("manifest.json: {e}")))?;
+    if entries.len() > INDEX_ENTRIES_MAX {
         return Err(Error::invalid(format!(
             "manifest.json: {} images, at most {INDEX_ENTRIES_MAX} are allowed",
-            all.len()
+            entries.len()
         )));
     }
-    for saved in all {
-        let names = saved
+    for entry in entries {
+        let names = entry
             .repo_tags
             .iter()
-            .map(|tag| named(tag))
+            .map(|tag| parse_name(tag))
             .collect::<Result<Vec<_>>>()?;
-        let id = contents.get(&saved.config)?.digest;
-        let is_it = |one: &&mut Incoming| one.record.variants.iter().any(|v| v.id == id);
-        let known = match incoming.iter_mut().find(is_it) {
-            Some(known) => known,
+        let id = contents.get(&entry.config)?.digest;
+        let is_match = |image: &&mut StagedImage| image.record.variants.iter().any(|v| v.id == id);
+        let existing = match staged.iter_mut().find(is_match) {
+            Some(existing) => existing,
             None => {
-                let target = write_manifest(inner, lease, contents, &saved)?;
-                let record = gather(inner, lease, &target)?;
-                incoming.push(Incoming {
+                let target = write_manifest(inner, lease, contents, &entry)?;
+                let record = build_record(inner, lease, &target)?;
+                staged.push(StagedImage {
                     record,
                     names: Vec::new(),
                 });
-                let Some(added) = incoming.last_mut() else {
+                let Some(added) = staged.last_mut() else {
                     continue;
                 };
                 added
             }
         };
         for name in names {
-            if !known.names.contains(&name) {
-                known.names.push(name);
+            if !existing.names.contains(&name) {
+                existing.names.push(name);
             }
         }
     }
@@ -288,20 +301,20 @@ fn read_saved(
 /// Generates the manifest that a legacy archive lacks. The output is deterministic, so manifest
 /// digests can be compared between nodes.
 fn write_manifest(
-    inner: &Inner,
+    inner: &StoreInner,
     lease: &mut Lease,
-    contents: &Contents,
-    saved: &Saved,
+    contents: &ArchiveContents,
+    entry: &DockerManifestEntry,
 ) -> Result<Descriptor> {
-    if saved.layers.len() > LAYERS_MAX {
+    if entry.layers.len() > LAYERS_MAX {
         return Err(Error::invalid(format!(
             "manifest.json: {} layers, at most {LAYERS_MAX} are allowed",
-            saved.layers.len()
+            entry.layers.len()
         )));
     }
-    let config = contents.get(&saved.config)?;
+    let config = contents.get(&entry.config)?;
     let mut layers = Vec::new();
-    for path in &saved.layers {
+    for path in &entry.layers {
         let layer = contents.get(path)?;
         let compression = inner
             .blobs
@@ -313,7 +326,7 @@ fn write_manifest(
             layer.size,
         ));
     }
-    write_document(
+    store_manifest(
         lease,
         &Manifest {
             schema_version: 2,
@@ -324,7 +337,7 @@ fn write_manifest(
     )
 }
 
-pub(super) fn write_document(lease: &mut Lease, manifest: &Manifest) -> Result<Descriptor> {
+pub(super) fn store_manifest(lease: &mut Lease, manifest: &Manifest) -> Result<Descriptor> {
     let bytes = serde_json::to_vec(manifest).map_err(|e| Error::internal(e.to_string()))?;
     let stored = lease.write(&mut bytes.as_slice(), None)?;
     Ok(Descriptor::new(OCI_MANIFEST, stored.digest, stored.size))
@@ -340,8 +353,12 @@ pub(crate) fn layer_type(compression: Compression) -> &'static str {
 
 /// Collects all blobs that `target` references. Incomplete variants are skipped, but it is an error
 /// if the best match for this node is incomplete.
-pub(super) fn gather(inner: &Inner, lease: &mut Lease, target: &Descriptor) -> Result<Record> {
-    let mut walk = Walk {
+pub(super) fn build_record(
+    inner: &StoreInner,
+    lease: &mut Lease,
+    target: &Descriptor,
+) -> Result<ImageRecord> {
+    let mut walk = ManifestWalker {
         blobs: &inner.blobs,
         lease,
         variants: Vec::new(),
@@ -350,7 +367,7 @@ pub(super) fn gather(inner: &Inner, lease: &mut Lease, target: &Descriptor) -> R
         visited: 0,
     };
     let media_type = walk.visit(target, 0)?;
-    let Walk {
+    let ManifestWalker {
         variants,
         needed,
         missing,
@@ -374,19 +391,19 @@ pub(super) fn gather(inner: &Inner, lease: &mut Lease, target: &Descriptor) -> R
         return Err(Error::invalid(message));
     }
     let size = inner.blobs.size(&target.digest).unwrap_or(target.size);
-    Ok(Record {
+    Ok(ImageRecord {
         target: Descriptor::new(&media_type, target.digest, size),
         variants,
         blobs: needed,
         loaded_at: now(),
         is_removed: false,
         repositories: BTreeSet::new(),
-        came_by_itself: false,
+        auto_fetched: false,
     })
 }
 
-struct Walk<'a> {
-    blobs: &'a Blobs,
+struct ManifestWalker<'a> {
+    blobs: &'a BlobStore,
     lease: &'a mut Lease,
     variants: Vec<Variant>,
     needed: BTreeSet<Digest>,
@@ -395,27 +412,28 @@ struct Walk<'a> {
     visited: usize,
 }
 
-impl Walk<'_> {
+impl ManifestWalker<'_> {
     /// Processes a manifest or index. Returns its media type, which is inferred if the document
     /// omits it.
-    fn visit(&mut self, link: &Descriptor, depth: usize) -> Result<String> {
+    fn visit(&mut self, descriptor: &Descriptor, depth: usize) -> Result<String> {
         self.visited += 1;
         if depth > NESTING_MAX || self.visited > INDEX_ENTRIES_MAX {
-            let message = format!("index {} nests too deep or is too long", link.digest);
+            let message = format!("index {} nests too deep or is too long", descriptor.digest);
             return Err(Error::invalid(message));
         }
-        if let Err(e) = self.check(link) {
-            if depth == 0 || self.blobs.size(&link.digest).is_some() {
+        if let Err(e) = self.check_blob(descriptor) {
+            if depth == 0 || self.blobs.size(&descriptor.digest).is_some() {
                 return Err(e);
             }
             self.missing.push((None, e));
             return Ok(String::new());
         }
-        let within = |e: Error| e.within(Blobs::name(&link.digest));
-        let document = Document::parse(&self.blobs.document(&link.digest)?).map_err(within)?;
+        let within = |e: Error| e.within(BlobStore::layout_path(&descriptor.digest));
+        let document =
+            Document::parse(&self.blobs.read_document(&descriptor.digest)?).map_err(within)?;
         match document {
             Document::Index(index) => {
-                self.needed.insert(link.digest);
+                self.needed.insert(descriptor.digest);
                 for child in &index.manifests {
                     if child.is_attestation() {
                         self.keep_attestation(child);
@@ -423,23 +441,23 @@ impl Walk<'_> {
                         self.visit(child, depth + 1)?;
                     }
                 }
-                Ok(or(index.media_type, OCI_INDEX))
+                Ok(or_default(index.media_type, OCI_INDEX))
             }
             Document::Manifest(manifest) => {
-                self.take(link, &manifest).map_err(within)?;
-                Ok(or(manifest.media_type, OCI_MANIFEST))
+                self.add_variant(descriptor, &manifest).map_err(within)?;
+                Ok(or_default(manifest.media_type, OCI_MANIFEST))
             }
         }
     }
 
     /// Validates one variant and records it as either complete or missing.
-    fn take(&mut self, link: &Descriptor, manifest: &Manifest) -> Result<()> {
-        if let Err(e) = self.check(&manifest.config) {
-            self.missing.push((link.platform.clone(), e));
+    fn add_variant(&mut self, descriptor: &Descriptor, manifest: &Manifest) -> Result<()> {
+        if let Err(e) = self.check_blob(&manifest.config) {
+            self.missing.push((descriptor.platform.clone(), e));
             return Ok(());
         }
-        let config = ImageConfig::parse(&self.blobs.document(&manifest.config.digest)?)
-            .map_err(|e| e.within(Blobs::name(&manifest.config.digest)))?;
+        let config = ImageConfig::parse(&self.blobs.read_document(&manifest.config.digest)?)
+            .map_err(|e| e.within(BlobStore::layout_path(&manifest.config.digest)))?;
         let diff_ids = &config.rootfs.diff_ids;
         if diff_ids.len() != manifest.layers.len() {
             return Err(Error::invalid(format!(
@@ -448,13 +466,13 @@ impl Walk<'_> {
                 diff_ids.len()
             )));
         }
-        let platform = config.platform_under(link);
+        let platform = config.resolve_platform(descriptor);
         let mut layers = Vec::new();
         for (layer, diff_id) in manifest.layers.iter().zip(diff_ids) {
-            match self.check(layer) {
+            match self.check_blob(layer) {
                 Ok(()) => layers.push(layer.clone()),
                 Err(e) if self.blobs.size(&layer.digest).is_some() => return Err(e),
-                Err(e) => match self.content(*diff_id) {
+                Err(e) => match self.uncompressed_layer(*diff_id) {
                     Some(content) => layers.push(content),
                     None => {
                         self.missing.push((Some(platform), e));
@@ -463,17 +481,18 @@ impl Walk<'_> {
                 },
             }
         }
-        self.needed.extend([link.digest, manifest.config.digest]);
+        self.needed
+            .extend([descriptor.digest, manifest.config.digest]);
         self.needed.extend(layers.iter().map(|layer| layer.digest));
-        let own = match layers == manifest.layers {
-            true => link.digest,
-            false => self.write_own(&manifest.config, layers)?,
+        let local = match layers == manifest.layers {
+            true => descriptor.digest,
+            false => self.write_local_manifest(&manifest.config, layers)?,
         };
-        self.needed.insert(own);
+        self.needed.insert(local);
         let variant = Variant {
             id: manifest.config.digest,
-            manifest: own,
-            told: (own != link.digest).then_some(link.digest),
+            manifest: local,
+            published_manifest: (local != descriptor.digest).then_some(descriptor.digest),
             platform,
             chain: chain_ids(diff_ids),
         };
@@ -484,7 +503,7 @@ impl Walk<'_> {
     }
 
     /// Returns a descriptor of the uncompressed layer, if it is stored as a blob of its own.
-    fn content(&mut self, diff_id: Digest) -> Option<Descriptor> {
+    fn uncompressed_layer(&mut self, diff_id: Digest) -> Option<Descriptor> {
         self.lease.pin(diff_id);
         let size = self.blobs.size(&diff_id)?;
         Some(Descriptor::new(OCI_LAYER, diff_id, size))
@@ -492,7 +511,11 @@ impl Walk<'_> {
 
     /// Writes a manifest that lists the layers as they are stored locally. The image ID does not
     /// change.
-    fn write_own(&mut self, config: &Descriptor, mut layers: Vec<Descriptor>) -> Result<Digest> {
+    fn write_local_manifest(
+        &mut self,
+        config: &Descriptor,
+        mut layers: Vec<Descriptor>,
+    ) -> Result<Digest> {
         for layer in &mut layers {
             // Docker media types are not valid in an OCI manifest.
             layer.media_type = layer_type(self.blobs.compression(&layer.digest)?).into();
@@ -503,47 +526,47 @@ impl Walk<'_> {
             config: Descriptor::new(OCI_CONFIG, config.digest, config.size),
             layers,
         };
-        write_document(self.lease, &manifest).map(|link| link.digest)
+        store_manifest(self.lease, &manifest).map(|descriptor| descriptor.digest)
     }
 
     /// Keeps an attestation if all its blobs are present, so that it is exported unchanged.
-    fn keep_attestation(&mut self, link: &Descriptor) {
-        if self.check(link).is_err() {
+    fn keep_attestation(&mut self, descriptor: &Descriptor) {
+        if self.check_blob(descriptor).is_err() {
             return;
         }
         let document = self
             .blobs
-            .document(&link.digest)
+            .read_document(&descriptor.digest)
             .and_then(|bytes| Document::parse(&bytes));
         let Ok(Document::Manifest(manifest)) = document else {
             return;
         };
-        let parts: Vec<&Descriptor> = manifest.layers.iter().chain([&manifest.config]).collect();
-        if parts.iter().all(|part| self.check(part).is_ok()) {
-            self.needed.insert(link.digest);
-            self.needed.extend(parts.iter().map(|part| part.digest));
+        let blobs: Vec<&Descriptor> = manifest.layers.iter().chain([&manifest.config]).collect();
+        if blobs.iter().all(|blob| self.check_blob(blob).is_ok()) {
+            self.needed.insert(descriptor.digest);
+            self.needed.extend(blobs.iter().map(|blob| blob.digest));
         }
     }
 
     /// Checks that the blob exists and has the size in its descriptor. Pins it first, so that GC
     /// cannot remove it afterwards.
-    fn check(&mut self, link: &Descriptor) -> Result<()> {
-        self.lease.pin(link.digest);
-        let name = Blobs::name(&link.digest);
-        match self.blobs.size(&link.digest) {
+    fn check_blob(&mut self, descriptor: &Descriptor) -> Result<()> {
+        self.lease.pin(descriptor.digest);
+        let name = BlobStore::layout_path(&descriptor.digest);
+        match self.blobs.size(&descriptor.digest) {
             None => Err(Error::invalid(format!(
                 "open {name}: no such file or directory"
             ))),
-            Some(size) if size != link.size => Err(Error::invalid(format!(
+            Some(size) if size != descriptor.size => Err(Error::invalid(format!(
                 "{name}: it has {size} bytes, its descriptor says {}",
-                link.size
+                descriptor.size
             ))),
             Some(_) => Ok(()),
         }
     }
 }
 
-fn or(text: String, default: &str) -> String {
+fn or_default(text: String, default: &str) -> String {
     if text.is_empty() {
         default.into()
     } else {

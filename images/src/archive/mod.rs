@@ -8,16 +8,18 @@ mod load;
 mod oci_layout;
 mod save;
 
-pub(crate) use ingest::Contents;
-pub(crate) use load::{Saved, finish, layer_type, name_of};
-pub use oci_layout::Layout;
-pub(crate) use save::parts;
+pub(crate) use ingest::ArchiveContents;
+pub(crate) use load::{DockerManifestEntry, annotated_name, commit_images, layer_type};
+pub use oci_layout::OciLayout;
+pub(crate) use save::variant_blobs;
 
 use crate::config::ContainerDefaults;
 use crate::digest::Digest;
 use crate::error::{Error, Result};
 use crate::platform::Platform;
-use crate::store::{ImportOptions, Lease, LoadProgress, Loaded, Store, find_id, lock, note_layers};
+use crate::store::{
+    ImportOptions, Lease, LoadProgress, LoadedImage, Store, find_by_id, lock, record_layers,
+};
 use std::io::{Read, Write};
 use std::path::PathBuf;
 
@@ -26,10 +28,10 @@ impl Store {
     /// compressed. Either all of its images are added or none.
     pub fn load(
         &self,
-        mut from: impl Read,
+        mut reader: impl Read,
         progress: &mut dyn FnMut(LoadProgress),
-    ) -> Result<Vec<Loaded>> {
-        load::load_stream(&self.inner, &mut from, progress)
+    ) -> Result<Vec<LoadedImage>> {
+        load::load_stream(&self.inner, &mut reader, progress)
     }
 
     /// Writes the named images as one archive that `docker load` accepts: an OCI layout plus
@@ -38,42 +40,42 @@ impl Store {
         &self,
         names: &[String],
         platform: Option<&Platform>,
-        mut to: impl Write,
+        mut writer: impl Write,
     ) -> Result<()> {
-        save::save(self, &self.inner, names, platform, &mut to)
+        save::save(self, &self.inner, names, platform, &mut writer)
     }
 
     /// Creates a single-layer image from a tar of a root file system.
-    pub fn import(&self, mut from: impl Read, options: &ImportOptions) -> Result<Digest> {
-        import::import(&self.inner, &mut from, options)
+    pub fn import(&self, mut reader: impl Read, options: &ImportOptions) -> Result<Digest> {
+        import::import(&self.inner, &mut reader, options)
     }
 
-    /// Creates an image from the base image with ID `below` and one more layer that holds a
+    /// Creates an image from the base image with ID `base` and one more layer that holds a
     /// container's changes. `config` is the container's configuration.
     pub fn commit(
         &self,
-        mut from: impl Read,
-        below: &Digest,
+        mut reader: impl Read,
+        base: &Digest,
         config: ContainerDefaults,
         options: &ImportOptions,
     ) -> Result<Digest> {
-        import::commit(&self.inner, &mut from, below, config, options)
+        import::commit(&self.inner, &mut reader, base, config, options)
     }
 
     /// Returns the image's layer directories, bottom first, for use as overlayfs lower directories.
     /// Unpacks missing layers. Also works for an image that was force-removed while a container
     /// uses it.
     pub fn layers(&self, id: &Digest) -> Result<Vec<PathBuf>> {
-        let (record, variant) = find_id(&lock(&self.inner.state).table, id)
+        let (record, variant) = find_by_id(&lock(&self.inner.state).table, id)
             .ok_or_else(|| Error::not_found(format!("No such image: {id}")))?;
-        let absent = |chain: &Digest| !lock(&self.inner.state).table.layers.contains_key(chain);
-        if variant.chain.iter().any(absent) {
+        let is_missing = |chain: &Digest| !lock(&self.inner.state).table.layers.contains_key(chain);
+        if variant.chain.iter().any(is_missing) {
             let mut lease = Lease::new(&self.inner);
             load::unpack_variant(&self.inner, &mut lease, &variant, &mut |_| {})?;
             self.inner.sync()?;
             self.inner.commit(|table, unpacked| {
                 if table.records.contains_key(&record.target.digest) {
-                    note_layers(table, unpacked, &variant.chain);
+                    record_layers(table, unpacked, &variant.chain);
                 }
             })?;
         }

@@ -1,6 +1,6 @@
 //! Converts an OCI layout directory into an archive that a node can load.
 
-use super::load::name_of;
+use super::load::annotated_name;
 use crate::{
     error::{Error, Result},
     manifest::{DOCUMENT_BYTES_MAX, Index, NAME_ANNOTATION},
@@ -15,49 +15,54 @@ const INDEX: &str = "index.json";
 const BLOBS: &str = "blobs/sha256";
 
 /// An OCI layout directory with a valid index.
-pub struct Layout {
+pub struct OciLayout {
     index: Vec<u8>,
     blobs: fs::ReadDir,
 }
 
-impl Layout {
+impl OciLayout {
     /// Opens a layout. Images that it names only by a tag get the directory's name as their
     /// repository.
     ///
     /// # Errors
     /// The directory is not an OCI layout.
-    pub fn open(folder: &Path) -> Result<Self> {
-        let absent = |what: &str, e: io::Error| {
-            let folder = folder.display();
-            Error::invalid(format!("the folder {folder} is no OCI layout: {what}: {e}"))
+    pub fn open(dir: &Path) -> Result<Self> {
+        let not_layout = |what: &str, e: io::Error| {
+            let dir = dir.display();
+            Error::invalid(format!("the folder {dir} is no OCI layout: {what}: {e}"))
         };
         let mut text = Vec::new();
-        File::open(folder.join(INDEX))
+        File::open(dir.join(INDEX))
             .and_then(|file| file.take(DOCUMENT_BYTES_MAX).read_to_end(&mut text))
-            .map_err(|e| absent(INDEX, e))?;
+            .map_err(|e| not_layout(INDEX, e))?;
         let mut index = Index::parse(&text).map_err(|e| e.within(INDEX))?;
-        let whole = folder.canonicalize()?;
-        let base = whole
+        let canonical = dir.canonicalize()?;
+        let base = canonical
             .file_name()
             .map(|it| it.to_string_lossy().to_lowercase());
-        for link in index.manifests.iter_mut().filter(|link| link.is_image()) {
-            if let Some(name) = name_of(link, base.as_deref())? {
-                link.annotations
+        for descriptor in index
+            .manifests
+            .iter_mut()
+            .filter(|descriptor| descriptor.is_image())
+        {
+            if let Some(name) = annotated_name(descriptor, base.as_deref())? {
+                descriptor
+                    .annotations
                     .insert(NAME_ANNOTATION.into(), name.to_string());
             }
         }
         Ok(Self {
             index: serde_json::to_vec(&index).map_err(|e| Error::internal(e.to_string()))?,
-            blobs: fs::read_dir(folder.join(BLOBS)).map_err(|e| absent(BLOBS, e))?,
+            blobs: fs::read_dir(dir.join(BLOBS)).map_err(|e| not_layout(BLOBS, e))?,
         })
     }
 
     /// Writes the layout as a tar archive.
     ///
     /// # Errors
-    /// A blob cannot be read, or writing to `to` fails.
-    pub fn pack(self, to: impl Write) -> Result<()> {
-        let mut tar = tar::Builder::new(to);
+    /// A blob cannot be read, or writing to `writer` fails.
+    pub fn pack(self, writer: impl Write) -> Result<()> {
+        let mut tar = tar::Builder::new(writer);
         let mut add = |name: &Path, size: u64, content: &mut dyn Read| {
             let mut header = tar::Header::new_gnu();
             header.set_size(size);
@@ -73,13 +78,13 @@ impl Layout {
         )?;
         for blob in self.blobs {
             let blob = blob?;
-            let named = |e: io::Error| Error::from(e).within(blob.path().display());
-            let about = fs::metadata(blob.path()).map_err(named)?;
-            if about.is_file() {
-                let mut file = File::open(blob.path()).map_err(named)?;
+            let with_path = |e: io::Error| Error::from(e).within(blob.path().display());
+            let metadata = fs::metadata(blob.path()).map_err(with_path)?;
+            if metadata.is_file() {
+                let mut file = File::open(blob.path()).map_err(with_path)?;
                 add(
                     &Path::new(BLOBS).join(blob.file_name()),
-                    about.len(),
+                    metadata.len(),
                     &mut file,
                 )?;
             }

@@ -10,7 +10,7 @@ use crate::{
     },
     platform::Platform,
     reference::Reference,
-    store::{Blobs, Image, Inner, Lease, Store, lock},
+    store::{BlobStore, Image, Lease, Store, StoreInner, lock},
 };
 use serde::Serialize;
 use std::{
@@ -22,11 +22,11 @@ use tar::{Builder, EntryType, Header};
 
 /// Mode of the regular files in the archive.
 const FILE_MODE: u32 = 0o644;
-const FOLDER_MODE: u32 = 0o755;
+const DIR_MODE: u32 = 0o755;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Saved {
+struct DockerManifestEntry {
     config: String,
     repo_tags: Vec<String>,
     layers: Vec<String>,
@@ -34,31 +34,31 @@ struct Saved {
 
 /// The contents of one archive.
 #[derive(Default)]
-struct Plan {
+struct ExportPlan {
     index: Vec<Descriptor>,
-    saved: BTreeMap<Digest, Saved>,
+    docker_manifest: BTreeMap<Digest, DockerManifestEntry>,
     blobs: BTreeSet<Digest>,
     /// Maps diff IDs to zstd blobs. These layers are also written uncompressed, because dockerd
     /// before version 23 cannot read zstd.
-    unpacked: BTreeMap<Digest, Digest>,
+    decompressed: BTreeMap<Digest, Digest>,
 }
 
 pub(crate) fn save(
     store: &Store,
-    inner: &Arc<Inner>,
+    inner: &Arc<StoreInner>,
     names: &[String],
     platform: Option<&Platform>,
-    to: &mut dyn Write,
+    writer: &mut dyn Write,
 ) -> Result<()> {
     // The lease protects the blobs from GC, however slowly the client reads.
     let mut lease = Lease::new(inner);
-    let mut plan = Plan::default();
+    let mut plan = ExportPlan::default();
     for name in names {
         plan.add(store, inner, &mut lease, name, platform)?;
     }
-    let mut tar = Builder::new(to);
-    for folder in ["blobs/", "blobs/sha256/"] {
-        append(&mut tar, folder, EntryType::Directory, 0, &mut io::empty())?;
+    let mut tar = Builder::new(writer);
+    for dir in ["blobs/", "blobs/sha256/"] {
+        append(&mut tar, dir, EntryType::Directory, 0, &mut io::empty())?;
     }
     for digest in &plan.blobs {
         let file = inner.blobs.reader(digest)?;
@@ -66,17 +66,17 @@ pub(crate) fn save(
         let mut bytes = HashingReader::new(file);
         append(
             &mut tar,
-            &Blobs::name(digest),
+            &BlobStore::layout_path(digest),
             EntryType::Regular,
             size,
             &mut bytes,
         )?;
         // Abort on a digest mismatch: a truncated archive is obviously invalid, but a corrupt one
         // may go unnoticed.
-        Blobs::vouch(digest, bytes.finish().0)?;
+        BlobStore::verify_stored(digest, bytes.finish().0)?;
     }
     for (diff_id, blob) in plan
-        .unpacked
+        .decompressed
         .iter()
         .filter(|(id, _)| !plan.blobs.contains(id))
     {
@@ -88,7 +88,7 @@ pub(crate) fn save(
         let mut bytes = Decoder::new(inner.blobs.reader(blob)?, inner.limits)?;
         append(
             &mut tar,
-            &Blobs::name(diff_id),
+            &BlobStore::layout_path(diff_id),
             EntryType::Regular,
             size,
             &mut bytes,
@@ -99,9 +99,9 @@ pub(crate) fn save(
         media_type: OCI_INDEX.into(),
         manifests: plan.index,
     };
-    let saved: Vec<Saved> = plan.saved.into_values().collect();
+    let entries: Vec<DockerManifestEntry> = plan.docker_manifest.into_values().collect();
     append_json(&mut tar, "index.json", &index)?;
-    append_json(&mut tar, "manifest.json", &saved)?;
+    append_json(&mut tar, "manifest.json", &entries)?;
     append_json(
         &mut tar,
         "oci-layout",
@@ -111,16 +111,16 @@ pub(crate) fn save(
     Ok(tar.into_inner()?.flush()?)
 }
 
-impl Plan {
+impl ExportPlan {
     fn add(
         &mut self,
         store: &Store,
-        inner: &Inner,
+        inner: &StoreInner,
         lease: &mut Lease,
         name: &str,
         platform: Option<&Platform>,
     ) -> Result<()> {
-        let images = named(store, inner, name, platform)?;
+        let images = resolve_names(store, inner, name, platform)?;
         for (image, names) in images {
             let record = lock(&inner.state)
                 .table
@@ -131,31 +131,31 @@ impl Plan {
                 record.ok_or_else(|| Error::not_found(format!("No such image: {name}")))?;
             // Export only the local manifest if the original one refers to layers that the archive
             // would lack. Such an archive could not be loaded.
-            let is_alone = platform.is_some() || image.kept != image.manifest;
+            let is_single_variant = platform.is_some() || image.stored_manifest != image.manifest;
             // A blob that was deleted before it is pinned causes an error when it is read.
-            let blobs: BTreeSet<Digest> = match is_alone {
+            let blobs: BTreeSet<Digest> = match is_single_variant {
                 false => record.blobs.clone(),
-                true => parts(inner, &image)?,
+                true => variant_blobs(inner, &image)?,
             };
             blobs.iter().for_each(|digest| lease.pin(*digest));
             self.blobs.extend(blobs);
-            let target = match is_alone {
+            let target = match is_single_variant {
                 false => record.target.clone(),
                 true => {
-                    let size = inner.blobs.size(&image.kept).unwrap_or(0);
-                    let mut target = Descriptor::new(OCI_MANIFEST, image.kept, size);
+                    let size = inner.blobs.size(&image.stored_manifest).unwrap_or(0);
+                    let mut target = Descriptor::new(OCI_MANIFEST, image.stored_manifest, size);
                     target.platform = Some(image.platform.clone());
                     target
                 }
             };
-            self.list(&target, &names);
-            self.list_for_docker(inner, &image, &names)?;
+            self.add_to_index(&target, &names);
+            self.add_docker_entry(inner, &image, &names)?;
         }
         Ok(())
     }
 
     /// Adds `index.json` entries: one per name, or a single unnamed entry for an untagged image.
-    fn list(&mut self, target: &Descriptor, names: &[Reference]) {
+    fn add_to_index(&mut self, target: &Descriptor, names: &[Reference]) {
         let mut add = |descriptor: Descriptor| {
             if !self.index.contains(&descriptor) {
                 self.index.push(descriptor);
@@ -178,25 +178,41 @@ impl Plan {
     }
 
     /// Adds the `manifest.json` entry for the variant that Docker would run.
-    fn list_for_docker(&mut self, inner: &Inner, image: &Image, names: &[Reference]) -> Result<()> {
-        let Document::Manifest(manifest) = Document::parse(&inner.blobs.document(&image.kept)?)?
+    fn add_docker_entry(
+        &mut self,
+        inner: &StoreInner,
+        image: &Image,
+        names: &[Reference],
+    ) -> Result<()> {
+        let Document::Manifest(manifest) =
+            Document::parse(&inner.blobs.read_document(&image.stored_manifest)?)?
         else {
-            return Err(Error::internal(format!("{} is not a manifest", image.kept)));
+            return Err(Error::internal(format!(
+                "{} is not a manifest",
+                image.stored_manifest
+            )));
         };
         let mut layers = Vec::new();
         for (layer, diff_id) in manifest.layers.iter().zip(&image.config.rootfs.diff_ids) {
             let zstd = inner.blobs.compression(&layer.digest)? == Compression::Zstd;
             if zstd {
-                self.unpacked.insert(*diff_id, layer.digest);
+                self.decompressed.insert(*diff_id, layer.digest);
             }
-            layers.push(Blobs::name(if zstd { diff_id } else { &layer.digest }));
+            layers.push(BlobStore::layout_path(if zstd {
+                diff_id
+            } else {
+                &layer.digest
+            }));
         }
-        let config = Blobs::name(&image.id);
-        let entry = self.saved.entry(image.id).or_insert_with(|| Saved {
-            config,
-            repo_tags: Vec::new(),
-            layers,
-        });
+        let config = BlobStore::layout_path(&image.id);
+        let entry = self
+            .docker_manifest
+            .entry(image.id)
+            .or_insert_with(|| DockerManifestEntry {
+                config,
+                repo_tags: Vec::new(),
+                layers,
+            });
         for name in names.iter().map(Reference::familiar) {
             if !entry.repo_tags.contains(&name) {
                 entry.repo_tags.push(name);
@@ -208,9 +224,9 @@ impl Plan {
 
 /// Resolves an argument to images and the names to save with them. An ID has no names, and a
 /// repository without a tag selects all its tags.
-fn named(
+fn resolve_names(
     store: &Store,
-    inner: &Inner,
+    inner: &StoreInner,
     name: &str,
     platform: Option<&Platform>,
 ) -> Result<Vec<(Image, Vec<Reference>)>> {
@@ -226,7 +242,7 @@ fn named(
                 .tags
                 .keys()
                 .filter_map(|name| name.parse::<Reference>().ok());
-            all.filter(|known| known.repository() == reference.repository())
+            all.filter(|tag| tag.repository() == reference.repository())
                 .collect()
         }
     };
@@ -239,21 +255,21 @@ fn named(
     if names.is_empty() || !names.iter().all(by_name) {
         return Ok(vec![(store.resolve(name, platform)?, Vec::new())]);
     }
-    let each = names.into_iter().map(|name| {
+    let images = names.into_iter().map(|name| {
         let image = store.resolve(&name.to_string(), platform)?;
         Ok((image, vec![name]))
     });
-    each.collect()
+    images.collect()
 }
 
 /// Returns the blobs of a single variant.
-pub(crate) fn parts(inner: &Inner, image: &Image) -> Result<BTreeSet<Digest>> {
-    let mut parts = BTreeSet::from([image.kept, image.id]);
-    match Document::parse(&inner.blobs.document(&image.kept)?)? {
-        Document::Manifest(manifest) => parts.extend(manifest.layers.iter().map(|l| l.digest)),
+pub(crate) fn variant_blobs(inner: &StoreInner, image: &Image) -> Result<BTreeSet<Digest>> {
+    let mut blobs = BTreeSet::from([image.stored_manifest, image.id]);
+    match Document::parse(&inner.blobs.read_document(&image.stored_manifest)?)? {
+        Document::Manifest(manifest) => blobs.extend(manifest.layers.iter().map(|l| l.digest)),
         Document::Index(_) => {}
     }
-    Ok(parts)
+    Ok(blobs)
 }
 
 fn append_json(
@@ -281,11 +297,7 @@ fn append(
     let mut header = Header::new_ustar();
     header.set_entry_type(kind);
     header.set_size(size);
-    header.set_mode(if kind.is_dir() {
-        FOLDER_MODE
-    } else {
-        FILE_MODE
-    });
+    header.set_mode(if kind.is_dir() { DIR_MODE } else { FILE_MODE });
     header.set_uid(0);
     header.set_gid(0);
     // A fixed mtime makes the archive reproducible.

@@ -2,15 +2,15 @@
 //! deterministic, except for the signature's timestamp.
 
 use super::{
-    BASE_ANNOTATION, BASE_LAYERS_ANNOTATION, BASE_PACKED_ANNOTATION, BLOB_FOLDER, Bundle,
-    CONTENTS_ANNOTATION, DIFFERENCE_FOLDER, INDEX_FILE, Index, LAYOUT_FILE, SECRETS_TYPE,
-    SIGNATURE_FILE, STACK_TYPE, SecretKey, Source, UNCOMPRESSED_ANNOTATION,
-    delta::{Difference, Pieces},
-    source::document,
+    BASE_ANNOTATION, BASE_COMPRESSED_ANNOTATION, BASE_LAYERS_ANNOTATION, BLOB_DIR, Bundle,
+    CONTENTS_ANNOTATION, DELTA_DIR, INDEX_FILE, Index, LAYOUT_FILE, SECRETS_TYPE, SIGNATURE_FILE,
+    STACK_TYPE, SecretKey, Source, UNCOMPRESSED_ANNOTATION,
+    delta::{ChunkIndex, Delta},
+    source::read_document,
     variant::{Layer, Variant},
 };
 use crate::{
-    compression::plain,
+    compression::decompress,
     config::ImageConfig,
     digest::{Digest, HashingReader},
     error::{Error, Result},
@@ -29,7 +29,7 @@ use std::{
 };
 
 /// The inputs and options for creating a bundle.
-pub struct Recipe<'a> {
+pub struct BundleOptions<'a> {
     /// The stack file to deploy.
     pub stack: &'a [u8],
     /// The stack's secrets, already encrypted.
@@ -53,110 +53,116 @@ pub struct Recipe<'a> {
     pub comment: &'a str,
 }
 
-/// Writes a bundle to `to`. `progress` receives the layer bytes written so far and the total.
+/// Writes a bundle to `writer`. `progress` receives the layer bytes written so far and the total.
 pub fn create(
-    recipe: &Recipe<'_>,
-    to: &mut dyn Write,
+    options: &BundleOptions<'_>,
+    writer: &mut dyn Write,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<()> {
-    let mut plan = Plan::new(recipe);
+    let mut plan = BundlePlan::new(options);
     for (media_type, content) in [
-        (STACK_TYPE, Some(recipe.stack)),
-        (SECRETS_TYPE, recipe.secrets),
+        (STACK_TYPE, Some(options.stack)),
+        (SECRETS_TYPE, options.secrets),
     ] {
         if let Some(content) = content {
-            let link = plan.document(media_type, content.to_vec());
-            plan.index.push(link);
+            let descriptor = plan.add_document(media_type, content.to_vec());
+            plan.index.push(descriptor);
         }
     }
-    for name in recipe.images {
+    for name in options.images {
         plan.add(name)
             .map_err(|e| e.within(format_args!("image {name}")))?;
     }
-    if let Some(base) = recipe.base {
-        let known = base.brings();
+    if let Some(base) = options.base {
+        let in_base = base.brings();
         plan.layers
-            .retain(|layer| !known.contains(&layer.link.digest));
+            .retain(|layer| !in_base.contains(&layer.descriptor.digest));
     }
-    plan.write(to, progress)
+    plan.write(writer, progress)
 }
 
 /// The image that one source has under a given name.
-struct Offer {
+struct SourceImage {
     target: Descriptor,
     /// The indexes between the target and its variants.
     indexes: Vec<Vec<u8>>,
     variants: Vec<Variant>,
 }
 
-struct Plan<'a> {
-    recipe: &'a Recipe<'a>,
+struct BundlePlan<'a> {
+    options: &'a BundleOptions<'a>,
     index: Vec<Descriptor>,
     /// Ordered so that each document precedes those that it references.
     documents: Vec<(Digest, Vec<u8>)>,
     layers: Vec<Layer>,
-    known: BTreeSet<Digest>,
+    added: BTreeSet<Digest>,
     is_uncompressed: bool,
     /// Sizes in bytes of the base bundle's layers and of the uncompressed layers read so far.
     sizes: BTreeMap<Digest, u64>,
 }
 
-impl<'a> Plan<'a> {
-    fn new(recipe: &'a Recipe<'a>) -> Self {
+impl<'a> BundlePlan<'a> {
+    fn new(options: &'a BundleOptions<'a>) -> Self {
         Self {
-            recipe,
+            options,
             index: Vec::new(),
             documents: Vec::new(),
             layers: Vec::new(),
-            known: BTreeSet::new(),
-            is_uncompressed: recipe.is_uncompressed
-                || recipe.base.is_some_and(Bundle::is_uncompressed),
-            sizes: recipe.base.map(Bundle::sizes).unwrap_or_default(),
+            added: BTreeSet::new(),
+            is_uncompressed: options.is_uncompressed
+                || options.base.is_some_and(Bundle::is_uncompressed),
+            sizes: options.base.map(Bundle::sizes).unwrap_or_default(),
         }
     }
 
     fn add(&mut self, text: &str) -> Result<()> {
         let name = text.parse::<Reference>()?.tagged();
-        let mut offers = Vec::new();
-        for (number, source) in self.recipe.sources.iter().enumerate() {
+        let mut images = Vec::new();
+        for (source_index, source) in self.options.sources.iter().enumerate() {
             let within = |e: Error| e.within(source.name());
             if let Some(target) = source.find(&name).map_err(within)? {
-                offers.push(offer(source.as_ref(), number, target).map_err(within)?);
+                images.push(resolve_image(source.as_ref(), source_index, target).map_err(within)?);
             }
         }
-        if offers.is_empty() {
-            let asked: Vec<String> = self.recipe.sources.iter().map(|s| s.name()).collect();
+        if images.is_empty() {
+            let sources: Vec<String> = self.options.sources.iter().map(|s| s.name()).collect();
             return Err(Error::not_found(format!(
                 "it is not in {}",
-                asked.join(", ")
+                sources.join(", ")
             )));
         }
-        let chosen = choose(&offers, self.recipe.platforms)?;
-        let is_plain = self.is_uncompressed || self.lacks_any(&chosen)?;
+        let selected = select_variants(&images, self.options.platforms)?;
+        let is_plain = self.is_uncompressed || self.lacks_any_blob(&selected)?;
         let plain = match is_plain && name.digest.is_none() {
-            true => self.uncompressed(&chosen)?,
+            true => self.uncompressed(&selected)?,
             false => Vec::new(),
         };
-        let target = match chosen {
-            _ if !plain.is_empty() => self.take(&plain.iter().collect::<Vec<_>>())?,
+        let target = match selected {
+            _ if !plain.is_empty() => self.add_variants(&plain.iter().collect::<Vec<_>>())?,
             // Keep the original target, and thus its digest, if no variant is omitted or if the
             // stack refers to the image by digest.
-            Chosen::Whole(offer) => self.take_whole(offer),
-            Chosen::Some(_) if name.digest.is_some() => match offers.first() {
-                Some(offer) => self.take_whole(offer),
+            Selection::All(image) => self.add_whole(image),
+            Selection::Subset(_) if name.digest.is_some() => match images.first() {
+                Some(image) => self.add_whole(image),
                 None => return Ok(()),
             },
-            Chosen::Some(variants) => self.take(&variants)?,
+            Selection::Subset(variants) => self.add_variants(&variants)?,
         };
-        self.list(&name, target);
+        self.add_to_index(&name, target);
         Ok(())
     }
 
     /// Returns true if the original blob of some layer is in neither the base bundle nor a source.
-    fn lacks_any(&self, chosen: &Chosen<'_>) -> Result<bool> {
-        let known = self.recipe.base.map(Bundle::brings).unwrap_or_default();
-        for layer in chosen.variants().into_iter().flat_map(|one| &one.layers) {
-            if !known.contains(&layer.link.digest) && !layer.is_there(self.recipe.sources)? {
+    fn lacks_any_blob(&self, selected: &Selection<'_>) -> Result<bool> {
+        let in_base = self.options.base.map(Bundle::brings).unwrap_or_default();
+        for layer in selected
+            .variants()
+            .into_iter()
+            .flat_map(|variant| &variant.layers)
+        {
+            if !in_base.contains(&layer.descriptor.digest)
+                && !layer.is_in_source(self.options.sources)?
+            {
                 return Ok(true);
             }
         }
@@ -165,77 +171,85 @@ impl<'a> Plan<'a> {
 
     /// Returns the chosen variants with uncompressed layers, or an empty list if they need no
     /// conversion.
-    fn uncompressed(&mut self, chosen: &Chosen<'_>) -> Result<Vec<Variant>> {
-        let variants = chosen.variants();
+    fn uncompressed(&mut self, selected: &Selection<'_>) -> Result<Vec<Variant>> {
+        let variants = selected.variants();
         // The base has all the layers. Converting would save nothing, and would update the service
         // to a new digest of the same image.
-        let base = self.recipe.base.map(Bundle::brings).unwrap_or_default();
-        let mut layers = variants.iter().flat_map(|one| &one.layers);
-        if layers.all(|layer| base.contains(&layer.link.digest)) {
+        let base = self.options.base.map(Bundle::brings).unwrap_or_default();
+        let mut layers = variants.iter().flat_map(|variant| &variant.layers);
+        if layers.all(|layer| base.contains(&layer.descriptor.digest)) {
             return Ok(Vec::new());
         }
         let mut plain = Vec::new();
-        for one in &variants {
-            plain.push(one.uncompressed(self.recipe.sources, &mut self.sizes)?);
+        for variant in &variants {
+            plain.push(variant.uncompressed(self.options.sources, &mut self.sizes)?);
         }
         if plain.iter().all(Option::is_none) {
             return Ok(Vec::new());
         }
         let both = plain.into_iter().zip(variants);
         Ok(both
-            .map(|(plain, one)| plain.unwrap_or_else(|| one.clone()))
+            .map(|(plain, variant)| plain.unwrap_or_else(|| variant.clone()))
             .collect())
     }
 
-    fn take_whole(&mut self, offer: &Offer) -> Descriptor {
-        for text in &offer.indexes {
-            self.document(OCI_INDEX, text.clone());
+    fn add_whole(&mut self, image: &SourceImage) -> Descriptor {
+        for text in &image.indexes {
+            self.add_document(OCI_INDEX, text.clone());
         }
-        offer.variants.iter().for_each(|one| self.variant(one));
-        match offer.variants.as_slice() {
+        image
+            .variants
+            .iter()
+            .for_each(|variant| self.add_variant(variant));
+        match image.variants.as_slice() {
             // This descriptor includes the media type and platform, which the source may omit.
-            [one] if offer.indexes.is_empty() => one.manifest.clone(),
-            _ => offer.target.clone(),
+            [variant] if image.indexes.is_empty() => variant.manifest.clone(),
+            _ => image.target.clone(),
         }
     }
 
     /// Adds the given variants, under a new index if there are several.
-    fn take(&mut self, variants: &[&Variant]) -> Result<Descriptor> {
-        if let [one] = variants {
-            self.variant(one);
-            return Ok(one.manifest.clone());
+    fn add_variants(&mut self, variants: &[&Variant]) -> Result<Descriptor> {
+        if let [variant] = variants {
+            self.add_variant(variant);
+            return Ok(variant.manifest.clone());
         }
         let index = manifest::Index {
             schema_version: 2,
             media_type: OCI_INDEX.into(),
-            manifests: variants.iter().map(|one| one.manifest.clone()).collect(),
+            manifests: variants
+                .iter()
+                .map(|variant| variant.manifest.clone())
+                .collect(),
         };
         let text = serde_json::to_vec(&index).map_err(|e| Error::internal(e.to_string()))?;
-        let target = self.document(OCI_INDEX, text);
-        variants.iter().for_each(|one| self.variant(one));
+        let target = self.add_document(OCI_INDEX, text);
+        variants
+            .iter()
+            .for_each(|variant| self.add_variant(variant));
         Ok(target)
     }
 
-    fn variant(&mut self, one: &Variant) {
-        for text in &one.documents {
-            self.document("", text.clone());
+    fn add_variant(&mut self, variant: &Variant) {
+        for text in &variant.documents {
+            self.add_document("", text.clone());
         }
-        for layer in &one.layers {
-            if self.known.insert(layer.link.digest) {
+        for layer in &variant.layers {
+            if self.added.insert(layer.descriptor.digest) {
                 self.layers.push(layer.clone());
             }
         }
     }
 
-    fn document(&mut self, media_type: &str, text: Vec<u8>) -> Descriptor {
-        let link = Descriptor::new(media_type, Digest::of(&text), text.len() as u64);
-        if self.known.insert(link.digest) {
-            self.documents.push((link.digest, text));
+    fn add_document(&mut self, media_type: &str, text: Vec<u8>) -> Descriptor {
+        let descriptor = Descriptor::new(media_type, Digest::of(&text), text.len() as u64);
+        if self.added.insert(descriptor.digest) {
+            self.documents.push((descriptor.digest, text));
         }
-        link
+        descriptor
     }
 
-    fn list(&mut self, name: &Reference, mut target: Descriptor) {
+    fn add_to_index(&mut self, name: &Reference, mut target: Descriptor) {
         target.annotations = BTreeMap::new();
         if name.tag.is_some() {
             let name = Reference {
@@ -256,37 +270,41 @@ impl<'a> Plan<'a> {
 
     /// Computes deltas for the layers that share much of their content with the base bundle. The
     /// result is keyed by diff ID.
-    fn differences(&self) -> Result<BTreeMap<Digest, Difference>> {
-        let mut differences = BTreeMap::new();
-        let Some(base) = self.recipe.base.filter(|_| !self.layers.is_empty()) else {
-            return Ok(differences);
+    fn compute_deltas(&self) -> Result<BTreeMap<Digest, Delta>> {
+        let mut deltas = BTreeMap::new();
+        let Some(base) = self.options.base.filter(|_| !self.layers.is_empty()) else {
+            return Ok(deltas);
         };
-        let pieces = pieces(base, self.recipe, &self.known)?;
+        let chunks = index_base_chunks(base, self.options, &self.added)?;
         for layer in &self.layers {
-            if let Some(content) = layer.content.filter(|_| !pieces.is_empty()) {
-                let compare = || pieces.compare(&content, plain(layer.open(self.recipe.sources)?)?);
-                let within = |e: Error| e.within(format_args!("layer {}", layer.link.digest));
-                differences.insert(content, compare().map_err(within)?);
+            if let Some(content) = layer.diff_id.filter(|_| !chunks.is_empty()) {
+                let compare =
+                    || chunks.diff(&content, decompress(layer.open(self.options.sources)?)?);
+                let within = |e: Error| e.within(format_args!("layer {}", layer.descriptor.digest));
+                deltas.insert(content, compare().map_err(within)?);
             }
         }
-        differences.retain(|_, difference| difference.is_worth_it());
-        Ok(differences)
+        deltas.retain(|_, delta| delta.is_worthwhile());
+        Ok(deltas)
     }
 
-    fn write(self, to: &mut dyn Write, progress: &mut dyn FnMut(u64, u64)) -> Result<()> {
-        let differences = self.differences()?;
+    fn write(self, writer: &mut dyn Write, progress: &mut dyn FnMut(u64, u64)) -> Result<()> {
+        let deltas = self.compute_deltas()?;
         let mut annotations = BTreeMap::new();
-        if let Some(base) = self.recipe.base {
+        if let Some(base) = self.options.base {
             annotations.insert(BASE_ANNOTATION.to_owned(), base.digest()?.to_string());
-            let mut packed = base.contents();
-            packed.retain(|layer, content| layer != content);
-            let packed: BTreeMap<_, _> = packed.values().zip(packed.keys()).collect();
-            let made = differences.iter().map(|(content, of)| (content, of.size));
-            let made: BTreeMap<_, _> = made.collect();
+            let mut compressed = base.diff_ids();
+            compressed.retain(|layer, content| layer != content);
+            let compressed: BTreeMap<_, _> = compressed.values().zip(compressed.keys()).collect();
+            let output_sizes = deltas.iter().map(|(content, it)| (content, it.size));
+            let output_sizes: BTreeMap<_, _> = output_sizes.collect();
             for (name, text) in [
-                (CONTENTS_ANNOTATION, serde_json::to_string(&made)),
+                (CONTENTS_ANNOTATION, serde_json::to_string(&output_sizes)),
                 (BASE_LAYERS_ANNOTATION, serde_json::to_string(&base.sizes())),
-                (BASE_PACKED_ANNOTATION, serde_json::to_string(&packed)),
+                (
+                    BASE_COMPRESSED_ANNOTATION,
+                    serde_json::to_string(&compressed),
+                ),
             ] {
                 let text = text.map_err(|e| Error::internal(e.to_string()))?;
                 annotations.insert(name.to_owned(), text);
@@ -302,23 +320,23 @@ impl<'a> Plan<'a> {
             annotations,
         };
         let index = serde_json::to_vec(&index).map_err(|e| Error::internal(e.to_string()))?;
-        let mut tar = tar::Builder::new(to);
+        let mut tar = tar::Builder::new(writer);
         append(&mut tar, LAYOUT_FILE, br#"{"imageLayoutVersion":"1.0.0"}"#)?;
         append(&mut tar, INDEX_FILE, &index)?;
-        if let Some(key) = self.recipe.key {
-            let signature = key.sign(&index, self.recipe.comment);
+        if let Some(key) = self.options.key {
+            let signature = key.sign(&index, self.options.comment);
             append(&mut tar, SIGNATURE_FILE, signature.as_bytes())?;
         }
         for (digest, text) in &self.documents {
-            append(&mut tar, &format!("{BLOB_FOLDER}{}", digest.hex()), text)?;
+            append(&mut tar, &format!("{BLOB_DIR}{}", digest.hex()), text)?;
         }
-        let total = self.layers.iter().map(|layer| layer.link.size).sum();
+        let total = self.layers.iter().map(|layer| layer.descriptor.size).sum();
         let mut written = 0;
         for layer in &self.layers {
-            let within = |e: Error| e.within(format_args!("layer {}", layer.link.digest));
-            let difference = layer.content.and_then(|content| differences.get(&content));
-            copy(&mut tar, layer, self.recipe, difference).map_err(within)?;
-            written += layer.link.size;
+            let within = |e: Error| e.within(format_args!("layer {}", layer.descriptor.digest));
+            let layer_delta = layer.diff_id.and_then(|content| deltas.get(&content));
+            write_layer(&mut tar, layer, self.options, layer_delta).map_err(within)?;
+            written += layer.descriptor.size;
             progress(written, total);
         }
         tar.finish()?;
@@ -329,144 +347,162 @@ impl<'a> Plan<'a> {
 /// Builds the chunk index of the layers that the recipient has but that the new images no longer
 /// use. A base that has a base of its own omits some layers or holds only their deltas. Those
 /// layers are read from the image sources, if still available.
-fn pieces(base: &Bundle, recipe: &Recipe<'_>, known: &BTreeSet<Digest>) -> Result<Pieces> {
-    let mut pieces = Pieces::default();
-    let mut elsewhere = base.contents();
-    for (digest, layer) in base.whole_layers() {
-        if let Some(content) = elsewhere.remove(&digest) {
-            pieces.add(content, plain(layer)?)?;
+fn index_base_chunks(
+    base: &Bundle,
+    options: &BundleOptions<'_>,
+    known: &BTreeSet<Digest>,
+) -> Result<ChunkIndex> {
+    let mut chunks = ChunkIndex::default();
+    let mut remaining = base.diff_ids();
+    for (digest, layer) in base.full_layers() {
+        if let Some(content) = remaining.remove(&digest) {
+            chunks.add_layer(content, decompress(layer)?)?;
         }
     }
-    elsewhere.retain(|digest, _| !known.contains(digest));
-    for (digest, content) in elsewhere {
+    remaining.retain(|digest, _| !known.contains(digest));
+    for (digest, content) in remaining {
         // For a layer that arrived as a delta, a node has only the uncompressed content.
         let mut blobs = vec![content, digest];
         blobs.dedup();
         let tries = blobs.iter().flat_map(|blob| {
-            let sources = recipe.sources.iter();
+            let sources = options.sources.iter();
             sources.filter_map(|source| source.open(blob).transpose())
         });
         if let Some(layer) = { tries }.next() {
-            pieces.add(content, plain(layer?)?)?;
+            chunks.add_layer(content, decompress(layer?)?)?;
         }
     }
-    Ok(pieces)
+    Ok(chunks)
 }
 
 /// Resolves `target` in one source, down to the layers of each available variant.
-fn offer(source: &dyn Source, number: usize, target: Descriptor) -> Result<Offer> {
-    let mut offer = Offer {
+fn resolve_image(
+    source: &dyn Source,
+    source_index: usize,
+    target: Descriptor,
+) -> Result<SourceImage> {
+    let mut image = SourceImage {
         target: target.clone(),
         indexes: Vec::new(),
         variants: Vec::new(),
     };
-    let mut ahead = vec![target];
+    let mut pending = vec![target];
     let mut visited = 0;
-    while let Some(link) = ahead.pop() {
+    while let Some(descriptor) = pending.pop() {
         visited += 1;
         if visited > INDEX_ENTRIES_MAX {
             return Err(Error::invalid("its index nests too deep or is too long"));
         }
         // A source may lack some platforms of an index.
-        let Some(text) = source.open(&link.digest)? else {
+        let Some(text) = source.open(&descriptor.digest)? else {
             continue;
         };
-        let text = checked(document(text, "manifest")?, &link.digest)?;
+        let text = verify_digest(read_document(text, "manifest")?, &descriptor.digest)?;
         match Document::parse(&text)? {
             Document::Index(index) => {
-                offer.indexes.push(text);
+                image.indexes.push(text);
                 let images = index.manifests.into_iter().filter(Descriptor::is_image);
-                // `ahead` is a stack, so push in reverse order.
+                // `pending` is a stack, so push in reverse order.
                 let images: Vec<Descriptor> = images.collect();
-                ahead.extend(images.into_iter().rev());
+                pending.extend(images.into_iter().rev());
             }
             Document::Manifest(manifest) => {
                 let digest = manifest.config.digest;
                 let config = source.open(&digest)?;
                 let config = config
                     .ok_or_else(|| Error::invalid(format!("config {digest} is not there")))?;
-                let config = checked(document(config, "config")?, &digest)?;
+                let config = verify_digest(read_document(config, "config")?, &digest)?;
                 let parsed = ImageConfig::parse(&config)?;
-                let platform = parsed.platform_under(&link);
+                let platform = parsed.resolve_platform(&descriptor);
                 let media_type = match manifest.media_type.as_str() {
                     "" => OCI_MANIFEST,
-                    said => said,
+                    declared => declared,
                 };
-                let mut link = Descriptor::new(media_type, link.digest, text.len() as u64);
-                link.platform = Some(platform.clone());
+                let mut descriptor =
+                    Descriptor::new(media_type, descriptor.digest, text.len() as u64);
+                descriptor.platform = Some(platform.clone());
                 let mut contents = parsed.rootfs.diff_ids.into_iter();
                 let layers = manifest.layers.into_iter();
-                let layers = layers.map(|link| Layer::new(link, contents.next(), number));
-                offer.variants.push(Variant {
+                let layers =
+                    layers.map(|descriptor| Layer::new(descriptor, contents.next(), source_index));
+                image.variants.push(Variant {
                     platform,
-                    manifest: link,
+                    manifest: descriptor,
                     documents: [text, config],
                     layers: layers.collect(),
                 });
             }
         }
     }
-    match offer.variants.is_empty() {
-        true => Err(Error::invalid("nothing of it is there but its name")),
-        false => Ok(offer),
+    match image.variants.is_empty() {
+        true => Err(Error::invalid(
+            "the source has its name but none of its manifests",
+        )),
+        false => Ok(image),
     }
 }
 
-enum Chosen<'a> {
-    Whole(&'a Offer),
-    Some(Vec<&'a Variant>),
+enum Selection<'a> {
+    All(&'a SourceImage),
+    Subset(Vec<&'a Variant>),
 }
 
-impl<'a> Chosen<'a> {
+impl<'a> Selection<'a> {
     fn variants(&self) -> Vec<&'a Variant> {
         match self {
-            Self::Whole(offer) => offer.variants.iter().collect(),
-            Self::Some(variants) => variants.clone(),
+            Self::All(image) => image.variants.iter().collect(),
+            Self::Subset(variants) => variants.clone(),
         }
     }
 }
 
 /// Selects the variants for `platforms`. If two have the same platform, the first wins.
-fn choose<'a>(offers: &'a [Offer], platforms: &[Platform]) -> Result<Chosen<'a>> {
-    let all: Vec<&Variant> = offers.iter().flat_map(|offer| &offer.variants).collect();
-    let mut chosen: Vec<&Variant> = Vec::new();
+fn select_variants<'a>(images: &'a [SourceImage], platforms: &[Platform]) -> Result<Selection<'a>> {
+    let all: Vec<&Variant> = images.iter().flat_map(|image| &image.variants).collect();
+    let mut selected: Vec<&Variant> = Vec::new();
     if platforms.is_empty() {
-        for one in &all {
-            if !chosen.iter().any(|known| known.platform == one.platform) {
-                chosen.push(one);
+        for variant in &all {
+            if !selected
+                .iter()
+                .any(|other| other.platform == variant.platform)
+            {
+                selected.push(variant);
             }
         }
     }
-    for wanted in platforms {
+    for requested in platforms {
         let ranked = all
             .iter()
-            .filter_map(|one| Some((wanted.rank(&one.platform)?, *one)));
+            .filter_map(|variant| Some((requested.rank(&variant.platform)?, *variant)));
         let Some((_, best)) = ranked.min_by_key(|(rank, _)| *rank) else {
-            let there: Vec<String> = all.iter().map(|one| one.platform.to_string()).collect();
+            let available: Vec<String> = all
+                .iter()
+                .map(|variant| variant.platform.to_string())
+                .collect();
             return Err(Error::not_found(format!(
-                "no image for platform {wanted}, only for {}",
-                there.join(", ")
+                "no image for platform {requested}, only for {}",
+                available.join(", ")
             )));
         };
-        if !chosen.iter().any(|known| known.manifest == best.manifest) {
-            chosen.push(best);
+        if !selected.iter().any(|other| other.manifest == best.manifest) {
+            selected.push(best);
         }
     }
-    let is_whole = |offer: &&Offer| {
-        offer.variants.len() == chosen.len()
-            && offer.variants.iter().all(|one| {
-                chosen
+    let is_whole = |image: &&SourceImage| {
+        image.variants.len() == selected.len()
+            && image.variants.iter().all(|variant| {
+                selected
                     .iter()
-                    .any(|known| known.manifest.digest == one.manifest.digest)
+                    .any(|other| other.manifest.digest == variant.manifest.digest)
             })
     };
-    Ok(match offers.iter().find(is_whole) {
-        Some(offer) => Chosen::Whole(offer),
-        None => Chosen::Some(chosen),
+    Ok(match images.iter().find(is_whole) {
+        Some(image) => Selection::All(image),
+        None => Selection::Subset(selected),
     })
 }
 
-fn checked(text: Vec<u8>, expected: &Digest) -> Result<Vec<u8>> {
+fn verify_digest(text: Vec<u8>, expected: &Digest) -> Result<Vec<u8>> {
     let found = Digest::of(&text);
     match found == *expected {
         true => Ok(text),
@@ -477,49 +513,49 @@ fn checked(text: Vec<u8>, expected: &Digest) -> Result<Vec<u8>> {
 }
 
 /// Writes a layer, either as a delta or in full, and verifies its digest.
-fn copy(
+fn write_layer(
     tar: &mut tar::Builder<&mut dyn Write>,
     layer: &Layer,
-    recipe: &Recipe<'_>,
-    difference: Option<&Difference>,
+    options: &BundleOptions<'_>,
+    delta: Option<&Delta>,
 ) -> Result<()> {
-    let (link, sources) = (&layer.link, recipe.sources);
-    let spooled = difference.map(|difference| spool(difference, layer, recipe));
+    let (descriptor, sources) = (&layer.descriptor, options.sources);
+    let spooled = delta.map(|delta| spool_delta(delta, layer, options));
     if let Some((new, size)) = spooled.transpose()?
-        && size < link.size / 4 * 3
+        && size < descriptor.size / 4 * 3
     {
-        let path = format!("{DIFFERENCE_FOLDER}{}", link.digest.hex());
-        return Ok(tar.append_data(&mut header(size), path, new)?);
+        let path = format!("{DELTA_DIR}{}", descriptor.digest.hex());
+        return Ok(tar.append_data(&mut tar_header(size), path, new)?);
     }
-    let mut bytes = HashingReader::new(layer.open(sources)?.take(link.size));
-    let path = format!("{BLOB_FOLDER}{}", link.digest.hex());
-    tar.append_data(&mut header(link.size), path, &mut bytes)?;
+    let mut bytes = HashingReader::new(layer.open(sources)?.take(descriptor.size));
+    let path = format!("{BLOB_DIR}{}", descriptor.digest.hex());
+    tar.append_data(&mut tar_header(descriptor.size), path, &mut bytes)?;
     match bytes.finish() {
-        (found, size) if found == link.digest && size == link.size => Ok(()),
+        (found, size) if found == descriptor.digest && size == descriptor.size => Ok(()),
         (found, size) => Err(Error::invalid(format!(
             "its content has the digest {found} and {size} bytes of {}",
-            link.size
+            descriptor.size
         ))),
     }
 }
 
 /// Writes a layer's delta to an unlinked temporary file. Returns the file and its size in bytes.
-fn spool(difference: &Difference, layer: &Layer, recipe: &Recipe<'_>) -> Result<(File, u64)> {
-    let spool = File::create_new(recipe.spool);
-    let spool = spool.and_then(|file| fs::remove_file(recipe.spool).map(|()| file));
-    let mut spool = spool.map_err(|e| Error::from(e).within(recipe.spool.display()))?;
-    difference.write(plain(layer.open(recipe.sources)?)?, &spool)?;
+fn spool_delta(delta: &Delta, layer: &Layer, options: &BundleOptions<'_>) -> Result<(File, u64)> {
+    let spool = File::create_new(options.spool);
+    let spool = spool.and_then(|file| fs::remove_file(options.spool).map(|()| file));
+    let mut spool = spool.map_err(|e| Error::from(e).within(options.spool.display()))?;
+    delta.write(decompress(layer.open(options.sources)?)?, &spool)?;
     let size = spool.stream_position()?;
     spool.rewind()?;
     Ok((spool, size))
 }
 
 fn append(tar: &mut tar::Builder<&mut dyn Write>, path: &str, content: &[u8]) -> Result<()> {
-    Ok(tar.append_data(&mut header(content.len() as u64), path, content)?)
+    Ok(tar.append_data(&mut tar_header(content.len() as u64), path, content)?)
 }
 
 /// Returns a tar header with fixed metadata, so that the output is reproducible.
-pub(super) fn header(size: u64) -> tar::Header {
+pub(super) fn tar_header(size: u64) -> tar::Header {
     let mut header = tar::Header::new_ustar();
     header.set_size(size);
     header.set_mode(0o644);

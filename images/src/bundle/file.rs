@@ -2,14 +2,14 @@
 //! still needs.
 
 use super::{
-    PublicKey, REST_FOLDER, SECRETS_TYPE, STACK_TYPE, UNCOMPRESSED_ANNOTATION,
-    create::header,
-    reading::{Part, Reading, Role},
-    source::Span,
+    PublicKey, REMAINDER_DIR, SECRETS_TYPE, STACK_TYPE, UNCOMPRESSED_ANNOTATION,
+    create::tar_header,
+    reading::{BundleParser, ParsedEntry, Role},
+    source::FileRange,
 };
 use crate::{
-    archive::name_of,
-    compression::{self, plain},
+    archive::annotated_name,
+    compression::{self, decompress},
     config::ImageConfig,
     digest::{Digest, HashingReader},
     error::{Error, Result},
@@ -31,7 +31,7 @@ const BLOCK_BYTES: u64 = 512;
 /// An open bundle file whose metadata has been parsed.
 pub struct Bundle {
     file: Arc<File>,
-    reading: Reading,
+    parser: BundleParser,
     /// All tar entries, in order.
     entries: Vec<Entry>,
 }
@@ -40,15 +40,15 @@ struct Entry {
     /// The layer's digest, and whether the entry is the full layer (true) or a delta.
     layer: Option<(Digest, bool)>,
     /// Byte offsets of this entry's header and of the next entry's header.
-    from: u64,
-    to: u64,
+    start: u64,
+    end: u64,
     /// Offset and length of the entry's data, in bytes.
     body: (u64, u64),
 }
 
 /// One image of a bundle, for one platform.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct BundleImage {
     /// The familiar name, or `None` if the image is referenced only by digest.
     pub name: Option<String>,
     pub platform: Platform,
@@ -61,22 +61,22 @@ impl Bundle {
     /// Opens a bundle and reads everything except the layers. If `keys` is not empty, one of them
     /// must have signed the bundle.
     pub fn open(path: &Path, keys: &[PublicKey]) -> Result<Self> {
-        let within = |e: Error| e.within(path.display());
-        let file = File::open(path).map_err(|e| within(e.into()))?;
-        Self::read(file, keys).map_err(within)
+        let add_context = |e: Error| e.within(path.display());
+        let file = File::open(path).map_err(|e| add_context(e.into()))?;
+        Self::read(file, keys).map_err(add_context)
     }
 
     fn read(mut file: File, keys: &[PublicKey]) -> Result<Self> {
         let head = compression::read_head(&mut file)?;
-        compression::refuse_foreign(&head)?;
-        if let Some(name) = compression::name_of(&head) {
+        compression::reject_non_tar(&head)?;
+        if let Some(name) = compression::format_name(&head) {
             let message = format!("this bundle was compressed with {name}: decompress it first");
             return Err(Error::invalid(message));
         }
         file.rewind()?;
         let file = Arc::new(file);
-        let whole = file.metadata()?.len();
-        let mut reading = Reading::new(keys);
+        let file_size = file.metadata()?.len();
+        let mut parser = BundleParser::new(keys);
         let (mut entries, mut end, mut last) = (Vec::new(), 0, String::new());
         let mut tar = tar::Archive::new(file.as_ref());
         for entry in tar
@@ -89,61 +89,66 @@ impl Bundle {
             let mut entry = entry.map_err(|e| header_error(&e, &last))?;
             let size = entry.size();
             let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-            let within = |e: Error| e.within(format_args!("entry {path:?}"));
+            let add_context = |e: Error| e.within(format_args!("entry {path:?}"));
             let (from, start) = (entry.raw_header_position(), entry.raw_file_position());
             let to = start.saturating_add(size.next_multiple_of(BLOCK_BYTES));
             // Extension records between entries would be lost when an entry is omitted.
             let kind = entry.header().entry_type();
             if from != end || !(kind.is_file() || kind.is_dir()) {
-                return Err(within(Error::invalid(
+                return Err(add_context(Error::invalid(
                     "a bundle may contain regular files only",
                 )));
             }
-            if to > whole {
-                return Err(within(Error::invalid("unexpected EOF")));
+            if to > file_size {
+                return Err(add_context(Error::invalid("unexpected EOF")));
             }
             let layer = match kind.is_dir() {
                 true => None,
-                false => match reading.file(&path, size, &mut entry).map_err(within)? {
-                    Part::Layer(link, 0) => Some((link.digest, true)),
-                    Part::Layer(..) => {
-                        return Err(within(Error::invalid("a bundle has whole layers only")));
+                false => match parser
+                    .parse_entry(&path, size, &mut entry)
+                    .map_err(add_context)?
+                {
+                    ParsedEntry::Layer(desc, 0) => Some((desc.digest, true)),
+                    ParsedEntry::Layer(..) => {
+                        return Err(add_context(Error::invalid(
+                            "a bundle has whole layers only",
+                        )));
                     }
-                    Part::Difference(layer, _) => Some((layer, false)),
-                    Part::Said | Part::Small(..) => None,
+                    ParsedEntry::Delta(layer, _) => Some((layer, false)),
+                    ParsedEntry::Metadata | ParsedEntry::Document(..) => None,
                 },
             };
             (end, last) = (to, format!("{path:?}"));
             entries.push(Entry {
                 layer,
-                from,
-                to,
+                start: from,
+                end: to,
                 body: (start, size),
             });
         }
-        reading.finish()?;
+        parser.finish()?;
         Ok(Self {
             file,
-            reading,
+            parser,
             entries,
         })
     }
 
     /// Returns the digest of `index.json`, which identifies the bundle.
     pub fn digest(&self) -> Result<Digest> {
-        self.reading.text().map(Digest::of)
+        self.parser.index_bytes().map(Digest::of)
     }
 
     /// Returns the digest of the base bundle, whose layers this one omits.
     pub fn base(&self) -> Result<Option<Digest>> {
-        self.reading.index().map(super::Index::base)
+        self.parser.index().map(super::Index::base)
     }
 
     /// Returns the ID of the signing key. The signature has been verified only if the bundle was
     /// opened with keys.
     #[must_use]
     pub fn signer(&self) -> Option<String> {
-        self.reading
+        self.parser
             .signature
             .as_ref()
             .map(super::sign::Signature::id)
@@ -151,39 +156,39 @@ impl Bundle {
 
     /// Returns the stack file.
     pub fn stack(&self) -> Result<&[u8]> {
-        self.part(STACK_TYPE)?
+        self.blob_of_type(STACK_TYPE)?
             .ok_or_else(|| Error::invalid("the bundle has no stack"))
     }
 
     /// Returns the passphrase-encrypted secrets, if any.
     pub fn secrets(&self) -> Result<Option<&[u8]>> {
-        self.part(SECRETS_TYPE)
+        self.blob_of_type(SECRETS_TYPE)
     }
 
-    fn part(&self, media_type: &str) -> Result<Option<&[u8]>> {
-        let link = self.reading.index()?.of_type(media_type);
-        let bytes = link.and_then(|link| self.reading.documents.get(&link.digest));
+    fn blob_of_type(&self, media_type: &str) -> Result<Option<&[u8]>> {
+        let desc = self.parser.index()?.find_by_type(media_type);
+        let bytes = desc.and_then(|desc| self.parser.documents.get(&desc.digest));
         Ok(bytes.map(Vec::as_slice))
     }
 
     /// Lists the bundle's images, with one entry per platform.
-    pub fn images(&self) -> Result<Vec<Listed>> {
-        let (mut all, mut visited) = (Vec::new(), 0);
-        for link in &self.reading.index()?.manifests {
-            if link.is_image() {
-                let name = name_of(link, None)?.map(|name| name.familiar());
-                self.list(link, name.as_deref(), &mut visited, &mut all)?;
+    pub fn images(&self) -> Result<Vec<BundleImage>> {
+        let (mut images, mut visited) = (Vec::new(), 0);
+        for desc in &self.parser.index()?.manifests {
+            if desc.is_image() {
+                let name = annotated_name(desc, None)?.map(|name| name.familiar());
+                self.collect_images(desc, name.as_deref(), &mut visited, &mut images)?;
             }
         }
-        Ok(all)
+        Ok(images)
     }
 
-    fn list(
+    fn collect_images(
         &self,
-        link: &Descriptor,
+        desc: &Descriptor,
         name: Option<&str>,
         visited: &mut usize,
-        all: &mut Vec<Listed>,
+        images: &mut Vec<BundleImage>,
     ) -> Result<()> {
         *visited += 1;
         if *visited > INDEX_ENTRIES_MAX {
@@ -192,23 +197,23 @@ impl Bundle {
             ));
         }
         // An omitted platform has no manifest or config in the bundle.
-        let Some(text) = self.reading.documents.get(&link.digest) else {
+        let Some(text) = self.parser.documents.get(&desc.digest) else {
             return Ok(());
         };
         match Document::parse(text)? {
             Document::Index(index) => index
                 .manifests
                 .iter()
-                .filter(|link| link.is_image())
-                .try_for_each(|link| self.list(link, name, visited, all)),
+                .filter(|desc| desc.is_image())
+                .try_for_each(|desc| self.collect_images(desc, name, visited, images)),
             Document::Manifest(manifest) => {
-                let config = self.reading.documents.get(&manifest.config.digest);
+                let config = self.parser.documents.get(&manifest.config.digest);
                 let config = config.ok_or_else(|| {
                     Error::invalid(format!("the bundle is missing {}", manifest.config.digest))
                 })?;
-                all.push(Listed {
+                images.push(BundleImage {
                     name: name.map(str::to_owned),
-                    platform: ImageConfig::parse(config)?.platform_under(link),
+                    platform: ImageConfig::parse(config)?.resolve_platform(desc),
                     id: manifest.config.digest,
                     layers: manifest.layers.iter().map(|l| (l.digest, l.size)).collect(),
                 });
@@ -231,9 +236,9 @@ impl Bundle {
     #[must_use]
     pub fn kept_as(&self) -> BTreeMap<Digest, Digest> {
         let layers = self.entries.iter().filter_map(|entry| entry.layer);
-        let kept = layers.map(|(layer, is_whole)| match is_whole {
+        let kept = layers.map(|(layer, is_full)| match is_full {
             true => (layer, layer),
-            false => (layer, self.reading.content(&layer).unwrap_or(layer)),
+            false => (layer, self.parser.diff_id(&layer).unwrap_or(layer)),
         });
         kept.collect()
     }
@@ -241,7 +246,10 @@ impl Bundle {
     /// Returns the layers that the recipient must already have from the base bundle.
     #[must_use]
     pub fn left_out(&self) -> Vec<Digest> {
-        self.reading.left_out().map(|link| link.digest).collect()
+        self.parser
+            .omitted_layers()
+            .map(|desc| desc.digest)
+            .collect()
     }
 
     /// Returns all layers that a recipient has after loading this bundle.
@@ -252,36 +260,36 @@ impl Bundle {
 
     /// Returns the size in bytes of every layer that the bundle references.
     pub(super) fn sizes(&self) -> BTreeMap<Digest, u64> {
-        let known = self.reading.known.values();
+        let known = self.parser.referenced.values();
         let layers = known.filter(|(role, _)| *role == Role::Layer);
-        layers.map(|(_, link)| (link.digest, link.size)).collect()
+        layers.map(|(_, desc)| (desc.digest, desc.size)).collect()
     }
 
     /// Maps every layer that the bundle references to its diff ID.
-    pub(super) fn contents(&self) -> BTreeMap<Digest, Digest> {
+    pub(super) fn diff_ids(&self) -> BTreeMap<Digest, Digest> {
         let layers = self.brings().into_iter();
         layers
-            .filter_map(|layer| Some((layer, self.reading.content(&layer)?)))
+            .filter_map(|layer| Some((layer, self.parser.diff_id(&layer)?)))
             .collect()
     }
 
     /// Returns true if the bundle was created with uncompressed layers.
     pub(super) fn is_uncompressed(&self) -> bool {
-        let index = self.reading.index();
+        let index = self.parser.index();
         index.is_ok_and(|index| index.annotations.contains_key(UNCOMPRESSED_ANNOTATION))
     }
 
     /// Returns the layers that the bundle contains in full.
-    pub(super) fn whole_layers(&self) -> impl Iterator<Item = (Digest, Span)> {
-        self.bodies(true)
+    pub(super) fn full_layers(&self) -> impl Iterator<Item = (Digest, FileRange)> {
+        self.layer_spans(true)
     }
 
     /// Returns the data of either the full layers or the deltas.
-    fn bodies(&self, are_whole: bool) -> impl Iterator<Item = (Digest, Span)> {
+    fn layer_spans(&self, want_full: bool) -> impl Iterator<Item = (Digest, FileRange)> {
         self.entries.iter().filter_map(move |entry| {
-            let (layer, _) = entry.layer.filter(|(_, is_whole)| *is_whole == are_whole)?;
-            let (at, size) = entry.body;
-            Some((layer, Span::new(&self.file, at, size)))
+            let (layer, _) = entry.layer.filter(|(_, is_full)| *is_full == want_full)?;
+            let (offset, size) = entry.body;
+            Some((layer, FileRange::new(&self.file, offset, size)))
         })
     }
 
@@ -289,19 +297,19 @@ impl Bundle {
     /// delta, only the gzip checksum is checked. The rebuilt layer is verified on the node that has
     /// the base.
     pub fn verify(&self, progress: &mut dyn FnMut(u64)) -> Result<()> {
-        for (layer, difference) in self.bodies(false) {
-            let size = difference.size();
-            let read = plain(difference).and_then(|mut all| io::copy(&mut all, &mut io::sink()));
+        for (layer, delta) in self.layer_spans(false) {
+            let size = delta.size();
+            let read = decompress(delta).and_then(|mut all| io::copy(&mut all, &mut io::sink()));
             read.map_err(|e| Error::from(e).within(format_args!("layer {layer}")))?;
             progress(size);
         }
-        for (expected, layer) in self.whole_layers() {
+        for (expected, layer) in self.full_layers() {
             let mut bytes = HashingReader::new(layer);
             io::copy(&mut bytes, &mut io::sink())?;
-            let (found, size) = bytes.finish();
-            if found != expected {
+            let (actual, size) = bytes.finish();
+            if actual != expected {
                 return Err(Error::invalid(format!(
-                    "layer {expected}: its content has the digest {found}"
+                    "layer {expected}: its content has the digest {actual}"
                 )));
             }
             progress(size);
@@ -323,49 +331,52 @@ impl Bundle {
                 .is_none_or(|(layer, _)| !unwanted.contains(&layer))
         };
         let wanted = self.entries.iter().filter(is_wanted);
-        let whole = |entry: &Entry| {
-            let span = Span::new(&self.file, entry.from, entry.to - entry.from);
+        let full_segment = |entry: &Entry| {
+            let span = FileRange::new(&self.file, entry.start, entry.end - entry.start);
             io::Cursor::new(Vec::<u8>::new()).chain(span)
         };
-        let mut pieces: Vec<Piece> = wanted
-            .map(|entry| self.rest(entry, begun).unwrap_or_else(|| whole(entry)))
+        let mut segments: Vec<Segment> = wanted
+            .map(|entry| {
+                self.resumed_segment(entry, begun)
+                    .unwrap_or_else(|| full_segment(entry))
+            })
             .collect();
-        let sizes = pieces.iter().map(|piece| {
-            let (header, span) = piece.get_ref();
+        let sizes = segments.iter().map(|segment| {
+            let (header, span) = segment.get_ref();
             header.get_ref().len() as u64 + span.size()
         });
         let size = sizes.sum::<u64>() + 2 * BLOCK_BYTES;
-        pieces.reverse();
+        segments.reverse();
         let end = io::repeat(0).take(2 * BLOCK_BYTES);
-        (Pieces(pieces).chain(end), size)
+        (SegmentReader(segments).chain(end), size)
     }
 
     /// Returns the remainder of a partly transferred layer. It starts at a block boundary, so that
     /// the tar padding stays valid.
-    fn rest(&self, entry: &Entry, begun: &BTreeMap<Digest, u64>) -> Option<Piece> {
-        let (layer, _) = entry.layer.filter(|(_, is_whole)| *is_whole)?;
+    fn resumed_segment(&self, entry: &Entry, begun: &BTreeMap<Digest, u64>) -> Option<Segment> {
+        let (layer, _) = entry.layer.filter(|(_, is_full)| *is_full)?;
         let (body, size) = entry.body;
-        let there = size.min(*begun.get(&layer)?) / BLOCK_BYTES * BLOCK_BYTES;
-        let mut header = header(size - there);
-        let path = format!("{REST_FOLDER}{}", layer.hex());
+        let received = size.min(*begun.get(&layer)?) / BLOCK_BYTES * BLOCK_BYTES;
+        let mut header = tar_header(size - received);
+        let path = format!("{REMAINDER_DIR}{}", layer.hex());
         header.set_path(path).ok()?;
         header.set_cksum();
-        let from = body + there;
-        let span = Span::new(&self.file, from, entry.to - from);
+        let from = body + received;
+        let span = FileRange::new(&self.file, from, entry.end - from);
         Some(io::Cursor::new(header.as_bytes().to_vec()).chain(span))
     }
 }
 
 /// A range of the file, optionally preceded by a generated tar header.
-type Piece = io::Chain<io::Cursor<Vec<u8>>, Span>;
+type Segment = io::Chain<io::Cursor<Vec<u8>>, FileRange>;
 
 /// A reader that concatenates pieces. They are stored in reverse order.
-struct Pieces(Vec<Piece>);
+struct SegmentReader(Vec<Segment>);
 
-impl Read for Pieces {
+impl Read for SegmentReader {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        while let Some(piece) = self.0.last_mut() {
-            let count = piece.read(buf)?;
+        while let Some(segment) = self.0.last_mut() {
+            let count = segment.read(buf)?;
             if count > 0 || buf.is_empty() {
                 return Ok(count);
             }

@@ -29,9 +29,9 @@ mod sign;
 mod source;
 mod variant;
 
-pub use create::{Recipe, create};
-pub use file::{Bundle, Listed};
-pub use receive::{Bring, Received, Step};
+pub use create::{BundleOptions, create};
+pub use file::{Bundle, BundleImage};
+pub use receive::{FetchLayer, Received, Step};
 pub use sign::{PublicKey, SecretKey};
 pub use source::{Archive, Source};
 
@@ -50,7 +50,7 @@ const BASE_ANNOTATION: &str = "dev.skep.bundle.base";
 const BASE_LAYERS_ANNOTATION: &str = "dev.skep.bundle.base.layers";
 /// `index.json` annotation: maps the diff ID of each compressed base layer to its blob digest.
 /// Deltas refer to layers by diff ID.
-const BASE_PACKED_ANNOTATION: &str = "dev.skep.bundle.base.packed";
+const BASE_COMPRESSED_ANNOTATION: &str = "dev.skep.bundle.base.packed";
 /// `index.json` annotation: maps the diff ID of each delta's output to its size in bytes. Manifests
 /// lack the uncompressed size of a compressed layer, and listing it here puts it under the
 /// signature.
@@ -62,11 +62,11 @@ const UNCOMPRESSED_ANNOTATION: &str = "dev.skep.bundle.uncompressed";
 const LAYOUT_FILE: &str = "oci-layout";
 const INDEX_FILE: &str = "index.json";
 const SIGNATURE_FILE: &str = "index.json.minisig";
-const BLOB_FOLDER: &str = "blobs/sha256/";
+const BLOB_DIR: &str = "blobs/sha256/";
 /// Directory of deltas. Each is named by the digest of the layer whose content it rebuilds.
-const DIFFERENCE_FOLDER: &str = "differences/sha256/";
+const DELTA_DIR: &str = "differences/sha256/";
 /// Directory of the remainders of partly transferred layers, named by layer digest.
-const REST_FOLDER: &str = "rests/sha256/";
+const REMAINDER_DIR: &str = "rests/sha256/";
 
 /// Maximum size of a signature including its comments. Close to minisign's own limit.
 const SIGNATURE_BYTES_MAX: u64 = 16 << 10;
@@ -91,22 +91,22 @@ impl Index {
 
     /// Returns the size in bytes of a base bundle's layer. Older bundles do not record it.
     fn base_bytes(&self, layer: &Digest) -> Option<u64> {
-        self.said_of(BASE_LAYERS_ANNOTATION, layer)
+        self.annotation_entry(BASE_LAYERS_ANNOTATION, layer)
     }
 
-    /// Returns the digest of the compressed base layer whose diff ID is `content`.
-    fn base_packed(&self, content: &Digest) -> Option<Digest> {
-        self.said_of(BASE_PACKED_ANNOTATION, content)
+    /// Returns the digest of the compressed base layer whose diff ID is `diff_id`.
+    fn base_compressed(&self, diff_id: &Digest) -> Option<Digest> {
+        self.annotation_entry(BASE_COMPRESSED_ANNOTATION, diff_id)
     }
 
-    fn said_of<T: DeserializeOwned>(&self, annotation: &str, layer: &Digest) -> Option<T> {
-        let said = self.annotations.get(annotation)?;
-        let mut all: BTreeMap<Digest, T> = serde_json::from_str(said).ok()?;
+    fn annotation_entry<T: DeserializeOwned>(&self, annotation: &str, layer: &Digest) -> Option<T> {
+        let json = self.annotations.get(annotation)?;
+        let mut all: BTreeMap<Digest, T> = serde_json::from_str(json).ok()?;
         all.remove(layer)
     }
 
-    fn of_type(&self, media_type: &str) -> Option<&Descriptor> {
+    fn find_by_type(&self, media_type: &str) -> Option<&Descriptor> {
         let mut all = self.manifests.iter();
-        all.find(|link| link.media_type == media_type)
+        all.find(|descriptor| descriptor.media_type == media_type)
     }
 }

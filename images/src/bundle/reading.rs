@@ -3,8 +3,8 @@
 //! layers) are kept in memory.
 
 use super::{
-    BLOB_FOLDER, CONTENTS_ANNOTATION, DIFFERENCE_FOLDER, INDEX_FILE, Index, LAYOUT_FILE, PublicKey,
-    REST_FOLDER, SECRETS_TYPE, SIGNATURE_BYTES_MAX, SIGNATURE_FILE, STACK_TYPE, sign::Signature,
+    BLOB_DIR, CONTENTS_ANNOTATION, DELTA_DIR, INDEX_FILE, Index, LAYOUT_FILE, PublicKey,
+    REMAINDER_DIR, SECRETS_TYPE, SIGNATURE_BYTES_MAX, SIGNATURE_FILE, STACK_TYPE, sign::Signature,
 };
 use crate::{
     config::ImageConfig,
@@ -34,38 +34,38 @@ pub(super) enum Role {
 }
 
 /// One parsed entry of a bundle.
-pub(super) enum Part {
+pub(super) enum ParsedEntry {
     /// Bundle metadata: the layout marker, the index or the signature.
-    Said,
+    Metadata,
     /// A small blob that has been read and verified against its digest.
-    Small(Digest, Vec<u8>),
+    Document(Digest, Vec<u8>),
     /// A layer, starting at the given byte offset. The caller must read the body.
     Layer(Descriptor, u64),
     /// A delta for the given layer, with the descriptor of its output. The caller must read the
     /// body.
-    Difference(Digest, Descriptor),
+    Delta(Digest, Descriptor),
 }
 
 /// The parser's state after the entries read so far.
 #[derive(Default)]
-pub(super) struct Reading {
+pub(super) struct BundleParser {
     /// `index.json`, raw and parsed.
     index: Option<(Vec<u8>, Index)>,
     pub(super) signature: Option<Signature>,
     /// The blobs that earlier entries reference.
-    pub(super) known: BTreeMap<Digest, (Role, Descriptor)>,
+    pub(super) referenced: BTreeMap<Digest, (Role, Descriptor)>,
     pub(super) seen: BTreeSet<Digest>,
     pub(super) documents: BTreeMap<Digest, Vec<u8>>,
     documents_bytes: u64,
     /// Maps each layer to the config of an image that uses it, and to its position in that image.
-    places: BTreeMap<Digest, (Digest, usize)>,
+    layer_positions: BTreeMap<Digest, (Digest, usize)>,
     /// The diff IDs listed in each config.
     diff_ids: BTreeMap<Digest, Vec<Digest>>,
     /// The trusted signing keys. If empty, no signature is required.
     keys: Vec<PublicKey>,
 }
 
-impl Reading {
+impl BundleParser {
     pub(super) fn new(keys: &[PublicKey]) -> Self {
         Self {
             keys: keys.to_vec(),
@@ -74,34 +74,41 @@ impl Reading {
     }
 
     /// Parses the next tar entry.
-    pub(super) fn file(&mut self, path: &str, size: u64, body: &mut dyn Read) -> Result<Part> {
+    pub(super) fn parse_entry(
+        &mut self,
+        path: &str,
+        size: u64,
+        body: &mut dyn Read,
+    ) -> Result<ParsedEntry> {
         match path {
-            LAYOUT_FILE => bounded(body, size, SIGNATURE_BYTES_MAX).map(|_| Part::Said),
+            LAYOUT_FILE => {
+                read_bounded(body, size, SIGNATURE_BYTES_MAX).map(|_| ParsedEntry::Metadata)
+            }
             INDEX_FILE if self.index.is_none() => {
-                let text = bounded(body, size, DOCUMENT_BYTES_MAX)?;
-                self.take_index(text)?;
-                Ok(Part::Said)
+                let text = read_bounded(body, size, DOCUMENT_BYTES_MAX)?;
+                self.parse_index(text)?;
+                Ok(ParsedEntry::Metadata)
             }
             SIGNATURE_FILE if self.signature.is_none() && self.seen.is_empty() => {
-                let text = bounded(body, size, SIGNATURE_BYTES_MAX)?;
+                let text = read_bounded(body, size, SIGNATURE_BYTES_MAX)?;
                 let signature: Signature = String::from_utf8_lossy(&text).parse()?;
                 if !self.keys.is_empty() {
-                    signature.check(self.text()?, &self.keys)?;
+                    signature.verify(self.index_bytes()?, &self.keys)?;
                 }
                 self.signature = Some(signature);
-                Ok(Part::Said)
+                Ok(ParsedEntry::Metadata)
             }
             _ => {
-                if let Some(hex) = path.strip_prefix(BLOB_FOLDER) {
-                    self.blob(Digest::from_hex(hex)?, size, body)
-                } else if let Some(hex) = path.strip_prefix(DIFFERENCE_FOLDER) {
-                    self.difference(Digest::from_hex(hex)?, size)
-                } else if let Some(hex) = path.strip_prefix(REST_FOLDER) {
-                    self.rest(Digest::from_hex(hex)?, size)
+                if let Some(hex) = path.strip_prefix(BLOB_DIR) {
+                    self.parse_blob(Digest::from_hex(hex)?, size, body)
+                } else if let Some(hex) = path.strip_prefix(DELTA_DIR) {
+                    self.parse_delta(Digest::from_hex(hex)?, size)
+                } else if let Some(hex) = path.strip_prefix(REMAINDER_DIR) {
+                    self.parse_resumed_layer(Digest::from_hex(hex)?, size)
                 } else if self.index.is_none() {
-                    Err(no_bundle())
+                    Err(not_a_bundle_error())
                 } else {
-                    Err(Error::invalid("a bundle has no such file, or not here"))
+                    Err(Error::invalid("unknown or misplaced file in the bundle"))
                 }
             }
         }
@@ -111,36 +118,36 @@ impl Reading {
     /// index.
     pub(super) fn finish(&self) -> Result<&Index> {
         let index = self.index()?;
-        self.is_allowed()?;
+        self.check_signed()?;
         Ok(index)
     }
 
     pub(super) fn index(&self) -> Result<&Index> {
         let index = self.index.as_ref().map(|(_, index)| index);
-        index.ok_or_else(no_bundle)
+        index.ok_or_else(not_a_bundle_error)
     }
 
     /// Returns the raw bytes of `index.json`.
-    pub(super) fn text(&self) -> Result<&[u8]> {
+    pub(super) fn index_bytes(&self) -> Result<&[u8]> {
         let text = self.index.as_ref().map(|(text, _)| text.as_slice());
-        text.ok_or_else(no_bundle)
+        text.ok_or_else(not_a_bundle_error)
     }
 
     /// Returns the descriptors of the layers that the bundle references but does not contain.
-    pub(super) fn left_out(&self) -> impl Iterator<Item = &Descriptor> {
-        let known = self.known.values();
-        known
-            .filter(|(role, link)| *role == Role::Layer && !self.seen.contains(&link.digest))
-            .map(|(_, link)| link)
+    pub(super) fn omitted_layers(&self) -> impl Iterator<Item = &Descriptor> {
+        let referenced = self.referenced.values();
+        referenced
+            .filter(|(role, desc)| *role == Role::Layer && !self.seen.contains(&desc.digest))
+            .map(|(_, desc)| desc)
     }
 
     /// Returns a layer's diff ID according to its image's config.
-    pub(super) fn content(&self, layer: &Digest) -> Option<Digest> {
-        let (config, depth) = self.places.get(layer)?;
+    pub(super) fn diff_id(&self, layer: &Digest) -> Option<Digest> {
+        let (config, depth) = self.layer_positions.get(layer)?;
         self.diff_ids.get(config)?.get(*depth).copied()
     }
 
-    fn take_index(&mut self, text: Vec<u8>) -> Result<()> {
+    fn parse_index(&mut self, text: Vec<u8>) -> Result<()> {
         let index: Index = serde_json::from_slice(&text)
             .map_err(|e| Error::invalid(format!("not an image index: {e}")))?;
         if index.manifests.len() > INDEX_ENTRIES_MAX {
@@ -149,92 +156,101 @@ impl Reading {
                 index.manifests.len()
             )));
         }
-        for link in &index.manifests {
-            let role = match link.media_type.as_str() {
+        for desc in &index.manifests {
+            let role = match desc.media_type.as_str() {
                 STACK_TYPE | SECRETS_TYPE => Role::Stack,
                 _ => Role::Document,
             };
-            self.expect(role, link)?;
+            self.register_blob(role, desc)?;
         }
         self.index = Some((text, index));
         Ok(())
     }
 
-    fn is_allowed(&self) -> Result<()> {
+    fn check_signed(&self) -> Result<()> {
         if self.keys.is_empty() || self.signature.is_some() {
             return Ok(());
         }
-        let known: Vec<String> = self.keys.iter().map(PublicKey::id).collect();
+        let key_ids: Vec<String> = self.keys.iter().map(PublicKey::id).collect();
         Err(Error::invalid(format!(
-            "the bundle is not signed, and only bundles signed by {} are taken: \
+            "the bundle is not signed, and only bundles signed by {} are accepted: \
              make it with --sign",
-            known.join(" or ")
+            key_ids.join(" or ")
         )))
     }
 
-    fn difference(&mut self, digest: Digest, size: u64) -> Result<Part> {
-        let (role, link) = self.meet(digest)?;
-        let content = self
-            .content(&digest)
-            .filter(|_| role == Role::Layer && size <= link.size);
-        let content = content.ok_or_else(|| {
-            Error::invalid("only of a layer, and smaller than it, is there a difference")
+    fn parse_delta(&mut self, digest: Digest, size: u64) -> Result<ParsedEntry> {
+        let (role, desc) = self.mark_seen(digest)?;
+        let diff_id = self
+            .diff_id(&digest)
+            .filter(|_| role == Role::Layer && size <= desc.size);
+        let diff_id = diff_id.ok_or_else(|| {
+            Error::invalid("a delta must belong to a layer and must not be larger than it")
         })?;
-        let bytes = match content == digest {
-            true => Some(link.size),
-            false => self.index()?.said_of(CONTENTS_ANNOTATION, &content),
+        let bytes = match diff_id == digest {
+            true => Some(desc.size),
+            false => self
+                .index()?
+                .annotation_entry(CONTENTS_ANNOTATION, &diff_id),
         };
         let bytes = bytes.ok_or_else(|| {
-            Error::invalid("the index does not say how much it makes: create the bundle again")
+            Error::invalid(
+                "the index does not give the delta's output size: create the bundle again",
+            )
         })?;
-        Ok(Part::Difference(
+        Ok(ParsedEntry::Delta(
             digest,
-            Descriptor::new("", content, bytes),
+            Descriptor::new("", diff_id, bytes),
         ))
     }
 
-    fn rest(&mut self, digest: Digest, size: u64) -> Result<Part> {
-        match self.meet(digest)? {
-            (Role::Layer, link) if size <= link.size => {
-                let start = link.size - size;
-                Ok(Part::Layer(link, start))
+    fn parse_resumed_layer(&mut self, digest: Digest, size: u64) -> Result<ParsedEntry> {
+        match self.mark_seen(digest)? {
+            (Role::Layer, desc) if size <= desc.size => {
+                let start = desc.size - size;
+                Ok(ParsedEntry::Layer(desc, start))
             }
             _ => Err(Error::invalid(
-                "only of a layer, and no larger than it, is there a rest",
+                "a resumed entry must belong to a layer and must not be larger than it",
             )),
         }
     }
 
     /// Marks a blob as seen and returns its role and descriptor. Fails if it is unreferenced or a
     /// duplicate, or if a required signature is missing.
-    fn meet(&mut self, digest: Digest) -> Result<(Role, Descriptor)> {
+    fn mark_seen(&mut self, digest: Digest) -> Result<(Role, Descriptor)> {
         self.index()?;
-        self.is_allowed()?;
-        let known = self.known.get(&digest).cloned();
-        let known =
-            known.ok_or_else(|| Error::invalid("nothing before it in the bundle speaks of it"))?;
+        self.check_signed()?;
+        let referenced = self.referenced.get(&digest).cloned();
+        let referenced = referenced
+            .ok_or_else(|| Error::invalid("no earlier entry of the bundle references it"))?;
         match self.seen.insert(digest) {
-            true => Ok(known),
+            true => Ok(referenced),
             false => Err(Error::invalid("the bundle has it twice")),
         }
     }
 
-    fn blob(&mut self, digest: Digest, size: u64, body: &mut dyn Read) -> Result<Part> {
-        let (role, link) = self.meet(digest)?;
-        if size != link.size {
+    fn parse_blob(
+        &mut self,
+        digest: Digest,
+        size: u64,
+        body: &mut dyn Read,
+    ) -> Result<ParsedEntry> {
+        let (role, desc) = self.mark_seen(digest)?;
+        if size != desc.size {
             return Err(Error::invalid(format!(
                 "it has {size} bytes, its descriptor says {}",
-                link.size
+                desc.size
             )));
         }
         if role == Role::Layer {
-            return Ok(Part::Layer(link, 0));
+            return Ok(ParsedEntry::Layer(desc, 0));
         }
-        let bytes = bounded(body, size, DOCUMENT_BYTES_MAX)?;
-        let found = Digest::of(&bytes);
-        if found != digest {
+        let bytes = read_bounded(body, size, DOCUMENT_BYTES_MAX)?;
+        let actual = Digest::of(&bytes);
+        if actual != digest {
             return Err(Error::invalid(format!(
-                "its content has the digest {found}, its name says {digest}"
+                "its content has the digest {actual}, its name says {digest}"
             )));
         }
         self.documents_bytes += size;
@@ -244,47 +260,47 @@ impl Reading {
             )));
         }
         if role == Role::Document {
-            self.follow(&Document::parse(&bytes)?)?;
+            self.register_children(&Document::parse(&bytes)?)?;
         } else if let (Role::Config, Ok(config)) = (role, ImageConfig::parse(&bytes)) {
             self.diff_ids.insert(digest, config.rootfs.diff_ids);
         }
         self.documents.insert(digest, bytes.clone());
-        Ok(Part::Small(digest, bytes))
+        Ok(ParsedEntry::Document(digest, bytes))
     }
 
-    fn follow(&mut self, document: &Document) -> Result<()> {
+    fn register_children(&mut self, document: &Document) -> Result<()> {
         match document {
             Document::Index(index) => {
-                let images = index.manifests.iter().filter(|link| !link.is_attestation());
+                let images = index.manifests.iter().filter(|desc| !desc.is_attestation());
                 images
                     .into_iter()
-                    .try_for_each(|link| self.expect(Role::Document, link))
+                    .try_for_each(|desc| self.register_blob(Role::Document, desc))
             }
             Document::Manifest(manifest) => {
-                self.expect(Role::Config, &manifest.config)?;
-                for (depth, link) in manifest.layers.iter().enumerate() {
-                    self.expect(Role::Layer, link)?;
-                    let place = (manifest.config.digest, depth);
-                    self.places.entry(link.digest).or_insert(place);
+                self.register_blob(Role::Config, &manifest.config)?;
+                for (depth, desc) in manifest.layers.iter().enumerate() {
+                    self.register_blob(Role::Layer, desc)?;
+                    let position = (manifest.config.digest, depth);
+                    self.layer_positions.entry(desc.digest).or_insert(position);
                 }
                 Ok(())
             }
         }
     }
 
-    fn expect(&mut self, role: Role, link: &Descriptor) -> Result<()> {
-        let known = self
-            .known
-            .entry(link.digest)
-            .or_insert_with(|| (role, link.clone()));
+    fn register_blob(&mut self, role: Role, desc: &Descriptor) -> Result<()> {
+        let referenced = self
+            .referenced
+            .entry(desc.digest)
+            .or_insert_with(|| (role, desc.clone()));
         // Only a crafted bundle lists one blob with two sizes or roles.
-        if known.0 != role || known.1.size != link.size {
+        if referenced.0 != role || referenced.1.size != desc.size {
             return Err(Error::invalid(format!(
-                "it says of {} what contradicts what was said before",
-                link.digest
+                "it lists {} with a different size or role than an earlier entry",
+                desc.digest
             )));
         }
-        match self.known.len() > BLOBS_MAX {
+        match self.referenced.len() > BLOBS_MAX {
             true => Err(Error::invalid(format!(
                 "it references more than {BLOBS_MAX} blobs"
             ))),
@@ -293,15 +309,15 @@ impl Reading {
     }
 }
 
-fn no_bundle() -> Error {
+fn not_a_bundle_error() -> Error {
     Error::invalid("not a bundle: it does not begin with an index.json")
 }
 
-/// Reads a complete entry of at most `most` bytes.
-fn bounded(body: &mut dyn Read, size: u64, most: u64) -> Result<Vec<u8>> {
-    if size > most {
+/// Reads a complete entry of at most `max_bytes` bytes.
+fn read_bounded(body: &mut dyn Read, size: u64, max_bytes: u64) -> Result<Vec<u8>> {
+    if size > max_bytes {
         return Err(Error::invalid(format!(
-            "it has {size} bytes, at most {most} are allowed"
+            "it has {size} bytes, at most {max_bytes} are allowed"
         )));
     }
     let mut bytes = Vec::new();

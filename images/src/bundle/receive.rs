@@ -4,17 +4,17 @@
 
 use super::{
     PublicKey, SECRETS_TYPE, STACK_TYPE,
-    delta::Rebuilt,
-    reading::{Part, Reading},
+    delta::DeltaReader,
+    reading::{BundleParser, ParsedEntry},
 };
 use crate::{
-    archive::{self, Contents},
+    archive::{self, ArchiveContents},
     compression::Decoder,
     digest::Digest,
     error::{Error, Result},
     manifest::Descriptor,
-    store::{Blob, Inner, Lease, LoadProgress, Loaded, Store},
-    unpack::stream::{Bounds, each_member, skip},
+    store::{Blob, Lease, LoadProgress, LoadedImage, Store, StoreInner},
+    unpack::stream::{TarLimits, drain, for_each_entry},
 };
 use std::{
     cell::Cell,
@@ -38,7 +38,7 @@ pub enum Step {
 /// Callback that fetches a layer from another node into the store and reports progress. It gets the
 /// size in bytes according to the bundle, or `None` if the bundle has none, as with those from
 /// older skep versions.
-pub type Bring<'a> =
+pub type FetchLayer<'a> =
     dyn FnMut(Digest, Option<u64>, &mut dyn FnMut(LoadProgress)) -> Result<()> + 'a;
 
 /// The result of receiving a bundle.
@@ -47,7 +47,7 @@ pub struct Received {
     /// Digest of the bundle's `index.json`, which identifies the bundle.
     pub bundle: Digest,
     /// The loaded images, with their names.
-    pub images: Vec<Loaded>,
+    pub images: Vec<LoadedImage>,
     /// Target digests of the images that had not been loaded before.
     pub new_images: Vec<Digest>,
     /// Bytes received of layers that were not already in the store.
@@ -56,54 +56,54 @@ pub struct Received {
 
 impl Store {
     /// Loads a bundle's images. If `keys` is not empty, one of them must have signed the bundle.
-    /// Layers that the bundle omits must be in the store or be fetched by `bring`.
+    /// Layers that the bundle omits must be in the store or be fetched by `fetch_layer`.
     pub fn receive(
         &self,
-        from: impl Read,
+        reader: impl Read,
         keys: &[PublicKey],
-        bring: &mut Bring<'_>,
+        fetch_layer: &mut FetchLayer<'_>,
         progress: &mut dyn FnMut(Step, LoadProgress),
     ) -> Result<Received> {
         let ended = Rc::new(Cell::new(false));
-        let from = Watched {
-            from,
+        let reader = EofTracker {
+            inner: reader,
             ended: Rc::clone(&ended),
         };
         let mut lease = Lease::new(&self.inner);
-        lease.adopt_arrived();
-        let mut arrival = Arrival {
+        lease.adopt_retry_blobs();
+        let mut receiver = BundleReceiver {
             inner: &self.inner,
             lease: &mut lease,
-            reading: Reading::new(keys),
-            contents: Contents::default(),
+            parser: BundleParser::new(keys),
+            contents: ArchiveContents::default(),
             new_bytes: 0,
-            goes_on: false,
+            keep_for_retry: false,
         };
-        let read = arrival.read(from, bring, progress);
-        if read.is_err() && !ended.get() && !arrival.goes_on {
+        let read = receiver.read(reader, fetch_layer, progress);
+        if read.is_err() && !ended.get() && !receiver.keep_for_retry {
             // The bundle was rejected, not interrupted, so keep nothing for a retry.
-            arrival.forget()?;
+            receiver.clear_retry_blobs()?;
         }
         read?;
-        let finished = arrival.finish(progress);
+        let finished = receiver.finish(progress);
         // No retry follows, whether this succeeded or failed.
-        arrival.forget()?;
+        receiver.clear_retry_blobs()?;
         // Otherwise each abandoned bundle would leave a partial layer behind.
-        self.inner.drop_arrivals();
+        self.inner.remove_partial_uploads();
         finished
     }
 
     /// Returns those of `blobs` that are not in the store.
     #[must_use]
     pub fn missing(&self, blobs: &[Digest]) -> Vec<Digest> {
-        let is_here = |blob: &&Digest| self.inner.blobs.size(blob).is_none();
-        blobs.iter().filter(is_here).copied().collect()
+        let is_missing = |blob: &&Digest| self.inner.blobs.size(blob).is_none();
+        blobs.iter().filter(is_missing).copied().collect()
     }
 
     /// Returns the bytes already stored of a partly received blob. A retry may skip them.
     #[must_use]
     pub fn begun(&self, blob: &Digest) -> u64 {
-        self.inner.arrivals.begun(blob)
+        self.inner.uploads.received_bytes(blob)
     }
 
     /// Returns a layer's compressed size in bytes if this node has only its uncompressed content.
@@ -112,7 +112,10 @@ impl Store {
     pub fn packed_elsewhere(&self, layer: &Digest) -> Option<u64> {
         match self.inner.blobs.size(layer) {
             Some(_) => None,
-            None => self.inner.content_of(layer).map(|(told, _)| told.size),
+            None => self
+                .inner
+                .uncompressed_form(layer)
+                .map(|(desc, _)| desc.size),
         }
     }
 
@@ -125,7 +128,7 @@ impl Store {
         let size = size.ok_or_else(|| Error::not_found(format!("No such blob: {blob}")))?;
         let blob = self.inner.blobs.reader(blob)?;
         Ok((
-            Leased {
+            LeasedBlob {
                 blob,
                 _lease: lease,
             },
@@ -135,44 +138,44 @@ impl Store {
 }
 
 /// A blob reader that holds a lease on the blob.
-struct Leased {
+struct LeasedBlob {
     blob: Blob,
     _lease: Lease,
 }
 
-impl Read for Leased {
+impl Read for LeasedBlob {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         self.blob.read(buf)
     }
 }
 
-struct Arrival<'a> {
-    inner: &'a Arc<Inner>,
+struct BundleReceiver<'a> {
+    inner: &'a Arc<StoreInner>,
     lease: &'a mut Lease,
-    reading: Reading,
-    contents: Contents,
+    parser: BundleParser,
+    contents: ArchiveContents,
     new_bytes: u64,
     /// Keep the received layers on failure, because a retry may succeed. Set while resuming a
     /// layer, whose remainder may not match the stored part, and while fetching an omitted layer
     /// from a node that may be unreachable.
-    goes_on: bool,
+    keep_for_retry: bool,
 }
 
-impl Arrival<'_> {
+impl BundleReceiver<'_> {
     fn read(
         &mut self,
-        from: impl Read,
-        bring: &mut Bring<'_>,
+        reader: impl Read,
+        fetch_layer: &mut FetchLayer<'_>,
         progress: &mut dyn FnMut(Step, LoadProgress),
     ) -> Result<()> {
         let limits = self.inner.limits;
-        let mut bytes = Decoder::new(from, limits)?;
-        let bounds = Bounds {
+        let mut bytes = Decoder::new(reader, limits)?;
+        let bounds = TarLimits {
             entries_max: limits.archive_entries_max,
             bytes_max: limits.archive_bytes_max,
             holes_max: limits.expansion_free_bytes,
         };
-        each_member(&mut bytes, &bounds, &mut |member, body| {
+        for_each_entry(&mut bytes, &bounds, &mut |member, body| {
             if member.kind.is_dir() {
                 return Ok(());
             }
@@ -181,60 +184,65 @@ impl Arrival<'_> {
             }
             let path = std::str::from_utf8(&member.name)
                 .map_err(|_| Error::invalid("its name is not UTF-8"))?;
-            match self.reading.file(path, member.size, body)? {
-                Part::Said => Ok(()),
-                Part::Small(digest, bytes) => {
+            match self.parser.parse_entry(path, member.size, body)? {
+                ParsedEntry::Metadata => Ok(()),
+                ParsedEntry::Document(digest, bytes) => {
                     self.lease.write(&mut bytes.as_slice(), Some(digest))?;
                     Ok(())
                 }
-                Part::Layer(link, start) => self.layer(&link, Some(start), body, progress),
+                ParsedEntry::Layer(desc, start) => {
+                    self.store_layer(&desc, Some(start), body, progress)
+                }
                 // Apply the delta only if the layer is missing.
-                Part::Difference(layer, content) if self.has(layer) || self.has(content.digest) => {
+                ParsedEntry::Delta(layer, content)
+                    if self.pin_and_check(layer) || self.pin_and_check(content.digest) =>
+                {
                     Ok(())
                 }
-                Part::Difference(_, content) => {
-                    let mut open = |layer: &Digest| self.base_layer(*layer, bring, progress);
-                    let mut body = Rebuilt::new(body, content.size, limits, &mut open)?;
-                    self.layer(&content, None, &mut body, progress)
+                ParsedEntry::Delta(_, content) => {
+                    let mut open =
+                        |layer: &Digest| self.open_base_layer(*layer, fetch_layer, progress);
+                    let mut body = DeltaReader::new(body, content.size, limits, &mut open)?;
+                    self.store_layer(&content, None, &mut body, progress)
                 }
             }
         })?;
-        skip(&mut bytes)?;
-        self.reading.finish()?;
-        let index = self.lease.write(&mut self.reading.text()?, None)?;
+        drain(&mut bytes)?;
+        self.parser.finish()?;
+        let index = self.lease.write(&mut self.parser.index_bytes()?, None)?;
         self.contents.put("index.json", index);
-        self.check_whole(bring, progress)
+        self.fetch_omitted_layers(fetch_layer, progress)
     }
 
     /// Pins a blob and returns true if it is in the store.
-    fn has(&mut self, blob: Digest) -> bool {
+    fn pin_and_check(&mut self, blob: Digest) -> bool {
         self.lease.pin(blob);
         self.inner.blobs.size(&blob).is_some()
     }
 
     /// Stores one layer and records its arrival in the table. `body` starts at byte offset `start`,
     /// which is `None` if the layer is rebuilt from a delta.
-    fn layer(
+    fn store_layer(
         &mut self,
-        link: &Descriptor,
+        desc: &Descriptor,
         start: Option<u64>,
         body: &mut dyn Read,
         progress: &mut dyn FnMut(Step, LoadProgress),
     ) -> Result<()> {
-        let (digest, total) = (link.digest, link.size);
+        let (digest, total) = (desc.digest, desc.size);
         let mut current = start.unwrap_or_default();
         // This also pins the blob, or GC could evict the data received earlier to free space for
         // the rest.
-        let is_here = self.has(digest);
-        if is_here && current > 0 {
+        let is_stored = self.pin_and_check(digest);
+        if is_stored && current > 0 {
             return Ok(());
         }
-        if !is_here {
-            self.check_room(total - current, total)?;
+        if !is_stored {
+            self.check_free_space(total - current, total)?;
         }
-        let mut told = Told {
-            from: body,
-            tell: &mut |count| {
+        let mut reader = ProgressReader {
+            inner: body,
+            on_read: &mut |count| {
                 current += count;
                 let layer = digest;
                 progress(
@@ -248,72 +256,75 @@ impl Arrival<'_> {
             },
         };
         match start {
-            Some(start) if !is_here => {
-                self.goes_on = start > 0;
-                self.lease.receive(link, start, &mut told)?;
-                self.goes_on = false;
+            Some(start) if !is_stored => {
+                self.keep_for_retry = start > 0;
+                self.lease.receive(desc, start, &mut reader)?;
+                self.keep_for_retry = false;
             }
             _ => {
-                self.lease.write(&mut told, Some(digest))?;
+                self.lease.write(&mut reader, Some(digest))?;
             }
         }
-        if is_here {
+        if is_stored {
             return Ok(());
         }
         self.new_bytes += total - start.unwrap_or_default();
         // The table must refer only to data that is synced to disk.
         self.inner.sync()?;
         self.inner.commit(|table, _| {
-            table.arrived.insert(digest);
+            table.retry_blobs.insert(digest);
         })
     }
 
     /// Fails early if the disk is too small for the current layer and those still missing. The
-    /// current layer has `whole` bytes, of which `rest` are yet to be received, and it also has to
+    /// current layer has `total` bytes, of which `remaining` are yet to be received, and it also has to
     /// be unpacked.
-    fn check_room(&mut self, rest: u64, whole: u64) -> Result<()> {
-        let mut later = 0_u64;
-        for link in self.reading.left_out() {
+    fn check_free_space(&mut self, remaining: u64, total: u64) -> Result<()> {
+        let mut missing_bytes = 0_u64;
+        for desc in self.parser.omitted_layers() {
             // Pin the existing layers, or GC could evict them to free space for the rest.
-            let content = self.reading.content(&link.digest);
-            let ways = || content.iter().chain([&link.digest]);
-            ways().for_each(|blob| self.lease.pin(*blob));
-            if ways().all(|blob| self.inner.blobs.size(blob).is_none()) {
-                later = later.saturating_add(link.size);
+            let content = self.parser.diff_id(&desc.digest);
+            let forms = || content.iter().chain([&desc.digest]);
+            forms().for_each(|blob| self.lease.pin(*blob));
+            if forms().all(|blob| self.inner.blobs.size(blob).is_none()) {
+                missing_bytes = missing_bytes.saturating_add(desc.size);
             }
         }
-        let (coming, packed) = (rest.saturating_add(later), whole.saturating_add(later));
-        self.inner.check_room(coming, packed)
+        let (incoming, compressed) = (
+            remaining.saturating_add(missing_bytes),
+            total.saturating_add(missing_bytes),
+        );
+        self.inner.ensure_space(incoming, compressed)
     }
 
     /// Ensures that every layer in the manifests is in the store, and fetches the missing ones of
     /// the base bundle from other nodes.
-    fn check_whole(
+    fn fetch_omitted_layers(
         &mut self,
-        bring: &mut Bring<'_>,
+        fetch_layer: &mut FetchLayer<'_>,
         progress: &mut dyn FnMut(Step, LoadProgress),
     ) -> Result<()> {
-        let base = self.reading.index()?.base();
+        let base = self.parser.index()?.base();
         if base.is_some() {
-            self.check_room(0, 0)?;
+            self.check_free_space(0, 0)?;
         }
-        let links: Vec<_> = self.reading.left_out().cloned().collect();
-        for Descriptor { digest, size, .. } in links {
-            if self.has(digest) {
+        let descs: Vec<_> = self.parser.omitted_layers().cloned().collect();
+        for Descriptor { digest, size, .. } in descs {
+            if self.pin_and_check(digest) {
                 continue;
             }
-            let content = self.reading.content(&digest);
-            if content.is_some_and(|content| self.has(content)) {
+            let content = self.parser.diff_id(&digest);
+            if content.is_some_and(|content| self.pin_and_check(content)) {
                 continue;
             }
             let Some(base) = base else {
                 return Err(Error::invalid(format!("the bundle lacks layer {digest}")));
             };
-            let fetched = self.fetch(digest, Some(size), content, bring, progress);
-            fetched.map_err(|why| {
+            let fetched = self.fetch(digest, Some(size), content, fetch_layer, progress);
+            fetched.map_err(|error| {
                 Error::invalid(format!(
-                    "the bundle leaves out what the bundle {base} brought, and this node has \
-                     not got layer {digest}: deploy that one here first ({why})"
+                    "the bundle omits the layers of its base bundle {base}, and this node does \
+                     not have layer {digest}: deploy that one here first ({error})"
                 ))
             })?;
         }
@@ -322,31 +333,31 @@ impl Arrival<'_> {
 
     /// Opens the uncompressed content of a base bundle's layer, fetching it from another node if
     /// necessary.
-    fn base_layer(
+    fn open_base_layer(
         &mut self,
         content: Digest,
-        bring: &mut Bring<'_>,
+        fetch_layer: &mut FetchLayer<'_>,
         progress: &mut dyn FnMut(Step, LoadProgress),
     ) -> Result<Blob> {
-        let index = self.reading.index()?;
-        let layer = index.base_packed(&content).unwrap_or(content);
+        let index = self.parser.index()?;
+        let layer = index.base_compressed(&content).unwrap_or(content);
         let size = index.base_bytes(&layer);
-        if !self.has(content) && !self.has(layer) {
-            let fetched = self.fetch(layer, size, Some(content), bring, progress);
-            fetched.map_err(|why| {
+        if !self.pin_and_check(content) && !self.pin_and_check(layer) {
+            let fetched = self.fetch(layer, size, Some(content), fetch_layer, progress);
+            fetched.map_err(|error| {
                 Error::invalid(format!(
-                    "it is told as a difference to layer {layer} of an earlier bundle, which \
-                     this node has not got: deploy that one here first ({why})"
+                    "it is a delta against layer {layer} of an earlier bundle, which \
+                     this node does not have: deploy that one here first ({error})"
                 ))
             })?;
         }
         // The layer has not been unpacked on this node: it is for another platform, or was just
         // fetched.
-        if !self.has(content) {
-            let packed = self.inner.blobs.reader(&layer)?;
-            self.inner.check_room(0, packed.size())?;
-            let mut plain = Decoder::new(packed, self.inner.limits)?;
-            self.lease.write(&mut plain, Some(content))?;
+        if !self.pin_and_check(content) {
+            let compressed = self.inner.blobs.reader(&layer)?;
+            self.inner.ensure_space(0, compressed.size())?;
+            let mut decoder = Decoder::new(compressed, self.inner.limits)?;
+            self.lease.write(&mut decoder, Some(content))?;
         }
         self.inner.blobs.reader(&content)
     }
@@ -358,44 +369,47 @@ impl Arrival<'_> {
         layer: Digest,
         size: Option<u64>,
         content: Option<Digest>,
-        bring: &mut Bring<'_>,
+        fetch_layer: &mut FetchLayer<'_>,
         progress: &mut dyn FnMut(Step, LoadProgress),
     ) -> Result<()> {
-        self.goes_on = true;
-        let mut bring = |blob, size| bring(blob, size, &mut |at| progress(Step::Fetch, at));
-        if let Err(why) = bring(layer, size) {
+        self.keep_for_retry = true;
+        let mut fetch_layer =
+            |blob, size| fetch_layer(blob, size, &mut |update| progress(Step::Fetch, update));
+        if let Err(error) = fetch_layer(layer, size) {
             let content = content.filter(|content| *content != layer);
             content
-                .and_then(|content| bring(content, None).ok())
-                .ok_or(why)?;
+                .and_then(|content| fetch_layer(content, None).ok())
+                .ok_or(error)?;
         }
-        self.goes_on = false;
+        self.keep_for_retry = false;
         // The fetch recorded the blob as kept for a retry. Adopt it, so that this lease cleans it
         // up.
-        self.lease.adopt_arrived();
+        self.lease.adopt_retry_blobs();
         Ok(())
     }
 
     fn finish(&mut self, progress: &mut dyn FnMut(Step, LoadProgress)) -> Result<Received> {
-        let index = self.reading.index()?;
-        let is_stack = |link: &&crate::Descriptor| {
-            [STACK_TYPE, SECRETS_TYPE].contains(&link.media_type.as_str())
+        let index = self.parser.index()?;
+        let is_stack = |desc: &&crate::Descriptor| {
+            [STACK_TYPE, SECRETS_TYPE].contains(&desc.media_type.as_str())
         };
         let store = Store {
             inner: Arc::clone(self.inner),
         };
-        let new = index.manifests.iter().filter(|link| link.is_image());
-        let new = new.filter(|link| !store.was_brought(&link.digest));
-        let new_images = new.map(|link| link.digest).collect();
-        let images = match index.manifests.iter().all(|link| is_stack(&link)) {
+        let new = index.manifests.iter().filter(|desc| desc.is_image());
+        let new = new.filter(|desc| !store.was_brought(&desc.digest));
+        let new_images = new.map(|desc| desc.digest).collect();
+        let images = match index.manifests.iter().all(|desc| is_stack(&desc)) {
             // A stack may need no images beyond those of the base bundle.
             true => Vec::new(),
-            false => archive::finish(self.inner, self.lease, &self.contents, &mut |at| {
-                progress(Step::Unpack, at);
-            })?,
+            false => {
+                archive::commit_images(self.inner, self.lease, &self.contents, &mut |update| {
+                    progress(Step::Unpack, update);
+                })?
+            }
         };
         Ok(Received {
-            bundle: Digest::of(self.reading.text()?),
+            bundle: Digest::of(self.parser.index_bytes()?),
             images,
             new_images,
             new_bytes: self.new_bytes,
@@ -404,20 +418,20 @@ impl Arrival<'_> {
 
     /// Clears the list of blobs kept for a retry. Dropping the lease then removes those that no
     /// image references.
-    fn forget(&self) -> Result<()> {
-        self.inner.commit(|table, _| table.arrived.clear())
+    fn clear_retry_blobs(&self) -> Result<()> {
+        self.inner.commit(|table, _| table.retry_blobs.clear())
     }
 }
 
 /// A reader that records whether the stream reached EOF or failed.
-struct Watched<R> {
-    from: R,
+struct EofTracker<R> {
+    inner: R,
     ended: Rc<Cell<bool>>,
 }
 
-impl<R: Read> Read for Watched<R> {
+impl<R: Read> Read for EofTracker<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let read = self.from.read(buf);
+        let read = self.inner.read(buf);
         if !buf.is_empty() && matches!(read, Ok(0) | Err(_)) {
             self.ended.set(true);
         }
@@ -426,15 +440,15 @@ impl<R: Read> Read for Watched<R> {
 }
 
 /// A reader that reports the number of bytes read to a callback.
-struct Told<'a> {
-    from: &'a mut dyn Read,
-    tell: &'a mut dyn FnMut(u64),
+struct ProgressReader<'a> {
+    inner: &'a mut dyn Read,
+    on_read: &'a mut dyn FnMut(u64),
 }
 
-impl Read for Told<'_> {
+impl Read for ProgressReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let count = self.from.read(buf)?;
-        (self.tell)(count as u64);
+        let count = self.inner.read(buf)?;
+        (self.on_read)(count as u64);
         Ok(count)
     }
 }

@@ -8,14 +8,14 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use std::{fmt, str::FromStr};
 
 /// Algorithm ID of a signature over the raw data.
-const PLAIN: [u8; 2] = *b"Ed";
+const ALG_LEGACY: [u8; 2] = *b"Ed";
 /// Algorithm ID of a signature over the data's BLAKE2b-512 hash. This is minisign's default.
-const HASHED: [u8; 2] = *b"ED";
+const ALG_PREHASHED: [u8; 2] = *b"ED";
 /// Maximum operations limit for deriving a key from a password. This is minisign's value, and it
 /// also bounds memory use.
 const OPERATIONS_MAX: u64 = 1 << 25;
-const TRUSTED: &str = "trusted comment: ";
-const UNTRUSTED: &str = "untrusted comment: ";
+const TRUSTED_PREFIX: &str = "trusted comment: ";
+const UNTRUSTED_PREFIX: &str = "untrusted comment: ";
 
 /// A public key for verifying signatures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,14 +34,14 @@ impl PublicKey {
     /// Returns the minisign key ID.
     #[must_use]
     pub fn id(&self) -> String {
-        id_text(&self.id)
+        format_key_id(&self.id)
     }
 }
 
 /// Formats the key as one line of base64 (`RW…`), as minisign accepts it on its command line.
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let bytes = [&PLAIN[..], &self.id, &self.key].concat();
+        let bytes = [&ALG_LEGACY[..], &self.id, &self.key].concat();
         f.write_str(&STANDARD.encode(bytes))
     }
 }
@@ -51,15 +51,15 @@ impl FromStr for PublicKey {
 
     /// Parses a public key file, or just its second line.
     fn from_str(text: &str) -> Result<Self> {
-        let wrong =
+        let invalid =
             || Error::invalid("not a minisign public key: it is a line that begins with RW");
-        let bytes: [u8; 42] = decode(payload(text)).ok_or_else(wrong)?;
-        let (kind, rest) = bytes.split_first_chunk::<2>().ok_or_else(wrong)?;
-        let (id, key) = rest.split_first_chunk::<8>().ok_or_else(wrong)?;
-        let key = key.try_into().map_err(|_| wrong())?;
-        match *kind == PLAIN {
+        let bytes: [u8; 42] = decode(payload(text)).ok_or_else(invalid)?;
+        let (kind, rest) = bytes.split_first_chunk::<2>().ok_or_else(invalid)?;
+        let (id, key) = rest.split_first_chunk::<8>().ok_or_else(invalid)?;
+        let key = key.try_into().map_err(|_| invalid())?;
+        match *kind == ALG_LEGACY {
             true => Ok(Self { id: *id, key }),
-            false => Err(wrong()),
+            false => Err(invalid()),
         }
     }
 }
@@ -71,31 +71,31 @@ impl SecretKey {
     /// # Errors
     /// Fails if the text is not a secret key, the key is corrupt, or the password is wrong.
     pub fn parse(text: &str, password: &mut dyn FnMut() -> Result<String>) -> Result<Self> {
-        let wrong = || Error::invalid("not a minisign secret key");
-        let mut bytes: [u8; 158] = decode(payload(text)).ok_or_else(wrong)?;
+        let invalid = || Error::invalid("not a minisign secret key");
+        let mut bytes: [u8; 158] = decode(payload(text)).ok_or_else(invalid)?;
         // The header has three algorithm IDs, the salt and two KDF limits. Then come the key and a
         // checksum, which minisign writes only for encrypted keys.
         let (head, key) = bytes.split_at_mut(54);
-        let why = match &*head {
+        let reason = match &*head {
             [b'E', b'd', 0, 0, b'B', b'2', ..] => {
                 "it is damaged: its private and public keys do not match"
             }
             [b'E', b'd', b'S', b'c', b'B', b'2', derivation @ ..] => {
                 let (salt, limits) = derivation.split_at(32);
-                let costs = costs(limits).ok_or_else(wrong)?;
+                let params = scrypt_params(limits).ok_or_else(invalid)?;
                 let mut stream = vec![0; key.len()];
-                scrypt::scrypt(password()?.as_bytes(), salt, &costs, &mut stream)
-                    .map_err(|_| wrong())?;
+                scrypt::scrypt(password()?.as_bytes(), salt, &params, &mut stream)
+                    .map_err(|_| invalid())?;
                 key.iter_mut().zip(stream).for_each(|(to, by)| *to ^= by);
-                "the password does not open it"
+                "wrong password"
             }
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         };
         let field = |from: usize, to: usize| key.get(from..to).unwrap_or_default();
         let (id, seed, public) = (field(0, 8), field(8, 40), field(40, 72));
         let pair = Ed25519KeyPair::from_seed_and_public_key(seed, public)
-            .map_err(|_| Error::invalid(format!("secret key: {why}")))?;
-        let id = id.try_into().map_err(|_| wrong())?;
+            .map_err(|_| Error::invalid(format!("secret key: {reason}")))?;
+        let id = id.try_into().map_err(|_| invalid())?;
         Ok(Self { id, pair })
     }
 
@@ -112,13 +112,13 @@ impl SecretKey {
     #[must_use]
     pub fn sign(&self, bytes: &[u8], comment: &str) -> String {
         let signature = self.pair.sign(&Blake2b512::digest(bytes));
-        let whole = [signature.as_ref(), comment.as_bytes()].concat();
-        let over_all = self.pair.sign(&whole);
-        let line = [&HASHED[..], &self.id, signature.as_ref()].concat();
+        let global_message = [signature.as_ref(), comment.as_bytes()].concat();
+        let global_signature = self.pair.sign(&global_message);
+        let line = [&ALG_PREHASHED[..], &self.id, signature.as_ref()].concat();
         format!(
-            "{UNTRUSTED}signature from skep\n{}\n{TRUSTED}{comment}\n{}\n",
+            "{UNTRUSTED_PREFIX}signature from skep\n{}\n{TRUSTED_PREFIX}{comment}\n{}\n",
             STANDARD.encode(line),
-            STANDARD.encode(over_all)
+            STANDARD.encode(global_signature)
         )
     }
 }
@@ -130,33 +130,36 @@ pub(super) struct Signature {
     is_hashed: bool,
     signature: [u8; 64],
     comment: String,
-    over_all: [u8; 64],
+    global_signature: [u8; 64],
 }
 
 impl FromStr for Signature {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let wrong = || Error::invalid("not a minisign signature");
+        let invalid = || Error::invalid("not a minisign signature");
         let mut lines = text.lines();
-        let mut next = || lines.next().ok_or_else(wrong);
-        if !next()?.starts_with(UNTRUSTED) {
-            return Err(wrong());
+        let mut next = || lines.next().ok_or_else(invalid);
+        if !next()?.starts_with(UNTRUSTED_PREFIX) {
+            return Err(invalid());
         }
-        let line: [u8; 74] = decode(next()?).ok_or_else(wrong)?;
-        let comment = next()?.strip_prefix(TRUSTED).ok_or_else(wrong)?.to_owned();
-        let over_all = decode(next()?).ok_or_else(wrong)?;
-        let (kind, rest) = line.split_first_chunk::<2>().ok_or_else(wrong)?;
-        let (id, signature) = rest.split_first_chunk::<8>().ok_or_else(wrong)?;
-        if ![PLAIN, HASHED].contains(kind) {
-            return Err(wrong());
+        let line: [u8; 74] = decode(next()?).ok_or_else(invalid)?;
+        let comment = next()?
+            .strip_prefix(TRUSTED_PREFIX)
+            .ok_or_else(invalid)?
+            .to_owned();
+        let global_signature = decode(next()?).ok_or_else(invalid)?;
+        let (kind, rest) = line.split_first_chunk::<2>().ok_or_else(invalid)?;
+        let (id, signature) = rest.split_first_chunk::<8>().ok_or_else(invalid)?;
+        if ![ALG_LEGACY, ALG_PREHASHED].contains(kind) {
+            return Err(invalid());
         }
         Ok(Self {
             id: *id,
-            is_hashed: *kind == HASHED,
-            signature: signature.try_into().map_err(|_| wrong())?,
+            is_hashed: *kind == ALG_PREHASHED,
+            signature: signature.try_into().map_err(|_| invalid())?,
             comment,
-            over_all,
+            global_signature,
         })
     }
 }
@@ -164,29 +167,29 @@ impl FromStr for Signature {
 impl Signature {
     /// Returns the key ID that the signature claims.
     pub(super) fn id(&self) -> String {
-        id_text(&self.id)
+        format_key_id(&self.id)
     }
 
     /// Verifies the signature of `bytes` with the key in `keys` that has the signature's key ID.
-    pub(super) fn check(&self, bytes: &[u8], keys: &[PublicKey]) -> Result<()> {
+    pub(super) fn verify(&self, bytes: &[u8], keys: &[PublicKey]) -> Result<()> {
         let Some(key) = keys.iter().find(|key| key.id == self.id) else {
-            let known: Vec<String> = keys.iter().map(PublicKey::id).collect();
+            let key_ids: Vec<String> = keys.iter().map(PublicKey::id).collect();
             return Err(Error::invalid(format!(
                 "it is signed by the key {}, and only {} may sign here",
                 self.id(),
-                known.join(", ")
+                key_ids.join(", ")
             )));
         };
         let hash = Blake2b512::digest(bytes);
         let signed = if self.is_hashed { &hash[..] } else { bytes };
-        let whole = [&self.signature, self.comment.as_bytes()].concat();
+        let global_message = [&self.signature, self.comment.as_bytes()].concat();
         let key = UnparsedPublicKey::new(&ED25519, key.key);
-        let holds = key.verify(signed, &self.signature).is_ok()
-            && key.verify(&whole, &self.over_all).is_ok();
-        match holds {
+        let is_valid = key.verify(signed, &self.signature).is_ok()
+            && key.verify(&global_message, &self.global_signature).is_ok();
+        match is_valid {
             true => Ok(()),
             false => Err(Error::invalid(format!(
-                "its signature by the key {} does not hold: it was changed after it was signed",
+                "its signature by the key {} is invalid: it was changed after it was signed",
                 self.id()
             ))),
         }
@@ -195,30 +198,35 @@ impl Signature {
 
 /// Derives scrypt parameters (RFC 7914) from an operations limit and a memory limit in bytes, as
 /// libsodium does. Returns `None` if they exceed any that minisign uses.
-fn costs(limits: &[u8]) -> Option<scrypt::Params> {
+fn scrypt_params(limits: &[u8]) -> Option<scrypt::Params> {
     /// scrypt's block size `r`, in units of 128 bytes.
-    const BLOCKS: u32 = 8;
+    const BLOCK_SIZE: u32 = 8;
     let (operations, memory) = limits.split_first_chunk()?;
     let operations = u64::from_le_bytes(*operations).max(1 << 15);
     let memory = u64::from_le_bytes(memory.try_into().ok()?);
     if operations > OPERATIONS_MAX {
         return None;
     }
-    let steps = operations / 4 / u64::from(BLOCKS);
-    let cells = steps.min(memory / 128 / u64::from(BLOCKS)).max(2).ilog2();
-    let lanes = u32::try_from(steps >> cells).ok()?;
+    let steps = operations / 4 / u64::from(BLOCK_SIZE);
+    let log_n = steps
+        .min(memory / 128 / u64::from(BLOCK_SIZE))
+        .max(2)
+        .ilog2();
+    let parallelism = u32::try_from(steps >> log_n).ok()?;
     let length = scrypt::Params::RECOMMENDED_LEN;
-    scrypt::Params::new(u8::try_from(cells).ok()?, BLOCKS, lanes, length).ok()
+    scrypt::Params::new(u8::try_from(log_n).ok()?, BLOCK_SIZE, parallelism, length).ok()
 }
 
 /// Formats a key ID as minisign does: a little-endian number in hex.
-fn id_text(id: &[u8; 8]) -> String {
+fn format_key_id(id: &[u8; 8]) -> String {
     format!("{:016X}", u64::from_le_bytes(*id))
 }
 
 /// Returns the first line that is not an untrusted comment.
 fn payload(text: &str) -> &str {
-    let mut lines = text.lines().filter(|line| !line.starts_with(UNTRUSTED));
+    let mut lines = text
+        .lines()
+        .filter(|line| !line.starts_with(UNTRUSTED_PREFIX));
     lines.next().unwrap_or_default()
 }
 

@@ -3,7 +3,7 @@
 //! copying.
 
 use crate::{
-    archive::{Saved, layer_type, name_of},
+    archive::{DockerManifestEntry, annotated_name, layer_type},
     compression::Compression,
     digest::{Digest, HashingReader},
     error::{Error, Result},
@@ -49,17 +49,17 @@ pub struct Archive {
     /// Images by name.
     images: Vec<(Reference, Descriptor)>,
     /// Paths of the blobs that are not at their standard OCI layout path.
-    elsewhere: BTreeMap<Digest, String>,
+    blob_paths: BTreeMap<Digest, String>,
     /// Manifests generated for a legacy archive, which has none.
-    written: BTreeMap<Digest, Vec<u8>>,
+    generated_manifests: BTreeMap<Digest, Vec<u8>>,
 }
 
 enum Files {
-    Folder(PathBuf),
+    Dir(PathBuf),
     Tar {
         file: Arc<File>,
         /// Maps each path to the offset and length of its data, in bytes.
-        places: BTreeMap<String, (u64, u64)>,
+        ranges: BTreeMap<String, (u64, u64)>,
         links: BTreeMap<String, String>,
     },
 }
@@ -68,21 +68,21 @@ impl Archive {
     /// Opens an archive and reads its image list. Layers are read only in legacy archives, to
     /// compute their digests.
     pub fn open(path: &Path) -> Result<Self> {
-        let within = |e: Error| e.within(path.display());
-        let files = Files::open(path).map_err(within)?;
+        let add_context = |e: Error| e.within(path.display());
+        let files = Files::open(path).map_err(add_context)?;
         let mut archive = Self {
             path: path.into(),
             files,
             images: Vec::new(),
-            elsewhere: BTreeMap::new(),
-            written: BTreeMap::new(),
+            blob_paths: BTreeMap::new(),
+            generated_manifests: BTreeMap::new(),
         };
-        archive.read_index().map_err(within)?;
+        archive.read_index().map_err(add_context)?;
         if archive.images.is_empty() {
-            archive.read_saved().map_err(within)?;
+            archive.read_legacy_manifest().map_err(add_context)?;
         }
         match archive.images.is_empty() {
-            true => Err(within(Error::invalid(
+            true => Err(add_context(Error::invalid(
                 "it has no image with a name: neither in an index.json nor in a manifest.json",
             ))),
             false => Ok(archive),
@@ -90,37 +90,40 @@ impl Archive {
     }
 
     fn read_index(&mut self) -> Result<()> {
-        let Some(text) = self.files.document("index.json")? else {
+        let Some(text) = self.files.read_document("index.json")? else {
             return Ok(());
         };
         let index = Index::parse(&text).map_err(|e| e.within("index.json"))?;
         // A layout often names its images by tag only. Its file name then supplies the repository.
         let base = self.path.file_stem();
         let base = base.map(|base| base.to_string_lossy().to_lowercase());
-        for link in index.manifests.into_iter().filter(Descriptor::is_image) {
-            if let Some(name) = name_of(&link, base.as_deref())? {
-                self.images.push((name, link));
+        for desc in index.manifests.into_iter().filter(Descriptor::is_image) {
+            if let Some(name) = annotated_name(&desc, base.as_deref())? {
+                self.images.push((name, desc));
             }
         }
         Ok(())
     }
 
-    fn read_saved(&mut self) -> Result<()> {
-        let Some(text) = self.files.document("manifest.json")? else {
+    fn read_legacy_manifest(&mut self) -> Result<()> {
+        let Some(text) = self.files.read_document("manifest.json")? else {
             return Ok(());
         };
-        let all: Vec<Saved> = serde_json::from_slice(&text)
+        let all: Vec<DockerManifestEntry> = serde_json::from_slice(&text)
             .map_err(|e| Error::invalid(format!("manifest.json: {e}")))?;
         for saved in all.iter().take(INDEX_ENTRIES_MAX) {
-            let (digest, size) = self.locate(&saved.config)?;
+            let (digest, size) = self.index_file(&saved.config)?;
             let config = Descriptor::new(OCI_CONFIG, digest, size);
             let mut layers = Vec::new();
             for path in &saved.layers {
-                let (digest, size) = self.locate(path)?;
+                let (digest, size) = self.index_file(path)?;
                 let mut head = Vec::new();
-                self.files.get(path)?.take(8).read_to_end(&mut head)?;
-                let packing = layer_type(Compression::sniff(&head)?);
-                layers.push(Descriptor::new(packing, digest, size));
+                self.files
+                    .open_required(path)?
+                    .take(8)
+                    .read_to_end(&mut head)?;
+                let media_type = layer_type(Compression::sniff(&head)?);
+                layers.push(Descriptor::new(media_type, digest, size));
             }
             let manifest = Manifest {
                 schema_version: 2,
@@ -129,42 +132,46 @@ impl Archive {
                 layers,
             };
             let text = serde_json::to_vec(&manifest).map_err(|e| Error::internal(e.to_string()))?;
-            let link = Descriptor::new(OCI_MANIFEST, Digest::of(&text), text.len() as u64);
-            self.written.insert(link.digest, text);
+            let desc = Descriptor::new(OCI_MANIFEST, Digest::of(&text), text.len() as u64);
+            self.generated_manifests.insert(desc.digest, text);
             for name in &saved.repo_tags {
                 self.images
-                    .push((name.parse::<Reference>()?.tagged(), link.clone()));
+                    .push((name.parse::<Reference>()?.tagged(), desc.clone()));
             }
         }
         Ok(())
     }
 
     /// Computes a file's digest and size, and records its path under that digest.
-    fn locate(&mut self, path: &str) -> Result<(Digest, u64)> {
-        let mut bytes = HashingReader::new(self.files.get(path)?);
+    fn index_file(&mut self, path: &str) -> Result<(Digest, u64)> {
+        let mut bytes = HashingReader::new(self.files.open_required(path)?);
         io::copy(&mut bytes, &mut io::sink())?;
         let (digest, size) = bytes.finish();
-        self.elsewhere.insert(digest, path.into());
+        self.blob_paths.insert(digest, path.into());
         Ok((digest, size))
     }
 }
 
 impl Source for Archive {
     fn find(&self, name: &Reference) -> Result<Option<Descriptor>> {
-        let is_it = |(known, link): &&(Reference, Descriptor)| match name.digest {
+        let matches_name = |(known, link): &&(Reference, Descriptor)| match name.digest {
             Some(digest) => link.digest == digest,
             None => known.repository() == name.repository() && known.tag == name.tag,
         };
-        Ok(self.images.iter().find(is_it).map(|(_, link)| link.clone()))
+        Ok(self
+            .images
+            .iter()
+            .find(matches_name)
+            .map(|(_, link)| link.clone()))
     }
 
     fn open(&self, blob: &Digest) -> Result<Option<Box<dyn Read + '_>>> {
-        if let Some(text) = self.written.get(blob) {
+        if let Some(text) = self.generated_manifests.get(blob) {
             return Ok(Some(Box::new(text.as_slice())));
         }
-        let path = match self.elsewhere.get(blob) {
+        let path = match self.blob_paths.get(blob) {
             Some(path) => path.clone(),
-            None => format!("{}{}", super::BLOB_FOLDER, blob.hex()),
+            None => format!("{}{}", super::BLOB_DIR, blob.hex()),
         };
         self.files.open_file(&path)
     }
@@ -177,7 +184,7 @@ impl Source for Archive {
 impl Files {
     fn open(path: &Path) -> Result<Self> {
         if path.is_dir() {
-            return Ok(Self::Folder(path.into()));
+            return Ok(Self::Dir(path.into()));
         }
         let file = Arc::new(File::open(path)?);
         let mut head = Vec::new();
@@ -188,12 +195,12 @@ impl Files {
                  it first (\"gunzip\", \"unzstd\")",
             ));
         }
-        let (mut places, mut links) = (BTreeMap::new(), BTreeMap::new());
+        let (mut ranges, mut links) = (BTreeMap::new(), BTreeMap::new());
         io::Seek::rewind(&mut file.as_ref())?;
         let mut tar = tar::Archive::new(file.as_ref());
         for entry in tar.entries_with_seek()? {
             let entry = entry?;
-            if places.len() + links.len() == FILES_MAX {
+            if ranges.len() + links.len() == FILES_MAX {
                 return Err(Error::invalid(format!(
                     "it has more than {FILES_MAX} files"
                 )));
@@ -202,12 +209,12 @@ impl Files {
             let name = name.strip_prefix("./").unwrap_or(&name).to_owned();
             match entry.link_name_bytes() {
                 None => {
-                    places.insert(name, (entry.raw_file_position(), entry.size()));
+                    ranges.insert(name, (entry.raw_file_position(), entry.size()));
                 }
                 Some(link) => {
                     let link = String::from_utf8_lossy(&link).into_owned();
                     let target = match entry.header().entry_type().is_symlink() {
-                        true => beside(&name, &link),
+                        true => resolve_symlink(&name, &link),
                         false => link,
                     };
                     links.insert(name, target);
@@ -216,27 +223,27 @@ impl Files {
         }
         Ok(Self::Tar {
             file,
-            places,
+            ranges,
             links,
         })
     }
 
     fn open_file(&self, path: &str) -> Result<Option<Box<dyn Read + '_>>> {
         match self {
-            Self::Folder(folder) => match File::open(folder.join(path)) {
+            Self::Dir(dir) => match File::open(dir.join(path)) {
                 Ok(file) => Ok(Some(Box::new(file))),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
                 Err(e) => Err(Error::from(e).within(path)),
             },
             Self::Tar {
                 file,
-                places,
+                ranges,
                 links,
             } => {
                 let mut path = path;
                 for _ in 0..LINKS_MAX {
-                    if let Some((at, size)) = places.get(path) {
-                        return Ok(Some(Box::new(Span::new(file, *at, *size))));
+                    if let Some((offset, size)) = ranges.get(path) {
+                        return Ok(Some(Box::new(FileRange::new(file, *offset, *size))));
                     }
                     match links.get(path) {
                         Some(target) => path = target,
@@ -248,23 +255,23 @@ impl Files {
         }
     }
 
-    fn get(&self, path: &str) -> Result<Box<dyn Read + '_>> {
+    fn open_required(&self, path: &str) -> Result<Box<dyn Read + '_>> {
         self.open_file(path)?
             .ok_or_else(|| Error::invalid(format!("open {path}: no such file or directory")))
     }
 
-    fn document(&self, path: &str) -> Result<Option<Vec<u8>>> {
+    fn read_document(&self, path: &str) -> Result<Option<Vec<u8>>> {
         let Some(file) = self.open_file(path)? else {
             return Ok(None);
         };
-        document(file, path).map(Some)
+        read_document(file, path).map(Some)
     }
 }
 
 /// Reads a JSON document of at most `DOCUMENT_BYTES_MAX` bytes.
-pub(super) fn document(from: impl Read, name: &str) -> Result<Vec<u8>> {
+pub(super) fn read_document(reader: impl Read, name: &str) -> Result<Vec<u8>> {
     let mut text = Vec::new();
-    from.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut text)?;
+    reader.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut text)?;
     match text.len() as u64 > DOCUMENT_BYTES_MAX {
         true => Err(Error::invalid(format!(
             "{name}: JSON document is too large: more than {DOCUMENT_BYTES_MAX} bytes"
@@ -274,7 +281,7 @@ pub(super) fn document(from: impl Read, name: &str) -> Result<Vec<u8>> {
 }
 
 /// Resolves a symlink's target to a path relative to the archive's root.
-fn beside(name: &str, link: &str) -> String {
+fn resolve_symlink(name: &str, link: &str) -> String {
     let mut path: Vec<&str> = name.split('/').collect();
     path.pop();
     for part in link.split('/') {
@@ -288,41 +295,42 @@ fn beside(name: &str, link: &str) -> String {
 }
 
 /// A byte range of a file, read without changing the file's position.
-pub(super) struct Span {
+pub(super) struct FileRange {
     file: Arc<File>,
-    at: u64,
-    rest: u64,
+    offset: u64,
+    remaining: u64,
 }
 
-impl Span {
-    pub(super) fn new(file: &Arc<File>, at: u64, size: u64) -> Self {
+impl FileRange {
+    pub(super) fn new(file: &Arc<File>, offset: u64, size: u64) -> Self {
         Self {
             file: Arc::clone(file),
-            at,
-            rest: size,
+            offset,
+            remaining: size,
         }
     }
 
     /// Returns the number of unread bytes.
     pub(super) fn size(&self) -> u64 {
-        self.rest
+        self.remaining
     }
 }
 
-impl Read for Span {
+impl Read for FileRange {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let most = usize::try_from(self.rest).map_or(buf.len(), |rest| rest.min(buf.len()));
-        if most == 0 {
+        let max_len =
+            usize::try_from(self.remaining).map_or(buf.len(), |remaining| remaining.min(buf.len()));
+        if max_len == 0 {
             return Ok(0);
         }
         let count = self
             .file
-            .read_at(buf.get_mut(..most).unwrap_or_default(), self.at)?;
+            .read_at(buf.get_mut(..max_len).unwrap_or_default(), self.offset)?;
         if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.at += count as u64;
-        self.rest -= count as u64;
+        self.offset += count as u64;
+        self.remaining -= count as u64;
         Ok(count)
     }
 }

@@ -29,9 +29,9 @@ pub(super) struct Variant {
 /// A layer and the source that provides it.
 #[derive(Clone)]
 pub(super) struct Layer {
-    pub(super) link: Descriptor,
+    pub(super) descriptor: Descriptor,
     /// The diff ID, or `None` if the image's config lists none for this layer.
-    pub(super) content: Option<Digest>,
+    pub(super) diff_id: Option<Digest>,
     /// Index in the recipe's sources.
     source: usize,
     /// The blob to read from the source: the layer itself or its compressed form.
@@ -48,29 +48,32 @@ impl Variant {
     ) -> Result<Option<Self>> {
         let [_, config] = &self.documents;
         let diff_ids = ImageConfig::parse(config)?.rootfs.diff_ids;
-        let mut both = self.layers.iter().zip(&diff_ids);
-        let is_plain = both.all(|(layer, diff_id)| layer.link.digest == *diff_id);
+        let mut pairs = self.layers.iter().zip(&diff_ids);
+        let is_uncompressed = pairs.all(|(layer, diff_id)| layer.descriptor.digest == *diff_id);
         // Artifacts other than file system images have layers that their config does not list.
-        if is_plain || self.layers.len() != diff_ids.len() {
+        if is_uncompressed || self.layers.len() != diff_ids.len() {
             return Ok(None);
         }
         let mut layers = Vec::new();
         for (layer, diff_id) in self.layers.iter().zip(diff_ids) {
-            let plain = layer.uncompressed(diff_id, sources, sizes);
-            layers.push(plain.map_err(|e| e.within(format_args!("layer {}", layer.blob)))?);
+            let uncompressed = layer.uncompressed(diff_id, sources, sizes);
+            layers.push(uncompressed.map_err(|e| e.within(format_args!("layer {}", layer.blob)))?);
         }
         let manifest = Manifest {
             schema_version: 2,
             media_type: OCI_MANIFEST.into(),
             config: Descriptor::new(OCI_CONFIG, Digest::of(config), config.len() as u64),
-            layers: layers.iter().map(|layer| layer.link.clone()).collect(),
+            layers: layers
+                .iter()
+                .map(|layer| layer.descriptor.clone())
+                .collect(),
         };
         let text = serde_json::to_vec(&manifest).map_err(|e| Error::internal(e.to_string()))?;
-        let mut link = Descriptor::new(OCI_MANIFEST, Digest::of(&text), text.len() as u64);
-        link.platform = Some(self.platform.clone());
+        let mut descriptor = Descriptor::new(OCI_MANIFEST, Digest::of(&text), text.len() as u64);
+        descriptor.platform = Some(self.platform.clone());
         Ok(Some(Self {
             platform: self.platform.clone(),
-            manifest: link,
+            manifest: descriptor,
             documents: [text, config.clone()],
             layers,
         }))
@@ -79,12 +82,12 @@ impl Variant {
 
 impl Layer {
     /// Describes a layer in the form that its source stores.
-    pub(super) fn new(link: Descriptor, content: Option<Digest>, source: usize) -> Self {
+    pub(super) fn new(descriptor: Descriptor, diff_id: Option<Digest>, source: usize) -> Self {
         Self {
-            content,
+            diff_id,
             source,
-            blob: link.digest,
-            link,
+            blob: descriptor.digest,
+            descriptor,
         }
     }
 
@@ -93,19 +96,19 @@ impl Layer {
         &self,
         sources: &'a [Box<dyn Source + 'a>],
     ) -> Result<Box<dyn Read + 'a>> {
-        let from = match sources.get(self.source) {
+        let reader = match sources.get(self.source) {
             Some(source) => source.open(&self.blob)?,
             None => None,
         };
-        let from = from.ok_or_else(|| Error::invalid("no such file or directory"))?;
-        if self.blob == self.link.digest {
-            return Ok(from);
+        let reader = reader.ok_or_else(|| Error::invalid("no such file or directory"))?;
+        if self.blob == self.descriptor.digest {
+            return Ok(reader);
         }
-        Ok(Box::new(Decoder::new(from, Limits::default())?))
+        Ok(Box::new(Decoder::new(reader, Limits::default())?))
     }
 
     /// Returns true if the source has the exact blob that the manifest lists.
-    pub(super) fn is_there(&self, sources: &[Box<dyn Source + '_>]) -> Result<bool> {
+    pub(super) fn is_in_source(&self, sources: &[Box<dyn Source + '_>]) -> Result<bool> {
         let source = sources.get(self.source);
         source.map_or(Ok(false), |source| source.has(&self.blob))
     }
@@ -116,30 +119,30 @@ impl Layer {
         sources: &[Box<dyn Source + '_>],
         sizes: &mut BTreeMap<Digest, u64>,
     ) -> Result<Self> {
-        let mut plain = self.clone();
-        plain.link = Descriptor::new(OCI_LAYER, diff_id, self.link.size);
+        let mut uncompressed = self.clone();
+        uncompressed.descriptor = Descriptor::new(OCI_LAYER, diff_id, self.descriptor.size);
         if self.blob == diff_id {
-            return Ok(plain);
+            return Ok(uncompressed);
         }
         if let Some(size) = sizes.get(&diff_id) {
-            plain.link.size = *size;
-            return Ok(plain);
+            uncompressed.descriptor.size = *size;
+            return Ok(uncompressed);
         }
-        if !plain.is_there(sources)? {
-            plain.blob = diff_id;
+        if !uncompressed.is_in_source(sources)? {
+            uncompressed.blob = diff_id;
         }
         // Read the layer once to measure it, because the manifest needs the size and precedes the
         // layers.
-        let mut bytes = HashingReader::new(plain.open(sources)?);
+        let mut bytes = HashingReader::new(uncompressed.open(sources)?);
         io::copy(&mut bytes, &mut io::sink())?;
-        let (found, size) = bytes.finish();
-        if found != diff_id {
+        let (actual, size) = bytes.finish();
+        if actual != diff_id {
             return Err(Error::invalid(format!(
-                "its content has the digest {found}, the image's config says {diff_id}"
+                "its content has the digest {actual}, the image's config says {diff_id}"
             )));
         }
         sizes.insert(diff_id, size);
-        plain.link.size = size;
-        Ok(plain)
+        uncompressed.descriptor.size = size;
+        Ok(uncompressed)
     }
 }

@@ -2,12 +2,12 @@
 //! manifest, config), then the missing layers. Finally it commits and tags the image.
 
 use super::{
-    chunks::{Chunks, PART_BYTES},
-    partial::{Offer, Partial, bytes_on_disk, list_path},
-    sample::{LARGER_MAX, Sample},
+    chunks::{ChunkList, PART_BYTES},
+    partial::{Offer, Partial, bytes_on_disk, chunk_list_path},
+    sample::{SIZE_RATIO_MAX, Sample},
 };
 use crate::{
-    archive::{self, Contents},
+    archive::{self, ArchiveContents},
     compression::Decoder,
     config::ImageConfig,
     digest::Digest,
@@ -15,7 +15,7 @@ use crate::{
     manifest::{Descriptor, Document, Index, Manifest, NAME_ANNOTATION, OCI_INDEX},
     platform::Platform,
     reference::Reference,
-    store::{Inner, Lease, LoadProgress, Loaded, Store, Variant, lock},
+    store::{Lease, LoadProgress, LoadedImage, Store, StoreInner, Variant, lock},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,27 +26,27 @@ use std::{
 const NESTING_MAX: usize = 4;
 /// Assumed maximum ratio of a layer's uncompressed to compressed size. Used until its chunk list
 /// gives the real size.
-pub const UNPACKED_MAX: u64 = 4;
+pub const UNCOMPRESSED_RATIO_MAX: u64 = 4;
 /// Maximum number of local layers that a layer is compared with. Each is read in full.
 const SIMILAR_MAX: usize = 3;
 /// Layers up to this size are faster to download than to look up in the chunk lists of all local
 /// layers.
-const SOUGHT_BYTES_MIN: u64 = 64 << 10;
+const REUSE_BYTES_MIN: u64 = 64 << 10;
 
 /// An image download in progress. If it fails, the completed layers are kept for a retry and
 /// everything else is discarded.
 pub struct Fetch {
-    inner: Arc<Inner>,
+    inner: Arc<StoreInner>,
     lease: Lease,
     target: Digest,
     name: Option<Reference>,
     platform: Platform,
     /// The documents stored so far, from the target down to the config.
-    path: Vec<Digest>,
+    document_chain: Vec<Digest>,
     /// The image's layers, each with its diff ID.
     layers: Vec<(Descriptor, Digest)>,
     /// The layers downloaded so far, each with its chunk list.
-    came: Vec<(Digest, Chunks)>,
+    downloaded: Vec<(Digest, ChunkList)>,
 }
 
 impl Store {
@@ -68,36 +68,36 @@ impl Store {
             target,
             name,
             platform: platform.unwrap_or_else(Platform::host),
-            path: Vec::new(),
+            document_chain: Vec::new(),
             layers: Vec::new(),
-            came: Vec::new(),
+            downloaded: Vec::new(),
         }
     }
 
     /// Returns the complete or partial blob for serving to other nodes.
     #[must_use]
     pub fn offer(&self, blob: &Digest) -> Option<Offer> {
-        Offer::of(&self.inner.blobs, &self.inner.partials, blob)
+        Offer::open(&self.inner.blobs, &self.inner.partials, blob)
     }
 
     /// Returns a manifest, index or config, if it is in the store.
     #[must_use]
     pub fn document(&self, digest: &Digest) -> Option<Vec<u8>> {
-        self.inner.blobs.document(digest).ok()
+        self.inner.blobs.read_document(digest).ok()
     }
 
     /// Computes a layer's chunk list, for [`Fetch::open`] on another node. Reads the entire layer.
     pub fn chunks(&self, blob: &Digest) -> Result<Vec<u8>> {
         let mut lease = Lease::new(&self.inner);
         lease.pin(*blob);
-        Ok(Chunks::of(blob, self.inner.blobs.reader(blob)?)?.to_bytes())
+        Ok(ChunkList::compute_verified(blob, self.inner.blobs.reader(blob)?)?.to_bytes())
     }
 
     /// Returns the chunk sample of an unpacked layer, for [`Fetch::content`] on another node. The
     /// sample is small and quick to read.
     #[must_use]
-    pub fn sample(&self, content: &Digest) -> Option<Vec<u8>> {
-        let sample = self.inner.blobs.husks.sample(content);
+    pub fn sample(&self, diff_id: &Digest) -> Option<Vec<u8>> {
+        let sample = self.inner.blobs.tar_splits.sample(diff_id);
         sample.map(|sample| sample.to_bytes())
     }
 
@@ -111,12 +111,18 @@ impl Store {
         let live = state.table.records.values();
         let live = live.filter(|record| !record.is_removed);
         let all = live.flat_map(|record| {
-            let is_packed = record.variants.iter().all(|variant| variant.told.is_none());
-            let variants = record.variants.iter().map(|variant| match variant.told {
-                None => variant.manifest,
-                Some(_) => variant.id,
-            });
-            variants.chain([match is_packed {
+            let is_compressed = record
+                .variants
+                .iter()
+                .all(|variant| variant.published_manifest.is_none());
+            let variants = record
+                .variants
+                .iter()
+                .map(|variant| match variant.published_manifest {
+                    None => variant.manifest,
+                    Some(_) => variant.id,
+                });
+            variants.chain([match is_compressed {
                 true => record.target.digest,
                 false => unpacked(&record.target.digest),
             }])
@@ -128,17 +134,17 @@ impl Store {
     /// also contains the uncompressed content of its layers.
     #[must_use]
     pub fn names_with(&self, blob: &Digest) -> Vec<String> {
-        let husks = self.inner.blobs.husks.layers_of(blob);
+        let chain_ids = self.inner.blobs.tar_splits.layers_of(blob);
         let state = lock(&self.inner.state);
         let records = state.table.records.iter().filter(|(_, record)| {
             let mut chains = record.variants.iter().flat_map(|variant| &variant.chain);
-            record.blobs.contains(blob) || chains.any(|chain| husks.contains(chain))
+            record.blobs.contains(blob) || chains.any(|chain| chain_ids.contains(chain))
         });
         let names = records.flat_map(|(target, record)| {
             let variants = record.variants.iter();
-            let digests = variants.flat_map(|variant| [variant.told(), variant.id]);
+            let digests = variants.flat_map(|variant| [variant.published_digest(), variant.id]);
             let digests = digests.chain([*target]).map(|digest| digest.to_string());
-            digests.chain(state.table.names_of(target).cloned())
+            digests.chain(state.table.tags_of(target).cloned())
         });
         names.collect()
     }
@@ -149,7 +155,7 @@ impl Store {
     pub fn id_instead(&self, target: &Digest) -> Option<Digest> {
         let state = lock(&self.inner.state);
         let mut variants = state.table.records.get(target)?.variants.iter();
-        let unpacked = variants.find(|variant| variant.told.is_some());
+        let unpacked = variants.find(|variant| variant.published_manifest.is_some());
         unpacked.map(|variant| variant.id)
     }
 }
@@ -165,7 +171,7 @@ pub fn unpacked(target: &Digest) -> Digest {
 /// for a manifest, and diff IDs for a config.
 #[must_use]
 pub fn named_in(document: &[u8]) -> Vec<Digest> {
-    let links = match Document::parse(document) {
+    let descs = match Document::parse(document) {
         Ok(Document::Index(index)) => index.manifests,
         Ok(Document::Manifest(manifest)) => [vec![manifest.config], manifest.layers].concat(),
         Err(_) => {
@@ -175,21 +181,21 @@ pub fn named_in(document: &[u8]) -> Vec<Digest> {
                 .unwrap_or_default();
         }
     };
-    links.into_iter().map(|link| link.digest).collect()
+    descs.into_iter().map(|desc| desc.digest).collect()
 }
 
 /// The result of following the documents from the target.
-enum Walk {
-    Lacks(Digest),
-    Whole(Box<Manifest>),
+enum Resolution {
+    Missing(Digest),
+    Complete(Box<Manifest>),
 }
 
 impl Fetch {
     /// Returns the next missing document, or `None` if all are present.
     pub fn next_document(&mut self) -> Result<Option<Digest>> {
-        Ok(match self.walk()? {
-            Walk::Lacks(digest) => Some(digest),
-            Walk::Whole(_) => None,
+        Ok(match self.resolve_documents()? {
+            Resolution::Missing(digest) => Some(digest),
+            Resolution::Complete(_) => None,
         })
     }
 
@@ -197,7 +203,7 @@ impl Fetch {
     /// [`Fetch::next_document`].
     #[must_use]
     pub fn documents(&self) -> &[Digest] {
-        &self.path
+        &self.document_chain
     }
 
     /// Returns the image ID. Requires all documents to be present.
@@ -215,23 +221,23 @@ impl Fetch {
     /// space for the image.
     pub fn layers(&mut self) -> Result<Vec<(Digest, u64)>> {
         let Manifest { config, layers, .. } = self.manifest()?;
-        let config = ImageConfig::parse(&self.inner.blobs.document(&config.digest)?)?;
-        let both = layers.into_iter().zip(config.rootfs.diff_ids);
-        self.layers = both.collect();
+        let config = ImageConfig::parse(&self.inner.blobs.read_document(&config.digest)?)?;
+        let pairs = layers.into_iter().zip(config.rootfs.diff_ids);
+        self.layers = pairs.collect();
         for (layer, _) in &self.layers {
             self.lease.pin(layer.digest);
         }
         // Do not pin the uncompressed contents yet. If one from an earlier attempt leaves no space
         // to unpack it, GC evicts it and the layer is downloaded compressed.
-        let (coming, packed) = self.needs(None);
-        self.inner.check_room(coming, packed)?;
-        for (_, content) in &self.layers {
-            self.lease.pin(*content);
+        let (download_bytes, unpack_bytes) = self.space_needed(None);
+        self.inner.ensure_space(download_bytes, unpack_bytes)?;
+        for (_, diff_id) in &self.layers {
+            self.lease.pin(*diff_id);
         }
         let is_absent = |digest: &Digest| self.inner.blobs.size(digest).is_none();
         let absent = self.layers.iter();
-        let absent = absent.filter(|(layer, of)| is_absent(&layer.digest) && is_absent(of));
-        let mut absent: Vec<_> = absent.map(|(of, _)| (of.digest, of.size)).collect();
+        let absent = absent.filter(|(layer, item)| is_absent(&layer.digest) && is_absent(item));
+        let mut absent: Vec<_> = absent.map(|(item, _)| (item.digest, item.size)).collect();
         let mut seen = BTreeSet::new();
         absent.retain(|(digest, _)| seen.insert(*digest));
         Ok(absent)
@@ -242,32 +248,35 @@ impl Fetch {
     pub fn blobs(&self) -> BTreeSet<Digest> {
         let layers = self.layers.iter();
         layers
-            .flat_map(|(of, content)| [of.digest, *content])
+            .flat_map(|(desc, diff_id)| [desc.digest, *diff_id])
             .collect()
     }
 
     /// Returns the bytes still to download, and the additional bytes needed to unpack the layers.
-    /// `plain` is the diff ID and size of a layer that is to be downloaded uncompressed instead.
-    fn needs(&self, plain: Option<(Digest, u64)>) -> (u64, u64) {
+    /// `uncompressed` is the diff ID and size of a layer that is to be downloaded uncompressed instead.
+    fn space_needed(&self, uncompressed: Option<(Digest, u64)>) -> (u64, u64) {
         let blobs = &self.inner.blobs;
-        let (mut coming, mut links) = (BTreeMap::new(), Vec::new());
-        for (layer, content) in &self.layers {
-            let (digest, size) = match plain {
-                Some(plain) if plain.0 == *content => plain,
+        let (mut download_bytes, mut descs) = (BTreeMap::new(), Vec::new());
+        for (layer, diff_id) in &self.layers {
+            let (digest, size) = match uncompressed {
+                Some(uncompressed) if uncompressed.0 == *diff_id => uncompressed,
                 _ => (layer.digest, layer.size),
             };
-            let own = blobs.size(&digest).map(|size| (digest, size));
-            let here = own.or_else(|| Some((*content, blobs.size(content)?)));
-            if here.is_none() {
-                let kept = bytes_on_disk(blobs, &digest);
-                coming.insert(digest, size.saturating_sub(kept));
+            let exact = blobs.size(&digest).map(|size| (digest, size));
+            let local = exact.or_else(|| Some((*diff_id, blobs.size(diff_id)?)));
+            if local.is_none() {
+                let stored = bytes_on_disk(blobs, &digest);
+                download_bytes.insert(digest, size.saturating_sub(stored));
             }
-            let (digest, bytes) = here.unwrap_or((digest, size));
-            links.push(Descriptor::new("", digest, size.max(bytes)));
+            let (digest, bytes) = local.unwrap_or((digest, size));
+            descs.push(Descriptor::new("", digest, size.max(bytes)));
         }
-        let diff_ids: Vec<Digest> = self.layers.iter().map(|(_, content)| *content).collect();
-        let coming = coming.into_values().fold(0, u64::saturating_add);
-        (coming, self.inner.packed(&links, &diff_ids))
+        let diff_ids: Vec<Digest> = self.layers.iter().map(|(_, diff_id)| *diff_id).collect();
+        let download_bytes = download_bytes.into_values().fold(0, u64::saturating_add);
+        (
+            download_bytes,
+            self.inner.estimate_unpack_bytes(&descs, &diff_ids),
+        )
     }
 
     /// Returns the diff ID under which a compressed layer from [`Fetch::layers`] can be downloaded
@@ -278,107 +287,126 @@ impl Fetch {
     /// find shared chunks in layers of images with other names.
     #[must_use]
     pub fn content(&self, layer: &Digest, sample: &[u8]) -> Option<(Digest, u64)> {
-        let mut packed = self.layers.iter().filter(|(of, own)| of.digest != *own);
-        let (link, content) = packed.find(|(of, _)| of.digest == *layer)?;
-        let mut rest = Sample::read(sample);
+        let mut compressed = self
+            .layers
+            .iter()
+            .filter(|(desc, exact)| desc.digest != *exact);
+        let (layer_desc, diff_id) = compressed.find(|(desc, _)| desc.digest == *layer)?;
+        let mut remaining = Sample::parse(sample);
         // The compressed layer may be smaller than the chunks that are missing.
-        let is_alike = !self.alike(&mut rest).is_empty() && rest.bytes() < link.size;
+        let shares_chunks = !self.layers_sharing_chunks(&mut remaining).is_empty()
+            && remaining.estimated_bytes() < layer_desc.size;
         // A small layer downloads quickly anyway.
-        let is_worth_it = link.size > PART_BYTES && (is_alike || !self.similar(link).is_empty());
-        let size = link.size.saturating_mul(UNPACKED_MAX);
-        let (coming, packed) = self.needs(Some((*content, size)));
-        let needed = coming.saturating_add(packed);
-        let fewer = match is_worth_it && self.inner.has_room(needed) {
-            true => link.size,
+        let is_worthwhile = layer_desc.size > PART_BYTES
+            && (shares_chunks || !self.same_repository_layers(layer_desc).is_empty());
+        let size = layer_desc.size.saturating_mul(UNCOMPRESSED_RATIO_MAX);
+        let (download_bytes, compressed) = self.space_needed(Some((*diff_id, size)));
+        let needed = download_bytes.saturating_add(compressed);
+        let threshold = match is_worthwhile && self.inner.has_space(needed) {
+            true => layer_desc.size,
             false => 0,
         };
-        let came = bytes_on_disk(&self.inner.blobs, layer);
-        Some((*content, fewer.saturating_sub(came)))
+        let downloaded = bytes_on_disk(&self.inner.blobs, layer);
+        Some((*diff_id, threshold.saturating_sub(downloaded)))
     }
 
     /// Starts or resumes the download of a layer or of its uncompressed content. `list` is the
     /// chunk list from another [`Store`]. Chunks found in local layers are copied from them.
     pub fn open(&self, layer: Digest, size: u64, list: &[u8]) -> Result<Arc<Partial>> {
         let mut layers = self.layers.iter();
-        match layers.find(|(of, content)| of.digest == layer || *content == layer) {
+        match layers.find(|(desc, diff_id)| desc.digest == layer || *diff_id == layer) {
             // The manifest does not give the uncompressed size, so free space has not been checked
             // for it yet.
-            Some((of, _)) if of.digest != layer => {
-                let (coming, packed) = self.needs(Some((layer, size)));
-                if self.inner.check_room(coming, packed).is_err() {
+            Some((desc, _)) if desc.digest != layer => {
+                let (download_bytes, unpack_bytes) = self.space_needed(Some((layer, size)));
+                if self
+                    .inner
+                    .ensure_space(download_bytes, unpack_bytes)
+                    .is_err()
+                {
                     // A partial download of the compressed layer may be using the space.
-                    self.drop_rests(&BTreeSet::from([of.digest]));
-                    self.inner.check_room(coming, packed)?;
+                    self.remove_partials(&BTreeSet::from([desc.digest]));
+                    self.inner.ensure_space(download_bytes, unpack_bytes)?;
                 }
             }
             // The layer is downloaded compressed after all, so free the space of any partial
             // uncompressed download.
-            Some((_, content)) if *content != layer => {
-                self.drop_rests(&BTreeSet::from([*content]));
+            Some((_, diff_id)) if *diff_id != layer => {
+                self.remove_partials(&BTreeSet::from([*diff_id]));
             }
             Some(_) => {}
             None => {
-                let kept = bytes_on_disk(&self.inner.blobs, &layer);
-                self.inner.check_room(size.saturating_sub(kept), 0)?;
+                let stored = bytes_on_disk(&self.inner.blobs, &layer);
+                self.inner.ensure_space(size.saturating_sub(stored), 0)?;
             }
         }
         let partial = Partial::open(&self.inner.blobs, layer, size, list)?;
         let partial = Arc::new(partial);
         // Register it first, because a partial blob that is not being downloaded may be pruned.
         self.inner.partials.insert(&partial);
-        if size > SOUGHT_BYTES_MIN && !partial.lacking().is_empty() {
-            self.reuse(&partial, size);
+        if size > REUSE_BYTES_MIN && !partial.lacking().is_empty() {
+            self.reuse_local_chunks(&partial, size);
         }
         Ok(partial)
     }
 
     /// Copies every missing chunk that a local layer has. The remaining chunks must be downloaded.
-    fn reuse(&self, partial: &Partial, size: u64) {
+    fn reuse_local_chunks(&self, partial: &Partial, size: u64) {
         let blobs = &self.inner.blobs;
-        let warn = |other: &Digest, taken: Result<()>| {
-            if let Err(error) = taken {
+        let warn = |other: &Digest, result: Result<()>| {
+            if let Err(error) = result {
                 log::warn!("layer {other}: {error}");
             }
         };
-        let (mut sought, mut listed) = (partial.seek(), BTreeSet::new());
-        for (other, chunks) in blobs.husks.listed().chain(self.came.iter().cloned()) {
-            warn(&other, sought.take_listed(&chunks, || blobs.reader(&other)));
+        let (mut missing, mut listed) = (partial.missing_chunks(), BTreeSet::new());
+        for (other, chunks) in blobs
+            .tar_splits
+            .chunk_lists()
+            .chain(self.downloaded.iter().cloned())
+        {
+            warn(
+                &other,
+                missing.copy_from_indexed(&chunks, || blobs.reader(&other)),
+            );
             listed.insert(other);
         }
         // Only for uncompressed content: compressed layers differ from the first change onward.
         let mut layers = self.layers.iter();
-        let plain = layers.find(|(_, content)| *content == partial.digest());
-        let similar = plain.map(|(link, _)| self.similar(link));
-        for (other, content) in similar.into_iter().flatten() {
+        let uncompressed = layers.find(|(_, diff_id)| *diff_id == partial.digest());
+        let similar = uncompressed.map(|(desc, _)| self.same_repository_layers(desc));
+        for (other, diff_id) in similar.into_iter().flatten() {
             // Older agents stored no chunk lists, and another platform's layer has no tar-split
             // metadata.
-            let lack = size.saturating_sub(partial.kept_bytes());
-            if !listed.contains(&content) && lack >= size / LARGER_MAX as u64 {
+            let missing_bytes = size.saturating_sub(partial.kept_bytes());
+            if !listed.contains(&diff_id) && missing_bytes >= size / SIZE_RATIO_MAX as u64 {
                 let read = blobs.reader(&other);
                 let read = read.and_then(|blob| Ok(Decoder::new(blob, self.inner.limits)?));
-                warn(&other, read.and_then(|plain| sought.take_cut(plain)));
+                warn(
+                    &other,
+                    read.and_then(|uncompressed| missing.copy_from_stream(uncompressed)),
+                );
             }
         }
     }
 
     /// Deletes the partial downloads of `blobs`, except those that another fetch is using.
-    fn drop_rests(&self, blobs: &BTreeSet<Digest>) {
+    fn remove_partials(&self, blobs: &BTreeSet<Digest>) {
         let partials = &self.inner.partials;
         let is_used = |blob: &Digest| !blobs.contains(blob) || partials.find(blob).is_some();
-        self.inner.blobs.drop_partial(&is_used);
+        self.inner.blobs.remove_unused_partials(&is_used);
     }
 
     /// Deletes a partial layer that will be obtained in another way.
     pub fn forget(&self, layer: &Partial) -> Result<()> {
         std::fs::remove_file(layer.path())?;
-        let _ = std::fs::remove_file(list_path(layer.path()));
+        let _ = std::fs::remove_file(chunk_list_path(layer.path()));
         Ok(())
     }
 
     /// Verifies a fully downloaded layer and moves it into the blob store. If its digest does not
     /// match, the chunk list was wrong: deletes the data and returns `false`.
     pub fn close(&mut self, layer: &Partial) -> Result<bool> {
-        if !layer.is_whole()? {
+        if !layer.verify()? {
             self.forget(layer)?;
             return Ok(false);
         }
@@ -387,16 +415,17 @@ impl Fetch {
         // synced to disk.
         self.inner.sync()?;
         let digest = layer.digest();
-        self.inner.commit(|table, _| table.arrived.insert(digest))?;
-        let _ = std::fs::remove_file(list_path(layer.path()));
-        self.came.push((digest, layer.chunks().clone()));
+        self.inner
+            .commit(|table, _| table.retry_blobs.insert(digest))?;
+        let _ = std::fs::remove_file(chunk_list_path(layer.path()));
+        self.downloaded.push((digest, layer.chunks().clone()));
         Ok(true)
     }
 
     /// Unpacks the downloaded layers and commits the image.
-    pub fn finish(&mut self, progress: &mut dyn FnMut(LoadProgress)) -> Result<Vec<Loaded>> {
+    pub fn finish(&mut self, progress: &mut dyn FnMut(LoadProgress)) -> Result<Vec<LoadedImage>> {
         let manifest = self.manifest()?;
-        let config = self.inner.blobs.document(&manifest.config.digest)?;
+        let config = self.inner.blobs.read_document(&manifest.config.digest)?;
         let diff_ids = ImageConfig::parse(&config)?.rootfs.diff_ids;
         let size = self.inner.blobs.size(&self.target).unwrap_or_default();
         let mut target = Descriptor::new("", self.target, size);
@@ -412,17 +441,17 @@ impl Fetch {
             manifests: vec![target],
         };
         let index = serde_json::to_vec(&index).map_err(|e| Error::internal(e.to_string()))?;
-        let mut contents = Contents::default();
+        let mut contents = ArchiveContents::default();
         let index = self.lease.write(&mut index.as_slice(), None)?;
         contents.put("index.json", index);
-        let loaded = archive::finish(&self.inner, &mut self.lease, &contents, progress)?;
+        let loaded = archive::commit_images(&self.inner, &mut self.lease, &contents, progress)?;
         let layers = manifest.layers.iter().map(|layer| layer.digest);
         let layers: BTreeSet<Digest> = layers.chain(diff_ids).collect();
         self.inner
-            .commit(|table, _| table.arrived.retain(|layer| !layers.contains(layer)))?;
+            .commit(|table, _| table.retry_blobs.retain(|layer| !layers.contains(layer)))?;
         // Each layer arrived either compressed or uncompressed, and a partial download of the other
         // form may remain.
-        self.drop_rests(&layers);
+        self.remove_partials(&layers);
         Ok(loaded)
     }
 
@@ -443,38 +472,40 @@ impl Fetch {
         if other == self.target || !store.was_brought(&other) {
             return false;
         }
-        let config = self.inner.blobs.document(&manifest.config.digest);
+        let config = self.inner.blobs.read_document(&manifest.config.digest);
         let config = config.and_then(|text| ImageConfig::parse(&text));
         config.is_ok_and(|config| config.created < tagged.config.created)
     }
 
     fn manifest(&mut self) -> Result<Manifest> {
-        match self.walk()? {
-            Walk::Whole(manifest) => Ok(*manifest),
-            Walk::Lacks(digest) => Err(Error::internal(format!("document {digest} lacks"))),
+        match self.resolve_documents()? {
+            Resolution::Complete(manifest) => Ok(*manifest),
+            Resolution::Missing(digest) => {
+                Err(Error::internal(format!("document {digest} is missing")))
+            }
         }
     }
 
     /// Follows the documents from the target to this platform's manifest and config.
-    fn walk(&mut self) -> Result<Walk> {
+    fn resolve_documents(&mut self) -> Result<Resolution> {
         let mut next = self.target;
-        self.path.clear();
+        self.document_chain.clear();
         for _ in 0..=NESTING_MAX {
             self.lease.pin(next);
             if self.inner.blobs.size(&next).is_none() {
-                return Ok(Walk::Lacks(next));
+                return Ok(Resolution::Missing(next));
             }
-            self.path.push(next);
-            match Document::parse(&self.inner.blobs.document(&next)?)? {
-                Document::Index(index) => next = self.choose(&index)?,
+            self.document_chain.push(next);
+            match Document::parse(&self.inner.blobs.read_document(&next)?)? {
+                Document::Index(index) => next = self.select_manifest(&index)?,
                 Document::Manifest(manifest) => {
                     let config = manifest.config.digest;
                     self.lease.pin(config);
                     if self.inner.blobs.size(&config).is_none() {
-                        return Ok(Walk::Lacks(config));
+                        return Ok(Resolution::Missing(config));
                     }
-                    self.path.push(config);
-                    return Ok(Walk::Whole(Box::new(manifest)));
+                    self.document_chain.push(config);
+                    return Ok(Resolution::Complete(Box::new(manifest)));
                 }
             }
         }
@@ -484,15 +515,15 @@ impl Fetch {
         )))
     }
 
-    fn choose(&self, index: &Index) -> Result<Digest> {
-        let images = index.manifests.iter().filter(|link| link.is_image());
-        let ranked = images.filter_map(|link| {
-            let rank = match &link.platform {
+    fn select_manifest(&self, index: &Index) -> Result<Digest> {
+        let images = index.manifests.iter().filter(|desc| desc.is_image());
+        let ranked = images.filter_map(|desc| {
+            let rank = match &desc.platform {
                 Some(platform) => self.platform.rank(platform)?,
                 // A nested index, or the tool omitted the platform.
                 None => usize::MAX,
             };
-            Some((rank, link.digest))
+            Some((rank, desc.digest))
         });
         let best = ranked.min_by_key(|(rank, _)| *rank);
         best.map(|(_, digest)| digest).ok_or_else(|| {
@@ -505,18 +536,18 @@ impl Fetch {
 
     /// Returns the local layers that share many chunks with `sample`, and removes those chunks from
     /// it. This image's own layers count too, because a `chmod` copies files into a new layer.
-    fn alike(&self, sample: &mut Sample) -> Vec<Digest> {
-        let mut others = self.inner.blobs.husks.alike(sample);
-        let came = self.came.iter();
-        others.extend(came.map(|(blob, chunks)| (*blob, chunks.sample())));
+    fn layers_sharing_chunks(&self, sample: &mut Sample) -> Vec<Digest> {
+        let mut others = self.inner.blobs.tar_splits.similar_blobs(sample);
+        let downloaded = self.downloaded.iter();
+        others.extend(downloaded.map(|(blob, chunks)| (*blob, chunks.sample())));
         // Leave one slot for layers that older agents unpacked. They have no sample, but may
         // contain all the chunks.
-        sample.choose(others.iter(), SIMILAR_MAX - 1)
+        sample.select_layers(others.iter(), SIMILAR_MAX - 1)
     }
 
     /// Returns the digests and diff IDs of local layers from the same repository, closest in size
     /// first.
-    fn similar(&self, layer: &Descriptor) -> Vec<(Digest, Digest)> {
+    fn same_repository_layers(&self, layer: &Descriptor) -> Vec<(Digest, Digest)> {
         let Some(name) = &self.name else {
             return Vec::new();
         };
@@ -530,23 +561,23 @@ impl Fetch {
             let variants = records.flat_map(|record| &record.variants);
             variants.cloned().collect()
         };
-        let layers = variants.iter().flat_map(|of| {
-            let config = self.inner.blobs.document(&of.id);
+        let layers = variants.iter().flat_map(|variant| {
+            let config = self.inner.blobs.read_document(&variant.id);
             let config = config.and_then(|text| ImageConfig::parse(&text));
-            let contents = config.map(|config| config.rootfs.diff_ids);
-            let layers = self.inner.layers_of(of).into_iter();
-            layers.zip(contents.unwrap_or_default())
+            let diff_ids = config.map(|config| config.rootfs.diff_ids);
+            let layers = self.inner.layer_descriptors(variant).into_iter();
+            layers.zip(diff_ids.unwrap_or_default())
         });
-        let others = layers.filter(|((told, _), _)| told.digest != layer.digest);
+        let others = layers.filter(|((original, _), _)| original.digest != layer.digest);
         // Compare the sizes in the original manifests, so that both are compressed sizes.
-        let sizes = others.map(|((told, kept), content)| {
-            (told.size.abs_diff(layer.size), (kept.digest, content))
+        let sizes = others.map(|((original, stored), diff_id)| {
+            (original.size.abs_diff(layer.size), (stored.digest, diff_id))
         });
         let mut layers: Vec<_> = sizes.collect();
         layers.sort_unstable();
         layers.dedup();
         let layers = layers.into_iter().map(|(_, digests)| digests);
-        let here = layers.filter(|(digest, _)| self.inner.blobs.size(digest).is_some());
-        here.take(SIMILAR_MAX).collect()
+        let local = layers.filter(|(digest, _)| self.inner.blobs.size(digest).is_some());
+        local.take(SIMILAR_MAX).collect()
     }
 }

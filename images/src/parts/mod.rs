@@ -19,8 +19,8 @@ mod partial;
 mod sample;
 
 pub use chunks::{CHUNK_BYTES_MAX, PART_BYTES, chunks_bytes_max, listed_bytes};
-pub(crate) use chunks::{Chunks, cut};
-pub use fetch::{Fetch, UNPACKED_MAX, named_in, unpacked};
-pub(crate) use partial::Partials;
+pub(crate) use chunks::{ChunkList, split_chunks};
+pub use fetch::{Fetch, UNCOMPRESSED_RATIO_MAX, named_in, unpacked};
+pub(crate) use partial::PartialRegistry;
 pub use partial::{Offer, Partial};
 pub(crate) use sample::Sample;

@@ -7,11 +7,13 @@
 //! blobs/partial/HEX.chunks  the chunk list
 //! ```
 
-use super::chunks::{Chunk, Chunks, Name, PART_BYTES, cut, name, parts_of};
+use super::chunks::{
+    Chunk, ChunkHash, ChunkList, PART_BYTES, chunk_hash, part_count, split_chunks,
+};
 use crate::{
     digest::{Digest, HashingReader},
     error::{Error, Result},
-    store::{Blob, Blobs, lock},
+    store::{Blob, BlobStore, lock},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,9 +26,9 @@ use std::{
 
 /// The layer downloads in progress, so that they can be served to other nodes.
 #[derive(Default)]
-pub(crate) struct Partials(Mutex<BTreeMap<Digest, Weak<Partial>>>);
+pub(crate) struct PartialRegistry(Mutex<BTreeMap<Digest, Weak<Partial>>>);
 
-impl Partials {
+impl PartialRegistry {
     pub(super) fn find(&self, digest: &Digest) -> Option<Arc<Partial>> {
         lock(&self.0).get(digest).and_then(Weak::upgrade)
     }
@@ -50,64 +52,65 @@ pub struct Partial {
     size: u64,
     path: PathBuf,
     file: File,
-    chunks: Chunks,
+    chunks: ChunkList,
     /// Maps the index of a duplicate chunk's first occurrence to the indexes of the others.
-    repeated: BTreeMap<usize, Vec<usize>>,
-    /// All values of `repeated`.
-    repeats: BTreeSet<usize>,
+    duplicates: BTreeMap<usize, Vec<usize>>,
+    /// All values of `duplicates`.
+    duplicate_indexes: BTreeSet<usize>,
     /// Whether each chunk has been stored.
-    has: Mutex<Vec<bool>>,
+    present: Mutex<Vec<bool>>,
 }
 
 impl Partial {
     /// Opens or creates the partial file, and verifies any chunks that it already has.
-    pub(super) fn open(blobs: &Blobs, digest: Digest, size: u64, list: &[u8]) -> Result<Self> {
-        let chunks = Chunks::read(list, size)?;
-        let path = blobs.partial(&digest);
-        let within = |e: io::Error| Error::from(e).within(path.display());
-        fs::write(list_path(&path), list).map_err(within)?;
+    pub(super) fn open(blobs: &BlobStore, digest: Digest, size: u64, list: &[u8]) -> Result<Self> {
+        let chunks = ChunkList::parse(list, size)?;
+        let path = blobs.partial_path(&digest);
+        let add_context = |e: io::Error| Error::from(e).within(path.display());
+        fs::write(chunk_list_path(&path), list).map_err(add_context)?;
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).create(true).truncate(false);
-        let file = options.open(&path).map_err(within)?;
-        let is_new = file.metadata().map_err(within)?.len() == 0;
-        file.set_len(size).map_err(within)?;
-        let mut has = vec![false; chunks.all().len()];
+        let file = options.open(&path).map_err(add_context)?;
+        let is_new = file.metadata().map_err(add_context)?.len() == 0;
+        file.set_len(size).map_err(add_context)?;
+        let mut present = vec![false; chunks.as_slice().len()];
         if !is_new {
             let mut buffer = Vec::new();
-            for (chunk, has) in chunks.all().iter().zip(&mut has) {
+            for (chunk, present) in chunks.as_slice().iter().zip(&mut present) {
                 buffer.resize(chunk.length as usize, 0);
-                file.read_exact_at(&mut buffer, chunk.at).map_err(within)?;
-                *has = name(&buffer) == chunk.name;
+                file.read_exact_at(&mut buffer, chunk.offset)
+                    .map_err(add_context)?;
+                *present = chunk_hash(&buffer) == chunk.hash;
             }
         }
-        let repeated = chunks.repeated();
+        let duplicates = chunks.duplicates();
         let partial = Self {
             digest,
             size,
             path,
             file,
             chunks,
-            repeats: repeated.values().flatten().copied().collect(),
-            repeated,
-            has: Mutex::new(has),
+            duplicate_indexes: duplicates.values().flatten().copied().collect(),
+            duplicates,
+            present: Mutex::new(present),
         };
-        partial.repeat_kept()?;
+        partial.restore_duplicates()?;
         Ok(partial)
     }
 
     /// Copies each duplicate chunk to all its offsets. After a power failure, only some of them may
     /// have it.
-    fn repeat_kept(&self) -> Result<()> {
-        for (first, others) in &self.repeated {
-            let kept = {
-                let has = lock(&self.has);
+    fn restore_duplicates(&self) -> Result<()> {
+        for (first, others) in &self.duplicates {
+            let stored = {
+                let present = lock(&self.present);
                 let mut all = others.iter().chain([first]);
-                all.find(|number| has.get(**number) == Some(&true))
+                all.find(|index| present.get(**index) == Some(&true))
             };
-            if let Some(chunk) = kept.and_then(|number| self.chunks.all().get(*number)) {
+            if let Some(chunk) = stored.and_then(|index| self.chunks.as_slice().get(*index)) {
                 let mut bytes = vec![0; chunk.length as usize];
-                self.file.read_exact_at(&mut bytes, chunk.at)?;
-                self.put(*first, &bytes)?;
+                self.file.read_exact_at(&mut bytes, chunk.offset)?;
+                self.write_chunk(*first, &bytes)?;
             }
         }
         Ok(())
@@ -116,39 +119,40 @@ impl Partial {
     /// Returns the number of bytes stored so far.
     #[must_use]
     pub fn kept_bytes(&self) -> u64 {
-        let has = lock(&self.has);
-        let chunks = self.chunks.all().iter().zip(&*has);
-        let kept = chunks.filter(|(_, has)| **has);
-        kept.map(|(chunk, _)| u64::from(chunk.length)).sum()
+        let present = lock(&self.present);
+        let chunks = self.chunks.as_slice().iter().zip(&*present);
+        let stored = chunks.filter(|(_, present)| **present);
+        stored.map(|(chunk, _)| u64::from(chunk.length)).sum()
     }
 
     /// Returns the parts that still have chunks to request.
     #[must_use]
     pub fn lacking(&self) -> Vec<u32> {
-        let parts = 0..parts_of(self.size);
+        let parts = 0..part_count(self.size);
         parts
-            .filter(|part| !self.absent(*part).is_empty())
+            .filter(|part| !self.missing_in_part(*part).is_empty())
             .collect()
     }
 
     /// Returns true if all chunks of `part` are stored.
     #[must_use]
     pub fn has_part(&self, part: u32) -> bool {
-        let has = lock(&self.has);
-        has.get(self.chunks.of_part(part))
-            .is_some_and(|chunks| chunks.iter().all(|has| *has))
+        let present = lock(&self.present);
+        present
+            .get(self.chunks.in_part(part))
+            .is_some_and(|chunks| chunks.iter().all(|present| *present))
     }
 
     /// Returns the missing ranges of `part`, as offset and length in bytes.
     #[must_use]
     pub fn wanted(&self, part: u32) -> Vec<(u64, u32)> {
         let mut ranges: Vec<(u64, u32)> = Vec::new();
-        for (_, chunk) in self.absent(part) {
+        for (_, chunk) in self.missing_in_part(part) {
             match ranges.last_mut() {
-                Some((at, length)) if *at + u64::from(*length) == chunk.at => {
+                Some((offset, length)) if *offset + u64::from(*length) == chunk.offset => {
                     *length += chunk.length;
                 }
-                _ => ranges.push((chunk.at, chunk.length)),
+                _ => ranges.push((chunk.offset, chunk.length)),
             }
         }
         ranges
@@ -157,77 +161,79 @@ impl Partial {
     /// Verifies and stores the missing bytes of `part`. Returns `false` if the data is wrong;
     /// chunks from the first bad one onward are not stored.
     pub fn keep(&self, part: u32, mut bytes: &[u8]) -> Result<bool> {
-        for (number, chunk) in self.absent(part) {
-            let Some((own, rest)) = bytes.split_at_checked(chunk.length as usize) else {
+        for (index, chunk) in self.missing_in_part(part) {
+            let Some((data, rest)) = bytes.split_at_checked(chunk.length as usize) else {
                 return Ok(false);
             };
-            if name(own) != chunk.name {
+            if chunk_hash(data) != chunk.hash {
                 return Ok(false);
             }
-            self.put(number, own)?;
+            self.write_chunk(index, data)?;
             bytes = rest;
         }
         Ok(bytes.is_empty())
     }
 
-    pub(super) fn chunks(&self) -> &Chunks {
+    pub(super) fn chunks(&self) -> &ChunkList {
         &self.chunks
     }
 
     /// Returns the currently missing chunks, for lookup in other blobs.
-    pub(super) fn seek(&self) -> Sought<'_> {
-        let parts = 0..parts_of(self.size);
-        let absent = parts.flat_map(|part| self.absent(part));
-        let absent = absent.map(|(number, chunk)| ((chunk.name, chunk.length as usize), number));
-        Sought {
+    pub(super) fn missing_chunks(&self) -> MissingChunks<'_> {
+        let parts = 0..part_count(self.size);
+        let missing = parts.flat_map(|part| self.missing_in_part(part));
+        let missing = missing.map(|(index, chunk)| ((chunk.hash, chunk.length as usize), index));
+        MissingChunks {
             partial: self,
-            absent: absent.collect(),
+            indexes: missing.collect(),
         }
     }
 
-    fn absent(&self, part: u32) -> Vec<(usize, Chunk)> {
-        let has = lock(&self.has);
-        let numbers = self.chunks.of_part(part);
-        let absent = numbers.filter(|number| has.get(*number) == Some(&false));
-        absent
-            .filter(|number| !self.repeats.contains(number))
-            .filter_map(|number| Some((number, *self.chunks.all().get(number)?)))
+    fn missing_in_part(&self, part: u32) -> Vec<(usize, Chunk)> {
+        let present = lock(&self.present);
+        let indexes = self.chunks.in_part(part);
+        let missing = indexes.filter(|index| present.get(*index) == Some(&false));
+        missing
+            .filter(|index| !self.duplicate_indexes.contains(index))
+            .filter_map(|index| Some((index, *self.chunks.as_slice().get(index)?)))
             .collect()
     }
 
     /// Writes a chunk to every offset that lacks it. `first` is the index of its first occurrence.
-    fn put(&self, first: usize, bytes: &[u8]) -> Result<()> {
-        let within = |e: io::Error| Error::from(e).within(self.path.display());
+    fn write_chunk(&self, first: usize, bytes: &[u8]) -> Result<()> {
+        let add_context = |e: io::Error| Error::from(e).within(self.path.display());
         // Write the first occurrence last, so that the chunk is requested again while any copy is
         // missing.
-        let others = self.repeated.get(&first).into_iter().flatten().copied();
-        for number in others.chain([first]) {
-            let lacks = lock(&self.has).get(number) == Some(&false);
-            let Some(chunk) = self.chunks.all().get(number).filter(|_| lacks) else {
+        let others = self.duplicates.get(&first).into_iter().flatten().copied();
+        for index in others.chain([first]) {
+            let is_missing = lock(&self.present).get(index) == Some(&false);
+            let Some(chunk) = self.chunks.as_slice().get(index).filter(|_| is_missing) else {
                 continue;
             };
-            self.file.write_all_at(bytes, chunk.at).map_err(within)?;
-            if let Some(has) = lock(&self.has).get_mut(number) {
-                *has = true;
+            self.file
+                .write_all_at(bytes, chunk.offset)
+                .map_err(add_context)?;
+            if let Some(present) = lock(&self.present).get_mut(index) {
+                *present = true;
             }
         }
         Ok(())
     }
 
     /// Returns true if the entire byte range is stored.
-    fn covers(&self, at: u64, length: u64) -> bool {
-        let has = lock(&self.has);
-        let chunks = has.get(self.chunks.around(at, length));
-        at.saturating_add(length) <= self.size
-            && chunks.is_some_and(|chunks| chunks.iter().all(|has| *has))
+    fn covers(&self, offset: u64, length: u64) -> bool {
+        let present = lock(&self.present);
+        let chunks = present.get(self.chunks.overlapping(offset, length));
+        offset.saturating_add(length) <= self.size
+            && chunks.is_some_and(|chunks| chunks.iter().all(|present| *present))
     }
 
     /// Returns true if the file matches the blob's digest and size. If not, the chunk list was
     /// wrong and none of the data can be trusted.
-    pub(super) fn is_whole(&self) -> Result<bool> {
-        let mut bytes = HashingReader::new(At {
+    pub(super) fn verify(&self) -> Result<bool> {
+        let mut bytes = HashingReader::new(OffsetReader {
             file: &self.file,
-            at: 0,
+            offset: 0,
         });
         io::copy(&mut bytes, &mut io::sink())?;
         Ok(bytes.finish() == (self.digest, self.size))
@@ -243,75 +249,76 @@ impl Partial {
 }
 
 /// The missing chunks of a layer.
-pub(super) struct Sought<'a> {
+pub(super) struct MissingChunks<'a> {
     partial: &'a Partial,
-    /// Chunk indexes by name and length.
-    absent: BTreeMap<(Name, usize), usize>,
+    /// Chunk indexes by hash and length.
+    indexes: BTreeMap<(ChunkHash, usize), usize>,
 }
 
-impl Sought<'_> {
+impl MissingChunks<'_> {
     /// Copies missing chunks from a blob whose chunk list is known, reading only those chunks.
-    pub(super) fn take_listed(
+    pub(super) fn copy_from_indexed(
         &mut self,
-        chunks: &Chunks,
+        chunks: &ChunkList,
         open: impl FnOnce() -> Result<Blob>,
     ) -> Result<()> {
-        let key = |chunk: &Chunk| (chunk.name, chunk.length as usize);
+        let key = |chunk: &Chunk| (chunk.hash, chunk.length as usize);
         if !chunks
-            .all()
+            .as_slice()
             .iter()
-            .any(|chunk| self.absent.contains_key(&key(chunk)))
+            .any(|chunk| self.indexes.contains_key(&key(chunk)))
         {
             return Ok(());
         }
         let (blob, mut bytes) = (open()?, Vec::new());
-        for chunk in chunks.all() {
-            if self.absent.contains_key(&key(chunk)) {
+        for chunk in chunks.as_slice() {
+            if self.indexes.contains_key(&key(chunk)) {
                 bytes.resize(chunk.length as usize, 0);
-                blob.read_exact_at(&mut bytes, chunk.at)?;
-                self.take(&bytes)?;
+                blob.read_exact_at(&mut bytes, chunk.offset)?;
+                self.store_if_missing(&bytes)?;
             }
         }
         Ok(())
     }
 
     /// Copies missing chunks from a blob without a chunk list, reading all of it.
-    pub(super) fn take_cut(&mut self, blob: impl Read) -> Result<()> {
-        cut(blob).try_for_each(|piece| self.take(&piece.map_err(io::Error::from)?.data))
+    pub(super) fn copy_from_stream(&mut self, blob: impl Read) -> Result<()> {
+        split_chunks(blob)
+            .try_for_each(|chunk| self.store_if_missing(&chunk.map_err(io::Error::from)?.data))
     }
 
     /// Stores `bytes` if they are a missing chunk. Hashes them again instead of trusting a list,
     /// because the disk may have corrupted them.
-    fn take(&mut self, bytes: &[u8]) -> Result<()> {
-        match self.absent.remove(&(name(bytes), bytes.len())) {
-            Some(number) => self.partial.put(number, bytes),
+    fn store_if_missing(&mut self, bytes: &[u8]) -> Result<()> {
+        match self.indexes.remove(&(chunk_hash(bytes), bytes.len())) {
+            Some(index) => self.partial.write_chunk(index, bytes),
             None => Ok(()),
         }
     }
 }
 
-struct At<'a> {
+struct OffsetReader<'a> {
     file: &'a File,
-    at: u64,
+    offset: u64,
 }
 
-impl Read for At<'_> {
+impl Read for OffsetReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let count = self.file.read_at(buf, self.at)?;
-        self.at += count as u64;
+        let count = self.file.read_at(buf, self.offset)?;
+        self.offset += count as u64;
         Ok(count)
     }
 }
 
-pub(super) fn list_path(partial: &Path) -> PathBuf {
+pub(super) fn chunk_list_path(partial: &Path) -> PathBuf {
     partial.with_extension("chunks")
 }
 
 /// Returns the disk space in bytes that a partial download already uses.
-pub(super) fn bytes_on_disk(blobs: &Blobs, digest: &Digest) -> u64 {
-    const BLOCK: u64 = 512;
-    let about = fs::metadata(blobs.partial(digest));
-    about.map_or(0, |about| about.blocks() * BLOCK)
+pub(super) fn bytes_on_disk(blobs: &BlobStore, digest: &Digest) -> u64 {
+    const BLOCK_BYTES: u64 = 512;
+    let metadata = fs::metadata(blobs.partial_path(digest));
+    metadata.map_or(0, |metadata| metadata.blocks() * BLOCK_BYTES)
 }
 
 /// A blob that can be served to other nodes.
@@ -324,7 +331,11 @@ pub enum Offer {
 }
 
 impl Offer {
-    pub(super) fn of(blobs: &Blobs, partials: &Partials, digest: &Digest) -> Option<Self> {
+    pub(super) fn open(
+        blobs: &BlobStore,
+        partials: &PartialRegistry,
+        digest: &Digest,
+    ) -> Option<Self> {
         if let Ok(blob) = blobs.reader(digest) {
             return Some(Self::Whole(Arc::new(blob)));
         }
@@ -335,28 +346,28 @@ impl Offer {
     #[must_use]
     pub fn parts(&self) -> u32 {
         match self {
-            Self::Whole(blob) => parts_of(blob.size()),
-            Self::Partly(partial) => parts_of(partial.size),
+            Self::Whole(blob) => part_count(blob.size()),
+            Self::Partly(partial) => part_count(partial.size),
         }
     }
 
     /// Reads a byte range of one part. Fails if the range is outside the part or not stored yet.
-    pub fn read(&self, part: u32, at: u64, buffer: &mut [u8]) -> Result<()> {
+    pub fn read(&self, part: u32, offset: u64, buffer: &mut [u8]) -> Result<()> {
         let start = u64::from(part) * PART_BYTES;
         let end = start + PART_BYTES + super::CHUNK_BYTES_MAX as u64;
         let length = buffer.len() as u64;
-        let absent = || {
+        let missing = || {
             Error::not_found("the requested byte range is not stored in this segment of the blob")
         };
-        if at < start || at.saturating_add(length) > end {
-            return Err(absent());
+        if offset < start || offset.saturating_add(length) > end {
+            return Err(missing());
         }
         match self {
-            Self::Whole(blob) => Ok(blob.read_exact_at(buffer, at)?),
-            Self::Partly(partial) if partial.covers(at, length) => {
-                Ok(partial.file.read_exact_at(buffer, at)?)
+            Self::Whole(blob) => Ok(blob.read_exact_at(buffer, offset)?),
+            Self::Partly(partial) if partial.covers(offset, length) => {
+                Ok(partial.file.read_exact_at(buffer, offset)?)
             }
-            Self::Partly(_) => Err(absent()),
+            Self::Partly(_) => Err(missing()),
         }
     }
 }

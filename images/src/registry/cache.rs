@@ -19,7 +19,7 @@ type Entry = (Digest, Vec<u8>);
 impl ManifestCache {
     pub(super) fn get(&self, digest: &Digest) -> Option<Vec<u8>> {
         let entries = lock(&self.0);
-        let found = entries.iter().find(|(known, _)| known == digest);
+        let found = entries.iter().find(|(key, _)| key == digest);
         found.map(|(_, text)| text.clone())
     }
 
@@ -28,7 +28,7 @@ impl ManifestCache {
             return;
         }
         let mut entries = lock(&self.0);
-        entries.retain(|(known, _)| *known != digest);
+        entries.retain(|(key, _)| *key != digest);
         entries.push_back((digest, text.to_vec()));
         while entries.iter().map(|(_, text)| text.len()).sum::<usize>() > BYTES_MAX {
             entries.pop_front();

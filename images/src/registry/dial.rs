@@ -1,6 +1,6 @@
 //! Resolves a host and opens a TCP connection to the first address that answers.
 
-use super::http::late;
+use super::http::timeout_after;
 use crate::error::{Error, Result};
 use smol::{
     Timer,
@@ -28,21 +28,24 @@ pub(super) async fn dial(
     timeout: Duration,
 ) -> Result<TcpStream> {
     let timeout = CONNECT_TIMEOUT.min(timeout);
-    let found = look_up(host, port).or(late(timeout)).await;
-    let found = found.map_err(|e| e.within(format_args!("dial tcp: lookup {host}")))?;
-    let addresses = in_order(found, last);
+    let resolved = lookup_host(host, port).or(timeout_after(timeout)).await;
+    let resolved = resolved.map_err(|e| e.within(format_args!("dial tcp: lookup {host}")))?;
+    let addresses = interleave_families(resolved, last);
     let Some(&first) = addresses.first() else {
         return Err(Error::internal(format!(
             "dial tcp: lookup {host}: no such host"
         )));
     };
-    let timed_out = async { late(timeout).await.map_err(|error| (first, error)) };
-    let connected = race(addresses).or(timed_out).await;
+    let timed_out = async { timeout_after(timeout).await.map_err(|error| (first, error)) };
+    let connected = connect_first(addresses).or(timed_out).await;
     connected.map_err(|(address, e)| e.within(format_args!("dial tcp {address}: connect")))
 }
 
 /// Interleaves the address families, so that an unreachable family costs only one delay.
-fn in_order(mut addresses: Vec<SocketAddr>, last: Option<SocketAddr>) -> Vec<SocketAddr> {
+fn interleave_families(
+    mut addresses: Vec<SocketAddr>,
+    last: Option<SocketAddr>,
+) -> Vec<SocketAddr> {
     addresses.sort_by_key(|address| Some(*address) != last);
     let starts_with_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
     let mut counts = [0, 0];
@@ -59,7 +62,7 @@ fn in_order(mut addresses: Vec<SocketAddr>, last: Option<SocketAddr>) -> Vec<Soc
 
 /// Starts staggered connection attempts and returns the first that succeeds. `addresses` must not
 /// be empty.
-async fn race(addresses: Vec<SocketAddr>) -> Result<TcpStream, (SocketAddr, Error)> {
+async fn connect_first(addresses: Vec<SocketAddr>) -> Result<TcpStream, (SocketAddr, Error)> {
     let mut waiting = addresses.into_iter();
     let mut attempts = Vec::new();
     let mut next = Timer::after(Duration::ZERO);
@@ -97,23 +100,25 @@ pub type Resolver = fn(&str, u16) -> io::Result<Vec<SocketAddr>>;
 static RESOLVER: std::sync::OnceLock<Resolver> = std::sync::OnceLock::new();
 
 /// Replaces the C library's resolver for this process. Only the first call has an effect.
-pub fn resolve_with(resolver: Resolver) {
+pub fn set_resolver(resolver: Resolver) {
     let _ = RESOLVER.set(resolver);
 }
 
-async fn look_up(host: &str, port: u16) -> Result<Vec<SocketAddr>> {
+async fn lookup_host(host: &str, port: u16) -> Result<Vec<SocketAddr>> {
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![(ip, port).into()]);
     }
     let is_local = host == "localhost" || host.trim_end_matches('.').ends_with(".local");
-    if !is_local && !reaches_names() && !is_in_hosts_file(host) {
+    if !is_local && !can_reach_nameserver() && !is_in_hosts_file(host) {
         return Err(Error::internal("network is unreachable"));
     }
-    resolve(host.to_owned(), port).await.map_err(|e| {
+    resolve_on_thread(host.to_owned(), port).await.map_err(|e| {
         let text = e.to_string();
-        let why = text.rsplit_once(": ").map_or(text.as_str(), |(_, why)| why);
-        let is_unknown = why.contains("not known") || why.contains("not resolve");
-        Error::internal(if is_unknown { "no such host" } else { why })
+        let reason = text
+            .rsplit_once(": ")
+            .map_or(text.as_str(), |(_, reason)| reason);
+        let is_unknown = reason.contains("not known") || reason.contains("not resolve");
+        Error::internal(if is_unknown { "no such host" } else { reason })
     })
 }
 
@@ -123,13 +128,13 @@ pub fn is_in_hosts_file(name: &str) -> bool {
     let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
     let lines = hosts.lines().filter_map(|line| line.split('#').next());
     let mut names = lines.flat_map(|line| line.split_whitespace().skip(1));
-    names.any(|known| known.eq_ignore_ascii_case(name))
+    names.any(|entry| entry.eq_ignore_ascii_case(name))
 }
 
 /// Resolves a host on a dedicated thread. If the system refuses a new thread, smol's blocking pool
 /// would retry in a busy loop, ignoring all timeouts, and permanently lower its thread limit.
-async fn resolve(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
-    let (found, finds) = bounded(1);
+async fn resolve_on_thread(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
+    let (sender, receiver) = bounded(1);
     let thread = std::thread::Builder::new().name("lookup".into());
     thread.spawn(move || {
         let addresses = match RESOLVER.get() {
@@ -137,24 +142,24 @@ async fn resolve(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
             None => (host, port).to_socket_addrs().map(Vec::from_iter),
         };
         // The caller may have timed out.
-        let _ = found.try_send(addresses);
+        let _ = sender.try_send(addresses);
     })?;
-    finds.recv().await.map_err(io::Error::other)?
+    receiver.recv().await.map_err(io::Error::other)?
 }
 
 /// Returns true if there is a route to any name server. Without one, the C library would still wait
 /// for seconds.
-fn reaches_names() -> bool {
+fn can_reach_nameserver() -> bool {
     let Ok(text) = std::fs::read_to_string("/etc/resolv.conf") else {
         return true;
     };
-    let named = |line: &str| line.strip_prefix("nameserver")?.trim().parse().ok();
-    let mut servers = text.lines().filter_map(named).peekable();
+    let parse_nameserver = |line: &str| line.strip_prefix("nameserver")?.trim().parse().ok();
+    let mut servers = text.lines().filter_map(parse_nameserver).peekable();
     // With no name server configured, the resolver uses the local one.
-    servers.peek().is_none() || servers.any(has_way)
+    servers.peek().is_none() || servers.any(has_route)
 }
 
-fn has_way(to: IpAddr) -> bool {
+fn has_route(to: IpAddr) -> bool {
     let from: SocketAddr = match to {
         IpAddr::V4(_) => ([0; 4], 0).into(),
         IpAddr::V6(_) => ([0; 16], 0).into(),
@@ -171,12 +176,12 @@ mod tests {
 
     #[test]
     fn resolves_localhost() {
-        let found = block_on(look_up("localhost", 80)).unwrap();
-        assert!(!found.is_empty());
+        let resolved = block_on(lookup_host("localhost", 80)).unwrap();
+        assert!(!resolved.is_empty());
         assert!(
-            found
+            resolved
                 .iter()
-                .all(|at| at.ip().is_loopback() && at.port() == 80)
+                .all(|address| address.ip().is_loopback() && address.port() == 80)
         );
     }
 
@@ -184,8 +189,8 @@ mod tests {
     fn families_alternate_after_the_last_good_address() {
         let [a, b, c, d] = ["[fd00::1]:1", "[fd00::2]:1", "10.0.0.1:1", "10.0.0.2:1"]
             .map(|text| text.parse().unwrap());
-        assert_eq!(in_order(vec![a, b, c, d], None), [a, c, b, d]);
-        assert_eq!(in_order(vec![a, b, c, d], Some(d)), [d, a, c, b]);
+        assert_eq!(interleave_families(vec![a, b, c, d], None), [a, c, b, d]);
+        assert_eq!(interleave_families(vec![a, b, c, d], Some(d)), [d, a, c, b]);
     }
 
     #[test]
@@ -198,7 +203,7 @@ mod tests {
         let _queued = std::net::TcpStream::connect(silent).unwrap();
         let good = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let good = good.local_addr().map(|address| (address, good)).unwrap();
-        let stream = block_on(race(vec![silent, silent, good.0])).unwrap();
+        let stream = block_on(connect_first(vec![silent, silent, good.0])).unwrap();
         assert_eq!(stream.peer_addr().unwrap(), good.0);
     }
 }

@@ -5,12 +5,12 @@
 use super::{
     dial::dial,
     proxy::{Proxies, Proxy},
-    trust::{self, Trust},
+    trust::{self, TlsConfigs},
     url,
 };
 use crate::{
     error::{Error, Result},
-    limits::COPY_BYTES,
+    limits::COPY_BUFFER_BYTES,
     manifest::DOCUMENT_BYTES_MAX,
 };
 use futures_rustls::TlsConnector;
@@ -46,75 +46,75 @@ use std::{
 };
 
 /// Idle timeout of a transfer.
-const SILENCE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a proxy's response head, in bytes.
 const PROXY_HEAD_BYTES_MAX: usize = 16 << 10;
 /// The `User-Agent` header, by which registries identify clients.
-const AGENT: &str = concat!("skep/", env!("CARGO_PKG_VERSION"));
+const USER_AGENT_VALUE: &str = concat!("skep/", env!("CARGO_PKG_VERSION"));
 
 /// An HTTP request.
-pub(super) struct Asked {
+pub(super) struct HttpRequest {
     pub(super) method: Method,
     pub(super) url: Uri,
     pub(super) headers: Vec<(HeaderName, String)>,
-    pub(super) body: Upload,
+    pub(super) body: UploadBody,
 }
 
 /// A request body of known length, read from a stream.
 #[derive(Default)]
-pub(super) struct Upload {
-    from: Option<Box<dyn Read + Send>>,
-    left: u64,
+pub(super) struct UploadBody {
+    reader: Option<Box<dyn Read + Send>>,
+    remaining: u64,
     sent: Arc<AtomicU64>,
 }
 
 /// An HTTP response. Reading its body blocks.
-pub(super) struct Answer {
+pub(super) struct HttpResponse {
     /// The URL that was requested.
     pub(super) url: Uri,
     head: Parts,
     body: Incoming,
-    link: Option<Link>,
-    rest: Bytes,
+    connection: Option<ConnectionFuture>,
+    buffered: Bytes,
 }
 
 /// hyper's connection future. It must be polled for any I/O to happen.
-type Link = Pin<Box<dyn Future<Output = ()> + Send>>;
+type ConnectionFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// Progress callback that receives the number of body bytes sent. Returning an error aborts the
 /// request.
-pub(super) type Sent<'a> = dyn FnMut(u64) -> Result<()> + 'a;
+pub(super) type UploadProgress<'a> = dyn FnMut(u64) -> Result<()> + 'a;
 
 /// How far the latest request got.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Contact {
+pub(super) enum ContactState {
     /// The DNS lookup or the connection failed, or the response timed out.
     #[default]
     None,
     /// The TLS handshake failed or the proxy rejected the request.
     Refused,
     /// An HTTP response was received.
-    Answered,
+    Responded,
 }
 
 /// Sends the requests of one session.
 pub(super) struct Client {
-    trust: Trust,
+    trust: TlsConfigs,
     proxies: Proxies,
     /// Timeout for the TLS handshake, and separately for the response head.
     pub(super) timeout: Duration,
     /// The last working address of each origin.
     addresses: RefCell<BTreeMap<String, SocketAddr>>,
-    pub(super) contact: Cell<Contact>,
+    pub(super) contact: Cell<ContactState>,
     /// The server's `Retry-After` delay and error, if the delay was too long to wait for.
     pub(super) throttled: RefCell<Option<(Duration, Error)>>,
 }
 
 impl Client {
-    pub(super) fn new(trust: Trust, proxies: Proxies, timeout: Duration) -> Self {
+    pub(super) fn new(trust: TlsConfigs, proxies: Proxies, timeout: Duration) -> Self {
         Self {
             trust,
             proxies,
@@ -126,96 +126,106 @@ impl Client {
     }
 
     /// Sends a request and waits for the head of the response, whatever its status.
-    pub(super) fn send(&self, asked: Asked, sent: &mut Sent<'_>) -> Result<Answer> {
-        if let Some((_, refusal)) = &*self.throttled.borrow() {
-            return Err(refusal.clone());
+    pub(super) fn send(
+        &self,
+        req: HttpRequest,
+        on_progress: &mut UploadProgress<'_>,
+    ) -> Result<HttpResponse> {
+        if let Some((_, error)) = &*self.throttled.borrow() {
+            return Err(error.clone());
         }
-        let name = format!("{} \"{}\"", verb(&asked.method), asked.url);
-        block_on(self.exchange(asked, sent)).map_err(|e| e.within(name))
+        let name = format!("{} \"{}\"", method_label(&req.method), req.url);
+        block_on(self.exchange(req, on_progress)).map_err(|e| e.within(name))
     }
 
-    async fn exchange(&self, mut asked: Asked, sent: &mut Sent<'_>) -> Result<Answer> {
-        self.contact.set(Contact::Refused);
-        let proxy = self.proxies.choose(&asked.url)?;
-        self.contact.set(Contact::None);
+    async fn exchange(
+        &self,
+        mut req: HttpRequest,
+        on_progress: &mut UploadProgress<'_>,
+    ) -> Result<HttpResponse> {
+        self.contact.set(ContactState::Refused);
+        let proxy = self.proxies.proxy_for(&req.url)?;
+        self.contact.set(ContactState::None);
         let stream = match &proxy {
-            None => self.connect(&asked.url).await?,
-            Some(proxy) => self.connect_through(proxy, &asked.url).await?,
+            None => self.connect(&req.url).await?,
+            Some(proxy) => self.connect_via_proxy(proxy, &req.url).await?,
         };
         // A plain HTTP request is sent to the proxy itself, with the absolute URL.
-        let forwarder = proxy.filter(|_| !url::is_tls(&asked.url));
+        let forwarder = proxy.filter(|_| !url::is_tls(&req.url));
         let is_forwarded = forwarder.is_some();
         let authorization = forwarder.and_then(|proxy| proxy.authorization);
-        asked
-            .headers
+        req.headers
             .extend(authorization.map(|value| (PROXY_AUTHORIZATION, value)));
-        let answer = round_trip(stream, asked, is_forwarded, self.timeout, sent).await;
-        match &answer {
-            Ok(_) => self.contact.set(Contact::Answered),
+        let response = round_trip(stream, req, is_forwarded, self.timeout, on_progress).await;
+        match &response {
+            Ok(_) => self.contact.set(ContactState::Responded),
             // With TLS 1.3, a server refuses a client certificate after the handshake.
-            Err(Broken::Tls(_)) => self.contact.set(Contact::Refused),
-            Err(Broken::Other(_)) => {}
+            Err(RoundTripError::Tls(_)) => self.contact.set(ContactState::Refused),
+            Err(RoundTripError::Other(_)) => {}
         }
-        answer.map_err(|(Broken::Tls(error) | Broken::Other(error))| error)
+        response.map_err(|(RoundTripError::Tls(error) | RoundTripError::Other(error))| error)
     }
 
-    async fn connect(&self, to: &Uri) -> Result<Box<dyn Duplex>> {
-        let origin = url::origin(to);
+    async fn connect(&self, uri: &Uri) -> Result<Box<dyn Duplex>> {
+        let origin = url::origin(uri);
         let last = self.addresses.borrow().get(&origin).copied();
-        let stream = dial((url::host(to), url::port(to)), last, self.timeout).await?;
+        let stream = dial((url::host(uri), url::port(uri)), last, self.timeout).await?;
         if let Ok(address) = stream.peer_addr() {
             self.addresses.borrow_mut().insert(origin, address);
         }
-        self.secure(Box::new(stream), to).await
+        self.start_tls(Box::new(stream), uri).await
     }
 
     /// Starts TLS if the URL's scheme requires it.
-    async fn secure(&self, stream: Box<dyn Duplex>, to: &Uri) -> Result<Box<dyn Duplex>> {
-        if !url::is_tls(to) {
+    async fn start_tls(&self, stream: Box<dyn Duplex>, uri: &Uri) -> Result<Box<dyn Duplex>> {
+        if !url::is_tls(uri) {
             return Ok(stream);
         }
         let handshake = async {
-            let host = url::host(to);
+            let host = url::host(uri);
             let name = ServerName::try_from(host.to_owned())
                 .map_err(|_| Error::invalid(format!("{host:?} is not a valid host name")))?;
-            let connector = TlsConnector::from(self.trust.config(url::authority(to))?);
+            let connector = TlsConnector::from(self.trust.config(url::authority(uri))?);
             let secured = connector.connect(name, stream).await;
-            secured.map_err(|e| trust::refused(&e))
+            secured.map_err(|e| trust::tls_error(&e))
         };
         let handshake = async {
             handshake
                 .await
-                .inspect_err(|_| self.contact.set(Contact::Refused))
+                .inspect_err(|_| self.contact.set(ContactState::Refused))
         };
-        Ok(Box::new(handshake.or(late(self.timeout)).await?))
+        Ok(Box::new(handshake.or(timeout_after(self.timeout)).await?))
     }
 
-    async fn connect_through(&self, proxy: &Proxy, to: &Uri) -> Result<Box<dyn Duplex>> {
-        let within = |e: Error| e.within(format_args!("proxy {}", url::authority(&proxy.url)));
-        let mut stream = self.connect(&proxy.url).await.map_err(within)?;
-        if !url::is_tls(to) {
+    async fn connect_via_proxy(&self, proxy: &Proxy, uri: &Uri) -> Result<Box<dyn Duplex>> {
+        let add_context = |e: Error| e.within(format_args!("proxy {}", url::authority(&proxy.url)));
+        let mut stream = self.connect(&proxy.url).await.map_err(add_context)?;
+        if !url::is_tls(uri) {
             return Ok(stream);
         }
-        let status = tunnel(&mut stream, proxy, to).or(late(self.timeout)).await;
-        let status = status.map_err(within)?;
+        let status = send_connect(&mut stream, proxy, uri)
+            .or(timeout_after(self.timeout))
+            .await;
+        let status = status.map_err(add_context)?;
         if status.starts_with('2') {
-            return self.secure(stream, to).await;
+            return self.start_tls(stream, uri).await;
         }
         // With 5xx, the proxy could not reach the registry.
         if !status.starts_with('5') {
-            self.contact.set(Contact::Refused);
+            self.contact.set(ContactState::Refused);
         }
-        Err(within(Error::internal(format!(
+        Err(add_context(Error::internal(format!(
             "CONNECT was refused: {status}"
         ))))
     }
 }
 
 /// Sends a CONNECT request to a proxy and returns the status, such as `200 OK`.
-async fn tunnel(stream: &mut Box<dyn Duplex>, proxy: &Proxy, to: &Uri) -> Result<String> {
-    let target = format!("{}:{}", to.host().unwrap_or_default(), url::port(to));
-    let mut request =
-        format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\nUser-Agent: {AGENT}\r\n");
+async fn send_connect(stream: &mut Box<dyn Duplex>, proxy: &Proxy, uri: &Uri) -> Result<String> {
+    let target = format!("{}:{}", uri.host().unwrap_or_default(), url::port(uri));
+    let mut request = format!(
+        "CONNECT {target} HTTP/1.1\r\nHost: {target}\r\nUser-Agent: {USER_AGENT_VALUE}\r\n"
+    );
     if let Some(authorization) = &proxy.authorization {
         request += &format!("Proxy-Authorization: {authorization}\r\n");
     }
@@ -240,151 +250,159 @@ async fn tunnel(stream: &mut Box<dyn Duplex>, proxy: &Proxy, to: &Uri) -> Result
 ///
 /// # Errors
 /// Fails if the response is incomplete or exceeds the size limit for documents.
-pub fn post(
+pub fn post_json(
     url: &str,
     json: &serde_json::Value,
     tls: Arc<ClientConfig>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(u16, Vec<u8>)> {
-    let asked = Asked {
+    let req = HttpRequest {
         method: Method::POST,
         url: url
             .parse()
-            .map_err(|e| Error::invalid(format!("no URL: {e}")))?,
+            .map_err(|e| Error::invalid(format!("invalid URL: {e}")))?,
         headers: vec![(CONTENT_TYPE, "application/json".into())],
-        body: Upload::bytes(json.to_string().into_bytes()),
+        body: UploadBody::from_bytes(json.to_string().into_bytes()),
     };
-    let client = Client::new(Trust::fixed(&asked.url, tls), Proxies::default(), patience);
+    let client = Client::new(
+        TlsConfigs::with_config(&req.url, tls),
+        Proxies::default(),
+        timeout,
+    );
     // Apply an overall timeout, because the idle timeout for layer transfers is too long here.
-    let answer = block_on(client.exchange(asked, &mut |_| Ok(())).or(late(patience)))?;
-    Ok((answer.status().as_u16(), answer.document()?))
+    let response = block_on(
+        client
+            .exchange(req, &mut |_| Ok(()))
+            .or(timeout_after(timeout)),
+    )?;
+    Ok((response.status().as_u16(), response.read_document()?))
 }
 
 /// Why an open connection gave no response.
-enum Broken {
+enum RoundTripError {
     Tls(Error),
     Other(Error),
 }
 
 async fn round_trip(
     stream: Box<dyn Duplex>,
-    asked: Asked,
+    req: HttpRequest,
     is_forwarded: bool,
-    patience: Duration,
-    sent: &mut Sent<'_>,
-) -> Result<Answer, Broken> {
-    let url = asked.url.clone();
+    timeout: Duration,
+    on_progress: &mut UploadProgress<'_>,
+) -> Result<HttpResponse, RoundTripError> {
+    let url = req.url.clone();
     let (mut sender, connection) = hyper::client::conn::http1::handshake(FuturesIo::new(stream))
         .await
-        .map_err(|e| broken(&e))?;
-    let mut link: Link = Box::pin(async move {
+        .map_err(|e| classify_error(&e))?;
+    let mut conn: ConnectionFuture = Box::pin(async move {
         // A connection error also fails the response future or the body.
         let _ = connection.await;
     });
-    let counter = Arc::clone(&asked.body.sent);
-    let response = sender.send_request(request(asked, is_forwarded).map_err(Broken::Other)?);
+    let counter = Arc::clone(&req.body.sent);
+    let response =
+        sender.send_request(build_request(req, is_forwarded).map_err(RoundTripError::Other)?);
     let mut response = pin!(response);
-    let (mut is_open, mut so_far) = (true, 0);
-    let mut silence = Timer::after(patience);
+    let (mut is_open, mut reported) = (true, 0);
+    let mut idle_timer = Timer::after(timeout);
     let response = poll_fn(|context| {
-        if is_open && link.poll(context).is_ready() {
+        if is_open && conn.poll(context).is_ready() {
             is_open = false;
         }
         let now = counter.load(Ordering::Relaxed);
-        if now != so_far {
-            so_far = now;
-            if let Err(error) = sent(now) {
-                return Poll::Ready(Err(Broken::Other(error)));
+        if now != reported {
+            reported = now;
+            if let Err(error) = on_progress(now) {
+                return Poll::Ready(Err(RoundTripError::Other(error)));
             }
-            silence.set_after(SILENCE.max(patience));
+            idle_timer.set_after(IDLE_TIMEOUT.max(timeout));
         }
-        if let Poll::Ready(answer) = response.as_mut().poll(context) {
-            return Poll::Ready(answer.map_err(|e| broken(&e)));
+        if let Poll::Ready(result) = response.as_mut().poll(context) {
+            return Poll::Ready(result.map_err(|e| classify_error(&e)));
         }
-        silence
+        idle_timer
             .poll(context)
-            .map(|_| Err(Broken::Other(timed_out())))
+            .map(|_| Err(RoundTripError::Other(timeout_error())))
     })
     .await?;
     let (head, body) = response.into_parts();
-    Ok(Answer {
+    Ok(HttpResponse {
         url,
         head,
         body,
-        link: is_open.then_some(link),
-        rest: Bytes::new(),
+        connection: is_open.then_some(conn),
+        buffered: Bytes::new(),
     })
 }
 
-fn request(asked: Asked, is_forwarded: bool) -> Result<Request<Upload>> {
-    let target = match asked.url.path_and_query() {
-        _ if is_forwarded => asked.url.to_string(),
+fn build_request(req: HttpRequest, is_forwarded: bool) -> Result<Request<UploadBody>> {
+    let target = match req.url.path_and_query() {
+        _ if is_forwarded => req.url.to_string(),
         Some(path) => path.to_string(),
         None => "/".to_owned(),
     };
     let add = |request: Builder, (name, value): &(HeaderName, String)| request.header(name, value);
     let mut request = Request::builder()
         .uri(target)
-        .header(HOST, url::authority(&asked.url))
-        .header(USER_AGENT, AGENT);
+        .header(HOST, url::authority(&req.url))
+        .header(USER_AGENT, USER_AGENT_VALUE);
     // hyper omits the length of an empty body, and Google's registries then answer 411.
-    if ![Method::GET, Method::HEAD].contains(&asked.method) {
-        request = request.header(CONTENT_LENGTH, asked.body.left);
+    if ![Method::GET, Method::HEAD].contains(&req.method) {
+        request = request.header(CONTENT_LENGTH, req.body.remaining);
     }
-    let request = request.method(asked.method);
-    asked
-        .headers
+    let request = request.method(req.method);
+    req.headers
         .iter()
         .fold(request, add)
-        .body(asked.body)
-        .map_err(|e| Error::invalid(format!("no request can be made of it: {e}")))
+        .body(req.body)
+        .map_err(|e| Error::invalid(format!("cannot build the HTTP request: {e}")))
 }
 
-pub(super) async fn late<T>(patience: Duration) -> Result<T> {
-    Timer::after(patience).await;
-    Err(timed_out())
+pub(super) async fn timeout_after<T>(timeout: Duration) -> Result<T> {
+    Timer::after(timeout).await;
+    Err(timeout_error())
 }
 
-fn timed_out() -> Error {
+fn timeout_error() -> Error {
     Error::internal("i/o timeout")
 }
 
 /// Finds the root cause of hyper's error.
-fn broken(e: &hyper::Error) -> Broken {
+fn classify_error(e: &hyper::Error) -> RoundTripError {
     let mut cause: &(dyn std::error::Error + 'static) = e;
     while let Some(source) = cause.source() {
         cause = source;
     }
     let is_tls = |e: &&io::Error| e.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
     match cause.downcast_ref::<io::Error>().filter(is_tls) {
-        Some(e) => Broken::Tls(trust::refused(e)),
-        None => Broken::Other(Error::internal(cause.to_string())),
+        Some(e) => RoundTripError::Tls(trust::tls_error(e)),
+        None => RoundTripError::Other(Error::internal(cause.to_string())),
     }
 }
 
 /// Formats a method as in Docker's error messages, such as `Get`.
-fn verb(method: &Method) -> String {
+fn method_label(method: &Method) -> String {
     let (first, rest) = method.as_str().split_at(1);
     format!("{first}{}", rest.to_ascii_lowercase())
 }
 
-impl Upload {
+impl UploadBody {
     /// Creates a body of `size` bytes. The stream must provide that many.
-    pub(super) fn new(from: Box<dyn Read + Send>, size: u64) -> Self {
+    pub(super) fn new(reader: Box<dyn Read + Send>, size: u64) -> Self {
         Self {
-            from: Some(from),
-            left: size,
+            reader: Some(reader),
+            remaining: size,
             sent: Arc::default(),
         }
     }
 
-    pub(super) fn bytes(bytes: Vec<u8>) -> Self {
+    pub(super) fn from_bytes(bytes: Vec<u8>) -> Self {
         let size = bytes.len() as u64;
         Self::new(Box::new(io::Cursor::new(bytes)), size)
     }
 }
 
-impl Body for Upload {
+impl Body for UploadBody {
     type Data = Bytes;
     type Error = io::Error;
 
@@ -394,33 +412,34 @@ impl Body for Upload {
         _context: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let this = self.get_mut();
-        let Some(from) = this.from.as_mut().filter(|_| this.left > 0) else {
+        let Some(reader) = this.reader.as_mut().filter(|_| this.remaining > 0) else {
             return Poll::Ready(None);
         };
-        let size = usize::try_from(this.left).map_or(COPY_BYTES, |left| left.min(COPY_BYTES));
-        let mut piece = vec![0; size];
-        Poll::Ready(Some(match from.read(&mut piece) {
+        let size = usize::try_from(this.remaining)
+            .map_or(COPY_BUFFER_BYTES, |left| left.min(COPY_BUFFER_BYTES));
+        let mut chunk = vec![0; size];
+        Poll::Ready(Some(match reader.read(&mut chunk) {
             Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(count) => {
-                piece.truncate(count);
-                this.left -= count as u64;
+                chunk.truncate(count);
+                this.remaining -= count as u64;
                 this.sent.fetch_add(count as u64, Ordering::Relaxed);
-                Ok(Frame::data(piece.into()))
+                Ok(Frame::data(chunk.into()))
             }
             Err(e) => Err(e),
         }))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.left == 0
+        self.remaining == 0
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
+        SizeHint::with_exact(self.remaining)
     }
 }
 
-impl Answer {
+impl HttpResponse {
     pub(super) fn status(&self) -> StatusCode {
         self.head.status
     }
@@ -433,9 +452,11 @@ impl Answer {
 
     /// Returns the redirect target, if the response is a redirect.
     pub(super) fn redirect(&self) -> Result<Option<Uri>> {
-        let location = Some(self.header(LOCATION)).filter(|of| !of.is_empty());
+        let location = Some(self.header(LOCATION)).filter(|value| !value.is_empty());
         let location = location.filter(|_| self.status().is_redirection());
-        location.map(|to| url::join(&self.url, to)).transpose()
+        location
+            .map(|target| url::join(&self.url, target))
+            .transpose()
     }
 
     /// Returns the `Retry-After` delay of a 429 or 503 response.
@@ -454,12 +475,12 @@ impl Answer {
         // The node's clock may be wrong, so measure from the server's `Date` header.
         let now =
             httpdate::parse_http_date(self.header(DATE)).unwrap_or_else(|_| SystemTime::now());
-        let then = httpdate::parse_http_date(value).ok()?;
-        Some(then.duration_since(now).unwrap_or_default())
+        let retry_at = httpdate::parse_http_date(value).ok()?;
+        Some(retry_at.duration_since(now).unwrap_or_default())
     }
 
     /// Reads the entire body, up to `DOCUMENT_BYTES_MAX`.
-    pub(super) fn document(self) -> Result<Vec<u8>> {
+    pub(super) fn read_document(self) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut bytes)?;
         match bytes.len() as u64 > DOCUMENT_BYTES_MAX {
@@ -470,37 +491,40 @@ impl Answer {
         }
     }
 
-    fn next_piece(&mut self) -> io::Result<Option<Bytes>> {
-        let (body, link) = (&mut self.body, &mut self.link);
-        let mut silence = Timer::after(SILENCE);
+    fn next_frame(&mut self) -> io::Result<Option<Bytes>> {
+        let (body, conn) = (&mut self.body, &mut self.connection);
+        let mut idle_timer = Timer::after(IDLE_TIMEOUT);
         let frame = block_on(poll_fn(|context| {
-            if link.as_mut().is_some_and(|at| at.poll(context).is_ready()) {
-                *link = None;
+            if conn
+                .as_mut()
+                .is_some_and(|future| future.poll(context).is_ready())
+            {
+                *conn = None;
             }
             if let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(context) {
                 return Poll::Ready(frame.transpose().map_err(io::Error::other));
             }
             let silent = || Err(io::ErrorKind::TimedOut.into());
-            silence.poll(context).map(|_| silent())
+            idle_timer.poll(context).map(|_| silent())
         }))?;
         // Ignore trailers.
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 }
 
-impl Read for Answer {
+impl Read for HttpResponse {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        while self.rest.is_empty() {
-            match self.next_piece()? {
-                Some(piece) => self.rest = piece,
+        while self.buffered.is_empty() {
+            match self.next_frame()? {
+                Some(chunk) => self.buffered = chunk,
                 None => return Ok(0),
             }
         }
-        let count = buf.len().min(self.rest.len());
-        let piece = self.rest.split_to(count);
+        let count = buf.len().min(self.buffered.len());
+        let chunk = self.buffered.split_to(count);
         buf.get_mut(..count)
             .unwrap_or_default()
-            .copy_from_slice(&piece);
+            .copy_from_slice(&chunk);
         Ok(count)
     }
 }
@@ -516,19 +540,23 @@ mod tests {
         // full.
         let registry = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/", registry.local_addr().unwrap());
-        let asked = Asked {
+        let req = HttpRequest {
             method: Method::PUT,
             url: url.parse().unwrap(),
             headers: Vec::new(),
-            body: Upload::new(Box::new(io::repeat(7)), 1 << 40),
+            body: UploadBody::new(Box::new(io::repeat(7)), 1 << 40),
         };
-        let client = Client::new(Trust::new("/".into(), true), Proxies::default(), SILENCE);
+        let client = Client::new(
+            TlsConfigs::new("/".into(), true),
+            Proxies::default(),
+            IDLE_TIMEOUT,
+        );
         let mut times = 0;
-        let sent = client.send(asked, &mut |_| {
+        let sent = client.send(req, &mut |_| {
             times += 1;
             Err(Error::conflict("the client went away"))
         });
-        let error = sent.err().expect("it is not sent");
+        let error = sent.err().expect("the upload should fail");
         assert_eq!(
             error.message,
             format!("Put \"{url}\": the client went away")

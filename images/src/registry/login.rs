@@ -1,9 +1,9 @@
 //! Registry authentication: parses the credentials that Docker clients send, and responds to a
 //! registry's Basic or Bearer challenge.
 
-use super::http::{Answer, Asked, Client, Upload};
-use super::session::{REDIRECTS_MAX, refusal};
-use super::{HUB, HUB_LOGIN, url};
+use super::http::{Client, HttpRequest, HttpResponse, UploadBody};
+use super::session::{REDIRECTS_MAX, response_error};
+use super::{HUB_HOST, HUB_LOGIN_HOST, url};
 use crate::error::{Error, Result};
 use crate::reference::DEFAULT_DOMAIN;
 use base64::{
@@ -20,7 +20,7 @@ use std::fmt;
 /// Maximum size of an `X-Registry-Auth` header. Identity tokens are a few kilobytes.
 const HEADER_BYTES_MAX: usize = 64 << 10;
 /// The OAuth client ID sent to token servers.
-const CLIENT: &str = "skep";
+const OAUTH_CLIENT_ID: &str = "skep";
 
 /// Registry credentials: a user name and password, or a token.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,20 +48,20 @@ impl fmt::Debug for Login {
 impl Login {
     /// Parses an `X-Registry-Auth` header. Returns `None` if it contains no credentials.
     pub fn from_header(text: &str) -> Result<Option<Self>> {
-        let wrong = |why: &dyn fmt::Display| {
-            Error::invalid(format!("invalid X-Registry-Auth header: {why}"))
+        let invalid = |reason: &dyn fmt::Display| {
+            Error::invalid(format!("invalid X-Registry-Auth header: {reason}"))
         };
         if text.len() > HEADER_BYTES_MAX {
-            return Err(wrong(&format_args!("more than {HEADER_BYTES_MAX} bytes")));
+            return Err(invalid(&format_args!("more than {HEADER_BYTES_MAX} bytes")));
         }
         // Some clients omit the padding, and some use standard instead of URL-safe base64.
         let text = text.trim_end_matches('=').replace('+', "-");
         let json = URL_SAFE_NO_PAD.decode(text.replace('/', "_"));
-        let json = json.map_err(|e| wrong(&e))?;
+        let json = json.map_err(|e| invalid(&e))?;
         if json.iter().all(u8::is_ascii_whitespace) {
             return Ok(None);
         }
-        let mut login: Self = serde_json::from_slice(&json).map_err(|e| wrong(&e))?;
+        let mut login: Self = serde_json::from_slice(&json).map_err(|e| invalid(&e))?;
         login.open();
         Ok((!login.is_empty()).then_some(login))
     }
@@ -91,7 +91,7 @@ impl Login {
         let address = self.serveraddress.as_str();
         let address = address.split_once("://").map_or(address, |(_, rest)| rest);
         match address.split('/').next().unwrap_or_default() {
-            HUB | HUB_LOGIN => DEFAULT_DOMAIN,
+            HUB_HOST | HUB_LOGIN_HOST => DEFAULT_DOMAIN,
             host => host,
         }
     }
@@ -114,7 +114,7 @@ impl Login {
         username.is_empty() && identitytoken.is_empty() && registrytoken.is_empty()
     }
 
-    fn basic(&self) -> String {
+    fn basic_auth_header(&self) -> String {
         let pair = format!("{}:{}", self.username, self.password);
         format!("Basic {}", STANDARD.encode(pair))
     }
@@ -129,9 +129,9 @@ struct Challenge {
 }
 
 /// Parses `Bearer realm="…",service="…"` or `Basic realm="…"`.
-fn challenge(header: &str) -> Challenge {
+fn parse_challenge(header: &str) -> Challenge {
     let (scheme, mut rest) = header.split_once(' ').unwrap_or((header, ""));
-    let mut found = Challenge {
+    let mut parsed = Challenge {
         is_bearer: scheme.eq_ignore_ascii_case("bearer"),
         ..Challenge::default()
     };
@@ -142,28 +142,28 @@ fn challenge(header: &str) -> Challenge {
             None => value.split_once(',').unwrap_or((value, "")),
         };
         match key.trim_start_matches([',', ' ']).trim_end() {
-            "realm" => text.clone_into(&mut found.realm),
-            "service" => text.clone_into(&mut found.service),
+            "realm" => text.clone_into(&mut parsed.realm),
+            "service" => text.clone_into(&mut parsed.service),
             _ => {}
         }
         rest = after;
     }
-    found
+    parsed
 }
 
 /// A token server's response.
 #[derive(Deserialize)]
 #[serde(default)]
 #[derive(Default)]
-struct Token {
+struct TokenResponse {
     token: String,
     access_token: String,
 }
 
 /// Returns the `Authorization` header for a 401 response, fetching a token if necessary. Returns
 /// `None` if the challenge is Basic and there are no credentials.
-pub(super) fn answer(
-    refused: &Answer,
+pub(super) fn authorization_for(
+    response: &HttpResponse,
     login: Option<&Login>,
     scope: &str,
     client: &Client,
@@ -171,48 +171,53 @@ pub(super) fn answer(
     if let Some(login) = login.filter(|login| !login.registrytoken.is_empty()) {
         return Ok(Some(format!("Bearer {}", login.registrytoken)));
     }
-    let asked = challenge(refused.header(WWW_AUTHENTICATE));
-    if !asked.is_bearer {
-        return Ok(login.map(Login::basic));
+    let challenge = parse_challenge(response.header(WWW_AUTHENTICATE));
+    if !challenge.is_bearer {
+        return Ok(login.map(Login::basic_auth_header));
     }
-    let token = token(&asked, login, scope, client)?;
+    let token = fetch_token(&challenge, login, scope, client)?;
     Ok(Some(format!("Bearer {token}")))
 }
 
-fn token(asked: &Challenge, login: Option<&Login>, scope: &str, client: &Client) -> Result<String> {
-    let mut fields = vec![("service", asked.service.as_str())];
+fn fetch_token(
+    challenge: &Challenge,
+    login: Option<&Login>,
+    scope: &str,
+    client: &Client,
+) -> Result<String> {
+    let mut fields = vec![("service", challenge.service.as_str())];
     if !scope.is_empty() {
         fields.push(("scope", scope));
     }
     let refresh = login.filter(|login| !login.identitytoken.is_empty());
-    let (mut headers, mut address) = (Vec::new(), asked.realm.clone());
+    let (mut headers, mut address) = (Vec::new(), challenge.realm.clone());
     let (method, body) = match refresh {
         Some(login) => {
             fields.push(("grant_type", "refresh_token"));
-            fields.push(("client_id", CLIENT));
+            fields.push(("client_id", OAUTH_CLIENT_ID));
             fields.push(("refresh_token", login.identitytoken.as_str()));
             let kind = "application/x-www-form-urlencoded".to_owned();
             headers.push((CONTENT_TYPE, kind));
-            (Method::POST, form(&fields).into_bytes())
+            (Method::POST, form_encode(&fields).into_bytes())
         }
         None => {
             if let Some(login) = login {
                 fields.push(("account", login.username.as_str()));
-                headers.push((AUTHORIZATION, login.basic()));
+                headers.push((AUTHORIZATION, login.basic_auth_header()));
             }
             address += if address.contains('?') { "&" } else { "?" };
-            address += &form(&fields);
+            address += &form_encode(&fields);
             (Method::GET, Vec::new())
         }
     };
-    let answer = ask_token_server(client, (method, &address), &headers, &body)?;
-    let status = answer.status();
+    let response = send_token_request(client, (method, &address), &headers, &body)?;
+    let status = response.status();
     if !status.is_success() {
-        return Err(refusal(client, answer));
+        return Err(response_error(client, response));
     }
-    let told: Token = serde_json::from_slice(&answer.document()?)
+    let parsed: TokenResponse = serde_json::from_slice(&response.read_document()?)
         .map_err(|e| Error::internal(format!("invalid response from the token server: {e}")))?;
-    match (told.token, told.access_token) {
+    match (parsed.token, parsed.access_token) {
         (token, _) if !token.is_empty() => Ok(token),
         (_, token) if !token.is_empty() => Ok(token),
         _ => Err(Error::unauthorized(format!(
@@ -223,18 +228,18 @@ fn token(asked: &Challenge, login: Option<&Login>, scope: &str, client: &Client)
 
 /// Sends a token request, and follows redirects. Credentials stay on the realm's host,
 /// and never go from TLS to plain HTTP.
-fn ask_token_server(
+fn send_token_request(
     client: &Client,
     (method, realm): (Method, &str),
     headers: &[(hyper::header::HeaderName, String)],
     body: &[u8],
-) -> Result<Answer> {
+) -> Result<HttpResponse> {
     let first = url::parse(realm)?;
     let mut target = first.clone();
     for _ in 0..=REDIRECTS_MAX {
         let is_trusted = url::host(&target).eq_ignore_ascii_case(url::host(&first))
             && (url::is_tls(&target) || !url::is_tls(&first));
-        let asked = Asked {
+        let request = HttpRequest {
             method: if is_trusted {
                 method.clone()
             } else {
@@ -246,16 +251,16 @@ fn ask_token_server(
             } else {
                 Vec::new()
             },
-            body: Upload::bytes(if is_trusted {
+            body: UploadBody::from_bytes(if is_trusted {
                 body.to_vec()
             } else {
                 Vec::new()
             }),
         };
-        let answer = client.send(asked, &mut |_| Ok(()))?;
-        match answer.redirect()? {
+        let response = client.send(request, &mut |_| Ok(()))?;
+        match response.redirect()? {
             Some(next) => target = next,
-            None => return Ok(answer),
+            None => return Ok(response),
         }
     }
     let server = url::authority(&first);
@@ -264,14 +269,14 @@ fn ask_token_server(
 }
 
 /// URL-encodes fields for a query string or a form body.
-fn form(fields: &[(&str, &str)]) -> String {
+fn form_encode(fields: &[(&str, &str)]) -> String {
     let pairs = fields
         .iter()
-        .map(|(key, value)| format!("{key}={}", escape(value)));
+        .map(|(key, value)| format!("{key}={}", percent_encode(value)));
     pairs.collect::<Vec<_>>().join("&")
 }
 
-fn escape(text: &str) -> impl fmt::Display {
+fn percent_encode(text: &str) -> impl fmt::Display {
     use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
         .remove(b'-')
@@ -288,13 +293,13 @@ mod tests {
     #[test]
     fn parses_bearer_and_basic_challenges() {
         let text = r#"Bearer realm="https://a.io/t?x=1,2",service="a.io",scope="x:y:pull,push""#;
-        let read = challenge(text);
+        let read = parse_challenge(text);
         assert!(read.is_bearer && read.service == "a.io");
         assert_eq!(read.realm, "https://a.io/t?x=1,2");
-        let basic = challenge("basic realm=x, service=y");
+        let basic = parse_challenge("basic realm=x, service=y");
         assert!(!basic.is_bearer && basic.realm == "x" && basic.service == "y");
         for garbage in ["", "Bearer", "Bearer =", "Bearer realm=\"", "é=\"é"] {
-            challenge(garbage);
+            parse_challenge(garbage);
         }
     }
 
@@ -329,13 +334,13 @@ mod tests {
         let bare = header.trim_end_matches('=');
         assert_eq!(Login::from_header(bare).unwrap(), Some(login.clone()));
         // `{}`, which the Docker client sends without credentials, and docker-py's empty value.
-        for nobody in ["e30=", "e30", ""] {
-            assert_eq!(Login::from_header(nobody).unwrap(), None);
+        for empty in ["e30=", "e30", ""] {
+            assert_eq!(Login::from_header(empty).unwrap(), None);
         }
         let old = format!(r#"{{"auth":"{}"}}"#, STANDARD.encode("ann:a?>b"));
         let old = URL_SAFE.encode(old);
         assert_eq!(Login::from_header(&old).unwrap(), Some(login));
-        let refused = Login::from_header("e30x").unwrap_err();
-        assert!(refused.message.starts_with("invalid X-Registry-Auth"));
+        let error = Login::from_header("e30x").unwrap_err();
+        assert!(error.message.starts_with("invalid X-Registry-Auth"));
     }
 }

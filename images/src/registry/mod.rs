@@ -23,43 +23,43 @@ mod source;
 mod trust;
 mod url;
 
-pub use dial::{Resolver, is_in_hosts_file, resolve_with};
-pub use http::post;
+pub use dial::{Resolver, is_in_hosts_file, set_resolver};
+pub use http::post_json;
 pub use login::Login;
 pub use proxy::Proxies;
 pub use pull::{Progress, Pulled, Step, Transfer};
 pub use push::Pushed;
 pub use source::Remote;
-pub use trust::{anybody, host_authorities};
+pub use trust::{insecure_verifier, system_ca_bundle};
 
 use crate::{
     error::{Error, Kind, Result},
     reference::{DEFAULT_DOMAIN, Reference},
 };
 use cache::ManifestCache;
-use http::{Client, Contact};
+use http::{Client, ContactState};
 use hyper::Uri;
 use session::Session;
 use std::{net::IpAddr, path::PathBuf, rc::Rc, time::Duration};
-use trust::Trust;
+use trust::TlsConfigs;
 
 /// The host behind `docker.io`.
-const HUB: &str = "registry-1.docker.io";
+const HUB_HOST: &str = "registry-1.docker.io";
 /// Docker Hub's host name in the credentials that Docker clients send.
-const HUB_LOGIN: &str = "index.docker.io";
+const HUB_LOGIN_HOST: &str = "index.docker.io";
 /// Docker's directory of per-registry CA and client certificates.
-const CERTIFICATES: &str = "/etc/docker/certs.d";
+const CERTS_DIR: &str = "/etc/docker/certs.d";
 
 /// Timeout for each step of a request in a pull or push.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Shorter timeout for resolving a tag, which is optional for a service. It covers one
 /// retransmission of a DNS query.
-const SHORT_PATIENCE: Duration = Duration::from_secs(5);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A failed request, with what a caller needs to choose a fallback.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Failure {
+pub struct RegistryFailure {
     pub error: Error,
     /// No registry responded: the DNS lookup or the connection failed, or the request timed out.
     pub is_unreachable: bool,
@@ -67,7 +67,7 @@ pub struct Failure {
     pub retry_after: Option<Duration>,
 }
 
-impl From<Error> for Failure {
+impl From<Error> for RegistryFailure {
     fn from(error: Error) -> Self {
         Self {
             error,
@@ -77,8 +77,8 @@ impl From<Error> for Failure {
     }
 }
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
+impl From<RegistryFailure> for Error {
+    fn from(failure: RegistryFailure) -> Self {
         failure.error
     }
 }
@@ -90,7 +90,7 @@ pub struct Registries {
     mirrors: Vec<Uri>,
     /// Registries that may use any certificate or plain HTTP, as `HOST[:PORT]` or `ADDRESS/BITS`.
     insecure: Vec<String>,
-    certificates: PathBuf,
+    certs_dir: PathBuf,
     proxies: Proxies,
     cache: ManifestCache,
 }
@@ -100,7 +100,7 @@ impl Default for Registries {
         Self {
             mirrors: Vec::new(),
             insecure: Vec::new(),
-            certificates: CERTIFICATES.into(),
+            certs_dir: CERTS_DIR.into(),
             proxies: Proxies::default(),
             cache: ManifestCache::default(),
         }
@@ -111,7 +111,7 @@ impl Default for Registries {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Endpoint {
     /// `https://HOST[:PORT][/PATH]`, without a trailing slash.
-    base: String,
+    base_url: String,
     is_insecure: bool,
     /// A mirror is never sent the upstream registry's credentials.
     is_mirror: bool,
@@ -123,7 +123,7 @@ impl Registries {
     /// # Errors
     /// Fails if a mirror is not a valid HTTP or HTTPS URL.
     pub fn new(mirrors: &[String], insecure: &[String]) -> Result<Self> {
-        let mirrors = mirrors.iter().map(|text| mirror(text));
+        let mirrors = mirrors.iter().map(|text| parse_mirror(text));
         Ok(Self {
             mirrors: mirrors.collect::<Result<_>>()?,
             insecure: insecure.to_vec(),
@@ -139,11 +139,8 @@ impl Registries {
 
     /// Reads certificates from another directory than `/etc/docker/certs.d`.
     #[cfg(test)]
-    pub(crate) fn with_certificates(self, certificates: PathBuf) -> Self {
-        Self {
-            certificates,
-            ..self
-        }
+    pub(crate) fn with_certs_dir(self, certs_dir: PathBuf) -> Self {
+        Self { certs_dir, ..self }
     }
 
     #[must_use]
@@ -153,7 +150,7 @@ impl Registries {
 
     /// Returns the configured mirrors.
     pub fn mirrors(&self) -> impl Iterator<Item = String> {
-        self.mirrors.iter().map(|uri| format!("{}/", base(uri)))
+        self.mirrors.iter().map(|uri| format!("{}/", base_url(uri)))
     }
 
     /// Returns the configured insecure registries.
@@ -172,39 +169,40 @@ impl Registries {
             host => host,
         };
         let endpoint = self.endpoint(host);
-        let client = self.client(&endpoint, PATIENCE);
-        Session::open(client, self.cache.clone(), &endpoint, "", Some(login))?.check()
+        let client = self.client(&endpoint, REQUEST_TIMEOUT);
+        Session::open(client, self.cache.clone(), &endpoint, "", Some(login))?.check_login()
     }
 
     /// Lists all tags of a repository in its registry, as full references.
     pub fn tags(&self, repository: &Reference, login: Option<&Login>) -> Result<Vec<Reference>> {
-        let tags = self.first(repository, "pull", login, PATIENCE, |mut session| {
-            session.tags(&repository.path)
-        })?;
+        let tags =
+            self.try_endpoints(repository, "pull", login, REQUEST_TIMEOUT, |mut session| {
+                session.list_tags(&repository.path)
+            })?;
         let name = |tag: String| format!("{}:{tag}", repository.repository()).parse();
         tags.into_iter().map(name).collect()
     }
 
     fn client(&self, endpoint: &Endpoint, timeout: Duration) -> Rc<Client> {
-        let trust = Trust::new(self.certificates.clone(), endpoint.is_insecure);
+        let trust = TlsConfigs::new(self.certs_dir.clone(), endpoint.is_insecure);
         Rc::new(Client::new(trust, self.proxies.clone(), timeout))
     }
 
     /// Tries the endpoints of an image in turn. If all fail, it returns the last
     /// failure, unless that endpoint was unreachable and a mirror was faulty.
-    fn first<T>(
+    fn try_endpoints<T>(
         &self,
         name: &Reference,
         actions: &str,
         login: Option<&Login>,
-        patience: Duration,
-        mut ask: impl FnMut(Session) -> Result<T>,
-    ) -> Result<T, Failure> {
-        let mut failed: Option<Failure> = None;
+        timeout: Duration,
+        mut operation: impl FnMut(Session) -> Result<T>,
+    ) -> Result<T, RegistryFailure> {
+        let mut failed: Option<RegistryFailure> = None;
         for endpoint in self.endpoints(name) {
             let login = login.filter(|_| !endpoint.is_mirror);
             let scope = format!("repository:{}:{actions}", name.path);
-            let client = self.client(&endpoint, patience);
+            let client = self.client(&endpoint, timeout);
             let opened = Session::open(
                 Rc::clone(&client),
                 self.cache.clone(),
@@ -212,20 +210,22 @@ impl Registries {
                 &scope,
                 login,
             );
-            let error = match opened.and_then(&mut ask) {
-                Ok(done) => return Ok(done),
+            let error = match opened.and_then(&mut operation) {
+                Ok(value) => return Ok(value),
                 Err(error) => error,
             };
             if endpoint.is_mirror {
-                log::info!("mirror {}: {error}", endpoint.base);
+                log::info!("mirror {}: {error}", endpoint.base_url);
             }
-            let failure = Failure {
+            let failure = RegistryFailure {
                 is_unreachable: error.kind == Kind::Internal
-                    && client.contact.get() == Contact::None,
+                    && client.contact.get() == ContactState::None,
                 retry_after: client.throttled.take().map(|(wait, _)| wait),
                 error,
             };
-            let is_fault = |of: &Failure| of.error.kind == Kind::Internal && !of.is_unreachable;
+            let is_fault = |candidate: &RegistryFailure| {
+                candidate.error.kind == Kind::Internal && !candidate.is_unreachable
+            };
             let earlier = failed.filter(|earlier| failure.is_unreachable && is_fault(earlier));
             failed = earlier.or(Some(failure));
         }
@@ -234,7 +234,7 @@ impl Registries {
 
     fn endpoints(&self, name: &Reference) -> Vec<Endpoint> {
         let mirrors = self.mirrors.iter().map(|uri| Endpoint {
-            base: base(uri),
+            base_url: base_url(uri),
             is_insecure: uri.scheme_str() == Some("http")
                 || self.is_insecure(uri.authority().map_or("", |host| host.as_str())),
             is_mirror: true,
@@ -245,11 +245,11 @@ impl Registries {
 
     fn endpoint(&self, domain: &str) -> Endpoint {
         let host = match domain {
-            DEFAULT_DOMAIN => HUB,
+            DEFAULT_DOMAIN => HUB_HOST,
             host => host,
         };
         Endpoint {
-            base: format!("https://{host}"),
+            base_url: format!("https://{host}"),
             is_insecure: self.is_insecure(host),
             is_mirror: false,
         }
@@ -262,15 +262,15 @@ impl Registries {
             _ => authority,
         };
         let ip = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
-        let is_own = host == "localhost" || ip.is_some_and(|ip| ip.is_loopback());
-        let is_within = |block: &str| ip.is_some_and(|ip| contains(block, ip));
-        let mut named = self.insecure.iter();
-        is_own || named.any(|one| one == authority || one == host || is_within(one))
+        let is_loopback = host == "localhost" || ip.is_some_and(|ip| ip.is_loopback());
+        let is_within = |block: &str| ip.is_some_and(|ip| cidr_contains(block, ip));
+        let mut listed = self.insecure.iter();
+        is_loopback || listed.any(|entry| entry == authority || entry == host || is_within(entry))
     }
 }
 
 /// Returns true if the CIDR block `ADDRESS/BITS` contains `ip`.
-fn contains(block: &str, ip: IpAddr) -> bool {
+fn cidr_contains(block: &str, ip: IpAddr) -> bool {
     let Some((start, bits)) = block.split_once('/') else {
         return false;
     };
@@ -284,24 +284,24 @@ fn contains(block: &str, ip: IpAddr) -> bool {
         (IpAddr::V6(start), IpAddr::V6(ip)) => (start.to_bits(), ip.to_bits(), 128),
         _ => return false,
     };
-    let rest = u32::saturating_sub(length, bits);
-    start.checked_shr(rest).unwrap_or(0) == ip.checked_shr(rest).unwrap_or(0)
+    let host_bits = u32::saturating_sub(length, bits);
+    start.checked_shr(host_bits).unwrap_or(0) == ip.checked_shr(host_bits).unwrap_or(0)
 }
 
-fn mirror(text: &str) -> Result<Uri> {
-    let wrong = |why: &str| Error::invalid(format!("invalid mirror: {text:?}: {why}"));
-    let uri: Uri = text.parse().map_err(|_| wrong("it is not a URL"))?;
+fn parse_mirror(text: &str) -> Result<Uri> {
+    let invalid = |reason: &str| Error::invalid(format!("invalid mirror: {text:?}: {reason}"));
+    let uri: Uri = text.parse().map_err(|_| invalid("it is not a URL"))?;
     match uri.scheme_str() {
         Some("http" | "https") => {}
-        _ => return Err(wrong("it must begin with http:// or https://")),
+        _ => return Err(invalid("it must begin with http:// or https://")),
     }
     if uri.query().is_some() || text.contains('#') {
-        return Err(wrong("a query or fragment is not allowed"));
+        return Err(invalid("a query or fragment is not allowed"));
     }
     Ok(uri)
 }
 
-fn base(uri: &Uri) -> String {
+fn base_url(uri: &Uri) -> String {
     let scheme = uri.scheme_str().unwrap_or("https");
     let path = uri.path().trim_end_matches('/');
     format!("{scheme}://{}{path}", url::authority(uri))
@@ -313,8 +313,8 @@ mod tests {
 
     #[test]
     fn only_listed_and_loopback_hosts_are_insecure() {
-        let named = ["reg.lan:5000".to_owned(), "10.1.0.0/16".to_owned()];
-        let registries = Registries::new(&[], &named).unwrap();
+        let listed = ["reg.lan:5000".to_owned(), "10.1.0.0/16".to_owned()];
+        let registries = Registries::new(&[], &listed).unwrap();
         for (host, is_insecure) in [
             ("localhost:5000", true),
             ("127.0.0.2", true),
@@ -328,8 +328,8 @@ mod tests {
         ] {
             assert_eq!(registries.is_insecure(host), is_insecure, "{host}");
         }
-        assert!(contains("::/0", "fd00::1".parse().unwrap()));
-        assert!(!contains("0.0.0.0/x", "1.1.1.1".parse().unwrap()));
+        assert!(cidr_contains("::/0", "fd00::1".parse().unwrap()));
+        assert!(!cidr_contains("0.0.0.0/x", "1.1.1.1".parse().unwrap()));
     }
 
     #[test]
@@ -338,15 +338,18 @@ mod tests {
         let registries = Registries::new(&mirrors, &[]).unwrap();
         let bases = |name: &str| -> Vec<String> {
             let endpoints = registries.endpoints(&name.parse().unwrap());
-            endpoints.into_iter().map(|of| of.base).collect()
+            endpoints
+                .into_iter()
+                .map(|endpoint| endpoint.base_url)
+                .collect()
         };
         let both = ["http://cache.lan:5000", "https://registry-1.docker.io"];
         assert_eq!(bases("redis"), both);
         assert_eq!(bases("ghcr.io/a/b"), ["https://ghcr.io"]);
-        for wrong in ["cache.lan", "ftp://x", "https://x/?y"] {
+        for invalid in ["cache.lan", "ftp://x", "https://x/?y"] {
             assert!(
-                Registries::new(&[wrong.to_owned()], &[]).is_err(),
-                "{wrong}"
+                Registries::new(&[invalid.to_owned()], &[]).is_err(),
+                "{invalid}"
             );
         }
     }

@@ -1,7 +1,7 @@
 //! Chooses the proxy for a request from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`,
 //! by the rules of Go's `httpproxy`, which dockerd uses.
 
-use super::{contains, url};
+use super::{cidr_contains, url};
 use crate::error::{Error, Result};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::Uri;
@@ -16,7 +16,7 @@ pub struct Proxies {
     /// The proxy for `https://` URLs.
     pub https: String,
     /// Hosts, domains and CIDR blocks that are reached directly, separated by commas.
-    pub except: String,
+    pub no_proxy: String,
 }
 
 /// Masks passwords, to keep them out of logs.
@@ -26,7 +26,7 @@ impl fmt::Debug for Proxies {
         write!(
             f,
             "Proxies({:?})",
-            [masked.http, masked.https, masked.except]
+            [masked.http, masked.https, masked.no_proxy]
         )
     }
 }
@@ -45,39 +45,39 @@ impl Proxies {
     pub fn from_environment() -> Self {
         let read = |name: &str| {
             let values = [name.to_owned(), name.to_lowercase()].map(std::env::var);
-            let value = values.into_iter().flatten().find(|of| !of.is_empty());
+            let value = values.into_iter().flatten().find(|text| !text.is_empty());
             value.unwrap_or_default()
         };
         Self {
             http: read("HTTP_PROXY"),
             https: read("HTTPS_PROXY"),
-            except: read("NO_PROXY"),
+            no_proxy: read("NO_PROXY"),
         }
     }
 
     /// Returns the settings with their credentials hidden, as `docker info` shows them.
     #[must_use]
     pub fn masked(&self) -> Self {
-        let mask = |text: &str| match split(text) {
+        let mask = |text: &str| match split_proxy_url(text) {
             (scheme, Some(_), host) => format!("{scheme}://xxxxx:xxxxx@{host}"),
             _ => text.to_owned(),
         };
         Self {
             http: mask(&self.http),
             https: mask(&self.https),
-            except: self.except.clone(),
+            no_proxy: self.no_proxy.clone(),
         }
     }
 
-    pub(super) fn choose(&self, target: &Uri) -> Result<Option<Proxy>> {
+    pub(super) fn proxy_for(&self, target: &Uri) -> Result<Option<Proxy>> {
         let (variable, setting) = match url::is_tls(target) {
             true => ("HTTPS_PROXY", &self.https),
             false => ("HTTP_PROXY", &self.http),
         };
-        if setting.is_empty() || self.is_excepted(target) {
+        if setting.is_empty() || self.bypasses_proxy(target) {
             return Ok(None);
         }
-        let (scheme, credentials, host) = split(setting.trim());
+        let (scheme, credentials, host) = split_proxy_url(setting.trim());
         let parsed = format!("{scheme}://{host}").parse().ok();
         let Some(url) = parsed.filter(|_| ["http", "https"].contains(&scheme)) else {
             return Err(Error::invalid(format!(
@@ -93,7 +93,7 @@ impl Proxies {
         Ok(Some(Proxy { url, authorization }))
     }
 
-    fn is_excepted(&self, target: &Uri) -> bool {
+    fn bypasses_proxy(&self, target: &Uri) -> bool {
         let host = url::host(target).to_ascii_lowercase();
         let ip = host.parse::<IpAddr>().ok();
         let port = format!(":{}", url::port(target));
@@ -102,7 +102,7 @@ impl Proxies {
             match (ip, name.trim_start_matches('*')) {
                 _ if entry == "*" => true,
                 (Some(ip), name) => {
-                    contains(entry, ip) || name.trim_matches(['[', ']']).parse() == Ok(ip)
+                    cidr_contains(entry, ip) || name.trim_matches(['[', ']']).parse() == Ok(ip)
                 }
                 (None, "") => false,
                 (None, domain) if domain.starts_with('.') => host.ends_with(domain),
@@ -111,12 +111,12 @@ impl Proxies {
         };
         host == "localhost"
             || ip.is_some_and(|ip| ip.is_loopback())
-            || (self.except.to_ascii_lowercase().split(',')).any(|entry| matches(entry.trim()))
+            || (self.no_proxy.to_ascii_lowercase().split(',')).any(|entry| matches(entry.trim()))
     }
 }
 
 /// Splits `[SCHEME://][USER:PASSWORD@]HOST`.
-fn split(text: &str) -> (&str, Option<&str>, &str) {
+fn split_proxy_url(text: &str) -> (&str, Option<&str>, &str) {
     let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
     match rest.rsplit_once('@') {
         Some((credentials, host)) => (scheme, Some(credentials), host),
@@ -132,10 +132,10 @@ mod tests {
     fn no_proxy_accepts_the_same_forms_as_go() {
         let proxies = Proxies {
             https: "ann:p%40ss@proxy.lan:3128".into(),
-            except: "Example.org, *.lan,nas:5000,10.0.0.0/8,[fd00::1]:443".into(),
+            no_proxy: "Example.org, *.lan,nas:5000,10.0.0.0/8,[fd00::1]:443".into(),
             ..Proxies::default()
         };
-        let choose = |host: &str| proxies.choose(&format!("https://{host}").parse().unwrap());
+        let choose = |host: &str| proxies.proxy_for(&format!("https://{host}").parse().unwrap());
         let direct = "example.org a.example.org a.lan nas:5000 10.1.2.3 [fd00::1] 127.0.0.2";
         for host in direct.split(' ') {
             assert!(choose(host).unwrap().is_none(), "{host}");

@@ -2,9 +2,9 @@
 //! failure, complete and partial layers are kept for a retry. The image is committed atomically at
 //! the end.
 
-use super::{Failure, Login, PATIENCE, SHORT_PATIENCE, Session};
+use super::{Login, REQUEST_TIMEOUT, RESOLVE_TIMEOUT, RegistryFailure, Session};
 use crate::{
-    archive::{self, Contents},
+    archive::{self, ArchiveContents},
     config::ImageConfig,
     digest::Digest,
     error::{Error, Result},
@@ -90,21 +90,21 @@ impl Store {
         platform: Option<&Platform>,
         login: Option<&Login>,
         progress: &mut Progress<'_>,
-    ) -> Result<Pulled, Failure> {
+    ) -> Result<Pulled, RegistryFailure> {
         let name = name.parse::<Reference>()?.tagged();
-        let pulled = self
-            .registries()
-            .first(&name, "pull", login, PATIENCE, |session| {
-                let mut pull = Pull {
-                    store: self,
-                    lease: Lease::new(&self.inner),
-                    session,
-                    name: &name,
-                    progress: &mut *progress,
-                };
-                pull.run(platform)
-            });
-        pulled.map_err(|failure| in_words(&name, failure))
+        let pulled =
+            self.registries()
+                .try_endpoints(&name, "pull", login, REQUEST_TIMEOUT, |session| {
+                    let mut pull = Pull {
+                        store: self,
+                        lease: Lease::new(&self.inner),
+                        session,
+                        name: &name,
+                        progress: &mut *progress,
+                    };
+                    pull.run(platform)
+                });
+        pulled.map_err(|failure| to_docker_error(&name, failure))
     }
 
     /// Queries the registry for the descriptor and platforms of an image that is not stored
@@ -113,32 +113,37 @@ impl Store {
     /// # Errors
     /// Same as [`Store::pull`].
     pub fn ask_registry(&self, name: &str, login: Option<&Login>) -> Result<Distribution> {
-        Ok(self.try_ask_registry(name, login)?)
+        Ok(self.try_query_registry(name, login)?)
     }
 
     /// Like [`Store::ask_registry`], but the error also reports whether the registry responded.
     ///
     /// # Errors
     /// Same as [`Store::pull`].
-    pub fn try_ask_registry(
+    pub fn try_query_registry(
         &self,
         name: &str,
         login: Option<&Login>,
-    ) -> Result<Distribution, Failure> {
+    ) -> Result<Distribution, RegistryFailure> {
         let name = name.parse::<Reference>()?.tagged();
-        let told = self
-            .registries()
-            .first(&name, "pull", login, SHORT_PATIENCE, |mut session| {
+        let result = self.registries().try_endpoints(
+            &name,
+            "pull",
+            login,
+            RESOLVE_TIMEOUT,
+            |mut session| {
                 let (target, text) =
-                    session.manifest(&name.path, &which(&name), &|of| self.document(of))?;
+                    session.get_manifest(&name.path, &tag_or_digest(&name), &|digest| {
+                        self.document(digest)
+                    })?;
                 let platforms = match Document::parse(&text)? {
                     Document::Index(index) => {
                         let images = index.manifests.into_iter().filter(Descriptor::is_image);
-                        images.filter_map(|link| link.platform).collect()
+                        images.filter_map(|desc| desc.platform).collect()
                     }
                     Document::Manifest(manifest) => {
-                        let config = session.blob(&name.path, &manifest.config.digest, 0)?;
-                        vec![ImageConfig::parse(&config.document()?)?.platform()]
+                        let config = session.get_blob(&name.path, &manifest.config.digest, 0)?;
+                        vec![ImageConfig::parse(&config.read_document()?)?.platform()]
                     }
                 };
                 Ok(Distribution {
@@ -146,8 +151,9 @@ impl Store {
                     platforms,
                     is_cached: false,
                 })
-            });
-        told.map_err(|failure| in_words(&name, failure))
+            },
+        );
+        result.map_err(|failure| to_docker_error(&name, failure))
     }
 }
 
@@ -162,14 +168,14 @@ struct Pull<'a, 'b> {
 impl Pull<'_, '_> {
     fn run(&mut self, platform: Option<&Platform>) -> Result<Pulled> {
         let before = self.store.distribution(&self.name.to_string()).ok();
-        let (mut target, text) = self.manifest(&which(self.name))?;
+        let (mut target, text) = self.fetch_manifest(&tag_or_digest(self.name))?;
         let is_new = before.is_none_or(|before| before.descriptor.digest != target.digest);
         let was_brought = self.store.was_brought(&target.digest);
-        let (manifest, is_listed) = self.variant(target.digest, text, platform)?;
-        self.lease.adopt_arrived();
+        let (manifest, is_listed) = self.resolve_manifest(target.digest, text, platform)?;
+        self.lease.adopt_retry_blobs();
         // The config of a cross-built image often names the builder's platform.
-        let config = self.config(&manifest, platform.filter(|_| !is_listed))?;
-        self.layers(&manifest, &config)?;
+        let config = self.fetch_config(&manifest, platform.filter(|_| !is_listed))?;
+        self.fetch_layers(&manifest, &config)?;
         if self.name.digest.is_none() {
             let name = self.name.to_string();
             target.annotations.insert(NAME_ANNOTATION.into(), name);
@@ -178,7 +184,7 @@ impl Pull<'_, '_> {
         // No retry follows, whether this succeeded or failed.
         self.store.inner.commit(|table, _| {
             for layer in &manifest.layers {
-                table.arrived.remove(&layer.digest);
+                table.retry_blobs.remove(&layer.digest);
             }
             if let (Some(record), Some(_)) =
                 (table.records.get_mut(&target.digest), self.name.digest)
@@ -194,14 +200,15 @@ impl Pull<'_, '_> {
         })
     }
 
-    fn manifest(&mut self, which: &str) -> Result<(Descriptor, Vec<u8>)> {
+    fn fetch_manifest(&mut self, reference: &str) -> Result<(Descriptor, Vec<u8>)> {
         let stored = |digest: &Digest| self.store.document(digest);
-        self.session.manifest(&self.name.path, which, &stored)
+        self.session
+            .get_manifest(&self.name.path, reference, &stored)
     }
 
     /// Fetches and stores the documents down to the manifest for `platform`. Also returns whether
     /// an index named its platform.
-    fn variant(
+    fn resolve_manifest(
         &mut self,
         mut digest: Digest,
         mut text: Vec<u8>,
@@ -215,72 +222,80 @@ impl Pull<'_, '_> {
                 Document::Manifest(manifest) => return Ok((manifest, is_listed)),
                 Document::Index(index) => index,
             };
-            let next = choose(&index, &wanted).ok_or_else(|| no_variant(&wanted))?;
+            let next = select_manifest(&index, &wanted).ok_or_else(|| no_match_error(&wanted))?;
             digest = next.digest;
             is_listed |= next.platform.is_some();
-            text = self.manifest(&digest.to_string())?.1;
+            text = self.fetch_manifest(&digest.to_string())?.1;
         }
         Err(Error::invalid(format!(
             "its image index nests deeper than {NESTING_MAX} levels"
         )))
     }
 
-    fn config(&mut self, manifest: &Manifest, platform: Option<&Platform>) -> Result<ImageConfig> {
-        let link = &manifest.config;
-        if link.size > DOCUMENT_BYTES_MAX {
+    fn fetch_config(
+        &mut self,
+        manifest: &Manifest,
+        platform: Option<&Platform>,
+    ) -> Result<ImageConfig> {
+        let desc = &manifest.config;
+        if desc.size > DOCUMENT_BYTES_MAX {
             return Err(Error::invalid(format!(
                 "its config has {} bytes, at most {DOCUMENT_BYTES_MAX} are allowed",
-                link.size
+                desc.size
             )));
         }
         let (session, path) = (&mut self.session, &self.name.path);
-        self.lease.bring(
-            link,
-            &mut |from| Ok(Box::new(session.blob(path, &link.digest, from)?) as Box<dyn Read>),
+        self.lease.download(
+            desc,
+            &mut |offset| {
+                Ok(Box::new(session.get_blob(path, &desc.digest, offset)?) as Box<dyn Read>)
+            },
             &mut |_| Ok(()),
         )?;
-        let config = ImageConfig::parse(&self.store.inner.blobs.document(&link.digest)?)?;
+        let config = ImageConfig::parse(&self.store.inner.blobs.read_document(&desc.digest)?)?;
         match platform {
-            Some(wanted) if wanted.rank(&config.platform()).is_none() => Err(no_variant(wanted)),
+            Some(wanted) if wanted.rank(&config.platform()).is_none() => {
+                Err(no_match_error(wanted))
+            }
             _ => Ok(config),
         }
     }
 
-    fn layers(&mut self, manifest: &Manifest, config: &ImageConfig) -> Result<()> {
+    fn fetch_layers(&mut self, manifest: &Manifest, config: &ImageConfig) -> Result<()> {
         // Pin the existing layers, or GC could evict them to free space for the rest.
-        for link in &manifest.layers {
-            self.lease.pin(link.digest);
+        for desc in &manifest.layers {
+            self.lease.pin(desc.digest);
         }
         let inner = &self.store.inner;
-        let absent = |link: &&Descriptor| inner.blobs.size(&link.digest).is_none();
-        let absent: Vec<&Descriptor> = manifest.layers.iter().filter(absent).collect();
-        let needed = absent
+        let missing = |desc: &&Descriptor| inner.blobs.size(&desc.digest).is_none();
+        let missing: Vec<&Descriptor> = manifest.layers.iter().filter(missing).collect();
+        let needed = missing
             .iter()
-            .fold(0, |sum: u64, link| sum.saturating_add(link.size));
-        let packed = inner.packed(&manifest.layers, &config.rootfs.diff_ids);
-        inner.check_room(needed, packed)?;
-        for link in &manifest.layers {
-            let step = match absent.contains(&link) {
+            .fold(0, |sum: u64, desc| sum.saturating_add(desc.size));
+        let unpack_bytes = inner.estimate_unpack_bytes(&manifest.layers, &config.rootfs.diff_ids);
+        inner.ensure_space(needed, unpack_bytes)?;
+        for desc in &manifest.layers {
+            let step = match missing.contains(&desc) {
                 true => Step::Wait,
                 false => Step::Exists,
             };
-            self.tell(step, link, 0)?;
+            self.report(step, desc, 0)?;
         }
-        for link in absent {
-            self.layer(link)?;
-            self.tell(Step::Moved, link, link.size)?;
+        for desc in missing {
+            self.fetch_layer(desc)?;
+            self.report(Step::Moved, desc, desc.size)?;
         }
         Ok(())
     }
 
     /// Downloads one layer and records its arrival in the table.
-    fn layer(&mut self, link: &Descriptor) -> Result<()> {
-        let (layer, total) = (link.digest, link.size);
+    fn fetch_layer(&mut self, desc: &Descriptor) -> Result<()> {
+        let (layer, total) = (desc.digest, desc.size);
         let (lease, session) = (&mut self.lease, &mut self.session);
         let path = &self.name.path;
-        let is_new = lease.bring(
-            link,
-            &mut |from| Ok(Box::new(session.blob(path, &layer, from)?) as Box<dyn Read>),
+        let is_new = lease.download(
+            desc,
+            &mut |offset| Ok(Box::new(session.get_blob(path, &layer, offset)?) as Box<dyn Read>),
             &mut |current| {
                 (self.progress)(Transfer {
                     step: Step::Move,
@@ -296,16 +311,16 @@ impl Pull<'_, '_> {
         // The table must refer only to data that is synced to disk.
         self.store.inner.sync()?;
         self.store.inner.commit(|table, _| {
-            table.arrived.insert(layer);
+            table.retry_blobs.insert(layer);
         })
     }
 
-    fn tell(&mut self, step: Step, link: &Descriptor, current: u64) -> Result<()> {
+    fn report(&mut self, step: Step, desc: &Descriptor, current: u64) -> Result<()> {
         (self.progress)(Transfer {
             step,
-            layer: link.digest,
+            layer: desc.digest,
             current,
-            total: link.size,
+            total: desc.size,
         })
     }
 
@@ -323,46 +338,46 @@ impl Pull<'_, '_> {
         };
         let text = serde_json::to_vec(&index).map_err(|e| Error::internal(e.to_string()))?;
         let index = self.lease.write(&mut text.as_slice(), None)?;
-        let mut contents = Contents::default();
+        let mut contents = ArchiveContents::default();
         contents.put("index.json", index);
-        let packed = config.rootfs.diff_ids.iter().zip(&manifest.layers);
-        let packed: BTreeMap<&Digest, &Descriptor> = packed.collect();
+        let by_diff_id = config.rootfs.diff_ids.iter().zip(&manifest.layers);
+        let by_diff_id: BTreeMap<&Digest, &Descriptor> = by_diff_id.collect();
         let progress = &mut *self.progress;
-        let unpacked = &mut |at: crate::LoadProgress| {
-            if let Some(link) = packed.get(&at.layer) {
+        let on_unpack = &mut |update: crate::LoadProgress| {
+            if let Some(desc) = by_diff_id.get(&update.layer) {
                 // Finish the image even if the client has disconnected by now.
                 let _ = progress(Transfer {
                     step: Step::Unpack,
-                    layer: link.digest,
-                    current: at.current,
-                    total: at.total,
+                    layer: desc.digest,
+                    current: update.current,
+                    total: update.total,
                 });
             }
         };
-        archive::finish(&self.store.inner, &mut self.lease, &contents, unpacked)?;
-        for link in &manifest.layers {
-            let _ = self.tell(Step::Done, link, link.size);
+        archive::commit_images(&self.store.inner, &mut self.lease, &contents, on_unpack)?;
+        for desc in &manifest.layers {
+            let _ = self.report(Step::Done, desc, desc.size);
         }
         Ok(())
     }
 }
 
 /// Returns the best entry for `wanted`, or else the first entry without a platform.
-fn choose<'a>(index: &'a Index, wanted: &Platform) -> Option<&'a Descriptor> {
-    let images = || index.manifests.iter().filter(|link| link.is_image());
-    let ranked = images().filter_map(|link| Some((wanted.rank(link.platform.as_ref()?)?, link)));
-    let best = ranked.min_by_key(|(rank, _)| *rank).map(|(_, link)| link);
-    best.or_else(|| images().find(|link| link.platform.is_none()))
+fn select_manifest<'a>(index: &'a Index, wanted: &Platform) -> Option<&'a Descriptor> {
+    let images = || index.manifests.iter().filter(|desc| desc.is_image());
+    let ranked = images().filter_map(|desc| Some((wanted.rank(desc.platform.as_ref()?)?, desc)));
+    let best = ranked.min_by_key(|(rank, _)| *rank).map(|(_, desc)| desc);
+    best.or_else(|| images().find(|desc| desc.platform.is_none()))
 }
 
-fn no_variant(wanted: &Platform) -> Error {
+fn no_match_error(wanted: &Platform) -> Error {
     Error::not_found(format!(
         "no matching manifest for {wanted} in the manifest list entries"
     ))
 }
 
 /// Returns the digest or tag to request from the registry.
-pub(super) fn which(name: &Reference) -> String {
+pub(super) fn tag_or_digest(name: &Reference) -> String {
     match (&name.digest, &name.tag) {
         (Some(digest), _) => digest.to_string(),
         (None, tag) => tag.clone().unwrap_or_default(),
@@ -370,7 +385,7 @@ pub(super) fn which(name: &Reference) -> String {
 }
 
 /// Rewords a registry error to match Docker's pull error messages.
-fn in_words(name: &Reference, failure: Failure) -> Failure {
+fn to_docker_error(name: &Reference, failure: RegistryFailure) -> RegistryFailure {
     let (repository, message) = (name.familiar_repository(), &failure.error.message);
     let message = match message.split(':').next() {
         Some("denied") => format!(

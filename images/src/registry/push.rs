@@ -1,15 +1,15 @@
 //! Pushes an image to a registry: first the layers that it lacks, then the manifests and indexes,
 //! with the tagged one last.
 
-use super::{Login, PATIENCE, Progress, Session, Step, Transfer, http::Upload, session};
+use super::{Login, Progress, REQUEST_TIMEOUT, Session, Step, Transfer, http::UploadBody, session};
 use crate::{
-    archive::parts,
+    archive::variant_blobs,
     digest::Digest,
     error::{Error, Kind, Result},
     manifest::{Descriptor, Document, Manifest},
     platform::Platform,
     reference::Reference,
-    store::{Image, Lease, Record, Store, Variant, lock, now},
+    store::{Image, ImageRecord, Lease, Store, Variant, lock, now},
 };
 use std::collections::BTreeSet;
 
@@ -53,11 +53,11 @@ impl Store {
         })?;
         // The lease protects the blobs from GC, however slow the registry is.
         let mut lease = Lease::new(&self.inner);
-        let mut documents = documents(self, &image, platform.is_some(), &mut lease)?;
+        let mut documents = collect_documents(self, &image, platform.is_some(), &mut lease)?;
         let registries = self.registries();
         let endpoint = registries.endpoint(&name.domain);
         let scope = format!("repository:{}:pull,push", name.path);
-        let client = registries.client(&endpoint, PATIENCE);
+        let client = registries.client(&endpoint, REQUEST_TIMEOUT);
         let session = Session::open(client, registries.cache.clone(), &endpoint, &scope, login)?;
         let mut push = Push {
             store: self,
@@ -65,21 +65,26 @@ impl Store {
             path: &name.path,
             progress,
         };
-        if !push.has_all(&documents)? {
-            documents = vec![read(self, image.kept)?];
+        if !push.has_all_layers(&documents)? {
+            documents = vec![read_document(self, image.stored_manifest)?];
         }
-        push.blobs(&documents)?;
-        let pushed = push.documents(&documents, tag)?;
+        push.push_blobs(&documents)?;
+        let pushed = push.push_documents(&documents, tag)?;
         if pushed.digest != image.target.digest {
-            self.note_pushed(&name, &image, &documents)?;
+            self.retag_pushed(&name, &image, &documents)?;
         }
         Ok(pushed)
     }
 
     /// Points the local tag at the single manifest that was pushed, as in the registry. Otherwise a
     /// digest pinned from the local tag would not exist in the registry.
-    fn note_pushed(&self, name: &Reference, image: &Image, documents: &[Text]) -> Result<()> {
-        let Some(Text {
+    fn retag_pushed(
+        &self,
+        name: &Reference,
+        image: &Image,
+        documents: &[RawDocument],
+    ) -> Result<()> {
+        let Some(RawDocument {
             digest,
             bytes,
             document: Document::Manifest(manifest),
@@ -87,15 +92,15 @@ impl Store {
         else {
             return Ok(());
         };
-        let kind = session::document_type(&manifest.media_type, false);
-        let mut blobs = parts(&self.inner, image)?;
+        let media_type = session::document_type(&manifest.media_type, false);
+        let mut blobs = variant_blobs(&self.inner, image)?;
         blobs.insert(*digest);
-        let record = Record {
-            target: Descriptor::new(kind, *digest, bytes.len() as u64),
+        let record = ImageRecord {
+            target: Descriptor::new(media_type, *digest, bytes.len() as u64),
             variants: vec![Variant {
                 id: image.id,
-                manifest: image.kept,
-                told: (image.kept != *digest).then_some(*digest),
+                manifest: image.stored_manifest,
+                published_manifest: (image.stored_manifest != *digest).then_some(*digest),
                 platform: image.platform.clone(),
                 chain: image.chain.clone(),
             }],
@@ -103,7 +108,7 @@ impl Store {
             loaded_at: now(),
             is_removed: false,
             repositories: BTreeSet::new(),
-            came_by_itself: false,
+            auto_fetched: false,
         };
         self.inner.commit(|table, _| {
             table.records.entry(*digest).or_insert(record);
@@ -113,14 +118,19 @@ impl Store {
 }
 
 /// A manifest or index, raw and parsed.
-struct Text {
+struct RawDocument {
     digest: Digest,
     bytes: Vec<u8>,
     document: Document,
 }
 
 /// Returns the manifests and indexes to push, each after those that it references.
-fn documents(store: &Store, image: &Image, is_alone: bool, lease: &mut Lease) -> Result<Vec<Text>> {
+fn collect_documents(
+    store: &Store,
+    image: &Image,
+    single_platform: bool,
+    lease: &mut Lease,
+) -> Result<Vec<RawDocument>> {
     let blobs = match lock(&store.inner.state)
         .table
         .records
@@ -130,39 +140,39 @@ fn documents(store: &Store, image: &Image, is_alone: bool, lease: &mut Lease) ->
         None => BTreeSet::new(),
     };
     blobs.iter().for_each(|blob| lease.pin(*blob));
-    if is_alone {
-        return Ok(vec![read(store, image.manifest)?]);
+    if single_platform {
+        return Ok(vec![read_document(store, image.manifest)?]);
     }
     let mut found = Vec::new();
-    let mut ahead = vec![image.target.digest];
-    while let Some(digest) = ahead.pop() {
-        let text = read(store, digest)?;
-        if let Document::Index(index) = &text.document {
-            let children = index.manifests.iter().map(|link| link.digest);
-            ahead.extend(children);
-            if !ahead.iter().all(|child| blobs.contains(child)) {
+    let mut pending = vec![image.target.digest];
+    while let Some(digest) = pending.pop() {
+        let doc = read_document(store, digest)?;
+        if let Document::Index(index) = &doc.document {
+            let children = index.manifests.iter().map(|desc| desc.digest);
+            pending.extend(children);
+            if !pending.iter().all(|child| blobs.contains(child)) {
                 // A registry rejects an index whose manifests it lacks.
-                return Ok(vec![read(store, image.manifest)?]);
+                return Ok(vec![read_document(store, image.manifest)?]);
             }
         }
-        found.push(text);
+        found.push(doc);
     }
     found.reverse();
     Ok(found)
 }
 
-fn read(store: &Store, digest: Digest) -> Result<Text> {
-    let bytes = store.inner.blobs.document(&digest)?;
+fn read_document(store: &Store, digest: Digest) -> Result<RawDocument> {
+    let bytes = store.inner.blobs.read_document(&digest)?;
     let document = Document::parse(&bytes)?;
-    Ok(Text {
+    Ok(RawDocument {
         digest,
         bytes,
         document,
     })
 }
 
-fn manifests(documents: &[Text]) -> impl Iterator<Item = &Manifest> {
-    documents.iter().filter_map(|text| match &text.document {
+fn manifests(documents: &[RawDocument]) -> impl Iterator<Item = &Manifest> {
+    documents.iter().filter_map(|doc| match &doc.document {
         Document::Manifest(manifest) => Some(manifest),
         Document::Index(_) => None,
     })
@@ -177,84 +187,86 @@ struct Push<'a, 'b> {
 
 impl Push<'_, '_> {
     /// Returns true if every layer is either stored locally or already in the registry.
-    fn has_all(&mut self, documents: &[Text]) -> Result<bool> {
+    fn has_all_layers(&mut self, documents: &[RawDocument]) -> Result<bool> {
         for layer in manifests(documents).flat_map(|manifest| &manifest.layers) {
-            let is_here = self.store.inner.blobs.size(&layer.digest).is_some();
-            if !is_here && !self.session.has_blob(self.path, &layer.digest)? {
+            let is_local = self.store.inner.blobs.size(&layer.digest).is_some();
+            if !is_local && !self.session.has_blob(self.path, &layer.digest)? {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    fn blobs(&mut self, documents: &[Text]) -> Result<()> {
+    fn push_blobs(&mut self, documents: &[RawDocument]) -> Result<()> {
         let manifests: Vec<_> = manifests(documents).collect();
         let layers = manifests.iter().flat_map(|manifest| &manifest.layers);
         for layer in layers.clone() {
-            self.tell(Step::Wait, layer, 0)?;
+            self.report(Step::Wait, layer, 0)?;
         }
         for layer in layers {
-            let step = match self.blob(layer, true)? {
+            let step = match self.push_blob(layer, true)? {
                 true => Step::Moved,
                 false => Step::Exists,
             };
-            self.tell(step, layer, layer.size)?;
+            self.report(step, layer, layer.size)?;
         }
         for manifest in manifests {
-            self.blob(&manifest.config, false)?;
+            self.push_blob(&manifest.config, false)?;
         }
         Ok(())
     }
 
     /// Uploads a blob unless the registry has it. Returns true if it was uploaded.
-    fn blob(&mut self, link: &Descriptor, is_shown: bool) -> Result<bool> {
-        if self.session.has_blob(self.path, &link.digest)? {
+    fn push_blob(&mut self, desc: &Descriptor, report_progress: bool) -> Result<bool> {
+        if self.session.has_blob(self.path, &desc.digest)? {
             return Ok(false);
         }
-        let file = self.store.inner.blobs.reader(&link.digest)?;
-        let body = Upload::new(Box::new(file), link.size);
-        let sent = &mut |current| match is_shown {
+        let file = self.store.inner.blobs.reader(&desc.digest)?;
+        let body = UploadBody::new(Box::new(file), desc.size);
+        let on_progress = &mut |current| match report_progress {
             true => (self.progress)(Transfer {
                 step: Step::Move,
-                layer: link.digest,
+                layer: desc.digest,
                 current,
-                total: link.size,
+                total: desc.size,
             }),
             false => Ok(()),
         };
-        self.session.put_blob(self.path, &link.digest, body, sent)?;
+        self.session
+            .put_blob(self.path, &desc.digest, body, on_progress)?;
         Ok(true)
     }
 
-    fn documents(&mut self, documents: &[Text], tag: String) -> Result<Pushed> {
+    fn push_documents(&mut self, documents: &[RawDocument], tag: String) -> Result<Pushed> {
         let mut pushed = Pushed {
             tag,
             digest: Digest::of(b""),
             size: 0,
         };
-        for (number, text) in documents.iter().enumerate() {
-            let is_last = number + 1 == documents.len();
-            let which = match is_last {
+        for (position, doc) in documents.iter().enumerate() {
+            let is_last = position + 1 == documents.len();
+            let reference = match is_last {
                 true => pushed.tag.clone(),
-                false => text.digest.to_string(),
+                false => doc.digest.to_string(),
             };
-            let kind = match &text.document {
+            let media_type = match &doc.document {
                 Document::Index(index) => session::document_type(&index.media_type, true),
-                Document::Manifest(of) => session::document_type(&of.media_type, false),
+                Document::Manifest(manifest) => session::document_type(&manifest.media_type, false),
             };
-            let bytes = text.bytes.clone();
-            self.session.put_manifest(self.path, &which, bytes, kind)?;
-            (pushed.digest, pushed.size) = (text.digest, text.bytes.len() as u64);
+            let bytes = doc.bytes.clone();
+            self.session
+                .put_manifest(self.path, &reference, bytes, media_type)?;
+            (pushed.digest, pushed.size) = (doc.digest, doc.bytes.len() as u64);
         }
         Ok(pushed)
     }
 
-    fn tell(&mut self, step: Step, link: &Descriptor, current: u64) -> Result<()> {
+    fn report(&mut self, step: Step, desc: &Descriptor, current: u64) -> Result<()> {
         (self.progress)(Transfer {
             step,
-            layer: link.digest,
+            layer: desc.digest,
             current,
-            total: link.size,
+            total: desc.size,
         })
     }
 }

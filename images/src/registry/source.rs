@@ -1,7 +1,7 @@
 //! Registries as an image source for bundles. Only manifests and indexes are cached; other blobs
 //! are streamed.
 
-use super::{Login, PATIENCE, Registries, Session, pull::which};
+use super::{Login, REQUEST_TIMEOUT, Registries, Session, pull::tag_or_digest};
 use crate::{
     bundle::Source,
     digest::Digest,
@@ -20,22 +20,22 @@ pub struct Remote<'a> {
     registries: Registries,
     /// Returns the credentials for a registry domain.
     login: &'a dyn Fn(&str) -> Option<Login>,
-    known: RefCell<Known>,
+    state: RefCell<RemoteState>,
 }
 
 /// The state collected by earlier requests.
 #[derive(Default)]
-struct Known {
+struct RemoteState {
     /// Open sessions, each with its repository path.
     sessions: Vec<(Session, String)>,
-    places: BTreeMap<Digest, Place>,
+    locations: BTreeMap<Digest, BlobLocation>,
 }
 
 /// Where to get a blob.
 #[derive(Clone)]
-enum Place {
+enum BlobLocation {
     /// A document that has already been fetched.
-    Here(Vec<u8>),
+    Cached(Vec<u8>),
     /// A manifest or index, available from the session with this index.
     Document(usize),
     Blob(usize),
@@ -46,29 +46,34 @@ impl<'a> Remote<'a> {
         Self {
             registries,
             login,
-            known: RefCell::default(),
+            state: RefCell::default(),
         }
     }
 }
 
-impl Known {
+impl RemoteState {
     /// Caches a document and records which session serves the blobs that it references.
-    fn note(&mut self, number: usize, digest: Digest, text: Vec<u8>) -> Result<()> {
-        let (links, is_index) = match Document::parse(&text)? {
+    fn record_document(
+        &mut self,
+        session_index: usize,
+        digest: Digest,
+        text: Vec<u8>,
+    ) -> Result<()> {
+        let (descs, is_index) = match Document::parse(&text)? {
             Document::Index(index) => (index.manifests, true),
             Document::Manifest(manifest) => {
-                let links = manifest.layers.into_iter().chain([manifest.config]);
-                (links.collect(), false)
+                let descs = manifest.layers.into_iter().chain([manifest.config]);
+                (descs.collect(), false)
             }
         };
-        for link in links {
-            let place = match is_index {
-                true => Place::Document(number),
-                false => Place::Blob(number),
+        for desc in descs {
+            let location = match is_index {
+                true => BlobLocation::Document(session_index),
+                false => BlobLocation::Blob(session_index),
             };
-            self.places.entry(link.digest).or_insert(place);
+            self.locations.entry(desc.digest).or_insert(location);
         }
-        self.places.insert(digest, Place::Here(text));
+        self.locations.insert(digest, BlobLocation::Cached(text));
         Ok(())
     }
 }
@@ -76,45 +81,51 @@ impl Known {
 impl Source for Remote<'_> {
     fn find(&self, name: &Reference) -> Result<Option<Descriptor>> {
         let login = (self.login)(&name.domain);
-        let asked = self
-            .registries
-            .first(name, "pull", login.as_ref(), PATIENCE, |mut session| {
-                let (target, text) = session.manifest(&name.path, &which(name), &|_| None)?;
+        let result = self.registries.try_endpoints(
+            name,
+            "pull",
+            login.as_ref(),
+            REQUEST_TIMEOUT,
+            |mut session| {
+                let (target, text) =
+                    session.get_manifest(&name.path, &tag_or_digest(name), &|_| None)?;
                 Ok((session, target, text))
-            });
-        let (session, target, text) = match asked.map_err(crate::Error::from) {
+            },
+        );
+        let (session, target, text) = match result.map_err(crate::Error::from) {
             Err(error) if error.kind == Kind::NotFound => return Ok(None),
-            asked => asked?,
+            result => result?,
         };
-        let mut known = self.known.borrow_mut();
-        let number = known.sessions.len();
-        known.sessions.push((session, name.path.clone()));
-        known.note(number, target.digest, text)?;
+        let mut state = self.state.borrow_mut();
+        let session_index = state.sessions.len();
+        state.sessions.push((session, name.path.clone()));
+        state.record_document(session_index, target.digest, text)?;
         Ok(Some(target))
     }
 
     fn open(&self, blob: &Digest) -> Result<Option<Box<dyn Read + '_>>> {
-        let mut known = self.known.borrow_mut();
-        let Some(place) = known.places.get(blob).cloned() else {
+        let mut state = self.state.borrow_mut();
+        let Some(location) = state.locations.get(blob).cloned() else {
             return Ok(None);
         };
-        let (Place::Document(number) | Place::Blob(number)) = place else {
-            return Ok(match place {
-                Place::Here(text) => Some(Box::new(io::Cursor::new(text))),
+        let (BlobLocation::Document(session_index) | BlobLocation::Blob(session_index)) = location
+        else {
+            return Ok(match location {
+                BlobLocation::Cached(text) => Some(Box::new(io::Cursor::new(text))),
                 _ => None,
             });
         };
-        let Some((session, path)) = known.sessions.get_mut(number) else {
+        let Some((session, path)) = state.sessions.get_mut(session_index) else {
             return Ok(None);
         };
-        if matches!(place, Place::Blob(_)) {
-            return Ok(Some(Box::new(session.blob(path, blob, 0)?)));
+        if matches!(location, BlobLocation::Blob(_)) {
+            return Ok(Some(Box::new(session.get_blob(path, blob, 0)?)));
         }
-        let text = match session.manifest(path, &blob.to_string(), &|_| None) {
+        let text = match session.get_manifest(path, &blob.to_string(), &|_| None) {
             Err(error) if error.kind == Kind::NotFound => return Ok(None),
-            asked => asked?.1,
+            result => result?.1,
         };
-        known.note(number, *blob, text.clone())?;
+        state.record_document(session_index, *blob, text.clone())?;
         Ok(Some(Box::new(io::Cursor::new(text))))
     }
 

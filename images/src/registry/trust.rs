@@ -22,7 +22,7 @@ use std::{
 };
 
 /// Paths of the system CA bundle on common distributions.
-const BUNDLES: [&str; 4] = [
+const CA_BUNDLE_PATHS: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
@@ -30,27 +30,27 @@ const BUNDLES: [&str; 4] = [
 ];
 
 /// Builds and caches the TLS client configuration for each server.
-pub(super) struct Trust {
+pub(super) struct TlsConfigs {
     /// Has one subdirectory per registry, like `/etc/docker/certs.d`.
-    folder: PathBuf,
+    certs_dir: PathBuf,
     /// Skips certificate verification, because the registry is configured as insecure.
-    anybody: bool,
+    skip_verify: bool,
     /// Cached by `HOST[:PORT]`, because loading certificates is slow.
     configs: RefCell<BTreeMap<String, Arc<ClientConfig>>>,
 }
 
-impl Trust {
-    pub(super) fn new(folder: PathBuf, anybody: bool) -> Self {
+impl TlsConfigs {
+    pub(super) fn new(certs_dir: PathBuf, skip_verify: bool) -> Self {
         let configs = RefCell::default();
         Self {
-            folder,
-            anybody,
+            certs_dir,
+            skip_verify,
             configs,
         }
     }
 
     /// Uses the caller's configuration for the one server of `url`.
-    pub(super) fn fixed(url: &Uri, config: Arc<ClientConfig>) -> Self {
+    pub(super) fn with_config(url: &Uri, config: Arc<ClientConfig>) -> Self {
         let mut trust = Self::new(PathBuf::new(), false);
         let authority = url::authority(url).to_owned();
         trust.configs.get_mut().insert(authority, config);
@@ -59,40 +59,40 @@ impl Trust {
 
     /// Returns the TLS configuration for `HOST[:PORT]`.
     pub(super) fn config(&self, authority: &str) -> Result<Arc<ClientConfig>> {
-        if let Some(known) = self.configs.borrow().get(authority) {
-            return Ok(Arc::clone(known));
+        if let Some(cached) = self.configs.borrow().get(authority) {
+            return Ok(Arc::clone(cached));
         }
-        let config = Arc::new(self.make(authority)?);
+        let config = Arc::new(self.build_config(authority)?);
         let mut configs = self.configs.borrow_mut();
         configs.insert(authority.to_owned(), Arc::clone(&config));
         Ok(config)
     }
 
-    fn make(&self, authority: &str) -> Result<ClientConfig> {
+    fn build_config(&self, authority: &str) -> Result<ClientConfig> {
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
         let builder = builder
             .with_safe_default_protocol_versions()
             .map_err(|e| Error::internal(format!("tls: {e}")))?;
-        let mut roots = Roots {
+        let mut roots = TrustedRoots {
             store: RootCertStore::empty(),
             digests: BTreeSet::new(),
         };
-        if !self.anybody {
-            for path in host_authorities()
+        if !self.skip_verify {
+            for path in system_ca_bundle()
                 .into_iter()
-                .chain(self.files(authority, "crt"))
+                .chain(self.cert_files(authority, "crt"))
             {
-                roots.add(&path)?;
+                roots.add_file(&path)?;
             }
         }
         let verifier = Verifier {
             provider: ring::default_provider(),
-            roots: (!self.anybody).then_some(roots),
+            roots: (!self.skip_verify).then_some(roots),
         };
         let builder = builder
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
-        let Some(certificate) = self.files(authority, "cert").into_iter().next() else {
+        let Some(certificate) = self.cert_files(authority, "cert").into_iter().next() else {
             return Ok(builder.with_no_client_auth());
         };
         let key = certificate.with_extension("key");
@@ -103,16 +103,20 @@ impl Trust {
                 &format!("missing key for client certificate {name}: {e}"),
             )
         })?;
-        let config = builder.with_client_auth_cert(certificates(&certificate)?, secret);
+        let config = builder.with_client_auth_cert(load_certificates(&certificate)?, secret);
         config.map_err(|e| invalid(&certificate, &e))
     }
 
     /// Lists the files with an extension in the registry's directory, sorted.
-    fn files(&self, authority: &str, extension: &str) -> Vec<PathBuf> {
+    fn cert_files(&self, authority: &str, extension: &str) -> Vec<PathBuf> {
         // A URL authority contains no slash.
-        let entries = fs::read_dir(self.folder.join(authority));
-        let paths = entries.into_iter().flatten().flatten().map(|of| of.path());
-        let has_extension = |path: &PathBuf| path.extension().is_some_and(|end| end == extension);
+        let entries = fs::read_dir(self.certs_dir.join(authority));
+        let paths = entries
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
+        let has_extension = |path: &PathBuf| path.extension().is_some_and(|ext| ext == extension);
         let mut files: Vec<PathBuf> = paths.filter(has_extension).collect();
         files.sort();
         files
@@ -120,28 +124,28 @@ impl Trust {
 }
 
 /// Returns the path of the host's CA bundle, if it has one.
-pub fn host_authorities() -> Option<PathBuf> {
-    let said = env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty());
-    let known = || {
-        let mut known = BUNDLES.iter().map(PathBuf::from);
-        known.find(|path| path.exists())
+pub fn system_ca_bundle() -> Option<PathBuf> {
+    let from_env = env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty());
+    let defaults = || {
+        let mut defaults = CA_BUNDLE_PATHS.iter().map(PathBuf::from);
+        defaults.find(|path| path.exists())
     };
-    said.map(PathBuf::from).or_else(known)
+    from_env.map(PathBuf::from).or_else(defaults)
 }
 
 /// Returns an insecure verifier that accepts any server certificate.
-pub fn anybody() -> Arc<dyn ServerCertVerifier> {
+pub fn insecure_verifier() -> Arc<dyn ServerCertVerifier> {
     Arc::new(Verifier {
         provider: ring::default_provider(),
         roots: None,
     })
 }
 
-fn invalid(path: &Path, why: &dyn std::fmt::Display) -> Error {
-    Error::invalid(format!("{}: {why}", path.display()))
+fn invalid(path: &Path, reason: &dyn std::fmt::Display) -> Error {
+    Error::invalid(format!("{}: {reason}", path.display()))
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
     let text = fs::read(path).map_err(|e| invalid(path, &e))?;
     let all: Result<_, _> = CertificateDer::pem_slice_iter(&text).collect();
     all.map_err(|e| invalid(path, &e))
@@ -149,15 +153,15 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
 
 /// The trusted certificates.
 #[derive(Debug)]
-struct Roots {
+struct TrustedRoots {
     store: RootCertStore,
     /// The certificates' digests, to recognise a server that presents one of them as its own.
     digests: BTreeSet<Digest>,
 }
 
-impl Roots {
-    fn add(&mut self, path: &Path) -> Result<()> {
-        for certificate in certificates(path)? {
+impl TrustedRoots {
+    fn add_file(&mut self, path: &Path) -> Result<()> {
+        for certificate in load_certificates(path)? {
             self.digests.insert(Digest::of(&certificate));
             // One that rustls cannot parse must not disable the others.
             let _ = self.store.add(certificate);
@@ -182,9 +186,9 @@ fn is_chain_error(error: &rustls::Error) -> bool {
 }
 
 /// Converts a TLS failure to an error, with Docker's message where one is known.
-pub(super) fn refused(e: &io::Error) -> Error {
+pub(super) fn tls_error(e: &io::Error) -> Error {
     let inner = e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
-    let why = match inner {
+    let reason = match inner {
         Some(error) if is_chain_error(error) => {
             "failed to verify certificate: x509: certificate signed by unknown authority: \
              copy its CA certificate to /etc/docker/certs.d/HOST[:PORT]/ca.crt"
@@ -202,7 +206,7 @@ pub(super) fn refused(e: &io::Error) -> Error {
         Some(other) => other.to_string(),
         None => e.to_string(),
     };
-    Error::internal(format!("tls: {why}"))
+    Error::internal(format!("tls: {reason}"))
 }
 
 /// Verifies a server as Go does: by its chain, or because its own certificate is
@@ -212,7 +216,7 @@ pub(super) fn refused(e: &io::Error) -> Error {
 struct Verifier {
     provider: CryptoProvider,
     /// `None` accepts any certificate.
-    roots: Option<Roots>,
+    roots: Option<TrustedRoots>,
 }
 
 impl ServerCertVerifier for Verifier {
@@ -250,8 +254,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let known = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signed, known)
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls12_signature(message, certificate, signed, algorithms)
     }
 
     fn verify_tls13_signature(
@@ -260,8 +264,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let known = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signed, known)
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls13_signature(message, certificate, signed, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

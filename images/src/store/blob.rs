@@ -1,10 +1,10 @@
 //! An open blob. It is backed either by its own file, or by an unpacked layer directory plus its
-//! tar-split metadata (`Husk`). Readers see no difference.
+//! tar-split metadata (`TarSplit`). Readers see no difference.
 
 use crate::{
     digest::{Digest, Hasher},
-    store::blobs::{Blobs, damaged},
-    unpack::tar_split::Husk,
+    store::blobs::{BlobStore, corruption_message},
+    unpack::tar_split::TarSplit,
 };
 use std::{
     fs::{self, File},
@@ -15,20 +15,20 @@ use std::{
 
 /// A blob reader that supports sequential and positional reads.
 pub struct Blob {
-    bytes: Bytes,
+    backing: Backing,
     size: u64,
     /// Byte offset of the next sequential read.
-    at: u64,
+    offset: u64,
 }
 
-enum Bytes {
-    Packed(File),
-    Remade(Box<Remade>),
+enum Backing {
+    File(File),
+    Reassembled(Box<ReassembledBlob>),
 }
 
-struct Remade {
+struct ReassembledBlob {
     digest: Digest,
-    husk: Husk,
+    tar_split: TarSplit,
     /// Path of the tar-split metadata file.
     path: PathBuf,
     /// Hashes the bytes read sequentially so far.
@@ -36,28 +36,28 @@ struct Remade {
 }
 
 impl Blob {
-    pub(crate) fn packed(file: File) -> io::Result<Self> {
+    pub(crate) fn from_file(file: File) -> io::Result<Self> {
         let size = file.metadata()?.len();
         Ok(Self {
-            bytes: Bytes::Packed(file),
+            backing: Backing::File(file),
             size,
-            at: 0,
+            offset: 0,
         })
     }
 
     /// Opens a blob that is rebuilt from an unpacked layer. `path` is the tar-split metadata file.
-    pub(super) fn remade(digest: Digest, husk: Husk, path: PathBuf) -> Self {
-        let size = husk.size();
-        let remade = Remade {
+    pub(super) fn from_tar_split(digest: Digest, tar_split: TarSplit, path: PathBuf) -> Self {
+        let size = tar_split.size();
+        let reassembled = ReassembledBlob {
             digest,
-            husk,
+            tar_split,
             path,
             hasher: Hasher::new(),
         };
         Self {
-            bytes: Bytes::Remade(Box::new(remade)),
+            backing: Backing::Reassembled(Box::new(reassembled)),
             size,
-            at: 0,
+            offset: 0,
         }
     }
 
@@ -68,30 +68,33 @@ impl Blob {
 
     /// Resets the read position to the start.
     pub(super) fn rewound(mut self) -> Self {
-        self.at = 0;
-        if let Bytes::Remade(remade) = &mut self.bytes {
-            remade.hasher = Hasher::new();
+        self.offset = 0;
+        if let Backing::Reassembled(reassembled) = &mut self.backing {
+            reassembled.hasher = Hasher::new();
         }
         self
     }
 
-    /// Reads at byte offset `at`. The data is not verified against the digest.
-    pub(crate) fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<usize> {
-        match &self.bytes {
-            Bytes::Packed(file) => file.read_at(buf, at),
-            Bytes::Remade(of) => of.husk.read_at(buf, at).map_err(|e| match e.kind() {
-                ErrorKind::InvalidData | ErrorKind::UnexpectedEof => of.forget(),
-                _ => e,
-            }),
+    /// Reads at byte offset `offset`. The data is not verified against the digest.
+    pub(crate) fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        match &self.backing {
+            Backing::File(file) => file.read_at(buf, offset),
+            Backing::Reassembled(reassembled) => reassembled
+                .tar_split
+                .read_at(buf, offset)
+                .map_err(|e| match e.kind() {
+                    ErrorKind::InvalidData | ErrorKind::UnexpectedEof => reassembled.invalidate(),
+                    _ => e,
+                }),
         }
     }
 
-    /// Fills `buf` from byte offset `at`.
-    pub(crate) fn read_exact_at(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
+    /// Fills `buf` from byte offset `offset`.
+    pub(crate) fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         let mut count = 0;
         while count < buf.len() {
             let rest = buf.get_mut(count..).unwrap_or_default();
-            match self.read_at(rest, at + count as u64)? {
+            match self.read_at(rest, offset + count as u64)? {
                 0 => return Err(ErrorKind::UnexpectedEof.into()),
                 read => count += read,
             }
@@ -104,28 +107,33 @@ impl Read for Blob {
     /// Reads sequentially. If the unpacked files have changed, the last read fails, so that corrupt
     /// data is never accepted as the blob.
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let count = self.read_at(buf, self.at)?;
-        self.at += count as u64;
-        if let Bytes::Remade(of) = &mut self.bytes {
-            of.hasher.update(buf.get(..count).unwrap_or_default());
-            if count > 0 && self.at == self.size && of.hasher.clone().finish() != of.digest {
-                return Err(of.forget());
+        let count = self.read_at(buf, self.offset)?;
+        self.offset += count as u64;
+        if let Backing::Reassembled(reassembled) = &mut self.backing {
+            reassembled
+                .hasher
+                .update(buf.get(..count).unwrap_or_default());
+            if count > 0
+                && self.offset == self.size
+                && reassembled.hasher.clone().finish() != reassembled.digest
+            {
+                return Err(reassembled.invalidate());
             }
         }
         Ok(count)
     }
 }
 
-impl Remade {
+impl ReassembledBlob {
     /// Handles a modified layer directory by deleting its tar-split metadata, so that the blob
     /// counts as missing and is fetched again. Deletes nothing if the image was removed during the
     /// read: the file at that path may then belong to a reloaded image and be its only copy.
-    fn forget(&self) -> io::Error {
-        if !self.husk.is_at(&self.path) {
-            let name = Blobs::name(&self.digest);
-            return io::Error::other(format!("{name}: it went while it was read"));
+    fn invalidate(&self) -> io::Error {
+        if !self.tar_split.is_same_file(&self.path) {
+            let name = BlobStore::layout_path(&self.digest);
+            return io::Error::other(format!("{name}: removed while it was being read"));
         }
-        let message = damaged(&self.digest);
+        let message = corruption_message(&self.digest);
         log::error!("{message}");
         let _ = fs::remove_file(&self.path);
         io::Error::other(message)

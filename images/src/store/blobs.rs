@@ -7,11 +7,11 @@ use crate::{
     compression::Compression,
     digest::{Digest, Hasher, HashingReader},
     error::{Error, Result},
-    limits::COPY_BYTES,
+    limits::COPY_BUFFER_BYTES,
     manifest::DOCUMENT_BYTES_MAX,
     store::{
         blob::Blob,
-        tar_split::{Husks, TAR_BYTES_MIN},
+        tar_split::{TAR_BYTES_MIN, TarSplitStore},
     },
     unpack::tar_split,
 };
@@ -24,66 +24,70 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-pub(crate) struct Blobs {
-    folder: PathBuf,
-    drafts: PathBuf,
+pub(crate) struct BlobStore {
+    dir: PathBuf,
+    ingest_dir: PathBuf,
     /// Directory of partly downloaded blobs, kept for a retry.
-    partial: PathBuf,
-    pub(crate) husks: Husks,
+    partial_dir: PathBuf,
+    pub(crate) tar_splits: TarSplitStore,
     serial: AtomicU64,
 }
 
 /// A blob's digest and size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stored {
+pub(crate) struct StoredBlob {
     pub(crate) digest: Digest,
     /// Size in bytes.
     pub(crate) size: u64,
 }
 
-impl Blobs {
+impl BlobStore {
     /// Creates the directories if needed, and deletes unfinished writes where possible.
     pub(crate) fn open(root: &Path, is_read_only: bool) -> Result<Self> {
-        let folder = root.join("blobs/sha256");
-        let drafts = root.join("blobs/ingest");
-        make_folder(&folder)?;
-        make_folder(&drafts)?;
+        let dir = root.join("blobs/sha256");
+        let ingest_dir = root.join("blobs/ingest");
+        create_private_dir(&dir)?;
+        create_private_dir(&ingest_dir)?;
         // Empty the directory instead of recreating it, which could fail on a full disk.
-        for draft in fs::read_dir(&drafts).into_iter().flatten().flatten() {
-            let path = draft.path();
+        for entry in fs::read_dir(&ingest_dir).into_iter().flatten().flatten() {
+            let path = entry.path();
             if let Err(e) = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)) {
-                log::warn!("{}", at(&path, e));
+                log::warn!("{}", path_error(&path, e));
             }
         }
-        let partial = root.join("blobs/partial");
-        let husks = Husks::new(root);
+        let partial_dir = root.join("blobs/partial");
+        let tar_splits = TarSplitStore::new(root);
         // Older agents did not create these directories, and the store is usable without them.
         if !is_read_only
-            && let Err(e) = make_folder(&partial).and_then(|()| make_folder(&husks.folder))
+            && let Err(e) =
+                create_private_dir(&partial_dir).and_then(|()| create_private_dir(&tar_splits.dir))
         {
             log::warn!("{e}");
         }
         Ok(Self {
-            folder,
-            drafts,
-            partial,
-            husks,
+            dir,
+            ingest_dir,
+            partial_dir,
+            tar_splits,
             serial: AtomicU64::new(0),
         })
     }
 
     fn path(&self, digest: &Digest) -> PathBuf {
-        self.folder.join(digest.hex())
+        self.dir.join(digest.hex())
     }
 
     /// Returns the path of a blob's partial download.
-    pub(crate) fn partial(&self, digest: &Digest) -> PathBuf {
-        self.partial.join(digest.hex())
+    pub(crate) fn partial_path(&self, digest: &Digest) -> PathBuf {
+        self.partial_dir.join(digest.hex())
     }
 
     /// Deletes the partial downloads that are not in use. Returns the bytes freed.
-    pub(crate) fn drop_partial(&self, is_used: &dyn Fn(&Digest) -> bool) -> u64 {
-        let entries = fs::read_dir(&self.partial).into_iter().flatten().flatten();
+    pub(crate) fn remove_unused_partials(&self, is_used: &dyn Fn(&Digest) -> bool) -> u64 {
+        let entries = fs::read_dir(&self.partial_dir)
+            .into_iter()
+            .flatten()
+            .flatten();
         let unused = entries.filter(|entry| {
             // The chunk list has the same name plus an extension.
             let name = entry.path().with_extension("");
@@ -92,8 +96,10 @@ impl Blobs {
             digest.is_none_or(|digest| !is_used(&digest))
         });
         let freed = unused.map(|entry| {
-            const BLOCK: u64 = 512;
-            let size = entry.metadata().map_or(0, |data| data.blocks() * BLOCK);
+            const BLOCK_BYTES: u64 = 512;
+            let size = entry
+                .metadata()
+                .map_or(0, |metadata| metadata.blocks() * BLOCK_BYTES);
             fs::remove_file(entry.path()).map_or(0, |()| size)
         });
         freed.sum()
@@ -103,144 +109,146 @@ impl Blobs {
     /// to the blob, and because any tar-split metadata for it is deleted.
     pub(crate) fn adopt(&self, file: &Path, digest: &Digest) -> Result<()> {
         let synced = File::open(file).and_then(|file| file.sync_all());
-        synced.map_err(|e| at(file, e))?;
+        synced.map_err(|e| path_error(file, e))?;
         let path = self.path(digest);
-        let renamed = self.husks.replace(digest, || fs::rename(file, &path));
-        renamed.map_err(|e| at(&path, e))
+        let renamed = self
+            .tar_splits
+            .replace_with_file(digest, || fs::rename(file, &path));
+        renamed.map_err(|e| path_error(&path, e))
     }
 
     /// Returns the size in bytes of a stored or rebuildable blob, or `None` if it is missing.
     pub(crate) fn size(&self, digest: &Digest) -> Option<u64> {
         match fs::metadata(self.path(digest)) {
-            Ok(data) => Some(data.len()),
-            Err(_) => self.husks.open(digest).map(|blob| blob.size()),
+            Ok(metadata) => Some(metadata.len()),
+            Err(_) => self.tar_splits.open(digest).map(|blob| blob.size()),
         }
     }
 
     /// Returns the blob's path in an OCI layout, which is also its name in messages.
-    pub(crate) fn name(digest: &Digest) -> String {
+    pub(crate) fn layout_path(digest: &Digest) -> String {
         format!("blobs/sha256/{}", digest.hex())
     }
 
     /// Opens a stored or rebuildable blob. A missing blob gives Docker's error message.
     pub(crate) fn reader(&self, digest: &Digest) -> Result<Blob> {
-        let within = |e: io::Error| Error::from(e).within(Self::name(digest));
+        let add_context = |e: io::Error| Error::from(e).within(Self::layout_path(digest));
         match File::open(self.path(digest)) {
-            Ok(file) => Blob::packed(file).map_err(within),
+            Ok(file) => Blob::from_file(file).map_err(add_context),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                self.husks.open(digest).ok_or_else(|| {
-                    let name = Self::name(digest);
+                self.tar_splits.open(digest).ok_or_else(|| {
+                    let name = Self::layout_path(digest);
                     Error::invalid(format!("open {name}: no such file or directory"))
                 })
             }
-            Err(e) => Err(within(e)),
+            Err(e) => Err(add_context(e)),
         }
     }
 
     /// Starts the tar-split metadata for a blob that is about to be unpacked, if it is large enough
     /// to be worth it. Without the metadata, the blob is kept.
-    pub(super) fn husk(&self, blob: &Blob) -> Option<tar_split::Draft> {
-        let is_worth_it = blob.size() >= TAR_BYTES_MIN;
-        let draft = is_worth_it.then(|| tar_split::Draft::create(self.draft()));
+    pub(super) fn start_tar_split(&self, blob: &Blob) -> Option<tar_split::TarSplitWriter> {
+        let is_worthwhile = blob.size() >= TAR_BYTES_MIN;
+        let draft = is_worthwhile.then(|| tar_split::TarSplitWriter::create(self.temp_path()));
         draft.and_then(io::Result::ok)
     }
 
-    fn draft(&self) -> PathBuf {
+    fn temp_path(&self) -> PathBuf {
         let serial = self.serial.fetch_add(1, Ordering::Relaxed);
-        self.drafts.join(serial.to_string())
+        self.ingest_dir.join(serial.to_string())
     }
 
     /// Reads a JSON document and verifies its digest again, because flash storage can corrupt data.
-    pub(crate) fn document(&self, digest: &Digest) -> Result<Vec<u8>> {
+    pub(crate) fn read_document(&self, digest: &Digest) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         let file = self.reader(digest)?;
-        let within = |e: io::Error| Error::from(e).within(Self::name(digest));
+        let add_context = |e: io::Error| Error::from(e).within(Self::layout_path(digest));
         file.take(DOCUMENT_BYTES_MAX + 1)
             .read_to_end(&mut bytes)
-            .map_err(within)?;
+            .map_err(add_context)?;
         if bytes.len() as u64 > DOCUMENT_BYTES_MAX {
             return Err(Error::invalid(format!(
                 "{}: JSON document is too large: more than {DOCUMENT_BYTES_MAX} bytes",
-                Self::name(digest)
+                Self::layout_path(digest)
             )));
         }
-        Self::vouch(digest, Digest::of(&bytes))?;
+        Self::verify_stored(digest, Digest::of(&bytes))?;
         Ok(bytes)
     }
 
-    /// Reports disk corruption if the digest `found` differs from the blob's name.
-    pub(crate) fn vouch(digest: &Digest, found: Digest) -> Result<()> {
-        if found == *digest {
+    /// Reports disk corruption if the digest `actual` differs from the blob's name.
+    pub(crate) fn verify_stored(digest: &Digest, actual: Digest) -> Result<()> {
+        if actual == *digest {
             return Ok(());
         }
-        Err(Error::internal(damaged(digest)))
+        Err(Error::internal(corruption_message(digest)))
     }
 
     /// Detects a blob's compression from its first bytes.
     pub(crate) fn compression(&self, digest: &Digest) -> Result<Compression> {
         let mut head = Vec::new();
-        let within = |e: io::Error| Error::from(e).within(Self::name(digest));
+        let add_context = |e: io::Error| Error::from(e).within(Self::layout_path(digest));
         self.reader(digest)?
             .take(8)
             .read_to_end(&mut head)
-            .map_err(within)?;
-        Compression::sniff(&head).map_err(within)
+            .map_err(add_context)?;
+        Compression::sniff(&head).map_err(add_context)
     }
 
-    /// Stores a stream as a blob, and also returns whether it is new. Calls `claim` with the digest
+    /// Stores a stream as a blob, and also returns whether it is new. Calls `pin` with the digest
     /// before the blob becomes visible, so that a concurrent GC cannot delete it.
     pub(crate) fn write(
         &self,
-        from: &mut dyn Read,
+        reader: &mut dyn Read,
         expected: Option<Digest>,
-        claim: &mut dyn FnMut(Digest),
-    ) -> Result<(Stored, bool)> {
+        pin: &mut dyn FnMut(Digest),
+    ) -> Result<(StoredBlob, bool)> {
         if let Some(digest) = expected {
-            claim(digest);
-            if let Ok(mut kept) = self.reader(&digest) {
+            pin(digest);
+            if let Ok(mut existing) = self.reader(&digest) {
                 // The blob exists, so only compare the two, to avoid flash wear.
-                let (shared, next) = match compare(from, &mut kept)? {
-                    Compared::Same(found, size) => {
-                        check(found, digest)?;
-                        return Ok((Stored { digest, size }, false));
+                let (matched, next) = match compare(reader, &mut existing)? {
+                    Comparison::Same(actual, size) => {
+                        verify_digest(actual, digest)?;
+                        return Ok((StoredBlob { digest, size }, false));
                     }
-                    Compared::Differ(shared, next) => (shared, next),
+                    Comparison::Different(matched, next) => (matched, next),
                 };
                 // Either the stored copy is corrupt or the stream is wrong. The digest check
                 // decides.
-                let begun = kept.rewound().take(shared);
-                let mut whole = begun.chain(next.as_slice()).chain(from);
-                return self.put(&mut whole, expected, claim);
+                let prefix = existing.rewound().take(matched);
+                let mut stream = prefix.chain(next.as_slice()).chain(reader);
+                return self.write_new(&mut stream, expected, pin);
             }
         }
-        self.put(from, expected, claim)
+        self.write_new(reader, expected, pin)
     }
 
     /// Stores a stream through a temporary file, without first comparing it to an existing copy.
-    fn put(
+    fn write_new(
         &self,
-        from: &mut dyn Read,
+        reader: &mut dyn Read,
         expected: Option<Digest>,
-        claim: &mut dyn FnMut(Digest),
-    ) -> Result<(Stored, bool)> {
-        let draft = Draft(self.draft());
-        let (digest, size) = draft.fill(from)?;
+        pin: &mut dyn FnMut(Digest),
+    ) -> Result<(StoredBlob, bool)> {
+        let temp = TempFile(self.temp_path());
+        let (digest, size) = temp.fill(reader)?;
         if let Some(expected) = expected {
-            check(digest, expected)?;
+            verify_digest(digest, expected)?;
         }
-        claim(digest);
+        pin(digest);
         let is_new = !self.path(&digest).exists();
-        if self.is_whole(&digest) {
+        if self.is_intact(&digest) {
             // Keep the existing copy: an image may need it, and the new one could be lost in a
             // power failure.
-            return Ok((Stored { digest, size }, false));
+            return Ok((StoredBlob { digest, size }, false));
         }
-        self.adopt(&draft.0, &digest)?;
-        Ok((Stored { digest, size }, is_new))
+        self.adopt(&temp.0, &digest)?;
+        Ok((StoredBlob { digest, size }, is_new))
     }
 
     /// Returns true if the blob is stored or rebuildable and matches its digest.
-    fn is_whole(&self, digest: &Digest) -> bool {
+    fn is_intact(&self, digest: &Digest) -> bool {
         self.reader(digest).is_ok_and(|blob| {
             let mut bytes = HashingReader::new(blob);
             io::copy(&mut bytes, &mut io::sink()).is_ok() && bytes.finish().0 == *digest
@@ -259,50 +267,50 @@ impl Blobs {
     /// Removes every blob file not in `keep`. Returns the bytes freed.
     pub(crate) fn sweep(&self, keep: &BTreeSet<Digest>) -> Result<u64> {
         let mut freed = 0;
-        for entry in fs::read_dir(&self.folder).map_err(|e| at(&self.folder, e))? {
-            let entry = entry.map_err(|e| at(&self.folder, e))?;
+        for entry in fs::read_dir(&self.dir).map_err(|e| path_error(&self.dir, e))? {
+            let entry = entry.map_err(|e| path_error(&self.dir, e))?;
             let name = entry.file_name();
             let digest = name.to_str().and_then(|name| Digest::from_hex(name).ok());
             if digest.is_some_and(|digest| keep.contains(&digest)) {
                 continue;
             }
-            freed += entry.metadata().map_or(0, |data| data.len());
-            fs::remove_file(entry.path()).map_err(|e| at(&entry.path(), e))?;
+            freed += entry.metadata().map_or(0, |metadata| metadata.len());
+            fs::remove_file(entry.path()).map_err(|e| path_error(&entry.path(), e))?;
         }
         Ok(freed)
     }
 
     /// Lists all blobs that are stored as files, without verifying them.
-    pub(crate) fn all(&self) -> Vec<Digest> {
-        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+    pub(crate) fn list(&self) -> Vec<Digest> {
+        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let names = entries.map(|entry| entry.file_name());
         let digests = names.filter_map(|name| Digest::from_hex(name.to_str()?).ok());
         digests.collect()
     }
 
     /// Returns the total bytes of all blob files and tar-split metadata, excluding unpacked layers.
-    pub(crate) fn total(&self) -> u64 {
-        let folders = [&self.folder, &self.husks.folder].into_iter();
-        let entries = folders.filter_map(|folder| fs::read_dir(folder).ok());
+    pub(crate) fn total_bytes(&self) -> u64 {
+        let dirs = [&self.dir, &self.tar_splits.dir].into_iter();
+        let entries = dirs.filter_map(|dir| fs::read_dir(dir).ok());
         let sizes = entries.flatten().flatten().filter_map(|entry| {
-            let data = entry.metadata().ok()?;
-            Some(data.len())
+            let metadata = entry.metadata().ok()?;
+            Some(metadata.len())
         });
         sizes.sum()
     }
 }
 
 /// A temporary file that is deleted on drop unless it was renamed.
-struct Draft(PathBuf);
+struct TempFile(PathBuf);
 
-impl Draft {
-    fn fill(&self, from: &mut dyn Read) -> Result<(Digest, u64)> {
-        let mut file = File::create_new(&self.0).map_err(|e| at(&self.0, e))?;
+impl TempFile {
+    fn fill(&self, reader: &mut dyn Read) -> Result<(Digest, u64)> {
+        let mut file = File::create_new(&self.0).map_err(|e| path_error(&self.0, e))?;
         let mut hasher = Hasher::new();
-        let mut buffer = vec![0; COPY_BYTES];
+        let mut buffer = vec![0; COPY_BUFFER_BYTES];
         let mut size = 0;
         loop {
-            let n = from.read(&mut buffer)?;
+            let n = reader.read(&mut buffer)?;
             if n == 0 {
                 return Ok((hasher.finish(), size));
             }
@@ -314,7 +322,7 @@ impl Draft {
     }
 }
 
-impl Drop for Draft {
+impl Drop for TempFile {
     fn drop(&mut self) {
         // The file is gone if it was renamed into the store.
         let _ = fs::remove_file(&self.0);
@@ -322,31 +330,31 @@ impl Drop for Draft {
 }
 
 /// The result of comparing a stream with the stored copy.
-enum Compared {
+enum Comparison {
     /// Identical to the end. Holds the digest and the size in bytes.
     Same(Digest, u64),
     /// Different. Holds the number of bytes that matched and the data read from the stream after
     /// them.
-    Differ(u64, Vec<u8>),
+    Different(u64, Vec<u8>),
 }
 
 /// Reads the stream for as long as it matches the stored copy.
-fn compare(from: &mut dyn Read, kept: &mut Blob) -> Result<Compared> {
+fn compare(reader: &mut dyn Read, existing: &mut Blob) -> Result<Comparison> {
     let mut hasher = Hasher::new();
-    let (mut buffer, mut old) = (vec![0; COPY_BYTES], Vec::new());
+    let (mut buffer, mut old) = (vec![0; COPY_BUFFER_BYTES], Vec::new());
     let mut size = 0;
     loop {
-        let n = from.read(&mut buffer)?;
+        let n = reader.read(&mut buffer)?;
         let new = buffer.get(..n).unwrap_or_default();
         old.clear();
         // At the end of the stream, read one more byte to check that the copy ends too.
-        let mut rest = kept.by_ref().take((n as u64).max(1));
+        let mut rest = existing.by_ref().take((n as u64).max(1));
         let read = rest.read_to_end(&mut old);
         if read.is_err() || old != new {
-            return Ok(Compared::Differ(size, new.to_vec()));
+            return Ok(Comparison::Different(size, new.to_vec()));
         }
         if n == 0 {
-            return Ok(Compared::Same(hasher.finish(), size));
+            return Ok(Comparison::Same(hasher.finish(), size));
         }
         hasher.update(new);
         size += n as u64;
@@ -354,32 +362,32 @@ fn compare(from: &mut dyn Read, kept: &mut Blob) -> Result<Compared> {
 }
 
 /// Returns the error message for a corrupt blob.
-pub(super) fn damaged(digest: &Digest) -> String {
-    let name = Blobs::name(digest);
+pub(super) fn corruption_message(digest: &Digest) -> String {
+    let name = BlobStore::layout_path(digest);
     format!("{name}: damaged on disk: load the image again")
 }
 
-/// Fails if `found` differs from the expected digest.
-pub(super) fn check(found: Digest, expected: Digest) -> Result<()> {
-    if found == expected {
+/// Fails if `actual` differs from the expected digest.
+pub(super) fn verify_digest(actual: Digest, expected: Digest) -> Result<()> {
+    if actual == expected {
         return Ok(());
     }
     Err(Error::invalid(format!(
-        "its content has the digest {found}, its name says {expected}"
+        "its content has the digest {actual}, its name says {expected}"
     )))
 }
 
 /// Creates a store directory that only root can access, because layers contain setuid and setgid
 /// programs.
-pub(crate) fn make_folder(path: &Path) -> Result<()> {
+pub(crate) fn create_private_dir(path: &Path) -> Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(path)
-        .map_err(|e| at(path, e))
+        .map_err(|e| path_error(path, e))
 }
 
-pub(crate) fn at(path: &Path, e: io::Error) -> Error {
+pub(crate) fn path_error(path: &Path, e: io::Error) -> Error {
     Error::from(e).within(path.display())
 }

@@ -8,43 +8,46 @@ use std::{
 };
 
 #[derive(Default)]
-pub(crate) struct Turns {
-    busy: Mutex<BTreeSet<Digest>>,
-    done: Condvar,
+pub(crate) struct DigestLocks {
+    held: Mutex<BTreeSet<Digest>>,
+    released: Condvar,
 }
 
 /// A guard that holds the lock on one digest until dropped.
-pub(crate) struct Turn<'a> {
-    turns: &'a Turns,
+pub(crate) struct DigestGuard<'a> {
+    locks: &'a DigestLocks,
     digest: Digest,
 }
 
-impl Turns {
+impl DigestLocks {
     /// Blocks until the lock on `digest` is acquired.
-    pub(crate) fn take(&self, digest: Digest) -> Turn<'_> {
-        let mut busy = lock(&self.busy);
-        while !busy.insert(digest) {
-            busy = self.done.wait(busy).unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn acquire(&self, digest: Digest) -> DigestGuard<'_> {
+        let mut held = lock(&self.held);
+        while !held.insert(digest) {
+            held = self
+                .released
+                .wait(held)
+                .unwrap_or_else(PoisonError::into_inner);
         }
-        Turn {
-            turns: self,
+        DigestGuard {
+            locks: self,
             digest,
         }
     }
 
     /// Acquires the lock on `digest`, or returns `None` if it is held.
-    pub(crate) fn try_take(&self, digest: Digest) -> Option<Turn<'_>> {
-        let is_free = lock(&self.busy).insert(digest);
-        is_free.then(|| Turn {
-            turns: self,
+    pub(crate) fn try_acquire(&self, digest: Digest) -> Option<DigestGuard<'_>> {
+        let is_free = lock(&self.held).insert(digest);
+        is_free.then(|| DigestGuard {
+            locks: self,
             digest,
         })
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for DigestGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.turns.busy).remove(&self.digest);
-        self.turns.done.notify_all();
+        lock(&self.locks.held).remove(&self.digest);
+        self.locks.released.notify_all();
     }
 }

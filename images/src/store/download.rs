@@ -5,11 +5,11 @@
 use crate::{
     digest::{Digest, Hasher},
     error::{Error, Kind, Result},
-    limits::COPY_BYTES,
+    limits::COPY_BUFFER_BYTES,
     manifest::Descriptor,
     store::{
-        blobs::{Blobs, at, check, make_folder},
-        digest_lock::Turns,
+        blobs::{BlobStore, create_private_dir, path_error, verify_digest},
+        digest_lock::DigestLocks,
     },
 };
 use std::{
@@ -20,63 +20,63 @@ use std::{
 };
 
 /// Number of consecutive attempts without progress after which a download fails.
-const TRIES_MAX: u32 = 5;
+const ATTEMPTS_MAX: u32 = 5;
 /// Delay before the first retry. It doubles with each further retry.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Opens the remote blob at the given byte offset.
-pub(crate) type Open<'a> = dyn FnMut(u64) -> Result<Box<dyn Read>> + 'a;
+pub(crate) type OpenAt<'a> = dyn FnMut(u64) -> Result<Box<dyn Read>> + 'a;
 /// Progress callback that receives the number of bytes stored so far. Returning an error aborts the
 /// attempt.
-pub(crate) type Told<'a> = dyn FnMut(u64) -> Result<()> + 'a;
+pub(crate) type OnProgress<'a> = dyn FnMut(u64) -> Result<()> + 'a;
 
 pub(crate) struct Downloads {
-    folder: PathBuf,
-    turns: Turns,
+    dir: PathBuf,
+    locks: DigestLocks,
 }
 
 impl Downloads {
-    pub(crate) fn new(folder: PathBuf) -> Self {
+    pub(crate) fn new(dir: PathBuf) -> Self {
         Self {
-            folder,
-            turns: Turns::default(),
+            dir,
+            locks: DigestLocks::default(),
         }
     }
 
     /// Downloads a blob into the store, resuming any earlier attempt. Returns false if it was
     /// already there.
-    pub(crate) fn bring(
+    pub(crate) fn download(
         &self,
-        blobs: &Blobs,
-        link: &Descriptor,
-        open: &mut Open<'_>,
-        told: &mut Told<'_>,
+        blobs: &BlobStore,
+        desc: &Descriptor,
+        open: &mut OpenAt<'_>,
+        on_progress: &mut OnProgress<'_>,
     ) -> Result<bool> {
-        let _turn = self.turns.take(link.digest);
-        if blobs.size(&link.digest).is_some() {
+        let _guard = self.locks.acquire(desc.digest);
+        if blobs.size(&desc.digest).is_some() {
             return Ok(false);
         }
-        make_folder(&self.folder)?;
-        let path = self.folder.join(link.digest.hex());
-        let began_before = path.exists();
-        let brought = fill(&path, link, open, told)?;
-        let brought = match brought == link.digest || !began_before {
-            true => brought,
+        create_private_dir(&self.dir)?;
+        let path = self.dir.join(desc.digest.hex());
+        let is_resumed = path.exists();
+        let actual = download_with_retries(&path, desc, open, on_progress)?;
+        let actual = match actual == desc.digest || !is_resumed {
+            true => actual,
             // Start over, because a power failure can leave a file longer than the data written to
             // it.
             false => {
-                fs::remove_file(&path).map_err(|e| at(&path, e))?;
-                fill(&path, link, open, told)?
+                fs::remove_file(&path).map_err(|e| path_error(&path, e))?;
+                download_with_retries(&path, desc, open, on_progress)?
             }
         };
-        if brought != link.digest {
+        if actual != desc.digest {
             let _ = fs::remove_file(&path);
             return Err(Error::invalid(format!(
-                "blob {}: its content has the digest {brought}",
-                link.digest
+                "blob {}: its content has the digest {actual}",
+                desc.digest
             )));
         }
-        blobs.adopt(&path, &link.digest)?;
+        blobs.adopt(&path, &desc.digest)?;
         Ok(true)
     }
 
@@ -86,64 +86,66 @@ impl Downloads {
     /// progress.
     pub(crate) fn receive(
         &self,
-        blobs: &Blobs,
-        link: &Descriptor,
+        blobs: &BlobStore,
+        desc: &Descriptor,
         start: u64,
-        from: &mut dyn Read,
+        reader: &mut dyn Read,
     ) -> Result<bool> {
-        let lost = || {
-            Error::conflict("what came of it before the cut is of no use any more: send it again")
+        let resume_error = || {
+            Error::conflict(
+                "the data received before the interruption cannot be reused: send it again",
+            )
         };
-        let turn = match start {
-            0 => self.turns.try_take(link.digest),
+        let guard = match start {
+            0 => self.locks.try_acquire(desc.digest),
             // Wait for the lock. The previous attempt may hold it, not yet having noticed that it
             // was interrupted.
-            _ => Some(self.turns.take(link.digest)),
+            _ => Some(self.locks.acquire(desc.digest)),
         };
-        if turn.is_none() || blobs.size(&link.digest).is_some() {
+        if guard.is_none() || blobs.size(&desc.digest).is_some() {
             return Ok(false);
         }
-        make_folder(&self.folder)?;
-        let path = self.folder.join(link.digest.hex());
-        let mut filling = Filling::open(&path, start, link.size)?;
-        if filling.count < start {
-            return Err(lost());
+        create_private_dir(&self.dir)?;
+        let path = self.dir.join(desc.digest.hex());
+        let mut partial = PartialFile::open(&path, start, desc.size)?;
+        if partial.count < start {
+            return Err(resume_error());
         }
-        if let Err(error) = filling.take(from, &mut |_| Ok(())) {
+        if let Err(error) = partial.append(reader, &mut |_| Ok(())) {
             // Keep the partial file only after a read error. On a full disk it would waste space.
             if error.kind != Kind::Internal {
                 let _ = fs::remove_file(&path);
             }
             return Err(error);
         }
-        if let Err(error) = check(filling.hasher.finish(), link.digest) {
+        if let Err(error) = verify_digest(partial.hasher.finish(), desc.digest) {
             let _ = fs::remove_file(&path);
             // A power failure may have corrupted the part stored earlier.
-            return Err(if start == 0 { error } else { lost() });
+            return Err(if start == 0 { error } else { resume_error() });
         }
-        blobs.adopt(&path, &link.digest)?;
+        blobs.adopt(&path, &desc.digest)?;
         Ok(true)
     }
 
     /// Returns the bytes received so far of a blob. A running transfer may append more, which is
     /// harmless.
-    pub(crate) fn begun(&self, blob: &Digest) -> u64 {
-        fs::metadata(self.folder.join(blob.hex())).map_or(0, |data| data.len())
+    pub(crate) fn received_bytes(&self, blob: &Digest) -> u64 {
+        fs::metadata(self.dir.join(blob.hex())).map_or(0, |metadata| metadata.len())
     }
 
     /// Deletes the partial files that are neither being written nor in use. Returns the bytes
     /// freed.
-    pub(crate) fn clear(&self, is_used: &dyn Fn(&Digest) -> bool) -> u64 {
+    pub(crate) fn remove_unused(&self, is_used: &dyn Fn(&Digest) -> bool) -> u64 {
         let mut freed = 0;
-        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             let name = entry.file_name();
             let digest = name.to_str().and_then(|name| Digest::from_hex(name).ok());
             if digest.is_some_and(|digest| is_used(&digest)) {
                 continue;
             }
-            let turn = digest.map(|digest| self.turns.try_take(digest));
-            let size = entry.metadata().map_or(0, |data| data.len());
-            if !matches!(turn, Some(None)) && fs::remove_file(entry.path()).is_ok() {
+            let guard = digest.map(|digest| self.locks.try_acquire(digest));
+            let size = entry.metadata().map_or(0, |metadata| metadata.len());
+            if !matches!(guard, Some(None)) && fs::remove_file(entry.path()).is_ok() {
                 freed += size;
             }
         }
@@ -152,78 +154,78 @@ impl Downloads {
 }
 
 /// Downloads the rest of the file, with retries. Returns the digest of its entire content.
-fn fill(
+fn download_with_retries(
     path: &Path,
-    link: &Descriptor,
-    open: &mut Open<'_>,
-    told: &mut Told<'_>,
+    desc: &Descriptor,
+    open: &mut OpenAt<'_>,
+    on_progress: &mut OnProgress<'_>,
 ) -> Result<Digest> {
-    let mut filling = Filling::open(path, link.size, link.size)?;
-    let mut tries = 0;
-    while filling.count < link.size {
-        let before = filling.count;
-        let result = open(before).and_then(|mut from| filling.take(&mut *from, told));
-        if filling.count > before {
-            tries = 0;
+    let mut partial = PartialFile::open(path, desc.size, desc.size)?;
+    let mut attempts = 0;
+    while partial.count < desc.size {
+        let before = partial.count;
+        let result = open(before).and_then(|mut reader| partial.append(&mut *reader, on_progress));
+        if partial.count > before {
+            attempts = 0;
         }
         let error = match result {
-            Ok(()) if filling.count == link.size => break,
+            Ok(()) if partial.count == desc.size => break,
             Ok(()) => Error::internal("unexpected EOF"),
             Err(error) => error,
         };
-        tries += 1;
+        attempts += 1;
         // Retry only transient errors. A rejection would just be repeated.
-        if error.kind != Kind::Internal || tries == TRIES_MAX {
+        if error.kind != Kind::Internal || attempts == ATTEMPTS_MAX {
             return Err(error);
         }
-        log::info!("failed to download blob {}: {error}; retrying", link.digest);
-        std::thread::sleep(PAUSE * 2_u32.pow(tries - 1));
+        log::info!("failed to download blob {}: {error}; retrying", desc.digest);
+        std::thread::sleep(RETRY_DELAY * 2_u32.pow(attempts - 1));
     }
-    Ok(filling.hasher.finish())
+    Ok(partial.hasher.finish())
 }
 
-struct Filling {
+struct PartialFile {
     file: File,
     hasher: Hasher,
     count: u64,
     size: u64,
 }
 
-impl Filling {
-    /// Opens the file for appending. Keeps and hashes at most `most` of its existing bytes.
-    fn open(path: &Path, most: u64, size: u64) -> Result<Self> {
-        let within = |e: io::Error| at(path, e);
+impl PartialFile {
+    /// Opens the file for appending. Keeps and hashes at most `keep_bytes` of its existing bytes.
+    fn open(path: &Path, keep_bytes: u64, size: u64) -> Result<Self> {
+        let add_context = |e: io::Error| path_error(path, e);
         let mut options = File::options();
         let options = options.read(true).write(true).create(true).truncate(false);
-        let file = options.open(path).map_err(within)?;
-        if file.metadata().map_err(within)?.len() > most {
-            file.set_len(most).map_err(within)?;
+        let file = options.open(path).map_err(add_context)?;
+        if file.metadata().map_err(add_context)?.len() > keep_bytes {
+            file.set_len(keep_bytes).map_err(add_context)?;
         }
-        let mut filling = Self {
+        let mut partial = Self {
             file,
             hasher: Hasher::new(),
             count: 0,
             size,
         };
-        let mut buffer = vec![0; COPY_BYTES];
+        let mut buffer = vec![0; COPY_BUFFER_BYTES];
         loop {
-            let count = filling.file.read(&mut buffer).map_err(within)?;
+            let count = partial.file.read(&mut buffer).map_err(add_context)?;
             if count == 0 {
-                return Ok(filling);
+                return Ok(partial);
             }
-            filling.note(buffer.get(..count).unwrap_or_default());
+            partial.hash_bytes(buffer.get(..count).unwrap_or_default());
         }
     }
 
-    fn note(&mut self, bytes: &[u8]) {
+    fn hash_bytes(&mut self, bytes: &[u8]) {
         self.hasher.update(bytes);
         self.count += bytes.len() as u64;
     }
 
-    fn take(&mut self, from: &mut dyn Read, told: &mut Told<'_>) -> Result<()> {
-        let mut buffer = vec![0; COPY_BYTES];
+    fn append(&mut self, reader: &mut dyn Read, on_progress: &mut OnProgress<'_>) -> Result<()> {
+        let mut buffer = vec![0; COPY_BUFFER_BYTES];
         loop {
-            let count = match from.read(&mut buffer) {
+            let count = match reader.read(&mut buffer) {
                 Ok(count) => count,
                 // A failure of the peer or the network is `Internal`, so it is retried.
                 Err(e) => return Err(Error::internal(Error::from(e).message)),
@@ -241,8 +243,8 @@ impl Filling {
             // A write error such as a full disk is `Conflict`, so it is not retried.
             let written = self.file.write_all(bytes);
             written.map_err(|e| Error::conflict(Error::from(e).message))?;
-            self.note(bytes);
-            told(self.count)?;
+            self.hash_bytes(bytes);
+            on_progress(self.count)?;
         }
     }
 }

@@ -8,10 +8,10 @@ use crate::{
     error::{Error, Result},
     limits::Limits,
     store::{
-        blobs::{Blobs, at, make_folder},
-        digest_lock::Turns,
+        blobs::{BlobStore, create_private_dir, path_error},
+        digest_lock::DigestLocks,
     },
-    unpack::{Unpacked, dedup::Donors, unpack},
+    unpack::{UnpackedLayer, dedup::DedupSources, unpack},
 };
 use std::{
     collections::BTreeSet,
@@ -21,35 +21,35 @@ use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-/// Name prefix of unfinished layers. `TRASH` marks those awaiting deletion.
-const DRAFT: &str = ".draft-";
-const TRASH: &str = ".trash-";
+/// Name prefix of unfinished layers. `TRASH_PREFIX` marks those awaiting deletion.
+const TEMP_PREFIX: &str = ".draft-";
+const TRASH_PREFIX: &str = ".trash-";
 
-pub(crate) struct Layers {
-    folder: PathBuf,
+pub(crate) struct LayerStore {
+    dir: PathBuf,
     serial: AtomicU64,
     /// Per-layer locks, held while unpacking.
-    turns: Turns,
+    locks: DigestLocks,
     /// Deduplicates all files across layers, not only programs.
-    pub(super) shares_all: AtomicBool,
+    pub(super) dedup_all_files: AtomicBool,
 }
 
 /// A layer's position in its image, and its expected digests.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place<'a> {
+pub(crate) struct LayerRef<'a> {
     /// The image's chain IDs up to and including this layer.
     pub(crate) chain: &'a [Digest],
     pub(crate) diff_id: Digest,
     pub(crate) blob: Digest,
 }
 
-impl Place<'_> {
-    fn expect(&self, found: Digest) -> Result<()> {
-        if found == self.diff_id {
+impl LayerRef<'_> {
+    fn verify_diff_id(&self, actual: Digest) -> Result<()> {
+        if actual == self.diff_id {
             return Ok(());
         }
         Err(Error::invalid(format!(
-            "layer {}: its content has the digest {found}, the image's config says {}",
+            "layer {}: its content has the digest {actual}, the image's config says {}",
             self.blob, self.diff_id
         )))
     }
@@ -67,77 +67,77 @@ pub(crate) fn chain_ids(diff_ids: &[Digest]) -> Vec<Digest> {
     chain
 }
 
-impl Layers {
+impl LayerStore {
     pub(crate) fn open(root: &Path) -> Result<Self> {
-        let folder = root.join("layers");
-        make_folder(&folder)?;
+        let dir = root.join("layers");
+        create_private_dir(&dir)?;
         Ok(Self {
-            folder,
+            dir,
             serial: AtomicU64::new(0),
-            turns: Turns::default(),
-            shares_all: AtomicBool::new(false),
+            locks: DigestLocks::default(),
+            dedup_all_files: AtomicBool::new(false),
         })
     }
 
     pub(crate) fn path(&self, chain: &Digest) -> PathBuf {
-        self.folder.join(chain.hex())
+        self.dir.join(chain.hex())
     }
 
     /// Unpacks the layer unless it exists. Returns its size in bytes if this call unpacked it. The
     /// directory is then complete but not yet synced to disk.
-    pub(crate) fn ensure(
+    pub(crate) fn ensure_unpacked(
         &self,
-        blobs: &Blobs,
-        place: Place<'_>,
+        blobs: &BlobStore,
+        layer: LayerRef<'_>,
         limits: Limits,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Option<u64>> {
-        let Some((own, below)) = place.chain.split_last() else {
+        let Some((chain_id, below)) = layer.chain.split_last() else {
             return Ok(None);
         };
-        let _turn = self.turns.take(*own);
-        if self.path(own).exists() {
+        let _guard = self.locks.acquire(*chain_id);
+        if self.path(chain_id).exists() {
             return Ok(None);
         }
-        let draft = Draft(self.unused(DRAFT));
-        make_folder(&draft.0)?;
+        let temp = TempLayerDir(self.unique_path(TEMP_PREFIX));
+        create_private_dir(&temp.0)?;
         let parents: Vec<PathBuf> = below.iter().rev().map(|chain| self.path(chain)).collect();
-        let blob = blobs.reader(&place.blob)?;
-        let husk = blobs.husk(&blob);
-        let Unpacked {
+        let blob = blobs.reader(&layer.blob)?;
+        let tar_split = blobs.start_tar_split(&blob);
+        let UnpackedLayer {
             diff_id,
             size,
-            husk,
+            tar_split,
         } = unpack(
             blob,
-            &draft.0,
+            &temp.0,
             &parents,
-            self.donors(below),
+            self.dedup_sources(below),
             limits,
-            husk,
+            tar_split,
             progress,
         )
-        .map_err(|e| e.within(format_args!("layer {}", place.blob)))?;
-        place.expect(diff_id)?;
-        let path = self.path(own);
-        fs::rename(&draft.0, &path).map_err(|e| at(&path, e))?;
-        if let Some(husk) = husk {
-            // Key the husk by diff ID. A compressed blob cannot be reproduced byte for byte and is
-            // kept, but the husk makes its uncompressed content available too.
-            blobs.husks.keep(husk, &place.diff_id, own);
+        .map_err(|e| e.within(format_args!("layer {}", layer.blob)))?;
+        layer.verify_diff_id(diff_id)?;
+        let path = self.path(chain_id);
+        fs::rename(&temp.0, &path).map_err(|e| path_error(&path, e))?;
+        if let Some(tar_split) = tar_split {
+            // Key it by diff ID. A compressed blob cannot be reproduced byte for byte and is
+            // kept, but the tar-split metadata makes its uncompressed content available too.
+            blobs.tar_splits.save(tar_split, &layer.diff_id, chain_id);
         }
         Ok(Some(size))
     }
 
     /// Returns the layers to deduplicate files against: all except `below`, newest first.
-    fn donors(&self, below: &[Digest]) -> Donors {
+    fn dedup_sources(&self, below: &[Digest]) -> DedupSources {
         let mut all = BTreeSet::new();
-        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             if let Ok(chain) = Digest::from_hex(&entry.file_name().to_string_lossy())
                 && !below.contains(&chain)
-                && let Ok(about) = entry.metadata()
+                && let Ok(metadata) = entry.metadata()
             {
-                all.insert((about.ctime(), chain));
+                all.insert((metadata.ctime(), chain));
             }
         }
         let all: Vec<PathBuf> = all
@@ -145,56 +145,64 @@ impl Layers {
             .rev()
             .map(|(_, chain)| self.path(chain))
             .collect();
-        Donors::new(&all, self.shares_all.load(Ordering::Relaxed))
+        DedupSources::new(&all, self.dedup_all_files.load(Ordering::Relaxed))
     }
 
     /// Verifies a blob against the layer's diff ID without unpacking it.
-    pub(crate) fn check(&self, blobs: &Blobs, place: Place<'_>, limits: Limits) -> Result<()> {
-        if place.blob == place.diff_id {
+    pub(crate) fn verify(
+        &self,
+        blobs: &BlobStore,
+        layer: LayerRef<'_>,
+        limits: Limits,
+    ) -> Result<()> {
+        if layer.blob == layer.diff_id {
             return Ok(());
         }
-        let within = |e: io::Error| Error::from(e).within(format_args!("layer {}", place.blob));
-        let decoder = Decoder::new(blobs.reader(&place.blob)?, limits).map_err(within)?;
+        let add_context =
+            |e: io::Error| Error::from(e).within(format_args!("layer {}", layer.blob));
+        let decoder = Decoder::new(blobs.reader(&layer.blob)?, limits).map_err(add_context)?;
         let mut bytes = HashingReader::new(decoder);
-        io::copy(&mut bytes, &mut io::sink()).map_err(within)?;
-        place.expect(bytes.finish().0)
+        io::copy(&mut bytes, &mut io::sink()).map_err(add_context)?;
+        layer.verify_diff_id(bytes.finish().0)
     }
 
     /// Renames a layer to a trash directory, which the caller deletes later.
     pub(crate) fn discard(&self, chain: &Digest) -> Result<Option<PathBuf>> {
-        let trash = self.unused(TRASH);
+        let trash = self.unique_path(TRASH_PREFIX);
         match fs::rename(self.path(chain), &trash) {
             Ok(()) => Ok(Some(trash)),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(at(&self.path(chain), e)),
+            Err(e) => Err(path_error(&self.path(chain), e)),
         }
     }
 
-    /// Moves every layer not in `keep` to the trash. `unfinished_too` includes unfinished layers,
+    /// Moves every layer not in `save` to the trash. `include_unfinished` includes unfinished layers,
     /// and is safe only while nothing is being unpacked.
     pub(crate) fn discard_all_but(
         &self,
         keep: &BTreeSet<Digest>,
-        unfinished_too: bool,
+        include_unfinished: bool,
     ) -> Result<Vec<PathBuf>> {
         let mut trash = Vec::new();
-        for entry in fs::read_dir(&self.folder).map_err(|e| at(&self.folder, e))? {
-            let entry = entry.map_err(|e| at(&self.folder, e))?;
+        for entry in fs::read_dir(&self.dir).map_err(|e| path_error(&self.dir, e))? {
+            let entry = entry.map_err(|e| path_error(&self.dir, e))?;
             let name = entry.file_name().to_string_lossy().into_owned();
             match Digest::from_hex(&name) {
                 Ok(chain) if keep.contains(&chain) => {}
                 Ok(chain) => trash.extend(self.discard(&chain)?),
-                Err(_) if unfinished_too || name.starts_with(TRASH) => trash.push(entry.path()),
+                Err(_) if include_unfinished || name.starts_with(TRASH_PREFIX) => {
+                    trash.push(entry.path())
+                }
                 Err(_) => {}
             }
         }
         Ok(trash)
     }
 
-    fn unused(&self, prefix: &str) -> PathBuf {
+    fn unique_path(&self, prefix: &str) -> PathBuf {
         loop {
             let serial = self.serial.fetch_add(1, Ordering::Relaxed);
-            let path = self.folder.join(format!("{prefix}{serial}"));
+            let path = self.dir.join(format!("{prefix}{serial}"));
             if !path.exists() {
                 return path;
             }
@@ -213,9 +221,9 @@ pub(crate) fn empty_trash(trash: Vec<PathBuf>) {
     }
 }
 
-struct Draft(PathBuf);
+struct TempLayerDir(PathBuf);
 
-impl Drop for Draft {
+impl Drop for TempLayerDir {
     fn drop(&mut self) {
         if self.0.exists() {
             empty_trash(vec![self.0.clone()]);

@@ -7,10 +7,10 @@ use crate::{
     error::Result,
     manifest::Descriptor,
     store::{
-        Inner,
-        blobs::Stored,
-        download::{Open, Told},
-        layers::{Place, empty_trash},
+        StoreInner,
+        blobs::StoredBlob,
+        download::{OnProgress, OpenAt},
+        layers::{LayerRef, empty_trash},
         lock,
     },
 };
@@ -27,26 +27,26 @@ pub(crate) type Pins = BTreeMap<Digest, usize>;
 
 /// Bytes of uncompressed layers that may be stored both as a blob and unpacked before the blobs are
 /// deleted. Syncing to delete each small one separately would wear out flash storage.
-const TWICE_BYTES_MAX: u64 = 4 << 20;
+const DUPLICATED_BYTES_MAX: u64 = 4 << 20;
 
 /// One operation's pins.
 pub(crate) struct Lease {
-    inner: Arc<Inner>,
+    inner: Arc<StoreInner>,
     pinned: BTreeSet<Digest>,
     new_blobs: BTreeSet<Digest>,
     new_layers: BTreeSet<Digest>,
     /// The new uncompressed layers whose blob files still exist, and their total size in bytes.
-    twice: (Vec<Digest>, u64),
+    duplicated: (Vec<Digest>, u64),
 }
 
 impl Lease {
-    pub(crate) fn new(inner: &Arc<Inner>) -> Self {
+    pub(crate) fn new(inner: &Arc<StoreInner>) -> Self {
         Self {
             inner: Arc::clone(inner),
             pinned: BTreeSet::new(),
             new_blobs: BTreeSet::new(),
             new_layers: BTreeSet::new(),
-            twice: (Vec::new(), 0),
+            duplicated: (Vec::new(), 0),
         }
     }
 
@@ -57,8 +57,8 @@ impl Lease {
     }
 
     /// Takes ownership of the blobs that earlier operations kept for a retry.
-    pub(crate) fn adopt_arrived(&mut self) {
-        let arrived = lock(&self.inner.state).table.arrived.clone();
+    pub(crate) fn adopt_retry_blobs(&mut self) {
+        let arrived = lock(&self.inner.state).table.retry_blobs.clone();
         arrived.iter().for_each(|digest| self.pin(*digest));
         self.new_blobs.extend(arrived);
     }
@@ -66,13 +66,13 @@ impl Lease {
     /// Stores a stream as a blob.
     pub(crate) fn write(
         &mut self,
-        from: &mut dyn Read,
+        reader: &mut dyn Read,
         expected: Option<Digest>,
-    ) -> Result<Stored> {
+    ) -> Result<StoredBlob> {
         let inner = Arc::clone(&self.inner);
         let (stored, is_new) = inner
             .blobs
-            .write(from, expected, &mut |digest| self.pin(digest))?;
+            .write(reader, expected, &mut |digest| self.pin(digest))?;
         if is_new {
             self.new_blobs.insert(stored.digest);
         }
@@ -88,18 +88,20 @@ impl Lease {
     }
 
     /// Downloads a blob unless it exists, and returns true if it did. `open` opens the source at a
-    /// byte offset, and `told` receives the number of bytes stored so far.
-    pub(crate) fn bring(
+    /// byte offset, and `on_progress` receives the number of bytes stored so far.
+    pub(crate) fn download(
         &mut self,
-        link: &Descriptor,
-        open: &mut Open<'_>,
-        told: &mut Told<'_>,
+        desc: &Descriptor,
+        open: &mut OpenAt<'_>,
+        on_progress: &mut OnProgress<'_>,
     ) -> Result<bool> {
-        self.pin(link.digest);
+        self.pin(desc.digest);
         let inner = &self.inner;
-        let is_new = inner.downloads.bring(&inner.blobs, link, open, told)?;
+        let is_new = inner
+            .downloads
+            .download(&inner.blobs, desc, open, on_progress)?;
         if is_new {
-            self.new_blobs.insert(link.digest);
+            self.new_blobs.insert(desc.digest);
         }
         Ok(is_new)
     }
@@ -108,53 +110,61 @@ impl Lease {
     /// stored the preceding bytes.
     pub(crate) fn receive(
         &mut self,
-        link: &Descriptor,
+        desc: &Descriptor,
         start: u64,
-        from: &mut dyn Read,
+        reader: &mut dyn Read,
     ) -> Result<()> {
-        self.pin(link.digest);
+        self.pin(desc.digest);
         let inner = &self.inner;
-        let is_taken = inner.arrivals.receive(&inner.blobs, link, start, from)?;
-        if !is_taken && start == 0 {
-            return self.write(from, Some(link.digest)).map(|_| ());
+        let is_stored = inner.uploads.receive(&inner.blobs, desc, start, reader)?;
+        if !is_stored && start == 0 {
+            return self.write(reader, Some(desc.digest)).map(|_| ());
         }
         // Also if another operation stored it meanwhile, so that the last lease to end cleans it
         // up.
-        self.new_blobs.insert(link.digest);
+        self.new_blobs.insert(desc.digest);
         Ok(())
     }
 
     /// Unpacks a layer unless it exists, and verifies that the blob matches its diff ID.
-    pub(crate) fn ensure(&mut self, place: Place<'_>, progress: &mut dyn FnMut(u64)) -> Result<()> {
-        for chain in place.chain {
+    pub(crate) fn ensure_unpacked(
+        &mut self,
+        layer: LayerRef<'_>,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<()> {
+        for chain in layer.chain {
             self.pin(*chain);
         }
         let inner = Arc::clone(&self.inner);
-        let own = place.chain.last();
-        let is_here = own.is_some_and(|own| inner.layers.path(own).exists());
-        // Settle before the next layer, because after the last one the table is written anyway.
-        if self.twice.1 >= TWICE_BYTES_MAX && !is_here {
-            inner.settle(&std::mem::take(&mut self.twice).0)?;
+        let chain_id = layer.chain.last();
+        let is_unpacked = chain_id.is_some_and(|chain_id| inner.layers.path(chain_id).exists());
+        // Commit before the next layer, because after the last one the table is written anyway.
+        if self.duplicated.1 >= DUPLICATED_BYTES_MAX && !is_unpacked {
+            inner.commit_layers_early(&std::mem::take(&mut self.duplicated).0)?;
         }
         let unpacked = inner
             .layers
-            .ensure(&inner.blobs, place, inner.limits, progress)?;
-        if let (Some(size), Some(own)) = (unpacked, own) {
-            self.new_layers.insert(*own);
-            lock(&self.inner.state).unpacked.insert(*own, size);
+            .ensure_unpacked(&inner.blobs, layer, inner.limits, progress)?;
+        if let (Some(size), Some(chain_id)) = (unpacked, chain_id) {
+            self.new_layers.insert(*chain_id);
+            lock(&self.inner.state).unpacked.insert(*chain_id, size);
             // Count only uncompressed blobs stored as files. Compressed blobs are kept, and a blob
             // rebuilt from another directory has no file.
-            if place.blob == place.diff_id && inner.blobs.husks.is_packed(&place.blob) {
-                self.twice.0.push(*own);
-                self.twice.1 += size;
+            if layer.blob == layer.diff_id && inner.blobs.tar_splits.has_blob_file(&layer.blob) {
+                self.duplicated.0.push(*chain_id);
+                self.duplicated.1 += size;
             }
             return Ok(());
         }
         // The layer already existed, so this blob has not been verified unless the table has it.
-        if lock(&self.inner.state).table.blobs().contains(&place.blob) {
+        if lock(&self.inner.state)
+            .table
+            .referenced_blobs()
+            .contains(&layer.blob)
+        {
             return Ok(());
         }
-        inner.layers.check(&inner.blobs, place, inner.limits)
+        inner.layers.verify(&inner.blobs, layer, inner.limits)
     }
 }
 
@@ -171,7 +181,7 @@ impl Drop for Lease {
                     }
                 }
             }
-            let needed = state.table.kept();
+            let needed = state.table.blobs_to_keep();
             for digest in &self.new_blobs {
                 if !needed.contains(digest) && !state.pins.contains_key(digest) {
                     self.inner.blobs.remove(digest);
@@ -180,11 +190,14 @@ impl Drop for Lease {
             for chain in &self.new_layers {
                 if !state.table.layers.contains_key(chain) && !state.pins.contains_key(chain) {
                     state.unpacked.remove(chain);
-                    self.inner.blobs.husks.remove(|_, of| of == chain);
+                    self.inner
+                        .blobs
+                        .tar_splits
+                        .remove(|_, chain_id| chain_id == chain);
                     trash.extend(self.inner.layers.discard(chain).ok().flatten());
                 }
             }
-            trash.extend(self.inner.drop_early(&mut state).trash);
+            trash.extend(self.inner.sweep_early_layers(&mut state).trash);
         }
         empty_trash(trash);
     }

@@ -26,7 +26,7 @@ use crate::{
     digest::Digest,
     error::{Error, Result},
     limits::Limits,
-    parts::Partials,
+    parts::PartialRegistry,
     registry::Registries,
 };
 use rustix::fs::FlockOperation;
@@ -40,26 +40,26 @@ use std::{
 };
 
 pub use blob::Blob;
-pub(crate) use blobs::{Blobs, Stored};
+pub(crate) use blobs::{BlobStore, StoredBlob};
 use download::Downloads;
 pub use gc::InUse;
-pub(crate) use layers::{Place, chain_ids};
+pub(crate) use layers::{LayerRef, chain_ids};
 pub(crate) use lease::Lease;
-pub(crate) use query::{choose, find_id, id_of};
-pub(crate) use table::{Record, Table, Variant};
+pub(crate) use query::{find_by_id, image_id, select_variant};
+pub(crate) use table::{ImageRecord, ImageTable, Variant};
 pub use types::{
-    Distribution, Image, ImportOptions, LayerStep, LoadProgress, Loaded, Pruned, Removed, Summary,
-    Usage, Use,
+    DiskUsage, Distribution, Image, ImageSummary, ImageUse, ImportOptions, LayerStep, LoadProgress,
+    LoadedImage, PruneReport, Removed,
 };
 
 /// One second in total, which is longer than a process takes to exit.
 const LOCK_ATTEMPTS: u32 = 50;
-const LOCK_PAUSE: Duration = Duration::from_millis(20);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A node's images.
 #[derive(Clone)]
 pub struct Store {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) inner: Arc<StoreInner>,
 }
 
 /// Protects an image and its layers from removal until dropped.
@@ -67,34 +67,34 @@ pub struct Hold {
     _lease: Lease,
 }
 
-pub(crate) struct Inner {
-    pub(crate) blobs: Blobs,
+pub(crate) struct StoreInner {
+    pub(crate) blobs: BlobStore,
     /// Partial downloads from registries.
     pub(crate) downloads: Downloads,
     /// Partial layer uploads from clients. They are separate from `downloads` so that a pull never
     /// waits for a slow client, and because their leftovers are deleted sooner.
-    pub(crate) arrivals: Downloads,
-    pub(crate) layers: layers::Layers,
+    pub(crate) uploads: Downloads,
+    pub(crate) layers: layers::LayerStore,
     /// Layers being downloaded from other nodes.
-    pub(crate) partials: Partials,
+    pub(crate) partials: PartialRegistry,
     /// The registry access settings.
     pub(crate) registries: OnceLock<Registries>,
-    keeper: OnceLock<gc::Keeper>,
+    gc_policy: OnceLock<gc::GcPolicy>,
     pub(crate) limits: Limits,
     pub(crate) state: Mutex<State>,
     /// Directory of the table and the lock file.
-    folder: PathBuf,
+    dir: PathBuf,
     /// Locked for as long as the store is open.
     lock: File,
 }
 
 #[derive(Default)]
 pub(crate) struct State {
-    pub(crate) table: Table,
+    pub(crate) table: ImageTable,
     pub(crate) pins: lease::Pins,
     /// Blobs that ran out of disk space while being unpacked: the estimated bytes needed beyond the
     /// blob's size, and when the failure occurred.
-    outgrown: BTreeMap<Digest, (u64, std::time::Instant)>,
+    size_corrections: BTreeMap<Digest, (u64, std::time::Instant)>,
     /// Layers unpacked since the store was opened, with their sizes in bytes. They are durable only
     /// once they are also in the table.
     pub(crate) unpacked: BTreeMap<Digest, u64>,
@@ -102,7 +102,7 @@ pub(crate) struct State {
 
 /// The result of a sweep.
 #[derive(Default)]
-struct Swept {
+struct SweepResult {
     /// Chain IDs of the removed layers.
     layers: Vec<Digest>,
     /// Bytes freed, including blobs.
@@ -119,27 +119,27 @@ impl Store {
     }
 
     pub(crate) fn open_with(data_dir: &Path, limits: Limits) -> Result<Self> {
-        let folder = data_dir.join("images");
-        blobs::make_folder(&folder)?;
-        let path = folder.join("lock");
+        let dir = data_dir.join("images");
+        blobs::create_private_dir(&dir)?;
+        let path = dir.join("lock");
         let (lock, is_read_only) = match File::create(&path) {
             // The existing images are still usable on a read-only file system.
             Err(e) if e.kind() == ErrorKind::ReadOnlyFilesystem => (File::open(&path), true),
-            made => (made, false),
+            created => (created, false),
         };
-        let lock = lock.map_err(|e| blobs::at(&folder, e))?;
-        take_lock(&lock).map_err(|e| e.within(data_dir.display()))?;
-        let blobs = Blobs::open(data_dir, is_read_only)?;
-        let layers = layers::Layers::open(data_dir)?;
-        let table = Table::read(&folder).unwrap_or_else(|why| {
-            let mut table = Table::before(&folder);
-            recovery::complete(&mut table, &blobs, &layers);
+        let lock = lock.map_err(|e| blobs::path_error(&dir, e))?;
+        acquire_lock(&lock).map_err(|e| e.within(data_dir.display()))?;
+        let blobs = BlobStore::open(data_dir, is_read_only)?;
+        let layers = layers::LayerStore::open(data_dir)?;
+        let table = ImageTable::read(&dir).unwrap_or_else(|error| {
+            let mut table = ImageTable::read_backup(&dir);
+            recovery::rebuild_table(&mut table, &blobs, &layers);
             log::error!(
-                "{why}: recovered {} images, which are available again",
+                "{error}: recovered {} images, which are available again",
                 table.records.len()
             );
             // Save it, or the next start would have to rebuild it again.
-            if let Err(e) = table.write(&folder) {
+            if let Err(e) = table.write(&dir) {
                 log::warn!("{e}");
             }
             table
@@ -148,17 +148,17 @@ impl Store {
             table,
             ..State::default()
         };
-        let inner = Inner {
+        let inner = StoreInner {
             blobs,
             layers,
-            partials: Partials::default(),
+            partials: PartialRegistry::default(),
             downloads: Downloads::new(data_dir.join("blobs/download")),
-            arrivals: Downloads::new(data_dir.join("blobs/arriving")),
+            uploads: Downloads::new(data_dir.join("blobs/arriving")),
             registries: OnceLock::new(),
-            keeper: OnceLock::new(),
+            gc_policy: OnceLock::new(),
             limits,
             state: Mutex::new(state),
-            folder,
+            dir,
             lock,
         };
         let store = Self {
@@ -180,7 +180,10 @@ impl Store {
     /// Sets whether new layers hard-link every file that another layer also has, or only programs
     /// and files installed by packages. Containers can see the higher link count of such files.
     pub fn share_all_files(&self, all: bool) {
-        self.inner.layers.shares_all.store(all, Ordering::Relaxed);
+        self.inner
+            .layers
+            .dedup_all_files
+            .store(all, Ordering::Relaxed);
     }
 
     /// Returns the registry access settings.
@@ -224,15 +227,16 @@ impl Store {
         }
         let found = self.resolve(image, None)?;
         let (target, name) = (found.target.digest, reference.tagged().to_string());
-        let before = self.inner.commit(|table, _| {
+        let previous = self.inner.commit(|table, _| {
             table
                 .records
                 .contains_key(&target)
                 .then(|| table.tag(name, target, now()))
         })?;
-        let before = before.ok_or_else(|| Error::not_found(format!("No such image: {image}")))?;
+        let previous =
+            previous.ok_or_else(|| Error::not_found(format!("No such image: {image}")))?;
         let state = lock(&self.inner.state);
-        Ok(before.and_then(|before| query::id_of(&state.table, &before)))
+        Ok(previous.and_then(|previous| query::image_id(&state.table, &previous)))
     }
 
     /// Removes data that no image, hold or image ID in `used` needs, and returns the bytes freed.
@@ -244,25 +248,25 @@ impl Store {
                 .table
                 .records
                 .values()
-                .any(|record| state.is_forgotten(record, used))
+                .any(|record| state.is_collectable(record, used))
         };
         // This runs whenever a container ends, and usually there is nothing to do.
         if !is_due {
             return Ok(0);
         }
-        self.inner.collect(used).map(|(_, freed)| freed)
+        self.inner.collect_garbage(used).map(|(_, freed)| freed)
     }
 }
 
 impl State {
     /// Returns true if the record is marked as removed and no container or hold uses it any more.
-    fn is_forgotten(&self, record: &Record, used: &BTreeSet<Digest>) -> bool {
+    fn is_collectable(&self, record: &ImageRecord, used: &BTreeSet<Digest>) -> bool {
         let is_used = |v: &Variant| used.contains(&v.id) || self.pins.contains_key(&v.id);
         record.is_removed && !record.variants.iter().any(is_used)
     }
 }
 
-impl Inner {
+impl StoreInner {
     /// Syncs the file system. Must be called before the table references new data. Takes no lock,
     /// so that a slow disk does not block readers.
     pub(crate) fn sync(&self) -> Result<()> {
@@ -273,17 +277,19 @@ impl Inner {
     /// when nothing changes. New blobs and layers must be synced before.
     pub(crate) fn commit<T>(
         &self,
-        change: impl FnOnce(&mut Table, &BTreeMap<Digest, u64>) -> T,
+        change: impl FnOnce(&mut ImageTable, &BTreeMap<Digest, u64>) -> T,
     ) -> Result<T> {
         let mut state = lock(&self.state);
         let mut table = state.table.clone();
         let result = change(&mut table, &state.unpacked);
         if table != state.table {
-            table.write(&self.folder)?;
+            table.write(&self.dir)?;
             let has_unpacked = table.layers != state.table.layers;
             state.table = table;
             if has_unpacked {
-                self.blobs.husks.unpack_only(&state.table.layers);
+                self.blobs
+                    .tar_splits
+                    .remove_redundant_blobs(&state.table.layers);
             }
         }
         Ok(result)
@@ -291,28 +297,28 @@ impl Inner {
 
     /// Commits unpacked layers before their image is complete, so that their blob files can be
     /// deleted. Otherwise the disk would have to hold the entire image twice.
-    pub(crate) fn settle(&self, layers: &[Digest]) -> Result<()> {
+    pub(crate) fn commit_layers_early(&self, layers: &[Digest]) -> Result<()> {
         self.sync()?;
         self.commit(|table, unpacked| {
-            note_layers(table, unpacked, layers);
-            let needed = table.chains();
+            record_layers(table, unpacked, layers);
+            let needed = table.referenced_layers();
             let early = layers.iter().filter(|layer| !needed.contains(layer));
-            table.early.extend(early);
+            table.early_layers.extend(early);
         })
     }
 
     /// Removes the layers that were committed early, unless an operation still uses them or a retry
     /// would need them.
-    fn drop_early(&self, state: &mut State) -> Swept {
-        let early = state.table.early.clone();
+    fn sweep_early_layers(&self, state: &mut State) -> SweepResult {
+        let early = state.table.early_layers.clone();
         if early.iter().all(|layer| state.pins.contains_key(layer)) {
-            return Swept::default();
+            return SweepResult::default();
         }
         let table = state.table.clone();
         let swept = self.sweep(state, table, &|layer| early.contains(layer));
         swept.unwrap_or_else(|e| {
             log::debug!("failed to remove the layers of an incomplete image: {e}");
-            Swept::default()
+            SweepResult::default()
         })
     }
 
@@ -322,25 +328,25 @@ impl Inner {
         // A manually deleted directory is unpacked again on demand. If its existence cannot be
         // checked, keep the entry, because the directory may be the only copy.
         let layers = &self.layers;
-        let known = state.table.layers.len();
+        let count_before = state.table.layers.len();
         state
             .table
             .layers
             .retain(|chain, _| layers.path(chain).try_exists().unwrap_or(true));
         // Write the table before the layer is unpacked again, or a power failure could leave a
         // partial layer that counts as complete.
-        if state.table.layers.len() < known
-            && let Err(e) = state.table.write(&self.folder)
+        if state.table.layers.len() < count_before
+            && let Err(e) = state.table.write(&self.dir)
         {
             log::warn!("{e}");
         }
         let keep: BTreeSet<Digest> = state.table.layers.keys().copied().collect();
-        let husks = &self.blobs.husks;
-        husks.remove(|_, chain| !keep.contains(chain));
-        husks.unpack_only(&state.table.layers);
-        let mut freed = self.blobs.sweep(&state.table.kept())?;
+        let tar_splits = &self.blobs.tar_splits;
+        tar_splits.remove(|_, chain| !keep.contains(chain));
+        tar_splits.remove_redundant_blobs(&state.table.layers);
+        let mut freed = self.blobs.sweep(&state.table.blobs_to_keep())?;
         let mut trash = self.layers.discard_all_but(&keep, true)?;
-        let early = self.drop_early(&mut state);
+        let early = self.sweep_early_layers(&mut state);
         drop(state);
         freed += early.freed;
         trash.extend(early.trash);
@@ -356,12 +362,12 @@ impl Inner {
 
     /// Drops the removed records that are no longer used, then sweeps. Returns the chain IDs of the
     /// deleted layers and the bytes freed.
-    pub(crate) fn collect(&self, used: &BTreeSet<Digest>) -> Result<(Vec<Digest>, u64)> {
+    pub(crate) fn collect_garbage(&self, used: &BTreeSet<Digest>) -> Result<(Vec<Digest>, u64)> {
         let mut state = lock(&self.state);
         let mut table = state.table.clone();
         table
             .records
-            .retain(|_, record| !state.is_forgotten(record, used));
+            .retain(|_, record| !state.is_collectable(record, used));
         let swept = self.sweep(&mut state, table, &|_| true)?;
         drop(state);
         layers::empty_trash(swept.trash);
@@ -369,48 +375,50 @@ impl Inner {
     }
 
     /// Replaces the current table with `table`, and deletes the blobs and layers that are neither
-    /// referenced nor pinned. Layers are deleted only if `may_go` allows it.
+    /// referenced nor pinned. Layers are deleted only if `may_delete` allows it.
     fn sweep(
         &self,
         state: &mut State,
-        mut table: Table,
-        may_go: &dyn Fn(&Digest) -> bool,
-    ) -> Result<Swept> {
-        let needed = table.chains();
-        let stays = |chain: &Digest| {
-            !may_go(chain) || needed.contains(chain) || state.pins.contains_key(chain)
+        mut table: ImageTable,
+        may_delete: &dyn Fn(&Digest) -> bool,
+    ) -> Result<SweepResult> {
+        let needed = table.referenced_layers();
+        let must_keep = |chain: &Digest| {
+            !may_delete(chain) || needed.contains(chain) || state.pins.contains_key(chain)
         };
         let pinned = state.pins.keys().copied();
-        let keep: BTreeSet<Digest> = table.kept().into_iter().chain(pinned).collect();
+        let keep: BTreeSet<Digest> = table.blobs_to_keep().into_iter().chain(pinned).collect();
         // Keep the layers that are the only source of a blob that is still needed.
-        let husks = &self.blobs.husks;
-        let borne = husks.needed(&table.layers, &keep, &stays)?;
-        let gone: Vec<(Digest, u64)> = table
+        let tar_splits = &self.blobs.tar_splits;
+        let backing_layers = tar_splits.required_layers(&table.layers, &keep, &must_keep)?;
+        let removed: Vec<(Digest, u64)> = table
             .layers
             .iter()
-            .filter(|(chain, _)| !stays(chain) && !borne.contains(chain))
+            .filter(|(chain, _)| !must_keep(chain) && !backing_layers.contains(chain))
             .map(|(chain, size)| (*chain, *size))
             .collect();
-        for (chain, _) in &gone {
+        for (chain, _) in &removed {
             table.layers.remove(chain);
         }
         let layers = &table.layers;
-        table.early.retain(|chain| layers.contains_key(chain));
+        table
+            .early_layers
+            .retain(|chain| layers.contains_key(chain));
         if table != state.table {
             // Write the table first, because everything that it references must exist at all times.
-            table.write(&self.folder)?;
+            table.write(&self.dir)?;
             state.table = table;
         }
         let mut freed = self.blobs.sweep(&keep)?;
         let mut trash = Vec::new();
-        for (chain, size) in &gone {
+        for (chain, size) in &removed {
             state.unpacked.remove(chain);
-            husks.remove(|_, of| of == chain);
+            tar_splits.remove(|_, chain_id| chain_id == chain);
             trash.extend(self.layers.discard(chain)?);
             freed += size;
         }
-        Ok(Swept {
-            layers: gone.into_iter().map(|(chain, _)| chain).collect(),
+        Ok(SweepResult {
+            layers: removed.into_iter().map(|(chain, _)| chain).collect(),
             freed,
             trash,
         })
@@ -419,11 +427,11 @@ impl Inner {
 
 /// Locks the store, retrying briefly. During an upgrade, the new agent starts while the old one is
 /// still exiting.
-fn take_lock(lock: &File) -> Result<()> {
+fn acquire_lock(lock: &File) -> Result<()> {
     for attempt in 0.. {
         match rustix::fs::flock(lock, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => break,
-            Err(_) if attempt < LOCK_ATTEMPTS => std::thread::sleep(LOCK_PAUSE),
+            Err(_) if attempt < LOCK_ATTEMPTS => std::thread::sleep(LOCK_RETRY_DELAY),
             Err(_) => return Err(Error::conflict("image store is open in another process")),
         }
     }
@@ -431,12 +439,16 @@ fn take_lock(lock: &File) -> Result<()> {
 }
 
 /// Records an image's unpacked and synced layers in the table.
-pub(crate) fn note_layers(table: &mut Table, unpacked: &BTreeMap<Digest, u64>, chain: &[Digest]) {
+pub(crate) fn record_layers(
+    table: &mut ImageTable,
+    unpacked: &BTreeMap<Digest, u64>,
+    chain: &[Digest],
+) {
     for layer in chain {
         if let Some(size) = unpacked.get(layer) {
             table.layers.insert(*layer, *size);
         }
-        table.early.remove(layer);
+        table.early_layers.remove(layer);
     }
 }
 

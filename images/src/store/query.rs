@@ -8,15 +8,15 @@ use crate::{
     platform::Platform,
     reference::Reference,
     store::{
-        Distribution, Image, Inner, LayerStep, Store, Summary, Usage, lock,
-        table::{Record, Table, Variant},
+        DiskUsage, Distribution, Image, ImageSummary, LayerStep, Store, StoreInner, lock,
+        table::{ImageRecord, ImageTable, Variant},
     },
 };
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The result of looking up an image reference.
-pub(crate) struct Found {
-    pub(crate) record: Record,
+pub(crate) struct ImageMatch {
+    pub(crate) record: ImageRecord,
     /// The specific variant, if the reference is an image ID or a manifest digest.
     pub(crate) variant: Option<Variant>,
     /// True if it was found by ID or ID prefix rather than by name.
@@ -28,16 +28,16 @@ impl Store {
     /// Without one, selects the best for this node or, as Docker does, any variant.
     pub fn resolve(&self, name: &str, platform: Option<&Platform>) -> Result<Image> {
         let state = lock(&self.inner.state);
-        let found = find(&state.table, name)?;
+        let found = find_image(&state.table, name)?;
         let variant = match (found.variant, platform) {
             (Some(variant), None) => variant,
             (Some(variant), Some(wanted)) if wanted.rank(&variant.platform).is_some() => variant,
-            (Some(_), Some(wanted)) => return Err(no_variant(name, wanted)),
-            (None, wanted) => choose(&found.record, wanted)
-                .ok_or_else(|| no_variant(name, wanted.unwrap_or(&Platform::host())))?
+            (Some(_), Some(wanted)) => return Err(no_variant_error(name, wanted)),
+            (None, wanted) => select_variant(&found.record, wanted)
+                .ok_or_else(|| no_variant_error(name, wanted.unwrap_or(&Platform::host())))?
                 .clone(),
         };
-        self.image(&state.table, &found.record, &variant)
+        self.build_image(&state.table, &found.record, &variant)
     }
 
     /// Returns true if containers can be created from the image. Returns false if a layer is lost
@@ -52,7 +52,7 @@ impl Store {
             return true;
         }
         let blobs = &self.inner.blobs;
-        let manifest = blobs.document(&image.kept);
+        let manifest = blobs.read_document(&image.stored_manifest);
         let Ok(Document::Manifest(manifest)) = manifest.and_then(|text| Document::parse(&text))
         else {
             return false;
@@ -62,7 +62,7 @@ impl Store {
     }
 
     /// Lists all images, newest first. An image with several names appears once.
-    pub fn list(&self) -> Result<Vec<Summary>> {
+    pub fn list(&self) -> Result<Vec<ImageSummary>> {
         let state = lock(&self.inner.state);
         let mut images: BTreeMap<Digest, Image> = BTreeMap::new();
         for record in state
@@ -71,11 +71,11 @@ impl Store {
             .values()
             .filter(|record| !record.is_removed)
         {
-            let Some(variant) = choose(record, None) else {
+            let Some(variant) = select_variant(record, None) else {
                 continue;
             };
             if !images.contains_key(&variant.id) {
-                match self.image(&state.table, record, variant) {
+                match self.build_image(&state.table, record, variant) {
                     Ok(image) => drop(images.insert(image.id, image)),
                     // One damaged blob must not hide all other images.
                     Err(e) => log::warn!("image {}: {e}", variant.id),
@@ -88,15 +88,15 @@ impl Store {
         }
         let layers = &state.table.layers;
         let shared = |image: &Image| {
-            let both = image
+            let shared_layers = image
                 .chain
                 .iter()
                 .filter(|chain| users.get(chain).is_some_and(|n| *n > 1));
-            both.filter_map(|chain| layers.get(chain)).sum()
+            shared_layers.filter_map(|chain| layers.get(chain)).sum()
         };
-        let mut all: Vec<Summary> = images
+        let mut all: Vec<ImageSummary> = images
             .into_values()
-            .map(|image| Summary {
+            .map(|image| ImageSummary {
                 shared_size: shared(&image),
                 image,
             })
@@ -120,7 +120,7 @@ impl Store {
             .records
             .values()
             .filter(|record| !record.is_removed);
-        let ids = live.filter_map(|record| choose(record, None).map(|variant| variant.id));
+        let ids = live.filter_map(|record| select_variant(record, None).map(|variant| variant.id));
         ids.collect()
     }
 
@@ -170,37 +170,38 @@ impl Store {
     pub fn distribution(&self, name: &str) -> Result<Distribution> {
         let record = {
             let state = lock(&self.inner.state);
-            find(&state.table, name)?.record
+            find_image(&state.table, name)?.record
         };
         let variants = record.variants.iter();
-        let mut platforms: Vec<Platform> = variants.map(|of| of.platform.clone()).collect();
-        let target = self.inner.blobs.document(&record.target.digest);
+        let mut platforms: Vec<Platform> =
+            variants.map(|variant| variant.platform.clone()).collect();
+        let target = self.inner.blobs.read_document(&record.target.digest);
         if let Ok(Document::Index(index)) = target.and_then(|text| Document::parse(&text)) {
             let images = index.manifests.into_iter().filter(Descriptor::is_image);
-            for platform in images.filter_map(|link| link.platform) {
+            for platform in images.filter_map(|desc| desc.platform) {
                 let platform = platform.normalised();
                 if !platforms.contains(&platform) {
                     platforms.push(platform);
                 }
             }
         }
-        let moves = name
+        let tag_ref = name
             .parse::<Reference>()
             .ok()
             .filter(|name| name.digest.is_none());
         Ok(Distribution {
-            is_cached: moves.is_some_and(|name| record.is_cached_of(&name)),
+            is_cached: tag_ref.is_some_and(|name| record.is_cached_from(&name)),
             descriptor: record.target,
             platforms,
         })
     }
 
     /// Returns the store's disk usage.
-    pub fn disk_usage(&self) -> Result<Usage> {
+    pub fn disk_usage(&self) -> Result<DiskUsage> {
         let images = self.list()?;
-        Ok(Usage {
+        Ok(DiskUsage {
             layers_size: self.layers_size(),
-            blobs_size: self.inner.blobs.total(),
+            blobs_size: self.inner.blobs.total_bytes(),
             images,
         })
     }
@@ -232,8 +233,13 @@ impl Store {
 
     /// Builds the `Image` for one variant of a record. It gets the tags of all records that contain
     /// the same image ID.
-    pub(crate) fn image(&self, table: &Table, record: &Record, variant: &Variant) -> Result<Image> {
-        let config = ImageConfig::parse(&self.inner.blobs.document(&variant.id)?)
+    pub(crate) fn build_image(
+        &self,
+        table: &ImageTable,
+        record: &ImageRecord,
+        variant: &Variant,
+    ) -> Result<Image> {
+        let config = ImageConfig::parse(&self.inner.blobs.read_document(&variant.id)?)
             .map_err(|e| e.within(variant.id))?;
         let (mut tags, mut digests) = (BTreeSet::new(), BTreeSet::new());
         for name in &record.repositories {
@@ -247,7 +253,7 @@ impl Store {
             if !table
                 .records
                 .get(&tagged.target)
-                .is_some_and(|r| has(r, &variant.id))
+                .is_some_and(|r| contains_image(r, &variant.id))
             {
                 continue;
             }
@@ -256,12 +262,12 @@ impl Store {
             };
             tags.insert(name.familiar());
             digests.insert(format!("{}@{}", name.familiar_repository(), tagged.target));
-            tagged_at = tagged_at.max(tagged.at);
+            tagged_at = tagged_at.max(tagged.tagged_at);
         }
         Ok(Image {
             id: variant.id,
-            manifest: variant.told(),
-            kept: variant.manifest,
+            manifest: variant.published_digest(),
+            stored_manifest: variant.manifest,
             target: record.target.clone(),
             platform: variant.platform.clone(),
             config,
@@ -278,41 +284,46 @@ impl Store {
     }
 }
 
-impl Inner {
+impl StoreInner {
     /// Returns a variant's layers as pairs of the original descriptor and the locally stored one.
-    pub(crate) fn layers_of(&self, variant: &Variant) -> Vec<(Descriptor, Descriptor)> {
+    pub(crate) fn layer_descriptors(&self, variant: &Variant) -> Vec<(Descriptor, Descriptor)> {
         let layers = |manifest: Digest| {
-            let text = self.blobs.document(&manifest);
+            let text = self.blobs.read_document(&manifest);
             match text.and_then(|text| Document::parse(&text)) {
                 Ok(Document::Manifest(manifest)) => manifest.layers,
                 _ => Vec::new(),
             }
         };
-        let both = layers(variant.told()).into_iter();
-        both.zip(layers(variant.manifest)).collect()
+        let originals = layers(variant.published_digest()).into_iter();
+        originals.zip(layers(variant.manifest)).collect()
     }
 
     /// Returns the original and the stored descriptor of a layer that is stored only uncompressed.
-    pub(crate) fn content_of(&self, layer: &Digest) -> Option<(Descriptor, Descriptor)> {
+    pub(crate) fn uncompressed_form(&self, layer: &Digest) -> Option<(Descriptor, Descriptor)> {
         let variants: Vec<Variant> = {
             let state = lock(&self.state);
             let records = state.table.records.values();
             let variants = records.flat_map(|record| &record.variants);
-            let others = variants.filter(|variant| variant.told.is_some());
+            let others = variants.filter(|variant| variant.published_manifest.is_some());
             others.cloned().collect()
         };
-        let mut layers = variants.iter().flat_map(|variant| self.layers_of(variant));
-        layers.find(|(told, kept)| told.digest == *layer && kept.digest != *layer)
+        let mut layers = variants
+            .iter()
+            .flat_map(|variant| self.layer_descriptors(variant));
+        layers.find(|(original, stored)| original.digest == *layer && stored.digest != *layer)
     }
 }
 
-fn has(record: &Record, id: &Digest) -> bool {
+fn contains_image(record: &ImageRecord, id: &Digest) -> bool {
     !record.is_removed && record.variants.iter().any(|variant| variant.id == *id)
 }
 
 /// Returns the best variant for `wanted`. Without `wanted`, returns the best for this node, or else
 /// the first.
-pub(crate) fn choose<'a>(record: &'a Record, wanted: Option<&Platform>) -> Option<&'a Variant> {
+pub(crate) fn select_variant<'a>(
+    record: &'a ImageRecord,
+    wanted: Option<&Platform>,
+) -> Option<&'a Variant> {
     let best = |platform: &Platform| {
         let ranked = record
             .variants
@@ -329,8 +340,8 @@ pub(crate) fn choose<'a>(record: &'a Record, wanted: Option<&Platform>) -> Optio
 }
 
 /// Finds an image by its exact ID, including removed images that are still in use.
-pub(crate) fn find_id(table: &Table, id: &Digest) -> Option<(Record, Variant)> {
-    let mut records: Vec<&Record> = table.records.values().collect();
+pub(crate) fn find_by_id(table: &ImageTable, id: &Digest) -> Option<(ImageRecord, Variant)> {
+    let mut records: Vec<&ImageRecord> = table.records.values().collect();
     records.sort_by_key(|record| record.is_removed);
     records.into_iter().find_map(|record| {
         let variant = record.variants.iter().find(|variant| variant.id == *id)?;
@@ -339,16 +350,16 @@ pub(crate) fn find_id(table: &Table, id: &Digest) -> Option<(Record, Variant)> {
 }
 
 /// Returns the image ID that `docker images` shows for a target.
-pub(crate) fn id_of(table: &Table, target: &Digest) -> Option<Digest> {
-    choose(table.records.get(target)?, None).map(|variant| variant.id)
+pub(crate) fn image_id(table: &ImageTable, target: &Digest) -> Option<Digest> {
+    select_variant(table.records.get(target)?, None).map(|variant| variant.id)
 }
 
 /// Looks up a reference in Docker's order: full ID or digest, then name, then ID prefix.
-pub(crate) fn find(table: &Table, name: &str) -> Result<Found> {
+pub(crate) fn find_image(table: &ImageTable, name: &str) -> Result<ImageMatch> {
     let exact = name.strip_prefix("sha256:").unwrap_or(name);
     if let Ok(digest) = Digest::from_hex(exact) {
-        return by_digest(table, &digest)
-            .map(|found| Found {
+        return find_by_digest(table, &digest)
+            .map(|found| ImageMatch {
                 by_id: true,
                 ..found
             })
@@ -358,12 +369,12 @@ pub(crate) fn find(table: &Table, name: &str) -> Result<Found> {
     if let Ok(reference) = &reference {
         let by_name = match &reference.digest {
             // The digest takes precedence, because the tag may have moved.
-            Some(digest) => by_digest(table, digest),
+            Some(digest) => find_by_digest(table, digest),
             None => {
                 let tagged = table.tags.get(&reference.clone().tagged().to_string());
                 tagged
                     .and_then(|tagged| table.records.get(&tagged.target))
-                    .map(|record| Found {
+                    .map(|record| ImageMatch {
                         record: record.clone(),
                         variant: None,
                         by_id: false,
@@ -374,26 +385,26 @@ pub(crate) fn find(table: &Table, name: &str) -> Result<Found> {
             return Ok(found);
         }
     }
-    if let Some(found) = by_prefix(table, exact)? {
+    if let Some(found) = find_by_prefix(table, exact)? {
         return Ok(found);
     }
     let familiar = reference?.tagged().familiar();
     Err(Error::not_found(format!("No such image: {familiar}")))
 }
 
-fn by_digest(table: &Table, digest: &Digest) -> Option<Found> {
+fn find_by_digest(table: &ImageTable, digest: &Digest) -> Option<ImageMatch> {
     let live = || table.records.values().filter(|record| !record.is_removed);
     if let Some(record) = live().find(|record| record.target.digest == *digest) {
-        return Some(Found {
+        return Some(ImageMatch {
             record: record.clone(),
             variant: None,
             by_id: false,
         });
     }
     live().find_map(|record| {
-        let is_it = |v: &&Variant| [v.id, v.manifest, v.told()].contains(digest);
-        let variant = record.variants.iter().find(is_it)?;
-        Some(Found {
+        let is_match = |v: &&Variant| [v.id, v.manifest, v.published_digest()].contains(digest);
+        let variant = record.variants.iter().find(is_match)?;
+        Some(ImageMatch {
             record: record.clone(),
             variant: Some(variant.clone()),
             by_id: false,
@@ -401,23 +412,23 @@ fn by_digest(table: &Table, digest: &Digest) -> Option<Found> {
     })
 }
 
-fn by_prefix(table: &Table, start: &str) -> Result<Option<Found>> {
-    if start.is_empty() || !start.bytes().all(|b| b.is_ascii_hexdigit()) {
+fn find_by_prefix(table: &ImageTable, prefix: &str) -> Result<Option<ImageMatch>> {
+    if prefix.is_empty() || !prefix.bytes().all(|b| b.is_ascii_hexdigit()) {
         return Ok(None);
     }
-    let mut matches: BTreeMap<Digest, Found> = BTreeMap::new();
+    let mut matches: BTreeMap<Digest, ImageMatch> = BTreeMap::new();
     for record in table.records.values().filter(|record| !record.is_removed) {
         for variant in record
             .variants
             .iter()
-            .filter(|v| v.id.hex().starts_with(start))
+            .filter(|v| v.id.hex().starts_with(prefix))
         {
             let (record, variant) = (record.clone(), Some(variant.clone()));
             matches.insert(
                 variant
                     .as_ref()
                     .map_or(record.target.digest, |variant| variant.id),
-                Found {
+                ImageMatch {
                     record,
                     variant,
                     by_id: true,
@@ -425,10 +436,10 @@ fn by_prefix(table: &Table, start: &str) -> Result<Option<Found>> {
             );
         }
         let target = record.target.digest;
-        if target.hex().starts_with(start)
-            && let Some(id) = id_of(table, &target)
+        if target.hex().starts_with(prefix)
+            && let Some(id) = image_id(table, &target)
         {
-            let found = Found {
+            let found = ImageMatch {
                 record: record.clone(),
                 variant: None,
                 by_id: true,
@@ -438,13 +449,13 @@ fn by_prefix(table: &Table, start: &str) -> Result<Option<Found>> {
     }
     if matches.len() > 1 {
         return Err(Error::invalid(format!(
-            "ambiguous reference: multiple IDs found with provided prefix: {start}"
+            "ambiguous reference: multiple IDs found with provided prefix: {prefix}"
         )));
     }
     Ok(matches.into_values().next())
 }
 
-fn no_variant(name: &str, wanted: &Platform) -> Error {
+fn no_variant_error(name: &str, wanted: &Platform) -> Error {
     Error::not_found(format!(
         "image with reference {name} was found but does not provide the specified platform ({wanted})"
     ))

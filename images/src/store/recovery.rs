@@ -7,29 +7,31 @@ use crate::{
     digest::Digest,
     manifest::{DOCUMENT_BYTES_MAX, Descriptor, Document, OCI_MANIFEST},
     store::{
-        blobs::Blobs,
-        layers::{Layers, chain_ids},
+        blobs::BlobStore,
+        layers::{LayerStore, chain_ids},
         now,
-        table::{Record, Table, Variant},
+        table::{ImageRecord, ImageTable, Variant},
     },
 };
 use std::{collections::BTreeSet, fs, path::Path};
 
 /// Updates the previous copy of the table to match the blobs and layers on disk.
-pub(super) fn complete(table: &mut Table, blobs: &Blobs, layers: &Layers) {
+pub(super) fn rebuild_table(table: &mut ImageTable, blobs: &BlobStore, layers: &LayerStore) {
     // If the blob file still exists, its unpacked directory may not have been synced to disk.
-    blobs.husks.remove(|blob, _| blobs.husks.is_packed(blob));
-    let is_here = |digest: &Digest| blobs.size(digest).is_some();
+    blobs
+        .tar_splits
+        .remove(|blob, _| blobs.tar_splits.has_blob_file(blob));
+    let is_stored = |digest: &Digest| blobs.size(digest).is_some();
     table
         .records
-        .retain(|_, record| record.blobs.iter().all(is_here));
-    table.arrived.retain(is_here);
+        .retain(|_, record| record.blobs.iter().all(is_stored));
+    table.retry_blobs.retain(is_stored);
     // The lost change may have completed their image, which may have containers by now.
-    table.early.clear();
-    let known = table.blobs();
-    for digest in blobs.all() {
-        if !known.contains(&digest)
-            && let Some(record) = image(blobs, digest)
+    table.early_layers.clear();
+    let referenced = table.referenced_blobs();
+    for digest in blobs.list() {
+        if !referenced.contains(&digest)
+            && let Some(record) = record_from_manifest(blobs, digest)
         {
             table.records.insert(digest, record);
         }
@@ -38,66 +40,71 @@ pub(super) fn complete(table: &mut Table, blobs: &Blobs, layers: &Layers) {
     table
         .tags
         .retain(|_, tagged| records.contains_key(&tagged.target));
-    let husks = blobs.husks.all().into_iter();
-    for chain in husks.map(|(_, chain)| chain).chain(table.chains()) {
-        let folder = layers.path(&chain);
-        if folder.is_dir() {
+    let tar_splits = blobs.tar_splits.list().into_iter();
+    for chain in tar_splits
+        .map(|(_, chain)| chain)
+        .chain(table.referenced_layers())
+    {
+        let dir = layers.path(&chain);
+        if dir.is_dir() {
             let size = table.layers.entry(chain);
-            size.or_insert_with(|| bytes(&folder));
+            size.or_insert_with(|| dir_size(&dir));
         }
     }
 }
 
 /// Builds a record from a blob, if it is a manifest whose config and layers are all present.
-fn image(blobs: &Blobs, digest: Digest) -> Option<Record> {
+fn record_from_manifest(blobs: &BlobStore, digest: Digest) -> Option<ImageRecord> {
     let size = blobs.size(&digest)?;
     if size > DOCUMENT_BYTES_MAX {
         return None;
     }
-    let document = Document::parse(&blobs.document(&digest).ok()?).ok()?;
+    let document = Document::parse(&blobs.read_document(&digest).ok()?).ok()?;
     let Document::Manifest(manifest) = document else {
         return None;
     };
-    let config = blobs.document(&manifest.config.digest).ok()?;
+    let config = blobs.read_document(&manifest.config.digest).ok()?;
     let config = ImageConfig::parse(&config).ok()?;
     let (layers, diff_ids) = (&manifest.layers, &config.rootfs.diff_ids);
-    let is_whole = layers.len() == diff_ids.len()
+    let is_complete = layers.len() == diff_ids.len()
         && layers
             .iter()
             .all(|layer| blobs.size(&layer.digest) == Some(layer.size));
     let platform = config.platform();
     // BuildKit's attestations look like images with an unknown platform.
-    if !is_whole || platform.os == "unknown" {
+    if !is_complete || platform.os == "unknown" {
         return None;
     }
     let media_type = match manifest.media_type.as_str() {
         "" => OCI_MANIFEST,
-        told => told,
+        declared => declared,
     };
-    let parts = layers.iter().map(|layer| layer.digest);
-    Some(Record {
+    let layer_digests = layers.iter().map(|layer| layer.digest);
+    Some(ImageRecord {
         target: Descriptor::new(media_type, digest, size),
-        blobs: parts.chain([digest, manifest.config.digest]).collect(),
+        blobs: layer_digests
+            .chain([digest, manifest.config.digest])
+            .collect(),
         variants: vec![Variant {
             id: manifest.config.digest,
             manifest: digest,
-            told: None,
+            published_manifest: None,
             platform,
             chain: chain_ids(diff_ids),
         }],
         loaded_at: now(),
         is_removed: false,
         repositories: BTreeSet::new(),
-        came_by_itself: false,
+        auto_fetched: false,
     })
 }
 
 /// Returns the total size in bytes of a layer's files and links.
-fn bytes(folder: &Path) -> u64 {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn dir_size(dir: &Path) -> u64 {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(data) if data.is_dir() => bytes(&entry.path()),
-        Ok(data) => data.len(),
+        Ok(metadata) if metadata.is_dir() => dir_size(&entry.path()),
+        Ok(metadata) => metadata.len(),
         Err(_) => 0,
     });
     sizes.sum()

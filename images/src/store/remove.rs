@@ -7,26 +7,26 @@ use crate::{
     error::{Error, Result},
     reference::Reference,
     store::{
-        Image, Pruned, Removed, Store, Use, lock,
-        query::{choose, find},
-        table::Table,
+        Image, ImageUse, PruneReport, Removed, Store, lock,
+        query::{find_image, select_variant},
+        table::ImageTable,
     },
 };
 use std::collections::BTreeSet;
 
 impl Store {
     /// Removes a tag, and also the image if it was the last one.
-    pub fn remove(&self, name: &str, force: bool, uses: &[Use]) -> Result<Vec<Removed>> {
+    pub fn remove(&self, name: &str, force: bool, uses: &[ImageUse]) -> Result<Vec<Removed>> {
         let mut removed = Vec::new();
         self.inner.commit(|table, _| {
-            let mut draft = table.clone();
-            let result = remove_one(&mut draft, name, force, uses, &mut removed);
+            let mut updated = table.clone();
+            let result = remove_one(&mut updated, name, force, uses, &mut removed);
             if result.is_ok() {
-                *table = draft;
+                *table = updated;
             }
             result
         })??;
-        let (layers, _) = self.inner.collect(&used(uses))?;
+        let (layers, _) = self.inner.collect_garbage(&used_image_ids(uses))?;
         if removed.iter().any(|r| matches!(r, Removed::Deleted(_))) {
             removed.extend(
                 layers
@@ -39,38 +39,43 @@ impl Store {
 
     /// Removes the untagged images that no container uses, or with `all` the tagged ones too.
     /// Images for which `keep` returns true are skipped.
-    pub fn prune(&self, all: bool, uses: &[Use], keep: &dyn Fn(&Image) -> bool) -> Result<Pruned> {
-        let used = used(uses);
+    pub fn prune(
+        &self,
+        all: bool,
+        uses: &[ImageUse],
+        keep: &dyn Fn(&Image) -> bool,
+    ) -> Result<PruneReport> {
+        let used = used_image_ids(uses);
         let mut removed = Vec::new();
         let before = self.layers_size();
         for summary in self.list()? {
             let image = summary.image;
-            let spared = used.contains(&image.id)
+            let is_kept = used.contains(&image.id)
                 || lock(&self.inner.state).pins.contains_key(&image.id)
                 || (!all && !image.repo_tags.is_empty())
                 || keep(&image);
-            if spared {
+            if is_kept {
                 continue;
             }
             self.inner.commit(|table, _| {
                 untag_all(table, &image.id, &mut removed);
-                delete(table, &image.id, &mut removed);
+                mark_removed(table, &image.id, &mut removed);
             })?;
         }
         // Also delete the leftovers of interrupted transfers.
-        self.inner.commit(|table, _| table.arrived.clear())?;
-        self.inner.downloads.clear(&|_| false);
-        self.inner.arrivals.clear(&|_| false);
+        self.inner.commit(|table, _| table.retry_blobs.clear())?;
+        self.inner.downloads.remove_unused(&|_| false);
+        self.inner.uploads.remove_unused(&|_| false);
         if self.inner.partials.is_idle() {
-            self.inner.blobs.drop_partial(&|_| false);
+            self.inner.blobs.remove_unused_partials(&|_| false);
         }
-        let (layers, _) = self.inner.collect(&used)?;
+        let (layers, _) = self.inner.collect_garbage(&used)?;
         removed.extend(
             layers
                 .iter()
                 .map(|chain| Removed::Deleted(chain.to_string())),
         );
-        Ok(Pruned {
+        Ok(PruneReport {
             removed,
             // Count layers only, to match what `system df` reports as reclaimable.
             reclaimed: before.saturating_sub(self.layers_size()),
@@ -78,40 +83,40 @@ impl Store {
     }
 }
 
-fn used(uses: &[Use]) -> BTreeSet<Digest> {
-    uses.iter().map(|one| one.image).collect()
+fn used_image_ids(uses: &[ImageUse]) -> BTreeSet<Digest> {
+    uses.iter().map(|usage| usage.image).collect()
 }
 
 fn remove_one(
-    table: &mut Table,
+    table: &mut ImageTable,
     name: &str,
     force: bool,
-    uses: &[Use],
+    uses: &[ImageUse],
     removed: &mut Vec<Removed>,
 ) -> Result<()> {
-    let found = find(table, name)?;
+    let found = find_image(table, name)?;
     let id = match &found.variant {
         Some(variant) => variant.id,
-        None => choose(&found.record, None).map_or(found.record.target.digest, |v| v.id),
+        None => select_variant(&found.record, None).map_or(found.record.target.digest, |v| v.id),
     };
-    let names = names_of(table, &id);
-    let mut users = uses.iter().filter(|one| one.image == id);
+    let names = tags_of_image(table, &id);
+    let mut users = uses.iter().filter(|usage| usage.image == id);
     if found.by_id {
         if is_single_reference(&names) {
-            check(&id, force, uses, 0)?;
+            check_conflicts(&id, force, uses, 0)?;
             untag_all(table, &id, removed);
         }
-        let left = names_of(table, &id).len();
-        check(&id, force, uses, left)?;
+        let remaining = tags_of_image(table, &id).len();
+        check_conflicts(&id, force, uses, remaining)?;
         untag_all(table, &id, removed);
-        delete(table, &id, removed);
+        mark_removed(table, &id, removed);
         return Ok(());
     }
     if let (false, true, Some(user)) = (force, is_single_reference(&names), users.next()) {
         return Err(Error::conflict(format!(
             "conflict: unable to remove repository reference {name:?} (must force) - \
              container {} is using its referenced image {}",
-            short(&user.container),
+            short_id(&user.container),
             id.short()
         )));
     }
@@ -124,32 +129,32 @@ fn remove_one(
             untag(table, &reference.to_string(), removed);
         }
     }
-    if !names_of(table, &id).is_empty() {
+    if !tags_of_image(table, &id).is_empty() {
         return Ok(());
     }
     // An image that a running container uses stays, untagged.
-    if check(&id, force, uses, 0).is_ok() {
-        delete(table, &id, removed);
+    if check_conflicts(&id, force, uses, 0).is_ok() {
+        mark_removed(table, &id, removed);
     }
     Ok(())
 }
 
 /// Checks for Docker's conflicts on deleting an image, starting with those that force cannot
 /// override.
-fn check(id: &Digest, force: bool, uses: &[Use], names: usize) -> Result<()> {
-    let conflict = |how: &str, why: String| {
+fn check_conflicts(id: &Digest, force: bool, uses: &[ImageUse], names: usize) -> Result<()> {
+    let conflict = |severity: &str, reason: String| {
         Err(Error::conflict(format!(
-            "conflict: unable to delete {} ({how}) - {why}",
+            "conflict: unable to delete {} ({severity}) - {reason}",
             id.short()
         )))
     };
-    let users = || uses.iter().filter(|one| one.image == *id);
-    if let Some(user) = users().find(|one| one.running) {
-        let why = format!(
+    let users = || uses.iter().filter(|usage| usage.image == *id);
+    if let Some(user) = users().find(|usage| usage.running) {
+        let reason = format!(
             "image is being used by running container {}",
-            short(&user.container)
+            short_id(&user.container)
         );
-        return conflict("cannot be forced", why);
+        return conflict("cannot be forced", reason);
     }
     if force {
         return Ok(());
@@ -163,9 +168,9 @@ fn check(id: &Digest, force: bool, uses: &[Use], names: usize) -> Result<()> {
     match users().next() {
         None => Ok(()),
         Some(user) => {
-            let container = short(&user.container);
-            let why = format!("image is being used by stopped container {container}");
-            conflict("must be forced", why)
+            let container = short_id(&user.container);
+            let reason = format!("image is being used by stopped container {container}");
+            conflict("must be forced", reason)
         }
     }
 }
@@ -177,28 +182,28 @@ fn is_single_reference(names: &[String]) -> bool {
 }
 
 /// Returns the canonical tags that refer to an image ID through any record.
-fn names_of(table: &Table, id: &Digest) -> Vec<String> {
-    let leads = |target: &Digest| {
+fn tags_of_image(table: &ImageTable, id: &Digest) -> Vec<String> {
+    let points_to_image = |target: &Digest| {
         let record = table.records.get(target);
-        record.is_some_and(|r| choose(r, None).is_some_and(|variant| variant.id == *id))
+        record.is_some_and(|r| select_variant(r, None).is_some_and(|variant| variant.id == *id))
     };
     table
         .tags
         .iter()
-        .filter(|(_, t)| leads(&t.target))
+        .filter(|(_, t)| points_to_image(&t.target))
         .map(|(name, _)| name.clone())
         .collect()
 }
 
-fn untag_all(table: &mut Table, id: &Digest, removed: &mut Vec<Removed>) {
-    for name in names_of(table, id) {
+fn untag_all(table: &mut ImageTable, id: &Digest, removed: &mut Vec<Removed>) {
+    for name in tags_of_image(table, id) {
         untag(table, &name, removed);
     }
 }
 
 /// Removes a tag. If it was the image's last tag in its repository, also reports `name@digest` as
 /// untagged.
-fn untag(table: &mut Table, name: &str, removed: &mut Vec<Removed>) {
+fn untag(table: &mut ImageTable, name: &str, removed: &mut Vec<Removed>) {
     let Some(tagged) = table.tags.remove(name) else {
         return;
     };
@@ -207,33 +212,33 @@ fn untag(table: &mut Table, name: &str, removed: &mut Vec<Removed>) {
     };
     removed.push(Removed::Untagged(reference.familiar()));
     let repository = reference.repository();
-    let mut left = table
-        .names_of(&tagged.target)
+    let mut remaining = table
+        .tags_of(&tagged.target)
         .filter_map(|n| n.parse::<Reference>().ok());
-    if !left.any(|other| other.repository() == repository) {
+    if !remaining.any(|other| other.repository() == repository) {
         let digest = format!("{}@{}", reference.familiar_repository(), tagged.target);
         removed.push(Removed::Untagged(digest));
     }
 }
 
 /// Marks every record of the image as removed. A later sweep deletes the unused ones.
-fn delete(table: &mut Table, id: &Digest, removed: &mut Vec<Removed>) {
-    let mut was_there = false;
+fn mark_removed(table: &mut ImageTable, id: &Digest, removed: &mut Vec<Removed>) {
+    let mut existed = false;
     for record in table
         .records
         .values_mut()
         .filter(|record| !record.is_removed)
     {
-        if choose(record, None).is_some_and(|variant| variant.id == *id) {
+        if select_variant(record, None).is_some_and(|variant| variant.id == *id) {
             record.is_removed = true;
-            was_there = true;
+            existed = true;
         }
     }
-    if was_there {
+    if existed {
         removed.push(Removed::Deleted(id.to_string()));
     }
 }
 
-fn short(container: &str) -> String {
+fn short_id(container: &str) -> String {
     container.chars().take(12).collect()
 }

@@ -8,7 +8,7 @@ use crate::{
     error::{Error, Result},
     manifest::Descriptor,
     platform::Platform,
-    store::history::History,
+    store::history::UsageHistory,
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -20,12 +20,12 @@ use std::{
 
 /// Version of the file format. A table with an unknown version is set aside as damaged.
 const VERSION: u32 = 1;
-const FILE: &str = "table.json";
-const DRAFT: &str = "table.json.new";
+const TABLE_FILE: &str = "table.json";
+const TEMP_FILE: &str = "table.json.new";
 /// The table before the last change, used for recovery if the current one is lost.
-const BEFORE: &str = "table.json.old";
+const BACKUP_FILE: &str = "table.json.old";
 /// An unreadable table, kept for manual inspection.
-const ASIDE: &str = "table.json.damaged";
+const DAMAGED_FILE: &str = "table.json.damaged";
 
 /// One image for one platform inside a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,8 @@ pub(crate) struct Variant {
     /// Digest of the published manifest, if it differs because some of its layers are stored only
     /// uncompressed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) told: Option<Digest>,
+    #[serde(rename = "told")]
+    pub(crate) published_manifest: Option<Digest>,
     pub(crate) platform: Platform,
     /// Chain ids, bottom first.
     pub(crate) chain: Vec<Digest>,
@@ -45,14 +46,14 @@ pub(crate) struct Variant {
 
 impl Variant {
     /// Returns the digest of the published manifest.
-    pub(crate) fn told(&self) -> Digest {
-        self.told.unwrap_or(self.manifest)
+    pub(crate) fn published_digest(&self) -> Digest {
+        self.published_manifest.unwrap_or(self.manifest)
     }
 }
 
 /// The target of a tag: a manifest, or an index together with its locally complete variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Record {
+pub(crate) struct ImageRecord {
     pub(crate) target: Descriptor,
     pub(crate) variants: Vec<Variant>,
     /// Every blob the record needs, its own included.
@@ -69,51 +70,55 @@ pub(crate) struct Record {
     pub(crate) repositories: BTreeSet<String>,
     /// Fetched automatically for a task, not requested by a user.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) came_by_itself: bool,
+    #[serde(rename = "came_by_itself")]
+    pub(crate) auto_fetched: bool,
 }
 
-impl Record {
+impl ImageRecord {
     /// Returns true if the image was fetched for a task from the repository in `name`, directly or
     /// through another node.
-    pub(crate) fn is_cached_of(&self, name: &crate::Reference) -> bool {
-        self.came_by_itself && self.repositories.contains(&name.repository())
+    pub(crate) fn is_cached_from(&self, name: &crate::Reference) -> bool {
+        self.auto_fetched && self.repositories.contains(&name.repository())
     }
 }
 
 /// A tag's target and the time it was set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Tagged {
+pub(crate) struct TagEntry {
     pub(crate) target: Digest,
     /// Unix seconds.
-    pub(crate) at: i64,
+    #[serde(rename = "at")]
+    pub(crate) tagged_at: i64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Table {
+pub(crate) struct ImageTable {
     version: u32,
-    pub(crate) records: BTreeMap<Digest, Record>,
+    pub(crate) records: BTreeMap<Digest, ImageRecord>,
     /// By canonical `domain/path:tag`.
-    pub(crate) tags: BTreeMap<String, Tagged>,
+    pub(crate) tags: BTreeMap<String, TagEntry>,
     /// Maps the chain ID of each unpacked layer to the size of its files in bytes.
     pub(crate) layers: BTreeMap<Digest, u64>,
     /// Layers received by an interrupted transfer. They are kept for a retry until the transfer
     /// completes or is rejected.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub(crate) arrived: BTreeSet<Digest>,
+    #[serde(rename = "arrived")]
+    pub(crate) retry_blobs: BTreeSet<Digest>,
     /// The subset of `layers` whose images are still incomplete. They are recorded early so that
     /// their blob files can be deleted, and are removed if the image is never completed.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub(crate) early: BTreeSet<Digest>,
+    #[serde(rename = "early")]
+    pub(crate) early_layers: BTreeSet<Digest>,
     #[serde(default)]
-    pub(crate) history: History,
+    pub(crate) history: UsageHistory,
 }
 
-impl Table {
+impl ImageTable {
     /// Reads a store's table. A new store has an empty one.
-    pub(crate) fn read(folder: &Path) -> Result<Self> {
-        let path = folder.join(FILE);
+    pub(crate) fn read(dir: &Path) -> Result<Self> {
+        let path = dir.join(TABLE_FILE);
         // fsck deletes files that it cannot repair.
-        if !path.exists() && folder.join(BEFORE).exists() {
+        if !path.exists() && dir.join(BACKUP_FILE).exists() {
             let message = format!("image table {} is gone", path.display());
             return Err(Error::internal(message));
         }
@@ -122,15 +127,15 @@ impl Table {
 
     /// Sets the unreadable table aside and returns the previous copy, or an empty table if there is
     /// no usable copy.
-    pub(crate) fn before(folder: &Path) -> Self {
-        put_by(folder, ASIDE);
-        Self::parse(&folder.join(BEFORE)).unwrap_or_default()
+    pub(crate) fn read_backup(dir: &Path) -> Self {
+        link_copy(dir, DAMAGED_FILE);
+        Self::parse(&dir.join(BACKUP_FILE)).unwrap_or_default()
     }
 
     fn parse(path: &Path) -> Result<Self> {
-        let damaged = |why: String| {
+        let damaged = |reason: String| {
             let path = path.display();
-            Error::internal(format!("image table {path} is damaged: {why}"))
+            Error::internal(format!("image table {path} is damaged: {reason}"))
         };
         let bytes = match fs::read(path) {
             Ok(bytes) => bytes,
@@ -148,42 +153,42 @@ impl Table {
     }
 
     /// Writes the table atomically and syncs it to disk.
-    pub(crate) fn write(&mut self, folder: &Path) -> Result<()> {
+    pub(crate) fn write(&mut self, dir: &Path) -> Result<()> {
         self.version = VERSION;
         let variants = self.records.values().flat_map(|record| &record.variants);
         let images = variants.map(|variant| variant.id).collect();
-        self.history.keep_only(&images);
-        let draft = folder.join(DRAFT);
-        let within = |e: std::io::Error| Error::from(e).within(draft.display());
+        self.history.retain(&images);
+        let temp = dir.join(TEMP_FILE);
+        let add_context = |e: std::io::Error| Error::from(e).within(temp.display());
         let bytes = serde_json::to_vec(self).map_err(|e| Error::internal(e.to_string()))?;
-        let mut file = File::create(&draft).map_err(within)?;
-        file.write_all(&bytes).map_err(within)?;
-        file.sync_all().map_err(within)?;
-        put_by(folder, BEFORE);
-        fs::rename(&draft, folder.join(FILE)).map_err(within)?;
-        File::open(folder)
-            .and_then(|folder| folder.sync_all())
-            .map_err(within)
+        let mut file = File::create(&temp).map_err(add_context)?;
+        file.write_all(&bytes).map_err(add_context)?;
+        file.sync_all().map_err(add_context)?;
+        link_copy(dir, BACKUP_FILE);
+        fs::rename(&temp, dir.join(TABLE_FILE)).map_err(add_context)?;
+        File::open(dir)
+            .and_then(|dir| dir.sync_all())
+            .map_err(add_context)
     }
 
     /// Returns all blobs that a record references.
-    pub(crate) fn blobs(&self) -> BTreeSet<Digest> {
+    pub(crate) fn referenced_blobs(&self) -> BTreeSet<Digest> {
         self.records
             .values()
             .flat_map(|record| record.blobs.iter().copied())
             .collect()
     }
 
-    /// Returns all blobs to keep, including those in `arrived`, whose content may not have been
+    /// Returns all blobs to keep, including those in `retry_blobs`, whose content may not have been
     /// checked yet.
-    pub(crate) fn kept(&self) -> BTreeSet<Digest> {
-        let mut kept = self.blobs();
-        kept.extend(&self.arrived);
+    pub(crate) fn blobs_to_keep(&self) -> BTreeSet<Digest> {
+        let mut kept = self.referenced_blobs();
+        kept.extend(&self.retry_blobs);
         kept
     }
 
     /// Returns the chain IDs of all layers that a record references.
-    pub(crate) fn chains(&self) -> BTreeSet<Digest> {
+    pub(crate) fn referenced_layers(&self) -> BTreeSet<Digest> {
         let variants = self.records.values().flat_map(|record| &record.variants);
         variants
             .flat_map(|variant| variant.chain.iter().copied())
@@ -191,7 +196,7 @@ impl Table {
     }
 
     /// Returns the canonical tags that point to `target`.
-    pub(crate) fn names_of<'a>(&'a self, target: &'a Digest) -> impl Iterator<Item = &'a String> {
+    pub(crate) fn tags_of<'a>(&'a self, target: &'a Digest) -> impl Iterator<Item = &'a String> {
         self.tags
             .iter()
             .filter(move |(_, tagged)| tagged.target == *target)
@@ -199,25 +204,25 @@ impl Table {
     }
 
     /// Points a tag at a record. Returns its previous target, if different.
-    pub(crate) fn tag(&mut self, name: String, target: Digest, at: i64) -> Option<Digest> {
+    pub(crate) fn tag(&mut self, name: String, target: Digest, tagged_at: i64) -> Option<Digest> {
         if let Some(record) = self.records.get_mut(&target) {
             record.is_removed = false;
-            record.came_by_itself = false;
+            record.auto_fetched = false;
         }
         match self.tags.get(&name) {
             Some(tagged) if tagged.target == target => None,
             _ => self
                 .tags
-                .insert(name, Tagged { target, at })
-                .map(|before| before.target),
+                .insert(name, TagEntry { target, tagged_at })
+                .map(|previous| previous.target),
         }
     }
 }
 
 /// Hard-links the current table as `name`, so that it survives being replaced. Errors are ignored.
-fn put_by(folder: &Path, name: &str) {
-    let _ = fs::remove_file(folder.join(name));
-    let _ = fs::hard_link(folder.join(FILE), folder.join(name));
+fn link_copy(dir: &Path, name: &str) {
+    let _ = fs::remove_file(dir.join(name));
+    let _ = fs::hard_link(dir.join(TABLE_FILE), dir.join(name));
 }
 
 #[cfg(test)]
@@ -226,7 +231,7 @@ mod compat {
 
     #[test]
     fn reads_format_1() {
-        skep_compat::json::<Table>("image-table");
+        skep_compat::json::<ImageTable>("image-table");
         skep_compat::json::<crate::Distribution>("image-distribution");
     }
 }

@@ -12,7 +12,7 @@ pub struct Image {
     pub manifest: Digest,
     /// Digest of the manifest that lists the layers as stored. It is a locally generated manifest
     /// if some layers are stored only uncompressed, and otherwise equals `manifest`.
-    pub(crate) kept: Digest,
+    pub(crate) stored_manifest: Digest,
     /// What tags point to: the manifest, or the index it was chosen from.
     pub target: Descriptor,
     pub platform: Platform,
@@ -31,7 +31,7 @@ pub struct Image {
 
 /// One row of `docker images`.
 #[derive(Clone, Debug)]
-pub struct Summary {
+pub struct ImageSummary {
     pub image: Image,
     /// Bytes of its layers that other images use too.
     pub shared_size: u64,
@@ -39,7 +39,7 @@ pub struct Summary {
 
 /// A container's use of an image, as reported by the caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Use {
+pub struct ImageUse {
     /// Image id.
     pub image: Digest,
     /// Container id, for messages.
@@ -50,7 +50,7 @@ pub struct Use {
 
 /// An image added by a load.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Loaded {
+pub struct LoadedImage {
     /// The familiar name, or `None` for an untagged image.
     pub name: Option<String>,
     /// Image id.
@@ -81,7 +81,7 @@ pub enum Removed {
 
 /// The result of a prune.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pruned {
+pub struct PruneReport {
     pub removed: Vec<Removed>,
     /// Bytes freed.
     pub reclaimed: u64,
@@ -130,10 +130,10 @@ pub struct Distribution {
 
 /// The store's disk usage, for `system df`.
 #[derive(Clone, Debug, Default)]
-pub struct Usage {
+pub struct DiskUsage {
     /// Total bytes of the unpacked layers, counting shared ones once.
     pub layers_size: u64,
     /// Bytes of all blobs.
     pub blobs_size: u64,
-    pub images: Vec<Summary>,
+    pub images: Vec<ImageSummary>,
 }

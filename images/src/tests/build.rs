@@ -11,9 +11,9 @@ use tar::{EntryType, Header};
 
 /// A tar builder that does not validate names.
 #[derive(Clone, Default)]
-pub(super) struct Tar(pub(super) Vec<u8>);
+pub(super) struct TarBuilder(pub(super) Vec<u8>);
 
-impl Tar {
+impl TarBuilder {
     pub(super) fn new() -> Self {
         Self::default()
     }
@@ -50,13 +50,13 @@ impl Tar {
     pub(super) fn file(self, name: &str, body: impl AsRef<[u8]>) -> Self {
         let body = body.as_ref();
         let size = body.len() as u64;
-        let named = if name.len() > 100 {
+        let builder = if name.len() > 100 {
             self.long_name(name.as_bytes())
         } else {
             self
         };
         let short = &name.as_bytes()[..name.len().min(100)];
-        named.raw(
+        builder.raw(
             &Self::header(EntryType::Regular, short, b"", size, 0o644),
             body,
         )
@@ -73,7 +73,7 @@ impl Tar {
         self.raw(&header, &[name, b"\0"].concat())
     }
 
-    pub(super) fn folder(self, name: &str) -> Self {
+    pub(super) fn dir(self, name: &str) -> Self {
         self.raw(
             &Self::header(EntryType::Directory, name.as_bytes(), b"", 0, 0o755),
             b"",
@@ -125,7 +125,7 @@ impl Tar {
         self.raw(&header, &body)
     }
 
-    pub(super) fn done(mut self) -> Vec<u8> {
+    pub(super) fn finish(mut self) -> Vec<u8> {
         self.0.resize(self.0.len() + 1024, 0);
         self.0
     }
@@ -133,28 +133,31 @@ impl Tar {
 
 /// A builder for an OCI layout.
 #[derive(Clone, Default)]
-pub(super) struct Layout {
+pub(super) struct LayoutBuilder {
     pub(super) blobs: BTreeMap<String, Vec<u8>>,
     pub(super) index: Vec<Value>,
 }
 
 /// Returns a JSON descriptor for `bytes`.
-pub(super) fn link(bytes: &[u8]) -> Value {
+pub(super) fn descriptor_json(bytes: &[u8]) -> Value {
     json!({"digest": Digest::of(bytes).to_string(), "size": bytes.len()})
 }
 
-impl Layout {
+impl LayoutBuilder {
     pub(super) fn blob(&mut self, bytes: &[u8]) -> Value {
         self.blobs.insert(Digest::of(bytes).hex(), bytes.to_vec());
-        link(bytes)
+        descriptor_json(bytes)
     }
 
     /// Adds an image's blobs and returns its manifest's descriptor. Each layer is a pair of stored
     /// and uncompressed bytes.
     pub(super) fn image(&mut self, platform: &str, layers: &[(Vec<u8>, Vec<u8>)]) -> Value {
-        let config = config(
+        let config = image_config(
             platform,
-            layers.iter().map(|(_, plain)| Digest::of(plain)).collect(),
+            layers
+                .iter()
+                .map(|(_, uncompressed)| Digest::of(uncompressed))
+                .collect(),
         );
         let config = self.blob(&config);
         let layers: Vec<Value> = layers.iter().map(|(stored, _)| self.blob(stored)).collect();
@@ -173,28 +176,28 @@ impl Layout {
 
     pub(super) fn tar(&self) -> Vec<u8> {
         let index = json!({"schemaVersion": 2, "manifests": self.index}).to_string();
-        let mut tar = Tar::new().file("oci-layout", r#"{"imageLayoutVersion":"1.0.0"}"#);
+        let mut tar = TarBuilder::new().file("oci-layout", r#"{"imageLayoutVersion":"1.0.0"}"#);
         tar = tar
-            .folder("blobs/")
-            .folder("blobs/sha256/")
+            .dir("blobs/")
+            .dir("blobs/sha256/")
             .file("index.json", index);
         for (hex, bytes) in &self.blobs {
             tar = tar.file(&format!("blobs/sha256/{hex}"), bytes);
         }
-        tar.done()
+        tar.finish()
     }
 
-    pub(super) fn write(&self, to: &Path) {
-        fs::create_dir_all(to.join("blobs/sha256")).unwrap();
+    pub(super) fn write(&self, dir: &Path) {
+        fs::create_dir_all(dir.join("blobs/sha256")).unwrap();
         let index = json!({"schemaVersion": 2, "manifests": self.index}).to_string();
-        fs::write(to.join("index.json"), index).unwrap();
+        fs::write(dir.join("index.json"), index).unwrap();
         for (hex, bytes) in &self.blobs {
-            fs::write(to.join("blobs/sha256").join(hex), bytes).unwrap();
+            fs::write(dir.join("blobs/sha256").join(hex), bytes).unwrap();
         }
     }
 }
 
-pub(super) fn config(platform: &str, diff_ids: Vec<Digest>) -> Vec<u8> {
+pub(super) fn image_config(platform: &str, diff_ids: Vec<Digest>) -> Vec<u8> {
     let platform: Platform = platform.parse().unwrap();
     let mut config = ImageConfig {
         architecture: platform.architecture,
@@ -212,7 +215,7 @@ pub(super) fn config(platform: &str, diff_ids: Vec<Digest>) -> Vec<u8> {
 }
 
 /// Returns layer pairs for layers that are stored uncompressed.
-pub(super) fn plain(layers: &[Vec<u8>]) -> Vec<(Vec<u8>, Vec<u8>)> {
+pub(super) fn uncompressed_layers(layers: &[Vec<u8>]) -> Vec<(Vec<u8>, Vec<u8>)> {
     layers
         .iter()
         .map(|layer| (layer.clone(), layer.clone()))
@@ -220,19 +223,19 @@ pub(super) fn plain(layers: &[Vec<u8>]) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 /// Returns a layout with one image for the host platform.
-pub(super) fn layout(name: &str, layers: &[Vec<u8>]) -> Layout {
-    let mut layout = Layout::default();
-    let image = layout.image(&Platform::host().to_string(), &plain(layers));
+pub(super) fn layout(name: &str, layers: &[Vec<u8>]) -> LayoutBuilder {
+    let mut layout = LayoutBuilder::default();
+    let image = layout.image(&Platform::host().to_string(), &uncompressed_layers(layers));
     layout.name(image, name);
     layout
 }
 
-pub(super) fn hello() -> Vec<u8> {
-    Tar::new()
-        .folder("etc/")
+pub(super) fn hello_layer() -> Vec<u8> {
+    TarBuilder::new()
+        .dir("etc/")
         .file("etc/hello", "hello")
         .file("hello", "#!")
-        .done()
+        .finish()
 }
 
 pub(super) fn gzip(bytes: &[u8]) -> Vec<u8> {
@@ -246,7 +249,7 @@ pub(super) fn zstd(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Returns limits low enough for test archives to reach.
-pub(super) fn small() -> Limits {
+pub(super) fn small_limits() -> Limits {
     Limits {
         layer_entries_max: 2_000,
         layer_bytes_max: 16 << 20,
@@ -258,9 +261,9 @@ pub(super) fn small() -> Limits {
 }
 
 /// Lists all paths under a directory, sorted.
-pub(super) fn paths(folder: &Path) -> Vec<String> {
-    fn walk(folder: &Path, base: &Path, all: &mut Vec<String>) {
-        let Ok(entries) = fs::read_dir(folder) else {
+pub(super) fn list_paths(dir: &Path) -> Vec<String> {
+    fn walk(dir: &Path, base: &Path, all: &mut Vec<String>) {
+        let Ok(entries) = fs::read_dir(dir) else {
             return;
         };
         for entry in entries.flatten() {
@@ -278,11 +281,11 @@ pub(super) fn paths(folder: &Path) -> Vec<String> {
         }
     }
     let mut all = Vec::new();
-    walk(folder, folder, &mut all);
+    walk(dir, dir, &mut all);
     all.sort();
     all
 }
 
-pub(super) fn load(store: &Store, archive: &[u8]) -> crate::Result<Vec<crate::Loaded>> {
+pub(super) fn load(store: &Store, archive: &[u8]) -> crate::Result<Vec<crate::LoadedImage>> {
     store.load(archive, &mut |_| {})
 }

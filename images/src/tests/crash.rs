@@ -14,7 +14,7 @@ use std::{
     process::Command,
 };
 
-pub(super) fn copy(from: &Path, to: &Path) {
+pub(super) fn copy_dir(from: &Path, to: &Path) {
     let status = Command::new("cp")
         .arg("-a")
         .arg(from)
@@ -24,23 +24,23 @@ pub(super) fn copy(from: &Path, to: &Path) {
     assert!(status.success());
 }
 
-/// A reader that calls `at_step` before each read of at most `step` bytes.
-struct Watched<'a> {
+/// A reader that calls `on_read` before each read of at most `step` bytes.
+struct HookedReader<'a> {
     bytes: &'a [u8],
     step: usize,
-    at_step: &'a mut dyn FnMut(),
+    on_read: &'a mut dyn FnMut(),
 }
 
-impl Read for Watched<'_> {
+impl Read for HookedReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        (self.at_step)();
+        (self.on_read)();
         let n = self.step.min(buf.len());
         self.bytes.read(&mut buf[..n])
     }
 }
 
-fn assert_whole(folder: &Path, old: Digest, new: Digest) -> bool {
-    let store = Store::open_with(folder, small()).unwrap();
+fn assert_consistent(temp_dir: &Path, old: Digest, new: Digest) -> bool {
+    let store = Store::open_with(temp_dir, small_limits()).unwrap();
     let ids: BTreeSet<Digest> = store.list().unwrap().iter().map(|s| s.image.id).collect();
     assert!(ids.contains(&old), "the old image is gone");
     for id in &ids {
@@ -52,10 +52,10 @@ fn assert_whole(folder: &Path, old: Digest, new: Digest) -> bool {
     // Removing the images must leave no stray files.
     store.prune(true, &[], &|_| false).unwrap();
     assert_eq!(
-        paths(&folder.join("blobs")),
+        list_paths(&temp_dir.join("blobs")),
         ["husks", "ingest", "partial", "sha256"]
     );
-    assert!(paths(&folder.join("layers")).is_empty());
+    assert!(list_paths(&temp_dir.join("layers")).is_empty());
     ids.contains(&new)
 }
 
@@ -63,64 +63,64 @@ fn assert_whole(folder: &Path, old: Digest, new: Digest) -> bool {
 fn a_crash_while_loading_leaves_all_or_nothing() {
     let outer = tempfile::tempdir().unwrap();
     let data = outer.path().join("data");
-    let store = Store::open_with(&data, small()).unwrap();
-    let old = load(&store, &layout("old:1", &[hello()]).tar()).unwrap()[0].id;
+    let store = Store::open_with(&data, small_limits()).unwrap();
+    let old = load(&store, &layout("old:1", &[hello_layer()]).tar()).unwrap()[0].id;
     let layers = [
-        hello(),
-        Tar::new()
+        hello_layer(),
+        TarBuilder::new()
             .file("a", "a")
             .file("b", "b")
             .file("big", vec![1; 100_000])
-            .done(),
+            .finish(),
     ];
     let archive = layout("new:1", &layers).tar();
     let mut crashes = 0;
-    let mut at_step = || {
-        copy(&data, &outer.path().join(format!("crash{crashes}")));
+    let mut on_read = || {
+        copy_dir(&data, &outer.path().join(format!("crash{crashes}")));
         crashes += 1;
     };
-    let reader = Watched {
+    let reader = HookedReader {
         bytes: &archive,
         step: 8_000,
-        at_step: &mut at_step,
+        on_read: &mut on_read,
     };
     // Also take copies during unpacking.
     let mut unpacking = 0;
     let new = store
         .load(reader, &mut |_| {
-            copy(&data, &outer.path().join(format!("unpacking{unpacking}")));
+            copy_dir(&data, &outer.path().join(format!("unpacking{unpacking}")));
             unpacking += 1;
         })
         .unwrap()[0]
         .id;
-    copy(&data, &outer.path().join("after"));
+    copy_dir(&data, &outer.path().join("after"));
     assert!(crashes > 5 && unpacking > 2);
     for n in 0..crashes {
-        assert!(!assert_whole(
+        assert!(!assert_consistent(
             &outer.path().join(format!("crash{n}")),
             old,
             new
         ));
     }
     for n in 0..unpacking {
-        assert!(!assert_whole(
+        assert!(!assert_consistent(
             &outer.path().join(format!("unpacking{n}")),
             old,
             new
         ));
     }
-    assert!(assert_whole(&outer.path().join("after"), old, new));
+    assert!(assert_consistent(&outer.path().join("after"), old, new));
 }
 
 #[test]
 fn open_removes_files_that_the_table_does_not_reference() {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let data = temp_dir.path();
     let id = {
-        let store = Store::open_with(data, small()).unwrap();
-        load(&store, &layout("x:1", &[hello()]).tar()).unwrap()[0].id
+        let store = Store::open_with(data, small_limits()).unwrap();
+        load(&store, &layout("x:1", &[hello_layer()]).tar()).unwrap()[0].id
     };
-    let before = paths(data);
+    let before = list_paths(data);
     fs::write(data.join("blobs/ingest/7"), "half").unwrap();
     fs::write(
         data.join("blobs/sha256").join(Digest::of(b"y").hex()),
@@ -131,26 +131,26 @@ fn open_removes_files_that_the_table_does_not_reference() {
     fs::create_dir_all(data.join("layers/.trash-1/etc")).unwrap();
     fs::create_dir_all(data.join("layers").join(Digest::of(b"z").hex())).unwrap();
     fs::write(data.join("images/table.json.new"), "{\"ver").unwrap();
-    let store = Store::open_with(data, small()).unwrap();
+    let store = Store::open_with(data, small_limits()).unwrap();
     fs::remove_file(data.join("images/table.json.new")).ok();
-    assert_eq!(paths(data), before);
+    assert_eq!(list_paths(data), before);
     // A manually deleted layer is unpacked again on demand.
     fs::remove_dir_all(&store.layers(&id).unwrap()[0]).unwrap();
     drop(store);
-    let store = Store::open_with(data, small()).unwrap();
+    let store = Store::open_with(data, small_limits()).unwrap();
     assert!(store.layers(&id).unwrap()[0].join("hello").exists());
     assert!(
-        Store::open_with(data, small()).is_err(),
+        Store::open_with(data, small_limits()).is_err(),
         "a second opener must be refused"
     );
 }
 
 #[test]
 fn a_lost_layer_that_was_partly_restored_is_unpacked_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let open = || Store::open_with(folder.path(), small()).unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let open = || Store::open_with(temp_dir.path(), small_limits()).unwrap();
     let store = open();
-    let id = load(&store, &layout("x:1", &[hello()]).tar()).unwrap()[0].id;
+    let id = load(&store, &layout("x:1", &[hello_layer()]).tar()).unwrap()[0].id;
     let layer = store.layers(&id).unwrap().remove(0);
     drop(store);
     fs::remove_dir_all(&layer).unwrap();
@@ -163,25 +163,25 @@ fn a_lost_layer_that_was_partly_restored_is_unpacked_again() {
 
 #[test]
 fn a_corrupt_table_loses_no_image() {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let data = temp_dir.path();
     let table = data.join("images/table.json");
-    let store = Store::open_with(data, small()).unwrap();
-    let archive = layout("x:1", &[hello()]).tar();
+    let store = Store::open_with(data, small_limits()).unwrap();
+    let archive = layout("x:1", &[hello_layer()]).tar();
     let id = load(&store, &archive).unwrap()[0].id;
     let before = store.resolve("x:1", None).unwrap();
     store.tag("x:1", "x:2").unwrap();
     drop(store);
     fs::write(&table, "{").unwrap();
-    let store = Store::open_with(data, small()).unwrap();
+    let store = Store::open_with(data, small_limits()).unwrap();
     assert_eq!(store.resolve("x:1", None).unwrap().id, id);
     assert!(store.resolve("x:2", None).is_err());
-    let aside = fs::read(data.join("images/table.json.damaged"));
-    assert_eq!(aside.unwrap(), b"{");
+    let damaged = fs::read(data.join("images/table.json.damaged"));
+    assert_eq!(damaged.unwrap(), b"{");
 
     drop(store);
     fs::remove_file(&table).unwrap();
-    let store = Store::open_with(data, small()).unwrap();
+    let store = Store::open_with(data, small_limits()).unwrap();
     assert!(store.resolve(&id.to_string(), None).is_ok());
 
     // If both copies are corrupt, only the tags are lost.
@@ -189,7 +189,7 @@ fn a_corrupt_table_loses_no_image() {
     for name in ["table.json", "table.json.old"] {
         fs::write(data.join("images").join(name), "{").unwrap();
     }
-    let store = Store::open_with(data, small()).unwrap();
+    let store = Store::open_with(data, small_limits()).unwrap();
     assert!(store.resolve("x:1", None).is_err());
     let found = store.resolve(&id.to_string(), None).unwrap();
     assert_eq!((found.size, &found.chain), (before.size, &before.chain));
@@ -198,11 +198,11 @@ fn a_corrupt_table_loses_no_image() {
 
 #[test]
 fn loading_again_repairs_corrupt_blobs() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = Store::open_with(folder.path(), small()).unwrap();
-    let archive = layout("x:1", &[hello()]).tar();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = Store::open_with(temp_dir.path(), small_limits()).unwrap();
+    let archive = layout("x:1", &[hello_layer()]).tar();
     let id = load(&store, &archive).unwrap()[0].id;
-    let config = folder.path().join("blobs/sha256").join(id.hex());
+    let config = temp_dir.path().join("blobs/sha256").join(id.hex());
     let size = fs::metadata(&config).unwrap().len();
     fs::write(&config, vec![0; size as usize]).unwrap();
     let error = store.resolve("x:1", None).unwrap_err();
@@ -210,35 +210,35 @@ fn loading_again_repairs_corrupt_blobs() {
     load(&store, &archive).unwrap();
     assert_eq!(store.resolve("x:1", None).unwrap().id, id);
 
-    let blobs = folder.path().join("blobs/sha256");
-    let damages: [fn(&mut Vec<u8>); 3] = [
+    let blobs = temp_dir.path().join("blobs/sha256");
+    let corruptions: [fn(&mut Vec<u8>); 3] = [
         |bytes| bytes.truncate(bytes.len() / 2),
         |bytes| bytes.push(0),
         |bytes| bytes[9] ^= 1,
     ];
-    for name in paths(&blobs) {
+    for name in list_paths(&blobs) {
         let path = blobs.join(&name);
-        let whole = fs::read(&path).unwrap();
-        for damage in damages {
-            let mut bytes = whole.clone();
-            damage(&mut bytes);
+        let intact = fs::read(&path).unwrap();
+        for corrupt in corruptions {
+            let mut bytes = intact.clone();
+            corrupt(&mut bytes);
             fs::write(&path, bytes).unwrap();
             let saved = store.save(&["x:1".into()], None, io::sink());
             assert!(saved.unwrap_err().message.contains("damaged"), "{name}");
             load(&store, &archive).unwrap();
-            assert!(fs::read(&path).unwrap() == whole, "{name}");
+            assert!(fs::read(&path).unwrap() == intact, "{name}");
         }
     }
 }
 
 #[test]
 fn nothing_is_written_when_nothing_changes() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = Store::open_with(folder.path(), small()).unwrap();
-    let archive = layout("x:1", &[hello()]).tar();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = Store::open_with(temp_dir.path(), small_limits()).unwrap();
+    let archive = layout("x:1", &[hello_layer()]).tar();
     load(&store, &archive).unwrap();
     let table = || {
-        fs::metadata(folder.path().join("images/table.json"))
+        fs::metadata(temp_dir.path().join("images/table.json"))
             .unwrap()
             .modified()
             .unwrap()

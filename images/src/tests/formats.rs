@@ -6,40 +6,43 @@ use serde_json::json;
 use std::fs;
 
 fn store() -> (tempfile::TempDir, Store) {
-    let folder = tempfile::tempdir().unwrap();
-    let store = Store::open_with(folder.path(), small()).unwrap();
-    (folder, store)
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = Store::open_with(temp_dir.path(), small_limits()).unwrap();
+    (temp_dir, store)
 }
 
 /// Returns an archive in the format of Docker before version 25.
-fn old_docker() -> Vec<u8> {
-    let (a, b) = (hello(), Tar::new().file("second", "2").done());
-    let config = config(
+fn legacy_docker_archive() -> Vec<u8> {
+    let (a, b) = (
+        hello_layer(),
+        TarBuilder::new().file("second", "2").finish(),
+    );
+    let config = image_config(
         &Platform::host().to_string(),
         vec![Digest::of(&a), Digest::of(&b), Digest::of(&a)],
     );
     let hex = Digest::of(&config).hex();
     let saved = json!([{"Config": format!("{hex}.json"), "RepoTags": ["web:1", "web:latest"],
         "Layers": ["aaa/layer.tar", "bbb/layer.tar", "ccc/layer.tar"]}]);
-    Tar::new()
-        .folder("aaa/")
+    TarBuilder::new()
+        .dir("aaa/")
         .file("aaa/VERSION", "1.0")
         .file("aaa/json", "{}")
         .file("aaa/layer.tar", &a)
-        .folder("bbb/")
+        .dir("bbb/")
         .file("bbb/layer.tar", &b)
-        .folder("ccc/")
+        .dir("ccc/")
         .symlink("ccc/layer.tar", "../aaa/layer.tar")
         .file(&format!("{hex}.json"), &config)
         .file("manifest.json", saved.to_string())
         .file("repositories", "{}")
-        .done()
+        .finish()
 }
 
 #[test]
 fn loads_a_legacy_docker_archive_with_symlinked_layers() {
-    let (folder, store) = store();
-    let loaded = load(&store, &old_docker()).unwrap();
+    let (temp_dir, store) = store();
+    let loaded = load(&store, &legacy_docker_archive()).unwrap();
     let names: Vec<_> = loaded.iter().map(|l| l.name.clone().unwrap()).collect();
     assert_eq!(names, ["web:1", "web:latest"]);
     let image = store.resolve("web", None).unwrap();
@@ -51,43 +54,43 @@ fn loads_a_legacy_docker_archive_with_symlinked_layers() {
     );
     assert_eq!(image.size, 15);
     // Only the needed blobs remain: two layers, the config and the manifest.
-    assert_eq!(paths(&folder.path().join("blobs/sha256")).len(), 4);
+    assert_eq!(list_paths(&temp_dir.path().join("blobs/sha256")).len(), 4);
     assert!(
-        load(&store, &old_docker())
+        load(&store, &legacy_docker_archive())
             .unwrap()
             .iter()
             .all(|l| l.replaced.is_none())
     );
     // Compressing the archive changes none of the image's digests.
-    let (_other_folder, other) = self::store();
-    load(&other, &gzip(&old_docker())).unwrap();
+    let (_other_dir, other) = self::store();
+    load(&other, &gzip(&legacy_docker_archive())).unwrap();
     assert_eq!(other.resolve("web:1", None).unwrap().target, image.target);
-    let (_third_folder, third) = self::store();
-    load(&third, &zstd(&old_docker())).unwrap();
+    let (_third_dir, third) = self::store();
+    load(&third, &zstd(&legacy_docker_archive())).unwrap();
     assert_eq!(third.resolve("web:1", None).unwrap().id, image.id);
 }
 
 #[test]
 fn loading_again_does_not_replace_existing_blob_files() {
     use std::os::unix::fs::MetadataExt;
-    let (folder, store) = store();
-    let blobs = folder.path().join("blobs/sha256");
+    let (temp_dir, store) = store();
+    let blobs = temp_dir.path().join("blobs/sha256");
     let files = || -> Vec<u64> {
         let inode = |name: &String| fs::metadata(blobs.join(name)).unwrap().ino();
-        paths(&blobs).iter().map(inode).collect()
+        list_paths(&blobs).iter().map(inode).collect()
     };
-    load(&store, &old_docker()).unwrap();
+    load(&store, &legacy_docker_archive()).unwrap();
     let before = files();
-    load(&store, &old_docker()).unwrap();
+    load(&store, &legacy_docker_archive()).unwrap();
     assert_eq!(files(), before);
 }
 
 #[test]
 fn loads_gzip_zstd_and_plain_layers_from_a_tar_or_directory() {
     let tars: Vec<Vec<u8>> = (0..3)
-        .map(|n| Tar::new().file(&format!("f{n}"), "x").done())
+        .map(|n| TarBuilder::new().file(&format!("f{n}"), "x").finish())
         .collect();
-    let mut layout = Layout::default();
+    let mut layout = LayoutBuilder::default();
     let layers = [
         (gzip(&tars[0]), tars[0].clone()),
         (zstd(&tars[1]), tars[1].clone()),
@@ -95,14 +98,14 @@ fn loads_gzip_zstd_and_plain_layers_from_a_tar_or_directory() {
     ];
     let image = layout.image(&Platform::host().to_string(), &layers);
     layout.name(image, "mixed:1");
-    let (_folder, store) = store();
-    let mut heard = Vec::new();
+    let (_dir, store) = store();
+    let mut reports = Vec::new();
     let loaded = store
-        .load(&layout.tar()[..], &mut |p| heard.push(p))
+        .load(&layout.tar()[..], &mut |p| reports.push(p))
         .unwrap();
     assert_eq!(loaded[0].name.as_deref(), Some("mixed:1"));
     assert!(
-        heard
+        reports
             .iter()
             .any(|p| p.layer == Digest::of(&tars[1]) && p.current == p.total)
     );
@@ -110,16 +113,16 @@ fn loads_gzip_zstd_and_plain_layers_from_a_tar_or_directory() {
         assert!(dir.join(format!("f{n}")).exists());
     }
 
-    let (folder, other) = self::store();
-    let path = folder.path().join("app");
+    let (temp_dir, other) = self::store();
+    let path = temp_dir.path().join("app");
     layout.index[0]["annotations"]["org.opencontainers.image.ref.name"] = json!("v1");
     layout.write(&path);
-    let mut packed = Vec::new();
-    crate::Layout::open(&path)
+    let mut archive = Vec::new();
+    crate::OciLayout::open(&path)
         .unwrap()
-        .pack(&mut packed)
+        .pack(&mut archive)
         .unwrap();
-    let loaded = load(&other, &packed).unwrap();
+    let loaded = load(&other, &archive).unwrap();
     assert_eq!(loaded[0].name.as_deref(), Some("app:v1"));
     // A tar has no directory name to supply the repository for a bare tag.
     let unnamed = load(&store, &layout.tar()).unwrap();
@@ -134,9 +137,12 @@ fn unpacks_the_host_variant_of_a_nested_index_and_keeps_the_others() {
     } else {
         "linux/arm64"
     };
-    let mut layout = Layout::default();
-    let own = layout.image(&host, &plain(&[hello()]));
-    let other = layout.image(foreign, &plain(&[Tar::new().file("foreign", "x").done()]));
+    let mut layout = LayoutBuilder::default();
+    let own = layout.image(&host, &uncompressed_layers(&[hello_layer()]));
+    let other = layout.image(
+        foreign,
+        &uncompressed_layers(&[TarBuilder::new().file("foreign", "x").finish()]),
+    );
     // Listed, but its blobs are not in the archive.
     let mut absent = json!({"digest": Digest::of(b"absent").to_string(), "size": 9});
     absent["platform"] = json!({"os": "linux", "architecture": "s390x"});
@@ -150,7 +156,7 @@ fn unpacks_the_host_variant_of_a_nested_index_and_keeps_the_others() {
     let outer = layout.blob(json!({"manifests": [inner]}).to_string().as_bytes());
     layout.name(outer.clone(), "multi:1");
 
-    let (folder, store) = store();
+    let (temp_dir, store) = store();
     load(&store, &layout.tar()).unwrap();
     let image = store.resolve("multi:1", None).unwrap();
     assert_eq!(image.platform.to_string(), host);
@@ -160,7 +166,7 @@ fn unpacks_the_host_variant_of_a_nested_index_and_keeps_the_others() {
     let theirs = store.resolve("multi:1", Some(&foreign)).unwrap();
     assert_eq!(theirs.platform, foreign);
     assert_eq!(
-        paths(&folder.path().join("layers"))
+        list_paths(&temp_dir.path().join("layers"))
             .iter()
             .filter(|p| !p.contains('/'))
             .count(),
@@ -182,7 +188,7 @@ fn unpacks_the_host_variant_of_a_nested_index_and_keeps_the_others() {
     // Saving and loading preserves the target, the variants and the attestation.
     let mut saved = Vec::new();
     store.save(&["multi:1".into()], None, &mut saved).unwrap();
-    let (_other_folder, other) = self::store();
+    let (_other_dir, other) = self::store();
     load(&other, &saved).unwrap();
     let again = other.resolve("multi:1", None).unwrap();
     assert_eq!((again.id, &again.target), (image.id, &image.target));
@@ -192,7 +198,7 @@ fn unpacks_the_host_variant_of_a_nested_index_and_keeps_the_others() {
     store
         .save(&["multi:1".into()], Some(&foreign), &mut one)
         .unwrap();
-    let (_third_folder, third) = self::store();
+    let (_third_dir, third) = self::store();
     load(&third, &one).unwrap();
     assert_eq!(third.resolve("multi:1", None).unwrap().id, theirs.id);
 }
@@ -200,27 +206,27 @@ fn unpacks_the_host_variant_of_a_nested_index_and_keeps_the_others() {
 #[test]
 fn distribution_lists_platforms_that_are_not_stored_locally() {
     let host = Platform::host().to_string();
-    let mut layout = Layout::default();
-    let own = layout.image(&host, &plain(&[hello()]));
+    let mut layout = LayoutBuilder::default();
+    let own = layout.image(&host, &uncompressed_layers(&[hello_layer()]));
     let mut absent = json!({"digest": Digest::of(b"absent").to_string(), "size": 9});
     absent["platform"] = json!({"os": "linux", "architecture": "s390x"});
     let index = json!({"manifests": [own, absent]}).to_string();
     let index = layout.blob(index.as_bytes());
     layout.name(index, "multi:1");
-    let (_folder, store) = store();
+    let (_dir, store) = store();
     load(&store, &layout.tar()).unwrap();
-    let told = store.distribution("multi:1").unwrap().platforms;
-    let told: Vec<String> = told.iter().map(Platform::to_string).collect();
-    assert_eq!(told, [host, "linux/s390x".to_owned()]);
+    let platforms = store.distribution("multi:1").unwrap().platforms;
+    let platforms: Vec<String> = platforms.iter().map(Platform::to_string).collect();
+    assert_eq!(platforms, [host, "linux/s390x".to_owned()]);
 }
 
 #[test]
 fn saved_archives_are_readable_by_old_docker_versions() {
-    let tar = hello();
-    let mut layout = Layout::default();
+    let tar = hello_layer();
+    let mut layout = LayoutBuilder::default();
     let image = layout.image(&Platform::host().to_string(), &[(zstd(&tar), tar.clone())]);
     layout.name(image, "z:1");
-    let (_folder, store) = store();
+    let (_dir, store) = store();
     load(&store, &layout.tar()).unwrap();
     store.tag("z:1", "z:2").unwrap();
     let mut saved = Vec::new();
@@ -243,7 +249,7 @@ fn saved_archives_are_readable_by_old_docker_versions() {
 
 #[test]
 fn imports_a_root_file_system() {
-    let (_folder, store) = store();
+    let (_dir, store) = store();
     let changes = ["CMD [\"/hello\"]", "ENV A=1", "EXPOSE 80"]
         .map(String::from)
         .to_vec();
@@ -254,7 +260,7 @@ fn imports_a_root_file_system() {
         message: Some("why".into()),
         ..ImportOptions::default()
     };
-    let id = store.import(&gzip(&hello())[..], &options).unwrap();
+    let id = store.import(&gzip(&hello_layer())[..], &options).unwrap();
     let image = store.resolve("own/base:1", None).unwrap();
     assert_eq!(image.id, id);
     assert_eq!(image.config.config.env, ["A=1"]);
@@ -272,14 +278,14 @@ fn imports_a_root_file_system() {
         ..ImportOptions::default()
     };
     assert_eq!(
-        store.import(&hello()[..], &bad).unwrap_err().kind,
+        store.import(&hello_layer()[..], &bad).unwrap_err().kind,
         Kind::Invalid
     );
     let before = store.list().unwrap().len();
     assert!(
         store
             .import(
-                &Tar::new().file("../x", "").done()[..],
+                &TarBuilder::new().file("../x", "").finish()[..],
                 &ImportOptions::default()
             )
             .is_err()
@@ -289,20 +295,20 @@ fn imports_a_root_file_system() {
 
 #[test]
 fn commits_container_changes_as_a_new_layer() {
-    let (_folder, store) = store();
-    let loaded = load(&store, &layout("web:1", &[hello()]).tar()).unwrap();
-    let below = loaded[0].id;
-    let changed = Tar::new()
-        .folder("etc/")
+    let (_dir, store) = store();
+    let loaded = load(&store, &layout("web:1", &[hello_layer()]).tar()).unwrap();
+    let parent = loaded[0].id;
+    let changed = TarBuilder::new()
+        .dir("etc/")
         .file("etc/.wh.hello", "")
         .file("etc/new", "new")
-        .done();
+        .finish();
     let config = ContainerDefaults {
         cmd: Some(vec!["serve".into(), "-v".into()]),
         env: vec!["A=1".into()],
         ..ContainerDefaults::default()
     };
-    let commit = |below: &Digest, change: &str| {
+    let commit = |parent: &Digest, change: &str| {
         let options = ImportOptions {
             name: Some("own/web".into()),
             changes: vec![change.into()],
@@ -310,14 +316,14 @@ fn commits_container_changes_as_a_new_layer() {
             author: "me".into(),
             ..ImportOptions::default()
         };
-        store.commit(&changed[..], below, config.clone(), &options)
+        store.commit(&changed[..], parent, config.clone(), &options)
     };
-    let id = commit(&below, "ENV B=2").unwrap();
+    let id = commit(&parent, "ENV B=2").unwrap();
     store.remove("web:1", false, &[]).unwrap();
     let image = store.resolve("own/web:latest", None).unwrap();
     assert_eq!((image.id, image.chain.len()), (id, 2));
     assert_eq!(image.config.author, "me");
-    assert_eq!(image.config.parent, below.to_string());
+    assert_eq!(image.config.parent, parent.to_string());
     assert_eq!(image.config.config.env, ["A=1", "B=2"]);
     let history = store.history("own/web", None).unwrap();
     let newest = &history[0];
@@ -328,25 +334,29 @@ fn commits_container_changes_as_a_new_layer() {
     assert_eq!((history.len(), newest.size, history[1].size), (2, 3, 7));
     let dirs = store.layers(&id).unwrap();
     assert!(dirs[0].join("etc/hello").is_file(), "it is the image's too");
-    assert_eq!(paths(&dirs[1]), ["etc", "etc/hello", "etc/new"]);
+    assert_eq!(list_paths(&dirs[1]), ["etc", "etc/hello", "etc/new"]);
 
-    let refused = commit(&id, "RUN x").unwrap_err();
-    assert_eq!(refused.kind, Kind::Invalid);
-    let refused = commit(&Digest::of(b"x"), "ENV B=2").unwrap_err();
-    assert_eq!(refused.kind, Kind::NotFound);
+    let error = commit(&id, "RUN x").unwrap_err();
+    assert_eq!(error.kind, Kind::Invalid);
+    let error = commit(&Digest::of(b"x"), "ENV B=2").unwrap_err();
+    assert_eq!(error.kind, Kind::NotFound);
 }
 
 #[test]
 fn concurrent_loads_share_layers_safely() {
-    let (_folder, store) = store();
+    let (_dir, store) = store();
     let shared: Vec<Vec<u8>> = (0..4)
-        .map(|n| Tar::new().file(&format!("f{n}"), vec![n; 200_000]).done())
+        .map(|n| {
+            TarBuilder::new()
+                .file(&format!("f{n}"), vec![n; 200_000])
+                .finish()
+        })
         .collect();
     std::thread::scope(|scope| {
         for n in 0..8_u8 {
             let (store, shared) = (store.clone(), shared.clone());
             scope.spawn(move || {
-                let own = Tar::new().file("own", [n]).done();
+                let own = TarBuilder::new().file("own", [n]).finish();
                 let layers = [shared, vec![own]].concat();
                 let mut archive = layout(&format!("x{n}:1"), &layers).tar();
                 // Half of them fail at the very end.

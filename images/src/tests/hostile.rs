@@ -13,114 +13,118 @@ use tar::EntryType;
 
 /// An invalid archive and the strings that its error must contain.
 struct Case {
-    what: &'static str,
+    name: &'static str,
     archive: Vec<u8>,
-    says: Vec<&'static str>,
+    expected: Vec<&'static str>,
 }
 
-fn case(what: &'static str, archive: Vec<u8>, says: &[&'static str]) -> Case {
+fn case(name: &'static str, archive: Vec<u8>, expected: &[&'static str]) -> Case {
     Case {
-        what,
+        name,
         archive,
-        says: says.to_vec(),
+        expected: expected.to_vec(),
     }
 }
 
 /// Builds a case with an invalid layer in an otherwise valid archive.
-fn layer(what: &'static str, tar: Tar, says: &[&'static str]) -> Case {
-    case(what, layout("bad:1", &[hello(), tar.done()]).tar(), says)
+fn layer_case(name: &'static str, tar: TarBuilder, expected: &[&'static str]) -> Case {
+    case(
+        name,
+        layout("bad:1", &[hello_layer(), tar.finish()]).tar(),
+        expected,
+    )
 }
 
 /// Returns a three-block tar with one sparse file that is almost entirely a hole.
-fn sparse() -> Tar {
+fn sparse_tar() -> TarBuilder {
     let size = 15 << 20;
-    let mut header = Tar::header(EntryType::GNUSparse, b"sparse", b"", 512, 0o644);
+    let mut header = TarBuilder::header(EntryType::GNUSparse, b"sparse", b"", 512, 0o644);
     let gnu = header.as_gnu_mut().unwrap();
     gnu.set_real_size(size);
     gnu.sparse[0].set_offset(size - 512);
     gnu.sparse[0].set_length(512);
     header.set_cksum();
-    Tar::new().raw(&header, &[7; 512])
+    TarBuilder::new().raw(&header, &[7; 512])
 }
 
 fn bad_layers() -> Vec<Case> {
     let deep = "d/".repeat(120);
-    let link_up = Tar::new()
-        .folder("a/")
+    let link_up = TarBuilder::new()
+        .dir("a/")
         .symlink("a/up", "../../../../../../../../../..");
-    let size_lie = Tar::header(EntryType::Regular, b"lie", b"", 10_000, 0o644);
-    let mut bad_sum = Tar::header(EntryType::Regular, b"sum", b"", 0, 0o644);
+    let wrong_size = TarBuilder::header(EntryType::Regular, b"lie", b"", 10_000, 0o644);
+    let mut bad_sum = TarBuilder::header(EntryType::Regular, b"sum", b"", 0, 0o644);
     bad_sum.set_mode(0o777);
-    let fat_folder = Tar::header(EntryType::Directory, b"fat/", b"", 512, 0o755);
-    let strange = Tar::header(EntryType::new(b'Z'), b"strange", b"", 0, 0o644);
-    let huge = Tar::header(EntryType::Regular, b"huge", b"", 1 << 40, 0o644);
-    let mut many = Tar::new();
+    let dir_with_body = TarBuilder::header(EntryType::Directory, b"fat/", b"", 512, 0o755);
+    let unknown_type = TarBuilder::header(EntryType::new(b'Z'), b"strange", b"", 0, 0o644);
+    let huge = TarBuilder::header(EntryType::Regular, b"huge", b"", 1 << 40, 0o644);
+    let mut many = TarBuilder::new();
     for n in 0..2_100 {
         many = many.file(&format!("f{n}"), "");
     }
-    let long = Tar::header(EntryType::GNULongName, b"long", b"", 1 << 30, 0);
-    let mut endless = Tar::new().raw(&long, b"").0;
+    let long = TarBuilder::header(EntryType::GNULongName, b"long", b"", 1 << 30, 0);
+    let mut endless = TarBuilder::new().raw(&long, b"").0;
     endless.resize(6 << 20, b'a');
     vec![
-        layer(
+        layer_case(
             "dots",
-            Tar::new().file("../../escaped", "x"),
+            TarBuilder::new().file("../../escaped", "x"),
             &["\"../../escaped\"", "outside of the root"],
         ),
-        layer(
+        layer_case(
             "inner dots",
-            Tar::new().file("a/../../escaped", "x"),
+            TarBuilder::new().file("a/../../escaped", "x"),
             &["a/../../escaped", "outside"],
         ),
-        layer(
+        layer_case(
             "dots after a slash",
-            Tar::new().file("/../escaped", "x"),
+            TarBuilder::new().file("/../escaped", "x"),
             &["escaped", "outside"],
         ),
-        layer(
+        layer_case(
             "hard link out by dots",
-            Tar::new().hard_link("l", "../../../etc/passwd"),
+            TarBuilder::new().hard_link("l", "../../../etc/passwd"),
             &["entry \"l\"", "invalid hardlink", "outside"],
         ),
-        layer(
+        layer_case(
             "hard link to a host file",
-            Tar::new().hard_link("l", "/etc/hostname"),
+            TarBuilder::new().hard_link("l", "/etc/hostname"),
             &["entry \"l\"", "invalid hardlink to \"/etc/hostname\""],
         ),
-        layer(
+        layer_case(
             "hard link through a link",
             link_up.hard_link("l", "a/up/etc/passwd"),
             &["entry \"l\"", "invalid hardlink"],
         ),
-        layer(
+        layer_case(
             "hard link to a folder",
-            Tar::new().folder("f/").hard_link("l", "f"),
-            &["entry \"l\"", "it is a folder"],
+            TarBuilder::new().dir("f/").hard_link("l", "f"),
+            &["entry \"l\"", "it is a directory"],
         ),
-        layer(
+        layer_case(
             "hard link to itself",
-            Tar::new().hard_link("l", "l"),
+            TarBuilder::new().hard_link("l", "l"),
             &["entry \"l\"", "no such file"],
         ),
-        layer(
+        layer_case(
             "file through a file",
-            Tar::new().file("f", "x").file("f/g", "x"),
+            TarBuilder::new().file("f", "x").file("f/g", "x"),
             &["entry \"f/g\"", "not a directory"],
         ),
-        layer(
+        layer_case(
             "link loop",
-            Tar::new().symlink("l", "l").file("l/x", "x"),
+            TarBuilder::new().symlink("l", "l").file("l/x", "x"),
             &["entry \"l/x\"", "symbolic link"],
         ),
-        layer(
+        layer_case(
             "too deep",
-            Tar::new().file(&format!("{}f", "d/".repeat(300)), "x"),
-            &["301 folders deep", "256"],
+            TarBuilder::new().file(&format!("{}f", "d/".repeat(300)), "x"),
+            &["301 directories deep", "256"],
         ),
-        layer(
+        layer_case(
             "too deep by links",
             {
-                let tar = Tar::new()
+                let tar = TarBuilder::new()
                     .file(&format!("{deep}f"), "x")
                     .symlink("l", &deep[..80]);
                 let tar = tar.file(&format!("l/{deep}f"), "x");
@@ -136,116 +140,118 @@ fn bad_layers() -> Vec<Case> {
             },
             &["name too long"],
         ),
-        layer(
+        layer_case(
             "zero byte in a name",
-            Tar::new().long_name(b"a\0b").file("short", "x"),
+            TarBuilder::new().long_name(b"a\0b").file("short", "x"),
             &["zero byte"],
         ),
-        layer(
+        layer_case(
             "endless name",
-            Tar::new().file(&"n/".repeat(4_000), "x"),
+            TarBuilder::new().file(&"n/".repeat(4_000), "x"),
             &["longer than the 4096"],
         ),
-        layer(
+        layer_case(
             "component too long",
-            Tar::new().file(&"n".repeat(300), "x"),
+            TarBuilder::new().file(&"n".repeat(300), "x"),
             &["nnn", "name too long"],
         ),
-        layer(
+        layer_case(
             "headers without end",
-            Tar(endless),
+            TarBuilder(endless),
             &["headers of one entry exceed"],
         ),
-        layer(
+        layer_case(
             "size beyond the end",
-            Tar::new().file("ok", "x").raw(&size_lie, b"short"),
+            TarBuilder::new().file("ok", "x").raw(&wrong_size, b"short"),
             &["entry \"lie\"", "unexpected EOF"],
         ),
-        layer(
+        layer_case(
             "size beyond any disk",
-            Tar::new().raw(&huge, b""),
+            TarBuilder::new().raw(&huge, b""),
             &["entry \"huge\"", "unpacks to more than"],
         ),
-        layer(
+        layer_case(
             "bad checksum",
-            Tar::new().file("ok", "x").raw(&bad_sum, b""),
+            TarBuilder::new().file("ok", "x").raw(&bad_sum, b""),
             &["after entry \"ok\"", "invalid tar header"],
         ),
-        layer(
+        layer_case(
             "no tar at all",
-            Tar(b"no tar ".repeat(300)),
+            TarBuilder(b"no tar ".repeat(300)),
             &["first entry: archive/tar: invalid tar header: this is not a tar archive"],
         ),
-        layer(
+        layer_case(
             "folder with a body",
-            Tar::new().raw(&fat_folder, &[0; 512]),
+            TarBuilder::new().raw(&dir_with_body, &[0; 512]),
             &["fat", "without a body"],
         ),
-        layer(
+        layer_case(
             "unknown kind",
-            Tar::new().raw(&strange, b""),
+            TarBuilder::new().raw(&unknown_type, b""),
             &["entry \"strange\"", "unhandled tar header type 90"],
         ),
-        layer(
+        layer_case(
             "too many entries",
             many,
             &["entry \"f2000\"", "more than 2000 entries"],
         ),
-        layer(
+        layer_case(
             "a file of holes",
-            sparse(),
+            sparse_tar(),
             &["entry \"sparse\"", "holes of sparse files", "bomb"],
         ),
-        layer(
+        layer_case(
             "root as a file",
-            Tar::new().file("./", "x").file("/", "x"),
+            TarBuilder::new().file("./", "x").file("/", "x"),
             &["the root itself"],
         ),
-        layer(
+        layer_case(
             "whiteout of nothing",
-            Tar::new().file(".wh.", ""),
+            TarBuilder::new().file(".wh.", ""),
             &["entry \".wh.\"", "without a name"],
         ),
-        layer(
+        layer_case(
             "whiteout of the parent",
-            Tar::new().file("a/.wh...", ""),
+            TarBuilder::new().file("a/.wh...", ""),
             &["entry \"a/.wh...\"", "without a name"],
         ),
-        layer(
+        layer_case(
             "owner beyond 32 bits",
-            Tar::new().pax(&[("uid", b"99999999999")]).file("f", ""),
+            TarBuilder::new()
+                .pax(&[("uid", b"99999999999")])
+                .file("f", ""),
             &["99999999999"],
         ),
-        layer(
+        layer_case(
             "long name for nothing",
-            Tar::new().long_name(b"lost"),
+            TarBuilder::new().long_name(b"lost"),
             &["invalid tar header"],
         ),
         case(
             "gzip bomb",
-            packed("bad:1", &[0; 12 << 20], gzip),
+            compressed_archive("bad:1", &[0; 12 << 20], gzip),
             &["layer sha256:", "entry \"zeros\"", "bomb"],
         ),
         case(
             "zstd bomb",
-            packed("bad:1", &[0; 12 << 20], zstd),
+            compressed_archive("bad:1", &[0; 12 << 20], zstd),
             &["layer sha256:", "entry \"zeros\"", "bomb"],
         ),
         case(
             "cut gzip",
-            cut_layer(gzip),
+            truncated_layer(gzip),
             &["layer sha256:", "unexpected EOF"],
         ),
         case(
             "cut zstd",
-            cut_layer(zstd),
+            truncated_layer(zstd),
             &["layer sha256:", "unexpected EOF"],
         ),
         case(
             "xz layer",
             {
-                let mut bad = Layout::default();
-                let image = bad.image("amd64", &[(b"\xfd7zXZ\0xxxxxxx".to_vec(), hello())]);
+                let mut bad = LayoutBuilder::default();
+                let image = bad.image("amd64", &[(b"\xfd7zXZ\0xxxxxxx".to_vec(), hello_layer())]);
                 bad.name(image, "bad:1");
                 bad.tar()
             },
@@ -254,110 +260,116 @@ fn bad_layers() -> Vec<Case> {
     ]
 }
 
-fn packed(name: &str, body: &[u8], pack: fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
-    let tar = Tar::new().file("zeros", body).done();
-    let mut layout = Layout::default();
-    let image = layout.image(&Platform::host().to_string(), &[(pack(&tar), tar)]);
+fn compressed_archive(name: &str, body: &[u8], compress: fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
+    let tar = TarBuilder::new().file("zeros", body).finish();
+    let mut layout = LayoutBuilder::default();
+    let image = layout.image(&Platform::host().to_string(), &[(compress(&tar), tar)]);
     layout.name(image, name);
     layout.tar()
 }
 
 /// Returns an archive whose compressed layer matches its digest but is truncated.
-fn cut_layer(pack: fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
+fn truncated_layer(compress: fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
     let noise: Vec<u8> = (0..60_000_u32)
         .flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes())
         .collect();
-    let tar = Tar::new().file("noise", noise).done();
-    let mut packed = pack(&tar);
-    packed.truncate(packed.len() / 2);
-    let mut layout = Layout::default();
-    let image = layout.image(&Platform::host().to_string(), &[(packed, tar)]);
+    let tar = TarBuilder::new().file("noise", noise).finish();
+    let mut compressed = compress(&tar);
+    compressed.truncate(compressed.len() / 2);
+    let mut layout = LayoutBuilder::default();
+    let image = layout.image(&Platform::host().to_string(), &[(compressed, tar)]);
     layout.name(image, "bad:1");
     layout.tar()
 }
 
 fn bad_layouts() -> Vec<Case> {
     // Use a layer that is not in the store yet, because an archive may omit existing blobs.
-    let good = || layout("bad:1", &[Tar::new().file("new", "x").done()]);
+    let good = || layout("bad:1", &[TarBuilder::new().file("new", "x").finish()]);
     let host = Platform::host().to_string();
-    let mut lying_blob = good();
-    let hex = lying_blob.blobs.keys().next().unwrap().clone();
-    lying_blob.blobs.insert(hex, b"something else".to_vec());
-    let absent = Tar::new().file("absent", "x").done();
-    let mut missing = layout("bad:1", &[hello(), absent.clone()]);
+    let mut wrong_blob = good();
+    let hex = wrong_blob.blobs.keys().next().unwrap().clone();
+    wrong_blob.blobs.insert(hex, b"something else".to_vec());
+    let absent = TarBuilder::new().file("absent", "x").finish();
+    let mut missing = layout("bad:1", &[hello_layer(), absent.clone()]);
     missing.blobs.remove(&Digest::of(&absent).hex());
     let mut bad_name = good();
     bad_name
         .blobs
         .insert("../../../escaped".into(), b"x".to_vec());
-    let mut strange_hex = good();
-    strange_hex.blobs.insert("abc".into(), b"x".to_vec());
+    let mut bad_hex = good();
+    bad_hex.blobs.insert("abc".into(), b"x".to_vec());
     // A config whose diff IDs do not match the layers.
-    let mut lying_diff = Layout::default();
-    let image = lying_diff.image(&host, &[(hello(), Tar::new().file("other", "x").done())]);
-    lying_diff.name(image, "bad:1");
-    let mut fewer = Layout::default();
-    let config = fewer.blob(&config(&host, vec![]));
-    let only = fewer.blob(&hello());
+    let mut wrong_diff_id = LayoutBuilder::default();
+    let image = wrong_diff_id.image(
+        &host,
+        &[(hello_layer(), TarBuilder::new().file("other", "x").finish())],
+    );
+    wrong_diff_id.name(image, "bad:1");
+    let mut fewer = LayoutBuilder::default();
+    let config = fewer.blob(&image_config(&host, vec![]));
+    let only = fewer.blob(&hello_layer());
     let manifest = fewer.blob(
         json!({"config": config, "layers": [only]})
             .to_string()
             .as_bytes(),
     );
     fewer.name(manifest, "bad:1");
-    let mut lying_size = Layout::default();
-    let config = lying_size.blob(&super::build::config(&host, vec![Digest::of(&hello())]));
-    let mut layer = lying_size.blob(&hello());
+    let mut wrong_size = LayoutBuilder::default();
+    let config = wrong_size.blob(&super::build::image_config(
+        &host,
+        vec![Digest::of(&hello_layer())],
+    ));
+    let mut layer = wrong_size.blob(&hello_layer());
     layer["size"] = json!(7);
-    let manifest = lying_size.blob(
+    let manifest = wrong_size.blob(
         json!({"config": config, "layers": [layer]})
             .to_string()
             .as_bytes(),
     );
-    lying_size.name(manifest, "bad:1");
-    let mut no_image = Layout::default();
+    wrong_size.name(manifest, "bad:1");
+    let mut no_image = LayoutBuilder::default();
     let empty = no_image.blob(br#"{"manifests":[]}"#);
     no_image.name(empty, "bad:1");
-    let mut both = Layout::default();
+    let mut both = LayoutBuilder::default();
     let document = both.blob(br#"{"manifests":[],"config":{}}"#);
     both.name(document, "bad:1");
-    let mut named = Layout::default();
-    let image = named.image(&host, &plain(&[hello()]));
+    let mut named = LayoutBuilder::default();
+    let image = named.image(&host, &uncompressed_layers(&[hello_layer()]));
     named.name(image, "Bad/NAME:1");
     // Digests make index cycles impossible, but indexes can nest deeply.
-    let mut nested = Layout::default();
-    let mut inner = nested.image(&host, &plain(&[hello()]));
+    let mut nested = LayoutBuilder::default();
+    let mut inner = nested.image(&host, &uncompressed_layers(&[hello_layer()]));
     for _ in 0..6 {
         inner = nested.blob(json!({"manifests": [inner]}).to_string().as_bytes());
     }
     nested.name(inner, "bad:1");
-    let whole = good().tar();
-    let huge = Tar::header(EntryType::Regular, b"huge", b"", 1 << 40, 0o644);
-    let many = (0..210).fold(Tar::new(), |tar, n| tar.file(&format!("f{n}"), ""));
+    let intact = good().tar();
+    let huge = TarBuilder::header(EntryType::Regular, b"huge", b"", 1 << 40, 0o644);
+    let many = (0..210).fold(TarBuilder::new(), |tar, n| tar.file(&format!("f{n}"), ""));
     vec![
         case(
             "too many files in the outer archive",
-            many.done(),
+            many.finish(),
             &["entry \"f200\"", "more than 200 entries"],
         ),
         case(
             "an outer file beyond any disk",
-            Tar::new().raw(&huge, b"").done(),
+            TarBuilder::new().raw(&huge, b"").finish(),
             &["entry \"huge\"", "unpacks to more than"],
         ),
         case(
             "a bomb around the outer archive",
-            gzip(&Tar::new().file("zeros", vec![0; 12 << 20]).done()),
+            gzip(&TarBuilder::new().file("zeros", vec![0; 12 << 20]).finish()),
             &["entry \"zeros\"", "bomb"],
         ),
         case(
             "an outer file of holes",
-            sparse().done(),
+            sparse_tar().finish(),
             &["entry \"sparse\"", "holes of sparse files"],
         ),
         case(
             "lying digest",
-            lying_blob.tar(),
+            wrong_blob.tar(),
             &[
                 "entry \"blobs/sha256/",
                 "its content has the digest",
@@ -376,12 +388,12 @@ fn bad_layouts() -> Vec<Case> {
         ),
         case(
             "blob name that is no digest",
-            strange_hex.tar(),
+            bad_hex.tar(),
             &["entry \"blobs/sha256/abc\"", "digest"],
         ),
         case(
             "lying diff id",
-            lying_diff.tar(),
+            wrong_diff_id.tar(),
             &["layer sha256:", "the image's config says"],
         ),
         case(
@@ -389,71 +401,73 @@ fn bad_layouts() -> Vec<Case> {
             fewer.tar(),
             &["layers length mismatch: expected 1, got 0"],
         ),
-        case("lying size", lying_size.tar(), &["its descriptor says 7"]),
+        case("lying size", wrong_size.tar(), &["its descriptor says 7"]),
         case("index without images", no_image.tar(), &["has no image"]),
         case("document of two meanings", both.tar(), &["both"]),
         case("upper-case name", named.tar(), &["must be lowercase"]),
         case("indexes in indexes", nested.tar(), &["nests too deep"]),
         case(
             "cut archive",
-            whole[..whole.len() / 2 + 100].to_vec(),
+            intact[..intact.len() / 2 + 100].to_vec(),
             &["unexpected EOF"],
         ),
         case(
             "cut packed archive",
             {
-                let packed = gzip(&whole);
-                packed[..packed.len() / 2].to_vec()
+                let compressed = gzip(&intact);
+                compressed[..compressed.len() / 2].to_vec()
             },
             &["unexpected EOF"],
         ),
         case("nothing", Vec::new(), &["contains no image"]),
         case(
             "an archive of something else",
-            Tar::new().file("readme", "x").done(),
+            TarBuilder::new().file("readme", "x").finish(),
             &["contains no image"],
         ),
         case(
             "a device in the outer archive",
-            Tar::new().device(EntryType::Char, "null", 1, 3).done(),
+            TarBuilder::new()
+                .device(EntryType::Char, "null", 1, 3)
+                .finish(),
             &["entry \"null\"", "files, folders and links only"],
         ),
         case(
             "a link out of the outer archive",
-            Tar::new()
+            TarBuilder::new()
                 .symlink("manifest.json", "../../etc/passwd")
-                .done(),
+                .finish(),
             &["entry \"manifest.json\"", "outside"],
         ),
         case(
             "broken manifest.json",
-            Tar::new().file("manifest.json", "[{]").done(),
+            TarBuilder::new().file("manifest.json", "[{]").finish(),
             &["manifest.json"],
         ),
         case(
             "manifest.json naming nothing",
-            Tar::new()
+            TarBuilder::new()
                 .file(
                     "manifest.json",
                     r#"[{"Config":"c.json","Layers":["l.tar"]}]"#,
                 )
-                .done(),
+                .finish(),
             &["open c.json: no such file or directory"],
         ),
         case(
             "manifest.json naming a host file",
-            Tar::new()
+            TarBuilder::new()
                 .file("manifest.json", r#"[{"Config":"/etc/passwd","Layers":[]}]"#)
-                .done(),
+                .finish(),
             &["open /etc/passwd: no such file"],
         ),
         case(
             "links in a circle",
-            Tar::new()
+            TarBuilder::new()
                 .file("manifest.json", r#"[{"Config":"a","Layers":[]}]"#)
                 .symlink("a", "b")
                 .symlink("b", "a")
-                .done(),
+                .finish(),
             &["open a: no such file"],
         ),
     ]
@@ -466,32 +480,32 @@ fn rejects_every_malicious_archive_and_leaves_no_files() {
     fs::create_dir_all(&data).unwrap();
     let archives = outer.path().join("archives");
     fs::create_dir_all(&archives).unwrap();
-    let store = Store::open_with(&data, small()).unwrap();
-    load(&store, &layout("good:1", &[hello()]).tar()).unwrap();
-    let before = paths(&data);
+    let store = Store::open_with(&data, small_limits()).unwrap();
+    load(&store, &layout("good:1", &[hello_layer()]).tar()).unwrap();
+    let before = list_paths(&data);
     let host_before = fs::metadata("/etc/passwd").unwrap();
     for Case {
-        what,
+        name,
         archive,
-        says,
+        expected,
     } in bad_layers().into_iter().chain(bad_layouts())
     {
-        let file = archives.join(what.replace(' ', "-"));
+        let file = archives.join(name.replace(' ', "-"));
         fs::write(&file, &archive).unwrap();
         let error = match store.load(fs::File::open(&file).unwrap(), &mut |_| {}) {
-            Ok(loaded) => panic!("{what}: loaded {loaded:?}"),
+            Ok(loaded) => panic!("{name}: loaded {loaded:?}"),
             Err(error) => error,
         };
-        for part in says {
+        for part in expected {
             assert!(
                 error.message.contains(part),
-                "{what}: {error:?} does not say {part:?}"
+                "{name}: {error:?} does not say {part:?}"
             );
         }
-        assert_eq!(paths(&data), before, "{what}: the store is not clean");
+        assert_eq!(list_paths(&data), before, "{name}: the store is not clean");
         assert!(
             !exists_outside(outer.path(), &data),
-            "{what}: wrote outside"
+            "{name}: wrote outside"
         );
     }
     use std::os::unix::fs::MetadataExt;
@@ -513,17 +527,17 @@ fn rejects_every_malicious_archive_and_leaves_no_files() {
 /// Returns true if `outer` contains anything besides the archives and the store's directory.
 fn exists_outside(outer: &Path, data: &Path) -> bool {
     let own = data.strip_prefix(outer).unwrap().display().to_string();
-    paths(outer).iter().any(|path| {
+    list_paths(outer).iter().any(|path| {
         !path.starts_with("archives") && !path.starts_with(&own) && !own.starts_with(path.as_str())
     })
 }
 
 #[test]
 fn randomly_corrupted_archives_never_panic_or_leave_files() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = Store::open_with(folder.path(), small()).unwrap();
-    let before = paths(folder.path());
-    let good = layout("x:1", &[hello()]).tar();
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open_with(dir.path(), small_limits()).unwrap();
+    let before = list_paths(dir.path());
+    let good = layout("x:1", &[hello_layer()]).tar();
     let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
     let mut next = || {
         seed ^= seed << 13;
@@ -534,14 +548,14 @@ fn randomly_corrupted_archives_never_panic_or_leave_files() {
     for _ in 0..300 {
         let mut bad = good.clone();
         for _ in 0..1 + next() % 8 {
-            let at = next() % bad.len();
-            bad[at] = u8::try_from(next() % 256).unwrap();
+            let offset = next() % bad.len();
+            bad[offset] = u8::try_from(next() % 256).unwrap();
         }
         if load(&store, &bad).is_ok() {
             store.remove("x:1", true, &[]).ok();
             store.prune(true, &[], &|_| false).unwrap();
         }
-        let left: Vec<String> = paths(folder.path())
+        let left: Vec<String> = list_paths(dir.path())
             .into_iter()
             .filter(|p| !p.contains("table.json"))
             .collect();

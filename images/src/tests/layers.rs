@@ -9,8 +9,8 @@ use std::{
 };
 use tar::EntryType;
 
-fn unpacked(folder: &Path, layers: &[Vec<u8>]) -> Vec<PathBuf> {
-    let store = Store::open_with(folder, small()).unwrap();
+fn unpack_layers(temp_dir: &Path, layers: &[Vec<u8>]) -> Vec<PathBuf> {
+    let store = Store::open_with(temp_dir, small_limits()).unwrap();
     let loaded = load(&store, &layout("x:1", layers).tar()).unwrap();
     store.layers(&loaded[0].id).unwrap()
 }
@@ -23,14 +23,14 @@ fn xattr(path: &Path, name: &str) -> Option<Vec<u8>> {
 
 #[test]
 fn owners_modes_times_links_and_devices_are_kept() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut suid = Tar::header(EntryType::Regular, b"bin/su", b"", 2, 0o4755);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut suid = TarBuilder::header(EntryType::Regular, b"bin/su", b"", 2, 0o4755);
     suid.set_uid(12);
     suid.set_gid(34);
     suid.set_cksum();
     let capability = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-    let tar = Tar::new()
-        .folder("bin/")
+    let tar = TarBuilder::new()
+        .dir("bin/")
         .raw(&suid, b"su")
         .hard_link("bin/su2", "bin/su")
         .symlink("link", "/etc/passwd")
@@ -45,14 +45,14 @@ fn owners_modes_times_links_and_devices_are_kept() {
             ("SCHILY.xattr.user.note", b"kept"),
         ])
         .file("ping", "ping")
-        .folder("etc/")
+        .dir("etc/")
         .file("etc/a", "first")
         .file("etc/a", "second")
-        .folder("etc/dir/")
+        .dir("etc/dir/")
         .file("etc/dir/x", "")
         .file("etc/dir", "a file now")
-        .done();
-    let dirs = unpacked(folder.path(), &[tar]);
+        .finish();
+    let dirs = unpack_layers(temp_dir.path(), &[tar]);
     let root = &dirs[0];
     let su = fs::metadata(root.join("bin/su")).unwrap();
     assert_eq!(
@@ -106,16 +106,16 @@ fn writing_through_links_stays_inside_the_layer() {
     fs::create_dir(&data).unwrap();
     let victim = outer.path().join("victim");
     fs::create_dir(&victim).unwrap();
-    let tar = Tar::new()
-        .folder("in/")
+    let tar = TarBuilder::new()
+        .dir("in/")
         .symlink("abs", victim.to_str().unwrap())
         .symlink("up", "../../../../../../../../../../../in")
         .file("up/through", "x")
         .symlink("file", "/etc/passwd")
         .file("file", "replaces the link")
         .hard_link("hard", "up/through")
-        .done();
-    let dirs = unpacked(&data, &[tar]);
+        .finish();
+    let dirs = unpack_layers(&data, &[tar]);
     assert_eq!(fs::read(dirs[0].join("in/through")).unwrap(), b"x");
     assert_eq!(fs::metadata(dirs[0].join("hard")).unwrap().nlink(), 2);
     assert!(
@@ -125,48 +125,48 @@ fn writing_through_links_stays_inside_the_layer() {
     );
     // A symlink to an outside path is harmless. Writing through it resolves the path inside the
     // layer.
-    let store = Store::open_with(&outer.path().join("data2"), small()).unwrap();
-    let tar = Tar::new()
+    let store = Store::open_with(&outer.path().join("data2"), small_limits()).unwrap();
+    let tar = TarBuilder::new()
         .symlink("abs", victim.to_str().unwrap())
         .file("abs/x", "x")
-        .done();
+        .finish();
     assert!(load(&store, &layout("x:1", &[tar]).tar()).is_err());
-    assert!(paths(&victim).is_empty());
+    assert!(list_paths(&victim).is_empty());
 }
 
 #[test]
 fn whiteouts_are_converted_to_the_overlayfs_format() {
-    let folder = tempfile::tempdir().unwrap();
-    let lower = Tar::new()
-        .folder("gone/")
+    let temp_dir = tempfile::tempdir().unwrap();
+    let lower = TarBuilder::new()
+        .dir("gone/")
         .file("gone/x", "")
         .file("file", "")
-        .folder("opaque/")
+        .dir("opaque/")
         .file("opaque/old", "")
-        .folder("again/")
+        .dir("again/")
         .file("again/old", "")
-        .folder("later/")
+        .dir("later/")
         .file("later/old", "")
         .file("implied/x", "")
         .file("implied/y", "")
-        .done();
-    let upper = Tar::new()
+        .finish();
+    let upper = TarBuilder::new()
         .file(".wh.gone", "")
         .file(".wh.file", "")
-        .folder("opaque/")
+        .dir("opaque/")
         .file("opaque/.wh..wh..opq", "")
         .file("opaque/new", "")
         .file(".wh.again", "")
-        .folder("again/")
+        .dir("again/")
         .file("again/new", "")
-        .folder("later/")
+        .dir("later/")
         .file("later/new", "")
         .file(".wh.later", "")
         .file(".wh..wh.plnk", "")
         .file("implied/.wh.x", "")
         .file("unknown/.wh.none", "")
-        .done();
-    let dirs = unpacked(folder.path(), &[lower, upper]);
+        .finish();
+    let dirs = unpack_layers(temp_dir.path(), &[lower, upper]);
     for hidden in ["gone", "file", "implied/x"] {
         let data = fs::symlink_metadata(dirs[1].join(hidden)).unwrap();
         assert!(
@@ -180,9 +180,9 @@ fn whiteouts_are_converted_to_the_overlayfs_format() {
         assert!(dirs[1].join(opaque).join("new").exists());
     }
     assert!(!dirs[1].join(".wh..wh.plnk").exists() && !dirs[1].join("unknown").exists());
-    let seen = overlay(folder.path(), &dirs);
+    let visible = overlay_paths(temp_dir.path(), &dirs);
     assert_eq!(
-        seen,
+        visible,
         [
             "again",
             "again/new",
@@ -198,29 +198,39 @@ fn whiteouts_are_converted_to_the_overlayfs_format() {
 
 #[test]
 fn a_file_below_a_whiteout_starts_a_new_directory() {
-    let folder = tempfile::tempdir().unwrap();
-    let lower = Tar::new().folder("a/").file("a/old", "").done();
-    let upper = Tar::new().file(".wh.a", "").file("a/b/new", "").done();
-    let dirs = unpacked(folder.path(), &[lower, upper]);
-    assert_eq!(overlay(folder.path(), &dirs), ["a", "a/b", "a/b/new"]);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let lower = TarBuilder::new().dir("a/").file("a/old", "").finish();
+    let upper = TarBuilder::new()
+        .file(".wh.a", "")
+        .file("a/b/new", "")
+        .finish();
+    let dirs = unpack_layers(temp_dir.path(), &[lower, upper]);
+    assert_eq!(
+        overlay_paths(temp_dir.path(), &dirs),
+        ["a", "a/b", "a/b/new"]
+    );
 }
 
 #[test]
 fn an_opaque_root_hides_all_lower_layers() {
-    let folder = tempfile::tempdir().unwrap();
-    let lower = Tar::new().folder("a/").file("a/x", "").file("b", "").done();
-    let upper = Tar::new()
-        .folder("a/")
+    let temp_dir = tempfile::tempdir().unwrap();
+    let lower = TarBuilder::new()
+        .dir("a/")
+        .file("a/x", "")
+        .file("b", "")
+        .finish();
+    let upper = TarBuilder::new()
+        .dir("a/")
         .file("a/y", "")
         .file(".wh..wh..opq", "")
-        .done();
-    let dirs = unpacked(folder.path(), &[lower, upper]);
-    assert_eq!(overlay(folder.path(), &dirs), ["a", "a/y"]);
+        .finish();
+    let dirs = unpack_layers(temp_dir.path(), &[lower, upper]);
+    assert_eq!(overlay_paths(temp_dir.path(), &dirs), ["a", "a/y"]);
 }
 
 /// Mounts the layers with overlayfs and returns the visible paths.
-fn overlay(folder: &Path, dirs: &[PathBuf]) -> Vec<String> {
-    let view = folder.join("view");
+fn overlay_paths(temp_dir: &Path, dirs: &[PathBuf]) -> Vec<String> {
+    let view = temp_dir.join("view");
     fs::create_dir_all(&view).unwrap();
     let lower: Vec<String> = dirs
         .iter()
@@ -230,26 +240,26 @@ fn overlay(folder: &Path, dirs: &[PathBuf]) -> Vec<String> {
     let options = std::ffi::CString::new(format!("lowerdir={}", lower.join(":"))).unwrap();
     let flags = rustix::mount::MountFlags::RDONLY;
     rustix::mount::mount("overlay", &view, "overlay", flags, Some(options.as_c_str())).unwrap();
-    let seen = paths(&view);
+    let visible = list_paths(&view);
     rustix::mount::unmount(&view, rustix::mount::UnmountFlags::DETACH).unwrap();
-    seen
+    visible
 }
 
 #[test]
 fn implicit_directories_inherit_metadata_from_lower_layers() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut secret = Tar::header(EntryType::Directory, b"secret/", b"", 0, 0o1770);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut secret = TarBuilder::header(EntryType::Directory, b"secret/", b"", 0, 0o1770);
     secret.set_uid(7);
     secret.set_cksum();
-    let mut root = Tar::header(EntryType::Directory, b"./", b"", 0, 0o711);
+    let mut root = TarBuilder::header(EntryType::Directory, b"./", b"", 0, 0o711);
     root.set_gid(9);
     root.set_cksum();
-    let lower = Tar::new().raw(&root, b"").raw(&secret, b"").done();
-    let upper = Tar::new()
+    let lower = TarBuilder::new().raw(&root, b"").raw(&secret, b"").finish();
+    let upper = TarBuilder::new()
         .file("secret/file", "x")
         .file("new/file", "x")
-        .done();
-    let dirs = unpacked(folder.path(), &[lower, upper]);
+        .finish();
+    let dirs = unpack_layers(temp_dir.path(), &[lower, upper]);
     let secret = fs::metadata(dirs[1].join("secret")).unwrap();
     assert_eq!((secret.uid(), secret.mode() & 0o7777), (7, 0o1770));
     let root = fs::metadata(&dirs[1]).unwrap();
@@ -262,7 +272,7 @@ fn implicit_directories_inherit_metadata_from_lower_layers() {
 
 #[test]
 fn a_sparse_file_is_unpacked_with_its_full_content() {
-    let folder = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(EntryType::GNUSparse);
     header.set_mode(0o644);
@@ -278,7 +288,10 @@ fn a_sparse_file_is_unpacked_with_its_full_content() {
         gnu.sparse[0].set_length(512);
     }
     header.set_cksum();
-    let dirs = unpacked(folder.path(), &[Tar::new().raw(&header, &[7; 512]).done()]);
+    let dirs = unpack_layers(
+        temp_dir.path(),
+        &[TarBuilder::new().raw(&header, &[7; 512]).finish()],
+    );
     let bytes = fs::read(dirs[0].join("sparse")).unwrap();
     assert!(bytes.len() == 4608 && bytes[..4096].iter().all(|b| *b == 0) && bytes[4096] == 7);
 }

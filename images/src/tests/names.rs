@@ -1,21 +1,21 @@
 //! Tests of tags, image IDs and the rules for removing images.
 
 use super::build::*;
-use crate::{Digest, Kind, Removed, Store, Use};
+use crate::{Digest, ImageUse, Kind, Removed, Store};
 use std::collections::BTreeSet;
 
 fn store_with(names: &[&str]) -> (tempfile::TempDir, Store) {
-    let folder = tempfile::tempdir().unwrap();
-    let store = Store::open_with(folder.path(), small()).unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = Store::open_with(temp_dir.path(), small_limits()).unwrap();
     for name in names {
-        let own = Tar::new().file("name", name).done();
-        load(&store, &layout(name, &[hello(), own]).tar()).unwrap();
+        let own = TarBuilder::new().file("name", name).finish();
+        load(&store, &layout(name, &[hello_layer(), own]).tar()).unwrap();
     }
-    (folder, store)
+    (temp_dir, store)
 }
 
-fn using(image: Digest, running: bool) -> Use {
-    Use {
+fn image_use(image: Digest, running: bool) -> ImageUse {
+    ImageUse {
         image,
         container: "0123456789abcdef".into(),
         running,
@@ -24,10 +24,10 @@ fn using(image: Digest, running: bool) -> Use {
 
 #[test]
 fn resolves_an_image_by_name_id_prefix_and_digest() {
-    let (_folder, store) = store_with(&["web:1", "web:latest"]);
+    let (_dir, store) = store_with(&["web:1", "web:latest"]);
     let image = store.resolve("web", None).unwrap();
     let target = image.target.digest;
-    for way in [
+    for reference in [
         "web:latest".to_owned(),
         "docker.io/library/web".into(),
         image.id.to_string(),
@@ -38,7 +38,11 @@ fn resolves_an_image_by_name_id_prefix_and_digest() {
         format!("web:1@{target}"),
         target.to_string(),
     ] {
-        assert_eq!(store.resolve(&way, None).unwrap().id, image.id, "{way}");
+        assert_eq!(
+            store.resolve(&reference, None).unwrap().id,
+            image.id,
+            "{reference}"
+        );
     }
     assert_eq!(image.repo_digests, [format!("web@{target}")]);
     let absent = store.resolve("none", None).unwrap_err();
@@ -53,9 +57,9 @@ fn resolves_an_image_by_name_id_prefix_and_digest() {
 
 #[test]
 fn moving_a_tag_leaves_the_old_image_untagged() {
-    let (_folder, store) = store_with(&["a:1"]);
+    let (_dir, store) = store_with(&["a:1"]);
     let old = store.resolve("a:1", None).unwrap();
-    let new = Tar::new().file("new", "x").done();
+    let new = TarBuilder::new().file("new", "x").finish();
     let loaded = load(&store, &layout("a:1", &[new]).tar()).unwrap();
     assert_eq!(loaded[0].replaced, Some(old.id));
     let old = store.resolve(&old.id.hex(), None).unwrap();
@@ -76,11 +80,11 @@ fn moving_a_tag_leaves_the_old_image_untagged() {
 
 #[test]
 fn removal_follows_dockers_rules() {
-    let (_folder, store) = store_with(&["a:1"]);
+    let (_dir, store) = store_with(&["a:1"]);
     let id = store.resolve("a:1", None).unwrap().id;
     store.tag("a:1", "b").unwrap();
     let conflict =
-        |name: &str, force, uses: &[Use]| store.remove(name, force, uses).unwrap_err().message;
+        |name: &str, force, uses: &[ImageUse]| store.remove(name, force, uses).unwrap_err().message;
     let short = id.short();
     assert_eq!(
         conflict(&short, false, &[]),
@@ -89,29 +93,29 @@ fn removal_follows_dockers_rules() {
         )
     );
     // One of two tags can be removed even while a container uses the image.
-    let removed = store.remove("b", false, &[using(id, true)]).unwrap();
+    let removed = store.remove("b", false, &[image_use(id, true)]).unwrap();
     assert_eq!(removed.first(), Some(&Removed::Untagged("b:latest".into())));
     assert!(!removed.iter().any(|r| matches!(r, Removed::Deleted(_))));
     assert_eq!(
-        conflict("a:1", false, &[using(id, false)]),
+        conflict("a:1", false, &[image_use(id, false)]),
         format!(
             "conflict: unable to remove repository reference \"a:1\" (must force) - container 0123456789ab is using its referenced image {short}"
         )
     );
     assert_eq!(
-        conflict(&short, false, &[using(id, false)]),
+        conflict(&short, false, &[image_use(id, false)]),
         format!(
             "conflict: unable to delete {short} (must be forced) - image is being used by stopped container 0123456789ab"
         )
     );
     assert_eq!(
-        conflict(&short, true, &[using(id, true)]),
+        conflict(&short, true, &[image_use(id, true)]),
         format!(
             "conflict: unable to delete {short} (cannot be forced) - image is being used by running container 0123456789ab"
         )
     );
     // Force removal by name removes the tag, but keeps a running container's image.
-    store.remove("a:1", true, &[using(id, true)]).unwrap();
+    store.remove("a:1", true, &[image_use(id, true)]).unwrap();
     assert!(store.resolve(&short, None).unwrap().repo_tags.is_empty());
     let removed = store.remove(&short, false, &[]).unwrap();
     assert_eq!(removed.first(), Some(&Removed::Deleted(id.to_string())));
@@ -128,14 +132,14 @@ fn removal_follows_dockers_rules() {
 
 #[test]
 fn an_image_in_use_survives_a_forced_removal() {
-    let (folder, store) = store_with(&["a:1", "b:1"]);
+    let (temp_dir, store) = store_with(&["a:1", "b:1"]);
     let id = store.resolve("a:1", None).unwrap().id;
-    store.remove("a:1", true, &[using(id, false)]).unwrap();
+    store.remove("a:1", true, &[image_use(id, false)]).unwrap();
     assert!(store.resolve("a:1", None).is_err() && store.resolve(&id.hex(), None).is_err());
     assert!(store.layers(&id).unwrap().iter().all(|dir| dir.is_dir()));
     // It also survives a restart, for as long as the container exists.
     drop(store);
-    let store = Store::open_with(folder.path(), small()).unwrap();
+    let store = Store::open_with(temp_dir.path(), small_limits()).unwrap();
     store.gc(&BTreeSet::from([id])).unwrap();
     assert!(store.layers(&id).is_ok());
     let hold = store.hold(&id);
@@ -154,20 +158,20 @@ fn an_image_in_use_survives_a_forced_removal() {
             .all(|dir| dir.is_dir())
     );
     // Loading it again brings it back.
-    let own = Tar::new().file("name", "a:1").done();
-    load(&store, &layout("a:1", &[hello(), own]).tar()).unwrap();
+    let own = TarBuilder::new().file("name", "a:1").finish();
+    load(&store, &layout("a:1", &[hello_layer(), own]).tar()).unwrap();
     assert_eq!(store.resolve("a:1", None).unwrap().id, id);
 }
 
 #[test]
 fn prune_skips_used_tagged_held_and_filtered_images() {
-    let (_folder, store) = store_with(&["a:1", "b:1", "c:1", "d:1"]);
+    let (_dir, store) = store_with(&["a:1", "b:1", "c:1", "d:1"]);
     let id = |name: &str| store.resolve(name, None).unwrap().id;
     let (a, b, c) = (id("a:1"), id("b:1"), id("c:1"));
     assert_eq!(store.prune(false, &[], &|_| false).unwrap().removed, []);
     let hold = store.hold(&b);
     let pruned = store
-        .prune(true, &[using(a, false)], &|image| image.id == c)
+        .prune(true, &[image_use(a, false)], &|image| image.id == c)
         .unwrap();
     assert_eq!(
         pruned.removed.first(),
@@ -175,13 +179,15 @@ fn prune_skips_used_tagged_held_and_filtered_images() {
     );
     assert_eq!(store.list().unwrap().len(), 3);
     drop(hold);
-    store.prune(true, &[using(a, false)], &|_| false).unwrap();
+    store
+        .prune(true, &[image_use(a, false)], &|_| false)
+        .unwrap();
     assert_eq!(store.list().unwrap().len(), 1);
 }
 
 #[test]
 fn rejects_invalid_tags_and_unknown_images() {
-    let (_folder, store) = store_with(&["a:1"]);
+    let (_dir, store) = store_with(&["a:1"]);
     assert!(
         store
             .tag("a:1", "B")

@@ -1,7 +1,7 @@
 //! Tests of pulling from a mock registry that requires tokens, drops connections and serves corrupt
 //! data.
 
-use super::build::{Layout, Tar, layout, load, plain, small};
+use super::build::{LayoutBuilder, TarBuilder, layout, load, small_limits, uncompressed_layers};
 use crate::{
     Digest, InUse, Kind, Store,
     registry::{Login, Registries, Step, Transfer},
@@ -19,35 +19,35 @@ const LAYER_BYTES: usize = 400_000;
 
 /// A mock registry: its content, its behaviour and its request log.
 #[derive(Default)]
-struct Registry {
-    layout: Layout,
+struct MockRegistry {
+    layout: LayoutBuilder,
     /// Hex digest of the index that tag `1` points to.
     target: String,
     /// Requires no authentication.
-    is_open: bool,
+    allows_anonymous: bool,
     /// For each of the next downloads of the large layer, the number of bytes after which the
     /// connection closes. Used from last to first.
-    cuts: Mutex<Vec<usize>>,
+    disconnect_after: Mutex<Vec<usize>>,
     /// The path and range start of each request.
-    asked: Mutex<Vec<String>>,
+    requests: Mutex<Vec<String>>,
 }
 
-impl Registry {
+impl MockRegistry {
     /// Serves until the test ends. Returns `HOST:PORT`.
     fn serve(self: &Arc<Self>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let host = listener.local_addr().unwrap().to_string();
-        let (registry, own) = (Arc::clone(self), host.clone());
+        let (registry, own_host) = (Arc::clone(self), host.clone());
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 // Ignore clients that disconnect.
-                let _ = registry.answer(stream, &own);
+                let _ = registry.respond(stream, &own_host);
             }
         });
         host
     }
 
-    fn answer(&self, stream: TcpStream, own: &str) -> std::io::Result<()> {
+    fn respond(&self, stream: TcpStream, own_host: &str) -> std::io::Result<()> {
         let mut lines = BufReader::new(&stream).lines();
         let first = lines.next().unwrap_or(Ok(String::new()))?;
         let path = first.split(' ').nth(1).unwrap_or_default();
@@ -59,14 +59,14 @@ impl Registry {
             let found = headers.iter().find_map(|line| line.strip_prefix(name));
             found.map(str::trim).unwrap_or_default()
         };
-        let from = header("range:")
+        let offset = header("range:")
             .trim_start_matches("bytes=")
             .trim_end_matches('-');
-        self.asked
+        self.requests
             .lock()
             .unwrap()
-            .push(format!("{path} {from}").trim().to_owned());
-        let mut to = &stream;
+            .push(format!("{path} {offset}").trim().to_owned());
+        let mut writer = &stream;
         if path.starts_with("/token") {
             let (status, body) = match header("authorization:") {
                 "Basic YW5uOnNlY3JldA==" => ("200 OK", r#"{"token":"t1"}"#),
@@ -76,16 +76,16 @@ impl Registry {
                 ),
             };
             return write!(
-                to,
+                writer,
                 "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}",
                 body.len()
             );
         }
-        if !self.is_open && header("authorization:") != "Bearer t1" {
-            let ask = format!(r#"Bearer realm="http://{own}/token",service="test""#);
+        if !self.allows_anonymous && header("authorization:") != "Bearer t1" {
+            let challenge = format!(r#"Bearer realm="http://{own_host}/token",service="test""#);
             return write!(
-                to,
-                "HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: {ask}\r\nContent-Length: 0\r\n\r\n"
+                writer,
+                "HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: {challenge}\r\nContent-Length: 0\r\n\r\n"
             );
         }
         let hex = match path.rsplit('/').next().unwrap_or_default() {
@@ -101,41 +101,41 @@ impl Registry {
                 ),
             };
             return write!(
-                to,
+                writer,
                 "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}",
                 body.len()
             );
         };
-        let from = from.parse().unwrap_or(0);
-        let status = if from > 0 {
+        let offset = offset.parse().unwrap_or(0);
+        let status = if offset > 0 {
             "206 Partial Content"
         } else {
             "200 OK"
         };
-        let rest = &blob[from..];
+        let rest = &blob[offset..];
         write!(
-            to,
+            writer,
             "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n",
             rest.len()
         )?;
         let cut = match path.contains("/blobs/") && blob.len() > LAYER_BYTES {
-            true => self.cuts.lock().unwrap().pop(),
+            true => self.disconnect_after.lock().unwrap().pop(),
             false => None,
         };
-        to.write_all(&rest[..cut.unwrap_or(rest.len()).min(rest.len())])
+        writer.write_all(&rest[..cut.unwrap_or(rest.len()).min(rest.len())])
     }
 
     /// Returns the start offsets of all range requests.
     fn ranges(&self) -> Vec<usize> {
-        let asked = self.asked.lock().unwrap();
-        let ranges = asked
+        let requests = self.requests.lock().unwrap();
+        let ranges = requests
             .iter()
             .filter_map(|line| line.split(' ').nth(1)?.parse().ok());
         ranges.collect()
     }
 }
 
-fn ann() -> Login {
+fn test_login() -> Login {
     Login {
         username: "ann".into(),
         password: "secret".into(),
@@ -145,47 +145,54 @@ fn ann() -> Login {
 
 /// Returns a registry with one large-layer image for the host platform, and one image for another
 /// platform.
-fn registry() -> Registry {
-    let mut layout = Layout::default();
+fn registry() -> MockRegistry {
+    let mut layout = LayoutBuilder::default();
     // Pseudo-random content.
     let mut noise = Digest::of(b"").hex();
     while noise.len() < LAYER_BYTES {
         noise += &Digest::of(noise.as_bytes()).hex();
     }
-    let large = Tar::new().file("large", noise).done();
+    let large = TarBuilder::new().file("large", noise).finish();
     let host = crate::Platform::host().to_string();
     let other = if host == "linux/s390x" {
         "linux/amd64"
     } else {
         "linux/s390x"
     };
-    let own = layout.image(&host, &plain(&[large]));
-    let other = layout.image(other, &plain(&[Tar::new().file("other", "other").done()]));
-    offering(layout, &[other, own])
+    let own = layout.image(&host, &uncompressed_layers(&[large]));
+    let other = layout.image(
+        other,
+        &uncompressed_layers(&[TarBuilder::new().file("other", "other").finish()]),
+    );
+    registry_with(layout, &[other, own])
 }
 
 /// Returns a registry that lists `images` in one index.
-fn offering(mut layout: Layout, images: &[Value]) -> Registry {
+fn registry_with(mut layout: LayoutBuilder, images: &[Value]) -> MockRegistry {
     let index = json!({"schemaVersion": 2, "manifests": images}).to_string();
     let target = layout.blob(index.as_bytes())["digest"].as_str().unwrap()[7..].to_owned();
-    Registry {
+    MockRegistry {
         layout,
         target,
-        ..Registry::default()
+        ..MockRegistry::default()
     }
 }
 
-fn open(folder: &Path) -> Store {
-    Store::open_with(folder, small()).unwrap()
+fn open(dir: &Path) -> Store {
+    Store::open_with(dir, small_limits()).unwrap()
 }
 
 #[test]
 fn an_interrupted_pull_resumes_at_its_last_offset() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let registry = Arc::new(registry());
-    registry.cuts.lock().unwrap().extend([100_000, 150_000]);
+    registry
+        .disconnect_after
+        .lock()
+        .unwrap()
+        .extend([100_000, 150_000]);
     let name = format!("{}/a:1", registry.serve());
-    let store = open(folder.path());
+    let store = open(dir.path());
     let mut last = Transfer {
         step: Step::Wait,
         layer: Digest::of(b""),
@@ -193,9 +200,9 @@ fn an_interrupted_pull_resumes_at_its_last_offset() {
         total: 0,
     };
     // Simulate a power failure in the middle of the pull.
-    let stopped = store.pull(&name, None, Some(&ann()), &mut |at| {
-        last = at;
-        match at.current > 200_000 {
+    let stopped = store.pull(&name, None, Some(&test_login()), &mut |update| {
+        last = update;
+        match update.current > 200_000 {
             true => Err(crate::Error::conflict("no power")),
             false => Ok(()),
         }
@@ -203,9 +210,9 @@ fn an_interrupted_pull_resumes_at_its_last_offset() {
     assert_eq!(stopped.unwrap_err().message, "no power");
     assert!(store.resolve(&name, None).is_err());
     drop(store);
-    let store = open(folder.path());
+    let store = open(dir.path());
     let pulled = store
-        .pull(&name, None, Some(&ann()), &mut |_| Ok(()))
+        .pull(&name, None, Some(&test_login()), &mut |_| Ok(()))
         .unwrap();
     assert!(pulled.is_new && !pulled.was_brought);
     let ranges = registry.ranges();
@@ -213,46 +220,49 @@ fn an_interrupted_pull_resumes_at_its_last_offset() {
     let image = store.resolve(&name, None).unwrap();
     assert!(store.layers(&image.id).unwrap()[0].join("large").exists());
     let again = store
-        .pull(&name, None, Some(&ann()), &mut |_| Ok(()))
+        .pull(&name, None, Some(&test_login()), &mut |_| Ok(()))
         .unwrap();
     assert!(!again.is_new && registry.ranges() == ranges);
-    let asked = registry.asked.lock().unwrap().join("\n");
+    let requests = registry.requests.lock().unwrap().join("\n");
     let blobs = registry.layout.blobs.keys();
-    let unasked = blobs.filter(|hex| **hex != registry.target && !asked.contains(*hex));
+    let unrequested = blobs.filter(|hex| **hex != registry.target && !requests.contains(*hex));
     // Manifest, config and layer of the other platform.
-    assert_eq!(unasked.count(), 3);
+    assert_eq!(unrequested.count(), 3);
 }
 
 #[test]
 fn eviction_keeps_the_layers_that_a_pull_reuses() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path());
-    let [base, more] = ["base", "more"].map(|name| Tar::new().file(name, name).done());
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let [base, more] = ["base", "more"].map(|name| TarBuilder::new().file(name, name).finish());
     load(&store, &layout("old:1", std::slice::from_ref(&base)).tar()).unwrap();
     let old = store.resolve("old:1", None).unwrap().target.digest;
     store.came_by_itself(&old).unwrap();
     // With a threshold of 0%, the disk always counts as full.
     store.keep_below(0, Box::new(InUse::default), Box::new(|_| false));
-    let mut images = Layout::default();
+    let mut images = LayoutBuilder::default();
     let host = crate::Platform::host().to_string();
-    let image = images.image(&host, &plain(&[base, more]));
-    let name = format!("{}/a:1", Arc::new(offering(images, &[image])).serve());
+    let image = images.image(&host, &uncompressed_layers(&[base, more]));
+    let name = format!("{}/a:1", Arc::new(registry_with(images, &[image])).serve());
     store
-        .pull(&name, None, Some(&ann()), &mut |_| Ok(()))
+        .pull(&name, None, Some(&test_login()), &mut |_| Ok(()))
         .unwrap();
-    assert!(store.resolve("old:1", None).is_err(), "it goes");
+    assert!(
+        store.resolve("old:1", None).is_err(),
+        "the old image was not evicted"
+    );
     let image = store.resolve(&name, None).unwrap();
     assert!(store.layers(&image.id).unwrap()[0].join("base").exists());
 }
 
 #[test]
 fn pulls_a_docker_hub_image_from_a_mirror() {
-    let folder = tempfile::tempdir().unwrap();
-    let mirror = Arc::new(Registry {
-        is_open: true,
+    let dir = tempfile::tempdir().unwrap();
+    let mirror = Arc::new(MockRegistry {
+        allows_anonymous: true,
         ..registry()
     });
-    let store = open(folder.path());
+    let store = open(dir.path());
     let url = format!("http://{}", mirror.serve());
     store.reach(Registries::new(&[url], &[]).unwrap());
     store.pull("a:1", None, None, &mut |_| Ok(())).unwrap();
@@ -262,23 +272,23 @@ fn pulls_a_docker_hub_image_from_a_mirror() {
 
 #[test]
 fn registry_errors_use_dockers_messages() {
-    let folder = tempfile::tempdir().unwrap();
-    let (registry, store) = (Arc::new(registry()), open(folder.path()));
+    let dir = tempfile::tempdir().unwrap();
+    let (registry, store) = (Arc::new(registry()), open(dir.path()));
     let host = registry.serve();
     let pull = |name: &str, login: &Login| {
         let name = format!("{host}/{name}");
         let pulled = store.pull(&name, None, Some(login), &mut |_| Ok(()));
-        let refused = pulled.unwrap_err();
-        (refused.kind, refused.message)
+        let result = pulled.unwrap_err();
+        (result.kind, result.message)
     };
-    let stranger = Login {
+    let wrong_login = Login {
         password: "guess".into(),
-        ..ann()
+        ..test_login()
     };
-    let (kind, message) = pull("a:1", &stranger);
+    let (kind, message) = pull("a:1", &wrong_login);
     assert_eq!(message, "unauthorized: incorrect username or password");
     assert_eq!(kind, Kind::Unauthorized);
-    let (kind, message) = pull("a:2", &ann());
+    let (kind, message) = pull("a:2", &test_login());
     let unknown = "not found: manifest unknown: manifest unknown";
     assert_eq!(message, format!("manifest for {host}/a:2 {unknown}"));
     assert_eq!(kind, Kind::NotFound);
@@ -286,20 +296,20 @@ fn registry_errors_use_dockers_messages() {
 
 #[test]
 fn a_blob_with_the_wrong_digest_is_not_stored() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut registry = registry();
     for blob in registry.layout.blobs.values_mut() {
         if blob.len() > LAYER_BYTES {
             blob[1000] ^= 1;
         }
     }
-    let (registry, store) = (Arc::new(registry), open(folder.path()));
+    let (registry, store) = (Arc::new(registry), open(dir.path()));
     let name = format!("{}/a:1", registry.serve());
-    let refused = store.pull(&name, None, Some(&ann()), &mut |_| Ok(()));
-    let message = refused.unwrap_err().message;
+    let result = store.pull(&name, None, Some(&test_login()), &mut |_| Ok(()));
+    let message = result.unwrap_err().message;
     assert!(message.contains("its content has the digest"), "{message}");
-    for place in ["blobs/sha256", "blobs/download", "layers"] {
-        let left = std::fs::read_dir(folder.path().join(place)).unwrap();
-        assert_eq!(left.count(), 0, "{place} is not clean");
+    for subdir in ["blobs/sha256", "blobs/download", "layers"] {
+        let left = std::fs::read_dir(dir.path().join(subdir)).unwrap();
+        assert_eq!(left.count(), 0, "{subdir} is not clean");
     }
 }

@@ -1,10 +1,10 @@
 //! The HTTP and TLS behaviour of real registries, against mock servers: rate limits,
 //! redirects, proxies, paging and certificates.
 
-use super::build::{Layout, hello, plain, small};
+use super::build::{LayoutBuilder, hello_layer, small_limits, uncompressed_layers};
 use crate::{
     Digest, Platform, Store,
-    registry::{Failure, Login, Proxies, Pulled, Registries},
+    registry::{Login, Proxies, Pulled, Registries, RegistryFailure},
 };
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use rustls::{
@@ -50,12 +50,12 @@ fn empty(head: impl Into<String>) -> Response {
     (head.into(), Vec::new())
 }
 
-struct Mock {
+struct MockServer {
     host: String,
     requests: Arc<Mutex<Vec<Request>>>,
 }
 
-impl Mock {
+impl MockServer {
     fn start(
         tls: Option<ServerConfig>,
         respond: impl Fn(&Request) -> Response + Send + 'static,
@@ -84,15 +84,18 @@ impl Mock {
 
     fn count(&self, start: &str) -> usize {
         let requests = self.requests.lock().unwrap();
-        requests.iter().filter(|of| of.0.starts_with(start)).count()
+        requests
+            .iter()
+            .filter(|item| item.0.starts_with(start))
+            .count()
     }
 
-    fn saw(&self, text: &str) -> bool {
+    fn has_received(&self, text: &str) -> bool {
         self.requests
             .lock()
             .unwrap()
             .iter()
-            .any(|of| of.0.contains(text))
+            .any(|item| item.0.contains(text))
     }
 }
 
@@ -104,7 +107,7 @@ fn serve(stream: impl Read + Write, respond: &dyn Fn(&Request) -> Response) -> i
     }
     let length = request
         .header("content-length")
-        .map_or(0, |of| of.parse().unwrap());
+        .map_or(0, |item| item.parse().unwrap());
     io::copy(&mut stream.by_ref().take(length), &mut io::sink())?;
     let (head, body) = respond(&request);
     let to = stream.get_mut();
@@ -123,9 +126,9 @@ fn serve(stream: impl Read + Write, respond: &dyn Fn(&Request) -> Response) -> i
 
 /// A registry whose tags all name an index that lists an image for this machine.
 /// The image's own config names `config_platform`.
-fn repository_of(config_platform: &str) -> impl Fn(&Request) -> Response + Send + Sync + use<> {
-    let mut layout = Layout::default();
-    let mut image = layout.image(config_platform, &plain(&[hello()]));
+fn repository_for(config_platform: &str) -> impl Fn(&Request) -> Response + Send + Sync + use<> {
+    let mut layout = LayoutBuilder::default();
+    let mut image = layout.image(config_platform, &uncompressed_layers(&[hello_layer()]));
     image["platform"] = json!(Platform::host());
     let index = json!({"schemaVersion": 2, "manifests": [image]}).to_string();
     move |request| {
@@ -146,36 +149,36 @@ fn repository_of(config_platform: &str) -> impl Fn(&Request) -> Response + Send 
 }
 
 fn repository() -> impl Fn(&Request) -> Response + Send + Sync {
-    repository_of(&Platform::host().to_string())
+    repository_for(&Platform::host().to_string())
 }
 
 struct Node {
     store: Store,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Node {
     fn new(registries: Registries) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open_with(&folder.path().join("store"), small()).unwrap();
-        store.reach(registries.with_certificates(folder.path().join("certs.d")));
-        Self { store, folder }
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open_with(&dir.path().join("store"), small_limits()).unwrap();
+        store.reach(registries.with_certs_dir(dir.path().join("certs.d")));
+        Self { store, dir }
     }
 
-    fn pull_as(&self, host: &str, login: Option<&Login>) -> Result<Pulled, Failure> {
+    fn pull_as(&self, host: &str, login: Option<&Login>) -> Result<Pulled, RegistryFailure> {
         let (name, platform) = (format!("{host}/app:1"), Platform::host());
         self.store
             .try_pull(&name, Some(&platform), login, &mut |_| Ok(()))
     }
 
-    fn pull(&self, host: &str) -> Result<Pulled, Failure> {
+    fn pull(&self, host: &str) -> Result<Pulled, RegistryFailure> {
         self.pull_as(host, None)
     }
 
-    fn install(&self, host: &str, name: &str, text: &str) {
-        let folder = self.folder.path().join("certs.d").join(host);
-        fs::create_dir_all(&folder).unwrap();
-        fs::write(folder.join(name), text).unwrap();
+    fn install_cert(&self, host: &str, name: &str, text: &str) {
+        let dir = self.dir.path().join("certs.d").join(host);
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(dir.join(name), text).unwrap();
     }
 }
 
@@ -185,7 +188,10 @@ fn node() -> Node {
 
 #[test]
 fn the_platform_in_the_index_overrides_the_config() {
-    let (mock, node) = (Mock::start(None, repository_of("linux/s390x")), node());
+    let (mock, node) = (
+        MockServer::start(None, repository_for("linux/s390x")),
+        node(),
+    );
     node.pull(&mock.host).unwrap();
     let name = format!("{}/app:1", mock.host);
     assert!(node.store.resolve(&name, Some(&Platform::host())).is_ok());
@@ -194,7 +200,7 @@ fn the_platform_in_the_index_overrides_the_config() {
 #[test]
 fn retries_of_a_failing_pull_get_each_manifest_once() {
     let repository = repository();
-    let mock = Mock::start(None, move |request| {
+    let mock = MockServer::start(None, move |request| {
         match request.path().contains("/blobs/") {
             true => empty("403 Forbidden"),
             false => repository(request),
@@ -212,7 +218,7 @@ fn a_rate_limit_counts_as_reachable_and_retry_after_is_obeyed() {
     let date = "Date: Mon, 01 Jan 2001 00:00:00 GMT\r\nRetry-After: Mon, 01 Jan 2001 00:10:00 GMT";
     for (path, header) in [("/manifests/", "Retry-After: 600"), ("/blobs/", date)] {
         let repository = repository();
-        let mock = Mock::start(None, move |request| match request.path().contains(path) {
+        let mock = MockServer::start(None, move |request| match request.path().contains(path) {
             true => empty(format!("429 Too Many Requests\r\n{header}")),
             false => repository(request),
         });
@@ -227,7 +233,7 @@ fn a_rate_limit_counts_as_reachable_and_retry_after_is_obeyed() {
         assert_eq!(
             requests
                 .iter()
-                .filter(|of| of.path().contains(path))
+                .filter(|item| item.path().contains(path))
                 .count(),
             1
         );
@@ -238,7 +244,7 @@ fn a_rate_limit_counts_as_reachable_and_retry_after_is_obeyed() {
 #[test]
 fn a_short_retry_after_is_waited_out() {
     let (repository, is_first) = (repository(), Mutex::new(true));
-    let mock = Mock::start(None, move |request| {
+    let mock = MockServer::start(None, move |request| {
         match std::mem::take(&mut *is_first.lock().unwrap()) {
             true => empty("503 Service Unavailable\r\nRetry-After: 1"),
             false => repository(request),
@@ -250,13 +256,13 @@ fn a_short_retry_after_is_waited_out() {
 #[test]
 fn a_redirected_registry_gets_the_login_but_blob_storage_does_not() {
     let content = repository();
-    let storage = Mock::start(None, move |request| match request.header("authorization") {
+    let storage = MockServer::start(None, move |request| match request.header("authorization") {
         _ if request.path().starts_with("/token") => ("200 OK".into(), br#"{"token":"s"}"#.into()),
         Some("Bearer s") => content(request),
         _ => challenge(request),
     });
     let (content, storage_host) = (repository(), storage.host.clone());
-    let moved = Mock::start(None, move |request| {
+    let moved = MockServer::start(None, move |request| {
         match (request.path(), request.header("authorization")) {
             (path, _) if path.starts_with("/token") => empty("302 Found\r\nLocation: issue"),
             ("/issue", Some("Basic YW5uOnB3")) => ("200 OK".into(), br#"{"token":"t"}"#.into()),
@@ -266,14 +272,14 @@ fn a_redirected_registry_gets_the_login_but_blob_storage_does_not() {
         }
     });
     let moved_host = moved.host.clone();
-    let front = Mock::start(None, move |request| redirect(&moved_host, request));
+    let front = MockServer::start(None, move |request| redirect(&moved_host, request));
     let login = Login {
         username: "ann".into(),
         password: "pw".into(),
         ..Login::default()
     };
     node().pull_as(&front.host, Some(&login)).unwrap();
-    assert!(!storage.saw("Basic") && !storage.saw("Bearer t"));
+    assert!(!storage.has_received("Basic") && !storage.has_received("Bearer t"));
 }
 
 fn redirect(host: &str, request: &Request) -> Response {
@@ -293,7 +299,7 @@ fn challenge(request: &Request) -> Response {
 #[test]
 fn a_push_sends_content_length_for_an_empty_body() {
     let content = repository();
-    let mock = Mock::start(None, move |request| {
+    let mock = MockServer::start(None, move |request| {
         match request.0.split(' ').next().unwrap() {
             "POST" | "PUT" if request.header("content-length").is_none() => {
                 empty("411 Length Required")
@@ -313,7 +319,7 @@ fn a_push_sends_content_length_for_an_empty_body() {
 
 #[test]
 fn tags_are_read_from_every_page_of_a_mirror_with_a_path() {
-    let mock = Mock::start(None, |request| match request.path() {
+    let mock = MockServer::start(None, |request| match request.path() {
         "/hub/v2/" => empty("200 OK"),
         "/hub/v2/library/app/tags/list" => (
             "200 OK\r\nLink: <?last=a>; rel=\"next\"".into(),
@@ -338,7 +344,7 @@ fn self_signed(name: &str, last_year: i32) -> (rcgen::Certificate, KeyPair) {
 
 /// Starts a TLS 1.2 registry, and a node that reaches it as `registry.test` through a CONNECT
 /// proxy. With `client`, the registry requires that client certificate.
-fn behind_proxy(
+fn node_behind_proxy(
     (certificate, key): &(rcgen::Certificate, KeyPair),
     client: Option<&rcgen::Certificate>,
 ) -> Node {
@@ -355,12 +361,12 @@ fn behind_proxy(
     };
     let key = PrivatePkcs8KeyDer::from(key.serialize_der());
     let tls = builder.with_single_cert(vec![certificate.der().clone()], key.into());
-    let registry = Mock::start(Some(tls.unwrap()), repository());
+    let registry = MockServer::start(Some(tls.unwrap()), repository());
     let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
     let https = format!("http://ann:pw@{}", proxy.local_addr().unwrap());
     std::thread::spawn(move || {
-        for mut near in proxy.incoming().flatten() {
-            let request = Request::read(&mut BufReader::new(&near)).unwrap();
+        for mut downstream in proxy.incoming().flatten() {
+            let request = Request::read(&mut BufReader::new(&downstream)).unwrap();
             assert!(
                 request.0.starts_with("CONNECT registry.test:443 "),
                 "{request:?}"
@@ -369,9 +375,9 @@ fn behind_proxy(
                 request.header("Proxy-Authorization"),
                 Some("Basic YW5uOnB3")
             );
-            near.write_all(b"HTTP/1.1 200 OK\r\n\r\n").unwrap();
-            let far = TcpStream::connect(&registry.host).unwrap();
-            let pairs = [(&near, &far), (&far, &near)];
+            downstream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").unwrap();
+            let upstream = TcpStream::connect(&registry.host).unwrap();
+            let pairs = [(&downstream, &upstream), (&upstream, &downstream)];
             for (from, to) in pairs.map(|(a, b)| (a.try_clone(), b.try_clone())) {
                 let (mut from, mut to) = (from.unwrap(), to.unwrap());
                 std::thread::spawn(move || {
@@ -388,20 +394,20 @@ fn behind_proxy(
 
 #[test]
 fn a_self_signed_certificate_is_trusted_if_installed_valid_and_for_the_host() {
-    for (name, last_year, is_installed, refusal) in [
+    for (name, last_year, is_installed, expected_error) in [
         ("registry.test", 2999, true, None),
         ("registry.test", 2999, false, Some("unknown authority")),
         ("registry.test", 2001, true, Some("expired")),
         ("other.test", 2999, true, Some("not valid for name")),
     ] {
         let own = self_signed(name, last_year);
-        let node = behind_proxy(&own, None);
+        let node = node_behind_proxy(&own, None);
         let other = self_signed(name, last_year);
         let installed = if is_installed { &own } else { &other };
-        node.install("registry.test", "ca.crt", &installed.0.pem());
-        match (node.pull("registry.test"), refusal) {
+        node.install_cert("registry.test", "ca.crt", &installed.0.pem());
+        match (node.pull("registry.test"), expected_error) {
             (Ok(_), None) => {}
-            (Err(failure), Some(why)) if failure.error.message.contains(why) => {
+            (Err(failure), Some(fragment)) if failure.error.message.contains(fragment) => {
                 assert!(!failure.is_unreachable);
             }
             other => panic!("{other:?}"),
@@ -413,13 +419,13 @@ fn a_self_signed_certificate_is_trusted_if_installed_valid_and_for_the_host() {
 fn a_client_certificate_is_sent() {
     let own = self_signed("registry.test", 2999);
     let client = rcgen::generate_simple_self_signed(["node".to_owned()]).unwrap();
-    let node = behind_proxy(&own, Some(&client.cert));
-    node.install("registry.test", "ca.crt", &own.0.pem());
+    let node = node_behind_proxy(&own, Some(&client.cert));
+    node.install_cert("registry.test", "ca.crt", &own.0.pem());
     assert!(!node.pull("registry.test").unwrap_err().is_unreachable);
-    node.install("registry.test", "client.cert", &client.cert.pem());
+    node.install_cert("registry.test", "client.cert", &client.cert.pem());
     let message = node.pull("registry.test").unwrap_err().error.message;
     assert!(message.contains("client.key: missing key"), "{message}");
-    node.install(
+    node.install_cert(
         "registry.test",
         "client.key",
         &client.signing_key.serialize_pem(),
@@ -429,7 +435,7 @@ fn a_client_certificate_is_sent() {
 
 #[test]
 fn plain_requests_are_forwarded_by_the_http_proxy() {
-    let proxy = Mock::start(None, repository());
+    let proxy = MockServer::start(None, repository());
     let registries = Registries::new(&["http://mirror.test".into()], &[]).unwrap();
     let node = Node::new(registries.with_proxies(Proxies {
         http: proxy.host.clone(),

@@ -1,5 +1,5 @@
 //! Unpacks an untrusted layer tar into a directory, and computes its diff ID and the size of its
-//! files. Optionally writes the tar-split metadata (husk) in the same pass. On error, the caller
+//! files. Optionally writes the tar-split metadata in the same pass. On error, the caller
 //! must delete the directory.
 
 pub(crate) mod dedup;
@@ -15,149 +15,149 @@ use crate::{
     error::Result,
     limits::Limits,
 };
-use dedup::Donors;
-use root::{Root, clean, join};
+use dedup::DedupSources;
+use root::{RootDir, join_components, normalize_name};
 use std::{
     cell::{Cell, RefCell},
     io::{self, Read},
     path::{Path, PathBuf},
 };
-use stream::{Bounds, each_member, skip};
-use tar_split::Draft;
-use tree::Tree;
+use stream::{TarLimits, drain, for_each_entry};
+use tar_split::TarSplitWriter;
+use tree::LayerWriter;
 
 /// The result of unpacking a layer.
-pub(crate) struct Unpacked {
+pub(crate) struct UnpackedLayer {
     /// Digest of the uncompressed tar.
     pub(crate) diff_id: Digest,
     /// Total size of its files in bytes.
     pub(crate) size: u64,
     /// The tar-split metadata, or `None` if it was not requested or could not be written.
-    pub(crate) husk: Option<Draft>,
+    pub(crate) tar_split: Option<TarSplitWriter>,
 }
 
-/// Unpacks `blob` into the empty directory `into`. `below` are the lower layers' directories,
-/// nearest first. `husk`, if given, receives the tar-split metadata. `progress` receives the number
+/// Unpacks `blob` into the empty directory `dest`. `lower_dirs` are the lower layers' directories,
+/// nearest first. `tar_split`, if given, receives the tar-split metadata. `progress` receives the number
 /// of blob bytes read.
 pub(crate) fn unpack(
     blob: impl Read,
-    into: &Path,
-    below: &[PathBuf],
-    donors: Donors,
+    dest: &Path,
+    lower_dirs: &[PathBuf],
+    dedup_sources: DedupSources,
     limits: Limits,
-    husk: Option<Draft>,
+    tar_split: Option<TarSplitWriter>,
     progress: &mut dyn FnMut(u64),
-) -> Result<Unpacked> {
-    let parents = below
+) -> Result<UnpackedLayer> {
+    let parents = lower_dirs
         .iter()
-        .map(|path| Root::open(path))
+        .map(|path| RootDir::open(path))
         .collect::<Result<Vec<_>>>()?;
-    let mut tree = Tree::new(Root::open(into)?, parents, donors)?;
+    let mut tree = LayerWriter::new(RootDir::open(dest)?, parents, dedup_sources)?;
     let decoder = Decoder::new(blob, limits)?;
     let read = decoder.read_count();
     let mut bytes = HashingReader::new(decoder);
-    let bounds = Bounds {
+    let bounds = TarLimits {
         entries_max: limits.layer_entries_max,
         bytes_max: limits.layer_bytes_max,
         holes_max: limits.expansion_free_bytes,
     };
-    let sieve = Sieve {
-        husk: RefCell::new(husk),
+    let splitter = TarSplitter {
+        tar_split: RefCell::new(tar_split),
         is_content: Cell::new(false),
     };
-    let mut sifted = Sifted {
-        from: &mut bytes,
-        sieve: &sieve,
+    let mut reader = SplitReader {
+        inner: &mut bytes,
+        splitter: &splitter,
     };
-    each_member(&mut sifted, &bounds, &mut |member, body| {
+    for_each_entry(&mut reader, &bounds, &mut |member, body| {
         progress(read.get());
         if member.kind.is_gnu_sparse() {
-            // A sparse file's content differs from its data in the tar, so that data stays in the
-            // husk.
-            return tree.add(member, body);
+            // A sparse file's content differs from its data in the tar, so that data stays in the tar-split metadata.
+            return tree.unpack_entry(member, body);
         }
-        let mut content = Content {
-            from: body,
-            sieve: &sieve,
+        let mut content = ContentReader {
+            inner: body,
+            splitter: &splitter,
             count: 0,
         };
-        tree.add(member, &mut content)?;
-        sieve.leave_out(&member.name, content.count)
+        tree.unpack_entry(member, &mut content)?;
+        splitter.record_file(&member.name, content.count)
     })?;
-    skip(&mut sifted)?;
+    drain(&mut reader)?;
     progress(read.get());
     let (diff_id, _) = bytes.finish();
-    Ok(Unpacked {
+    Ok(UnpackedLayer {
         diff_id,
-        husk: sieve.husk.into_inner(),
+        tar_split: splitter.tar_split.into_inner(),
         size: tree.finish()?,
     })
 }
 
-/// Separates file contents from the other bytes of a tar stream, and writes the latter to the husk.
-struct Sieve {
-    husk: RefCell<Option<Draft>>,
+/// Separates file contents from the other bytes of a tar stream, and writes the latter as metadata.
+struct TarSplitter {
+    tar_split: RefCell<Option<TarSplitWriter>>,
     /// True while the bytes being read are file content.
     is_content: Cell<bool>,
 }
 
-impl Sieve {
-    fn pass(&self, bytes: &[u8]) {
+impl TarSplitter {
+    fn record_bytes(&self, bytes: &[u8]) {
         if !self.is_content.get() {
-            self.tell(|husk| husk.keep(bytes));
+            self.with_writer(|tar_split| tar_split.write_literal(bytes));
         }
     }
 
     /// Records that the last `count` bytes were the content of the file `name`.
-    fn leave_out(&self, name: &[u8], count: u64) -> Result<()> {
+    fn record_file(&self, name: &[u8], count: u64) -> Result<()> {
         if count > 0 {
-            let path = join(&clean(name)?);
-            self.tell(|husk| husk.leave_out(&path, count));
+            let path = join_components(&normalize_name(name)?);
+            self.with_writer(|tar_split| tar_split.write_file_ref(&path, count));
         }
         Ok(())
     }
 
-    /// Applies `say` to the husk. An error only discards the husk, so that the blob file is kept
+    /// Applies `write` to the writer. An error only discards the metadata, so that the blob file is kept
     /// instead.
-    fn tell(&self, say: impl FnOnce(&mut Draft) -> io::Result<()>) {
-        let mut husk = self.husk.borrow_mut();
-        let told = husk.as_mut().map(say);
-        if let Some(Err(error)) = told {
+    fn with_writer(&self, write: impl FnOnce(&mut TarSplitWriter) -> io::Result<()>) {
+        let mut tar_split = self.tar_split.borrow_mut();
+        let result = tar_split.as_mut().map(write);
+        if let Some(Err(error)) = result {
             log::info!(
                 "failed to write the tar-split metadata of a layer, keeping its blob file: \
                  {error}"
             );
-            *husk = None;
+            *tar_split = None;
         }
     }
 }
 
-/// A reader that passes all bytes of the tar to the `Sieve`.
-struct Sifted<'a, R> {
-    from: R,
-    sieve: &'a Sieve,
+/// A reader that passes all bytes of the tar to the `TarSplitter`.
+struct SplitReader<'a, R> {
+    inner: R,
+    splitter: &'a TarSplitter,
 }
 
-impl<R: Read> Read for Sifted<'_, R> {
+impl<R: Read> Read for SplitReader<'_, R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let count = self.from.read(buf)?;
-        self.sieve.pass(buf.get(..count).unwrap_or_default());
+        let count = self.inner.read(buf)?;
+        self.splitter
+            .record_bytes(buf.get(..count).unwrap_or_default());
         Ok(count)
     }
 }
 
 /// An entry's body. Bytes read through it count as file content.
-struct Content<'a> {
-    from: &'a mut dyn Read,
-    sieve: &'a Sieve,
+struct ContentReader<'a> {
+    inner: &'a mut dyn Read,
+    splitter: &'a TarSplitter,
     count: u64,
 }
 
-impl Read for Content<'_> {
+impl Read for ContentReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        self.sieve.is_content.set(true);
-        let read = self.from.read(buf);
-        self.sieve.is_content.set(false);
+        self.splitter.is_content.set(true);
+        let read = self.inner.read(buf);
+        self.splitter.is_content.set(false);
         let count = read?;
         self.count += count as u64;
         Ok(count)

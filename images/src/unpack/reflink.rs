@@ -5,7 +5,7 @@
 //! Only complete blocks at the same offset in both files can be shared, so nothing is shared after
 //! an insertion or deletion.
 
-use crate::limits::COPY_BYTES;
+use crate::limits::COPY_BUFFER_BYTES;
 use rustix::fs::{Mode, OFlags};
 use std::{
     fs::File,
@@ -20,51 +20,52 @@ use std::{
 const BLOCK_BYTES: usize = 4 << 10;
 
 /// Returns true if the directory's file system supports reflinks.
-pub(super) fn are_shared_in(folder: &Path) -> bool {
+pub(super) fn is_supported(dir: &Path) -> bool {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-    let nameless = || rustix::fs::open(folder, flags, Mode::RUSR);
-    let tried = nameless().and_then(|one| rustix::fs::ioctl_ficlone(nameless()?, one));
-    tried.is_ok()
+    let open_tmpfile = || rustix::fs::open(dir, flags, Mode::RUSR);
+    let result =
+        open_tmpfile().and_then(|source| rustix::fs::ioctl_ficlone(open_tmpfile()?, source));
+    result.is_ok()
 }
 
 /// A file in another layer that may share many blocks with a new file.
-pub(super) struct Older(pub(super) File);
+pub(super) struct ReflinkSource(pub(super) File);
 
-impl Older {
+impl ReflinkSource {
     /// Fills an empty file with `body` and returns its size in bytes. Corrupt or unreadable blocks
     /// of the older file count as different.
-    pub(super) fn fill(&self, file: &File, body: &mut dyn Read) -> io::Result<u64> {
-        let (mut ours, mut theirs) = (Vec::with_capacity(COPY_BYTES), [0; BLOCK_BYTES]);
+    pub(super) fn write_file(&self, file: &File, body: &mut dyn Read) -> io::Result<u64> {
+        let (mut ours, mut theirs) = (Vec::with_capacity(COPY_BUFFER_BYTES), [0; BLOCK_BYTES]);
         // The pending range: it matches the older file and has not been written yet.
-        let mut same = 0..0;
+        let mut matching = 0..0;
         loop {
             ours.clear();
-            if body.take(COPY_BYTES as u64).read_to_end(&mut ours)? == 0 {
-                self.share(file, same.clone())?;
-                return Ok(same.end);
+            if body.take(COPY_BUFFER_BYTES as u64).read_to_end(&mut ours)? == 0 {
+                self.clone_range(file, matching.clone())?;
+                return Ok(matching.end);
             }
             for block in ours.chunks(BLOCK_BYTES) {
-                let (at, end) = (same.end, same.end + block.len() as u64);
+                let (offset, end) = (matching.end, matching.end + block.len() as u64);
                 let theirs = theirs.get_mut(..block.len()).unwrap_or_default();
-                if self.0.read_exact_at(theirs, at).is_ok() && theirs == block {
-                    same.end = end;
+                if self.0.read_exact_at(theirs, offset).is_ok() && theirs == block {
+                    matching.end = end;
                     continue;
                 }
-                self.share(file, same)?;
-                file.write_all_at(block, at)?;
-                same = end..end;
+                self.clone_range(file, matching)?;
+                file.write_all_at(block, offset)?;
+                matching = end..end;
             }
         }
     }
 
-    fn share(&self, file: &File, bytes: Range<u64>) -> io::Result<()> {
+    fn clone_range(&self, file: &File, bytes: Range<u64>) -> io::Result<()> {
         let (mut from, mut to) = (bytes.start, bytes.start);
         while from < bytes.end {
             // Copy at most 1 GiB at a time, which fits a `usize` on every platform and is
             // block-aligned.
             let count = usize::try_from((bytes.end - from).min(1 << 30)).unwrap_or(BLOCK_BYTES);
-            let places = (Some(&mut from), Some(&mut to));
-            if rustix::fs::copy_file_range(&self.0, places.0, file, places.1, count)? == 0 {
+            let offsets = (Some(&mut from), Some(&mut to));
+            if rustix::fs::copy_file_range(&self.0, offsets.0, file, offsets.1, count)? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }

@@ -21,11 +21,11 @@ use std::{
 const LINKS_MAX: usize = 40;
 
 /// A path relative to the root, as components without `.`, `..` or `/`.
-pub(crate) type Place = Vec<Vec<u8>>;
+pub(crate) type PathComponents = Vec<Vec<u8>>;
 
 /// Normalises an archive entry's name as Docker does. Leading slashes refer to the root, `..` is
 /// resolved lexically, and a name that would escape the root is rejected.
-pub(crate) fn clean(name: &[u8]) -> Result<Place> {
+pub(crate) fn normalize_name(name: &[u8]) -> Result<PathComponents> {
     if name.contains(&0) {
         return Err(Error::invalid("its name has a zero byte in it"));
     }
@@ -35,37 +35,37 @@ pub(crate) fn clean(name: &[u8]) -> Result<Place> {
             name.len()
         )));
     }
-    let mut place = Place::new();
+    let mut components = PathComponents::new();
     for component in name.split(|byte| *byte == b'/') {
         match component {
             b"" | b"." => {}
             b".." => {
-                if place.pop().is_none() {
+                if components.pop().is_none() {
                     return Err(Error::invalid(
                         "its name leads outside of the root by \"..\"",
                     ));
                 }
             }
-            component => place.push(component.to_vec()),
+            component => components.push(component.to_vec()),
         }
     }
-    if place.len() > DEPTH_MAX {
+    if components.len() > DEPTH_MAX {
         return Err(Error::invalid(format!(
-            "it is {} folders deep, at most {DEPTH_MAX} are allowed",
-            place.len()
+            "it is {} directories deep, at most {DEPTH_MAX} are allowed",
+            components.len()
         )));
     }
-    Ok(place)
+    Ok(components)
 }
 
 /// An open directory that path lookups cannot escape.
-pub(crate) struct Root {
+pub(crate) struct RootDir {
     fd: OwnedFd,
     /// Number of components in the root's own path, for measuring depth below it.
     depth: usize,
 }
 
-impl Root {
+impl RootDir {
     pub(crate) fn open(path: &Path) -> Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let fd = rustix::fs::openat(CWD, path, flags, Mode::empty())?;
@@ -77,21 +77,22 @@ impl Root {
         self.fd.as_fd()
     }
 
-    /// Opens the directory at `place`, resolving symlinks inside the root. `ENOENT` and `ENOTDIR`
+    /// Opens the directory at `components`, resolving symlinks inside the root. `ENOENT` and `ENOTDIR`
     /// are returned unchanged.
-    pub(crate) fn folder(&self, place: &[Vec<u8>]) -> Result<OwnedFd, Errno> {
-        if place.is_empty() {
+    pub(crate) fn open_dir(&self, components: &[Vec<u8>]) -> Result<OwnedFd, Errno> {
+        if components.is_empty() {
             return rustix::io::fcntl_dupfd_cloexec(&self.fd, 0);
         }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let plain = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
-        match openat2(self.fd(), &join(place), flags, plain) {
+        let no_symlinks =
+            ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
+        match openat2(self.fd(), &join_components(components), flags, no_symlinks) {
             Err(Errno::LOOP) => {}
-            Err(Errno::NOSYS) => return self.walk(place),
+            Err(Errno::NOSYS) => return self.walk_in_root(components),
             result => return result,
         }
-        let within = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-        let fd = openat2(self.fd(), &join(place), flags, within)?;
+        let in_root = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+        let fd = openat2(self.fd(), &join_components(components), flags, in_root)?;
         // Chained symlinks could nest directories deeper than any single name allows.
         match real_depth(fd.as_fd()) {
             Ok(depth) if depth > self.depth + DEPTH_MAX => Err(Errno::NAMETOOLONG),
@@ -100,29 +101,29 @@ impl Root {
         }
     }
 
-    /// Opens the directory at `place` without following any symlink.
-    pub(crate) fn folder_without_links(&self, place: &[Vec<u8>]) -> Result<OwnedFd, Errno> {
+    /// Opens the directory at `components` without following any symlink.
+    pub(crate) fn open_dir_nofollow(&self, components: &[Vec<u8>]) -> Result<OwnedFd, Errno> {
         let mut fd = rustix::io::fcntl_dupfd_cloexec(&self.fd, 0)?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        for component in place {
+        for component in components {
             fd = rustix::fs::openat(&fd, component.as_slice(), flags, Mode::empty())?;
         }
         Ok(fd)
     }
 
     /// Emulates `RESOLVE_IN_ROOT` for kernels and emulators that lack it.
-    fn walk(&self, place: &[Vec<u8>]) -> Result<OwnedFd, Errno> {
+    fn walk_in_root(&self, path: &[Vec<u8>]) -> Result<OwnedFd, Errno> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mut stack: Vec<OwnedFd> = Vec::new();
-        let mut todo: Vec<Vec<u8>> = place.iter().rev().cloned().collect();
+        let mut todo: Vec<Vec<u8>> = path.iter().rev().cloned().collect();
         let mut links = 0;
         while let Some(component) = todo.pop() {
             if component == b".." {
                 stack.pop();
                 continue;
             }
-            let here = stack.last().unwrap_or(&self.fd);
-            let fd = rustix::fs::openat(here, component.as_slice(), flags, Mode::empty())?;
+            let current = stack.last().unwrap_or(&self.fd);
+            let fd = rustix::fs::openat(current, component.as_slice(), flags, Mode::empty())?;
             match FileType::from_raw_mode(rustix::fs::fstat(&fd)?.st_mode) {
                 FileType::Directory if stack.len() >= DEPTH_MAX => return Err(Errno::NAMETOOLONG),
                 FileType::Directory => stack.push(fd),
@@ -135,16 +136,16 @@ impl Root {
                     if target.first() == Some(&b'/') {
                         stack.clear();
                     }
-                    let components = target.split(|byte| *byte == b'/').rev();
-                    let named = components.filter(|c| !c.is_empty() && *c != b".");
+                    let parts = target.split(|byte| *byte == b'/').rev();
+                    let named = parts.filter(|c| !c.is_empty() && *c != b".");
                     todo.extend(named.map(<[u8]>::to_vec));
                 }
                 _ => return Err(Errno::NOTDIR),
             }
         }
         let readable = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let here = stack.last().unwrap_or(&self.fd);
-        rustix::fs::openat(here, c".", readable, Mode::empty())
+        let current = stack.last().unwrap_or(&self.fd);
+        rustix::fs::openat(current, c".", readable, Mode::empty())
     }
 }
 
@@ -155,19 +156,19 @@ pub(crate) fn remove_tree(parent: BorrowedFd<'_>, name: &[u8]) -> Result<(), Err
         result => return result,
     }
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let folder = rustix::fs::openat(parent, name, flags, Mode::empty())?;
-    for entry in Dir::read_from(&folder)? {
+    let dir = rustix::fs::openat(parent, name, flags, Mode::empty())?;
+    for entry in Dir::read_from(&dir)? {
         let entry = entry?;
         match entry.file_name().to_bytes() {
             b"." | b".." => {}
-            name => remove_tree(folder.as_fd(), name)?,
+            name => remove_tree(dir.as_fd(), name)?,
         }
     }
     rustix::fs::unlinkat(parent, name, AtFlags::REMOVEDIR)
 }
 
-pub(crate) fn join(place: &[Vec<u8>]) -> Vec<u8> {
-    place.join(&b'/')
+pub(crate) fn join_components(components: &[Vec<u8>]) -> Vec<u8> {
+    components.join(&b'/')
 }
 
 fn openat2(
@@ -176,8 +177,8 @@ fn openat2(
     flags: OFlags,
     resolve: ResolveFlags,
 ) -> Result<OwnedFd, Errno> {
-    static ABSENT: AtomicBool = AtomicBool::new(false);
-    if ABSENT.load(Ordering::Relaxed) {
+    static OPENAT2_UNSUPPORTED: AtomicBool = AtomicBool::new(false);
+    if OPENAT2_UNSUPPORTED.load(Ordering::Relaxed) {
         return Err(Errno::NOSYS);
     }
     loop {
@@ -185,7 +186,7 @@ fn openat2(
             // A rename anywhere on the host raced with resolving `..`, so retry.
             Err(Errno::AGAIN | Errno::INTR) => {}
             Err(Errno::NOSYS) => {
-                ABSENT.store(true, Ordering::Relaxed);
+                OPENAT2_UNSUPPORTED.store(true, Ordering::Relaxed);
                 return Err(Errno::NOSYS);
             }
             result => return result,
@@ -208,10 +209,11 @@ mod tests {
 
     #[test]
     fn normalises_names_and_rejects_unsafe_ones() {
-        let place = |name: &[u8]| clean(name).map(|place| join(&place));
-        assert_eq!(place(b"./a//b/../c/").unwrap(), b"a/c");
-        assert_eq!(place(b"/etc/passwd").unwrap(), b"etc/passwd");
-        assert_eq!(place(b".").unwrap(), b"");
+        let components =
+            |name: &[u8]| normalize_name(name).map(|components| join_components(&components));
+        assert_eq!(components(b"./a//b/../c/").unwrap(), b"a/c");
+        assert_eq!(components(b"/etc/passwd").unwrap(), b"etc/passwd");
+        assert_eq!(components(b".").unwrap(), b"");
         for bad in [
             &b"../x"[..],
             b"a/../../x",
@@ -220,14 +222,14 @@ mod tests {
             &b"a/".repeat(300),
             &[b'x'; 5000],
         ] {
-            assert!(clean(bad).is_err());
+            assert!(normalize_name(bad).is_err());
         }
     }
 
     #[test]
     fn links_stay_inside_with_and_without_openat2() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path();
         fs::create_dir_all(path.join("etc/deep")).unwrap();
         fs::write(path.join("file"), "").unwrap();
         for (link, target) in [
@@ -239,7 +241,7 @@ mod tests {
         ] {
             symlink(target, path.join(link)).unwrap();
         }
-        let root = Root::open(path).unwrap();
+        let root = RootDir::open(path).unwrap();
         let same = |fd: OwnedFd, to: &str| {
             let (a, b) = (
                 rustix::fs::fstat(fd).unwrap(),
@@ -248,10 +250,11 @@ mod tests {
             (a.st_dev, a.st_ino) == (b.st_dev, b.st_ino)
         };
         type Opener<'a> = &'a dyn Fn(&[u8]) -> Result<OwnedFd, Errno>;
-        let ways: [Opener<'_>; 2] = [&|name| root.folder(&clean(name).unwrap()), &|name| {
-            root.walk(&clean(name).unwrap())
-        }];
-        for open in ways {
+        let openers: [Opener<'_>; 2] = [
+            &|name| root.open_dir(&normalize_name(name).unwrap()),
+            &|name| root.walk_in_root(&normalize_name(name).unwrap()),
+        ];
+        for open in openers {
             for (name, to) in [
                 ("abs", "etc"),
                 ("up", "etc"),
@@ -267,7 +270,7 @@ mod tests {
             assert_eq!(open(b"etc/none").unwrap_err(), Errno::NOENT);
         }
         assert!(
-            root.folder_without_links(&clean(b"abs/deep").unwrap())
+            root.open_dir_nofollow(&normalize_name(b"abs/deep").unwrap())
                 .is_err()
         );
         remove_tree(root.fd(), b"etc").unwrap();

@@ -5,7 +5,7 @@
 use crate::{
     compression::invalid,
     error::{Error, Result},
-    limits::{COPY_BYTES, HEADER_BYTES_MAX},
+    limits::{COPY_BUFFER_BYTES, HEADER_BYTES_MAX},
 };
 use std::{
     cell::Cell,
@@ -15,11 +15,11 @@ use std::{
 use tar::{Archive, EntryType};
 
 /// Prefix of a PAX record that carries an extended attribute.
-const XATTR_RECORD: &[u8] = b"SCHILY.xattr.";
+const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 
 /// A parsed but untrusted entry header.
 #[derive(Clone, Debug)]
-pub(crate) struct Member {
+pub(crate) struct EntryHeader {
     pub(crate) name: Vec<u8>,
     pub(crate) kind: EntryType,
     /// Target of a link, else empty.
@@ -31,21 +31,21 @@ pub(crate) struct Member {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     /// Seconds and nanoseconds.
-    pub(crate) modified: (i64, i64),
+    pub(crate) mtime: (i64, i64),
     /// Major and minor.
     pub(crate) device: (u32, u32),
     pub(crate) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-impl Member {
+impl EntryHeader {
     /// Returns the quoted name for error messages.
-    pub(crate) fn name(&self) -> String {
+    pub(crate) fn quoted_name(&self) -> String {
         format!("{:?}", String::from_utf8_lossy(&self.name))
     }
 }
 
 /// Limits for one tar.
-pub(crate) struct Bounds {
+pub(crate) struct TarLimits {
     pub(crate) entries_max: u64,
     pub(crate) bytes_max: u64,
     /// Maximum total size of the holes in sparse files. The decompression ratio limit does not
@@ -55,17 +55,17 @@ pub(crate) struct Bounds {
 
 /// Calls `visit` for each entry with its body, which it need not read. Errors include the entry's
 /// name.
-pub(crate) fn each_member(
-    from: impl Read,
-    bounds: &Bounds,
-    visit: &mut dyn FnMut(&Member, &mut dyn Read) -> Result<()>,
+pub(crate) fn for_each_entry(
+    reader: impl Read,
+    limits: &TarLimits,
+    visit: &mut dyn FnMut(&EntryHeader, &mut dyn Read) -> Result<()>,
 ) -> Result<()> {
     let allowance = Rc::new(Cell::new(HEADER_BYTES_MAX));
-    let passed = Rc::new(Cell::new(0));
-    let mut archive = Archive::new(Metered {
-        from,
+    let bytes_read = Rc::new(Cell::new(0));
+    let mut archive = Archive::new(LimitedReader {
+        inner: reader,
         allowance: Rc::clone(&allowance),
-        passed: Rc::clone(&passed),
+        bytes_read: Rc::clone(&bytes_read),
     });
     let holes = Cell::new(0);
     let mut last = String::new();
@@ -77,54 +77,54 @@ pub(crate) fn each_member(
             None => break,
             Some(entry) => entry.map_err(|e| header_error(&e, &last))?,
         };
-        let member = read_header(&mut entry).map_err(|e| header_error(&e, &last))?;
-        let within = |e: Error| e.within(format_args!("entry {}", member.name()));
+        let header = read_header(&mut entry).map_err(|e| header_error(&e, &last))?;
+        let add_context = |e: Error| e.within(format_args!("entry {}", header.quoted_name()));
         count += 1;
-        total = total.saturating_add(member.size);
-        if count > bounds.entries_max {
-            let message = format!("the archive has more than {} entries", bounds.entries_max);
-            return Err(within(Error::invalid(message)));
+        total = total.saturating_add(header.size);
+        if count > limits.entries_max {
+            let message = format!("the archive has more than {} entries", limits.entries_max);
+            return Err(add_context(Error::invalid(message)));
         }
-        if total > bounds.bytes_max {
+        if total > limits.bytes_max {
             let message = format!(
                 "with its {} bytes the archive unpacks to more than {}",
-                member.size, bounds.bytes_max
+                header.size, limits.bytes_max
             );
-            return Err(within(Error::invalid(message)));
+            return Err(add_context(Error::invalid(message)));
         }
         allowance.set(u64::MAX);
-        let mut body = Exact {
-            from: entry,
-            rest: member.size,
-            passed: &passed,
+        let mut body = BodyReader {
+            inner: entry,
+            remaining: header.size,
+            bytes_read: &bytes_read,
             holes: &holes,
-            holes_max: bounds.holes_max,
+            holes_max: limits.holes_max,
         };
-        visit(&member, &mut body).map_err(within)?;
-        skip(&mut body).map_err(|e| within(e.into()))?;
-        last = member.name();
+        visit(&header, &mut body).map_err(add_context)?;
+        drain(&mut body).map_err(|e| add_context(e.into()))?;
+        last = header.quoted_name();
     }
     Ok(())
 }
 
 /// Reads the rest of a stream, because a digest also covers any bytes after the end of the tar.
-pub(crate) fn skip(from: &mut dyn Read) -> io::Result<()> {
-    let mut buffer = vec![0; COPY_BYTES.min(16 << 10)];
-    while from.read(&mut buffer)? > 0 {}
+pub(crate) fn drain(reader: &mut dyn Read) -> io::Result<()> {
+    let mut buffer = vec![0; COPY_BUFFER_BYTES.min(16 << 10)];
+    while reader.read(&mut buffer)? > 0 {}
     Ok(())
 }
 
-fn read_header<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Member> {
+fn read_header<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<EntryHeader> {
     let mut xattrs = Vec::new();
-    let mut modified_exactly = None;
+    let mut pax_mtime = None;
     if let Some(records) = entry.pax_extensions()? {
         for record in records {
             let record = record?;
             let key = record.key_bytes();
-            if let Some(name) = key.strip_prefix(XATTR_RECORD) {
+            if let Some(name) = key.strip_prefix(XATTR_PREFIX) {
                 xattrs.push((name.to_vec(), record.value_bytes().to_vec()));
             } else if key == b"mtime" {
-                modified_exactly = record.value().ok().and_then(parse_time);
+                pax_mtime = record.value().ok().and_then(parse_time);
             }
         }
     }
@@ -156,14 +156,14 @@ fn read_header<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Member> {
         u32::try_from(id).map_err(|_| invalid(format!("owner ID {id} does not fit in 32 bits")))
     };
     let device = |number: io::Result<Option<u32>>| number.ok().flatten().unwrap_or(0);
-    Ok(Member {
+    Ok(EntryHeader {
         kind,
         link,
         size,
         mode: header.mode()? & 0o7777,
         uid: owner(header.uid()?)?,
         gid: owner(header.gid()?)?,
-        modified: modified_exactly.unwrap_or_else(|| {
+        mtime: pax_mtime.unwrap_or_else(|| {
             (
                 header
                     .mtime()
@@ -196,7 +196,7 @@ fn parse_time(text: &str) -> Option<(i64, i64)> {
 
 /// Converts a header error to one that names the preceding entry.
 pub(crate) fn header_error(e: &io::Error, last: &str) -> Error {
-    let place = if last.is_empty() {
+    let context = if last.is_empty() {
         "first entry".into()
     } else {
         format!("after entry {last}")
@@ -213,68 +213,72 @@ pub(crate) fn header_error(e: &io::Error, last: &str) -> Error {
             let what = text.split(':').next().unwrap_or_default();
             format!("archive/tar: invalid tar header ({what})")
         }
-        _ => return Error::from(io::Error::new(e.kind(), text)).within(place),
+        _ => return Error::from(io::Error::new(e.kind(), text)).within(context),
     };
-    Error::invalid(reason).within(place)
+    Error::invalid(reason).within(context)
 }
 
 /// A reader that fails once its byte allowance is used up.
-struct Metered<R> {
-    from: R,
+struct LimitedReader<R> {
+    inner: R,
     allowance: Rc<Cell<u64>>,
     /// Bytes read so far.
-    passed: Rc<Cell<u64>>,
+    bytes_read: Rc<Cell<u64>>,
 }
 
-impl<R: Read> Read for Metered<R> {
+impl<R: Read> Read for LimitedReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let left = self.allowance.get();
-        if left == 0 {
+        let remaining = self.allowance.get();
+        if remaining == 0 {
             return Err(invalid(format!(
                 "headers of one entry exceed {HEADER_BYTES_MAX} bytes"
             )));
         }
-        let most = usize::try_from(left).unwrap_or(usize::MAX).min(buf.len());
-        let n = self.from.read(buf.get_mut(..most).unwrap_or_default())?;
-        self.passed.set(self.passed.get() + n as u64);
-        if left != u64::MAX {
-            self.allowance.set(left - n as u64);
+        let max_len = usize::try_from(remaining)
+            .unwrap_or(usize::MAX)
+            .min(buf.len());
+        let n = self
+            .inner
+            .read(buf.get_mut(..max_len).unwrap_or_default())?;
+        self.bytes_read.set(self.bytes_read.get() + n as u64);
+        if remaining != u64::MAX {
+            self.allowance.set(remaining - n as u64);
         }
         Ok(n)
     }
 }
 
 /// A body reader that fails if the data ends before the size in its header.
-struct Exact<'a, R> {
-    from: R,
-    rest: u64,
+struct BodyReader<'a, R> {
+    inner: R,
+    remaining: u64,
     /// Bytes read from the underlying tar.
-    passed: &'a Cell<u64>,
+    bytes_read: &'a Cell<u64>,
     /// Bytes of sparse holes in all bodies so far, which were not read from the tar.
     holes: &'a Cell<u64>,
     holes_max: u64,
 }
 
-impl<R: Read> Read for Exact<'_, R> {
+impl<R: Read> Read for BodyReader<'_, R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        if self.rest == 0 || buf.is_empty() {
+        if self.remaining == 0 || buf.is_empty() {
             return Ok(0);
         }
-        let passed = self.passed.get();
-        let n = self.from.read(buf)?;
+        let bytes_read = self.bytes_read.get();
+        let n = self.inner.read(buf)?;
         if n == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if self.passed.get() == passed {
+        if self.bytes_read.get() == bytes_read {
             self.holes.set(self.holes.get() + n as u64);
         }
         if self.holes.get() > self.holes_max {
             return Err(invalid(format!(
-                "the holes of sparse files exceed {} bytes: taken for a decompression bomb",
+                "the holes of sparse files exceed {} bytes: rejected as a decompression bomb",
                 self.holes_max
             )));
         }
-        self.rest = self.rest.saturating_sub(n as u64);
+        self.remaining = self.remaining.saturating_sub(n as u64);
         Ok(n)
     }
 }

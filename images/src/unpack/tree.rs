@@ -5,11 +5,11 @@
 
 use crate::{
     error::{Error, Kind, Result},
-    limits::{COPY_BYTES, DEFERRED_BYTES_MAX},
+    limits::{COPY_BUFFER_BYTES, DEFERRED_BYTES_MAX},
     unpack::{
-        dedup::Donors,
-        root::{Place, Root, clean, join, remove_tree},
-        stream::Member,
+        dedup::DedupSources,
+        root::{PathComponents, RootDir, join_components, normalize_name, remove_tree},
+        stream::EntryHeader,
     },
 };
 use rustix::{
@@ -21,133 +21,143 @@ use std::{
     os::fd::{AsFd, BorrowedFd, OwnedFd},
 };
 
-const WHITEOUT: &[u8] = b".wh.";
-const OPAQUE: &[u8] = b".wh..wh..opq";
+const WHITEOUT_PREFIX: &[u8] = b".wh.";
+const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
 /// Prefix of AUFS metadata files, which old Docker layers contain.
-const AUFS: &[u8] = b".wh..wh.";
+const AUFS_META_PREFIX: &[u8] = b".wh..wh.";
 const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 /// Mode of a directory that has no entry in any layer, as in Docker.
 const IMPLIED_MODE: u32 = 0o755;
 
 /// A layer directory being populated.
-pub(crate) struct Tree {
-    root: Root,
+pub(crate) struct LayerWriter {
+    root: RootDir,
     /// The lower layers, nearest first. They supply the metadata of directories that have no entry
     /// in this layer.
-    parents: Vec<Root>,
-    donors: Donors,
+    lower_layers: Vec<RootDir>,
+    dedup_sources: DedupSources,
     /// The last parent directory, cached because entries are grouped by directory.
-    recent: Option<(Place, OwnedFd)>,
+    last_parent: Option<(PathComponents, OwnedFd)>,
     /// Directories whose timestamps are set at the end.
-    deferred: Vec<(Place, (i64, i64))>,
+    deferred: Vec<(PathComponents, (i64, i64))>,
     deferred_bytes: usize,
     root_is_opaque: bool,
     size: u64,
     buffer: Vec<u8>,
 }
 
-impl Tree {
-    pub(crate) fn new(root: Root, parents: Vec<Root>, donors: Donors) -> Result<Self> {
+impl LayerWriter {
+    pub(crate) fn new(
+        root: RootDir,
+        lower_layers: Vec<RootDir>,
+        dedup_sources: DedupSources,
+    ) -> Result<Self> {
         let mut tree = Self {
             root,
-            parents,
-            donors,
-            recent: None,
+            lower_layers,
+            dedup_sources,
+            last_parent: None,
             deferred: Vec::new(),
             deferred_bytes: 0,
             root_is_opaque: false,
             size: 0,
-            buffer: vec![0; COPY_BYTES],
+            buffer: vec![0; COPY_BUFFER_BYTES],
         };
-        tree.copy_folder(&[], &tree.root.folder(&[])?)?;
+        tree.copy_lower_metadata(&[], &tree.root.open_dir(&[])?)?;
         Ok(tree)
     }
 
     /// Unpacks one entry.
-    pub(crate) fn add(&mut self, member: &Member, body: &mut dyn Read) -> Result<()> {
-        if member.kind.is_pax_global_extensions() {
+    pub(crate) fn unpack_entry(&mut self, entry: &EntryHeader, body: &mut dyn Read) -> Result<()> {
+        if entry.kind.is_pax_global_extensions() {
             return Ok(());
         }
-        let mut place = clean(&member.name)?;
-        let Some(name) = place.pop() else {
-            return self.describe_root(member);
+        let mut path = normalize_name(&entry.name)?;
+        let Some(name) = path.pop() else {
+            return self.set_root_metadata(entry);
         };
-        if name == OPAQUE {
-            return self.mark_opaque(&place);
+        if name == OPAQUE_WHITEOUT {
+            return self.mark_opaque(&path);
         }
-        if name.starts_with(AUFS) {
+        if name.starts_with(AUFS_META_PREFIX) {
             return Ok(());
         }
-        let hidden = name.strip_prefix(WHITEOUT);
+        let hidden = name.strip_prefix(WHITEOUT_PREFIX);
         if let Some(hidden) = hidden {
-            check_hidden(hidden)?;
-            if !self.is_below(&place, hidden) {
+            check_whiteout_name(hidden)?;
+            if !self.exists_in_lower(&path, hidden) {
                 // Skip it, because overlayfs shows a whiteout that hides nothing as a device.
                 return Ok(());
             }
         }
-        let parent = self.parent(&place)?;
+        let parent = self.open_parent(&path)?;
         let result = match hidden {
-            Some(hidden) => white_out(parent.as_fd(), hidden),
-            None => self.make(&place, parent.as_fd(), &name, member, body),
+            Some(hidden) => create_whiteout(parent.as_fd(), hidden),
+            None => self.create_entry(&path, parent.as_fd(), &name, entry, body),
         };
-        self.recent = Some((place, parent));
+        self.last_parent = Some((path, parent));
         result
     }
 
     /// Applies the deferred changes. Returns the total size of the files in bytes.
     pub(crate) fn finish(mut self) -> Result<u64> {
         if self.root_is_opaque {
-            self.hide_all_below()?;
+            self.whiteout_all_lower()?;
         }
-        while let Some((place, modified)) = self.deferred.pop() {
+        while let Some((path, mtime)) = self.deferred.pop() {
             // A later entry may have replaced the directory, in which case there is nothing to set.
-            if let Ok(folder) = self.root.folder_without_links(&place) {
-                rustix::fs::futimens(&folder, &times(modified))?;
+            if let Ok(dir) = self.root.open_dir_nofollow(&path) {
+                rustix::fs::futimens(&dir, &timestamps(mtime))?;
             }
         }
         Ok(self.size)
     }
 
     /// Opens an entry's parent directory, creating it if the archive has no entry for it.
-    fn parent(&mut self, place: &[Vec<u8>]) -> Result<OwnedFd> {
-        if let Some((recent, fd)) = self.recent.take()
-            && recent == place
+    fn open_parent(&mut self, path: &[Vec<u8>]) -> Result<OwnedFd> {
+        if let Some((recent, fd)) = self.last_parent.take()
+            && recent == path
         {
             return Ok(fd);
         }
-        match self.root.folder(place) {
-            Err(Errno::NOENT | Errno::NOTDIR) => self.imply(place),
-            result => result.map_err(|e| parent_error(place, e)),
+        match self.root.open_dir(path) {
+            Err(Errno::NOENT | Errno::NOTDIR) => self.create_implied_dirs(path),
+            result => result.map_err(|e| parent_error(path, e)),
         }
     }
 
-    fn imply(&mut self, place: &[Vec<u8>]) -> Result<OwnedFd> {
-        let mut above = self.root.folder(&[])?;
-        for (depth, name) in place.iter().enumerate() {
-            let here = place.get(..=depth).unwrap_or(place);
-            above = match self.root.folder(here) {
+    fn create_implied_dirs(&mut self, path: &[Vec<u8>]) -> Result<OwnedFd> {
+        let mut above = self.root.open_dir(&[])?;
+        for (depth, name) in path.iter().enumerate() {
+            let current = path.get(..=depth).unwrap_or(path);
+            above = match self.root.open_dir(current) {
                 Ok(fd) => fd,
                 // The layer deletes the lower directory and starts a new one.
                 Err(Errno::NOTDIR) if is_whiteout(above.as_fd(), name) => {
                     rustix::fs::unlinkat(&above, name.as_slice(), AtFlags::empty())?;
                     let mode = Mode::from_raw_mode(IMPLIED_MODE);
                     rustix::fs::mkdirat(&above, name.as_slice(), mode)?;
-                    let made = self.root.folder(here).map_err(|e| parent_error(here, e))?;
-                    rustix::fs::fchmod(&made, mode)?;
-                    rustix::fs::fsetxattr(&made, OPAQUE_XATTR, b"y", XattrFlags::empty())?;
-                    made
+                    let created = self
+                        .root
+                        .open_dir(current)
+                        .map_err(|e| parent_error(current, e))?;
+                    rustix::fs::fchmod(&created, mode)?;
+                    rustix::fs::fsetxattr(&created, OPAQUE_XATTR, b"y", XattrFlags::empty())?;
+                    created
                 }
-                Err(Errno::NOTDIR) => return Err(parent_error(place, Errno::NOTDIR)),
+                Err(Errno::NOTDIR) => return Err(parent_error(path, Errno::NOTDIR)),
                 Err(Errno::NOENT) => {
                     let mode = Mode::from_raw_mode(IMPLIED_MODE);
                     rustix::fs::mkdirat(&above, name.as_slice(), mode)
-                        .map_err(|e| parent_error(here, e))?;
-                    let made = self.root.folder(here).map_err(|e| parent_error(here, e))?;
-                    self.copy_folder(here, &made)?;
-                    made
+                        .map_err(|e| parent_error(current, e))?;
+                    let created = self
+                        .root
+                        .open_dir(current)
+                        .map_err(|e| parent_error(current, e))?;
+                    self.copy_lower_metadata(current, &created)?;
+                    created
                 }
-                Err(e) => return Err(parent_error(here, e)),
+                Err(e) => return Err(parent_error(current, e)),
             };
         }
         Ok(above)
@@ -155,16 +165,16 @@ impl Tree {
 
     /// Copies a directory's mode, owner and mtime from the lower layers, so that creating it
     /// implicitly does not change the merged view.
-    fn copy_folder(&mut self, place: &[Vec<u8>], to: &OwnedFd) -> Result<()> {
-        let below = self
-            .parents
+    fn copy_lower_metadata(&mut self, path: &[Vec<u8>], to: &OwnedFd) -> Result<()> {
+        let lower = self
+            .lower_layers
             .iter()
-            .find_map(|parent| parent.folder_without_links(place).ok());
-        let Some(below) = below else {
+            .find_map(|parent| parent.open_dir_nofollow(path).ok());
+        let Some(lower) = lower else {
             rustix::fs::fchmod(to, Mode::from_raw_mode(IMPLIED_MODE))?;
             return Ok(());
         };
-        let stat = rustix::fs::fstat(&below)?;
+        let stat = rustix::fs::fstat(&lower)?;
         rustix::fs::fchown(
             to,
             Some(Uid::from_raw(stat.st_uid)),
@@ -175,32 +185,32 @@ impl Tree {
             clippy::useless_conversion,
             reason = "its type differs between targets"
         )]
-        let modified = (
+        let mtime = (
             i64::from(stat.st_mtime),
             i64::try_from(stat.st_mtime_nsec).unwrap_or(0),
         );
-        self.defer(place.to_vec(), modified);
+        self.defer_mtime(path.to_vec(), mtime);
         Ok(())
     }
 
-    fn describe_root(&mut self, member: &Member) -> Result<()> {
-        if !member.kind.is_dir() {
-            return Err(Error::invalid("the root itself can only be a folder"));
+    fn set_root_metadata(&mut self, entry: &EntryHeader) -> Result<()> {
+        if !entry.kind.is_dir() {
+            return Err(Error::invalid("the root itself can only be a directory"));
         }
-        let root = self.root.folder(&[])?;
-        describe(root.as_fd(), member)?;
-        self.defer(Place::new(), member.modified);
+        let root = self.root.open_dir(&[])?;
+        set_metadata(root.as_fd(), entry)?;
+        self.defer_mtime(PathComponents::new(), entry.mtime);
         Ok(())
     }
 
-    fn mark_opaque(&mut self, place: &[Vec<u8>]) -> Result<()> {
-        if place.is_empty() {
+    fn mark_opaque(&mut self, path: &[Vec<u8>]) -> Result<()> {
+        if path.is_empty() {
             self.root_is_opaque = true;
             return Ok(());
         }
-        let folder = self.parent(place)?;
+        let dir = self.open_parent(path)?;
         Ok(rustix::fs::fsetxattr(
-            &folder,
+            &dir,
             OPAQUE_XATTR,
             b"y",
             XattrFlags::empty(),
@@ -208,58 +218,56 @@ impl Tree {
     }
 
     /// Returns true if any lower layer has `name`, even as a whiteout.
-    fn is_below(&self, place: &[Vec<u8>], name: &[u8]) -> bool {
-        self.parents.iter().any(|parent| {
-            let folder = parent.folder_without_links(place);
-            folder.is_ok_and(|folder| {
-                rustix::fs::statat(&folder, name, AtFlags::SYMLINK_NOFOLLOW).is_ok()
-            })
+    fn exists_in_lower(&self, path: &[Vec<u8>], name: &[u8]) -> bool {
+        self.lower_layers.iter().any(|parent| {
+            let dir = parent.open_dir_nofollow(path);
+            dir.is_ok_and(|dir| rustix::fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).is_ok())
         })
     }
 
     /// Creates a whiteout for each top-level name of the lower layers, because overlayfs never
     /// treats a layer's root as opaque.
-    fn hide_all_below(&mut self) -> Result<()> {
-        for parent in &self.parents {
+    fn whiteout_all_lower(&mut self) -> Result<()> {
+        for parent in &self.lower_layers {
             for entry in Dir::read_from(parent.fd())? {
                 let entry = entry?;
                 match entry.file_name().to_bytes() {
                     b"." | b".." => {}
-                    name => white_out(self.root.fd(), name)?,
+                    name => create_whiteout(self.root.fd(), name)?,
                 }
             }
         }
         Ok(())
     }
 
-    fn make(
+    fn create_entry(
         &mut self,
-        place: &[Vec<u8>],
+        path: &[Vec<u8>],
         parent: BorrowedFd<'_>,
         name: &[u8],
-        member: &Member,
+        entry: &EntryHeader,
         body: &mut dyn Read,
     ) -> Result<()> {
-        let kind = member.kind;
+        let kind = entry.kind;
         if kind.is_dir() {
-            return self.make_folder(place, parent, name, member);
+            return self.create_dir(path, parent, name, entry);
         }
         if kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse() {
-            return self.make_file(place, parent, name, member, body);
+            return self.create_file(path, parent, name, entry, body);
         }
         if kind.is_hard_link() {
-            return self.make_hard_link(parent, name, member);
+            return self.create_hard_link(parent, name, entry);
         }
         if kind.is_symlink() {
-            if member.link.is_empty() || member.link.contains(&0) {
+            if entry.link.is_empty() || entry.link.contains(&0) {
                 return Err(Error::invalid("a symbolic link without a usable target"));
             }
-            replacing(parent, name, || {
-                rustix::fs::symlinkat(member.link.as_slice(), parent, name)
+            create_or_replace(parent, name, || {
+                rustix::fs::symlinkat(entry.link.as_slice(), parent, name)
             })?;
-            own(parent, name, member)?;
+            set_owner(parent, name, entry)?;
             // Docker counts the length of a symlink's target as its size.
-            self.size += member.link.len() as u64;
+            self.size += entry.link.len() as u64;
         } else {
             let node = match kind {
                 kind if kind.is_character_special() => FileType::CharacterDevice,
@@ -272,74 +280,76 @@ impl Tree {
                     )));
                 }
             };
-            let (major, minor) = member.device;
+            let (major, minor) = entry.device;
             let device = rustix::fs::makedev(major, minor);
-            let mode = Mode::from_raw_mode(member.mode);
-            replacing(parent, name, || {
+            let mode = Mode::from_raw_mode(entry.mode);
+            create_or_replace(parent, name, || {
                 rustix::fs::mknodat(parent, name, node, mode, device)
             })?;
-            own(parent, name, member)?;
+            set_owner(parent, name, entry)?;
             rustix::fs::chmodat(parent, name, mode, AtFlags::empty())?;
         }
         Ok(rustix::fs::utimensat(
             parent,
             name,
-            &times(member.modified),
+            &timestamps(entry.mtime),
             AtFlags::SYMLINK_NOFOLLOW,
         )?)
     }
 
-    fn make_folder(
+    fn create_dir(
         &mut self,
-        place: &[Vec<u8>],
+        path: &[Vec<u8>],
         parent: BorrowedFd<'_>,
         name: &[u8],
-        member: &Member,
+        entry: &EntryHeader,
     ) -> Result<()> {
         let was_hidden = is_whiteout(parent, name);
         let mkdir = || rustix::fs::mkdirat(parent, name, Mode::from_raw_mode(0o700));
         match mkdir() {
             // Merge with an existing directory, and replace anything else.
-            Err(Errno::EXIST) if is_folder(parent, name) => {}
-            Err(Errno::EXIST) => replacing(parent, name, mkdir)?,
+            Err(Errno::EXIST) if is_dir(parent, name) => {}
+            Err(Errno::EXIST) => create_or_replace(parent, name, mkdir)?,
             result => result?,
         }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let folder = rustix::fs::openat(parent, name, flags, Mode::empty())?;
-        describe(folder.as_fd(), member)?;
+        let dir = rustix::fs::openat(parent, name, flags, Mode::empty())?;
+        set_metadata(dir.as_fd(), entry)?;
         if was_hidden {
-            rustix::fs::fsetxattr(&folder, OPAQUE_XATTR, b"y", XattrFlags::empty())?;
+            rustix::fs::fsetxattr(&dir, OPAQUE_XATTR, b"y", XattrFlags::empty())?;
         }
-        let mut own_place = place.to_vec();
-        own_place.push(name.to_vec());
-        self.defer(own_place, member.modified);
+        let mut dir_path = path.to_vec();
+        dir_path.push(name.to_vec());
+        self.defer_mtime(dir_path, entry.mtime);
         Ok(())
     }
 
-    fn make_file(
+    fn create_file(
         &mut self,
-        place: &[Vec<u8>],
+        path: &[Vec<u8>],
         parent: BorrowedFd<'_>,
         name: &[u8],
-        member: &Member,
+        entry: &EntryHeader,
         body: &mut dyn Read,
     ) -> Result<()> {
-        let mut twin = self.donors.find(place, parent, name, member);
-        if let Some(twin) = &mut twin
-            && twin.matches(body)?
-            && twin.link(parent, name)
+        let mut candidate = self
+            .dedup_sources
+            .find_link_candidate(path, parent, name, entry);
+        if let Some(candidate) = &mut candidate
+            && candidate.matches(body)?
+            && candidate.link(parent, name)
         {
-            self.size += member.size;
+            self.size += entry.size;
             return Ok(());
         }
         let flags =
             OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let create = || rustix::fs::openat(parent, name, flags, Mode::from_raw_mode(0o600));
-        let mut file = std::fs::File::from(replacing(parent, name, create)?);
-        if let Some(twin) = twin {
-            self.size += twin.give_back(&mut file)?;
-        } else if let Some(older) = self.donors.older(place, name, member) {
-            self.size += older.fill(&file, body)?;
+        let mut file = std::fs::File::from(create_or_replace(parent, name, create)?);
+        if let Some(candidate) = candidate {
+            self.size += candidate.write_consumed(&mut file)?;
+        } else if let Some(source) = self.dedup_sources.find_reflink_source(path, name, entry) {
+            self.size += source.write_file(&file, body)?;
         }
         loop {
             let n = body.read(&mut self.buffer)?;
@@ -349,52 +359,57 @@ impl Tree {
             file.write_all(self.buffer.get(..n).unwrap_or_default())?;
             self.size += n as u64;
         }
-        describe(file.as_fd(), member)?;
-        Ok(rustix::fs::futimens(&file, &times(member.modified))?)
+        set_metadata(file.as_fd(), entry)?;
+        Ok(rustix::fs::futimens(&file, &timestamps(entry.mtime))?)
     }
 
-    fn make_hard_link(
+    fn create_hard_link(
         &mut self,
         parent: BorrowedFd<'_>,
         name: &[u8],
-        member: &Member,
+        entry: &EntryHeader,
     ) -> Result<()> {
-        let shown = String::from_utf8_lossy(&member.link).into_owned();
-        let wrong =
-            |reason: &str| Error::invalid(format!("invalid hardlink to {shown:?}: {reason}"));
-        let mut target = clean(&member.link).map_err(|e| wrong(&e.message))?;
+        let display = String::from_utf8_lossy(&entry.link).into_owned();
+        let invalid =
+            |reason: &str| Error::invalid(format!("invalid hardlink to {display:?}: {reason}"));
+        let mut target = normalize_name(&entry.link).map_err(|e| invalid(&e.message))?;
         let Some(last) = target.pop() else {
-            return Err(wrong("it is the root"));
+            return Err(invalid("it is the root"));
         };
-        let from = self.root.folder(&target).map_err(|e| wrong(&reason(e)))?;
-        if is_folder(from.as_fd(), &last) {
-            return Err(wrong("it is a folder"));
+        let from = self
+            .root
+            .open_dir(&target)
+            .map_err(|e| invalid(&errno_message(e)))?;
+        if is_dir(from.as_fd(), &last) {
+            return Err(invalid("it is a directory"));
         }
         let link = || rustix::fs::linkat(&from, last.as_slice(), parent, name, AtFlags::empty());
         match link() {
             Ok(()) => Ok(()),
-            Err(Errno::EXIST) if is_same(from.as_fd(), &last, parent, name) => Ok(()),
-            Err(Errno::EXIST) => replacing(parent, name, link).map_err(|e| wrong(&e.message)),
-            Err(Errno::NOENT) => Err(wrong("no such file in this layer")),
+            Err(Errno::EXIST) if is_same_inode(from.as_fd(), &last, parent, name) => Ok(()),
+            Err(Errno::EXIST) => {
+                create_or_replace(parent, name, link).map_err(|e| invalid(&e.message))
+            }
+            Err(Errno::NOENT) => Err(invalid("no such file in this layer")),
             // Not caused by the archive, for example a full disk.
             Err(other) => Err(other.into()),
         }
     }
 
-    fn defer(&mut self, place: Place, modified: (i64, i64)) {
-        let bytes = place
+    fn defer_mtime(&mut self, path: PathComponents, mtime: (i64, i64)) {
+        let bytes = path
             .iter()
             .map(|name| name.len() + size_of::<Vec<u8>>())
             .sum::<usize>();
         if self.deferred_bytes + bytes <= DEFERRED_BYTES_MAX {
             self.deferred_bytes += bytes;
-            self.deferred.push((place, modified));
+            self.deferred.push((path, mtime));
         }
     }
 }
 
-/// Runs `make`. If `name` already exists, removes it and runs `make` again.
-fn replacing<T>(
+/// Runs `create_entry`. If `name` already exists, removes it and runs `create_entry` again.
+fn create_or_replace<T>(
     parent: BorrowedFd<'_>,
     name: &[u8],
     make: impl Fn() -> Result<T, Errno>,
@@ -408,7 +423,7 @@ fn replacing<T>(
     }
 }
 
-fn check_hidden(name: &[u8]) -> Result<()> {
+fn check_whiteout_name(name: &[u8]) -> Result<()> {
     match name {
         b"" | b"." | b".." => Err(Error::invalid("a whiteout without a name to hide")),
         _ => Ok(()),
@@ -417,14 +432,14 @@ fn check_hidden(name: &[u8]) -> Result<()> {
 
 /// Hides `name` in the lower layers. An entry of that name in this layer stays, because a whiteout
 /// applies only to lower layers, regardless of entry order.
-fn white_out(parent: BorrowedFd<'_>, name: &[u8]) -> Result<()> {
+fn create_whiteout(parent: BorrowedFd<'_>, name: &[u8]) -> Result<()> {
     let mode = Mode::empty();
     match rustix::fs::mknodat(parent, name, FileType::CharacterDevice, mode, 0) {
-        Err(Errno::EXIST) if is_folder(parent, name) => {
+        Err(Errno::EXIST) if is_dir(parent, name) => {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let folder = rustix::fs::openat(parent, name, flags, Mode::empty())?;
+            let dir = rustix::fs::openat(parent, name, flags, Mode::empty())?;
             Ok(rustix::fs::fsetxattr(
-                &folder,
+                &dir,
                 OPAQUE_XATTR,
                 b"y",
                 XattrFlags::empty(),
@@ -437,15 +452,15 @@ fn white_out(parent: BorrowedFd<'_>, name: &[u8]) -> Result<()> {
 
 /// Sets the owner, mode and xattrs of an open file or directory. The owner is set first, because
 /// changing it clears setuid, setgid and capabilities.
-fn describe(fd: BorrowedFd<'_>, member: &Member) -> Result<()> {
+fn set_metadata(fd: BorrowedFd<'_>, entry: &EntryHeader) -> Result<()> {
     rustix::fs::fchown(
         fd,
-        Some(Uid::from_raw(member.uid)),
-        Some(Gid::from_raw(member.gid)),
+        Some(Uid::from_raw(entry.uid)),
+        Some(Gid::from_raw(entry.gid)),
     )?;
-    rustix::fs::fchmod(fd, Mode::from_raw_mode(member.mode))?;
-    for (name, value) in &member.xattrs {
-        if !is_wanted_xattr(name) {
+    rustix::fs::fchmod(fd, Mode::from_raw_mode(entry.mode))?;
+    for (name, value) in &entry.xattrs {
+        if !is_allowed_xattr(name) {
             continue;
         }
         match rustix::fs::fsetxattr(fd, name.as_slice(), value, XattrFlags::empty()) {
@@ -464,18 +479,18 @@ fn describe(fd: BorrowedFd<'_>, member: &Member) -> Result<()> {
 /// Returns true for capabilities, ACLs and `user.` xattrs other than overlayfs's own. `trusted.` is
 /// excluded, because an archive could redirect overlayfs to other files. Other `security.` xattrs
 /// are excluded, because security labels are up to the host.
-pub(super) fn is_wanted_xattr(name: &[u8]) -> bool {
-    let of_users = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
-    let known: [&[u8]; 3] = [
+pub(super) fn is_allowed_xattr(name: &[u8]) -> bool {
+    let is_user_xattr = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
+    let allowed: [&[u8]; 3] = [
         b"security.capability",
         b"system.posix_acl_access",
         b"system.posix_acl_default",
     ];
-    (of_users || known.contains(&name)) && !name.contains(&0)
+    (is_user_xattr || allowed.contains(&name)) && !name.contains(&0)
 }
 
-fn own(parent: BorrowedFd<'_>, name: &[u8], member: &Member) -> Result<()> {
-    let (uid, gid) = (Uid::from_raw(member.uid), Gid::from_raw(member.gid));
+fn set_owner(parent: BorrowedFd<'_>, name: &[u8], entry: &EntryHeader) -> Result<()> {
+    let (uid, gid) = (Uid::from_raw(entry.uid), Gid::from_raw(entry.gid));
     Ok(rustix::fs::chownat(
         parent,
         name,
@@ -485,7 +500,7 @@ fn own(parent: BorrowedFd<'_>, name: &[u8], member: &Member) -> Result<()> {
     )?)
 }
 
-fn is_folder(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
+fn is_dir(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
     rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)
         .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Directory)
 }
@@ -496,7 +511,7 @@ fn is_whiteout(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
     })
 }
 
-fn is_same(a: BorrowedFd<'_>, a_name: &[u8], b: BorrowedFd<'_>, b_name: &[u8]) -> bool {
+fn is_same_inode(a: BorrowedFd<'_>, a_name: &[u8], b: BorrowedFd<'_>, b_name: &[u8]) -> bool {
     let inode = |fd, name: &[u8]| {
         let stat = rustix::fs::statat(fd, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
         Some((stat.st_dev, stat.st_ino))
@@ -504,7 +519,7 @@ fn is_same(a: BorrowedFd<'_>, a_name: &[u8], b: BorrowedFd<'_>, b_name: &[u8]) -
     matches!((inode(a, a_name), inode(b, b_name)), (Some(a), Some(b)) if a == b)
 }
 
-fn times((seconds, nanos): (i64, i64)) -> Timestamps {
+fn timestamps((seconds, nanos): (i64, i64)) -> Timestamps {
     #[allow(
         clippy::useless_conversion,
         reason = "its type differs between targets"
@@ -519,20 +534,20 @@ fn times((seconds, nanos): (i64, i64)) -> Timestamps {
     }
 }
 
-fn reason(e: Errno) -> String {
+fn errno_message(e: Errno) -> String {
     Error::from(e).message
 }
 
 /// Builds the error for an unusable parent directory. It blames the archive, except for disk and
 /// resource errors.
-fn parent_error(place: &[Vec<u8>], e: Errno) -> Error {
-    let shown = String::from_utf8_lossy(&join(place)).into_owned();
+fn parent_error(path: &[Vec<u8>], e: Errno) -> Error {
+    let display = String::from_utf8_lossy(&join_components(path)).into_owned();
     let kind = match e {
         Errno::NOSPC | Errno::IO | Errno::ROFS | Errno::DQUOT | Errno::MFILE => Kind::Internal,
         _ => Kind::Invalid,
     };
     Error {
         kind,
-        message: format!("its folder {shown:?}: {}", reason(e)),
+        message: format!("its directory {display:?}: {}", errno_message(e)),
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{BUSYBOX, data, import_image, pack, skep, unpack, wait_for_file};
 use serde_json::json;
-use skep_tests::Board;
+use skep_tests::Node;
 use std::fs;
 
 const FIXTURE: &str = "format1/bundles.tar.xz";
@@ -32,24 +32,25 @@ secrets: {{{}}}
 }
 
 fn record() {
-    let board = Board::start("builder");
-    import_image(&board, 1);
-    import_image(&board, 2);
-    let (input, output) = (board.folder(), board.folder().join("bundles"));
+    let node = Node::start("builder");
+    import_image(&node, 1);
+    import_image(&node, 2);
+    let (input, output) = (node.dir(), node.dir().join("bundles"));
     fs::create_dir(&output).unwrap();
     fs::write(input.join("key"), SECRET_KEY).unwrap();
     fs::write(input.join("password"), "hunter2").unwrap();
     fs::write(output.join("passphrase"), "open sesame").unwrap();
     let (from, to) = (input.display(), output.display());
-    let sealed = format!("--sign {from}/key --with-secrets --passphrase-file {to}/passphrase");
+    let secure_flags =
+        format!("--sign {from}/key --with-secrets --passphrase-file {to}/passphrase");
     for (name, stack, flags) in [
         ("plain", stack(1, ""), String::new()),
-        ("signed", stack(1, "password"), sealed),
+        ("signed", stack(1, "password"), secure_flags),
         ("delta", stack(2, ""), format!("--base {to}/plain.skep")),
     ] {
         fs::write(input.join("stack.yml"), stack).unwrap();
         let create = format!("bundle create {from}/stack.yml -o {to}/{name}.skep {flags}");
-        skep(&board, &create).ok();
+        skep(&node, &create).ok();
     }
     pack(&output, FIXTURE);
 }
@@ -60,28 +61,32 @@ fn released_bundles_deploy() {
     if skep_compat::should_record(FIXTURE) {
         record();
     }
-    let board = Board::start("bundles");
-    skep(&board, "swarm init").ok();
-    let directory = board.folder().join("bundles");
+    let node = Node::start("bundles");
+    skep(&node, "swarm init").ok();
+    let directory = node.dir().join("bundles");
     unpack(FIXTURE, &directory);
-    let at = directory.display();
+    let dir = directory.display();
 
     // The delta holds only a difference, so it fails without its base.
-    skep(&board, &format!("bundle deploy {at}/delta.skep delta")).fails();
-    let verify = format!("bundle verify --key {PUBLIC_KEY} {at}");
-    skep(&board, &format!("{verify}/plain.skep")).fails();
-    skep(&board, &format!("{verify}/signed.skep")).ok();
+    skep(&node, &format!("bundle deploy {dir}/delta.skep delta")).fails();
+    let verify = format!("bundle verify --key {PUBLIC_KEY} {dir}");
+    skep(&node, &format!("{verify}/plain.skep")).fails();
+    skep(&node, &format!("{verify}/signed.skep")).ok();
 
-    let sealed = format!("--key {PUBLIC_KEY} --passphrase-file {at}/passphrase");
-    for (name, version, flags) in [("plain", 1, ""), ("signed", 1, &sealed), ("delta", 2, "")] {
-        let deploy = format!("bundle deploy {flags} {at}/{name}.skep {name}");
-        skep(&board, &deploy).ok();
-        wait_for_file(&board, &format!("{name}_app"), "/data", &data(version));
-        wait_for_file(&board, &format!("{name}_app"), "/page", "a page");
+    let secure_flags = format!("--key {PUBLIC_KEY} --passphrase-file {dir}/passphrase");
+    for (name, version, flags) in [
+        ("plain", 1, ""),
+        ("signed", 1, &secure_flags),
+        ("delta", 2, ""),
+    ] {
+        let deploy = format!("bundle deploy {flags} {dir}/{name}.skep {name}");
+        skep(&node, &deploy).ok();
+        wait_for_file(&node, &format!("{name}_app"), "/data", &data(version));
+        wait_for_file(&node, &format!("{name}_app"), "/page", "a page");
     }
-    wait_for_file(&board, "signed_app", "/run/secrets/password", "hunter2");
+    wait_for_file(&node, "signed_app", "/run/secrets/password", "hunter2");
 
-    let get = |path: &str| board.api("GET", path, None).json;
+    let get = |path: &str| node.api("GET", path, None).json;
     let container = |name: &str| {
         let mut spec = get(&format!("/services/{name}_app"))["Spec"].take();
         // The other fields hold IDs that this swarm has just generated.

@@ -6,7 +6,7 @@
 mod bundles;
 mod node;
 
-use skep_tests::{Board, Ran, run, until};
+use skep_tests::{CmdOutput, Node, run, until};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -16,8 +16,8 @@ const BUSYBOX: &str = "/bin/busybox";
 
 /// Runs the client with arguments that contain no spaces.
 #[track_caller]
-fn skep(board: &Board, arguments: &str) -> Ran {
-    board.skep(&arguments.split_whitespace().collect::<Vec<_>>())
+fn skep(node: &Node, arguments: &str) -> CmdOutput {
+    node.skep(&arguments.split_whitespace().collect::<Vec<_>>())
 }
 
 /// The file `/data` of an image. It is large enough to be split into chunks,
@@ -31,8 +31,8 @@ fn data(version: u32) -> String {
 }
 
 /// Creates the image `app:VERSION`.
-fn import_image(board: &Board, version: u32) {
-    let directory = board.folder();
+fn import_image(node: &Node, version: u32) {
+    let directory = node.dir();
     fs::write(directory.join("data"), data(version)).unwrap();
     run(Command::new("tar")
         .current_dir(&directory)
@@ -41,18 +41,17 @@ fn import_image(board: &Board, version: u32) {
     let archive = directory.join("image.tar");
     let import = ["import", "-c", "ENV FROM_IMAGE=1", "-c", "STOPSIGNAL KILL"];
     let name = format!("app:{version}");
-    board
-        .skep(&[&import[..], &[archive.to_str().unwrap(), &name]].concat())
+    node.skep(&[&import[..], &[archive.to_str().unwrap(), &name]].concat())
         .ok();
 }
 
 /// Waits for a task of `service` to have `expected` in the file `path`.
 #[track_caller]
-fn wait_for_file(board: &Board, service: &str, path: &str, expected: &str) {
+fn wait_for_file(node: &Node, service: &str, path: &str, expected: &str) {
     until(&format!("{service} has the expected {path}"), || {
         let list = format!("ps -q --filter label=com.docker.swarm.service.name={service}");
-        let id = skep(board, &list).out;
-        let cat = skep(board, &format!("exec {id} {BUSYBOX} cat {path}"));
+        let id = skep(node, &list).out;
+        let cat = skep(node, &format!("exec {id} {BUSYBOX} cat {path}"));
         (cat.code == 0 && cat.out.trim() == expected.trim()).then_some(())
     });
 }

@@ -3,7 +3,7 @@
 
 use super::{BUSYBOX, data, import_image, pack, skep, unpack, wait_for_file};
 use serde_json::{Map, Value, json};
-use skep_tests::{Board, Lan, run, until};
+use skep_tests::{Lan, Node, run, until};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -14,20 +14,20 @@ use std::sync::Arc;
 const FIXTURE: &str = "format1/node.tar.xz";
 const METRICS: &str = "127.0.0.1:9323";
 
-fn new_node() -> Board {
-    let mut board = Board::prepare(&Arc::new(Lan::new()), "fixture");
-    board.flags(&["--metrics-addr", METRICS]);
-    board
+fn new_node() -> Node {
+    let mut node = Node::prepare(&Arc::new(Lan::new()), "fixture");
+    node.set_flags(&["--metrics-addr", METRICS]);
+    node
 }
 
 /// Starts the agent and creates one object of each kind that a node stores.
-fn populate(board: &mut Board) {
-    board.start_agent();
-    import_image(board, 1);
-    let directory = board.folder();
+fn populate(node: &mut Node) {
+    node.start_agent();
+    import_image(node, 1);
+    let directory = node.dir();
     fs::write(directory.join("password"), "hunter2").unwrap();
     fs::write(directory.join("page"), "slot {{.Task.Slot}}").unwrap();
-    let (at, busybox) = (directory.display(), format!("-v {BUSYBOX}:{BUSYBOX}:ro"));
+    let (dir, busybox) = (directory.display(), format!("-v {BUSYBOX}:{BUSYBOX}:ro"));
     for command in [
         // The certificates must outlive the fixture.
         "swarm init --cert-expiry 170000h --snapshot-interval 8 --max-snapshots 1 \
@@ -37,8 +37,8 @@ fn populate(board: &mut Board) {
         "volume create --label owner=test store",
         "network create --subnet 172.30.7.0/24 --label owner=test local",
         "network create -d overlay --attachable --opt encrypted --label owner=test front",
-        &format!("secret create --label skep.rotate=true password {at}/password"),
-        &format!("config create --template-driver golang page {at}/page"),
+        &format!("secret create --label skep.rotate=true password {dir}/password"),
+        &format!("config create --template-driver golang page {dir}/page"),
         &format!(
             "service create -d --name web --network front -p 8080:80 -e MODE=test \
              --secret password --config source=page,target=/page \
@@ -64,19 +64,22 @@ fn populate(board: &mut Board) {
              -p 8081:80 --cap-drop NET_RAW {busybox} app:1 {BUSYBOX} sleep 1d"
         ),
     ] {
-        let ran = skep(board, command);
-        assert!(ran.code == 0 && !ran.err.contains("does nothing"), "{ran}");
+        let output = skep(node, command);
+        assert!(
+            output.code == 0 && !output.err.contains("does nothing"),
+            "{output}"
+        );
     }
     let run = format!("run --name exited -v store:/store {busybox} app:1 {BUSYBOX} sh -c");
     let script = "echo out; echo err >&2; echo kept >/store/file; echo new >/added; exit 3";
     let arguments: Vec<&str> = run.split_whitespace().chain([script]).collect();
-    board.skep(&arguments).exits(3);
-    wait_for_file(board, "web", "/page", "slot 1");
+    node.skep(&arguments).exits(3);
+    wait_for_file(node, "web", "/page", "slot 1");
 }
 
 /// Returns the state that the API reports, without the fields that depend on the host or change at
 /// a restart.
-fn state(board: &Board) -> Value {
+fn state(node: &Node) -> Value {
     let container = "Id Created Path Args Image Name Config HostConfig";
     let mut state = Map::new();
     for (path, fields) in [
@@ -107,13 +110,13 @@ fn state(board: &Board) -> Value {
         ("/containers/exited/json", &format!("{container} State")),
         ("/info", "ID"),
     ] {
-        let reply = board.api("GET", path, None);
+        let reply = node.api("GET", path, None);
         assert_eq!(reply.status, 200, "{path}: {}", reply.text);
         for field in fields.split(' ') {
             state.insert(format!("{path} {field}"), reply.json[field].clone());
         }
     }
-    let logs = skep(board, "logs --timestamps exited");
+    let logs = skep(node, "logs --timestamps exited");
     state.insert("logs".into(), json!([logs.out, logs.err]));
     Value::Object(state)
 }
@@ -123,51 +126,51 @@ fn copy(from: &Path, to: &Path) {
 }
 
 fn record() {
-    let mut board = new_node();
-    populate(&mut board);
-    skep_compat::value("node", &state(&board));
-    let has_snapshot = board.data().join("consensus/log.1").exists();
+    let mut node = new_node();
+    populate(&mut node);
+    skep_compat::value("node", &state(&node));
+    let has_snapshot = node.data_dir().join("consensus/log.1").exists();
     assert!(has_snapshot, "the Raft log must contain a snapshot");
-    let output = board.folder().join("fixture");
+    let output = node.dir().join("fixture");
     fs::create_dir(&output).unwrap();
-    board.power_off();
-    copy(&board.data(), &output.join("plain"));
+    node.power_off();
+    copy(&node.data_dir(), &output.join("plain"));
 
-    board.power_on();
+    node.power_on();
     until("autolock is enabled", || {
-        (skep(&board, "swarm update --autolock=true").code == 0).then_some(())
+        (skep(&node, "swarm update --autolock=true").code == 0).then_some(())
     });
-    let key = skep(&board, "swarm unlock-key -q");
+    let key = skep(&node, "swarm unlock-key -q");
     fs::write(output.join("unlock-key"), key.ok()).unwrap();
-    board.power_off();
-    copy(&board.data(), &output.join("locked"));
+    node.power_off();
+    copy(&node.data_dir(), &output.join("locked"));
     pack(&output, FIXTURE);
 }
 
 /// Starts an agent on one of the fixture's data directories.
-fn restore(name: &str) -> Board {
-    let mut board = new_node();
-    let directory = board.folder().join("fixture");
+fn restore(name: &str) -> Node {
+    let mut node = new_node();
+    let directory = node.dir().join("fixture");
     unpack(FIXTURE, &directory);
-    copy(&directory.join(name), &board.data());
-    board.start_agent();
-    board
+    copy(&directory.join(name), &node.data_dir());
+    node.start_agent();
+    node
 }
 
-fn check_workloads(board: &Board) {
+fn check_workloads(node: &Node) {
     for (path, content) in [
         ("/data", data(1).as_str()),
         ("/page", "slot 1"),
         ("/run/secrets/password", "hunter2"),
         ("/store/file", "kept"),
     ] {
-        wait_for_file(board, "web", path, content);
+        wait_for_file(node, "web", path, content);
     }
     until("the container with a restart policy runs", || {
-        (skep(board, &format!("exec daemon {BUSYBOX} true")).code == 0).then_some(())
+        (skep(node, &format!("exec daemon {BUSYBOX} true")).code == 0).then_some(())
     });
-    assert!(skep(board, "diff exited").lines().contains(&"A /added"));
-    assert!(!board.log().contains("damaged"), "{}", board.log());
+    assert!(skep(node, "diff exited").lines().contains(&"A /added"));
+    assert!(!node.log().contains("damaged"), "{}", node.log());
 }
 
 #[test]
@@ -176,30 +179,29 @@ fn released_data_directories_open_with_all_their_state() {
     if skep_compat::should_record(FIXTURE) {
         record();
     }
-    let board = restore("plain");
-    check_workloads(&board);
-    skep_compat::value("node", &state(&board));
-    skep(&board, "service update -d --label-add revision=3 web").ok();
+    let node = restore("plain");
+    check_workloads(&node);
+    skep_compat::value("node", &state(&node));
+    skep(&node, "service update -d --label-add revision=3 web").ok();
 
-    let board = restore("locked");
-    assert_eq!(board.info("{{.Swarm.LocalNodeState}}"), "locked");
-    let key = fs::read(board.folder().join("fixture/unlock-key")).unwrap();
+    let node = restore("locked");
+    assert_eq!(node.info("{{.Swarm.LocalNodeState}}"), "locked");
+    let key = fs::read(node.dir().join("fixture/unlock-key")).unwrap();
     let unlock = ["swarm", "unlock"];
-    board
-        .client_with_input(skep_tests::Client::Skep, &unlock, &key)
+    node.client_with_input(skep_tests::Client::Skep, &unlock, &key)
         .ok();
-    check_workloads(&board);
+    check_workloads(&node);
 }
 
 /// An upgraded agent finds running containers by the names in the run
 /// directory, and dashboards select metrics by name and label.
 #[test]
 fn released_run_files_and_metrics_remain() {
-    let mut board = new_node();
-    populate(&mut board);
+    let mut node = new_node();
+    populate(&mut node);
 
     let mut find = Command::new("find");
-    find.arg(board.run_dir())
+    find.arg(node.run_dir())
         .args(["-xdev", "-not", "-type", "d", "-not", "-name", "*.new"]);
     // The first has a hash of the path in its name; the others are libcontainer's.
     find.args(["-not", "-name", ".api-*", "-not", "-path", "*/state/*"]);
@@ -211,7 +213,7 @@ fn released_run_files_and_metrics_remain() {
     };
     skep_compat::names("run-files", files.ok().lines().map(without_ids));
 
-    let page = board.run(&["curl", "-sS", &format!("http://{METRICS}/metrics")]);
+    let page = node.run(&["curl", "-sS", &format!("http://{METRICS}/metrics")]);
     let mut names = Vec::new();
     for sample in page.ok().lines().filter(|line| !line.starts_with('#')) {
         let (name, rest) = sample.split_once(['{', ' ']).unwrap();

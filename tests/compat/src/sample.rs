@@ -52,10 +52,10 @@ impl Generator {
         seed.deserialize(self)
     }
 
-    fn items(&mut self, left: usize) -> Items<'_> {
+    fn items(&mut self, remaining: usize) -> Items<'_> {
         Items {
             generator: self,
-            left,
+            remaining,
         }
     }
 }
@@ -186,7 +186,7 @@ impl<'de> de::Deserializer<'de> for &mut Generator {
 /// The elements of a sequence, or the entries of a map.
 struct Items<'a> {
     generator: &'a mut Generator,
-    left: usize,
+    remaining: usize,
 }
 
 impl<'de> de::SeqAccess<'de> for Items<'_> {
@@ -196,10 +196,10 @@ impl<'de> de::SeqAccess<'de> for Items<'_> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, Error> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return Ok(None);
         }
-        self.left -= 1;
+        self.remaining -= 1;
         self.generator.generate(seed).map(Some)
     }
 }

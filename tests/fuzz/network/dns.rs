@@ -2,46 +2,50 @@
 
 #[path = "../../../agent/src/network/dns/answer.rs"]
 mod answer;
-#[allow(dead_code, reason = "an agent's zone is made of more")]
+#[allow(dead_code, reason = "the agent uses more of the zone")]
 #[path = "../../../agent/src/network/dns/zone.rs"]
 mod zone;
 
 use super::nft::Prefix;
-use answer::{Outcome, Transport, answer, failure};
+use answer::{Outcome, Transport, error_reply, handle_query};
 use simple_dns::{Packet, RCODE};
 use std::net::IpAddr;
 use std::sync::LazyLock;
-use zone::{Asker, Service, SrvPort, Upstreams, Zone};
+use zone::{ClientView, Service, SrvPort, Upstreams, Zone};
 
 /// Maximum response sizes: the DNS limit for TCP, and the size that the resolver advertises for
 /// UDP.
 const TCP_BYTES_MAX: usize = 65535;
 const UDP_BYTES_MAX: usize = 4096;
 
-static NODE: LazyLock<(Zone, Asker)> = LazyLock::new(node);
+static ZONE: LazyLock<(Zone, ClientView)> = LazyLock::new(test_zone);
 
 /// Sends `query` over both transports and checks the responses.
-pub(crate) fn ask(query: &[u8]) {
-    let (zone, asker) = &*NODE;
-    for (transport, most) in [
+pub(crate) fn fuzz_query(query: &[u8]) {
+    let (zone, client) = &*ZONE;
+    for (transport, limit) in [
         (Transport::Udp, UDP_BYTES_MAX),
         (Transport::Tcp, TCP_BYTES_MAX),
     ] {
         // The last byte selects the round-robin rotation of addresses.
-        let turn = query.last().copied().unwrap_or_default().into();
-        if let Outcome::Reply(reply) = answer(query, zone, asker, transport, turn) {
-            check(query, &reply, most);
-            let again = answer(&reply, zone, asker, transport, turn);
-            assert_eq!(again, Outcome::Ignore, "two resolvers would talk for ever");
+        let rotation = query.last().copied().unwrap_or_default().into();
+        if let Outcome::Reply(reply) = handle_query(query, zone, client, transport, rotation) {
+            check_reply(query, &reply, limit);
+            let again = handle_query(&reply, zone, client, transport, rotation);
+            assert_eq!(
+                again,
+                Outcome::Ignore,
+                "two resolvers would reply to each other forever"
+            );
         }
     }
-    if let Outcome::Reply(reply) = failure(query, RCODE::ServerFailure) {
-        check(query, &reply, query.len().max(UDP_BYTES_MAX));
+    if let Outcome::Reply(reply) = error_reply(query, RCODE::ServerFailure) {
+        check_reply(query, &reply, query.len().max(UDP_BYTES_MAX));
     }
 }
 
-fn check(query: &[u8], reply: &[u8], most: usize) {
-    assert!(reply.len() <= most, "{} bytes", reply.len());
+fn check_reply(query: &[u8], reply: &[u8], limit: usize) {
+    assert!(reply.len() <= limit, "{} bytes", reply.len());
     assert_eq!(query[..2], reply[..2], "another id");
     let read = Packet::parse(reply).expect("what is answered can be read");
     assert!(read.questions.len() <= 1);
@@ -49,7 +53,7 @@ fn check(query: &[u8], reply: &[u8], most: usize) {
 
 /// Returns a zone with a service of 40 tasks, too many for one datagram, and a client that may
 /// resolve it.
-fn node() -> (Zone, Asker) {
+fn test_zone() -> (Zone, ClientView) {
     let mut zone = Zone::default();
     let block = Prefix::parse("10.0.0.0/24").expect("a block");
     zone.add_network("n", "front", vec![block]);
@@ -71,10 +75,10 @@ fn node() -> (Zone, Asker) {
         }],
     };
     zone.add_service("n", "web", &service);
-    let asker = Asker {
+    let client = ClientView {
         networks: vec!["n".into()],
         upstreams: Upstreams::Node,
-        ..Asker::default()
+        ..ClientView::default()
     };
-    (zone, asker)
+    (zone, client)
 }

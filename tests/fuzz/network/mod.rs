@@ -1,7 +1,7 @@
 //! Includes the resolver's source files for the fuzz target, because the agent is a binary and not
 //! a library. The module tree mirrors the agent's so that their imports resolve.
 
-#[allow(dead_code, reason = "the agent gives addresses, too")]
+#[allow(dead_code, reason = "only the agent allocates addresses")]
 #[path = "../../../agent/src/network/ipam.rs"]
 mod ipam;
 

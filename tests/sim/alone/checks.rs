@@ -10,16 +10,16 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Default)]
 pub(crate) struct Checker {
     /// Tasks whose terminal state has been written to disk.
-    over: BTreeMap<TaskId, TaskState>,
+    terminal: BTreeMap<TaskId, TaskState>,
     /// Tasks whose terminal state is not yet on disk. A power cut may revert them.
-    told: BTreeMap<TaskId, TaskState>,
+    terminal_unsynced: BTreeMap<TaskId, TaskState>,
     routes: Routes,
 }
 
 impl Checker {
     /// Checks that no task is stopped while it is a backend. Call it after an engine step, before
     /// the effects are executed.
-    pub(crate) fn effects(&mut self, effects: &Effects) {
+    pub(crate) fn check_effects(&mut self, effects: &Effects) {
         if let Some(routes) = &effects.routes {
             self.routes.clone_from(routes);
         }
@@ -40,44 +40,48 @@ impl Checker {
         }
     }
 
-    /// Checks that no task leaves a terminal state. `is_written` means that no disk write is
+    /// Checks that no task leaves a terminal state. `is_synced` means that no disk write is
     /// pending.
-    pub(crate) fn tasks(&mut self, view: &View<'_>, is_written: bool) {
+    pub(crate) fn check_tasks(&mut self, view: &View<'_>, is_written: bool) {
         for task in view.tasks() {
             let state = task.status.state;
-            match self.over.get(&task.id).or(self.told.get(&task.id)) {
+            match self
+                .terminal
+                .get(&task.id)
+                .or(self.terminal_unsynced.get(&task.id))
+            {
                 Some(was) => assert!(
                     state.is_terminal(),
                     "{} was {was:?} and is {state:?} again",
                     task.id
                 ),
                 None if state.is_terminal() => {
-                    self.told.insert(task.id, state);
+                    self.terminal_unsynced.insert(task.id, state);
                 }
                 None => {}
             }
         }
         if is_written {
-            self.over.append(&mut self.told);
+            self.terminal.append(&mut self.terminal_unsynced);
         }
     }
 
     /// Discards the terminal states that were not yet on disk.
-    pub(crate) fn power_lost(&mut self) {
-        self.told.clear();
+    pub(crate) fn on_power_loss(&mut self) {
+        self.terminal_unsynced.clear();
     }
 
     /// Checks that each slot has at most one running container, or two if a start-first update was
     /// used.
-    pub(crate) fn slots(&self, executor: &Executor, ever_start_first: bool) {
+    pub(crate) fn check_slots(&self, executor: &Executor, ever_start_first: bool) {
         let mut slots: BTreeMap<(&ServiceId, u64), Vec<&TaskId>> = BTreeMap::new();
         for (task, container) in executor.running() {
             let slot = (&container.service, container.slot);
             slots.entry(slot).or_default().push(task);
         }
-        let most = if ever_start_first { 2 } else { 1 };
+        let limit = if ever_start_first { 2 } else { 1 };
         for (slot, tasks) in slots {
-            assert!(tasks.len() <= most, "{slot:?} has {tasks:?}");
+            assert!(tasks.len() <= limit, "{slot:?} has {tasks:?}");
         }
     }
 }

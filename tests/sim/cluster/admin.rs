@@ -1,7 +1,7 @@
 //! Simulated swarm-wide settings: autopilot, autolock and its key, and the snapshot interval.
 
 use super::Cluster;
-use super::operators::About;
+use super::operators::Subject;
 use skep_control::engine::Request;
 use skep_control::model::ClusterSpec;
 
@@ -12,52 +12,52 @@ const MANAGERS_MAX: u64 = 5;
 
 impl Cluster {
     /// Applies the initial swarm settings of this run.
-    pub(super) fn begin_administration(&mut self) {
+    pub(super) fn apply_initial_settings(&mut self) {
         let Some(leader) = self.leader() else { return };
-        if self.shape.pilots > 0 {
-            self.pilot_to(leader, self.shape.pilots);
+        if self.params.autopilot > 0 {
+            self.set_autopilot(leader, self.params.autopilot);
         }
-        if self.shape.locks {
-            self.lock(leader, true, false);
+        if self.params.autolock {
+            self.set_autolock(leader, true, false);
         }
-        if self.shape.snapshots > 0 {
-            let entries = self.shape.snapshots;
+        if self.params.snapshot_interval > 0 {
+            let entries = self.params.snapshot_interval;
             self.change_swarm(leader, false, |spec| spec.raft.snapshot_interval = entries);
         }
     }
 
     /// Makes a random change to the autopilot or autolock settings.
     pub(super) fn update_swarm(&mut self, leader: usize) {
-        if self.chance.percent(30) {
-            let wanted = self.chance.below(MANAGERS_MAX + 1);
-            self.pilot_to(leader, wanted);
+        if self.rng.percent(30) {
+            let managers = self.rng.below(MANAGERS_MAX + 1);
+            self.set_autopilot(leader, managers);
         } else {
-            let (locks, rotates) = (self.chance.percent(60), self.chance.percent(40));
-            self.lock(leader, locks, rotates);
+            let (autolock, rotate_key) = (self.rng.percent(60), self.rng.percent(40));
+            self.set_autolock(leader, autolock, rotate_key);
         }
     }
 
     /// Simulates `swarm update --autopilot N`. Zero turns autopilot off.
-    fn pilot_to(&mut self, leader: usize, wanted: u64) {
+    fn set_autopilot(&mut self, leader: usize, managers: u64) {
         self.change_swarm(leader, false, |spec| {
             spec.labels.remove(AUTOPILOT);
-            if wanted > 0 {
-                spec.labels.insert(AUTOPILOT.into(), wanted.to_string());
+            if managers > 0 {
+                spec.labels.insert(AUTOPILOT.into(), managers.to_string());
             }
         });
     }
 
     /// Simulates `swarm update --autolock=…` and `swarm unlock-key --rotate`.
-    fn lock(&mut self, leader: usize, locks: bool, rotates: bool) {
-        self.change_swarm(leader, rotates, |spec| {
-            spec.encryption_config.auto_lock_managers = locks;
+    fn set_autolock(&mut self, leader: usize, autolock: bool, rotate_key: bool) {
+        self.change_swarm(leader, rotate_key, |spec| {
+            spec.encryption_config.auto_lock_managers = autolock;
         });
     }
 
     fn change_swarm(
         &mut self,
         leader: usize,
-        rotates: bool,
+        rotate_key: bool,
         change: impl FnOnce(&mut ClusterSpec),
     ) {
         let view = self.view_of(leader);
@@ -72,8 +72,8 @@ impl Cluster {
             spec: Box::new(spec.clone()),
             rotate_worker_token: false,
             rotate_manager_token: false,
-            rotate_manager_unlock_key: rotates,
+            rotate_manager_unlock_key: rotate_key,
         };
-        self.ask(leader, request, About::Swarm(Box::new(spec)));
+        self.request(leader, request, Subject::Swarm(Box::new(spec)));
     }
 }

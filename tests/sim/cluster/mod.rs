@@ -3,7 +3,7 @@
 //! ```text
 //!        operators ──requests──► node: engine, disk, executor, clocks
 //!   faults ──────────────────────► │  ▲
-//!      └──► network: links, lanes, ▼  │ datagrams
+//!      └──► network: links, queues, ▼  │ datagrams
 //!                  checks observe all of it
 //! ```
 //!
@@ -43,23 +43,23 @@ mod survivor;
 mod vault;
 mod wifi;
 
-use crate::chance::Chance;
-use crate::executor::Fate;
+use crate::chance::Rng;
+use crate::executor::ContainerEvent;
 use crate::replay;
-use broken::Broken;
+use broken::InjectedBug;
 use checks::Checks;
-use network::{Network, Turn};
+use network::{NetEvent, Network};
 use node::Node;
 use operators::Operators;
 use rollouts::Capacity;
-use shape::Shape;
+use shape::Params;
 use skep_control::engine::Input;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Number of recent trace lines kept for failure reports.
-const DIARY_LINES: usize = 160;
+const TRACE_LINES: usize = 160;
 /// Interval of the periodic checks, in ms.
-const LOOK_MS: u64 = 250;
+const CHECK_INTERVAL_MS: u64 = 250;
 
 /// A scheduled simulation event.
 enum Event {
@@ -67,85 +67,85 @@ enum Event {
     /// write number.
     Stored(usize, u64, u64),
     /// A container changes state.
-    Fate(usize, u64, Fate),
+    Container(usize, u64, ContainerEvent),
     /// A node's agent starts after a power cut or a crash.
     Start(usize),
     /// A node requests a new certificate if its role has changed.
-    Certify(usize, u64),
+    RenewCertificate(usize, u64),
     /// A node stores its keys as its engine requested.
-    Seal(usize, u64),
+    StoreKeys(usize, u64),
     /// An operator enters the unlock key on a node.
     Unlock(usize, u64),
     /// A node's agent checks its own address.
-    Follow(usize),
+    PollAddress(usize),
     /// Two nodes rediscover each other after one of them moved.
-    Found(usize, usize),
+    Rediscovered(usize, usize),
     /// A network event at a node.
-    Net(usize, Turn),
+    Net(usize, NetEvent),
     /// A node's link stalls. `LinkRecovers` ends the stall.
     LinkStalls(usize),
     LinkRecovers(usize),
     /// The periodic checks run.
-    Look,
+    Check,
 }
 
 /// The complete state of one simulation run.
 struct Cluster {
-    chance: Chance,
+    rng: Rng,
     now: u64,
-    shape: Shape,
+    params: Params,
     nodes: Vec<Node>,
     network: Network,
     /// Pending events, keyed by time and sequence number.
     events: BTreeMap<(u64, u64), Event>,
-    order: u64,
+    sequence: u64,
     /// True while no faults are injected.
-    is_calm: bool,
+    faults_disabled: bool,
     /// A deliberate bug, used to test the checks.
-    broken: Option<Broken>,
+    injected_bug: Option<InjectedBug>,
     operators: Operators,
     checks: Checks,
     /// If set, service capacity is checked whenever a container exits.
     capacity: Option<Capacity>,
     /// Hash of all sent bytes.
     hash: u64,
-    diary: VecDeque<String>,
+    trace: VecDeque<String>,
 }
 
 impl Cluster {
     /// Creates a cluster from `seed` and joins its initial members.
     fn new(seed: u64) -> Self {
-        let mut chance = Chance::new(seed);
-        let shape = Shape::draw(&mut chance);
-        Self::shaped(chance, shape)
+        let mut rng = Rng::new(seed);
+        let params = Params::random(&mut rng);
+        Self::with_params(rng, params)
     }
 
-    fn shaped(mut chance: Chance, shape: Shape) -> Self {
-        let nodes = (0..shape.boards()).map(|n| Node::new(n, &mut chance));
+    fn with_params(mut rng: Rng, params: Params) -> Self {
+        let nodes = (0..params.node_count()).map(|n| Node::new(n, &mut rng));
         let mut cluster = Self {
             now: 1_000,
             nodes: nodes.collect(),
-            chance,
-            shape,
+            rng,
+            params,
             network: Network::default(),
             events: BTreeMap::new(),
-            order: 0,
-            is_calm: true,
-            broken: None,
+            sequence: 0,
+            faults_disabled: true,
+            injected_bug: None,
             operators: Operators::default(),
             checks: Checks::default(),
             capacity: None,
             hash: 0,
-            diary: VecDeque::new(),
+            trace: VecDeque::new(),
         };
         for n in 0..cluster.nodes.len() {
             cluster.start(n);
         }
-        cluster.after(LOOK_MS, Event::Look);
-        cluster.found();
-        for n in 1..cluster.shape.first {
-            let role = cluster.shape.role(n);
-            assert!(cluster.join(n, role), "{n} is not let in");
+        cluster.schedule(CHECK_INTERVAL_MS, Event::Check);
+        cluster.init_swarm();
+        for n in 1..cluster.params.initial_members {
+            let role = cluster.params.role(n);
+            assert!(cluster.join(n, role), "{n} could not join");
             cluster.run(2_000);
         }
         cluster.run(10_000);
@@ -154,12 +154,12 @@ impl Cluster {
 
     fn run(&mut self, ms: u64) {
         let until = self.now + ms;
-        while self.turn(until) {}
+        while self.process_next(until) {}
         self.now = until;
     }
 
     /// Processes the next event that is due by `until`. Returns false if there is none.
-    fn turn(&mut self, until: u64) -> bool {
+    fn process_next(&mut self, until: u64) -> bool {
         let next = self.events.keys().next().map(|(when, _)| *when);
         let wakes = self.nodes.iter().enumerate();
         let wake = wakes.filter_map(|(n, node)| Some((node.wakes_at()?, n)));
@@ -175,50 +175,53 @@ impl Cluster {
                 self.input(n, Input::Wake);
             }
             _ => {
-                let ((_, order), event) = self.events.pop_first().expect("it was looked at");
-                self.happen(order, event);
+                let ((_, sequence), event) =
+                    self.events.pop_first().expect("the queue is not empty");
+                self.handle_event(sequence, event);
             }
         }
         true
     }
 
-    fn happen(&mut self, order: u64, event: Event) {
+    fn handle_event(&mut self, sequence: u64, event: Event) {
         // Defer the events of a frozen node.
-        let board = match &event {
-            Event::Stored(n, ..) | Event::Fate(n, ..) => Some(*n),
-            Event::Certify(n, _) | Event::Net(n, _) => Some(*n),
-            Event::Seal(n, _) | Event::Unlock(n, _) => Some(*n),
-            Event::Follow(n) => Some(*n),
-            Event::Start(_) | Event::Found(..) | Event::Look => None,
+        let node = match &event {
+            Event::Stored(n, ..) | Event::Container(n, ..) => Some(*n),
+            Event::RenewCertificate(n, _) | Event::Net(n, _) => Some(*n),
+            Event::StoreKeys(n, _) | Event::Unlock(n, _) => Some(*n),
+            Event::PollAddress(n) => Some(*n),
+            Event::Start(_) | Event::Rediscovered(..) | Event::Check => None,
             Event::LinkStalls(_) | Event::LinkRecovers(_) => None,
         };
-        let still = board.and_then(|n| self.nodes[n].still_until(self.now));
-        if let Some(until) = still {
-            self.events.insert((until, order), event);
+        let frozen = node.and_then(|n| self.nodes[n].frozen_until(self.now));
+        if let Some(until) = frozen {
+            self.events.insert((until, sequence), event);
             return;
         }
         match event {
-            Event::Stored(n, start, number) => self.stored(n, start, number),
-            Event::Fate(n, start, fate) => self.fate(n, start, fate),
+            Event::Stored(n, incarnation, number) => self.on_stored(n, incarnation, number),
+            Event::Container(n, incarnation, container_event) => {
+                self.on_container_event(n, incarnation, container_event)
+            }
             Event::Start(n) => self.start(n),
-            Event::Certify(n, start) => self.certify(n, start),
-            Event::Seal(n, start) => self.sealed(n, start),
-            Event::Unlock(n, start) => self.unlock(n, start),
-            Event::Follow(n) => self.follow(n),
-            Event::Found(one, other) => self.network.open(one, other),
-            Event::Net(n, turn) => self.net(n, turn),
+            Event::RenewCertificate(n, incarnation) => self.renew_certificate(n, incarnation),
+            Event::StoreKeys(n, incarnation) => self.store_keys(n, incarnation),
+            Event::Unlock(n, incarnation) => self.unlock(n, incarnation),
+            Event::PollAddress(n) => self.poll_address(n),
+            Event::Rediscovered(one, other) => self.network.restore_path(one, other),
+            Event::Net(n, net_event) => self.handle_net_event(n, net_event),
             Event::LinkStalls(n) => self.begin_link_stall(n),
             Event::LinkRecovers(n) => self.end_link_stall(n),
-            Event::Look => {
-                self.after(LOOK_MS, Event::Look);
-                self.look();
+            Event::Check => {
+                self.schedule(CHECK_INTERVAL_MS, Event::Check);
+                self.run_periodic_checks();
             }
         }
     }
 
-    fn after(&mut self, ms: u64, event: Event) {
-        self.order += 1;
-        self.events.insert((self.now + ms, self.order), event);
+    fn schedule(&mut self, ms: u64, event: Event) {
+        self.sequence += 1;
+        self.events.insert((self.now + ms, self.sequence), event);
     }
 
     /// Feeds `input` to a node's engine and starts the resulting effects.
@@ -226,8 +229,8 @@ impl Cluster {
         let Some(effects) = self.nodes[n].step(self.now, input) else {
             return;
         };
-        self.checks_of_step(n);
-        self.carry_out(n, effects);
+        self.check_after_step(n);
+        self.apply_effects(n, effects);
     }
 
     /// Returns the leader if there is exactly one.
@@ -239,11 +242,11 @@ impl Cluster {
         leaders.next().filter(|_| leaders.next().is_none())
     }
 
-    fn note(&mut self, what: String) {
-        if self.diary.len() == DIARY_LINES {
-            self.diary.pop_front();
+    fn log(&mut self, text: String) {
+        if self.trace.len() == TRACE_LINES {
+            self.trace.pop_front();
         }
-        self.diary.push_back(format!("{:>8} {what}", self.now));
+        self.trace.push_back(format!("{:>8} {text}", self.now));
     }
 }
 
@@ -251,12 +254,12 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let told: Vec<String> = self
-                .diary
+            let lines: Vec<String> = self
+                .trace
                 .iter()
                 .map(|line| format!("  {line}\n"))
                 .collect();
-            eprintln!("{:?}\n{}", self.shape, told.concat());
+            eprintln!("{:?}\n{}", self.params, lines.concat());
         }
     }
 }
@@ -264,13 +267,13 @@ impl Drop for Cluster {
 #[test]
 fn clusters_keep_their_promises_whatever_happens() {
     let test = "clusters_keep_their_promises_whatever_happens";
-    replay::all(test, 40, |seed| {
-        let (_, settled, shape) = replay::twice(seed, || {
+    replay::run_seeds(test, 40, |seed| {
+        let (_, settled, params) = replay::assert_deterministic(seed, || {
             let mut cluster = Cluster::new(seed);
-            cluster.troubled_times();
-            let settled = cluster.quiet_times();
-            (cluster.hash, settled, format!("{:?}", cluster.shape))
+            cluster.run_fault_phase();
+            let settled = cluster.run_recovery_phase();
+            (cluster.hash, settled, format!("{:?}", cluster.params))
         });
-        eprintln!("cluster {seed}: {shape} settled after {settled} ms");
+        eprintln!("cluster {seed}: {params} settled after {settled} ms");
     });
 }

@@ -7,9 +7,9 @@ use skep_control::engine::Input;
 use std::net::SocketAddr;
 
 /// Interval at which an agent checks its addresses, in ms.
-pub(super) const LOOK_MS: u64 = 5_000;
+pub(super) const ADDRESS_POLL_MS: u64 = 5_000;
 /// Maximum time for two nodes to find each other on the LAN, in ms.
-const SEARCH_MS: u64 = 25_000;
+const REDISCOVERY_MS: u64 = 25_000;
 
 /// Returns the address of node `n` after `moves` moves.
 pub(super) fn addr(n: usize, moves: u8) -> SocketAddr {
@@ -18,71 +18,73 @@ pub(super) fn addr(n: usize, moves: u8) -> SocketAddr {
 
 impl Cluster {
     /// Changes the address of node `n` or, at random, of all nodes.
-    pub(super) fn carry(&mut self, n: usize) {
+    pub(super) fn change_address(&mut self, n: usize) {
         let all = 0..self.nodes.len();
-        let carried = match self.chance.percent(50) {
+        let moved = match self.rng.percent(50) {
             true => all.clone(),
             false => n..n + 1,
         };
-        for n in carried {
+        for n in moved {
             let node = &mut self.nodes[n];
             node.moves = node.moves.wrapping_add(1);
-            self.note(format!("{n} is at {} now", self.nodes[n].addr()));
-            let after = self.chance.below(LOOK_MS);
-            self.after(after, Event::Follow(n));
+            self.log(format!("{n} is at {} now", self.nodes[n].addr()));
+            let after = self.rng.below(ADDRESS_POLL_MS);
+            self.schedule(after, Event::PollAddress(n));
             self.isolate(n);
             for other in all.clone().filter(|other| *other != n) {
-                let after = self.chance.below(SEARCH_MS);
-                self.after(after, Event::Found(n, other));
+                let after = self.rng.below(REDISCOVERY_MS);
+                self.schedule(after, Event::Rediscovered(n, other));
             }
         }
     }
 
     /// Lets an agent check its address and report a change to its engine.
-    pub(super) fn follow(&mut self, n: usize) {
+    pub(super) fn poll_address(&mut self, n: usize) {
         let node = &mut self.nodes[n];
-        let (addr, is_there) = (node.addr(), node.is_there());
-        let Some(member) = node.member.as_mut().filter(|of| of.addr != addr) else {
+        let (addr, is_up) = (node.addr(), node.is_serving());
+        let Some(member) = node.member.as_mut().filter(|item| item.addr != addr) else {
             return;
         };
-        if !is_there {
-            return self.after(LOOK_MS, Event::Follow(n));
+        if !is_up {
+            return self.schedule(ADDRESS_POLL_MS, Event::PollAddress(n));
         }
         member.addr = addr;
         self.input(n, Input::Moved(addr));
     }
 
     /// Describes a member that lacks a tunnel to some member's current address, if there is one.
-    pub(super) fn wrong_tunnels(&self) -> Option<String> {
+    pub(super) fn find_stale_tunnel(&self) -> Option<String> {
         let members = || {
             let all = self.nodes.iter().enumerate();
             all.filter(|(_, node)| node.member.is_some())
         };
         members().find_map(|(n, node)| {
-            let ends = node.routes.nodes.iter();
-            let ends: Vec<_> = ends.map(|of| (of.node.clone(), of.data_path)).collect();
-            let mut all = members().map(|(other, of)| (id(other), of.addr().ip()));
-            let (other, ip) = all.find(|end| !ends.contains(end))?;
-            Some(format!("{n} has no tunnel to {other} at {ip}: {ends:?}"))
+            let vteps = node.routes.nodes.iter();
+            let vteps: Vec<_> = vteps
+                .map(|item| (item.node.clone(), item.data_path))
+                .collect();
+            let mut all = members().map(|(other, item)| (id(other), item.addr().ip()));
+            let (other, ip) = all.find(|vtep| !vteps.contains(vtep))?;
+            Some(format!("{n} has no tunnel to {other} at {ip}: {vteps:?}"))
         })
     }
 }
 
 #[test]
 fn tunnels_follow_boards_that_are_carried_about() {
-    use super::{Chance, Shape, replay};
+    use super::{Params, Rng, replay};
     /// Time for a new address to reach all nodes, in ms.
-    const FOLLOW_MS: u64 = 20_000;
+    const PROPAGATION_MS: u64 = 20_000;
     let test = "tunnels_follow_boards_that_are_carried_about";
-    replay::all(test, 20, |seed| {
-        let mut cluster = Cluster::shaped(Chance::new(seed), Shape::plain(3, 1));
+    replay::run_seeds(test, 20, |seed| {
+        let mut cluster = Cluster::with_params(Rng::new(seed), Params::plain(3, 1));
         for _ in 0..4 {
-            let pause = cluster.chance.below(SEARCH_MS);
+            let pause = cluster.rng.below(REDISCOVERY_MS);
             cluster.run(pause);
-            let n = cluster.chance.below(4) as usize;
-            cluster.carry(n);
+            let n = cluster.rng.below(4) as usize;
+            cluster.change_address(n);
         }
-        cluster.run(SEARCH_MS + FOLLOW_MS);
-        assert_eq!(cluster.wrong_tunnels(), None);
+        cluster.run(REDISCOVERY_MS + PROPAGATION_MS);
+        assert_eq!(cluster.find_stale_tunnel(), None);
     });
 }

@@ -1,4 +1,4 @@
-//! The simulated network. Messages travel over links and are ordered within each lane. Datagrams
+//! The simulated network. Messages travel over links and are ordered within each channel. Datagrams
 //! can be lost, duplicated and reordered.
 //!
 //! Each node knows only its own end of a link. While a path is cut, messages wait, because QUIC
@@ -7,21 +7,21 @@
 
 use super::node::id;
 use super::{Cluster, Event, newer};
-use skep_control::engine::{Heard, Input, Message, Trust};
+use skep_control::engine::{Input, Message, TransportEvent, Trust};
 use skep_control::model::NodeId;
-use skep_control::wire::Lane;
+use skep_control::wire::Channel;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Idle timeout of a link, in ms.
-const SILENCE_MS: u64 = 8_000;
+const IDLE_TIMEOUT_MS: u64 = 8_000;
 /// Dial timeout, in ms. Packets queued for a failed dial are dropped.
-const DIAL_MS: u64 = 3_000;
+const DIAL_TIMEOUT_MS: u64 = 3_000;
 /// Interval between dial attempts, in ms.
-const DIAL_AGAIN_MS: u64 = 250;
+const DIAL_RETRY_MS: u64 = 250;
 /// Retransmission interval on a cut path, in ms.
 const RESEND_MS: u64 = 200;
 /// Maximum number of packets queued for a dial.
-const WAITING_MAX: usize = 256;
+const DIAL_QUEUE_MAX: usize = 256;
 
 #[derive(Default)]
 pub(super) struct Network {
@@ -37,39 +37,39 @@ pub(super) struct Network {
 struct Link {
     epoch: u64,
     /// Whether each end is open, lower-numbered node first.
-    held: [bool; 2],
-    /// Messages in flight, by sender and lane.
-    lanes: BTreeMap<(usize, Lane), Queue>,
+    open_ends: [bool; 2],
+    /// Messages in flight, by sender and channel.
+    channels: BTreeMap<(usize, Channel), Queue>,
 }
 
 #[derive(Default)]
 struct Queue {
-    waiting: VecDeque<Vec<u8>>,
+    pending: VecDeque<Vec<u8>>,
     /// Arrival time of the last queued message.
-    last: u64,
+    last_arrival: u64,
 }
 
 struct Dial {
     since: u64,
-    waiting: VecDeque<Packet>,
+    pending: VecDeque<Packet>,
 }
 
 enum Packet {
-    Message(Lane, Vec<u8>),
+    Message(Channel, Vec<u8>),
     Datagram(Vec<u8>),
 }
 
 /// A network event at one node.
-pub(super) enum Turn {
+pub(super) enum NetEvent {
     /// A datagram arrives from the given node.
     Datagram(usize, Vec<u8>),
-    /// The next message of a lane arrives. The fields are the sender, the link epoch and the lane.
-    Arrive(usize, u64, Lane),
+    /// The next message of a channel arrives. The fields are the sender, the link epoch and the channel.
+    Arrive(usize, u64, Channel),
     /// The node tries to connect to the given node.
     Dial(usize),
     /// A link's idle timeout expires. The fields are the peer, the link epoch and the start of the
     /// silence.
-    Silence(usize, u64, u64),
+    IdleTimeout(usize, u64, u64),
     /// The node learns that a link was closed.
     Closed(usize, u64),
 }
@@ -79,11 +79,11 @@ fn pair(one: usize, other: usize) -> (usize, usize) {
 }
 
 impl Link {
-    fn end(&mut self, own: usize, other: usize) -> &mut bool {
-        &mut self.held[usize::from(own > other)]
+    fn end_mut(&mut self, own: usize, other: usize) -> &mut bool {
+        &mut self.open_ends[usize::from(own > other)]
     }
-    fn is_held(&self, own: usize, other: usize) -> bool {
-        self.held[usize::from(own > other)]
+    fn is_open_at(&self, own: usize, other: usize) -> bool {
+        self.open_ends[usize::from(own > other)]
     }
 }
 
@@ -92,7 +92,7 @@ impl Network {
         self.cut.contains_key(&(from, to))
     }
     /// Restores both directions between two nodes.
-    pub(super) fn open(&mut self, one: usize, other: usize) {
+    pub(super) fn restore_path(&mut self, one: usize, other: usize) {
         self.cut.remove(&(one, other));
         self.cut.remove(&(other, one));
     }
@@ -113,17 +113,17 @@ impl Network {
 }
 
 impl Cluster {
-    pub(super) fn net(&mut self, n: usize, turn: Turn) {
-        match turn {
-            Turn::Datagram(from, bytes) => self.arrive_datagram(from, n, bytes),
-            Turn::Arrive(from, epoch, lane) => self.arrive(from, n, epoch, lane),
-            Turn::Dial(to) => self.dial(n, to),
-            Turn::Silence(other, epoch, since) => {
+    pub(super) fn handle_net_event(&mut self, n: usize, event: NetEvent) {
+        match event {
+            NetEvent::Datagram(from, bytes) => self.deliver_datagram(from, n, bytes),
+            NetEvent::Arrive(from, epoch, channel) => self.deliver_message(from, n, epoch, channel),
+            NetEvent::Dial(to) => self.dial(n, to),
+            NetEvent::IdleTimeout(other, epoch, since) => {
                 if self.is_silent(other, n, since) {
-                    self.give_up(n, other, epoch);
+                    self.close_link_end(n, other, epoch);
                 }
             }
-            Turn::Closed(other, epoch) => self.give_up(n, other, epoch),
+            NetEvent::Closed(other, epoch) => self.close_link_end(n, other, epoch),
         }
     }
 
@@ -133,7 +133,7 @@ impl Cluster {
             return;
         }
         self.network.cut.insert((from, to), self.now);
-        self.fall_silent(from, Some(to));
+        self.start_idle_timers(from, Some(to));
     }
 
     pub(super) fn heal(&mut self) {
@@ -141,24 +141,24 @@ impl Cluster {
     }
 
     /// Starts the idle timeout at the peers of node `n`, or only at `to` if given.
-    pub(super) fn fall_silent(&mut self, n: usize, to: Option<usize>) {
+    pub(super) fn start_idle_timers(&mut self, n: usize, to: Option<usize>) {
         let since = self.now;
         for (other, epoch) in self.network.links_of(n) {
             if to.is_none_or(|to| to == other) {
-                let after = SILENCE_MS + self.chance.below(500);
-                let turn = Turn::Silence(n, epoch, since);
-                self.after(after, Event::Net(other, turn));
+                let after = IDLE_TIMEOUT_MS + self.rng.below(500);
+                let event = NetEvent::IdleTimeout(n, epoch, since);
+                self.schedule(after, Event::Net(other, event));
             }
         }
     }
 
     /// Drops a node's link ends and dials because its agent has died.
     pub(super) fn drop_links(&mut self, n: usize) {
-        self.fall_silent(n, None);
+        self.start_idle_timers(n, None);
         for (other, epoch) in self.network.links_of(n) {
             if let Some(link) = self.network.link(n, other, epoch) {
-                *link.end(n, other) = false;
-                if !link.is_held(other, n) {
+                *link.end_mut(n, other) = false;
+                if !link.is_open_at(other, n) {
                     self.network.links.remove(&pair(n, other));
                 }
             }
@@ -170,54 +170,54 @@ impl Cluster {
     fn is_silent(&self, from: usize, to: usize, since: u64) -> bool {
         let node = &self.nodes[from];
         let cut = self.network.cut.get(&(from, to)).copied();
-        let still = node.still.filter(|(_, until)| *until > self.now);
-        let still = still.map(|(since, _)| since);
-        let mut all = [cut, node.off_since, still].into_iter().flatten();
-        all.any(|began| began <= since)
+        let frozen = node.frozen.filter(|(_, until)| *until > self.now);
+        let frozen = frozen.map(|(since, _)| since);
+        let mut all = [cut, node.off_since, frozen].into_iter().flatten();
+        all.any(|start| start <= since)
     }
 
     /// Returns whether both nodes are up and can reach each other.
-    pub(super) fn is_open(&self, one: usize, other: usize) -> bool {
-        let is_there = |n: usize| {
+    pub(super) fn can_communicate(&self, one: usize, other: usize) -> bool {
+        let is_up = |n: usize| {
             let node = &self.nodes[n];
-            node.is_there() && node.still_until(self.now).is_none()
+            node.is_serving() && node.frozen_until(self.now).is_none()
         };
-        is_there(one)
-            && is_there(other)
+        is_up(one)
+            && is_up(other)
             && !self.network.is_cut(one, other)
             && !self.network.is_cut(other, one)
     }
 
     pub(super) fn send(&mut self, from: usize, to: &NodeId, message: &Message) {
         let Some(to) = (0..self.nodes.len()).find(|n| id(*n) == *to) else {
-            panic!("{from} says something to {to}, who is nobody: {message:?}");
+            panic!("{from} sends a message to unknown node {to}: {message:?}");
         };
-        self.checks.said(from, message);
-        let lane = message.lane();
-        if self.shape.newer[from] {
-            if let Some((lane, bytes)) = newer::also(&mut self.chance) {
-                self.put(from, to, Packet::Message(lane, bytes));
+        self.checks.on_message(from, message);
+        let channel = message.lane();
+        if self.params.is_newer[from] {
+            if let Some((channel, bytes)) = newer::extra_message(&mut self.rng) {
+                self.transmit(from, to, Packet::Message(channel, bytes));
             }
-            let bytes = newer::encode(message, &mut self.chance);
-            return self.put(from, to, Packet::Message(lane, bytes));
+            let bytes = newer::encode(message, &mut self.rng);
+            return self.transmit(from, to, Packet::Message(channel, bytes));
         }
         let bytes = message.to_bytes();
-        self.put(from, to, Packet::Message(lane, bytes));
+        self.transmit(from, to, Packet::Message(channel, bytes));
     }
 
     pub(super) fn send_datagram(&mut self, from: usize, to: &NodeId, bytes: Vec<u8>) {
         let Some(to) = (0..self.nodes.len()).find(|n| id(*n) == *to) else {
-            panic!("{from} sends to {to}, who is nobody");
+            panic!("{from} sends to unknown node {to}");
         };
-        if self.shape.newer[from] && self.chance.percent(5) {
-            let bytes = newer::datagram(&mut self.chance);
-            self.put(from, to, Packet::Datagram(bytes));
+        if self.params.is_newer[from] && self.rng.percent(5) {
+            let bytes = newer::datagram(&mut self.rng);
+            self.transmit(from, to, Packet::Datagram(bytes));
         }
-        self.put(from, to, Packet::Datagram(bytes));
+        self.transmit(from, to, Packet::Datagram(bytes));
     }
 
     /// Sends a packet, or queues it until a link exists.
-    fn put(&mut self, from: usize, to: usize, packet: Packet) {
+    fn transmit(&mut self, from: usize, to: usize, packet: Packet) {
         let (Packet::Message(_, bytes) | Packet::Datagram(bytes)) = &packet;
         for byte in bytes {
             self.hash = self.hash.wrapping_mul(31).wrapping_add(u64::from(*byte));
@@ -226,51 +226,57 @@ impl Cluster {
             return;
         }
         let link = self.network.links.get(&pair(from, to));
-        let Some(epoch) = link.filter(|of| of.is_held(from, to)).map(|of| of.epoch) else {
-            return self.wait(from, to, packet);
+        let Some(epoch) = link
+            .filter(|item| item.is_open_at(from, to))
+            .map(|item| item.epoch)
+        else {
+            return self.queue_for_dial(from, to, packet);
         };
         let lag = self.nodes[to].lag_ms;
         match packet {
-            Packet::Message(lane, bytes) => {
-                let at = self.now + 1 + self.chance.below(5) + self.chance.below(lag);
+            Packet::Message(channel, bytes) => {
+                let at = self.now + 1 + self.rng.below(5) + self.rng.below(lag);
                 let Some(link) = self.network.link(from, to, epoch) else {
                     return;
                 };
-                let queue = link.lanes.entry((from, lane)).or_default();
-                queue.waiting.push_back(bytes);
-                queue.last = queue.last.max(at);
-                let after = queue.last - self.now;
-                self.after(after, Event::Net(to, Turn::Arrive(from, epoch, lane)));
+                let queue = link.channels.entry((from, channel)).or_default();
+                queue.pending.push_back(bytes);
+                queue.last_arrival = queue.last_arrival.max(at);
+                let after = queue.last_arrival - self.now;
+                self.schedule(
+                    after,
+                    Event::Net(to, NetEvent::Arrive(from, epoch, channel)),
+                );
             }
             Packet::Datagram(bytes) => {
-                if self.chance.percent(self.network.loss) {
+                if self.rng.percent(self.network.loss) {
                     return;
                 }
-                let times = 1 + usize::from(self.chance.percent(self.shape.doubled));
+                let times = 1 + usize::from(self.rng.percent(self.params.duplicate_percent));
                 for _ in 0..times {
-                    let after = 1 + self.chance.below(self.shape.spread_ms);
-                    let after = after + self.chance.below(lag);
-                    let turn = Turn::Datagram(from, bytes.clone());
-                    self.after(after, Event::Net(to, turn));
+                    let after = 1 + self.rng.below(self.params.jitter_ms);
+                    let after = after + self.rng.below(lag);
+                    let event = NetEvent::Datagram(from, bytes.clone());
+                    self.schedule(after, Event::Net(to, event));
                 }
             }
         }
     }
 
-    fn wait(&mut self, from: usize, to: usize, packet: Packet) {
+    fn queue_for_dial(&mut self, from: usize, to: usize, packet: Packet) {
         let since = self.now;
         let mut is_new = false;
         let dial = self.network.dials.entry((from, to)).or_insert_with(|| {
             is_new = true;
-            let waiting = VecDeque::new();
-            Dial { since, waiting }
+            let pending = VecDeque::new();
+            Dial { since, pending }
         });
-        if dial.waiting.len() < WAITING_MAX {
-            dial.waiting.push_back(packet);
+        if dial.pending.len() < DIAL_QUEUE_MAX {
+            dial.pending.push_back(packet);
         }
         if is_new {
-            let after = 3 + self.chance.below(12);
-            self.after(after, Event::Net(from, Turn::Dial(to)));
+            let after = 3 + self.rng.below(12);
+            self.schedule(after, Event::Net(from, NetEvent::Dial(to)));
         }
     }
 
@@ -279,18 +285,18 @@ impl Cluster {
             return;
         };
         let link = self.network.links.get(&pair(from, to));
-        let is_linked = link.is_some_and(|of| of.is_held(from, to));
+        let is_linked = link.is_some_and(|item| item.is_open_at(from, to));
         let (one, other) = (&self.nodes[from], &self.nodes[to]);
         let (Some(own), Some(peer)) = (one.peer(), other.peer()) else {
             self.network.dials.remove(&(from, to));
             return;
         };
-        let is_welcome = !one.distrusts(to) && !other.distrusts(from);
-        if !(is_linked || is_welcome && self.is_open(from, to)) {
-            if dial.since + DIAL_MS < self.now {
+        let is_trusted = !one.distrusts(to) && !other.distrusts(from);
+        if !(is_linked || is_trusted && self.can_communicate(from, to)) {
+            if dial.since + DIAL_TIMEOUT_MS < self.now {
                 self.network.dials.remove(&(from, to));
             } else {
-                self.after(DIAL_AGAIN_MS, Event::Net(from, Turn::Dial(to)));
+                self.schedule(DIAL_RETRY_MS, Event::Net(from, NetEvent::Dial(to)));
             }
             return;
         }
@@ -298,43 +304,43 @@ impl Cluster {
             self.network.epochs += 1;
             let link = Link {
                 epoch: self.network.epochs,
-                held: [true, true],
-                lanes: BTreeMap::new(),
+                open_ends: [true, true],
+                channels: BTreeMap::new(),
             };
             self.network.links.insert(pair(from, to), link);
-            self.input(to, Input::Heard(Heard::Connected(own)));
-            self.input(from, Input::Heard(Heard::Connected(peer)));
+            self.input(to, Input::Heard(TransportEvent::Connected(own)));
+            self.input(from, Input::Heard(TransportEvent::Connected(peer)));
         }
         for (one, other) in [(from, to), (to, from)] {
             let dial = self.network.dials.remove(&(one, other));
-            for packet in dial.into_iter().flat_map(|dial| dial.waiting) {
-                self.put(one, other, packet);
+            for packet in dial.into_iter().flat_map(|dial| dial.pending) {
+                self.transmit(one, other, packet);
             }
         }
     }
 
-    fn arrive(&mut self, from: usize, to: usize, epoch: u64, lane: Lane) {
+    fn deliver_message(&mut self, from: usize, to: usize, epoch: u64, channel: Channel) {
         if !self.nodes[to].is_on() {
             return;
         }
         let is_cut = self.network.is_cut(from, to);
-        let answers = !self.network.is_cut(to, from);
+        let can_reply = !self.network.is_cut(to, from);
         let Some(link) = self.network.link(from, to, epoch) else {
             return;
         };
         if is_cut {
-            let turn = Turn::Arrive(from, epoch, lane);
-            return self.after(RESEND_MS, Event::Net(to, turn));
+            let event = NetEvent::Arrive(from, epoch, channel);
+            return self.schedule(RESEND_MS, Event::Net(to, event));
         }
-        if !link.is_held(to, from) {
+        if !link.is_open_at(to, from) {
             // The receiver does not know this link and responds with a reset.
-            if answers {
-                self.after(2, Event::Net(from, Turn::Closed(to, epoch)));
+            if can_reply {
+                self.schedule(2, Event::Net(from, NetEvent::Closed(to, epoch)));
             }
             return;
         }
-        let queue = link.lanes.entry((from, lane)).or_default();
-        let Some(bytes) = queue.waiting.pop_front() else {
+        let queue = link.channels.entry((from, channel)).or_default();
+        let Some(bytes) = queue.pending.pop_front() else {
             return;
         };
         let Some(peer) = self.nodes[from].peer() else {
@@ -343,62 +349,68 @@ impl Cluster {
         match Message::read(&bytes) {
             Ok(message) => {
                 let from = peer;
-                self.input(to, Input::Heard(Heard::Received { from, message }));
+                self.input(to, Input::Heard(TransportEvent::Received { from, message }));
             }
-            Err(unread) => {
-                assert!(self.shape.newer[from], "{from} says what {to} {unread}");
+            Err(error) => {
+                assert!(
+                    self.params.is_newer[from],
+                    "{to} cannot decode a message from {from}: {error}"
+                );
             }
         }
     }
 
-    fn arrive_datagram(&mut self, from: usize, to: usize, bytes: Vec<u8>) {
+    fn deliver_datagram(&mut self, from: usize, to: usize, bytes: Vec<u8>) {
         let link = self.network.links.get(&pair(from, to));
-        let is_held = link.is_some_and(|of| of.is_held(to, from));
-        if !is_held || self.network.is_cut(from, to) {
+        let is_open = link.is_some_and(|item| item.is_open_at(to, from));
+        if !is_open || self.network.is_cut(from, to) {
             return;
         }
         if let Some(peer) = self.nodes[from].peer() {
-            self.input(to, Input::Heard(Heard::Datagram { from: peer, bytes }));
+            self.input(
+                to,
+                Input::Heard(TransportEvent::Datagram { from: peer, bytes }),
+            );
         }
     }
 
     /// Closes node `n`'s end of a link and notifies the peer if the path is open.
-    pub(super) fn give_up(&mut self, n: usize, other: usize, epoch: u64) {
+    pub(super) fn close_link_end(&mut self, n: usize, other: usize, epoch: u64) {
         let Some(link) = self.network.link(n, other, epoch) else {
             return;
         };
-        if !std::mem::take(link.end(n, other)) {
+        if !std::mem::take(link.end_mut(n, other)) {
             return;
         }
-        link.lanes.clear();
-        if !link.is_held(other, n) {
+        link.channels.clear();
+        if !link.is_open_at(other, n) {
             self.network.links.remove(&pair(n, other));
         } else if !self.network.is_cut(n, other) {
-            let after = 1 + self.chance.below(20);
-            self.after(after, Event::Net(other, Turn::Closed(n, epoch)));
+            let after = 1 + self.rng.below(20);
+            self.schedule(after, Event::Net(other, NetEvent::Closed(n, epoch)));
         }
-        self.input(n, Input::Heard(Heard::Disconnected(id(other))));
+        self.input(n, Input::Heard(TransportEvent::Disconnected(id(other))));
     }
 
     /// Closes a link and drops its messages in flight.
     pub(super) fn break_link(&mut self, one: usize, other: usize) {
         if let Some(link) = self.network.links.get(&pair(one, other)) {
             let epoch = link.epoch;
-            self.give_up(one, other, epoch);
+            self.close_link_end(one, other, epoch);
         }
     }
 
     /// Applies a node's new trust settings. Closes links to removed nodes and schedules a check of
     /// the certificate's role.
-    pub(super) fn trust(&mut self, n: usize, trust: Trust) {
+    pub(super) fn apply_trust(&mut self, n: usize, trust: Trust) {
         self.nodes[n].trust = trust;
         for (other, epoch) in self.network.links_of(n) {
             if self.nodes[n].distrusts(other) {
-                self.give_up(n, other, epoch);
+                self.close_link_end(n, other, epoch);
             }
         }
-        let start = self.nodes[n].starts;
-        let after = 100 + self.chance.below(400);
-        self.after(after, Event::Certify(n, start));
+        let incarnation = self.nodes[n].incarnation;
+        let after = 100 + self.rng.below(400);
+        self.schedule(after, Event::RenewCertificate(n, incarnation));
     }
 }

@@ -1,47 +1,47 @@
 //! Imitates a future version, which sends unknown message kinds and appends fields to known ones.
 
-use crate::chance::Chance;
+use crate::chance::Rng;
 use skep_control::engine::Message;
-use skep_control::wire::Lane;
+use skep_control::wire::Channel;
 
 /// A message kind number higher than any version has used.
-const KIND: u8 = 60;
+const UNKNOWN_KIND: u8 = 60;
 
-fn noise(chance: &mut Chance, most: u64) -> Vec<u8> {
-    (0..chance.below(most))
-        .map(|_| chance.word() as u8)
+fn random_bytes(rng: &mut Rng, limit: u64) -> Vec<u8> {
+    (0..rng.below(limit))
+        .map(|_| rng.next_u64() as u8)
         .collect()
 }
 
 /// Encodes a message with random trailing bytes.
-pub(super) fn encode(message: &Message, chance: &mut Chance) -> Vec<u8> {
+pub(super) fn encode(message: &Message, rng: &mut Rng) -> Vec<u8> {
     let mut bytes = message.to_bytes();
-    bytes.extend(noise(chance, 40));
+    bytes.extend(random_bytes(rng, 40));
     bytes
 }
 
 /// Occasionally returns an extra message of an unknown kind.
-pub(super) fn also(chance: &mut Chance) -> Option<(Lane, Vec<u8>)> {
-    if !chance.percent(5) {
+pub(super) fn extra_message(rng: &mut Rng) -> Option<(Channel, Vec<u8>)> {
+    if !rng.percent(5) {
         return None;
     }
-    let lane = [Lane::Consensus, Lane::Gossip, Lane::Control][chance.below(3) as usize];
-    let mut bytes = vec![KIND + chance.below(60) as u8];
-    bytes.extend(noise(chance, 40));
+    let channel = [Channel::Consensus, Channel::Gossip, Channel::Control][rng.below(3) as usize];
+    let mut bytes = vec![UNKNOWN_KIND + rng.below(60) as u8];
+    bytes.extend(random_bytes(rng, 40));
     // Wrap the unknown kind in a known message.
-    if chance.percent(30) && lane != Lane::Control {
-        let wrap = match lane {
-            Lane::Consensus => Message::Consensus,
+    if rng.percent(30) && channel != Channel::Control {
+        let wrap = match channel {
+            Channel::Consensus => Message::Consensus,
             _ => Message::Gossip,
         };
         bytes = wrap(bytes).to_bytes();
     }
-    Some((lane, bytes))
+    Some((channel, bytes))
 }
 
 /// Returns a datagram of an unknown probe protocol version.
-pub(super) fn datagram(chance: &mut Chance) -> Vec<u8> {
-    let mut bytes = vec![200 + chance.below(50) as u8];
-    bytes.extend(noise(chance, 60));
+pub(super) fn datagram(rng: &mut Rng) -> Vec<u8> {
+    let mut bytes = vec![200 + rng.below(50) as u8];
+    bytes.extend(random_bytes(rng, 60));
     bytes
 }

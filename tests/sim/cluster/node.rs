@@ -3,14 +3,14 @@
 //! Each node has its own clocks. The monotonic clock restarts from a random value at each boot, and
 //! the wall clock is arbitrary.
 
-use super::broken::Broken;
+use super::broken::InjectedBug;
 use super::vault::Vault;
 use super::{Cluster, Event, moves};
-use crate::chance::Chance;
+use crate::chance::Rng;
 use crate::disk::Disk;
-use crate::executor::{Executor, Fate};
+use crate::executor::{ContainerEvent, Executor};
 use skep_control::engine::{
-    Config, Effects, Engine, Input, KeySource, Keys, Member, Peer, Recovered, Step, Trust,
+    Config, Effects, Engine, Input, KeySource, Keys, NodeMembership, Peer, Recovered, Step, Trust,
 };
 use skep_control::model::*;
 use skep_control::routes::Routes;
@@ -20,11 +20,11 @@ use std::net::SocketAddr;
 
 /// A copy of all persistent state of a node.
 #[derive(Clone)]
-pub(super) struct Card {
+pub(super) struct DiskImage {
     disk: Disk,
     executor: Executor,
     vault: Vault,
-    member: Option<Member>,
+    member: Option<NodeMembership>,
     /// The node's join count when the copy was made, which identifies the membership.
     pub(super) joins: u64,
 }
@@ -36,18 +36,18 @@ pub(super) struct Node {
     pub(super) executor: Executor,
     pub(super) vault: Vault,
     /// The membership in the node's certificate. It is as durable as the disk.
-    pub(super) member: Option<Member>,
+    pub(super) member: Option<NodeMembership>,
     pub(super) joins: u64,
-    pub(super) starts: u64,
+    pub(super) incarnation: u64,
     /// Next wakeup, in simulation time.
     pub(super) wake_at: Option<u64>,
     /// The time at which the node lost power or its agent died.
     pub(super) off_since: Option<u64>,
     /// Prevents the node from starting.
-    pub(super) is_away: bool,
+    pub(super) is_kept_off: bool,
     pub(super) is_link_stalled: bool,
     /// Start and end time of a freeze.
-    pub(super) still: Option<(u64, u64)>,
+    pub(super) frozen: Option<(u64, u64)>,
     /// Maximum extra delay of each operation, in ms.
     pub(super) lag_ms: u64,
     /// The node's list of removed peers and its expected role.
@@ -59,22 +59,22 @@ pub(super) struct Node {
     /// The last routes that the engine produced.
     pub(super) routes: Routes,
     /// The previous agent's forwarding rules are still in the kernel.
-    leads_on: bool,
-    pub(super) card: Option<Card>,
+    has_old_rules: bool,
+    pub(super) disk_image: Option<DiskImage>,
     pub(super) wall: i64,
     /// Tasks that were running at a power cut.
     lost: BTreeSet<TaskId>,
     /// The time until which the executor is busy with each task.
-    busy: BTreeMap<TaskId, u64>,
+    busy_until: BTreeMap<TaskId, u64>,
     /// Offset of the node's monotonic clock from simulation time, in ms.
-    ahead: i64,
+    clock_offset: i64,
 }
 
 pub(super) fn id(n: usize) -> NodeId {
     NodeId(format!("{:0>25}", format!("n{n}")))
 }
 
-pub(super) fn describe(n: usize) -> NodeDescription {
+pub(super) fn node_description(n: usize) -> NodeDescription {
     NodeDescription {
         hostname: format!("pi{n}"),
         resources: Resources {
@@ -87,9 +87,9 @@ pub(super) fn describe(n: usize) -> NodeDescription {
 }
 
 /// Fake signing keys that use a simple checksum.
-struct Mark(NodeId);
+struct FakeKeys(NodeId);
 
-impl Keys for Mark {
+impl Keys for FakeKeys {
     fn sign(&self, bytes: &[u8]) -> Vec<u8> {
         let sum = bytes.iter().fold(7u64, |sum, byte| {
             sum.wrapping_mul(31).wrapping_add(u64::from(*byte))
@@ -104,37 +104,37 @@ impl Keys for Mark {
     }
 }
 
-fn signs_as(n: usize) -> KeySource {
-    Box::new(move || Box::new(Mark(id(n))))
+fn key_source(n: usize) -> KeySource {
+    Box::new(move || Box::new(FakeKeys(id(n))))
 }
 
 impl Node {
-    pub(super) fn new(n: usize, chance: &mut Chance) -> Self {
+    pub(super) fn new(n: usize, rng: &mut Rng) -> Self {
         Self {
             n,
             engine: None,
             disk: Disk::default(),
             executor: Executor::default(),
-            vault: Vault::new(chance),
+            vault: Vault::new(rng),
             member: None,
             joins: 0,
-            starts: 0,
+            incarnation: 0,
             wake_at: None,
             off_since: Some(0),
-            is_away: false,
+            is_kept_off: false,
             is_link_stalled: false,
-            still: None,
+            frozen: None,
             lag_ms: 0,
             trust: Trust::default(),
             losses: 0,
             moves: 0,
             routes: Routes::default(),
-            leads_on: false,
-            card: None,
+            has_old_rules: false,
+            disk_image: None,
             wall: 0,
             lost: BTreeSet::new(),
-            busy: BTreeMap::new(),
-            ahead: chance.below(1 << 30) as i64,
+            busy_until: BTreeMap::new(),
+            clock_offset: rng.below(1 << 30) as i64,
         }
     }
 
@@ -142,17 +142,17 @@ impl Node {
         self.engine.is_some()
     }
     /// Returns whether the agent is running and unlocked, so that it can accept connections.
-    pub(super) fn is_there(&self) -> bool {
+    pub(super) fn is_serving(&self) -> bool {
         self.is_on() && !self.vault.is_locked()
     }
-    pub(super) fn still_until(&self, now: u64) -> Option<u64> {
-        let (_, until) = self.still?;
+    pub(super) fn frozen_until(&self, now: u64) -> Option<u64> {
+        let (_, until) = self.frozen?;
         (until > now).then_some(until)
     }
     /// Returns when the engine should next be woken.
     pub(super) fn wakes_at(&self) -> Option<u64> {
         let wake = self.wake_at.filter(|_| self.is_on())?;
-        Some(wake.max(self.still_until(wake).unwrap_or(0)))
+        Some(wake.max(self.frozen_until(wake).unwrap_or(0)))
     }
     /// Returns the node's current address, which its agent may not have noticed yet.
     pub(super) fn addr(&self) -> SocketAddr {
@@ -179,15 +179,15 @@ impl Node {
     }
 
     fn clock(&self, now: u64) -> Millis {
-        Millis((now as i64 + self.ahead) as u64)
+        Millis((now as i64 + self.clock_offset) as u64)
     }
-    fn of_world(&self, at: Millis) -> u64 {
-        (at.0 as i64).saturating_sub(self.ahead).max(0) as u64
+    fn to_sim_time(&self, at: Millis) -> u64 {
+        (at.0 as i64).saturating_sub(self.clock_offset).max(0) as u64
     }
 
     /// Saves a copy of the node's disk.
-    pub(super) fn copy_card(&mut self) {
-        self.card = Some(Card {
+    pub(super) fn save_disk_image(&mut self) {
+        self.disk_image = Some(DiskImage {
             disk: self.disk.clone(),
             executor: self.executor.clone(),
             vault: self.vault.clone(),
@@ -197,69 +197,69 @@ impl Node {
     }
 
     /// Restores an earlier copy of the disk while the node is off.
-    pub(super) fn put_card(&mut self, card: Card, chance: &mut Chance) {
-        self.disk = card.disk;
-        self.disk.lose_power(chance);
-        self.executor.put_back(card.executor);
-        self.vault = card.vault;
-        self.vault.end();
-        self.member = card.member;
+    pub(super) fn restore_disk_image(&mut self, image: DiskImage, rng: &mut Rng) {
+        self.disk = image.disk;
+        self.disk.lose_power(rng);
+        self.executor.restore(image.executor);
+        self.vault = image.vault;
+        self.vault.drop_pending();
+        self.member = image.member;
         self.lost = self.executor.lose_power();
         self.losses += 1;
     }
 
     /// Flips a bit in a log while the agent is down. Everything recorded after that bit may be lost
     /// too.
-    pub(super) fn forget_a_bit(&mut self, chance: &mut Chance) {
-        self.disk.forget_a_bit(chance);
-        self.executor.begin_anew();
+    pub(super) fn flip_bit(&mut self, rng: &mut Rng) {
+        self.disk.flip_bit(rng);
+        self.executor.clear_history();
         self.losses += 1;
     }
 
     /// Cuts the node's power.
-    pub(super) fn lose_power(&mut self, now: u64, chance: &mut Chance) {
+    pub(super) fn lose_power(&mut self, now: u64, rng: &mut Rng) {
         self.end_agent(now);
-        self.disk.lose_power(chance);
+        self.disk.lose_power(rng);
         self.losses += 1;
         self.lost.extend(self.executor.lose_power());
-        self.still = None;
-        self.leads_on = false;
+        self.frozen = None;
+        self.has_old_rules = false;
         self.routes = Routes::default();
-        self.ahead = chance.below(1 << 30) as i64 - now as i64;
+        self.clock_offset = rng.below(1 << 30) as i64 - now as i64;
     }
 
     /// Kills only the agent. Writes that had reached the kernel become durable, and the others are
     /// lost.
-    pub(super) fn kill_agent(&mut self, now: u64, chance: &mut Chance) {
+    pub(super) fn kill_agent(&mut self, now: u64, rng: &mut Rng) {
         self.end_agent(now);
-        if chance.percent(50) {
+        if rng.percent(50) {
             self.disk.sync(u64::MAX);
         } else {
-            self.disk.lose_power(chance);
+            self.disk.lose_power(rng);
             self.losses += 1;
         }
     }
 
     fn end_agent(&mut self, now: u64) {
-        self.leads_on = self.member.is_some();
+        self.has_old_rules = self.member.is_some();
         self.engine = None;
         self.wake_at = None;
-        self.vault.end();
-        self.busy.clear();
+        self.vault.drop_pending();
+        self.busy_until.clear();
         self.off_since.get_or_insert(now);
         self.trust = Trust::default();
     }
 
-    fn start(&mut self, now: u64, seed: [u8; 32], chance: &mut Chance) {
-        self.starts += 1;
-        self.vault.start(self.member.is_some(), chance);
+    fn start(&mut self, now: u64, seed: [u8; 32], rng: &mut Rng) {
+        self.incarnation += 1;
+        self.vault.start(self.member.is_some(), rng);
         self.off_since = None;
         let (consensus, node) = self.disk.files();
         let recovered = Recovered {
             consensus,
             node,
-            found: self.executor.found(&self.lost),
-            leads_on: self.leads_on,
+            found: self.executor.observe_all(&self.lost),
+            leads_on: self.has_old_rules,
         };
         let config = Config {
             seed,
@@ -270,88 +270,92 @@ impl Node {
         let engine = Engine::new(self.clock(now), WallTime(self.wall), config, recovered);
         let mut engine = engine.expect("a torn tail is no damage");
         if !self.vault.is_locked() {
-            engine.gossip_with(signs_as(self.n));
+            engine.gossip_with(key_source(self.n));
         }
         self.engine = Some(engine);
     }
 
     /// Passes the unlocked keys to the engine.
-    pub(super) fn give_keys(&mut self) {
+    pub(super) fn unlock_engine(&mut self) {
         if let (Some(engine), Some(keys)) = (&mut self.engine, self.vault.log_keys()) {
             let unlocked = engine.unlock(&keys);
             unlocked.expect("it is the key that it was locked with");
-            engine.gossip_with(signs_as(self.n));
+            engine.gossip_with(key_source(self.n));
         }
     }
 }
 
-fn short(seen: &Observation) -> String {
-    match seen {
+fn format_observation(observation: &Observation) -> String {
+    match observation {
         Observation::Started { task, .. } => format!("{task} started"),
         Observation::Exited { task, code, .. } => format!("{task} exited with {code}"),
-        seen => format!("{seen:?}"),
+        observation => format!("{observation:?}"),
     }
 }
 
 impl Cluster {
     /// Starts a node's agent unless it is running or the node is kept off.
     pub(super) fn start(&mut self, n: usize) {
-        if self.nodes[n].is_on() || self.nodes[n].is_away {
+        if self.nodes[n].is_on() || self.nodes[n].is_kept_off {
             return;
         }
-        let seed = self.chance.seed();
-        self.nodes[n].start(self.now, seed, &mut self.chance);
+        let seed = self.rng.seed();
+        self.nodes[n].start(self.now, seed, &mut self.rng);
         let is_locked = self.nodes[n].vault.is_locked();
         let how = if is_locked { ", locked" } else { "" };
-        self.note(format!("{n} starts{how}"));
-        self.input(n, Input::Describe(describe(n)));
-        self.after(moves::LOOK_MS, Event::Follow(n));
+        self.log(format!("{n} starts{how}"));
+        self.input(n, Input::Describe(node_description(n)));
+        self.schedule(moves::ADDRESS_POLL_MS, Event::PollAddress(n));
         if is_locked {
-            self.call_an_operator(n);
+            self.schedule_unlock(n);
         }
     }
 
-    pub(super) fn carry_out(&mut self, n: usize, mut effects: Effects) {
-        self.seal(n, &mut effects);
+    pub(super) fn apply_effects(&mut self, n: usize, mut effects: Effects) {
+        self.queue_key_changes(n, &mut effects);
         let now = self.now;
-        let start = self.nodes[n].starts;
+        let incarnation = self.nodes[n].incarnation;
         for step in effects.steps {
-            self.checks.step(n, &step);
+            self.checks.check_step(n, &step);
             if let Some(capacity) = &mut self.capacity {
-                capacity.step(n, &step);
+                capacity.on_step(n, &step);
             }
             if let Step::Prepare(run) = &step {
                 let name = format!("{} as {}", run.name, run.task);
-                self.note(format!("{n} prepares {name}"));
+                self.log(format!("{n} prepares {name}"));
             }
-            let is_end = matches!(step, Step::Stop { .. } | Step::Remove { .. });
-            if is_end && self.broken == Some(Broken::NothingStops) {
+            let is_stop = matches!(step, Step::Stop { .. } | Step::Remove { .. });
+            if is_stop && self.injected_bug == Some(InjectedBug::StopsIgnored) {
                 continue;
             }
             let node = &mut self.nodes[n];
-            let (after, fate) = node.executor.begin(step, self.is_calm, &mut self.chance);
-            let after = after + self.chance.below(node.lag_ms);
+            let (after, event) =
+                node.executor
+                    .begin_step(step, self.faults_disabled, &mut self.rng);
+            let after = after + self.rng.below(node.lag_ms);
             // The steps of one task run sequentially.
-            let task = fate.task().clone();
-            let begin = node.busy.get(&task).copied().unwrap_or(0).max(now);
-            node.busy.insert(task, begin + after);
-            self.after(begin + after - now, Event::Fate(n, start, fate));
+            let task = event.task().clone();
+            let begin = node.busy_until.get(&task).copied().unwrap_or(0).max(now);
+            node.busy_until.insert(task, begin + after);
+            self.schedule(begin + after - now, Event::Container(n, incarnation, event));
         }
         if !effects.writes.is_empty() {
-            if self.broken != Some(Broken::DiskLies) {
+            if self.injected_bug != Some(InjectedBug::DiskDropsWrites) {
                 self.nodes[n].disk.write(effects.stored, effects.writes);
             }
-            let after = 1 + self.chance.below(10) + self.chance.below(self.nodes[n].lag_ms);
-            self.after(after, Event::Stored(n, start, effects.stored));
+            let after = 1 + self.rng.below(10) + self.rng.below(self.nodes[n].lag_ms);
+            self.schedule(after, Event::Stored(n, incarnation, effects.stored));
         }
         let node = &mut self.nodes[n];
         if let Some(routes) = effects.routes {
             node.routes = routes;
         }
-        let late = self.chance.below(node.lag_ms);
-        node.wake_at = effects.wake_at.map(|at| node.of_world(at).max(now) + late);
-        for (ticket, answer) in effects.answers {
-            self.answered(n, ticket, answer);
+        let late = self.rng.below(node.lag_ms);
+        node.wake_at = effects
+            .wake_at
+            .map(|at| node.to_sim_time(at).max(now) + late);
+        for (ticket, response) in effects.answers {
+            self.on_response(n, ticket, response);
         }
         for send in effects.sends {
             self.send(n, &send.to.node, &send.message);
@@ -360,41 +364,43 @@ impl Cluster {
             self.send_datagram(n, &datagram.to.node, datagram.bytes);
         }
         if let Some(trust) = effects.trust {
-            self.trust(n, trust);
+            self.apply_trust(n, trust);
         }
     }
 
-    pub(super) fn stored(&mut self, n: usize, start: u64, number: u64) {
+    pub(super) fn on_stored(&mut self, n: usize, incarnation: u64, number: u64) {
         let node = &mut self.nodes[n];
-        if node.starts == start && node.is_on() {
+        if node.incarnation == incarnation && node.is_on() {
             node.disk.sync(number);
             self.input(n, Input::Stored(number));
         }
     }
 
-    pub(super) fn fate(&mut self, n: usize, start: u64, fate: Fate) {
+    pub(super) fn on_container_event(&mut self, n: usize, incarnation: u64, event: ContainerEvent) {
         let node = &mut self.nodes[n];
         // Containers can exit without an agent. All other executor work is lost with the agent that
         // started it.
-        let is_own = node.starts == start && node.is_on();
-        if !is_own && !matches!(fate, Fate::Die(_, Some(_), _)) {
+        let is_current = node.incarnation == incarnation && node.is_on();
+        if !is_current && !matches!(event, ContainerEvent::Exit(_, Some(_), _)) {
             return;
         }
-        let has_started = matches!(fate, Fate::Start(_));
-        let is_told = matches!(fate, Fate::Die(_, None, _));
-        let (seen, next) = node.executor.happen(fate, self.is_calm, &mut self.chance);
-        if let Some((after, fate)) = next {
-            self.after(after, Event::Fate(n, start, fate));
+        let has_started = matches!(event, ContainerEvent::Start(_));
+        let is_requested = matches!(event, ContainerEvent::Exit(_, None, _));
+        let (observation, next) =
+            node.executor
+                .apply_event(event, self.faults_disabled, &mut self.rng);
+        if let Some((after, event)) = next {
+            self.schedule(after, Event::Container(n, incarnation, event));
         }
-        if let Some(seen) = &seen {
-            self.note(format!("{n} sees {}", short(seen)));
-            self.checks_of_capacity(seen, is_told);
+        if let Some(observation) = &observation {
+            self.log(format!("{n} sees {}", format_observation(observation)));
+            self.check_capacity(observation, is_requested);
         }
         if has_started {
-            self.checks_of_start(n);
+            self.check_after_start(n);
         }
-        if let Some(seen) = seen {
-            self.input(n, Input::Observed(seen));
+        if let Some(observation) = observation {
+            self.input(n, Input::Observed(observation));
         }
     }
 }

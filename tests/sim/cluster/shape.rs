@@ -1,63 +1,61 @@
 //! The parameters of a simulation run: the number of nodes and the kinds of faults.
 
-use crate::chance::Chance;
+use crate::chance::Rng;
 use skep_control::model::NodeRole;
 
 /// Parameters that are derived once from the seed.
 #[derive(Clone, Debug)]
-pub(super) struct Shape {
+pub(super) struct Params {
     pub(super) managers: usize,
     /// Number of initial members, managers first.
-    pub(super) first: usize,
+    pub(super) initial_members: usize,
     /// Number of nodes that may join later.
     pub(super) spare: usize,
     /// Number of random actions in the fault phase.
-    pub(super) troubles: u64,
+    pub(super) fault_actions: u64,
     /// Whether each node imitates a future version.
-    pub(super) newer: Vec<bool>,
+    pub(super) is_newer: Vec<bool>,
     /// Nodes may freeze or lag for seconds. This excludes fenced services, because a frozen node
     /// cannot honor a lease.
     pub(super) has_stalls: bool,
     /// Disks may be restored from old copies or suffer bit flips.
-    pub(super) has_old_cards: bool,
+    pub(super) has_disk_faults: bool,
     /// All managers but one may be lost.
     pub(super) has_disasters: bool,
     /// Initial autopilot target. Zero disables autopilot.
-    pub(super) pilots: u64,
+    pub(super) autopilot: u64,
     /// Autolock is enabled from the start.
-    pub(super) locks: bool,
+    pub(super) autolock: bool,
     /// Snapshot interval in log entries. A small value makes lagging or restarted managers receive
     /// a snapshot. Zero keeps Docker's default of 10,000, which no run reaches.
-    pub(super) snapshots: u64,
+    pub(super) snapshot_interval: u64,
     /// Maximum datagram delay, in ms. Random delays reorder datagrams.
-    pub(super) spread_ms: u64,
+    pub(super) jitter_ms: u64,
     /// Share of duplicated datagrams, in percent.
-    pub(super) doubled: u64,
+    pub(super) duplicate_percent: u64,
 }
 
-impl Shape {
-    pub(super) fn draw(chance: &mut Chance) -> Self {
-        let managers = [1, 2, 3, 3, 3, 3, 4, 5, 5, 7][chance.below(10) as usize];
-        let workers = 1 + chance.below(if managers > 4 { 2 } else { 3 }) as usize;
-        let spare = chance.below(3) as usize;
-        let boards = managers + workers + spare;
-        let is_mixed = chance.percent(40);
+impl Params {
+    pub(super) fn random(rng: &mut Rng) -> Self {
+        let managers = [1, 2, 3, 3, 3, 3, 4, 5, 5, 7][rng.below(10) as usize];
+        let workers = 1 + rng.below(if managers > 4 { 2 } else { 3 }) as usize;
+        let spare = rng.below(3) as usize;
+        let nodes = managers + workers + spare;
+        let is_mixed = rng.percent(40);
         Self {
             managers,
-            first: managers + workers,
+            initial_members: managers + workers,
             spare,
-            troubles: 15 + chance.below(20),
-            newer: (0..boards)
-                .map(|_| chance.percent(50) && is_mixed)
-                .collect(),
-            has_stalls: chance.percent(50),
-            has_old_cards: chance.percent(50),
-            has_disasters: chance.percent(40),
-            pilots: [0, 0, 0, 1, 3, 5][chance.below(6) as usize],
-            locks: chance.percent(30),
-            snapshots: [0, 0, 40, 3][chance.below(4) as usize],
-            spread_ms: [5, 5, 60, 400][chance.below(4) as usize],
-            doubled: chance.below(4) * 5,
+            fault_actions: 15 + rng.below(20),
+            is_newer: (0..nodes).map(|_| rng.percent(50) && is_mixed).collect(),
+            has_stalls: rng.percent(50),
+            has_disk_faults: rng.percent(50),
+            has_disasters: rng.percent(40),
+            autopilot: [0, 0, 0, 1, 3, 5][rng.below(6) as usize],
+            autolock: rng.percent(30),
+            snapshot_interval: [0, 0, 40, 3][rng.below(4) as usize],
+            jitter_ms: [5, 5, 60, 400][rng.below(4) as usize],
+            duplicate_percent: rng.below(4) * 5,
         }
     }
 
@@ -65,23 +63,23 @@ impl Shape {
     pub(super) fn plain(managers: usize, workers: usize) -> Self {
         Self {
             managers,
-            first: managers + workers,
+            initial_members: managers + workers,
             spare: 0,
-            troubles: 0,
-            newer: vec![false; managers + workers],
+            fault_actions: 0,
+            is_newer: vec![false; managers + workers],
             has_stalls: false,
-            has_old_cards: false,
+            has_disk_faults: false,
             has_disasters: false,
-            pilots: 0,
-            locks: false,
-            snapshots: 0,
-            spread_ms: 5,
-            doubled: 0,
+            autopilot: 0,
+            autolock: false,
+            snapshot_interval: 0,
+            jitter_ms: 5,
+            duplicate_percent: 0,
         }
     }
 
-    pub(super) fn boards(&self) -> usize {
-        self.first + self.spare
+    pub(super) fn node_count(&self) -> usize {
+        self.initial_members + self.spare
     }
 
     /// Returns the initial role of node `n`.

@@ -5,55 +5,58 @@
 //! documented precondition that all other managers are off during the command.
 
 use super::node::id;
-use super::operators::{About, Operators, Promise};
+use super::operators::{Expectation, Operators, Subject};
 use super::{Cluster, Event};
 use skep_control::engine::{Input, Request, SwarmInit, View};
 use skep_control::model::NodeRole;
 
 /// Minimum wait for the survivor to notice that it is alone, in ms.
-const ALONE_MS: u64 = 3_000;
+const DETECT_MS: u64 = 3_000;
 /// Time allowed for the returning managers to become workers, in ms. It includes unlocking them.
-const HEAL_MS: u64 = 60_000;
+const DEMOTION_TIMEOUT_MS: u64 = 60_000;
 
 impl Cluster {
     /// Powers off all managers except `n`, forces a new cluster on it and brings the others back.
     /// Does nothing if `n` is unsuitable.
-    pub(super) fn lose_all_but(&mut self, n: usize) {
+    pub(super) fn lose_other_managers(&mut self, n: usize) {
         let others = self.other_managers(n);
-        if others.is_empty() || !self.is_fit(n) {
+        if others.is_empty() || !self.is_healthy_manager(n) {
             return;
         }
-        self.note(format!("of the managers only {n} is left"));
+        self.log(format!("of the managers only {n} is left"));
         self.heal();
         let loss = std::mem::take(&mut self.network.loss);
         for other in &others {
-            self.put_away(*other);
+            self.keep_off(*other);
         }
-        let alone = ALONE_MS + self.chance.below(10_000);
+        let alone = DETECT_MS + self.rng.below(10_000);
         self.run(alone);
-        if self.leader().is_none() && self.is_fit(n) {
-            self.force(n, &others);
+        if self.leader().is_none() && self.is_healthy_manager(n) {
+            self.force_new_cluster(n, &others);
         }
         for other in &others {
-            self.nodes[*other].is_away = false;
-            let after = self.chance.below(500);
-            self.after(after, Event::Start(*other));
+            self.nodes[*other].is_kept_off = false;
+            let after = self.rng.below(500);
+            self.schedule(after, Event::Start(*other));
         }
-        let end = self.now + HEAL_MS;
-        while !self.checks.astray.is_empty() {
-            let astray = &self.checks.astray;
-            assert!(self.now < end, "{astray:?} still take part by themselves");
+        let end = self.now + DEMOTION_TIMEOUT_MS;
+        while !self.checks.stale_managers.is_empty() {
+            let stale = &self.checks.stale_managers;
+            assert!(
+                self.now < end,
+                "{stale:?} still act as managers of the old cluster"
+            );
             self.run(500);
         }
         self.network.loss = loss;
     }
 
     /// Returns whether node `n` is a responsive manager.
-    fn is_fit(&self, n: usize) -> bool {
+    fn is_healthy_manager(&self, n: usize) -> bool {
         let node = &self.nodes[n];
         let is_manager = self.view_of(n).is_some_and(|view| view.is_manager());
-        let is_free = node.still_until(self.now).is_none() && node.lag_ms == 0;
-        is_manager && is_free && node.is_there() && node.member_role() == Some(NodeRole::Manager)
+        let is_free = node.frozen_until(self.now).is_none() && node.lag_ms == 0;
+        is_manager && is_free && node.is_serving() && node.member_role() == Some(NodeRole::Manager)
     }
 
     /// Returns all other nodes that may consider themselves managers.
@@ -67,25 +70,25 @@ impl Cluster {
         managers.collect()
     }
 
-    /// Powers off a node until `is_away` is cleared, and discards its old disk copy.
-    fn put_away(&mut self, n: usize) {
-        self.nodes[n].is_away = true;
-        self.nodes[n].card = None;
+    /// Powers off a node until `is_kept_off` is cleared, and discards its old disk copy.
+    fn keep_off(&mut self, n: usize) {
+        self.nodes[n].is_kept_off = true;
+        self.nodes[n].disk_image = None;
         if self.nodes[n].is_on() {
-            self.nodes[n].lose_power(self.now, &mut self.chance);
-            self.gone(n);
+            self.nodes[n].lose_power(self.now, &mut self.rng);
+            self.on_agent_down(n);
         }
     }
 
-    fn force(&mut self, n: usize, others: &[usize]) {
+    fn force_new_cluster(&mut self, n: usize, others: &[usize]) {
         let Some(engine) = &self.nodes[n].engine else {
             return;
         };
         let view = engine.view();
-        self.operators.go_back_to(&view);
-        self.checks.go_back_to(view.state().version(), others);
+        self.operators.rewind_to(&view);
+        self.checks.reset_to_version(view.state().version(), others);
         for node in &mut self.nodes {
-            node.executor.go_back();
+            node.executor.allow_replays();
         }
         let init = SwarmInit {
             advertise_addr: self.nodes[n].addr().to_string(),
@@ -93,85 +96,85 @@ impl Cluster {
             ..SwarmInit::default()
         };
         let request = Request::SwarmInit(Box::new(init));
-        let answer = self.ask(n, request, About::Other);
-        assert!(answer.is_some(), "{n} does not go on alone");
+        let response = self.request(n, request, Subject::Other);
+        assert!(response.is_some(), "{n} failed to force a new cluster");
         let addr = self.nodes[n].addr();
         if let Some(member) = &mut self.nodes[n].member {
             member.addr = addr;
         }
         self.input(n, Input::Moved(addr));
         if let Some(engine) = &self.nodes[n].engine {
-            self.operators.hold(&engine.view());
-            self.operators.settle_as(&engine.view());
+            self.operators.check_acked(&engine.view());
+            self.operators.reset_to(&engine.view());
         }
     }
 }
 
-impl<T: PartialEq + Clone> Promise<T> {
-    /// Makes `found` the acknowledged value. Changes after it may be lost, but none before it.
-    fn go_back_to(&mut self, found: T) {
-        if self.kept == found {
+impl<T: PartialEq + Clone> Expectation<T> {
+    /// Makes `actual` the acknowledged value. Changes after it may be lost, but none before it.
+    fn rewind_to(&mut self, actual: T) {
+        if self.acked == actual {
             return;
         }
         // Any of these values may still be in the survivor's log.
-        let later = std::mem::take(&mut self.was).into_iter();
-        let kept = std::mem::replace(&mut self.kept, found);
-        let later = later.chain([kept]).map(|value| (0, value));
-        self.maybe.extend(later);
+        let later = std::mem::take(&mut self.history).into_iter();
+        let acked = std::mem::replace(&mut self.acked, actual);
+        let later = later.chain([acked]).map(|value| (0, value));
+        self.pending.extend(later);
     }
 
-    fn settle_as(&mut self, found: T, is_open: impl Fn(u64) -> bool) {
-        self.kept = found;
-        self.was.clear();
-        self.maybe.retain(|(ticket, _)| is_open(*ticket));
+    fn reset_to(&mut self, actual: T, is_open: impl Fn(u64) -> bool) {
+        self.acked = actual;
+        self.history.clear();
+        self.pending.retain(|(ticket, _)| is_open(*ticket));
     }
 }
 
 impl Operators {
     /// Resets the expectations to the survivor's state, allowing for entries in its log that are
     /// not applied yet.
-    fn go_back_to(&mut self, view: &View<'_>) {
-        for (name, promise) in &mut self.services {
-            let found = view.state().service_named(name);
-            promise.go_back_to(found.map(|service| service.spec.clone()));
+    fn rewind_to(&mut self, view: &View<'_>) {
+        for (name, expected) in &mut self.services {
+            let actual = view.state().service_named(name);
+            expected.rewind_to(actual.map(|service| service.spec.clone()));
         }
-        for (n, promise) in &mut self.nodes {
-            let found = view.state().node(&id(*n));
-            promise.go_back_to(found.map(|node| node.spec.availability));
+        for (n, expected) in &mut self.nodes {
+            let actual = view.state().node(&id(*n));
+            expected.rewind_to(actual.map(|node| node.spec.availability));
         }
-        if let (Some(promise), Some(cluster)) = (&mut self.swarm, view.cluster()) {
-            promise.go_back_to(cluster.spec.clone());
+        if let (Some(expected), Some(cluster)) = (&mut self.swarm, view.cluster()) {
+            expected.rewind_to(cluster.spec.clone());
         }
     }
 
     /// Fixes the expectations to the survivor's state once it is the leader.
-    fn settle_as(&mut self, view: &View<'_>) {
+    fn reset_to(&mut self, view: &View<'_>) {
         let is_open = |ticket: u64| self.open.contains_key(&ticket);
-        for (name, promise) in &mut self.services {
-            let found = view.state().service_named(name);
-            promise.settle_as(found.map(|service| service.spec.clone()), is_open);
+        for (name, expected) in &mut self.services {
+            let actual = view.state().service_named(name);
+            expected.reset_to(actual.map(|service| service.spec.clone()), is_open);
         }
-        for (n, promise) in &mut self.nodes {
-            let found = view.state().node(&id(*n));
-            promise.settle_as(found.map(|node| node.spec.availability), is_open);
+        for (n, expected) in &mut self.nodes {
+            let actual = view.state().node(&id(*n));
+            expected.reset_to(actual.map(|node| node.spec.availability), is_open);
         }
-        if let (Some(promise), Some(cluster)) = (&mut self.swarm, view.cluster()) {
-            promise.settle_as(cluster.spec.clone(), is_open);
+        if let (Some(expected), Some(cluster)) = (&mut self.swarm, view.cluster()) {
+            expected.reset_to(cluster.spec.clone(), is_open);
         }
     }
 }
 
 #[test]
 fn force_new_cluster_recovers_from_losing_two_of_three_managers() {
-    use super::{Chance, Shape};
-    let mut cluster = Cluster::shaped(Chance::new(1), Shape::plain(3, 1));
-    let leader = cluster.leader().expect("it is calm");
-    cluster.serve(leader, "web", 4);
+    use super::{Params, Rng};
+    let mut cluster = Cluster::with_params(Rng::new(1), Params::plain(3, 1));
+    let leader = cluster.leader().expect("a leader exists without faults");
+    cluster.create_service(leader, "web", 4);
     cluster.run(5_000);
     let left = (leader + 1) % 3;
-    cluster.lose_all_but(left);
+    cluster.lose_other_managers(left);
     assert_eq!(cluster.leader(), Some(left));
-    cluster.quiet_times();
-    let managers = (0..4).filter(|n| cluster.is_a_manager(*n));
+    cluster.run_recovery_phase();
+    let managers = (0..4).filter(|n| cluster.is_raft_member(*n));
     assert_eq!(managers.collect::<Vec<_>>(), [left]);
 }

@@ -3,7 +3,7 @@
 use crate::api::call::Call;
 use crate::api::reply::{self, Reply, empty};
 use crate::api::router::Router;
-use crate::backend::{ArchivePut, Backend, PathStat};
+use crate::backend::{ArchivePutOptions, Backend, PathStat};
 use crate::error::{Error, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -44,7 +44,7 @@ async fn get<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 async fn put<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let options = ArchivePut {
+    let options = ArchivePutOptions {
         no_overwrite_dir_non_dir: call.query.flag("noOverwriteDirNonDir"),
         copy_owner: call.query.flag("copyUIDGID"),
     };

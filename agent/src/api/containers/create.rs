@@ -5,7 +5,7 @@ use super::validate;
 use crate::api::attach;
 use crate::api::call::{Call, from_value};
 use crate::api::reply::{self, Reply};
-use crate::backend::{Backend, NodeFacts};
+use crate::backend::{Backend, NodeInfo};
 use crate::error::{Error, Result};
 use serde_json::{Value, json};
 use skep_control::model::{Config, ContainerCreate, HostConfig, NetworkingConfig};
@@ -18,43 +18,43 @@ const AUTO_REMOVE_SINCE: u16 = 25;
 pub(super) async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let name = call.query.text("name").trim_start_matches('/').to_owned();
     if !name.is_empty() {
-        checked_name(&name)?;
+        validate_name(&name)?;
     }
     let platform = Some(call.query.text("platform").to_owned()).filter(|p| !p.is_empty());
     let body: Value = call.json().await?;
-    let facts = call.node.facts().await;
-    let mut warnings = crate::api::ignored::of_container(&body, facts.cgroup_version);
+    let info = call.node.info().await;
+    let mut warnings = crate::api::ignored::container_warnings(&body, info.cgroup_version);
     let mut create = parse(body)?;
     if call.version < AUTO_REMOVE_SINCE {
         create.host.auto_remove = false;
     }
-    warnings.extend(complete(&mut create, &facts)?);
-    warnings.extend(other_volume_options(&call.node, &create.host).await);
+    warnings.extend(validate_and_fill(&mut create, &info)?);
+    warnings.extend(volume_option_warnings(&call.node, &create.host).await);
     if platform.is_none() {
-        warnings.extend(foreign(&call.node, &create.config.image).await);
+        warnings.extend(platform_warning(&call.node, &create.config.image).await);
     }
-    let wishes = attach::withhold(&call.node, &mut create).await?;
+    let swarm_networks = attach::take_swarm_networks(&call.node, &mut create).await?;
     let id = call.node.container_create(&name, create, platform).await?;
-    attach::join(&call.node, &id, wishes).await?;
+    attach::connect_all(&call.node, &id, swarm_networks).await?;
     Ok(reply::created(&json!({"Id": id, "Warnings": warnings})))
 }
 
 /// Warns of existing volumes whose driver options differ from those of the mount.
-async fn other_volume_options<B: Backend>(node: &B, host: &HostConfig) -> Vec<String> {
+async fn volume_option_warnings<B: Backend>(node: &B, host: &HostConfig) -> Vec<String> {
     let mut warnings = Vec::new();
     for mount in &host.mounts {
         let driver = mount
             .volume_options
             .as_ref()
-            .and_then(|of| of.driver_config.as_ref());
-        let Some(driver) = driver.filter(|of| !of.options.is_empty()) else {
+            .and_then(|existing| existing.driver_config.as_ref());
+        let Some(driver) = driver.filter(|existing| !existing.options.is_empty()) else {
             continue;
         };
         let name = &mount.source;
         if node
             .volume(name)
             .await
-            .is_ok_and(|of| of.options != driver.options)
+            .is_ok_and(|existing| existing.options != driver.options)
         {
             warnings.push(format!(
                 "volume {name} exists with other driver options, and keeps them: remove it to apply these"
@@ -66,7 +66,7 @@ async fn other_volume_options<B: Backend>(node: &B, host: &HostConfig) -> Vec<St
 
 /// Returns Docker's warning if the image is for another platform. An unknown image is reported by
 /// container creation instead.
-async fn foreign<B: Backend>(node: &B, image: &str) -> Option<String> {
+async fn platform_warning<B: Backend>(node: &B, image: &str) -> Option<String> {
     let (store, image) = (node.images().clone(), image.to_owned());
     let host = skep_images::Platform::host();
     let found = crate::threads::unblock(move || store.resolve(&image, None)).await;
@@ -83,17 +83,17 @@ async fn foreign<B: Backend>(node: &B, image: &str) -> Option<String> {
 fn parse(mut body: Value) -> Result<ContainerCreate> {
     let mut take = |name: &str| body.get_mut(name).map(Value::take).filter(|v| !v.is_null());
     let host: HostConfig = take("HostConfig").map_or(Ok(HostConfig::default()), |value| {
-        within("HostConfig", value)
+        parse_field("HostConfig", value)
     })?;
     let networking: NetworkingConfig = take("NetworkingConfig")
         .map_or(Ok(NetworkingConfig::default()), |value| {
-            within("NetworkingConfig", value)
+            parse_field("NetworkingConfig", value)
         })?;
     let mac_address = take("MacAddress");
     let config: Config = from_value(body)?;
     let mut networking = networking;
     if let Some(Value::String(address)) = mac_address.filter(|address| address != "") {
-        own_address(&host, &mut networking, address);
+        move_legacy_mac_address(&host, &mut networking, address);
     }
     Ok(ContainerCreate {
         config,
@@ -103,7 +103,7 @@ fn parse(mut body: Value) -> Result<ContainerCreate> {
 }
 
 /// Moves the container-level MAC address used before API 1.44 to the endpoint settings.
-fn own_address(host: &HostConfig, networking: &mut NetworkingConfig, address: String) {
+fn move_legacy_mac_address(host: &HostConfig, networking: &mut NetworkingConfig, address: String) {
     let mode = host.network_mode.as_str();
     if matches!(mode, "host" | "none") || mode.starts_with("container:") {
         return;
@@ -118,7 +118,7 @@ fn own_address(host: &HostConfig, networking: &mut NetworkingConfig, address: St
     }
 }
 
-fn within<T: serde::de::DeserializeOwned>(name: &str, value: Value) -> Result<T> {
+fn parse_field<T: serde::de::DeserializeOwned>(name: &str, value: Value) -> Result<T> {
     from_value(value).map_err(|e| {
         Error::invalid(
             e.message
@@ -128,7 +128,7 @@ fn within<T: serde::de::DeserializeOwned>(name: &str, value: Value) -> Result<T>
 }
 
 /// Validates the request, fills in defaults and returns the warnings.
-fn complete(create: &mut ContainerCreate, facts: &NodeFacts) -> Result<Vec<String>> {
+fn validate_and_fill(create: &mut ContainerCreate, info: &NodeInfo) -> Result<Vec<String>> {
     let ContainerCreate {
         config,
         host,
@@ -146,18 +146,18 @@ fn complete(create: &mut ContainerCreate, facts: &NodeFacts) -> Result<Vec<Strin
         }
     }
     check_process(config)?;
-    let mut warnings = validate::host(config, host)?;
-    warnings.extend(validate::checked_resources(host, facts)?);
+    let mut warnings = validate::check_host_config(config, host)?;
+    warnings.extend(validate::validate_resources(host, info)?);
     warnings.extend(crate::oci::check_security(&host.security_opt)?);
     for endpoint in networking.endpoints_config.values() {
         warnings.extend(crate::backend::endpoint_options::check(endpoint)?);
     }
-    defaults(host, facts);
+    apply_defaults(host, info);
     normalize_ports(config, host)?;
     Ok(warnings)
 }
 
-fn defaults(host: &mut HostConfig, facts: &NodeFacts) {
+fn apply_defaults(host: &mut HostConfig, info: &NodeInfo) {
     let fill = |field: &mut String, value: &str| {
         if field.is_empty() {
             *field = value.to_owned();
@@ -167,7 +167,7 @@ fn defaults(host: &mut HostConfig, facts: &NodeFacts) {
     fill(&mut host.restart_policy.name, "no");
     fill(&mut host.ipc_mode, "private");
     fill(&mut host.runtime, "runc");
-    let cgroup_namespace = if facts.cgroup_version >= 2 {
+    let cgroup_namespace = if info.cgroup_version >= 2 {
         "private"
     } else {
         "host"
@@ -190,11 +190,13 @@ fn defaults(host: &mut HostConfig, facts: &NodeFacts) {
 fn normalize_ports(config: &mut Config, host: &mut HostConfig) -> Result<()> {
     let exposed = std::mem::take(&mut config.exposed_ports);
     for (port, empty) in exposed {
-        config.exposed_ports.insert(validate::port(&port)?, empty);
+        config
+            .exposed_ports
+            .insert(validate::normalize_port(&port)?, empty);
     }
     let bindings = std::mem::take(&mut host.port_bindings);
     for (port, binding) in bindings {
-        let port = validate::port(&port)?;
+        let port = validate::normalize_port(&port)?;
         config.exposed_ports.entry(port.clone()).or_default();
         host.port_bindings.insert(port, binding);
     }
@@ -202,7 +204,7 @@ fn normalize_ports(config: &mut Config, host: &mut HostConfig) -> Result<()> {
 }
 
 /// Validates a container name by Docker's rule.
-pub(super) fn checked_name(name: &str) -> Result<()> {
+pub(super) fn validate_name(name: &str) -> Result<()> {
     let rest_ok = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
     let ok = name.len() >= 2
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -261,12 +263,12 @@ fn check_process(config: &Config) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn facts() -> NodeFacts {
-        NodeFacts {
+    fn node_info() -> NodeInfo {
+        NodeInfo {
             cpus: 2,
             memory: 4 << 30,
             cgroup_version: 1,
-            ..NodeFacts::default()
+            ..NodeInfo::default()
         }
     }
 
@@ -278,10 +280,13 @@ mod tests {
             "NetworkingConfig": {"EndpointsConfig": {"default": {"Aliases": ["a"]}}}
         });
         let mut create = parse(body).unwrap();
-        let mut all = facts();
+        let mut all = node_info();
         all.controllers.memory = true;
         all.controllers.swap = true;
-        assert_eq!(complete(&mut create, &all).unwrap(), Vec::<String>::new());
+        assert_eq!(
+            validate_and_fill(&mut create, &all).unwrap(),
+            Vec::<String>::new()
+        );
         assert_eq!(create.host.network_mode, "bridge");
         assert_eq!(create.networking.endpoints_config["bridge"].aliases, ["a"]);
         assert_eq!(
@@ -304,26 +309,26 @@ mod tests {
 
     #[test]
     fn names() {
-        assert!(checked_name("web_1.a-b").is_ok());
+        assert!(validate_name("web_1.a-b").is_ok());
         for bad in ["a", "-ab", "a b", "a/b", "_ab"] {
-            let message = checked_name(bad).unwrap_err().message;
+            let message = validate_name(bad).unwrap_err().message;
             assert!(message.starts_with("Invalid container name ("), "{message}");
         }
     }
 
     #[test]
     fn rejects_invalid_settings_with_dockers_messages() {
-        let refusal = |body: Value| {
-            complete(&mut parse(body).unwrap(), &facts())
+        let error_for = |body: Value| {
+            validate_and_fill(&mut parse(body).unwrap(), &node_info())
                 .unwrap_err()
                 .message
         };
         assert_eq!(
-            refusal(json!({"Image": "x", "WorkingDir": "a"})),
+            error_for(json!({"Image": "x", "WorkingDir": "a"})),
             "the working directory 'a' is invalid, it needs to be an absolute path"
         );
         assert_eq!(
-            refusal(json!({"Image": "x", "HostConfig":
+            error_for(json!({"Image": "x", "HostConfig":
                 {"AutoRemove": true, "RestartPolicy": {"Name": "always"}}})),
             "can't create 'AutoRemove' container with restart policy"
         );

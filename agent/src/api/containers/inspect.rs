@@ -88,13 +88,13 @@ fn health_json(health: &Health) -> Value {
 }
 
 /// Converts a model value to JSON. Serializing the model's types cannot fail.
-fn value_of(value: &impl serde::Serialize) -> Value {
+fn to_json(value: &impl serde::Serialize) -> Value {
     serde_json::to_value(value).unwrap_or(Value::Null)
 }
 
 fn config_json(c: &Container) -> Value {
     let mut value = omit_empty(
-        value_of(&c.create.config),
+        to_json(&c.create.config),
         &[
             "ExposedPorts",
             "Healthcheck",
@@ -103,7 +103,7 @@ fn config_json(c: &Container) -> Value {
             "Shell",
         ],
     );
-    if let (Some(address), Some(members)) = (own_address(c), value.as_object_mut()) {
+    if let (Some(address), Some(members)) = (requested_mac_address(c), value.as_object_mut()) {
         members.insert("MacAddress".into(), address.into());
     }
     let mut value = omit_null(value, &["StopTimeout"]);
@@ -123,10 +123,10 @@ fn config_json(c: &Container) -> Value {
 
 /// Returns the MAC address requested on the container's first network. Clients older than API 1.44
 /// read it from `Config`, and Docker reports it there for all versions.
-fn own_address(c: &Container) -> Option<&str> {
-    let wishes = &c.create.networking.endpoints_config;
-    let wish = wishes.get(c.create.host.network_mode.as_str())?;
-    Some(wish.mac_address.as_str()).filter(|address| !address.is_empty())
+fn requested_mac_address(c: &Container) -> Option<&str> {
+    let endpoints = &c.create.networking.endpoints_config;
+    let endpoint = endpoints.get(c.create.host.network_mode.as_str())?;
+    Some(endpoint.mac_address.as_str()).filter(|address| !address.is_empty())
 }
 
 /// Removes the named members if they are null. This matches Go's `omitempty` on pointers, which
@@ -148,7 +148,7 @@ fn host_json(host: &HostConfig) -> Value {
         }
     }
     let value = omit_empty(
-        value_of(&host),
+        to_json(&host),
         &["Annotations", "StorageOpt", "Tmpfs", "Sysctls", "Mounts"],
     );
     let mut value = omit_null(value, &["Init"]);
@@ -209,11 +209,11 @@ pub(super) fn mount_json(mount: &MountPoint) -> Value {
 /// Returns the JSON for one of a container's network endpoints.
 pub(super) fn endpoint_json(endpoint: &EndpointSettings) -> Value {
     let mut value = null_empty(
-        value_of(endpoint),
+        to_json(endpoint),
         &["Links", "Aliases", "DriverOpts", "DNSNames"],
     );
-    if let Some(wish) = value.get_mut("IPAMConfig").filter(|wish| wish.is_object()) {
-        *wish = omit_empty(wish.take(), &["IPv4Address", "IPv6Address", "LinkLocalIPs"]);
+    if let Some(ipam) = value.get_mut("IPAMConfig").filter(|ipam| ipam.is_object()) {
+        *ipam = omit_empty(ipam.take(), &["IPv4Address", "IPv6Address", "LinkLocalIPs"]);
     }
     value
 }
@@ -232,7 +232,7 @@ fn network_json(c: &Container) -> Value {
             let bindings = if bindings.is_empty() {
                 Value::Null
             } else {
-                value_of(bindings)
+                to_json(bindings)
             };
             (port.clone(), bindings)
         })
@@ -306,14 +306,14 @@ mod tests {
     fn omits_or_nulls_empty_fields_as_docker_does() {
         let value = container_json(&container());
         let config = &value["Config"];
-        for gone in [
+        for omitted in [
             "ExposedPorts",
             "Healthcheck",
             "NetworkDisabled",
             "StopSignal",
             "Shell",
         ] {
-            assert!(config.get(gone).is_none(), "{gone}");
+            assert!(config.get(omitted).is_none(), "{omitted}");
         }
         for null in ["Env", "Volumes", "Entrypoint", "OnBuild"] {
             assert_eq!(config[null], Value::Null, "{null}");
@@ -342,12 +342,12 @@ mod tests {
         c.create.host.init = Some(false);
         c.create.config.stop_timeout = Some(0);
         c.create.host.network_mode = "bridge".into();
-        let wish = EndpointSettings {
+        let endpoint = EndpointSettings {
             mac_address: "02:42:ac:11:00:99".into(),
             ..EndpointSettings::default()
         };
-        let wishes = &mut c.create.networking.endpoints_config;
-        wishes.insert("bridge".into(), wish);
+        let endpoints = &mut c.create.networking.endpoints_config;
+        endpoints.insert("bridge".into(), endpoint);
         let value = container_json(&c);
         assert_eq!(value["HostConfig"]["Init"], false);
         assert_eq!(value["Config"]["StopTimeout"], 0);

@@ -37,17 +37,18 @@ const STATUSES: &[&str] = &[
     "exited",
     "dead",
 ];
-const HEALTHS: &[&str] = &["starting", "healthy", "unhealthy", "none"];
+const HEALTH_STATUSES: &[&str] = &["starting", "healthy", "unhealthy", "none"];
 /// The label that marks a container as a service's task.
 pub(super) const TASK_LABEL: &str = "com.docker.swarm.task";
 
 pub(super) async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(FILTERS)?;
     let limit = call.query.number("limit")?.unwrap_or(0);
-    let wanted = Wanted::new(&call.node, filters, call.query.flag("all") || limit > 0).await?;
+    let filter =
+        ContainerFilter::new(&call.node, filters, call.query.flag("all") || limit > 0).await?;
     let mut containers = call.node.containers(call.query.flag("size")).await;
     containers.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
-    containers.retain(|container| wanted.is(container));
+    containers.retain(|container| filter.matches(container));
     if let Ok(limit @ 1..) = usize::try_from(limit) {
         containers.truncate(limit);
     }
@@ -72,10 +73,14 @@ async fn summaries<B: Backend>(node: &B, containers: &[Container]) -> Vec<Value>
         .iter()
         .map(|container| {
             let name = &container.create.config.image;
-            let still = ids.get(name).is_some_and(|id| *id == container.image_id);
+            let is_current = ids.get(name).is_some_and(|id| *id == container.image_id);
             summary(
                 container,
-                if still { name } else { &container.image_id },
+                if is_current {
+                    name
+                } else {
+                    &container.image_id
+                },
                 now,
             )
         })
@@ -97,7 +102,7 @@ async fn image_ids<B: Backend>(node: &B, names: BTreeSet<String>) -> BTreeMap<St
 }
 
 /// The filters, with their container and image references resolved.
-struct Wanted {
+struct ContainerFilter {
     filters: Filters,
     all: bool,
     created_after: Option<WallTime>,
@@ -107,7 +112,7 @@ struct Wanted {
     exit_codes: Vec<i64>,
 }
 
-impl Wanted {
+impl ContainerFilter {
     async fn new<B: Backend>(node: &B, filters: Filters, all: bool) -> Result<Self> {
         let check = |key: &str, known: &[&str]| match filters
             .values(key)
@@ -118,7 +123,7 @@ impl Wanted {
             None => Ok(()),
         };
         check("status", STATUSES)?;
-        check("health", HEALTHS)?;
+        check("health", HEALTH_STATUSES)?;
         let exit_codes = filters
             .values("exited")
             .iter()
@@ -143,51 +148,53 @@ impl Wanted {
         })
     }
 
-    fn is(&self, c: &Container) -> bool {
+    fn matches(&self, c: &Container) -> bool {
         let filters = &self.filters;
         let labels = &c.create.config.labels;
         let bounded = self.created_after.is_some() || self.created_before.is_some();
-        (self.all || bounded || is_listed(c.state.status))
+        (self.all || bounded || is_listed_by_default(c.state.status))
             && self.created_after.is_none_or(|time| c.created > time)
             && self.created_before.is_none_or(|time| c.created < time)
-            && filters.exact("status", c.state.status.as_str())
-            && filters.exact("health", health(c))
-            && filters.prefix("id", c.id.as_str())
-            && (filters.pattern("name", &c.name)
-                || filters.pattern("name", &format!("/{}", c.name)))
-            && filters.labels("label", labels)
+            && filters.matches_exact("status", c.state.status.as_str())
+            && filters.matches_exact("health", health_status(c))
+            && filters.matches_prefix("id", c.id.as_str())
+            && (filters.matches_pattern("name", &c.name)
+                || filters.matches_pattern("name", &format!("/{}", c.name)))
+            && filters.matches_labels("label", labels)
             && self
                 .is_task
-                .is_none_or(|is| is == labels.contains_key(TASK_LABEL))
+                .is_none_or(|is_task| is_task == labels.contains_key(TASK_LABEL))
             && (self.exit_codes.is_empty()
                 || self.exit_codes.contains(&c.state.exit_code)
                     && c.state.status == ContainerStatus::Exited)
-            && filters.any("ancestor", |name| self.is_ancestor(c, name))
-            && filters.any("network", |network| {
+            && filters.matches_any("ancestor", |name| self.is_ancestor(c, name))
+            && filters.matches_any("network", |network| {
                 c.network.endpoints.iter().any(|(name, endpoint)| {
                     name == network
                         || !endpoint.network_id.is_empty()
                             && endpoint.network_id.starts_with(network)
                 })
             })
-            && filters.any("volume", |volume| {
+            && filters.matches_any("volume", |volume| {
                 c.mounts
                     .iter()
                     .any(|m| m.name == volume || m.destination == volume || m.source == volume)
             })
-            && filters.any("publish", |port| {
-                c.network.ports.iter().any(|(inner, bindings)| {
-                    bindings
-                        .iter()
-                        .any(|binding| covers(port, &binding.host_port, inner))
+            && filters.matches_any("publish", |port| {
+                c.network.ports.iter().any(|(container_port, bindings)| {
+                    bindings.iter().any(|binding| {
+                        port_filter_matches(port, &binding.host_port, container_port)
+                    })
                 })
             })
-            && filters.any("expose", |port| {
-                c.create
-                    .config
-                    .exposed_ports
-                    .keys()
-                    .any(|inner| covers(port, inner.split('/').next().unwrap_or(""), inner))
+            && filters.matches_any("expose", |port| {
+                c.create.config.exposed_ports.keys().any(|container_port| {
+                    port_filter_matches(
+                        port,
+                        container_port.split('/').next().unwrap_or(""),
+                        container_port,
+                    )
+                })
             })
     }
 
@@ -196,11 +203,11 @@ impl Wanted {
     }
 }
 
-fn is_listed(status: ContainerStatus) -> bool {
+fn is_listed_by_default(status: ContainerStatus) -> bool {
     status.is_running() || status == ContainerStatus::Restarting
 }
 
-fn health(c: &Container) -> &'static str {
+fn health_status(c: &Container) -> &'static str {
     c.state
         .health
         .as_ref()
@@ -208,9 +215,9 @@ fn health(c: &Container) -> &'static str {
 }
 
 /// Returns whether a filter such as `80`, `80/tcp` or `80-90/udp` matches port `number`. The
-/// protocol is taken from `inner`.
-fn covers(wanted: &str, number: &str, inner: &str) -> bool {
-    let (range, protocol) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
+/// protocol is taken from `container_port`.
+fn port_filter_matches(filter: &str, number: &str, container_port: &str) -> bool {
+    let (range, protocol) = filter.split_once('/').unwrap_or((filter, "tcp"));
     let (first, last) = range.split_once('-').unwrap_or((range, range));
     let (Ok(first), Ok(last), Ok(number)) = (
         first.parse::<u16>(),
@@ -219,7 +226,7 @@ fn covers(wanted: &str, number: &str, inner: &str) -> bool {
     ) else {
         return false;
     };
-    (first..=last).contains(&number) && inner.ends_with(&format!("/{protocol}"))
+    (first..=last).contains(&number) && container_port.ends_with(&format!("/{protocol}"))
 }
 
 fn summary(c: &Container, image: &str, now: WallTime) -> Value {
@@ -234,12 +241,12 @@ fn summary(c: &Container, image: &str, now: WallTime) -> Value {
         "Names": [format!("/{}", c.name)],
         "Image": image,
         "ImageID": c.image_id,
-        "Command": command(c),
+        "Command": command_line(c),
         "Created": c.created.seconds(),
-        "Ports": ports(c),
+        "Ports": ports_json(c),
         "Labels": c.create.config.labels,
         "State": c.state.status.as_str(),
-        "Status": status(c, now),
+        "Status": status_text(c, now),
         "HostConfig": {"NetworkMode": c.create.host.network_mode},
         "NetworkSettings": {"Networks": endpoints},
         "Mounts": c.mounts.iter().map(mount_json).collect::<Vec<_>>(),
@@ -253,20 +260,20 @@ fn summary(c: &Container, image: &str, now: WallTime) -> Value {
     value
 }
 
-fn command(c: &Container) -> String {
-    let mut words = c.path.clone();
+fn command_line(c: &Container) -> String {
+    let mut line = c.path.clone();
     for arg in &c.args {
-        words.push(' ');
+        line.push(' ');
         if arg.contains(' ') {
-            words.push_str(&format!("'{arg}'"));
+            line.push_str(&format!("'{arg}'"));
         } else {
-            words.push_str(arg);
+            line.push_str(arg);
         }
     }
-    words
+    line
 }
 
-fn ports(c: &Container) -> Vec<Value> {
+fn ports_json(c: &Container) -> Vec<Value> {
     let mut ports = Vec::new();
     for (port, bindings) in &c.network.ports {
         let (number, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
@@ -287,7 +294,7 @@ fn ports(c: &Container) -> Vec<Value> {
 }
 
 /// Formats the status, such as `Up 5 minutes (healthy)` or `Exited (0) 2 seconds ago`.
-fn status(c: &Container, now: WallTime) -> String {
+fn status_text(c: &Container, now: WallTime) -> String {
     let state = &c.state;
     let since = |time: WallTime| time::human_duration(now.0.saturating_sub(time.0));
     match state.status {
@@ -382,19 +389,19 @@ mod tests {
             status: HealthStatus::Starting,
             ..Health::default()
         });
-        assert_eq!(status(&c, now), "Up 9 seconds (health: starting)");
+        assert_eq!(status_text(&c, now), "Up 9 seconds (health: starting)");
         c.state.status = ContainerStatus::Paused;
-        assert_eq!(status(&c, now), "Up 9 seconds (Paused)");
+        assert_eq!(status_text(&c, now), "Up 9 seconds (Paused)");
         c.state.status = ContainerStatus::Exited;
-        assert_eq!(status(&c, now), "");
+        assert_eq!(status_text(&c, now), "");
         c.state.finished_at = WallTime(1_700_000_008 * SECOND);
         c.state.exit_code = 137;
-        assert_eq!(status(&c, now), "Exited (137) 2 seconds ago");
+        assert_eq!(status_text(&c, now), "Exited (137) 2 seconds ago");
     }
 
     #[test]
     fn filters() {
-        let wanted = |raw: &str| Wanted {
+        let filter = |raw: &str| ContainerFilter {
             filters: Filters::parse(raw, FILTERS).unwrap(),
             all: true,
             created_after: None,
@@ -414,7 +421,7 @@ mod tests {
             r#"{"network":["bridge"]}"#,
             r#"{"health":["none"]}"#,
         ] {
-            assert!(wanted(yes).is(&c), "{yes}");
+            assert!(filter(yes).matches(&c), "{yes}");
         }
         for no in [
             r#"{"name":["^we$"]}"#,
@@ -424,7 +431,7 @@ mod tests {
             r#"{"status":["exited"]}"#,
             r#"{"network":["x"]}"#,
         ] {
-            assert!(!wanted(no).is(&c), "{no}");
+            assert!(!filter(no).matches(&c), "{no}");
         }
     }
 }

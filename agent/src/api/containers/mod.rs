@@ -11,11 +11,11 @@ mod validate;
 
 pub(super) use list::usage_list;
 pub(super) use stdio::{log_query, terminal_size};
-use validate::checked_resources;
+use validate::validate_resources;
 
 use super::call::Call;
 use super::reply::{self, Reply, no_content};
-use super::router::{Place, Router};
+use super::router::{RouteTarget, Router};
 use super::time;
 use crate::backend::{
     Backend, Container, ContainerStatus, ContainerUpdate, RemoveOptions, WaitCondition,
@@ -37,7 +37,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     // A link is named `CONTAINER/ALIAS`.
     router.delete("/containers/{id...}", remove);
     // For a task's container, these are forwarded to the node that runs it.
-    router.at(Place::Container, |router| {
+    router.with_target(RouteTarget::Container, |router| {
         router.get("/containers/{id}/json", inspect::inspect);
         router.post("/containers/{id}/stop", stop);
         router.post("/containers/{id}/kill", kill);
@@ -79,7 +79,7 @@ async fn kill<B: Backend>(call: Call<B>) -> Result<Reply> {
     call.node
         .container_kill(container, call.query.text("signal"))
         .await
-        .map_err(|e| e.within(format!("cannot kill container: {container}")))?;
+        .map_err(|e| e.context(format!("cannot kill container: {container}")))?;
     Ok(no_content())
 }
 
@@ -98,7 +98,7 @@ async fn rename<B: Backend>(call: Call<B>) -> Result<Reply> {
     if name.is_empty() {
         return Err(Error::invalid("Neither old nor new names may be empty"));
     }
-    create::checked_name(name)?;
+    create::validate_name(name)?;
     call.node.container_rename(call.param("id"), name).await?;
     Ok(no_content())
 }
@@ -117,14 +117,14 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         .restart_policy
         .filter(|policy| !policy.name.is_empty());
     if let Some(policy) = &policy {
-        validate::restart_policy(policy)?;
+        validate::check_restart_policy(policy)?;
     }
-    let facts = call.node.facts().await;
+    let info = call.node.info().await;
     let mut resources = HostConfig {
         restart_policy: HostRestartPolicy::default(),
         ..resources
     };
-    let warnings = checked_resources(&mut resources, &facts)?;
+    let warnings = validate_resources(&mut resources, &info)?;
     let update = ContainerUpdate {
         resources,
         restart_policy: policy,
@@ -169,9 +169,9 @@ async fn wait<B: Backend>(call: Call<B>) -> Result<Reply> {
             },
             Err(error) => json!({"StatusCode": -1, "Error": {"Message": error.message}}),
         };
-        Ok(reply::line(&result))
+        Ok(reply::json_line(&result))
     });
-    Ok(reply::flowing(reply::JSON, body))
+    Ok(reply::streaming(reply::JSON, body))
 }
 
 async fn changes<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -188,15 +188,15 @@ async fn changes<B: Backend>(call: Call<B>) -> Result<Reply> {
 
 async fn export<B: Backend>(call: Call<B>) -> Result<Reply> {
     let tar = call.node.container_export(call.param("id")).await?;
-    Ok(reply::flowing(
+    Ok(reply::streaming(
         "application/octet-stream",
-        tar.map(|piece| piece),
+        tar.map(|chunk| chunk),
     ))
 }
 
 /// Returns true for a task's container that is created but still waits for a dependency, the task
 /// it replaces, or its restart delay.
-fn is_to_start(c: &Container) -> bool {
+fn is_pending_task(c: &Container) -> bool {
     let is_task = c.create.config.labels.contains_key(list::TASK_LABEL);
     is_task && c.state.status == ContainerStatus::Created
 }
@@ -206,16 +206,16 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(&["until", "label", "label!"])?;
     let until = match filters.values("until") {
         [] => None,
-        [one] => Some(time::until(one, time::now())?),
+        [one] => Some(time::parse_until(one, time::now())?),
         _ => return Err(Error::invalid("more than one until filter specified")),
     };
     let stopped = |c: &Container| {
         !c.state.status.is_running()
             && c.state.status != ContainerStatus::Restarting
-            && !is_to_start(c)
+            && !is_pending_task(c)
             && until.is_none_or(|until| c.created <= until)
-            && filters.labels("label", &c.create.config.labels)
-            && filters.no_labels("label!", &c.create.config.labels)
+            && filters.matches_labels("label", &c.create.config.labels)
+            && filters.excludes_labels("label!", &c.create.config.labels)
     };
     let mut removed = Vec::new();
     let mut reclaimed = 0;
@@ -249,11 +249,11 @@ mod tests {
     fn a_task_waiting_to_start_is_not_pruned() {
         let mut container = Container::default();
         container.state.status = ContainerStatus::Created;
-        assert!(!is_to_start(&container), "somebody's own");
+        assert!(!is_pending_task(&container), "a standalone container");
         let labels = &mut container.create.config.labels;
         labels.insert(list::TASK_LABEL.into(), String::new());
-        assert!(is_to_start(&container));
+        assert!(is_pending_task(&container));
         container.state.status = ContainerStatus::Exited;
-        assert!(!is_to_start(&container), "history");
+        assert!(!is_pending_task(&container), "history");
     }
 }

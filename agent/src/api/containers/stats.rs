@@ -12,7 +12,7 @@ use std::time::Duration;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// State of a stream of samples.
-struct Readings<B> {
+struct StatsSampler<B> {
     node: B,
     id: String,
     name: String,
@@ -21,34 +21,34 @@ struct Readings<B> {
 
 pub(super) async fn stats<B: Backend>(call: Call<B>) -> Result<Reply> {
     let container = call.node.container(call.param("id"), false).await?;
-    let readings = Readings {
+    let sampler = StatsSampler {
         node: call.node.clone(),
         id: container.id.0,
         name: format!("/{}", container.name),
         previous: None,
     };
     if call.query.flag_or("stream", true) {
-        let lines = smol::stream::unfold(readings, |mut readings| async {
-            if readings.previous.is_some() {
+        let lines = smol::stream::unfold(sampler, |mut sampler| async {
+            if sampler.previous.is_some() {
                 smol::Timer::after(INTERVAL).await;
             }
             // End the stream when the container is gone.
-            let value = readings.next().await.ok()?;
-            Some((Ok(value), readings))
+            let value = sampler.sample().await.ok()?;
+            Some((Ok(value), sampler))
         });
         return Ok(reply::ndjson(lines));
     }
-    let mut readings = readings;
-    let mut value = readings.next().await?;
+    let mut sampler = sampler;
+    let mut value = sampler.sample().await?;
     if !call.query.flag("one-shot") && container.state.status.is_running() {
         smol::Timer::after(INTERVAL).await;
-        value = readings.next().await?;
+        value = sampler.sample().await?;
     }
     Ok(reply::json(&value))
 }
 
-impl<B: Backend> Readings<B> {
-    async fn next(&mut self) -> Result<Value> {
+impl<B: Backend> StatsSampler<B> {
+    async fn sample(&mut self) -> Result<Value> {
         let stats = match self.node.container_stats(&self.id).await {
             Ok(stats) => stats,
             // The container is not running. Report zeros, which the client shows as dashes.

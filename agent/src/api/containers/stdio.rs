@@ -8,7 +8,7 @@ use crate::api::router::Router;
 use crate::api::stream::{LogStyle, log_reply};
 use crate::api::time;
 use crate::backend::{
-    AttachOptions, Attached, Backend, Chunk, ContainerStatus, LogQuery, TerminalSize,
+    AttachOptions, AttachedIo, Backend, Chunk, ContainerStatus, LogQuery, TerminalSize,
 };
 use crate::error::{Error, Result};
 use hyper::StatusCode;
@@ -57,7 +57,7 @@ async fn attach<B: Backend>(call: Call<B>) -> Result<Reply> {
     // Attach before responding, so that no output of a following start is missed.
     let live = match stream {
         true => node.attach(id.as_str(), options).await?,
-        false => Attached::nothing(),
+        false => AttachedIo::empty(),
     };
     // Replay ends here, so that later output is delivered only by the live stream.
     let until = stream.then(time::now);
@@ -73,7 +73,7 @@ async fn attach<B: Backend>(call: Call<B>) -> Result<Reply> {
         };
         // docker-py reads the headers through a buffer and then reads the raw socket, so it loses
         // data that arrives together with the headers.
-        smol::Timer::after(HEADERS_ARE_READ).await;
+        smol::Timer::after(REPLAY_DELAY).await;
         let past = node.logs(id.as_str(), query).await?;
         let past = past.map(|line| {
             line.map(|l| Chunk {
@@ -81,7 +81,7 @@ async fn attach<B: Backend>(call: Call<B>) -> Result<Reply> {
                 bytes: l.bytes,
             })
         });
-        Ok(Attached {
+        Ok(AttachedIo {
             input: live.input,
             output: Box::pin(past.chain(live.output)),
         })
@@ -89,7 +89,7 @@ async fn attach<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Delay between the response headers and the first replayed output.
-const HEADERS_ARE_READ: Duration = Duration::from_millis(10);
+const REPLAY_DELAY: Duration = Duration::from_millis(10);
 
 async fn logs<B: Backend>(call: Call<B>) -> Result<Reply> {
     let (query, style) = log_query(&call.query)?;
@@ -132,7 +132,7 @@ pub(in crate::api) fn log_query(query: &Query) -> Result<(LogQuery, LogStyle)> {
         tty: false,
         timestamps: query.flag("timestamps"),
         details: query.flag("details"),
-        prefixes_pieces: false,
+        prefix_fragments: false,
     };
     Ok((log, style))
 }

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 /// Clock ticks per second in /proc, fixed by the kernel ABI.
-const TICKS: u64 = 100;
+const TICKS_PER_SECOND: u64 = 100;
 
 pub(super) async fn top<B: Backend>(call: Call<B>) -> Result<Reply> {
     let args = match call.query.text("ps_args") {
@@ -32,33 +32,33 @@ pub(super) async fn top<B: Backend>(call: Call<B>) -> Result<Reply> {
     })
     .await?;
     Ok(reply::json(
-        &json!({"Titles": table.titles, "Processes": table.lines}),
+        &json!({"Titles": table.titles, "Processes": table.rows}),
     ))
 }
 
-struct Table {
+struct ProcessTable {
     titles: Vec<String>,
-    lines: Vec<Vec<String>>,
+    rows: Vec<Vec<String>>,
 }
 
-fn from_ps(args: &str, pids: &BTreeSet<u32>) -> Result<Table> {
-    let words: Vec<&str> = args.split_whitespace().collect();
-    let output = Command::new("ps").args(&words).output().map_err(|e| {
+fn from_ps(args: &str, pids: &BTreeSet<u32>) -> Result<ProcessTable> {
+    let argv: Vec<&str> = args.split_whitespace().collect();
+    let output = Command::new("ps").args(&argv).output().map_err(|e| {
         Error::invalid(format!(
             "ps: {e}: without ps on this node only the default `-ef` works"
         ))
     })?;
     if !output.status.success() {
         // Keep only the first line; the rest is usage text.
-        let said = String::from_utf8_lossy(&output.stderr);
-        let why = said.trim().lines().next().unwrap_or("it failed");
-        return Err(Error::internal(format!("ps: {why}")));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let reason = stderr.trim().lines().next().unwrap_or("it failed");
+        return Err(Error::internal(format!("ps: {reason}")));
     }
     parse_ps(&String::from_utf8_lossy(&output.stdout), pids)
 }
 
 /// Parses `ps` output and keeps the rows of `pids`. The last column takes the rest of the line.
-fn parse_ps(output: &str, pids: &BTreeSet<u32>) -> Result<Table> {
+fn parse_ps(output: &str, pids: &BTreeSet<u32>) -> Result<ProcessTable> {
     let mut lines = output.lines();
     let titles: Vec<String> = lines
         .next()
@@ -70,7 +70,7 @@ fn parse_ps(output: &str, pids: &BTreeSet<u32>) -> Result<Table> {
         .iter()
         .position(|title| title == "PID")
         .ok_or_else(|| Error::internal("Couldn't find PID field in ps output"))?;
-    let mut kept = Vec::new();
+    let mut rows = Vec::new();
     for line in lines {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let pid = fields.get(pid_column).and_then(|pid| pid.parse().ok());
@@ -80,39 +80,36 @@ fn parse_ps(output: &str, pids: &BTreeSet<u32>) -> Result<Table> {
         let last = titles.len().saturating_sub(1);
         let mut cells: Vec<String> = fields.iter().take(last).map(|s| s.to_string()).collect();
         cells.push(fields.get(last..).unwrap_or_default().join(" "));
-        kept.push(cells);
+        rows.push(cells);
     }
-    Ok(Table {
-        titles,
-        lines: kept,
-    })
+    Ok(ProcessTable { titles, rows })
 }
 
-fn from_proc(pids: &BTreeSet<u32>) -> Table {
+fn from_proc(pids: &BTreeSet<u32>) -> ProcessTable {
     let titles = ["UID", "PID", "PPID", "C", "STIME", "TTY", "TIME", "CMD"];
-    let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let booted = std::fs::read_to_string("/proc/stat").ok().and_then(|stat| {
+    let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let boot_time = std::fs::read_to_string("/proc/stat").ok().and_then(|stat| {
         stat.lines()
             .find_map(|line| line.strip_prefix("btime ")?.trim().parse().ok())
     });
     // Skip processes that have exited in the meantime.
-    let lines = pids
+    let rows = pids
         .iter()
-        .filter_map(|pid| process(*pid, &users, booted.unwrap_or(0)));
-    Table {
+        .filter_map(|pid| process_row(*pid, &passwd, boot_time.unwrap_or(0)));
+    ProcessTable {
         titles: titles.map(str::to_owned).to_vec(),
-        lines: lines.collect(),
+        rows: rows.collect(),
     }
 }
 
-fn process(pid: u32, users: &str, booted: i64) -> Option<Vec<String>> {
+fn process_row(pid: u32, passwd: &str, boot_time: i64) -> Option<Vec<String>> {
     let read = |file: &str| std::fs::read(format!("/proc/{pid}/{file}")).ok();
     let stat = String::from_utf8_lossy(&read("stat")?).into_owned();
     let status = String::from_utf8_lossy(&read("status")?).into_owned();
-    let words: Vec<String> = read("cmdline")?
+    let argv: Vec<String> = read("cmdline")?
         .split(|byte| *byte == 0)
-        .filter(|word| !word.is_empty())
-        .map(|word| String::from_utf8_lossy(word).into_owned())
+        .filter(|arg| !arg.is_empty())
+        .map(|arg| String::from_utf8_lossy(arg).into_owned())
         .collect();
     let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
     let fields: Vec<&str> = fields.split_whitespace().collect();
@@ -122,20 +119,20 @@ fn process(pid: u32, users: &str, booted: i64) -> Option<Vec<String>> {
     let uid = status
         .lines()
         .find_map(|l| l.strip_prefix("Uid:")?.split_whitespace().next())?;
-    let started = booted + (start / TICKS) as i64;
-    let seconds = (user_ticks + kernel_ticks) / TICKS;
+    let started = boot_time + (start / TICKS_PER_SECOND) as i64;
+    let seconds = (user_ticks + kernel_ticks) / TICKS_PER_SECOND;
     let age = (time::now().seconds() - started).max(1) as u64;
-    let command = if words.is_empty() {
+    let command = if argv.is_empty() {
         format!("[{name}]")
     } else {
-        words.join(" ")
+        argv.join(" ")
     };
     Some(vec![
-        user_name(uid, users),
+        user_name(uid, passwd),
         pid.to_string(),
         (*parent).to_owned(),
         (seconds * 100 / age).min(99).to_string(),
-        clock(started),
+        format_clock(started),
         terminal_name(terminal),
         format!(
             "{:02}:{:02}:{:02}",
@@ -147,8 +144,8 @@ fn process(pid: u32, users: &str, booted: i64) -> Option<Vec<String>> {
     ])
 }
 
-fn user_name(uid: &str, users: &str) -> String {
-    let named = users.lines().find_map(|line| {
+fn user_name(uid: &str, passwd: &str) -> String {
+    let named = passwd.lines().find_map(|line| {
         let mut fields = line.split(':');
         let name = fields.next()?;
         (fields.nth(1)? == uid).then(|| name.to_owned())
@@ -157,7 +154,7 @@ fn user_name(uid: &str, users: &str) -> String {
 }
 
 /// Formats `HH:MM` in UTC, because nodes rarely have a meaningful time zone.
-fn clock(seconds: i64) -> String {
+fn format_clock(seconds: i64) -> String {
     format!(
         "{:02}:{:02}",
         seconds.rem_euclid(86_400) / 3600,
@@ -187,7 +184,7 @@ mod tests {
         let output = "  PID CMD\n   12 sh -c  sleep 1\n   13 sleep 1\n";
         let table = parse_ps(output, &BTreeSet::from([12])).unwrap();
         assert_eq!(table.titles, ["PID", "CMD"]);
-        assert_eq!(table.lines, [["12", "sh -c sleep 1"]]);
+        assert_eq!(table.rows, [["12", "sh -c sleep 1"]]);
         assert!(parse_ps("USER CMD\n", &BTreeSet::new()).is_err());
     }
 
@@ -195,9 +192,9 @@ mod tests {
     fn this_process_is_found_in_proc() {
         let me = std::process::id();
         let table = from_proc(&BTreeSet::from([me, u32::MAX]));
-        assert_eq!(table.lines.len(), 1);
-        assert_eq!(table.lines[0][1], me.to_string());
-        assert_eq!(table.lines[0].len(), table.titles.len());
+        assert_eq!(table.rows.len(), 1);
+        assert_eq!(table.rows[0][1], me.to_string());
+        assert_eq!(table.rows[0].len(), table.titles.len());
     }
 
     #[test]

@@ -1,16 +1,16 @@
 //! Validates a container's `HostConfig` with Docker's rules and error messages.
 
-use crate::backend::NodeFacts;
+use crate::backend::NodeInfo;
 use crate::error::{Error, Result};
-use skep_control::model::{Config, HostConfig, HostRestartPolicy, IMAGE_MOUNTS};
+use skep_control::model::{Config, HostConfig, HostRestartPolicy, IMAGE_MOUNT_ERROR};
 use std::collections::BTreeSet;
 
 /// Smallest memory limit that Docker accepts, in bytes.
 const MEMORY_MIN: i64 = 6 << 20;
 
 /// Validates everything except resource limits and returns the warnings.
-pub(super) fn host(config: &Config, host: &HostConfig) -> Result<Vec<String>> {
-    restart_policy(&host.restart_policy)?;
+pub(super) fn check_host_config(config: &Config, host: &HostConfig) -> Result<Vec<String>> {
+    check_restart_policy(&host.restart_policy)?;
     let restarts = !matches!(host.restart_policy.name.as_str(), "" | "no");
     if host.auto_remove && restarts {
         return Err(Error::invalid(
@@ -47,14 +47,14 @@ pub(super) fn host(config: &Config, host: &HostConfig) -> Result<Vec<String>> {
     if !driver.is_empty() && !crate::backend::LOG_DRIVERS.contains(&driver) {
         return Err(crate::backend::unknown_log_driver(driver));
     }
-    absent(host)?;
-    modes(host)?;
-    bindings(host)?;
-    network(config, host)
+    reject_unsupported(host)?;
+    check_namespace_modes(host)?;
+    check_mounts(host)?;
+    check_network(config, host)
 }
 
 /// Rejects features that no node supports.
-fn absent(host: &HostConfig) -> Result<()> {
+fn reject_unsupported(host: &HostConfig) -> Result<()> {
     if let Some(request) = host.device_requests.first() {
         let sets = request.capabilities.iter();
         let sets: Vec<String> = sets.map(|all| format!("[{}]", all.join(" "))).collect();
@@ -80,8 +80,8 @@ fn absent(host: &HostConfig) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn restart_policy(policy: &HostRestartPolicy) -> Result<()> {
-    let bad = |why: String| Err(Error::invalid(format!("invalid restart policy: {why}")));
+pub(super) fn check_restart_policy(policy: &HostRestartPolicy) -> Result<()> {
+    let bad = |reason: String| Err(Error::invalid(format!("invalid restart policy: {reason}")));
     match policy.name.as_str() {
         "always" | "unless-stopped" | "no" | "" if policy.maximum_retry_count != 0 => {
             bad("maximum retry count can only be used with 'on-failure'".into())
@@ -96,16 +96,16 @@ pub(super) fn restart_policy(policy: &HostRestartPolicy) -> Result<()> {
     }
 }
 
-fn modes(host: &HostConfig) -> Result<()> {
-    let of_container = |mode: &str| {
+fn check_namespace_modes(host: &HostConfig) -> Result<()> {
+    let is_container_mode = |mode: &str| {
         mode.strip_prefix("container:")
             .is_some_and(|c| !c.is_empty())
     };
-    let check = |what: &str, mode: &str, words: &[&str], container: bool| {
-        if words.contains(&mode) || container && of_container(mode) {
+    let check = |kind: &str, mode: &str, allowed: &[&str], container: bool| {
+        if allowed.contains(&mode) || container && is_container_mode(mode) {
             return Ok(());
         }
-        Err(Error::invalid(format!("invalid {what} mode: {mode}")))
+        Err(Error::invalid(format!("invalid {kind} mode: {mode}")))
     };
     check(
         "IPC",
@@ -124,7 +124,7 @@ fn modes(host: &HostConfig) -> Result<()> {
     )
 }
 
-fn bindings(host: &HostConfig) -> Result<()> {
+fn check_mounts(host: &HostConfig) -> Result<()> {
     for bind in &host.binds {
         let parts: Vec<&str> = bind.split(':').collect();
         let target = match parts.as_slice() {
@@ -149,9 +149,9 @@ fn bindings(host: &HostConfig) -> Result<()> {
         }
     }
     for mount in &host.mounts {
-        let bad = |why: &str| {
+        let bad = |reason: &str| {
             Err(Error::invalid(format!(
-                "invalid mount config for type \"{}\": {why}",
+                "invalid mount config for type \"{}\": {reason}",
                 mount.kind
             )))
         };
@@ -173,22 +173,22 @@ fn bindings(host: &HostConfig) -> Result<()> {
                 return bad("field Source must not be specified");
             }
             ("bind" | "volume" | "tmpfs", _) => {}
-            ("image", _) => return bad(IMAGE_MOUNTS),
+            ("image", _) => return bad(IMAGE_MOUNT_ERROR),
             _ => return bad("mount type unknown"),
         }
     }
     Ok(())
 }
 
-fn network(config: &Config, host: &HostConfig) -> Result<Vec<String>> {
-    let conflict = |what: &str| {
+fn check_network(config: &Config, host: &HostConfig) -> Result<Vec<String>> {
+    let conflict = |kind: &str| {
         Err(Error::invalid(format!(
-            "conflicting options: {what} and the network mode"
+            "conflicting options: {kind} and the network mode"
         )))
     };
     let mode = host.network_mode.as_str();
-    let of_container = mode.starts_with("container:");
-    if of_container && !config.hostname.is_empty() {
+    let is_container_mode = mode.starts_with("container:");
+    if is_container_mode && !config.hostname.is_empty() {
         return conflict("hostname");
     }
     if host.uts_mode == "host" && !config.hostname.is_empty() {
@@ -196,14 +196,14 @@ fn network(config: &Config, host: &HostConfig) -> Result<Vec<String>> {
             "conflicting options: hostname and the UTS mode",
         ));
     }
-    if of_container && !host.dns.is_empty() {
+    if is_container_mode && !host.dns.is_empty() {
         return conflict("dns");
     }
-    if of_container && !host.extra_hosts.is_empty() {
+    if is_container_mode && !host.extra_hosts.is_empty() {
         return conflict("custom host-to-IP mapping");
     }
     let published = !host.port_bindings.is_empty() || host.publish_all_ports;
-    if of_container && published {
+    if is_container_mode && published {
         return Err(Error::invalid(
             "conflicting options: port publishing and the container type network mode",
         ));
@@ -240,7 +240,7 @@ fn network(config: &Config, host: &HostConfig) -> Result<Vec<String>> {
 }
 
 /// Validates a port and normalizes `80` to `80/tcp`.
-pub(super) fn port(text: &str) -> Result<String> {
+pub(super) fn normalize_port(text: &str) -> Result<String> {
     let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = protocol.to_ascii_lowercase();
     let valid = number.parse::<u16>().is_ok_and(|number| number > 0);
@@ -254,91 +254,91 @@ pub(super) fn port(text: &str) -> Result<String> {
 
 /// Validates resource limits. Drops those that this kernel cannot enforce and returns a warning for
 /// each.
-pub(super) fn checked_resources(host: &mut HostConfig, facts: &NodeFacts) -> Result<Vec<String>> {
-    memory(host)?;
-    cpu(host, facts)?;
+pub(super) fn validate_resources(host: &mut HostConfig, info: &NodeInfo) -> Result<Vec<String>> {
+    check_memory(host)?;
+    check_cpu(host, info)?;
     if host.blkio_weight != 0 && !(10..=1000).contains(&host.blkio_weight) {
         return Err(Error::invalid("range of blkio weight is from 10 to 1000"));
     }
     let mut warnings = Vec::new();
-    let has = facts.controllers;
-    let mut discard = |lacks: bool, text: &str| {
-        if lacks {
+    let controllers = info.controllers;
+    let mut discard = |is_unsupported: bool, text: &str| {
+        if is_unsupported {
             warnings.push(format!("Your kernel does not support {text}"));
         }
-        lacks
+        is_unsupported
     };
     let mounted = "capabilities or the cgroup is not mounted.";
     let limited = host.memory > 0 || host.memory_reservation > 0;
     if discard(
-        !has.memory && limited,
+        !controllers.memory && limited,
         &format!("memory limit {mounted} Limitation discarded."),
     ) {
         (host.memory, host.memory_swap, host.memory_reservation) = (0, 0, 0);
     }
     if discard(
-        has.memory && !has.swap && host.memory > 0 && host.memory_swap != -1,
+        controllers.memory && !controllers.swap && host.memory > 0 && host.memory_swap != -1,
         &format!("swap limit {mounted} Memory limited without swap."),
     ) {
         host.memory_swap = -1;
     }
     let pids = host.pids_limit.is_some_and(|limit| limit > 0);
     if discard(
-        !has.pids && pids,
+        !controllers.pids && pids,
         &format!("PIDs limit {mounted} PIDs limit discarded."),
     ) {
         host.pids_limit = None;
     }
     if discard(
-        !has.cpu_quota && (host.nano_cpus > 0 || host.cpu_quota > 0 || host.cpu_period > 0),
+        !controllers.cpu_quota && (host.nano_cpus > 0 || host.cpu_quota > 0 || host.cpu_period > 0),
         "CPU CFS quota or the cgroup is not mounted. Quota discarded.",
     ) {
         (host.nano_cpus, host.cpu_quota, host.cpu_period) = (0, 0, 0);
     }
     if discard(
-        !has.cpu_shares && host.cpu_shares > 0,
+        !controllers.cpu_shares && host.cpu_shares > 0,
         "CPU shares or the cgroup is not mounted. Shares discarded.",
     ) {
         host.cpu_shares = 0;
     }
     let sets = !host.cpuset_cpus.is_empty() || !host.cpuset_mems.is_empty();
     if discard(
-        !has.cpuset && sets,
+        !controllers.cpuset && sets,
         "cpuset or the cgroup is not mounted. Cpuset discarded.",
     ) {
         host.cpuset_cpus.clear();
         host.cpuset_mems.clear();
     }
-    available("CPUs", "cpus", &host.cpuset_cpus, &facts.available_cpus)?;
-    available(
+    check_cpuset("CPUs", "cpus", &host.cpuset_cpus, &info.available_cpus)?;
+    check_cpuset(
         "memory nodes",
         "mems",
         &host.cpuset_mems,
-        &facts.available_mems,
+        &info.available_mems,
     )?;
     Ok(warnings)
 }
 
 /// Rejects a cpuset list that names unavailable CPUs or memory nodes.
-fn available(what: &str, set: &str, asked: &str, there: &str) -> Result<()> {
-    if asked.is_empty() {
+fn check_cpuset(kind: &str, set: &str, requested: &str, allowed: &str) -> Result<()> {
+    if requested.is_empty() {
         return Ok(());
     }
-    let Some(wanted) = members(asked) else {
+    let Some(requested_set) = parse_cpuset(requested) else {
         return Err(Error::invalid(format!(
-            "Invalid value {asked} for cpuset {set}: invalid format: {asked}"
+            "Invalid value {requested} for cpuset {set}: invalid format: {requested}"
         )));
     };
-    if members(there).is_some_and(|there| !wanted.is_subset(&there)) {
+    if parse_cpuset(allowed).is_some_and(|allowed| !requested_set.is_subset(&allowed)) {
         return Err(Error::invalid(format!(
-            "Requested {what} are not available - requested {asked}, available: {there}"
+            "Requested {kind} are not available - requested {requested}, available: {allowed}"
         )));
     }
     Ok(())
 }
 
 /// Expands a list such as `0-2,5`.
-fn members(list: &str) -> Option<BTreeSet<u16>> {
+fn parse_cpuset(list: &str) -> Option<BTreeSet<u16>> {
     let mut all = BTreeSet::new();
     for part in list.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -351,7 +351,7 @@ fn members(list: &str) -> Option<BTreeSet<u16>> {
     Some(all)
 }
 
-fn memory(host: &HostConfig) -> Result<()> {
+fn check_memory(host: &HostConfig) -> Result<()> {
     let bad = |text: &str| Err(Error::invalid(text));
     if host.memory != 0 && host.memory < MEMORY_MIN {
         return bad("Minimum memory limit allowed is 6MB");
@@ -380,7 +380,7 @@ fn memory(host: &HostConfig) -> Result<()> {
     Ok(())
 }
 
-fn cpu(host: &HostConfig, facts: &NodeFacts) -> Result<()> {
+fn check_cpu(host: &HostConfig, info: &NodeInfo) -> Result<()> {
     let bad = |text: &str| Err(Error::invalid(text));
     if host.nano_cpus > 0 && host.cpu_period > 0 {
         return bad("Conflicting options: Nano CPUs and CPU Period cannot both be set.");
@@ -388,11 +388,11 @@ fn cpu(host: &HostConfig, facts: &NodeFacts) -> Result<()> {
     if host.nano_cpus > 0 && host.cpu_quota > 0 {
         return bad("Conflicting options: Nano CPUs and CPU Quota cannot both be set.");
     }
-    let most = i64::from(facts.cpus) * 1_000_000_000;
-    if host.nano_cpus < 0 || host.nano_cpus > most {
+    let max_nano_cpus = i64::from(info.cpus) * 1_000_000_000;
+    if host.nano_cpus < 0 || host.nano_cpus > max_nano_cpus {
         return bad(&format!(
             "range of CPUs is from 0.01 to {0}.00, as there are only {0} CPUs available",
-            facts.cpus
+            info.cpus
         ));
     }
     if host.cpu_period != 0 && !(1000..=1_000_000).contains(&host.cpu_period) {
@@ -420,9 +420,9 @@ mod tests {
             name: name.into(),
             maximum_retry_count: count,
         };
-        assert!(restart_policy(&policy("on-failure", 3)).is_ok());
-        assert!(restart_policy(&policy("always", 3)).is_err());
-        let error = restart_policy(&policy("often", 0)).unwrap_err();
+        assert!(check_restart_policy(&policy("on-failure", 3)).is_ok());
+        assert!(check_restart_policy(&policy("always", 3)).is_err());
+        let error = check_restart_policy(&policy("often", 0)).unwrap_err();
         assert!(
             error
                 .message
@@ -437,11 +437,11 @@ mod tests {
             pids_limit: Some(10),
             ..HostConfig::default()
         };
-        let facts = NodeFacts {
+        let info = NodeInfo {
             cpus: 1,
-            ..NodeFacts::default()
+            ..NodeInfo::default()
         };
-        let warnings = checked_resources(&mut host, &facts).unwrap();
+        let warnings = validate_resources(&mut host, &info).unwrap();
         assert_eq!(
             warnings,
             [
@@ -456,79 +456,79 @@ mod tests {
 
     #[test]
     fn limits_out_of_range() {
-        let mut facts = NodeFacts {
+        let mut info = NodeInfo {
             cpus: 2,
             available_cpus: "0-1".into(),
-            ..NodeFacts::default()
+            ..NodeInfo::default()
         };
-        facts.controllers.cpuset = true;
-        let refusal =
-            |mut host: HostConfig| checked_resources(&mut host, &facts).unwrap_err().message;
+        info.controllers.cpuset = true;
+        let error_for =
+            |mut host: HostConfig| validate_resources(&mut host, &info).unwrap_err().message;
         assert_eq!(
-            refusal(HostConfig {
+            error_for(HostConfig {
                 memory: 4 << 20,
                 ..HostConfig::default()
             }),
             "Minimum memory limit allowed is 6MB"
         );
         assert_eq!(
-            refusal(HostConfig {
+            error_for(HostConfig {
                 nano_cpus: 3_000_000_000,
                 ..HostConfig::default()
             }),
             "range of CPUs is from 0.01 to 2.00, as there are only 2 CPUs available"
         );
         assert_eq!(
-            refusal(HostConfig {
+            error_for(HostConfig {
                 cpu_realtime_runtime: 95_000,
                 ..HostConfig::default()
             }),
             "kernel does not support CPU real-time scheduler"
         );
         assert_eq!(
-            refusal(HostConfig {
+            error_for(HostConfig {
                 blkio_weight: 9,
                 ..HostConfig::default()
             }),
             "range of blkio weight is from 10 to 1000"
         );
-        let of_cpus = |list: &str| HostConfig {
+        let with_cpus = |list: &str| HostConfig {
             cpuset_cpus: list.into(),
             ..HostConfig::default()
         };
         assert_eq!(
-            refusal(of_cpus("1-2")),
+            error_for(with_cpus("1-2")),
             "Requested CPUs are not available - requested 1-2, available: 0-1"
         );
         assert_eq!(
-            refusal(of_cpus("0-x")),
+            error_for(with_cpus("0-x")),
             "Invalid value 0-x for cpuset cpus: invalid format: 0-x"
         );
-        assert!(checked_resources(&mut of_cpus("1,0"), &facts).is_ok());
+        assert!(validate_resources(&mut with_cpus("1,0"), &info).is_ok());
     }
 
     #[test]
     fn rejects_device_requests_storage_options_and_isolation() {
-        assert!(absent(&HostConfig::default()).is_ok());
+        assert!(reject_unsupported(&HostConfig::default()).is_ok());
         let gpus = DeviceRequest {
             count: -1,
             capabilities: vec![vec!["gpu".into()]],
             ..DeviceRequest::default()
         };
-        let refused = absent(&HostConfig {
+        let result = reject_unsupported(&HostConfig {
             device_requests: vec![gpus],
             ..HostConfig::default()
         });
-        let wanted = "could not select device driver \"\" with capabilities: [[gpu]]: ";
-        let message = refused.unwrap_err().message;
-        assert!(message.starts_with(wanted), "{message}");
-        let refused = absent(&HostConfig {
+        let expected = "could not select device driver \"\" with capabilities: [[gpu]]: ";
+        let message = result.unwrap_err().message;
+        assert!(message.starts_with(expected), "{message}");
+        let result = reject_unsupported(&HostConfig {
             storage_opt: [("size".to_owned(), "1G".to_owned())].into(),
             ..HostConfig::default()
         });
-        assert!(refused.is_err());
+        assert!(result.is_err());
         let isolated = |isolation: &str| {
-            absent(&HostConfig {
+            reject_unsupported(&HostConfig {
                 isolation: isolation.into(),
                 ..HostConfig::default()
             })
@@ -542,13 +542,13 @@ mod tests {
 
     #[test]
     fn ports_and_mounts() {
-        assert_eq!(port("80").unwrap(), "80/tcp");
-        assert_eq!(port("53/UDP").unwrap(), "53/udp");
+        assert_eq!(normalize_port("80").unwrap(), "80/tcp");
+        assert_eq!(normalize_port("53/UDP").unwrap(), "53/udp");
         for bad in ["0", "70000", "80/icmp", "x"] {
-            assert!(port(bad).is_err(), "{bad}");
+            assert!(normalize_port(bad).is_err(), "{bad}");
         }
         let bind = |text: &str| {
-            bindings(&HostConfig {
+            check_mounts(&HostConfig {
                 binds: vec![text.into()],
                 ..HostConfig::default()
             })

@@ -5,8 +5,8 @@
 //! that cannot reach its leader accepts none. The client deploys the bundle's stack, like any other
 //! stack.
 
-use super::transfer::{Progress, stream, tell_loaded};
-use super::{ask, pipe, registry};
+use super::transfer::{ProgressThrottle, report_loaded, stream_lines};
+use super::{pipe, registry, with_store};
 use crate::api::call::Call;
 use crate::api::proxy;
 use crate::api::reply::{self, Reply};
@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use hyper::Method;
 use serde_json::Value;
 use skep_control::model::Labels;
-use skep_images::bundle::{Bring, PublicKey, Step};
+use skep_images::bundle::{FetchLayer, PublicKey, Step};
 use skep_images::registry::Transfer;
 use skep_images::{Digest, Hold, LoadProgress, Store};
 use smol::channel::bounded;
@@ -28,40 +28,41 @@ const KEYS_LABEL: &str = "skep.bundle.keys";
 const BLOBS_MAX: usize = 16 << 10;
 /// How long a bundle's images are protected from garbage collection. No service references them
 /// until the stack is deployed, and they may be sent to other nodes first.
-const DEPLOYING: Duration = Duration::from_secs(600);
+const DEPLOY_GRACE: Duration = Duration::from_secs(600);
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
-    router.post("/skep/v1/bundles", receive);
-    router.post("/skep/v1/blobs/missing", missing);
-    router.post("/skep/v1/blobs/begun", begun);
-    router.get("/skep/v1/blobs/{digest}", blob);
+    router.post("/skep/v1/bundles", load_bundle);
+    router.post("/skep/v1/blobs/missing", missing_blobs);
+    router.post("/skep/v1/blobs/begun", upload_offsets);
+    router.get("/skep/v1/blobs/{digest}", get_blob);
 }
 
 /// Loads the images of a bundle. The bundle may omit layers that are already present.
-async fn receive<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn load_bundle<B: Backend>(call: Call<B>) -> Result<Reply> {
     let quiet = call.query.flag("quiet");
-    let meant = call.query.text("id").to_owned();
-    let keys = keys(&call.node).await?;
+    let expected_id = call.query.text("id").to_owned();
+    let keys = trusted_keys(&call.node).await?;
     let node = call.node.clone();
     let store = node.images().clone();
-    let body = pipe::SteadyReader(call.into_reader());
-    Ok(stream(move |say| {
-        let mut progress = Progress::default();
-        let fetch: &mut Bring<'_> = &mut |layer, size, tell| bring(&node, layer, size, tell);
-        let received = store.receive(body, &keys, fetch, &mut |step, at| {
+    let body = pipe::TimeoutReader(call.into_reader());
+    Ok(stream_lines(move |emit| {
+        let mut progress = ProgressThrottle::default();
+        let fetch: &mut FetchLayer<'_> =
+            &mut |layer, size, report| fetch_layer(&node, layer, size, report);
+        let received = store.receive(body, &keys, fetch, &mut |step, update| {
             let status = match step {
                 Step::Receive => "Receiving layer",
                 Step::Fetch => "Fetching layer from other nodes",
                 Step::Unpack => "Loading layer",
             };
-            if let (false, Some(line)) = (quiet, progress.line(status, &at)) {
-                say(line);
+            if let (false, Some(line)) = (quiet, progress.line(status, &update)) {
+                emit(line);
             }
         })?;
-        tell_loaded(&node, &received.images, say);
-        let_go_later(&store, &received.new_images);
+        report_loaded(&node, &received.images, emit);
+        schedule_gc(&store, &received.new_images);
         // The client deploys the stack that it read, which must be the signed one.
-        if !meant.is_empty() && meant != received.bundle.to_string() {
+        if !expected_id.is_empty() && expected_id != received.bundle.to_string() {
             return Err(Error::invalid(
                 "the bundle's file changed while it was sent: deploy it again",
             ));
@@ -73,7 +74,7 @@ async fn receive<B: Backend>(call: Call<B>) -> Result<Reply> {
 /// Makes a bundle's images eligible for garbage collection once no service needs them. Otherwise
 /// old versions would fill the disk. The mark is persisted immediately because the node may
 /// restart; an explicit load of an image clears it. Blocks.
-fn let_go_later(store: &Store, images: &[Digest]) {
+fn schedule_gc(store: &Store, images: &[Digest]) {
     let holds: Vec<Hold> = images.iter().map(|image| store.hold(image)).collect();
     let mut all = images.iter();
     if let Err(error) = all.try_for_each(|image| store.came_by_itself(image)) {
@@ -82,85 +83,89 @@ fn let_go_later(store: &Store, images: &[Digest]) {
              removed manually: {error}"
         );
     }
-    let later = async move {
-        smol::Timer::after(DEPLOYING).await;
+    let release = async move {
+        smol::Timer::after(DEPLOY_GRACE).await;
         crate::threads::unblock(move || drop(holds)).await;
     };
-    crate::threads::spawn(later).detach();
+    crate::threads::spawn(release).detach();
 }
 
 /// Fetches a layer that the bundle omits because an earlier bundle delivered it to another node.
 /// Blocks.
-fn bring<B: Backend>(
+fn fetch_layer<B: Backend>(
     node: &B,
     layer: Digest,
     size: Option<u64>,
-    tell: &mut dyn FnMut(LoadProgress),
+    report: &mut dyn FnMut(LoadProgress),
 ) -> skep_images::Result<()> {
-    let (to, moves) = bounded(1);
-    let mut hear = |at: Transfer| {
-        tell(LoadProgress {
+    let (sender, updates) = bounded(1);
+    let mut on_progress = |update: Transfer| {
+        report(LoadProgress {
             layer,
-            current: at.current,
-            total: at.total,
+            current: update.current,
+            total: update.total,
         });
         Ok(())
     };
-    let brought = registry::heard(node.layer_bring(layer, size, to), moves, &mut hear);
-    smol::block_on(brought).map_err(|e| skep_images::Error::not_found(e.message))
+    let fetched = registry::with_progress(
+        node.fetch_layer(layer, size, sender),
+        updates,
+        &mut on_progress,
+    );
+    smol::block_on(fetched).map_err(|e| skep_images::Error::not_found(e.message))
 }
 
 /// Returns the requested digests that are not stored here, so the client sends only those.
-async fn missing<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let blobs = asked(&mut call).await?;
-    let missing = ask(&call.node, move |store| Ok(store.missing(&blobs))).await?;
+async fn missing_blobs<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    let blobs = parse_digests(&mut call).await?;
+    let missing = with_store(&call.node, move |store| Ok(store.missing(&blobs))).await?;
     Ok(reply::json(&missing))
 }
 
 /// Returns, for each digest, how many bytes arrived before an interrupted upload, so the client can
 /// resume from there.
-async fn begun<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let blobs = asked(&mut call).await?;
-    let begun = ask(&call.node, move |store| {
-        let begun = blobs.iter().map(|blob| store.begun(blob));
-        Ok(begun.collect::<Vec<u64>>())
+async fn upload_offsets<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    let blobs = parse_digests(&mut call).await?;
+    let offsets = with_store(&call.node, move |store| {
+        let offsets = blobs.iter().map(|blob| store.begun(blob));
+        Ok(offsets.collect::<Vec<u64>>())
     });
-    Ok(reply::json(&begun.await?))
+    Ok(reply::json(&offsets.await?))
 }
 
-async fn asked<B: Backend>(call: &mut Call<B>) -> Result<Vec<Digest>> {
+async fn parse_digests<B: Backend>(call: &mut Call<B>) -> Result<Vec<Digest>> {
     let blobs: Vec<Digest> = call.json().await?;
     if blobs.len() > BLOBS_MAX {
         return Err(Error::invalid(format!(
-            "{} blobs, at most {BLOBS_MAX} are asked for at once",
+            "{} blobs, but at most {BLOBS_MAX} may be queried at once",
             blobs.len()
         )));
     }
     Ok(blobs)
 }
 
-async fn blob<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn get_blob<B: Backend>(call: Call<B>) -> Result<Reply> {
     let digest: Digest = call.param("digest").parse()?;
-    let elsewhere = ask(&call.node, move |store| Ok(store.packed_elsewhere(&digest)));
-    if let Some(size) = elsewhere.await? {
-        let (to, _moves) = bounded(1);
-        if let Err(error) = call.node.layer_bring(digest, Some(size), to).await {
-            log::info!("layer {digest} is asked for as it was packed: {error}");
+    let remote_size = with_store(&call.node, move |store| Ok(store.packed_elsewhere(&digest)));
+    if let Some(size) = remote_size.await? {
+        let (sink, _updates) = bounded(1);
+        if let Err(error) = call.node.fetch_layer(digest, Some(size), sink).await {
+            log::info!("failed to fetch the original compressed blob of layer {digest}: {error}");
         }
     }
-    let (mut bytes, _) = ask(&call.node, move |store| store.blob(&digest)).await?;
-    Ok(reply::tar(pipe::written(move |to| {
-        std::io::copy(&mut bytes, to)?;
+    let (mut bytes, _) = with_store(&call.node, move |store| store.blob(&digest)).await?;
+    Ok(reply::tar(pipe::stream_writes(move |sink| {
+        std::io::copy(&mut bytes, sink)?;
         Ok(())
     })))
 }
 
 /// Returns the keys trusted to sign bundles. An empty list means that any bundle is accepted.
-async fn keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
-    let told = proxy::ask(node, Method::GET, "/swarm", None).await;
-    let told =
-        told.map_err(|e| e.within("the bundle signing keys that this swarm trusts are not known"))?;
-    let text = match told {
+async fn trusted_keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
+    let response = proxy::request_leader(node, Method::GET, "/swarm", None).await;
+    let response = response
+        .map_err(|e| e.context("the bundle signing keys that this swarm trusts are not known"))?;
+    let text = match response {
         Some(bytes) => {
             let swarm: Value = serde_json::from_slice(&bytes).map_err(|e| {
                 Error::internal(format!("invalid response from the leader to /swarm: {e}"))
@@ -179,5 +184,5 @@ async fn keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
     let keys = text.split_whitespace().map(str::parse);
     let keys: skep_images::Result<Vec<PublicKey>> = keys.collect();
     // Fail closed: an invalid key must not disable the signature check.
-    keys.map_err(|e| Error::from(e).within(format_args!("the swarm's label {KEYS_LABEL}")))
+    keys.map_err(|e| Error::from(e).context(format_args!("the swarm's label {KEYS_LABEL}")))
 }

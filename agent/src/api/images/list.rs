@@ -1,6 +1,6 @@
 //! `GET /images/json` and the image section of `system df`.
 
-use super::{ask, shape};
+use super::{shape, with_store};
 use crate::api::call::Call;
 use crate::api::filters::Filters;
 use crate::api::reply::{self, Reply};
@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use regex::Regex;
 use serde_json::{Value, json};
 use skep_control::model::WallTime;
-use skep_images::{Image, Reference, Store, Summary};
+use skep_images::{Image, ImageSummary, Reference, Store};
 
 const FILTERS: &[&str] = &[
     "before",
@@ -26,23 +26,23 @@ pub(super) async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(FILTERS)?;
     let shared = call.query.flag("shared-size");
     let version = call.version;
-    let wanted = Wanted::parse(&filters)?;
-    let images = ask(&call.node, move |store| {
-        let bounds = wanted.bounds(store, &filters)?;
-        let mut shown = Vec::new();
+    let filter = ImageFilter::parse(&filters)?;
+    let images = with_store(&call.node, move |store| {
+        let bounds = filter.bounds(store, &filters)?;
+        let mut summaries = Vec::new();
         for summary in store.list()? {
-            if let Some(tags) = wanted.tags(&summary.image, &filters, bounds) {
-                shown.push(shape::summary(&summary, &tags, shared, None, version));
+            if let Some(tags) = filter.tags(&summary.image, &filters, bounds) {
+                summaries.push(shape::summary_json(&summary, &tags, shared, None, version));
             }
         }
-        Ok(shown)
+        Ok(summaries)
     })
     .await?;
     Ok(reply::json(&images))
 }
 
 /// The filters that need parsing.
-struct Wanted {
+struct ImageFilter {
     dangling: Option<bool>,
     until: Option<WallTime>,
     patterns: Vec<Regex>,
@@ -50,18 +50,21 @@ struct Wanted {
 
 /// Creation times of the images named in the `before` and `since` filters.
 #[derive(Clone, Copy, Default)]
-struct Bounds {
+struct TimeBounds {
     before: Option<WallTime>,
     since: Option<WallTime>,
 }
 
-impl Wanted {
+impl ImageFilter {
     fn parse(filters: &Filters) -> Result<Self> {
         let until = match filters.values("until") {
             [] => None,
-            [one, ..] => Some(time::until(one, time::now())?),
+            [one, ..] => Some(time::parse_until(one, time::now())?),
         };
-        let patterns = filters.values("reference").iter().map(|text| glob(text));
+        let patterns = filters
+            .values("reference")
+            .iter()
+            .map(|text| compile_glob(text));
         Ok(Self {
             dangling: filters.flag("dangling")?,
             until,
@@ -69,32 +72,32 @@ impl Wanted {
         })
     }
 
-    fn bounds(&self, store: &Store, filters: &Filters) -> skep_images::Result<Bounds> {
-        let of = |key: &str| match filters.values(key).first() {
+    fn bounds(&self, store: &Store, filters: &Filters) -> skep_images::Result<TimeBounds> {
+        let created_at = |key: &str| match filters.values(key).first() {
             None => Ok(None),
             Some(name) => store
                 .resolve(name, None)
-                .map(|image| Some(shape::created(&image))),
+                .map(|image| Some(shape::created_at(&image))),
         };
-        Ok(Bounds {
-            before: of("before")?,
-            since: of("since")?,
+        Ok(TimeBounds {
+            before: created_at("before")?,
+            since: created_at("since")?,
         })
     }
 
     /// Returns the tags to show for an image, or `None` if it is filtered out.
-    fn tags(&self, image: &Image, filters: &Filters, bounds: Bounds) -> Option<Vec<String>> {
-        let created = shape::created(image);
+    fn tags(&self, image: &Image, filters: &Filters, bounds: TimeBounds) -> Option<Vec<String>> {
+        let created = shape::created_at(image);
         let labels = &image.config.config.labels;
-        let is_wanted = self
+        let is_match = self
             .dangling
             .is_none_or(|d| d == image.repo_tags.is_empty())
             && self.until.is_none_or(|until| created < until)
             && bounds.before.is_none_or(|before| created < before)
             && bounds.since.is_none_or(|since| created > since)
-            && filters.labels("label", labels)
-            && filters.no_labels("label!", labels);
-        if !is_wanted {
+            && filters.matches_labels("label", labels)
+            && filters.excludes_labels("label!", labels);
+        if !is_match {
             return None;
         }
         if self.patterns.is_empty() {
@@ -117,48 +120,45 @@ impl Wanted {
 
 /// Compiles a pattern with the syntax of Go's `path.Match`, which Docker uses for names. A valid
 /// reference is first converted to its familiar form.
-fn glob(text: &str) -> Result<Regex> {
+fn compile_glob(text: &str) -> Result<Regex> {
     let familiar = text.parse::<Reference>().map(|name| name.familiar());
     let text = familiar.as_deref().unwrap_or(text);
-    let wrong = || {
+    let invalid = || {
         Error::invalid(format!(
             "invalid filter 'reference={text}': syntax error in pattern"
         ))
     };
     let mut pattern = String::from("^");
-    let mut letters = text.chars();
-    while let Some(letter) = letters.next() {
-        match letter {
+    let mut chars = text.chars();
+    while let Some(ch) = chars.next() {
+        match ch {
             '*' => pattern += "[^/]*",
             '?' => pattern += "[^/]",
-            '\\' => pattern += &regex::escape(&letters.next().ok_or_else(wrong)?.to_string()),
+            '\\' => pattern += &regex::escape(&chars.next().ok_or_else(invalid)?.to_string()),
             '[' => {
-                let class: String = letters
-                    .by_ref()
-                    .take_while(|letter| *letter != ']')
-                    .collect();
+                let class: String = chars.by_ref().take_while(|ch| *ch != ']').collect();
                 let (not, class) = class
                     .strip_prefix('^')
                     .map_or(("", class.as_str()), |c| ("^", c));
                 let class = class.replace(['[', '&', '~', '\\'], "");
                 pattern += &format!("[{not}{class}]");
             }
-            letter => pattern += &regex::escape(&letter.to_string()),
+            ch => pattern += &regex::escape(&ch.to_string()),
         }
     }
-    Regex::new(&(pattern + "$")).map_err(|_| wrong())
+    Regex::new(&(pattern + "$")).map_err(|_| invalid())
 }
 
 /// Returns the image fields of `system df`.
 pub(in crate::api) async fn disk_usage<B: Backend>(node: &B, version: u16) -> Result<Value> {
-    let uses = node.image_uses().await;
-    let usage = ask(node, Store::disk_usage).await?;
+    let uses = node.images_in_use().await;
+    let usage = with_store(node, Store::disk_usage).await?;
     let users = |image: &Image| uses.iter().filter(|one| one.image == image.id).count();
-    let shown = |one: &Summary| {
+    let to_json = |one: &ImageSummary| {
         let (tags, users) = (&one.image.repo_tags, users(&one.image));
-        shape::summary(one, tags, true, Some(users), version)
+        shape::summary_json(one, tags, true, Some(users), version)
     };
-    let images: Vec<Value> = usage.images.iter().map(shown).collect();
+    let images: Vec<Value> = usage.images.iter().map(to_json).collect();
     Ok(json!({"LayersSize": usage.layers_size, "Images": images}))
 }
 
@@ -169,12 +169,12 @@ mod tests {
     #[test]
     fn reference_patterns_follow_go_path_match() {
         let matches = |pattern: &str, name: &str| {
-            let wanted = Wanted {
+            let filter = ImageFilter {
                 dangling: None,
                 until: None,
-                patterns: vec![glob(pattern).unwrap()],
+                patterns: vec![compile_glob(pattern).unwrap()],
             };
-            wanted.matches(name)
+            filter.matches(name)
         };
         for (pattern, name, is_match) in [
             ("redis", "redis:7", true),
@@ -192,6 +192,6 @@ mod tests {
         ] {
             assert_eq!(matches(pattern, name), is_match, "{pattern} {name}");
         }
-        assert!(glob("a\\").is_err() && glob("[z-a]").is_err());
+        assert!(compile_glob("a\\").is_err() && compile_glob("[z-a]").is_err());
     }
 }

@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 use hyper::StatusCode;
 use serde_json::{Value, json};
 use skep_control::model::Labels;
-use skep_images::{Platform, Pruned, Removed, Store};
+use skep_images::{Platform, PruneReport, Removed, Store};
 
 pub(super) use list::disk_usage;
 
@@ -28,7 +28,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     registry::routes(router);
     router.post("/commit", transfer::commit);
     router.get("/images/json", list::list);
-    router.get("/images/get", transfer::save_several);
+    router.get("/images/get", transfer::save_many);
     router.get("/images/search", search);
     router.post("/images/create", transfer::create);
     router.post("/images/load", transfer::load);
@@ -41,14 +41,14 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 /// Runs a store operation on a blocking thread.
-async fn ask<B, T, F>(node: &B, question: F) -> Result<T>
+async fn with_store<B, T, F>(node: &B, operation: F) -> Result<T>
 where
     B: Backend,
     T: Send + 'static,
     F: FnOnce(&Store) -> skep_images::Result<T> + Send + 'static,
 {
     let store = node.images().clone();
-    Ok(crate::threads::unblock(move || question(&store)).await?)
+    Ok(crate::threads::unblock(move || operation(&store)).await?)
 }
 
 /// Publishes an image event.
@@ -71,8 +71,8 @@ fn publish_with<B: Backend>(node: &B, action: &str, id: &str, attributes: Labels
     });
 }
 
-/// Parses the `platform` parameter: JSON since API 1.48, or `os/arch/variant` in pull and import.
-fn platform<B>(call: &Call<B>) -> Result<Option<Platform>> {
+/// Parses the `platform_param` parameter: JSON since API 1.48, or `os/arch/variant` in pull and import.
+fn platform_param<B>(call: &Call<B>) -> Result<Option<Platform>> {
     let text = match call.query.all("platform").as_slice() {
         [] | [""] => return Ok(None),
         [one] => *one,
@@ -91,30 +91,34 @@ fn platform<B>(call: &Call<B>) -> Result<Option<Platform>> {
 }
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let (name, platform) = (call.param("name").to_owned(), platform(&call)?);
-    let (image, layers) = ask(&call.node, move |store| {
+    let (name, platform) = (call.param("name").to_owned(), platform_param(&call)?);
+    let (image, layers) = with_store(&call.node, move |store| {
         let image = store.resolve(&name, platform.as_ref())?;
         let layers = store.layer_folders(&image);
         Ok((image, layers))
     })
     .await?;
-    Ok(reply::json(&shape::inspect(&image, &layers, call.version)))
+    Ok(reply::json(&shape::inspect_json(
+        &image,
+        &layers,
+        call.version,
+    )))
 }
 
 async fn history<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let (name, platform) = (call.param("name").to_owned(), platform(&call)?);
-    let steps = ask(&call.node, move |store| {
+    let (name, platform) = (call.param("name").to_owned(), platform_param(&call)?);
+    let steps = with_store(&call.node, move |store| {
         store.history(&name, platform.as_ref())
     })
     .await?;
-    let steps: Vec<Value> = steps.iter().map(shape::history_step).collect();
+    let steps: Vec<Value> = steps.iter().map(shape::history_json).collect();
     Ok(reply::json(&steps))
 }
 
 async fn tag<B: Backend>(call: Call<B>) -> Result<Reply> {
     let source = call.param("name").to_owned();
-    let name = shape::joined(call.query.text("repo"), call.query.text("tag"));
-    let (id, familiar) = ask(&call.node, move |store| {
+    let name = shape::join_reference(call.query.text("repo"), call.query.text("tag"));
+    let (id, familiar) = with_store(&call.node, move |store| {
         store.tag(&source, &name)?;
         let familiar = name.parse::<skep_images::Reference>()?.tagged().familiar();
         Ok((store.resolve(&name, None)?.id, familiar))
@@ -127,14 +131,14 @@ async fn tag<B: Backend>(call: Call<B>) -> Result<Reply> {
 async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
     let name = call.param("name").to_owned();
     let force = call.query.flag("force");
-    let uses = call.node.image_uses().await;
-    let (id, removed) = ask(&call.node, move |store| {
+    let uses = call.node.images_in_use().await;
+    let (id, removed) = with_store(&call.node, move |store| {
         let id = store.resolve(&name, None)?.id;
         Ok((id, store.remove(&name, force, &uses)?))
     })
     .await?;
     publish_removed(&call.node, &id.to_string(), &removed);
-    let removed: Vec<Value> = removed.iter().map(shape::removed).collect();
+    let removed: Vec<Value> = removed.iter().map(shape::removed_json).collect();
     Ok(reply::json(&removed))
 }
 
@@ -153,21 +157,23 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     let dangling = filters.flag("dangling")?.unwrap_or(true);
     let until = match filters.values("until") {
         [] => None,
-        [one] => Some(time::until(one, time::now())?),
+        [one] => Some(time::parse_until(one, time::now())?),
         _ => return Err(Error::invalid("more than one until filter specified")),
     };
-    let uses = call.node.image_uses().await;
-    let Pruned { removed, reclaimed } = ask(&call.node, move |store| {
+    let uses = call.node.images_in_use().await;
+    let PruneReport { removed, reclaimed } = with_store(&call.node, move |store| {
         store.prune(!dangling, &uses, &|image| {
             let labels = &image.config.config.labels;
-            let young = until.is_some_and(|until| shape::created(image) > until);
-            young || !filters.labels("label", labels) || !filters.no_labels("label!", labels)
+            let is_too_new = until.is_some_and(|until| shape::created_at(image) > until);
+            is_too_new
+                || !filters.matches_labels("label", labels)
+                || !filters.excludes_labels("label!", labels)
         })
     })
     .await?;
     let reclaimed_text = ("reclaimed".to_owned(), reclaimed.to_string());
     publish_with(&call.node, "prune", "", Labels::from([reclaimed_text]));
-    let removed: Vec<Value> = removed.iter().map(shape::removed).collect();
+    let removed: Vec<Value> = removed.iter().map(shape::removed_json).collect();
     let removed = (!removed.is_empty()).then_some(removed);
     Ok(reply::json(
         &json!({"ImagesDeleted": removed, "SpaceReclaimed": reclaimed}),

@@ -1,11 +1,11 @@
 //! `/skep/v1/images/prefetch`: distributes an image to nodes before their tasks need it, so that a
 //! rollout over slow links does not wait for downloads.
 
-use super::ask;
 use super::registry::resolve;
+use super::with_store;
 use crate::api::call::Call;
 use crate::api::reply::{self, Reply};
-use crate::api::router::{Place, Router};
+use crate::api::router::{RouteTarget, Router};
 use crate::backend::Backend;
 use crate::error::{Error, Result};
 use serde_json::{Value, json};
@@ -20,10 +20,10 @@ use std::collections::BTreeSet;
 const LINES_MAX: usize = 64;
 
 /// A target node and its address, or `None` if it is down.
-type Wanting = (NodeDescription, Option<Contact>);
+type TargetNode = (NodeDescription, Option<Contact>);
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
-    router.at(Place::Leader, |router| {
+    router.with_target(RouteTarget::Leader, |router| {
         router.post("/skep/v1/images/prefetch", prefetch);
     });
 }
@@ -38,48 +38,48 @@ async fn prefetch<B: Backend>(call: Call<B>) -> Result<Reply> {
         ..Placement::default()
     };
     let (node, login) = (call.node.clone(), call.login()?);
-    if nodes_for(&node, &placement).await?.is_empty() {
+    if eligible_nodes(&node, &placement).await?.is_empty() {
         return Err(Error::not_found(
-            "no node meets these constraints and takes tasks",
+            "no node meets these constraints and accepts tasks",
         ));
     }
-    let named = resolve(&node, reference.familiar(), login.clone()).await;
-    let resolved = named.map_err(|(absent, registry)| match registry {
-        Some(why) => Error::not_found(format!("{absent}: {why}")),
-        None => absent,
+    let image = resolve(&node, reference.familiar(), login.clone()).await;
+    let resolved = image.map_err(|(not_found, registry)| match registry {
+        Some(reason) => Error::not_found(format!("{not_found}: {reason}")),
+        None => not_found,
     })?;
-    let (named, is_elsewhere) = (resolved.image, resolved.is_only_in_registry);
-    let platforms = named.platforms.iter().map(|of| model::Platform {
-        architecture: of.architecture.clone(),
-        os: of.os.clone(),
+    let (image, needs_pull) = (resolved.image, resolved.is_only_in_registry);
+    let platforms = image.platforms.iter().map(|p| model::Platform {
+        architecture: p.architecture.clone(),
+        os: p.os.clone(),
     });
     placement.platforms = platforms.collect();
-    let nodes = nodes_for(&node, &placement).await?;
+    let nodes = eligible_nodes(&node, &placement).await?;
     if nodes.is_empty() {
-        let all: Vec<String> = named.platforms.iter().map(Platform::to_string).collect();
+        let all: Vec<String> = image.platforms.iter().map(Platform::to_string).collect();
         return Err(Error::not_found(format!(
-            "the image is for {}, and no node that meets these constraints is",
+            "the image is for {}, but no node that meets these constraints has such a platform",
             all.join(", ")
         )));
     }
     // Pin the digest so that all nodes get the same image, whatever their tag points to.
     let pinned = Reference {
-        digest: Some(named.descriptor.digest),
+        digest: Some(image.descriptor.digest),
         ..reference
     };
     let pinned = pinned.familiar();
-    let (to, lines) = bounded::<Result<Value>>(LINES_MAX);
+    let (progress, lines) = bounded::<Result<Value>>(LINES_MAX);
     crate::threads::spawn(async move {
-        let fetched = match is_elsewhere {
-            true => fetch(&node, &nodes, &pinned, login, &to).await,
+        let fetched = match needs_pull {
+            true => pull_for_nodes(&node, &nodes, &pinned, login, &progress).await,
             false => Ok(()),
         };
         let sent = match fetched {
-            Ok(()) => send(&node, nodes, &pinned, &to).await,
+            Ok(()) => distribute(&node, nodes, &pinned, &progress).await,
             failed => failed,
         };
         if let Err(error) = sent {
-            let _ = to.send(Err(error)).await;
+            let _ = progress.send(Err(error)).await;
         }
     })
     .detach();
@@ -88,7 +88,7 @@ async fn prefetch<B: Backend>(call: Call<B>) -> Result<Reply> {
 
 /// Returns the nodes on which the scheduler could run tasks with this placement. Other nodes do not
 /// need the image, and one that cannot run it would hold up the rest.
-async fn nodes_for<B: Backend>(node: &B, placement: &Placement) -> Result<Vec<Wanting>> {
+async fn eligible_nodes<B: Backend>(node: &B, placement: &Placement) -> Result<Vec<TargetNode>> {
     let placement = placement.clone();
     let nodes = node.view(move |view| {
         view.managed()?;
@@ -99,37 +99,40 @@ async fn nodes_for<B: Backend>(node: &B, placement: &Placement) -> Result<Vec<Wa
 
 /// Pulls the image from the registry once per platform of `nodes`. They then fetch it from this
 /// node.
-async fn fetch<B: Backend>(
+async fn pull_for_nodes<B: Backend>(
     node: &B,
-    nodes: &[Wanting],
+    nodes: &[TargetNode],
     name: &str,
     login: Option<Login>,
-    to: &Sender<Result<Value>>,
+    progress: &Sender<Result<Value>>,
 ) -> Result<()> {
     let status =
         format!("Pulling {name} from its registry to one node for distribution to the others");
-    let _ = to.send(Ok(json!({"status": status}))).await;
-    let platforms: BTreeSet<Platform> = nodes.iter().map(|(about, _)| platform(about)).collect();
+    let _ = progress.send(Ok(json!({"status": status}))).await;
+    let platforms: BTreeSet<Platform> = nodes
+        .iter()
+        .map(|(description, _)| node_platform(description))
+        .collect();
     let name = name.to_owned();
-    ask(node, move |store| {
+    with_store(node, move |store| {
         let all = platforms.iter().map(|platform| {
             let pulled = pull(store, &name, platform, login.as_ref());
-            pulled.inspect_err(|why| log::info!("image {name} for {platform}: {why}"))
+            pulled.inspect_err(|reason| log::info!("image {name} for {platform}: {reason}"))
         });
-        let (came, failed): (Vec<_>, Vec<_>) = all.partition(Result::is_ok);
+        let (succeeded, failed): (Vec<_>, Vec<_>) = all.partition(Result::is_ok);
         // Nodes whose platform is missing report that themselves.
         match failed.into_iter().next() {
-            Some(why) if came.is_empty() => why,
+            Some(reason) if succeeded.is_empty() => reason,
             _ => Ok(()),
         }
     })
     .await
 }
 
-fn platform(about: &NodeDescription) -> Platform {
+fn node_platform(description: &NodeDescription) -> Platform {
     let platform = Platform {
-        os: about.platform.os.clone(),
-        architecture: about.platform.architecture.clone(),
+        os: description.platform.os.clone(),
+        architecture: description.platform.architecture.clone(),
         variant: String::new(),
     };
     platform.normalised()
@@ -149,38 +152,38 @@ fn pull(
 }
 
 /// Makes each node fetch the image from the nodes that have it.
-async fn send<B: Backend>(
+async fn distribute<B: Backend>(
     node: &B,
-    nodes: Vec<Wanting>,
+    nodes: Vec<TargetNode>,
     name: &str,
-    to: &Sender<Result<Value>>,
+    progress: &Sender<Result<Value>>,
 ) -> Result<()> {
-    let sending = nodes.into_iter().map(|(about, at)| {
-        let (node, name, to) = (node.clone(), name.to_owned(), to.clone());
+    let transfers = nodes.into_iter().map(|(description, contact)| {
+        let (node, name, progress) = (node.clone(), name.to_owned(), progress.clone());
         crate::threads::spawn(async move {
-            let (sent, status) = match at {
+            let (sent, status) = match contact {
                 // The node fetches the image when it is back and a task needs it.
                 None => (Ok(()), "is not there".to_owned()),
-                Some(at) => match node.image_send(&at, &name).await {
+                Some(contact) => match node.send_image(&contact, &name).await {
                     Ok(()) => (Ok(()), "has the image".to_owned()),
-                    Err(error) => (Err(()), format!("has not got it: {error}")),
+                    Err(error) => (Err(()), format!("failed to fetch the image: {error}")),
                 },
             };
-            let line = json!({"id": about.hostname, "status": status});
+            let line = json!({"id": description.hostname, "status": status});
             // The transfers continue even if the client has disconnected.
-            let _ = to.send(Ok(line)).await;
+            let _ = progress.send(Ok(line)).await;
             sent.is_ok()
         })
     });
-    let sending: Vec<_> = sending.collect();
-    let (all, mut lack) = (sending.len(), 0);
-    for sent in sending {
-        lack += usize::from(!sent.await);
+    let transfers: Vec<_> = transfers.collect();
+    let (all, mut failures) = (transfers.len(), 0);
+    for sent in transfers {
+        failures += usize::from(!sent.await);
     }
-    match lack {
+    match failures {
         0 => Ok(()),
-        lack => Err(Error::unavailable(format!(
-            "{lack} of {all} nodes did not receive the image"
+        failures => Err(Error::unavailable(format!(
+            "{failures} of {all} nodes did not receive the image"
         ))),
     }
 }

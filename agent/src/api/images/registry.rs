@@ -4,15 +4,15 @@
 //! that, or fetches another node's copy. Name resolution queries the nodes first, so that services
 //! can be created without a registry.
 
-use super::transfer::{bar, lines};
-use super::{ask, platform, publish, shape};
+use super::transfer::{progress_bar, try_stream_lines};
+use super::{platform_param, publish, shape, with_store};
 use crate::api::call::{Call, JSON_BYTES_MAX};
 use crate::api::reply::{self, Reply};
 use crate::api::router::Router;
 use crate::backend::Backend;
 use crate::error::{Error, Kind, Result};
 use serde_json::{Value, json};
-use skep_images::registry::{Failure, Login, Pulled, Pushed, Step, Transfer};
+use skep_images::registry::{Login, Pulled, Pushed, RegistryFailure, Step, Transfer};
 use skep_images::{Digest, Distribution, Platform, Reference, Store};
 use smol::channel::{Receiver, bounded};
 use smol::future::{or, pending};
@@ -20,7 +20,7 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 /// Minimum interval between progress lines for one layer.
-const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.post("/auth", login);
@@ -29,7 +29,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 /// Converts a registry error. Avoids 401, which would make Docker's client prompt for a password.
-fn refused(error: skep_images::Error) -> Error {
+fn registry_error(error: skep_images::Error) -> Error {
     match error.kind {
         skep_images::Kind::Unauthorized => Error::internal(error.message),
         _ => error.into(),
@@ -37,8 +37,8 @@ fn refused(error: skep_images::Error) -> Error {
 }
 
 /// Returns the error that cancels a transfer when the client disconnects.
-fn gone() -> skep_images::Error {
-    skep_images::Error::conflict("the client went away")
+fn disconnect_error() -> skep_images::Error {
+    skep_images::Error::conflict("the client disconnected")
 }
 
 async fn login<B: Backend>(mut call: Call<B>) -> Result<Reply> {
@@ -47,7 +47,7 @@ async fn login<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let mut login: Login =
         serde_json::from_slice(&bytes).map_err(|e| Error::invalid(format!("invalid JSON: {e}")))?;
     login.open();
-    ask(&call.node, move |store| store.registries().check(&login)).await?;
+    with_store(&call.node, move |store| store.registries().check(&login)).await?;
     Ok(reply::json(
         &json!({"Status": "Login Succeeded", "IdentityToken": ""}),
     ))
@@ -78,38 +78,40 @@ pub(super) async fn resolve<B: Backend>(
         is_only_in_registry: false,
         warning,
     };
-    let here = match node.image_named(&name).await {
-        Ok(here) if !here.is_cached => return Ok(on_nodes(here, None)),
+    let in_swarm = match node.resolve_image(&name).await {
+        Ok(in_swarm) if !in_swarm.is_cached => return Ok(on_nodes(in_swarm, None)),
         Err(error) if !matches!(error.kind, Kind::NotFound | Kind::Unavailable) => {
             return Err((error, None));
         }
-        here => here,
+        in_swarm => in_swarm,
     };
-    let asked = name.clone();
-    let there = ask(node, move |store| {
-        Ok(store.try_ask_registry(&asked, login.as_ref()))
+    let reference = name.clone();
+    let in_registry = with_store(node, move |store| {
+        Ok(store.try_query_registry(&reference, login.as_ref()))
     });
-    match (here, there.await.map_err(|error| (error, None))?) {
-        (Ok(here), Ok(there)) if here.descriptor.digest == there.descriptor.digest => {
-            Ok(on_nodes(here, None))
+    match (in_swarm, in_registry.await.map_err(|error| (error, None))?) {
+        (Ok(in_swarm), Ok(in_registry))
+            if in_swarm.descriptor.digest == in_registry.descriptor.digest =>
+        {
+            Ok(on_nodes(in_swarm, None))
         }
-        (_, Ok(there)) => Ok(Resolved {
+        (_, Ok(in_registry)) => Ok(Resolved {
             is_only_in_registry: true,
-            ..on_nodes(there, None)
+            ..on_nodes(in_registry, None)
         }),
-        (Ok(_), Err(why)) if is_fault(&why) => Err((why.error.into(), None)),
-        (Ok(here), Err(why)) => {
-            let why = why.error;
+        (Ok(_), Err(failure)) if is_registry_fault(&failure) => Err((failure.error.into(), None)),
+        (Ok(in_swarm), Err(failure)) => {
+            let failure = failure.error;
             let warning =
-                format!("image {name}: using the swarm's copy, which may be outdated: {why}");
-            Ok(on_nodes(here, Some(warning)))
+                format!("image {name}: using the swarm's copy, which may be outdated: {failure}");
+            Ok(on_nodes(in_swarm, Some(warning)))
         }
-        (Err(absent), Err(why)) => Err((absent, Some(why.error.into()))),
+        (Err(not_found), Err(failure)) => Err((not_found, Some(failure.error.into()))),
     }
 }
 
 /// Whether the registry responded with a rate limit, a server error or bad TLS.
-fn is_fault(failure: &Failure) -> bool {
+fn is_registry_fault(failure: &RegistryFailure) -> bool {
     failure.error.kind == skep_images::Kind::Internal && !failure.is_unreachable
 }
 
@@ -117,10 +119,10 @@ async fn distribution<B: Backend>(call: Call<B>) -> Result<Reply> {
     let (name, login) = (call.param("name").to_owned(), call.login()?);
     // skep extension, for clients that download the image's blobs from this node.
     let (image, warning) = if call.query.flag("local") {
-        (call.node.image_named(&name).await?, None)
+        (call.node.resolve_image(&name).await?, None)
     } else {
         let resolved = resolve(&call.node, name, login).await;
-        let resolved = resolved.map_err(|(absent, registry)| registry.unwrap_or(absent))?;
+        let resolved = resolved.map_err(|(not_found, registry)| registry.unwrap_or(not_found))?;
         (resolved.image, resolved.warning)
     };
     let mut body = json!({"Descriptor": image.descriptor, "Platforms": image.platforms});
@@ -132,20 +134,20 @@ async fn distribution<B: Backend>(call: Call<B>) -> Result<Reply> {
 
 /// `POST /images/create?fromImage=…`
 pub(super) async fn pull<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let platform = platform(&call)?;
+    let platform = platform_param(&call)?;
     let tag = call.query.text("tag");
-    let name = shape::joined(call.query.text("fromImage"), tag);
+    let name = shape::join_reference(call.query.text("fromImage"), tag);
     let reference: Reference = name.parse()?;
     let login = call.login()?;
     let (node, store) = (call.node.clone(), call.node.images().clone());
-    lines(move |say| {
+    try_stream_lines(move |emit| {
         let wants_all = reference.tag.is_none() && reference.digest.is_none();
         let names = match wants_all {
             false => vec![reference],
-            true => tags(&store, &reference, login.as_ref(), say)?,
+            true => list_tags(&store, &reference, login.as_ref(), emit)?,
         };
         for reference in names {
-            pull_one(&node, &reference, platform.as_ref(), login.as_ref(), say)?;
+            pull_one(&node, &reference, platform.as_ref(), login.as_ref(), emit)?;
             let repository = reference.familiar_repository();
             publish(&node, "pull", &reference.familiar(), &repository);
         }
@@ -156,20 +158,20 @@ pub(super) async fn pull<B: Backend>(call: Call<B>) -> Result<Reply> {
 
 /// Lists the repository's tags. If that fails and this node has `latest`, returns only that tag, so
 /// that [`pull_one`] reports the registry's state.
-fn tags(
+fn list_tags(
     store: &Store,
     reference: &Reference,
     login: Option<&Login>,
-    say: &mut dyn FnMut(Value) -> bool,
+    emit: &mut dyn FnMut(Value) -> bool,
 ) -> Result<Vec<Reference>> {
     match store.registries().tags(reference, login) {
-        Err(why) if store.resolve(&reference.to_string(), None).is_ok() => {
-            say(
-                json!({"status": format!("Cannot list the tags, so only latest is pulled: {why}")}),
+        Err(failure) if store.resolve(&reference.to_string(), None).is_ok() => {
+            emit(
+                json!({"status": format!("Cannot list the tags, so only latest is pulled: {failure}")}),
             );
             Ok(vec![reference.clone().tagged()])
         }
-        known => known.map_err(refused),
+        listed => listed.map_err(registry_error),
     }
 }
 
@@ -178,66 +180,66 @@ fn pull_one<B: Backend>(
     reference: &Reference,
     platform: Option<&Platform>,
     login: Option<&Login>,
-    say: &mut dyn FnMut(Value) -> bool,
+    emit: &mut dyn FnMut(Value) -> bool,
 ) -> Result<()> {
     let (name, store) = (reference.to_string(), node.images());
-    let title = title(reference);
-    let (mut progress, has_begun) = (Progress::default(), Cell::new(false));
-    let mut hear = |at: Transfer| {
+    let title = pull_title(reference);
+    let (mut progress, has_started) = (ProgressThrottle::default(), Cell::new(false));
+    let mut on_progress = |update: Transfer| {
         // Delay the title until the transfer begins, so earlier errors set the HTTP status.
-        let is_heard = has_begun.replace(true) || say(title.clone());
-        let line = progress.line(&PULL, &at);
-        match is_heard && line.is_none_or(&mut *say) {
+        let is_connected = has_started.replace(true) || emit(title.clone());
+        let line = progress.line(&PULL_STATUS, &update);
+        match is_connected && line.is_none_or(&mut *emit) {
             true => Ok(()),
-            false => Err(gone()),
+            false => Err(disconnect_error()),
         }
     };
     let familiar = reference.familiar();
-    let (target, status) = match store.try_pull(&name, platform, login, &mut hear) {
+    let (target, status) = match store.try_pull(&name, platform, login, &mut on_progress) {
         Ok(Pulled {
             target,
             is_new: true,
             ..
         }) => (target, format!("Downloaded newer image for {familiar}")),
         Ok(Pulled { target, .. }) => (target, format!("Image is up to date for {familiar}")),
-        Err(why) if has_begun.get() => return Err(refused(why.error)),
-        Err(why) => match store.resolve(&name, platform) {
-            Ok(_) if !why.is_unreachable => return Err(refused(why.error)),
+        Err(failure) if has_started.get() => return Err(registry_error(failure.error)),
+        Err(failure) => match store.resolve(&name, platform) {
+            Ok(_) if !failure.is_unreachable => return Err(registry_error(failure.error)),
             Ok(image) => {
-                let why = why.error;
+                let failure = failure.error;
                 let status =
-                    format!("Registry unreachable, kept the local image for {familiar}: {why}");
+                    format!("Registry unreachable, kept the local image for {familiar}: {failure}");
                 (image.target.digest, status)
             }
             Err(_) => {
-                let target = from_other_nodes(node, &name, platform, &why, &mut hear)?;
-                let why = why.error;
+                let target = pull_from_peers(node, &name, platform, &failure, &mut on_progress)?;
+                let failure = failure.error;
                 let status = format!(
-                    "Downloaded newer image for {familiar} from another node, not the registry: {why}"
+                    "Downloaded newer image for {familiar} from another node, not the registry: {failure}"
                 );
                 (target, status)
             }
         },
     };
-    if !has_begun.get() {
-        say(title);
+    if !has_started.get() {
+        emit(title);
     }
-    say(json!({"status": format!("Digest: {target}")}));
-    say(json!({"status": format!("Status: {status}")}));
+    emit(json!({"status": format!("Digest: {target}")}));
+    emit(json!({"status": format!("Status: {status}")}));
     Ok(())
 }
 
 /// Fetches an image from another node after the registry pull failed.
-fn from_other_nodes<B: Backend>(
+fn pull_from_peers<B: Backend>(
     node: &B,
     name: &str,
     platform: Option<&Platform>,
-    why: &Failure,
-    hear: &mut skep_images::registry::Progress<'_>,
+    failure: &RegistryFailure,
+    on_progress: &mut skep_images::registry::Progress<'_>,
 ) -> Result<Digest> {
-    let (to, moves) = bounded(1);
-    let brought = node.image_bring(name, platform.cloned(), to);
-    let absent = match smol::block_on(heard(brought, moves, hear)) {
+    let (sender, updates) = bounded(1);
+    let transfer = node.fetch_image(name, platform.cloned(), sender);
+    let not_found = match smol::block_on(with_progress(transfer, updates, on_progress)) {
         Ok(()) => match node.images().resolve(name, platform) {
             Ok(image) => return Ok(image.target.digest),
             Err(_) => format!("No such image: {name}"),
@@ -245,33 +247,33 @@ fn from_other_nodes<B: Backend>(
         // Keep the message: other nodes may have the image although it does not fit here.
         Err(e) => e.message,
     };
-    Err(match why.is_unreachable {
+    Err(match failure.is_unreachable {
         true => Error::internal(format!(
-            "{}; {absent}; without a registry images come by \"load\" and \"bundle deploy\"",
-            why.error
+            "{}; {not_found}; without a registry, add images with \"load\" and \"bundle deploy\"",
+            failure.error
         )),
-        false => refused(why.error.clone()),
+        false => registry_error(failure.error.clone()),
     })
 }
 
-/// Runs the transfer `brought` and passes its progress to `hear`. Cancels it if `hear` fails.
-pub(super) async fn heard(
-    brought: impl Future<Output = Result<()>>,
-    moves: Receiver<Transfer>,
-    hear: &mut skep_images::registry::Progress<'_>,
+/// Runs the transfer `transfer` and passes its progress to `on_progress`. Cancels it if `on_progress` fails.
+pub(super) async fn with_progress(
+    transfer: impl Future<Output = Result<()>>,
+    updates: Receiver<Transfer>,
+    on_progress: &mut skep_images::registry::Progress<'_>,
 ) -> Result<()> {
-    let listened = async {
-        while let Ok(at) = moves.recv().await {
-            if let Err(why) = hear(at) {
-                return Err(refused(why));
+    let forward = async {
+        while let Ok(update) = updates.recv().await {
+            if let Err(failure) = on_progress(update) {
+                return Err(registry_error(failure));
             }
         }
         pending::<Result<()>>().await
     };
-    or(brought, listened).await
+    or(transfer, forward).await
 }
 
-fn title(reference: &Reference) -> Value {
+fn pull_title(reference: &Reference) -> Value {
     let path = match reference.domain.as_str() {
         skep_images::DEFAULT_DOMAIN => reference.path.clone(),
         _ => reference.repository(),
@@ -282,13 +284,13 @@ fn title(reference: &Reference) -> Value {
 }
 
 async fn push<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let name = shape::joined(call.param("name"), call.query.text("tag"));
+    let name = shape::join_reference(call.param("name"), call.query.text("tag"));
     let reference: Reference = name.parse()?;
-    let (login, platform) = (call.login()?, platform(&call)?);
+    let (login, platform) = (call.login()?, platform_param(&call)?);
     let (node, store) = (call.node.clone(), call.node.images().clone());
     let names = match (&reference.tag, &reference.digest) {
         (None, None) => {
-            ask(&call.node, {
+            with_store(&call.node, {
                 let reference = reference.clone();
                 move |store| store.names(&reference)
             })
@@ -296,24 +298,24 @@ async fn push<B: Backend>(call: Call<B>) -> Result<Reply> {
         }
         _ => vec![reference.clone()],
     };
-    lines(move |say| {
+    try_stream_lines(move |emit| {
         let repository = reference.repository();
         let mut title = Some(json!({
             "status": format!("The push refers to repository [{repository}]")
         }));
         for name in names {
-            let mut progress = Progress::default();
+            let mut progress = ProgressThrottle::default();
             let (text, platform) = (name.to_string(), platform.as_ref());
-            let pushed = store.push(&text, platform, login.as_ref(), &mut |at| {
-                let is_heard = title.take().is_none_or(&mut *say);
-                let line = progress.line(&PUSH, &at);
-                match is_heard && line.is_none_or(&mut *say) {
+            let pushed = store.push(&text, platform, login.as_ref(), &mut |update| {
+                let is_connected = title.take().is_none_or(&mut *emit);
+                let line = progress.line(&PUSH_STATUS, &update);
+                match is_connected && line.is_none_or(&mut *emit) {
                     true => Ok(()),
-                    false => Err(gone()),
+                    false => Err(disconnect_error()),
                 }
             });
-            let pushed = pushed.map_err(refused)?;
-            tell_pushed(&pushed, say);
+            let pushed = pushed.map_err(registry_error)?;
+            report_pushed(&pushed, emit);
             let familiar = name.familiar();
             publish(&node, "push", &familiar, &name.familiar_repository());
         }
@@ -322,15 +324,15 @@ async fn push<B: Backend>(call: Call<B>) -> Result<Reply> {
     .await
 }
 
-fn tell_pushed(pushed: &Pushed, say: &mut dyn FnMut(Value) -> bool) {
+fn report_pushed(pushed: &Pushed, emit: &mut dyn FnMut(Value) -> bool) {
     let Pushed { tag, digest, size } = pushed;
-    say(json!({"status": format!("{tag}: digest: {digest} size: {size}")}));
-    say(json!({"progressDetail": {}, "aux": {"Tag": tag, "Digest": digest, "Size": size}}));
+    emit(json!({"status": format!("{tag}: digest: {digest} size: {size}")}));
+    emit(json!({"progressDetail": {}, "aux": {"Tag": tag, "Digest": digest, "Size": size}}));
 }
 
 /// Docker's status texts, in the order of [`Step`].
-type Words = [&'static str; 6];
-const PULL: Words = [
+type StatusTexts = [&'static str; 6];
+const PULL_STATUS: StatusTexts = [
     "Pulling fs layer",
     "Already exists",
     "Downloading",
@@ -338,7 +340,7 @@ const PULL: Words = [
     "Extracting",
     "Pull complete",
 ];
-const PUSH: Words = [
+const PUSH_STATUS: StatusTexts = [
     "Preparing",
     "Layer already exists",
     "Pushing",
@@ -349,25 +351,25 @@ const PUSH: Words = [
 
 /// Rate-limits progress lines.
 #[derive(Default)]
-struct Progress {
+struct ProgressThrottle {
     last: Option<(Digest, Step, Instant)>,
 }
 
-impl Progress {
-    fn line(&mut self, words: &Words, at: &Transfer) -> Option<Value> {
-        let status = words.get(at.step as usize)?;
-        let id = at.layer.short();
-        if !matches!(at.step, Step::Move | Step::Unpack) {
+impl ProgressThrottle {
+    fn line(&mut self, texts: &StatusTexts, update: &Transfer) -> Option<Value> {
+        let status = texts.get(update.step as usize)?;
+        let id = update.layer.short();
+        if !matches!(update.step, Step::Move | Step::Unpack) {
             return Some(json!({"status": status, "progressDetail": {}, "id": id}));
         }
         let is_new = self.last.is_none_or(|(layer, step, when)| {
-            layer != at.layer || step != at.step || when.elapsed() >= PROGRESS_PAUSE
+            layer != update.layer || step != update.step || when.elapsed() >= PROGRESS_INTERVAL
         });
         if !is_new {
             return None;
         }
-        self.last = Some((at.layer, at.step, Instant::now()));
-        Some(bar(status, &id, at.current, at.total))
+        self.last = Some((update.layer, update.step, Instant::now()));
+        Some(progress_bar(status, &id, update.current, update.total))
     }
 }
 
@@ -377,25 +379,25 @@ mod tests {
 
     #[test]
     fn progress_lines_match_docker() {
-        let mut progress = Progress::default();
+        let mut progress = ProgressThrottle::default();
         let layer = Digest::of(b"x");
         let mut line = |step, current| {
             let total = 100;
-            let at = Transfer {
+            let update = Transfer {
                 step,
                 layer,
                 current,
                 total,
             };
-            progress.line(&PULL, &at)
+            progress.line(&PULL_STATUS, &update)
         };
         let id = layer.short();
         let first = json!({"status": "Pulling fs layer", "progressDetail": {}, "id": id});
         assert_eq!(line(Step::Wait, 0), Some(first));
-        let moving = line(Step::Move, 50).unwrap();
-        assert_eq!(moving["status"], "Downloading");
+        let downloading = line(Step::Move, 50).unwrap();
+        assert_eq!(downloading["status"], "Downloading");
         assert_eq!(
-            moving["progressDetail"],
+            downloading["progressDetail"],
             json!({"current": 50, "total": 100})
         );
         assert_eq!(line(Step::Move, 51), None, "too soon");
@@ -405,24 +407,26 @@ mod tests {
 
     #[test]
     fn a_peer_transfer_is_cancelled_when_the_client_disconnects() {
-        let (to, moves) = bounded(1);
-        let at = Transfer {
+        let (sender, updates) = bounded(1);
+        let update = Transfer {
             step: Step::Move,
             layer: Digest::of(b"x"),
             current: 1,
             total: 2,
         };
-        to.try_send(at).unwrap();
-        let ended = smol::block_on(heard(pending(), moves, &mut |_| Err(gone())));
-        assert_eq!(ended.unwrap_err().message, gone().message);
+        sender.try_send(update).unwrap();
+        let ended = smol::block_on(with_progress(pending(), updates, &mut |_| {
+            Err(disconnect_error())
+        }));
+        assert_eq!(ended.unwrap_err().message, disconnect_error().message);
     }
 
     #[test]
     fn pull_title_names_the_repository_and_tag() {
-        let title = |name: &str| title(&name.parse().unwrap());
-        let said = json!({"status": "Pulling from library/redis", "id": "7"});
-        assert_eq!(title("redis:7"), said);
-        let said = json!({"status": "Pulling from reg:5000/a", "id": "1"});
-        assert_eq!(title("reg:5000/a:1"), said);
+        let title = |name: &str| pull_title(&name.parse().unwrap());
+        let expected = json!({"status": "Pulling from library/redis", "id": "7"});
+        assert_eq!(title("redis:7"), expected);
+        let expected = json!({"status": "Pulling from reg:5000/a", "id": "1"});
+        assert_eq!(title("reg:5000/a:1"), expected);
     }
 }

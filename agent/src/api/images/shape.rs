@@ -4,7 +4,7 @@ use crate::api::reply::omit_empty;
 use crate::api::time::parse_timestamp;
 use serde_json::{Map, Value, json};
 use skep_control::model::WallTime;
-use skep_images::{ContainerDefaults, Image, LayerStep, Removed, Summary};
+use skep_images::{ContainerDefaults, Image, ImageSummary, LayerStep, Removed};
 use std::path::PathBuf;
 
 /// From this API version on, `Config` has only the fields of an image config.
@@ -19,16 +19,16 @@ const CONTAINER_CONFIG_BEFORE: u16 = 45;
 const NONE_NAMES_BEFORE: u16 = 43;
 
 /// Returns the creation time from the image config, or `WallTime::NEVER`.
-pub(super) fn created(image: &Image) -> WallTime {
-    time(image.config.created.as_deref())
+pub(super) fn created_at(image: &Image) -> WallTime {
+    parse_time(image.config.created.as_deref())
 }
 
-fn time(text: Option<&str>) -> WallTime {
+fn parse_time(text: Option<&str>) -> WallTime {
     text.and_then(parse_timestamp).unwrap_or(WallTime::NEVER)
 }
 
 /// Joins the `repo` and `tag` parameters into a reference. `tag` may be a digest.
-pub(super) fn joined(repo: &str, tag: &str) -> String {
+pub(super) fn join_reference(repo: &str, tag: &str) -> String {
     match tag {
         "" => repo.to_owned(),
         tag if tag.contains(':') => format!("{repo}@{tag}"),
@@ -37,8 +37,8 @@ pub(super) fn joined(repo: &str, tag: &str) -> String {
 }
 
 /// Returns one element of `GET /images/json`. Values that were not computed are -1, as in Docker.
-pub(super) fn summary(
-    summary: &Summary,
+pub(super) fn summary_json(
+    summary: &ImageSummary,
     tags: &[String],
     shared: bool,
     containers: Option<usize>,
@@ -67,7 +67,7 @@ pub(super) fn summary(
         "ParentId": "",
         "RepoTags": tags,
         "RepoDigests": digests,
-        "Created": created(image).seconds(),
+        "Created": created_at(image).seconds(),
         "Size": image.size,
         "SharedSize": if shared { json!(summary.shared_size) } else { json!(-1) },
         "Labels": (!labels.is_empty()).then_some(labels),
@@ -85,7 +85,7 @@ pub(super) fn summary(
 }
 
 /// Returns the body of `GET /images/{name}/json`. `layers` are directories, lowest first.
-pub(super) fn inspect(image: &Image, layers: &[PathBuf], version: u16) -> Value {
+pub(super) fn inspect_json(image: &Image, layers: &[PathBuf], version: u16) -> Value {
     let config = &image.config;
     let (upper, lower) = match layers.split_last() {
         Some((upper, lower)) => (upper.display().to_string(), lower),
@@ -111,7 +111,7 @@ pub(super) fn inspect(image: &Image, layers: &[PathBuf], version: u16) -> Value 
         "Created": config.created.as_deref().unwrap_or("0001-01-01T00:00:00Z"),
         "DockerVersion": config.docker_version,
         "Author": config.author,
-        "Config": container_defaults(&config.config, version),
+        "Config": config_json(&config.config, version),
         "Architecture": config.architecture,
         "Variant": config.variant,
         "Os": config.os,
@@ -126,9 +126,9 @@ pub(super) fn inspect(image: &Image, layers: &[PathBuf], version: u16) -> Value 
             members.insert("VirtualSize".into(), json!(image.size));
         }
         if version < CONTAINER_CONFIG_BEFORE {
-            let nothing = container_defaults(&ContainerDefaults::default(), version);
+            let empty = config_json(&ContainerDefaults::default(), version);
             members.insert("Container".into(), json!(""));
-            members.insert("ContainerConfig".into(), nothing);
+            members.insert("ContainerConfig".into(), empty);
         }
         if version >= DESCRIPTOR_SINCE {
             members.insert("Descriptor".into(), json!(image.target));
@@ -149,10 +149,10 @@ fn comment(image: &Image) -> &str {
     }
 }
 
-fn container_defaults(config: &ContainerDefaults, version: u16) -> Value {
-    let own = json!(config);
+fn config_json(config: &ContainerDefaults, version: u16) -> Value {
+    let fields = json!(config);
     if version >= PLAIN_CONFIG_SINCE {
-        return own;
+        return fields;
     }
     let mut all = json!({
         "Hostname": "", "Domainname": "", "User": "",
@@ -161,20 +161,20 @@ fn container_defaults(config: &ContainerDefaults, version: u16) -> Value {
         "Env": null, "Cmd": null, "Image": "", "Volumes": null, "WorkingDir": "",
         "Entrypoint": null, "OnBuild": null, "Labels": null,
     });
-    if let (Value::Object(all), Value::Object(own)) = (&mut all, own) {
-        all.extend(own);
+    if let (Value::Object(all), Value::Object(fields)) = (&mut all, fields) {
+        all.extend(fields);
     }
     all
 }
 
 /// One element of `GET /images/{name}/history`.
-pub(super) fn history_step(step: &LayerStep) -> Value {
+pub(super) fn history_json(step: &LayerStep) -> Value {
     let id = step
         .id
         .map_or_else(|| "<missing>".to_owned(), |id| id.to_string());
     json!({
         "Id": id,
-        "Created": time(step.created.as_deref()).seconds(),
+        "Created": parse_time(step.created.as_deref()).seconds(),
         "CreatedBy": step.created_by,
         "Tags": (!step.tags.is_empty()).then_some(&step.tags),
         "Size": step.size,
@@ -182,7 +182,7 @@ pub(super) fn history_step(step: &LayerStep) -> Value {
     })
 }
 
-pub(super) fn removed(removed: &Removed) -> Value {
+pub(super) fn removed_json(removed: &Removed) -> Value {
     match removed {
         Removed::Untagged(name) => json!({"Untagged": name}),
         Removed::Deleted(id) => json!({"Deleted": id}),
@@ -195,9 +195,9 @@ mod tests {
 
     #[test]
     fn joins_repo_with_a_tag_or_digest() {
-        assert_eq!(joined("a/b", "1"), "a/b:1");
-        assert_eq!(joined("a/b", ""), "a/b");
-        assert_eq!(joined("a", "sha256:00"), "a@sha256:00");
+        assert_eq!(join_reference("a/b", "1"), "a/b:1");
+        assert_eq!(join_reference("a/b", ""), "a/b");
+        assert_eq!(join_reference("a", "sha256:00"), "a@sha256:00");
     }
 
     #[test]
@@ -206,11 +206,11 @@ mod tests {
             cmd: Some(vec!["sh".into()]),
             ..ContainerDefaults::default()
         };
-        let old = container_defaults(&config, 41);
+        let old = config_json(&config, 41);
         assert_eq!(
             (&old["Cmd"], &old["Tty"], &old["Env"]),
             (&json!(["sh"]), &json!(false), &json!(null))
         );
-        assert_eq!(container_defaults(&config, 51), json!({"Cmd": ["sh"]}));
+        assert_eq!(config_json(&config, 51), json!({"Cmd": ["sh"]}));
     }
 }

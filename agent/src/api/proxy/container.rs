@@ -1,9 +1,9 @@
 //! Forwards container and exec requests to the node that has the container.
 
-use super::locate::{self, Execs, Found};
-use super::tunnel::{self, Head};
+use super::locate::{self, Location, RemoteExecs};
+use super::tunnel::{self, RequestHead};
 use crate::api::body::RequestBody;
-use crate::api::call::{Asked, JSON_BYTES_MAX, Origin, whole};
+use crate::api::call::{JSON_BYTES_MAX, Origin, RawRequest, read_body};
 use crate::api::reply::{self, Reply};
 use crate::api::router::Handler;
 use crate::backend::Backend;
@@ -15,90 +15,94 @@ use skep_control::engine::Contact;
 use std::time::Duration;
 
 /// Timeout for creating an exec on another node. Creation is immediate on a healthy node.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
+const EXEC_CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Handles a container request locally or forwards it.
-pub(super) async fn answer<B: Backend>(
+pub(super) async fn handle<B: Backend>(
     node: B,
     handler: Handler<B>,
-    asked: Asked,
+    request: RawRequest,
 ) -> Result<Reply> {
-    match elsewhere(&node, &asked).await? {
-        Some(contact) => pass(&node, &contact, asked).await,
-        None => handler(asked.into_call(node)).await,
+    match remote_node(&node, &request).await? {
+        Some(contact) => forward(&node, &contact, request).await,
+        None => handler(request.into_call(node)).await,
     }
 }
 
 /// Returns the container's node. `None` means that it is local or unknown, and the local handler
 /// responds.
-async fn elsewhere<B: Backend>(node: &B, asked: &Asked) -> Result<Option<Contact>> {
-    if asked.origin.is_node() {
+async fn remote_node<B: Backend>(node: &B, request: &RawRequest) -> Result<Option<Contact>> {
+    if request.origin.is_node() {
         return Ok(None);
     }
-    Ok(match locate::find(node, asked.origin, asked.id()).await? {
-        Found::At(contact) => Some(contact),
-        Found::Here | Found::Nowhere => None,
-    })
+    Ok(
+        match locate::find_container(node, request.origin, request.id()).await? {
+            Location::Remote(contact) => Some(contact),
+            Location::Local | Location::Unknown => None,
+        },
+    )
 }
 
 /// Creates an exec. If it is on another node, records that node for later requests.
-pub(super) async fn new_exec<B: Backend>(
+pub(super) async fn handle_exec_create<B: Backend>(
     node: B,
-    execs: &Execs,
+    execs: &RemoteExecs,
     handler: Handler<B>,
-    mut asked: Asked,
+    mut request: RawRequest,
 ) -> Result<Reply> {
-    let Some(contact) = elsewhere(&node, &asked).await? else {
-        return handler(asked.into_call(node)).await;
+    let Some(contact) = remote_node(&node, &request).await? else {
+        return handler(request.into_call(node)).await;
     };
-    let head = head(&asked);
-    let body = Bytes::from(whole(&mut asked.body, JSON_BYTES_MAX).await?);
-    let answered = tunnel::send(&node, &contact, &head, &body, ANSWER_PATIENCE).await?;
-    if answered.status() != StatusCode::CREATED {
-        return Ok(answered.into_reply(None));
+    let head = request_head(&request);
+    let body = Bytes::from(read_body(&mut request.body, JSON_BYTES_MAX).await?);
+    let response = tunnel::send(&node, &contact, &head, &body, EXEC_CREATE_TIMEOUT).await?;
+    if response.status() != StatusCode::CREATED {
+        return Ok(response.into_reply(None));
     }
-    let made: Value = serde_json::from_slice(&answered.into_bytes().await?).map_err(|e| {
+    let created: Value = serde_json::from_slice(&response.into_bytes().await?).map_err(|e| {
         Error::internal(format!(
             "invalid create response from node {}: {e}",
             contact.node
         ))
     })?;
-    if let Some(id) = made.get("Id").and_then(Value::as_str) {
-        execs.remember(id.to_owned(), contact);
+    if let Some(id) = created.get("Id").and_then(Value::as_str) {
+        execs.insert(id.to_owned(), contact);
     }
-    Ok(reply::created(&made))
+    Ok(reply::created(&created))
 }
 
 /// Handles an exec request locally or forwards it to the recorded node.
-pub(super) async fn exec<B: Backend>(
+pub(super) async fn handle_exec<B: Backend>(
     node: B,
-    execs: &Execs,
+    execs: &RemoteExecs,
     handler: Handler<B>,
-    asked: Asked,
+    request: RawRequest,
 ) -> Result<Reply> {
-    match execs.place(asked.id()) {
-        Some(contact) if asked.origin == Origin::Client => pass(&node, &contact, asked).await,
-        _ => handler(asked.into_call(node)).await,
+    match execs.node_of(request.id()) {
+        Some(contact) if request.origin == Origin::Client => {
+            forward(&node, &contact, request).await
+        }
+        _ => handler(request.into_call(node)).await,
     }
 }
 
-fn head(asked: &Asked) -> Head {
-    Head {
-        method: asked.head.method.clone(),
-        uri: asked.head.uri.clone(),
-        headers: asked.head.headers.clone(),
+fn request_head(request: &RawRequest) -> RequestHead {
+    RequestHead {
+        method: request.head.method.clone(),
+        uri: request.head.uri.clone(),
+        headers: request.head.headers.clone(),
     }
 }
 
-async fn pass<B: Backend>(node: &B, to: &Contact, mut asked: Asked) -> Result<Reply> {
-    let head = head(&asked);
-    let upgrade = asked.upgrade.take();
-    let nothing = || RequestBody::read(Bytes::new());
-    let mut body = std::mem::replace(&mut asked.body, nothing());
+async fn forward<B: Backend>(node: &B, to: &Contact, mut request: RawRequest) -> Result<Reply> {
+    let head = request_head(&request);
+    let upgrade = request.upgrade.take();
+    let empty = || RequestBody::from_bytes(Bytes::new());
+    let mut body = std::mem::replace(&mut request.body, empty());
     // A connection can only be upgraded after the request body has been read completely.
     let body = match upgrade.is_some() || body.is_ended() {
-        true => tunnel::whole(Bytes::from(whole(&mut body, JSON_BYTES_MAX).await?)),
-        false => tunnel::flowing(body),
+        true => tunnel::buffered_body(Bytes::from(read_body(&mut body, JSON_BYTES_MAX).await?)),
+        false => tunnel::streaming_body(body),
     };
-    tunnel::pass(node, to, &head, body, upgrade).await
+    tunnel::forward(node, to, &head, body, upgrade).await
 }

@@ -4,8 +4,8 @@
 //! Invariants: a read is served only after leadership is confirmed, and a write that may have taken
 //! effect is never retried.
 
-use super::tunnel::{self, Answered, Failed, Head};
-use crate::api::call::{Asked, JSON_BYTES_MAX, Origin, whole};
+use super::tunnel::{self, PeerResponse, RequestHead, SendError};
+use crate::api::call::{JSON_BYTES_MAX, Origin, RawRequest, read_body};
 use crate::api::reply::{self, Reply};
 use crate::api::router::Handler;
 use crate::backend::{Backend, Leadership, SwarmState};
@@ -20,129 +20,131 @@ use smol::future::FutureExt as _;
 use std::time::{Duration, Instant};
 
 /// How long an optional request waits for a leader.
-const FETCH_PATIENCE: Duration = Duration::from_millis(500);
+const FETCH_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the start of the response to an optional request.
-const FETCH_ANSWER_PATIENCE: Duration = Duration::from_secs(3);
+const FETCH_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Poll interval while waiting for a leader.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for the start of the leader's response to any other request.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum attempts: the original and one retry after a leader change.
-const SENDS_MAX: u32 = 2;
+const ATTEMPTS_MAX: u32 = 2;
 /// Marks an error response from a node that is not the leader. The request had no effect.
-const NOT_LEADING: HeaderName = HeaderName::from_static("skep-not-leading");
+const NOT_LEADER_HEADER: HeaderName = HeaderName::from_static("skep-not-leading");
 
 /// The destination of a request.
-enum Way {
+enum Destination {
     /// Handle locally: this node is the leader, or is in no swarm and reports that.
-    Here,
-    At(Contact),
+    Local,
+    Remote(Contact),
 }
 
 /// Timeouts for finding a leader and for its response.
 #[derive(Clone, Copy)]
-struct Patience {
-    /// `None` uses [`Backend::leader_wait`].
+struct Timeouts {
+    /// `None` uses [`Backend::leader_timeout`].
     leader: Option<Duration>,
-    answer: Duration,
+    response: Duration,
 }
 
-impl Patience {
-    /// Returns the deadline of a wait for a leader that started at `began`. The deadline moves
+impl Timeouts {
+    /// Returns the deadline of a wait for a leader that started at `started`. The deadline moves
     /// later if this node detects stalling links in the meantime.
-    async fn deadline<B: Backend>(self, node: &B, began: Instant) -> Instant {
+    async fn deadline<B: Backend>(self, node: &B, started: Instant) -> Instant {
         match self.leader {
-            Some(patience) => began + patience,
-            None => began + node.leader_wait().await,
+            Some(timeout) => started + timeout,
+            None => started + node.leader_timeout().await,
         }
     }
 }
 
 /// Timeouts for a request that only the leader can handle.
-const LONG: Patience = Patience {
+const LONG_TIMEOUTS: Timeouts = Timeouts {
     leader: None,
-    answer: ANSWER_PATIENCE,
+    response: RESPONSE_TIMEOUT,
 };
 
 /// Timeouts for an optional request, which only supplements local state.
-const SHORT: Patience = Patience {
-    leader: Some(FETCH_PATIENCE),
-    answer: FETCH_ANSWER_PATIENCE,
+const SHORT_TIMEOUTS: Timeouts = Timeouts {
+    leader: Some(FETCH_LEADER_TIMEOUT),
+    response: FETCH_RESPONSE_TIMEOUT,
 };
 
 /// Waits for a leader until a deadline.
-struct Search<'a, B> {
+struct LeaderSearch<'a, B> {
     node: &'a B,
-    began: Instant,
-    patience: Patience,
+    started: Instant,
+    timeouts: Timeouts,
     /// Whether this node must confirm its own leadership before handling the request.
     confirm: bool,
     /// Set for requests from other nodes, which are not forwarded again.
-    only_here: bool,
+    local_only: bool,
 }
 
-impl<'a, B: Backend> Search<'a, B> {
-    fn new(node: &'a B, method: &Method, origin: Origin, patience: Patience) -> Self {
+impl<'a, B: Backend> LeaderSearch<'a, B> {
+    fn new(node: &'a B, method: &Method, origin: Origin, timeouts: Timeouts) -> Self {
         Self {
             node,
-            began: Instant::now(),
-            patience,
+            started: Instant::now(),
+            timeouts,
             confirm: is_safe(method),
-            only_here: origin.is_node(),
+            local_only: origin.is_node(),
         }
     }
 
     /// # Errors
     /// No leader is reachable, or this node's state is locked.
-    async fn way(&self) -> Result<Way> {
+    async fn destination(&self) -> Result<Destination> {
         loop {
             match self.node.leader().await {
                 Leadership::NoSwarm => {
-                    let swarm = self.node.facts().await.swarm;
+                    let swarm = self.node.info().await.swarm;
                     return match swarm.state {
                         SwarmState::Locked => Err(Error::unavailable(LOCKED)),
                         // The node was removed from the swarm; report that.
                         SwarmState::Error => Err(Error::unavailable(swarm.error)),
-                        _ => Ok(Way::Here),
+                        _ => Ok(Destination::Local),
                     };
                 }
-                Leadership::Here if !self.confirm || self.is_confirmed().await => {
-                    return Ok(Way::Here);
+                Leadership::Local if !self.confirm || self.confirm_leadership().await => {
+                    return Ok(Destination::Local);
                 }
-                Leadership::At(leader) if !self.only_here => return Ok(Way::At(leader)),
-                Leadership::Here | Leadership::At(_) | Leadership::Unknown => {}
+                Leadership::Remote(leader) if !self.local_only => {
+                    return Ok(Destination::Remote(leader));
+                }
+                Leadership::Local | Leadership::Remote(_) | Leadership::Unknown => {}
             }
-            if self.only_here || self.is_over().await {
+            if self.local_only || self.is_expired().await {
                 // A disk problem may be what keeps this manager from becoming leader.
-                let trouble = self.node.disk_trouble().await;
-                return Err(Error::unavailable(match trouble {
-                    Some(trouble) => format!("{NO_LEADER} On this node: {trouble}"),
+                let problem = self.node.disk_error().await;
+                return Err(Error::unavailable(match problem {
+                    Some(problem) => format!("{NO_LEADER} On this node: {problem}"),
                     None => NO_LEADER.to_owned(),
                 }));
             }
-            smol::Timer::after(LOOK_PAUSE).await;
+            smol::Timer::after(POLL_INTERVAL).await;
         }
     }
 
-    async fn is_over(&self) -> bool {
-        Instant::now() >= self.patience.deadline(self.node, self.began).await
+    async fn is_expired(&self) -> bool {
+        Instant::now() >= self.timeouts.deadline(self.node, self.started).await
     }
 
-    async fn is_confirmed(&self) -> bool {
-        let confirmed = async { self.node.barrier().await.is_ok() };
-        let late = async {
-            smol::Timer::at(self.patience.deadline(self.node, self.began).await).await;
+    async fn confirm_leadership(&self) -> bool {
+        let confirmed = async { self.node.read_barrier().await.is_ok() };
+        let timeout = async {
+            smol::Timer::at(self.timeouts.deadline(self.node, self.started).await).await;
             false
         };
-        confirmed.or(late).await
+        confirmed.or(timeout).await
     }
 
-    /// Waits before a retry, or returns `failed` if the deadline has passed.
-    async fn pause(&self, failed: Error) -> Result<()> {
-        if self.is_over().await {
-            return Err(failed);
+    /// Waits before a retry, or returns `error` if the deadline has passed.
+    async fn wait_before_retry(&self, error: Error) -> Result<()> {
+        if self.is_expired().await {
+            return Err(error);
         }
-        smol::Timer::after(LOOK_PAUSE).await;
+        smol::Timer::after(POLL_INTERVAL).await;
         Ok(())
     }
 }
@@ -152,86 +154,91 @@ fn is_safe(method: &Method) -> bool {
 }
 
 /// Handles a swarm request on the leader, forwarding it if necessary.
-pub(super) async fn answer<B: Backend>(
+pub(super) async fn handle<B: Backend>(
     node: B,
     handler: Handler<B>,
-    mut asked: Asked,
+    mut request: RawRequest,
 ) -> Result<Reply> {
     // Buffer the body. The largest is a config of 1000 KiB.
-    let body = Bytes::from(whole(&mut asked.body, JSON_BYTES_MAX).await?);
-    let head = Head {
-        method: asked.head.method.clone(),
-        uri: asked.head.uri.clone(),
-        headers: asked.head.headers.clone(),
+    let body = Bytes::from(read_body(&mut request.body, JSON_BYTES_MAX).await?);
+    let head = RequestHead {
+        method: request.head.method.clone(),
+        uri: request.head.uri.clone(),
+        headers: request.head.headers.clone(),
     };
-    let origin = asked.origin;
-    let search = Search::new(&node, &head.method, origin, LONG);
+    let origin = request.origin;
+    let search = LeaderSearch::new(&node, &head.method, origin, LONG_TIMEOUTS);
     // The loop repeats or breaks with an error only if the request had no effect.
     let error = loop {
-        match find(&node, origin, &head, &body, LONG).await {
-            Ok(Some(answered)) => return Ok(answered.into_reply(None)),
+        match send_to_leader(&node, origin, &head, &body, LONG_TIMEOUTS).await {
+            Ok(Some(response)) => return Ok(response.into_reply(None)),
             Ok(None) => {}
             Err(error) => break error,
         }
-        match handler(asked.with_body(body.clone()).into_call(node.clone())).await {
-            Err(error) if !is_for_lack_of_leader(&error) => return Err(error),
-            Err(error) if origin.is_node() || search.is_over().await => break error,
-            Err(_) => drop(smol::Timer::after(LOOK_PAUSE).await),
+        match handler(request.with_body(body.clone()).into_call(node.clone())).await {
+            Err(error) if !is_no_leader_error(&error) => return Err(error),
+            Err(error) if origin.is_node() || search.is_expired().await => break error,
+            Err(_) => drop(smol::Timer::after(POLL_INTERVAL).await),
             Ok(reply) => return Ok(reply),
         }
     };
     if !origin.is_node() {
         return Err(error);
     }
-    let mut reply = reply::failure(&error);
+    let mut reply = reply::from_error(&error);
     let headers = reply.headers_mut();
-    headers.insert(NOT_LEADING, HeaderValue::from_static("true"));
+    headers.insert(NOT_LEADER_HEADER, HeaderValue::from_static("true"));
     Ok(reply)
 }
 
 /// Returns whether this node lost its leadership before a request had any effect.
-fn is_for_lack_of_leader(error: &Error) -> bool {
+fn is_no_leader_error(error: &Error) -> bool {
     error.message == NO_LEADER || error.message.starts_with(NOT_THE_LEADER)
 }
 
 /// Sends the request to the leader. Returns `None` if this node must handle it.
-async fn find<B: Backend>(
+async fn send_to_leader<B: Backend>(
     node: &B,
     origin: Origin,
-    head: &Head,
+    head: &RequestHead,
     body: &Bytes,
-    patience: Patience,
-) -> Result<Option<Answered>> {
-    let mut search = Search::new(node, &head.method, origin, patience);
-    let mut sends = 0;
+    timeouts: Timeouts,
+) -> Result<Option<PeerResponse>> {
+    let mut search = LeaderSearch::new(node, &head.method, origin, timeouts);
+    let mut attempts = 0;
     loop {
-        let leader = match search.way().await? {
-            Way::Here => return Ok(None),
-            Way::At(leader) => leader,
+        let leader = match search.destination().await? {
+            Destination::Local => return Ok(None),
+            Destination::Remote(leader) => leader,
         };
-        match tunnel::send(node, &leader, head, body, patience.answer).await {
-            Ok(answered) if !answered.has_header(NOT_LEADING.as_str()) => {
-                return Ok(Some(answered));
+        match tunnel::send(node, &leader, head, body, timeouts.response).await {
+            Ok(response) if !response.has_header(NOT_LEADER_HEADER.as_str()) => {
+                return Ok(Some(response));
             }
-            Ok(_) => search.pause(Error::unavailable(NO_LEADER)).await?,
-            Err(Failed::Unreached(error)) => {
-                log::debug!("the leader: {error}");
-                search.pause(Error::unavailable(NO_LEADER)).await?;
+            Ok(_) => {
+                search
+                    .wait_before_retry(Error::unavailable(NO_LEADER))
+                    .await?
             }
-            Err(Failed::Lost(error)) => {
-                sends += 1;
+            Err(SendError::NotSent(error)) => {
+                log::debug!("failed to reach the leader: {error}");
+                search
+                    .wait_before_retry(Error::unavailable(NO_LEADER))
+                    .await?;
+            }
+            Err(SendError::MaybeSent(error)) => {
+                attempts += 1;
                 if !is_safe(&head.method) {
-                    return Err(error.within(
-                        "the leader was lost before it answered, and whether it did what was \
-                         asked is not known: look before you ask again",
+                    return Err(error.context(
+                        "lost the leader before it responded, so the request may or may not have taken effect: check before you retry",
                     ));
                 }
-                if sends == SENDS_MAX {
-                    return Err(error.within(NO_LEADER));
+                if attempts == ATTEMPTS_MAX {
+                    return Err(error.context(NO_LEADER));
                 }
                 // Detecting the loss took time, so restart the wait for the next leader.
-                search.began = Instant::now();
-                search.pause(error).await?;
+                search.started = Instant::now();
+                search.wait_before_retry(error).await?;
             }
         }
     }
@@ -242,40 +249,43 @@ async fn find<B: Backend>(
 ///
 /// # Errors
 /// The leader rejects the request, or no leader is reachable.
-pub(in crate::api) async fn ask<B: Backend>(
+pub(in crate::api) async fn request_leader<B: Backend>(
     node: &B,
     method: Method,
     uri: &str,
     body: Option<&Value>,
 ) -> Result<Option<Vec<u8>>> {
-    let mut head = Head::new(method, uri)?;
+    let mut head = RequestHead::new(method, uri)?;
     let body = body.map_or_else(Bytes::new, |value| {
         head.headers
             .insert(CONTENT_TYPE, HeaderValue::from_static(reply::JSON));
         Bytes::from(value.to_string())
     });
-    match find(node, Origin::Client, &head, &body, LONG).await? {
-        Some(answered) => Ok(Some(answered.into_bytes().await?)),
+    match send_to_leader(node, Origin::Client, &head, &body, LONG_TIMEOUTS).await? {
+        Some(response) => Ok(Some(response.into_bytes().await?)),
         None => Ok(None),
     }
 }
 
-/// Sends a GET to the leader without waiting for an election. Returns `None` as `ask` does.
-pub(in crate::api) async fn fetch<B: Backend>(node: &B, uri: &str) -> Result<Option<Answered>> {
-    let head = Head::new(Method::GET, uri)?;
-    find(node, Origin::Client, &head, &Bytes::new(), SHORT).await
+/// Sends a GET to the leader without waiting for an election. Returns `None` as `request_leader` does.
+pub(in crate::api) async fn get_from_leader<B: Backend>(
+    node: &B,
+    uri: &str,
+) -> Result<Option<PeerResponse>> {
+    let head = RequestHead::new(Method::GET, uri)?;
+    send_to_leader(node, Origin::Client, &head, &Bytes::new(), SHORT_TIMEOUTS).await
 }
 
-/// Like `fetch`, but deserializes the response.
-pub(in crate::api) async fn fetch_value<B, T>(node: &B, uri: &str) -> Result<Option<T>>
+/// Like `get_from_leader`, but deserializes the response.
+pub(in crate::api) async fn get_json_from_leader<B, T>(node: &B, uri: &str) -> Result<Option<T>>
 where
     B: Backend,
     T: serde::de::DeserializeOwned,
 {
-    let Some(answered) = fetch(node, uri).await? else {
+    let Some(response) = get_from_leader(node, uri).await? else {
         return Ok(None);
     };
-    let bytes = answered.into_bytes().await?;
+    let bytes = response.into_bytes().await?;
     let value = serde_json::from_slice(&bytes)
         .map_err(|e| Error::internal(format!("invalid response from the leader to {uri}: {e}")))?;
     Ok(Some(value))

@@ -5,9 +5,9 @@
 //!
 //! Invariant: the list of remote execs is bounded. An evicted exec yields `No such exec instance`.
 
-use super::leader::fetch_value;
+use super::leader::get_json_from_leader;
 use crate::api::call::{Call, Origin};
-use crate::api::query::escape;
+use crate::api::query::percent_encode;
 use crate::api::reply::{self, Reply};
 use crate::api::router::Router;
 use crate::backend::{Backend, Container, Leadership};
@@ -22,45 +22,45 @@ const EXECS_MAX: usize = 1024;
 
 /// The node of each remote exec, oldest first.
 #[derive(Default)]
-pub(in crate::api) struct Execs(Mutex<VecDeque<(String, Contact)>>);
+pub(in crate::api) struct RemoteExecs(Mutex<VecDeque<(String, Contact)>>);
 
-impl Execs {
-    pub(super) fn remember(&self, exec: String, at: Contact) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() == EXECS_MAX {
-            known.pop_front();
+impl RemoteExecs {
+    pub(super) fn insert(&self, exec: String, contact: Contact) {
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if entries.len() == EXECS_MAX {
+            entries.pop_front();
         }
-        known.push_back((exec, at));
+        entries.push_back((exec, contact));
     }
 
-    pub(super) fn place(&self, exec: &str) -> Option<Contact> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (_, at) = known.iter().find(|(id, _)| id == exec)?;
-        Some(at.clone())
+    pub(super) fn node_of(&self, exec: &str) -> Option<Contact> {
+        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (_, contact) = entries.iter().find(|(id, _)| id == exec)?;
+        Some(contact.clone())
     }
 }
 
 /// Registers the route by which other nodes query the leader. Clients do not need it.
 pub(in crate::api) fn routes<B: Backend>(router: &mut Router<B>) {
-    router.get("/skep/v1/places/{id}", place);
+    router.get("/skep/v1/places/{id}", get_location);
 }
 
 /// Responds with the location of a container or task: `{"Here": true}` or the node's contact.
-async fn place<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let wanted = call.param("id");
-    match find(&call.node, call.origin, wanted).await? {
-        Found::Here => Ok(reply::json(&json!({"Here": true}))),
-        Found::At(contact) => Ok(reply::json(
+async fn get_location<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let name = call.param("id");
+    match find_container(&call.node, call.origin, name).await? {
+        Location::Local => Ok(reply::json(&json!({"Here": true}))),
+        Location::Remote(contact) => Ok(reply::json(
             &json!({"Node": contact.node, "Addr": contact.addr}),
         )),
-        Found::Nowhere => Err(Error::not_found(format!("No such container: {wanted}"))),
+        Location::Unknown => Err(Error::not_found(format!("No such container: {name}"))),
     }
 }
 
-pub(super) enum Found {
-    Here,
-    At(Contact),
-    Nowhere,
+pub(super) enum Location {
+    Local,
+    Remote(Contact),
+    Unknown,
 }
 
 /// Locates a container, checking this node first. A short name (`web.2`) refers to the slot's
@@ -68,53 +68,59 @@ pub(super) enum Found {
 ///
 /// # Errors
 /// The name is ambiguous on this node.
-pub(super) async fn find<B: Backend>(node: &B, origin: Origin, wanted: &str) -> Result<Found> {
-    let local = match node.container(wanted, false).await {
-        Ok(container) if !is_short_name(wanted, &container) => return Ok(Found::Here),
-        Ok(_) => Found::Here,
-        Err(error) if error.kind == Kind::NotFound => Found::Nowhere,
+pub(super) async fn find_container<B: Backend>(
+    node: &B,
+    origin: Origin,
+    name: &str,
+) -> Result<Location> {
+    let local = match node.container(name, false).await {
+        Ok(container) if !is_short_name(name, &container) => return Ok(Location::Local),
+        Ok(_) => Location::Local,
+        Err(error) if error.kind == Kind::NotFound => Location::Unknown,
         Err(error) => return Err(error),
     };
-    if let Some(contact) = node.place_of(wanted).await {
-        return Ok(Found::At(contact));
+    if let Some(contact) = node.locate(name).await {
+        return Ok(Location::Remote(contact));
     }
     if origin.is_node() {
         return Ok(local);
     }
-    Ok(ask(node, wanted).await.map_or(local, Found::At))
+    Ok(query_leader(node, name)
+        .await
+        .map_or(local, Location::Remote))
 }
 
-/// Returns whether `wanted` matched the container only by its slot name.
-fn is_short_name(wanted: &str, container: &Container) -> bool {
-    let wanted = wanted.strip_prefix('/').unwrap_or(wanted);
-    let rest = container.name.strip_prefix(wanted);
+/// Returns whether `name` matched the container only by its slot name.
+fn is_short_name(name: &str, container: &Container) -> bool {
+    let name = name.strip_prefix('/').unwrap_or(name);
+    let rest = container.name.strip_prefix(name);
     rest.is_some_and(|rest| rest.starts_with('.'))
 }
 
 /// Queries the leader for a container's node. Returns `None` if the container is unknown or there
 /// is no leader.
-async fn ask<B: Backend>(node: &B, wanted: &str) -> Option<Contact> {
+async fn query_leader<B: Backend>(node: &B, name: &str) -> Option<Contact> {
     // Do not wait for an election just to report that the container does not exist.
-    let Leadership::At(leader) = node.leader().await else {
+    let Leadership::Remote(leader) = node.leader().await else {
         return None;
     };
-    let uri = format!("/skep/v1/places/{}", escape(wanted));
-    let told: Value = match fetch_value(node, &uri).await {
-        Ok(told) => told?,
+    let uri = format!("/skep/v1/places/{}", percent_encode(name));
+    let response: Value = match get_json_from_leader(node, &uri).await {
+        Ok(response) => response?,
         Err(error) => {
-            log::debug!("where {wanted} is: {error}");
+            log::debug!("failed to locate container {name}: {error}");
             return None;
         }
     };
-    if told.get("Here").and_then(Value::as_bool) == Some(true) {
+    if response.get("Here").and_then(Value::as_bool) == Some(true) {
         return Some(leader);
     }
     let contact = Contact {
-        node: told.get("Node")?.as_str()?.into(),
-        addr: told.get("Addr")?.as_str()?.parse().ok()?,
+        node: response.get("Node")?.as_str()?.into(),
+        addr: response.get("Addr")?.as_str()?.parse().ok()?,
     };
-    let own = node.facts().await.swarm.node_id;
-    (contact.node.as_str() != own).then_some(contact)
+    let local_id = node.info().await.swarm.node_id;
+    (contact.node.as_str() != local_id).then_some(contact)
 }
 
 #[cfg(test)]
@@ -123,16 +129,16 @@ mod tests {
 
     #[test]
     fn a_bounded_number_of_execs_is_remembered() {
-        let execs = Execs::default();
-        let at = Contact {
+        let execs = RemoteExecs::default();
+        let contact = Contact {
             node: "n1".into(),
             addr: ([10, 0, 0, 1], 2377).into(),
         };
         for number in 0..=EXECS_MAX {
-            execs.remember(number.to_string(), at.clone());
+            execs.insert(number.to_string(), contact.clone());
         }
-        assert_eq!(execs.place("0"), None);
-        assert_eq!(execs.place("1"), Some(at));
+        assert_eq!(execs.node_of("0"), None);
+        assert_eq!(execs.node_of("1"), Some(contact));
     }
 
     #[test]

@@ -15,19 +15,19 @@ mod locate;
 mod tests;
 mod tunnel;
 
-pub(super) use leader::{ask, fetch, fetch_value};
-pub(super) use locate::{Execs, routes};
+pub(super) use leader::{get_from_leader, get_json_from_leader, request_leader};
+pub(super) use locate::{RemoteExecs, routes};
 pub(super) use tunnel::get;
 
-use super::call::{Asked, Origin};
+use super::call::{Origin, RawRequest};
 use super::reply::Reply;
-use super::router::{Found, Place};
+use super::router::{RouteMatch, RouteTarget};
 use crate::backend::Backend;
 use crate::error::{Error, Result};
 use hyper::Method;
 
 /// Routes that a worker with `read` access may GET.
-const READABLE: [&str; 9] = [
+const READ_ONLY_ROUTES: [&str; 9] = [
     "/events",
     "/nodes",
     "/nodes/{id}",
@@ -40,51 +40,55 @@ const READABLE: [&str; 9] = [
 ];
 
 /// Handles a request locally or forwards it.
-pub(super) async fn answer<B: Backend>(
+pub(super) async fn handle<B: Backend>(
     node: B,
-    execs: &Execs,
-    found: Found<B>,
-    asked: Asked,
+    execs: &RemoteExecs,
+    route: RouteMatch<B>,
+    request: RawRequest,
 ) -> Result<Reply> {
-    check_access(&asked, found.pattern)?;
-    let Found { handler, place, .. } = found;
-    match place {
-        Place::Here if asked.origin.is_node() => Err(Error::forbidden(format!(
-            "{} {} is answered by the node itself only: ask at its own socket",
-            asked.head.method,
-            asked.head.uri.path()
+    check_access(&request, route.pattern)?;
+    let RouteMatch {
+        handler, target, ..
+    } = route;
+    match target {
+        RouteTarget::Local if request.origin.is_node() => Err(Error::forbidden(format!(
+            "{} {} is not available to other nodes: send the request to that node's own socket",
+            request.head.method,
+            request.head.uri.path()
         ))),
-        Place::Here | Place::Each => handler(asked.into_call(node)).await,
-        Place::Leader => leader::answer(node, handler, asked).await,
-        Place::Container => container::answer(node, handler, asked).await,
-        Place::NewExec => container::new_exec(node, execs, handler, asked).await,
-        Place::Exec => container::exec(node, execs, handler, asked).await,
+        RouteTarget::Local | RouteTarget::AnyNode => handler(request.into_call(node)).await,
+        RouteTarget::Leader => leader::handle(node, handler, request).await,
+        RouteTarget::Container => container::handle(node, handler, request).await,
+        RouteTarget::ExecCreate => {
+            container::handle_exec_create(node, execs, handler, request).await
+        }
+        RouteTarget::Exec => container::handle_exec(node, execs, handler, request).await,
     }
 }
 
 /// Rejects requests that the swarm's worker access setting does not allow.
-fn check_access(asked: &Asked, pattern: &str) -> Result<()> {
-    let is_readable = asked.head.method == Method::GET && READABLE.contains(&pattern);
-    let setting = match asked.origin {
-        _ if is_for_containers(asked) => return Ok(()),
+fn check_access(request: &RawRequest, pattern: &str) -> Result<()> {
+    let is_readable = request.head.method == Method::GET && READ_ONLY_ROUTES.contains(&pattern);
+    let setting = match request.origin {
+        _ if is_always_allowed(request) => return Ok(()),
         Origin::Client | Origin::Peer => return Ok(()),
-        Origin::Reader if is_readable => return Ok(()),
-        Origin::Reader => "--worker-access read",
-        Origin::Limited => "--worker-access none, or --no-worker-requests",
+        Origin::ReadOnlyPeer if is_readable => return Ok(()),
+        Origin::ReadOnlyPeer => "--worker-access read",
+        Origin::LimitedPeer => "--worker-access none, or --no-worker-requests",
     };
     Err(Error::forbidden(format!(
         "{} {} is refused for clients of workers ({setting}): send the request to a \
          manager's own socket",
-        asked.head.method,
-        asked.head.uri.path()
+        request.head.method,
+        request.head.uri.path()
     )))
 }
 
 /// Returns true for requests that a worker needs for its own containers: swarm networks, addresses
 /// on them, and the bundle signing keys (`/swarm` without its tokens).
-fn is_for_containers(asked: &Asked) -> bool {
-    let path = asked.head.uri.path();
-    let is_read = asked.head.method == Method::GET;
-    let is_known = matches!(path, "/skep/v1/networks" | "/swarm");
-    path.starts_with("/skep/v1/attachments") || is_read && is_known
+fn is_always_allowed(request: &RawRequest) -> bool {
+    let path = request.head.uri.path();
+    let is_read = request.head.method == Method::GET;
+    let is_public = matches!(path, "/skep/v1/networks" | "/swarm");
+    path.starts_with("/skep/v1/attachments") || is_read && is_public
 }

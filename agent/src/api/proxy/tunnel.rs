@@ -4,7 +4,7 @@
 
 use crate::api::body::RequestBody;
 use crate::api::call::{self, JSON_BYTES_MAX};
-use crate::api::hijack::Taken;
+use crate::api::hijack::UpgradedIo;
 use crate::api::reply::{self, Body, Reply};
 use crate::backend::Backend;
 use crate::error::{Error, Kind, Result};
@@ -27,17 +27,17 @@ use std::time::Duration;
 const HOP_BY_HOP: [HeaderName; 6] = [CONNECTION, EXPECT, TE, TRAILER, TRANSFER_ENCODING, UPGRADE];
 const KEEP_ALIVE: &str = "keep-alive";
 /// Buffer size for each direction of a relayed connection.
-const PIECE_BYTES: usize = 16 << 10;
+const BUFFER_BYTES: usize = 16 << 10;
 
 /// The head of a request to another node.
 #[derive(Clone, Debug)]
-pub(super) struct Head {
+pub(super) struct RequestHead {
     pub(super) method: Method,
     pub(super) uri: Uri,
     pub(super) headers: HeaderMap,
 }
 
-impl Head {
+impl RequestHead {
     /// Creates a head for a request that originates on this node.
     pub(super) fn new(method: Method, uri: &str) -> Result<Self> {
         Ok(Self {
@@ -50,14 +50,14 @@ impl Head {
     }
 
     /// Builds the request. With `upgrade`, the `Upgrade` header is forwarded too.
-    fn request(&self, body: Body, upgrade: bool) -> Request<Body> {
-        let is_whole = matches!(body, Body::Whole(_));
+    fn to_request(&self, body: Body, upgrade: bool) -> Request<Body> {
+        let is_buffered = matches!(body, Body::Buffered(_));
         let mut request = Request::new(body);
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = self.uri.clone();
         let headers = request.headers_mut();
-        *headers = end_to_end(&self.headers);
-        if is_whole {
+        *headers = end_to_end_headers(&self.headers);
+        if is_buffered {
             // hyper sets it again from the body.
             headers.remove(CONTENT_LENGTH);
         }
@@ -72,7 +72,7 @@ impl Head {
     }
 }
 
-fn end_to_end(headers: &HeaderMap) -> HeaderMap {
+fn end_to_end_headers(headers: &HeaderMap) -> HeaderMap {
     let mut kept = headers.clone();
     for name in HOP_BY_HOP {
         kept.remove(name);
@@ -82,79 +82,79 @@ fn end_to_end(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// Wraps buffered bytes as an outgoing body.
-pub(super) fn whole(bytes: Bytes) -> Body {
-    Body::Whole(Some(bytes).filter(|bytes| !bytes.is_empty()))
+pub(super) fn buffered_body(bytes: Bytes) -> Body {
+    Body::Buffered(Some(bytes).filter(|bytes| !bytes.is_empty()))
 }
 
 /// Wraps a client's body as a streaming outgoing body.
-pub(super) fn flowing(body: RequestBody) -> Body {
-    Body::Flowing(Box::pin(smol::stream::unfold(body, |mut body| async {
-        let piece = call::next_piece(&mut body).await?;
-        let piece = piece.map_err(|e| Error::invalid(format!("request body: {e}")));
-        Some((piece, body))
+pub(super) fn streaming_body(body: RequestBody) -> Body {
+    Body::Streaming(Box::pin(smol::stream::unfold(body, |mut body| async {
+        let chunk = call::next_chunk(&mut body).await?;
+        let chunk = chunk.map_err(|e| Error::invalid(format!("request body: {e}")));
+        Some((chunk, body))
     })))
 }
 
 /// Why a request got no response.
-pub(super) enum Failed {
+pub(super) enum SendError {
     /// The request was not sent.
-    Unreached(Error),
+    NotSent(Error),
     /// The request was sent and may have taken effect.
-    Lost(Error),
+    MaybeSent(Error),
 }
 
-impl From<Failed> for Error {
-    fn from(failed: Failed) -> Self {
-        let (Failed::Unreached(error) | Failed::Lost(error)) = failed;
+impl From<SendError> for Error {
+    fn from(failed: SendError) -> Self {
+        let (SendError::NotSent(error) | SendError::MaybeSent(error)) = failed;
         error
     }
 }
 
 /// A response and the connection that delivers its body.
-pub(in crate::api) struct Answered {
+pub(in crate::api) struct PeerResponse {
     response: Response<Incoming>,
     connection: Task<()>,
 }
 
-/// Sends a request and waits for the response head, for at most `patience` if that is set.
-pub(super) async fn ask<B: Backend>(
+/// Sends a request and waits for the response head, for at most `timeout` if that is set.
+pub(super) async fn round_trip<B: Backend>(
     node: &B,
     to: &Contact,
     request: Request<Body>,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
     pings_first: bool,
-) -> Result<Answered, Failed> {
-    let stream = node.dial(to).await.map_err(Failed::Unreached)?;
-    let place = format!("node {} at {}", to.node, to.addr);
+) -> Result<PeerResponse, SendError> {
+    let stream = node.dial(to).await.map_err(SendError::NotSent)?;
+    let peer = format!("node {} at {}", to.node, to.addr);
     let failure =
-        |error: hyper::Error| Error::unavailable(format!("{place} did not respond: {error}"));
-    let lost = |error| Failed::Lost(failure(error));
-    let shaken = http1::handshake(FuturesIo::new(stream)).await;
-    let (mut sender, connection) = shaken.map_err(lost)?;
+        |error: hyper::Error| Error::unavailable(format!("{peer} did not respond: {error}"));
+    let lost = |error| SendError::MaybeSent(failure(error));
+    let handshake = http1::handshake(FuturesIo::new(stream)).await;
+    let (mut sender, connection) = handshake.map_err(lost)?;
     let connection = crate::threads::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             log::debug!("connection to another node: {error}");
         }
     });
-    let answer = async {
+    let exchange = async {
         if pings_first {
             ping(&mut sender)
                 .await
-                .map_err(|e| Failed::Unreached(failure(e)))?;
+                .map_err(|e| SendError::NotSent(failure(e)))?;
         }
         sender.send_request(request).await.map_err(lost)
     };
-    let late = async {
-        match patience {
+    let expired = async {
+        match timeout {
             None => std::future::pending::<()>().await,
-            Some(patience) => drop(smol::Timer::after(patience).await),
+            Some(timeout) => drop(smol::Timer::after(timeout).await),
         }
-        Err(Failed::Lost(Error::unavailable(format!(
-            "{place} did not respond within {patience:?}"
+        Err(SendError::MaybeSent(Error::unavailable(format!(
+            "{peer} did not respond within {timeout:?}"
         ))))
     };
-    let response = answer.or(late).await?;
-    Ok(Answered {
+    let response = exchange.or(expired).await?;
+    Ok(PeerResponse {
         response,
         connection,
     })
@@ -162,28 +162,28 @@ pub(super) async fn ask<B: Backend>(
 
 /// Makes one round trip without side effects. Any response counts as success.
 async fn ping(sender: &mut http1::SendRequest<Body>) -> hyper::Result<()> {
-    let head = Head {
+    let head = RequestHead {
         method: Method::HEAD,
         uri: Uri::from_static("/_ping"),
         headers: HeaderMap::new(),
     };
     sender
-        .send_request(head.request(Body::Whole(None), false))
+        .send_request(head.to_request(Body::Buffered(None), false))
         .await?;
     sender.ready().await
 }
 
 /// Forwards a client's request with `body`.
-pub(super) async fn pass<B: Backend>(
+pub(super) async fn forward<B: Backend>(
     node: &B,
     to: &Contact,
-    head: &Head,
+    head: &RequestHead,
     body: Body,
     upgrade: Option<OnUpgrade>,
 ) -> Result<Reply> {
-    let request = head.request(body, upgrade.is_some());
-    let answered = ask(node, to, request, None, false).await?;
-    Ok(answered.into_reply(upgrade))
+    let request = head.to_request(body, upgrade.is_some());
+    let response = round_trip(node, to, request, None, false).await?;
+    Ok(response.into_reply(upgrade))
 }
 
 /// Sends a fully buffered request, which the caller can retry.
@@ -193,26 +193,26 @@ pub(super) async fn pass<B: Backend>(
 pub(super) async fn send<B: Backend>(
     node: &B,
     to: &Contact,
-    head: &Head,
+    head: &RequestHead,
     body: &Bytes,
-    patience: Duration,
-) -> Result<Answered, Failed> {
-    let request = head.request(whole(body.clone()), false);
-    ask(node, to, request, Some(patience), !head.method.is_safe()).await
+    timeout: Duration,
+) -> Result<PeerResponse, SendError> {
+    let request = head.to_request(buffered_body(body.clone()), false);
+    round_trip(node, to, request, Some(timeout), !head.method.is_safe()).await
 }
 
-/// Sends this node's own GET to another node. `patience` is the timeout for the response head.
+/// Sends this node's own GET to another node. `timeout` is the timeout for the response head.
 pub(in crate::api) async fn get<B: Backend>(
     node: &B,
     from: &Contact,
     uri: &str,
-    patience: Duration,
-) -> Result<Answered> {
-    let head = Head::new(Method::GET, uri)?;
-    Ok(send(node, from, &head, &Bytes::new(), patience).await?)
+    timeout: Duration,
+) -> Result<PeerResponse> {
+    let head = RequestHead::new(Method::GET, uri)?;
+    Ok(send(node, from, &head, &Bytes::new(), timeout).await?)
 }
 
-impl Answered {
+impl PeerResponse {
     pub(super) fn status(&self) -> StatusCode {
         self.response.status()
     }
@@ -226,25 +226,25 @@ impl Answered {
     pub(in crate::api) fn into_reply(self, upgrade: Option<OnUpgrade>) -> Reply {
         if self.status() == StatusCode::SWITCHING_PROTOCOLS {
             return match upgrade {
-                Some(client) => self.switch(client),
-                None => reply::failure(&Error::internal(
+                Some(client) => self.relay_upgraded(client),
+                None => reply::from_error(&Error::internal(
                     "another node upgraded a connection without an upgrade request",
                 )),
             };
         }
         let (head, body) = self.response.into_parts();
         let mut reply = reply::empty(head.status);
-        *reply.headers_mut() = end_to_end(&head.headers);
+        *reply.headers_mut() = end_to_end_headers(&head.headers);
         *reply.body_mut() = match hyper::body::Body::is_end_stream(&body) {
-            true => Body::Whole(None),
-            false => Body::Flowing(Box::pin(pieces(body, self.connection))),
+            true => Body::Buffered(None),
+            false => Body::Streaming(Box::pin(body_chunks(body, self.connection))),
         };
         reply
     }
 
-    fn switch(mut self, client: OnUpgrade) -> Reply {
+    fn relay_upgraded(mut self, client: OnUpgrade) -> Reply {
         let mut reply = reply::empty(StatusCode::SWITCHING_PROTOCOLS);
-        *reply.headers_mut() = end_to_end(self.response.headers());
+        *reply.headers_mut() = end_to_end_headers(self.response.headers());
         let headers = reply.headers_mut();
         headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
         let protocol = self.response.headers().get(UPGRADE);
@@ -256,7 +256,7 @@ impl Answered {
         let connection = self.connection;
         crate::threads::spawn(async move {
             if let (Ok(other), Ok(client)) = (other.await, client.await) {
-                relay(Taken(client), Taken(other)).await;
+                relay(UpgradedIo(client), UpgradedIo(other)).await;
             }
             drop(connection);
         })
@@ -268,11 +268,11 @@ impl Answered {
     pub(in crate::api) async fn into_bytes(self) -> Result<Vec<u8>> {
         let status = self.status();
         let mut body = RequestBody::new(self.response.into_body());
-        let bytes = call::whole(&mut body, JSON_BYTES_MAX).await?;
+        let bytes = call::read_body(&mut body, JSON_BYTES_MAX).await?;
         drop(self.connection);
         match status.is_success() {
             true => Ok(bytes),
-            false => Err(refusal(status, &bytes)),
+            false => Err(error_from_response(status, &bytes)),
         }
     }
 
@@ -287,14 +287,14 @@ impl Answered {
             };
         }
         let body = self.response.into_body();
-        Ok(Box::pin(pieces(body, self.connection)))
+        Ok(Box::pin(body_chunks(body, self.connection)))
     }
 }
 
 /// Converts another node's error response to an error with the same message and kind.
-fn refusal(status: StatusCode, body: &[u8]) -> Error {
-    let told = serde_json::from_slice::<serde_json::Value>(body).ok();
-    let message = told.as_ref().and_then(|told| told.get("message")?.as_str());
+fn error_from_response(status: StatusCode, body: &[u8]) -> Error {
+    let json = serde_json::from_slice::<serde_json::Value>(body).ok();
+    let message = json.as_ref().and_then(|json| json.get("message")?.as_str());
     Error {
         kind: match status {
             StatusCode::BAD_REQUEST => Kind::Invalid,
@@ -312,17 +312,17 @@ fn refusal(status: StatusCode, body: &[u8]) -> Error {
     }
 }
 
-fn pieces(
+fn body_chunks(
     body: Incoming,
     connection: Task<()>,
 ) -> impl smol::stream::Stream<Item = Result<Bytes>> + Send {
-    let body = RequestBody::cut(body);
+    let body = RequestBody::from_response(body);
     smol::stream::unfold((body, connection), |(mut body, connection)| async {
-        let piece = call::next_piece(&mut body).await?;
-        let piece = piece.map_err(|e| {
+        let chunk = call::next_chunk(&mut body).await?;
+        let chunk = chunk.map_err(|e| {
             Error::unavailable(format!("lost the connection to the responding node: {e}"))
         });
-        Some((piece, (body, connection)))
+        Some((chunk, (body, connection)))
     })
 }
 
@@ -348,11 +348,11 @@ where
 }
 
 async fn copy<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(mut from: R, to: &mut W) {
-    let mut buffer = vec![0; PIECE_BYTES];
+    let mut buffer = vec![0; BUFFER_BYTES];
     while let Ok(count) = from.read(&mut buffer).await {
-        let piece = buffer.get(..count).unwrap_or_default();
+        let chunk = buffer.get(..count).unwrap_or_default();
         // Flush every chunk, because the session may be interactive.
-        if piece.is_empty() || to.write_all(piece).await.is_err() || to.flush().await.is_err() {
+        if chunk.is_empty() || to.write_all(chunk).await.is_err() || to.flush().await.is_err() {
             break;
         }
     }

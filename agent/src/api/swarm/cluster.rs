@@ -1,16 +1,16 @@
 //! The `/swarm` routes: init, join, leave, inspect, update and unlock.
 
-use super::{add_meta, read, value_of};
+use super::{add_meta, read_state, to_json};
 use crate::api::call::Call;
 use crate::api::reply::{self, Reply, empty};
-use crate::api::router::{Place, Router};
+use crate::api::router::{RouteTarget, Router};
 use crate::api::shape::without_empty;
-use crate::backend::{Backend, JoinRequest, unlock_key_text};
+use crate::backend::{Backend, JoinRequest, format_unlock_key};
 use crate::error::{Error, Result};
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_control::engine::{Answer, Request};
+use skep_control::engine::{Request, RequestReply};
 use skep_control::model::{Cluster, ClusterSpec, TlsDescription};
 use skep_control::request::SwarmInit;
 
@@ -19,7 +19,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.post("/swarm/join", join);
     router.post("/swarm/leave", leave);
     router.post("/swarm/unlock", unlock);
-    router.at(Place::Leader, |router| {
+    router.with_target(RouteTarget::Leader, |router| {
         router.get("/swarm", inspect);
         router.post("/swarm/update", update);
         router.get("/swarm/unlockkey", unlock_key);
@@ -27,7 +27,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let cluster = read(&call.node, |view| view.managed().cloned()).await?;
+    let cluster = read_state(&call.node, |view| view.managed().cloned()).await?;
     let mut value = cluster_json(&cluster, &call.node.tls(&cluster));
     let may_join = call.origin.is_trusted();
     if let Some(members) = value.as_object_mut().filter(|_| may_join) {
@@ -67,7 +67,7 @@ fn cluster_json(cluster: &Cluster, tls: &TlsDescription) -> Value {
 
 /// Returns the spec's JSON without the CA's signing key and certificate.
 fn spec_json(spec: &ClusterSpec) -> Value {
-    let mut value = value_of(spec);
+    let mut value = to_json(spec);
     if let Some(ca) = value.get_mut("CAConfig") {
         if let Some(members) = ca.as_object_mut() {
             members.remove("SigningCAKey");
@@ -88,7 +88,7 @@ async fn init<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         .request(Request::SwarmInit(Box::new(body)))
         .await?
     {
-        Answer::Node(id) => Ok(reply::json(&id)),
+        RequestReply::Node(id) => Ok(reply::json(&id)),
         other => Err(Error::internal(format!(
             "unexpected response to swarm init: {other:?}"
         ))),
@@ -123,17 +123,17 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 }
 
 async fn unlock_key<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let key = read(&call.node, |view| {
+    let key = read_state(&call.node, |view| {
         view.managed()?;
         Ok(view.state().lock().key.clone())
     })
     .await?;
-    let text = key.as_ref().map(unlock_key_text).unwrap_or_default();
+    let text = key.as_ref().map(format_unlock_key).unwrap_or_default();
     Ok(reply::json(&json!({"UnlockKey": text})))
 }
 
 async fn unlock<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let body: Unlock = call.json().await?;
+    let body: UnlockBody = call.json().await?;
     call.node.swarm_unlock(&body.unlock_key).await?;
     Ok(empty(StatusCode::OK))
 }
@@ -141,7 +141,7 @@ async fn unlock<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 /// The body of `POST /swarm/unlock`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Unlock {
+struct UnlockBody {
     unlock_key: String,
 }
 

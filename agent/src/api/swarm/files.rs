@@ -1,7 +1,7 @@
 //! The `/secrets` and `/configs` routes. They are identical, except that a secret's data is never
 //! returned.
 
-use super::{add_meta, read};
+use super::{add_meta, read_state};
 use crate::api::call::Call;
 use crate::api::reply::{self, Reply, empty};
 use crate::api::router::Router;
@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_control::engine::{Answer, Request};
+use skep_control::engine::{Request, RequestReply};
 use skep_control::model::{Driver, FileKind, FileSpec, Labels, StoredFile};
 
 const FILTERS: &[&str] = &["id", "label", "name", "names"];
@@ -35,7 +35,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 /// `SecretSpec` and `ConfigSpec`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Body {
+struct SpecBody {
     name: String,
     labels: Labels,
     /// Base64.
@@ -44,8 +44,8 @@ struct Body {
     templating: Option<Driver>,
 }
 
-impl Body {
-    fn spec(self, kind: FileKind) -> Result<Box<FileSpec>> {
+impl SpecBody {
+    fn into_spec(self, kind: FileKind) -> Result<Box<FileSpec>> {
         let noun = kind.noun();
         if let Some(driver) = self.driver.filter(|driver| !driver.name.is_empty()) {
             return Err(Error::not_implemented(format!(
@@ -67,36 +67,36 @@ impl Body {
 
 async fn list<B: Backend>(call: Call<B>, kind: FileKind) -> Result<Reply> {
     let filters = call.filters(FILTERS)?;
-    let files = read(&call.node, move |view| {
-        let is_wanted = |file: &&StoredFile| {
-            filters.prefix("id", file.id.as_str())
-                && filters.any("name", |name| file.spec.name.starts_with(name))
-                && filters.any("names", |name| file.spec.name == name)
-                && filters.labels("label", &file.spec.labels)
+    let files = read_state(&call.node, move |view| {
+        let is_match = |file: &&StoredFile| {
+            filters.matches_prefix("id", file.id.as_str())
+                && filters.matches_any("name", |name| file.spec.name.starts_with(name))
+                && filters.matches_any("names", |name| file.spec.name == name)
+                && filters.matches_labels("label", &file.spec.labels)
         };
-        let files = view.state().files(kind).filter(is_wanted);
+        let files = view.state().files(kind).filter(is_match);
         Ok(files.cloned().collect::<Vec<_>>())
     });
     let files = files.await?.into_iter();
-    Ok(reply::json_list(files.map(|file| as_json(&file))))
+    Ok(reply::json_list(files.map(|file| file_json(&file))))
 }
 
 async fn inspect<B: Backend>(call: Call<B>, kind: FileKind) -> Result<Reply> {
     let id = call.param("id").to_owned();
-    let file = read(&call.node, move |view| {
-        Ok(as_json(view.state().find_file(kind, &id)?))
+    let file = read_state(&call.node, move |view| {
+        Ok(file_json(view.state().find_file(kind, &id)?))
     });
     Ok(reply::json(&file.await?))
 }
 
 async fn create<B: Backend>(mut call: Call<B>, kind: FileKind) -> Result<Reply> {
-    let spec = call.json::<Body>().await?.spec(kind)?;
+    let spec = call.json::<SpecBody>().await?.into_spec(kind)?;
     match call
         .node
         .request(Request::FileCreate { kind, spec })
         .await?
     {
-        Answer::File(id) => Ok(reply::created(&json!({"ID": id}))),
+        RequestReply::File(id) => Ok(reply::created(&json!({"ID": id}))),
         other => Err(Error::internal(format!(
             "unexpected response to {} create: {other:?}",
             kind.noun()
@@ -106,7 +106,7 @@ async fn create<B: Backend>(mut call: Call<B>, kind: FileKind) -> Result<Reply> 
 
 async fn update<B: Backend>(mut call: Call<B>, kind: FileKind) -> Result<Reply> {
     let version = call.query.version()?;
-    let spec = call.json::<Body>().await?.spec(kind)?;
+    let spec = call.json::<SpecBody>().await?.into_spec(kind)?;
     let file = call.param("id").to_owned();
     let request = Request::FileUpdate {
         kind,
@@ -126,13 +126,13 @@ async fn remove<B: Backend>(call: Call<B>, kind: FileKind) -> Result<Reply> {
     Ok(reply::no_content())
 }
 
-fn as_json(file: &StoredFile) -> Value {
+fn file_json(file: &StoredFile) -> Value {
     let mut spec = json!({"Name": file.spec.name, "Labels": file.spec.labels});
     if file.kind == FileKind::Config {
         spec["Data"] = STANDARD.encode(&file.spec.data).into();
     }
     if let Some(driver) = &file.spec.templating {
-        spec["Templating"] = super::value_of(driver);
+        spec["Templating"] = super::to_json(driver);
     }
     let mut value = json!({"ID": file.id, "Spec": spec});
     add_meta(&mut value, &file.meta);

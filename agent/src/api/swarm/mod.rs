@@ -13,11 +13,11 @@ mod services;
 mod spec;
 mod tasks;
 
-use super::router::{Place, Router};
+use super::router::{RouteTarget, Router};
 use crate::backend::Backend;
 use crate::error::Result;
 use serde_json::{Value, json};
-use skep_control::engine::{Refusal, View};
+use skep_control::engine::{ApiError, View};
 use skep_control::model::Meta;
 
 pub(super) use cluster::summary;
@@ -26,7 +26,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     cluster::routes(router);
     logs::routes(router);
     node_status::routes(router);
-    router.at(Place::Leader, |router| {
+    router.with_target(RouteTarget::Leader, |router| {
         nodes::routes(router);
         services::routes(router);
         tasks::routes(router);
@@ -34,12 +34,12 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-/// Runs `read` on the cluster state. Fails unless this node is a manager.
-async fn read<B, T, F>(node: &B, read: F) -> Result<T>
+/// Runs `read_state` on the cluster state. Fails unless this node is a manager.
+async fn read_state<B, T, F>(node: &B, read: F) -> Result<T>
 where
     B: Backend,
     T: Send + 'static,
-    F: FnOnce(View<'_>) -> Result<T, Refusal> + Send + 'static,
+    F: FnOnce(View<'_>) -> Result<T, ApiError> + Send + 'static,
 {
     let result = node
         .view(|view| {
@@ -60,6 +60,6 @@ fn add_meta(value: &mut Value, meta: &Meta) {
 }
 
 /// Converts a model value to JSON. Serializing the model's types cannot fail.
-fn value_of(value: &impl serde::Serialize) -> Value {
+fn to_json(value: &impl serde::Serialize) -> Value {
     serde_json::to_value(value).unwrap_or(Value::Null)
 }

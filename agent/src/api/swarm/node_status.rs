@@ -17,21 +17,22 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let said = call.node.view(|view| {
-        let said = view.said();
-        said.map(|(node, is_up, record)| said_json(node, is_up, &record.body()))
+    let statuses = call.node.view(|view| {
+        let statuses = view.said();
+        statuses
+            .map(|(node, is_up, record)| status_json(node, is_up, &record.body()))
             .collect::<Vec<Value>>()
     });
-    Ok(reply::json(&said.await))
+    Ok(reply::json(&statuses.await))
 }
 
-fn said_json(node: &NodeId, is_up: bool, body: &Body) -> Value {
+fn status_json(node: &NodeId, is_up: bool, body: &Body) -> Value {
     let condition = &body.condition;
     let ids = condition.images.ids.iter();
     let running = body.endpoints.values().filter(|endpoint| endpoint.serves);
-    let listeners = condition.listeners.iter().map(|of| {
-        let port = format!("{}/{}", of.port, of.protocol);
-        json!({"Port": port, "Process": of.process})
+    let listeners = condition.listeners.iter().map(|listener| {
+        let port = format!("{}/{}", listener.port, listener.protocol);
+        json!({"Port": port, "Process": listener.process})
     });
     let value = json!({
         "ID": node,
@@ -71,23 +72,23 @@ mod tests {
             ..Body::default()
         };
         body.endpoints.insert("a1".into(), Default::default());
-        let mut wanted = json!({
+        let mut expected = json!({
             "ID": "n1", "Hostname": "", "Up": true,
             "Load": {"CPU": 3, "Memory": 9},
             "Images": {"Count": 2, "IDs": ["0000000000000007", "0000000000000abc"]},
             "Tasks": {"Count": 1, "Serving": 0},
         });
-        assert_eq!(said_json(&"n1".into(), true, &body), wanted);
+        assert_eq!(status_json(&"n1".into(), true, &body), expected);
         body.condition.data_path = "10.9.0.1".parse().ok();
-        wanted["DataPathAddr"] = json!("10.9.0.1");
+        expected["DataPathAddr"] = json!("10.9.0.1");
         body.condition.link_mtu = Some(1400);
-        wanted["LinkMTU"] = json!(1400);
+        expected["LinkMTU"] = json!(1400);
         body.condition.listeners = vec![Listener {
             protocol: "tcp".into(),
             port: 22,
             process: "sshd".into(),
         }];
-        wanted["Listeners"] = json!([{"Port": "22/tcp", "Process": "sshd"}]);
-        assert_eq!(said_json(&"n1".into(), true, &body), wanted);
+        expected["Listeners"] = json!([{"Port": "22/tcp", "Process": "sshd"}]);
+        assert_eq!(status_json(&"n1".into(), true, &body), expected);
     }
 }

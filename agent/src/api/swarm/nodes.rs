@@ -1,6 +1,6 @@
 //! `/nodes`: the members of the swarm.
 
-use super::{add_meta, read, value_of};
+use super::{add_meta, read_state, to_json};
 use crate::api::call::Call;
 use crate::api::filters::Filters;
 use crate::api::reply::{self, Reply, empty};
@@ -10,7 +10,7 @@ use crate::backend::Backend;
 use crate::error::{Error, Result};
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use skep_control::engine::{Answer, Request, View};
+use skep_control::engine::{Request, RequestReply, View};
 use skep_control::model::{Node, NodeSpec};
 use skep_control::view::{ManagerStatus, NodeStatus};
 
@@ -25,14 +25,14 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 /// A node with its observed status.
-struct Member {
+struct NodeWithStatus {
     node: Node,
     status: NodeStatus,
     manager: Option<ManagerStatus>,
 }
 
-impl Member {
-    fn of(view: &View<'_>, node: &Node) -> Self {
+impl NodeWithStatus {
+    fn new(view: &View<'_>, node: &Node) -> Self {
         Self {
             status: view.node_status(node),
             manager: view.manager_status(node),
@@ -43,36 +43,36 @@ impl Member {
 
 async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(FILTERS)?;
-    for (key, known) in [
+    for (key, allowed) in [
         ("role", &["worker", "manager"][..]),
         ("membership", &["accepted", "pending"]),
     ] {
-        filters.only(key, known)?;
+        filters.check_values(key, allowed)?;
     }
-    let members = read(&call.node, move |view| {
+    let members = read_state(&call.node, move |view| {
         let nodes = view
             .state()
             .nodes()
-            .filter(|node| is_wanted(&filters, node));
+            .filter(|node| matches_filters(&filters, node));
         Ok(nodes
-            .map(|node| Member::of(&view, node))
+            .map(|node| NodeWithStatus::new(&view, node))
             .collect::<Vec<_>>())
     })
     .await?;
     let members = members.into_iter();
-    Ok(reply::json_list(members.map(|member| member_json(&member))))
+    Ok(reply::json_list(members.map(|member| node_json(&member))))
 }
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     let id = call.param("id").to_owned();
-    let member = read(&call.node, move |view| {
-        Ok(Member::of(
+    let member = read_state(&call.node, move |view| {
+        Ok(NodeWithStatus::new(
             &view,
             view.state().find_node(&id, view.node_id())?,
         ))
     })
     .await?;
-    Ok(reply::json(&member_json(&member)))
+    Ok(reply::json(&node_json(&member)))
 }
 
 async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -87,7 +87,7 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
 /// Removes the workers that are down. This is a skep extension.
 async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     match call.node.request(Request::NodePrune).await? {
-        Answer::Pruned(nodes) => Ok(reply::json(&json!({"NodesDeleted": nodes}))),
+        RequestReply::Pruned(nodes) => Ok(reply::json(&json!({"NodesDeleted": nodes}))),
         other => Err(Error::internal(format!(
             "unexpected response to node prune: {other:?}"
         ))),
@@ -109,41 +109,42 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 }
 
 fn role(node: &Node) -> Value {
-    value_of(&node.spec.role)
+    to_json(&node.spec.role)
 }
 
-fn is_wanted(filters: &Filters, node: &Node) -> bool {
-    filters.prefix("id", node.id.as_str())
-        && filters.any("name", |name| {
+fn matches_filters(filters: &Filters, node: &Node) -> bool {
+    filters.matches_prefix("id", node.id.as_str())
+        && filters.matches_any("name", |name| {
             node.description.hostname.starts_with(name)
                 || !node.spec.name.is_empty() && node.spec.name.starts_with(name)
         })
-        && filters.labels("label", &node.description.engine.labels)
-        && filters.labels("node.label", &node.spec.labels)
-        && filters.any("role", |wanted| role(node) == wanted.to_ascii_lowercase())
+        && filters.matches_labels("label", &node.description.engine.labels)
+        && filters.matches_labels("node.label", &node.spec.labels)
+        && filters.matches_any("role", |value| role(node) == value.to_ascii_lowercase())
         // Nodes are never pending.
-        && filters.any("membership", |wanted| wanted.eq_ignore_ascii_case("accepted"))
+        && filters.matches_any("membership", |value| value.eq_ignore_ascii_case("accepted"))
 }
 
-fn member_json(member: &Member) -> Value {
+fn node_json(member: &NodeWithStatus) -> Value {
     let node = &member.node;
-    let mut spec = value_of(&node.spec);
+    let mut spec = to_json(&node.spec);
     if let Some(members) = spec.as_object_mut().filter(|_| node.spec.name.is_empty()) {
         members.remove("Name");
     }
-    let mut description = without_empty(value_of(&node.description));
+    let mut description = without_empty(to_json(&node.description));
     if let Some(members) = description.as_object_mut() {
         // `TLSInfo` keeps all its fields, even when they are empty.
-        members.insert("TLSInfo".into(), value_of(&node.description.tls));
+        members.insert("TLSInfo".into(), to_json(&node.description.tls));
     }
     let status = &member.status;
-    let mut seen = json!({"State": status.state, "Message": status.message, "Addr": status.addr});
-    seen = reply::omit_empty(seen, &["Message"]);
+    let mut status_json =
+        json!({"State": status.state, "Message": status.message, "Addr": status.addr});
+    status_json = reply::omit_empty(status_json, &["Message"]);
     let mut value = json!({
         "ID": node.id,
         "Spec": spec,
         "Description": description,
-        "Status": seen,
+        "Status": status_json,
     });
     add_meta(&mut value, &node.meta);
     if let (Some(members), Some(manager)) = (value.as_object_mut(), &member.manager) {
@@ -186,7 +187,7 @@ mod tests {
             message: String::new(),
             addr: "10.0.0.1".into(),
         };
-        let member = Member {
+        let member = NodeWithStatus {
             node: node(),
             status,
             manager: Some(ManagerStatus {
@@ -195,7 +196,7 @@ mod tests {
                 addr: "10.0.0.1:2377".into(),
             }),
         };
-        let value = member_json(&member);
+        let value = node_json(&member);
         assert_eq!(
             value["Spec"],
             json!({"Labels": {"disk": "ssd"}, "Role": "manager", "Availability": "active"})
@@ -212,11 +213,11 @@ mod tests {
 
     #[test]
     fn filters() {
-        let wanted = |raw: &str| is_wanted(&Filters::parse(raw, FILTERS).unwrap(), &node());
-        assert!(wanted(
+        let value = |raw: &str| matches_filters(&Filters::parse(raw, FILTERS).unwrap(), &node());
+        assert!(value(
             r#"{"role":["manager"],"name":["pi"],"node.label":["disk=ssd"]}"#
         ));
-        assert!(wanted(r#"{"membership":["accepted"]}"#));
-        assert!(!wanted(r#"{"role":["worker"]}"#) && !wanted(r#"{"label":["disk=ssd"]}"#));
+        assert!(value(r#"{"membership":["accepted"]}"#));
+        assert!(!value(r#"{"role":["worker"]}"#) && !value(r#"{"label":["disk=ssd"]}"#));
     }
 }

@@ -14,8 +14,8 @@ pub(super) fn service(service: &mut Service) {
 pub(super) fn tasks(tasks: &mut [Task]) {
     let mut revisions = BTreeMap::new();
     for task in tasks {
-        let known = revisions.entry((task.service.clone(), task.revision.number));
-        let redacted = known.or_insert_with(|| {
+        let entry = revisions.entry((task.service.clone(), task.revision.number));
+        let redacted = entry.or_insert_with(|| {
             let mut revision = task.revision.clone();
             task_spec(&mut Arc::make_mut(&mut revision).task);
             revision

@@ -1,7 +1,7 @@
 //! The `/services` routes.
 
-use super::spec::{canonical, port_json, spec_json, with_defaults};
-use super::{add_meta, read};
+use super::spec::{canonicalize, port_json, spec_json, with_defaults};
+use super::{add_meta, read_state};
 use crate::api::call::Call;
 use crate::api::filters::Filters;
 use crate::api::reply::{self, Reply, empty};
@@ -10,8 +10,8 @@ use crate::backend::Backend;
 use crate::error::{Error, Result};
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use skep_control::engine::{Answer, Request};
-use skep_control::model::{Login, Service, ServiceSpec, UpdateStatus};
+use skep_control::engine::{Request, RequestReply};
+use skep_control::model::{RegistryLogin, Service, ServiceSpec, UpdateStatus};
 use skep_control::view::ServiceCounts;
 
 const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
@@ -27,12 +27,12 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(FILTERS)?;
     let with_status = call.query.flag("status");
-    let services: Vec<(Service, Option<ServiceCounts>)> = read(&call.node, move |view| {
-        let wanted = view
+    let services: Vec<(Service, Option<ServiceCounts>)> = read_state(&call.node, move |view| {
+        let matching = view
             .state()
             .services()
-            .filter(|service| is_wanted(&filters, service));
-        Ok(wanted
+            .filter(|service| matches_filters(&filters, service));
+        Ok(matching
             .map(|s| (s.clone(), with_status.then(|| view.counts(s))))
             .collect())
     })
@@ -54,13 +54,13 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
 /// Parses the request's spec and returns warnings about settings that tasks will ignore or fail on.
 async fn read_spec<B: Backend>(call: &mut Call<B>) -> Result<(ServiceSpec, Vec<String>)> {
     let body: Value = call.json().await?;
-    let mut warnings = crate::api::ignored::of_service(&body);
+    let mut warnings = crate::api::ignored::service_warnings(&body);
     let spec: ServiceSpec = crate::api::call::from_value(body)?;
     let driver = spec
         .task_template
         .log_driver
         .as_ref()
-        .map_or("", |of| &of.name);
+        .map_or("", |log_driver| &log_driver.name);
     if !driver.is_empty() && !crate::backend::LOG_DRIVERS.contains(&driver) {
         let error = crate::backend::unknown_log_driver(driver);
         let drivers = crate::backend::LOG_DRIVERS.join(", ");
@@ -81,12 +81,12 @@ async fn read_spec<B: Backend>(call: &mut Call<B>) -> Result<(ServiceSpec, Vec<S
 
 async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let (spec, mut warnings) = read_spec(&mut call).await?;
-    image_reference(&spec)?;
+    check_image_reference(&spec)?;
     let image = spec.task_template.container_spec.image.clone();
-    let request = Request::ServiceCreate(Box::new(canonical(spec)));
+    let request = Request::ServiceCreate(Box::new(canonicalize(spec)));
     let request = with_login(&call, &image, request)?;
     match call.node.request(request).await? {
-        Answer::Service { id, warnings: more } => {
+        RequestReply::Service { id, warnings: more } => {
             warnings.extend(more);
             let value = json!({"ID": id, "Warnings": warnings});
             Ok(reply::created(&reply::omit_empty(value, &["Warnings"])))
@@ -102,16 +102,19 @@ fn with_login<B>(call: &Call<B>, image: &str, request: Request) -> Result<Reques
     let Some(login) = call.login()? else {
         return Ok(request);
     };
-    let login = serde_json::to_vec(&bound(login, image));
+    let login = serde_json::to_vec(&bind_to_registry(login, image));
     let login = login.map_err(|e| Error::internal(e.to_string()))?;
-    let login = Login(login);
+    let login = RegistryLogin(login);
     let request = Box::new(request);
     Ok(Request::WithLogin { login, request })
 }
 
 /// Binds credentials to the image's registry. Clients may omit the server address or send any
 /// value, and a later image may come from another registry.
-fn bound(mut login: skep_images::registry::Login, image: &str) -> skep_images::registry::Login {
+fn bind_to_registry(
+    mut login: skep_images::registry::Login,
+    image: &str,
+) -> skep_images::registry::Login {
     if let Ok(image) = image.parse::<skep_images::Reference>() {
         login.serveraddress = image.domain;
     }
@@ -119,7 +122,7 @@ fn bound(mut login: skep_images::registry::Login, image: &str) -> skep_images::r
 }
 
 /// Validates the image reference. The engine rejects an empty one.
-fn image_reference(spec: &ServiceSpec) -> Result<()> {
+fn check_image_reference(spec: &ServiceSpec) -> Result<()> {
     let image = &spec.task_template.container_spec.image;
     match image.parse::<skep_images::Reference>() {
         Err(_) if !image.is_empty() => Err(Error::invalid(format!(
@@ -131,7 +134,7 @@ fn image_reference(spec: &ServiceSpec) -> Result<()> {
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     let id = call.param("id").to_owned();
-    let mut service = read(&call.node, move |view| {
+    let mut service = read_state(&call.node, move |view| {
         view.state().find_service(&id).cloned()
     })
     .await?;
@@ -165,7 +168,7 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     };
     let (spec, mut warnings) = read_spec(&mut call).await?;
     if !rollback {
-        image_reference(&spec)?;
+        check_image_reference(&spec)?;
     }
     let service = call.param("id").to_owned();
     let image = match rollback {
@@ -176,18 +179,18 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let request = Request::ServiceUpdate {
         service,
         version,
-        spec: Box::new(canonical(spec)),
+        spec: Box::new(canonicalize(spec)),
         rollback,
     };
     let request = with_login(&call, &image, request)?;
-    if let Answer::Service { warnings: more, .. } = call.node.request(request).await? {
+    if let RequestReply::Service { warnings: more, .. } = call.node.request(request).await? {
         warnings.extend(more);
     }
     let warnings = (!warnings.is_empty()).then_some(warnings);
     Ok(reply::json(&json!({"Warnings": warnings})))
 }
 
-fn is_wanted(filters: &Filters, service: &Service) -> bool {
+fn matches_filters(filters: &Filters, service: &Service) -> bool {
     let mode = &service.spec.mode;
     let mode = match (&mode.global, &mode.replicated_job, &mode.global_job) {
         (Some(_), _, _) => "global",
@@ -195,11 +198,11 @@ fn is_wanted(filters: &Filters, service: &Service) -> bool {
         (_, _, Some(_)) => "global-job",
         _ => "replicated",
     };
-    filters.prefix("id", service.id.as_str())
-        && filters.prefix("name", &service.spec.name)
-        && filters.labels("label", &service.spec.labels)
-        && filters.exact("mode", mode)
-        && filters.exact("runtime", "container")
+    filters.matches_prefix("id", service.id.as_str())
+        && filters.matches_prefix("name", &service.spec.name)
+        && filters.matches_labels("label", &service.spec.labels)
+        && filters.matches_exact("mode", mode)
+        && filters.matches_exact("runtime", "container")
 }
 
 fn counts_json(counts: ServiceCounts) -> Value {
@@ -220,7 +223,7 @@ fn service_json(service: &Service) -> Value {
             members.insert("PreviousSpec".into(), spec_json(previous));
         }
         if let Some(job) = &service.job {
-            members.insert("JobStatus".into(), super::value_of(job));
+            members.insert("JobStatus".into(), super::to_json(job));
         }
         if let Some(status) = &service.update_status {
             members.insert("UpdateStatus".into(), update_json(status));
@@ -236,16 +239,16 @@ fn has_networks(spec: &ServiceSpec) -> bool {
 fn endpoint_json(service: &Service) -> Value {
     let spec = service.spec.endpoint_spec.clone().unwrap_or_default();
     // A service without ports and without a VIP has an empty endpoint spec.
-    let mut wanted = match spec.mode.as_str() {
+    let mut desired = match spec.mode.as_str() {
         "" | "vip" if spec.ports.is_empty() && !has_networks(&service.spec) => json!({}),
         "" => json!({"Mode": "vip"}),
         mode => json!({"Mode": mode}),
     };
     let ports = |ports: &[_]| -> Value { ports.iter().map(port_json).collect() };
-    if let Some(members) = wanted.as_object_mut().filter(|_| !spec.ports.is_empty()) {
+    if let Some(members) = desired.as_object_mut().filter(|_| !spec.ports.is_empty()) {
         members.insert("Ports".into(), ports(&spec.ports));
     }
-    let mut value = json!({"Spec": wanted});
+    let mut value = json!({"Spec": desired});
     if let Some(members) = value.as_object_mut().filter(|_| !service.ports.is_empty()) {
         members.insert("Ports".into(), ports(&service.ports));
     }
@@ -306,16 +309,23 @@ mod tests {
 
     #[test]
     fn a_login_is_bound_to_the_registry_of_its_image() {
-        let said = |address: &str, image: &str| {
+        let server_for = |address: &str, image: &str| {
             let login = skep_images::registry::Login {
                 serveraddress: address.into(),
                 ..Default::default()
             };
-            bound(login, image).serveraddress
+            bind_to_registry(login, image).serveraddress
         };
-        assert_eq!(said("", "reg.lan:5000/a:1"), "reg.lan:5000");
-        assert_eq!(said("https://index.docker.io/v1/", "redis"), "docker.io");
-        assert_eq!(said("reg.lan", ""), "reg.lan", "of a rollback");
+        assert_eq!(server_for("", "reg.lan:5000/a:1"), "reg.lan:5000");
+        assert_eq!(
+            server_for("https://index.docker.io/v1/", "redis"),
+            "docker.io"
+        );
+        assert_eq!(
+            server_for("reg.lan", ""),
+            "reg.lan",
+            "a rollback names no image"
+        );
     }
 
     #[test]
@@ -350,7 +360,8 @@ mod tests {
 
     #[test]
     fn filters() {
-        let wanted = |raw: &str| is_wanted(&Filters::parse(raw, FILTERS).unwrap(), &service());
+        let wanted =
+            |raw: &str| matches_filters(&Filters::parse(raw, FILTERS).unwrap(), &service());
         assert!(wanted(
             r#"{"name":["we"],"label":["tier"],"mode":["replicated"],"id":["s"]}"#
         ));

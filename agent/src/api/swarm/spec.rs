@@ -1,6 +1,6 @@
 //! Docker's JSON and default values for a service spec.
 
-use super::value_of;
+use super::to_json;
 use crate::api::shape::without_empty;
 use serde_json::{Map, Value, json};
 use skep_control::model::{
@@ -16,7 +16,7 @@ const MONITOR_DEFAULT: i64 = 5 * SECOND;
 
 /// Normalizes equivalent specs to one form. Clients send back what they read, and an unchanged spec
 /// must not restart tasks.
-pub(super) fn canonical(mut spec: ServiceSpec) -> ServiceSpec {
+pub(super) fn canonicalize(mut spec: ServiceSpec) -> ServiceSpec {
     let task = &mut spec.task_template;
     let container = &mut task.container_spec;
     // Docker accepts any isolation for services and treats unknown values as the default.
@@ -63,7 +63,7 @@ pub(super) fn canonical(mut spec: ServiceSpec) -> ServiceSpec {
 
 /// Returns the spec with the same omissions as Docker. `Labels` is always present.
 pub(super) fn spec_json(spec: &ServiceSpec) -> Value {
-    let mut value = without_empty(value_of(spec));
+    let mut value = without_empty(to_json(spec));
     if let Some(members) = value.as_object_mut() {
         members.insert("Labels".into(), json!(spec.labels));
         let mut task = task_json(&spec.task_template);
@@ -84,7 +84,7 @@ pub(super) fn spec_json(spec: &ServiceSpec) -> Value {
                 config
                     .entry("FailureAction")
                     .or_insert_with(|| "pause".into());
-                update_numbers(config);
+                normalize_numbers(config);
             }
         }
     }
@@ -92,20 +92,20 @@ pub(super) fn spec_json(spec: &ServiceSpec) -> Value {
 }
 
 /// Matches Go, which omits a zero delay here and writes an integral ratio without a decimal point.
-fn update_numbers(config: &mut Map<String, Value>) {
+fn normalize_numbers(config: &mut Map<String, Value>) {
     if config.get("Delay").is_some_and(|delay| *delay == 0) {
         config.remove("Delay");
     }
     let ratio = config.get("MaxFailureRatio").and_then(Value::as_f64);
-    for whole in [0, 1] {
-        if ratio == Some(f64::from(whole)) {
-            config.insert("MaxFailureRatio".into(), json!(whole));
+    for integer in [0, 1] {
+        if ratio == Some(f64::from(integer)) {
+            config.insert("MaxFailureRatio".into(), json!(integer));
         }
     }
 }
 
 pub(super) fn task_json(task: &TaskSpec) -> Value {
-    let mut value = without_empty(value_of(task));
+    let mut value = without_empty(to_json(task));
     // In Swarm these are enumerations and numbers, which always have a value. The
     // planner takes them as equal to their absence.
     let fill = |object: Option<&mut Value>, name: &str, default: Value| {
@@ -158,7 +158,7 @@ pub(super) fn port_json(port: &PortConfig) -> Value {
     };
     fill(&mut port.protocol, "tcp");
     fill(&mut port.publish_mode, "ingress");
-    without_empty(value_of(&port))
+    without_empty(to_json(&port))
 }
 
 /// Fills in all of Docker's defaults (`insertDefaults`).
@@ -183,8 +183,8 @@ pub(super) fn with_defaults(mut spec: ServiceSpec) -> ServiceSpec {
     restart.delay.get_or_insert(RESTART_DELAY_DEFAULT);
     restart.max_attempts.get_or_insert(0);
     task.placement.get_or_insert_with(Placement::default);
-    update_defaults(&mut spec.update_config);
-    update_defaults(&mut spec.rollback_config);
+    fill_update_defaults(&mut spec.update_config);
+    fill_update_defaults(&mut spec.rollback_config);
     if spec.mode == ServiceMode::default() {
         spec.mode.replicated = Some(ReplicatedService::default());
     }
@@ -198,7 +198,7 @@ pub(super) fn with_defaults(mut spec: ServiceSpec) -> ServiceSpec {
     spec
 }
 
-fn update_defaults(config: &mut Option<UpdateConfig>) {
+fn fill_update_defaults(config: &mut Option<UpdateConfig>) {
     let config = config.get_or_insert_with(|| UpdateConfig {
         parallelism: 1,
         ..UpdateConfig::default()
@@ -251,9 +251,9 @@ mod tests {
     #[test]
     fn a_spec_is_unchanged_by_a_json_round_trip() {
         for spec in [spec(), with_defaults(spec())] {
-            let kept = canonical(spec);
-            let read: ServiceSpec = serde_json::from_value(spec_json(&kept)).unwrap();
-            assert_eq!(canonical(read), kept);
+            let stored = canonicalize(spec);
+            let read: ServiceSpec = serde_json::from_value(spec_json(&stored)).unwrap();
+            assert_eq!(canonicalize(read), stored);
         }
     }
 
@@ -264,22 +264,22 @@ mod tests {
         let sent: Value = serde_json::from_str(text).unwrap();
         for text in [text, &text.replace("Healthcheck", "HealthCheck")] {
             let spec: ServiceSpec = parse_json(text.as_bytes()).unwrap();
-            assert_eq!(spec_json(&canonical(spec)), sent);
+            assert_eq!(spec_json(&canonicalize(spec)), sent);
         }
     }
 
     #[test]
     fn an_unknown_isolation_is_the_default() {
-        for (asked, kept) in [
+        for (requested, stored) in [
             ("Default", "default"),
             ("foo", "default"),
             ("HyperV", "hyperv"),
         ] {
             let mut isolated = spec();
-            isolated.task_template.container_spec.isolation = asked.into();
-            let value = spec_json(&canonical(isolated));
+            isolated.task_template.container_spec.isolation = requested.into();
+            let value = spec_json(&canonicalize(isolated));
             let container = &value["TaskTemplate"]["ContainerSpec"];
-            assert_eq!(container["Isolation"], kept, "{asked}");
+            assert_eq!(container["Isolation"], stored, "{requested}");
         }
     }
 

@@ -1,7 +1,7 @@
 //! The `/tasks` routes. A task is one attempt to run a service's slot.
 
 use super::spec::{port_json, task_json};
-use super::{add_meta, read, value_of};
+use super::{add_meta, read_state, to_json};
 use crate::api::call::{Call, Origin};
 use crate::api::filters::Filters;
 use crate::api::reply::{self, Reply};
@@ -12,7 +12,7 @@ use crate::error::Result;
 use serde_json::{Value, json};
 use skep_control::engine::View;
 use skep_control::model::{Network, NetworkId, NodeId, ServiceId, Task, TaskStatus};
-use skep_control::plan::UpToDate;
+use skep_control::plan::RevisionComparer;
 use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &[
@@ -50,13 +50,13 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 /// Tasks and the networks that they are on.
-struct Found {
+struct TaskList {
     tasks: Vec<Task>,
     networks: BTreeMap<NetworkId, Network>,
 }
 
-impl Found {
-    fn of(view: &View<'_>, tasks: Vec<Task>) -> Self {
+impl TaskList {
+    fn new(view: &View<'_>, tasks: Vec<Task>) -> Self {
         let ids = tasks
             .iter()
             .flat_map(|task| task.addresses.iter().map(|a| &a.network));
@@ -78,45 +78,47 @@ impl Found {
 
 async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(FILTERS)?;
-    filters.only("desired-state", STATES)?;
+    filters.check_values("desired-state", STATES)?;
     let up_to_date = filters.flag("_up-to-date")?;
-    let found = read(&call.node, move |view| {
-        let lookup = Lookup::new(&view, &filters);
-        let mut tasks = match (&lookup.services[..], filters.values("service")) {
+    let task_list = read_state(&call.node, move |view| {
+        let resolved = ResolvedFilters::new(&view, &filters);
+        let mut tasks = match (&resolved.services[..], filters.values("service")) {
             ([service], [_]) => view.tasks_of(service),
             _ => view.tasks(),
         };
-        tasks.retain(|task| lookup.is_wanted(&filters, task));
-        if let Some(wanted) = up_to_date {
-            let (state, mut up_to_date) = (view.state(), UpToDate::default());
+        tasks.retain(|task| resolved.matches(&filters, task));
+        if let Some(value) = up_to_date {
+            let (state, mut up_to_date) = (view.state(), RevisionComparer::default());
             tasks.retain(|task| {
                 let (revision, node) = (task.revision.number, task.node.as_ref());
                 let service = state.service(&task.service);
-                wanted == service.is_some_and(|of| up_to_date.holds(state, of, revision, node))
+                value
+                    == service
+                        .is_some_and(|item| up_to_date.is_up_to_date(state, item, revision, node))
             });
         }
-        Ok(Found::of(&view, tasks))
+        Ok(TaskList::new(&view, tasks))
     })
     .await?;
-    Ok(reply::json_list(found.into_json(call.origin)))
+    Ok(reply::json_list(task_list.into_json(call.origin)))
 }
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     let id = call.param("id").to_owned();
-    let found = read(&call.node, move |view| {
-        Ok(Found::of(&view, vec![view.find_task(&id)?]))
+    let task_list = read_state(&call.node, move |view| {
+        Ok(TaskList::new(&view, vec![view.find_task(&id)?]))
     })
     .await?;
-    Ok(reply::json(&found.into_json(call.origin).next()))
+    Ok(reply::json(&task_list.into_json(call.origin).next()))
 }
 
 /// The ids of the services and nodes that the filters name.
-struct Lookup {
+struct ResolvedFilters {
     services: Vec<ServiceId>,
     nodes: Vec<NodeId>,
 }
 
-impl Lookup {
+impl ResolvedFilters {
     fn new(view: &View<'_>, filters: &Filters) -> Self {
         let services = filters.values("service").iter();
         let nodes = filters.values("node").iter();
@@ -138,31 +140,33 @@ impl Lookup {
         }
     }
 
-    fn is_wanted(&self, filters: &Filters, task: &Task) -> bool {
+    fn matches(&self, filters: &Filters, task: &Task) -> bool {
         // A removed service matches by its full ID for as long as its tasks exist.
         let service =
-            |wanted: &str| self.services.contains(&task.service) || task.service.as_str() == wanted;
+            |value: &str| self.services.contains(&task.service) || task.service.as_str() == value;
         let node = |_: &str| {
             task.node
                 .as_ref()
                 .is_some_and(|node| self.nodes.contains(node))
         };
-        filters.any("service", service) && filters.any("node", node) && is_wanted(filters, task)
+        filters.matches_any("service", service)
+            && filters.matches_any("node", node)
+            && matches_filters(filters, task)
     }
 }
 
-fn is_wanted(filters: &Filters, task: &Task) -> bool {
-    filters.prefix("id", task.id.as_str())
-        && filters.prefix("name", &task.name)
-        && filters.labels("label", &task.revision.service_labels)
-        && filters.any("desired-state", |wanted| {
-            wanted.eq_ignore_ascii_case(task.desired.as_str())
+fn matches_filters(filters: &Filters, task: &Task) -> bool {
+    filters.matches_prefix("id", task.id.as_str())
+        && filters.matches_prefix("name", &task.name)
+        && filters.matches_labels("label", &task.revision.service_labels)
+        && filters.matches_any("desired-state", |value| {
+            value.eq_ignore_ascii_case(task.desired.as_str())
         })
-        && filters.exact("runtime", "container")
+        && filters.matches_exact("runtime", "container")
 }
 
 fn task_object(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> Value {
-    let generic_resources = without_empty(value_of(&task.generic_resources));
+    let generic_resources = without_empty(to_json(&task.generic_resources));
     let mut value = json!({
         "ID": task.id,
         "Labels": {},
@@ -178,7 +182,7 @@ fn task_object(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> Value {
         "AssignedGenericResources": generic_resources,
     });
     if let Some(iteration) = task.revision.job {
-        value["JobIteration"] = value_of(&iteration);
+        value["JobIteration"] = to_json(&iteration);
     }
     add_meta(&mut value, &task.meta);
     let optional = [
@@ -248,7 +252,10 @@ fn attachments(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> Vec<Valu
             continue;
         };
         let text = format!("{}/{}", address.ip, address.prefix_len);
-        match by_network.iter_mut().find(|(of, _)| of.id == network.id) {
+        match by_network
+            .iter_mut()
+            .find(|(item, _)| item.id == network.id)
+        {
             Some((_, addresses)) => addresses.push(text),
             None => by_network.push((network, vec![text])),
         }
@@ -257,7 +264,7 @@ fn attachments(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> Vec<Valu
         let mut object = json!({"ID": network.id});
         add_meta(&mut object, &network.meta);
         if let Some(members) = object.as_object_mut() {
-            members.insert("Spec".into(), without_empty(value_of(&network.spec)));
+            members.insert("Spec".into(), without_empty(to_json(&network.spec)));
             let state = json!({"Name": network.spec.driver, "Options": network.driver_options()});
             members.insert("DriverState".into(), state);
             members.insert("IPAMOptions".into(), ipam_json(network));
@@ -336,20 +343,20 @@ mod tests {
             discrete_resource_spec: None,
         }];
         let value = task_object(&task, &BTreeMap::new());
-        let got = json!([{"NamedResourceSpec": {"Kind": "gpu", "Value": "uuid-1"}}]);
-        assert_eq!(value["AssignedGenericResources"], got);
-        assert_eq!(value["GenericResources"], got);
+        let expected = json!([{"NamedResourceSpec": {"Kind": "gpu", "Value": "uuid-1"}}]);
+        assert_eq!(value["AssignedGenericResources"], expected);
+        assert_eq!(value["GenericResources"], expected);
     }
 
     #[test]
     fn filters() {
-        let wanted = |raw: &str| is_wanted(&Filters::parse(raw, FILTERS).unwrap(), &task());
-        assert!(wanted(
+        let value = |raw: &str| matches_filters(&Filters::parse(raw, FILTERS).unwrap(), &task());
+        assert!(value(
             r#"{"name":["web.2"],"label":["tier=front"],"id":["t"]}"#
         ));
-        assert!(wanted(
+        assert!(value(
             r#"{"desired-state":["running"],"runtime":["container"]}"#
         ));
-        assert!(!wanted(r#"{"desired-state":["shutdown"]}"#) && !wanted(r#"{"name":["web.3"]}"#));
+        assert!(!value(r#"{"desired-state":["shutdown"]}"#) && !value(r#"{"name":["web.3"]}"#));
     }
 }

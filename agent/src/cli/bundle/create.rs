@@ -3,7 +3,7 @@
 use super::passphrase::{self, Secrets};
 use super::{BASE64_LABEL, KEY_BYTES_MAX, node};
 use crate::cli::command::{Arity, Command, Invocation};
-use crate::cli::exit::{self, Exit, Outcome};
+use crate::cli::exit::{self, CliResult, Exit};
 use crate::cli::{credentials, files, stack, swarm, units};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,7 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use skep_control::compose::{self, FILE_BYTES_MAX, Loaded};
 use skep_control::model::{FileKind, PUBLISH_LABEL};
 use skep_images::Platform;
-use skep_images::bundle::{Archive, Bundle, Recipe, SecretKey, Source, create};
+use skep_images::bundle::{Archive, Bundle, BundleOptions, SecretKey, Source, create};
 use skep_images::registry::{Login, Proxies, Registries, Remote};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,19 +25,19 @@ pub(super) const COMMAND: Command = Command::new(
         "\
 o output string Write to this file
 . platform list Images for these platforms only (os[/arch[/variant]])
-. from list Where images are: socket (the default: skep's or Docker's), or an archive's file or layout's folder: docker-archive:PATH, oci-archive:PATH, oci-layout:PATH; or registry, for those that images' names say; repeatable
-. insecure-registry list A registry that is reached without a certificate
-. registry-mirror list Ask this mirror of Docker Hub first
-. base string Bring only what has changed since this earlier bundle
-. uncompressed bool Store layers uncompressed: the file is larger, and images take less on the nodes' cards
+. from list Image source: socket (the default: skep's or Docker's), an archive or layout directory: docker-archive:PATH, oci-archive:PATH, oci-layout:PATH; or registry, for the registries in the image names; repeatable
+. insecure-registry list Registry to use without certificate verification
+. registry-mirror list Try this Docker Hub mirror first
+. base string Include only what has changed since this earlier bundle
+. uncompressed bool Store layers uncompressed: the file is larger, and images use less disk space on the nodes
 . sign string Sign with the minisign secret key in this file
-. with-secrets bool Bring the stack's secrets too, sealed to a passphrase",
+. with-secrets bool Include the stack's secrets, encrypted with a passphrase",
         passphrase::FLAGS,
     ],
     run,
 );
 
-fn run(inv: &Invocation) -> Outcome {
+fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let output = flags.str("output");
     if output.is_empty() {
@@ -52,20 +52,20 @@ fn run(inv: &Invocation) -> Outcome {
     let platforms: Vec<Platform> = platforms.map(str::parse).collect::<Result<_, _>>()?;
     let key = match flags.str("sign") {
         "" => None,
-        path => Some(secret_key(path)?),
+        path => Some(read_secret_key(path)?),
     };
     let base = match flags.str("base") {
         "" => None,
         path => Some(Bundle::open(Path::new(path), &[])?),
     };
     let mut loaded = stack::load(&inv.operands, &[], true)?;
-    stack::tell_ignored(&loaded);
-    let secrets = stand_alone(&mut loaded, flags.bool("with-secrets"))?;
+    stack::warn_ignored(&loaded);
+    let secrets = inline_files(&mut loaded, flags.bool("with-secrets"))?;
     let secrets = match secrets.is_empty() {
         true => None,
         false => {
-            let passphrase = passphrase::ask(inv, "Passphrase for the secrets: ")?;
-            Some(passphrase::seal(&secrets, &passphrase)?)
+            let passphrase = passphrase::read(inv, "Passphrase for the secrets: ")?;
+            Some(passphrase::encrypt(&secrets, &passphrase)?)
         }
     };
     let text = loaded.stack.to_yaml();
@@ -83,9 +83,9 @@ fn run(inv: &Invocation) -> Outcome {
         .map(|s| s.image.clone())
         .collect();
     let images: Vec<String> = images.into_iter().collect();
-    let sources = sources(inv, &images)?;
+    let sources = open_sources(inv, &images)?;
     let spool = format!("{output}.{}.new", std::process::id());
-    let recipe = Recipe {
+    let recipe = BundleOptions {
         stack: text.as_bytes(),
         secrets: secrets.as_deref(),
         images: &images,
@@ -97,15 +97,15 @@ fn run(inv: &Invocation) -> Outcome {
         key: key.as_ref(),
         comment: &format!("timestamp:{}\tfile:index.json", now()),
     };
-    write(output, &recipe)
+    write_bundle(output, &recipe)
 }
 
-fn write(output: &str, recipe: &Recipe<'_>) -> Outcome {
+fn write_bundle(output: &str, recipe: &BundleOptions<'_>) -> CliResult {
     let bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("[{bar:50}] {bytes}/{total_bytes}") {
         bar.set_style(style.progress_chars("=> "));
     }
-    files::write_whole(output, |file| {
+    files::write_atomic(output, |file| {
         let progress = &mut |written, total| {
             bar.set_length(total);
             bar.set_position(written);
@@ -119,7 +119,7 @@ fn write(output: &str, recipe: &Recipe<'_>) -> Outcome {
 
 /// Makes the stack self-contained by inlining the files that it references. Returns the secrets'
 /// contents if `with_secrets` is set.
-fn stand_alone(loaded: &mut Loaded, with_secrets: bool) -> Outcome<Secrets> {
+fn inline_files(loaded: &mut Loaded, with_secrets: bool) -> CliResult<Secrets> {
     let specs = loaded.specs("bundle");
     let specs = specs.map_err(|problem| Exit::failure(problem.to_string()))?;
     let stack = &mut loaded.stack;
@@ -144,38 +144,41 @@ fn stand_alone(loaded: &mut Loaded, with_secrets: bool) -> Outcome<Secrets> {
     let is_new = |(_, content): &(&String, &mut compose::Content)| !content.external.is_external;
     let secrets = stack.secrets.iter_mut().filter(is_new);
     let configs = stack.configs.iter_mut().filter(is_new);
-    let mut kept = Secrets::new();
+    let mut contents = Secrets::new();
     // `specs.files` has the same order.
     for ((name, content), file) in secrets.chain(configs).zip(&specs.files) {
         if file.kind == FileKind::Config {
-            take_in(content, stack::content(file)?);
+            inline_config(content, stack::read_content(file)?);
         } else {
             content.content.clear();
             if with_secrets {
-                kept.insert(name.clone(), stack::content(file)?);
+                contents.insert(name.clone(), stack::read_content(file)?);
             }
         }
         content.file.clear();
         content.environment = compose::Variable::default();
     }
-    Ok(kept)
+    Ok(contents)
 }
 
 /// Inlines a config's content into the stack file. Binary content is base64-encoded.
-fn take_in(config: &mut compose::Content, bytes: Vec<u8>) {
+fn inline_config(config: &mut compose::Content, bytes: Vec<u8>) {
     config.content = String::from_utf8(bytes).unwrap_or_else(|binary| {
         config.labels.0.insert(BASE64_LABEL.into(), "true".into());
         STANDARD.encode(binary.into_bytes())
     });
 }
 
-fn sources<'a>(inv: &'a Invocation, images: &[String]) -> Outcome<Vec<Box<dyn Source + 'a>>> {
-    let given = inv.flags.list("from");
+fn open_sources<'a>(
+    inv: &'a Invocation,
+    images: &[String],
+) -> CliResult<Vec<Box<dyn Source + 'a>>> {
+    let values = inv.flags.list("from");
     let socket = || node::source(inv, images, inv.flags.str("output"));
-    if given.is_empty() {
+    if values.is_empty() {
         return Ok(vec![socket()?]);
     }
-    let source = |text: &String| -> Outcome<Box<dyn Source + 'a>> {
+    let source = |text: &String| -> CliResult<Box<dyn Source + 'a>> {
         let path = match text.split_once(':') {
             None if text == "socket" => return socket(),
             // The archive format is detected from its content.
@@ -184,28 +187,28 @@ fn sources<'a>(inv: &'a Invocation, images: &[String]) -> Outcome<Vec<Box<dyn So
                 let mirrors = inv.flags.list("registry-mirror");
                 let registries = Registries::new(mirrors, inv.flags.list("insecure-registry"))?;
                 let registries = registries.with_proxies(Proxies::from_environment());
-                return Ok(Box::new(Remote::new(registries, &login)));
+                return Ok(Box::new(Remote::new(registries, &registry_login)));
             }
             _ => text,
         };
         Ok(Box::new(Archive::open(Path::new(path))?))
     };
-    given.iter().map(source).collect()
+    values.iter().map(source).collect()
 }
 
 /// Returns the user's credentials for a registry. Warns and returns `None` if they are unreadable.
-fn login(domain: &str) -> Option<Login> {
-    credentials::of_registry(domain).unwrap_or_else(|exit| {
+fn registry_login(domain: &str) -> Option<Login> {
+    credentials::login_for_registry(domain).unwrap_or_else(|exit| {
         exit::warn(&exit.message);
         None
     })
 }
 
-fn secret_key(path: &str) -> Outcome<SecretKey> {
+fn read_secret_key(path: &str) -> CliResult<SecretKey> {
     let text = files::read(path, KEY_BYTES_MAX)?;
     let mut password = || {
-        let told = swarm::read_password(&format!("Password of {path}: "));
-        told.map_err(|exit| skep_images::Error::invalid(exit.message))
+        let entered = swarm::read_password(&format!("Password of {path}: "));
+        entered.map_err(|exit| skep_images::Error::invalid(exit.message))
     };
     let key = SecretKey::parse(&String::from_utf8_lossy(&text), &mut password);
     key.map_err(|e| Exit::failure(format!("{path}: {e}")))

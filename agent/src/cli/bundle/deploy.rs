@@ -4,10 +4,10 @@
 //! which also covers the stack.
 
 use super::passphrase::{self, Secrets};
-use super::{BASE64_LABEL, KEYS, keys};
+use super::{BASE64_LABEL, KEY_FLAGS, parse_keys};
 use crate::cli::command::{Arity, Command, Invocation};
-use crate::cli::exit::{Exit, Outcome};
-use crate::cli::http::{Query, Upload, escape};
+use crate::cli::exit::{CliResult, Exit};
+use crate::cli::http::{Query, RequestBody, percent_encode};
 use crate::cli::{progress, stack};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -26,48 +26,48 @@ pub(super) const COMMAND: Command = Command::new(
     "Load a bundle's images on the node and deploy its stack to the swarm",
     Arity::Between(1, 2),
     &[
-        KEYS,
+        KEY_FLAGS,
         passphrase::FLAGS,
         "\
-d detach bool Do not wait until the services have settled (the default)
+d detach bool Do not wait for the services to converge (the default)
 . prune bool Remove services that the bundle no longer names
 q quiet bool Print no progress",
     ],
     run,
 );
 
-fn run(inv: &Invocation) -> Outcome {
+fn run(inv: &Invocation) -> CliResult {
     let path = Path::new(&inv.operands[0]);
-    let bundle = Bundle::open(path, &keys(inv.flags.list("key"))?)?;
+    let bundle = Bundle::open(path, &parse_keys(inv.flags.list("key"))?)?;
     // The default stack name is the file name up to its first dot.
-    let own = path
+    let file_name = path
         .file_name()
         .map(|name| name.to_string_lossy().into_owned());
-    let own = own.as_deref().and_then(|name| name.split('.').next());
+    let file_name = file_name.as_deref().and_then(|name| name.split('.').next());
     let name = inv
         .operands
         .get(1)
-        .map_or(own.unwrap_or_default(), String::as_str);
+        .map_or(file_name.unwrap_or_default(), String::as_str);
     stack::check_name(name)?;
-    let (stack, specs) = stack_of(&bundle, name)?;
-    let contents = contents(inv, &bundle, &stack, &specs)?;
-    send(inv, &bundle)?;
-    stack::bring(inv, name, specs, contents, "always")
+    let (stack, specs) = load_stack(&bundle, name)?;
+    let contents = file_contents(inv, &bundle, &stack, &specs)?;
+    upload_bundle(inv, &bundle)?;
+    stack::deploy_stack(inv, name, specs, contents, "always")
 }
 
-fn stack_of(bundle: &Bundle, name: &str) -> Outcome<(Stack, Specs)> {
+fn load_stack(bundle: &Bundle, name: &str) -> CliResult<(Stack, Specs)> {
     let file = File {
         name: "the bundle's stack".to_owned(),
         text: String::from_utf8_lossy(bundle.stack()?).into_owned(),
         ..File::default()
     };
     // The stack was resolved at creation, so the local environment must not affect it.
-    let surroundings = Surroundings {
+    let context = Surroundings {
         folder: "/".to_owned(),
         environment: BTreeMap::new(),
         interpolates: false,
     };
-    let loaded = compose::read(&[file], surroundings)
+    let loaded = compose::read(&[file], context)
         .and_then(|draft| draft.finish(&BTreeMap::new()))
         .map_err(|problem| Exit::failure(problem.to_string()))?;
     for (name, content) in loaded.stack.secrets.iter().chain(&loaded.stack.configs) {
@@ -94,12 +94,12 @@ fn stack_of(bundle: &Bundle, name: &str) -> Outcome<(Stack, Specs)> {
 
 /// Returns the contents of the stack's secrets and configs, in the order of the specs. A secret
 /// that is not in the bundle must already exist in the swarm.
-fn contents(
+fn file_contents(
     inv: &Invocation,
     bundle: &Bundle,
     stack: &Stack,
     specs: &Specs,
-) -> Outcome<Vec<Option<Vec<u8>>>> {
+) -> CliResult<Vec<Option<Vec<u8>>>> {
     let new = |content: &&(&String, &compose::Content)| !content.1.external.is_external;
     let all: Vec<_> = stack.secrets.iter().chain(&stack.configs).collect();
     let names = all.iter().filter(new).map(|(name, _)| *name);
@@ -111,22 +111,25 @@ fn contents(
             continue;
         }
         let scoped = &file.spec.name;
-        let is_there = match inv.client.get(&format!("/secrets/{}", escape(scoped))) {
+        let exists = match inv
+            .client
+            .get(&format!("/secrets/{}", percent_encode(scoped)))
+        {
             Ok(_) => true,
-            Err(fault) if fault.is_not_found() => false,
-            Err(fault) => return Err(fault.into()),
+            Err(error) if error.is_not_found() => false,
+            Err(error) => return Err(error.into()),
         };
         // Do not prompt for the passphrase if the secret already exists.
-        let opens = !is_there || inv.flags.changed("passphrase-file");
-        if let (true, None, Some(sealed)) = (opens, &secrets, bundle.secrets()?) {
-            let passphrase = passphrase::ask(inv, "Passphrase of the secrets: ")?;
-            secrets = Some(passphrase::open(sealed, &passphrase)?);
+        let should_decrypt = !exists || inv.flags.changed("passphrase-file");
+        if let (true, None, Some(encrypted)) = (should_decrypt, &secrets, bundle.secrets()?) {
+            let passphrase = passphrase::read(inv, "Passphrase of the secrets: ")?;
+            secrets = Some(passphrase::decrypt(encrypted, &passphrase)?);
         }
         let content = secrets.as_mut().and_then(|secrets| secrets.remove(name));
-        if content.is_none() && !is_there {
+        if content.is_none() && !exists {
             return Err(Exit::failure(format!(
                 "secret {scoped} is neither in the bundle nor in the swarm: make it \
-                 (\"secret create {scoped} FILE\"), or the bundle anew with --with-secrets"
+                 (\"secret create {scoped} FILE\"), or recreate the bundle with --with-secrets"
             )));
         }
         contents.push(content);
@@ -135,7 +138,7 @@ fn contents(
 }
 
 /// Uploads the layers that the node lacks, resuming any interrupted upload.
-fn send(inv: &Invocation, bundle: &Bundle) -> Outcome {
+fn upload_bundle(inv: &Invocation, bundle: &Bundle) -> CliResult {
     let layers = bundle.kept_as();
     let blobs: Vec<&Digest> = layers.values().collect();
     let missing = inv
@@ -146,35 +149,35 @@ fn send(inv: &Invocation, bundle: &Bundle) -> Outcome {
         .iter()
         .map(|digest| digest.str())
         .collect();
-    let there: BTreeSet<Digest> = layers
+    let present: BTreeSet<Digest> = layers
         .into_iter()
         .filter(|(_, blob)| !missing.contains(&blob.to_string().as_str()))
         .map(|(layer, _)| layer)
         .collect();
-    let (rest, _) = bundle.without(&there, &begun(inv, &missing)?);
+    let (rest, _) = bundle.without(&present, &upload_offsets(inv, &missing)?);
     let quiet = inv.flags.bool("quiet");
     let id = bundle.digest()?.to_string();
     let query = Query::new().flag("quiet", quiet).with("id", id);
-    let path = query.on("/skep/v1/bundles");
-    let upload = Upload::Tar(Box::new(rest));
+    let path = query.append_to("/skep/v1/bundles");
+    let upload = RequestBody::Tar(Box::new(rest));
     progress::show(inv.client.request(Method::POST, &path, upload)?, quiet)
 }
 
 /// Returns the partially uploaded layers and how many bytes the node has of each.
-fn begun(inv: &Invocation, missing: &[&str]) -> Outcome<BTreeMap<Digest, u64>> {
-    let told = match inv
+fn upload_offsets(inv: &Invocation, missing: &[&str]) -> CliResult<BTreeMap<Digest, u64>> {
+    let response = match inv
         .client
         .post("/skep/v1/blobs/begun", Some(json!(missing)))
     {
-        Ok(told) => told,
+        Ok(response) => response,
         // Older nodes do not keep partial layers.
-        Err(fault) if fault.is_not_found() => return Ok(BTreeMap::new()),
-        Err(fault) => return Err(fault.into()),
+        Err(error) if error.is_not_found() => return Ok(BTreeMap::new()),
+        Err(error) => return Err(error.into()),
     };
-    let told = missing.iter().zip(told.elements());
-    let begun = told.filter_map(|(layer, bytes)| {
+    let response = missing.iter().zip(response.elements());
+    let offsets = response.filter_map(|(layer, bytes)| {
         let bytes = u64::try_from(bytes.as_int()).ok()?;
         Some((layer.parse::<Digest>().ok()?, bytes))
     });
-    Ok(begun.filter(|(_, bytes)| *bytes > 0).collect())
+    Ok(offsets.filter(|(_, bytes)| *bytes > 0).collect())
 }

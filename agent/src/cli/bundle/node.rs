@@ -1,8 +1,8 @@
 //! A skep node or a dockerd as the image source for a bundle.
 
 use crate::cli::command::Invocation;
-use crate::cli::exit::{Exit, Outcome};
-use crate::cli::http::{Fault, Query, Upload};
+use crate::cli::exit::{CliResult, Exit};
+use crate::cli::http::{Query, RequestBody, RequestError};
 use hyper::Method;
 use serde::Deserialize;
 use skep_images::bundle::{Archive, Source};
@@ -17,31 +17,33 @@ pub(super) fn source<'a>(
     inv: &'a Invocation,
     images: &[String],
     output: &str,
-) -> Outcome<Box<dyn Source + 'a>> {
+) -> CliResult<Box<dyn Source + 'a>> {
     if inv.client.get("/version")?.text("Platform.Name") == "skep" {
-        return Ok(Box::new(Node(inv)));
+        return Ok(Box::new(NodeSource(inv)));
     }
     let name = format!("the Docker daemon at {}", inv.client.host());
-    let mut held = Vec::new();
+    let mut present = Vec::new();
     for image in images {
         // Without a tag, dockerd would save every tag of the repository.
         let image = image.parse::<Reference>()?.tagged().familiar();
-        if there(inv.client.get_text(&format!("/images/{image}/json")))?.is_some() {
-            held.push(image);
+        if not_found_to_none(inv.client.get_text(&format!("/images/{image}/json")))?.is_some() {
+            present.push(image);
         }
     }
-    if held.is_empty() {
-        return Ok(Box::new(Saved {
+    if present.is_empty() {
+        return Ok(Box::new(DockerdArchive {
             name,
             archive: None,
         }));
     }
-    let query = held
+    let query = present
         .iter()
         .fold(Query::new(), |query, image| query.with("names", image));
-    let mut saved = inv
-        .client
-        .request(Method::GET, &query.on("/images/get"), Upload::Nothing)?;
+    let mut saved = inv.client.request(
+        Method::GET,
+        &query.append_to("/images/get"),
+        RequestBody::Empty,
+    )?;
     let path = format!("{output}.{}.saved", std::process::id());
     let file = File::create_new(&path).and_then(|mut file| {
         fs::remove_file(&path)?;
@@ -54,18 +56,20 @@ pub(super) fn source<'a>(
         ))
     })?;
     let archive = Archive::open(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref());
-    let archive = Some(archive.map_err(|e| Exit::failure(format!("what {name} saves: {e}")))?);
-    Ok(Box::new(Saved { name, archive }))
+    let archive = Some(
+        archive.map_err(|e| Exit::failure(format!("invalid image archive from {name}: {e}")))?,
+    );
+    Ok(Box::new(DockerdArchive { name, archive }))
 }
 
 /// An archive saved from dockerd.
-struct Saved {
+struct DockerdArchive {
     name: String,
     /// `None` if dockerd has none of the images.
     archive: Option<Archive>,
 }
 
-impl Source for Saved {
+impl Source for DockerdArchive {
     fn find(&self, name: &Reference) -> Result<Option<Descriptor>> {
         self.archive.as_ref().map_or(Ok(None), |it| it.find(name))
     }
@@ -79,7 +83,7 @@ impl Source for Saved {
     }
 }
 
-struct Node<'a>(&'a Invocation);
+struct NodeSource<'a>(&'a Invocation);
 
 /// The needed part of the `/distribution` response.
 #[derive(Deserialize)]
@@ -88,22 +92,26 @@ struct Distribution {
     descriptor: Descriptor,
 }
 
-impl Source for Node<'_> {
+impl Source for NodeSource<'_> {
     fn find(&self, name: &Reference) -> Result<Option<Descriptor>> {
         let path = format!("/distribution/{name}/json?local=1");
-        let Some(text) = there(self.0.client.get_text(&path))? else {
+        let Some(text) = not_found_to_none(self.0.client.get_text(&path))? else {
             return Ok(None);
         };
-        let told: Distribution = serde_json::from_str(&text).map_err(|e| {
+        let distribution: Distribution = serde_json::from_str(&text).map_err(|e| {
             Error::internal(format!("invalid response from the node to {path}: {e}"))
         })?;
-        Ok(Some(told.descriptor))
+        Ok(Some(distribution.descriptor))
     }
 
     fn open(&self, blob: &Digest) -> Result<Option<Box<dyn Read + '_>>> {
         let path = format!("/skep/v1/blobs/{blob}");
-        let answer = there(self.0.client.request(Method::GET, &path, Upload::Nothing))?;
-        Ok(answer.map(|answer| Box::new(answer) as Box<dyn Read>))
+        let response = not_found_to_none(self.0.client.request(
+            Method::GET,
+            &path,
+            RequestBody::Empty,
+        ))?;
+        Ok(response.map(|response| Box::new(response) as Box<dyn Read>))
     }
 
     fn has(&self, layer: &Digest) -> Result<bool> {
@@ -117,10 +125,10 @@ impl Source for Node<'_> {
 }
 
 /// Maps a 404 response to `None`.
-fn there<T>(answer: std::result::Result<T, Fault>) -> Result<Option<T>> {
-    match answer {
-        Ok(answer) => Ok(Some(answer)),
-        Err(fault) if fault.is_not_found() => Ok(None),
-        Err(fault) => Err(Error::internal(fault.to_string())),
+fn not_found_to_none<T>(response: std::result::Result<T, RequestError>) -> Result<Option<T>> {
+    match response {
+        Ok(response) => Ok(Some(response)),
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(Error::internal(error.to_string())),
     }
 }

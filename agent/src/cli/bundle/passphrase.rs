@@ -1,7 +1,7 @@
 //! Encrypts a bundle's secrets with a passphrase that only the users know.
 
 use crate::cli::command::Invocation;
-use crate::cli::exit::{Exit, Outcome};
+use crate::cli::exit::{CliResult, Exit};
 use crate::cli::{files, swarm};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -26,7 +26,7 @@ pub(super) type Secrets = BTreeMap<String, Vec<u8>>;
 
 /// The encrypted secrets as stored in a bundle. Binary fields are base64.
 #[derive(Serialize, Deserialize)]
-struct Sealed {
+struct EncryptedSecrets {
     /// Iterations of PBKDF2 with HMAC-SHA-256.
     rounds: u32,
     salt: String,
@@ -35,7 +35,7 @@ struct Sealed {
 }
 
 /// Reads the passphrase from `--passphrase-file`, or prompts for it.
-pub(super) fn ask(inv: &Invocation, prompt: &str) -> Outcome<String> {
+pub(super) fn read(inv: &Invocation, prompt: &str) -> CliResult<String> {
     let passphrase = match inv.flags.str("passphrase-file") {
         "" => swarm::read_secret(prompt)?,
         path => {
@@ -49,58 +49,58 @@ pub(super) fn ask(inv: &Invocation, prompt: &str) -> Outcome<String> {
     }
 }
 
-pub(super) fn seal(secrets: &Secrets, passphrase: &str) -> Outcome<Vec<u8>> {
+pub(super) fn encrypt(secrets: &Secrets, passphrase: &str) -> CliResult<Vec<u8>> {
     let mut salt = [0; SALT_BYTES];
-    let no_chance = |_| Exit::failure("failed to get random bytes from the kernel");
-    SystemRandom::new().fill(&mut salt).map_err(no_chance)?;
+    let rng_error = |_| Exit::failure("failed to get random bytes from the kernel");
+    SystemRandom::new().fill(&mut salt).map_err(rng_error)?;
     let encoded: BTreeMap<&String, String> = secrets
         .iter()
         .map(|(name, content)| (name, STANDARD.encode(content)))
         .collect();
     let mut bytes = to_json(&encoded)?;
-    let key = key(passphrase, &salt, ROUNDS)?;
+    let key = derive_key(passphrase, &salt, ROUNDS)?;
     key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut bytes)
         .map_err(|_| Exit::failure("the secrets are too large to encrypt"))?;
-    to_json(&Sealed {
+    to_json(&EncryptedSecrets {
         rounds: ROUNDS.get(),
         salt: STANDARD.encode(salt),
         sealed: STANDARD.encode(bytes),
     })
 }
 
-pub(super) fn open(sealed: &[u8], passphrase: &str) -> Outcome<Secrets> {
+pub(super) fn decrypt(encrypted: &[u8], passphrase: &str) -> CliResult<Secrets> {
     let damaged = || Exit::failure("the bundle's secrets are damaged");
     let decode = |text: &str| STANDARD.decode(text).map_err(|_| damaged());
-    let sealed: Sealed = serde_json::from_slice(sealed).map_err(|_| damaged())?;
-    let rounds = NonZeroU32::new(sealed.rounds).filter(|rounds| rounds.get() <= ROUNDS_MAX);
-    let key = key(
+    let encrypted: EncryptedSecrets = serde_json::from_slice(encrypted).map_err(|_| damaged())?;
+    let rounds = NonZeroU32::new(encrypted.rounds).filter(|rounds| rounds.get() <= ROUNDS_MAX);
+    let key = derive_key(
         passphrase,
-        &decode(&sealed.salt)?,
+        &decode(&encrypted.salt)?,
         rounds.ok_or_else(damaged)?,
     )?;
-    let mut bytes = decode(&sealed.sealed)?;
-    let opened = key
+    let mut bytes = decode(&encrypted.sealed)?;
+    let plaintext = key
         .open_in_place(nonce(), Aad::empty(), &mut bytes)
-        .map_err(|_| Exit::failure("the passphrase does not open the bundle's secrets"))?;
+        .map_err(|_| Exit::failure("failed to decrypt the bundle's secrets: wrong passphrase"))?;
     let encoded: BTreeMap<String, String> =
-        serde_json::from_slice(opened).map_err(|_| damaged())?;
+        serde_json::from_slice(plaintext).map_err(|_| damaged())?;
     let decoded = encoded.into_iter();
     decoded
         .map(|(name, text)| Ok((name, decode(&text)?)))
         .collect()
 }
 
-fn to_json(value: &impl Serialize) -> Outcome<Vec<u8>> {
+fn to_json(value: &impl Serialize) -> CliResult<Vec<u8>> {
     serde_json::to_vec(value).map_err(|e| Exit::failure(e.to_string()))
 }
 
-fn key(passphrase: &str, salt: &[u8], rounds: NonZeroU32) -> Outcome<LessSafeKey> {
+fn derive_key(passphrase: &str, salt: &[u8], rounds: NonZeroU32) -> CliResult<LessSafeKey> {
     let mut key = [0; 32];
-    let way = pbkdf2::PBKDF2_HMAC_SHA256;
-    pbkdf2::derive(way, rounds, salt, passphrase.as_bytes(), &mut key);
+    let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
+    pbkdf2::derive(algorithm, rounds, salt, passphrase.as_bytes(), &mut key);
     let key = UnboundKey::new(&CHACHA20_POLY1305, &key);
     key.map(LessSafeKey::new)
-        .map_err(|_| Exit::failure("no key can be made of the passphrase"))
+        .map_err(|_| Exit::failure("failed to derive a key from the passphrase"))
 }
 
 /// Returns a fixed nonce. This is safe because every bundle has its own salt and thus its own key.
@@ -115,14 +115,14 @@ mod tests {
     #[test]
     fn decryption_needs_the_right_passphrase_and_valid_parameters() {
         let secrets = Secrets::from([("password".to_owned(), vec![0, 255, 7])]);
-        let sealed = seal(&secrets, "open sesame").unwrap();
-        assert_eq!(open(&sealed, "open sesame").unwrap(), secrets);
-        let refused = open(&sealed, "open says me").unwrap_err();
-        assert!(refused.message.contains("passphrase"), "{refused:?}");
-        let greedy = String::from_utf8(sealed)
+        let encrypted = encrypt(&secrets, "open sesame").unwrap();
+        assert_eq!(decrypt(&encrypted, "open sesame").unwrap(), secrets);
+        let error = decrypt(&encrypted, "open says me").unwrap_err();
+        assert!(error.message.contains("passphrase"), "{error:?}");
+        let too_many_rounds = String::from_utf8(encrypted)
             .unwrap()
             .replace("600000", "4000000000");
-        assert!(open(greedy.as_bytes(), "open sesame").is_err());
-        assert!(open(b"{}", "x").is_err());
+        assert!(decrypt(too_many_rounds.as_bytes(), "open sesame").is_err());
+        assert!(decrypt(b"{}", "x").is_err());
     }
 }

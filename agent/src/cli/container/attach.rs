@@ -13,26 +13,26 @@ use hyper::Method;
 
 use super::target::path;
 use crate::cli::command::Invocation;
-use crate::cli::exit::{self, Exit, Outcome};
+use crate::cli::exit::{self, CliResult, Exit};
 use crate::cli::host::Host;
-use crate::cli::http::{Client, Query, Response, Upload, escape};
+use crate::cli::http::{Client, Query, RequestBody, Response, percent_encode};
 use crate::cli::json::Value;
 use crate::cli::signals::{self, Signals};
 use crate::cli::streams;
-use crate::cli::terminal::{self, Escapable, Raw};
+use crate::cli::terminal::{self, DetachReader, RawModeGuard};
 
 pub(super) const FLAGS: &str = "\
 . detach-keys string Keys that detach instead of ctrl-p,ctrl-q
 . no-stdin bool Do not attach standard input
-. sig-proxy bool Pass signals on (the default)";
+. sig-proxy bool Forward signals to the process (the default)";
 
 pub(super) const START_FLAGS: &str = "\
-a attach bool Show what it writes, and pass signals on
+a attach bool Attach stdout and stderr, and forward signals
 . detach-keys string Keys that detach instead of ctrl-p,ctrl-q
 i interactive bool Attach standard input";
 
 /// The streams to attach and their settings.
-pub(super) struct Streams {
+pub(super) struct StreamOptions {
     pub(super) stdin: bool,
     pub(super) stdout: bool,
     pub(super) stderr: bool,
@@ -40,7 +40,7 @@ pub(super) struct Streams {
     pub(super) detach_keys: String,
 }
 
-impl Streams {
+impl StreamOptions {
     /// Returns the query string of the attach request.
     fn query(&self) -> Query {
         Query::new()
@@ -48,13 +48,13 @@ impl Streams {
             .flag("stdin", self.stdin)
             .flag("stdout", self.stdout)
             .flag("stderr", self.stderr)
-            .some("detachKeys", &self.detach_keys)
+            .with_nonempty("detachKeys", &self.detach_keys)
     }
 }
 
 /// How an attachment ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ended {
+pub(super) enum AttachEnd {
     /// The other side closed.
     Closed,
     /// The user typed the detach keys.
@@ -62,23 +62,23 @@ pub(super) enum Ended {
 }
 
 /// An active attachment and the threads that copy its streams.
-pub(super) struct Attached {
+pub(super) struct Attachment {
     output: Option<JoinHandle<io::Result<()>>>,
     input: Option<JoinHandle<()>>,
     detached: Arc<AtomicBool>,
     stream: UnixStream,
-    raw: Option<Raw>,
+    raw: Option<RawModeGuard>,
 }
 
-impl Attached {
+impl Attachment {
     /// Starts copying between the user's stdio and a hijacked connection.
-    pub(super) fn begin(
-        (stream, early): (UnixStream, Vec<u8>),
-        streams: &Streams,
-    ) -> Outcome<Self> {
-        let keys = terminal::detach_keys(&streams.detach_keys)?;
+    pub(super) fn start(
+        (stream, buffered): (UnixStream, Vec<u8>),
+        streams: &StreamOptions,
+    ) -> CliResult<Self> {
+        let keys = terminal::parse_detach_keys(&streams.detach_keys)?;
         let raw = if streams.stdin && streams.tty {
-            Raw::enter()?
+            RawModeGuard::enter()?
         } else {
             None
         };
@@ -96,7 +96,7 @@ impl Attached {
             let from = stream.try_clone()?;
             let (out, err, tty) = (streams.stdout, streams.stderr, streams.tty);
             Some(std::thread::spawn(move || {
-                copy_output(early, from, out, err, tty)
+                copy_output(buffered, from, out, err, tty)
             }))
         } else {
             None
@@ -111,7 +111,7 @@ impl Attached {
     }
 
     /// Waits for the streams to end and restores the terminal.
-    pub(super) fn finish(mut self) -> Outcome<Ended> {
+    pub(super) fn finish(mut self) -> CliResult<AttachEnd> {
         let copied = match (self.output.take(), self.input.take()) {
             (Some(output), _) => output
                 .join()
@@ -124,17 +124,17 @@ impl Attached {
         };
         drop(self.raw.take());
         if self.detached.load(Ordering::SeqCst) {
-            return Ok(Ended::Detached);
+            return Ok(AttachEnd::Detached);
         }
         match copied {
-            Ok(()) => Ok(Ended::Closed),
+            Ok(()) => Ok(AttachEnd::Closed),
             Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(Exit::quiet(1)),
             Err(e) => Err(Exit::failure(e.to_string())),
         }
     }
 
     /// Closes the connection without waiting for pending data.
-    pub(super) fn abandon(self) {
+    pub(super) fn abort(self) {
         let _ = self.stream.shutdown(Shutdown::Both);
         if let Some(output) = self.output {
             let _ = output.join();
@@ -148,9 +148,9 @@ fn send_input(mut to: UnixStream, keys: Option<Vec<u8>>, detached: &AtomicBool) 
     let stdin = io::stdin();
     match keys {
         Some(keys) => {
-            let mut input = Escapable::new(stdin.lock(), keys);
+            let mut input = DetachReader::new(stdin.lock(), keys);
             let _ = streams::copy(&mut input, &mut to);
-            if input.escaped {
+            if input.detached {
                 detached.store(true, Ordering::SeqCst);
                 let _ = to.shutdown(Shutdown::Both);
                 return;
@@ -164,18 +164,18 @@ fn send_input(mut to: UnixStream, keys: Option<Vec<u8>>, detached: &AtomicBool) 
 }
 
 fn copy_output(
-    early: Vec<u8>,
+    buffered: Vec<u8>,
     from: UnixStream,
     out: bool,
     err: bool,
     tty: bool,
 ) -> io::Result<()> {
     use std::io::Read;
-    let mut from = io::Cursor::new(early).chain(from);
+    let mut from = io::Cursor::new(buffered).chain(from);
     if tty {
         return streams::copy(&mut from, &mut io::stdout());
     }
-    let sink = |wanted: bool, to: Box<dyn Write>| if wanted { to } else { Box::new(io::sink()) };
+    let sink = |enabled: bool, to: Box<dyn Write>| if enabled { to } else { Box::new(io::sink()) };
     let (mut to_out, mut to_err) = (
         sink(out, Box::new(io::stdout())),
         sink(err, Box::new(io::stderr())),
@@ -184,26 +184,30 @@ fn copy_output(
 }
 
 /// Attaches to a container; copying begins at once.
-pub(super) fn attach(client: &Client, id: &str, streams: &Streams) -> Outcome<Attached> {
-    let connection = client.hijack(&path(id, &streams.query().on("/attach")), None)?;
-    Attached::begin(connection, streams)
+pub(super) fn attach(client: &Client, id: &str, streams: &StreamOptions) -> CliResult<Attachment> {
+    let connection = client.hijack(&path(id, &streams.query().append_to("/attach")), None)?;
+    Attachment::start(connection, streams)
 }
 
 /// Starts waiting for a container. The response body arrives when the container exits.
-pub(super) fn wait(client: &Client, id: &str, condition: &str) -> Outcome<Response> {
-    let query = Query::new().some("condition", condition);
-    Ok(client.request(Method::POST, &path(id, &query.on("/wait")), Upload::Nothing)?)
+pub(super) fn wait(client: &Client, id: &str, condition: &str) -> CliResult<Response> {
+    let query = Query::new().with_nonempty("condition", condition);
+    Ok(client.request(
+        Method::POST,
+        &path(id, &query.append_to("/wait")),
+        RequestBody::Empty,
+    )?)
 }
 
 /// Reads a wait response and uses the container's exit code as this process's.
-pub(super) fn exit_with(waiting: Response) -> Outcome {
-    let answer = waiting.json()?;
-    let message = answer.text("Error.Message");
+pub(super) fn exit_with(wait_response: Response) -> CliResult {
+    let body = wait_response.json()?;
+    let message = body.text("Error.Message");
     if !message.is_empty() {
         exit::warn(&format!("Error waiting for container: {message}"));
         return Err(Exit::quiet(125));
     }
-    match answer.int("StatusCode") {
+    match body.int("StatusCode") {
         0 => Ok(()),
         code => Err(Exit::quiet(code.to_le_bytes()[0])),
     }
@@ -211,7 +215,7 @@ pub(super) fn exit_with(waiting: Response) -> Outcome {
 
 /// Signal handling while streams are attached.
 #[derive(Clone)]
-pub(super) struct Watch {
+pub(super) struct SignalTargets {
     /// The container to forward signals to. With `None`, termination signals end this process.
     pub(super) proxy_to: Option<String>,
     /// The resource to resize on SIGWINCH, `/containers/…` or `/exec/…`.
@@ -219,18 +223,18 @@ pub(super) struct Watch {
 }
 
 /// Handles signals on a separate thread until the process exits.
-pub(super) fn watch(mut signals: Signals, host: &Host, watch: Watch) {
+pub(super) fn handle_signals(mut signals: Signals, host: &Host, targets: SignalTargets) {
     let host = host.clone();
     std::thread::spawn(move || {
         let client = Client::new(host);
         while let Ok(signal) = signals.next() {
             if signal == libc::SIGWINCH {
-                if let Some(resize) = &watch.resize {
-                    tell_size(&client, resize);
+                if let Some(resize) = &targets.resize {
+                    send_size(&client, resize);
                 }
-            } else if let Some(id) = &watch.proxy_to {
+            } else if let Some(id) = &targets.proxy_to {
                 let query = Query::new().with("signal", signals::name(signal));
-                let _ = client.post(&path(id, &query.on("/kill")), None);
+                let _ = client.post(&path(id, &query.append_to("/kill")), None);
             } else if matches!(
                 signal,
                 libc::SIGHUP | libc::SIGINT | libc::SIGQUIT | libc::SIGTERM
@@ -242,52 +246,52 @@ pub(super) fn watch(mut signals: Signals, host: &Host, watch: Watch) {
     });
 }
 
-fn tell_size(client: &Client, resize: &str) -> bool {
-    tell_size_and(client, resize, 0)
+fn send_size(client: &Client, resize: &str) -> bool {
+    send_size_plus(client, resize, 0)
 }
 
-/// Sends the terminal size plus `more`. A size change makes programs redraw.
-fn tell_size_and(client: &Client, resize: &str, more: u16) -> bool {
+/// Sends the terminal size plus `extra`. A size change makes programs redraw.
+fn send_size_plus(client: &Client, resize: &str, extra: u16) -> bool {
     let Some((rows, columns)) = terminal::size() else {
         return true;
     };
-    let (rows, columns) = (rows.saturating_add(more), columns.saturating_add(more));
+    let (rows, columns) = (rows.saturating_add(extra), columns.saturating_add(extra));
     let query = Query::new()
         .with("h", rows.to_string())
         .with("w", columns.to_string());
     client
-        .post(&query.on(&format!("{resize}/resize")), None)
+        .post(&query.append_to(&format!("{resize}/resize")), None)
         .is_ok()
 }
 
 /// A container that is just starting may not have its terminal yet.
 const RESIZE_ATTEMPTS: u32 = 10;
-const RESIZE_WAIT: Duration = Duration::from_millis(10);
+const RESIZE_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Sends the initial terminal size, retrying until the remote TTY exists.
-pub(super) fn first_size(client: &Client, resize: &str) {
+pub(super) fn send_initial_size(client: &Client, resize: &str) {
     for attempt in 0..RESIZE_ATTEMPTS {
-        if tell_size(client, resize) {
+        if send_size(client, resize) {
             return;
         }
-        std::thread::sleep(RESIZE_WAIT * (attempt + 1));
+        std::thread::sleep(RESIZE_RETRY_DELAY * (attempt + 1));
     }
 }
 
 /// Returns the resource path for resize requests.
 pub(super) fn resize_path(kind: &str, id: &str) -> String {
-    format!("/{kind}/{}", escape(id))
+    format!("/{kind}/{}", percent_encode(id))
 }
 
 /// Fails if an interactive TTY is requested but stdin is not a terminal.
-pub(super) fn check_terminal(stdin: bool, tty: bool) -> Outcome {
+pub(super) fn check_terminal(stdin: bool, tty: bool) -> CliResult {
     if stdin && tty && !terminal::stdin_is_terminal() {
         return Err(Exit::failure("the input device is not a TTY"));
     }
     Ok(())
 }
 
-fn inspect_running(inv: &Invocation, name: &str) -> Outcome<Value> {
+fn inspect_running(inv: &Invocation, name: &str) -> CliResult<Value> {
     let container = inv.client.get(&path(name, "/json"))?;
     for (state, message) in [
         (
@@ -311,17 +315,17 @@ fn inspect_running(inv: &Invocation, name: &str) -> Outcome<Value> {
     Ok(container)
 }
 
-pub(super) fn run_attach(inv: &Invocation) -> Outcome {
-    let signals = Signals::take_all()?;
+pub(super) fn run_attach(inv: &Invocation) -> CliResult {
+    let signals = Signals::block_all()?;
     let (flags, client) = (&inv.flags, &inv.client);
-    terminal::detach_keys(flags.str("detach-keys"))?;
+    terminal::parse_detach_keys(flags.str("detach-keys"))?;
     let container = inspect_running(inv, &inv.operands[0])?;
     let id = container.text("Id").to_owned();
     let tty = container.bool("Config.Tty");
     let no_stdin = flags.bool("no-stdin");
     check_terminal(!no_stdin, tty)?;
-    let waiting = wait(client, &id, "")?;
-    let streams = Streams {
+    let wait_response = wait(client, &id, "")?;
+    let streams = StreamOptions {
         stdin: !no_stdin && container.bool("Config.OpenStdin"),
         stdout: true,
         stderr: true,
@@ -331,18 +335,18 @@ pub(super) fn run_attach(inv: &Invocation) -> Outcome {
     let attached = attach(client, &id, &streams)?;
     let resize = (tty && terminal::stdout_is_terminal()).then(|| resize_path("containers", &id));
     if let Some(resize) = &resize {
-        tell_size_and(client, resize, 1);
-        first_size(client, resize);
+        send_size_plus(client, resize, 1);
+        send_initial_size(client, resize);
     }
     let proxy_to = (flags.bool_or("sig-proxy", true) && !tty).then(|| id.clone());
-    watch(signals, client.host(), Watch { proxy_to, resize });
+    handle_signals(signals, client.host(), SignalTargets { proxy_to, resize });
     match attached.finish()? {
-        Ended::Detached => Err(Exit::failure("read escape sequence")),
-        Ended::Closed => exit_with(waiting),
+        AttachEnd::Detached => Err(Exit::failure("read escape sequence")),
+        AttachEnd::Closed => exit_with(wait_response),
     }
 }
 
-pub(super) fn run_start(inv: &Invocation) -> Outcome {
+pub(super) fn run_start(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     if flags.bool("attach") || flags.bool("interactive") {
         if inv.operands.len() > 1 {
@@ -356,8 +360,8 @@ pub(super) fn run_start(inv: &Invocation) -> Outcome {
     for name in &inv.operands {
         match inv.client.post(&path(name, "/start"), None) {
             Ok(_) => exit::print_line(name)?,
-            Err(fault) => {
-                exit::warn(&fault.to_string());
+            Err(error) => {
+                exit::warn(&error.to_string());
                 failed.push(name.as_str());
             }
         }
@@ -371,14 +375,14 @@ pub(super) fn run_start(inv: &Invocation) -> Outcome {
     )))
 }
 
-fn start_attached(inv: &Invocation, name: &str) -> Outcome {
-    let signals = Signals::take_all()?;
+fn start_attached(inv: &Invocation, name: &str) -> CliResult {
+    let signals = Signals::block_all()?;
     let (flags, client) = (&inv.flags, &inv.client);
-    terminal::detach_keys(flags.str("detach-keys"))?;
+    terminal::parse_detach_keys(flags.str("detach-keys"))?;
     let container = client.get(&path(name, "/json"))?;
     let id = container.text("Id").to_owned();
     let tty = container.bool("Config.Tty");
-    let streams = Streams {
+    let streams = StreamOptions {
         stdin: flags.bool("interactive") && container.bool("Config.OpenStdin"),
         stdout: true,
         stderr: true,
@@ -386,26 +390,30 @@ fn start_attached(inv: &Invocation, name: &str) -> Outcome {
         detach_keys: flags.str("detach-keys").to_owned(),
     };
     let resize = (tty && terminal::stdout_is_terminal()).then(|| resize_path("containers", &id));
-    watch(
+    handle_signals(
         signals,
         client.host(),
-        Watch {
+        SignalTargets {
             proxy_to: (!tty).then(|| id.clone()),
             resize: resize.clone(),
         },
     );
     let attached = attach(client, &id, &streams)?;
-    let removed = container.bool("HostConfig.AutoRemove");
-    let waiting = wait(client, &id, if removed { "removed" } else { "next-exit" })?;
-    if let Err(fault) = client.post(&path(&id, "/start"), None) {
-        attached.abandon();
-        return Err(fault.into());
+    let auto_remove = container.bool("HostConfig.AutoRemove");
+    let wait_response = wait(
+        client,
+        &id,
+        if auto_remove { "removed" } else { "next-exit" },
+    )?;
+    if let Err(error) = client.post(&path(&id, "/start"), None) {
+        attached.abort();
+        return Err(error.into());
     }
     if let Some(resize) = &resize {
-        first_size(client, resize);
+        send_initial_size(client, resize);
     }
     match attached.finish()? {
-        Ended::Detached => Ok(()),
-        Ended::Closed => exit_with(waiting),
+        AttachEnd::Detached => Ok(()),
+        AttachEnd::Closed => exit_with(wait_response),
     }
 }

@@ -11,12 +11,12 @@ pub(super) const FLAGS: &str = "\
 . name string Name of the container
 . cidfile string Write the container's id to a file
 i interactive bool Keep standard input open
-t tty bool Give a terminal
+t tty bool Allocate a pseudo-TTY
 a attach stream Attach only this stream (stdin, stdout, stderr)
-. entrypoint string Program in place of the image's
-w workdir string Folder to run in
-u user string User, and group after a colon, by name or number
-. group-add list Another group
+. entrypoint string Override the image's entrypoint
+w workdir string Working directory inside the container
+u user string User name or UID (user[:group])
+. group-add list Additional group to join
 e env env Set a variable
 . env-file list Read variables from a file
 l label label Set a label
@@ -24,73 +24,73 @@ l label label Set a label
 . annotation map Annotation for the runtime
 . init bool Run a small init that reaps processes
 . rm bool Remove it and its anonymous volumes when it exits
-. restart string When to start it again: no, always, unless-stopped, on-failure[:n]
-. stop-signal string Signal that stops it
-. stop-timeout int Seconds until it is killed
-. pull string Fetch the image: always, missing (the default) or never
-q quiet bool Show no progress of a fetch
+. restart string Restart policy: no, always, unless-stopped, on-failure[:n]
+. stop-signal string Signal to stop the container
+. stop-timeout int Seconds to wait before killing the container
+. pull string Pull the image: always, missing (the default) or never
+q quiet bool Suppress the pull output
 . platform string Platform of the image
 . disable-content-trust bool Accepted, without effect
 # Network
 . network network Network to join (name, or name=…,alias=…,ip=…)
 . net network The same as --network
-. network-alias list Another name in the network
+. network-alias list Network-scoped alias
 . net-alias list The same as --network-alias
 p publish list Publish a port ([[ip:]host:]container[/proto])
 P publish-all bool Publish all exposed ports
-. expose list A port or range others may reach
+. expose list Expose a port or a range of ports
 h hostname string Host name
 . domainname string Domain name
 . add-host host Line of /etc/hosts (name:ip)
 . dns address Name server
-. dns-option list Option of name resolution
+. dns-option list DNS resolver option
 . dns-opt list The same as --dns-option
 . dns-search list Domain to search
 . ip string IPv4 address
 . ip6 string IPv6 address
-. link list Another container's name and an alias
+. link list Link to another container (name:alias)
 . link-local-ip list Link-local address
 . mac-address string MAC address
 # Files
-v volume list Volume or folder (name:path[:ro], /host:/path, /path)
+v volume list Volume or bind mount (name:path[:ro], /host:/path, /path)
 . mount mount Mount (type=…,source=…,target=…)
-. tmpfs list Memory file system (path[:options])
+. tmpfs list Mount a tmpfs (path[:options])
 . volumes-from list Mounts of another container
 . volume-driver string Driver of new volumes
 . read-only bool Root file system read-only
 . storage-opt list Option of the root file system
 . device list Device of the host (/dev/a[:/dev/b][:rwm])
 . device-cgroup-rule rule Rule for devices (c 1:3 rwm)
-. gpus gpus GPUs to give (all, or a number)
+. gpus gpus GPUs to add (all, or a number)
 # Limits
 m memory bytes Memory
-. memory-reservation bytes Memory it should stay under
+. memory-reservation bytes Soft memory limit
 . memory-swap bytes Memory and swap together, -1 for no limit
-. memory-swappiness int How readily it swaps (0 to 100)
+. memory-swappiness int Memory swappiness (0 to 100)
 . kernel-memory bytes Accepted, without effect
 . cpus decimal CPUs
-c cpu-shares int CPU weight against others
+c cpu-shares int CPU shares (relative weight)
 . cpu-period int Period of the CPU quota, microseconds
-. cpu-quota int CPU time a period, microseconds
+. cpu-quota int CPU time per period, microseconds
 . cpu-rt-period int Period of the real-time quota, microseconds
-. cpu-rt-runtime int Real-time CPU time a period, microseconds
+. cpu-rt-runtime int Real-time CPU time per period, microseconds
 . cpuset-cpus string CPUs it may run on (0-3, 0,1)
 . cpuset-mems string Memory nodes it may use
 . pids-limit int Processes, -1 for no limit
 . ulimit ulimit Kernel limit (name=soft[:hard])
 . shm-size bytes Size of /dev/shm
-. oom-kill-disable bool Do not kill it for memory
-. oom-score-adj int How readily it is killed for memory (-1000 to 1000)
+. oom-kill-disable bool Disable the OOM killer
+. oom-score-adj int OOM score adjustment (-1000 to 1000)
 . blkio-weight uint Disk weight (10 to 1000, 0 for none)
 . blkio-weight-device weight Disk weight of a device
-. device-read-bps rate Bytes a second read from a device
-. device-read-iops count Reads a second from a device
-. device-write-bps rate Bytes a second written to a device
-. device-write-iops count Writes a second to a device
+. device-read-bps rate Bytes per second read from a device
+. device-read-iops count Reads per second from a device
+. device-write-bps rate Bytes per second written to a device
+. device-write-iops count Writes per second to a device
 # Isolation
 . privileged bool Give all privileges
-. cap-add list Give a capability
-. cap-drop list Take a capability
+. cap-add list Add a Linux capability
+. cap-drop list Drop a Linux capability
 . security-opt list Security option (no-new-privileges, seccomp=…)
 . cgroup-parent string Parent control group
 . cgroupns string Control group namespace (host, private)
@@ -105,34 +105,38 @@ c cpu-shares int CPU weight against others
 . health-cmd string Command that checks health
 . health-interval duration Time between checks
 . health-timeout duration Time a check may take
-. health-retries int Failures in a row that count
-. health-start-period duration Time to start in which failures do not count
+. health-retries int Consecutive failures needed to report unhealthy
+. health-start-period duration Startup period during which failures do not count
 . health-start-interval duration Time between checks while starting
-. no-healthcheck bool No check, whatever the image says
+. no-healthcheck bool Disable the image's health check
 # Logs
-. log-driver string Where output goes
-. log-opt list Option of it";
+. log-driver string Logging driver
+. log-opt list Logging driver option";
 
 /// Builds the create request. Errors match the client-side errors of Docker's CLI.
-pub(super) fn document(flags: &Flags, image: &str, command: &[String]) -> Result<Value, String> {
+pub(super) fn create_request(
+    flags: &Flags,
+    image: &str,
+    command: &[String],
+) -> Result<Value, String> {
     let host = host_config(flags)?;
     let (mode, endpoints) = networks::endpoints(flags)?;
-    let mut document = config(flags, image, command)?;
-    document["HostConfig"] = host;
-    document["HostConfig"]["NetworkMode"] = mode.into();
+    let mut request = config(flags, image, command)?;
+    request["HostConfig"] = host;
+    request["HostConfig"]["NetworkMode"] = mode.into();
     let (bindings, exposed) = port_maps(flags)?;
-    document["HostConfig"]["PortBindings"] = bindings;
-    document["ExposedPorts"] = exposed;
-    let (binds, anonymous) = mount::volumes(flags.list("volume"))?;
-    document["HostConfig"]["Binds"] = json!(binds);
-    document["Volumes"] = anonymous;
-    document["NetworkingConfig"] = json!({ "EndpointsConfig": endpoints });
-    Ok(document)
+    request["HostConfig"]["PortBindings"] = bindings;
+    request["ExposedPorts"] = exposed;
+    let (binds, anonymous) = mount::parse_volumes(flags.list("volume"))?;
+    request["HostConfig"]["Binds"] = json!(binds);
+    request["Volumes"] = anonymous;
+    request["NetworkingConfig"] = json!({ "EndpointsConfig": endpoints });
+    Ok(request)
 }
 
 fn config(flags: &Flags, image: &str, command: &[String]) -> Result<Value, String> {
     if let Some(mac) = flags.get("mac-address") {
-        networks::mac(mac)?;
+        networks::parse_mac(mac)?;
     }
     let attaches = |stream: &str| {
         flags
@@ -166,7 +170,7 @@ fn config(flags: &Flags, image: &str, command: &[String]) -> Result<Value, Strin
     if let Some(seconds) = flags.int("stop-timeout") {
         config["StopTimeout"] = seconds.into();
     }
-    if let Some(health) = resources::health(flags)? {
+    if let Some(health) = resources::health_config(flags)? {
         config["Healthcheck"] = health;
     }
     Ok(config)
@@ -174,36 +178,36 @@ fn config(flags: &Flags, image: &str, command: &[String]) -> Result<Value, Strin
 
 /// Validates the namespace mode flags.
 fn check_modes(flags: &Flags) -> Result<(), String> {
-    let of = |flag: &str, names: &[&str], container: bool, what: &str| {
+    let check = |flag: &str, names: &[&str], container: bool, what: &str| {
         let value = flags.str(flag);
-        let sound = value.is_empty()
+        let is_valid = value.is_empty()
             || names.contains(&value)
             || container
                 && value
                     .strip_prefix("container:")
                     .is_some_and(|name| !name.is_empty());
-        if sound {
+        if is_valid {
             Ok(())
         } else {
             Err(format!("--{flag}: invalid {what} mode"))
         }
     };
-    of("pid", &["host"], true, "PID")?;
-    of("uts", &["host"], false, "UTS")?;
-    of("userns", &["host"], false, "USER")?;
-    of("cgroupns", &["host", "private"], false, "CGROUP")
+    check("pid", &["host"], true, "PID")?;
+    check("uts", &["host"], false, "UTS")?;
+    check("userns", &["host"], false, "USER")?;
+    check("cgroupns", &["host", "private"], false, "CGROUP")
 }
 
 /// Validates and returns the swappiness, restart policy and storage options. Rejects conflicting
 /// flags.
-fn checked(flags: &Flags) -> Result<(i64, Value, Map<String, Value>), String> {
+fn parse_policies(flags: &Flags) -> Result<(i64, Value, Map<String, Value>), String> {
     let swappiness = flags.int("memory-swappiness").unwrap_or(-1);
     if !(-1..=100).contains(&swappiness) {
         return Err(format!(
             "invalid value: {swappiness}. Valid memory swappiness range is 0-100"
         ));
     }
-    let restart = resources::restart_policy(flags.get("restart").unwrap_or("no"))?;
+    let restart = resources::parse_restart_policy(flags.get("restart").unwrap_or("no"))?;
     if flags.bool("rm") && !matches!(restart["Name"].as_str(), Some("" | "no")) {
         return Err("conflicting options: cannot specify both --restart and --rm".to_owned());
     }
@@ -220,8 +224,8 @@ fn checked(flags: &Flags) -> Result<(i64, Value, Map<String, Value>), String> {
 
 fn host_config(flags: &Flags) -> Result<Value, String> {
     check_modes(flags)?;
-    let (swappiness, restart, storage) = checked(flags)?;
-    let (security, lifted) = resources::security(flags.list("security-opt"))?;
+    let (swappiness, restart, storage) = parse_policies(flags)?;
+    let (security, unconfined) = resources::parse_security_opts(flags.list("security-opt"))?;
     let tmpfs: Map<String, Value> = flags
         .list("tmpfs")
         .iter()
@@ -240,23 +244,23 @@ fn host_config(flags: &Flags) -> Result<Value, String> {
         .collect();
     let mut host = json!({
         "ContainerIDFile": flags.str("cidfile"),
-        "LogConfig": { "Type": flags.str("log-driver"), "Config": pairs::map(flags.list("log-opt")) },
+        "LogConfig": { "Type": flags.str("log-driver"), "Config": pairs::to_map(flags.list("log-opt")) },
         "RestartPolicy": restart,
         "AutoRemove": flags.bool("rm"),
         "VolumeDriver": flags.str("volume-driver"),
-        "VolumesFrom": list(flags, "volumes-from"),
+        "VolumesFrom": list_or_null(flags, "volumes-from"),
         "ConsoleSize": [rows, columns],
-        "Annotations": pairs::map(flags.list("annotation")),
-        "CapAdd": list(flags, "cap-add"),
-        "CapDrop": list(flags, "cap-drop"),
+        "Annotations": pairs::to_map(flags.list("annotation")),
+        "CapAdd": list_or_null(flags, "cap-add"),
+        "CapDrop": list_or_null(flags, "cap-drop"),
         "CgroupnsMode": flags.str("cgroupns"),
         "Dns": flags.list("dns"),
         "DnsOptions": dns_options,
         "DnsSearch": flags.list("dns-search"),
-        "ExtraHosts": all(flags, "add-host", |h| resources::extra_host(h).map(Value::from))?,
-        "GroupAdd": list(flags, "group-add"),
+        "ExtraHosts": parse_each(flags, "add-host", |h| resources::parse_extra_host(h).map(Value::from))?,
+        "GroupAdd": list_or_null(flags, "group-add"),
         "IpcMode": flags.str("ipc"),
-        "Links": list(flags, "link"),
+        "Links": list_or_null(flags, "link"),
         "OomScoreAdj": flags.int("oom-score-adj").unwrap_or(0),
         "PidMode": flags.str("pid"),
         "Privileged": flags.bool("privileged"),
@@ -268,13 +272,13 @@ fn host_config(flags: &Flags) -> Result<Value, String> {
         "UTSMode": flags.str("uts"),
         "UsernsMode": flags.str("userns"),
         "ShmSize": flags.bytes("shm-size").unwrap_or(0),
-        "Sysctls": pairs::map(flags.list("sysctl")),
+        "Sysctls": pairs::to_map(flags.list("sysctl")),
         "Runtime": flags.str("runtime"),
         "Isolation": flags.str("isolation"),
-        "Mounts": all(flags, "mount", mount::mount)?,
+        "Mounts": parse_each(flags, "mount", mount::parse_mount)?,
         "MemorySwappiness": swappiness,
     });
-    if lifted {
+    if unconfined {
         host["MaskedPaths"] = json!([]);
         host["ReadonlyPaths"] = json!([]);
     }
@@ -286,21 +290,21 @@ fn host_config(flags: &Flags) -> Result<Value, String> {
 }
 
 /// Returns a flag's values, or null if there are none, as Docker's client does.
-fn list(flags: &Flags, name: &str) -> Value {
+fn list_or_null(flags: &Flags, name: &str) -> Value {
     match flags.list(name) {
         [] => Value::Null,
-        words => json!(words),
+        values => json!(values),
     }
 }
 
-fn all(
+fn parse_each(
     flags: &Flags,
     name: &str,
     read: impl Fn(&str) -> Result<Value, String>,
 ) -> Result<Value, String> {
     match flags.list(name) {
         [] => Ok(Value::Null),
-        words => words.iter().map(|word| read(word)).collect(),
+        values => values.iter().map(|item| read(item)).collect(),
     }
 }
 
@@ -317,23 +321,26 @@ fn add_resources(host: &mut Value, flags: &Flags) -> Result<(), String> {
         ("BlkioDeviceReadIOps", "device-read-iops", false),
         ("BlkioDeviceWriteIOps", "device-write-iops", false),
     ] {
-        host[field] = all(flags, flag, |word| resources::rate_device(word, bytes))?;
+        host[field] = parse_each(flags, flag, |item| {
+            resources::parse_rate_device(item, bytes)
+        })?;
     }
-    host["BlkioWeightDevice"] = all(flags, "blkio-weight-device", resources::weight_device)?;
-    host["Ulimits"] = all(flags, "ulimit", resources::ulimit)?;
-    host["DeviceCgroupRules"] = list(flags, "device-cgroup-rule");
+    host["BlkioWeightDevice"] =
+        parse_each(flags, "blkio-weight-device", resources::parse_weight_device)?;
+    host["Ulimits"] = parse_each(flags, "ulimit", resources::parse_ulimit)?;
+    host["DeviceCgroupRules"] = list_or_null(flags, "device-cgroup-rule");
     let is_cdi =
         |device: &&String| !device.starts_with('/') && device.contains('/') && device.contains('=');
     let (cdi, plain): (Vec<&String>, Vec<&String>) = flags.list("device").iter().partition(is_cdi);
     host["Devices"] = plain
         .iter()
-        .map(|d| resources::device(d))
+        .map(|d| resources::parse_device(d))
         .collect::<Result<Vec<_>, _>>()?
         .into();
     let mut requests = flags
         .list("gpus")
         .iter()
-        .map(|g| resources::gpus(g))
+        .map(|g| resources::parse_gpus(g))
         .collect::<Result<Vec<_>, _>>()?;
     if !cdi.is_empty() {
         requests.push(json!({ "Driver": "cdi", "DeviceIDs": cdi }));
@@ -373,8 +380,8 @@ pub(super) fn limits(flags: &Flags) -> Vec<(&'static str, Value)> {
 /// Returns the port bindings by container port, and all exposed ports.
 fn port_maps(flags: &Flags) -> Result<(Value, Value), String> {
     let (mut bindings, mut exposed) = (json!({}), json!({}));
-    for word in flags.list("publish") {
-        for port in ports::parse(&ports::standard(word)?)? {
+    for item in flags.list("publish") {
+        for port in ports::parse(&ports::to_short_form(item)?)? {
             let key = format!("{}/{}", port.container, port.protocol);
             exposed[&key] = json!({});
             let binding = json!({ "HostIp": port.ip, "HostPort": port.host });
@@ -384,13 +391,13 @@ fn port_maps(flags: &Flags) -> Result<(Value, Value), String> {
             }
         }
     }
-    for word in flags.list("expose") {
-        if word.contains(':') {
-            return Err(format!("invalid port format for --expose: {word}"));
+    for item in flags.list("expose") {
+        if item.contains(':') {
+            return Err(format!("invalid port format for --expose: {item}"));
         }
-        let (numbers, protocol) = word.split_once('/').unwrap_or((word, "tcp"));
-        let (first, last) = ports::range(numbers).ok_or_else(|| {
-            format!("invalid range format for --expose: {word}, error: strconv.ParseUint: parsing {numbers:?}: invalid syntax")
+        let (numbers, protocol) = item.split_once('/').unwrap_or((item, "tcp"));
+        let (first, last) = ports::parse_range(numbers).ok_or_else(|| {
+            format!("invalid range format for --expose: {item}, error: strconv.ParseUint: parsing {numbers:?}: invalid syntax")
         })?;
         for port in first..=last {
             exposed[format!("{port}/{}", protocol.to_lowercase())] = json!({});
@@ -403,19 +410,19 @@ fn port_maps(flags: &Flags) -> Result<(Value, Value), String> {
 mod tests {
     use super::*;
     use crate::cli::convert;
-    use crate::cli::flags::{self, Order};
+    use crate::cli::flags::{self, FlagOrder};
 
-    fn made(line: &str) -> Result<Value, String> {
-        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+    fn request_from(line: &str) -> Result<Value, String> {
+        let values: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         let table = flags::table(&[FLAGS]);
-        let parsed =
-            flags::parse(&table, &words, Order::FlagsFirst, convert::check).map_err(|w| w.0)?;
-        document(&parsed.flags, &parsed.operands[0], &parsed.operands[1..])
+        let parsed = flags::parse(&table, &values, FlagOrder::FlagsFirst, convert::check)
+            .map_err(|w| w.0)?;
+        create_request(&parsed.flags, &parsed.operands[0], &parsed.operands[1..])
     }
 
     #[test]
     fn builds_a_create_request_from_a_command_line() {
-        let d = made("-it --name x -p 8080:80 -p 127.0.0.1:53:53/udp -v v:/v -v /anon -e A=1 --cpus 0.5 -m 64m --network n --network-alias a img sh -c x").unwrap();
+        let d = request_from("-it --name x -p 8080:80 -p 127.0.0.1:53:53/udp -v v:/v -v /anon -e A=1 --cpus 0.5 -m 64m --network n --network-alias a img sh -c x").unwrap();
         assert_eq!(d["Image"], "img");
         assert_eq!(d["Cmd"], json!(["sh", "-c", "x"]));
         assert_eq!(d["OpenStdin"], true);
@@ -441,22 +448,22 @@ mod tests {
 
     #[test]
     fn conflicts_are_refused() {
-        let wrong = |line| made(line).unwrap_err();
+        let error_for = |line| request_from(line).unwrap_err();
         assert_eq!(
-            wrong("--rm --restart always i"),
+            error_for("--rm --restart always i"),
             "conflicting options: cannot specify both --restart and --rm"
         );
         assert_eq!(
-            wrong("--network-alias x i"),
+            error_for("--network-alias x i"),
             "network-scoped aliases are only supported for user-defined networks"
         );
-        assert_eq!(wrong("--pid foo i"), "--pid: invalid PID mode");
+        assert_eq!(error_for("--pid foo i"), "--pid: invalid PID mode");
         assert_eq!(
-            wrong("--memory-swappiness 200 i"),
+            error_for("--memory-swappiness 200 i"),
             "invalid value: 200. Valid memory swappiness range is 0-100"
         );
         assert_eq!(
-            wrong("--expose x i"),
+            error_for("--expose x i"),
             "invalid range format for --expose: x, error: strconv.ParseUint: parsing \"x\": invalid syntax"
         );
     }

@@ -12,16 +12,16 @@ use hyper::Method;
 
 use super::target::path as container_path;
 use crate::cli::command::Invocation;
-use crate::cli::exit::{self, Exit, Outcome};
+use crate::cli::exit::{self, CliResult, Exit};
 use crate::cli::files::error_text;
-use crate::cli::http::{Answer, Query, Upload};
+use crate::cli::http::{Query, RequestBody, RequestResult};
 use crate::cli::json::Value;
 use crate::cli::units;
 
 pub(super) const FLAGS: &str = "\
 a archive bool Keep user and group ids
 L follow-link bool Copy what a link at SRC_PATH points to
-q quiet bool Say nothing";
+q quiet bool Suppress progress output";
 
 /// Go's `FileMode` bits, as used in the path stat header.
 const GO_MODE_DIR: i64 = 1 << 31;
@@ -35,7 +35,7 @@ struct Stat {
 }
 
 /// Splits `CONTAINER:PATH`. An operand that starts with a slash or a dot is a local path.
-fn split(operand: &str) -> (Option<&str>, &str) {
+fn split_operand(operand: &str) -> (Option<&str>, &str) {
     if operand.starts_with('/') || operand.starts_with('.') {
         return (None, operand);
     }
@@ -45,8 +45,11 @@ fn split(operand: &str) -> (Option<&str>, &str) {
     }
 }
 
-pub(super) fn run(inv: &Invocation) -> Outcome {
-    let (source, destination) = (split(&inv.operands[0]), split(&inv.operands[1]));
+pub(super) fn run(inv: &Invocation) -> CliResult {
+    let (source, destination) = (
+        split_operand(&inv.operands[0]),
+        split_operand(&inv.operands[1]),
+    );
     if source.1.is_empty() {
         return Err(Exit::failure("source can not be empty"));
     }
@@ -57,15 +60,15 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
         ((Some(_), _), (Some(_), _)) => {
             return Err(Exit::failure("copying between containers is not supported"));
         }
-        ((Some(container), from), (None, to)) => from_container(inv, container, from, to)?,
-        ((None, from), (Some(container), to)) => to_container(inv, container, from, to)?,
+        ((Some(container), from), (None, to)) => copy_from_container(inv, container, from, to)?,
+        ((None, from), (Some(container), to)) => copy_to_container(inv, container, from, to)?,
         ((None, _), (None, _)) => {
             return Err(Exit::failure("must specify at least one container source"));
         }
     };
-    let watched = rustix::termios::isatty(io::stderr());
+    let is_terminal = rustix::termios::isatty(io::stderr());
     if let Some(bytes) = bytes
-        && watched
+        && is_terminal
         && !inv.flags.bool("quiet")
     {
         let to = match destination {
@@ -80,8 +83,11 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
     Ok(())
 }
 
-fn archive(container: &str, path: &str) -> String {
-    container_path(container, &Query::new().with("path", path).on("/archive"))
+fn archive_url(container: &str, path: &str) -> String {
+    container_path(
+        container,
+        &Query::new().with("path", path).append_to("/archive"),
+    )
 }
 
 /// Parses the daemon's path stat header.
@@ -98,10 +104,12 @@ fn parse_stat(header: &str) -> Option<Stat> {
     })
 }
 
-fn stat(inv: &Invocation, container: &str, path: &str) -> Answer<Option<Stat>> {
-    let response = inv
-        .client
-        .request(Method::HEAD, &archive(container, path), Upload::Nothing)?;
+fn stat(inv: &Invocation, container: &str, path: &str) -> RequestResult<Option<Stat>> {
+    let response = inv.client.request(
+        Method::HEAD,
+        &archive_url(container, path),
+        RequestBody::Empty,
+    )?;
     Ok(parse_stat(response.header("x-docker-container-path-stat")))
 }
 
@@ -119,20 +127,25 @@ fn wants_contents(path: &str) -> bool {
 }
 
 /// A reader that counts bytes.
-struct Counted<R> {
-    from: R,
+struct CountingReader<R> {
+    inner: R,
     bytes: u64,
 }
 
-impl<R: Read> Read for Counted<R> {
+impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let n = self.from.read(buf)?;
+        let n = self.inner.read(buf)?;
         self.bytes += n as u64;
         Ok(n)
     }
 }
 
-fn from_container(inv: &Invocation, container: &str, from: &str, to: &str) -> Outcome<Option<u64>> {
+fn copy_from_container(
+    inv: &Invocation,
+    container: &str,
+    from: &str,
+    to: &str,
+) -> CliResult<Option<u64>> {
     let mut source = from.to_owned();
     let mut rename_from = None;
     if inv.flags.bool("follow-link")
@@ -150,40 +163,42 @@ fn from_container(inv: &Invocation, container: &str, from: &str, to: &str) -> Ou
         };
         rename_from = base_name(from);
     }
-    let response =
-        inv.client
-            .request(Method::GET, &archive(container, &source), Upload::Nothing)?;
-    let found = parse_stat(response.header("x-docker-container-path-stat"));
-    let mut tar = Counted {
-        from: response,
+    let response = inv.client.request(
+        Method::GET,
+        &archive_url(container, &source),
+        RequestBody::Empty,
+    )?;
+    let metadata = parse_stat(response.header("x-docker-container-path-stat"));
+    let mut tar = CountingReader {
+        inner: response,
         bytes: 0,
     };
     if to == "-" {
         crate::cli::streams::copy(&mut tar, &mut io::stdout().lock())?;
         return Ok(None);
     }
-    let is_dir = found.is_some_and(|stat| stat.is_dir);
+    let is_dir = metadata.is_some_and(|stat| stat.is_dir);
     let name = rename_from.or_else(|| base_name(&source));
-    let place = Place::here(to, is_dir, name, wants_contents(from))?;
-    unpack(&mut tar, &place, inv.flags.bool("archive"))?;
+    let destination = Destination::resolve(to, is_dir, name, wants_contents(from))?;
+    unpack(&mut tar, &destination, inv.flags.bool("archive"))?;
     io::copy(&mut tar, &mut io::sink())?;
     Ok(Some(tar.bytes))
 }
 
 /// The local destination of an archive.
 #[derive(Debug, PartialEq, Eq)]
-struct Place {
+struct Destination {
     /// The directory that all entries are written under.
     root: PathBuf,
     /// Replaces the first component of each entry's path. If empty, that component is dropped.
     name: PathBuf,
 }
 
-impl Place {
-    fn here(to: &str, is_dir: bool, name: Option<&str>, contents: bool) -> Outcome<Self> {
+impl Destination {
+    fn resolve(to: &str, is_dir: bool, name: Option<&str>, contents: bool) -> CliResult<Self> {
         let path = Path::new(to);
-        if let Ok(there) = fs::metadata(path) {
-            if there.is_dir() {
+        if let Ok(existing) = fs::metadata(path) {
+            if existing.is_dir() {
                 let name = if contents {
                     PathBuf::new()
                 } else {
@@ -221,44 +236,48 @@ impl Place {
         let mut names = entry.components();
         // The first component is the source's name, or `.` when copying contents.
         names.next();
-        let mut whole = self.name.clone();
+        let mut path = self.name.clone();
         for component in names {
             match component {
-                Component::Normal(name) => whole.push(name),
+                Component::Normal(name) => path.push(name),
                 _ => return None,
             }
         }
-        Some(whole)
+        Some(path)
     }
 }
 
 /// Extracts an archive into the destination.
-fn unpack(tar: &mut impl Read, place: &Place, keep_owner: bool) -> Outcome {
+fn unpack(tar: &mut impl Read, destination: &Destination, keep_owner: bool) -> CliResult {
     let mut archive = tar::Archive::new(tar);
     archive.set_overwrite(true);
     archive.set_preserve_ownerships(keep_owner);
     archive.set_preserve_permissions(true);
-    let root = place.root.canonicalize()?;
-    let broken = |e: io::Error| Exit::failure(format!("cannot read archive: {e}"));
-    for entry in archive.entries().map_err(broken)? {
-        let mut entry = entry.map_err(broken)?;
-        let name = entry.path().map_err(broken)?.into_owned();
-        let refused =
-            |why: &str| Exit::failure(format!("refusing archive entry {}: {why}", name.display()));
-        let below = place
+    let root = destination.root.canonicalize()?;
+    let read_error = |e: io::Error| Exit::failure(format!("cannot read archive: {e}"));
+    for entry in archive.entries().map_err(read_error)? {
+        let mut entry = entry.map_err(read_error)?;
+        let name = entry.path().map_err(read_error)?.into_owned();
+        let reject = |reason: &str| {
+            Exit::failure(format!(
+                "refusing archive entry {}: {reason}",
+                name.display()
+            ))
+        };
+        let relative = destination
             .rebase(&name)
-            .ok_or_else(|| refused("its path is outside the destination"))?;
-        if below.as_os_str().is_empty() {
+            .ok_or_else(|| reject("its path is outside the destination"))?;
+        if relative.as_os_str().is_empty() {
             // This entry is the destination itself, which already exists.
             continue;
         }
-        let target = root.join(&below);
+        let target = root.join(&relative);
         if let Some(parent) = target.parent() {
             // A symlink from an earlier entry may point outside the destination. Check before
             // creating any directory.
-            let there = parent.ancestors().find(|folder| folder.exists());
-            if !there.unwrap_or(&root).canonicalize()?.starts_with(&root) {
-                return Err(refused("it would leave the destination through a link"));
+            let existing = parent.ancestors().find(|dir| dir.exists());
+            if !existing.unwrap_or(&root).canonicalize()?.starts_with(&root) {
+                return Err(reject("it would leave the destination through a link"));
             }
             fs::create_dir_all(parent)?;
         }
@@ -276,11 +295,13 @@ fn unpack(tar: &mut impl Read, place: &Place, keep_owner: bool) -> Outcome {
         if kind.is_hard_link() {
             let link = entry
                 .link_name()
-                .map_err(broken)?
-                .ok_or_else(|| refused("it is a hard link without a target"))?;
-            let to = place.rebase(&link).map(|below| root.join(below));
+                .map_err(read_error)?
+                .ok_or_else(|| reject("it is a hard link without a target"))?;
+            let to = destination
+                .rebase(&link)
+                .map(|relative| root.join(relative));
             let to = to.filter(|to| to.canonicalize().is_ok_and(|to| to.starts_with(&root)));
-            let to = to.ok_or_else(|| refused("it links to what is not in the archive"))?;
+            let to = to.ok_or_else(|| reject("its link target is not in the archive"))?;
             let _ = fs::remove_file(&target);
             fs::hard_link(to, &target)?;
             continue;
@@ -292,10 +313,15 @@ fn unpack(tar: &mut impl Read, place: &Place, keep_owner: bool) -> Outcome {
     Ok(())
 }
 
-fn to_container(inv: &Invocation, container: &str, from: &str, to: &str) -> Outcome<Option<u64>> {
+fn copy_to_container(
+    inv: &Invocation,
+    container: &str,
+    from: &str,
+    to: &str,
+) -> CliResult<Option<u64>> {
     let mut to = to.to_owned();
-    let mut there = stat(inv, container, &to).ok().flatten();
-    if let Some(stat) = there.as_ref().filter(|stat| stat.is_link) {
+    let mut existing = stat(inv, container, &to).ok().flatten();
+    if let Some(stat) = existing.as_ref().filter(|stat| stat.is_link) {
         let parent = to
             .trim_end_matches('/')
             .rsplit_once('/')
@@ -304,29 +330,29 @@ fn to_container(inv: &Invocation, container: &str, from: &str, to: &str) -> Outc
             true => stat.link_target.clone(),
             false => format!("{parent}/{}", stat.link_target),
         };
-        there = self::stat(inv, container, &to).ok().flatten();
+        existing = self::stat(inv, container, &to).ok().flatten();
     }
     if from == "-" {
-        if there.as_ref().is_some_and(|stat| !stat.is_dir) {
+        if existing.as_ref().is_some_and(|stat| !stat.is_dir) {
             return Err(Exit::failure(format!(
                 "destination \"{container}:{to}\" must be a directory"
             )));
         }
-        put(inv, container, &to, Box::new(io::stdin()))?;
+        upload_archive(inv, container, &to, Box::new(io::stdin()))?;
         return Ok(None);
     }
     let follow = inv.flags.bool("follow-link");
     let source = std::path::absolute(from)?;
-    let found = if follow {
+    let metadata = if follow {
         fs::metadata(&source)
     } else {
         fs::symlink_metadata(&source)
     };
-    let found = found
+    let metadata = metadata
         .map_err(|e| Exit::failure(format!("lstat {}: {}", source.display(), error_text(&e))))?;
-    let is_dir = found.is_dir() || wants_contents(from) && source.is_dir();
-    let to_is_dir = there.as_ref().is_some_and(|stat| stat.is_dir);
-    let (folder, name) = if to_is_dir {
+    let is_dir = metadata.is_dir() || wants_contents(from) && source.is_dir();
+    let to_is_dir = existing.as_ref().is_some_and(|stat| stat.is_dir);
+    let (dir, name) = if to_is_dir {
         let name = if wants_contents(from) {
             "."
         } else {
@@ -334,7 +360,7 @@ fn to_container(inv: &Invocation, container: &str, from: &str, to: &str) -> Outc
         };
         (to.clone(), name.to_owned())
     } else {
-        if there.is_some() && is_dir {
+        if existing.is_some() && is_dir {
             return Err(Exit::failure("cannot copy directory"));
         }
         if to.ends_with('/') && !is_dir {
@@ -353,7 +379,7 @@ fn to_container(inv: &Invocation, container: &str, from: &str, to: &str) -> Outc
     };
     let (reader, writer) = io::pipe()?;
     let packing = std::thread::spawn(move || pack(writer, &source, &name, is_dir, follow));
-    let sent = put(inv, container, &folder, Box::new(reader));
+    let sent = upload_archive(inv, container, &dir, Box::new(reader));
     let packed = packing
         .join()
         .unwrap_or_else(|_| Err(io::Error::other("the archiving thread panicked")));
@@ -361,11 +387,16 @@ fn to_container(inv: &Invocation, container: &str, from: &str, to: &str) -> Outc
     Ok(Some(packed?))
 }
 
-fn put(inv: &Invocation, container: &str, folder: &str, tar: Box<dyn Read + Send>) -> Outcome {
+fn upload_archive(
+    inv: &Invocation,
+    container: &str,
+    dir: &str,
+    tar: Box<dyn Read + Send>,
+) -> CliResult {
     let query = Query::new()
-        .with("path", folder)
+        .with("path", dir)
         .with("noOverwriteDirNonDir", "true")
-        .some(
+        .with_nonempty(
             "copyUIDGID",
             if inv.flags.bool("archive") {
                 "true"
@@ -375,8 +406,8 @@ fn put(inv: &Invocation, container: &str, folder: &str, tar: Box<dyn Read + Send
         );
     inv.client.request(
         Method::PUT,
-        &container_path(container, &query.on("/archive")),
-        Upload::Tar(tar),
+        &container_path(container, &query.append_to("/archive")),
+        RequestBody::Tar(tar),
     )?;
     Ok(())
 }
@@ -389,21 +420,24 @@ fn pack(
     is_dir: bool,
     follow: bool,
 ) -> io::Result<u64> {
-    struct Counting<W> {
-        to: W,
+    struct CountingWriter<W> {
+        inner: W,
         bytes: u64,
     }
-    impl<W: io::Write> io::Write for Counting<W> {
+    impl<W: io::Write> io::Write for CountingWriter<W> {
         fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
-            let n = self.to.write(buf)?;
+            let n = self.inner.write(buf)?;
             self.bytes += n as u64;
             Ok(n)
         }
         fn flush(&mut self) -> io::Result<()> {
-            self.to.flush()
+            self.inner.flush()
         }
     }
-    let mut archive = tar::Builder::new(Counting { to, bytes: 0 });
+    let mut archive = tar::Builder::new(CountingWriter {
+        inner: to,
+        bytes: 0,
+    });
     archive.follow_symlinks(false);
     if is_dir {
         archive.append_dir_all(name, source)?;
@@ -423,9 +457,9 @@ mod tests {
 
     #[test]
     fn parses_container_and_local_path_operands() {
-        assert_eq!(split("c:/a"), (Some("c"), "/a"));
-        assert_eq!(split("./c:/a"), (None, "./c:/a"));
-        assert_eq!(split("-"), (None, "-"));
+        assert_eq!(split_operand("c:/a"), (Some("c"), "/a"));
+        assert_eq!(split_operand("./c:/a"), (None, "./c:/a"));
+        assert_eq!(split_operand("-"), (None, "-"));
         assert_eq!(base_name("/a/b/"), Some("b"));
         assert_eq!(base_name("/"), None);
         assert!(wants_contents("/a/.") && !wants_contents("/a"));
@@ -433,14 +467,14 @@ mod tests {
 
     #[test]
     fn entry_paths_cannot_escape_the_destination() {
-        let place = Place {
+        let destination = Destination {
             root: "/r".into(),
             name: "n".into(),
         };
-        assert_eq!(place.rebase(Path::new("d/x/y")), Some("n/x/y".into()));
-        assert_eq!(place.rebase(Path::new("d/../../etc")), None);
-        assert_eq!(place.rebase(Path::new("d")), Some("n".into()));
-        assert_eq!(place.rebase(Path::new("./f")), Some("n/f".into()));
+        assert_eq!(destination.rebase(Path::new("d/x/y")), Some("n/x/y".into()));
+        assert_eq!(destination.rebase(Path::new("d/../../etc")), None);
+        assert_eq!(destination.rebase(Path::new("d")), Some("n".into()));
+        assert_eq!(destination.rebase(Path::new("./f")), Some("n/f".into()));
     }
 
     #[test]
@@ -459,11 +493,11 @@ mod tests {
         tar.append_data(&mut file, "d/l/new/evil", &b"x"[..])
             .unwrap();
         let bytes = tar.into_inner().unwrap();
-        let place = Place {
+        let destination = Destination {
             root: root.join("in"),
             name: "d".into(),
         };
-        let e = unpack(&mut bytes.as_slice(), &place, false).unwrap_err();
+        let e = unpack(&mut bytes.as_slice(), &destination, false).unwrap_err();
         assert!(e.message.contains("through a link"), "{}", e.message);
         assert!(!root.join("out/new").exists());
         fs::remove_dir_all(&root).unwrap();

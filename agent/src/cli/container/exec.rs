@@ -3,12 +3,15 @@
 use hyper::Method;
 use serde_json::json;
 
-use super::attach::{Attached, Streams, Watch, check_terminal, first_size, resize_path, watch};
+use super::attach::{
+    Attachment, SignalTargets, StreamOptions, check_terminal, handle_signals, resize_path,
+    send_initial_size,
+};
 use super::target::path;
 use crate::cli::command::Invocation;
 use crate::cli::convert::pairs;
-use crate::cli::exit::{Exit, Outcome};
-use crate::cli::http::{Upload, escape};
+use crate::cli::exit::{CliResult, Exit};
+use crate::cli::http::{RequestBody, percent_encode};
 use crate::cli::signals::Signals;
 use crate::cli::terminal;
 
@@ -19,16 +22,16 @@ e env env Set a variable
 . env-file list Read variables from a file
 i interactive bool Attach standard input
 . privileged bool Give all privileges
-t tty bool Give a terminal
-u user string User, and group after a colon, by name or number
-w workdir string Folder to run in";
+t tty bool Allocate a pseudo-TTY
+u user string User name or UID (user[:group])
+w workdir string Working directory inside the container";
 
-pub(super) fn run(inv: &Invocation) -> Outcome {
-    let signals = Signals::take_all()?;
+pub(super) fn run(inv: &Invocation) -> CliResult {
+    let signals = Signals::block_all()?;
     let (flags, client) = (&inv.flags, &inv.client);
     let (tty, detach) = (flags.bool("tty"), flags.bool("detach"));
     let stdin = flags.bool("interactive") && !detach;
-    terminal::detach_keys(flags.str("detach-keys"))?;
+    terminal::parse_detach_keys(flags.str("detach-keys"))?;
     let mut body = json!({
         "User": flags.str("user"),
         "Privileged": flags.bool("privileged"),
@@ -57,36 +60,40 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
     if id.is_empty() {
         return Err(Exit::failure("exec ID empty"));
     }
-    let start_path = format!("/exec/{}/start", escape(&id));
+    let start_path = format!("/exec/{}/start", percent_encode(&id));
     if detach {
-        client.request(Method::POST, &start_path, Upload::Json(start.to_string()))?;
+        client.request(
+            Method::POST,
+            &start_path,
+            RequestBody::Json(start.to_string()),
+        )?;
         return Ok(());
     }
-    let streams = Streams {
+    let streams = StreamOptions {
         stdin,
         stdout: true,
         stderr: true,
         tty,
         detach_keys: flags.str("detach-keys").to_owned(),
     };
-    let attached = Attached::begin(client.hijack(&start_path, Some(start))?, &streams)?;
+    let attached = Attachment::start(client.hijack(&start_path, Some(start))?, &streams)?;
     let resize = (tty && terminal::stdin_is_terminal()).then(|| resize_path("exec", &id));
     if let Some(resize) = &resize {
-        first_size(client, resize);
+        send_initial_size(client, resize);
     }
-    watch(
+    handle_signals(
         signals,
         client.host(),
-        Watch {
+        SignalTargets {
             proxy_to: None,
             resize,
         },
     );
-    if attached.finish()? == super::attach::Ended::Detached {
+    if attached.finish()? == super::attach::AttachEnd::Detached {
         return Err(Exit::failure("read escape sequence"));
     }
-    let ended = client.get(&format!("/exec/{}/json", escape(&id)))?;
-    match ended.int("ExitCode") {
+    let inspected = client.get(&format!("/exec/{}/json", percent_encode(&id)))?;
+    match inspected.int("ExitCode") {
         0 => Ok(()),
         code => Err(Exit::quiet(code.to_le_bytes()[0])),
     }

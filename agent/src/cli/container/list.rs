@@ -1,22 +1,22 @@
 //! `ps`: lists containers.
 
 use crate::cli::command::Invocation;
-use crate::cli::exit::{Exit, Outcome};
+use crate::cli::exit::{CliResult, Exit};
 use crate::cli::filters::Filters;
 use crate::cli::format::{Listing, Row, ellipsis, join_host_port, short_id};
 use crate::cli::http::Query;
 use crate::cli::json::Value;
-use crate::cli::time::Moment;
+use crate::cli::time::Timestamp;
 use crate::cli::{exit, units};
 
 pub(super) const FLAGS: &str = "\
 a all bool Show stopped containers too
 f filter filter Show only these (status=…, name=…, label=…, ancestor=…, …)
-. format string Print by a template, table TEMPLATE, or json
+. format string Format output using a template, table TEMPLATE, or json
 n last int Show the last N created, in any state
 l latest bool Show the last created, in any state
-. no-trunc bool Do not shorten
-q quiet bool Only ids
+. no-trunc bool Do not truncate output
+q quiet bool Only display IDs
 s size bool Show sizes";
 
 pub(in crate::cli) const LISTING: Listing = Listing {
@@ -42,15 +42,15 @@ pub(in crate::cli) const LISTING: Listing = Listing {
     ],
 };
 
-pub(super) fn run(inv: &Invocation) -> Outcome {
+pub(super) fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
-    let (given, quiet) = (flags.str("format"), flags.bool("quiet"));
-    if !given.is_empty() && quiet {
+    let (custom, quiet) = (flags.str("format"), flags.bool("quiet"));
+    if !custom.is_empty() && quiet {
         exit::warn("WARNING: Ignoring custom format, because both --format and --quiet are set.");
     }
-    let size = flags.bool("size") || !quiet && !flags.changed("size") && given.contains(".Size");
-    let mut format = LISTING.choose(if quiet { "" } else { given }, quiet);
-    if size && !quiet && matches!(given, "" | "table") {
+    let size = flags.bool("size") || !quiet && !flags.changed("size") && custom.contains(".Size");
+    let mut format = LISTING.resolve_format(if quiet { "" } else { custom }, quiet);
+    if size && !quiet && matches!(custom, "" | "table") {
         format += "\\t{{.Size}}";
     }
     let limit = match flags.int("last") {
@@ -65,7 +65,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
         query = query.with("limit", limit.to_string());
     }
     let query = query.filters(&Filters::parse(flags.list("filter"))?);
-    let containers = inv.client.get(&query.on("/containers/json"))?;
+    let containers = inv.client.get(&query.append_to("/containers/json"))?;
     let truncate = !flags.bool("no-trunc");
     let rows: Vec<Value> = containers
         .elements()
@@ -74,13 +74,13 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
         .collect();
     // Validate the template on an empty row first, so unknown fields fail even with no rows.
     LISTING
-        .text(&format, &[row(&Value::Null, true)])
+        .render(&format, &[row(&Value::Null, true)])
         .map_err(|e| {
-            let words = match e.message.contains(": executing ") {
+            let prefix = match e.message.contains(": executing ") {
                 true => "failed to execute template",
                 false => "failed to parse template",
             };
-            Exit::failure(e.message.replacen("template parsing error", words, 1))
+            Exit::failure(e.message.replacen("template parsing error", prefix, 1))
         })?;
     LISTING.print(&format, &rows)
 }
@@ -88,7 +88,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
 /// Returns a container's row for the listing.
 pub(in crate::cli) fn row(c: &Value, truncate: bool) -> Value {
     let id = c.text("Id");
-    let created = Moment {
+    let created = Timestamp {
         seconds: c.int("Created"),
         nanoseconds: 0,
     };
@@ -122,7 +122,7 @@ pub(in crate::cli) fn row(c: &Value, truncate: bool) -> Value {
                 command.escape_debug().to_string().replace("\\'", "'")
             ),
         )
-        .with("CreatedAt", created.local_go_text())
+        .with("CreatedAt", created.format_go_local())
         .with(
             "RunningFor",
             format!("{} ago", units::human_duration(created.age_seconds())),
@@ -136,11 +136,11 @@ pub(in crate::cli) fn row(c: &Value, truncate: bool) -> Value {
         .with("Networks", networks.join(","))
         .with("Platform", Value::Null)
         .labels(c.at("Labels"))
-        .done()
+        .build()
 }
 
 fn mounts(c: &Value, truncate: bool) -> String {
-    let shown = |m: &Value| {
+    let label = |m: &Value| {
         let name = match m.text("Name") {
             "" => m.text("Source"),
             name => name,
@@ -153,7 +153,7 @@ fn mounts(c: &Value, truncate: bool) -> String {
     };
     c.list("Mounts")
         .iter()
-        .map(shown)
+        .map(label)
         .collect::<Vec<_>>()
         .join(",")
 }
@@ -203,12 +203,12 @@ pub(in crate::cli) fn display_ports(ports: &[Value]) -> String {
         })
         .collect();
     ports.sort_unstable();
-    let (mut done, mut moved) = (Vec::new(), Vec::new());
+    let (mut formatted, mut remapped) = (Vec::new(), Vec::new());
     // Ranges of consecutive ports per address and protocol, in order of appearance.
     let mut runs: Vec<(&str, &str, i64, i64)> = Vec::new();
     for (private, ip, public, protocol) in ports {
         if !ip.is_empty() && public != private {
-            moved.push(format!(
+            remapped.push(format!(
                 "{}->{private}/{protocol}",
                 join_host_port(ip, &public.to_string())
             ));
@@ -221,17 +221,17 @@ pub(in crate::cli) fn display_ports(ports: &[Value]) -> String {
             None => runs.push((ip, protocol, private, private)),
             Some((.., last)) if private == *last + 1 => *last = private,
             Some(run) => {
-                done.push(port_run(*run));
+                formatted.push(format_port_range(*run));
                 *run = (ip, protocol, private, private);
             }
         }
     }
-    done.extend(runs.into_iter().map(port_run));
-    done.extend(moved);
-    done.join(", ")
+    formatted.extend(runs.into_iter().map(format_port_range));
+    formatted.extend(remapped);
+    formatted.join(", ")
 }
 
-fn port_run((ip, protocol, first, last): (&str, &str, i64, i64)) -> String {
+fn format_port_range((ip, protocol, first, last): (&str, &str, i64, i64)) -> String {
     let range = if first == last {
         first.to_string()
     } else {
@@ -248,24 +248,24 @@ fn port_run((ip, protocol, first, last): (&str, &str, i64, i64)) -> String {
 mod tests {
     use super::*;
 
-    fn shown(json: &str) -> String {
+    fn format_ports(json: &str) -> String {
         display_ports(Value::parse(json.as_bytes()).unwrap().elements())
     }
 
     #[test]
     fn consecutive_ports_are_merged_into_ranges() {
         assert_eq!(
-            shown(r#"[{"PrivatePort":80,"Type":"tcp"},{"PrivatePort":81,"Type":"tcp"}]"#),
+            format_ports(r#"[{"PrivatePort":80,"Type":"tcp"},{"PrivatePort":81,"Type":"tcp"}]"#),
             "80-81/tcp"
         );
         assert_eq!(
-            shown(
+            format_ports(
                 r#"[{"IP":"0.0.0.0","PrivatePort":80,"PublicPort":8080,"Type":"tcp"},{"IP":"::","PrivatePort":80,"PublicPort":8080,"Type":"tcp"}]"#
             ),
             "0.0.0.0:8080->80/tcp, [::]:8080->80/tcp"
         );
         assert_eq!(
-            shown(
+            format_ports(
                 r#"[{"IP":"0.0.0.0","PrivatePort":80,"PublicPort":80,"Type":"tcp"},{"IP":"0.0.0.0","PrivatePort":81,"PublicPort":81,"Type":"tcp"},{"PrivatePort":9,"Type":"udp"}]"#
             ),
             "9/udp, 0.0.0.0:80-81->80-81/tcp"

@@ -96,8 +96,8 @@ pub(super) const COMMANDS: &[Command] = &[
         "[OPTIONS] CONTAINER [CONTAINER...]",
         "Show detailed information about containers",
         Arity::AtLeast(1),
-        &[super::inspect::FLAGS, "s size bool Add their sizes"],
-        |inv| super::inspect::of_type(inv, "container"),
+        &[super::inspect::FLAGS, "s size bool Show total file sizes"],
+        |inv| super::inspect::inspect_type(inv, "container"),
     ),
     Command::new(
         &["container ls", "container ps", "container list", "ps"],
@@ -110,7 +110,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["container logs", "logs"],
         "[OPTIONS] CONTAINER",
-        "Show what a container wrote",
+        "Show the logs of a container",
         Arity::Exactly(1),
         &[logs::FLAGS],
         logs::run,
@@ -184,7 +184,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["container port", "port"],
         "CONTAINER [PRIVATE_PORT[/PROTO]]",
-        "Show a container's published ports, or where one of them is",
+        "Show a container's published ports, or the mapping of one port",
         Arity::Between(1, 2),
         &[],
         plain::port,
@@ -219,13 +219,13 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["container commit", "commit"],
         "[OPTIONS] CONTAINER [REPOSITORY[:TAG]]",
-        "Make an image of what changed in a container",
+        "Create an image from a container's changes",
         Arity::Between(1, 2),
         &["\
-a author string Who made it
+a author string Author of the image
 c change list Apply a Dockerfile instruction
 m message string Comment of the image
-p pause bool Pause the container meanwhile (the default)"],
+p pause bool Pause the container during the commit (the default)"],
         plain::commit,
     )
     .flags_first(),

@@ -5,13 +5,13 @@ use std::io::Write;
 
 use serde_json::{Value, json};
 
-use super::attach::{self, Ended, Streams, Watch};
+use super::attach::{self, AttachEnd, SignalTargets, StreamOptions};
 use super::config;
 use super::target::path;
 use crate::cli::command::Invocation;
 use crate::cli::convert::resources;
-use crate::cli::exit::{self, Exit, Outcome};
-use crate::cli::http::{Fault, Query};
+use crate::cli::exit::{self, CliResult, Exit};
+use crate::cli::http::{Query, RequestError};
 use crate::cli::reference::{familiar, with_default_tag};
 use crate::cli::signals::Signals;
 use crate::cli::terminal;
@@ -21,24 +21,24 @@ pub(super) const RUN_FLAGS: &str = "\
 # Running
 d detach bool Run in the background and print the container's id
 . detach-keys string Keys that detach instead of ctrl-p,ctrl-q
-. sig-proxy bool Pass signals on (the default)";
+. sig-proxy bool Forward signals to the process (the default)";
 
 pub(super) const UPDATE_FLAGS: &str = "\
 m memory bytes Memory
-. memory-reservation bytes Memory it should stay under
+. memory-reservation bytes Soft memory limit
 . memory-swap bytes Memory and swap together, -1 for no limit
 . kernel-memory bytes Accepted, without effect
 . cpus decimal CPUs
-c cpu-shares int CPU weight against others
+c cpu-shares int CPU shares (relative weight)
 . cpu-period int Period of the CPU quota, microseconds
-. cpu-quota int CPU time a period, microseconds
+. cpu-quota int CPU time per period, microseconds
 . cpu-rt-period int Period of the real-time quota, microseconds
-. cpu-rt-runtime int Real-time CPU time a period, microseconds
+. cpu-rt-runtime int Real-time CPU time per period, microseconds
 . cpuset-cpus string CPUs it may run on
 . cpuset-mems string Memory nodes it may use
 . pids-limit int Processes, -1 for no limit
 . blkio-weight uint Disk weight (10 to 1000, 0 for none)
-. restart string When to start it again";
+. restart string Restart policy";
 
 /// Returns a `run` failure with Docker's exit code and a pointer to `--help`.
 fn run_failure(inv: &Invocation, message: &str) -> Exit {
@@ -63,7 +63,7 @@ fn with_help(inv: &Invocation, code: u8, message: &str) -> Exit {
     )
 }
 
-fn check_pull(inv: &Invocation) -> Outcome {
+fn check_pull(inv: &Invocation) -> CliResult {
     match inv.flags.str("pull") {
         "" | "always" | "missing" | "never" => Ok(()),
         other => Err(with_help(
@@ -76,19 +76,19 @@ fn check_pull(inv: &Invocation) -> Outcome {
     }
 }
 
-fn document(inv: &Invocation) -> Outcome<Value> {
+fn create_request(inv: &Invocation) -> CliResult<Value> {
     check_pull(inv)?;
-    config::document(&inv.flags, &inv.operands[0], &inv.operands[1..])
+    config::create_request(&inv.flags, &inv.operands[0], &inv.operands[1..])
         .map_err(|message| with_help(inv, 125, &message))
 }
 
 /// The `--cidfile` file. It is removed on drop if no ID was written.
-struct IdFile {
+struct CidFile {
     path: String,
     file: Option<File>,
 }
 
-impl IdFile {
+impl CidFile {
     fn open(path: &str) -> Result<Self, String> {
         if path.is_empty() {
             return Ok(Self {
@@ -118,7 +118,7 @@ impl IdFile {
     }
 }
 
-impl Drop for IdFile {
+impl Drop for CidFile {
     fn drop(&mut self) {
         if self.file.take().is_some() {
             let _ = std::fs::remove_file(&self.path);
@@ -127,24 +127,24 @@ impl Drop for IdFile {
 }
 
 /// Creates the container, pulling the image according to `--pull`.
-fn create(inv: &Invocation, document: &Value) -> Result<String, String> {
+fn create(inv: &Invocation, request: &Value) -> Result<String, String> {
     let flags = &inv.flags;
     let image = &inv.operands[0];
-    let id_file = IdFile::open(flags.str("cidfile"))?;
+    let id_file = CidFile::open(flags.str("cidfile"))?;
     let fetch = || {
-        image::pull_quietly(inv, &with_default_tag(image), flags.bool("quiet"))
+        image::pull_to_stderr(inv, &with_default_tag(image), flags.bool("quiet"))
             .map_err(|exit| exit.message)
     };
     if flags.str("pull") == "always" {
         fetch()?;
     }
     let query = Query::new()
-        .some("name", flags.str("name"))
-        .some("platform", flags.str("platform"));
-    let url = query.on("/containers/create");
-    let ask = || inv.client.post(&url, Some(document.clone()));
-    let created = match ask() {
-        Err(fault) if is_missing_image(&fault) && matches!(flags.str("pull"), "" | "missing") => {
+        .with_nonempty("name", flags.str("name"))
+        .with_nonempty("platform", flags.str("platform"));
+    let url = query.append_to("/containers/create");
+    let send_create = || inv.client.post(&url, Some(request.clone()));
+    let created = match send_create() {
+        Err(error) if is_missing_image(&error) && matches!(flags.str("pull"), "" | "missing") => {
             if !flags.bool("quiet") {
                 exit::warn(&format!(
                     "Unable to find image '{}' locally",
@@ -152,11 +152,11 @@ fn create(inv: &Invocation, document: &Value) -> Result<String, String> {
                 ));
             }
             fetch()?;
-            ask()
+            send_create()
         }
         other => other,
     };
-    let created = created.map_err(|fault| fault.to_string())?;
+    let created = created.map_err(|error| error.to_string())?;
     for warning in created.strings("Warnings") {
         exit::warn(&format!("WARNING: {warning}"));
     }
@@ -166,18 +166,18 @@ fn create(inv: &Invocation, document: &Value) -> Result<String, String> {
 }
 
 /// Distinguishes a missing image from other 404s, such as a missing network or container.
-fn is_missing_image(fault: &Fault) -> bool {
-    fault.is_not_found() && fault.message.to_lowercase().contains("image")
+fn is_missing_image(error: &RequestError) -> bool {
+    error.is_not_found() && error.message.to_lowercase().contains("image")
 }
 
-pub(super) fn run_create(inv: &Invocation) -> Outcome {
-    let document = document(inv)?;
-    exit::print_line(&create(inv, &document)?)
+pub(super) fn run_create(inv: &Invocation) -> CliResult {
+    let request = create_request(inv)?;
+    exit::print_line(&create(inv, &request)?)
 }
 
-/// Returns the streams to attach. With `--detach` there are none, and `document` is updated to
+/// Returns the streams to attach. With `--detach` there are none, and `request` is updated to
 /// match.
-fn streams(inv: &Invocation, document: &mut Value) -> Outcome<Streams> {
+fn stream_options(inv: &Invocation, request: &mut Value) -> CliResult<StreamOptions> {
     let flags = &inv.flags;
     let detach_keys = flags.str("detach-keys").to_owned();
     let tty = flags.bool("tty");
@@ -188,33 +188,33 @@ fn streams(inv: &Invocation, document: &mut Value) -> Outcome<Streams> {
             ));
         }
         for field in ["AttachStdin", "AttachStdout", "AttachStderr", "StdinOnce"] {
-            document[field] = false.into();
+            request[field] = false.into();
         }
     } else {
-        attach::check_terminal(document["AttachStdin"] == true, tty)?;
-        terminal::detach_keys(&detach_keys)?;
+        attach::check_terminal(request["AttachStdin"] == true, tty)?;
+        terminal::parse_detach_keys(&detach_keys)?;
     }
-    Ok(Streams {
-        stdin: document["AttachStdin"] == true,
-        stdout: document["AttachStdout"] == true,
-        stderr: document["AttachStderr"] == true,
+    Ok(StreamOptions {
+        stdin: request["AttachStdin"] == true,
+        stdout: request["AttachStdout"] == true,
+        stderr: request["AttachStderr"] == true,
         tty,
         detach_keys,
     })
 }
 
-pub(super) fn run(inv: &Invocation) -> Outcome {
+pub(super) fn run(inv: &Invocation) -> CliResult {
     let (flags, client) = (&inv.flags, &inv.client);
-    let mut document = document(inv)?;
+    let mut request = create_request(inv)?;
     let tty = flags.bool("tty");
-    let streams = streams(inv, &mut document)?;
+    let streams = stream_options(inv, &mut request)?;
     let attaches = streams.stdin || streams.stdout || streams.stderr;
     let signals = if attaches {
-        Some(Signals::take_all()?)
+        Some(Signals::block_all()?)
     } else {
         None
     };
-    let id = create(inv, &document).map_err(|message| run_failure(inv, &message))?;
+    let id = create(inv, &request).map_err(|message| run_failure(inv, &message))?;
     if !attaches {
         exit::print_line(&id)?;
         client
@@ -226,40 +226,44 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
         (tty && terminal::stdout_is_terminal()).then(|| attach::resize_path("containers", &id));
     if let Some(signals) = signals {
         let proxy_to = flags.bool_or("sig-proxy", true).then(|| id.clone());
-        attach::watch(
+        attach::handle_signals(
             signals,
             client.host(),
-            Watch {
+            SignalTargets {
                 proxy_to,
                 resize: resize.clone(),
             },
         );
     }
     let attached = attach::attach(client, &id, &streams)?;
-    let removed = flags.bool("rm");
-    let waiting = attach::wait(client, &id, if removed { "removed" } else { "next-exit" })?;
-    if let Err(fault) = client.post(&path(&id, "/start"), None) {
-        attached.abandon();
-        if removed {
+    let auto_remove = flags.bool("rm");
+    let wait_response = attach::wait(
+        client,
+        &id,
+        if auto_remove { "removed" } else { "next-exit" },
+    )?;
+    if let Err(error) = client.post(&path(&id, "/start"), None) {
+        attached.abort();
+        if auto_remove {
             // Wait until the container that failed to start is removed.
-            let _ = waiting.json();
+            let _ = wait_response.json();
         }
-        return Err(run_failure(inv, &fault.to_string()));
+        return Err(run_failure(inv, &error.to_string()));
     }
     if let Some(resize) = &resize {
-        attach::first_size(client, resize);
+        attach::send_initial_size(client, resize);
     }
     match attached.finish()? {
-        Ended::Detached => Ok(()),
-        Ended::Closed => attach::exit_with(waiting),
+        AttachEnd::Detached => Ok(()),
+        AttachEnd::Closed => attach::exit_with(wait_response),
     }
 }
 
-pub(super) fn run_update(inv: &Invocation) -> Outcome {
-    let given = super::super::flags::table(&[UPDATE_FLAGS])
+pub(super) fn run_update(inv: &Invocation) -> CliResult {
+    let has_flags = super::super::flags::table(&[UPDATE_FLAGS])
         .iter()
         .any(|flag| inv.flags.changed(flag.long));
-    if !given {
+    if !has_flags {
         return Err(Exit::failure(
             "you must provide one or more flags when using this command",
         ));
@@ -268,19 +272,19 @@ pub(super) fn run_update(inv: &Invocation) -> Outcome {
     for (name, value) in config::limits(&inv.flags) {
         body[name] = value;
     }
-    body["RestartPolicy"] = resources::restart_policy(inv.flags.str("restart"))?;
+    body["RestartPolicy"] = resources::parse_restart_policy(inv.flags.str("restart"))?;
     let (mut failures, mut warnings) = (Vec::new(), Vec::new());
     for name in &inv.operands {
         match inv.client.post(&path(name, "/update"), Some(body.clone())) {
-            Ok(answer) => {
+            Ok(response) => {
                 exit::print_line(name)?;
-                warnings.extend(answer.strings("Warnings").into_iter().map(str::to_owned));
+                warnings.extend(response.strings("Warnings").into_iter().map(str::to_owned));
             }
-            Err(fault) => failures.push(fault.to_string()),
+            Err(error) => failures.push(error.to_string()),
         }
     }
     if !warnings.is_empty() {
         exit::print_line(&warnings.join("\n"))?;
     }
-    Exit::all(failures)
+    Exit::from_failures(failures)
 }

@@ -8,17 +8,17 @@ use hyper::Method;
 
 use super::target::path;
 use crate::cli::command::Invocation;
-use crate::cli::exit::{self, Exit, Outcome};
+use crate::cli::exit::{self, CliResult, Exit};
 use crate::cli::format::{Listing, Row, short_id};
-use crate::cli::http::{Client, Query, Upload};
+use crate::cli::http::{Client, Query, RequestBody};
 use crate::cli::json::Value;
 use crate::cli::{terminal, units};
 
 pub(super) const FLAGS: &str = "\
 a all bool Show stopped containers too
-. format string Print by a template, table TEMPLATE, or json
+. format string Format output using a template, table TEMPLATE, or json
 . no-stream bool Print once
-. no-trunc bool Do not shorten";
+. no-trunc bool Do not truncate output";
 
 const LISTING: Listing = Listing {
     row_type: "container.statsContext",
@@ -38,7 +38,7 @@ const LISTING: Listing = Listing {
 };
 
 /// Screen refresh interval.
-const REDRAW: Duration = Duration::from_millis(500);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum size of a sample. Longer ones are ignored.
 const SAMPLE_BYTES_MAX: u64 = 1024 * 1024;
 /// Maximum containers watched at once. Each takes a connection and a thread.
@@ -46,24 +46,24 @@ const WATCHED_MAX: usize = 512;
 
 /// A watched container and its latest sample.
 #[derive(Clone)]
-struct Watched {
+struct WatchedContainer {
     /// The name or ID as requested.
     name: String,
-    latest: Arc<Mutex<Latest>>,
+    latest: Arc<Mutex<SampleState>>,
 }
 
 #[derive(Default)]
-struct Latest {
+struct SampleState {
     sample: Option<Value>,
-    failed: Option<String>,
+    error: Option<String>,
 }
 
-pub(super) fn run(inv: &Invocation) -> Outcome {
+pub(super) fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let once = flags.bool("no-stream");
-    let format = LISTING.choose(flags.str("format"), false);
+    let format = LISTING.resolve_format(flags.str("format"), false);
     let truncate = !flags.bool("no-trunc");
-    let mut watched: Vec<Watched> = Vec::new();
+    let mut watched: Vec<WatchedContainer> = Vec::new();
     for name in names(inv)? {
         watched.push(watch(inv, name, once));
     }
@@ -71,14 +71,14 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
         return print_once(&format, &watched, truncate, !inv.operands.is_empty());
     }
     loop {
-        std::thread::sleep(REDRAW);
+        std::thread::sleep(REDRAW_INTERVAL);
         if inv.operands.is_empty() {
-            follow(inv, &mut watched)?;
+            update_watched(inv, &mut watched)?;
         } else if let Some(failed) = all_failed(&watched) {
             return Err(Exit::failure(failed));
         }
         let rows: Vec<Value> = watched.iter().map(|w| row(w, truncate)).collect();
-        let text = LISTING.text(&format, &rows)?;
+        let text = LISTING.render(&format, &rows)?;
         // Overwrite the previous screen instead of clearing it, to avoid flicker.
         let screen = if terminal::stdout_is_terminal() {
             format!("\x1b[H{}\x1b[J", text.replace('\n', "\x1b[K\n"))
@@ -90,12 +90,12 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
 }
 
 /// Returns the containers named on the command line, or else those that the daemon lists.
-fn names(inv: &Invocation) -> Outcome<Vec<String>> {
+fn names(inv: &Invocation) -> CliResult<Vec<String>> {
     if !inv.operands.is_empty() {
         return Ok(inv.operands.clone());
     }
     let query = Query::new().flag("all", inv.flags.bool("all"));
-    let listed = inv.client.get(&query.on("/containers/json"))?;
+    let listed = inv.client.get(&query.append_to("/containers/json"))?;
     Ok(listed
         .elements()
         .iter()
@@ -105,10 +105,10 @@ fn names(inv: &Invocation) -> Outcome<Vec<String>> {
 }
 
 /// Updates the watch list as containers appear and disappear.
-fn follow(inv: &Invocation, watched: &mut Vec<Watched>) -> Outcome {
-    let now = names(inv)?;
-    watched.retain(|w| now.contains(&w.name));
-    for name in now {
+fn update_watched(inv: &Invocation, watched: &mut Vec<WatchedContainer>) -> CliResult {
+    let current = names(inv)?;
+    watched.retain(|w| current.contains(&w.name));
+    for name in current {
         if !watched.iter().any(|w| w.name == name) {
             watched.push(watch(inv, name, false));
         }
@@ -116,18 +116,18 @@ fn follow(inv: &Invocation, watched: &mut Vec<Watched>) -> Outcome {
     Ok(())
 }
 
-fn lock(latest: &Mutex<Latest>) -> std::sync::MutexGuard<'_, Latest> {
+fn lock(latest: &Mutex<SampleState>) -> std::sync::MutexGuard<'_, SampleState> {
     latest.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn watch(inv: &Invocation, name: String, once: bool) -> Watched {
-    let latest = Arc::new(Mutex::new(Latest::default()));
-    let watched = Watched { name, latest };
-    let (host, mine) = (inv.client.host().clone(), watched.clone());
+fn watch(inv: &Invocation, name: String, once: bool) -> WatchedContainer {
+    let latest = Arc::new(Mutex::new(SampleState::default()));
+    let watched = WatchedContainer { name, latest };
+    let (host, container) = (inv.client.host().clone(), watched.clone());
     std::thread::spawn(move || {
         let query = Query::new().with("stream", if once { "0" } else { "1" });
-        let url = path(&mine.name, &query.on("/stats"));
-        let failed = match Client::new(host).request(Method::GET, &url, Upload::Nothing) {
+        let url = path(&container.name, &query.append_to("/stats"));
+        let failed = match Client::new(host).request(Method::GET, &url, RequestBody::Empty) {
             Err(fault) => fault.to_string(),
             Ok(response) => {
                 let mut lines = BufReader::new(response);
@@ -141,60 +141,65 @@ fn watch(inv: &Invocation, name: String, once: bool) -> Watched {
                         Ok(0) | Err(_) => break "no more samples".to_owned(),
                         Ok(_) => {
                             if let Ok(sample) = Value::parse(&line) {
-                                lock(&mine.latest).sample = Some(sample);
+                                lock(&container.latest).sample = Some(sample);
                             }
                         }
                     }
                 }
             }
         };
-        let mut latest = lock(&mine.latest);
-        latest.failed = Some(failed);
+        let mut latest = lock(&container.latest);
+        latest.error = Some(failed);
     });
     watched
 }
 
 /// Returns the combined error once every watched container has failed.
-fn all_failed(watched: &[Watched]) -> Option<String> {
+fn all_failed(watched: &[WatchedContainer]) -> Option<String> {
     let failures: Vec<String> = watched
         .iter()
-        .filter_map(|w| lock(&w.latest).failed.clone())
+        .filter_map(|w| lock(&w.latest).error.clone())
         .filter(|f| f != "no more samples")
         .collect();
     (failures.len() == watched.len() && !failures.is_empty()).then(|| failures.join("\n"))
 }
 
 /// Poll interval and limit for `--no-stream`. The daemon takes a second or two per sample.
-const ONCE_POLL: Duration = Duration::from_millis(50);
+const ONCE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const ONCE_POLLS_MAX: u32 = 600;
 
-fn print_once(format: &str, watched: &[Watched], truncate: bool, named: bool) -> Outcome {
+fn print_once(
+    format: &str,
+    watched: &[WatchedContainer],
+    truncate: bool,
+    named: bool,
+) -> CliResult {
     for _ in 0..ONCE_POLLS_MAX {
-        if watched.iter().all(|w| lock(&w.latest).failed.is_some()) {
+        if watched.iter().all(|w| lock(&w.latest).error.is_some()) {
             break;
         }
-        std::thread::sleep(ONCE_POLL);
+        std::thread::sleep(ONCE_POLL_INTERVAL);
     }
     let failures: Vec<String> = watched
         .iter()
-        .filter_map(|w| lock(&w.latest).failed.clone())
+        .filter_map(|w| lock(&w.latest).error.clone())
         .filter(|f| named && f != "no more samples")
         .collect();
     if !failures.is_empty() {
-        return Exit::all(failures);
+        return Exit::from_failures(failures);
     }
     let rows: Vec<Value> = watched.iter().map(|w| row(w, truncate)).collect();
     LISTING.print(format, &rows)
 }
 
-fn row(watched: &Watched, truncate: bool) -> Value {
+fn row(watched: &WatchedContainer, truncate: bool) -> Value {
     let latest = lock(&watched.latest);
     let Some(sample) = &latest.sample else {
-        return blank(&watched.name);
+        return blank_row(&watched.name);
     };
     let id = sample.text("id");
     let (memory, limit) = (memory_used(sample), sample.float("memory_stats.limit"));
-    let share = if limit > 0.0 {
+    let percent = if limit > 0.0 {
         memory / limit * 100.0
     } else {
         0.0
@@ -207,12 +212,12 @@ fn row(watched: &Watched, truncate: bool) -> Value {
             .sum::<f64>()
     };
     let pair = |a: f64, b: f64| format!("{} / {}", units::short_size(a), units::short_size(b));
-    let (read, written) = blocks(sample);
+    let (read, written) = block_io(sample);
     Row::new()
         .with("Container", watched.name.as_str())
         .with("Name", sample.text("name").trim_start_matches('/'))
         .id(id, truncate)
-        .with("CPUPerc", format!("{:.2}%", cpu_share(sample)))
+        .with("CPUPerc", format!("{:.2}%", cpu_percent(sample)))
         .with(
             "MemUsage",
             format!(
@@ -221,15 +226,15 @@ fn row(watched: &Watched, truncate: bool) -> Value {
                 units::binary_size(limit)
             ),
         )
-        .with("MemPerc", format!("{share:.2}%"))
+        .with("MemPerc", format!("{percent:.2}%"))
         .with("NetIO", pair(sum("rx_bytes"), sum("tx_bytes")))
         .with("BlockIO", pair(read, written))
         .with("PIDs", sample.int("pids_stats.current").to_string())
-        .done()
+        .build()
 }
 
 /// Returns the row for a container without a sample yet.
-fn blank(name: &str) -> Value {
+fn blank_row(name: &str) -> Value {
     Row::new()
         .with("Container", name)
         .with("Name", "--")
@@ -240,7 +245,7 @@ fn blank(name: &str) -> Value {
         .with("NetIO", "--")
         .with("BlockIO", "--")
         .with("PIDs", "--")
-        .done()
+        .build()
 }
 
 /// Returns the memory usage without reclaimable page cache.
@@ -257,7 +262,7 @@ fn memory_used(sample: &Value) -> f64 {
 }
 
 /// Returns the CPU usage since the previous sample, as a percentage of one CPU.
-fn cpu_share(sample: &Value) -> f64 {
+fn cpu_percent(sample: &Value) -> f64 {
     let difference = |field: &str| {
         sample.float(&format!("cpu_stats.{field}")) - sample.float(&format!("precpu_stats.{field}"))
     };
@@ -277,7 +282,7 @@ fn cpu_share(sample: &Value) -> f64 {
 }
 
 /// Returns the bytes read from and written to block devices.
-fn blocks(sample: &Value) -> (f64, f64) {
+fn block_io(sample: &Value) -> (f64, f64) {
     let (mut read, mut written) = (0.0, 0.0);
     for entry in sample.list("blkio_stats.io_service_bytes_recursive") {
         match entry.text("op").bytes().next() {
@@ -299,8 +304,8 @@ mod tests {
             br#"{"cpu_stats":{"cpu_usage":{"total_usage":300},"system_cpu_usage":2000,"online_cpus":2},"precpu_stats":{"cpu_usage":{"total_usage":100},"system_cpu_usage":1000},"memory_stats":{"usage":100,"stats":{"inactive_file":40}},"blkio_stats":{"io_service_bytes_recursive":[{"op":"Read","value":5},{"op":"write","value":7}]}}"#,
         )
         .unwrap();
-        assert!((cpu_share(&sample) - 40.0).abs() < 1e-9);
+        assert!((cpu_percent(&sample) - 40.0).abs() < 1e-9);
         assert!((memory_used(&sample) - 60.0).abs() < 1e-9);
-        assert_eq!(blocks(&sample), (5.0, 7.0));
+        assert_eq!(block_io(&sample), (5.0, 7.0));
     }
 }

@@ -8,11 +8,11 @@ pub(super) mod resources;
 pub(super) mod service;
 pub(super) mod subnets;
 
-use super::literal::{number_reason, parse_bool, parse_int};
+use super::literal::{parse_bool, parse_int, strconv_error};
 use super::units;
 
 /// Parses `--external-ca protocol=cfssl,url=…[,cacert=FILE]`.
-pub(super) fn external_ca(text: &str, trust_root: &str) -> Result<serde_json::Value, String> {
+pub(super) fn parse_external_ca(text: &str, trust_root: &str) -> Result<serde_json::Value, String> {
     let (mut protocol, mut url) = (String::new(), String::new());
     let mut cert = trust_root.to_owned();
     let mut options = serde_json::Map::new();
@@ -43,7 +43,7 @@ pub(super) fn external_ca(text: &str, trust_root: &str) -> Result<serde_json::Va
 }
 
 /// Checks that a certificate or key file is readable and in PEM format.
-fn pem_file(path: &str) -> Result<(), String> {
+fn check_pem_file(path: &str) -> Result<(), String> {
     let text = std::fs::read(path).map_err(|e| {
         let reason = e.to_string().to_lowercase();
         let reason = reason.split(" (os error").next().unwrap_or_default();
@@ -56,11 +56,11 @@ fn pem_file(path: &str) -> Result<(), String> {
 }
 
 /// Validates a comma-separated list of CIDR networks.
-fn pools(text: &str) -> Result<(), String> {
+fn check_address_pools(text: &str) -> Result<(), String> {
     for pool in text.split(',') {
         let parts = pool.trim().split_once('/');
         let is_pool = parts.is_some_and(|(ip, bits)| {
-            let most = match ip.parse::<std::net::IpAddr>() {
+            let max_bits = match ip.parse::<std::net::IpAddr>() {
                 Ok(ip) => {
                     if ip.is_ipv4() {
                         32
@@ -70,7 +70,7 @@ fn pools(text: &str) -> Result<(), String> {
                 }
                 Err(_) => return false,
             };
-            bits.parse::<u8>().is_ok_and(|bits| bits <= most)
+            bits.parse::<u8>().is_ok_and(|bits| bits <= max_bits)
         });
         if !is_pool {
             return Err(format!("invalid string being converted to CIDR: {pool}"));
@@ -80,7 +80,7 @@ fn pools(text: &str) -> Result<(), String> {
 }
 
 /// Validates an address or interface name with an optional port.
-fn node_address(text: &str) -> Result<(), String> {
+fn check_node_address(text: &str) -> Result<(), String> {
     match text.rsplit_once(':') {
         Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
             match port.parse::<u16>() {
@@ -102,38 +102,38 @@ pub(super) fn check(kind: &str, value: &str) -> Result<(), String> {
         "uint" | "uint16" => value
             .parse::<u64>()
             .map(drop)
-            .map_err(|_| number_reason("ParseUint", value)),
+            .map_err(|_| strconv_error("ParseUint", value)),
         "float" => value
             .parse::<f64>()
             .map(drop)
-            .map_err(|_| number_reason("ParseFloat", value)),
+            .map_err(|_| strconv_error("ParseFloat", value)),
         "bytes" => units::ram_in_bytes(value).map(drop),
         "decimal" => units::nano_cpus(value).map(drop),
         "duration" => units::parse_duration(value).map(drop),
         "filter" if !value.is_empty() && !value.contains('=') => {
             Err("bad format of filter (expected name=value)".to_owned())
         }
-        "mount" => mount::mount(value).map(drop),
-        "network" => networks::attachment(value).map(drop),
-        "resource" => service::generic_resource(value).map(drop),
-        "command" => service::command_line(value).map(drop),
-        "pref" => service::preference(value).map(drop),
-        "port" => service::publish(value).map(drop),
-        "ulimit" => resources::ulimit(value).map(drop),
-        "env" => pairs::variable_name(value),
-        "label" => pairs::label_name(value),
-        "host" => resources::extra_host(value).map(drop),
-        "sysctl" => resources::sysctl(value),
-        "gpus" => resources::gpus(value).map(drop),
-        "rule" => resources::device_rule(value),
-        "weight" => resources::weight_device(value).map(drop),
-        "rate" => resources::rate_device(value, true).map(drop),
-        "count" => resources::rate_device(value, false).map(drop),
-        "external-ca" => external_ca(value, "").map(drop),
-        "credential-spec" => service::credential_spec(value).map(drop),
-        "pem-file" => pem_file(value),
-        "ipNetSlice" => pools(value),
-        "node-addr" => node_address(value),
+        "mount" => mount::parse_mount(value).map(drop),
+        "network" => networks::parse_attachment(value).map(drop),
+        "resource" => service::parse_generic_resource(value).map(drop),
+        "command" => service::split_command_line(value).map(drop),
+        "pref" => service::parse_preference(value).map(drop),
+        "port" => service::parse_publish(value).map(drop),
+        "ulimit" => resources::parse_ulimit(value).map(drop),
+        "env" => pairs::check_variable_name(value),
+        "label" => pairs::check_label_name(value),
+        "host" => resources::parse_extra_host(value).map(drop),
+        "sysctl" => resources::check_sysctl(value),
+        "gpus" => resources::parse_gpus(value).map(drop),
+        "rule" => resources::check_device_rule(value),
+        "weight" => resources::parse_weight_device(value).map(drop),
+        "rate" => resources::parse_rate_device(value, true).map(drop),
+        "count" => resources::parse_rate_device(value, false).map(drop),
+        "external-ca" => parse_external_ca(value, "").map(drop),
+        "credential-spec" => service::parse_credential_spec(value).map(drop),
+        "pem-file" => check_pem_file(value),
+        "ipNetSlice" => check_address_pools(value),
+        "node-addr" => check_node_address(value),
         "address" => value
             .parse::<std::net::IpAddr>()
             .map(drop)

@@ -6,8 +6,8 @@ use super::super::literal::parse_bool;
 use super::super::units;
 
 /// Splits at commas outside double quotes, as in CSV. Inside quotes, `""` is a literal quote.
-pub(in crate::cli) fn fields(text: &str) -> Result<Vec<String>, String> {
-    let (mut all, mut field, mut quoted) = (Vec::new(), String::new(), false);
+pub(in crate::cli) fn split_csv(text: &str) -> Result<Vec<String>, String> {
+    let (mut fields, mut field, mut quoted) = (Vec::new(), String::new(), false);
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
         match c {
@@ -21,7 +21,7 @@ pub(in crate::cli) fn fields(text: &str) -> Result<Vec<String>, String> {
                     "parse error on line 1, column 1: bare \" in non-quoted-field".to_owned(),
                 );
             }
-            ',' if !quoted => all.push(std::mem::take(&mut field)),
+            ',' if !quoted => fields.push(std::mem::take(&mut field)),
             c => field.push(c),
         }
     }
@@ -30,12 +30,12 @@ pub(in crate::cli) fn fields(text: &str) -> Result<Vec<String>, String> {
             "parse error on line 1, column 1: extraneous or missing \" in quoted-field".to_owned(),
         );
     }
-    all.push(field);
-    Ok(all)
+    fields.push(field);
+    Ok(fields)
 }
 
 /// Fields that mean true when given without a value.
-const SWITCHES: &[&str] = &[
+const BOOL_FIELDS: &[&str] = &[
     "readonly",
     "ro",
     "volume-nocopy",
@@ -44,28 +44,33 @@ const SWITCHES: &[&str] = &[
 ];
 
 /// Parses `type=bind,source=/a,target=/b,readonly` into the API's mount object.
-pub(in crate::cli) fn mount(text: &str) -> Result<Value, String> {
+pub(in crate::cli) fn parse_mount(text: &str) -> Result<Value, String> {
     if text.trim().is_empty() {
         return Err("value is empty".to_owned());
     }
     let mut mount = json!({ "Type": "volume" });
-    for field in fields(text)? {
+    for field in split_csv(text)? {
         let (key, value) = match field.split_once('=') {
             Some((key, value)) => (key.to_lowercase(), Some(value)),
             None => (field.to_lowercase(), None),
         };
-        if value.is_none() && !SWITCHES.contains(&key.as_str()) {
+        if value.is_none() && !BOOL_FIELDS.contains(&key.as_str()) {
             return Err(format!("invalid field '{field}' must be a key=value pair"));
         }
-        set(&mut mount, &key, value, &field)?;
+        set_field(&mut mount, &key, value, &field)?;
     }
     check(&mount)?;
     Ok(mount)
 }
 
-fn set(mount: &mut Value, key: &str, given: Option<&str>, field: &str) -> Result<(), String> {
-    let value = given.unwrap_or("true");
-    let truth = || {
+fn set_field(
+    mount: &mut Value,
+    key: &str,
+    raw_value: Option<&str>,
+    field: &str,
+) -> Result<(), String> {
+    let value = raw_value.unwrap_or("true");
+    let boolean = || {
         parse_bool(value)
             .map(Value::from)
             .map_err(|_| format!("invalid value for {key}: {value}"))
@@ -74,13 +79,13 @@ fn set(mount: &mut Value, key: &str, given: Option<&str>, field: &str) -> Result
     let pair = || value.split_once('=').unwrap_or((value, ""));
     match key {
         "type" => mount["Type"] = value.to_lowercase().into(),
-        "source" | "src" => mount["Source"] = absolute(value).into(),
+        "source" | "src" => mount["Source"] = absolute_source(value).into(),
         "target" | "dst" | "destination" => mount["Target"] = value.into(),
-        "readonly" | "ro" => mount["ReadOnly"] = truth()?,
+        "readonly" | "ro" => mount["ReadOnly"] = boolean()?,
         "consistency" => mount["Consistency"] = value.to_lowercase().into(),
         "bind-propagation" => mount["BindOptions"]["Propagation"] = value.to_lowercase().into(),
-        "bind-nonrecursive" => mount["BindOptions"]["NonRecursive"] = truth()?,
-        "bind-create-src" => mount["BindOptions"]["CreateMountpoint"] = truth()?,
+        "bind-nonrecursive" => mount["BindOptions"]["NonRecursive"] = boolean()?,
+        "bind-create-src" => mount["BindOptions"]["CreateMountpoint"] = boolean()?,
         "bind-recursive" => {
             let option = match value {
                 "enabled" => return Ok(()),
@@ -96,7 +101,7 @@ fn set(mount: &mut Value, key: &str, given: Option<&str>, field: &str) -> Result
             mount["BindOptions"][option] = true.into();
         }
         "volume-subpath" => mount["VolumeOptions"]["Subpath"] = value.into(),
-        "volume-nocopy" => mount["VolumeOptions"]["NoCopy"] = truth()?,
+        "volume-nocopy" => mount["VolumeOptions"]["NoCopy"] = boolean()?,
         "volume-label" => mount["VolumeOptions"]["Labels"][pair().0] = pair().1.into(),
         "volume-driver" => mount["VolumeOptions"]["DriverConfig"]["Name"] = value.into(),
         "volume-opt" => {
@@ -154,43 +159,43 @@ fn check(mount: &Value) -> Result<(), String> {
 }
 
 /// Resolves a source that starts with a dot against the client's working directory.
-fn absolute(path: &str) -> String {
+fn absolute_source(path: &str) -> String {
     if !path.starts_with('.') {
         return path.to_owned();
     }
-    let Ok(here) = std::env::current_dir() else {
+    let Ok(cwd) = std::env::current_dir() else {
         return path.to_owned();
     };
-    let mut whole = here;
+    let mut resolved = cwd;
     for part in path.split('/') {
         match part {
             "" | "." => {}
             ".." => {
-                whole.pop();
+                resolved.pop();
             }
-            part => whole.push(part),
+            part => resolved.push(part),
         }
     }
-    whole.to_string_lossy().into_owned()
+    resolved.to_string_lossy().into_owned()
 }
 
 /// Splits `-v` arguments into binds and anonymous volumes.
-pub(in crate::cli) fn volumes(words: &[String]) -> Result<(Vec<String>, Value), String> {
+pub(in crate::cli) fn parse_volumes(specs: &[String]) -> Result<(Vec<String>, Value), String> {
     let (mut binds, mut anonymous) = (Vec::new(), json!({}));
-    for word in words {
-        let Some((source, rest)) = word.split_once(':') else {
-            if word.is_empty() {
+    for spec in specs {
+        let Some((source, rest)) = spec.split_once(':') else {
+            if spec.is_empty() {
                 return Err("invalid empty volume spec".to_owned());
             }
-            anonymous[word] = json!({});
+            anonymous[spec] = json!({});
             continue;
         };
-        if word.split(':').any(str::is_empty) {
+        if spec.split(':').any(str::is_empty) {
             return Err(format!(
-                "invalid spec: {word}: empty section between colons"
+                "invalid spec: {spec}: empty section between colons"
             ));
         }
-        binds.push(format!("{}:{rest}", absolute(source)));
+        binds.push(format!("{}:{rest}", absolute_source(source)));
     }
     Ok((binds, anonymous))
 }
@@ -202,42 +207,46 @@ mod tests {
     #[test]
     fn mounts_of_every_type() {
         assert_eq!(
-            mount("type=bind,source=/a,target=/b,ro,bind-propagation=rslave").unwrap(),
+            parse_mount("type=bind,source=/a,target=/b,ro,bind-propagation=rslave").unwrap(),
             json!({"Type":"bind","Source":"/a","Target":"/b","ReadOnly":true,"BindOptions":{"Propagation":"rslave"}})
         );
         assert_eq!(
-            mount("src=v,dst=/d,volume-driver=local,\"volume-opt=o=a,b\",volume-nocopy").unwrap(),
+            parse_mount("src=v,dst=/d,volume-driver=local,\"volume-opt=o=a,b\",volume-nocopy")
+                .unwrap(),
             json!({"Type":"volume","Source":"v","Target":"/d","VolumeOptions":{"NoCopy":true,"DriverConfig":{"Name":"local","Options":{"o":"a,b"}}}})
         );
         assert_eq!(
-            mount("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=1777").unwrap(),
+            parse_mount("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=1777").unwrap(),
             json!({"Type":"tmpfs","Target":"/t","TmpfsOptions":{"SizeBytes":1_048_576,"Mode":0o1777}})
         );
     }
 
     #[test]
     fn refusals_are_dockers() {
-        let wrong = |text| mount(text).unwrap_err();
-        assert_eq!(wrong("foo"), "invalid field 'foo' must be a key=value pair");
+        let error_for = |text| parse_mount(text).unwrap_err();
         assert_eq!(
-            wrong("type=bind,targ=/y"),
+            error_for("foo"),
+            "invalid field 'foo' must be a key=value pair"
+        );
+        assert_eq!(
+            error_for("type=bind,targ=/y"),
             "unexpected key 'targ' in 'targ=/y'"
         );
-        assert_eq!(wrong("type=volume,source=a"), "target is required");
+        assert_eq!(error_for("type=volume,source=a"), "target is required");
         assert_eq!(
-            wrong("type=bind,target=/a,volume-nocopy"),
+            error_for("type=bind,target=/a,volume-nocopy"),
             "cannot mix 'volume-*' options with mount type 'bind'"
         );
     }
 
     #[test]
     fn parses_the_short_volume_syntax() {
-        let words = ["/data", "v:/v:ro", "/h:/c"].map(str::to_owned);
-        let (binds, anonymous) = volumes(&words).unwrap();
+        let specs = ["/data", "v:/v:ro", "/h:/c"].map(str::to_owned);
+        let (binds, anonymous) = parse_volumes(&specs).unwrap();
         assert_eq!(binds, ["v:/v:ro", "/h:/c"]);
         assert_eq!(anonymous, json!({ "/data": {} }));
         assert_eq!(
-            volumes(&[":/x".to_owned()]).unwrap_err(),
+            parse_volumes(&[":/x".to_owned()]).unwrap_err(),
             "invalid spec: :/x: empty section between colons"
         );
     }

@@ -22,13 +22,13 @@ fn is_user_defined(name: &str) -> bool {
     !matches!(name, "default" | "bridge" | "host" | "none") && !name.starts_with("container:")
 }
 
-pub(in crate::cli) fn attachment(text: &str) -> Result<Attachment, String> {
+pub(in crate::cli) fn parse_attachment(text: &str) -> Result<Attachment, String> {
     let mut attachment = Attachment::default();
     if !text.contains('=') {
         attachment.target = text.to_owned();
         return Ok(attachment);
     }
-    for field in super::mount::fields(text)? {
+    for field in super::mount::split_csv(text)? {
         let (key, value) = field
             .split_once('=')
             .ok_or_else(|| format!("invalid field {field}"))?;
@@ -36,10 +36,10 @@ pub(in crate::cli) fn attachment(text: &str) -> Result<Attachment, String> {
         match key.trim().to_lowercase().as_str() {
             "name" => attachment.target = value.to_owned(),
             "alias" => attachment.aliases.push(value.to_owned()),
-            "ip" => attachment.ip = address(value)?,
-            "ip6" => attachment.ip6 = address(value)?,
-            "mac-address" => attachment.mac = mac(value)?,
-            "link-local-ip" => attachment.link_local.push(address(value)?),
+            "ip" => attachment.ip = parse_ip(value)?,
+            "ip6" => attachment.ip6 = parse_ip(value)?,
+            "mac-address" => attachment.mac = parse_mac(value)?,
+            "link-local-ip" => attachment.link_local.push(parse_ip(value)?),
             "driver-opt" => {
                 let (key, value) = value
                     .split_once('=')
@@ -63,21 +63,21 @@ pub(in crate::cli) fn attachment(text: &str) -> Result<Attachment, String> {
     Ok(attachment)
 }
 
-fn address(text: &str) -> Result<String, String> {
+fn parse_ip(text: &str) -> Result<String, String> {
     text.parse::<std::net::IpAddr>()
         .map(|_| text.to_owned())
         .map_err(|_| format!("invalid IP address: {text}"))
 }
 
 /// Validates a MAC address: six pairs of hex digits.
-pub(in crate::cli) fn mac(text: &str) -> Result<String, String> {
+pub(in crate::cli) fn parse_mac(text: &str) -> Result<String, String> {
     let text = text.trim();
     let pairs: Vec<&str> = text.split([':', '-']).collect();
-    let sound = pairs.len() == 6
+    let is_valid = pairs.len() == 6
         && pairs
             .iter()
             .all(|p| p.len() == 2 && u8::from_str_radix(p, 16).is_ok());
-    if sound {
+    if is_valid {
         Ok(text.to_owned())
     } else {
         Err(format!("{text} is not a valid mac address"))
@@ -86,33 +86,39 @@ pub(in crate::cli) fn mac(text: &str) -> Result<String, String> {
 
 /// Returns the network mode and the endpoint configurations.
 pub(in crate::cli) fn endpoints(flags: &Flags) -> Result<(String, Value), String> {
-    let mut all = flags
+    let mut attachments = flags
         .list("network")
         .iter()
-        .map(|n| attachment(n))
+        .map(|n| parse_attachment(n))
         .collect::<Result<Vec<_>, _>>()?;
-    all.extend(
+    attachments.extend(
         flags
             .list("net")
             .iter()
-            .map(|n| attachment(n))
+            .map(|n| parse_attachment(n))
             .collect::<Result<Vec<_>, _>>()?,
     );
-    if all.is_empty() {
-        all.push(Attachment {
+    if attachments.is_empty() {
+        attachments.push(Attachment {
             target: "default".to_owned(),
             ..Attachment::default()
         });
     }
-    let only = all.len() == 1;
-    if let Some(first) = all.first_mut() {
+    let is_single = attachments.len() == 1;
+    if let Some(first) = attachments.first_mut() {
         add_flags(first, flags)?;
     }
-    let mode = all.first().map(|a| a.target.clone()).unwrap_or_default();
-    let user_defined = all.iter().filter(|a| is_user_defined(&a.target)).count();
+    let mode = attachments
+        .first()
+        .map(|a| a.target.clone())
+        .unwrap_or_default();
+    let user_defined = attachments
+        .iter()
+        .filter(|a| is_user_defined(&a.target))
+        .count();
     let mut endpoints = Map::new();
-    let count = all.len();
-    for attachment in all {
+    let count = attachments.len();
+    for attachment in attachments {
         let endpoint = endpoint(&attachment, flags)?;
         if endpoints.contains_key(&attachment.target) {
             return Err(format!(
@@ -121,7 +127,7 @@ pub(in crate::cli) fn endpoints(flags: &Flags) -> Result<(String, Value), String
             ));
         }
         // A single network without settings needs only the network mode.
-        if !(only && endpoint == json!({})) {
+        if !(is_single && endpoint == json!({})) {
             endpoints.insert(attachment.target, endpoint);
         }
     }
@@ -132,7 +138,7 @@ pub(in crate::cli) fn endpoints(flags: &Flags) -> Result<(String, Value), String
 }
 
 fn add_flags(first: &mut Attachment, flags: &Flags) -> Result<(), String> {
-    let both = |what: &str| Err(format!("conflicting options: cannot specify both {what}"));
+    let conflict = |what: &str| Err(format!("conflicting options: cannot specify both {what}"));
     let aliases: Vec<String> = flags
         .list("network-alias")
         .iter()
@@ -140,10 +146,10 @@ fn add_flags(first: &mut Attachment, flags: &Flags) -> Result<(), String> {
         .cloned()
         .collect();
     if !aliases.is_empty() && !first.aliases.is_empty() {
-        return both("--network-alias and per-network alias");
+        return conflict("--network-alias and per-network alias");
     }
     first.aliases.extend(aliases);
-    for (flag, own, what) in [
+    for (flag, field, what) in [
         ("ip", &mut first.ip, "--ip and per-network IPv4 address"),
         ("ip6", &mut first.ip6, "--ip6 and per-network IPv6 address"),
         (
@@ -152,15 +158,15 @@ fn add_flags(first: &mut Attachment, flags: &Flags) -> Result<(), String> {
             "--mac-address and per-network MAC address",
         ),
     ] {
-        if let Some(given) = flags.get(flag) {
-            if !own.is_empty() {
-                return both(what);
+        if let Some(value) = flags.get(flag) {
+            if !field.is_empty() {
+                return conflict(what);
             }
-            given.clone_into(own);
+            value.clone_into(field);
         }
     }
     if !flags.list("link-local-ip").is_empty() && !first.link_local.is_empty() {
-        return both("--link-local-ip and per-network link-local IP addresses");
+        return conflict("--link-local-ip and per-network link-local IP addresses");
     }
     first
         .link_local
@@ -186,7 +192,7 @@ fn endpoint(attachment: &Attachment, flags: &Flags) -> Result<Value, String> {
         endpoint["DriverOpts"] = json!(attachment.options);
     }
     if !attachment.mac.is_empty() {
-        endpoint["MacAddress"] = mac(&attachment.mac)?.into();
+        endpoint["MacAddress"] = parse_mac(&attachment.mac)?.into();
     }
     if attachment.priority != 0 {
         endpoint["GwPriority"] = attachment.priority.into();
@@ -210,13 +216,13 @@ mod tests {
 
     #[test]
     fn parses_short_and_long_network_syntax() {
-        assert_eq!(attachment("a").unwrap().target, "a");
-        let long = attachment("name=a,alias=x,alias=y,driver-opt=k=v,ip=1.2.3.4").unwrap();
+        assert_eq!(parse_attachment("a").unwrap().target, "a");
+        let long = parse_attachment("name=a,alias=x,alias=y,driver-opt=k=v,ip=1.2.3.4").unwrap();
         assert_eq!((long.aliases.len(), long.ip.as_str()), (2, "1.2.3.4"));
         assert_eq!(
-            attachment("name=a,foo=b").unwrap_err(),
+            parse_attachment("name=a,foo=b").unwrap_err(),
             "invalid field key foo"
         );
-        assert_eq!(mac("x").unwrap_err(), "x is not a valid mac address");
+        assert_eq!(parse_mac("x").unwrap_err(), "x is not a valid mac address");
     }
 }

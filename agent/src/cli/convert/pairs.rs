@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 /// Converts arguments to a map. An argument without `=` gets an empty value.
-pub(in crate::cli) fn map(words: &[String]) -> BTreeMap<String, String> {
-    words
-        .iter()
-        .map(|word| {
-            word.split_once('=')
-                .map_or((word.clone(), String::new()), |(k, v)| {
+pub(in crate::cli) fn to_map(args: &[String]) -> BTreeMap<String, String> {
+    args.iter()
+        .map(|arg| {
+            arg.split_once('=')
+                .map_or((arg.clone(), String::new()), |(k, v)| {
                     (k.to_owned(), v.to_owned())
                 })
         })
@@ -19,63 +18,66 @@ pub(in crate::cli) fn map(words: &[String]) -> BTreeMap<String, String> {
 /// environment. If it is unset there, a file's entry is dropped and a flag's stays bare.
 pub(in crate::cli) fn environment(
     files: &[String],
-    words: &[String],
+    args: &[String],
 ) -> Result<Vec<String>, String> {
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     for path in files {
-        all.extend(file(path, &|name| std::env::var(name).ok())?);
+        entries.extend(read_env_file(path, &|name| std::env::var(name).ok())?);
     }
-    for word in words {
-        all.push(variable(word, &|name| std::env::var(name).ok())?);
+    for arg in args {
+        entries.push(resolve_variable(arg, &|name| std::env::var(name).ok())?);
     }
-    Ok(all)
+    Ok(entries)
 }
 
 /// Collects labels from files and then from flags.
 pub(in crate::cli) fn labels(
     files: &[String],
-    words: &[String],
+    args: &[String],
 ) -> Result<BTreeMap<String, String>, String> {
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     for path in files {
-        all.extend(file(path, &|_| None)?);
+        entries.extend(read_env_file(path, &|_| None)?);
     }
-    all.extend(words.iter().cloned());
-    Ok(map(&all))
+    entries.extend(args.iter().cloned());
+    Ok(to_map(&entries))
 }
 
 /// Rejects a variable without a name.
-pub(in crate::cli) fn variable_name(word: &str) -> Result<(), String> {
-    if word.is_empty() || word.starts_with('=') {
-        return Err(format!("invalid environment variable: {word}"));
+pub(in crate::cli) fn check_variable_name(arg: &str) -> Result<(), String> {
+    if arg.is_empty() || arg.starts_with('=') {
+        return Err(format!("invalid environment variable: {arg}"));
     }
     Ok(())
 }
 
 /// Rejects a label whose name is empty or contains whitespace.
-pub(in crate::cli) fn label_name(word: &str) -> Result<(), String> {
-    match word.split_once('=').map_or(word, |(name, _)| name) {
-        "" => Err(format!("invalid label '{word}': empty name")),
+pub(in crate::cli) fn check_label_name(arg: &str) -> Result<(), String> {
+    match arg.split_once('=').map_or(arg, |(name, _)| name) {
+        "" => Err(format!("invalid label '{arg}': empty name")),
         name if name.contains(char::is_whitespace) => Err(format!(
-            "invalid label '{word}': label name contains whitespace"
+            "invalid label '{arg}': label name contains whitespace"
         )),
         _ => Ok(()),
     }
 }
 
 /// Returns `NAME=VALUE`, filling in a bare name from the client's environment if it is set there.
-fn variable(word: &str, own: &dyn Fn(&str) -> Option<String>) -> Result<String, String> {
-    variable_name(word)?;
-    if word.contains('=') {
-        return Ok(word.to_owned());
+fn resolve_variable(arg: &str, lookup: &dyn Fn(&str) -> Option<String>) -> Result<String, String> {
+    check_variable_name(arg)?;
+    if arg.contains('=') {
+        return Ok(arg.to_owned());
     }
-    Ok(own(word).map_or_else(|| word.to_owned(), |value| format!("{word}={value}")))
+    Ok(lookup(arg).map_or_else(|| arg.to_owned(), |value| format!("{arg}={value}")))
 }
 
 /// Maximum bytes read from an env or label file.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-fn file(path: &str, own: &dyn Fn(&str) -> Option<String>) -> Result<Vec<String>, String> {
+fn read_env_file(
+    path: &str,
+    lookup: &dyn Fn(&str) -> Option<String>,
+) -> Result<Vec<String>, String> {
     use std::io::Read;
     let read = || -> std::io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
@@ -98,18 +100,18 @@ fn file(path: &str, own: &dyn Fn(&str) -> Option<String>) -> Result<Vec<String>,
             "invalid env file ({path}): it is larger than {FILE_BYTES_MAX} bytes"
         ));
     }
-    lines(path, &bytes, own)
+    parse_env_file(path, &bytes, lookup)
 }
 
 /// Parses an env file, skipping comments and blank lines.
-fn lines(
+fn parse_env_file(
     path: &str,
     bytes: &[u8],
-    own: &dyn Fn(&str) -> Option<String>,
+    lookup: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Vec<String>, String> {
     let text = std::str::from_utf8(bytes)
         .map_err(|_| format!("env file {path} contains invalid utf8 bytes"))?;
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     for line in text.strip_prefix('\u{feff}').unwrap_or(text).lines() {
         let line = line.trim_start();
         if line.is_empty() || line.starts_with('#') {
@@ -129,56 +131,60 @@ fn lines(
                 "invalid env file ({path}): variable '{name}' contains whitespaces"
             ));
         }
-        match (value, own(name)) {
-            (Some(value), _) => all.push(format!("{name}={value}")),
-            (None, Some(value)) => all.push(format!("{name}={value}")),
+        match (value, lookup(name)) {
+            (Some(value), _) => entries.push(format!("{name}={value}")),
+            (None, Some(value)) => entries.push(format!("{name}={value}")),
             (None, None) => {}
         }
     }
-    Ok(all)
+    Ok(entries)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn own(name: &str) -> Option<String> {
+    fn fake_env(name: &str) -> Option<String> {
         (name == "HOME").then(|| "/root".to_owned())
     }
 
     #[test]
     fn key_value_arguments_become_a_map() {
-        let words = ["a=b=c".to_owned(), "d".to_owned()];
+        let args = ["a=b=c".to_owned(), "d".to_owned()];
         assert_eq!(
-            map(&words),
+            to_map(&args),
             BTreeMap::from([("a".into(), "b=c".into()), ("d".into(), String::new())])
         );
     }
 
     #[test]
     fn bare_names_take_the_clients_value() {
-        assert_eq!(variable("HOME", &own), Ok("HOME=/root".into()));
-        assert_eq!(variable("NOPE", &own), Ok("NOPE".into()));
+        assert_eq!(resolve_variable("HOME", &fake_env), Ok("HOME=/root".into()));
+        assert_eq!(resolve_variable("NOPE", &fake_env), Ok("NOPE".into()));
         assert_eq!(
-            variable("=x", &own),
+            resolve_variable("=x", &fake_env),
             Err("invalid environment variable: =x".into())
         );
     }
 
     #[test]
     fn an_oversized_file_is_refused_and_not_truncated() {
-        assert!(file("/dev/zero", &own).unwrap_err().contains("larger than"));
+        assert!(
+            read_env_file("/dev/zero", &fake_env)
+                .unwrap_err()
+                .contains("larger than")
+        );
     }
 
     #[test]
     fn files_have_comments_and_bare_names() {
         let text = b"# no\n\nA=1 # kept\n  B=\nHOME\nNOPE\n";
         assert_eq!(
-            lines("f", text, &own).unwrap(),
+            parse_env_file("f", text, &fake_env).unwrap(),
             ["A=1 # kept", "B=", "HOME=/root"]
         );
         assert_eq!(
-            lines("f", b"A B=1", &own).unwrap_err(),
+            parse_env_file("f", b"A B=1", &fake_env).unwrap_err(),
             "invalid env file (f): variable 'A B' contains whitespaces"
         );
     }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 /// One container port and where it is published.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::cli) struct Port {
+pub(in crate::cli) struct PortMapping {
     pub(in crate::cli) ip: String,
     /// A host port, a range to choose from, or empty.
     pub(in crate::cli) host: String,
@@ -14,17 +14,17 @@ pub(in crate::cli) struct Port {
 }
 
 /// Parses `80` or `80-90`.
-pub(in crate::cli) fn range(text: &str) -> Option<(u16, u16)> {
+pub(in crate::cli) fn parse_range(text: &str) -> Option<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (first.parse().ok()?, last.parse().ok()?);
     (first <= last).then_some((first, last))
 }
 
 /// Parses a publish argument and expands its port range.
-pub(in crate::cli) fn parse(word: &str) -> Result<Vec<Port>, String> {
-    let (rest, container) = word
+pub(in crate::cli) fn parse(spec: &str) -> Result<Vec<PortMapping>, String> {
+    let (rest, container) = spec
         .rsplit_once(':')
-        .map_or(("", word), |(rest, c)| (rest, c));
+        .map_or(("", spec), |(rest, c)| (rest, c));
     let (ip, host) = rest.rsplit_once(':').map_or(("", rest), |(ip, h)| (ip, h));
     let (container, protocol) = container.split_once('/').unwrap_or((container, "tcp"));
     let ip = match ip.strip_prefix('[') {
@@ -37,13 +37,13 @@ pub(in crate::cli) fn parse(word: &str) -> Result<Vec<Port>, String> {
         return Err(format!("invalid IP address: {ip}"));
     }
     if container.is_empty() {
-        return Err(format!("no port specified: {word}<empty>"));
+        return Err(format!("no port specified: {spec}<empty>"));
     }
     let (first, last) =
-        range(container).ok_or_else(|| format!("invalid containerPort: {container}"))?;
+        parse_range(container).ok_or_else(|| format!("invalid containerPort: {container}"))?;
     let hosts = match host {
         "" => None,
-        host => Some(range(host).ok_or_else(|| format!("invalid hostPort: {host}"))?),
+        host => Some(parse_range(host).ok_or_else(|| format!("invalid hostPort: {host}"))?),
     };
     if let Some((host_first, host_last)) = hosts
         && host_last - host_first != last - first
@@ -66,7 +66,7 @@ pub(in crate::cli) fn parse(word: &str) -> Result<Vec<Port>, String> {
             }
             Some((host_first, _)) => (host_first + (container - first)).to_string(),
         };
-        Port {
+        PortMapping {
             ip: ip.to_owned(),
             host,
             container,
@@ -77,12 +77,12 @@ pub(in crate::cli) fn parse(word: &str) -> Result<Vec<Port>, String> {
 }
 
 /// Converts the long form, `published=…,target=…`, to the short form.
-pub(in crate::cli) fn standard(word: &str) -> Result<String, String> {
-    if !word.contains('=') {
-        return Ok(word.to_owned());
+pub(in crate::cli) fn to_short_form(spec: &str) -> Result<String, String> {
+    if !spec.contains('=') {
+        return Ok(spec.to_owned());
     }
     let (mut published, mut target, mut protocol) = ("", "", "tcp");
-    for field in word.split(',') {
+    for field in spec.split(',') {
         match field.split_once('=') {
             Some(("published", value)) => published = value,
             Some(("target", value)) => target = value,
@@ -102,8 +102,8 @@ pub(in crate::cli) fn standard(word: &str) -> Result<String, String> {
 mod tests {
     use super::*;
 
-    fn shown(word: &str) -> Vec<String> {
-        let ports = parse(word).unwrap();
+    fn parsed(spec: &str) -> Vec<String> {
+        let ports = parse(spec).unwrap();
         ports
             .iter()
             .map(|p| format!("{}|{}|{}/{}", p.ip, p.host, p.container, p.protocol))
@@ -112,24 +112,24 @@ mod tests {
 
     #[test]
     fn every_form() {
-        assert_eq!(shown("80"), ["||80/tcp"]);
-        assert_eq!(shown("8080:80/udp"), ["|8080|80/udp"]);
-        assert_eq!(shown("127.0.0.1::80"), ["127.0.0.1||80/tcp"]);
-        assert_eq!(shown("[::1]:1:2"), ["::1|1|2/tcp"]);
-        assert_eq!(shown("1-2:3-4"), ["|1|3/tcp", "|2|4/tcp"]);
-        assert_eq!(shown("1-9:80"), ["|1-9|80/tcp"]);
-        assert_eq!(standard("published=1,target=2"), Ok("1:2/tcp".into()));
+        assert_eq!(parsed("80"), ["||80/tcp"]);
+        assert_eq!(parsed("8080:80/udp"), ["|8080|80/udp"]);
+        assert_eq!(parsed("127.0.0.1::80"), ["127.0.0.1||80/tcp"]);
+        assert_eq!(parsed("[::1]:1:2"), ["::1|1|2/tcp"]);
+        assert_eq!(parsed("1-2:3-4"), ["|1|3/tcp", "|2|4/tcp"]);
+        assert_eq!(parsed("1-9:80"), ["|1-9|80/tcp"]);
+        assert_eq!(to_short_form("published=1,target=2"), Ok("1:2/tcp".into()));
     }
 
     #[test]
     fn refusals_are_dockers() {
-        let wrong = |word| parse(word).unwrap_err();
-        assert_eq!(wrong("x"), "invalid containerPort: x");
-        assert_eq!(wrong("x:80"), "invalid hostPort: x");
-        assert_eq!(wrong("80:80:80:80"), "invalid IP address: 80:80");
-        assert_eq!(wrong("80/foo"), "invalid proto: foo");
+        let error_for = |spec| parse(spec).unwrap_err();
+        assert_eq!(error_for("x"), "invalid containerPort: x");
+        assert_eq!(error_for("x:80"), "invalid hostPort: x");
+        assert_eq!(error_for("80:80:80:80"), "invalid IP address: 80:80");
+        assert_eq!(error_for("80/foo"), "invalid proto: foo");
         assert_eq!(
-            wrong("8080-8082:80-81"),
+            error_for("8080-8082:80-81"),
             "invalid ranges specified for container and host Ports: 80-81 and 8080-8082"
         );
     }

@@ -6,7 +6,7 @@ use super::super::flags::Flags;
 use super::super::units;
 
 /// Parses a ulimit such as `nofile=1024:2048`.
-pub(in crate::cli) fn ulimit(text: &str) -> Result<Value, String> {
+pub(in crate::cli) fn parse_ulimit(text: &str) -> Result<Value, String> {
     const NAMES: &[&str] = &[
         "core",
         "cpu",
@@ -62,7 +62,7 @@ fn is_device_mode(mode: &str) -> bool {
 }
 
 /// Parses `/dev/a[:/dev/b][:rwm]`.
-pub(in crate::cli) fn device(text: &str) -> Result<Value, String> {
+pub(in crate::cli) fn parse_device(text: &str) -> Result<Value, String> {
     let parts: Vec<&str> = text.split(':').collect();
     let (host, container, mode) = match parts.as_slice() {
         [host] if !host.is_empty() => (*host, *host, "rwm"),
@@ -83,27 +83,27 @@ pub(in crate::cli) fn device(text: &str) -> Result<Value, String> {
 }
 
 /// Validates a device cgroup rule such as `c 1:3 rwm`.
-pub(in crate::cli) fn device_rule(text: &str) -> Result<(), String> {
+pub(in crate::cli) fn check_device_rule(text: &str) -> Result<(), String> {
     let valid = || {
-        let mut words = text.split(' ');
-        let kind = words.next().filter(|k| matches!(*k, "a" | "b" | "c"));
-        let (major, minor) = words.next()?.split_once(':')?;
+        let mut parts = text.split(' ');
+        let kind = parts.next().filter(|k| matches!(*k, "a" | "b" | "c"));
+        let (major, minor) = parts.next()?.split_once(':')?;
         let number = |n: &str| n == "*" || !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit());
-        let mode = words
+        let mode = parts
             .next()
             .filter(|m| (1..=3).contains(&m.len()) && m.chars().all(|c| "rwm".contains(c)));
         (kind.is_some()
             && number(major)
             && number(minor)
             && mode.is_some()
-            && words.next().is_none())
+            && parts.next().is_none())
         .then_some(())
     };
     valid().ok_or_else(|| format!("invalid device cgroup format '{text}'"))
 }
 
 /// Parses a device weight such as `/dev/sda:200`.
-pub(in crate::cli) fn weight_device(text: &str) -> Result<Value, String> {
+pub(in crate::cli) fn parse_weight_device(text: &str) -> Result<Value, String> {
     let (path, weight) = text
         .split_once(':')
         .filter(|(p, _)| !p.is_empty())
@@ -118,7 +118,7 @@ pub(in crate::cli) fn weight_device(text: &str) -> Result<Value, String> {
 }
 
 /// Parses a device rate: `/dev/sda:1mb` if `bytes` is set, or an IOPS count such as `/dev/sda:100`.
-pub(in crate::cli) fn rate_device(text: &str, bytes: bool) -> Result<Value, String> {
+pub(in crate::cli) fn parse_rate_device(text: &str, bytes: bool) -> Result<Value, String> {
     let (path, rate) = text
         .split_once(':')
         .filter(|(p, _)| !p.is_empty())
@@ -139,7 +139,7 @@ pub(in crate::cli) fn rate_device(text: &str, bytes: bool) -> Result<Value, Stri
 }
 
 /// Parses `--gpus`: `all`, `2` or `device=0,capabilities=…`.
-pub(in crate::cli) fn gpus(text: &str) -> Result<Value, String> {
+pub(in crate::cli) fn parse_gpus(text: &str) -> Result<Value, String> {
     let mut request = json!({ "Driver": "", "Count": 0, "DeviceIDs": null, "Capabilities": [["gpu"]], "Options": {} });
     let count = |text: &str| match text {
         "all" => Ok(-1),
@@ -149,7 +149,7 @@ pub(in crate::cli) fn gpus(text: &str) -> Result<Value, String> {
             )
         }),
     };
-    for field in super::mount::fields(text)? {
+    for field in super::mount::split_csv(text)? {
         match field.split_once('=') {
             None => request["Count"] = count(&field)?.into(),
             Some(("count", value)) => request["Count"] = count(value)?.into(),
@@ -175,7 +175,7 @@ pub(in crate::cli) fn gpus(text: &str) -> Result<Value, String> {
 }
 
 /// Parses `no`, `always`, `unless-stopped` or `on-failure[:n]`. The daemon validates the name.
-pub(in crate::cli) fn restart_policy(text: &str) -> Result<Value, String> {
+pub(in crate::cli) fn parse_restart_policy(text: &str) -> Result<Value, String> {
     if text.is_empty() {
         return Ok(json!({ "Name": "", "MaximumRetryCount": 0 }));
     }
@@ -195,7 +195,7 @@ pub(in crate::cli) fn restart_policy(text: &str) -> Result<Value, String> {
 }
 
 /// Builds the health check from `--health-*` and `--no-healthcheck`.
-pub(in crate::cli) fn health(flags: &Flags) -> Result<Option<Value>, String> {
+pub(in crate::cli) fn health_config(flags: &Flags) -> Result<Option<Value>, String> {
     let command = flags.str("health-cmd");
     let numbers = [
         (
@@ -220,14 +220,14 @@ pub(in crate::cli) fn health(flags: &Flags) -> Result<Option<Value>, String> {
             flags.duration("health-start-interval"),
         ),
     ];
-    let given = !command.is_empty() || numbers.iter().any(|(_, _, n)| n.unwrap_or(0) != 0);
+    let has_options = !command.is_empty() || numbers.iter().any(|(_, _, n)| n.unwrap_or(0) != 0);
     if flags.bool("no-healthcheck") {
-        return match given {
+        return match has_options {
             true => Err("--no-healthcheck conflicts with --health-* options".to_owned()),
             false => Ok(Some(json!({ "Test": ["NONE"] }))),
         };
     }
-    if !given {
+    if !has_options {
         return Ok(None);
     }
     let mut health = json!({});
@@ -246,20 +246,20 @@ pub(in crate::cli) fn health(flags: &Flags) -> Result<Option<Value>, String> {
 
 /// Returns the security options with any seccomp profile file inlined, and whether
 /// `systempaths=unconfined` disables the masked and read-only paths.
-pub(in crate::cli) fn security(words: &[String]) -> Result<(Vec<String>, bool), String> {
-    let (mut all, mut lifted) = (Vec::new(), false);
-    for word in words {
-        if word == "systempaths=unconfined" {
-            lifted = true;
+pub(in crate::cli) fn parse_security_opts(parts: &[String]) -> Result<(Vec<String>, bool), String> {
+    let (mut all, mut unconfined) = (Vec::new(), false);
+    for option in parts {
+        if option == "systempaths=unconfined" {
+            unconfined = true;
             continue;
         }
-        let (key, value) = match word.split_once('=') {
+        let (key, value) = match option.split_once('=') {
             Some(pair) => pair,
-            None if word == "no-new-privileges" => (word.as_str(), ""),
-            None => word.split_once(':').unwrap_or((word, "")),
+            None if option == "no-new-privileges" => (option.as_str(), ""),
+            None => option.split_once(':').unwrap_or((option, "")),
         };
         if value.is_empty() && key != "no-new-privileges" {
-            return Err(format!("Invalid --security-opt: {word:?}"));
+            return Err(format!("Invalid --security-opt: {option:?}"));
         }
         if key == "seccomp" && !matches!(value, "unconfined" | "builtin") {
             let failed = |what: &str, e: &dyn std::fmt::Display| {
@@ -270,14 +270,14 @@ pub(in crate::cli) fn security(words: &[String]) -> Result<(Vec<String>, bool), 
                 serde_json::from_str(&text).map_err(|e| failed("compacting json for", &e))?;
             all.push(format!("seccomp={profile}"));
         } else {
-            all.push(word.clone());
+            all.push(option.clone());
         }
     }
-    Ok((all, lifted))
+    Ok((all, unconfined))
 }
 
 /// Parses `host:ip`. The address may be `host-gateway`.
-pub(in crate::cli) fn extra_host(text: &str) -> Result<String, String> {
+pub(in crate::cli) fn parse_extra_host(text: &str) -> Result<String, String> {
     let bad = || format!("bad format for add-host: {text:?}");
     let (name, address) = text
         .split_once(['=', ':'])
@@ -294,7 +294,7 @@ pub(in crate::cli) fn extra_host(text: &str) -> Result<String, String> {
 }
 
 /// Accepts only the namespaced sysctls that a container may set.
-pub(in crate::cli) fn sysctl(text: &str) -> Result<(), String> {
+pub(in crate::cli) fn check_sysctl(text: &str) -> Result<(), String> {
     const NAMES: &[&str] = &[
         "kernel.msgmax",
         "kernel.msgmnb",
@@ -322,49 +322,60 @@ mod tests {
     #[test]
     fn limits_and_devices() {
         assert_eq!(
-            ulimit("nofile=1:2"),
+            parse_ulimit("nofile=1:2"),
             Ok(json!({"Name":"nofile","Soft":1,"Hard":2}))
         );
         assert_eq!(
-            ulimit("core=-1"),
+            parse_ulimit("core=-1"),
             Ok(json!({"Name":"core","Soft":-1,"Hard":-1}))
         );
-        assert_eq!(ulimit("x"), Err("invalid ulimit argument: x".into()));
-        assert_eq!(ulimit("foo=1"), Err("invalid ulimit type: foo".into()));
+        assert_eq!(parse_ulimit("x"), Err("invalid ulimit argument: x".into()));
         assert_eq!(
-            ulimit("nofile=3:2"),
+            parse_ulimit("foo=1"),
+            Err("invalid ulimit type: foo".into())
+        );
+        assert_eq!(
+            parse_ulimit("nofile=3:2"),
             Err("ulimit soft limit must be less than or equal to hard limit: 3 > 2".into())
         );
         assert_eq!(
-            device("/dev/a:/dev/b:r").unwrap(),
+            parse_device("/dev/a:/dev/b:r").unwrap(),
             json!({"PathOnHost":"/dev/a","PathInContainer":"/dev/b","CgroupPermissions":"r"})
         );
-        assert_eq!(device("/dev/a:rw").unwrap()["CgroupPermissions"], "rw");
-        assert_eq!(device("x"), Err("x is not an absolute path".into()));
-        assert!(device_rule("c 1:* rwm").is_ok() && device_rule("c 1 r").is_err());
-        assert_eq!(rate_device("/dev/a:1mb", true).unwrap()["Rate"], 1 << 20);
+        assert_eq!(
+            parse_device("/dev/a:rw").unwrap()["CgroupPermissions"],
+            "rw"
+        );
+        assert_eq!(parse_device("x"), Err("x is not an absolute path".into()));
+        assert!(check_device_rule("c 1:* rwm").is_ok() && check_device_rule("c 1 r").is_err());
+        assert_eq!(
+            parse_rate_device("/dev/a:1mb", true).unwrap()["Rate"],
+            1 << 20
+        );
     }
 
     #[test]
     fn restart_policies() {
         assert_eq!(
-            restart_policy("on-failure:3"),
+            parse_restart_policy("on-failure:3"),
             Ok(json!({"Name":"on-failure","MaximumRetryCount":3}))
         );
         assert_eq!(
-            restart_policy("on-failure:x"),
+            parse_restart_policy("on-failure:x"),
             Err("invalid restart policy format: maximum retry count must be an integer".into())
         );
     }
 
     #[test]
     fn hosts_and_sysctls() {
-        assert_eq!(extra_host("a:1.2.3.4"), Ok("a:1.2.3.4".into()));
-        assert_eq!(extra_host("a=[::1]"), Ok("a:::1".into()));
+        assert_eq!(parse_extra_host("a:1.2.3.4"), Ok("a:1.2.3.4".into()));
+        assert_eq!(parse_extra_host("a=[::1]"), Ok("a:::1".into()));
         assert_eq!(
-            extra_host("x"),
+            parse_extra_host("x"),
             Err("bad format for add-host: \"x\"".into())
         );
-        assert!(sysctl("net.core.somaxconn=1").is_ok() && sysctl("kernel.panic=1").is_err());
+        assert!(
+            check_sysctl("net.core.somaxconn=1").is_ok() && check_sysctl("kernel.panic=1").is_err()
+        );
     }
 }

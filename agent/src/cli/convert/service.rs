@@ -3,20 +3,20 @@
 
 use serde_json::{Value, json};
 
-use super::mount::fields;
+use super::mount::split_csv;
 use super::ports;
 
 /// Parses a service's `--publish` in the long or short form.
-pub(in crate::cli) fn publish(text: &str) -> Result<Vec<Value>, String> {
+pub(in crate::cli) fn parse_publish(text: &str) -> Result<Vec<Value>, String> {
     if text.contains('=') {
-        return publish_long(text).map(|port| vec![port]);
+        return parse_publish_long(text).map(|port| vec![port]);
     }
     let mut all = Vec::new();
     for port in ports::parse(text)? {
         let (first, last) = if port.host.is_empty() {
             (0, 0)
         } else {
-            ports::range(&port.host).ok_or_else(|| {
+            ports::parse_range(&port.host).ok_or_else(|| {
                 format!(
                     "invalid hostport binding ({}) for port ({})",
                     port.host, port.container
@@ -24,7 +24,7 @@ pub(in crate::cli) fn publish(text: &str) -> Result<Vec<Value>, String> {
             })?
         };
         for published in first..=last {
-            let mut one = json!({
+            let mut config = json!({
                 "Protocol": port.protocol,
                 "TargetPort": port.container,
                 "PublishedPort": published,
@@ -32,22 +32,22 @@ pub(in crate::cli) fn publish(text: &str) -> Result<Vec<Value>, String> {
             });
             // skep extension: Docker's client rejects a host IP here.
             if !port.ip.is_empty() && port.ip != "0.0.0.0" {
-                one["HostIP"] = port.ip.as_str().into();
+                config["HostIP"] = port.ip.as_str().into();
             }
-            all.push(one);
+            all.push(config);
         }
     }
     Ok(all)
 }
 
-fn publish_long(text: &str) -> Result<Value, String> {
+fn parse_publish_long(text: &str) -> Result<Value, String> {
     let mut port = json!({ "Protocol": "tcp", "PublishMode": "ingress" });
     let number = |name: &str, value: &str| {
         value.parse::<u16>().map_err(|_| {
             format!("invalid {name} port ({value}): value must be an integer: invalid syntax")
         })
     };
-    for field in fields(text)? {
+    for field in split_csv(text)? {
         let (key, value) = field
             .split_once('=')
             .filter(|(_, v)| !v.is_empty())
@@ -76,7 +76,7 @@ fn publish_long(text: &str) -> Result<Value, String> {
 }
 
 /// Parses a placement preference such as `spread=node.labels.zone`.
-pub(in crate::cli) fn preference(text: &str) -> Result<Value, String> {
+pub(in crate::cli) fn parse_preference(text: &str) -> Result<Value, String> {
     match text.split_once('=') {
         Some(("spread", label)) => Ok(json!({ "Spread": { "SpreadDescriptor": label } })),
         Some((other, _)) if !other.is_empty() => Err(format!(
@@ -93,10 +93,10 @@ pub(in crate::cli) struct FileReference {
 }
 
 /// Parses a name, or `source=…,target=…,uid=…,gid=…,mode=…`.
-pub(in crate::cli) fn file_reference(text: &str) -> Result<FileReference, String> {
+pub(in crate::cli) fn parse_file_reference(text: &str) -> Result<FileReference, String> {
     let (mut source, mut target) = (String::new(), String::new());
     let mut file = json!({ "UID": "0", "GID": "0", "Mode": 0o444 });
-    let parts = fields(text)?;
+    let parts = split_csv(text)?;
     if let [name] = parts.as_slice()
         && !name.contains('=')
     {
@@ -137,7 +137,7 @@ pub(in crate::cli) fn file_reference(text: &str) -> Result<FileReference, String
 }
 
 /// Parses `KIND=N`. Rejects named resources.
-pub(in crate::cli) fn generic_resource(text: &str) -> Result<Value, String> {
+pub(in crate::cli) fn parse_generic_resource(text: &str) -> Result<Value, String> {
     let (kind, value) = text
         .split_once('=')
         .filter(|(kind, value)| !kind.is_empty() && !value.is_empty())
@@ -149,7 +149,7 @@ pub(in crate::cli) fn generic_resource(text: &str) -> Result<Value, String> {
 }
 
 /// Splits a command line like a shell, honoring whitespace, quotes and backslashes.
-pub(in crate::cli) fn command_line(text: &str) -> Result<Vec<String>, String> {
+pub(in crate::cli) fn split_command_line(text: &str) -> Result<Vec<String>, String> {
     let (mut words, mut word) = (Vec::new(), None::<String>);
     let mut chars = text.chars();
     let mut quote = None;
@@ -178,7 +178,7 @@ pub(in crate::cli) fn command_line(text: &str) -> Result<Vec<String>, String> {
 }
 
 /// Normalizes `cap_net_admin` and `NET_ADMIN` to `CAP_NET_ADMIN`.
-pub(in crate::cli) fn capability(text: &str) -> String {
+pub(in crate::cli) fn normalize_capability(text: &str) -> String {
     let upper = text.trim().to_uppercase();
     match upper.as_str() {
         "ALL" | "RESET" => upper,
@@ -188,7 +188,7 @@ pub(in crate::cli) fn capability(text: &str) -> String {
 }
 
 /// Parses `config://…`, `file://…` or `registry://…`.
-pub(in crate::cli) fn credential_spec(text: &str) -> Result<Value, String> {
+pub(in crate::cli) fn parse_credential_spec(text: &str) -> Result<Value, String> {
     match text.split_once("://") {
         _ if text.is_empty() => Ok(json!({})),
         Some(("config", value)) => Ok(json!({ "Config": value })),
@@ -206,22 +206,22 @@ mod tests {
     #[test]
     fn parses_short_and_long_publish_syntax() {
         assert_eq!(
-            publish("8080:80").unwrap(),
+            parse_publish("8080:80").unwrap(),
             [
                 json!({"Protocol":"tcp","TargetPort":80,"PublishedPort":8080,"PublishMode":"ingress"})
             ]
         );
-        assert_eq!(publish("80").unwrap()[0]["PublishedPort"], 0);
+        assert_eq!(parse_publish("80").unwrap()[0]["PublishedPort"], 0);
         assert_eq!(
-            publish("published=53,target=5353,protocol=udp,mode=host").unwrap(),
+            parse_publish("published=53,target=5353,protocol=udp,mode=host").unwrap(),
             [json!({"Protocol":"udp","TargetPort":5353,"PublishedPort":53,"PublishMode":"host"})]
         );
         assert_eq!(
-            publish("mode=host").unwrap_err(),
+            parse_publish("mode=host").unwrap_err(),
             "missing mandatory field 'target'"
         );
         for text in ["1.2.3.4:80:80", "published=80,target=80,host_ip=1.2.3.4"] {
-            let port = &publish(text).unwrap()[0];
+            let port = &parse_publish(text).unwrap()[0];
             assert_eq!(
                 (&port["HostIP"], &port["PublishedPort"]),
                 (&json!("1.2.3.4"), &json!(80))
@@ -232,27 +232,27 @@ mod tests {
     #[test]
     fn command_lines_are_split() {
         assert_eq!(
-            command_line(r#"sh -c "echo 'a b'" x\ y"#).unwrap(),
+            split_command_line(r#"sh -c "echo 'a b'" x\ y"#).unwrap(),
             ["sh", "-c", "echo 'a b'", "x y"]
         );
-        assert_eq!(command_line("''").unwrap(), [""]);
-        assert!(command_line("'a").is_err());
+        assert_eq!(split_command_line("''").unwrap(), [""]);
+        assert!(split_command_line("'a").is_err());
     }
 
     #[test]
     fn secrets_resources_and_capabilities() {
-        let long = file_reference("source=a,target=b,mode=0400").unwrap();
+        let long = parse_file_reference("source=a,target=b,mode=0400").unwrap();
         assert_eq!(
             (long.source.as_str(), &long.file["Name"], &long.file["Mode"]),
             ("a", &json!("b"), &json!(0o400))
         );
         assert_eq!(
-            generic_resource("GPU=2").unwrap()["DiscreteResourceSpec"]["Value"],
+            parse_generic_resource("GPU=2").unwrap()["DiscreteResourceSpec"]["Value"],
             2
         );
-        assert_eq!(capability("net_admin"), "CAP_NET_ADMIN");
+        assert_eq!(normalize_capability("net_admin"), "CAP_NET_ADMIN");
         assert_eq!(
-            preference("x").unwrap_err(),
+            parse_preference("x").unwrap_err(),
             "placement preference must be of the format \"<strategy>=<arg>\""
         );
     }

@@ -42,7 +42,7 @@ impl Prefix {
 }
 
 /// Assigns each range, gateway and auxiliary address to the subnet that contains it.
-pub(in crate::cli) fn plan(
+pub(in crate::cli) fn ipam_configs(
     subnets: &[String],
     ranges: &[String],
     gateways: &[String],
@@ -59,64 +59,69 @@ pub(in crate::cli) fn plan(
     if subnets.len() < ranges.len() || subnets.len() < gateways.len() {
         return Err("every ip-range or gateway must have a corresponding subnet".to_owned());
     }
-    let mut plans: Vec<(Prefix, Value)> = Vec::new();
+    let mut configs: Vec<(Prefix, Value)> = Vec::new();
     for subnet in &subnets {
         let prefix = Prefix::parse(subnet)?;
-        if plans
+        if configs
             .iter()
             .any(|(other, _)| other.contains(prefix.address) || prefix.contains(other.address))
         {
             return Err("multiple overlapping subnet configuration is not supported".to_owned());
         }
-        plans.push((prefix, json!({ "Subnet": subnet })));
+        configs.push((prefix, json!({ "Subnet": subnet })));
     }
     for range in &ranges {
         let address = Prefix::parse(range)
             .map_err(|e| e.replacen("invalid subnet: ", "", 1))?
             .address;
-        put(&mut plans, address, "IPRange", range, "ranges", "range")?;
+        assign_to_subnet(&mut configs, address, "IPRange", range, "ranges", "range")?;
     }
     for gateway in &gateways {
         let address = gateway
             .parse()
             .map_err(|_| format!("invalid address {gateway}"))?;
-        put(
-            &mut plans, address, "Gateway", gateway, "gateways", "gateway",
+        assign_to_subnet(
+            &mut configs,
+            address,
+            "Gateway",
+            gateway,
+            "gateways",
+            "gateway",
         )?;
     }
     for (name, text) in reserved.iter().filter(|(_, text)| !text.is_empty()) {
         let address: IpAddr = text
             .parse()
             .map_err(|_| format!("ParseAddr({text:?}): unable to parse IP"))?;
-        let found = plans
+        let found = configs
             .iter_mut()
             .find(|(prefix, _)| prefix.contains(address));
-        let (_, plan) =
+        let (_, config) =
             found.ok_or_else(|| format!("no matching subnet for aux-address {text}"))?;
-        plan["AuxiliaryAddresses"][name] = text.as_str().into();
+        config["AuxiliaryAddresses"][name] = text.as_str().into();
     }
-    Ok(plans.into_iter().map(|(_, plan)| plan).collect())
+    Ok(configs.into_iter().map(|(_, config)| config).collect())
 }
 
-fn put(
-    plans: &mut [(Prefix, Value)],
+fn assign_to_subnet(
+    configs: &mut [(Prefix, Value)],
     address: IpAddr,
     field: &str,
     text: &str,
-    many: &str,
-    one: &str,
+    plural: &str,
+    singular: &str,
 ) -> Result<(), String> {
-    let found = plans
+    let found = configs
         .iter_mut()
         .find(|(prefix, _)| prefix.contains(address));
-    let (_, plan) = found.ok_or_else(|| format!("no matching subnet for {one} {text}"))?;
-    if let Some(other) = plan[field].as_str() {
-        let subnet = plan["Subnet"].as_str().unwrap_or("");
+    let (_, config) = found.ok_or_else(|| format!("no matching subnet for {singular} {text}"))?;
+    if let Some(other) = config[field].as_str() {
+        let subnet = config["Subnet"].as_str().unwrap_or("");
         return Err(format!(
-            "cannot configure multiple {many} ({text}, {other}) on the same subnet ({subnet})"
+            "cannot configure multiple {plural} ({text}, {other}) on the same subnet ({subnet})"
         ));
     }
-    plan[field] = text.into();
+    config[field] = text.into();
     Ok(())
 }
 
@@ -124,30 +129,35 @@ fn put(
 mod tests {
     use super::*;
 
-    fn of(subnets: &[&str], ranges: &[&str], gateways: &[&str]) -> Result<Vec<Value>, String> {
-        let own = |l: &[&str]| -> Vec<String> { l.iter().map(|s| (*s).to_owned()).collect() };
-        plan(
-            &own(subnets),
-            &own(ranges),
-            &own(gateways),
+    fn configs_for(
+        subnets: &[&str],
+        ranges: &[&str],
+        gateways: &[&str],
+    ) -> Result<Vec<Value>, String> {
+        let to_strings =
+            |l: &[&str]| -> Vec<String> { l.iter().map(|s| (*s).to_owned()).collect() };
+        ipam_configs(
+            &to_strings(subnets),
+            &to_strings(ranges),
+            &to_strings(gateways),
             &BTreeMap::new(),
         )
     }
 
     #[test]
     fn ranges_and_gateways_are_assigned_to_their_subnet() {
-        let planned = of(
+        let configs = configs_for(
             &["10.1.0.0/16", "10.2.0.0/16"],
             &["10.2.3.0/24"],
             &["10.1.0.1"],
         )
         .unwrap();
         assert_eq!(
-            planned[0],
+            configs[0],
             json!({ "Subnet": "10.1.0.0/16", "Gateway": "10.1.0.1" })
         );
         assert_eq!(
-            planned[1],
+            configs[1],
             json!({ "Subnet": "10.2.0.0/16", "IPRange": "10.2.3.0/24" })
         );
     }
@@ -155,19 +165,19 @@ mod tests {
     #[test]
     fn refusals_are_dockers() {
         assert_eq!(
-            of(&[], &[], &["10.0.0.1"]).unwrap_err(),
+            configs_for(&[], &[], &["10.0.0.1"]).unwrap_err(),
             "every ip-range or gateway must have a corresponding subnet"
         );
         assert_eq!(
-            of(&["10.0.0.0/8"], &[], &["11.0.0.1"]).unwrap_err(),
+            configs_for(&["10.0.0.0/8"], &[], &["11.0.0.1"]).unwrap_err(),
             "no matching subnet for gateway 11.0.0.1"
         );
         assert_eq!(
-            of(&["10.0.0.0/8", "10.1.0.0/16"], &[], &[]).unwrap_err(),
+            configs_for(&["10.0.0.0/8", "10.1.0.0/16"], &[], &[]).unwrap_err(),
             "multiple overlapping subnet configuration is not supported"
         );
         assert_eq!(
-            of(&["x"], &[], &[]).unwrap_err(),
+            configs_for(&["x"], &[], &[]).unwrap_err(),
             "invalid subnet: invalid CIDR address: x"
         );
     }

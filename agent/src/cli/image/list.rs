@@ -1,22 +1,22 @@
 //! `images`.
 
 use crate::cli::command::Invocation;
-use crate::cli::exit::Outcome;
+use crate::cli::exit::CliResult;
 use crate::cli::filters::Filters;
 use crate::cli::format::{Listing, Row};
 use crate::cli::http::Query;
 use crate::cli::json::Value;
 use crate::cli::reference::{familiar, split_tag};
-use crate::cli::time::Moment;
+use crate::cli::time::Timestamp;
 use crate::cli::units;
 
 pub(super) const FLAGS: &str = "\
 a all bool Show intermediate images too
 . digests bool Show digests
 f filter filter Show only these (dangling=true, label=…, reference=…, before=…, since=…)
-. format string Print by a template, table TEMPLATE, or json
-. no-trunc bool Do not shorten
-q quiet bool Only ids";
+. format string Format output using a template, table TEMPLATE, or json
+. no-trunc bool Do not truncate output
+q quiet bool Only display IDs";
 
 pub(in crate::cli) const LISTING: Listing = Listing {
     row_type: "formatter.imageContext",
@@ -38,7 +38,7 @@ pub(in crate::cli) const LISTING: Listing = Listing {
 };
 
 /// Prints the node's images and returns the number of rows.
-pub(super) fn run(inv: &Invocation) -> Outcome<usize> {
+pub(super) fn run(inv: &Invocation) -> CliResult<usize> {
     let flags = &inv.flags;
     let mut filters = Filters::parse(flags.list("filter"))?;
     if let Some(name) = inv.operands.first() {
@@ -47,9 +47,9 @@ pub(super) fn run(inv: &Invocation) -> Outcome<usize> {
     let query = Query::new()
         .flag("all", flags.bool("all"))
         .filters(&filters);
-    let images = inv.client.get(&query.on("/images/json"))?;
+    let images = inv.client.get(&query.append_to("/images/json"))?;
     let digests = flags.bool("digests");
-    let mut format = LISTING.choose(flags.str("format"), flags.bool("quiet"));
+    let mut format = LISTING.resolve_format(flags.str("format"), flags.bool("quiet"));
     if digests && matches!(flags.str("format"), "" | "table") && !flags.bool("quiet") {
         format = format.replace("{{.Tag}}\\t", "{{.Tag}}\\t{{.Digest}}\\t");
     }
@@ -71,7 +71,7 @@ pub(in crate::cli) fn rows(
     digests: bool,
     wants_digest: bool,
 ) -> Vec<Value> {
-    let named = |path: &str| -> Vec<String> {
+    let names_at = |path: &str| -> Vec<String> {
         image
             .strings(path)
             .into_iter()
@@ -79,7 +79,7 @@ pub(in crate::cli) fn rows(
             .map(familiar)
             .collect()
     };
-    let (tags, repo_digests) = (named("RepoTags"), named("RepoDigests"));
+    let (tags, repo_digests) = (names_at("RepoTags"), names_at("RepoDigests"));
     if tags.is_empty() && repo_digests.is_empty() {
         return vec![row(image, truncate, "<none>", "<none>", "<none>")];
     }
@@ -135,11 +135,11 @@ pub(in crate::cli) fn rows(
 
 fn row(image: &Value, truncate: bool, repo: &str, tag: &str, digest: &str) -> Value {
     let id = image.text("Id");
-    let created = Moment {
+    let created = Timestamp {
         seconds: image.int("Created"),
         nanoseconds: 0,
     };
-    let counted = |path: &str, text: String| {
+    let or_unknown = |path: &str, text: String| {
         if image.at(path).is_null() || image.int(path) == -1 {
             "N/A".to_owned()
         } else {
@@ -155,23 +155,23 @@ fn row(image: &Value, truncate: bool, repo: &str, tag: &str, digest: &str) -> Va
             "CreatedSince",
             format!("{} ago", units::human_duration(created.age_seconds())),
         )
-        .with("CreatedAt", created.local_go_text())
+        .with("CreatedAt", created.format_go_local())
         .with("Size", units::short_size(image.float("Size")))
         .with("VirtualSize", units::human_size(image.float("Size")))
         .with(
             "Containers",
-            counted("Containers", image.int("Containers").to_string()),
+            or_unknown("Containers", image.int("Containers").to_string()),
         )
         .with(
             "SharedSize",
-            counted("SharedSize", units::human_size(image.float("SharedSize"))),
+            or_unknown("SharedSize", units::human_size(image.float("SharedSize"))),
         )
         .with(
             "UniqueSize",
-            counted(
+            or_unknown(
                 "SharedSize",
                 units::human_size(image.float("Size") - image.float("SharedSize")),
             ),
         )
-        .done()
+        .build()
 }

@@ -2,30 +2,30 @@
 
 use super::super::command::Invocation;
 use super::super::convert::{self, pairs, resources};
-use super::super::exit::{self, Exit, Outcome};
+use super::super::exit::{self, CliResult, Exit};
 use super::super::flags::Flags;
 use super::super::json::Value;
-use super::spec::{file_references, network_id, pin_image, scalars};
+use super::spec::{apply_scalars, file_references, network_id, pin_image};
 use super::target::registry_auth;
 use super::{hardware, lists, progress};
 
-pub(super) fn run(inv: &Invocation) -> Outcome {
+pub(super) fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
-    let interrupt = progress::Interrupt::take(flags.bool("detach"))?;
-    let mut spec = specification(inv)?;
-    scalars(flags, &mut spec)?;
-    lists::credentials(inv, spec.at_mut("TaskTemplate.ContainerSpec"))?;
+    let interrupt = progress::Interrupt::install(flags.bool("detach"))?;
+    let mut spec = build_spec(inv)?;
+    apply_scalars(flags, &mut spec)?;
+    lists::sync_credential_spec(inv, spec.at_mut("TaskTemplate.ContainerSpec"))?;
     let job = !spec.at("Mode.ReplicatedJob").is_null() || !spec.at("Mode.GlobalJob").is_null();
     if job && !(spec.at("UpdateConfig").is_null() && spec.at("RollbackConfig").is_null()) {
         return Err(Exit::failure(
             "update and rollback configuration is not supported for jobs",
         ));
     }
-    let login = registry_auth(inv, &spec)?;
-    let login = login.as_deref();
-    let warning = pin_image(inv, &mut spec, !flags.bool("no-resolve-image"), login);
+    let auth = registry_auth(inv, &spec)?;
+    let auth = auth.as_deref();
+    let warning = pin_image(inv, &mut spec, !flags.bool("no-resolve-image"), auth);
     let client = &inv.client;
-    let created = client.post_document_as(login, "/services/create", &spec)?;
+    let created = client.post_document_with_auth(auth, "/services/create", &spec)?;
     let mut warnings: Vec<&str> = created.strings("Warnings");
     warnings.extend(created.text("Warning").lines());
     warnings.into_iter().for_each(exit::warn);
@@ -41,20 +41,20 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
 }
 
 /// Builds the list fields of a service spec. Scalar fields are set afterwards.
-fn specification(inv: &Invocation) -> Outcome<Value> {
+fn build_spec(inv: &Invocation) -> CliResult<Value> {
     let flags = &inv.flags;
     let mut spec = Value::Null;
     spec.set("Name", flags.str("name"));
-    spec.set("Labels", map(flags.list("label")));
-    hardware::label(flags, spec.at_mut("Labels"))?;
-    spec.set("TaskTemplate", task(inv)?);
+    spec.set("Labels", parse_map(flags.list("label")));
+    hardware::apply_labels(flags, spec.at_mut("Labels"))?;
+    spec.set("TaskTemplate", task_template(inv)?);
     spec.set("Mode", mode(flags)?);
     let mut endpoint = Value::Null;
     endpoint.set("Mode", "vip");
     let mut ports = Vec::new();
-    for word in flags.list("publish") {
+    for arg in flags.list("publish") {
         ports.extend(
-            convert::service::publish(word)?
+            convert::service::parse_publish(arg)?
                 .into_iter()
                 .map(Value::from),
         );
@@ -66,22 +66,22 @@ fn specification(inv: &Invocation) -> Outcome<Value> {
     Ok(spec)
 }
 
-fn map(words: &[String]) -> Value {
+fn parse_map(args: &[String]) -> Value {
     Value::Map(
-        pairs::map(words)
+        pairs::to_map(args)
             .into_iter()
             .map(|(k, v)| (k, v.into()))
             .collect(),
     )
 }
 
-fn task(inv: &Invocation) -> Outcome<Value> {
+fn task_template(inv: &Invocation) -> CliResult<Value> {
     let flags = &inv.flags;
     let mut task = Value::Null;
-    task.set("ContainerSpec", container(inv)?);
+    task.set("ContainerSpec", container_spec(inv)?);
     let mut networks = Vec::new();
-    for word in flags.list("network") {
-        networks.push(network(inv, word)?);
+    for arg in flags.list("network") {
+        networks.push(parse_network(inv, arg)?);
     }
     networks.sort_by(|a: &Value, b| a.text("Target").cmp(b.text("Target")));
     if !networks.is_empty() {
@@ -90,7 +90,7 @@ fn task(inv: &Invocation) -> Outcome<Value> {
     let generic = flags
         .list("generic-resource")
         .iter()
-        .map(|word| convert::service::generic_resource(word).map(Value::from))
+        .map(|arg| convert::service::parse_generic_resource(arg).map(Value::from))
         .collect::<Result<Vec<_>, _>>()?;
     task.at_mut("Resources")
         .set("Limits", Value::Map(Vec::new()));
@@ -107,7 +107,7 @@ fn task(inv: &Invocation) -> Outcome<Value> {
     let preferences = flags
         .list("placement-pref")
         .iter()
-        .map(|word| convert::service::preference(word).map(Value::from))
+        .map(|arg| convert::service::parse_preference(arg).map(Value::from))
         .collect::<Result<Vec<_>, _>>()?;
     if !preferences.is_empty() {
         placement.set("Preferences", Value::List(preferences));
@@ -117,8 +117,8 @@ fn task(inv: &Invocation) -> Outcome<Value> {
 }
 
 /// Parses a network attachment and resolves the network to its ID.
-pub(super) fn network(inv: &Invocation, word: &str) -> Outcome<Value> {
-    let attachment = convert::networks::attachment(word)?;
+pub(super) fn parse_network(inv: &Invocation, arg: &str) -> CliResult<Value> {
+    let attachment = convert::networks::parse_attachment(arg)?;
     let mut value = Value::Null;
     value.set("Target", network_id(inv, &attachment.target)?);
     if !attachment.aliases.is_empty() {
@@ -133,7 +133,7 @@ pub(super) fn network(inv: &Invocation, word: &str) -> Outcome<Value> {
     Ok(value)
 }
 
-fn container(inv: &Invocation) -> Outcome<Value> {
+fn container_spec(inv: &Invocation) -> CliResult<Value> {
     let flags = &inv.flags;
     let mut container = Value::Null;
     container.set("Image", inv.operands[0].as_str());
@@ -147,32 +147,35 @@ fn container(inv: &Invocation) -> Outcome<Value> {
     put("Args", inv.operands[1..].to_vec());
     put(
         "Command",
-        convert::service::command_line(flags.str("entrypoint"))?,
+        convert::service::split_command_line(flags.str("entrypoint"))?,
     );
     put("Env", environment(flags)?);
     put("Groups", strings("group"));
-    let hosts: Result<Vec<String>, String> =
-        flags.list("host").iter().map(|h| swarm_host(h)).collect();
+    let hosts: Result<Vec<String>, String> = flags
+        .list("host")
+        .iter()
+        .map(|h| to_hosts_line(h))
+        .collect();
     put("Hosts", hosts?);
     let (add, drop) = capabilities(flags);
     put("CapabilityAdd", add);
     put("CapabilityDrop", drop);
     if flags.changed("container-label") {
-        container.set("Labels", map(flags.list("container-label")));
+        container.set("Labels", parse_map(flags.list("container-label")));
     }
     if flags.changed("sysctl") {
-        container.set("Sysctls", map(flags.list("sysctl")));
+        container.set("Sysctls", parse_map(flags.list("sysctl")));
     }
-    let documents = |name: &str, read: fn(&str) -> Result<serde_json::Value, String>| {
+    let parse_all = |name: &str, parse: fn(&str) -> Result<serde_json::Value, String>| {
         flags
             .list(name)
             .iter()
-            .map(|word| read(word).map(Value::from))
+            .map(|arg| parse(arg).map(Value::from))
             .collect::<Result<Vec<_>, _>>()
     };
     let lists = [
-        ("Mounts", documents("mount", convert::mount::mount)?),
-        ("Ulimits", documents("ulimit", resources::ulimit)?),
+        ("Mounts", parse_all("mount", convert::mount::parse_mount)?),
+        ("Ulimits", parse_all("ulimit", resources::parse_ulimit)?),
         (
             "Secrets",
             file_references(inv, "secret", flags.list("secret"))?,
@@ -198,14 +201,14 @@ fn container(inv: &Invocation) -> Outcome<Value> {
         }
     }
     container.set("DNSConfig", dns);
-    if let Some(health) = resources::health(flags)? {
+    if let Some(health) = resources::health_config(flags)? {
         container.set("Healthcheck", Value::from(health));
     }
     Ok(container)
 }
 
 /// Returns the environment variables, keeping only the last value of each name.
-fn environment(flags: &Flags) -> Outcome<Vec<String>> {
+fn environment(flags: &Flags) -> CliResult<Vec<String>> {
     let mut all: Vec<String> = Vec::new();
     for variable in pairs::environment(flags.list("env-file"), flags.list("env"))? {
         let name = variable.split('=').next().unwrap_or("").to_owned();
@@ -218,25 +221,25 @@ fn environment(flags: &Flags) -> Outcome<Vec<String>> {
 }
 
 /// Converts `name:ip` to a line of /etc/hosts.
-pub(super) fn swarm_host(word: &str) -> Result<String, String> {
-    let host = resources::extra_host(word)?;
+pub(super) fn to_hosts_line(arg: &str) -> Result<String, String> {
+    let host = resources::parse_extra_host(arg)?;
     let (name, address) = host.split_once(':').unwrap_or((&host, ""));
     Ok(format!("{address} {name}"))
 }
 
 /// Returns the capabilities to add and to drop. One that is in both lists is added.
 fn capabilities(flags: &Flags) -> (Vec<String>, Vec<String>) {
-    let read = |name: &str| {
+    let parse = |name: &str| {
         let mut all: Vec<String> = flags
             .list(name)
             .iter()
-            .map(|c| convert::service::capability(c))
+            .map(|c| convert::service::normalize_capability(c))
             .collect();
         all.sort();
         all.dedup();
         all
     };
-    let (mut add, mut drop) = (read("cap-add"), read("cap-drop"));
+    let (mut add, mut drop) = (parse("cap-add"), parse("cap-drop"));
     if add.iter().any(|c| c == "ALL") {
         add = vec!["ALL".to_owned()];
     }
@@ -247,25 +250,25 @@ fn capabilities(flags: &Flags) -> (Vec<String>, Vec<String>) {
     (add, drop)
 }
 
-fn mode(flags: &Flags) -> Outcome<Value> {
+fn mode(flags: &Flags) -> CliResult<Value> {
     let (replicas, concurrent) = (flags.int("replicas"), flags.int("max-concurrent"));
     let name = flags.get("mode").unwrap_or("replicated");
     let mut mode = Value::Null;
-    let refuse = |what: &str| Err(Exit::failure(what));
+    let fail = |what: &str| Err(Exit::failure(what));
     match name {
         "replicated" | "global" if concurrent.is_some() => {
-            return refuse("max-concurrent can only be used with replicated-job mode");
+            return fail("max-concurrent can only be used with replicated-job mode");
         }
         "global" | "global-job" if replicas.is_some() => {
-            return refuse("replicas can only be used with replicated or replicated-job mode");
+            return fail("replicas can only be used with replicated or replicated-job mode");
         }
         "global" | "global-job" if flags.int("replicas-max-per-node").unwrap_or(0) > 0 => {
-            return refuse(
+            return fail(
                 "replicas-max-per-node can only be used with replicated or replicated-job mode",
             );
         }
         "global-job" if concurrent.is_some() => {
-            return refuse("max-concurrent can only be used with replicated-job mode");
+            return fail("max-concurrent can only be used with replicated-job mode");
         }
         "global" => mode.set("Global", Value::Map(Vec::new())),
         "global-job" => mode.set("GlobalJob", Value::Map(Vec::new())),
@@ -287,7 +290,7 @@ fn mode(flags: &Flags) -> Outcome<Value> {
             mode.set("ReplicatedJob", job);
         }
         other => {
-            return refuse(&format!(
+            return fail(&format!(
                 "Unknown mode: {other}, only replicated and global supported"
             ));
         }

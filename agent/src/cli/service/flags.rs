@@ -13,7 +13,7 @@ q quiet bool Show no progress
 . no-resolve-image bool Do not look up the image's digest
 # Container
 u user string User, and group after a colon, by name or number
-w workdir string Folder to run in
+w workdir string Working directory
 . entrypoint command Program in place of the image's
 . hostname string Host name
 . init bool Run a small init that reaps processes
@@ -21,11 +21,11 @@ w workdir string Folder to run in
 . credential-spec credential-spec Credential specification (Windows)
 . read-only bool Root file system read-only
 . privileged bool All devices and capabilities of the node (beyond Docker)
-t tty bool Give a terminal
+t tty bool Allocate a terminal
 . stop-grace-period duration Time to stop before it is killed (default 10s)
 . stop-signal string Signal that stops it
-. cap-add list Give a capability
-. cap-drop list Take a capability
+. cap-add list Add a capability
+. cap-drop list Drop a capability
 . log-driver string Where output goes
 . log-opt list Option of the log driver (key=value)
 . oom-score-adj int How readily it is killed for memory (-1000 to 1000)
@@ -81,8 +81,8 @@ e env env Set a variable
 . dns-option list Option of name resolution
 . dns-search list Domain to search
 . mount mount Mount (type=…,source=…,target=…)
-. secret list Secret to show (name, or source=…,target=…,mode=…)
-. config list Config to show (name, or source=…,target=…,mode=…)
+. secret list Secret to mount (name, or source=…,target=…,mode=…)
+. config list Config to mount (name, or source=…,target=…,mode=…)
 . sysctl list Kernel setting (name=value)
 . device list Device of a node that has it (/dev/a[:/dev/b][:rwm]; beyond Docker)
 . ulimit ulimit Kernel limit (name=soft[:hard])
@@ -129,7 +129,7 @@ pub(super) const UPDATE: &str = "\
 . config-rm list Hide one
 . sysctl-add list Add or change a kernel setting
 . sysctl-rm list Remove one
-. device-add list Add a device, or give it otherwise (beyond Docker)
+. device-add list Add or change a device (beyond Docker)
 . device-rm list Remove one, by its path in the container
 . ulimit-add ulimit Add or change a kernel limit
 . ulimit-rm list Remove one

@@ -1,7 +1,7 @@
 //! `service ls`.
 
 use super::super::command::Invocation;
-use super::super::exit::Outcome;
+use super::super::exit::CliResult;
 use super::super::filters::Filters;
 use super::super::format::{Listing, Row, short_id};
 use super::super::http::Query;
@@ -28,22 +28,22 @@ const LISTING: Listing = Listing {
     ],
 };
 
-pub(super) fn run(inv: &Invocation) -> Outcome {
+pub(super) fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let query = Query::new()
         .with("status", "true")
         .filters(&Filters::parse(flags.list("filter"))?);
-    let services = inv.client.get(&query.on("/services"))?;
+    let services = inv.client.get(&query.append_to("/services"))?;
     print(inv, &services)
 }
 
 /// Prints services and their task counts according to the format flags.
-pub(in crate::cli) fn print(inv: &Invocation, services: &Value) -> Outcome {
+pub(in crate::cli) fn print(inv: &Invocation, services: &Value) -> CliResult {
     let flags = &inv.flags;
     let mut rows: Vec<Value> = services.elements().iter().map(row).collect();
     rows.sort_by_cached_key(|row| natural_key(row.text("Name")));
     LISTING.print(
-        &LISTING.choose(flags.str("format"), flags.bool("quiet")),
+        &LISTING.resolve_format(flags.str("format"), flags.bool("quiet")),
         &rows,
     )
 }
@@ -59,7 +59,7 @@ fn row(service: &Value) -> Value {
             without_digest(service.text("Spec.TaskTemplate.ContainerSpec.Image")),
         )
         .with("Ports", ports(service.list("Endpoint.Ports")))
-        .done()
+        .build()
 }
 
 fn mode(service: &Value) -> &'static str {
@@ -87,8 +87,8 @@ fn replicas(service: &Value) -> String {
             desired + completed
         ),
         "replicated" if service.int("Spec.TaskTemplate.Placement.MaxReplicas") > 0 => {
-            let most = service.int("Spec.TaskTemplate.Placement.MaxReplicas");
-            format!("{running}/{desired} (max {most} per node)")
+            let max = service.int("Spec.TaskTemplate.Placement.MaxReplicas");
+            format!("{running}/{desired} (max {max} per node)")
         }
         _ => format!("{running}/{desired}"),
     }
@@ -113,12 +113,12 @@ fn ports(ports: &[Value]) -> String {
         .collect();
     ports.sort_unstable();
     // Protocol and address, first and last published, first and last target.
-    type Run<'a> = ((&'a str, &'a str), i64, i64, i64, i64);
-    let mut runs: Vec<Run<'_>> = Vec::new();
-    for (place, published, target) in ports {
+    type PortRange<'a> = ((&'a str, &'a str), i64, i64, i64, i64);
+    let mut runs: Vec<PortRange<'_>> = Vec::new();
+    for (key, published, target) in ports {
         match runs.last_mut() {
             Some((p, _, last, first_target, last_target))
-                if *p == place
+                if *p == key
                     && published - *last <= 1
                     && target - *last_target <= 1
                     && !(first_target != last_target && target <= *last_target) =>
@@ -126,7 +126,7 @@ fn ports(ports: &[Value]) -> String {
                 *last = published;
                 *last_target = target;
             }
-            _ => runs.push((place, published, published, target, target)),
+            _ => runs.push((key, published, published, target, target)),
         }
     }
     let range = |first: i64, last: i64| {
@@ -136,14 +136,14 @@ fn ports(ports: &[Value]) -> String {
             first.to_string()
         }
     };
-    let shown: Vec<String> = runs
+    let formatted: Vec<String> = runs
         .into_iter()
         .filter(|(_, published, ..)| *published > 0)
         .map(|((protocol, host), a, b, c, d)| {
             format!("{host}:{}->{}/{protocol}", range(a, b), range(c, d))
         })
         .collect();
-    shown.join(", ")
+    formatted.join(", ")
 }
 
 #[cfg(test)]

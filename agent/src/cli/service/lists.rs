@@ -6,44 +6,44 @@
 
 use super::super::command::Invocation;
 use super::super::convert::{self, pairs, resources};
-use super::super::exit::{Exit, Outcome};
+use super::super::exit::{CliResult, Exit};
 use super::super::flags::Flags;
 use super::super::json::Value;
-use super::create::{network, swarm_host};
-use super::spec::{any, file_references, network_id};
+use super::create::{parse_network, to_hosts_line};
+use super::spec::{any_changed, file_references, network_id};
 
 /// The special capability name that clears a list.
-const NO_CAPABILITIES: &str = "RESET";
+const RESET_CAPABILITIES: &str = "RESET";
 const ALL_CAPABILITIES: &str = "ALL";
 
 /// Applies the flags to all lists of a spec.
-pub(super) fn change(inv: &Invocation, spec: &mut Value) -> Outcome {
+pub(super) fn apply_flags(inv: &Invocation, spec: &mut Value) -> CliResult {
     let flags = &inv.flags;
-    change_map(flags, "label", spec.at_mut("Labels"));
+    update_map(flags, "label", spec.at_mut("Labels"));
     let container = spec.at_mut("TaskTemplate.ContainerSpec");
     for (flag, field) in [("container-label", "Labels"), ("sysctl", "Sysctls")] {
-        if has(flags, flag) {
-            change_map(flags, flag, container.at_mut(field));
+        if is_changed(flags, flag) {
+            update_map(flags, flag, container.at_mut(field));
         }
     }
-    environment(flags, container)?;
-    texts(flags, container);
-    mounts(flags, container)?;
-    ulimits(flags, container)?;
-    hosts(flags, container)?;
-    files(inv, container)?;
-    credentials(inv, container)?;
-    capabilities(flags, container);
+    update_env(flags, container)?;
+    update_groups_and_dns(flags, container);
+    update_mounts(flags, container)?;
+    update_ulimits(flags, container)?;
+    update_hosts(flags, container)?;
+    update_file_refs(inv, container)?;
+    sync_credential_spec(inv, container)?;
+    update_capabilities(flags, container);
     let task = spec.at_mut("TaskTemplate");
-    placement(flags, task)?;
-    generic_resources(flags, task)?;
-    networks(inv, spec)?;
-    ports(flags, spec)
+    update_placement(flags, task)?;
+    update_generic_resources(flags, task)?;
+    update_networks(inv, spec)?;
+    update_ports(flags, spec)
 }
 
 /// Returns true if `FLAG-add` or `FLAG-rm` was given.
-fn has(flags: &Flags, flag: &str) -> bool {
-    any(flags, &[&format!("{flag}-add"), &format!("{flag}-rm")])
+fn is_changed(flags: &Flags, flag: &str) -> bool {
+    any_changed(flags, &[&format!("{flag}-add"), &format!("{flag}-rm")])
 }
 
 fn added<'a>(flags: &'a Flags, flag: &str) -> &'a [String] {
@@ -55,13 +55,13 @@ fn removed<'a>(flags: &'a Flags, flag: &str) -> &'a [String] {
 }
 
 /// Parses the values of `FLAG-add` into JSON objects.
-fn documents(
+fn parse_added(
     flags: &Flags,
     flag: &str,
-    read: fn(&str) -> Result<serde_json::Value, String>,
+    parse: fn(&str) -> Result<serde_json::Value, String>,
 ) -> Result<Vec<Value>, String> {
-    let words = added(flags, flag).iter();
-    words.map(|word| read(word).map(Value::from)).collect()
+    let args = added(flags, flag).iter();
+    args.map(|arg| parse(arg).map(Value::from)).collect()
 }
 
 /// Edits a list. An empty result becomes null.
@@ -75,7 +75,7 @@ fn edit(list: &mut Value, change: impl FnOnce(&mut Vec<Value>)) {
 }
 
 /// Each added item replaces the item with the same key, or is appended.
-fn put(items: &mut Vec<Value>, added: Vec<Value>, key: impl Fn(&Value) -> String) {
+fn upsert(items: &mut Vec<Value>, added: Vec<Value>, key: impl Fn(&Value) -> String) {
     for item in added {
         match items.iter_mut().find(|old| key(old) == key(&item)) {
             Some(old) => *old = item,
@@ -84,55 +84,55 @@ fn put(items: &mut Vec<Value>, added: Vec<Value>, key: impl Fn(&Value) -> String
     }
 }
 
-fn change_map(flags: &Flags, flag: &str, map: &mut Value) {
-    for word in removed(flags, flag) {
-        map.remove(word.split('=').next().unwrap_or_default());
+fn update_map(flags: &Flags, flag: &str, map: &mut Value) {
+    for arg in removed(flags, flag) {
+        map.remove(arg.split('=').next().unwrap_or_default());
     }
-    for (key, value) in pairs::map(added(flags, flag)) {
+    for (key, value) in pairs::to_map(added(flags, flag)) {
         map.set(&key, value);
     }
 }
 
-fn environment(flags: &Flags, container: &mut Value) -> Outcome {
-    if !has(flags, "env") {
+fn update_env(flags: &Flags, container: &mut Value) -> CliResult {
+    if !is_changed(flags, "env") {
         return Ok(());
     }
     let name = |item: &Value| item.str().split('=').next().unwrap_or("").to_owned();
     let added = pairs::environment(&[], added(flags, "env"))?;
     edit(container.at_mut("Env"), |items| {
         items.retain(|item| !removed(flags, "env").contains(&name(item)));
-        put(items, added.into_iter().map(Value::from).collect(), name);
+        upsert(items, added.into_iter().map(Value::from).collect(), name);
     });
     Ok(())
 }
 
 /// Updates the groups and the DNS settings.
-fn texts(flags: &Flags, container: &mut Value) {
-    if has(flags, "group") {
-        change_texts(flags, "group", container.at_mut("Groups"), false);
+fn update_groups_and_dns(flags: &Flags, container: &mut Value) {
+    if is_changed(flags, "group") {
+        update_strings(flags, "group", container.at_mut("Groups"), false);
     }
     let resolver = [
         ("dns", "Nameservers"),
         ("dns-search", "Search"),
         ("dns-option", "Options"),
     ];
-    if resolver.iter().any(|(flag, _)| has(flags, flag)) {
+    if resolver.iter().any(|(flag, _)| is_changed(flags, flag)) {
         for (flag, field) in resolver {
             let list = container.at_mut("DNSConfig").at_mut(field);
-            change_texts(flags, flag, list, true);
+            update_strings(flags, flag, list, true);
         }
     }
 }
 
 /// Updates and sorts a list of strings. Removal wins over addition. `is_set` drops duplicates.
-fn change_texts(flags: &Flags, flag: &str, list: &mut Value, is_set: bool) {
+fn update_strings(flags: &Flags, flag: &str, list: &mut Value, is_set: bool) {
     edit(list, |items| {
         items.extend(
             added(flags, flag)
                 .iter()
-                .map(|word| Value::from(word.as_str())),
+                .map(|arg| Value::from(arg.as_str())),
         );
-        items.retain(|item| !removed(flags, flag).iter().any(|word| word == item.str()));
+        items.retain(|item| !removed(flags, flag).iter().any(|arg| arg == item.str()));
         items.sort_by(|one, other| one.str().cmp(other.str()));
         if is_set {
             items.dedup();
@@ -140,36 +140,36 @@ fn change_texts(flags: &Flags, flag: &str, list: &mut Value, is_set: bool) {
     });
 }
 
-fn mounts(flags: &Flags, container: &mut Value) -> Outcome {
-    if !has(flags, "mount") {
+fn update_mounts(flags: &Flags, container: &mut Value) -> CliResult {
+    if !is_changed(flags, "mount") {
         return Ok(());
     }
     let target = |mount: &Value| mount.text("Target").to_owned();
-    let added = documents(flags, "mount", convert::mount::mount)?;
+    let added = parse_added(flags, "mount", convert::mount::parse_mount)?;
     let mut targets: Vec<String> = added.iter().map(target).collect();
     targets.sort_unstable();
     if targets.windows(2).any(|pair| pair[0] == pair[1]) {
         return Err(Exit::failure("duplicate mount target"));
     }
     edit(container.at_mut("Mounts"), |items| {
-        put(items, added, target);
+        upsert(items, added, target);
         items.retain(|mount| !removed(flags, "mount").contains(&target(mount)));
         items.sort_by_key(|mount| (mount.text("Source").to_owned(), target(mount)));
     });
     Ok(())
 }
 
-fn ulimits(flags: &Flags, container: &mut Value) -> Outcome {
-    if !has(flags, "ulimit") {
+fn update_ulimits(flags: &Flags, container: &mut Value) -> CliResult {
+    if !is_changed(flags, "ulimit") {
         return Ok(());
     }
     let name = |limit: &Value| limit.text("Name").to_owned();
-    let added = documents(flags, "ulimit", resources::ulimit)?;
+    let added = parse_added(flags, "ulimit", resources::parse_ulimit)?;
     edit(container.at_mut("Ulimits"), |items| {
-        let gone = removed(flags, "ulimit").iter();
-        let gone: Vec<&str> = gone.filter_map(|word| word.split('=').next()).collect();
-        items.retain(|limit| !gone.contains(&limit.text("Name")));
-        put(items, added, name);
+        let to_remove = removed(flags, "ulimit").iter();
+        let to_remove: Vec<&str> = to_remove.filter_map(|arg| arg.split('=').next()).collect();
+        items.retain(|limit| !to_remove.contains(&limit.text("Name")));
+        upsert(items, added, name);
         items.sort_by_key(name);
     });
     Ok(())
@@ -177,25 +177,25 @@ fn ulimits(flags: &Flags, container: &mut Value) -> Outcome {
 
 /// Updates the /etc/hosts lines, each an address and its names. `--host-rm NAME` or `NAME:IP`
 /// removes one name from a line.
-fn hosts(flags: &Flags, container: &mut Value) -> Outcome {
-    if !has(flags, "host") {
+fn update_hosts(flags: &Flags, container: &mut Value) -> CliResult {
+    if !is_changed(flags, "host") {
         return Ok(());
     }
-    let added = added(flags, "host").iter().map(|word| swarm_host(word));
+    let added = added(flags, "host").iter().map(|arg| to_hosts_line(arg));
     let added = added.collect::<Result<Vec<String>, _>>()?;
     edit(container.at_mut("Hosts"), |items| {
         let before = items.iter().filter_map(|line| {
-            let mut words = line.str().split_whitespace();
-            let address = words.next()?;
-            let is_gone = |name: &&str| {
+            let mut fields = line.str().split_whitespace();
+            let address = fields.next()?;
+            let is_removed = |name: &&str| {
                 removed(flags, "host")
                     .iter()
-                    .any(|word| match word.split_once([':', '=']) {
-                        Some((of, ip)) => of == *name && ip == address,
-                        None => word == name,
+                    .any(|arg| match arg.split_once([':', '=']) {
+                        Some((host, ip)) => host == *name && ip == address,
+                        None => arg == name,
                     })
             };
-            let names: Vec<&str> = words.filter(|name| !is_gone(name)).collect();
+            let names: Vec<&str> = fields.filter(|name| !is_removed(name)).collect();
             (!names.is_empty()).then(|| format!("{address} {}", names.join(" ")))
         });
         let mut lines: Vec<String> = Vec::new();
@@ -210,20 +210,20 @@ fn hosts(flags: &Flags, container: &mut Value) -> Outcome {
 }
 
 /// Updates the secrets and configs.
-fn files(inv: &Invocation, container: &mut Value) -> Outcome {
+fn update_file_refs(inv: &Invocation, container: &mut Value) -> CliResult {
     let flags = &inv.flags;
     for (kind, field, title) in [
         ("secret", "Secrets", "SecretName"),
         ("config", "Configs", "ConfigName"),
     ] {
-        if has(flags, kind) {
+        if is_changed(flags, kind) {
             let added = file_references(inv, kind, added(flags, kind))?;
             edit(container.at_mut(field), |items| {
-                let is_gone = |item: &Value| {
-                    let mut gone = removed(flags, kind).iter();
-                    gone.any(|name| name == item.text(title))
+                let is_removed = |item: &Value| {
+                    let mut to_remove = removed(flags, kind).iter();
+                    to_remove.any(|name| name == item.text(title))
                 };
-                items.retain(|item| !is_gone(item));
+                items.retain(|item| !is_removed(item));
                 items.extend(added);
             });
         }
@@ -231,33 +231,34 @@ fn files(inv: &Invocation, container: &mut Value) -> Outcome {
     Ok(())
 }
 
-/// Keeps the config that serves as the credential spec in `Configs`, as a `Runtime` entry without a
+/// Keeps the config that serves as the credential spec in `QuicConfigs`, as a `Runtime` entry without a
 /// file. Removes that entry when it is no longer used.
-pub(super) fn credentials(inv: &Invocation, container: &mut Value) -> Outcome {
+pub(super) fn sync_credential_spec(inv: &Invocation, container: &mut Value) -> CliResult {
     const SPEC: &str = "Privileges.CredentialSpec";
     let config = container.at(SPEC).text("Config").to_owned();
-    let is_used = |of: &Value| [of.text("ConfigID"), of.text("ConfigName")].contains(&&*config);
+    let is_used =
+        |entry: &Value| [entry.text("ConfigID"), entry.text("ConfigName")].contains(&&*config);
     if container
         .list("Configs")
         .iter()
-        .any(|of| !of.at("Runtime").is_null())
+        .any(|entry| !entry.at("Runtime").is_null())
     {
         edit(container.at_mut("Configs"), |items| {
-            items.retain(|of| of.at("Runtime").is_null() || is_used(of));
+            items.retain(|entry| entry.at("Runtime").is_null() || is_used(entry));
         });
     }
     // If this command set the credential spec, resolve the config's name to its ID.
     if config.is_empty() || !inv.flags.changed("credential-spec") {
         return Ok(());
     }
-    for mut found in file_references(inv, "config", std::slice::from_ref(&config))? {
-        let id = found.text("ConfigID").to_owned();
+    for mut reference in file_references(inv, "config", std::slice::from_ref(&config))? {
+        let id = reference.text("ConfigID").to_owned();
         container.at_mut(SPEC).set("Config", id);
-        found.remove("File");
-        found.set("Runtime", Value::Map(Vec::new()));
+        reference.remove("File");
+        reference.set("Runtime", Value::Map(Vec::new()));
         edit(container.at_mut("Configs"), |items| {
-            if !items.contains(&found) {
-                items.push(found);
+            if !items.contains(&reference) {
+                items.push(reference);
             }
         });
     }
@@ -266,51 +267,51 @@ pub(super) fn credentials(inv: &Invocation, container: &mut Value) -> Outcome {
 
 /// Updates the capabilities. Adding a dropped capability, or dropping an added one, only removes it
 /// from the other list. One that is both added and dropped is added.
-fn capabilities(flags: &Flags, container: &mut Value) {
-    if !any(flags, &["cap-add", "cap-drop"]) {
+fn update_capabilities(flags: &Flags, container: &mut Value) {
+    if !any_changed(flags, &["cap-add", "cap-drop"]) {
         return;
     }
-    let read = |flag: &str| {
-        let words = flags.list(flag).iter();
-        let mut all: Vec<String> = words
-            .map(|word| convert::service::capability(word))
+    let parse = |flag: &str| {
+        let args = flags.list(flag).iter();
+        let mut all: Vec<String> = args
+            .map(|arg| convert::service::normalize_capability(arg))
             .collect();
         all.sort();
         all.dedup();
         all
     };
-    let before = |container: &Value, field: &str, words: &[String]| {
-        let is_reset = words.iter().any(|word| word == NO_CAPABILITIES);
+    let before = |container: &Value, field: &str, args: &[String]| {
+        let is_reset = args.iter().any(|arg| arg == RESET_CAPABILITIES);
         let kept = container.strings(field).into_iter().filter(|_| !is_reset);
         kept.map(str::to_owned).collect::<Vec<_>>()
     };
-    let (add, drop) = (read("cap-add"), read("cap-drop"));
-    let mut given = before(container, "CapabilityAdd", &add);
-    let mut taken = before(container, "CapabilityDrop", &drop);
-    let switch = |word: &String, from: &mut Vec<String>, to: &mut Vec<String>| match from
+    let (add, drop) = (parse("cap-add"), parse("cap-drop"));
+    let mut cap_add = before(container, "CapabilityAdd", &add);
+    let mut cap_drop = before(container, "CapabilityDrop", &drop);
+    let switch = |arg: &String, from: &mut Vec<String>, to: &mut Vec<String>| match from
         .iter()
-        .position(|one| one == word)
+        .position(|item| item == arg)
     {
         Some(at) => {
             from.remove(at);
         }
-        None if !to.contains(word) => to.push(word.clone()),
+        None if !to.contains(arg) => to.push(arg.clone()),
         None => {}
     };
-    let is_one = |word: &&String| *word != NO_CAPABILITIES;
-    for word in drop
+    let is_capability = |arg: &&String| *arg != RESET_CAPABILITIES;
+    for arg in drop
         .iter()
-        .filter(is_one)
-        .filter(|word| !add.contains(word))
+        .filter(is_capability)
+        .filter(|arg| !add.contains(arg))
     {
-        switch(word, &mut given, &mut taken);
+        switch(arg, &mut cap_add, &mut cap_drop);
     }
-    for word in add.iter().filter(is_one) {
-        switch(word, &mut taken, &mut given);
+    for arg in add.iter().filter(is_capability) {
+        switch(arg, &mut cap_drop, &mut cap_add);
     }
-    for (field, mut all) in [("CapabilityAdd", given), ("CapabilityDrop", taken)] {
+    for (field, mut all) in [("CapabilityAdd", cap_add), ("CapabilityDrop", cap_drop)] {
         all.sort();
-        if all.iter().any(|word| word == ALL_CAPABILITIES) {
+        if all.iter().any(|arg| arg == ALL_CAPABILITIES) {
             all = vec![ALL_CAPABILITIES.to_owned()];
         }
         edit(container.at_mut(field), |items| {
@@ -319,68 +320,68 @@ fn capabilities(flags: &Flags, container: &mut Value) {
     }
 }
 
-fn placement(flags: &Flags, task: &mut Value) -> Outcome {
-    if has(flags, "constraint") {
+fn update_placement(flags: &Flags, task: &mut Value) -> CliResult {
+    if is_changed(flags, "constraint") {
         let list = task.at_mut("Placement").at_mut("Constraints");
-        change_texts(flags, "constraint", list, false);
+        update_strings(flags, "constraint", list, false);
     }
-    if has(flags, "placement-pref") {
-        let read = |words: &[String]| {
-            let words = words.iter();
-            let read = words.map(|word| convert::service::preference(word).map(Value::from));
-            read.collect::<Result<Vec<_>, _>>()
+    if is_changed(flags, "placement-pref") {
+        let parse = |args: &[String]| {
+            let args = args.iter();
+            let parse = args.map(|arg| convert::service::parse_preference(arg).map(Value::from));
+            parse.collect::<Result<Vec<_>, _>>()
         };
-        let gone = read(removed(flags, "placement-pref"))?;
-        let added = read(added(flags, "placement-pref"))?;
+        let to_remove = parse(removed(flags, "placement-pref"))?;
+        let added = parse(added(flags, "placement-pref"))?;
         edit(task.at_mut("Placement").at_mut("Preferences"), |items| {
-            items.retain(|item| !gone.contains(item));
+            items.retain(|item| !to_remove.contains(item));
             items.extend(added);
         });
     }
     Ok(())
 }
 
-fn generic_resources(flags: &Flags, task: &mut Value) -> Outcome {
-    if !has(flags, "generic-resource") {
+fn update_generic_resources(flags: &Flags, task: &mut Value) -> CliResult {
+    if !is_changed(flags, "generic-resource") {
         return Ok(());
     }
     let kind = |v: &Value| v.text("DiscreteResourceSpec.Kind").to_owned();
-    let added = documents(
+    let added = parse_added(
         flags,
         "generic-resource",
-        convert::service::generic_resource,
+        convert::service::parse_generic_resource,
     )?;
     let mut missing = None;
     let list = task
         .at_mut("Resources.Reservations")
         .at_mut("GenericResources");
     edit(list, |items| {
-        put(items, added, kind);
-        for gone in removed(flags, "generic-resource") {
-            match items.iter().position(|item| kind(item) == *gone) {
+        upsert(items, added, kind);
+        for to_remove in removed(flags, "generic-resource") {
+            match items.iter().position(|item| kind(item) == *to_remove) {
                 Some(at) => {
                     items.remove(at);
                 }
-                None => missing = missing.or(Some(gone)),
+                None => missing = missing.or(Some(to_remove)),
             }
         }
     });
     match missing {
-        Some(gone) => Err(Exit::failure(format!(
-            "could not find generic-resource `{gone}` to remove it"
+        Some(to_remove) => Err(Exit::failure(format!(
+            "could not find generic-resource `{to_remove}` to remove it"
         ))),
         None => Ok(()),
     }
 }
 
-fn networks(inv: &Invocation, spec: &mut Value) -> Outcome {
+fn update_networks(inv: &Invocation, spec: &mut Value) -> CliResult {
     let flags = &inv.flags;
-    if !has(flags, "network") {
+    if !is_changed(flags, "network") {
         return Ok(());
     }
-    let mut gone = Vec::new();
+    let mut to_remove = Vec::new();
     for name in removed(flags, "network") {
-        gone.push(network_id(inv, name)?);
+        to_remove.push(network_id(inv, name)?);
     }
     // Older daemons kept the networks at the top level of the spec.
     let before = match spec.list("TaskTemplate.Networks") {
@@ -389,12 +390,12 @@ fn networks(inv: &Invocation, spec: &mut Value) -> Outcome {
     };
     let mut all: Vec<Value> = before
         .into_iter()
-        .filter(|n| !gone.iter().any(|g| g == n.text("Target")))
+        .filter(|n| !to_remove.iter().any(|g| g == n.text("Target")))
         .collect();
-    for word in added(flags, "network") {
-        let added = network(inv, word)?;
+    for arg in added(flags, "network") {
+        let added = parse_network(inv, arg)?;
         if all.iter().any(|n| n.text("Target") == added.text("Target")) {
-            let name = convert::networks::attachment(word)?.target;
+            let name = convert::networks::parse_attachment(arg)?.target;
             return Err(Exit::failure(format!(
                 "service is already attached to network {name}"
             )));
@@ -410,27 +411,27 @@ fn networks(inv: &Invocation, spec: &mut Value) -> Outcome {
 
 /// Updates the published ports. An existing port is not added again, even if the same command
 /// removes it.
-fn ports(flags: &Flags, spec: &mut Value) -> Outcome {
-    if !has(flags, "publish") {
+fn update_ports(flags: &Flags, spec: &mut Value) -> CliResult {
+    if !is_changed(flags, "publish") {
         return Ok(());
     }
-    let read = |words: &[String]| {
+    let parse = |args: &[String]| {
         let mut ports = Vec::new();
-        for word in words {
+        for arg in args {
             ports.extend(
-                convert::service::publish(word)?
+                convert::service::parse_publish(arg)?
                     .into_iter()
                     .map(Value::from),
             );
         }
         Ok::<_, String>(ports)
     };
-    let (gone, added) = (
-        read(removed(flags, "publish"))?,
-        read(added(flags, "publish"))?,
+    let (to_remove, added) = (
+        parse(removed(flags, "publish"))?,
+        parse(added(flags, "publish"))?,
     );
     // A target port can be published once per protocol and mode.
-    let inside = |port: &Value| {
+    let target_key = |port: &Value| {
         let or = |field: &str, default: &str| match port.text(field) {
             "" => default.to_owned(),
             text => text.to_owned(),
@@ -438,10 +439,14 @@ fn ports(flags: &Flags, spec: &mut Value) -> Outcome {
         let (protocol, mode) = (or("Protocol", "tcp"), or("PublishMode", "ingress"));
         format!("{}/{protocol}/{mode}", port.int("TargetPort"))
     };
-    let key = |port: &Value| format!("{}:{}", port.int("PublishedPort"), inside(port));
+    let key = |port: &Value| format!("{}:{}", port.int("PublishedPort"), target_key(port));
     edit(spec.at_mut("EndpointSpec").at_mut("Ports"), |items| {
         let before: Vec<String> = items.iter().map(key).collect();
-        items.retain(|port| !gone.iter().any(|gone| inside(gone) == inside(port)));
+        items.retain(|port| {
+            !to_remove
+                .iter()
+                .any(|to_remove| target_key(to_remove) == target_key(port))
+        });
         let added = added.into_iter();
         items.extend(added.filter(|port| !before.contains(&key(port))));
         items.sort_by_key(key);

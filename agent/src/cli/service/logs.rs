@@ -7,11 +7,11 @@ use hyper::Method;
 
 use super::super::command::Invocation;
 use super::super::container::logs_query;
-use super::super::exit::{Exit, Outcome};
+use super::super::exit::{CliResult, Exit};
 use super::super::format::short_id;
-use super::super::http::{Response, Upload, escape};
+use super::super::http::{RequestBody, Response, percent_encode};
 use super::super::streams;
-use super::super::task::Names;
+use super::super::task::NameResolver;
 use super::target::path;
 
 pub(super) const FLAGS: &str = "\
@@ -28,7 +28,7 @@ t timestamps bool Show when each line was written";
 /// Maximum length of a labelled log line. Longer lines arrive in fragments.
 const LINE_BYTES_MAX: usize = 1024 * 1024;
 
-pub(super) fn run(inv: &Invocation) -> Outcome {
+pub(super) fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let name = &inv.operands[0];
     let (tty, width, logs) = match inv.client.get(&path(name, "")) {
@@ -45,22 +45,22 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
                 path(name, "/logs"),
             )
         }
-        Err(fault) if fault.is_not_found() => {
+        Err(error) if error.is_not_found() => {
             let task = inv
                 .client
-                .get(&format!("/tasks/{}", escape(name)))
-                .map_err(|fault| match fault.is_not_found() {
+                .get(&format!("/tasks/{}", percent_encode(name)))
+                .map_err(|error| match error.is_not_found() {
                     true => Exit::failure(format!("no such task or service: {name}")),
-                    false => fault.into(),
+                    false => error.into(),
                 })?;
             let tty = task.bool("Spec.ContainerSpec.TTY");
             (
                 tty,
                 digits(task.int("Slot")),
-                format!("/tasks/{}/logs", escape(name)),
+                format!("/tasks/{}/logs", percent_encode(name)),
             )
         }
-        Err(fault) => return Err(fault.into()),
+        Err(error) => return Err(error.into()),
     };
     let raw = flags.bool("raw");
     if tty && !raw {
@@ -68,14 +68,14 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
     }
     // The details identify each line's task.
     let query = logs_query(inv, flags.bool("details") || !raw)?;
-    let mut response = inv
-        .client
-        .request(Method::GET, &query.on(&logs), Upload::Nothing)?;
+    let mut response =
+        inv.client
+            .request(Method::GET, &query.append_to(&logs), RequestBody::Empty)?;
     let (mut out, mut err) = (io::stdout().lock(), io::stderr().lock());
     match (tty, raw) {
         (true, _) => streams::copy(&mut response, &mut out)?,
         (false, true) => streams::demultiplex(&mut response, &mut out, &mut err)?,
-        (false, false) => label(inv, &mut response, width, &mut out, &mut err)?,
+        (false, false) => copy_labelled(inv, &mut response, width, &mut out, &mut err)?,
     }
     Ok(())
 }
@@ -85,18 +85,18 @@ fn digits(n: i64) -> usize {
 }
 
 /// Copies log lines, prefixing each with its task's name.
-fn label(
+fn copy_labelled(
     inv: &Invocation,
     response: &mut Response,
     width: usize,
     out: &mut impl Write,
     err: &mut impl Write,
-) -> Outcome {
-    let mut labels = Labels {
+) -> CliResult {
+    let mut labels = LineLabeler {
         inv,
-        names: Names::new(inv, !inv.flags.bool("no-resolve")),
+        names: NameResolver::new(inv, !inv.flags.bool("no-resolve")),
         width,
-        known: BTreeMap::new(),
+        cache: BTreeMap::new(),
     };
     while let Some(frame) = streams::next_frame(response)? {
         let mut line = Vec::new();
@@ -110,7 +110,7 @@ fn label(
                 "error from daemon in stream: {text}"
             )));
         }
-        let labelled = labels.line(&line)?;
+        let labelled = labels.label_line(&line)?;
         if frame.stream == 2 {
             err.write_all(&labelled)?;
             err.flush()?;
@@ -122,16 +122,16 @@ fn label(
     Ok(())
 }
 
-struct Labels<'i> {
+struct LineLabeler<'i> {
     inv: &'i Invocation,
-    names: Names<'i>,
+    names: NameResolver<'i>,
     width: usize,
-    known: BTreeMap<(String, String, String), String>,
+    cache: BTreeMap<(String, String, String), String>,
 }
 
-impl Labels<'_> {
+impl LineLabeler<'_> {
     /// Rewrites `[TIME ]DETAILS TEXT` as `[TIME ]NAME    | [DETAILS ]TEXT`.
-    fn line(&mut self, line: &[u8]) -> Outcome<Vec<u8>> {
+    fn label_line(&mut self, line: &[u8]) -> CliResult<Vec<u8>> {
         let timestamps = self.inv.flags.bool("timestamps");
         let mut parts = line.splitn(if timestamps { 3 } else { 2 }, |b| *b == b' ');
         let time = if timestamps { parts.next() } else { None };
@@ -164,25 +164,28 @@ impl Labels<'_> {
         out.extend_from_slice(self.label(key)?.as_bytes());
         out.extend_from_slice(b"    | ");
         if self.inv.flags.bool("details") {
-            let shown: Vec<String> = details.iter().map(|(k, v)| format!("{k}={v}")).collect();
-            out.extend_from_slice(shown.join(",").as_bytes());
+            let pairs: Vec<String> = details.iter().map(|(k, v)| format!("{k}={v}")).collect();
+            out.extend_from_slice(pairs.join(",").as_bytes());
             out.push(b' ');
         }
         out.extend_from_slice(text);
         Ok(out)
     }
 
-    fn label(&mut self, key: (String, String, String)) -> Outcome<String> {
-        if let Some(label) = self.known.get(&key) {
+    fn label(&mut self, key: (String, String, String)) -> CliResult<String> {
+        if let Some(label) = self.cache.get(&key) {
             return Ok(label.clone());
         }
         let (node, service, task) = &key;
         let flags = &self.inv.flags;
-        let found = self.inv.client.get(&format!("/tasks/{}", escape(task)))?;
-        let slot = found.int("Slot");
+        let task_json = self
+            .inv
+            .client
+            .get(&format!("/tasks/{}", percent_encode(task)))?;
+        let slot = task_json.int("Slot");
         let mut label = format!("{}.{slot}", self.names.service(service));
         if !flags.bool("no-task-ids") {
-            let id = found.text("ID");
+            let id = task_json.text("ID");
             label += &format!(
                 ".{}",
                 if flags.bool("no-trunc") {
@@ -194,7 +197,7 @@ impl Labels<'_> {
         }
         label += &format!("@{}", self.names.node(node));
         label += &" ".repeat(self.width.saturating_sub(digits(slot)));
-        self.known.insert(key, label.clone());
+        self.cache.insert(key, label.clone());
         Ok(label)
     }
 }

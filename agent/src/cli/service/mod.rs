@@ -23,12 +23,12 @@ pub(super) use progress::{Interrupt, is_terminal, wait};
 pub(super) use spec::pin_image;
 
 use super::command::{Arity, Command, Invocation};
-use super::exit::{self, Exit, Outcome};
+use super::exit::{self, CliResult, Exit};
 use super::filters::Filters;
 use super::http::Query;
 use super::json::Value;
 use super::{inspect, task};
-use skep_control::model::SCALED;
+use skep_control::model::SCALED_PREFIX;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(
@@ -53,15 +53,15 @@ pub(super) const COMMANDS: &[Command] = &[
         "SERVICE=REPLICAS [SERVICE=REPLICAS...]",
         "Scale services to a number of replicas",
         Arity::AtLeast(1),
-        &["d detach bool Do not wait for the services to settle"],
+        &["d detach bool Do not wait for the services to converge"],
         update::scale,
     ),
     Command::new(
         &["service rollback"],
         "[OPTIONS] SERVICE",
-        "Go back to a service's previous specification",
+        "Revert a service to its previous specification",
         Arity::Exactly(1),
-        &["d detach bool Do not wait for the service to settle\nq quiet bool Show no progress"],
+        &["d detach bool Do not wait for the service to converge\nq quiet bool Show no progress"],
         update::rollback,
     ),
     Command::new(
@@ -94,7 +94,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["service logs"],
         "[OPTIONS] SERVICE|TASK",
-        "Show what the tasks of a service wrote",
+        "Show the logs of a service or task",
         Arity::Exactly(1),
         &[logs::FLAGS],
         logs::run,
@@ -109,18 +109,18 @@ pub(super) const COMMANDS: &[Command] = &[
     ),
 ];
 
-fn remove(inv: &Invocation) -> Outcome {
+fn remove(inv: &Invocation) -> CliResult {
     let mut failures = Vec::new();
     for name in &inv.operands {
         match inv.client.delete(&path(name, "")) {
             Ok(_) => exit::print_line(name)?,
-            Err(fault) => failures.push(fault.to_string()),
+            Err(error) => failures.push(error.to_string()),
         }
     }
-    Exit::all(failures)
+    Exit::from_failures(failures)
 }
 
-fn ps(inv: &Invocation) -> Outcome {
+fn ps(inv: &Invocation) -> CliResult {
     let (mut filters, missing, notes) = tasks_filter(inv)?;
     // `self` in a node filter is this node.
     let nodes: Vec<String> = filters.get("node").to_vec();
@@ -140,41 +140,41 @@ fn ps(inv: &Invocation) -> Outcome {
     }
     let tasks = inv
         .client
-        .get(&Query::new().filters(&filters).on("/tasks"))?;
+        .get(&Query::new().filters(&filters).append_to("/tasks"))?;
     task::print(inv, tasks.elements().to_vec())?;
     notes.iter().for_each(|note| exit::warn(note));
-    Exit::all(missing)
+    Exit::from_failures(missing)
 }
 
 /// Builds the task filter for services given by ID, name or ID prefix. Also returns an error line
 /// for each unknown service and the status notes of the others.
-fn tasks_filter(inv: &Invocation) -> Outcome<(Filters, Vec<String>, Vec<String>)> {
-    let named = |key: &str| -> Outcome<Value> {
+fn tasks_filter(inv: &Invocation) -> CliResult<(Filters, Vec<String>, Vec<String>)> {
+    let filter_by = |key: &str| -> CliResult<Value> {
         let mut filters = Filters::default();
         inv.operands
             .iter()
             .for_each(|name| filters.add(key, name.as_str()));
         Ok(inv
             .client
-            .get(&Query::new().filters(&filters).on("/services"))?)
+            .get(&Query::new().filters(&filters).append_to("/services"))?)
     };
-    let (by_id, by_name) = (named("id")?, named("name")?);
+    let (by_id, by_name) = (filter_by("id")?, filter_by("name")?);
     let mut filters = Filters::parse(inv.flags.list("filter"))?;
     let (mut missing, mut notes, mut found) = (Vec::new(), Vec::new(), 0);
     for name in &inv.operands {
-        let same = |path: &str, services: &Value| {
+        let find_exact = |path: &str, services: &Value| {
             services
                 .elements()
                 .iter()
                 .find(|s| s.text(path) == name)
                 .map(|s| s.text("ID").to_owned())
         };
-        let exact = same("ID", &by_id).or_else(|| same("Spec.Name", &by_name));
-        let mut begins = by_id
+        let exact = find_exact("ID", &by_id).or_else(|| find_exact("Spec.Name", &by_name));
+        let mut prefixed = by_id
             .elements()
             .iter()
             .filter(|s| s.text("ID").starts_with(name.as_str()));
-        let id = match (exact, begins.next(), begins.next()) {
+        let id = match (exact, prefixed.next(), prefixed.next()) {
             (Some(id), ..) => Some(id),
             (None, Some(_), Some(_)) => {
                 return Err(Exit::failure(
@@ -188,7 +188,7 @@ fn tasks_filter(inv: &Invocation) -> Outcome<(Filters, Vec<String>, Vec<String>)
             Some(id) => {
                 let mut all = by_id.elements().iter().chain(by_name.elements());
                 let service = all.find(|service| service.text("ID") == id);
-                notes.extend(service.into_iter().flat_map(notes_of));
+                notes.extend(service.into_iter().flat_map(status_notes));
                 filters.add("service", id);
                 found += 1;
             }
@@ -203,10 +203,10 @@ fn tasks_filter(inv: &Invocation) -> Outcome<(Filters, Vec<String>, Vec<String>)
 
 /// Returns notes that the task list does not show: the status of an update that has not completed
 /// normally, and the reason for the last autoscaling step.
-fn notes_of(service: &Value) -> Vec<String> {
+fn status_notes(service: &Value) -> Vec<String> {
     let name = service.text("Spec.Name");
     let message = service.text("UpdateStatus.Message");
-    let at = message.find(SCALED).unwrap_or(message.len());
+    let at = message.find(SCALED_PREFIX).unwrap_or(message.len());
     let (update, scaled) = message.split_at(at);
     let mut notes = Vec::new();
     if !matches!(service.text("UpdateStatus.State"), "" | "completed") {
@@ -229,9 +229,9 @@ mod tests {
             service.at_mut("Spec").set("Name", "web");
             service.at_mut("UpdateStatus").set("State", state);
             service.at_mut("UpdateStatus").set("Message", message);
-            notes_of(&service)
+            status_notes(&service)
         };
-        assert!(notes_of(&Value::Null).is_empty());
+        assert!(status_notes(&Value::Null).is_empty());
         assert!(notes("completed", "update completed").is_empty());
         let paused = "update paused due to failure or early termination of task t1";
         assert_eq!(notes("paused", paused), [format!("web: {paused}")]);

@@ -1,18 +1,18 @@
 //! `service inspect`, as JSON or with `--pretty`.
 
 use super::super::command::Invocation;
-use super::super::exit::{self, Exit, Outcome};
-use super::super::http::{Answer, Fault};
+use super::super::exit::{self, CliResult, Exit};
+use super::super::http::{RequestError, RequestResult};
 use super::super::json::Value;
 use super::super::template::Scope;
-use super::super::time::Moment;
+use super::super::time::Timestamp;
 use super::super::{inspect, units};
 use super::target::path;
 
-pub(super) fn run(inv: &Invocation) -> Outcome {
+pub(super) fn run(inv: &Invocation) -> CliResult {
     if !inv.flags.bool("pretty") {
-        return inspect::each(inv, &inv.operands, |name| {
-            find(inv, name, |url| inv.client.get_text(url))
+        return inspect::print_each(inv, &inv.operands, |name| {
+            fetch_service(inv, name, |url| inv.client.get_text(url))
                 .map(|text| (text, Scope::typed_document()))
         });
     }
@@ -24,7 +24,7 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
     // Print only at the end, so that an unknown name produces no partial output.
     let mut page = String::new();
     for name in &inv.operands {
-        let service = find(inv, name, |url| inv.client.get(url))?;
+        let service = fetch_service(inv, name, |url| inv.client.get(url))?;
         let networks: Vec<String> = service
             .list("Spec.TaskTemplate.Networks")
             .iter()
@@ -35,24 +35,28 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
             })
             .map(|network| network.text("Name").to_owned())
             .collect();
-        page += &text(&service, &networks);
+        page += &render(&service, &networks);
     }
     exit::print(&page)
 }
 
 /// Fetches a service with the daemon's defaults filled in.
-fn find<T>(_inv: &Invocation, name: &str, get: impl Fn(&str) -> Answer<T>) -> Answer<T> {
-    get(&path(name, "?insertDefaults=true")).map_err(|fault| match fault.is_not_found() {
-        true => Fault {
+fn fetch_service<T>(
+    _inv: &Invocation,
+    name: &str,
+    get: impl Fn(&str) -> RequestResult<T>,
+) -> RequestResult<T> {
+    get(&path(name, "?insertDefaults=true")).map_err(|error| match error.is_not_found() {
+        true => RequestError {
             status: None,
             message: format!("Error: no such service: {name}"),
         },
-        false => fault,
+        false => error,
     })
 }
 
-fn ago(moment: &str) -> String {
-    let seconds = Moment::parse(moment).map_or(0, Moment::age_seconds);
+fn ago(timestamp: &str) -> String {
+    let seconds = Timestamp::parse(timestamp).map_or(0, Timestamp::age_seconds);
     format!("{} ago", units::human_duration(seconds))
 }
 
@@ -65,7 +69,7 @@ impl Page {
     }
 
     /// Adds a line unless the value is empty.
-    fn some(&mut self, label: &str, value: &str) {
+    fn line_if_set(&mut self, label: &str, value: &str) {
         if !value.is_empty() {
             self.line(label, value);
         }
@@ -77,7 +81,7 @@ impl Page {
     }
 }
 
-fn text(service: &Value, networks: &[String]) -> String {
+fn render(service: &Value, networks: &[String]) -> String {
     let spec = service.at("Spec");
     let mut page = Page("\n".to_owned());
     page.line("ID:\t\t", service.text("ID"));
@@ -94,24 +98,24 @@ fn text(service: &Value, networks: &[String]) -> String {
             });
         }
     }
-    mode(&mut page, spec.at("Mode"));
-    update_status(&mut page, service.at("UpdateStatus"));
-    placement(&mut page, spec.at("TaskTemplate.Placement"));
-    pace(
+    write_mode(&mut page, spec.at("Mode"));
+    write_update_status(&mut page, service.at("UpdateStatus"));
+    write_placement(&mut page, spec.at("TaskTemplate.Placement"));
+    write_update_config(
         &mut page,
         spec.at("UpdateConfig"),
         "UpdateConfig:",
         "Update order:      ",
     );
-    pace(
+    write_update_config(
         &mut page,
         spec.at("RollbackConfig"),
         "RollbackConfig:",
         "Rollback order:    ",
     );
-    container(&mut page, spec.at("TaskTemplate.ContainerSpec"));
-    log_driver(&mut page, spec.at("TaskTemplate.LogDriver"));
-    resources(&mut page, spec.at("TaskTemplate.Resources"));
+    write_container(&mut page, spec.at("TaskTemplate.ContainerSpec"));
+    write_log_driver(&mut page, spec.at("TaskTemplate.LogDriver"));
+    write_resources(&mut page, spec.at("TaskTemplate.Resources"));
     if !networks.is_empty() {
         page.title(&format!("Networks: {} ", networks.join(" ")));
     }
@@ -120,14 +124,14 @@ fn text(service: &Value, networks: &[String]) -> String {
         mode => mode,
     };
     page.line("Endpoint Mode:\t", mode);
-    ports(&mut page, service.list("Endpoint.Ports"));
-    health(&mut page, spec.at("TaskTemplate.ContainerSpec.Healthcheck"));
+    write_ports(&mut page, service.list("Endpoint.Ports"));
+    write_health(&mut page, spec.at("TaskTemplate.ContainerSpec.Healthcheck"));
     // Each row of a listing ends with an extra newline.
     page.0.push('\n');
     page.0
 }
 
-fn mode(page: &mut Page, mode: &Value) {
+fn write_mode(page: &mut Page, mode: &Value) {
     if !mode.at("Global").is_null() {
         page.title("Service Mode:\tGlobal");
     } else if !mode.at("Replicated").is_null() {
@@ -140,7 +144,7 @@ fn mode(page: &mut Page, mode: &Value) {
     }
 }
 
-fn update_status(page: &mut Page, status: &Value) {
+fn write_update_status(page: &mut Page, status: &Value) {
     if status.text("State").is_empty() {
         return;
     }
@@ -155,7 +159,7 @@ fn update_status(page: &mut Page, status: &Value) {
     page.line(" Message:\t", status.text("Message"));
 }
 
-fn placement(page: &mut Page, placement: &Value) {
+fn write_placement(page: &mut Page, placement: &Value) {
     page.title("Placement:");
     let constraints = placement.strings("Constraints");
     if !constraints.is_empty() {
@@ -174,7 +178,7 @@ fn placement(page: &mut Page, placement: &Value) {
     }
 }
 
-fn pace(page: &mut Page, config: &Value, title: &str, order: &str) {
+fn write_update_config(page: &mut Page, config: &Value, title: &str, order: &str) {
     if config.is_null() {
         return;
     }
@@ -197,28 +201,28 @@ fn pace(page: &mut Page, config: &Value, title: &str, order: &str) {
     page.line(&format!(" {order}"), config.text("Order"));
 }
 
-fn container(page: &mut Page, container: &Value) {
+fn write_container(page: &mut Page, container: &Value) {
     page.title("ContainerSpec:");
     page.line(" Image:\t\t", container.text("Image"));
     for (label, field) in [(" Args:\t\t", "Args"), (" Env:\t\t", "Env")] {
-        let words = container.strings(field);
-        if !words.is_empty() {
-            page.line(label, words.join(" ") + " ");
+        let values = container.strings(field);
+        if !values.is_empty() {
+            page.line(label, values.join(" ") + " ");
         }
     }
-    page.some(" Dir:\t\t", container.text("Dir"));
+    page.line_if_set(" Dir:\t\t", container.text("Dir"));
     if !container.at("Init").is_null() {
         page.line(" Init:\t\t", container.bool("Init"));
     }
-    page.some(" User: ", container.text("User"));
+    page.line_if_set(" User: ", container.text("User"));
     let (add, drop) = (
         container.strings("CapabilityAdd"),
         container.strings("CapabilityDrop"),
     );
     if !add.is_empty() || !drop.is_empty() {
         page.title("Capabilities:");
-        page.some(" Add: ", &add.join(", "));
-        page.some(" Drop: ", &drop.join(", "));
+        page.line_if_set(" Add: ", &add.join(", "));
+        page.line_if_set(" Drop: ", &drop.join(", "));
     }
     let sysctls = container.sorted("Sysctls");
     if !sysctls.is_empty() {
@@ -235,10 +239,10 @@ fn container(page: &mut Page, container: &Value) {
             page.line(&format!(" {}: ", limit.text("Name")), bounds);
         }
     }
-    mounts(page, container);
+    write_mounts(page, container);
 }
 
-fn mounts(page: &mut Page, container: &Value) {
+fn write_mounts(page: &mut Page, container: &Value) {
     let mounts = container.list("Mounts");
     if !mounts.is_empty() {
         page.title("Mounts:");
@@ -264,12 +268,12 @@ fn mounts(page: &mut Page, container: &Value) {
     }
 }
 
-fn log_driver(page: &mut Page, driver: &Value) {
+fn write_log_driver(page: &mut Page, driver: &Value) {
     if driver.is_null() {
         return;
     }
     page.title("Log Driver:");
-    page.some(" Name:\t\t", driver.text("Name"));
+    page.line_if_set(" Name:\t\t", driver.text("Name"));
     let options = driver.sorted("Options");
     if !options.is_empty() {
         page.title(" LogOpts:");
@@ -280,7 +284,7 @@ fn log_driver(page: &mut Page, driver: &Value) {
     page.title("");
 }
 
-fn resources(page: &mut Page, resources: &Value) {
+fn write_resources(page: &mut Page, resources: &Value) {
     if resources.is_null() {
         return;
     }
@@ -305,7 +309,7 @@ fn resources(page: &mut Page, resources: &Value) {
     }
 }
 
-fn ports(page: &mut Page, ports: &[Value]) {
+fn write_ports(page: &mut Page, ports: &[Value]) {
     if ports.is_empty() {
         return;
     }
@@ -321,7 +325,7 @@ fn ports(page: &mut Page, ports: &[Value]) {
     page.0 += " \n";
 }
 
-fn health(page: &mut Page, health: &Value) {
+fn write_health(page: &mut Page, health: &Value) {
     if health.is_null() {
         return;
     }

@@ -7,20 +7,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::super::command::Invocation;
-use super::super::exit::{Exit, Outcome};
+use super::super::exit::{CliResult, Exit};
 use super::super::filters::Filters;
 use super::super::format::short_id;
 use super::super::http::Query;
 use super::super::json::Value;
 use super::super::signals::Signals;
-use super::super::time::Moment;
+use super::super::time::Timestamp;
 use super::screen::Screen;
 use super::target::path;
 
 /// Poll interval for the service's state.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Default monitor period, used if the service sets none.
-const MONITOR: Duration = Duration::from_secs(5);
+const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 /// Services with more tasks than this get no per-task lines.
 const BARS_MAX: i64 = 20;
 /// Number of steps in a task's progress bar, up to `running` (or `complete` for jobs).
@@ -73,7 +73,7 @@ enum Goal {
 struct Progress {
     screen: Screen,
     goal: Goal,
-    begun: bool,
+    started: bool,
     done: bool,
 }
 
@@ -84,12 +84,12 @@ pub(in crate::cli) struct Interrupt(Arc<AtomicBool>);
 impl Interrupt {
     /// Takes over SIGINT. Call it before the first request, while there is only one thread. With
     /// `detach`, SIGINT keeps its default action.
-    pub(in crate::cli) fn take(detach: bool) -> Outcome<Self> {
+    pub(in crate::cli) fn install(detach: bool) -> CliResult<Self> {
         let pressed = Arc::new(AtomicBool::new(false));
         if detach {
             return Ok(Self(pressed));
         }
-        let mut signals = Signals::take(&[libc::SIGINT])?;
+        let mut signals = Signals::block(&[libc::SIGINT])?;
         let flag = Arc::clone(&pressed);
         std::thread::spawn(move || {
             while signals.next().is_ok() {
@@ -101,34 +101,34 @@ impl Interrupt {
         Ok(Self(pressed))
     }
 
-    fn pressed(&self) -> bool {
+    fn is_pressed(&self) -> bool {
         self.0.load(Ordering::SeqCst)
     }
 }
 
 /// Whether to keep waiting, based on the update status.
-enum Course {
-    On,
+enum WaitAction {
+    Continue,
     Finished,
 }
 
 /// State kept between polls.
 #[derive(Default)]
-struct Watch {
+struct WaitState {
     /// When all tasks were first seen running.
-    settled_at: Option<Instant>,
-    settled: bool,
+    converged_at: Option<Instant>,
+    converged: bool,
     rollback: bool,
     /// The rollback message to print at the end.
     message: Option<String>,
 }
 
-impl Watch {
-    fn follow(&mut self, status: &Value, screen: &mut Screen) -> Outcome<Course> {
+impl WaitState {
+    fn apply_status(&mut self, status: &Value, screen: &mut Screen) -> CliResult<WaitAction> {
         let text = status.text("Message");
         match status.text("State") {
             "updating" => self.rollback = false,
-            "completed" if !self.settled => return Ok(Course::Finished),
+            "completed" if !self.converged => return Ok(WaitAction::Finished),
             "paused" => return Err(Exit::failure(format!("service update paused: {text}"))),
             "rollback_started" => {
                 if !self.rollback && !text.is_empty() {
@@ -140,25 +140,25 @@ impl Watch {
                 return Err(Exit::failure(format!("service rollback paused: {text}")));
             }
             "rollback_completed" => {
-                if !self.settled {
+                if !self.converged {
                     self.message = Some(text.to_owned());
                 }
                 self.rollback = true;
             }
             _ => {}
         }
-        Ok(Course::On)
+        Ok(WaitAction::Continue)
     }
 
     /// Shows the remaining monitor time, or reports that a task failed during it.
-    fn verify(&mut self, monitor: Duration, screen: &mut Screen) -> Outcome {
-        if self.settled {
-            let since = *self.settled_at.get_or_insert_with(Instant::now);
+    fn verify(&mut self, monitor: Duration, screen: &mut Screen) -> CliResult {
+        if self.converged {
+            let since = *self.converged_at.get_or_insert_with(Instant::now);
             let left = monitor.saturating_sub(since.elapsed()).as_secs() + 1;
             let text = format!("Waiting {left} seconds to verify that tasks are stable...");
             return screen.show("verify", &text);
         }
-        match self.settled_at.take() {
+        match self.converged_at.take() {
             Some(_) => screen.show("verify", "Detected task failure"),
             None => Ok(()),
         }
@@ -171,13 +171,13 @@ pub(in crate::cli) fn wait(
     name: &str,
     quiet: bool,
     interrupt: &Interrupt,
-) -> Outcome {
+) -> CliResult {
     let mut progress: Option<Progress> = None;
-    let mut watch = Watch::default();
+    let mut watch = WaitState::default();
     loop {
         let service = inv.client.get(&path(name, ""))?;
         let monitor = match service.int("Spec.UpdateConfig.Monitor") {
-            0 => MONITOR,
+            0 => DEFAULT_MONITOR,
             n => Duration::from_nanos(u64::try_from(n).unwrap_or(0)),
         };
         let progress = match &mut progress {
@@ -189,12 +189,12 @@ pub(in crate::cli) fn wait(
         }
         let status = service.at("UpdateStatus");
         if matches!(
-            watch.follow(status, &mut progress.screen)?,
-            Course::Finished
+            watch.apply_status(status, &mut progress.screen)?,
+            WaitAction::Finished
         ) {
             return Ok(());
         }
-        if watch.settled && watch.settled_at.is_some_and(|at| at.elapsed() >= monitor) {
+        if watch.converged && watch.converged_at.is_some_and(|at| at.elapsed() >= monitor) {
             progress
                 .screen
                 .show("verify", &format!("Service {name} converged"))?;
@@ -203,14 +203,14 @@ pub(in crate::cli) fn wait(
                 None => Ok(()),
             };
         }
-        watch.settled = progress.look(inv, &service, watch.rollback)?;
-        if watch.settled && !service.at("JobStatus").is_null() {
+        watch.converged = progress.poll(inv, &service, watch.rollback)?;
+        if watch.converged && !service.at("JobStatus").is_null() {
             return progress.screen.show("", "job complete");
         }
         watch.verify(monitor, &mut progress.screen)?;
-        std::thread::sleep(POLL);
-        if interrupt.pressed() {
-            if !watch.settled {
+        std::thread::sleep(POLL_INTERVAL);
+        if interrupt.is_pressed() {
+            if !watch.converged {
                 progress
                     .screen
                     .show("", "Operation continuing in background.")?;
@@ -224,13 +224,13 @@ pub(in crate::cli) fn wait(
 
 /// Returns true for a scheduled job that has not run yet. Its first run could be weeks away.
 fn is_idle(service: &Value) -> bool {
-    let last = Moment::parse(service.text("JobStatus.LastExecution"));
+    let last = Timestamp::parse(service.text("JobStatus.LastExecution"));
     let has_run = last.is_some_and(|at| at.seconds > 0);
     !has_run && service.at("Spec.Labels").get("skep.schedule").is_some()
 }
 
 impl Progress {
-    fn new(service: &Value, quiet: bool) -> Outcome<Self> {
+    fn new(service: &Value, quiet: bool) -> CliResult<Self> {
         let mode = service.at("Spec.Mode");
         let goal = if !mode.at("Replicated").is_null() {
             Goal::Replicated {
@@ -252,19 +252,19 @@ impl Progress {
         Ok(Self {
             screen: Screen::new(quiet),
             goal,
-            begun: false,
+            started: false,
             done: false,
         })
     }
 
     /// Polls the tasks once and returns whether the goal is reached.
-    fn look(&mut self, inv: &Invocation, service: &Value, rollback: bool) -> Outcome<bool> {
+    fn poll(&mut self, inv: &Invocation, service: &Value, rollback: bool) -> CliResult<bool> {
         let mut filters = Filters::default();
         filters.add("service", service.text("ID"));
         filters.add("_up-to-date", "true");
         let tasks = inv
             .client
-            .get(&Query::new().filters(&filters).on("/tasks"))?;
+            .get(&Query::new().filters(&filters).append_to("/tasks"))?;
         let tasks: Vec<Value> = tasks
             .elements()
             .iter()
@@ -272,7 +272,7 @@ impl Progress {
             .cloned()
             .collect();
         let nodes = inv.client.get("/nodes")?;
-        let up: Vec<&str> = nodes
+        let up_nodes: Vec<&str> = nodes
             .elements()
             .iter()
             .filter(|n| n.text("Status.State") != "down")
@@ -280,17 +280,17 @@ impl Progress {
             .collect();
         let iteration = service.int("JobStatus.JobIteration.Index");
         match &mut self.goal {
-            Goal::Replicated { .. } => self.replicated(service, &tasks, &up, rollback),
-            Goal::Global => self.global(&tasks, &up, rollback),
+            Goal::Replicated { .. } => self.update_replicated(service, &tasks, &up_nodes, rollback),
+            Goal::Global => self.update_global(&tasks, &up_nodes, rollback),
             Goal::Job { total, concurrent } => {
                 let (total, concurrent) = (*total, *concurrent);
-                self.job(&tasks, iteration, total, concurrent)
+                self.update_job(&tasks, iteration, total, concurrent)
             }
-            Goal::GlobalJob { .. } => self.global_job(&tasks, iteration, &up),
+            Goal::GlobalJob { .. } => self.update_global_job(&tasks, iteration, &up_nodes),
         }
     }
 
-    fn overall(&mut self, done: i64, all: i64, rollback: bool) -> Outcome {
+    fn show_overall(&mut self, done: i64, all: i64, rollback: bool) -> CliResult {
         let prefix = if rollback {
             "rolling back update: "
         } else {
@@ -302,47 +302,47 @@ impl Progress {
         )
     }
 
-    fn replicated(
+    fn update_replicated(
         &mut self,
         service: &Value,
         tasks: &[Value],
-        up: &[&str],
+        up_nodes: &[&str],
         rollback: bool,
-    ) -> Outcome<bool> {
-        let wanted = match service.at("Spec.Mode.Replicated.Replicas") {
+    ) -> CliResult<bool> {
+        let desired = match service.at("Spec.Mode.Replicated.Replicas") {
             Value::Null => 1,
             count => count.as_int(),
         };
-        if !self.begun {
-            self.overall(0, wanted, rollback)?;
-            if wanted <= BARS_MAX {
-                for n in 1..=wanted {
-                    self.screen.show(&format!("{n}/{wanted}"), " ")?;
+        if !self.started {
+            self.show_overall(0, desired, rollback)?;
+            if desired <= BARS_MAX {
+                for n in 1..=desired {
+                    self.screen.show(&format!("{n}/{desired}"), " ")?;
                 }
             }
-            self.begun = true;
+            self.started = true;
         }
-        let lead = leading(
+        let current = current_tasks(
             tasks,
             |t| t.int("Slot"),
-            |t| t.text("NodeID").is_empty() || up.contains(&t.text("NodeID")),
+            |t| t.text("NodeID").is_empty() || up_nodes.contains(&t.text("NodeID")),
         );
-        self.note_failures(lead.values());
+        self.note_failures(current.values());
         let mut running = 0;
-        for (slot, task) in &lead {
-            let place = match &mut self.goal {
+        for (slot, task) in &current {
+            let row = match &mut self.goal {
                 Goal::Replicated { slots } => {
                     let next = i64::try_from(slots.len()).unwrap_or(0) + 1;
                     *slots.entry(*slot).or_insert(next)
                 }
                 _ => *slot,
             };
-            running += i64::from(runs(task));
-            if wanted <= BARS_MAX && place <= wanted {
-                self.task_line(&format!("{place}/{wanted}"), task, STEPS)?;
+            running += i64::from(is_running(task));
+            if desired <= BARS_MAX && row <= desired {
+                self.show_task(&format!("{row}/{desired}"), task, STEPS)?;
             }
         }
-        self.close(running, wanted, rollback)
+        self.finish_poll(running, desired, rollback)
     }
 
     /// Resumes progress reporting if a task is no longer running.
@@ -352,39 +352,47 @@ impl Progress {
         }
     }
 
-    fn close(&mut self, running: i64, wanted: i64, rollback: bool) -> Outcome<bool> {
+    fn finish_poll(&mut self, running: i64, desired: i64, rollback: bool) -> CliResult<bool> {
         if !self.done {
-            self.overall(running, wanted, rollback)?;
-            self.done = running == wanted;
+            self.show_overall(running, desired, rollback)?;
+            self.done = running == desired;
         }
-        Ok(running == wanted)
+        Ok(running == desired)
     }
 
-    fn global(&mut self, tasks: &[Value], up: &[&str], rollback: bool) -> Outcome<bool> {
-        let lead = leading(tasks, |t| t.text("NodeID").to_owned(), |_| true);
-        let wanted = i64::try_from(lead.len()).unwrap_or(0);
-        if !self.begun {
-            if wanted == 0 {
+    fn update_global(
+        &mut self,
+        tasks: &[Value],
+        up_nodes: &[&str],
+        rollback: bool,
+    ) -> CliResult<bool> {
+        let current = current_tasks(tasks, |t| t.text("NodeID").to_owned(), |_| true);
+        let desired = i64::try_from(current.len()).unwrap_or(0);
+        if !self.started {
+            if desired == 0 {
                 self.screen
                     .show("overall progress", "waiting for new tasks")?;
                 return Ok(false);
             }
-            self.overall(0, wanted, rollback)?;
-            self.begun = true;
+            self.show_overall(0, desired, rollback)?;
+            self.started = true;
         }
-        self.note_failures(lead.values());
+        self.note_failures(current.values());
         let mut running = 0;
-        for (node, task) in lead.iter().filter(|(node, _)| up.contains(&node.as_str())) {
-            running += i64::from(runs(task));
-            if wanted <= BARS_MAX {
-                self.task_line(&short_id(node), task, STEPS)?;
+        for (node, task) in current
+            .iter()
+            .filter(|(node, _)| up_nodes.contains(&node.as_str()))
+        {
+            running += i64::from(is_running(task));
+            if desired <= BARS_MAX {
+                self.show_task(&short_id(node), task, STEPS)?;
             }
         }
-        self.close(running, wanted, rollback)
+        self.finish_poll(running, desired, rollback)
     }
 
     /// Shows a task's error or progress bar.
-    fn task_line(&mut self, id: &str, task: &Value, steps: i64) -> Outcome {
+    fn show_task(&mut self, id: &str, task: &Value, steps: i64) -> CliResult {
         if self.done {
             return Ok(());
         }
@@ -393,74 +401,79 @@ impl Progress {
             // The cause comes last, after Docker's chain of "failed to".
             let cause = error.rsplit(START_FAILURE).next().unwrap_or(error);
             let cause = cause.trim_end_matches(": unknown").replace('\n', " ");
-            let line = self.screen.fitted(id, &cause);
+            let line = self.screen.truncate(id, &cause);
             return self.screen.show(id, &line);
         }
-        let over = is_terminal(task.text("DesiredState")) || is_terminal(state);
-        if over && steps == STEPS {
+        let terminated = is_terminal(task.text("DesiredState")) || is_terminal(state);
+        if terminated && steps == STEPS {
             return Ok(());
         }
         self.screen
-            .bar(id, &format!("{state:<STATE_WIDTH$}"), step(state), steps)
+            .show_bar(id, &format!("{state:<STATE_WIDTH$}"), step(state), steps)
     }
 
-    fn job(
+    fn update_job(
         &mut self,
         tasks: &[Value],
         iteration: i64,
         total: i64,
         concurrent: i64,
-    ) -> Outcome<bool> {
-        if !self.begun {
-            self.job_progress(0, total)?;
-            self.active(0, total.min(concurrent), concurrent)?;
+    ) -> CliResult<bool> {
+        if !self.started {
+            self.show_job_progress(0, total)?;
+            self.show_active(0, total.min(concurrent), concurrent)?;
             if total <= BARS_MAX {
                 for n in 1..=total {
                     self.screen.show(&format!("{n}/{total}"), " ")?;
                 }
             }
-            self.begun = true;
+            self.started = true;
         }
-        let lead = newest(tasks, iteration, |t| t.int("Slot"));
+        let current = current_job_tasks(tasks, iteration, |t| t.int("Slot"));
         let (mut active, mut complete) = (0, 0);
-        for (slot, task) in &lead {
+        for (slot, task) in &current {
             if total <= BARS_MAX {
-                self.task_line(&format!("{}/{total}", slot + 1), task, JOB_STEPS)?;
+                self.show_task(&format!("{}/{total}", slot + 1), task, JOB_STEPS)?;
             }
             let state = task.text("Status.State");
             active += i64::from(step(state) < step("complete"));
             complete += i64::from(state == "complete");
         }
-        self.job_progress(complete, total)?;
-        self.active(active, (total - complete).min(concurrent), concurrent)?;
+        self.show_job_progress(complete, total)?;
+        self.show_active(active, (total - complete).min(concurrent), concurrent)?;
         Ok(complete == total)
     }
 
-    fn job_progress(&mut self, complete: i64, total: i64) -> Outcome {
+    fn show_job_progress(&mut self, complete: i64, total: i64) -> CliResult {
         let width = total.to_string().len();
         let text = format!("{complete:width$} out of {total} complete");
-        self.screen.bar("job progress", &text, complete, total)
+        self.screen.show_bar("job progress", &text, complete, total)
     }
 
-    fn active(&mut self, active: i64, wanted: i64, concurrent: i64) -> Outcome {
+    fn show_active(&mut self, active: i64, desired: i64, concurrent: i64) -> CliResult {
         let width = concurrent.to_string().len();
         self.screen.show(
             "active tasks",
-            &format!("{active:width$} out of {wanted:width$} tasks"),
+            &format!("{active:width$} out of {desired:width$} tasks"),
         )
     }
 
-    fn global_job(&mut self, tasks: &[Value], iteration: i64, up: &[&str]) -> Outcome<bool> {
-        let lead = newest(tasks, iteration, |t| t.text("NodeID").to_owned());
-        if !self.begun {
-            if tasks.is_empty() && !up.is_empty() {
+    fn update_global_job(
+        &mut self,
+        tasks: &[Value],
+        iteration: i64,
+        up_nodes: &[&str],
+    ) -> CliResult<bool> {
+        let current = current_job_tasks(tasks, iteration, |t| t.text("NodeID").to_owned());
+        if !self.started {
+            if tasks.is_empty() && !up_nodes.is_empty() {
                 self.screen.show("job progress", "waiting for tasks")?;
                 return Ok(false);
             }
             if let Goal::GlobalJob { nodes } = &mut self.goal {
-                *nodes = lead.keys().cloned().collect();
+                *nodes = current.keys().cloned().collect();
             }
-            self.begun = true;
+            self.started = true;
         }
         let nodes = match &self.goal {
             Goal::GlobalJob { nodes } => nodes.clone(),
@@ -468,60 +481,60 @@ impl Progress {
         };
         let total = i64::try_from(nodes.len()).unwrap_or(0);
         let mut complete = 0;
-        for (node, task) in lead.iter().filter(|(node, _)| nodes.contains(node)) {
+        for (node, task) in current.iter().filter(|(node, _)| nodes.contains(node)) {
             if total <= BARS_MAX {
-                self.task_line(&short_id(node), task, JOB_STEPS)?;
+                self.show_task(&short_id(node), task, JOB_STEPS)?;
             }
             complete += i64::from(task.text("Status.State") == "complete");
         }
-        self.job_progress(complete, total)?;
+        self.show_job_progress(complete, total)?;
         Ok(complete == total)
     }
 }
 
-fn runs(task: &Value) -> bool {
+fn is_running(task: &Value) -> bool {
     !is_terminal(task.text("DesiredState")) && task.text("Status.State") == "running"
 }
 
 /// Picks one task per slot or node: the one with the earliest desired state, then the earliest
 /// actual state. A replacement therefore hides the task that it replaces.
-fn leading<K: Ord>(
+fn current_tasks<K: Ord>(
     tasks: &[Value],
     key: impl Fn(&Value) -> K,
-    counts: impl Fn(&Value) -> bool,
+    include: impl Fn(&Value) -> bool,
 ) -> BTreeMap<K, &Value> {
-    let mut lead: BTreeMap<K, &Value> = BTreeMap::new();
+    let mut current: BTreeMap<K, &Value> = BTreeMap::new();
     let rank = |t: &Value| (step(t.text("DesiredState")), step(t.text("Status.State")));
-    for task in tasks.iter().filter(|t| counts(t)) {
-        match lead.get(&key(task)) {
+    for task in tasks.iter().filter(|t| include(t)) {
+        match current.get(&key(task)) {
             Some(old) if rank(old) <= rank(task) => {}
             _ => {
-                lead.insert(key(task), task);
+                current.insert(key(task), task);
             }
         }
     }
-    lead
+    current
 }
 
 /// Picks one task of a job iteration per slot or node: the one with the earliest state.
-fn newest<K: Ord>(
+fn current_job_tasks<K: Ord>(
     tasks: &[Value],
     iteration: i64,
     key: impl Fn(&Value) -> K,
 ) -> BTreeMap<K, &Value> {
-    let mut lead: BTreeMap<K, &Value> = BTreeMap::new();
+    let mut current: BTreeMap<K, &Value> = BTreeMap::new();
     for task in tasks
         .iter()
         .filter(|t| t.int("JobIteration.Index") == iteration)
     {
-        match lead.get(&key(task)) {
+        match current.get(&key(task)) {
             Some(old) if step(old.text("Status.State")) <= step(task.text("Status.State")) => {}
             _ => {
-                lead.insert(key(task), task);
+                current.insert(key(task), task);
             }
         }
     }
-    lead
+    current
 }
 
 #[cfg(test)]
@@ -541,9 +554,9 @@ mod tests {
             task(1, "running", "starting"),
             task(2, "running", "running"),
         ];
-        let lead = leading(&tasks, |t| t.int("Slot"), |_| true);
-        assert_eq!(lead[&1].text("Status.State"), "starting");
-        assert!(runs(lead[&2]) && !runs(lead[&1]));
+        let current = current_tasks(&tasks, |t| t.int("Slot"), |_| true);
+        assert_eq!(current[&1].text("Status.State"), "starting");
+        assert!(is_running(current[&2]) && !is_running(current[&1]));
     }
 
     #[test]

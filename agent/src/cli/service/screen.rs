@@ -1,6 +1,6 @@
 //! Progress lines, updated in place on a terminal and appended otherwise.
 
-use super::super::exit::{self, Outcome};
+use super::super::exit::{self, CliResult};
 use super::super::terminal;
 
 /// Terminals narrower than this show no bars.
@@ -27,7 +27,7 @@ impl Screen {
     }
 
     /// Truncates text to one terminal line, so that it can be updated in place.
-    pub(super) fn fitted(&self, id: &str, text: &str) -> String {
+    pub(super) fn truncate(&self, id: &str, text: &str) -> String {
         match terminal::size().filter(|(_, columns)| self.terminal && *columns > 0) {
             Some((_, columns)) => super::super::format::ellipsis(
                 text,
@@ -38,7 +38,7 @@ impl Screen {
     }
 
     /// Shows or updates the line for `id`.
-    pub(super) fn show(&mut self, id: &str, text: &str) -> Outcome {
+    pub(super) fn show(&mut self, id: &str, text: &str) -> CliResult {
         if self.quiet {
             return Ok(());
         }
@@ -53,7 +53,7 @@ impl Screen {
             self.lines.clear();
             return exit::print(&format!("{text}\n"));
         }
-        let at = match self.lines.iter().position(|(known, _)| known == id) {
+        let at = match self.lines.iter().position(|(line_id, _)| line_id == id) {
             Some(at) if self.lines[at].1 == text => return Ok(()),
             Some(at) => {
                 text.clone_into(&mut self.lines[at].1);
@@ -70,7 +70,7 @@ impl Screen {
     }
 
     /// Shows a line with a progress bar. Does nothing without a terminal.
-    pub(super) fn bar(&mut self, id: &str, text: &str, current: i64, total: i64) -> Outcome {
+    pub(super) fn show_bar(&mut self, id: &str, text: &str, current: i64, total: i64) -> CliResult {
         if !self.terminal {
             return Ok(());
         }

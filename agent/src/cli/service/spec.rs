@@ -2,23 +2,23 @@
 //! the daemon, and pinning the image digest.
 
 use super::super::command::Invocation;
-use super::super::convert::service::{FileReference, credential_spec, file_reference};
-use super::super::exit::{Exit, Outcome};
+use super::super::convert::service::{FileReference, parse_credential_spec, parse_file_reference};
+use super::super::exit::{CliResult, Exit};
 use super::super::filters::Filters;
 use super::super::flags::Flags;
-use super::super::http::{Query, Response, Upload, escape};
+use super::super::http::{Query, RequestBody, Response, percent_encode};
 use super::super::json::Value;
 use super::super::reference::{familiar, with_default_tag};
 use super::super::units::SECOND;
 use hyper::Method;
 
 /// Whether any of the flags was given.
-pub(super) fn any(flags: &Flags, names: &[&str]) -> bool {
+pub(super) fn any_changed(flags: &Flags, names: &[&str]) -> bool {
     names.iter().any(|name| flags.changed(name))
 }
 
 /// Applies the flags that each set a single field.
-pub(super) fn scalars(flags: &Flags, spec: &mut Value) -> Outcome {
+pub(super) fn apply_scalars(flags: &Flags, spec: &mut Value) -> CliResult {
     let task = spec.at_mut("TaskTemplate");
     let container = task.at_mut("ContainerSpec");
     for (flag, field) in [
@@ -46,25 +46,25 @@ pub(super) fn scalars(flags: &Flags, spec: &mut Value) -> Outcome {
     if let Some(text) = flags.get("credential-spec") {
         container
             .at_mut("Privileges")
-            .set("CredentialSpec", Value::from(credential_spec(text)?));
+            .set("CredentialSpec", Value::from(parse_credential_spec(text)?));
     }
-    limits(flags, task);
-    restart(flags, task);
+    apply_limits(flags, task);
+    apply_restart_policy(flags, task);
     if let Some(name) = flags.get("log-driver") {
-        log_driver(flags, task, name);
+        apply_log_driver(flags, task, name);
     }
-    if let Some(most) = flags.int("replicas-max-per-node") {
-        task.at_mut("Placement").set("MaxReplicas", most);
+    if let Some(max) = flags.int("replicas-max-per-node") {
+        task.at_mut("Placement").set("MaxReplicas", max);
     }
-    pace(flags, spec, "update", "UpdateConfig");
-    pace(flags, spec, "rollback", "RollbackConfig");
+    apply_update_config(flags, spec, "update", "UpdateConfig");
+    apply_update_config(flags, spec, "rollback", "RollbackConfig");
     if let Some(mode) = flags.get("endpoint-mode") {
         spec.at_mut("EndpointSpec").set("Mode", mode.to_lowercase());
     }
     Ok(())
 }
 
-fn limits(flags: &Flags, task: &mut Value) {
+fn apply_limits(flags: &Flags, task: &mut Value) {
     for (flag, part, field, value) in [
         (
             "limit-cpu",
@@ -98,8 +98,8 @@ fn limits(flags: &Flags, task: &mut Value) {
     }
 }
 
-fn restart(flags: &Flags, task: &mut Value) {
-    if !any(
+fn apply_restart_policy(flags: &Flags, task: &mut Value) {
+    if !any_changed(
         flags,
         &[
             "restart-condition",
@@ -131,14 +131,14 @@ fn restart(flags: &Flags, task: &mut Value) {
     }
 }
 
-fn log_driver(flags: &Flags, task: &mut Value, name: &str) {
+fn apply_log_driver(flags: &Flags, task: &mut Value, name: &str) {
     if name.is_empty() {
         return;
     }
     let mut driver = Value::Null;
     driver.set("Name", name);
     let mut options = Value::Map(Vec::new());
-    for (key, value) in super::super::convert::pairs::map(flags.list("log-opt")) {
+    for (key, value) in super::super::convert::pairs::to_map(flags.list("log-opt")) {
         options.set(&key, value);
     }
     driver.set("Options", options);
@@ -146,7 +146,7 @@ fn log_driver(flags: &Flags, task: &mut Value, name: &str) {
 }
 
 /// Applies the six `--update-*` or `--rollback-*` flags.
-fn pace(flags: &Flags, spec: &mut Value, prefix: &str, field: &str) {
+fn apply_update_config(flags: &Flags, spec: &mut Value, prefix: &str, field: &str) {
     let flag = |name: &str| format!("{prefix}-{name}");
     let names = [
         "parallelism",
@@ -192,10 +192,10 @@ fn pace(flags: &Flags, spec: &mut Value, prefix: &str, field: &str) {
 }
 
 /// Resolves a swarm network's name to its ID.
-pub(super) fn network_id(inv: &Invocation, name: &str) -> Outcome<String> {
+pub(super) fn network_id(inv: &Invocation, name: &str) -> CliResult<String> {
     let url = Query::new()
         .with("scope", "swarm")
-        .on(&format!("/networks/{}", escape(name)));
+        .append_to(&format!("/networks/{}", percent_encode(name)));
     Ok(inv.client.get(&url)?.text("Id").to_owned())
 }
 
@@ -203,26 +203,28 @@ pub(super) fn network_id(inv: &Invocation, name: &str) -> Outcome<String> {
 pub(super) fn file_references(
     inv: &Invocation,
     kind: &str,
-    words: &[String],
-) -> Outcome<Vec<Value>> {
-    if words.is_empty() {
+    args: &[String],
+) -> CliResult<Vec<Value>> {
+    if args.is_empty() {
         return Ok(Vec::new());
     }
-    let references = words
+    let references = args
         .iter()
-        .map(|word| file_reference(word))
+        .map(|arg| parse_file_reference(arg))
         .collect::<Result<Vec<FileReference>, _>>()?;
     let mut filters = Filters::default();
     for reference in &references {
         filters.add("name", reference.source.as_str());
     }
-    let found = inv
-        .client
-        .get(&Query::new().filters(&filters).on(&format!("/{kind}s")))?;
+    let objects = inv.client.get(
+        &Query::new()
+            .filters(&filters)
+            .append_to(&format!("/{kind}s")),
+    )?;
     let (title, mut all) = (super::super::task::capitalised(kind), Vec::new());
     for reference in references {
         let target = reference.file["Name"].clone();
-        let id = found
+        let id = objects
             .elements()
             .iter()
             .find(|f| f.text("Spec.Name") == reference.source)
@@ -245,34 +247,34 @@ pub(super) fn file_references(
     Ok(all)
 }
 
-/// Adds the default tag to the image and, with `look_up`, pins its digest and platforms. Returns a
+/// Adds the default tag to the image and, with `resolve`, pins its digest and platforms. Returns a
 /// warning if the lookup fails or the daemon sends one.
 pub(in crate::cli) fn pin_image(
     inv: &Invocation,
     spec: &mut Value,
-    look_up: bool,
-    login: Option<&str>,
+    resolve: bool,
+    auth: Option<&str>,
 ) -> Option<String> {
     let container = spec.at_mut("TaskTemplate.ContainerSpec");
     let image = familiar(&with_default_tag(container.text("Image")));
     container.set("Image", image.as_str());
-    if !look_up {
+    if !resolve {
         return None;
     }
-    let segment = escape(&image)
+    let segment = percent_encode(&image)
         .replace("%2F", "/")
         .replace("%3A", ":")
         .replace("%40", "@");
     let path = format!("/distribution/{segment}/json");
-    let told = inv
+    let response = inv
         .client
-        .request_as(login, Method::GET, &path, Upload::Nothing);
-    let Ok(distribution) = told.and_then(Response::json) else {
+        .request_with_auth(auth, Method::GET, &path, RequestBody::Empty);
+    let Ok(distribution) = response.and_then(Response::json) else {
         return Some(format!(
             "image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} independently,\npossibly leading to different nodes running different\nversions of the image.\n"
         ));
     };
-    let warning = Some(distribution.text("Warning").to_owned()).filter(|of| !of.is_empty());
+    let warning = Some(distribution.text("Warning").to_owned()).filter(|text| !text.is_empty());
     let digest = distribution.text("Descriptor.digest");
     if !digest.is_empty() && !image.contains('@') {
         container.set("Image", format!("{image}@{digest}"));

@@ -2,39 +2,39 @@
 
 use super::super::command::Invocation;
 use super::super::convert;
-use super::super::exit::{self, Exit, Outcome};
+use super::super::exit::{self, CliResult, Exit};
 use super::super::flags::Flags;
-use super::super::http::{Answer, Query};
+use super::super::http::{Query, RequestResult};
 use super::super::image;
 use super::super::json::Value;
-use super::spec::{pin_image, scalars};
+use super::spec::{apply_scalars, pin_image};
 use super::target::{path, registry_auth};
 use super::{hardware, lists, progress};
 
 /// Submits a spec as an update of `service` and returns the daemon's warnings.
-fn write_back(
+fn submit_update(
     inv: &Invocation,
     service: &Value,
     spec: &Value,
     rollback: bool,
-    login: Option<&str>,
-) -> Answer<Vec<String>> {
+    auth: Option<&str>,
+) -> RequestResult<Vec<String>> {
     let query = Query::new()
         .with("version", service.int("Version.Index").to_string())
         .with("registryAuthFrom", "spec")
-        .some("rollback", if rollback { "previous" } else { "" });
-    let path = query.on(&path(service.text("ID"), "/update"));
-    let answer = inv.client.post_document_as(login, &path, spec)?;
-    Ok(answer
+        .with_nonempty("rollback", if rollback { "previous" } else { "" });
+    let path = query.append_to(&path(service.text("ID"), "/update"));
+    let response = inv.client.post_document_with_auth(auth, &path, spec)?;
+    Ok(response
         .strings("Warnings")
         .into_iter()
         .map(str::to_owned)
         .collect())
 }
 
-pub(super) fn run(inv: &Invocation) -> Outcome {
+pub(super) fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
-    let interrupt = progress::Interrupt::take(flags.bool("detach"))?;
+    let interrupt = progress::Interrupt::install(flags.bool("detach"))?;
     let name = &inv.operands[0];
     let service = inv.client.get(&path(name, ""))?;
     let rollback = flags.bool("rollback");
@@ -50,17 +50,17 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
         }
     }
     let mut spec = service.at("Spec").clone();
-    edit(inv, &mut spec)?;
-    let login = registry_auth(inv, &spec)?;
-    let login = login.as_deref();
+    apply_flags(inv, &mut spec)?;
+    let auth = registry_auth(inv, &spec)?;
+    let auth = auth.as_deref();
     let mut warning = None;
     if flags.changed("image") {
-        warning = pin_image(inv, &mut spec, !flags.bool("no-resolve-image"), login);
+        warning = pin_image(inv, &mut spec, !flags.bool("no-resolve-image"), auth);
     }
     if flags.bool("prefetch") {
         image::prefetch_for(inv, &spec)?;
     }
-    for line in write_back(inv, &service, &spec, rollback, login)? {
+    for line in submit_update(inv, &service, &spec, rollback, auth)? {
         exit::warn(&line);
     }
     if let Some(warning) = warning {
@@ -74,11 +74,11 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
     }
 }
 
-pub(super) fn rollback(inv: &Invocation) -> Outcome {
-    let interrupt = progress::Interrupt::take(inv.flags.bool("detach"))?;
+pub(super) fn rollback(inv: &Invocation) -> CliResult {
+    let interrupt = progress::Interrupt::install(inv.flags.bool("detach"))?;
     let name = &inv.operands[0];
     let service = inv.client.get(&path(name, ""))?;
-    for warning in write_back(inv, &service, service.at("Spec"), true, None)? {
+    for warning in submit_update(inv, &service, service.at("Spec"), true, None)? {
         exit::warn(&warning);
     }
     exit::print_line(name)?;
@@ -89,23 +89,23 @@ pub(super) fn rollback(inv: &Invocation) -> Outcome {
     }
 }
 
-pub(super) fn scale(inv: &Invocation) -> Outcome {
-    let mut wanted: Vec<(&str, i64)> = Vec::new();
-    for word in &inv.operands {
-        let (name, count) = word.split_once('=').filter(|(name, count)| !name.is_empty() && !count.is_empty()).ok_or_else(|| {
+pub(super) fn scale(inv: &Invocation) -> CliResult {
+    let mut targets: Vec<(&str, i64)> = Vec::new();
+    for arg in &inv.operands {
+        let (name, count) = arg.split_once('=').filter(|(name, count)| !name.is_empty() && !count.is_empty()).ok_or_else(|| {
             Exit::failure(format!(
-                "invalid scale specifier '{word}'.\nSee '{} {} --help'.\n\nUsage:  {0} {1} SERVICE=REPLICAS [SERVICE=REPLICAS...]\n\nScale one or multiple replicated services",
+                "invalid scale specifier '{arg}'.\nSee '{} {} --help'.\n\nUsage:  {0} {1} SERVICE=REPLICAS [SERVICE=REPLICAS...]\n\nScale one or multiple replicated services",
                 inv.program, inv.path
             ))
         })?;
         let count = count.parse::<u32>().map_err(|_| {
             Exit::failure(format!("{name}: invalid replicas value {count}: strconv.ParseUint: parsing {count:?}: invalid syntax"))
         });
-        wanted.push((name, i64::from(count?)));
+        targets.push((name, i64::from(count?)));
     }
-    let interrupt = progress::Interrupt::take(inv.flags.bool("detach"))?;
+    let interrupt = progress::Interrupt::install(inv.flags.bool("detach"))?;
     let (mut failures, mut done) = (Vec::new(), Vec::new());
-    for (name, count) in wanted {
+    for (name, count) in targets {
         match scale_one(inv, name, count) {
             Ok(()) => done.push(name),
             Err(exit) => failures.push(format!("{name}: {}", exit.message)),
@@ -118,10 +118,10 @@ pub(super) fn scale(inv: &Invocation) -> Outcome {
             }
         }
     }
-    Exit::all(failures)
+    Exit::from_failures(failures)
 }
 
-fn scale_one(inv: &Invocation, name: &str, count: i64) -> Outcome {
+fn scale_one(inv: &Invocation, name: &str, count: i64) -> CliResult {
     let service = inv.client.get(&path(name, ""))?;
     let mut spec = service.at("Spec").clone();
     if !spec.at("Mode.Replicated").is_null() {
@@ -134,36 +134,36 @@ fn scale_one(inv: &Invocation, name: &str, count: i64) -> Outcome {
             "scale can only be used with replicated or replicated-job mode",
         ));
     }
-    for warning in write_back(inv, &service, &spec, false, None)? {
+    for warning in submit_update(inv, &service, &spec, false, None)? {
         exit::warn(&warning);
     }
     exit::print_line(&format!("{name} scaled to {count}"))
 }
 
 /// Applies the flags to a spec.
-fn edit(inv: &Invocation, spec: &mut Value) -> Outcome {
+fn apply_flags(inv: &Invocation, spec: &mut Value) -> CliResult {
     let flags = &inv.flags;
-    replicas(flags, spec)?;
-    scalars(flags, spec)?;
+    apply_replicas(flags, spec)?;
+    apply_scalars(flags, spec)?;
     if flags.bool("force") {
         let forced = spec.int("TaskTemplate.ForceUpdate");
         spec.at_mut("TaskTemplate").set("ForceUpdate", forced + 1);
     }
-    lists::change(inv, spec)?;
-    hardware::label(flags, spec.at_mut("Labels"))?;
-    container(flags, spec.at_mut("TaskTemplate.ContainerSpec"))
+    lists::apply_flags(inv, spec)?;
+    hardware::apply_labels(flags, spec.at_mut("Labels"))?;
+    apply_container(flags, spec.at_mut("TaskTemplate.ContainerSpec"))
 }
 
-fn replicas(flags: &Flags, spec: &mut Value) -> Outcome {
+fn apply_replicas(flags: &Flags, spec: &mut Value) -> CliResult {
     let replicated = !spec.at("Mode.Replicated").is_null();
     let job = !spec.at("Mode.ReplicatedJob").is_null();
-    if let Some(most) = flags.int("max-concurrent") {
+    if let Some(max) = flags.int("max-concurrent") {
         if !job {
             return Err(Exit::failure(
                 "max-concurrent can only be used with replicated-job mode",
             ));
         }
-        spec.at_mut("Mode.ReplicatedJob").set("MaxConcurrent", most);
+        spec.at_mut("Mode.ReplicatedJob").set("MaxConcurrent", max);
     }
     if let Some(count) = flags.int("replicas") {
         if replicated {
@@ -180,19 +180,19 @@ fn replicas(flags: &Flags, spec: &mut Value) -> Outcome {
     Ok(())
 }
 
-fn container(flags: &Flags, container: &mut Value) -> Outcome {
+fn apply_container(flags: &Flags, container: &mut Value) -> CliResult {
     if let Some(image) = flags.get("image") {
         container.set("Image", image);
     }
     for (flag, field) in [("args", "Args"), ("entrypoint", "Command")] {
         if let Some(line) = flags.get(flag) {
-            container.set(field, convert::service::command_line(line)?);
+            container.set(field, convert::service::split_command_line(line)?);
         }
     }
-    health(flags, container)
+    apply_health(flags, container)
 }
 
-fn health(flags: &Flags, container: &mut Value) -> Outcome {
+fn apply_health(flags: &Flags, container: &mut Value) -> CliResult {
     let numbers = [
         ("Interval", flags.duration("health-interval")),
         ("Timeout", flags.duration("health-timeout")),

@@ -3,11 +3,11 @@
 //! Invariants: nothing is changed until every file is read and every spec is built. Deploying the
 //! same stack again changes nothing.
 
-use super::{FILES, load_named, of_stack, tell_ignored};
+use super::{FILE_FLAGS, load_from_flags, stack_query, warn_ignored};
 use crate::cli::command::{Arity, Command, Invocation};
-use crate::cli::exit::{self, Exit, Outcome};
+use crate::cli::exit::{self, CliResult, Exit};
 use crate::cli::filters::Filters;
-use crate::cli::http::{Query, escape};
+use crate::cli::http::{Query, percent_encode};
 use crate::cli::json::Value;
 use crate::cli::{files, image, service};
 use base64::Engine as _;
@@ -23,7 +23,7 @@ pub(super) const COMMAND: Command = Command::new(
     "Deploy a new stack or update an existing stack",
     Arity::Exactly(1),
     &[
-        FILES,
+        FILE_FLAGS,
         "\
 d detach bool Do not wait until the services have settled (the default)
 . prune bool Remove services that the files no longer name
@@ -34,7 +34,7 @@ q quiet bool Print no progress
     run,
 );
 
-fn run(inv: &Invocation) -> Outcome {
+fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let stack = &inv.operands[0];
     super::check_name(stack)?;
@@ -44,58 +44,62 @@ fn run(inv: &Invocation) -> Outcome {
             "Invalid option {resolve} for flag --resolve-image"
         )));
     }
-    let loaded = load_named(inv, true)?;
-    tell_ignored(&loaded);
+    let loaded = load_from_flags(inv, true)?;
+    warn_ignored(&loaded);
     let specs = loaded.specs(stack);
     let specs = specs.map_err(|problem| Exit::failure(problem.to_string()))?;
-    let contents: Vec<Vec<u8>> = specs.files.iter().map(content).collect::<Outcome<_>>()?;
+    let contents: Vec<Vec<u8>> = specs
+        .files
+        .iter()
+        .map(read_content)
+        .collect::<CliResult<_>>()?;
     let contents = contents.into_iter().map(Some).collect();
-    bring(inv, stack, specs, contents, resolve)
+    deploy_stack(inv, stack, specs, contents, resolve)
 }
 
 /// Creates or updates a stack's objects to match `specs`, according to the flags of `inv`. A secret
 /// or config without content must already exist.
-pub(in crate::cli) fn bring(
+pub(in crate::cli) fn deploy_stack(
     inv: &Invocation,
     stack: &str,
     specs: Specs,
     contents: Vec<Option<Vec<u8>>>,
     resolve: &str,
-) -> Outcome {
+) -> CliResult {
     let flags = &inv.flags;
     // Wait only with an explicit `--detach=false`, as Docker's client does.
     let waits = flags.changed("detach") && !flags.bool("detach");
-    let interrupt = service::Interrupt::take(!waits)?;
-    let there = inv.client.get(&of_stack(stack).on("/services"))?;
+    let interrupt = service::Interrupt::install(!waits)?;
+    let existing = inv.client.get(&stack_query(stack).append_to("/services"))?;
     if flags.bool("prune") {
-        prune(inv, &there, &specs)?;
+        prune(inv, &existing, &specs)?;
     }
-    networks(inv, stack, &specs)?;
+    create_networks(inv, stack, &specs)?;
     let mut ids = BTreeMap::new();
     for (file, content) in specs.files.iter().zip(contents) {
         if let Some(content) = content {
-            keep(inv, file, &content)?;
+            upsert_file(inv, file, &content)?;
         }
     }
     for service in &specs.services {
-        find_files(inv, service, &mut ids)?;
+        resolve_file_ids(inv, service, &mut ids)?;
     }
-    let (mut names, mut ready) = (Vec::new(), Vec::new());
+    let (mut names, mut prepared) = (Vec::new(), Vec::new());
     for spec in specs.services {
         names.push(spec.name.clone());
-        ready.push(prepare(inv, spec, &there, &ids, resolve)?);
+        prepared.push(prepare(inv, spec, &existing, &ids, resolve)?);
     }
     // Prefetch all images before updating any service, so the stack is updated together.
-    let prefetched = ready.iter().filter(|service| service.is_prefetched);
-    for document in distinct(prefetched.map(|service| &service.document)) {
+    let prefetched = prepared.iter().filter(|service| service.is_prefetched);
+    for document in distinct_images(prefetched.map(|service| &service.document)) {
         image::prefetch_for(inv, document)?;
     }
-    let later = match ready.iter().any(|service| service.is_prefetched) {
-        true => inv.client.get(&of_stack(stack).on("/services"))?,
+    let refreshed = match prepared.iter().any(|service| service.is_prefetched) {
+        true => inv.client.get(&stack_query(stack).append_to("/services"))?,
         false => Value::Null,
     };
-    for service in &ready {
-        deploy(inv, service, &later)?;
+    for service in &prepared {
+        deploy_service(inv, service, &refreshed)?;
     }
     if waits {
         for name in names {
@@ -106,15 +110,15 @@ pub(in crate::cli) fn bring(
 }
 
 /// Keeps one service for each distinct combination of image and constraints.
-fn distinct<'a>(services: impl Iterator<Item = &'a Value>) -> Vec<&'a Value> {
-    let mut known = BTreeSet::new();
+fn distinct_images<'a>(services: impl Iterator<Item = &'a Value>) -> Vec<&'a Value> {
+    let mut seen = BTreeSet::new();
     services
-        .filter(|&service| known.insert(image::wanted_by(service)))
+        .filter(|&service| seen.insert(image::image_and_constraints(service)))
         .collect()
 }
 
 /// Returns the content of a secret or config.
-pub(in crate::cli) fn content(file: &NewFile) -> Outcome<Vec<u8>> {
+pub(in crate::cli) fn read_content(file: &NewFile) -> CliResult<Vec<u8>> {
     let Some(path) = &file.path else {
         return Ok(file.spec.data.clone());
     };
@@ -124,24 +128,26 @@ pub(in crate::cli) fn content(file: &NewFile) -> Outcome<Vec<u8>> {
         .map_err(|exit| Exit::failure(format!("{noun} {name}: {}", exit.message)))
 }
 
-fn prune(inv: &Invocation, there: &Value, specs: &Specs) -> Outcome {
-    for service in there.elements() {
+fn prune(inv: &Invocation, existing: &Value, specs: &Specs) -> CliResult {
+    for service in existing.elements() {
         let name = service.text("Spec.Name");
         if !specs.services.iter().any(|spec| spec.name == name) {
             exit::print_line(&format!("Removing service {name}"))?;
             inv.client
-                .delete(&format!("/services/{}", escape(service.text("ID"))))?;
+                .delete(&format!("/services/{}", percent_encode(service.text("ID"))))?;
         }
     }
     Ok(())
 }
 
-fn networks(inv: &Invocation, stack: &str, specs: &Specs) -> Outcome {
+fn create_networks(inv: &Invocation, stack: &str, specs: &Specs) -> CliResult {
     for name in &specs.external_networks {
         if ["host", "bridge", "none", "default"].contains(&name.as_str()) {
             continue;
         }
-        let found = inv.client.get(&format!("/networks/{}", escape(name)));
+        let found = inv
+            .client
+            .get(&format!("/networks/{}", percent_encode(name)));
         match found {
             Ok(network) if network.text("Scope") != "swarm" => {
                 let scope = network.text("Scope");
@@ -150,32 +156,32 @@ fn networks(inv: &Invocation, stack: &str, specs: &Specs) -> Outcome {
                 )));
             }
             Ok(_) => {}
-            Err(fault) if fault.is_not_found() => {
+            Err(error) if error.is_not_found() => {
                 return Err(Exit::failure(format!(
                     "network {name:?} is declared as external, but could not be found. You need to create a swarm-scoped network before the stack is deployed"
                 )));
             }
-            Err(fault) => return Err(fault.into()),
+            Err(error) => return Err(error.into()),
         }
     }
-    let there = inv.client.get(&of_stack(stack).on("/networks"))?;
-    let is_there = |spec: &&NetworkSpec| {
-        let mut all = there.elements().iter();
+    let existing = inv.client.get(&stack_query(stack).append_to("/networks"))?;
+    let exists = |spec: &&NetworkSpec| {
+        let mut all = existing.elements().iter();
         all.any(|network| network.text("Name") == spec.name)
     };
-    for spec in specs.networks.iter().filter(|spec| !is_there(spec)) {
+    for spec in specs.networks.iter().filter(|spec| !exists(spec)) {
         exit::print_line(&format!("Creating network {}", spec.name))?;
-        let mut body = as_json(spec)?;
+        let mut body = to_json(spec)?;
         body["Scope"] = "swarm".into();
         inv.client
             .post("/networks/create", Some(body))
-            .map_err(|fault| failed("create network", &spec.name, &fault))?;
+            .map_err(|error| api_failure("create network", &spec.name, &error))?;
     }
     Ok(())
 }
 
 /// Creates a secret or config, or updates an existing one's labels.
-fn keep(inv: &Invocation, file: &NewFile, content: &[u8]) -> Outcome {
+fn upsert_file(inv: &Invocation, file: &NewFile, content: &[u8]) -> CliResult {
     let (noun, name) = (file.kind.noun(), &file.spec.name);
     let body = json!({
         "Name": name,
@@ -183,23 +189,23 @@ fn keep(inv: &Invocation, file: &NewFile, content: &[u8]) -> Outcome {
         "Data": STANDARD.encode(content),
         "Templating": file.spec.templating,
     });
-    let path = format!("/{noun}s/{}", escape(name));
+    let path = format!("/{noun}s/{}", percent_encode(name));
     match inv.client.get(&path) {
-        Ok(there) => {
-            let version = there.int("Version.Index").to_string();
+        Ok(existing) => {
+            let version = existing.int("Version.Index").to_string();
             let query = Query::new().with("version", version);
-            let path = format!("/{noun}s/{}/update", escape(there.text("ID")));
+            let path = format!("/{noun}s/{}/update", percent_encode(existing.text("ID")));
             inv.client
-                .post(&query.on(&path), Some(body))
-                .map_err(|fault| failed(&format!("update {noun}"), name, &fault))?;
+                .post(&query.append_to(&path), Some(body))
+                .map_err(|error| api_failure(&format!("update {noun}"), name, &error))?;
         }
-        Err(fault) if fault.is_not_found() => {
+        Err(error) if error.is_not_found() => {
             exit::print_line(&format!("Creating {noun} {name}"))?;
             inv.client
                 .post(&format!("/{noun}s/create"), Some(body))
-                .map_err(|fault| failed(&format!("create {noun}"), name, &fault))?;
+                .map_err(|error| api_failure(&format!("create {noun}"), name, &error))?;
         }
-        Err(fault) => return Err(fault.into()),
+        Err(error) => return Err(error.into()),
     }
     Ok(())
 }
@@ -207,7 +213,7 @@ fn keep(inv: &Invocation, file: &NewFile, content: &[u8]) -> Outcome {
 /// IDs of the referenced secrets and configs, by kind and name.
 type FileIds = BTreeMap<(FileKind, String), String>;
 
-fn find_files(inv: &Invocation, spec: &ServiceSpec, ids: &mut FileIds) -> Outcome {
+fn resolve_file_ids(inv: &Invocation, spec: &ServiceSpec, ids: &mut FileIds) -> CliResult {
     for file in spec.task_template.container_spec.files() {
         let (noun, key) = (file.kind.noun(), (file.kind, file.name.to_owned()));
         if ids.contains_key(&key) {
@@ -215,11 +221,13 @@ fn find_files(inv: &Invocation, spec: &ServiceSpec, ids: &mut FileIds) -> Outcom
         }
         let mut filters = Filters::default();
         filters.add("name", file.name);
-        let found = inv
-            .client
-            .get(&Query::new().filters(&filters).on(&format!("/{noun}s")))?;
+        let found = inv.client.get(
+            &Query::new()
+                .filters(&filters)
+                .append_to(&format!("/{noun}s")),
+        )?;
         let mut found = found.elements().iter();
-        let Some(found) = found.find(|of| of.text("Spec.Name") == file.name) else {
+        let Some(found) = found.find(|item| item.text("Spec.Name") == file.name) else {
             return Err(Exit::failure(format!("{noun} not found: {}", file.name)));
         };
         ids.insert(key, found.text("ID").to_owned());
@@ -228,23 +236,23 @@ fn find_files(inv: &Invocation, spec: &ServiceSpec, ids: &mut FileIds) -> Outcom
 }
 
 /// A service that is ready to be deployed.
-struct Ready<'a> {
+struct PreparedService<'a> {
     name: String,
     /// The existing service with this name, if any.
-    there: Option<&'a Value>,
+    existing: Option<&'a Value>,
     document: Value,
     /// Credentials for the image's registry.
-    login: Option<String>,
+    auth: Option<String>,
     is_prefetched: bool,
 }
 
 fn prepare<'a>(
     inv: &Invocation,
     mut spec: ServiceSpec,
-    there: &'a Value,
+    existing: &'a Value,
     ids: &FileIds,
     resolve: &str,
-) -> Outcome<Ready<'a>> {
+) -> CliResult<PreparedService<'a>> {
     let container = &mut spec.task_template.container_spec;
     let id = |kind, name: &str| ids.get(&(kind, name.to_owned())).cloned();
     for secret in &mut container.secrets {
@@ -254,66 +262,66 @@ fn prepare<'a>(
         config.config_id = id(FileKind::Config, &config.config_name).unwrap_or_default();
     }
     let privileges = container.privileges.as_mut();
-    if let Some(account) = privileges.and_then(|of| of.credential_spec.as_mut()) {
-        account.config = id(FileKind::Config, &account.config).unwrap_or_default();
+    if let Some(credential_spec) = privileges.and_then(|item| item.credential_spec.as_mut()) {
+        credential_spec.config = id(FileKind::Config, &credential_spec.config).unwrap_or_default();
     }
     let name = spec.name.clone();
     let image = container.image.clone();
-    let mut there = there.elements().iter();
-    let there = there.find(|service| service.text("Spec.Name") == name);
-    let is_same = there.is_some_and(|service| {
+    let mut existing = existing.elements().iter();
+    let existing = existing.find(|service| service.text("Spec.Name") == name);
+    let is_same = existing.is_some_and(|service| {
         let labels = service.at("Spec.Labels");
         labels
             .get(IMAGE_LABEL)
-            .is_some_and(|known| known.str() == image)
+            .is_some_and(|label| label.str() == image)
     });
-    if let Some(there) = there {
+    if let Some(existing) = existing {
         // Keep the `ForceUpdate` counter, so an earlier `--force` does not cause another rollout.
-        let force = there.int("Spec.TaskTemplate.ForceUpdate");
+        let force = existing.int("Spec.TaskTemplate.ForceUpdate");
         spec.task_template.force_update = force.unsigned_abs();
         if is_same && resolve != "always" {
-            let pinned = there.text("Spec.TaskTemplate.ContainerSpec.Image");
+            let pinned = existing.text("Spec.TaskTemplate.ContainerSpec.Image");
             pinned.clone_into(&mut spec.task_template.container_spec.image);
         }
     }
-    let mut document = Value::from(as_json(&spec)?);
-    let looks_up = resolve == "always" || resolve == "changed" && !is_same;
-    let login = service::target::registry_auth(inv, &document)?;
-    if let Some(warning) = service::pin_image(inv, &mut document, looks_up, login.as_deref()) {
+    let mut document = Value::from(to_json(&spec)?);
+    let should_resolve = resolve == "always" || resolve == "changed" && !is_same;
+    let auth = service::target::registry_auth(inv, &document)?;
+    if let Some(warning) = service::pin_image(inv, &mut document, should_resolve, auth.as_deref()) {
         exit::warn(&warning);
     }
-    Ok(Ready {
+    Ok(PreparedService {
         name,
-        there,
+        existing,
         document,
-        login,
+        auth,
         is_prefetched: is_prefetched(&spec.labels),
     })
 }
 
-/// Creates or updates a service. `later` holds the stack's services if they were fetched again.
-fn deploy(inv: &Invocation, service: &Ready<'_>, later: &Value) -> Outcome {
+/// Creates or updates a service. `refreshed` holds the stack's services if they were fetched again.
+fn deploy_service(inv: &Invocation, service: &PreparedService<'_>, refreshed: &Value) -> CliResult {
     let (name, document) = (&service.name, &service.document);
-    let login = service.login.as_deref();
-    let answer = match service.there {
+    let auth = service.auth.as_deref();
+    let response = match service.existing {
         None => {
             exit::print_line(&format!("Creating service {name}"))?;
             inv.client
-                .post_document_as(login, "/services/create", document)
-                .map_err(|fault| failed("create service", name, &fault))?
+                .post_document_with_auth(auth, "/services/create", document)
+                .map_err(|error| api_failure("create service", name, &error))?
         }
-        Some(there) => {
-            let id = there.text("ID");
+        Some(existing) => {
+            let id = existing.text("ID");
             exit::print_line(&format!("Updating service {name} (id: {id})"))?;
-            let version = version(there, later).to_string();
+            let version = update_version(existing, refreshed).to_string();
             let query = Query::new().with("version", version);
-            let path = query.on(&format!("/services/{id}/update"));
+            let path = query.append_to(&format!("/services/{id}/update"));
             inv.client
-                .post_document_as(login, &path, document)
-                .map_err(|fault| failed("update service", name, &fault))?
+                .post_document_with_auth(auth, &path, document)
+                .map_err(|error| api_failure("update service", name, &error))?
         }
     };
-    for warning in answer.strings("Warnings") {
+    for warning in response.strings("Warnings") {
         exit::warn(warning);
     }
     Ok(())
@@ -321,20 +329,21 @@ fn deploy(inv: &Invocation, service: &Ready<'_>, later: &Value) -> Outcome {
 
 /// Returns the service version to update. Prefetching can take hours, and each step of a running
 /// update increments the version. The newer version is used unless the spec has changed.
-fn version(there: &Value, later: &Value) -> i64 {
-    let id = there.text("ID");
-    let mut later = later.elements().iter();
-    let now = later.find(|service| service.text("ID") == id);
-    let now = now.filter(|now| now.at("Spec") == there.at("Spec"));
-    now.unwrap_or(there).int("Version.Index")
+fn update_version(existing: &Value, refreshed: &Value) -> i64 {
+    let id = existing.text("ID");
+    let mut refreshed = refreshed.elements().iter();
+    let current = refreshed.find(|service| service.text("ID") == id);
+    let current = current.filter(|current| current.at("Spec") == existing.at("Spec"));
+    current.unwrap_or(existing).int("Version.Index")
 }
 
-fn as_json(spec: &impl serde::Serialize) -> Outcome<serde_json::Value> {
-    serde_json::to_value(spec).map_err(|e| Exit::failure(format!("a spec that is no JSON: {e}")))
+fn to_json(spec: &impl serde::Serialize) -> CliResult<serde_json::Value> {
+    serde_json::to_value(spec)
+        .map_err(|e| Exit::failure(format!("failed to serialize a spec: {e}")))
 }
 
-fn failed(what: &str, name: &str, fault: &crate::cli::http::Fault) -> Exit {
-    Exit::failure(format!("failed to {what} {name}: {fault}"))
+fn api_failure(action: &str, name: &str, error: &crate::cli::http::RequestError) -> Exit {
+    Exit::failure(format!("failed to {action} {name}: {error}"))
 }
 
 #[cfg(test)]
@@ -361,9 +370,9 @@ mod tests {
             service("far", "app:1", &[ssd, worker]),
             service("any", "app:1", &[worker]),
         ];
-        let asked = distinct(all.iter()).into_iter();
-        let asked: Vec<&str> = asked.map(|service| service.text("Name")).collect();
-        assert_eq!(asked, ["web", "db", "near", "any"]);
+        let names = distinct_images(all.iter()).into_iter();
+        let names: Vec<&str> = names.map(|service| service.text("Name")).collect();
+        assert_eq!(names, ["web", "db", "near", "any"]);
     }
 
     #[test]
@@ -375,8 +384,8 @@ mod tests {
                 "Spec": {"Image": image},
             }))
         };
-        let there = service(1, "web:1");
-        let replaced = |later: Vec<Value>| version(&there, &Value::List(later));
+        let existing = service(1, "web:1");
+        let replaced = |refreshed: Vec<Value>| update_version(&existing, &Value::List(refreshed));
         assert_eq!(replaced(vec![service(5, "web:1")]), 5);
         assert_eq!(replaced(vec![service(5, "web:2")]), 1);
         assert_eq!(replaced(Vec::new()), 1);

@@ -1,11 +1,11 @@
 //! `stack ls`, `ps`, `services` and `rm`.
 
-use super::{check_name, of_stack};
+use super::{check_name, stack_query};
 use crate::cli::command::{Arity, Command, Invocation};
-use crate::cli::exit::{self, Exit, Outcome};
+use crate::cli::exit::{self, CliResult, Exit};
 use crate::cli::filters::Filters;
 use crate::cli::format::{Listing, Row};
-use crate::cli::http::{Query, escape};
+use crate::cli::http::{Query, percent_encode};
 use crate::cli::json::Value;
 use crate::cli::units::natural_key;
 use crate::cli::{service, task};
@@ -55,12 +55,12 @@ const LISTING: Listing = Listing {
     headers: &[("Name", "NAME"), ("Services", "SERVICES")],
 };
 
-fn list(inv: &Invocation) -> Outcome {
+fn list(inv: &Invocation) -> CliResult {
     let mut filters = Filters::default();
     filters.add("label", NAMESPACE_LABEL);
     let services = inv
         .client
-        .get(&Query::new().filters(&filters).on("/services"))?;
+        .get(&Query::new().filters(&filters).append_to("/services"))?;
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for service in services.elements() {
         let labels = service.at("Spec.Labels");
@@ -71,31 +71,34 @@ fn list(inv: &Invocation) -> Outcome {
     stacks.sort_by_cached_key(|(name, _)| natural_key(name));
     let row = |(name, count): (&str, usize)| {
         let row = Row::new().with("Name", name);
-        row.with("Services", count.to_string()).done()
+        row.with("Services", count.to_string()).build()
     };
     let rows: Vec<Value> = stacks.into_iter().map(row).collect();
-    LISTING.print(&LISTING.choose(inv.flags.str("format"), false), &rows)
+    LISTING.print(
+        &LISTING.resolve_format(inv.flags.str("format"), false),
+        &rows,
+    )
 }
 
-fn ps(inv: &Invocation) -> Outcome {
+fn ps(inv: &Invocation) -> CliResult {
     let stack = &inv.operands[0];
     check_name(stack)?;
-    let filters = with_stack(inv, stack)?;
+    let filters = stack_filters(inv, stack)?;
     let tasks = inv
         .client
-        .get(&Query::new().filters(&filters).on("/tasks"))?;
+        .get(&Query::new().filters(&filters).append_to("/tasks"))?;
     if tasks.elements().is_empty() {
         return Err(Exit::failure(format!("nothing found in stack: {stack}")));
     }
     task::print(inv, tasks.elements().to_vec())
 }
 
-fn services(inv: &Invocation) -> Outcome {
+fn services(inv: &Invocation) -> CliResult {
     let stack = &inv.operands[0];
     check_name(stack)?;
-    let filters = with_stack(inv, stack)?;
+    let filters = stack_filters(inv, stack)?;
     let query = Query::new().with("status", "true").filters(&filters);
-    let services = inv.client.get(&query.on("/services"))?;
+    let services = inv.client.get(&query.append_to("/services"))?;
     if services.elements().is_empty() {
         exit::warn(&format!("Nothing found in stack: {stack}"));
         return Ok(());
@@ -104,13 +107,13 @@ fn services(inv: &Invocation) -> Outcome {
 }
 
 /// Returns the user's filters plus the stack's label.
-fn with_stack(inv: &Invocation, stack: &str) -> Outcome<Filters> {
+fn stack_filters(inv: &Invocation, stack: &str) -> CliResult<Filters> {
     let mut filters = Filters::parse(inv.flags.list("filter"))?;
     filters.add("label", format!("{NAMESPACE_LABEL}={stack}"));
     Ok(filters)
 }
 
-fn remove(inv: &Invocation) -> Outcome {
+fn remove(inv: &Invocation) -> CliResult {
     for stack in &inv.operands {
         check_name(stack)?;
     }
@@ -124,16 +127,18 @@ fn remove(inv: &Invocation) -> Outcome {
             ("config", "ID", "Spec.Name"),
             ("network", "Id", "Name"),
         ] {
-            let found = inv.client.get(&of_stack(stack).on(&format!("/{noun}s")))?;
-            let mut found: Vec<&Value> = found.elements().iter().collect();
-            found.sort_by_cached_key(|of| natural_key(of.text(name)));
-            for of in found {
+            let objects = inv
+                .client
+                .get(&stack_query(stack).append_to(&format!("/{noun}s")))?;
+            let mut objects: Vec<&Value> = objects.elements().iter().collect();
+            objects.sort_by_cached_key(|object| natural_key(object.text(name)));
+            for object in objects {
                 is_empty = false;
-                exit::print_line(&format!("Removing {noun} {}", of.text(name)))?;
-                let path = format!("/{noun}s/{}", escape(of.text(id)));
-                if let Err(fault) = inv.client.delete(&path) {
-                    let name = of.text(name);
-                    failures.push(format!("Failed to remove {noun} {name}: {fault}"));
+                exit::print_line(&format!("Removing {noun} {}", object.text(name)))?;
+                let path = format!("/{noun}s/{}", percent_encode(object.text(id)));
+                if let Err(error) = inv.client.delete(&path) {
+                    let name = object.text(name);
+                    failures.push(format!("Failed to remove {noun} {name}: {error}"));
                 }
             }
         }
@@ -141,21 +146,21 @@ fn remove(inv: &Invocation) -> Outcome {
             exit::warn(&format!("Nothing found in stack: {stack}"));
         }
         if inv.flags.changed("detach") && !inv.flags.bool("detach") {
-            gone(inv, stack)?;
+            wait_for_tasks(inv, stack)?;
         }
     }
-    Exit::all(failures)
+    Exit::from_failures(failures)
 }
 
 /// Waits until all of a stack's tasks are in a terminal state.
-fn gone(inv: &Invocation, stack: &str) -> Outcome {
-    const LOOK_EVERY: std::time::Duration = std::time::Duration::from_millis(200);
+fn wait_for_tasks(inv: &Invocation, stack: &str) -> CliResult {
+    const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
     loop {
-        let tasks = inv.client.get(&of_stack(stack).on("/tasks"))?;
-        let is_over = |task: &Value| service::is_terminal(task.text("Status.State"));
-        if tasks.elements().iter().all(is_over) {
+        let tasks = inv.client.get(&stack_query(stack).append_to("/tasks"))?;
+        let is_terminal = |task: &Value| service::is_terminal(task.text("Status.State"));
+        if tasks.elements().iter().all(is_terminal) {
             return Ok(());
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -7,10 +7,10 @@
 mod deploy;
 mod list;
 
-pub(super) use deploy::{bring, content};
+pub(super) use deploy::{deploy_stack, read_content};
 
 use super::command::{Arity, Command, Invocation};
-use super::exit::{self, Exit, Outcome};
+use super::exit::{self, CliResult, Exit};
 use super::files;
 use super::filters::Filters;
 use super::http::Query;
@@ -22,7 +22,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 /// The flags that select stack files, shared by all commands that read them.
-pub(super) const FILES: &str = "\
+pub(super) const FILE_FLAGS: &str = "\
 c compose-file list Path to a stack file, or - for standard input; later files override earlier ones (default: compose.yaml)
 f file list Same as --compose-file
 . profile list Take in the services of this profile, too";
@@ -39,7 +39,7 @@ pub(super) const COMMANDS: &[Command] = &[
         "Print the stack files after merging and variable interpolation",
         Arity::Exactly(0),
         &[
-            FILES,
+            FILE_FLAGS,
             ". skip-interpolation bool Do not interpolate variables",
         ],
         config,
@@ -47,14 +47,14 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 /// Returns a query for all objects with the stack's label.
-fn of_stack(stack: &str) -> Query {
+fn stack_query(stack: &str) -> Query {
     let mut filters = Filters::default();
     filters.add("label", format!("{NAMESPACE_LABEL}={stack}"));
     Query::new().filters(&filters)
 }
 
 /// Rejects, with Docker's message, a stack name that is empty or contains whitespace or quotes.
-pub(super) fn check_name(stack: &str) -> Outcome {
+pub(super) fn check_name(stack: &str) -> CliResult {
     let is_empty = stack.trim().is_empty();
     match is_empty || stack.contains(|c: char| c.is_whitespace() || "\"'".contains(c)) {
         true => Err(Exit::failure(format!("invalid stack name: {stack:?}"))),
@@ -62,18 +62,18 @@ pub(super) fn check_name(stack: &str) -> Outcome {
     }
 }
 
-fn config(inv: &Invocation) -> Outcome {
-    let interpolates = !inv.flags.bool("skip-interpolation");
-    let loaded = load_named(inv, interpolates)?;
-    for lost in &loaded.remarks.unprintable {
-        exit::warn(&format!("WARNING: {lost}"));
+fn config(inv: &Invocation) -> CliResult {
+    let interpolate = !inv.flags.bool("skip-interpolation");
+    let loaded = load_from_flags(inv, interpolate)?;
+    for warning in &loaded.remarks.unprintable {
+        exit::warn(&format!("WARNING: {warning}"));
     }
-    tell_dropped(&loaded);
+    warn_dropped(&loaded);
     exit::print(&loaded.stack.to_yaml())
 }
 
 /// Warns about options that are omitted from the printed stack.
-fn tell_dropped(loaded: &Loaded) {
+fn warn_dropped(loaded: &Loaded) {
     let dropped = &loaded.remarks.ineffective.dropped;
     let names: Vec<&str> = dropped.iter().map(String::as_str).collect();
     if !names.is_empty() {
@@ -85,33 +85,35 @@ fn tell_dropped(loaded: &Loaded) {
 }
 
 /// Warns about options that a deployment ignores, with the messages of Docker's client.
-pub(super) fn tell_ignored(loaded: &Loaded) {
-    for told in ignored(&loaded.remarks.ineffective) {
-        exit::warn(&told);
+pub(super) fn warn_ignored(loaded: &Loaded) {
+    for warning in ignored_warnings(&loaded.remarks.ineffective) {
+        exit::warn(&warning);
     }
 }
 
-fn ignored(found: &Ineffective) -> Vec<String> {
-    let dropped = found.dropped.iter().map(String::as_str);
-    let names: BTreeSet<&str> = dropped.chain(found.unsupported.iter().copied()).collect();
-    let mut told = Vec::new();
+fn ignored_warnings(ineffective: &Ineffective) -> Vec<String> {
+    let dropped = ineffective.dropped.iter().map(String::as_str);
+    let names: BTreeSet<&str> = dropped
+        .chain(ineffective.unsupported.iter().copied())
+        .collect();
+    let mut warnings = Vec::new();
     if !names.is_empty() {
         let names: Vec<&str> = names.into_iter().collect();
-        told.push(format!(
+        warnings.push(format!(
             "Ignoring unsupported options: {}\n",
             names.join(", ")
         ));
     }
-    if !found.deprecated.is_empty() {
-        told.push("Ignoring deprecated options:\n".to_owned());
-        let reasons = found.deprecated.iter();
-        told.extend(reasons.map(|(word, why)| format!("{word}: {why}\n")));
+    if !ineffective.deprecated.is_empty() {
+        warnings.push("Ignoring deprecated options:\n".to_owned());
+        let reasons = ineffective.deprecated.iter();
+        warnings.extend(reasons.map(|(option, reason)| format!("{option}: {reason}\n")));
     }
-    told
+    warnings
 }
 
 /// Loads the stack files named by the flags, or else the default files.
-fn load_named(inv: &Invocation, interpolates: bool) -> Outcome<Loaded> {
+fn load_from_flags(inv: &Invocation, interpolate: bool) -> CliResult<Loaded> {
     let mut files = [inv.flags.list("compose-file"), inv.flags.list("file")].concat();
     if files.is_empty() {
         files = default_files();
@@ -119,17 +121,17 @@ fn load_named(inv: &Invocation, interpolates: bool) -> Outcome<Loaded> {
             exit::warn(&format!("Using {}", files.join(", ")));
         }
     }
-    load(&files, inv.flags.list("profile"), interpolates)
+    load(&files, inv.flags.list("profile"), interpolate)
 }
 
 /// The files that Compose reads when none is named: those of `COMPOSE_FILE`, else the
 /// current directory's Compose file and its override file.
 fn default_files() -> Vec<String> {
-    if let Some(named) = std::env::var("COMPOSE_FILE")
+    if let Some(list) = std::env::var("COMPOSE_FILE")
         .ok()
-        .filter(|of| !of.is_empty())
+        .filter(|value| !value.is_empty())
     {
-        return named.split(':').map(str::to_owned).collect();
+        return list.split(':').map(str::to_owned).collect();
     }
     let find = |infix: &str| {
         let stems = ["compose", "docker-compose"].into_iter();
@@ -144,7 +146,7 @@ fn default_files() -> Vec<String> {
 }
 
 /// Loads the files and those that they reference into one stack, and prints any warnings.
-pub(super) fn load(paths: &[String], profiles: &[String], interpolates: bool) -> Outcome<Loaded> {
+pub(super) fn load(paths: &[String], profiles: &[String], interpolate: bool) -> CliResult<Loaded> {
     // Docker's flag accepts comma-separated paths.
     let paths: Vec<&str> = paths.iter().flat_map(|path| path.split(',')).collect();
     let Some(first) = paths.first() else {
@@ -152,43 +154,43 @@ pub(super) fn load(paths: &[String], profiles: &[String], interpolates: bool) ->
             "specify a Compose file (with --compose-file)",
         ));
     };
-    let folder = folder_of(first)?;
+    let dir = parent_dir(first)?;
     let files: Vec<File> = paths
         .iter()
-        .map(|path| read(path))
-        .collect::<Outcome<_>>()?;
+        .map(|path| read_file(path))
+        .collect::<CliResult<_>>()?;
     let variables = std::env::vars_os().map(|(name, value)| {
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         (text(name), text(value))
     });
-    let mut surroundings = Surroundings {
+    let mut context = Surroundings {
         environment: variables.collect(),
-        interpolates,
-        folder,
+        interpolates: interpolate,
+        folder: dir,
     };
-    let dot_env = format!("{}/.env", surroundings.folder);
+    let dot_env = format!("{}/.env", context.folder);
     if Path::new(&dot_env).is_file() {
-        let refused = |problem: compose::Problem| Exit::failure(problem.to_string());
-        for warning in surroundings
-            .read_dot_env(&read(&dot_env)?)
-            .map_err(refused)?
+        let to_exit = |problem: compose::ComposeError| Exit::failure(problem.to_string());
+        for warning in context
+            .read_dot_env(&read_file(&dot_env)?)
+            .map_err(to_exit)?
         {
             exit::warn(&format!("WARNING: {warning}"));
         }
     }
     let profiles = profiles.join(",");
     if !profiles.is_empty() {
-        let active = surroundings.environment.entry(PROFILES.to_owned());
+        let active = context.environment.entry(PROFILES.to_owned());
         *active.or_default() += &format!(",{profiles}");
     }
-    let mut fetch = |path: &str| text_of(path);
-    let files = compose::with_included(files, &surroundings, &mut fetch);
-    let draft = files.and_then(|files| compose::read(&files, surroundings));
+    let mut fetch = |path: &str| read_text(path);
+    let files = compose::with_included(files, &context, &mut fetch);
+    let draft = files.and_then(|files| compose::read(&files, context));
     let loaded = draft.and_then(|draft| {
         let texts: BTreeMap<_, _> = draft
             .named_files()
             .map(|path| {
-                let text = text_of(&path);
+                let text = read_text(&path);
                 (path, text)
             })
             .collect();
@@ -202,16 +204,16 @@ pub(super) fn load(paths: &[String], profiles: &[String], interpolates: bool) ->
 }
 
 /// Returns the absolute directory of a stack file, the base for its relative paths.
-fn folder_of(path: &str) -> Outcome<String> {
+fn parent_dir(path: &str) -> CliResult<String> {
     let path = std::path::absolute(path)?;
-    let folder = path.parent().unwrap_or(&path);
-    Ok(folder.to_string_lossy().into_owned())
+    let dir = path.parent().unwrap_or(&path);
+    Ok(dir.to_string_lossy().into_owned())
 }
 
-fn read(path: &str) -> Outcome<File> {
+fn read_file(path: &str) -> CliResult<File> {
     let (name, text) = match path {
-        "-" => ("standard input", bounded(io::stdin())),
-        path => (path, text_of(path)),
+        "-" => ("standard input", read_bounded(io::stdin())),
+        path => (path, read_text(path)),
     };
     match text {
         Ok(text) => Ok(File {
@@ -219,20 +221,21 @@ fn read(path: &str) -> Outcome<File> {
             text,
             ..File::default()
         }),
-        Err(why) => Err(Exit::failure(format!("open {name}: {why}"))),
+        Err(reason) => Err(Exit::failure(format!("open {name}: {reason}"))),
     }
 }
 
-fn text_of(path: &str) -> Result<String, String> {
+fn read_text(path: &str) -> Result<String, String> {
     std::fs::File::open(path)
         .map_err(|e| files::error_text(&e))
-        .and_then(bounded)
+        .and_then(read_bounded)
 }
 
 /// Reads and decodes a text of at most [`FILE_BYTES_MAX`] bytes.
-fn bounded(from: impl Read) -> Result<String, String> {
+fn read_bounded(reader: impl Read) -> Result<String, String> {
     let mut bytes = Vec::new();
-    from.take(FILE_BYTES_MAX as u64 + 1)
+    reader
+        .take(FILE_BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes)
         .map_err(|e| files::error_text(&e))?;
     if bytes.len() > FILE_BYTES_MAX {
@@ -250,14 +253,14 @@ mod tests {
 
     #[test]
     fn warnings_about_ignored_options_match_docker() {
-        assert!(ignored(&Ineffective::default()).is_empty());
-        let found = Ineffective {
+        assert!(ignored_warnings(&Ineffective::default()).is_empty());
+        let ineffective = Ineffective {
             dropped: BTreeSet::from(["develop".to_owned()]),
             unsupported: BTreeSet::from(["links", "build"]),
             deprecated: BTreeSet::from([("expose", "No need.")]),
         };
-        let wanted = "Ignoring unsupported options: build, develop, links\n\n\
+        let expected = "Ignoring unsupported options: build, develop, links\n\n\
             Ignoring deprecated options:\n\nexpose: No need.\n";
-        assert_eq!(ignored(&found).join("\n"), wanted);
+        assert_eq!(ignored_warnings(&ineffective).join("\n"), expected);
     }
 }

@@ -1,7 +1,7 @@
 //! The `system df` command.
 
 use crate::cli::command::Invocation;
-use crate::cli::exit::{self, Outcome};
+use crate::cli::exit::{self, CliResult};
 use crate::cli::format::{Listing, Row};
 use crate::cli::json::Value;
 use crate::cli::{container, image, units, volume};
@@ -19,7 +19,7 @@ const SUMMARY: Listing = Listing {
     ],
 };
 
-pub(super) fn run(inv: &Invocation) -> Outcome {
+pub(super) fn run(inv: &Invocation) -> CliResult {
     let usage = inv.client.get("/system/df")?;
     let format = inv.flags.str("format");
     if inv.flags.bool("verbose") {
@@ -28,39 +28,39 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
             let scope = crate::cli::template::Scope::document();
             return exit::print_line(&template.execute(&usage, scope)?);
         }
-        return verbose(&usage);
+        return print_verbose(&usage);
     }
     let rows = [
-        images(&usage),
-        containers(&usage),
-        volumes(&usage),
-        cache(&usage),
+        images_row(&usage),
+        containers_row(&usage),
+        volumes_row(&usage),
+        cache_row(&usage),
     ];
-    SUMMARY.print(&SUMMARY.choose(format, false), &rows)
+    SUMMARY.print(&SUMMARY.resolve_format(format, false), &rows)
 }
 
-fn summary(kind: &str, total: usize, active: usize, size: f64, reclaimable: String) -> Value {
+fn summary_row(kind: &str, total: usize, active: usize, size: f64, reclaimable: String) -> Value {
     Row::new()
         .with("Type", kind)
         .with("TotalCount", total.to_string())
         .with("Active", active.to_string())
         .with("Size", units::human_size(size))
         .with("Reclaimable", reclaimable)
-        .done()
+        .build()
 }
 
-/// Formats the size `part`, followed by its percentage of `whole` unless `whole` is zero.
-fn share(part: f64, whole: f64) -> String {
+/// Formats the size `part`, followed by its percentage of `total` unless `total` is zero.
+fn size_with_percent(part: f64, total: f64) -> String {
     let text = units::human_size(part);
     // The percentage is truncated to an integer.
-    if whole > 0.0 {
-        format!("{text} ({}%)", (part * 100.0 / whole) as i64)
+    if total > 0.0 {
+        format!("{text} ({}%)", (part * 100.0 / total) as i64)
     } else {
         text
     }
 }
 
-fn images(usage: &Value) -> Value {
+fn images_row(usage: &Value) -> Value {
     let images = usage.list("Images");
     let size = usage.float("LayersSize");
     let used: f64 = images
@@ -70,16 +70,16 @@ fn images(usage: &Value) -> Value {
         .map(|i| i.float("Size") - i.float("SharedSize"))
         .sum();
     let active = images.iter().filter(|i| i.int("Containers") > 0).count();
-    summary(
+    summary_row(
         "Images",
         images.len(),
         active,
         size,
-        share(size - used, size),
+        size_with_percent(size - used, size),
     )
 }
 
-fn containers(usage: &Value) -> Value {
+fn containers_row(usage: &Value) -> Value {
     let containers = usage.list("Containers");
     let is_active = |c: &&Value| matches!(c.text("State"), "running" | "paused" | "restarting");
     let size: f64 = containers.iter().map(|c| c.float("SizeRw")).sum();
@@ -88,16 +88,16 @@ fn containers(usage: &Value) -> Value {
         .filter(|c| !is_active(c))
         .map(|c| c.float("SizeRw"))
         .sum();
-    summary(
+    summary_row(
         "Containers",
         containers.len(),
         containers.iter().filter(is_active).count(),
         size,
-        share(idle, size),
+        size_with_percent(idle, size),
     )
 }
 
-fn volumes(usage: &Value) -> Value {
+fn volumes_row(usage: &Value) -> Value {
     let volumes = usage.list("Volumes");
     let sized = |v: &&Value| v.int("UsageData.Size") != -1;
     let size: f64 = volumes
@@ -115,16 +115,16 @@ fn volumes(usage: &Value) -> Value {
         .iter()
         .filter(|v| v.int("UsageData.RefCount") > 0)
         .count();
-    summary(
+    summary_row(
         "Local Volumes",
         volumes.len(),
         active,
         size,
-        share(idle, size),
+        size_with_percent(idle, size),
     )
 }
 
-fn cache(usage: &Value) -> Value {
+fn cache_row(usage: &Value) -> Value {
     let records = usage.list("BuildCache");
     let size: f64 = records
         .iter()
@@ -132,7 +132,7 @@ fn cache(usage: &Value) -> Value {
         .map(|r| r.float("Size"))
         .sum();
     let active = records.iter().filter(|r| r.bool("InUse")).count();
-    summary(
+    summary_row(
         "Build Cache",
         records.len(),
         active,
@@ -141,11 +141,11 @@ fn cache(usage: &Value) -> Value {
     )
 }
 
-const IMAGES: &str = "table {{.Repository}}\\t{{.Tag}}\\t{{.ID}}\\t{{.CreatedSince}}\\t{{.Size}}\\t{{.SharedSize}}\\t{{.UniqueSize}}\\t{{.Containers}}";
-const CONTAINERS: &str = "table {{.ID}}\\t{{.Image}}\\t{{.Command}}\\t{{.LocalVolumes}}\\t{{.Size}}\\t{{.RunningFor}}\\t{{.Status}}\\t{{.Names}}";
-const VOLUMES: &str = "table {{.Name}}\\t{{.Links}}\\t{{.Size}}";
+const IMAGES_FORMAT: &str = "table {{.Repository}}\\t{{.Tag}}\\t{{.ID}}\\t{{.CreatedSince}}\\t{{.Size}}\\t{{.SharedSize}}\\t{{.UniqueSize}}\\t{{.Containers}}";
+const CONTAINERS_FORMAT: &str = "table {{.ID}}\\t{{.Image}}\\t{{.Command}}\\t{{.LocalVolumes}}\\t{{.Size}}\\t{{.RunningFor}}\\t{{.Status}}\\t{{.Names}}";
+const VOLUMES_FORMAT: &str = "table {{.Name}}\\t{{.Links}}\\t{{.Size}}";
 
-fn verbose(usage: &Value) -> Outcome {
+fn print_verbose(usage: &Value) -> CliResult {
     // One row per image, under its first name.
     let rows: Vec<Value> = usage
         .list("Images")
@@ -153,7 +153,7 @@ fn verbose(usage: &Value) -> Outcome {
         .filter_map(|i| image::rows(i, true, false, false).into_iter().next())
         .collect();
     exit::print("Images space usage:\n\n")?;
-    exit::print(&image::LISTING.text(IMAGES, &rows)?)?;
+    exit::print(&image::LISTING.render(IMAGES_FORMAT, &rows)?)?;
     let rows: Vec<Value> = usage
         .list("Containers")
         .iter()
@@ -164,10 +164,10 @@ fn verbose(usage: &Value) -> Outcome {
         })
         .collect();
     exit::print("\nContainers space usage:\n\n")?;
-    exit::print(&container::LISTING.text(CONTAINERS, &rows)?)?;
+    exit::print(&container::LISTING.render(CONTAINERS_FORMAT, &rows)?)?;
     let rows: Vec<Value> = usage.list("Volumes").iter().map(volume::row).collect();
     exit::print("\nLocal Volumes space usage:\n\n")?;
-    exit::print(&volume::LISTING.text(VOLUMES, &rows)?)?;
+    exit::print(&volume::LISTING.render(VOLUMES_FORMAT, &rows)?)?;
     let size: f64 = usage
         .list("BuildCache")
         .iter()

@@ -1,13 +1,13 @@
 //! The `info` command.
 
 use crate::cli::command::Invocation;
-use crate::cli::exit::{self, Exit, Outcome};
+use crate::cli::exit::{self, CliResult, Exit};
 use crate::cli::format::document_template;
 use crate::cli::json::Value;
 use crate::cli::template::Scope;
 use crate::cli::units;
 
-pub(super) fn run(inv: &Invocation) -> Outcome {
+pub(super) fn run(inv: &Invocation) -> CliResult {
     let format = inv.flags.str("format");
     if !format.is_empty() {
         let template = document_template(format)?;
@@ -22,8 +22,8 @@ pub(super) fn run(inv: &Invocation) -> Outcome {
         "Client:\n Version:    {}\n Context:    default\n Debug Mode: false\n\nServer:\n",
         crate::VERSION
     ))?;
-    let info = inv.client.get("/info").map_err(|fault| {
-        exit::warn(&format!("ERROR: {fault}"));
+    let info = inv.client.get("/info").map_err(|error| {
+        exit::warn(&format!("ERROR: {error}"));
         Exit::failure("errors pretty printing info")
     })?;
     exit::print(&(server_text(&info) + "\n"))?;
@@ -44,18 +44,18 @@ fn client_info() -> Value {
 }
 
 /// Builds the output as ` label: value` lines.
-struct Lines<'i> {
+struct InfoWriter<'i> {
     info: &'i Value,
     text: String,
 }
 
-impl Lines<'_> {
+impl InfoWriter<'_> {
     fn line(&mut self, label: &str, value: impl std::fmt::Display) {
         self.text += &format!("{label} {value}\n");
     }
 
     /// Adds a line unless the value at `path` is empty or missing.
-    fn some(&mut self, label: &str, path: &str) {
+    fn line_if_set(&mut self, label: &str, path: &str) {
         let value = self.info.text(path);
         if !value.is_empty() {
             self.text += &format!("{label} {value}\n");
@@ -67,12 +67,12 @@ impl Lines<'_> {
         self.line(label, value);
     }
 
-    fn truth(&mut self, label: &str, path: &str) {
+    fn boolean(&mut self, label: &str, path: &str) {
         let value = self.info.bool(path);
         self.line(label, value);
     }
 
-    fn words(&mut self, label: &str, path: &str) {
+    fn strings(&mut self, label: &str, path: &str) {
         let value = self.info.strings(path).join(" ");
         self.line(label, value);
     }
@@ -87,7 +87,7 @@ impl Lines<'_> {
 }
 
 fn server_text(info: &Value) -> String {
-    let mut out = Lines {
+    let mut out = InfoWriter {
         info,
         text: String::new(),
     };
@@ -96,20 +96,20 @@ fn server_text(info: &Value) -> String {
     out.number("  Paused:", "ContainersPaused");
     out.number("  Stopped:", "ContainersStopped");
     out.number(" Images:", "Images");
-    out.some(" Server Version:", "ServerVersion");
-    out.some(" Storage Driver:", "Driver");
+    out.line_if_set(" Server Version:", "ServerVersion");
+    out.line_if_set(" Storage Driver:", "Driver");
     out.pairs("  ", "DriverStatus");
     out.pairs(" ", "SystemStatus");
-    out.some(" Logging Driver:", "LoggingDriver");
-    out.some(" Cgroup Driver:", "CgroupDriver");
-    out.some(" Cgroup Version:", "CgroupVersion");
+    out.line_if_set(" Logging Driver:", "LoggingDriver");
+    out.line_if_set(" Cgroup Driver:", "CgroupDriver");
+    out.line_if_set(" Cgroup Version:", "CgroupVersion");
     out.text += " Plugins:\n";
-    out.words("  Volume:", "Plugins.Volume");
-    out.words("  Network:", "Plugins.Network");
+    out.strings("  Volume:", "Plugins.Volume");
+    out.strings("  Network:", "Plugins.Network");
     if !info.list("Plugins.Authorization").is_empty() {
-        out.words("  Authorization:", "Plugins.Authorization");
+        out.strings("  Authorization:", "Plugins.Authorization");
     }
-    out.words("  Log:", "Plugins.Log");
+    out.strings("  Log:", "Plugins.Log");
     out.line(" Swarm:", info.text("Swarm.LocalNodeState"));
     swarm_lines(&mut out);
     runtime_lines(&mut out);
@@ -117,18 +117,18 @@ fn server_text(info: &Value) -> String {
     out.text
 }
 
-fn swarm_lines(out: &mut Lines<'_>) {
+fn swarm_lines(out: &mut InfoWriter<'_>) {
     let info = out.info;
     let state = info.text("Swarm.LocalNodeState");
     if matches!(state, "" | "inactive" | "locked") {
         return;
     }
     out.line("  NodeID:", info.text("Swarm.NodeID"));
-    out.some("  Error:", "Swarm.Error");
-    out.truth("  Is Manager:", "Swarm.ControlAvailable");
+    out.line_if_set("  Error:", "Swarm.Error");
+    out.boolean("  Is Manager:", "Swarm.ControlAvailable");
     let cluster = info.at("Swarm.Cluster");
-    let sound = info.text("Swarm.Error").is_empty() && state != "error";
-    if !cluster.is_null() && info.bool("Swarm.ControlAvailable") && sound {
+    let is_healthy = info.text("Swarm.Error").is_empty() && state != "error";
+    if !cluster.is_null() && info.bool("Swarm.ControlAvailable") && is_healthy {
         cluster_lines(out, cluster);
     }
     out.line("  Node Address:", info.text("Swarm.NodeAddr"));
@@ -146,7 +146,7 @@ fn swarm_lines(out: &mut Lines<'_>) {
     }
 }
 
-fn cluster_lines(out: &mut Lines<'_>, cluster: &Value) {
+fn cluster_lines(out: &mut InfoWriter<'_>, cluster: &Value) {
     out.line("  ClusterID:", cluster.text("ID"));
     out.number("  Managers:", "Swarm.Managers");
     out.number("  Nodes:", "Swarm.Nodes");
@@ -201,7 +201,7 @@ fn cluster_lines(out: &mut Lines<'_>, cluster: &Value) {
     );
 }
 
-fn runtime_lines(out: &mut Lines<'_>) {
+fn runtime_lines(out: &mut InfoWriter<'_>) {
     let info = out.info;
     let mut runtimes: Vec<&str> = info
         .entries("Runtimes")
@@ -242,27 +242,27 @@ fn runtime_lines(out: &mut Lines<'_>) {
     }
 }
 
-fn host_lines(out: &mut Lines<'_>) {
+fn host_lines(out: &mut InfoWriter<'_>) {
     let info = out.info;
-    out.some(" Kernel Version:", "KernelVersion");
-    out.some(" Operating System:", "OperatingSystem");
-    out.some(" OSType:", "OSType");
-    out.some(" Architecture:", "Architecture");
+    out.line_if_set(" Kernel Version:", "KernelVersion");
+    out.line_if_set(" Operating System:", "OperatingSystem");
+    out.line_if_set(" OSType:", "OSType");
+    out.line_if_set(" Architecture:", "Architecture");
     out.number(" CPUs:", "NCPU");
     out.line(" Total Memory:", units::binary_size(info.float("MemTotal")));
-    out.some(" Name:", "Name");
-    out.some(" ID:", "ID");
+    out.line_if_set(" Name:", "Name");
+    out.line_if_set(" ID:", "ID");
     out.line(" Docker Root Dir:", info.text("DockerRootDir"));
-    out.truth(" Debug Mode:", "Debug");
+    out.boolean(" Debug Mode:", "Debug");
     if info.bool("Debug") {
         out.number("  File Descriptors:", "NFd");
         out.number("  Goroutines:", "NGoroutines");
         out.line("  System Time:", info.text("SystemTime"));
         out.number("  EventsListeners:", "NEventsListener");
     }
-    out.some(" HTTP Proxy:", "HttpProxy");
-    out.some(" HTTPS Proxy:", "HttpsProxy");
-    out.some(" No Proxy:", "NoProxy");
+    out.line_if_set(" HTTP Proxy:", "HttpProxy");
+    out.line_if_set(" HTTPS Proxy:", "HttpsProxy");
+    out.line_if_set(" No Proxy:", "NoProxy");
     let labels = info.strings("Labels");
     if !labels.is_empty() {
         out.text += " Labels:\n";
@@ -270,7 +270,7 @@ fn host_lines(out: &mut Lines<'_>) {
             .iter()
             .for_each(|label| out.text += &format!("  {label}\n"));
     }
-    out.truth(" Experimental:", "ExperimentalBuild");
+    out.boolean(" Experimental:", "ExperimentalBuild");
     let insecure = info.strings("RegistryConfig.InsecureRegistryCIDRs");
     if !insecure.is_empty() {
         out.text += " Insecure Registries:\n";
@@ -285,7 +285,7 @@ fn host_lines(out: &mut Lines<'_>) {
             .iter()
             .for_each(|mirror| out.text += &format!("  {mirror}\n"));
     }
-    out.truth(" Live Restore Enabled:", "LiveRestoreEnabled");
+    out.boolean(" Live Restore Enabled:", "LiveRestoreEnabled");
     let pools = info.list("DefaultAddressPools");
     if !pools.is_empty() {
         out.text += " Default Address Pools:\n";

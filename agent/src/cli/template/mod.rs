@@ -21,8 +21,8 @@ impl Template {
 
     /// Renders the template for `data`.
     pub(super) fn execute(&self, data: &Value, scope: Scope) -> Result<String, String> {
-        let filled = self.0.execute(data, &scope);
-        filled.map_err(|fault| fault.to_string())
+        let rendered = self.0.execute(data, &scope);
+        rendered.map_err(|error| error.to_string())
     }
 }
 
@@ -30,28 +30,28 @@ impl Template {
 mod tests {
     use super::*;
 
-    fn fill(template: &str, json: &str) -> Result<String, String> {
+    fn render(template: &str, json: &str) -> Result<String, String> {
         let data = Value::parse(json.as_bytes()).unwrap();
         Template::parse(template)?.execute(&data, Scope::document())
     }
 
     #[test]
     fn renders_fields_and_text() {
-        assert_eq!(fill("a {{.A.B}} b", r#"{"A":{"B":1}}"#).unwrap(), "a 1 b");
+        assert_eq!(render("a {{.A.B}} b", r#"{"A":{"B":1}}"#).unwrap(), "a 1 b");
         assert_eq!(
-            fill("{{.}}", r#"{"b":[1,"x"],"a":true}"#).unwrap(),
+            render("{{.}}", r#"{"b":[1,"x"],"a":true}"#).unwrap(),
             "map[a:true b:[1 x]]"
         );
         assert_eq!(
-            fill("{{json .}}", r#"{"b":[1,"<x>"],"a":null}"#).unwrap(),
+            render("{{json .}}", r#"{"b":[1,"<x>"],"a":null}"#).unwrap(),
             r#"{"b":[1,"<x>"],"a":null}"#
         );
         assert_eq!(
-            fill("{{ (index .L 1).N }}", r#"{"L":[{"N":1},{"N":2}]}"#).unwrap(),
+            render("{{ (index .L 1).N }}", r#"{"L":[{"N":1},{"N":2}]}"#).unwrap(),
             "2"
         );
         assert_eq!(
-            fill(r#"{{index .M "a" "b"}}"#, r#"{"M":{"a":{"b":"c"}}}"#).unwrap(),
+            render(r#"{{index .M "a" "b"}}"#, r#"{"M":{"a":{"b":"c"}}}"#).unwrap(),
             "c"
         );
     }
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn control() {
         assert_eq!(
-            fill(
+            render(
                 "{{if .A}}x{{else if .B}}y{{else}}z{{end}}",
                 r#"{"A":0,"B":"b"}"#
             )
@@ -67,15 +67,15 @@ mod tests {
             "y"
         );
         assert_eq!(
-            fill("{{range .L}}<{{.}}>{{else}}none{{end}}", r#"{"L":[1,2]}"#).unwrap(),
+            render("{{range .L}}<{{.}}>{{else}}none{{end}}", r#"{"L":[1,2]}"#).unwrap(),
             "<1><2>"
         );
         assert_eq!(
-            fill("{{range .L}}<{{.}}>{{else}}none{{end}}", r#"{"L":[]}"#).unwrap(),
+            render("{{range .L}}<{{.}}>{{else}}none{{end}}", r#"{"L":[]}"#).unwrap(),
             "none"
         );
         assert_eq!(
-            fill(
+            render(
                 "{{range $k, $v := .M}}{{$k}}={{$v}},{{end}}",
                 r#"{"M":{"b":2,"a":1}}"#
             )
@@ -83,11 +83,11 @@ mod tests {
             "a=1,b=2,"
         );
         assert_eq!(
-            fill("{{with .A}}{{.B}}{{$.C}}{{end}}", r#"{"A":{"B":1},"C":2}"#).unwrap(),
+            render("{{with .A}}{{.B}}{{$.C}}{{end}}", r#"{"A":{"B":1},"C":2}"#).unwrap(),
             "12"
         );
         assert_eq!(
-            fill(
+            render(
                 "{{$x := 1}}{{range .L}}{{$x = .}}{{end}}{{$x}}",
                 r#"{"L":[5,6]}"#
             )
@@ -95,7 +95,7 @@ mod tests {
             "6"
         );
         assert_eq!(
-            fill(
+            render(
                 "{{range .L}}{{if eq . 2}}{{break}}{{end}}{{.}}{{end}}",
                 r#"{"L":[1,2,3]}"#
             )
@@ -106,14 +106,14 @@ mod tests {
 
     #[test]
     fn trimming_and_comments() {
-        assert_eq!(fill("a {{- /* no */ -}} b", "{}").unwrap(), "ab");
-        assert_eq!(fill("a\n{{- 1}}\n{{2 -}}\n b", "{}").unwrap(), "a1\n2b");
+        assert_eq!(render("a {{- /* no */ -}} b", "{}").unwrap(), "ab");
+        assert_eq!(render("a\n{{- 1}}\n{{2 -}}\n b", "{}").unwrap(), "a1\n2b");
     }
 
     #[test]
     fn functions() {
         let json = r#"{"S":"hello","L":["a","b"],"N":3,"E":""}"#;
-        let t = |template| fill(template, json).unwrap();
+        let t = |template| render(template, json).unwrap();
         assert_eq!(
             t(r#"{{upper .S}} {{.S | title}} {{join .L ","}} {{len .L}}"#),
             "HELLO Hello a,b 2"
@@ -143,7 +143,7 @@ mod tests {
     #[test]
     fn omitted_fields_render_as_their_zero_value() {
         let json = r#"{"Config":{"Image":"x"}}"#;
-        let t = |template| fill(template, json).unwrap();
+        let t = |template| render(template, json).unwrap();
         assert_eq!(
             t("[{{.Config.MacAddress}}] {{.Slot}} {{.TTY}} {{.StopTimeout}}"),
             "[] 0 false <nil>"
@@ -156,18 +156,18 @@ mod tests {
 
     #[test]
     fn error_messages_match_go() {
-        let wrong = |template| fill(template, r#"{"A":{"B":1}}"#).unwrap_err();
+        let error_of = |template| render(template, r#"{"A":{"B":1}}"#).unwrap_err();
         assert_eq!(
-            wrong("{{.Foo}}"),
+            error_of("{{.Foo}}"),
             r#"template: :1:2: executing "" at <.Foo>: map has no entry for key "Foo""#
         );
         assert_eq!(
-            wrong("{{foo .A}}"),
+            error_of("{{foo .A}}"),
             r#"template: :1: function "foo" not defined"#
         );
-        assert_eq!(wrong("{{.A"), "template: :1: unclosed action");
-        assert_eq!(wrong("{{if .A}}"), "template: :1: unexpected EOF");
-        assert_eq!(wrong("{{end}}"), "template: :1: unexpected {{end}}");
-        assert_eq!(wrong("{{}}"), "template: :1: missing value for command");
+        assert_eq!(error_of("{{.A"), "template: :1: unclosed action");
+        assert_eq!(error_of("{{if .A}}"), "template: :1: unexpected EOF");
+        assert_eq!(error_of("{{end}}"), "template: :1: unexpected {{end}}");
+        assert_eq!(error_of("{{}}"), "template: :1: missing value for command");
     }
 }

@@ -1,7 +1,7 @@
 //! Emulates the Go types that Docker's client passes to templates.
 
 use super::super::json::Value;
-use super::super::time::Moment;
+use super::super::time::Timestamp;
 use super::functions;
 use skep_control::golang::{Context, Missing, go_text, kind};
 
@@ -15,15 +15,15 @@ pub(in crate::cli) struct Scope {
     /// Timestamps print as Go time values, as in swarm objects, instead of as strings.
     pub(in crate::cli) typed_times: bool,
     /// The data is an event. Its attributes are free-form, so a missing one is not an error.
-    pub(in crate::cli) message: bool,
+    pub(in crate::cli) is_event: bool,
 }
 
 /// The key under which a row stores the labels for `.Label "x"`.
-const LABELS: &str = "\0labels";
+const LABELS_KEY: &str = "\0labels";
 
 /// Fields that the API omits when empty but that exist in Docker's Go types. Reading one is not an
 /// error.
-const OPTIONAL: &[&str] = &[
+const OPTIONAL_FIELDS: &[&str] = &[
     "Health",
     "Healthcheck",
     "UpdateStatus",
@@ -88,8 +88,8 @@ const OPTIONAL: &[&str] = &[
     "ClusterVolume",
 ];
 
-/// Like `OPTIONAL`, for fields that are strings, numbers and booleans in Docker's types.
-const TEXTS: &[&str] = &[
+/// Like `OPTIONAL_FIELDS`, for fields that are strings, numbers and booleans in Docker's types.
+const STRING_FIELDS: &[&str] = &[
     "StopSignal",
     "MacAddress",
     "Domainname",
@@ -111,7 +111,7 @@ const TEXTS: &[&str] = &[
     "IPRange",
     "Gateway",
 ];
-const NUMBERS: &[&str] = &[
+const NUMBER_FIELDS: &[&str] = &[
     "Slot",
     "PublishedPort",
     "NanoCPUs",
@@ -119,7 +119,7 @@ const NUMBERS: &[&str] = &[
     "MaxReplicas",
     "Pid",
 ];
-const FLAGS: &[&str] = &["TTY", "Leader", "NetworkDisabled", "ArgsEscaped"];
+const BOOL_FIELDS: &[&str] = &["TTY", "Leader", "NetworkDisabled", "ArgsEscaped"];
 
 /// Fields that print as an empty list when they are null.
 const NULL_LISTS: &[&str] = &[
@@ -185,11 +185,11 @@ const NULL_MAPS: &[&str] = &[
 ];
 
 /// Fields of an event. The API omits them when they are empty.
-const MESSAGE: &[&str] = &[
+const EVENT_FIELDS: &[&str] = &[
     "Status", "ID", "From", "Type", "Action", "Actor", "Scope", "Time", "TimeNano",
 ];
 
-const TIMES: &[&str] = &[
+const TIME_FIELDS: &[&str] = &[
     "CreatedAt",
     "UpdatedAt",
     "Timestamp",
@@ -205,7 +205,7 @@ impl Scope {
             row_type: None,
             headers: false,
             typed_times: false,
-            message: false,
+            is_event: false,
         }
     }
 
@@ -226,9 +226,9 @@ impl Scope {
     }
 
     /// Returns the scope for an event.
-    pub(in crate::cli) fn message() -> Self {
+    pub(in crate::cli) fn event() -> Self {
         Self {
-            message: true,
+            is_event: true,
             ..Self::document()
         }
     }
@@ -242,21 +242,21 @@ impl Scope {
 }
 
 /// Returns the Go zero value of a field that the API omitted, or `None` for an unknown field.
-fn left_out(name: &str) -> Option<Value> {
-    if TEXTS.contains(&name) {
+fn zero_value(name: &str) -> Option<Value> {
+    if STRING_FIELDS.contains(&name) {
         Some("".into())
-    } else if NUMBERS.contains(&name) {
+    } else if NUMBER_FIELDS.contains(&name) {
         Some(0_i64.into())
-    } else if FLAGS.contains(&name) {
+    } else if BOOL_FIELDS.contains(&name) {
         Some(false.into())
     } else {
-        OPTIONAL.contains(&name).then_some(Value::Null)
+        OPTIONAL_FIELDS.contains(&name).then_some(Value::Null)
     }
 }
 
 impl Context for Scope {
-    fn field<'v>(&self, of: &'v Value, name: &str) -> Option<&'v Value> {
-        of.get_as_go(name)
+    fn field<'v>(&self, parent: &'v Value, name: &str) -> Option<&'v Value> {
+        parent.get_as_go(name)
     }
 
     fn absent(&self, missing: &Missing<'_>) -> Result<Value, String> {
@@ -264,8 +264,10 @@ impl Context for Scope {
         if self.headers {
             return Ok(Value::Null);
         }
-        if self.message {
-            let is_field = MESSAGE.iter().any(|field| field.eq_ignore_ascii_case(name));
+        if self.is_event {
+            let is_field = EVENT_FIELDS
+                .iter()
+                .any(|field| field.eq_ignore_ascii_case(name));
             return match missing.is_root && !is_field {
                 true => Err(format!(
                     "can't evaluate field {name} in type *events.Message"
@@ -279,7 +281,7 @@ impl Context for Scope {
         }
         match missing.of {
             Value::Map(_) => {
-                left_out(name).ok_or_else(|| format!("map has no entry for key {name:?}"))
+                zero_value(name).ok_or_else(|| format!("map has no entry for key {name:?}"))
             }
             Value::Null => Err(format!("nil pointer evaluating interface {{}}.{name}")),
             other => {
@@ -291,7 +293,7 @@ impl Context for Scope {
 
     fn call(&self, name: &str, arguments: &[Value]) -> Option<Result<Value, String>> {
         let first = arguments.first();
-        if self.headers && functions::leaves_headers(name) {
+        if self.headers && functions::preserves_headers(name) {
             return Some(Ok(first.cloned().unwrap_or_default()));
         }
         if name == "json"
@@ -308,7 +310,7 @@ impl Context for Scope {
             let last = key.rsplit('.').next().unwrap_or(key);
             return Some(last.replace(['-', '_'], " ").into());
         }
-        let labels = data.get(LABELS);
+        let labels = data.get(LABELS_KEY);
         let label = labels.and_then(|labels| labels.get(key)).cloned();
         Some(label.unwrap_or_else(|| "".into()))
     }
@@ -316,11 +318,11 @@ impl Context for Scope {
     /// Formats a field's value. The Go type of a null value is inferred from the field's name.
     fn shown(&self, field: &str, value: &Value) -> String {
         match value {
-            Value::Null if self.headers || self.message => "<no value>".to_owned(),
+            Value::Null if self.headers || self.is_event => "<no value>".to_owned(),
             Value::Null if NULL_LISTS.contains(&field) => "[]".to_owned(),
             Value::Null if NULL_MAPS.contains(&field) => "map[]".to_owned(),
-            Value::String(text) if self.typed_times && TIMES.contains(&field) => {
-                Moment::parse(text).map_or_else(|| text.clone(), Moment::utc_go_text)
+            Value::String(text) if self.typed_times && TIME_FIELDS.contains(&field) => {
+                Timestamp::parse(text).map_or_else(|| text.clone(), Timestamp::format_go_utc)
             }
             value => go_text(value),
         }

@@ -4,90 +4,106 @@
 //! to the leader, so a node only needs to reach one manager.
 
 use super::Swarm;
-use super::join_request::{About, digests};
-use super::renewal::managed;
+use super::join_request::{JoinPayload, ca_digests};
+use super::renewal::require_ca_state;
 use crate::error::{Error, Kind, Result};
-use crate::identity::Authority;
-use crate::transport::{Admitted, JoinAnswer, JoinAsk, JoinReply};
-use skep_control::engine::{Answer, Contact, Joined, NodeJoin, Request};
+use crate::identity::RootCa;
+use crate::transport::{Admission, JoinDecision, JoinRequest, JoinResponder};
+use skep_control::engine::{Contact, JoinAccepted, NodeJoin, Request, RequestReply};
 use std::net::SocketAddr;
 
 /// The result of handling a request on this manager.
-enum Outcome {
-    Answered(JoinAnswer),
+enum JoinHandling {
+    Reply(JoinDecision),
     /// This manager is not the leader, and the request must go to this contact.
-    AskLeader(Contact),
+    Forward(Contact),
 }
 
 impl Swarm {
-    pub(super) async fn admit(self, from: SocketAddr, ask: JoinAsk, reply: JoinReply) {
-        match self.answer(from, ask).await {
-            Ok(answer) => reply.answer(answer),
-            Err(error) => reply.answer(JoinAnswer::Refused {
-                is_passing: error.kind == Kind::Unavailable,
+    pub(super) async fn handle_join(
+        self,
+        from: SocketAddr,
+        request: JoinRequest,
+        reply: JoinResponder,
+    ) {
+        match self.process_join(from, request).await {
+            Ok(response) => reply.respond(response),
+            Err(error) => reply.respond(JoinDecision::Refused {
+                is_transient: error.kind == Kind::Unavailable,
                 reason: error.message,
             }),
         }
     }
 
-    async fn answer(&self, from: SocketAddr, mut ask: JoinAsk) -> Result<JoinAnswer> {
-        let node = Authority::asker(&ask.request)?;
-        let mut about: About = postcard::from_bytes(&ask.description)
+    async fn process_join(
+        &self,
+        from: SocketAddr,
+        mut request: JoinRequest,
+    ) -> Result<JoinDecision> {
+        let node = RootCa::csr_node_id(&request.csr)?;
+        let mut payload: JoinPayload = postcard::from_bytes(&request.description)
             .map_err(|e| Error::invalid(format!("node {node}: invalid node description: {e}")))?;
-        let addr = *ask.advertise.get_or_insert(from);
+        let addr = *request.advertise.get_or_insert(from);
         let join = NodeJoin {
-            token: ask.token.clone(),
+            token: request.token.clone(),
             node: node.clone(),
             addr,
-            description: about.description.clone(),
-            availability: ask.availability,
-            wants: about.wants,
+            description: payload.description.clone(),
+            availability: request.availability,
+            wants: payload.desired_role,
         };
-        match self.judge(join, &ask).await? {
-            Outcome::Answered(answer) => Ok(answer),
-            Outcome::AskLeader(leader) if !about.is_relayed => {
-                about.is_relayed = true;
-                ask.description = about.encode()?;
-                self.relay(&leader, &ask).await
+        match self.commit_join(join, &request).await? {
+            JoinHandling::Reply(response) => Ok(response),
+            JoinHandling::Forward(leader) if !payload.is_relayed => {
+                payload.is_relayed = true;
+                request.description = payload.encode()?;
+                self.forward_join(&leader, &request).await
             }
-            Outcome::AskLeader(_) => Err(Error::unavailable(skep_control::refusal::NO_LEADER)),
+            JoinHandling::Forward(_) => Err(Error::unavailable(skep_control::refusal::NO_LEADER)),
         }
     }
 
     /// Submits the join to the engine as a normal request, and signs the certificate once it is
     /// committed.
-    async fn judge(&self, join: NodeJoin, ask: &JoinAsk) -> Result<Outcome> {
+    async fn commit_join(&self, join: NodeJoin, request: &JoinRequest) -> Result<JoinHandling> {
         let (node, addr) = (join.node.clone(), join.addr);
-        let leads = self.0.spine.view(|view| view.is_leader()).await;
-        if !leads {
-            let leader = self.0.spine.view(|view| view.leader()).await;
+        let is_leader = self.0.engine.view(|view| view.is_leader()).await;
+        if !is_leader {
+            let leader = self.0.engine.view(|view| view.leader()).await;
             let leader = leader.ok_or_else(no_leader)?;
-            return Ok(Outcome::AskLeader(leader));
+            return Ok(JoinHandling::Forward(leader));
         }
         match self
             .0
-            .spine
+            .engine
             .request(Request::NodeJoin(Box::new(join)))
             .await?
         {
-            Answer::Joined(joined) => {
+            RequestReply::Joined(joined) => {
                 let role = joined.role;
-                let admitted = self.sign(*joined, ask, addr).await?;
+                let admitted = self.sign_admission(*joined, request, addr).await?;
                 log::info!("issued a certificate to node {node} at {addr} with role {role:?}");
-                Ok(Outcome::Answered(JoinAnswer::Admitted(Box::new(admitted))))
+                Ok(JoinHandling::Reply(JoinDecision::Admitted(Box::new(
+                    admitted,
+                ))))
             }
-            Answer::NotAMember => Ok(Outcome::Answered(JoinAnswer::NotAMember)),
+            RequestReply::NotAMember => Ok(JoinHandling::Reply(JoinDecision::NotAMember)),
             other => Err(Error::internal(format!(
                 "unexpected response to a join request: {other:?}"
             ))),
         }
     }
 
-    async fn sign(&self, joined: Joined, ask: &JoinAsk, addr: SocketAddr) -> Result<Admitted> {
-        let cluster = managed(&self.0.spine).await?.cluster;
-        let (role, life) = (joined.role, joined.cert_expiry_nanos);
-        let chain_pem = self.issue(&cluster, &ask.request, role, life).await?;
-        Ok(Admitted {
+    async fn sign_admission(
+        &self,
+        joined: JoinAccepted,
+        request: &JoinRequest,
+        addr: SocketAddr,
+    ) -> Result<Admission> {
+        let cluster = require_ca_state(&self.0.engine).await?.cluster;
+        let (role, validity) = (joined.role, joined.cert_expiry_nanos);
+        let chain_pem = self.issue(&cluster, &request.csr, role, validity).await?;
+        Ok(Admission {
             cluster: joined.cluster,
             chain_pem,
             ca_certs_pem: joined.ca_certs_pem,
@@ -97,11 +113,11 @@ impl Swarm {
         })
     }
 
-    async fn relay(&self, leader: &Contact, ask: &JoinAsk) -> Result<JoinAnswer> {
+    async fn forward_join(&self, leader: &Contact, request: &JoinRequest) -> Result<JoinDecision> {
         let transport = self.transport().ok_or_else(no_leader)?;
-        let member = self.member().ok_or_else(no_leader)?;
-        let digests = digests(&member.ca_certs_pem)?;
-        transport.join(leader.addr, &digests, ask.clone()).await
+        let member = self.membership().ok_or_else(no_leader)?;
+        let digests = ca_digests(&member.ca_certs_pem)?;
+        transport.join(leader.addr, &digests, request.clone()).await
     }
 }
 

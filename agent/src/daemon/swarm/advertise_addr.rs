@@ -20,7 +20,7 @@ const LISTEN_DEFAULT: &str = "0.0.0.0:2377";
 
 /// The addresses of this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Place {
+pub(super) struct NodeAddrs {
     /// The address of the swarm's single UDP port.
     pub(super) listen: SocketAddr,
     /// The current advertise address.
@@ -33,33 +33,33 @@ pub(super) struct Place {
     pub(super) data_path: Option<IpAddr>,
 }
 
-impl Place {
-    /// Builds the addresses from a request. Empty values default to the agent's flags. `towards` is
+impl NodeAddrs {
+    /// Builds the addresses from a request. Empty values default to the agent's flags. `peer` is
     /// a peer that is used to select the source address.
     ///
     /// # Errors
     /// Fails if a value is neither an IP address nor an interface.
-    pub(super) fn of(
+    pub(super) fn resolve(
         listen: &str,
         advertise: &str,
         flags: &Flags,
-        towards: Option<SocketAddr>,
+        peer: Option<SocketAddr>,
     ) -> Result<Self> {
-        let listen = listening(listen, flags.listen)?;
+        let listen = parse_listen_addr(listen, flags.listen)?;
         let port = listen.port();
         if advertise.is_empty() {
-            let own = flags.advertise_addr.or_else(|| specific(listen.ip()));
-            let found = own.or_else(|| towards.and_then(address::towards));
-            let ip = found.unwrap_or_else(address::best);
+            let configured = flags.advertise_addr.or_else(|| if_specified(listen.ip()));
+            let found = configured.or_else(|| peer.and_then(address::source_for));
+            let ip = found.unwrap_or_else(address::default_or_loopback);
             return Ok(Self {
                 listen,
                 addr: SocketAddr::new(ip, port),
                 interface: None,
-                is_fixed: own.is_some(),
+                is_fixed: configured.is_some(),
                 data_path: None,
             });
         }
-        let wish = address::wished(advertise, port).map_err(|e| {
+        let spec = address::parse_addr_spec(advertise, port).map_err(|e| {
             Error::invalid(format!(
                 "advertise address must be a non-zero IP address or network interface (with \
                  optional port number): {e}"
@@ -67,35 +67,35 @@ impl Place {
         })?;
         Ok(Self {
             listen,
-            addr: wish.addr,
-            is_fixed: wish.interface.is_none() && !address::is_own(wish.addr.ip()),
-            interface: wish.interface,
+            addr: spec.addr,
+            is_fixed: spec.interface.is_none() && !address::is_local(spec.addr.ip()),
+            interface: spec.interface,
             data_path: None,
         })
     }
 
-    /// Sets the data path address from an IP address or interface name, unless `wish` is empty.
+    /// Sets the data path address from an IP address or interface name, unless `spec` is empty.
     ///
     /// # Errors
     /// Fails if the value is neither of these, or has a port.
-    pub(super) fn with_data_path(mut self, wish: &str) -> Result<Self> {
-        if wish.is_empty() {
+    pub(super) fn with_data_path(mut self, spec: &str) -> Result<Self> {
+        if spec.is_empty() {
             return Ok(self);
         }
         // Docker's error text.
-        const BAD: &str = "data path address must be a non-zero IP address or network interface (without a port number)";
-        let wished = address::wished(wish, 0)
-            .map_err(|e| Error::invalid(format!("{BAD}: {e}")))?
+        const INVALID_DATA_PATH: &str = "data path address must be a non-zero IP address or network interface (without a port number)";
+        let parsed = address::parse_addr_spec(spec, 0)
+            .map_err(|e| Error::invalid(format!("{INVALID_DATA_PATH}: {e}")))?
             .addr;
-        if wished.port() != 0 || wished.ip().is_unspecified() {
-            return Err(Error::invalid(BAD));
+        if parsed.port() != 0 || parsed.ip().is_unspecified() {
+            return Err(Error::invalid(INVALID_DATA_PATH));
         }
-        self.data_path = Some(wished.ip());
+        self.data_path = Some(parsed.ip());
         Ok(self)
     }
 
-    /// Creates a `Place` from only the listen and advertise addresses.
-    pub(super) fn at(listen: SocketAddr, addr: SocketAddr) -> Self {
+    /// Creates a `NodeAddrs` from only the listen and advertise addresses.
+    pub(super) fn new(listen: SocketAddr, addr: SocketAddr) -> Self {
         Self {
             listen,
             addr,
@@ -106,16 +106,16 @@ impl Place {
     }
 
     /// Returns the new addresses if the advertise address is no longer local and may be changed.
-    pub(super) fn moved(&self) -> Option<Self> {
-        if self.is_fixed || address::is_own(self.addr.ip()) {
+    pub(super) fn refreshed(&self) -> Option<Self> {
+        if self.is_fixed || address::is_local(self.addr.ip()) {
             return None;
         }
         // Keep the address family: peers may support only the one that they already use.
         let is_v6 = self.addr.is_ipv6();
         let interface = self.interface.as_deref();
-        let of_interface = interface.and_then(|name| address::of_interface(name, is_v6));
+        let interface_ip = interface.and_then(|name| address::interface_addr(name, is_v6));
         // If there is no address at all, the cable is unplugged, so keep the old one.
-        let ip = of_interface.or_else(|| address::outward(is_v6))?;
+        let ip = interface_ip.or_else(|| address::default_source(is_v6))?;
         Some(Self {
             addr: SocketAddr::new(ip, self.addr.port()),
             ..self.clone()
@@ -131,7 +131,7 @@ impl Place {
         disk::write_record(&path(data_dir), self, Durability::Synced)
     }
 
-    pub(super) fn forget(data_dir: &Path) {
+    pub(super) fn remove(data_dir: &Path) {
         // A leftover file has no effect without the membership.
         let _ = std::fs::remove_file(path(data_dir));
     }
@@ -140,7 +140,7 @@ impl Place {
 impl Swarm {
     /// Returns the data path address, if the user specified one.
     pub(in super::super) fn data_path(&self) -> Option<IpAddr> {
-        lock(&self.0.place).as_ref()?.data_path
+        lock(&self.0.addresses).as_ref()?.data_path
     }
 }
 
@@ -148,18 +148,18 @@ fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("node").join("place")
 }
 
-fn specific(ip: IpAddr) -> Option<IpAddr> {
+fn if_specified(ip: IpAddr) -> Option<IpAddr> {
     (!ip.is_unspecified()).then_some(ip)
 }
 
 /// Parses a listen address: an IP address or interface name, with an optional port.
-fn listening(wish: &str, default: SocketAddr) -> Result<SocketAddr> {
-    if wish.is_empty() || wish == LISTEN_DEFAULT {
+fn parse_listen_addr(spec: &str, default: SocketAddr) -> Result<SocketAddr> {
+    if spec.is_empty() || spec == LISTEN_DEFAULT {
         return Ok(default);
     }
-    let wished = address::wished(wish, default.port())
+    let parsed = address::parse_addr_spec(spec, default.port())
         .map_err(|e| Error::invalid(format!("listen address must be an IP address or network interface (with optional port number): {e}")))?;
-    Ok(wished.addr)
+    Ok(parsed.addr)
 }
 
 #[cfg(test)]
@@ -167,49 +167,56 @@ mod tests {
     use super::*;
     use clap::Parser as _;
 
-    fn of(flags: &[&str], listen: &str, advertise: &str) -> Place {
+    fn resolve(flags: &[&str], listen: &str, advertise: &str) -> NodeAddrs {
         let flags = Flags::try_parse_from([&["agent"], flags].concat()).expect("valid");
-        Place::of(listen, advertise, &flags, None).expect("a place")
+        NodeAddrs::resolve(listen, advertise, &flags, None).expect("valid addresses")
     }
 
     #[test]
     fn the_clients_default_listen_address_counts_as_unspecified() {
         let flags = ["--listen", "127.0.0.1:7000"];
-        let place = of(&flags, LISTEN_DEFAULT, "");
-        assert_eq!(place.listen.to_string(), "127.0.0.1:7000");
-        assert_eq!(place.addr.to_string(), "127.0.0.1:7000");
-        assert_eq!(of(&flags, "0.0.0.0:9", "").listen.to_string(), "0.0.0.0:9");
+        let addrs = resolve(&flags, LISTEN_DEFAULT, "");
+        assert_eq!(addrs.listen.to_string(), "127.0.0.1:7000");
+        assert_eq!(addrs.addr.to_string(), "127.0.0.1:7000");
         assert_eq!(
-            of(&flags, "127.0.0.2", "").listen.to_string(),
+            resolve(&flags, "0.0.0.0:9", "").listen.to_string(),
+            "0.0.0.0:9"
+        );
+        assert_eq!(
+            resolve(&flags, "127.0.0.2", "").listen.to_string(),
             "127.0.0.2:7000"
         );
     }
 
     #[test]
     fn parses_and_validates_the_data_path_address() {
-        let place = |wish: &str| of(&[], "", "127.0.0.1").with_data_path(wish);
-        let elsewhere = |wish: &str| place(wish).expect("a place").data_path;
-        assert_eq!(elsewhere(""), None);
-        assert_eq!(elsewhere("10.9.0.1"), "10.9.0.1".parse().ok());
-        assert_eq!(elsewhere("lo"), "127.0.0.1".parse().ok());
-        for wrong in ["0.0.0.0", "10.9.0.1:4789", "nowhere0"] {
-            let error = place(wrong).expect_err("refused");
+        let addrs = |spec: &str| resolve(&[], "", "127.0.0.1").with_data_path(spec);
+        let data_path = |spec: &str| addrs(spec).expect("valid addresses").data_path;
+        assert_eq!(data_path(""), None);
+        assert_eq!(data_path("10.9.0.1"), "10.9.0.1".parse().ok());
+        assert_eq!(data_path("lo"), "127.0.0.1".parse().ok());
+        for invalid in ["0.0.0.0", "10.9.0.1:4789", "nowhere0"] {
+            let error = addrs(invalid).expect_err("refused");
             assert!(error.message.starts_with("data path address must be"));
         }
     }
 
     #[test]
     fn a_forwarded_address_stays_and_a_vanished_local_one_is_replaced() {
-        let forwarded = of(&[], "", "203.0.113.9:99");
+        let forwarded = resolve(&[], "", "203.0.113.9:99");
         assert_eq!(forwarded.addr.to_string(), "203.0.113.9:99");
-        assert_eq!(forwarded.moved(), None);
-        assert_eq!(of(&[], "", "127.0.0.1").moved(), None, "it is there");
-        let gone = Place {
+        assert_eq!(forwarded.refreshed(), None);
+        assert_eq!(
+            resolve(&[], "", "127.0.0.1").refreshed(),
+            None,
+            "the address is local"
+        );
+        let gone = NodeAddrs {
             addr: "203.0.113.9:99".parse().expect("an address"),
             interface: Some("lo".into()),
-            ..of(&[], "", "127.0.0.1")
+            ..resolve(&[], "", "127.0.0.1")
         };
-        let moved = gone.moved().expect("it is not there");
+        let moved = gone.refreshed().expect("the address is not local");
         assert_eq!(moved.addr.to_string(), "127.0.0.1:99");
     }
 }
@@ -220,6 +227,6 @@ mod compat {
 
     #[test]
     fn reads_format_1() {
-        skep_compat::json::<Place>("node-place");
+        skep_compat::json::<NodeAddrs>("node-place");
     }
 }

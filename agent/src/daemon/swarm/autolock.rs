@@ -14,7 +14,7 @@
 use super::{Swarm, lock};
 use crate::backend::parse_unlock_key;
 use crate::error::{Error, Result};
-use crate::identity::{Vault, wrong_key};
+use crate::identity::{Vault, wrong_key_error};
 use skep_control::engine::{Input, LogKey};
 use skep_control::model::Lock;
 use skep_control::view::NOT_A_MANAGER;
@@ -22,28 +22,28 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// Delay between attempts after a failed write.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Poll interval while waiting for the keys to be written.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum time that a request waits for the write. The change is already committed.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Key changes that are not yet written to disk.
 #[derive(Default)]
-pub(super) struct Sealing {
+pub(super) struct PendingKeyChanges {
     /// At most two entries: the reset from leaving a cluster, and the next cluster's setting.
     locks: VecDeque<Lock>,
     rekeyed: Option<LogKey>,
 }
 
-impl Sealing {
-    fn push(&mut self, wanted: Lock) {
-        if wanted.version == 0 {
+impl PendingKeyChanges {
+    fn push(&mut self, desired: Lock) {
+        if desired.version == 0 {
             self.locks.clear();
         } else if self.locks.back().is_some_and(|last| last.version != 0) {
             self.locks.pop_back();
         }
-        self.locks.push_back(wanted);
+        self.locks.push_back(desired);
     }
 }
 
@@ -53,63 +53,68 @@ impl Swarm {
     }
 
     /// Queues the key changes that the engine requests. Never blocks.
-    pub(in super::super) fn seal(&self, wanted: Option<Lock>, rekeyed: Option<LogKey>) {
-        if wanted.is_none() && rekeyed.is_none() {
+    pub(in super::super) fn queue_key_changes(
+        &self,
+        desired: Option<Lock>,
+        rekeyed: Option<LogKey>,
+    ) {
+        if desired.is_none() && rekeyed.is_none() {
             return;
         }
-        let mut sealing = lock(&self.0.sealing);
-        if let Some(wanted) = wanted {
-            sealing.push(wanted);
+        let mut pending = lock(&self.0.pending_encryption);
+        if let Some(desired) = desired {
+            pending.push(desired);
         }
         if rekeyed.is_some() {
-            sealing.rekeyed = rekeyed;
+            pending.rekeyed = rekeyed;
         }
-        drop(sealing);
-        self.seal_now();
+        drop(pending);
+        self.wake_key_writer();
     }
 
     /// Wakes the task that writes pending key changes.
-    pub(super) fn seal_now(&self) {
+    pub(super) fn wake_key_writer(&self) {
         // One pending wake-up is enough.
-        let _ = self.0.to_seal.0.try_send(());
+        let _ = self.0.encryption_wake.0.try_send(());
     }
 
     /// Writes pending key changes, retrying on errors. Runs for the lifetime of the agent.
-    pub(super) async fn keep_sealed(self) {
-        while self.0.to_seal.1.recv().await.is_ok() {
-            while let Err(error) = self.seal_all().await {
+    pub(super) async fn run_key_writer(self) {
+        while self.0.encryption_wake.1.recv().await.is_ok() {
+            while let Err(error) = self.write_key_changes().await {
                 log::error!("this node's keys: {error}; trying again");
-                smol::Timer::after(RETRY_PAUSE).await;
+                smol::Timer::after(RETRY_DELAY).await;
             }
         }
     }
 
-    async fn seal_all(&self) -> Result<()> {
-        let rekeyed = lock(&self.0.sealing).rekeyed.clone();
+    async fn write_key_changes(&self) -> Result<()> {
+        let rekeyed = lock(&self.0.pending_encryption).rekeyed.clone();
         if let Some(key) = rekeyed {
             let done = key.clone();
-            self.change(move |vault| vault.rekeyed(&done)).await?;
-            let mut sealing = lock(&self.0.sealing);
-            sealing.rekeyed.take_if(|last| *last == key);
+            self.update_vault(move |vault| vault.drop_old_log_keys(&done))
+                .await?;
+            let mut pending = lock(&self.0.pending_encryption);
+            pending.rekeyed.take_if(|last| *last == key);
         }
         loop {
-            let wanted = lock(&self.0.sealing).locks.front().cloned();
-            let Some(wanted) = wanted else {
+            let desired = lock(&self.0.pending_encryption).locks.front().cloned();
+            let Some(desired) = desired else {
                 return Ok(());
             };
-            if wanted.key.is_some() && self.member().is_none() {
+            if desired.key.is_some() && self.membership().is_none() {
                 // `swarm init` is in progress. Lock the keys once this node is a member.
                 return Ok(());
             }
-            self.obey(wanted.clone()).await?;
-            let mut sealing = lock(&self.0.sealing);
-            sealing.locks.pop_front_if(|front| *front == wanted);
+            self.apply_lock(desired.clone()).await?;
+            let mut pending = lock(&self.0.pending_encryption);
+            pending.locks.pop_front_if(|front| *front == desired);
         }
     }
 
-    /// Applies `change` to a copy of the vault on a blocking thread, so that a slow disk does not
+    /// Applies `update_vault` to a copy of the vault on a blocking thread, so that a slow disk does not
     /// block readers of the node's identity.
-    async fn change<T: Send + 'static>(
+    async fn update_vault<T: Send + 'static>(
         &self,
         change: impl FnOnce(&mut Vault) -> Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -118,29 +123,29 @@ impl Swarm {
             let _changing = lock(&swarm.0.secrets);
             let mut vault = lock(&swarm.0.identity).vault();
             let done = change(&mut vault)?;
-            lock(&swarm.0.identity).keep(vault);
+            lock(&swarm.0.identity).set_vault(vault);
             Ok::<_, Error>(done)
         })
         .await
     }
 
-    async fn obey(&self, wanted: Lock) -> Result<()> {
-        let what = match wanted.key {
+    async fn apply_lock(&self, desired: Lock) -> Result<()> {
+        let state = match desired.key {
             Some(_) => "sealed under the swarm's unlock key",
             None => "not sealed any more",
         };
-        let obeyed = self.change(move |vault| {
-            let before = vault.lock().map(|now| now.key.clone());
-            let rekey = vault.obey(&wanted)?;
-            let is_other = before != vault.lock().map(|now| now.key.clone());
-            Ok((is_other, rekey))
+        let applied = self.update_vault(move |vault| {
+            let before = vault.autolock().map(|current| current.key.clone());
+            let rekey = vault.apply_autolock(&desired)?;
+            let changed = before != vault.autolock().map(|current| current.key.clone());
+            Ok((changed, rekey))
         });
-        let (is_other, rekey) = obeyed.await?;
-        if is_other {
-            log::info!("this node's keys are {what}");
+        let (changed, rekey) = applied.await?;
+        if changed {
+            log::info!("this node's keys are {state}");
         }
         if let Some(key) = rekey {
-            self.tell(Input::Rekey(key)).await;
+            self.send_input(Input::Rekey(key)).await;
         }
         Ok(())
     }
@@ -148,68 +153,70 @@ impl Swarm {
     /// Waits until this manager's keys on disk match the cluster's autolock setting.
     ///
     /// # Errors
-    /// Fails if they are not written within `PATIENCE`.
-    pub(super) async fn sealed(&self) -> Result<()> {
-        let until = Instant::now() + PATIENCE;
+    /// Fails if they are not written within `WRITE_TIMEOUT`.
+    pub(super) async fn wait_for_keys(&self) -> Result<()> {
+        let deadline = Instant::now() + WRITE_TIMEOUT;
         loop {
-            let view = self.0.spine.view(|view| {
+            let view = self.0.engine.view(|view| {
                 let is_manager = view.is_manager();
                 is_manager.then(|| view.state().lock().key.clone())
             });
-            let wanted = view.await;
-            let now = lock(&self.0.identity).lock().map(|now| now.key.clone());
-            if wanted.is_none() || wanted == now {
+            let desired = view.await;
+            let current = lock(&self.0.identity)
+                .autolock()
+                .map(|current| current.key.clone());
+            if desired.is_none() || desired == current {
                 return Ok(());
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return Err(Error::internal(
-                    "the swarm was changed, but this manager's disk does not take its keys: see its log",
+                    "the swarm was changed, but this manager failed to write its keys to disk: see its log",
                 ));
             }
-            smol::Timer::after(LOOK_EVERY).await;
+            smol::Timer::after(POLL_INTERVAL).await;
         }
     }
 
     /// Handles `swarm unlock`.
     pub(in super::super) async fn unlock(&self, text: &str) -> Result<()> {
-        let _turn = self.0.turn.lock().await;
+        let _guard = self.0.membership_lock.lock().await;
         if !self.is_locked() {
-            let is_manager = self.0.spine.view(|view| view.is_manager()).await;
-            return Err(match (self.member(), is_manager) {
+            let is_manager = self.0.engine.view(|view| view.is_manager()).await;
+            return Err(match (self.membership(), is_manager) {
                 (None, _) => Error::unavailable(NOT_A_MANAGER),
                 (Some(_), true) => Error::conflict("swarm is not locked"),
                 (Some(_), false) => not_a_manager(),
             });
         }
-        let key = parse_unlock_key(text)?.ok_or_else(wrong_key)?;
+        let key = parse_unlock_key(text)?.ok_or_else(wrong_key_error)?;
         let swarm = self.clone();
         crate::threads::unblock(move || {
             let _changing = lock(&swarm.0.secrets);
             lock(&swarm.0.identity).unlock(&key)
         })
         .await?;
-        if let Err(error) = self.give_keys().await {
+        if let Err(error) = self.send_keys_to_engine().await {
             let swarm = self.clone();
             crate::threads::unblock(move || {
                 let _changing = lock(&swarm.0.secrets);
-                lock(&swarm.0.identity).lock_again();
+                lock(&swarm.0.identity).relock();
             })
             .await;
-            return Err(error.within("swarm component could not be started"));
+            return Err(error.context("swarm component could not be started"));
         }
         log::info!("this manager is unlocked");
-        self.go_in();
+        self.connect();
         Ok(())
     }
 
     /// Gives the engine this node's current keys.
-    pub(super) async fn give_keys(&self) -> Result<()> {
+    pub(super) async fn send_keys_to_engine(&self) -> Result<()> {
         let (keys, node) = {
             let identity = lock(&self.0.identity);
             (identity.log_keys(), identity.key()?)
         };
         match keys {
-            Some(keys) => self.0.spine.unlock(keys, node).await,
+            Some(keys) => self.0.engine.unlock(keys, node).await,
             None => Ok(()),
         }
     }

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::transport::Stream;
 use skep_control::engine::Contact;
 use skep_control::model::NodeId;
-use skep_control::wire::Kind;
+use skep_control::wire::StreamKind;
 use smol::Task;
 use smol::io::{AsyncRead, AsyncWrite};
 use std::future::Future as _;
@@ -21,58 +21,59 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 /// Interval between leader checks while waiting for a response.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of consecutive checks that must show that the peer is no longer the leader. A leader that
 /// handed over still completes the requests that it had started.
-const LOOKS_MIN: u32 = 4;
+const CHECKS_MIN: u32 = 4;
 
 impl Swarm {
     /// Opens a stream to another node's API.
     pub(in super::super) async fn dial(&self, to: &Contact) -> Result<Box<dyn Duplex>> {
         let transport = self.transport();
-        let transport = transport
-            .ok_or_else(|| Error::unavailable("this node is in no swarm, and reaches no other"))?;
-        let stream = transport.open(to, Kind::Api).await?;
-        if !self.is_led_by(&to.node).await {
+        let transport =
+            transport.ok_or_else(|| Error::unavailable("this node is not connected to a swarm"))?;
+        let stream = transport.open_stream(to, StreamKind::Api).await?;
+        if !self.is_leader(&to.node).await {
             return Ok(Box::new(stream));
         }
-        let watch = crate::threads::spawn(self.clone().deposed(to.node.clone()));
-        Ok(Box::new(Asked {
+        let leader_change =
+            crate::threads::spawn(self.clone().wait_for_leader_change(to.node.clone()));
+        Ok(Box::new(LeaderStream {
             stream,
-            watch: Some(watch),
+            leader_change: Some(leader_change),
         }))
     }
 
-    async fn is_led_by(&self, node: &NodeId) -> bool {
+    async fn is_leader(&self, node: &NodeId) -> bool {
         let node = node.clone();
-        let leads = move |leader: Contact| leader.node == node;
+        let is_node = move |leader: Contact| leader.node == node;
         self.0
-            .spine
-            .view(move |view| view.leader().is_some_and(leads))
+            .engine
+            .view(move |view| view.leader().is_some_and(is_node))
             .await
     }
 
     /// Resolves when this node no longer sees `node` as the leader.
-    async fn deposed(self, node: NodeId) {
-        let mut looks = 0;
-        while looks < LOOKS_MIN {
-            smol::Timer::after(LOOK_EVERY).await;
-            looks = match self.is_led_by(&node).await {
+    async fn wait_for_leader_change(self, node: NodeId) {
+        let mut checks = 0;
+        while checks < CHECKS_MIN {
+            smol::Timer::after(POLL_INTERVAL).await;
+            checks = match self.is_leader(&node).await {
                 true => 0,
-                false => looks + 1,
+                false => checks + 1,
             };
         }
     }
 }
 
 /// A stream to the leader. A read fails if leadership changes before the response starts.
-struct Asked {
+struct LeaderStream {
     stream: Stream,
     /// Completes when the peer loses leadership. `None` once the response has started.
-    watch: Option<Task<()>>,
+    leader_change: Option<Task<()>>,
 }
 
-impl AsyncRead for Asked {
+impl AsyncRead for LeaderStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -80,15 +81,15 @@ impl AsyncRead for Asked {
     ) -> Poll<io::Result<usize>> {
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
         if read.is_ready() {
-            self.watch = None;
+            self.leader_change = None;
             return read;
         }
-        match &mut self.watch {
-            Some(watch) => Pin::new(watch).poll(context).map(|()| {
-                self.watch = None;
+        match &mut self.leader_change {
+            Some(leader_change) => Pin::new(leader_change).poll(context).map(|()| {
+                self.leader_change = None;
                 Err(io::Error::new(
                     io::ErrorKind::ConnectionReset,
-                    "the node that was asked does not lead any more",
+                    "the leader changed before it responded",
                 ))
             }),
             None => Poll::Pending,
@@ -96,7 +97,7 @@ impl AsyncRead for Asked {
     }
 }
 
-impl AsyncWrite for Asked {
+impl AsyncWrite for LeaderStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

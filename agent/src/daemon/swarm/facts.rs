@@ -1,37 +1,37 @@
 //! Reports this node's swarm status, and locates the leader and the nodes of tasks.
 
-use super::join::Joining;
+use super::join::JoinState;
 use super::{Swarm, lock};
-use crate::backend::{Leadership, SwarmFacts, SwarmState};
+use crate::backend::{Leadership, SwarmInfo, SwarmState};
 use crate::error::Result;
 use skep_control::engine::{Contact, Request, View, WAS_REMOVED};
 use skep_control::model::Task;
 use skep_control::view::LOCKED;
 
 /// The engine's part of the swarm status.
-struct Told {
+struct EngineStatus {
     is_manager: bool,
     /// Why this manager does not participate in Raft, such as an unreadable log.
-    trouble: Option<String>,
+    error: Option<String>,
     managers: Vec<(String, String)>,
 }
 
 impl Swarm {
     /// Returns the swarm section of `info`.
-    pub(in super::super) async fn facts(&self) -> SwarmFacts {
-        let Some(member) = self.member() else {
-            return self.outside();
+    pub(in super::super) async fn facts(&self) -> SwarmInfo {
+        let Some(member) = self.membership() else {
+            return self.non_member_facts();
         };
         if self.is_locked() {
-            return SwarmFacts {
+            return SwarmInfo {
                 state: SwarmState::Locked,
                 node_addr: member.addr.ip().to_string(),
                 error: LOCKED.to_owned(),
-                ..SwarmFacts::default()
+                ..SwarmInfo::default()
             };
         }
-        let told = self.0.spine.view(told).await;
-        let mut managers = told.managers;
+        let status = self.0.engine.view(engine_status).await;
+        let mut managers = status.managers;
         if managers.is_empty() {
             let known = member.managers.iter();
             managers = known
@@ -41,89 +41,91 @@ impl Swarm {
         let error = match self.is_removed() {
             true => WAS_REMOVED.to_owned(),
             false => {
-                let trouble = lock(&self.0.trouble).clone();
-                trouble.or(told.trouble).unwrap_or_default()
+                let trouble = lock(&self.0.last_error).clone();
+                trouble.or(status.error).unwrap_or_default()
             }
         };
-        SwarmFacts {
+        SwarmInfo {
             state: match error.is_empty() {
                 true => SwarmState::Active,
                 false => SwarmState::Error,
             },
             node_id: lock(&self.0.identity).node.0.clone(),
             node_addr: member.addr.ip().to_string(),
-            manager: told.is_manager,
+            manager: status.is_manager,
             error,
             managers,
         }
     }
 
     /// Returns the status of a node that is not in a swarm, or is still joining one.
-    fn outside(&self) -> SwarmFacts {
+    fn non_member_facts(&self) -> SwarmInfo {
         match &*lock(&self.0.joining) {
-            Joining::No => SwarmFacts::default(),
-            Joining::Failed(reason) => SwarmFacts {
+            JoinState::Idle => SwarmInfo::default(),
+            JoinState::Failed(reason) => SwarmInfo {
                 error: reason.clone(),
-                ..SwarmFacts::default()
+                ..SwarmInfo::default()
             },
-            Joining::Pending {
-                managers, trouble, ..
-            } => SwarmFacts {
+            JoinState::Pending {
+                managers,
+                last_error: trouble,
+                ..
+            } => SwarmInfo {
                 state: SwarmState::Pending,
                 error: trouble.clone(),
                 managers: managers
                     .iter()
                     .map(|addr| (String::new(), addr.clone()))
                     .collect(),
-                ..SwarmFacts::default()
+                ..SwarmInfo::default()
             },
         }
     }
 
     pub(in super::super) async fn leader(&self) -> Leadership {
-        if self.member().is_none() || self.is_removed() || self.is_locked() {
+        if self.membership().is_none() || self.is_removed() || self.is_locked() {
             return Leadership::NoSwarm;
         }
-        let led = self
+        let leadership = self
             .0
-            .spine
+            .engine
             .view(|view| (view.is_leader(), view.leader()))
             .await;
-        match led {
-            (true, _) => Leadership::Here,
-            (false, Some(leader)) => Leadership::At(leader),
+        match leadership {
+            (true, _) => Leadership::Local,
+            (false, Some(leader)) => Leadership::Remote(leader),
             (false, None) => Leadership::Unknown,
         }
     }
 
     pub(in super::super) async fn barrier(&self) -> Result<()> {
-        self.0.spine.request(Request::Barrier).await.map(drop)
+        self.0.engine.request(Request::Barrier).await.map(drop)
     }
 
     /// Returns the node that has the given task or container, unless it is this node.
-    pub(in super::super) async fn place_of(&self, what: &str) -> Option<Contact> {
-        let what = what.trim_start_matches('/').to_owned();
+    pub(in super::super) async fn locate(&self, name_or_id: &str) -> Option<Contact> {
+        let name_or_id = name_or_id.trim_start_matches('/').to_owned();
         self.0
-            .spine
-            .view(move |view| whereabouts(view, &what))
+            .engine
+            .view(move |view| locate_task(view, &name_or_id))
             .await
     }
 }
 
-fn told(view: View<'_>) -> Told {
+fn engine_status(view: View<'_>) -> EngineStatus {
     let managers = view.managers().into_iter();
-    Told {
+    EngineStatus {
         is_manager: view.is_manager(),
-        trouble: view.trouble(),
+        error: view.trouble(),
         managers: managers
             .map(|manager| (manager.node.0, manager.addr.to_string()))
             .collect(),
     }
 }
 
-fn whereabouts(view: View<'_>, what: &str) -> Option<Contact> {
+fn locate_task(view: View<'_>, name_or_id: &str) -> Option<Contact> {
     let tasks = view.tasks();
-    let task = found(&tasks, what)?;
+    let task = find_task(&tasks, name_or_id)?;
     let node = task.node.as_ref()?;
     if Some(node) == view.node_id() {
         return None;
@@ -133,16 +135,19 @@ fn whereabouts(view: View<'_>, what: &str) -> Option<Contact> {
 
 /// Finds a task by full ID, by name, then by unique ID prefix. `tasks` is sorted newest first, so a
 /// short name matches its latest attempt.
-fn found<'a>(tasks: &'a [Task], what: &str) -> Option<&'a Task> {
-    if what.is_empty() {
+fn find_task<'a>(tasks: &'a [Task], name_or_id: &str) -> Option<&'a Task> {
+    if name_or_id.is_empty() {
         return None;
     }
-    let exact =
-        |task: &&Task| task.id.as_str() == what || task.name == what || container(task) == what;
+    let exact = |task: &&Task| {
+        task.id.as_str() == name_or_id
+            || task.name == name_or_id
+            || container_id(task) == name_or_id
+    };
     let short = |task: &&Task| {
         task.name
             .rsplit_once('.')
-            .is_some_and(|(name, _)| name == what)
+            .is_some_and(|(name, _)| name == name_or_id)
     };
     if let Some(task) = tasks
         .iter()
@@ -151,13 +156,13 @@ fn found<'a>(tasks: &'a [Task], what: &str) -> Option<&'a Task> {
     {
         return Some(task);
     }
-    let mut matching = tasks
-        .iter()
-        .filter(|task| task.id.as_str().starts_with(what) || container(task).starts_with(what));
+    let mut matching = tasks.iter().filter(|task| {
+        task.id.as_str().starts_with(name_or_id) || container_id(task).starts_with(name_or_id)
+    });
     matching.next().filter(|_| matching.next().is_none())
 }
 
-fn container(task: &Task) -> &str {
-    let of = task.status.container.as_ref();
-    of.map_or("", |status| status.container.as_str())
+fn container_id(task: &Task) -> &str {
+    let info = task.status.container.as_ref();
+    info.map_or("", |status| status.container.as_str())
 }

@@ -5,121 +5,126 @@
 
 use super::Swarm;
 use crate::error::{Error, Result};
-use crate::executor::{Ask, Content};
+use crate::executor::{ClusterRequest, FileContent};
 use crate::transport::Stream;
 use skep_control::engine::{Contact, View};
 use skep_control::model::{FileId, FileKind, ID_LEN, NodeId};
-use skep_control::wire::Kind;
+use skep_control::wire::StreamKind;
 use smol::channel::Receiver;
 use smol::future::or;
 use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use std::time::Duration;
 
 /// Timeout for one manager's response. It allows for the largest file over a slow link.
-const ANSWER: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of a response's framing, in bytes.
-const FRAME: u64 = 64;
+const FRAMING_BYTES_MAX: u64 = 64;
 
 impl Swarm {
     /// Serves the executor's requests, each in its own task.
-    pub(in super::super) async fn bring_all(self, asks: Receiver<Ask>) {
-        while let Ok(ask) = asks.recv().await {
-            crate::threads::spawn(self.clone().serve(ask)).detach();
+    pub(in super::super) async fn serve_executor(self, requests: Receiver<ClusterRequest>) {
+        while let Ok(request) = requests.recv().await {
+            crate::threads::spawn(self.clone().handle_executor_request(request)).detach();
         }
     }
 
     /// Handles one request. Send errors are ignored, because the caller may have given up.
-    async fn serve(self, ask: Ask) {
-        match ask {
-            Ask::File { file, answer } => {
-                let _ = answer.try_send(self.bring(&file).await);
+    async fn handle_executor_request(self, request: ClusterRequest) {
+        match request {
+            ClusterRequest::File { file, reply } => {
+                let _ = reply.try_send(self.fetch_file(&file).await);
             }
-            Ask::Image {
+            ClusterRequest::Image {
                 name,
                 platform,
-                answer,
-            } => self.want_image(name, platform, answer),
-            Ask::Missed { image, answer } => {
-                let _ = answer.try_send(self.is_missed(image).await);
+                reply,
+            } => self.start_image_fetch(name, platform, reply),
+            ClusterRequest::MustKeep { image, reply } => {
+                let _ = reply.try_send(self.must_keep_image(image).await);
             }
-            Ask::Turn {
+            ClusterRequest::PullLease {
                 image,
-                said,
-                answer,
+                status,
+                reply,
             } => {
-                let _ = answer.try_send(self.pull_turn(image, said).await);
+                let _ = reply.try_send(self.request_pull_lease(image, status).await);
             }
         }
     }
 
-    async fn bring(&self, file: &FileId) -> Result<Content> {
-        let wanted = file.clone();
-        let here = self.0.spine.view(move |view| {
+    async fn fetch_file(&self, file: &FileId) -> Result<FileContent> {
+        let file_id = file.clone();
+        let local = self.0.engine.view(move |view| {
             let own = view.node_id().cloned().unwrap_or_default();
-            (content_for(view, &own, &wanted), managers(view))
+            (content_for(view, &own, &file_id), other_managers(view))
         });
-        let (own, managers) = here.await;
+        let (own, managers) = local.await;
         if let Some(own) = own {
             return Ok(own);
         }
-        let mut why = Error::unavailable("no known manager to fetch it from");
+        let mut last_error = Error::unavailable("no known manager to fetch it from");
         for manager in managers {
-            let patience = async {
-                smol::Timer::after(ANSWER).await;
+            let timeout = async {
+                smol::Timer::after(RESPONSE_TIMEOUT).await;
                 Err(Error::unavailable("no response in time"))
             };
-            match or(self.fetch(&manager, file), patience).await {
+            match or(self.fetch_file_from(&manager, file), timeout).await {
                 Ok(Some(content)) => return Ok(content),
                 Ok(None) => {
                     let node = &manager.node;
-                    why =
+                    last_error =
                         Error::not_found(format!("manager {node} did not provide it to this node"));
                 }
-                Err(error) => why = error.within(format!("manager {}", manager.node)),
+                Err(error) => last_error = error.context(format!("manager {}", manager.node)),
             }
         }
-        Err(why)
+        Err(last_error)
     }
 
     /// Fetches a file from one manager. Returns `None` if that manager knows of no task on this
     /// node that uses it.
-    async fn fetch(&self, manager: &Contact, file: &FileId) -> Result<Option<Content>> {
+    async fn fetch_file_from(
+        &self,
+        manager: &Contact,
+        file: &FileId,
+    ) -> Result<Option<FileContent>> {
         let transport = self.transport();
         let transport = transport
             .ok_or_else(|| Error::unavailable("this node is not connected to other nodes"))?;
-        let lost = |e: std::io::Error| Error::unavailable(e.to_string());
-        let mut stream = transport.open(manager, Kind::File).await?;
+        let to_error = |e: std::io::Error| Error::unavailable(e.to_string());
+        let mut stream = transport.open_stream(manager, StreamKind::File).await?;
         stream
             .write_all(file.as_str().as_bytes())
             .await
-            .map_err(lost)?;
-        stream.close().await.map_err(lost)?;
-        let max = FileKind::Config.bytes_max() as u64 + FRAME;
+            .map_err(to_error)?;
+        stream.close().await.map_err(to_error)?;
+        let max = FileKind::Config.bytes_max() as u64 + FRAMING_BYTES_MAX;
         let mut bytes = Vec::new();
-        let mut answer = stream.take(max);
-        answer.read_to_end(&mut bytes).await.map_err(lost)?;
-        postcard::from_bytes(&bytes).map_err(|e| Error::unavailable(format!("its answer: {e}")))
+        let mut reply = stream.take(max);
+        reply.read_to_end(&mut bytes).await.map_err(to_error)?;
+        postcard::from_bytes(&bytes)
+            .map_err(|e| Error::unavailable(format!("invalid response: {e}")))
     }
 
     /// Serves another node's request for a file.
-    pub(super) async fn give_file(self, to: NodeId, stream: Stream) {
-        let patience = async {
-            smol::Timer::after(ANSWER).await;
+    pub(super) async fn serve_file(self, to: NodeId, stream: Stream) {
+        let timeout = async {
+            smol::Timer::after(RESPONSE_TIMEOUT).await;
             Err(std::io::ErrorKind::TimedOut.into())
         };
-        if let Err(error) = or(self.answer_file(&to, stream), patience).await {
+        if let Err(error) = or(self.send_file(&to, stream), timeout).await {
             log::debug!("failed to serve a file to node {to}: {error}");
         }
     }
 
-    async fn answer_file(&self, to: &NodeId, mut stream: Stream) -> std::io::Result<()> {
+    async fn send_file(&self, to: &NodeId, mut stream: Stream) -> std::io::Result<()> {
         let mut file = String::new();
-        let mut question = (&mut stream).take(ID_LEN as u64);
-        question.read_to_string(&mut file).await?;
+        let mut request = (&mut stream).take(ID_LEN as u64);
+        request.read_to_string(&mut file).await?;
         let (node, file) = (to.clone(), FileId(file));
         let content = self
             .0
-            .spine
+            .engine
             .view(move |view| content_for(view, &node, &file));
         let bytes = postcard::to_stdvec(&content.await).unwrap_or_default();
         stream.write_all(&bytes).await?;
@@ -127,9 +132,9 @@ impl Swarm {
     }
 }
 
-fn content_for(view: View<'_>, node: &NodeId, file: &FileId) -> Option<Content> {
+fn content_for(view: View<'_>, node: &NodeId, file: &FileId) -> Option<FileContent> {
     let file = view.file_for(node, file)?;
-    Some(Content {
+    Some(FileContent {
         data: file.spec.data.clone(),
         is_template: file.spec.templating.is_some(),
     })
@@ -137,7 +142,7 @@ fn content_for(view: View<'_>, node: &NodeId, file: &FileId) -> Option<Content> 
 
 /// Returns the other managers. The leader is first, because the rest may not have its latest
 /// assignments.
-pub(super) fn managers(view: View<'_>) -> Vec<Contact> {
+pub(super) fn other_managers(view: View<'_>) -> Vec<Contact> {
     let leader = view.leader();
     let mut managers = view.managers();
     managers.sort_by_key(|manager| {

@@ -2,31 +2,31 @@
 //! through the swarm port.
 
 use super::Swarm;
-use crate::network::Courier;
-use crate::transport::Landing;
+use crate::network::FrameSender;
+use crate::transport::FrameHandler;
 use skep_control::engine::Contact;
 use std::sync::Arc;
 
 /// Sends frames through the transport. Drops them while the port is closed.
-struct ThroughPort(Swarm);
+struct TransportFrameSender(Swarm);
 
-impl Courier for ThroughPort {
-    fn carry(&self, to: &Contact, vni: u32, frame: &[u8]) {
+impl FrameSender for TransportFrameSender {
+    fn send_frame(&self, to: &Contact, vni: u32, frame: &[u8]) {
         if let Some(transport) = self.0.transport() {
-            transport.carry(to, vni, frame);
+            transport.send_frame(to, vni, frame);
         }
     }
 }
 
 impl Swarm {
-    pub(super) fn carry_frames(&self) {
-        let port = Box::new(ThroughPort(self.clone()));
-        self.0.ferries.set_courier(port);
+    pub(super) fn install_frame_sender(&self) {
+        let port = Box::new(TransportFrameSender(self.clone()));
+        self.0.forwarders.set_sender(port);
     }
 
     /// Returns the callback that delivers frames received from other nodes.
-    pub(super) fn landing(&self) -> Landing {
-        let ferries = self.0.ferries.clone();
-        Arc::new(move |from, vni, frame| ferries.land(from, vni, frame))
+    pub(super) fn frame_handler(&self) -> FrameHandler {
+        let forwarders = self.0.forwarders.clone();
+        Arc::new(move |from, vni, frame| forwarders.deliver(from, vni, frame))
     }
 }

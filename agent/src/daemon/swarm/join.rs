@@ -3,13 +3,13 @@
 //! As in Docker, the client waits for a limited time, and the node keeps trying in the background
 //! after that. A rejection ends the attempt.
 
-use super::advertise_addr::Place;
-use super::{Swarm, already, lock};
+use super::advertise_addr::NodeAddrs;
+use super::{Swarm, already_in_swarm, lock};
 use crate::backend::JoinRequest;
 use crate::error::{Error, Kind, Result};
 use crate::identity::JoinToken;
-use crate::transport::{Admitted, JoinAnswer, Transport};
-use skep_control::engine::{Input, Member};
+use crate::transport::{Admission, JoinDecision, Transport};
+use skep_control::engine::{Input, NodeMembership};
 use skep_control::model::{Availability, NodeRole};
 use smol::Task;
 use smol::channel::{Sender, bounded};
@@ -18,12 +18,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// How long `swarm join` waits, the same as in Docker.
-const PATIENCE: Duration = Duration::from_secs(20);
-const TIMEOUT: &str = "Timeout was reached before node joined. The attempt to join the swarm will continue in the background. Use the \"docker info\" command to see the current swarm status of your node.";
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT_MESSAGE: &str = "Timeout was reached before node joined. The attempt to join the swarm will continue in the background. Use the \"docker info\" command to see the current swarm status of your node.";
 /// Delay between rounds of trying all the given managers.
-const ROUND_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Poll interval while waiting for this node to become a manager.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of manager addresses in one request. Each may cost a handshake timeout.
 const REMOTES_MAX: usize = 16;
 /// Part of the TLS error when the token belongs to another swarm.
@@ -33,36 +33,36 @@ const NO_MANAGER: &str = "is not a manager";
 
 /// The state of the current join attempt, or the result of the last one.
 #[derive(Default)]
-pub(super) enum Joining {
+pub(super) enum JoinState {
     #[default]
-    No,
+    Idle,
     Pending {
         /// The join task. Dropping it cancels the attempt.
         _task: Task<()>,
         managers: Vec<String>,
         /// The last error of the attempt.
-        trouble: String,
+        last_error: String,
     },
     /// The error message, kept until the next attempt.
     Failed(String),
 }
 
-impl Joining {
+impl JoinState {
     pub(super) fn is_pending(&self) -> bool {
         matches!(self, Self::Pending { .. })
     }
 }
 
 /// A validated join request.
-struct Plan {
+struct JoinParams {
     token: JoinToken,
     remotes: Vec<String>,
     availability: Availability,
     request: JoinRequest,
 }
 
-impl Plan {
-    fn of(mut request: JoinRequest) -> Result<Self> {
+impl JoinParams {
+    fn validate(mut request: JoinRequest) -> Result<Self> {
         let own = [&mut request.listen_addr, &mut request.advertise_addr];
         for address in request.remote_addrs.iter_mut().chain(own) {
             *address = address.trim().to_owned();
@@ -95,39 +95,39 @@ impl Plan {
 }
 
 impl Swarm {
-    /// Starts a join, and waits until this node is admitted or rejected, or `PATIENCE` elapses.
+    /// Starts a join, and waits until this node is admitted or rejected, or `JOIN_TIMEOUT` elapses.
     pub(in super::super) async fn join(&self, request: JoinRequest) -> Result<()> {
-        if self.member().is_some() {
-            return Err(already());
+        if self.membership().is_some() {
+            return Err(already_in_swarm());
         }
-        let plan = Plan::of(request)?;
-        let (told, outcome) = bounded(1);
+        let params = JoinParams::validate(request)?;
+        let (result_tx, outcome) = bounded(1);
         {
             let mut joining = lock(&self.0.joining);
-            if let Joining::Pending { managers, .. } = &*joining {
-                let (already, managers) = (already().message, managers.join(", "));
+            if let JoinState::Pending { managers, .. } = &*joining {
+                let (message, managers) = (already_in_swarm().message, managers.join(", "));
                 return Err(Error::unavailable(format!(
-                    "{already} It is still trying to join at {managers}."
+                    "{message} It is still trying to join at {managers}."
                 )));
             }
-            let managers = plan.remotes.clone();
-            let task = crate::threads::spawn(self.clone().come_in(plan, told));
-            *joining = Joining::Pending {
+            let managers = params.remotes.clone();
+            let task = crate::threads::spawn(self.clone().run_join(params, result_tx));
+            *joining = JoinState::Pending {
                 _task: task,
                 managers,
-                trouble: String::new(),
+                last_error: String::new(),
             };
         }
-        let answered = async {
+        let finished = async {
             let canceled =
                 || Error::conflict("the join was canceled by a request to leave the swarm");
             outcome.recv().await.unwrap_or_else(|_| Err(canceled()))
         };
-        let late = async {
-            smol::Timer::after(PATIENCE).await;
-            Err(Error::unavailable(TIMEOUT))
+        let timeout = async {
+            smol::Timer::after(JOIN_TIMEOUT).await;
+            Err(Error::unavailable(TIMEOUT_MESSAGE))
         };
-        answered.or(late).await
+        finished.or(timeout).await
     }
 
     /// Cancels a join in progress. Returns whether there was one.
@@ -138,78 +138,81 @@ impl Swarm {
             let before = std::mem::take(&mut *joining);
             was_pending.then_some(before)
         };
-        let Some(Joining::Pending { _task: task, .. }) = pending else {
+        let Some(JoinState::Pending { _task: task, .. }) = pending else {
             return false;
         };
         task.cancel().await;
-        if self.member().is_none() {
+        if self.membership().is_none() {
             self.close().await;
         }
         true
     }
 
-    async fn come_in(self, plan: Plan, told: Sender<Result<()>>) {
-        let result = self.knock(&plan).await;
+    async fn run_join(self, params: JoinParams, result_tx: Sender<Result<()>>) {
+        let result = self.try_managers(&params).await;
         let next = match &result {
-            Ok(_) => Joining::No,
+            Ok(_) => JoinState::Idle,
             Err(error) => {
                 log::warn!("not in the swarm: {error}");
                 self.close().await;
-                Joining::Failed(error.message.clone())
+                JoinState::Failed(error.message.clone())
             }
         };
         // The old state owns this very task, so detach it: dropping it would cancel the rest.
         let before = std::mem::replace(&mut *lock(&self.0.joining), next);
-        if let Joining::Pending { _task: task, .. } = before {
+        if let JoinState::Pending { _task: task, .. } = before {
             task.detach();
         }
         let result = match result {
             Ok(NodeRole::Manager) => {
-                self.managing().await;
+                self.wait_until_manager().await;
                 Ok(())
             }
             Ok(NodeRole::Worker) => Ok(()),
             Err(error) => Err(error),
         };
-        let _ = told.try_send(result);
+        let _ = result_tx.try_send(result);
     }
 
     /// Tries the given managers repeatedly, until one admits or rejects this node.
-    async fn knock(&self, plan: &Plan) -> Result<NodeRole> {
-        let mut is_told = false;
+    async fn try_managers(&self, params: &JoinParams) -> Result<NodeRole> {
+        let mut is_logged = false;
         loop {
-            for remote in &plan.remotes {
-                match self.knock_at(plan, remote).await {
+            for remote in &params.remotes {
+                match self.try_manager(params, remote).await {
                     Err(error) if error.kind == Kind::Unavailable => {
-                        if !is_told {
+                        if !is_logged {
                             log::warn!("swarm join: {error}; trying again");
-                            is_told = true;
+                            is_logged = true;
                         }
-                        if let Joining::Pending { trouble, .. } = &mut *lock(&self.0.joining) {
-                            *trouble = error.message;
+                        if let JoinState::Pending { last_error, .. } = &mut *lock(&self.0.joining) {
+                            *last_error = error.message;
                         }
                     }
                     done => return done,
                 }
             }
-            smol::Timer::after(ROUND_PAUSE).await;
+            smol::Timer::after(RETRY_DELAY).await;
         }
     }
 
     /// Tries each address of one manager. The caller should retry on `Kind::Unavailable`.
-    async fn knock_at(&self, plan: &Plan, remote: &str) -> Result<NodeRole> {
+    async fn try_manager(&self, params: &JoinParams, remote: &str) -> Result<NodeRole> {
         for addr in resolve(remote, self.0.flags.listen.port()).await? {
             let JoinRequest {
                 listen_addr,
                 advertise_addr,
                 data_path_addr,
                 ..
-            } = &plan.request;
-            let place = Place::of(listen_addr, advertise_addr, &self.0.flags, Some(addr))?
+            } = &params.request;
+            let addrs = NodeAddrs::resolve(listen_addr, advertise_addr, &self.0.flags, Some(addr))?
                 .with_data_path(data_path_addr)?;
-            let transport = self.open(place.listen, None)?;
-            match self.ask_to_join(&transport, plan, &place, addr).await {
-                Ok(admitted) => return self.join_as(admitted, place).await,
+            let transport = self.open(addrs.listen, None)?;
+            match self
+                .send_join_request(&transport, params, &addrs, addr)
+                .await
+            {
+                Ok(admitted) => return self.complete_join(admitted, addrs).await,
                 Err(error) if error.kind == Kind::Unavailable => {
                     log::debug!("swarm join at {addr}: {error}");
                 }
@@ -221,30 +224,33 @@ impl Swarm {
         )))
     }
 
-    async fn ask_to_join(
+    async fn send_join_request(
         &self,
         transport: &Transport,
-        plan: &Plan,
-        place: &Place,
+        params: &JoinParams,
+        addrs: &NodeAddrs,
         addr: SocketAddr,
-    ) -> Result<Admitted> {
-        let token = &plan.token;
+    ) -> Result<Admission> {
+        let token = &params.token;
         let wants = NodeRole::Worker;
-        let ask = self.ask(
+        let request = self.build_join_request(
             Some(token.text.clone()),
-            place.addr,
+            addrs.addr,
             wants,
-            plan.availability,
+            params.availability,
         )?;
         let digests = std::slice::from_ref(&token.digest);
-        match transport.join(addr, digests, ask).await {
-            Ok(JoinAnswer::Admitted(admitted)) => Ok(*admitted),
-            Ok(JoinAnswer::Refused { reason, is_passing }) => Err(match is_passing {
+        match transport.join(addr, digests, request).await {
+            Ok(JoinDecision::Admitted(admitted)) => Ok(*admitted),
+            Ok(JoinDecision::Refused {
+                reason,
+                is_transient,
+            }) => Err(match is_transient {
                 true => Error::unavailable(reason),
                 false => Error::invalid(reason),
             }),
             // Managers send this only for requests without a token.
-            Ok(JoinAnswer::NotAMember) => Err(Error::unavailable(
+            Ok(JoinDecision::NotAMember) => Err(Error::unavailable(
                 "the manager did not check the join token",
             )),
             Err(error) if error.message.contains(WRONG_CA) => Err(Error::invalid(format!(
@@ -260,13 +266,13 @@ impl Swarm {
         }
     }
 
-    async fn join_as(&self, admitted: Admitted, place: Place) -> Result<NodeRole> {
-        let _turn = self.0.turn.lock().await;
-        let addr = place.addr;
-        self.keep_place(place).await?;
-        let member = admitted.membership(addr);
+    async fn complete_join(&self, admitted: Admission, addrs: NodeAddrs) -> Result<NodeRole> {
+        let _guard = self.0.membership_lock.lock().await;
+        let addr = addrs.addr;
+        self.store_addrs(addrs).await?;
+        let member = admitted.into_membership(addr);
         let role = member.certificate()?.role;
-        let joined = Member {
+        let joined = NodeMembership {
             cluster: member.cluster.clone(),
             node: lock(&self.0.identity).node.clone(),
             role,
@@ -274,18 +280,18 @@ impl Swarm {
             managers: member.managers.clone(),
         };
         *lock(&self.0.trust) = None;
-        self.enter(member).await?;
+        self.store_membership(member).await?;
         log::info!("this node joined swarm {} as {role:?}", joined.cluster);
-        self.tell(Input::Joined(Box::new(joined))).await;
-        self.ring();
+        self.send_input(Input::Joined(Box::new(joined))).await;
+        self.wake_renewal();
         Ok(role)
     }
 
     /// Waits until this node has a manager's cluster state, because the user's next command may
     /// need it.
-    async fn managing(&self) {
-        while !self.0.spine.view(|view| view.is_manager()).await {
-            smol::Timer::after(LOOK_EVERY).await;
+    async fn wait_until_manager(&self) {
+        while !self.0.engine.view(|view| view.is_manager()).await {
+            smol::Timer::after(POLL_INTERVAL).await;
         }
     }
 }
@@ -301,7 +307,7 @@ async fn resolve(remote: &str, port: u16) -> Result<Vec<SocketAddr>> {
         (false, Err(_)) => format!("{remote}:{port}"),
     };
     // Not smol's thread pool, which does not recover after a failure to spawn a thread.
-    let found = crate::threads::unblock(move || crate::lookup::address(&named)).await;
+    let found = crate::threads::unblock(move || crate::lookup::resolve_address(&named)).await;
     found.map_err(|e| Error::unavailable(format!("{remote}: {e}")))
 }
 
@@ -311,27 +317,28 @@ mod tests {
 
     #[test]
     fn manager_addresses_resolve_with_or_without_a_port() {
-        let of = |remote: &str| {
+        let first_addr = |remote: &str| {
             let found = smol::future::block_on(resolve(remote, 2377)).expect(remote);
             found.first().map(ToString::to_string)
         };
-        assert_eq!(of("10.1.2.3").as_deref(), Some("10.1.2.3:2377"));
-        assert_eq!(of("10.1.2.3:99").as_deref(), Some("10.1.2.3:99"));
-        assert_eq!(of("fd00::1").as_deref(), Some("[fd00::1]:2377"));
-        assert_eq!(of("[fd00::1]:99").as_deref(), Some("[fd00::1]:99"));
+        assert_eq!(first_addr("10.1.2.3").as_deref(), Some("10.1.2.3:2377"));
+        assert_eq!(first_addr("10.1.2.3:99").as_deref(), Some("10.1.2.3:99"));
+        assert_eq!(first_addr("fd00::1").as_deref(), Some("[fd00::1]:2377"));
+        assert_eq!(first_addr("[fd00::1]:99").as_deref(), Some("[fd00::1]:99"));
     }
 
     #[test]
     fn join_requests_are_validated_before_contacting_a_manager() {
-        let refused = |request: JoinRequest| Plan::of(request).err().map(|e| e.message);
+        let error_of =
+            |request: JoinRequest| JoinParams::validate(request).err().map(|e| e.message);
         assert_eq!(
-            refused(JoinRequest::default()).as_deref(),
+            error_of(JoinRequest::default()).as_deref(),
             Some("at least 1 RemoteAddr is required to join")
         );
         let named = JoinRequest {
             remote_addrs: vec!["10.0.0.1".into()],
             ..JoinRequest::default()
         };
-        assert_eq!(refused(named).as_deref(), Some("invalid join token"));
+        assert_eq!(error_of(named).as_deref(), Some("invalid join token"));
     }
 }

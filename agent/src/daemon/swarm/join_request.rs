@@ -1,21 +1,22 @@
 //! The node description sent with a certificate request, and the digests of the trusted CAs.
 
 use crate::error::{Error, Result};
-use crate::identity::{certificates, digest};
+use crate::identity::{digest, parse_pem_certs};
 use serde::{Deserialize, Serialize};
 use skep_control::model::{NodeDescription, NodeRole};
 
-/// The payload of [`JoinAsk::description`], which describes the requesting node.
+/// The payload of [`JoinRequest::description`], which describes the requesting node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct About {
+pub(super) struct JoinPayload {
     pub(super) description: NodeDescription,
     /// The role requested for a renewed certificate.
-    pub(super) wants: NodeRole,
+    #[serde(rename = "wants")]
+    pub(super) desired_role: NodeRole,
     /// Set when a manager forwards the request. It is then not forwarded again.
     pub(super) is_relayed: bool,
 }
 
-impl About {
+impl JoinPayload {
     /// Serializes the description with postcard.
     ///
     /// # Errors
@@ -26,9 +27,10 @@ impl About {
 }
 
 /// Returns the digests of the given CA certificates.
-pub(super) fn digests(ca_certs_pem: &[String]) -> Result<Vec<String>> {
-    let of = |pem: &String| Ok(certificates(pem)?.iter().map(digest).collect::<Vec<_>>());
-    let all: Result<Vec<_>> = ca_certs_pem.iter().map(of).collect();
+pub(super) fn ca_digests(ca_certs_pem: &[String]) -> Result<Vec<String>> {
+    let digests_of =
+        |pem: &String| Ok(parse_pem_certs(pem)?.iter().map(digest).collect::<Vec<_>>());
+    let all: Result<Vec<_>> = ca_certs_pem.iter().map(digests_of).collect();
     Ok(all?.concat())
 }
 
@@ -38,6 +40,6 @@ mod compat {
 
     #[test]
     fn reads_format_1() {
-        skep_compat::postcard::<About>("join-description");
+        skep_compat::postcard::<JoinPayload>("join-description");
     }
 }

@@ -1,53 +1,53 @@
 //! `swarm leave`, and the leadership handover when the agent stops.
 
-use super::advertise_addr::Place;
+use super::advertise_addr::NodeAddrs;
 use super::{Swarm, lock};
 use crate::error::Result;
-use skep_control::engine::{Answer, Input, Request};
+use skep_control::engine::{Input, Request, RequestReply};
 use std::time::Duration;
 
 /// Delay that lets the final messages go out before the port closes.
-const LAST_WORDS: Duration = Duration::from_millis(200);
+const FLUSH_DELAY: Duration = Duration::from_millis(200);
 /// Timeout for a leadership transfer, which takes a few round trips and one write on each of two
 /// disks. If it takes longer, no other manager is available.
-const HANDOVER: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Poll interval while waiting for the transfer.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Swarm {
     /// Leaves the swarm, or cancels a join in progress.
-    pub(in super::super) async fn leave(&self, force: bool) -> Result<Answer> {
+    pub(in super::super) async fn leave(&self, force: bool) -> Result<RequestReply> {
         if self.cancel_join().await {
-            return Ok(Answer::Done);
+            return Ok(RequestReply::Done);
         }
         *lock(&self.0.joining) = Default::default();
-        let _turn = self.0.turn.lock().await;
-        let asked = self.0.spine.request(Request::SwarmLeave { force }).await;
-        let is_in = self.0.spine.view(|view| view.is_member()).await;
-        let answer = match asked {
+        let _guard = self.0.membership_lock.lock().await;
+        let result = self.0.engine.request(Request::SwarmLeave { force }).await;
+        let is_member = self.0.engine.view(|view| view.is_member()).await;
+        let answer = match result {
             // The engine left in an earlier attempt, but removing the membership from disk failed.
-            Err(_) if !is_in && self.member().is_some() => Answer::Done,
-            asked => asked?,
+            Err(_) if !is_member && self.membership().is_some() => RequestReply::Done,
+            result => result?,
         };
         // The engine has dropped the cluster state and is sending its leave messages.
-        smol::Timer::after(LAST_WORDS).await;
+        smol::Timer::after(FLUSH_DELAY).await;
         let swarm = self.clone();
         let was_locked = self.is_locked();
         crate::threads::unblock(move || {
             let _changing = lock(&swarm.0.secrets);
             let left = lock(&swarm.0.identity).leave();
-            Place::forget(&swarm.0.flags.data_dir);
+            NodeAddrs::remove(&swarm.0.flags.data_dir);
             left
         })
         .await?;
         if was_locked {
-            self.give_keys().await?;
-            self.go_in();
+            self.send_keys_to_engine().await?;
+            self.connect();
         }
-        *lock(&self.0.place) = None;
+        *lock(&self.0.addresses) = None;
         *lock(&self.0.trust) = None;
-        *lock(&self.0.trouble) = None;
-        self.forget_removal();
+        *lock(&self.0.last_error) = None;
+        self.reset_removal();
         self.close().await;
         log::info!("this node left its swarm");
         Ok(answer)
@@ -55,36 +55,37 @@ impl Swarm {
 
     /// Prepares for the agent's exit. A leader transfers leadership first. If the containers keep
     /// running (`is_back_soon`), the peers are notified that this node will return shortly.
-    pub(in super::super) async fn hand_over(&self, is_back_soon: bool) {
+    pub(in super::super) async fn prepare_exit(&self, is_back_soon: bool) {
         if self.transport().is_none() {
             return;
         }
-        let others = self.0.spine.view(|view| {
-            let said = view.said();
-            said.filter(|(node, is_up, _)| *is_up && view.node_id() != Some(*node))
+        let others = self.0.engine.view(|view| {
+            let records = view.said();
+            records
+                .filter(|(node, is_up, _)| *is_up && view.node_id() != Some(*node))
                 .count()
         });
         if is_back_soon && others.await > 0 {
-            self.tell(Input::BackSoon).await;
-            smol::Timer::after(LAST_WORDS).await;
+            self.send_input(Input::BackSoon).await;
+            smol::Timer::after(FLUSH_DELAY).await;
         }
-        let leads = || {
+        let is_leader = || {
             self.0
-                .spine
+                .engine
                 .view(|view| view.is_leader() && view.managers().len() > 1)
         };
-        let led = leads().await;
-        self.tell(Input::Stopping).await;
-        let handed_over = async {
-            while leads().await {
-                smol::Timer::after(LOOK_EVERY).await;
+        let was_leader = is_leader().await;
+        self.send_input(Input::Stopping).await;
+        let transferred = async {
+            while is_leader().await {
+                smol::Timer::after(POLL_INTERVAL).await;
             }
-            if led {
+            if was_leader {
                 log::info!("the lead is handed over to another manager");
             }
         };
-        smol::future::or(handed_over, async {
-            smol::Timer::after(HANDOVER).await;
+        smol::future::or(transferred, async {
+            smol::Timer::after(TRANSFER_TIMEOUT).await;
             log::warn!("leadership transfer timed out: the other managers must elect a leader");
         })
         .await;

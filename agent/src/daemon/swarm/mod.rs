@@ -9,11 +9,11 @@
 //!
 //! ```text
 //!   port      opens and closes the transport, and dispatches its events
-//!   place     listen and advertise addresses
-//!   found     `swarm init`
+//!   advertise_addr  listen and advertise addresses
+//!   init      `swarm init`
 //!   join      `swarm join`
-//!   admit     a manager's handling of certificate requests
-//!   certify   renewal of this node's certificate
+//!   admission a manager's handling of certificate requests
+//!   renewal   renewal of this node's certificate
 //!   watch     detects address changes
 //!   leave     `swarm leave`, and leadership handover on exit
 //!   dial      streams to other nodes' APIs
@@ -46,14 +46,14 @@ mod rotate;
 mod sign;
 mod watch;
 
-pub(super) use rotate::tls;
+pub(super) use rotate::tls_description;
 
 use super::Flags;
-use super::engine_loop::{Message, Spine};
+use super::engine_loop::{EngineHandle, Message};
 use crate::backend::PeerStream;
 use crate::error::{Error, Result};
 use crate::identity::{Identity, Membership};
-use crate::network::Ferries;
+use crate::network::Forwarders;
 use skep_control::engine::{Input, Trust};
 use skep_control::model::{Labels, NodeDescription};
 use smol::channel::{Receiver, Sender, bounded};
@@ -65,8 +65,8 @@ pub(super) struct Swarm(Arc<Shared>);
 
 pub(super) struct Shared {
     flags: Flags,
-    spine: Spine,
-    about: NodeDescription,
+    engine: EngineHandle,
+    description: NodeDescription,
     /// The engine labels that the agent measured last.
     labels: Mutex<Labels>,
     identity: Mutex<Identity>,
@@ -74,142 +74,143 @@ pub(super) struct Shared {
     secrets: Mutex<()>,
     /// Open while this node is a member of a swarm or is joining one.
     port: Mutex<Option<port::Port>>,
-    place: Mutex<Option<advertise_addr::Place>>,
+    addresses: Mutex<Option<advertise_addr::NodeAddrs>>,
     /// Passes other nodes' streams to this node's API server.
     streams: Sender<PeerStream>,
-    ferries: Ferries,
-    images: images::Images,
-    joining: Mutex<join::Joining>,
+    forwarders: Forwarders,
+    images: images::ImageTransfers,
+    joining: Mutex<join::JoinState>,
     /// What this node knows about its own removal from the swarm.
-    removal: Mutex<removed::Removal>,
+    removal: Mutex<removed::RemovalState>,
     /// Reports from managers that this node's certificate has expired.
-    expiry: Mutex<renewal::Expiry>,
+    expiry: Mutex<renewal::ExpiryReports>,
     /// A user-facing description of what prevents this node from participating in its swarm.
-    trouble: Mutex<Option<String>>,
+    last_error: Mutex<Option<String>>,
     /// The engine's latest trust configuration. `None` until the engine has sent one.
     trust: Mutex<Option<Trust>>,
     /// Wakes the certificate renewal task.
-    news: (Sender<()>, Receiver<()>),
+    renewal_wake: (Sender<()>, Receiver<()>),
     /// Pending changes to the encryption of this node's keys.
-    sealing: Mutex<autolock::Sealing>,
-    /// Wakes the task that applies `sealing`.
-    to_seal: (Sender<()>, Receiver<()>),
+    pending_encryption: Mutex<autolock::PendingKeyChanges>,
+    /// Wakes the task that applies `pending_encryption`.
+    encryption_wake: (Sender<()>, Receiver<()>),
     /// Held while changing the membership.
-    turn: smol::lock::Mutex<()>,
+    membership_lock: smol::lock::Mutex<()>,
 }
 
 /// The parts of this node that other nodes can access.
-pub(super) struct Others {
+pub(super) struct PeerServices {
     /// Passes their streams to this node's API server.
     pub(super) streams: Sender<PeerStream>,
-    pub(super) ferries: Ferries,
+    pub(super) forwarders: Forwarders,
     pub(super) images: skep_images::Store,
 }
 
 impl Swarm {
     pub(super) fn new(
         flags: &Flags,
-        spine: Spine,
-        about: NodeDescription,
+        engine: EngineHandle,
+        description: NodeDescription,
         identity: Identity,
-        others: Others,
+        services: PeerServices,
     ) -> Self {
         let swarm = Self(Arc::new(Shared {
             flags: flags.clone(),
-            spine,
+            engine,
             labels: Mutex::new(super::labels::measure(
                 &flags.run_dir,
-                about.resources.memory_bytes,
+                description.resources.memory_bytes,
             )),
-            about,
+            description,
             identity: Mutex::new(identity),
             secrets: Mutex::default(),
             port: Mutex::default(),
-            place: Mutex::default(),
-            streams: others.streams,
-            ferries: others.ferries,
-            images: images::Images::new(others.images, flags.image_rate),
+            addresses: Mutex::default(),
+            streams: services.streams,
+            forwarders: services.forwarders,
+            images: images::ImageTransfers::new(services.images, flags.image_rate),
             joining: Mutex::default(),
             removal: Mutex::default(),
             expiry: Mutex::default(),
-            trouble: Mutex::default(),
+            last_error: Mutex::default(),
             trust: Mutex::default(),
-            news: bounded(1),
-            sealing: Mutex::default(),
-            to_seal: bounded(1),
-            turn: smol::lock::Mutex::new(()),
+            renewal_wake: bounded(1),
+            pending_encryption: Mutex::default(),
+            encryption_wake: bounded(1),
+            membership_lock: smol::lock::Mutex::new(()),
         }));
-        swarm.carry_frames();
+        swarm.install_frame_sender();
         swarm
     }
 
     /// Starts the background tasks and, unless this node is locked, connects to the swarm.
     pub(super) fn start(&self) {
         // The membership has most of this information too, so an error is not fatal.
-        let place = advertise_addr::Place::load(&self.0.flags.data_dir).unwrap_or_else(|error| {
-            log::error!("{error}; this node uses the listen address from its flags");
-            None
-        });
-        *lock(&self.0.place) = place;
-        crate::threads::spawn(self.clone().keep_sealed()).detach();
+        let addresses =
+            advertise_addr::NodeAddrs::load(&self.0.flags.data_dir).unwrap_or_else(|error| {
+                log::error!("{error}; this node uses the listen address from its flags");
+                None
+            });
+        *lock(&self.0.addresses) = addresses;
+        crate::threads::spawn(self.clone().run_key_writer()).detach();
         if self.is_locked() {
             log::warn!(
                 "this manager is locked: its containers keep running; run `swarm unlock` \
                  to resume swarm operations"
             );
         } else {
-            self.go_in();
+            self.connect();
         }
     }
 
     /// Opens the port if this node is a member, and starts the tasks that keep its certificate and
     /// address current.
-    fn go_in(&self) {
+    fn connect(&self) {
         let swarm = self.clone();
         crate::threads::spawn(async move {
-            if let Err(error) = swarm.finish_founding().await {
+            if let Err(error) = swarm.resume_init().await {
                 log::error!(
-                    "failed to finish initializing a swarm that was not founded completely: \
+                    "failed to finish an interrupted swarm init: \
                      {error}"
                 );
             }
             swarm.clone().open_at_start().await;
-            crate::threads::spawn(swarm.clone().follow_address()).detach();
-            swarm.keep_certified().await;
+            crate::threads::spawn(swarm.clone().watch_address()).detach();
+            swarm.run_renewal().await;
         })
         .detach();
     }
 
-    fn member(&self) -> Option<Membership> {
+    fn membership(&self) -> Option<Membership> {
         lock(&self.0.identity).member().cloned()
     }
 
     /// Stores a membership durably and starts presenting it to peers. The caller must hold the
-    /// `turn` lock.
-    async fn enter(&self, member: Membership) -> Result<()> {
+    /// `membership_lock` lock.
+    async fn store_membership(&self, member: Membership) -> Result<()> {
         let swarm = self.clone();
         crate::threads::unblock(move || {
-            let Some(entry) = lock(&swarm.0.identity).entry(member)? else {
+            let Some(entry) = lock(&swarm.0.identity).prepare_membership(member)? else {
                 return Ok(());
             };
             entry.write()?;
-            lock(&swarm.0.identity).entered(entry);
+            lock(&swarm.0.identity).commit_membership(entry);
             Ok::<(), Error>(())
         })
         .await?;
-        self.seal_now();
-        self.show()?;
-        self.describe().await;
+        self.wake_key_writer();
+        self.present_certificate()?;
+        self.send_description().await;
         Ok(())
     }
 
-    fn ring(&self) {
+    fn wake_renewal(&self) {
         // One pending wake-up is enough.
-        let _ = self.0.news.0.try_send(());
+        let _ = self.0.renewal_wake.0.try_send(());
     }
 
-    async fn tell(&self, input: Input) {
-        self.0.spine.send(Message::Input(input)).await;
+    async fn send_input(&self, input: Input) {
+        self.0.engine.send(Message::Input(input)).await;
     }
 }
 
@@ -218,7 +219,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn already() -> Error {
+fn already_in_swarm() -> Error {
     Error::unavailable(
         "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm \
          and join another one.",

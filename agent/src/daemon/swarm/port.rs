@@ -8,7 +8,7 @@ use crate::backend::PeerStream;
 use crate::error::Result;
 use crate::identity::Membership;
 use crate::transport::{Event, Settings, Transport};
-use skep_control::engine::{Datagram, Input, Send, Trust};
+use skep_control::engine::{Datagram, Input, OutgoingMessage, Trust};
 use skep_control::model::NodeRole;
 use skep_control::model::WorkerAccess;
 use smol::Task;
@@ -20,19 +20,19 @@ use std::time::Duration;
 /// Maximum number of transport events queued for the engine. Each holds one received message.
 const EVENTS_MAX: usize = 256;
 /// Delay between attempts to bind a port that is in use.
-const RETRY_PAUSE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The open transport and the task that dispatches its events.
 pub(super) struct Port {
     pub(super) transport: Transport,
-    _pump: Task<()>,
+    _dispatcher: Task<()>,
 }
 
 impl Swarm {
     /// Sends the engine's messages and applies its trust changes. Never blocks.
-    pub(in super::super) fn carry_out(
+    pub(in super::super) fn apply_effects(
         &self,
-        sends: &[Send],
+        sends: &[OutgoingMessage],
         datagrams: Vec<Datagram>,
         trust: Option<Trust>,
     ) {
@@ -46,20 +46,20 @@ impl Swarm {
         let transport = self.transport();
         if let Some(trust) = trust {
             if let Some(transport) = &transport
-                && let Err(error) = transport.trust(&trust)
+                && let Err(error) = transport.set_trust(&trust)
             {
-                log::error!("certificates of the swarm's authorities: {error}");
+                log::error!("failed to load the swarm's CA certificates: {error}");
             }
-            self.ring();
+            self.wake_renewal();
         }
         let Some(transport) = transport else {
             return;
         };
-        for Send { to, message } in sends {
+        for OutgoingMessage { to, message } in sends {
             transport.send(to, message);
         }
         for Datagram { to, bytes } in datagrams {
-            transport.datagram(&to, bytes);
+            transport.send_datagram(&to, bytes);
         }
     }
 
@@ -69,9 +69,9 @@ impl Swarm {
     }
 
     /// Returns the path MTU to each node for which it is lower than usual.
-    pub(in super::super) fn narrow_paths(&self) -> BTreeMap<IpAddr, u32> {
+    pub(in super::super) fn reduced_path_mtus(&self) -> BTreeMap<IpAddr, u32> {
         let transport = self.transport();
-        let paths = transport.map(|transport| transport.narrow_paths());
+        let paths = transport.map(|transport| transport.reduced_mtus());
         paths.unwrap_or_default()
     }
 
@@ -96,29 +96,29 @@ impl Swarm {
             listen,
             key,
             clock,
-            landing: self.landing(),
+            on_frame: self.frame_handler(),
         };
-        let (to, events) = bounded(EVENTS_MAX);
-        let transport = Transport::start(settings, member, to).map_err(|e| {
-            e.within(format!(
+        let (tx, events) = bounded(EVENTS_MAX);
+        let transport = Transport::start(settings, member, tx).map_err(|e| {
+            e.context(format!(
                 "cannot listen on udp {listen} (see --listen of skep agent)"
             ))
         })?;
         // Removed nodes must still be rejected after a restart.
         if let Some(trust) = &*lock(&self.0.trust) {
-            transport.trust(trust)?;
+            transport.set_trust(trust)?;
         }
         *port = Some(Port {
             transport: transport.clone(),
-            _pump: crate::threads::spawn(pump(self.clone(), events)),
+            _dispatcher: crate::threads::spawn(dispatch_events(self.clone(), events)),
         });
         Ok(transport)
     }
 
     /// Makes the transport present the current membership certificate to peers.
-    pub(super) fn show(&self) -> Result<()> {
-        match (self.transport(), self.member()) {
-            (Some(transport), Some(member)) => transport.present(Some(&member)),
+    pub(super) fn present_certificate(&self) -> Result<()> {
+        match (self.transport(), self.membership()) {
+            (Some(transport), Some(member)) => transport.set_membership(Some(&member)),
             _ => Ok(()),
         }
     }
@@ -134,17 +134,17 @@ impl Swarm {
     /// Opens the port of an existing member, retrying for as long as it is in use. The node's
     /// containers do not wait for this.
     pub(super) async fn open_at_start(self) {
-        while let Some(member) = self.member() {
-            let place = self.place_of_member(&member);
-            match self.open(place.listen, Some(&member)) {
+        while let Some(member) = self.membership() {
+            let addrs = self.member_addrs(&member);
+            match self.open(addrs.listen, Some(&member)) {
                 Ok(_) => {
-                    *lock(&self.0.trouble) = None;
+                    *lock(&self.0.last_error) = None;
                     break;
                 }
                 Err(error) => {
                     log::error!("{error}; trying again");
-                    *lock(&self.0.trouble) = Some(error.message);
-                    smol::Timer::after(RETRY_PAUSE).await;
+                    *lock(&self.0.last_error) = Some(error.message);
+                    smol::Timer::after(RETRY_DELAY).await;
                 }
             }
         }
@@ -156,24 +156,24 @@ impl Swarm {
     pub(super) async fn worker_access(&self) -> WorkerAccess {
         match self.0.flags.no_worker_requests {
             true => WorkerAccess::None,
-            false => self.0.spine.view(|view| view.worker_access()).await,
+            false => self.0.engine.view(|view| view.worker_access()).await,
         }
     }
 
     async fn role_of(&self, peer: &skep_control::engine::Peer) -> NodeRole {
         let (node, role) = (peer.node.clone(), peer.role);
         self.0
-            .spine
-            .view(move |view| view.role_of(&node, role))
+            .engine
+            .view(move |view| view.effective_role(&node, role))
             .await
     }
 }
 
 /// Dispatches transport events to their handlers.
-async fn pump(swarm: Swarm, events: Receiver<Event>) {
+async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
     while let Ok(event) = events.recv().await {
         match event {
-            Event::Heard(heard) => swarm.tell(Input::Heard(heard)).await,
+            Event::Engine(received) => swarm.send_input(Input::Heard(received)).await,
             Event::Api { from, stream } => {
                 let access = match swarm.role_of(&from).await {
                     NodeRole::Manager => WorkerAccess::Full,
@@ -194,17 +194,21 @@ async fn pump(swarm: Swarm, events: Receiver<Event>) {
                 }
             }
             Event::File { from, stream } => {
-                crate::threads::spawn(swarm.clone().give_file(from.node, stream)).detach();
+                crate::threads::spawn(swarm.clone().serve_file(from.node, stream)).detach();
             }
             Event::Image { mut from, stream } => {
                 from.role = swarm.role_of(&from).await;
-                crate::threads::spawn(swarm.clone().give_image(from, stream)).detach();
+                crate::threads::spawn(swarm.clone().serve_image(from, stream)).detach();
             }
-            Event::Join { from, ask, reply } => {
-                crate::threads::spawn(swarm.clone().admit(from, ask, reply)).detach();
+            Event::Join {
+                from,
+                request,
+                reply,
+            } => {
+                crate::threads::spawn(swarm.clone().handle_join(from, request, reply)).detach();
             }
-            Event::Unwelcome(by) => swarm.doubt(by),
-            Event::Expired(by) => swarm.hear_of_expiry(&by).await,
+            Event::RejectedAsRemoved(by) => swarm.record_rejection(by),
+            Event::RejectedAsExpired(by) => swarm.handle_expiry_report(&by).await,
         }
     }
 }

@@ -6,64 +6,67 @@
 //! old CA first cross-signs the new CA's key, and every node presents that certificate.
 
 use super::super::labels;
-use super::renewal::{Tables, tables};
-use super::sign::authority;
+use super::renewal::{CaState, read_ca_state};
+use super::sign::load_ca;
 use super::{Swarm, lock};
 use crate::error::{Error, Result};
-use crate::identity::{Authority, TlsInfo};
+use crate::identity::{RootCa, TlsInfo};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use skep_control::engine::{Answer, CaRotate, Input, Request};
+use skep_control::engine::{CaRotate, Input, Request, RequestReply};
 use skep_control::model::{
     CaConfig, Cluster, DEVICES_LABEL, ExternalCa, NodeDescription, NodeRole, TlsDescription,
 };
 
 impl Swarm {
     /// Handles `swarm update`, and starts a CA rotation if the spec requests one.
-    pub(in super::super) async fn update(&self, mut request: Request) -> Result<Answer> {
+    pub(in super::super) async fn update_swarm(
+        &self,
+        mut request: Request,
+    ) -> Result<RequestReply> {
         let next = match &mut request {
-            Request::SwarmUpdate { spec, .. } => self.next_authority(&mut spec.ca_config).await?,
+            Request::SwarmUpdate { spec, .. } => {
+                self.requested_rotation(&mut spec.ca_config).await?
+            }
             _ => None,
         };
-        let answer = self.0.spine.request(request).await?;
+        let answer = self.0.engine.request(request).await?;
         if let Some(rotate) = next {
             let request = Request::CaRotate(Box::new(rotate));
-            self.0.spine.request(request).await?;
+            self.0.engine.request(request).await?;
             log::info!("rotating the swarm's root certificate");
-            self.ring();
+            self.wake_renewal();
         }
-        self.sealed().await?;
+        self.wait_for_keys().await?;
         Ok(answer)
     }
 
     /// Returns the CA change that the spec requests, if any. Removes the signing key from the spec,
     /// which is widely readable.
-    async fn next_authority(&self, wish: &mut CaConfig) -> Result<Option<CaRotate>> {
-        let certificate = std::mem::take(&mut wish.signing_ca_cert);
-        let key = std::mem::take(&mut wish.signing_ca_key);
-        let Some(Tables { mut cluster, .. }) = tables(&self.0.spine).await else {
+    async fn requested_rotation(&self, config: &mut CaConfig) -> Result<Option<CaRotate>> {
+        let certificate = std::mem::take(&mut config.signing_ca_cert);
+        let key = std::mem::take(&mut config.signing_ca_key);
+        let Some(CaState { mut cluster, .. }) = read_ca_state(&self.0.engine).await else {
             return Ok(None);
         };
-        for server in &mut wish.external_cas {
+        for server in &mut config.external_cas {
             // Bind the server to the current CA, so that it is not used for the next one.
             if server.ca_cert.is_empty() {
                 server.ca_cert.clone_from(&cluster.ca_cert_pem);
             }
         }
-        let before = std::mem::replace(&mut cluster.spec.ca_config, wish.clone());
+        let before = std::mem::replace(&mut cluster.spec.ca_config, config.clone());
         let next = match certificate.as_str() {
-            "" if wish.force_rotate != before.force_rotate => {
-                Authority::create(self.clock().now())?
-            }
-            "" if wish.external_cas == before.external_cas => return Ok(None),
+            "" if config.force_rotate != before.force_rotate => RootCa::create(self.clock().now())?,
+            "" if config.external_cas == before.external_cas => return Ok(None),
             "" => return self.check_signer(&cluster).await.map(|()| None),
-            named => Authority::load(named, &key)?,
+            pem => RootCa::load(pem, &key)?,
         };
         let mut after = Cluster {
             ca_key_pem: next.key_pem().to_owned(),
             ..cluster.clone()
         };
-        let (is_same, ca_digest) = (next.is(&cluster.ca_cert_pem), next.digest());
+        let (is_same, ca_digest) = (next.matches_pem(&cluster.ca_cert_pem), next.digest());
         if !is_same {
             next.certificate_pem().clone_into(&mut after.ca_cert_pem);
         }
@@ -71,7 +74,7 @@ impl Swarm {
         let cross = match is_same {
             // The certificate is unchanged. Only its key is added or removed.
             true => Ok(String::new()),
-            false => self.cross(&cluster, &before.external_cas, next).await,
+            false => self.cross_sign(&cluster, &before.external_cas, next).await,
         };
         // It must be possible to replace a CA that can no longer sign.
         let ca_cross_pem = cross.unwrap_or_else(|error| {
@@ -91,9 +94,11 @@ impl Swarm {
         if !cluster.ca_key_pem.is_empty() {
             return Ok(());
         }
-        let request = lock(&self.0.identity).key()?.request()?;
-        let life = cluster.spec.ca_config.node_cert_expiry;
-        let issued = self.issue(cluster, &request, NodeRole::Manager, life).await;
+        let request = lock(&self.0.identity).key()?.csr()?;
+        let validity = cluster.spec.ca_config.node_cert_expiry;
+        let issued = self
+            .issue(cluster, &request, NodeRole::Manager, validity)
+            .await;
         issued.map(drop).map_err(|error| {
             Error::invalid(format!(
                 "there must be at least one valid, reachable external CA for the CA certificate: {error}"
@@ -102,83 +107,86 @@ impl Swarm {
     }
 
     /// Cross-signs the `next` CA with the current one, using its key or its external servers.
-    async fn cross(
+    async fn cross_sign(
         &self,
         cluster: &Cluster,
-        named: &[ExternalCa],
-        next: Authority,
+        servers: &[ExternalCa],
+        next: RootCa,
     ) -> Result<String> {
-        let old = authority(cluster)?;
-        match self.external(&old, named)? {
+        let old = load_ca(cluster)?;
+        match self.external_ca(&old, servers)? {
             Some(external) if old.key_pem().is_empty() => {
-                crate::threads::unblock(move || external.cross(&next)).await
+                crate::threads::unblock(move || external.cross_sign(&next)).await
             }
-            _ => old.cross(&next, self.clock().now()),
+            _ => old.cross_sign(&next, self.clock().now()),
         }
     }
 
     /// Retires the old CA once every node has a certificate from the new one. Returns whether a
     /// rotation was in progress.
-    pub(super) async fn go_on_rotating(&self) -> Result<bool> {
-        let Some(tables) = tables(&self.0.spine).await else {
+    pub(super) async fn advance_rotation(&self) -> Result<bool> {
+        let Some(state) = read_ca_state(&self.0.engine).await else {
             return Ok(false);
         };
-        if !tables.cluster.is_rotating_ca() {
+        if !state.cluster.is_rotating_ca() {
             return Ok(false);
         }
-        let wanted = tls(&tables.cluster.ca_certs_pem(), &tables.cluster.ca_cert_pem)?;
-        let has_it = |of: &TlsDescription| {
-            of.cert_issuer_public_key == wanted.cert_issuer_public_key
-                && of.cert_issuer_subject == wanted.cert_issuer_subject
+        let desired = tls_description(&state.cluster.ca_certs_pem(), &state.cluster.ca_cert_pem)?;
+        let is_rotated = |node: &TlsDescription| {
+            node.cert_issuer_public_key == desired.cert_issuer_public_key
+                && node.cert_issuer_subject == desired.cert_issuer_subject
         };
-        if tables.leads && tables.certified.iter().all(has_it) {
-            self.0.spine.request(Request::CaRetire).await?;
+        if state.is_leader && state.node_tls.iter().all(is_rotated) {
+            self.0.engine.request(Request::CaRetire).await?;
             log::info!("every node has a certificate of the new root");
         }
         Ok(true)
     }
 
     /// Returns this node's current description.
-    pub(in super::super) fn about(&self) -> NodeDescription {
-        let mut about = self.0.about.clone();
+    pub(in super::super) fn description(&self) -> NodeDescription {
+        let mut description = self.0.description.clone();
         for (key, value) in lock(&self.0.labels).clone() {
             // The user's labels override measured ones, except for the devices label.
-            if key == DEVICES_LABEL || !about.engine.labels.contains_key(&key) {
-                about.engine.labels.insert(key, value);
+            if key == DEVICES_LABEL || !description.engine.labels.contains_key(&key) {
+                description.engine.labels.insert(key, value);
             }
         }
         if let Some(member) = lock(&self.0.identity).member() {
-            match tls(&member.ca_certs_pem, &member.chain_pem) {
-                Ok(tls) => about.tls = tls,
+            match tls_description(&member.ca_certs_pem, &member.chain_pem) {
+                Ok(tls) => description.tls = tls,
                 Err(error) => log::error!("failed to read this node's certificate: {error}"),
             }
         }
-        about
+        description
     }
 
     /// Measures the node's labels again, and reports a change.
     pub(in super::super) async fn measure_labels(&self) {
         let (run_dir, memory) = (
             self.0.flags.run_dir.clone(),
-            self.0.about.resources.memory_bytes,
+            self.0.description.resources.memory_bytes,
         );
-        let now = crate::threads::unblock(move || labels::measure(&run_dir, memory)).await;
-        let before = std::mem::replace(&mut *lock(&self.0.labels), now.clone());
-        if before != now {
-            self.describe().await;
+        let current = crate::threads::unblock(move || labels::measure(&run_dir, memory)).await;
+        let before = std::mem::replace(&mut *lock(&self.0.labels), current.clone());
+        if before != current {
+            self.send_description().await;
         }
     }
 
     /// Sends this node's current description to the engine.
-    pub(super) async fn describe(&self) {
-        self.tell(Input::Describe(self.about())).await;
+    pub(super) async fn send_description(&self) {
+        self.send_input(Input::Describe(self.description())).await;
     }
 }
 
 /// Builds the TLS information that Docker reports. `chain` is any PEM chain that ends with the
 /// issuer.
-pub(in super::super) fn tls(ca_certs_pem: &[String], chain: &str) -> Result<TlsDescription> {
-    let info = TlsInfo::of(ca_certs_pem, chain)?;
+pub(in super::super) fn tls_description(
+    ca_certs_pem: &[String],
+    chain: &str,
+) -> Result<TlsDescription> {
+    let info = TlsInfo::new(ca_certs_pem, chain)?;
     Ok(TlsDescription {
         trust_root: info.trust_root,
         cert_issuer_subject: STANDARD.encode(info.issuer_subject),

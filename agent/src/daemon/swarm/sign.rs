@@ -6,14 +6,14 @@
 
 use super::{Swarm, lock};
 use crate::error::Result;
-use crate::identity::{Authority, External};
+use crate::identity::{ExternalCaClient, RootCa};
 use crate::threads::unblock;
 use skep_control::model::{Cluster, ExternalCa, NodeRole};
 use std::time::Duration;
 
 /// Loads the cluster's current signing CA.
-pub(super) fn authority(cluster: &Cluster) -> Result<Authority> {
-    Authority::load(&cluster.ca_cert_pem, &cluster.ca_key_pem)
+pub(super) fn load_ca(cluster: &Cluster) -> Result<RootCa> {
+    RootCa::load(&cluster.ca_cert_pem, &cluster.ca_key_pem)
 }
 
 impl Swarm {
@@ -24,11 +24,11 @@ impl Swarm {
         cluster: &Cluster,
         request: &[u8],
         role: NodeRole,
-        life_nanos: i64,
+        validity_nanos: i64,
     ) -> Result<String> {
-        let named = &cluster.spec.ca_config.external_cas;
-        let Some(external) = self.external(&authority(cluster)?, named)? else {
-            return self.issue_here(cluster, request, role, life_nanos);
+        let servers = &cluster.spec.ca_config.external_cas;
+        let Some(external) = self.external_ca(&load_ca(cluster)?, servers)? else {
+            return self.issue_locally(cluster, request, role, validity_nanos);
         };
         let (request, id) = (request.to_vec(), cluster.id.clone());
         let issued = unblock(move || external.issue(&request, role, &id)).await?;
@@ -36,27 +36,27 @@ impl Swarm {
     }
 
     /// Like `issue`, but always signs with the swarm's own CA key.
-    pub(super) fn issue_here(
+    pub(super) fn issue_locally(
         &self,
         cluster: &Cluster,
         request: &[u8],
         role: NodeRole,
-        life_nanos: i64,
+        validity_nanos: i64,
     ) -> Result<String> {
-        let life = u64::try_from(life_nanos).unwrap_or(0);
-        let (now, life) = (self.clock().now(), Duration::from_nanos(life));
-        let issued = authority(cluster)?.issue(request, role, &cluster.id, now, life)?;
+        let validity = u64::try_from(validity_nanos).unwrap_or(0);
+        let (now, validity) = (self.clock().now(), Duration::from_nanos(validity));
+        let issued = load_ca(cluster)?.issue(request, role, &cluster.id, now, validity)?;
         Ok(issued.chain_pem)
     }
 
-    /// Returns a client for those servers in `named` that sign for `authority`, if there are any.
-    pub(super) fn external(
+    /// Returns a client for those servers in `servers` that sign for `ca`, if there are any.
+    pub(super) fn external_ca(
         &self,
-        authority: &Authority,
-        named: &[ExternalCa],
-    ) -> Result<Option<External>> {
+        ca: &RootCa,
+        servers: &[ExternalCa],
+    ) -> Result<Option<ExternalCaClient>> {
         let identity = lock(&self.0.identity);
         let (key, clock) = (identity.key()?, identity.clock.clone());
-        External::of(authority, named, identity.member(), &key, clock)
+        ExternalCaClient::new(ca, servers, identity.member(), &key, clock)
     }
 }

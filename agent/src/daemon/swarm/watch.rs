@@ -1,6 +1,6 @@
 //! Detects that this node's address has changed, and advertises the new one.
 
-use super::advertise_addr::Place;
+use super::advertise_addr::NodeAddrs;
 use super::{Swarm, lock};
 use crate::error::Result;
 use crate::identity::Membership;
@@ -8,19 +8,19 @@ use skep_control::engine::Input;
 use std::time::Duration;
 
 /// Poll interval for the host's addresses. A poll is one call that takes tens of microseconds.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Swarm {
     /// Polls for address changes for the lifetime of the agent.
-    pub(super) async fn follow_address(self) {
+    pub(super) async fn watch_address(self) {
         loop {
-            smol::Timer::after(LOOK_EVERY).await;
-            let place = lock(&self.0.place).clone();
-            let Some(moved) = place.and_then(|place| place.moved()) else {
+            smol::Timer::after(POLL_INTERVAL).await;
+            let addrs = lock(&self.0.addresses).clone();
+            let Some(moved) = addrs.and_then(|addrs| addrs.refreshed()) else {
                 continue;
             };
             let addr = moved.addr;
-            match self.relocate(moved).await {
+            match self.change_address(moved).await {
                 Ok(()) => log::info!("this node's advertise address changed to {addr}"),
                 Err(error) => {
                     log::error!("failed to change this node's advertise address to {addr}: {error}")
@@ -29,22 +29,22 @@ impl Swarm {
         }
     }
 
-    async fn relocate(&self, place: Place) -> Result<()> {
-        let _turn = self.0.turn.lock().await;
-        let addr = place.addr;
-        if let Some(member) = self.member() {
-            self.keep_place(place).await?;
-            self.enter(Membership { addr, ..member }).await?;
-            self.tell(Input::Moved(addr)).await;
+    async fn change_address(&self, addrs: NodeAddrs) -> Result<()> {
+        let _guard = self.0.membership_lock.lock().await;
+        let addr = addrs.addr;
+        if let Some(member) = self.membership() {
+            self.store_addrs(addrs).await?;
+            self.store_membership(Membership { addr, ..member }).await?;
+            self.send_input(Input::Moved(addr)).await;
         }
         Ok(())
     }
 
     /// Returns the member's addresses. If none were stored, uses the flags and the membership.
-    pub(super) fn place_of_member(&self, member: &Membership) -> Place {
-        let mut place = lock(&self.0.place);
-        place
-            .get_or_insert_with(|| Place::at(self.0.flags.listen, member.addr))
+    pub(super) fn member_addrs(&self, member: &Membership) -> NodeAddrs {
+        let mut addrs = lock(&self.0.addresses);
+        addrs
+            .get_or_insert_with(|| NodeAddrs::new(self.0.flags.listen, member.addr))
             .clone()
     }
 }

@@ -1,9 +1,9 @@
 //! Options of the `gelf` log driver. The options and error messages match Docker's.
 
-use super::{Address, chosen, hostname};
+use super::{Address, hostname, selected_attributes};
 use crate::error::{Error, Result};
 use crate::executor::record::Record;
-use crate::logs::{Form, Gelf, GelfFraming, Place};
+use crate::logs::{Gelf, GelfFraming, LogAddress, LogFormat};
 use skep_control::model::Labels;
 
 pub(super) const OPTIONS: &[&str] = &[
@@ -41,7 +41,7 @@ impl Settings {
             ));
         }
         for (key, value) in options {
-            let why = match scheme {
+            let reason = match scheme {
                 "tcp" if key.starts_with("gelf-compression-") => {
                     "compression is only supported on UDP".to_owned()
                 }
@@ -51,7 +51,7 @@ impl Settings {
                 }
                 _ => continue,
             };
-            return Err(Error::invalid(why));
+            return Err(Error::invalid(reason));
         }
         let unknown = |key: &str| {
             let value = get(key).unwrap_or_default();
@@ -75,11 +75,16 @@ impl Settings {
     }
 
     /// Resolves the server and collects the fields that every message includes. Blocks.
-    pub(super) fn open(self, record: &Record, tag: String) -> Result<(Place, Form), String> {
+    pub(super) fn open(
+        self,
+        record: &Record,
+        tag: String,
+    ) -> Result<(LogAddress, LogFormat), String> {
         let address = Address::Net(self.host, self.framing == GelfFraming::Stream);
-        let place = address.reach(&Labels::new());
-        let place = place.map_err(|why| format!("gelf: cannot connect to GELF endpoint: {why}"))?;
-        let words = std::iter::once(&record.path).chain(&record.args);
+        let target = address.connect(&Labels::new());
+        let target =
+            target.map_err(|reason| format!("gelf: cannot connect to GELF endpoint: {reason}"))?;
+        let argv = std::iter::once(&record.path).chain(&record.args);
         let own = [
             ("host", hostname()),
             ("_container_id", record.id.0.clone()),
@@ -88,16 +93,16 @@ impl Settings {
             ("_image_name", record.create.config.image.clone()),
             (
                 "_command",
-                words.map(String::as_str).collect::<Vec<_>>().join(" "),
+                argv.map(String::as_str).collect::<Vec<_>>().join(" "),
             ),
             ("_tag", tag),
             ("_created", record.created.to_string()),
         ];
         let mut fields = Labels::from(own.map(|(name, value)| (name.to_owned(), value)));
-        for (key, value) in chosen(record) {
+        for (key, value) in selected_attributes(record) {
             fields.insert(format!("_{}", key.strip_prefix('_').unwrap_or(&key)), value);
         }
         let framing = self.framing;
-        Ok((place, Form::Gelf(Gelf { fields, framing })))
+        Ok((target, LogFormat::Gelf(Gelf { fields, framing })))
     }
 }

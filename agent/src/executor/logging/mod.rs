@@ -6,7 +6,9 @@ mod gelf;
 
 use super::record::Record;
 use crate::error::{Error, Result};
-use crate::logs::{Dialect, Form, Options, Place, Remote, Syslog, Trust};
+use crate::logs::{
+    ClientTlsOptions, LogAddress, LogFormat, LogForwarding, Options, Syslog, SyslogFormat,
+};
 use regex::Regex;
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
@@ -20,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Bytes buffered for a log server before the container's writes block.
-const WAITING_BYTES: usize = 64 << 10;
+const BLOCKING_BUFFER_BYTES: usize = 64 << 10;
 /// Docker's default for `max-buffer-size`, the buffer size in non-blocking mode, in bytes.
 const BUFFER_BYTES: usize = 1 << 20;
 /// Upper limit for `max-buffer-size`, in bytes, which keeps the shim small.
@@ -28,14 +30,14 @@ const BUFFER_BYTES_MAX: u64 = 64 << 20;
 /// Timeout for connecting to a log server when a container starts.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The socket of the systemd journal.
-const JOURNAL: &str = "/run/systemd/journal/socket";
+const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 /// Candidate sockets of the local syslog. The first one that accepts a connection is used.
-const SYSLOGS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
+const SYSLOG_SOCKETS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
 const SYSLOG_PORT: u16 = 514;
 /// The syslog facility for system daemons.
-const DAEMON: u8 = 3;
+const FACILITY_DAEMON: u8 = 3;
 /// Fallback path if the host has no CA bundle, so that the error names a missing file.
-const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
+const DEFAULT_CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
 /// Syslog facility names, indexed by number.
 const FACILITIES: [&str; 24] = [
     "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "authpriv",
@@ -43,16 +45,16 @@ const FACILITIES: [&str; 24] = [
     "local7",
 ];
 
-const RING: &[&str] = &["max-file", "max-size", "compress"];
-const CHOSEN: &[&str] = &["labels", "labels-regex", "env", "env-regex", "tag"];
+const RING_OPTIONS: &[&str] = &["max-file", "max-size", "compress"];
+const ATTRIBUTE_OPTIONS: &[&str] = &["labels", "labels-regex", "env", "env-regex", "tag"];
 /// Options for the local copy that remote drivers keep so that logs can be read.
-const CACHE: &[&str] = &[
+const CACHE_OPTIONS: &[&str] = &[
     "cache-disabled",
     "cache-max-size",
     "cache-max-file",
     "cache-compress",
 ];
-const SYSLOG: &[&str] = &[
+const SYSLOG_OPTIONS: &[&str] = &[
     "syslog-address",
     "syslog-facility",
     "syslog-format",
@@ -63,17 +65,17 @@ const SYSLOG: &[&str] = &[
 ];
 
 /// Validates the options and returns the size limits of the local ring. Contacts no server.
-pub(super) fn ring(config: &LogConfig) -> Result<Options> {
+pub(super) fn ring_options(config: &LogConfig) -> Result<Options> {
     let kind = match config.kind.as_str() {
         "" => "json-file",
         kind => kind,
     };
     let known: &[&[&str]] = match kind {
-        "json-file" => &[RING, CHOSEN],
-        "local" => &[RING],
-        "journald" => &[CHOSEN, CACHE],
-        "syslog" => &[CHOSEN, CACHE, SYSLOG],
-        "gelf" => &[CHOSEN, CACHE, gelf::OPTIONS],
+        "json-file" => &[RING_OPTIONS, ATTRIBUTE_OPTIONS],
+        "local" => &[RING_OPTIONS],
+        "journald" => &[ATTRIBUTE_OPTIONS, CACHE_OPTIONS],
+        "syslog" => &[ATTRIBUTE_OPTIONS, CACHE_OPTIONS, SYSLOG_OPTIONS],
+        "gelf" => &[ATTRIBUTE_OPTIONS, CACHE_OPTIONS, gelf::OPTIONS],
         "none" => {
             return Ok(Options {
                 max_size: 0,
@@ -82,9 +84,10 @@ pub(super) fn ring(config: &LogConfig) -> Result<Options> {
         }
         other => return Err(crate::backend::unknown_log_driver(other)),
     };
-    buffer(&config.config)?;
-    let of_mode = ["mode", "max-buffer-size"];
-    let is_known = |key: &str| of_mode.contains(&key) || known.iter().any(|of| of.contains(&key));
+    parse_buffer(&config.config)?;
+    let mode_options = ["mode", "max-buffer-size"];
+    let is_known =
+        |key: &str| mode_options.contains(&key) || known.iter().any(|item| item.contains(&key));
     if let Some(key) = config.config.keys().find(|key| !is_known(key)) {
         return Err(Error::invalid(match kind {
             "local" => format!("unknown log opt '{key}' for log driver local"),
@@ -92,24 +95,24 @@ pub(super) fn ring(config: &LogConfig) -> Result<Options> {
         }));
     }
     if kind == "syslog" {
-        address(&config.config)?;
-        facility(&config.config)?;
-        dialect(&config.config)?;
+        parse_address(&config.config)?;
+        parse_facility(&config.config)?;
+        parse_syslog_format(&config.config)?;
     }
     if kind == "gelf" {
         gelf::Settings::parse(&config.config)?;
     }
-    sizes(&config.config)
+    parse_sizes(&config.config)
 }
 
 /// Returns whether the logs are kept locally and can be read.
-pub(super) fn is_kept(config: &LogConfig) -> bool {
+pub(super) fn is_readable(config: &LogConfig) -> bool {
     config.kind != "none" && !is_uncached(&config.config)
 }
 
 /// Returns whether rotated log files are compressed. This is opt-in, even for drivers where Docker
 /// enables it by default, because it writes each line twice and wears SD cards.
-pub(super) fn is_packed(config: &LogConfig) -> bool {
+pub(super) fn is_compressed(config: &LogConfig) -> bool {
     let key = match config.kind.as_str() {
         "" | "json-file" | "local" => "compress",
         _ => "cache-compress",
@@ -122,17 +125,19 @@ fn is_uncached(options: &Labels) -> bool {
     options.get("cache-disabled").is_some_and(|is| is == "true")
 }
 
-fn sizes(options: &Labels) -> Result<Options> {
+fn parse_sizes(options: &Labels) -> Result<Options> {
     let mut ring = Options::default();
     for (key, value) in options {
-        let wrong = || Error::invalid(format!("invalid value for {key}: {value}"));
+        let invalid = || Error::invalid(format!("invalid value for {key}: {value}"));
         match key.as_str() {
             "max-size" if value == "-1" => {}
             "max-size" | "cache-max-size" => {
-                ring.max_size = size(value).filter(|bytes| *bytes > 0).ok_or_else(wrong)?;
+                ring.max_size = parse_size(value)
+                    .filter(|bytes| *bytes > 0)
+                    .ok_or_else(invalid)?;
             }
             "max-file" | "cache-max-file" => {
-                ring.max_file = value.parse().ok().filter(|n| *n > 0).ok_or_else(wrong)?;
+                ring.max_file = value.parse().ok().filter(|n| *n > 0).ok_or_else(invalid)?;
             }
             _ => {}
         }
@@ -144,7 +149,7 @@ fn sizes(options: &Labels) -> Result<Options> {
 }
 
 /// Returns the buffer size in bytes, and whether the container blocks when the buffer is full.
-fn buffer(options: &Labels) -> Result<(usize, bool)> {
+fn parse_buffer(options: &Labels) -> Result<(usize, bool)> {
     let blocks = match options.get("mode").map_or("", String::as_str) {
         "" | "blocking" => true,
         "non-blocking" => false,
@@ -154,14 +159,21 @@ fn buffer(options: &Labels) -> Result<(usize, bool)> {
         }
     };
     let Some(text) = options.get("max-buffer-size") else {
-        return Ok((if blocks { WAITING_BYTES } else { BUFFER_BYTES }, blocks));
+        return Ok((
+            if blocks {
+                BLOCKING_BUFFER_BYTES
+            } else {
+                BUFFER_BYTES
+            },
+            blocks,
+        ));
     };
     if blocks {
         return Err(Error::invalid(
             "logger: max-buffer-size option is only supported with 'mode=non-blocking'",
         ));
     }
-    let bytes = size(text).ok_or_else(|| {
+    let bytes = parse_size(text).ok_or_else(|| {
         Error::invalid(format!(
             "error parsing option max-buffer-size: invalid size: '{text}'"
         ))
@@ -176,45 +188,46 @@ fn buffer(options: &Labels) -> Result<(usize, bool)> {
 /// Returns Docker's error if the server is unreachable. The container then does not start.
 pub(super) fn open(record: &Record, json_log: Option<PathBuf>) -> Result<Options> {
     let config = &record.create.host.log_config;
-    let mut options = ring(config)?;
+    let mut options = ring_options(config)?;
     let kind = config.kind.as_str();
     if json_log.is_none() && !matches!(kind, "journald" | "syslog" | "gelf") {
         return Ok(options);
     }
     let failed =
-        |why: String| Error::internal(format!("failed to initialize logging driver: {why}"));
-    let tag = tag(record, "{{.ID}}").map_err(failed)?;
-    let (place, form) = match (kind, json_log) {
-        (_, Some(path)) => (Place::File(path), Form::Json(attributes(record))),
+        |reason: String| Error::internal(format!("failed to initialize logging driver: {reason}"));
+    let tag = render_tag(record, "{{.ID}}").map_err(failed)?;
+    let (target, form) = match (kind, json_log) {
+        (_, Some(path)) => (LogAddress::File(path), LogFormat::Json(attributes(record))),
         ("gelf", _) => gelf::Settings::parse(&config.config)?
             .open(record, tag)
             .map_err(failed)?,
         ("journald", _) => (
-            journal().map_err(failed)?,
-            Form::Journal(fields(record, &tag)),
+            connect_journal().map_err(failed)?,
+            LogFormat::Journal(journal_fields(record, &tag)),
         ),
         _ => {
-            let place = address(&config.config)?.reach(&config.config);
-            let place = place.map_err(failed)?;
-            let dialect = dialect(&config.config)?;
-            let may_count = matches!(dialect, Dialect::Rfc5424 | Dialect::Rfc5424Micro);
+            let target = parse_address(&config.config)?.connect(&config.config);
+            let target = target.map_err(failed)?;
+            let dialect = parse_syslog_format(&config.config)?;
+            let supports_framing =
+                matches!(dialect, SyslogFormat::Rfc5424 | SyslogFormat::Rfc5424Micro);
             let syslog = Syslog {
-                facility: facility(&config.config)?,
-                dialect,
+                facility: parse_facility(&config.config)?,
+                format: dialect,
                 tag,
                 hostname: hostname(),
                 utc_offset: utc_offset(),
-                is_counted: may_count && matches!(place, Place::Tls(..)),
+                octet_counting: supports_framing && matches!(target, LogAddress::Tls(..)),
             };
-            (place, Form::Syslog(syslog))
+            (target, LogFormat::Syslog(syslog))
         }
     };
-    let (waiting_max, blocks) = buffer(&config.config)?;
-    options.remote = Some(Remote {
-        place,
-        form,
-        waiting_max,
-        blocks,
+    let (waiting_max, blocks) = parse_buffer(&config.config)?;
+    options.remote = Some(LogForwarding {
+        address: target,
+        format: form,
+        queue_bytes_max: waiting_max,
+        is_blocking: blocks,
     });
     Ok(options)
 }
@@ -231,27 +244,27 @@ fn utc_offset() -> i32 {
     // SAFETY: all-zero is a valid `tm`: integers and a null name.
     let mut tm: libc::tm = unsafe { std::mem::zeroed() };
     // SAFETY: both pointers are to live values of the right type.
-    let known = unsafe { libc::localtime_r(&seconds, &mut tm) };
-    if known.is_null() {
+    let result = unsafe { libc::localtime_r(&seconds, &mut tm) };
+    if result.is_null() {
         0
     } else {
         tm.tm_gmtoff as i32
     }
 }
 
-fn journal() -> Result<Place, String> {
-    let reached = UnixDatagram::unbound().and_then(|socket| socket.connect(JOURNAL));
+fn connect_journal() -> Result<LogAddress, String> {
+    let reached = UnixDatagram::unbound().and_then(|socket| socket.connect(JOURNAL_SOCKET));
     match reached {
-        Ok(()) => Ok(Place::Datagram(JOURNAL.into())),
+        Ok(()) => Ok(LogAddress::Datagram(JOURNAL_SOCKET.into())),
         Err(_) => Err("journald is not enabled on this host".to_owned()),
     }
 }
 
 /// Returns the journal fields that Docker sets for a container.
-fn fields(record: &Record, tag: &str) -> Vec<(String, String)> {
+fn journal_fields(record: &Record, tag: &str) -> Vec<(String, String)> {
     let id = record.id.as_str();
     let own = [
-        ("CONTAINER_ID", short(id)),
+        ("CONTAINER_ID", short_id(id)),
         ("CONTAINER_ID_FULL", id),
         ("CONTAINER_NAME", record.name.as_str()),
         ("CONTAINER_TAG", tag),
@@ -260,7 +273,7 @@ fn fields(record: &Record, tag: &str) -> Vec<(String, String)> {
     ];
     let own = own.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let mut fields = Labels::from(own);
-    for (key, value) in chosen(record) {
+    for (key, value) in selected_attributes(record) {
         let name: String = key
             .chars()
             .map(|c| match c.to_ascii_uppercase() {
@@ -288,7 +301,7 @@ enum Address {
     Tls(String),
 }
 
-fn address(options: &Labels) -> Result<Address> {
+fn parse_address(options: &Labels) -> Result<Address> {
     let text = options.get("syslog-address").map_or("", String::as_str);
     if text.is_empty() {
         return Ok(Address::Local);
@@ -321,97 +334,96 @@ fn address(options: &Labels) -> Result<Address> {
 
 impl Address {
     /// Resolves the address and, except for UDP, checks that a server accepts connections.
-    fn reach(&self, options: &Labels) -> Result<Place, String> {
+    fn connect(&self, options: &Labels) -> Result<LogAddress, String> {
         match self {
             Self::Local => {
-                let mut places = SYSLOGS.iter().map(Path::new);
-                let found = places.find_map(|path| unix(path).ok());
+                let mut sockets = SYSLOG_SOCKETS.iter().map(Path::new);
+                let found = sockets.find_map(|path| connect_unix(path).ok());
                 found.ok_or_else(|| "Unix syslog delivery error".to_owned())
             }
-            Self::Unix(path) => {
-                unix(path).map_err(|e| format!("dial unix {}: {}", path.display(), text(&e)))
-            }
+            Self::Unix(path) => connect_unix(path)
+                .map_err(|e| format!("dial unix {}: {}", path.display(), go_error_text(&e))),
             Self::Net(host, is_tcp) => {
                 let kind = if *is_tcp { "tcp" } else { "udp" };
                 let addr = resolve(kind, host)?;
                 if !is_tcp {
-                    return Ok(Place::Udp(addr));
+                    return Ok(LogAddress::Udp(addr));
                 }
-                dial(addr).map_err(|e| format!("dial {kind} {host}: {}", text(&e)))
+                dial(addr).map_err(|e| format!("dial {kind} {host}: {}", go_error_text(&e)))
             }
             Self::Tls(host) => {
                 let addr = resolve("tcp", host)?;
-                let trust = trust(host, options);
+                let trust = tls_settings(host, options);
                 let checked = trust.check(addr, DIAL_TIMEOUT);
                 checked.map_err(|e| match e.raw_os_error() {
-                    Some(_) => format!("dial tcp {host}: {}", text(&e)),
+                    Some(_) => format!("dial tcp {host}: {}", go_error_text(&e)),
                     None => format!("dial tcp {host}: tls: {e}"),
                 })?;
-                Ok(Place::Tls(addr, trust))
+                Ok(LogAddress::Tls(addr, trust))
             }
         }
     }
 }
 
 fn resolve(kind: &str, host: &str) -> Result<SocketAddr, String> {
-    let found = crate::lookup::address(host);
-    let found = found.map_err(|e| format!("dial {kind} {host}: {}", text(&e)))?;
+    let found = crate::lookup::resolve_address(host);
+    let found = found.map_err(|e| format!("dial {kind} {host}: {}", go_error_text(&e)))?;
     let addr = found.first().copied();
     addr.ok_or_else(|| format!("dial {kind} {host}: no such host"))
 }
 
 /// Builds the TLS settings from the options. Without a CA option, the host's CA bundle is used.
-fn trust(host: &str, options: &Labels) -> Trust {
+fn tls_settings(host: &str, options: &Labels) -> ClientTlsOptions {
     let file = |name: &str| {
         let path = options.get(name).filter(|path| !path.is_empty());
         path.map(PathBuf::from)
     };
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-    let authority = || file("syslog-tls-ca-cert").or_else(skep_images::registry::host_authorities);
+    let ca_file = || file("syslog-tls-ca-cert").or_else(skep_images::registry::system_ca_bundle);
     let (cert, key) = (file("syslog-tls-cert"), file("syslog-tls-key"));
-    Trust {
+    ClientTlsOptions {
         name: name.trim_matches(['[', ']']).to_owned(),
         // As in Docker, the option's presence disables verification, whatever its value.
         ca: match options.contains_key("syslog-tls-skip-verify") {
             true => None,
-            false => Some(authority().unwrap_or_else(|| AUTHORITIES.into())),
+            false => Some(ca_file().unwrap_or_else(|| DEFAULT_CA_BUNDLE.into())),
         },
-        own: (cert.is_some() || key.is_some())
+        client_cert: (cert.is_some() || key.is_some())
             .then(|| (cert.unwrap_or_default(), key.unwrap_or_default())),
     }
 }
 
-fn dial(addr: SocketAddr) -> io::Result<Place> {
-    TcpStream::connect_timeout(&addr, DIAL_TIMEOUT).map(|_| Place::Tcp(addr))
+fn dial(addr: SocketAddr) -> io::Result<LogAddress> {
+    TcpStream::connect_timeout(&addr, DIAL_TIMEOUT).map(|_| LogAddress::Tcp(addr))
 }
 
-fn unix(path: &Path) -> io::Result<Place> {
+fn connect_unix(path: &Path) -> io::Result<LogAddress> {
     let datagrams = UnixDatagram::unbound().and_then(|socket| socket.connect(path));
     if datagrams.is_ok() {
-        return Ok(Place::Datagram(path.to_owned()));
+        return Ok(LogAddress::Datagram(path.to_owned()));
     }
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     match net::connect(&socket, &SocketAddrUnix::new(path)?) {
         // `EAGAIN` means a full backlog. The server exists but may never accept, so do not wait.
-        Ok(()) | Err(Errno::AGAIN) => Ok(Place::Stream(path.to_owned())),
+        Ok(()) | Err(Errno::AGAIN) => Ok(LogAddress::Stream(path.to_owned())),
         Err(error) => Err(error.into()),
     }
 }
 
 /// Formats an error as Go does: in lower case and without the error number.
-fn text(error: &io::Error) -> String {
+fn go_error_text(error: &io::Error) -> String {
     let text = error.to_string().to_lowercase();
     let end = text.find(" (os error").unwrap_or(text.len());
     format!("connect: {}", &text[..end])
 }
 
-fn facility(options: &Labels) -> Result<u8> {
+fn parse_facility(options: &Labels) -> Result<u8> {
     let Some(name) = options
         .get("syslog-facility")
         .filter(|name| !name.is_empty())
     else {
-        return Ok(DAEMON);
+        return Ok(FACILITY_DAEMON);
     };
     let named = FACILITIES.iter().position(|known| known == name);
     let number = named.or_else(|| name.parse().ok().filter(|n| *n < FACILITIES.len()));
@@ -419,35 +431,35 @@ fn facility(options: &Labels) -> Result<u8> {
     number.ok_or_else(|| Error::invalid("invalid syslog facility"))
 }
 
-fn dialect(options: &Labels) -> Result<Dialect> {
+fn parse_syslog_format(options: &Labels) -> Result<SyslogFormat> {
     match options.get("syslog-format").map_or("", String::as_str) {
-        "" => Ok(Dialect::Local),
-        "rfc3164" => Ok(Dialect::Rfc3164),
-        "rfc5424" => Ok(Dialect::Rfc5424),
-        "rfc5424micro" => Ok(Dialect::Rfc5424Micro),
+        "" => Ok(SyslogFormat::Local),
+        "rfc3164" => Ok(SyslogFormat::Rfc3164),
+        "rfc5424" => Ok(SyslogFormat::Rfc5424),
+        "rfc5424micro" => Ok(SyslogFormat::Rfc5424Micro),
         _ => Err(Error::invalid("invalid syslog format")),
     }
 }
 
-fn short(id: &str) -> &str {
+fn short_id(id: &str) -> &str {
     id.get(..12).unwrap_or(id)
 }
 
 /// Expands the `tag` option's template, or `default` if the option is not set.
-fn tag(record: &Record, default: &str) -> Result<String, String> {
+fn render_tag(record: &Record, default: &str) -> Result<String, String> {
     let config = &record.create.config;
     let image = record.image_id.trim_start_matches("sha256:");
     let name = format!("/{}", record.name);
-    let words = std::iter::once(&record.path).chain(&record.args);
-    let command = words.map(String::as_str).collect::<Vec<_>>().join(" ");
+    let argv = std::iter::once(&record.path).chain(&record.args);
+    let command = argv.map(String::as_str).collect::<Vec<_>>().join(" ");
     let mut data = Value::default();
     for (field, value) in [
-        ("ID", short(record.id.as_str())),
+        ("ID", short_id(record.id.as_str())),
         ("FullID", record.id.as_str()),
         ("ContainerID", record.id.as_str()),
         ("Name", record.name.as_str()),
         ("ContainerName", name.as_str()),
-        ("ImageID", short(image)),
+        ("ImageID", short_id(image)),
         ("ImageFullID", record.image_id.as_str()),
         ("ContainerImageID", record.image_id.as_str()),
         ("ImageName", config.image.as_str()),
@@ -464,17 +476,17 @@ fn tag(record: &Record, default: &str) -> Result<String, String> {
     let text = text.filter(|text| !text.is_empty());
     let text = text.map_or(default, String::as_str);
     let template = Template::parse(text, Docker::FUNCTIONS);
-    let filled = template.and_then(|template| {
-        let filled = template.execute(&data, &Docker);
-        filled.map_err(|fault| fault.what)
+    let rendered = template.and_then(|template| {
+        let rendered = template.execute(&data, &Docker);
+        rendered.map_err(|error| error.what)
     });
-    filled.map_err(|why| format!("template: log-tag: {why}"))
+    rendered.map_err(|reason| format!("template: log-tag: {reason}"))
 }
 
 /// Returns the attributes that the options add to each log line.
 pub(super) fn attributes(record: &Record) -> Labels {
-    let mut attributes = chosen(record);
-    if let Ok(tag) = tag(record, "")
+    let mut attributes = selected_attributes(record);
+    if let Ok(tag) = render_tag(record, "")
         && !tag.is_empty()
     {
         attributes.insert("tag".to_owned(), tag);
@@ -484,7 +496,7 @@ pub(super) fn attributes(record: &Record) -> Labels {
 
 /// Returns the labels and environment variables that the options select by name or regular
 /// expression.
-fn chosen(record: &Record) -> Labels {
+fn selected_attributes(record: &Record) -> Labels {
     let config = &record.create.config;
     let options = &record.create.host.log_config.config;
     let env = config.env.iter().filter_map(|pair| pair.split_once('='));
@@ -492,25 +504,25 @@ fn chosen(record: &Record) -> Labels {
         .labels
         .iter()
         .map(|(key, value)| (key.as_str(), value.as_str()));
-    let mut chosen = Labels::new();
-    let mut choose = |option: &str, pairs: &mut dyn Iterator<Item = (&str, &str)>| {
+    let mut selected = Labels::new();
+    let mut select = |option: &str, pairs: &mut dyn Iterator<Item = (&str, &str)>| {
         let names = options.get(option).map_or("", String::as_str);
         let pattern = options.get(&format!("{option}-regex"));
         let pattern = pattern.and_then(|pattern| Regex::new(pattern).ok());
         for (key, value) in pairs {
             let is_named = names.split(',').any(|name| name == key);
-            if is_named || pattern.as_ref().is_some_and(|of| of.is_match(key)) {
-                chosen.insert(key.to_owned(), value.to_owned());
+            if is_named || pattern.as_ref().is_some_and(|item| item.is_match(key)) {
+                selected.insert(key.to_owned(), value.to_owned());
             }
         }
     };
-    choose("labels", &mut labels.into_iter());
-    choose("env", &mut env.into_iter());
-    chosen
+    select("labels", &mut labels.into_iter());
+    select("env", &mut env.into_iter());
+    selected
 }
 
 /// Parses a size such as `10m`, `1g`, `500k` or `1048576`, in powers of 1024 as Docker does.
-fn size(text: &str) -> Option<u64> {
+fn parse_size(text: &str) -> Option<u64> {
     let lower = text.to_ascii_lowercase();
     let lower = lower
         .strip_suffix("ib")
@@ -541,29 +553,34 @@ mod tests {
 
     #[test]
     fn rotated_files_are_compressed_only_on_request() {
-        for (kind, options, wanted) in [
+        for (kind, options, expected) in [
             ("", &[][..], false),
             ("json-file", &[("compress", "true")], true),
             ("local", &[], false),
             ("local", &[("compress", "true")], true),
             ("syslog", &[("cache-compress", "true")], true),
         ] {
-            assert_eq!(is_packed(&config(kind, options)), wanted, "{kind}");
+            assert_eq!(is_compressed(&config(kind, options)), expected, "{kind}");
         }
     }
 
     #[test]
     fn options_and_errors_match_docker() {
-        let read = ring(&config(
+        let read = ring_options(&config(
             "json-file",
             &[("max-size", "10m"), ("max-file", "3")],
         ));
         let read = read.expect("are valid");
         assert_eq!((read.max_size, read.max_file), (10 << 20, 3));
-        assert_eq!(ring(&config("none", &[])).expect("is valid").max_size, 0);
-        let uncached = ring(&config("journald", &[("cache-disabled", "true")]));
+        assert_eq!(
+            ring_options(&config("none", &[]))
+                .expect("is valid")
+                .max_size,
+            0
+        );
+        let uncached = ring_options(&config("journald", &[("cache-disabled", "true")]));
         assert_eq!(uncached.expect("is valid").max_size, 0);
-        for (kind, options, wanted) in [
+        for (kind, options, expected) in [
             (
                 "splunk",
                 &[][..],
@@ -611,14 +628,14 @@ mod tests {
                 "unsupported scheme: 'http'",
             ),
         ] {
-            let refusal = ring(&config(kind, options)).expect_err("is wrong");
-            assert_eq!(refusal.message, wanted);
+            let error = ring_options(&config(kind, options)).expect_err("is wrong");
+            assert_eq!(error.message, expected);
         }
     }
 
     #[test]
     fn parses_syslog_addresses_and_facilities() {
-        for (text, wanted) in [
+        for (text, expected) in [
             ("tcp://logs", Address::Net("logs:514".into(), true)),
             (
                 "udp://10.0.0.1:5140",
@@ -633,25 +650,25 @@ mod tests {
             ("", Address::Local),
         ] {
             let options = Labels::from([("syslog-address".into(), text.into())]);
-            assert_eq!(address(&options).expect("is valid"), wanted);
+            assert_eq!(parse_address(&options).expect("is valid"), expected);
         }
         assert_eq!(
-            facility(&Labels::new()).expect("there is a default"),
-            DAEMON
+            parse_facility(&Labels::new()).expect("there is a default"),
+            FACILITY_DAEMON
         );
         let options = Labels::from([("syslog-facility".into(), "local3".into())]);
-        assert_eq!(facility(&options).expect("is valid"), 19);
+        assert_eq!(parse_facility(&options).expect("is valid"), 19);
     }
 
     #[test]
     fn tls_settings_follow_the_syslog_options() {
         let mut options = Labels::from([("syslog-tls-ca-cert".into(), "/ca.pem".into())]);
-        let mut wanted = Trust {
+        let mut expected = ClientTlsOptions {
             name: "fd00::1".into(),
             ca: Some("/ca.pem".into()),
-            own: None,
+            client_cert: None,
         };
-        assert_eq!(trust("[fd00::1]:6514", &options), wanted);
+        assert_eq!(tls_settings("[fd00::1]:6514", &options), expected);
         for (name, value) in [
             ("syslog-tls-cert", "/cert.pem"),
             ("syslog-tls-key", "/key.pem"),
@@ -659,9 +676,9 @@ mod tests {
         ] {
             options.insert(name.into(), value.into());
         }
-        wanted.ca = None;
-        wanted.own = Some(("/cert.pem".into(), "/key.pem".into()));
-        assert_eq!(trust("[fd00::1]:6514", &options), wanted);
+        expected.ca = None;
+        expected.client_cert = Some(("/cert.pem".into(), "/key.pem".into()));
+        assert_eq!(tls_settings("[fd00::1]:6514", &options), expected);
     }
 
     fn record(options: &[(&str, &str)]) -> Record {
@@ -692,11 +709,11 @@ mod tests {
         net::listen(&server, 0).expect("it is bound");
         // More connections than the backlog holds.
         for _ in 0..4 {
-            let place = unix(&path).expect("it is there");
-            assert_eq!(place, Place::Stream(path.clone()));
+            let target = connect_unix(&path).expect("it is there");
+            assert_eq!(target, LogAddress::Stream(path.clone()));
         }
         drop(server);
-        assert!(unix(&path).is_err(), "nobody is there any more");
+        assert!(connect_unix(&path).is_err(), "nobody is there any more");
         std::fs::remove_file(&path).expect("it was made");
     }
 
@@ -708,29 +725,32 @@ mod tests {
             ("env-regex", "^Z."),
             ("tag", "{{.Name}}/{{.ID}}"),
         ];
-        let wanted = [
+        let expected = [
             ("a", "1"),
             ("X", "y"),
             ("ZZ", "v"),
             ("tag", "web/0123456789ab"),
         ];
-        let wanted = wanted.map(|(k, v)| (k.to_owned(), v.to_owned()));
-        assert_eq!(attributes(&record(&options)), Labels::from(wanted));
+        let expected = expected.map(|(k, v)| (k.to_owned(), v.to_owned()));
+        assert_eq!(attributes(&record(&options)), Labels::from(expected));
         assert_eq!(attributes(&record(&[])), Labels::new());
-        let tagged = |text| tag(&record(&[("tag", text)]), "");
+        let tagged = |text| render_tag(&record(&[("tag", text)]), "");
         let label = "{{index .ContainerLabels \"b\"}} of {{.ImageName}}";
         assert_eq!(tagged(label), Ok("2 of web:1".into()));
         assert_eq!(tagged("{{.ContainerLabels.none}}"), Ok("<no value>".into()));
         let dockers =
             "{{upper .Name}} {{join (split .ImageName \":\") \"_\"}} {{json .ContainerLabels}}";
-        let filled = "WEB web_1 {\"a\":\"1\",\"b\":\"2\"}";
-        assert_eq!(tagged(dockers), Ok(filled.into()));
+        let rendered = "WEB web_1 {\"a\":\"1\",\"b\":\"2\"}";
+        assert_eq!(tagged(dockers), Ok(rendered.into()));
         assert!(tagged("{{.Nothing}}").is_err());
     }
 
     #[test]
     fn journal_fields_match_docker() {
-        let fields = Labels::from_iter(fields(&record(&[("labels", "a"), ("env", "X")]), "t"));
+        let fields = Labels::from_iter(journal_fields(
+            &record(&[("labels", "a"), ("env", "X")]),
+            "t",
+        ));
         for (name, value) in [
             ("CONTAINER_ID", "0123456789ab"),
             ("CONTAINER_NAME", "web"),

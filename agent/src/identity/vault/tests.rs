@@ -6,14 +6,14 @@ use crate::error::Kind;
 use skep_control::model::NodeId;
 use std::os::unix::fs::PermissionsExt;
 
-struct Folder(PathBuf);
+struct TempDir(PathBuf);
 
-impl Folder {
+impl TempDir {
     fn new(name: &str) -> Self {
         let name = format!("skep-vault-{name}-{}", std::process::id());
         let path = std::env::temp_dir().join(name);
         let _ = fs::remove_dir_all(&path);
-        fs::create_dir_all(&path).expect("temporary folder");
+        fs::create_dir_all(&path).expect("temporary directory");
         Self(path)
     }
 
@@ -26,10 +26,14 @@ impl Folder {
     }
 
     /// Returns whether any file contains `secret`, as raw bytes or as a JSON array.
-    fn tells(&self, secret: &[u8]) -> bool {
+    fn leaks(&self, secret: &[u8]) -> bool {
         let json = serde_json::to_vec(secret).expect("JSON");
         let json = &json[1..json.len() - 1];
-        let has = |all: &[u8], some: &[u8]| all.windows(some.len()).any(|of| of == some);
+        let has = |haystack: &[u8], needle: &[u8]| {
+            haystack
+                .windows(needle.len())
+                .any(|window| window == needle)
+        };
         let files = fs::read_dir(&self.0).expect("lists");
         files.into_iter().any(|file| {
             let bytes = fs::read(file.expect("a file").path()).expect("reads");
@@ -38,22 +42,22 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-fn under(number: u8, version: u64) -> Lock {
-    let key = Some(unlock(number));
+fn locked_at(number: u8, version: u64) -> Lock {
+    let key = Some(unlock_key(number));
     Lock { key, version }
 }
 
-fn unlock(number: u8) -> UnlockKey {
+fn unlock_key(number: u8) -> UnlockKey {
     UnlockKey::new([number; 32])
 }
 
-fn open_at(version: u64) -> Lock {
+fn unlocked_at(version: u64) -> Lock {
     Lock { key: None, version }
 }
 
@@ -67,131 +71,163 @@ fn keys(vault: &Vault) -> LogKeys {
 
 #[test]
 fn keys_are_generated_once_with_mode_0600() {
-    let (one, other) = (Folder::new("a"), Folder::new("b"));
+    let (one, other) = (TempDir::new("a"), TempDir::new("b"));
     let first = one.open();
     let again = one.open();
     assert_eq!(keys(&first), keys(&again));
     assert_eq!(node(&first), node(&again));
-    for file in [SEAL, KEY] {
+    for file in [SECRETS_FILE, KEY_FILE] {
         let mode = fs::metadata(one.0.join(file)).unwrap().permissions();
         assert_eq!(mode.mode() & 0o777, 0o600);
     }
     assert!(keys(&other.open()) != keys(&first));
     assert!(
-        one.tells(keys(&first).now.bytes()),
-        "it looks where it should"
+        one.leaks(keys(&first).now.bytes()),
+        "the search must find a plaintext key"
     );
 }
 
 #[test]
 fn a_locked_vault_reveals_no_secret_without_the_unlock_key() {
-    let folder = Folder::new("locked");
-    let mut vault = folder.open();
+    let dir = TempDir::new("locked");
+    let mut vault = dir.open();
     let (name, before) = (node(&vault), keys(&vault).now);
     let pem = vault.node_key().unwrap().to_pem();
     let secret = pem.lines().nth(1).unwrap().as_bytes();
-    assert!(folder.tells(secret));
-    let fresh = vault.obey(&under(1, 5)).unwrap().expect("another key");
+    assert!(dir.leaks(secret));
+    let fresh = vault
+        .apply_autolock(&locked_at(1, 5))
+        .unwrap()
+        .expect("another key");
     assert!(fresh != before);
     assert_eq!(keys(&vault).before, std::slice::from_ref(&before));
     for secret in [secret, fresh.bytes(), before.bytes(), &[1; 32]] {
-        assert!(!folder.tells(secret));
+        assert!(!dir.leaks(secret));
     }
-    assert!(!folder.has(KEY));
+    assert!(!dir.has(KEY_FILE));
 
-    let mut found = folder.open();
-    assert!(found.node_key().is_none() && found.log_keys().is_none());
-    assert_eq!(found.obey(&under(2, 9)).unwrap(), None, "it cannot");
-    let refused = found.unlock(&unlock(2)).unwrap_err();
-    assert_eq!(refused.kind, Kind::Unauthorized);
-    assert!(found.node_key().is_none());
-    found.unlock(&unlock(1)).unwrap();
-    assert_eq!(node(&found), name);
-    assert_eq!(keys(&found), keys(&vault));
+    let mut reopened = dir.open();
+    assert!(reopened.node_key().is_none() && reopened.log_keys().is_none());
+    assert_eq!(
+        reopened.apply_autolock(&locked_at(2, 9)).unwrap(),
+        None,
+        "the vault is locked"
+    );
+    let error = reopened.unlock(&unlock_key(2)).unwrap_err();
+    assert_eq!(error.kind, Kind::Unauthorized);
+    assert!(reopened.node_key().is_none());
+    reopened.unlock(&unlock_key(1)).unwrap();
+    assert_eq!(node(&reopened), name);
+    assert_eq!(keys(&reopened), keys(&vault));
     // Once the log is re-encrypted, the previously exposed key is dropped.
-    found.rekeyed(&before).unwrap();
-    assert_eq!(keys(&found).before.len(), 1, "that was an older one");
-    found.rekeyed(&fresh).unwrap();
-    let mut again = folder.open();
-    again.unlock(&unlock(1)).unwrap();
+    reopened.drop_old_log_keys(&before).unwrap();
+    assert_eq!(
+        keys(&reopened).before.len(),
+        1,
+        "rekeying to an older key must drop nothing"
+    );
+    reopened.drop_old_log_keys(&fresh).unwrap();
+    let mut again = dir.open();
+    again.unlock(&unlock_key(1)).unwrap();
     assert_eq!(keys(&again), fresh.into());
 }
 
 #[test]
 fn the_latest_change_wins() {
-    let folder = Folder::new("latest");
-    let mut vault = folder.open();
+    let dir = TempDir::new("latest");
+    let mut vault = dir.open();
     let name = node(&vault);
-    vault.obey(&under(1, 5)).unwrap();
-    assert_eq!(vault.obey(&open_at(4)).unwrap(), None, "older");
-    assert_eq!(vault.obey(&under(1, 6)).unwrap(), None, "the same");
-    assert!(folder.open().unlock(&unlock(1)).is_ok());
-    assert!(vault.obey(&under(2, 7)).unwrap().is_some());
-    assert!(folder.open().unlock(&unlock(1)).is_err(), "the old key");
-    let mut found = folder.open();
-    found.unlock(&unlock(2)).unwrap();
-    assert_eq!(keys(&found).before.len(), 2);
+    vault.apply_autolock(&locked_at(1, 5)).unwrap();
     assert_eq!(
-        found.obey(&under(1, 5)).unwrap(),
+        vault.apply_autolock(&unlocked_at(4)).unwrap(),
+        None,
+        "older"
+    );
+    assert_eq!(
+        vault.apply_autolock(&locked_at(1, 6)).unwrap(),
+        None,
+        "the same"
+    );
+    assert!(dir.open().unlock(&unlock_key(1)).is_ok());
+    assert!(vault.apply_autolock(&locked_at(2, 7)).unwrap().is_some());
+    assert!(dir.open().unlock(&unlock_key(1)).is_err(), "the old key");
+    let mut reopened = dir.open();
+    reopened.unlock(&unlock_key(2)).unwrap();
+    assert_eq!(keys(&reopened).before.len(), 2);
+    assert_eq!(
+        reopened.apply_autolock(&locked_at(1, 5)).unwrap(),
         None,
         "a log that is behind"
     );
-    assert_eq!(found.obey(&open_at(8)).unwrap(), None);
-    let open = folder.open();
-    assert_eq!((node(&open), keys(&open)), (name, keys(&found)));
+    assert_eq!(reopened.apply_autolock(&unlocked_at(8)).unwrap(), None);
+    let open = dir.open();
+    assert_eq!((node(&open), keys(&open)), (name, keys(&reopened)));
     // Versions restart from zero for another cluster.
-    let mut open = folder.open();
-    assert_eq!(open.obey(&under(3, 2)).unwrap(), None);
-    open.obey(&open_at(0)).unwrap();
-    assert!(folder.open().obey(&under(3, 2)).unwrap().is_some());
+    let mut open = dir.open();
+    assert_eq!(open.apply_autolock(&locked_at(3, 2)).unwrap(), None);
+    open.apply_autolock(&unlocked_at(0)).unwrap();
+    assert!(
+        dir.open()
+            .apply_autolock(&locked_at(3, 2))
+            .unwrap()
+            .is_some()
+    );
 }
 
 #[test]
 fn nothing_is_written_when_nothing_changes() {
-    let folder = Folder::new("quiet");
-    let mut vault = folder.open();
+    let dir = TempDir::new("quiet");
+    let mut vault = dir.open();
     let written = || {
-        fs::metadata(folder.0.join(SEAL))
+        fs::metadata(dir.0.join(SECRETS_FILE))
             .unwrap()
             .modified()
             .unwrap()
     };
     let before = written();
-    for lock in [open_at(1), open_at(0), open_at(1), open_at(9)] {
-        assert_eq!(vault.obey(&lock).unwrap(), None);
+    for lock in [
+        unlocked_at(1),
+        unlocked_at(0),
+        unlocked_at(1),
+        unlocked_at(9),
+    ] {
+        assert_eq!(vault.apply_autolock(&lock).unwrap(), None);
     }
-    vault.rekeyed(&keys(&vault).now).unwrap();
+    vault.drop_old_log_keys(&keys(&vault).now).unwrap();
     assert_eq!(written(), before);
 }
 
 #[test]
 fn survives_a_power_failure_between_writing_the_two_files() {
-    let folder = Folder::new("cut");
-    let mut vault = folder.open();
+    let dir = TempDir::new("cut");
+    let mut vault = dir.open();
     let name = node(&vault);
-    let plain = fs::read(folder.0.join(KEY)).unwrap();
-    vault.obey(&under(1, 5)).unwrap();
+    let plain = fs::read(dir.0.join(KEY_FILE)).unwrap();
+    vault.apply_autolock(&locked_at(1, 5)).unwrap();
     // A crash during a change can leave the plaintext key beside a locked `seal`, which wins.
-    fs::write(folder.0.join(KEY), &plain).unwrap();
-    let mut found = folder.open();
-    assert!(found.node_key().is_none() && !folder.has(KEY));
-    found.unlock(&unlock(1)).unwrap();
-    assert_eq!(node(&found), name);
+    fs::write(dir.0.join(KEY_FILE), &plain).unwrap();
+    let mut reopened = dir.open();
+    assert!(reopened.node_key().is_none() && !dir.has(KEY_FILE));
+    reopened.unlock(&unlock_key(1)).unwrap();
+    assert_eq!(node(&reopened), name);
     // A truncated file is reported as corrupt, and not as a wrong key.
-    let sealed = fs::read(folder.0.join(SEAL)).unwrap();
-    fs::write(folder.0.join(SEAL), &sealed[..sealed.len() / 2]).unwrap();
-    assert!(Vault::open(&folder.0).is_err());
+    let sealed = fs::read(dir.0.join(SECRETS_FILE)).unwrap();
+    fs::write(dir.0.join(SECRETS_FILE), &sealed[..sealed.len() / 2]).unwrap();
+    assert!(Vault::open(&dir.0).is_err());
 }
 
 #[test]
 fn discarding_locked_keys_changes_the_node_id() {
-    let folder = Folder::new("forget");
-    let mut vault = folder.open();
+    let dir = TempDir::new("forget");
+    let mut vault = dir.open();
     let name = node(&vault);
-    vault.obey(&under(1, 5)).unwrap();
-    let mut found = folder.open();
-    found.forget().unwrap();
-    assert!(node(&found) != name);
-    let open = folder.open();
-    assert_eq!((node(&open), keys(&open)), (node(&found), keys(&found)));
+    vault.apply_autolock(&locked_at(1, 5)).unwrap();
+    let mut reopened = dir.open();
+    reopened.reset().unwrap();
+    assert!(node(&reopened) != name);
+    let open = dir.open();
+    assert_eq!(
+        (node(&open), keys(&open)),
+        (node(&reopened), keys(&reopened))
+    );
 }

@@ -1,6 +1,6 @@
 //! Builds the response to a DNS query, or decides to forward the query. No I/O.
 
-use super::zone::{Asker, Known, Target, Zone};
+use super::zone::{ClientView, Lookup, SrvTarget, Zone};
 use simple_dns::rdata::{A, AAAA, OPT, PTR, RData, SRV};
 use simple_dns::{
     CLASS, Name, OPCODE, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, ResourceRecord, TYPE,
@@ -33,50 +33,52 @@ pub(super) enum Outcome {
     Ignore,
 }
 
-/// Handles one query. `turn` rotates the addresses, to spread clients that always use the first
+/// Handles one query. `rotation` rotates the addresses, to spread clients that always use the first
 /// one.
-pub(super) fn answer(
+pub(super) fn handle_query(
     query: &[u8],
     zone: &Zone,
-    asker: &Asker,
+    client: &ClientView,
     transport: Transport,
-    turn: usize,
+    rotation: usize,
 ) -> Outcome {
     const RESPONSE: u8 = 0x80;
     if query.len() < HEADER_BYTES || query.get(2).is_some_and(|b| b & RESPONSE != 0) {
         return Outcome::Ignore;
     }
-    let Some(packet) = parse(query) else {
-        return failure(query, RCODE::FormatError);
+    let Some(packet) = parse_query(query) else {
+        return error_reply(query, RCODE::FormatError);
     };
     if packet.opcode() != OPCODE::StandardQuery {
-        return failure(query, RCODE::NotImplemented);
+        return error_reply(query, RCODE::NotImplemented);
     }
     let [question] = packet.questions.as_slice() else {
-        return failure(query, RCODE::FormatError);
+        return error_reply(query, RCODE::FormatError);
     };
     if !matches!(question.qclass, QCLASS::CLASS(CLASS::IN) | QCLASS::ANY) {
         return Outcome::Forward;
     }
     let name = question.qname.to_string();
-    let known = if let Some(address) = reverse_address(&name) {
+    let lookup = if let Some(address) = reverse_address(&name) {
         let wants = matches!(question.qtype, QTYPE::TYPE(TYPE::PTR) | QTYPE::ANY);
-        let named = zone.reverse(asker, address);
-        named.map(|target| Records::of(pointer(question, &target).filter(|_| wants)))
+        let name_lookup = zone.reverse(client, address);
+        name_lookup.map(|target| Records::new(ptr_record(question, &target).filter(|_| wants)))
     } else if question.qtype == QTYPE::TYPE(TYPE::SRV) {
-        let targets = zone.serve(asker, &name);
-        targets.map(|targets| service_records(question, targets, turn))
+        let targets = zone.resolve_srv(client, &name);
+        targets.map(|targets| srv_records(question, targets, rotation))
     } else {
-        let addresses = zone.resolve(asker, &name);
-        addresses.map(|addresses| Records::of(address_records(question, addresses, turn)))
+        let addresses = zone.resolve(client, &name);
+        addresses.map(|addresses| Records::new(address_records(question, addresses, rotation)))
     };
-    match known {
-        Known::Here(records) => reply(&packet, question, records, RCODE::NoError, transport),
-        Known::Nobody => {
-            let none = Records::default();
-            reply(&packet, question, none, RCODE::NameError, transport)
+    match lookup {
+        Lookup::Found(records) => {
+            build_reply(&packet, question, records, RCODE::NoError, transport)
         }
-        Known::NotOurs => Outcome::Forward,
+        Lookup::NxDomain => {
+            let none = Records::default();
+            build_reply(&packet, question, none, RCODE::NameError, transport)
+        }
+        Lookup::NotLocal => Outcome::Forward,
     }
 }
 
@@ -88,7 +90,7 @@ struct Records<'a> {
 }
 
 impl<'a> Records<'a> {
-    fn of(answers: impl IntoIterator<Item = ResourceRecord<'a>>) -> Self {
+    fn new(answers: impl IntoIterator<Item = ResourceRecord<'a>>) -> Self {
         Self {
             answers: answers.into_iter().collect(),
             additional: Vec::new(),
@@ -98,7 +100,7 @@ impl<'a> Records<'a> {
 
 /// Parses a query, or returns `None` if it is not one. Checks the header's counts first, because
 /// the parser allocates by them and a 12-byte header can claim about 200,000 records.
-fn parse(query: &[u8]) -> Option<Packet<'_>> {
+fn parse_query(query: &[u8]) -> Option<Packet<'_>> {
     /// A query's additional section holds at most EDNS options and a signature.
     const ADDITIONAL_MAX: u16 = 4;
     let count = |at: usize| {
@@ -112,13 +114,13 @@ fn parse(query: &[u8]) -> Option<Packet<'_>> {
 fn address_records<'a>(
     question: &Question<'a>,
     mut addresses: Vec<IpAddr>,
-    turn: usize,
+    rotation: usize,
 ) -> Vec<ResourceRecord<'a>> {
     let wants = |kind| question.qtype == QTYPE::TYPE(kind) || question.qtype == QTYPE::ANY;
     let (v4, v6) = (wants(TYPE::A), wants(TYPE::AAAA));
     addresses.retain(|address| if address.is_ipv4() { v4 } else { v6 });
-    let turn = turn.checked_rem(addresses.len()).unwrap_or(0);
-    addresses.rotate_left(turn);
+    let rotation = rotation.checked_rem(addresses.len()).unwrap_or(0);
+    addresses.rotate_left(rotation);
     addresses
         .into_iter()
         .map(|address| record(question, address_data(address)))
@@ -133,14 +135,14 @@ fn address_data<'a>(address: IpAddr) -> RData<'a> {
 }
 
 /// Builds SRV records with equal weights, so that clients spread evenly over the targets.
-fn service_records<'a>(
+fn srv_records<'a>(
     question: &Question<'a>,
-    mut targets: Vec<Target>,
-    turn: usize,
+    mut targets: Vec<SrvTarget>,
+    rotation: usize,
 ) -> Records<'a> {
     if !targets.is_empty() {
-        let turn = turn % targets.len();
-        targets.rotate_left(turn);
+        let rotation = rotation % targets.len();
+        targets.rotate_left(rotation);
     }
     let mut records = Records::default();
     for target in targets {
@@ -167,12 +169,12 @@ fn record<'a>(question: &Question<'a>, data: RData<'a>) -> ResourceRecord<'a> {
     ResourceRecord::new(question.qname.clone(), CLASS::IN, TTL_SECONDS, data)
 }
 
-fn pointer<'a>(question: &Question<'a>, target: &str) -> Option<ResourceRecord<'a>> {
+fn ptr_record<'a>(question: &Question<'a>, target: &str) -> Option<ResourceRecord<'a>> {
     let target = Name::new(target).ok()?.into_owned();
     Some(record(question, RData::PTR(PTR(target))))
 }
 
-fn reply<'a>(
+fn build_reply<'a>(
     query: &Packet<'a>,
     question: &Question<'a>,
     records: Records<'a>,
@@ -229,12 +231,12 @@ fn reply<'a>(
 }
 
 /// Builds an error response from the raw query bytes, which may be unparsable.
-pub(super) fn failure(query: &[u8], code: RCODE) -> Outcome {
+pub(super) fn error_reply(query: &[u8], code: RCODE) -> Outcome {
     let Some(header) = query.get(..HEADER_BYTES) else {
         return Outcome::Ignore;
     };
     let mut reply = header.to_vec();
-    let well_formed = parse(query);
+    let well_formed = parse_query(query);
     let question = well_formed.as_ref().and_then(|packet| {
         let question = packet.questions.first()?.clone();
         let mut only = Packet::new_query(0);
@@ -297,7 +299,7 @@ mod tests {
     use crate::network::dns::zone::{Service, Upstreams};
     use crate::network::nft::Prefix;
 
-    fn zone(backends: u8) -> (Zone, Asker) {
+    fn zone(backends: u8) -> (Zone, ClientView) {
         let mut zone = Zone::default();
         let block = Prefix::parse("10.0.0.0/24").unwrap();
         zone.add_network("n", "front", vec![block]);
@@ -310,12 +312,12 @@ mod tests {
             ..Service::default()
         };
         zone.add_service("n", "web", &service);
-        let asker = Asker {
+        let client = ClientView {
             networks: vec!["n".into()],
             upstreams: Upstreams::Node,
-            ..Asker::default()
+            ..ClientView::default()
         };
-        (zone, asker)
+        (zone, client)
     }
 
     fn query(name: &str, kind: TYPE, edns: bool) -> Vec<u8> {
@@ -337,7 +339,7 @@ mod tests {
         packet.build_bytes_vec().unwrap()
     }
 
-    fn replied(outcome: Outcome) -> Vec<u8> {
+    fn expect_reply(outcome: Outcome) -> Vec<u8> {
         match outcome {
             Outcome::Reply(bytes) => bytes,
             other => panic!("{other:?}"),
@@ -346,10 +348,16 @@ mod tests {
 
     #[test]
     fn answers_known_names_and_rotates_addresses() {
-        let (zone, asker) = zone(3);
-        let first = |turn| {
+        let (zone, client) = zone(3);
+        let first = |rotation| {
             let bytes = query("Web", TYPE::A, false);
-            let bytes = replied(answer(&bytes, &zone, &asker, Transport::Udp, turn));
+            let bytes = expect_reply(handle_query(
+                &bytes,
+                &zone,
+                &client,
+                Transport::Udp,
+                rotation,
+            ));
             let reply = Packet::parse(&bytes).unwrap();
             assert_eq!((reply.id(), reply.answers.len()), (0x1234, 3));
             match &reply.answers[0].rdata {
@@ -362,25 +370,25 @@ mod tests {
 
     #[test]
     fn missing_record_type_is_nodata_and_unknown_name_is_forwarded() {
-        let (zone, asker) = zone(1);
+        let (zone, client) = zone(1);
         let bytes = query("web", TYPE::AAAA, true);
-        let bytes = replied(answer(&bytes, &zone, &asker, Transport::Udp, 0));
+        let bytes = expect_reply(handle_query(&bytes, &zone, &client, Transport::Udp, 0));
         let reply = Packet::parse(&bytes).unwrap();
         assert_eq!(reply.rcode(), RCODE::NoError);
         assert!(reply.answers.is_empty() && reply.opt().is_some());
         let other = query("example.org", TYPE::A, false);
         assert_eq!(
-            answer(&other, &zone, &asker, Transport::Udp, 0),
+            handle_query(&other, &zone, &client, Transport::Udp, 0),
             Outcome::Forward
         );
     }
 
     #[test]
     fn unknown_local_name_is_nxdomain() {
-        let (zone, asker) = zone(2);
+        let (zone, client) = zone(2);
         let code = |name: &str, kind| {
             let bytes = query(name, kind, false);
-            let bytes = replied(answer(&bytes, &zone, &asker, Transport::Udp, 0));
+            let bytes = expect_reply(handle_query(&bytes, &zone, &client, Transport::Udp, 0));
             let reply = Packet::parse(&bytes).unwrap();
             (reply.rcode(), reply.answers.len())
         };
@@ -396,21 +404,21 @@ mod tests {
             code("2.0.0.10.in-addr.arpa", TYPE::TXT),
             (RCODE::NoError, 0)
         );
-        let alone = Asker {
-            upstreams: Upstreams::Nowhere,
-            ..asker.clone()
+        let isolated = ClientView {
+            upstreams: Upstreams::Disabled,
+            ..client.clone()
         };
         let bytes = query("example.org", TYPE::A, false);
-        let bytes = replied(answer(&bytes, &zone, &alone, Transport::Udp, 0));
+        let bytes = expect_reply(handle_query(&bytes, &zone, &isolated, Transport::Udp, 0));
         let reply = Packet::parse(&bytes).unwrap();
-        assert_eq!(reply.rcode(), RCODE::NameError, "nobody else can be asked");
+        assert_eq!(reply.rcode(), RCODE::NameError, "there is no upstream");
     }
 
     #[test]
     fn srv_response_contains_port_and_addresses() {
-        let (zone, asker) = zone(3);
+        let (zone, client) = zone(3);
         let bytes = query("_80._tcp.web", TYPE::SRV, true);
-        let bytes = replied(answer(&bytes, &zone, &asker, Transport::Udp, 1));
+        let bytes = expect_reply(handle_query(&bytes, &zone, &client, Transport::Udp, 1));
         let reply = Packet::parse(&bytes).unwrap();
         assert_eq!(
             (reply.answers.len(), reply.additional_records.len()),
@@ -424,24 +432,24 @@ mod tests {
 
     #[test]
     fn oversized_response_is_truncated_only_over_udp() {
-        let (zone, asker) = zone(100);
+        let (zone, client) = zone(100);
         let plain = query("web", TYPE::A, false);
-        let cut = replied(answer(&plain, &zone, &asker, Transport::Udp, 0));
-        assert!(cut.len() <= PLAIN_UDP_BYTES);
-        let parsed = Packet::parse(&cut).unwrap();
+        let truncated = expect_reply(handle_query(&plain, &zone, &client, Transport::Udp, 0));
+        assert!(truncated.len() <= PLAIN_UDP_BYTES);
+        let parsed = Packet::parse(&truncated).unwrap();
         assert!(parsed.has_flags(PacketFlag::TRUNCATION) && !parsed.answers.is_empty());
-        let whole = replied(answer(&plain, &zone, &asker, Transport::Tcp, 0));
-        assert_eq!(Packet::parse(&whole).unwrap().answers.len(), 100);
+        let full = expect_reply(handle_query(&plain, &zone, &client, Transport::Tcp, 0));
+        assert_eq!(Packet::parse(&full).unwrap().answers.len(), 100);
         let large = query("web", TYPE::A, true);
-        let whole = replied(answer(&large, &zone, &asker, Transport::Udp, 0));
-        assert_eq!(Packet::parse(&whole).unwrap().answers.len(), 100);
+        let full = expect_reply(handle_query(&large, &zone, &client, Transport::Udp, 0));
+        assert_eq!(Packet::parse(&full).unwrap().answers.len(), 100);
     }
 
     #[test]
     fn answers_reverse_lookups() {
-        let (zone, asker) = zone(1);
+        let (zone, client) = zone(1);
         let bytes = query("2.0.0.10.in-addr.arpa", TYPE::PTR, false);
-        let bytes = replied(answer(&bytes, &zone, &asker, Transport::Udp, 0));
+        let bytes = expect_reply(handle_query(&bytes, &zone, &client, Transport::Udp, 0));
         let reply = Packet::parse(&bytes).unwrap();
         match &reply.answers[0].rdata {
             RData::PTR(name) => assert_eq!(name.0.to_string(), "web.front"),
@@ -461,7 +469,7 @@ mod tests {
 
     #[test]
     fn random_input_never_panics_and_responses_are_ignored() {
-        let (zone, asker) = zone(3);
+        let (zone, client) = zone(3);
         let good = query("web", TYPE::A, true);
         let mut seed = 0x9e37_79b9_7f4a_7c15u64;
         let mut random = move || {
@@ -483,13 +491,13 @@ mod tests {
                 }
             }
             bytes.truncate((random() % 80) as usize);
-            let outcome = answer(&bytes, &zone, &asker, Transport::Udp, round as usize);
-            let is_answer = bytes.get(2).is_some_and(|b| b & 0x80 != 0);
+            let outcome = handle_query(&bytes, &zone, &client, Transport::Udp, round as usize);
+            let is_response = bytes.get(2).is_some_and(|b| b & 0x80 != 0);
             assert!(
-                !is_answer || outcome == Outcome::Ignore,
-                "two resolvers would talk for ever"
+                !is_response || outcome == Outcome::Ignore,
+                "replying to a response could loop between two resolvers"
             );
-            failure(&bytes, RCODE::ServerFailure);
+            error_reply(&bytes, RCODE::ServerFailure);
         }
     }
 }

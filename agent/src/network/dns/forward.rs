@@ -1,12 +1,12 @@
 //! Forwards DNS queries for non-local names to upstream resolvers.
 //!
-//! Invariant: a query is answered or abandoned within [`PATIENCE`]. It fails immediately if the
+//! Invariant: a query is answered or abandoned within [`QUERY_TIMEOUT`]. It fails immediately if the
 //! network reports the upstreams as unreachable, and quickly if all of them have recently been
 //! unresponsive. The query is forwarded unchanged, except for a new random ID.
 
 use super::answer::{Transport, UDP_BYTES_MAX};
-use super::upstream_health::Silences;
-use crate::network::netns::within;
+use super::upstream_health::UpstreamHealth;
+use crate::network::netns::run_in_netns;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use smol::Async;
@@ -23,46 +23,46 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The overall timeout of a forwarded query. It is below the client's own timeout of 5 s.
-const PATIENCE: Duration = Duration::from_secs(4);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum number of upstreams used, as in libc.
 const UPSTREAMS_MAX: usize = 3;
 /// Attempts per upstream, so that one lost datagram does not fail the query.
-const ROUNDS: usize = 2;
+const ATTEMPTS: usize = 2;
 /// How long to keep listening in the background for a late response.
-const LATE: Duration = Duration::from_secs(3);
+const LATE_RESPONSE_WINDOW: Duration = Duration::from_secs(3);
 /// The limit on concurrent background listeners. Each holds a socket and a buffer.
-const LATE_MAX: usize = 16;
+const LATE_LISTENERS_MAX: usize = 16;
 
 /// The health of the upstreams that are queried from one network namespace.
 #[derive(Debug)]
-pub(super) struct Experience {
-    silences: Mutex<Silences>,
-    late: Semaphore,
+pub(super) struct UpstreamState {
+    health: Mutex<UpstreamHealth>,
+    late_listeners: Semaphore,
 }
 
-impl Default for Experience {
+impl Default for UpstreamState {
     fn default() -> Self {
         Self {
-            silences: Mutex::default(),
-            late: Semaphore::new(LATE_MAX),
+            health: Mutex::default(),
+            late_listeners: Semaphore::new(LATE_LISTENERS_MAX),
         }
     }
 }
 
-impl Experience {
-    fn silences(&self) -> MutexGuard<'_, Silences> {
-        self.silences.lock().unwrap_or_else(PoisonError::into_inner)
+impl UpstreamState {
+    fn health(&self) -> MutexGuard<'_, UpstreamHealth> {
+        self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn is_silent(&self, upstream: SocketAddr) -> bool {
-        self.silences().is_silent(upstream, Instant::now())
+    fn is_unresponsive(&self, upstream: SocketAddr) -> bool {
+        self.health().is_unresponsive(upstream, Instant::now())
     }
 
     /// Marks `upstream` as responsive, unless the response is a failure, which is not worth a
     /// longer timeout.
-    fn heard(&self, upstream: SocketAddr, answer: &[u8]) {
-        if !is_failure(answer) {
-            self.silences().answered(upstream, Instant::now());
+    fn record_response(&self, upstream: SocketAddr, response: &[u8]) {
+        if !is_failure(response) {
+            self.health().record_response(upstream, Instant::now());
         }
     }
 }
@@ -71,102 +71,103 @@ impl Experience {
 type Exchange = Pin<Box<dyn Future<Output = io::Result<Vec<u8>>> + Send>>;
 
 /// Returns the first successful response, or else the first failure response, or `None` if no
-/// upstream responded. Queries are sent from the network namespace at `from`, or from the host's if
+/// upstream responded. Queries are sent from the network namespace at `netns`, or from the host's if
 /// it is `None`.
 pub(super) async fn forward(
     query: &[u8],
     upstreams: &[SocketAddr],
-    from: Option<&Path>,
+    netns: Option<&Path>,
     transport: Transport,
-    experience: &Arc<Experience>,
+    state: &Arc<UpstreamState>,
 ) -> Option<Vec<u8>> {
-    let exchange = |upstream| exchange(query.to_vec(), upstream, from, transport);
-    let asked = upstreams.iter().take(UPSTREAMS_MAX).copied();
-    let (silent, living): (Vec<_>, Vec<_>) = asked.partition(|of| experience.is_silent(*of));
-    if !living.is_empty() {
+    let exchange = |upstream| start_exchange(query.to_vec(), upstream, netns, transport);
+    let candidates = upstreams.iter().take(UPSTREAMS_MAX).copied();
+    let (unresponsive, responsive): (Vec<_>, Vec<_>) =
+        candidates.partition(|address| state.is_unresponsive(*address));
+    if !responsive.is_empty() {
         // Probe unresponsive upstreams in the background to detect their recovery.
-        for upstream in &silent {
-            listen(exchange(*upstream), *upstream, experience);
+        for upstream in &unresponsive {
+            listen_in_background(exchange(*upstream), *upstream, state);
         }
     }
-    let order = [living, silent].concat();
+    let order = [responsive, unresponsive].concat();
     let mut failed: Vec<(SocketAddr, Vec<u8>)> = Vec::new();
-    let asked = async {
-        for round in 0..ROUNDS {
+    let candidates = async {
+        for round in 0..ATTEMPTS {
             for upstream in &order {
-                let has_failed = failed.iter().any(|(of, _)| of == upstream);
-                if has_failed || (round > 0 && experience.is_silent(*upstream)) {
+                let has_failed = failed.iter().any(|(address, _)| address == upstream);
+                if has_failed || (round > 0 && state.is_unresponsive(*upstream)) {
                     continue;
                 }
-                match ask(exchange(*upstream), *upstream, transport, experience).await {
-                    Some(answer) if is_failure(&answer) => failed.push((*upstream, answer)),
-                    Some(answer) => return Some(answer),
+                match await_response(exchange(*upstream), *upstream, transport, state).await {
+                    Some(response) if is_failure(&response) => failed.push((*upstream, response)),
+                    Some(response) => return Some(response),
                     None => {}
                 }
             }
         }
         None
     };
-    let answer = asked.or(nothing_after(PATIENCE)).await;
-    answer.or_else(|| failed.into_iter().next().map(|(_, answer)| answer))
+    let response = candidates.or(none_after(QUERY_TIMEOUT)).await;
+    response.or_else(|| failed.into_iter().next().map(|(_, response)| response))
 }
 
 /// Waits for a response, with a timeout that depends on the health of `upstream`.
-async fn ask(
+async fn await_response(
     mut exchange: Exchange,
     upstream: SocketAddr,
     transport: Transport,
-    experience: &Arc<Experience>,
+    state: &Arc<UpstreamState>,
 ) -> Option<Vec<u8>> {
-    let asked = Instant::now();
-    let patience = experience.silences().patience(upstream, asked);
+    let sent_at = Instant::now();
+    let timeout = state.health().timeout(upstream, sent_at);
     let in_time = async { Some(exchange.as_mut().await) };
-    let answer = in_time.or(nothing_after(patience)).await;
-    let Some(answer) = answer else {
+    let response = in_time.or(none_after(timeout)).await;
+    let Some(response) = response else {
         // A TCP timeout does not count: many resolvers and firewalls block TCP.
         if transport == Transport::Udp {
             let now = Instant::now();
-            experience.silences().given_up(upstream, asked, now);
+            state.health().record_timeout(upstream, sent_at, now);
         }
-        listen(exchange, upstream, experience);
+        listen_in_background(exchange, upstream, state);
         return None;
     };
-    let answer = answer.ok()?;
-    experience.heard(upstream, &answer);
-    Some(answer)
+    let response = response.ok()?;
+    state.record_response(upstream, &response);
+    Some(response)
 }
 
 /// Listens in the background for a response, which marks `upstream` as responsive.
-fn listen(exchange: Exchange, upstream: SocketAddr, experience: &Arc<Experience>) {
-    let experience = Arc::clone(experience);
+fn listen_in_background(exchange: Exchange, upstream: SocketAddr, state: &Arc<UpstreamState>) {
+    let state = Arc::clone(state);
     let listening = async move {
-        let Some(_place) = experience.late.try_acquire() else {
+        let Some(_permit) = state.late_listeners.try_acquire() else {
             return;
         };
         let in_time = async { Some(exchange.await) };
-        if let Some(Ok(answer)) = in_time.or(nothing_after(LATE)).await {
-            experience.heard(upstream, &answer);
+        if let Some(Ok(response)) = in_time.or(none_after(LATE_RESPONSE_WINDOW)).await {
+            state.record_response(upstream, &response);
         }
     };
     crate::threads::spawn(listening).detach();
 }
 
-async fn nothing_after<T>(time: Duration) -> Option<T> {
+async fn none_after<T>(time: Duration) -> Option<T> {
     smol::Timer::after(time).await;
     None
 }
 
-fn exchange(
+fn start_exchange(
     query: Vec<u8>,
     upstream: SocketAddr,
-    from: Option<&Path>,
+    netns: Option<&Path>,
     transport: Transport,
 ) -> Exchange {
-    let from: Option<PathBuf> = from.map(Path::to_owned);
+    let netns: Option<PathBuf> = netns.map(Path::to_owned);
     Box::pin(async move {
         match transport {
-            Transport::Udp => over_udp(&query, upstream, from.as_deref()).await,
-            Transport::Tcp => over_tcp(&query, upstream, from.as_deref()).await,
+            Transport::Udp => query_udp(&query, upstream, netns.as_deref()).await,
+            Transport::Tcp => query_tcp(&query, upstream, netns.as_deref()).await,
         }
     })
 }
@@ -179,13 +180,17 @@ fn with_id(bytes: &[u8], id: [u8; 2]) -> Vec<u8> {
     bytes
 }
 
-fn id_of(bytes: &[u8]) -> Option<[u8; 2]> {
+fn message_id(bytes: &[u8]) -> Option<[u8; 2]> {
     bytes.get(..2)?.try_into().ok()
 }
 
 /// Opens a socket for querying `upstream`. The socket stays in the namespace where it was created,
 /// whichever thread uses it.
-async fn open(kind: SocketType, upstream: SocketAddr, from: Option<&Path>) -> io::Result<OwnedFd> {
+async fn open_socket(
+    kind: SocketType,
+    upstream: SocketAddr,
+    netns: Option<&Path>,
+) -> io::Result<OwnedFd> {
     let family = match upstream {
         SocketAddr::V4(_) => AddressFamily::INET,
         SocketAddr::V6(_) => AddressFamily::INET6,
@@ -194,15 +199,19 @@ async fn open(kind: SocketType, upstream: SocketAddr, from: Option<&Path>) -> io
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         Ok(rustix::net::socket_with(family, kind, flags, None)?)
     };
-    let Some(from) = from.map(Path::to_owned) else {
+    let Some(netns) = netns.map(Path::to_owned) else {
         return open();
     };
-    let opened = crate::threads::unblock(move || within(&from, || Ok(open()?))).await;
+    let opened = crate::threads::unblock(move || run_in_netns(&netns, || Ok(open()?))).await;
     opened.map_err(|e| io::Error::other(e.message))
 }
 
-async fn over_udp(query: &[u8], upstream: SocketAddr, from: Option<&Path>) -> io::Result<Vec<u8>> {
-    let socket = open(SocketType::DGRAM, upstream, from).await?;
+async fn query_udp(
+    query: &[u8],
+    upstream: SocketAddr,
+    netns: Option<&Path>,
+) -> io::Result<Vec<u8>> {
+    let socket = open_socket(SocketType::DGRAM, upstream, netns).await?;
     let socket = UdpSocket::from(Async::new(std::net::UdpSocket::from(socket))?);
     // A connected socket accepts only this upstream's packets and reports ICMP errors.
     socket.connect(upstream).await?;
@@ -211,15 +220,15 @@ async fn over_udp(query: &[u8], upstream: SocketAddr, from: Option<&Path>) -> io
     let mut bytes = vec![0; UDP_BYTES_MAX];
     loop {
         let length = socket.recv(&mut bytes).await?;
-        let answer = bytes.get(..length).unwrap_or_default();
-        if id_of(answer) == Some(id) && is_response(answer) {
-            return Ok(with_id(answer, id_of(query).unwrap_or_default()));
+        let response = bytes.get(..length).unwrap_or_default();
+        if message_id(response) == Some(id) && is_response(response) {
+            return Ok(with_id(response, message_id(query).unwrap_or_default()));
         }
     }
 }
 
-async fn connect(upstream: SocketAddr, from: Option<&Path>) -> io::Result<TcpStream> {
-    let socket = open(SocketType::STREAM, upstream, from).await?;
+async fn connect(upstream: SocketAddr, netns: Option<&Path>) -> io::Result<TcpStream> {
+    let socket = open_socket(SocketType::STREAM, upstream, netns).await?;
     match rustix::net::connect(&socket, &upstream) {
         Ok(()) | Err(Errno::INPROGRESS) => {}
         Err(e) => return Err(e.into()),
@@ -233,15 +242,19 @@ async fn connect(upstream: SocketAddr, from: Option<&Path>) -> io::Result<TcpStr
     }
 }
 
-async fn over_tcp(query: &[u8], upstream: SocketAddr, from: Option<&Path>) -> io::Result<Vec<u8>> {
-    let mut stream = connect(upstream, from).await?;
+async fn query_tcp(
+    query: &[u8],
+    upstream: SocketAddr,
+    netns: Option<&Path>,
+) -> io::Result<Vec<u8>> {
+    let mut stream = connect(upstream, netns).await?;
     let id = crate::network::random_bytes::<2>();
     write_message(&mut stream, &with_id(query, id)).await?;
-    let answer = read_message(&mut stream).await?;
-    if id_of(&answer) != Some(id) || !is_response(&answer) {
+    let response = read_message(&mut stream).await?;
+    if message_id(&response) != Some(id) || !is_response(&response) {
         return Err(io::ErrorKind::InvalidData.into());
     }
-    Ok(with_id(&answer, id_of(query).unwrap_or_default()))
+    Ok(with_id(&response, message_id(query).unwrap_or_default()))
 }
 
 fn is_response(bytes: &[u8]) -> bool {
@@ -277,9 +290,9 @@ pub(super) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::dns::upstream_health::ONE_TRY;
+    use crate::network::dns::upstream_health::ATTEMPT_TIMEOUT;
 
-    fn answer_all(upstream: UdpSocket, code: u8, after: Duration) -> smol::Task<()> {
+    fn spawn_responder(upstream: UdpSocket, code: u8, after: Duration) -> smol::Task<()> {
         crate::threads::spawn(async move {
             let mut bytes = [0; 64];
             while let Ok((length, from)) = upstream.recv_from(&mut bytes).await {
@@ -291,17 +304,20 @@ mod tests {
         })
     }
 
-    fn wait_in_vain(experience: &Experience, upstream: SocketAddr, times: usize) {
+    fn record_timeouts(state: &UpstreamState, upstream: SocketAddr, times: usize) {
         let now = Instant::now();
         for _ in 0..times {
-            experience.silences().given_up(upstream, now, now);
+            state.health().record_timeout(upstream, now, now);
         }
     }
 
-    async fn until_heard(experience: &Experience, upstream: SocketAddr) {
+    async fn wait_until_responsive(state: &UpstreamState, upstream: SocketAddr) {
         let start = Instant::now();
-        while experience.is_silent(upstream) {
-            assert!(start.elapsed() < LATE, "its answer was not heard");
+        while state.is_unresponsive(upstream) {
+            assert!(
+                start.elapsed() < LATE_RESPONSE_WINDOW,
+                "the late response was not recorded"
+            );
             smol::Timer::after(Duration::from_millis(10)).await;
         }
     }
@@ -320,10 +336,10 @@ mod tests {
                 upstream.send_to(&bytes[..length], from).await.unwrap();
             });
             let query = [7, 7, 1, 0, 9];
-            let answer = forward(&query, &[address], None, Transport::Udp, &Arc::default())
+            let response = forward(&query, &[address], None, Transport::Udp, &Arc::default())
                 .await
                 .unwrap();
-            assert_eq!(answer, [7, 7, 0x81, 0, 9]);
+            assert_eq!(response, [7, 7, 0x81, 0, 9]);
             serve.await;
         });
     }
@@ -342,8 +358,8 @@ mod tests {
                 upstream.send_to(&bytes[..length], from).await.unwrap();
             });
             let query = [7, 7, 1, 0, 9];
-            let answer = forward(&query, &[address], None, Transport::Udp, &Arc::default()).await;
-            assert_eq!(answer.unwrap(), [7, 7, 0x81, 0, 9]);
+            let response = forward(&query, &[address], None, Transport::Udp, &Arc::default()).await;
+            assert_eq!(response.unwrap(), [7, 7, 0x81, 0, 9]);
             serve.await;
         });
     }
@@ -360,8 +376,8 @@ mod tests {
                 write_message(&mut stream, &bytes).await.unwrap();
             });
             let query = [7, 7, 1, 0, 9];
-            let answer = forward(&query, &[address], None, Transport::Tcp, &Arc::default()).await;
-            assert_eq!(answer.unwrap(), [7, 7, 0x81, 0, 9]);
+            let response = forward(&query, &[address], None, Transport::Tcp, &Arc::default()).await;
+            assert_eq!(response.unwrap(), [7, 7, 0x81, 0, 9]);
             serve.await;
         });
     }
@@ -373,14 +389,14 @@ mod tests {
             for code in [5, 2, 3] {
                 let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
                 addresses.push(upstream.local_addr().unwrap());
-                serving.push(answer_all(upstream, code, Duration::ZERO));
+                serving.push(spawn_responder(upstream, code, Duration::ZERO));
             }
             let query = [7, 7, 1, 0, 9];
-            for (asked, code) in [(&addresses[..], 3), (&addresses[..2], 5)] {
-                let answer = forward(&query, asked, None, Transport::Udp, &Arc::default())
+            for (candidates, code) in [(&addresses[..], 3), (&addresses[..2], 5)] {
+                let response = forward(&query, candidates, None, Transport::Udp, &Arc::default())
                     .await
                     .unwrap();
-                assert_eq!(answer, [7, 7, 0x81, code, 9]);
+                assert_eq!(response, [7, 7, 0x81, code, 9]);
             }
             drop(serving);
         });
@@ -391,23 +407,23 @@ mod tests {
         smol::future::block_on(async {
             let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             let upstreams = [upstream.local_addr().unwrap()];
-            let experience: Arc<Experience> = Arc::default();
+            let state: Arc<UpstreamState> = Arc::default();
             let query = [7, 7, 1, 0, 9];
-            let ask = || forward(&query, &upstreams, None, Transport::Udp, &experience);
-            wait_in_vain(&experience, upstreams[0], 2);
-            assert_eq!(ask().await, None);
+            let resolve = || forward(&query, &upstreams, None, Transport::Udp, &state);
+            record_timeouts(&state, upstreams[0], 2);
+            assert_eq!(resolve().await, None);
             let start = Instant::now();
-            assert_eq!(ask().await, None);
-            assert!(start.elapsed() < ONE_TRY);
+            assert_eq!(resolve().await, None);
+            assert!(start.elapsed() < ATTEMPT_TIMEOUT);
             // Each query was sent once. Drop both.
             for _ in 0..2 {
                 upstream.recv_from(&mut [0; 64]).await.unwrap();
             }
             // The upstream is reachable again, over a high-latency link.
-            let serving = answer_all(upstream, 0, Duration::from_millis(700));
-            assert_eq!(ask().await, None);
-            until_heard(&experience, upstreams[0]).await;
-            assert_eq!(ask().await.unwrap(), [7, 7, 0x81, 0, 9]);
+            let serving = spawn_responder(upstream, 0, Duration::from_millis(700));
+            assert_eq!(resolve().await, None);
+            wait_until_responsive(&state, upstreams[0]).await;
+            assert_eq!(resolve().await.unwrap(), [7, 7, 0x81, 0, 9]);
             drop(serving);
         });
     }
@@ -418,16 +434,16 @@ mod tests {
             let first = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             let second = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             let upstreams = [first.local_addr().unwrap(), second.local_addr().unwrap()];
-            let experience: Arc<Experience> = Arc::default();
+            let state: Arc<UpstreamState> = Arc::default();
             let query = [7, 7, 1, 0, 9];
-            let ask = || forward(&query, &upstreams, None, Transport::Udp, &experience);
-            wait_in_vain(&experience, upstreams[0], 3);
-            let mut serving = vec![answer_all(second, 3, Duration::ZERO)];
-            assert_eq!(ask().await.unwrap(), [7, 7, 0x81, 3, 9]);
+            let resolve = || forward(&query, &upstreams, None, Transport::Udp, &state);
+            record_timeouts(&state, upstreams[0], 3);
+            let mut serving = vec![spawn_responder(second, 3, Duration::ZERO)];
+            assert_eq!(resolve().await.unwrap(), [7, 7, 0x81, 3, 9]);
             // The first upstream was also queried, in the background.
-            serving.push(answer_all(first, 0, Duration::ZERO));
-            until_heard(&experience, upstreams[0]).await;
-            assert_eq!(ask().await.unwrap(), [7, 7, 0x81, 0, 9]);
+            serving.push(spawn_responder(first, 0, Duration::ZERO));
+            wait_until_responsive(&state, upstreams[0]).await;
+            assert_eq!(resolve().await.unwrap(), [7, 7, 0x81, 0, 9]);
             drop(serving);
         });
     }
@@ -439,13 +455,13 @@ mod tests {
         let address = socket.local_addr().unwrap();
         drop(socket);
         let start = Instant::now();
-        let experience: Arc<Experience> = Arc::default();
-        let ask = |upstreams: &[SocketAddr]| {
-            let asked = forward(&[0; 12], upstreams, None, Transport::Udp, &experience);
-            smol::future::block_on(asked)
+        let state: Arc<UpstreamState> = Arc::default();
+        let resolve = |upstreams: &[SocketAddr]| {
+            let candidates = forward(&[0; 12], upstreams, None, Transport::Udp, &state);
+            smol::future::block_on(candidates)
         };
-        assert_eq!(ask(&[address]), None);
-        assert!(start.elapsed() < ONE_TRY);
-        assert_eq!(ask(&[]), None);
+        assert_eq!(resolve(&[address]), None);
+        assert!(start.elapsed() < ATTEMPT_TIMEOUT);
+        assert_eq!(resolve(&[]), None);
     }
 }

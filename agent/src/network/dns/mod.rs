@@ -15,8 +15,8 @@ mod upstream_health;
 mod zone;
 
 pub(super) use serve::{Server, Sockets};
-pub(super) use upstream::{NodeResolvers, upstreams};
-pub(super) use zone::{Asker, Service, SrvPort, Zone};
+pub(super) use upstream::{NodeResolvers, select_upstreams};
+pub(super) use zone::{ClientView, Service, SrvPort, Zone};
 
 use std::sync::{Arc, RwLock};
 

@@ -4,12 +4,12 @@
 //! floods its resolver costs the others no more than its share of one CPU core.
 
 use super::SharedZone;
-use super::answer::{Outcome, Transport, answer, failure};
-use super::forward::{Experience, forward, read_message, write_message};
+use super::answer::{Outcome, Transport, error_reply, handle_query};
+use super::forward::{UpstreamState, forward, read_message, write_message};
 use super::upstream::NodeResolvers;
-use super::zone::{Asker, Upstreams};
+use super::zone::{ClientView, Upstreams};
 use crate::error::{Error, Result};
-use crate::network::rules::RESOLVER;
+use crate::network::rules::RESOLVER_IP;
 use simple_dns::RCODE;
 use smol::future::FutureExt;
 use smol::lock::Semaphore;
@@ -28,15 +28,15 @@ const FORWARDED_MAX: usize = 64;
 /// The limit on concurrent TCP connections per container.
 const CONNECTIONS_MAX: usize = 16;
 /// The idle timeout of a TCP connection.
-const IDLE: Duration = Duration::from_secs(10);
+const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest query accepted, bytes.
 const QUERY_BYTES_MAX: usize = 4096;
 /// Wait after an error of a socket, so that a persistent one does not spin.
-const ERROR_PAUSE: Duration = Duration::from_millis(100);
+const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// The rate limit. After a burst worth `BURST`, one container's resolver gets at most
-/// 1/`PART_OF_TIME` of the core that all resolvers share. On a small node that is a few thousand
+/// 1/`CPU_SHARE_DIVISOR` of the core that all resolvers share. On a small node that is a few thousand
 /// responses per second. Excess queries queue in the container's own socket and are dropped there.
-const PART_OF_TIME: u32 = 4;
+const CPU_SHARE_DIVISOR: u32 = 4;
 const BURST: Duration = Duration::from_millis(20);
 /// The port range for the resolver's sockets. The first port tried is derived from the container
 /// ID, so it is the same after an agent restart and conntrack entries stay valid.
@@ -58,7 +58,7 @@ impl Sockets {
         let start = (hasher.finish() % u64::from(PORT_SPAN)) as u16;
         let mut last = std::io::Error::from(std::io::ErrorKind::AddrInUse);
         for step in 0..PORT_TRIES {
-            let address = (RESOLVER, FIRST_PORT + (start + step) % PORT_SPAN);
+            let address = (RESOLVER_IP, FIRST_PORT + (start + step) % PORT_SPAN);
             let opened = std::net::UdpSocket::bind(address)
                 .and_then(|udp| Ok((udp, std::net::TcpListener::bind(address)?)));
             match opened {
@@ -67,16 +67,16 @@ impl Sockets {
             }
         }
         Err(Error::internal(format!(
-            "network: cannot bind the resolver's sockets at {RESOLVER}: {last}"
+            "network: cannot bind the resolver's sockets at {RESOLVER_IP}: {last}"
         )))
     }
 
     /// Reuses the sockets kept open from the previous agent. Requires one UDP and one TCP socket,
     /// both bound to the resolver's address.
-    pub(in crate::network) fn kept(held: Vec<OwnedFd>) -> Option<Self> {
+    pub(in crate::network) fn from_inherited(inherited: Vec<OwnedFd>) -> Option<Self> {
         use rustix::net::{SocketType, sockopt::socket_type};
         let (mut udp, mut tcp) = (None, None);
-        for socket in held {
+        for socket in inherited {
             match socket_type(&socket).ok()? {
                 SocketType::DGRAM => udp = Some(std::net::UdpSocket::from(socket)),
                 SocketType::STREAM => tcp = Some(std::net::TcpListener::from(socket)),
@@ -84,10 +84,11 @@ impl Sockets {
             }
         }
         let (udp, tcp) = (udp?, tcp?);
-        let is_right = |address: std::io::Result<SocketAddr>| {
-            address.is_ok_and(|address| address.ip() == RESOLVER)
+        let is_resolver = |address: std::io::Result<SocketAddr>| {
+            address.is_ok_and(|address| address.ip() == RESOLVER_IP)
         };
-        (is_right(udp.local_addr()) && is_right(tcp.local_addr())).then_some(Self { udp, tcp })
+        (is_resolver(udp.local_addr()) && is_resolver(tcp.local_addr()))
+            .then_some(Self { udp, tcp })
     }
 
     /// Returns the UDP and the TCP port.
@@ -96,23 +97,23 @@ impl Sockets {
     }
 }
 
-struct Shared {
+struct ServerState {
     zone: SharedZone,
-    node: Arc<NodeResolvers>,
-    asker: RwLock<Asker>,
+    node_resolvers: Arc<NodeResolvers>,
+    client: RwLock<ClientView>,
     /// The container's namespace.
     netns: PathBuf,
     /// The health of the upstreams that are queried from the container's namespace.
-    experience: Arc<Experience>,
-    pace: Mutex<Pace>,
+    upstream_state: Arc<UpstreamState>,
+    limiter: Mutex<RateLimiter>,
     /// Counts queries, to rotate the addresses in responses.
-    turn: AtomicUsize,
-    forwarded: Arc<Semaphore>,
+    query_count: AtomicUsize,
+    forward_permits: Arc<Semaphore>,
 }
 
 /// A container's DNS server. It stops when dropped.
 pub(in crate::network) struct Server {
-    shared: Arc<Shared>,
+    shared: Arc<ServerState>,
     sockets: (UdpSocket, TcpListener),
     _tasks: [smol::Task<()>; 2],
 }
@@ -121,23 +122,23 @@ impl Server {
     pub(in crate::network) fn start(
         sockets: Sockets,
         zone: SharedZone,
-        node: Arc<NodeResolvers>,
-        asker: Asker,
+        node_resolvers: Arc<NodeResolvers>,
+        client: ClientView,
         netns: PathBuf,
     ) -> Result<Self> {
         sockets.udp.set_nonblocking(true)?;
         sockets.tcp.set_nonblocking(true)?;
         let udp = UdpSocket::from(smol::Async::new(sockets.udp)?);
         let tcp = TcpListener::from(smol::Async::new(sockets.tcp)?);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ServerState {
             zone,
-            node,
-            asker: RwLock::new(asker),
+            node_resolvers,
+            client: RwLock::new(client),
             netns,
-            experience: Arc::default(),
-            pace: Mutex::new(Pace::new()),
-            turn: AtomicUsize::new(0),
-            forwarded: Arc::new(Semaphore::new(FORWARDED_MAX)),
+            upstream_state: Arc::default(),
+            limiter: Mutex::new(RateLimiter::new()),
+            query_count: AtomicUsize::new(0),
+            forward_permits: Arc::new(Semaphore::new(FORWARDED_MAX)),
         });
         Ok(Self {
             sockets: (udp.clone(), tcp.clone()),
@@ -157,73 +158,77 @@ impl Server {
     }
 
     /// Updates the container's view after it joined or left a network, or was renamed.
-    pub(in crate::network) fn set_asker(&self, asker: Asker) {
+    pub(in crate::network) fn set_client(&self, client: ClientView) {
         *self
             .shared
-            .asker
+            .client
             .write()
-            .unwrap_or_else(PoisonError::into_inner) = asker;
+            .unwrap_or_else(PoisonError::into_inner) = client;
     }
 }
 
-impl Shared {
-    fn outcome(&self, query: &[u8], transport: Transport) -> Outcome {
+impl ServerState {
+    fn handle(&self, query: &[u8], transport: Transport) -> Outcome {
         let zone = self.zone.read().unwrap_or_else(PoisonError::into_inner);
-        let asker = self.asker.read().unwrap_or_else(PoisonError::into_inner);
+        let client = self.client.read().unwrap_or_else(PoisonError::into_inner);
         // Hash the counter, or a client alternating A and AAAA would see only half the rotations.
-        let count = self.turn.fetch_add(1, Ordering::Relaxed);
-        let turn = BuildHasherDefault::<DefaultHasher>::new().hash_one(count);
-        answer(query, &zone, &asker, transport, turn as usize)
+        let count = self.query_count.fetch_add(1, Ordering::Relaxed);
+        let rotation = BuildHasherDefault::<DefaultHasher>::new().hash_one(count);
+        handle_query(query, &zone, &client, transport, rotation as usize)
     }
 
     /// Returns the upstreams, the namespace to query them from (`None` for the host's), and their
     /// health state.
-    fn upstreams(&self) -> (Vec<SocketAddr>, Option<&Path>, &Arc<Experience>) {
-        let asker = self.asker.read().unwrap_or_else(PoisonError::into_inner);
-        match &asker.upstreams {
-            Upstreams::Node => (self.node.now(), None, &self.node.experience),
-            Upstreams::These(servers) => (
+    fn upstreams(&self) -> (Vec<SocketAddr>, Option<&Path>, &Arc<UpstreamState>) {
+        let client = self.client.read().unwrap_or_else(PoisonError::into_inner);
+        match &client.upstreams {
+            Upstreams::Node => (
+                self.node_resolvers.current(),
+                None,
+                &self.node_resolvers.state,
+            ),
+            Upstreams::Custom(servers) => (
                 servers.clone(),
                 Some(self.netns.as_path()),
-                &self.experience,
+                &self.upstream_state,
             ),
-            Upstreams::Nowhere => (Vec::new(), None, &self.experience),
+            Upstreams::Disabled => (Vec::new(), None, &self.upstream_state),
         }
     }
 
     /// Yields after a query, or sleeps if the container has exceeded its rate limit.
-    async fn rest(&self, begun: Instant) {
-        let rest = {
-            let mut pace = self.pace.lock().unwrap_or_else(PoisonError::into_inner);
-            pace.pay(begun, begun.elapsed())
+    async fn throttle(&self, started: Instant) {
+        let delay = {
+            let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+            limiter.charge(started, started.elapsed())
         };
-        match rest {
-            Some(rest) => drop(smol::Timer::after(rest).await),
+        match delay {
+            Some(delay) => drop(smol::Timer::after(delay).await),
             None => smol::future::yield_now().await,
         }
     }
 
-    async fn forwarded(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        let (upstreams, from, experience) = self.upstreams();
-        let answer = forward(query, &upstreams, from, transport, experience).await;
-        answer.or_else(|| refusal(query))
+    async fn forward_query(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let (upstreams, netns, state) = self.upstreams();
+        let response = forward(query, &upstreams, netns, transport, state).await;
+        response.or_else(|| servfail(query))
     }
 }
 
-fn refusal(query: &[u8]) -> Option<Vec<u8>> {
-    match failure(query, RCODE::ServerFailure) {
+fn servfail(query: &[u8]) -> Option<Vec<u8>> {
+    match error_reply(query, RCODE::ServerFailure) {
         Outcome::Reply(bytes) => Some(bytes),
         Outcome::Forward | Outcome::Ignore => None,
     }
 }
 
 /// A rate limiter based on the time recently spent on a container's queries.
-struct Pace {
+struct RateLimiter {
     debt: Duration,
     last: Instant,
 }
 
-impl Pace {
+impl RateLimiter {
     fn new() -> Self {
         Self {
             debt: Duration::ZERO,
@@ -231,39 +236,39 @@ impl Pace {
         }
     }
 
-    /// Accounts for a query that started at `begun` and took `cost`. Returns how long to sleep, if
+    /// Accounts for a query that started at `started` and took `cost`. Returns how long to sleep, if
     /// at all.
-    fn pay(&mut self, begun: Instant, cost: Duration) -> Option<Duration> {
-        let paid = begun.saturating_duration_since(self.last) / PART_OF_TIME;
-        self.debt = self.debt.saturating_sub(paid) + cost;
-        self.last = begun;
-        (self.debt > BURST).then(|| self.debt * PART_OF_TIME / 2)
+    fn charge(&mut self, started: Instant, cost: Duration) -> Option<Duration> {
+        let credit = started.saturating_duration_since(self.last) / CPU_SHARE_DIVISOR;
+        self.debt = self.debt.saturating_sub(credit) + cost;
+        self.last = started;
+        (self.debt > BURST).then(|| self.debt * CPU_SHARE_DIVISOR / 2)
     }
 }
 
-async fn serve_udp(socket: UdpSocket, shared: Arc<Shared>) {
+async fn serve_udp(socket: UdpSocket, shared: Arc<ServerState>) {
     let mut bytes = vec![0; QUERY_BYTES_MAX];
     loop {
         let (length, from) = match socket.recv_from(&mut bytes).await {
             Ok(received) => received,
             Err(e) => {
                 log::debug!("network: resolver's UDP socket: {e}");
-                smol::Timer::after(ERROR_PAUSE).await;
+                smol::Timer::after(ERROR_BACKOFF).await;
                 continue;
             }
         };
-        let begun = Instant::now();
+        let started = Instant::now();
         let query = bytes.get(..length).unwrap_or_default();
-        let reply = match shared.outcome(query, Transport::Udp) {
+        let reply = match shared.handle(query, Transport::Udp) {
             Outcome::Ignore => None,
             Outcome::Reply(reply) => Some(reply),
-            Outcome::Forward => match shared.forwarded.try_acquire_arc() {
-                None => refusal(query),
+            Outcome::Forward => match shared.forward_permits.try_acquire_arc() {
+                None => servfail(query),
                 Some(permit) => {
                     let (query, socket) = (query.to_vec(), socket.clone());
                     let shared = Arc::clone(&shared);
                     crate::threads::spawn(async move {
-                        if let Some(reply) = shared.forwarded(&query, Transport::Udp).await {
+                        if let Some(reply) = shared.forward_query(&query, Transport::Udp).await {
                             let _ = socket.send_to(&reply, from).await;
                         }
                         drop(permit);
@@ -277,11 +282,11 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<Shared>) {
             // Ignore errors: the client is gone or is not reading.
             let _ = socket.send_to(&reply, from).await;
         }
-        shared.rest(begun).await;
+        shared.throttle(started).await;
     }
 }
 
-async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>) {
+async fn serve_tcp(listener: TcpListener, shared: Arc<ServerState>) {
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         // Accept only up to the limit. Other connections wait in the listen backlog.
@@ -297,35 +302,35 @@ async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>) {
             }
             Err(e) => {
                 log::debug!("network: resolver's TCP socket: {e}");
-                smol::Timer::after(ERROR_PAUSE).await;
+                smol::Timer::after(ERROR_BACKOFF).await;
             }
         }
     }
 }
 
-async fn serve_connection(mut stream: TcpStream, shared: &Shared) -> std::io::Result<()> {
+async fn serve_connection(mut stream: TcpStream, shared: &ServerState) -> std::io::Result<()> {
     loop {
         let idle = async {
-            smol::Timer::after(IDLE).await;
+            smol::Timer::after(TCP_IDLE_TIMEOUT).await;
             Err(std::io::ErrorKind::TimedOut.into())
         };
         let query = read_message(&mut stream).or(idle).await?;
-        let begun = Instant::now();
-        let outcome = shared.outcome(&query, Transport::Tcp);
-        shared.rest(begun).await;
+        let started = Instant::now();
+        let outcome = shared.handle(&query, Transport::Tcp);
+        shared.throttle(started).await;
         let reply = match outcome {
             Outcome::Ignore => return Ok(()),
             Outcome::Reply(reply) => Some(reply),
-            Outcome::Forward => match shared.forwarded.try_acquire() {
-                Some(_permit) => shared.forwarded(&query, Transport::Tcp).await,
-                None => refusal(&query),
+            Outcome::Forward => match shared.forward_permits.try_acquire() {
+                Some(_permit) => shared.forward_query(&query, Transport::Tcp).await,
+                None => servfail(&query),
             },
         };
         let Some(reply) = reply else {
             return Ok(());
         };
         let slow = async {
-            smol::Timer::after(IDLE).await;
+            smol::Timer::after(TCP_IDLE_TIMEOUT).await;
             Err(std::io::ErrorKind::TimedOut.into())
         };
         write_message(&mut stream, &reply).or(slow).await?;
@@ -339,23 +344,25 @@ mod tests {
     #[test]
     fn flooding_client_is_limited_to_its_share_of_time() {
         let start = Instant::now();
-        let mut pace = Pace {
+        let mut limiter = RateLimiter {
             debt: Duration::ZERO,
             last: start,
         };
-        let answer = |pace: &mut Pace, at: Duration| pace.pay(start + at, Duration::from_millis(1));
-        let burst = (0..=20).map(|ms| answer(&mut pace, Duration::from_millis(ms)));
-        let rests: Vec<Option<Duration>> = burst.collect();
-        assert!(rests.iter().all(Option::is_none), "a burst is free");
+        let charge = |limiter: &mut RateLimiter, at: Duration| {
+            limiter.charge(start + at, Duration::from_millis(1))
+        };
+        let burst = (0..=20).map(|ms| charge(&mut limiter, Duration::from_millis(ms)));
+        let delays: Vec<Option<Duration>> = burst.collect();
+        assert!(delays.iter().all(Option::is_none), "a burst is free");
         let mut at = Duration::from_millis(21);
         let mut worked = 0;
         while at < Duration::from_secs(10) {
             at += Duration::from_millis(1);
             worked += 1;
-            at += answer(&mut pace, at).unwrap_or_default();
+            at += charge(&mut limiter, at).unwrap_or_default();
         }
         assert!((2000..3000).contains(&worked), "{worked} ms of 10 s");
-        let idle = answer(&mut pace, at + Duration::from_secs(1));
-        assert_eq!(idle, None, "what was paid off is forgotten");
+        let idle = charge(&mut limiter, at + Duration::from_secs(1));
+        assert_eq!(idle, None, "the debt decays while the client is idle");
     }
 }

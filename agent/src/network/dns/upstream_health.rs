@@ -1,7 +1,7 @@
 //! Tracks unresponsive upstream resolvers and chooses the timeout for each. No I/O: the caller
 //! passes the time.
 //!
-//! Invariant: an upstream is silent after [`SILENT_AFTER`] consecutive timeouts with no response in
+//! Invariant: an upstream is unresponsive after [`TIMEOUTS_MAX`] consecutive timeouts with no response in
 //! between. Any response resets this, even one that arrives too late for the client, because a slow
 //! link is not a dead one.
 
@@ -9,76 +9,80 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// The timeout for one upstream before the next is tried.
-pub(super) const ONE_TRY: Duration = Duration::from_millis(1500);
-/// The timeout for a silent upstream. Most upstreams that have recovered respond within it.
-const SILENT_TRY: Duration = Duration::from_millis(250);
-const SILENT_AFTER: u8 = 3;
-/// A silent upstream gets the full timeout again this long after its last timeout.
-const REMEMBERED: Duration = Duration::from_secs(300);
+pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The timeout for an unresponsive upstream. Most upstreams that have recovered respond within it.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_millis(250);
+const TIMEOUTS_MAX: u8 = 3;
+/// An unresponsive upstream gets the full timeout again this long after its last timeout.
+const UNRESPONSIVE_TTL: Duration = Duration::from_secs(300);
 /// The maximum number of upstreams tracked. A node that moves between LANs sees new ones.
 const RESOLVERS_MAX: usize = 8;
 
 /// The state of each upstream, with the most recently updated last.
 #[derive(Debug, Default)]
-pub(super) struct Silences(Vec<Heard>);
+pub(super) struct UpstreamHealth(Vec<HealthEntry>);
 
 #[derive(Clone, Copy, Debug)]
-struct Heard {
-    of: SocketAddr,
+struct HealthEntry {
+    upstream: SocketAddr,
     /// Timeouts since the last response.
-    in_vain: u8,
+    timeouts: u8,
     /// The time of the last response or timeout.
-    last: Instant,
+    updated_at: Instant,
 }
 
-impl Silences {
-    pub(super) fn answered(&mut self, of: SocketAddr, now: Instant) {
-        self.remember(Heard {
-            of,
-            in_vain: 0,
-            last: now,
+impl UpstreamHealth {
+    pub(super) fn record_response(&mut self, upstream: SocketAddr, now: Instant) {
+        self.upsert(HealthEntry {
+            upstream,
+            timeouts: 0,
+            updated_at: now,
         });
     }
 
-    /// Records a timeout of a query that was sent at `asked`.
-    pub(super) fn given_up(&mut self, of: SocketAddr, asked: Instant, now: Instant) {
-        let known = self.get(of);
+    /// Records a timeout of a query that was sent at `sent_at`.
+    pub(super) fn record_timeout(&mut self, upstream: SocketAddr, sent_at: Instant, now: Instant) {
+        let existing = self.get(upstream);
         // The upstream has responded since, or a concurrent query already counted this outage.
-        if known.is_some_and(|known| known.last > asked) {
+        if existing.is_some_and(|existing| existing.updated_at > sent_at) {
             return;
         }
-        let before = known.map_or(0, |known| known.in_vain);
-        self.remember(Heard {
-            of,
-            in_vain: SILENT_AFTER.min(before + 1),
-            last: now,
+        let before = existing.map_or(0, |existing| existing.timeouts);
+        self.upsert(HealthEntry {
+            upstream,
+            timeouts: TIMEOUTS_MAX.min(before + 1),
+            updated_at: now,
         });
     }
 
-    pub(super) fn is_silent(&self, of: SocketAddr, now: Instant) -> bool {
-        self.get(of).is_some_and(|known| {
-            let age = now.saturating_duration_since(known.last);
-            known.in_vain >= SILENT_AFTER && age < REMEMBERED
+    pub(super) fn is_unresponsive(&self, upstream: SocketAddr, now: Instant) -> bool {
+        self.get(upstream).is_some_and(|existing| {
+            let age = now.saturating_duration_since(existing.updated_at);
+            existing.timeouts >= TIMEOUTS_MAX && age < UNRESPONSIVE_TTL
         })
     }
 
-    pub(super) fn patience(&self, of: SocketAddr, now: Instant) -> Duration {
-        match self.is_silent(of, now) {
-            true => SILENT_TRY,
-            false => ONE_TRY,
+    pub(super) fn timeout(&self, upstream: SocketAddr, now: Instant) -> Duration {
+        match self.is_unresponsive(upstream, now) {
+            true => UNRESPONSIVE_TIMEOUT,
+            false => ATTEMPT_TIMEOUT,
         }
     }
 
-    fn get(&self, of: SocketAddr) -> Option<Heard> {
-        self.0.iter().find(|known| known.of == of).copied()
+    fn get(&self, upstream: SocketAddr) -> Option<HealthEntry> {
+        self.0
+            .iter()
+            .find(|existing| existing.upstream == upstream)
+            .copied()
     }
 
-    fn remember(&mut self, heard: Heard) {
-        self.0.retain(|known| known.of != heard.of);
+    fn upsert(&mut self, entry: HealthEntry) {
+        self.0
+            .retain(|existing| existing.upstream != entry.upstream);
         if self.0.len() >= RESOLVERS_MAX {
             self.0.remove(0);
         }
-        self.0.push(heard);
+        self.0.push(entry);
     }
 }
 
@@ -91,58 +95,61 @@ mod tests {
     }
 
     /// Records `times` consecutive timeouts from `start`. Returns the time of the last.
-    fn wait_in_vain(silences: &mut Silences, start: Instant, times: u8) -> Instant {
-        (0..times).fold(start, |asked, _| {
-            let now = asked + silences.patience(resolver(1), asked);
-            silences.given_up(resolver(1), asked, now);
+    fn record_timeouts(health: &mut UpstreamHealth, start: Instant, times: u8) -> Instant {
+        (0..times).fold(start, |sent_at, _| {
+            let now = sent_at + health.timeout(resolver(1), sent_at);
+            health.record_timeout(resolver(1), sent_at, now);
             now
         })
     }
 
     #[test]
     fn timeout_shrinks_after_repeated_timeouts_and_resets_on_a_response() {
-        let mut silences = Silences::default();
-        let now = wait_in_vain(&mut silences, Instant::now(), SILENT_AFTER - 1);
-        assert_eq!(silences.patience(resolver(1), now), ONE_TRY);
-        let now = wait_in_vain(&mut silences, now, 1);
-        assert_eq!(silences.patience(resolver(1), now), SILENT_TRY);
-        assert!(!silences.is_silent(resolver(2), now), "another one");
-        silences.answered(resolver(1), now);
-        assert_eq!(silences.patience(resolver(1), now), ONE_TRY);
-        let now = wait_in_vain(&mut silences, now, SILENT_AFTER - 1);
-        assert!(!silences.is_silent(resolver(1), now), "counted anew");
+        let mut health = UpstreamHealth::default();
+        let now = record_timeouts(&mut health, Instant::now(), TIMEOUTS_MAX - 1);
+        assert_eq!(health.timeout(resolver(1), now), ATTEMPT_TIMEOUT);
+        let now = record_timeouts(&mut health, now, 1);
+        assert_eq!(health.timeout(resolver(1), now), UNRESPONSIVE_TIMEOUT);
+        assert!(!health.is_unresponsive(resolver(2), now), "another one");
+        health.record_response(resolver(1), now);
+        assert_eq!(health.timeout(resolver(1), now), ATTEMPT_TIMEOUT);
+        let now = record_timeouts(&mut health, now, TIMEOUTS_MAX - 1);
+        assert!(
+            !health.is_unresponsive(resolver(1), now),
+            "the count restarts"
+        );
     }
 
     #[test]
     fn concurrent_timeouts_count_once_and_not_after_a_response() {
-        let mut silences = Silences::default();
-        let asked = Instant::now();
+        let mut health = UpstreamHealth::default();
+        let sent_at = Instant::now();
         for late in 0..20 {
-            let now = asked + ONE_TRY + Duration::from_millis(late);
-            silences.given_up(resolver(1), asked, now);
+            let now = sent_at + ATTEMPT_TIMEOUT + Duration::from_millis(late);
+            health.record_timeout(resolver(1), sent_at, now);
         }
-        let now = wait_in_vain(&mut silences, asked + ONE_TRY * 2, SILENT_AFTER - 2);
-        assert!(!silences.is_silent(resolver(1), now));
-        silences.answered(resolver(1), now);
-        for _ in 0..SILENT_AFTER {
-            silences.given_up(resolver(1), asked, now + ONE_TRY);
+        let now = record_timeouts(&mut health, sent_at + ATTEMPT_TIMEOUT * 2, TIMEOUTS_MAX - 2);
+        assert!(!health.is_unresponsive(resolver(1), now));
+        health.record_response(resolver(1), now);
+        for _ in 0..TIMEOUTS_MAX {
+            health.record_timeout(resolver(1), sent_at, now + ATTEMPT_TIMEOUT);
         }
-        let now = wait_in_vain(&mut silences, now + ONE_TRY, SILENT_AFTER - 1);
-        assert!(!silences.is_silent(resolver(1), now));
+        let now = record_timeouts(&mut health, now + ATTEMPT_TIMEOUT, TIMEOUTS_MAX - 1);
+        assert!(!health.is_unresponsive(resolver(1), now));
     }
 
     #[test]
     fn silence_expires_for_one_try_and_tracked_upstreams_are_bounded() {
-        let mut silences = Silences::default();
-        let now = wait_in_vain(&mut silences, Instant::now(), SILENT_AFTER);
-        let later = now + REMEMBERED;
-        assert_eq!(silences.patience(resolver(1), later), ONE_TRY);
-        let now = wait_in_vain(&mut silences, later, 1);
-        assert!(silences.is_silent(resolver(1), now));
+        let mut health = UpstreamHealth::default();
+        let now = record_timeouts(&mut health, Instant::now(), TIMEOUTS_MAX);
+        let later = now + UNRESPONSIVE_TTL;
+        assert_eq!(health.timeout(resolver(1), later), ATTEMPT_TIMEOUT);
+        let now = record_timeouts(&mut health, later, 1);
+        assert!(health.is_unresponsive(resolver(1), now));
         for port in 2..100 {
-            silences.answered(resolver(port), now);
+            health.record_response(resolver(port), now);
         }
-        assert_eq!(silences.0.len(), RESOLVERS_MAX);
-        assert!(!silences.is_silent(resolver(1), now));
+        assert_eq!(health.0.len(), RESOLVERS_MAX);
+        assert!(!health.is_unresponsive(resolver(1), now));
     }
 }

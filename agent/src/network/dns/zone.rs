@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 /// The prefix of the name that always resolves to all tasks of a service.
-const TASKS: &str = "tasks.";
+const TASKS_PREFIX: &str = "tasks.";
 
 /// The names of one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Names {
+struct NetworkNames {
     /// The network's name, in lower case.
     network: String,
     /// The network's subnets. Reverse lookups of unknown addresses in them get NXDOMAIN.
-    blocks: Vec<Prefix>,
+    subnets: Vec<Prefix>,
     /// Addresses by lower-case name. An empty list means that the name exists without addresses.
     addresses: BTreeMap<String, Vec<IpAddr>>,
     /// Services by lower-case name.
@@ -45,7 +45,7 @@ pub(in crate::network) struct SrvPort {
 
 /// The target of an SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Target {
+pub(super) struct SrvTarget {
     pub(super) name: String,
     pub(super) port: u16,
     pub(super) addresses: Vec<IpAddr>,
@@ -53,22 +53,22 @@ pub(super) struct Target {
 
 /// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Known<T> {
+pub(super) enum Lookup<T> {
     /// The name exists, though it may have no records of the requested type.
-    Here(T),
+    Found(T),
     /// The name does not exist (NXDOMAIN).
-    Nobody,
+    NxDomain,
     /// The name is not local, but an upstream may know it.
-    NotOurs,
+    NotLocal,
 }
 
 /// All names of this node, by network id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::network) struct Zone(BTreeMap<String, Names>);
+pub(in crate::network) struct Zone(BTreeMap<String, NetworkNames>);
 
 /// One container's view of the zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::network) struct Asker {
+pub(in crate::network) struct ClientView {
     /// The IDs of the container's networks, starting with the one that has its default route.
     pub(in crate::network) networks: Vec<String>,
     /// The container's private aliases (`--link`), mapped to the real names.
@@ -82,17 +82,17 @@ pub(in crate::network) enum Upstreams {
     /// To the node's resolvers.
     Node,
     /// To these servers, from the container's own namespace.
-    These(Vec<SocketAddr>),
+    Custom(Vec<SocketAddr>),
     /// Not forwarded: the container's networks are internal, and no server on them is configured.
     #[default]
-    Nowhere,
+    Disabled,
 }
 
 impl Zone {
-    pub(in crate::network) fn add_network(&mut self, id: &str, name: &str, blocks: Vec<Prefix>) {
+    pub(in crate::network) fn add_network(&mut self, id: &str, name: &str, subnets: Vec<Prefix>) {
         let names = self.0.entry(id.to_owned()).or_default();
         names.network = name.to_lowercase();
-        names.blocks = blocks;
+        names.subnets = subnets;
     }
 
     /// Adds an address to a name. With `None`, only registers the name.
@@ -120,49 +120,49 @@ impl Zone {
             return;
         };
         let lower = name.to_lowercase();
-        let twin = format!("{TASKS}{lower}");
-        let known = names.services.entry(lower.clone()).or_default();
-        if known.is_empty() {
+        let tasks_name = format!("{TASKS_PREFIX}{lower}");
+        let existing = names.services.entry(lower.clone()).or_default();
+        if existing.is_empty() {
             names.addresses.insert(lower, Vec::new());
-            names.addresses.insert(twin.clone(), Vec::new());
+            names.addresses.insert(tasks_name.clone(), Vec::new());
         }
-        known.push(service.clone());
+        existing.push(service.clone());
         let tasks = || service.tasks.iter().flat_map(|(_, addresses)| addresses);
-        let means: Vec<IpAddr> = match service.virtual_ips.as_slice() {
+        let resolved: Vec<IpAddr> = match service.virtual_ips.as_slice() {
             [] => tasks().copied().collect(),
             virtual_ips => virtual_ips.to_vec(),
         };
-        for address in means {
+        for address in resolved {
             self.add(network, name, Some(address));
         }
         for address in tasks() {
-            self.add(network, &twin, Some(*address));
+            self.add(network, &tasks_name, Some(*address));
         }
     }
 
-    pub(super) fn resolve(&self, asker: &Asker, name: &str) -> Known<Vec<IpAddr>> {
-        let name = plain(asker, name);
-        if srv_parts(&name).is_some() {
+    pub(super) fn resolve(&self, client: &ClientView, name: &str) -> Lookup<Vec<IpAddr>> {
+        let name = normalize(client, name);
+        if parse_srv_name(&name).is_some() {
             // The name only has SRV records.
-            return self.serve(asker, &name).map(|_| Vec::new());
+            return self.resolve_srv(client, &name).map(|_| Vec::new());
         }
-        match self.addresses(asker, &name) {
-            Some(addresses) => Known::Here(addresses),
+        match self.addresses(client, &name) {
+            Some(addresses) => Lookup::Found(addresses),
             // `tasks.NAME` is always local, but `tasks.example.org` is not.
-            None if is_tasks_of_nobody(&name) => Known::Nobody,
-            None => asker.unknown(),
+            None if is_local_tasks_name(&name) => Lookup::NxDomain,
+            None => client.unknown_name(),
         }
     }
 
     /// Returns a name's addresses, or `None` if it is unknown on the container's networks.
-    fn addresses(&self, asker: &Asker, name: &str) -> Option<Vec<IpAddr>> {
+    fn addresses(&self, client: &ClientView, name: &str) -> Option<Vec<IpAddr>> {
         let mut found: Option<Vec<IpAddr>> = None;
-        for id in &asker.networks {
+        for id in &client.networks {
             let Some(names) = self.0.get(id) else {
                 continue;
             };
             let addresses = names.addresses.get(name);
-            let addresses = addresses.or_else(|| names.addresses.get(names.short(name)?));
+            let addresses = addresses.or_else(|| names.addresses.get(names.strip_network(name)?));
             match addresses {
                 Some(addresses) if !addresses.is_empty() => return Some(addresses.clone()),
                 Some(_) => found = Some(Vec::new()),
@@ -173,79 +173,79 @@ impl Zone {
     }
 
     /// Returns the SRV targets for `_PORT._PROTOCOL.NAME`.
-    pub(super) fn serve(&self, asker: &Asker, name: &str) -> Known<Vec<Target>> {
-        let name = plain(asker, name);
-        let Some(((port, protocol), of)) = srv_parts(&name) else {
+    pub(super) fn resolve_srv(&self, client: &ClientView, name: &str) -> Lookup<Vec<SrvTarget>> {
+        let name = normalize(client, name);
+        let Some(((port, protocol), owner)) = parse_srv_name(&name) else {
             // Other names have no SRV records, so only report whether the name exists.
-            return self.resolve(asker, &name).map(|_| Vec::new());
+            return self.resolve(client, &name).map(|_| Vec::new());
         };
-        let of = plain(asker, of);
-        let by_tasks = of.strip_prefix(TASKS).unwrap_or(&of);
-        let services = asker.networks.iter().find_map(|id| {
+        let owner = normalize(client, owner);
+        let service_name = owner.strip_prefix(TASKS_PREFIX).unwrap_or(&owner);
+        let services = client.networks.iter().find_map(|id| {
             let names = self.0.get(id)?;
-            let named = names.services.get(by_tasks);
-            named.or_else(|| names.services.get(names.short(by_tasks)?))
+            let named = names.services.get(service_name);
+            named.or_else(|| names.services.get(names.strip_network(service_name)?))
         });
         if let Some(services) = services {
-            let targets: Vec<Vec<Target>> = services
+            let targets: Vec<Vec<SrvTarget>> = services
                 .iter()
-                .filter_map(|service| Some(service.targets(service.port(port, protocol)?)))
+                .filter_map(|service| Some(service.targets(service.target_port(port, protocol)?)))
                 .collect();
             return match targets.is_empty() {
-                true => Known::Nobody,
-                false => Known::Here(targets.concat()),
+                true => Lookup::NxDomain,
+                false => Lookup::Found(targets.concat()),
             };
         }
-        match (self.addresses(asker, &of), port.parse()) {
-            (Some(addresses), Ok(port)) => Known::Here(vec![Target {
-                name: of,
+        match (self.addresses(client, &owner), port.parse()) {
+            (Some(addresses), Ok(port)) => Lookup::Found(vec![SrvTarget {
+                name: owner,
                 port,
                 addresses,
             }]),
-            (Some(_), Err(_)) => Known::Nobody,
-            (None, _) => asker.unknown(),
+            (Some(_), Err(_)) => Lookup::NxDomain,
+            (None, _) => client.unknown_name(),
         }
     }
 
     /// Returns the name of an address, in the form `NAME.NETWORK`.
-    pub(super) fn reverse(&self, asker: &Asker, address: IpAddr) -> Known<String> {
-        let networks = || asker.networks.iter().filter_map(|id| self.0.get(id));
+    pub(super) fn reverse(&self, client: &ClientView, address: IpAddr) -> Lookup<String> {
+        let networks = || client.networks.iter().filter_map(|id| self.0.get(id));
         let named = networks().find_map(|names| {
             let name = names.reverse.get(&address)?;
             Some(format!("{name}.{}", names.network))
         });
-        let mut blocks = networks().flat_map(|names| &names.blocks);
+        let mut subnets = networks().flat_map(|names| &names.subnets);
         match named {
-            Some(name) => Known::Here(name),
-            None if blocks.any(|block| block.contains(address)) => Known::Nobody,
-            None => asker.unknown(),
+            Some(name) => Lookup::Found(name),
+            None if subnets.any(|subnet| subnet.contains(address)) => Lookup::NxDomain,
+            None => client.unknown_name(),
         }
     }
 }
 
-impl<T> Known<T> {
-    pub(super) fn map<U>(self, with: impl FnOnce(T) -> U) -> Known<U> {
+impl<T> Lookup<T> {
+    pub(super) fn map<U>(self, f: impl FnOnce(T) -> U) -> Lookup<U> {
         match self {
-            Self::Here(it) => Known::Here(with(it)),
-            Self::Nobody => Known::Nobody,
-            Self::NotOurs => Known::NotOurs,
+            Self::Found(value) => Lookup::Found(f(value)),
+            Self::NxDomain => Lookup::NxDomain,
+            Self::NotLocal => Lookup::NotLocal,
         }
     }
 }
 
-impl Names {
+impl NetworkNames {
     /// Strips this network's suffix: `web.front` is `web` on the network `front`.
-    fn short<'a>(&self, name: &'a str) -> Option<&'a str> {
+    fn strip_network<'a>(&self, name: &'a str) -> Option<&'a str> {
         name.strip_suffix(&self.network)?.strip_suffix('.')
     }
 }
 
-impl Asker {
+impl ClientView {
     /// Returns the result for an unknown name: NXDOMAIN if there is no upstream to forward to.
-    fn unknown<T>(&self) -> Known<T> {
+    fn unknown_name<T>(&self) -> Lookup<T> {
         match self.upstreams {
-            Upstreams::Nowhere => Known::Nobody,
-            Upstreams::Node | Upstreams::These(_) => Known::NotOurs,
+            Upstreams::Disabled => Lookup::NxDomain,
+            Upstreams::Node | Upstreams::Custom(_) => Lookup::NotLocal,
         }
     }
 }
@@ -253,22 +253,22 @@ impl Asker {
 impl Service {
     /// Returns the port that the tasks listen on, matched by port name or published number. Any
     /// other nonzero number is returned unchanged.
-    fn port(&self, asked: &str, protocol: &str) -> Option<u16> {
-        let number: Option<u16> = asked.parse().ok();
-        let of_protocol = || self.ports.iter().filter(|port| port.protocol == protocol);
-        let named = of_protocol().find(|port| !port.name.is_empty() && port.name == asked);
+    fn target_port(&self, requested: &str, protocol: &str) -> Option<u16> {
+        let number: Option<u16> = requested.parse().ok();
+        let matching = || self.ports.iter().filter(|port| port.protocol == protocol);
+        let named = matching().find(|port| !port.name.is_empty() && port.name == requested);
         let published =
-            of_protocol().find(|port| port.published != 0 && Some(port.published) == number);
+            matching().find(|port| port.published != 0 && Some(port.published) == number);
         let found = named.or(published).map(|port| port.target);
         found.or(number.filter(|number| *number != 0))
     }
 
-    fn targets(&self, port: u16) -> Vec<Target> {
+    fn targets(&self, port: u16) -> Vec<SrvTarget> {
         let tasks = self
             .tasks
             .iter()
             .filter(|(_, addresses)| !addresses.is_empty());
-        let target = |(name, addresses): &(String, Vec<IpAddr>)| Target {
+        let target = |(name, addresses): &(String, Vec<IpAddr>)| SrvTarget {
             name: name.clone(),
             port,
             addresses: addresses.clone(),
@@ -279,33 +279,33 @@ impl Service {
 
 /// Normalizes a name: converts it to lower case, removes the trailing dot and resolves `--link`
 /// aliases.
-fn plain(asker: &Asker, name: &str) -> String {
+fn normalize(client: &ClientView, name: &str) -> String {
     let name = name.trim_end_matches('.').to_lowercase();
-    asker.links.get(&name).map_or(name, |n| n.to_lowercase())
+    client.links.get(&name).map_or(name, |n| n.to_lowercase())
 }
 
-fn is_tasks_of_nobody(name: &str) -> bool {
-    let of = name.strip_prefix(TASKS);
-    of.is_some_and(|of| !of.is_empty() && !of.contains('.'))
+fn is_local_tasks_name(name: &str) -> bool {
+    let service = name.strip_prefix(TASKS_PREFIX);
+    service.is_some_and(|service| !service.is_empty() && !service.contains('.'))
 }
 
 /// `_http._tcp.web` is port `http` of protocol `tcp`, of `web`.
-fn srv_parts(name: &str) -> Option<((&str, &str), &str)> {
+fn parse_srv_name(name: &str) -> Option<((&str, &str), &str)> {
     let (port, rest) = name.strip_prefix('_')?.split_once("._")?;
-    let (protocol, of) = rest.split_once('.')?;
+    let (protocol, owner) = rest.split_once('.')?;
     let is_known = matches!(protocol, "tcp" | "udp" | "sctp");
-    (is_known && !port.is_empty() && !port.contains('.')).then_some(((port, protocol), of))
+    (is_known && !port.is_empty() && !port.contains('.')).then_some(((port, protocol), owner))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn asker(networks: &[&str]) -> Asker {
-        Asker {
+    fn client_on(networks: &[&str]) -> ClientView {
+        ClientView {
             networks: networks.iter().map(|n| (*n).to_owned()).collect(),
             links: BTreeMap::from([("db".to_owned(), "Postgres".to_owned())]),
-            upstreams: Upstreams::Nowhere,
+            upstreams: Upstreams::Disabled,
         }
     }
 
@@ -344,79 +344,100 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn here<T>(known: Known<T>) -> T {
-        match known {
-            Known::Here(it) => it,
-            Known::Nobody => panic!("nobody"),
-            Known::NotOurs => panic!("not ours"),
+    fn expect_found<T>(lookup: Lookup<T>) -> T {
+        match lookup {
+            Lookup::Found(value) => value,
+            Lookup::NxDomain => panic!("nobody"),
+            Lookup::NotLocal => panic!("not ours"),
         }
     }
 
     #[test]
     fn names_resolve_only_on_their_own_network() {
         let zone = zone();
-        let count =
-            |networks: &[&str], name: &str| here(zone.resolve(&asker(networks), name)).len();
+        let count = |networks: &[&str], name: &str| {
+            expect_found(zone.resolve(&client_on(networks), name)).len()
+        };
         assert_eq!(count(&["n1"], "WEB."), 1);
         assert_eq!(count(&["n1"], "web.front"), 1);
         assert_eq!(count(&["n1", "n2"], "db"), 1);
-        assert_eq!(zone.resolve(&asker(&["n2"]), "web"), Known::Nobody);
-        assert_eq!(zone.resolve(&asker(&["n1"]), "web.back"), Known::Nobody);
-        let outward = Asker {
+        assert_eq!(zone.resolve(&client_on(&["n2"]), "web"), Lookup::NxDomain);
+        assert_eq!(
+            zone.resolve(&client_on(&["n1"]), "web.back"),
+            Lookup::NxDomain
+        );
+        let forwarding = ClientView {
             upstreams: Upstreams::Node,
-            ..asker(&["n1"])
+            ..client_on(&["n1"])
         };
-        assert_eq!(zone.resolve(&outward, "web.back"), Known::NotOurs);
-        assert_eq!(zone.resolve(&outward, "tasks.nobody"), Known::Nobody);
-        assert_eq!(zone.resolve(&outward, "tasks.example.org"), Known::NotOurs);
+        assert_eq!(zone.resolve(&forwarding, "web.back"), Lookup::NotLocal);
+        assert_eq!(zone.resolve(&forwarding, "tasks.nobody"), Lookup::NxDomain);
+        assert_eq!(
+            zone.resolve(&forwarding, "tasks.example.org"),
+            Lookup::NotLocal
+        );
     }
 
     #[test]
     fn service_resolves_to_vip_or_tasks_and_exists_without_tasks() {
         let zone = zone();
-        let of = |name: &str| here(zone.resolve(&asker(&["n2"]), name));
-        assert_eq!(of("api").len(), 2);
-        assert_eq!(of("tasks.api.back").len(), 2);
-        assert_eq!(of("vip"), [ip("10.2.0.9")], "and no container of that name");
-        assert_eq!(of("tasks.vip").len(), 2);
-        assert!(of("asleep").is_empty() && of("tasks.asleep").is_empty());
+        let query = |name: &str| expect_found(zone.resolve(&client_on(&["n2"]), name));
+        assert_eq!(query("api").len(), 2);
+        assert_eq!(query("tasks.api.back").len(), 2);
+        assert_eq!(
+            query("vip"),
+            [ip("10.2.0.9")],
+            "and no container of that name"
+        );
+        assert_eq!(query("tasks.vip").len(), 2);
+        assert!(query("asleep").is_empty() && query("tasks.asleep").is_empty());
     }
 
     #[test]
     fn ports_are_found_by_name_and_number() {
         let zone = zone();
-        let of = |name: &str| zone.serve(&asker(&["n2"]), name);
+        let query = |name: &str| zone.resolve_srv(&client_on(&["n2"]), name);
         for (name, port) in [
             ("_http._tcp.vip", 80),
             ("_8080._tcp.tasks.vip", 80),
             ("_9._udp.api.back", 9),
         ] {
-            let found = here(of(name));
+            let found = expect_found(query(name));
             assert_eq!(found.len(), 2, "{name}");
             assert_eq!((found[0].name.as_str(), found[0].port), ("api.1.x", port));
         }
         assert_eq!(
-            here(of("_5432._tcp.postgres"))[0].addresses,
+            expect_found(query("_5432._tcp.postgres"))[0].addresses,
             [ip("10.2.0.3")]
         );
-        assert_eq!(of("_http._udp.vip"), Known::Nobody);
-        assert_eq!(of("_http._tcp.nobody"), Known::Nobody);
-        assert_eq!(of("_0._tcp.vip"), Known::Nobody);
-        assert!(here(of("vip")).is_empty(), "a name without such a record");
-        let resolved = zone.resolve(&asker(&["n2"]), "_http._tcp.vip");
-        assert!(here(resolved).is_empty(), "and the other way round");
+        assert_eq!(query("_http._udp.vip"), Lookup::NxDomain);
+        assert_eq!(query("_http._tcp.nobody"), Lookup::NxDomain);
+        assert_eq!(query("_0._tcp.vip"), Lookup::NxDomain);
+        assert!(
+            expect_found(query("vip")).is_empty(),
+            "a name without such a record"
+        );
+        let resolved = zone.resolve(&client_on(&["n2"]), "_http._tcp.vip");
+        assert!(
+            expect_found(resolved).is_empty(),
+            "an SRV name has no addresses"
+        );
     }
 
     #[test]
     fn reverse_lookup_returns_name_and_network() {
-        let of = |networks: &[&str], address: &str| zone().reverse(&asker(networks), ip(address));
-        assert_eq!(here(of(&["n2"], "10.2.0.5")), "api.back");
-        assert_eq!(here(of(&["n2"], "10.2.0.9")), "vip.back");
-        assert_eq!(of(&["n2"], "10.2.0.77"), Known::Nobody);
-        let outward = Asker {
+        let query =
+            |networks: &[&str], address: &str| zone().reverse(&client_on(networks), ip(address));
+        assert_eq!(expect_found(query(&["n2"], "10.2.0.5")), "api.back");
+        assert_eq!(expect_found(query(&["n2"], "10.2.0.9")), "vip.back");
+        assert_eq!(query(&["n2"], "10.2.0.77"), Lookup::NxDomain);
+        let forwarding = ClientView {
             upstreams: Upstreams::Node,
-            ..asker(&["n1"])
+            ..client_on(&["n1"])
         };
-        assert_eq!(zone().reverse(&outward, ip("10.2.0.4")), Known::NotOurs);
+        assert_eq!(
+            zone().reverse(&forwarding, ip("10.2.0.4")),
+            Lookup::NotLocal
+        );
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Constants and names are from the kernel's `linux/netfilter/nf_tables.h`.
 
-use super::{Base, Chain, ChainType, Expression, Family, Hook, Prefix, Ruleset, octets};
+use super::{BaseChain, Chain, ChainType, Expression, Family, Hook, Prefix, Ruleset, octets};
 use crate::network::netlink::{Attributes, Message, flag};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
@@ -44,7 +44,7 @@ const INTERFACE_NAME_BYTES: usize = 16;
 const ELEMENTS_MAX: usize = 1000;
 
 /// The name prefix of the empty marker chain that identifies a table's content.
-const FINGERPRINT: &str = "content-";
+const MARKER_PREFIX: &str = "content-";
 
 /// Returns the name of the marker chain for this ruleset. The name ends with the number of rules
 /// and jumps. Comparing that with the kernel's count detects removed rules, since the marker itself
@@ -56,34 +56,34 @@ pub(super) fn fingerprint(ruleset: &Ruleset) -> String {
     let steps = rules().flatten();
     let jumps = steps.filter(|step| matches!(step, Expression::Jump(_)));
     let uses = rules().count() + jumps.count();
-    format!("{FINGERPRINT}{:016x}-{uses}", hasher.finish())
+    format!("{MARKER_PREFIX}{:016x}-{uses}", hasher.finish())
 }
 
 /// Returns the messages that fill a table that has no rules. Existing chains and maps are reused.
 /// Map names include the `fingerprint`, so the same name always has the same elements.
-pub(super) fn content(table: &str, fingerprint: &str, ruleset: &Ruleset) -> Vec<Message> {
+pub(super) fn content_messages(table: &str, fingerprint: &str, ruleset: &Ruleset) -> Vec<Message> {
     let marker = Chain {
         name: fingerprint.to_owned(),
         base: None,
         rules: Vec::new(),
     };
     let chains = || ruleset.chains.iter().chain([&marker]);
-    let mut messages: Vec<Message> = chains().map(|of| chain(table, of)).collect();
+    let mut messages: Vec<Message> = chains().map(|item| chain_message(table, item)).collect();
     let mut maps = 0;
     for chain in chains() {
         for expressions in &chain.rules {
-            let mut of = Map::default();
+            let mut item = MapRef::default();
             for expression in expressions {
-                if let Some(targets) = targets(expression) {
+                if let Some(targets) = map_values(expression) {
                     maps += 1;
-                    of = Map {
+                    item = MapRef {
                         name: format!("{fingerprint}-{maps}"),
-                        number: maps,
+                        id: maps,
                     };
-                    messages.extend(map(table, &of, &targets));
+                    messages.extend(map_messages(table, &item, &targets));
                 }
             }
-            messages.push(rule(table, &chain.name, expressions, &of));
+            messages.push(rule_message(table, &chain.name, expressions, &item));
         }
     }
     messages
@@ -91,7 +91,7 @@ pub(super) fn content(table: &str, fingerprint: &str, ruleset: &Ruleset) -> Vec<
 
 /// The chains and maps to delete from a table.
 #[derive(Debug, Default)]
-pub(super) struct Stale {
+pub(super) struct StaleObjects {
     pub(super) chains: Vec<String>,
     pub(super) maps: Vec<String>,
 }
@@ -99,49 +99,57 @@ pub(super) struct Stale {
 /// Returns the batch that updates a table in place. A packet in flight sees either a chain's old
 /// rules or its new ones. Remaining chains are not re-registered on their hooks, because a packet
 /// could then miss both the old and the new chain.
-pub(super) fn exchange(name: &str, stale: &Stale, content: &[Message]) -> Vec<Message> {
-    let of = || Attributes::default().text(1, name);
+pub(super) fn update_batch(name: &str, stale: &StaleObjects, content: &[Message]) -> Vec<Message> {
+    let in_table = || Attributes::default().text(1, name);
     let remove = |kind, attributes| message(kind, 0, INET, attributes);
-    let mut batch = vec![begin(), table(name, NEW_TABLE), remove(DELETE_RULE, of())];
+    let mut batch = vec![
+        batch_begin(),
+        table_message(name, NEW_TABLE),
+        remove(DELETE_RULE, in_table()),
+    ];
     let chains = stale.chains.iter();
-    batch.extend(chains.map(|chain| remove(DELETE_CHAIN, of().text(3, chain))));
+    batch.extend(chains.map(|chain| remove(DELETE_CHAIN, in_table().text(3, chain))));
     let maps = stale.maps.iter();
-    batch.extend(maps.map(|map| remove(DELETE_SET, of().text(2, map))));
+    batch.extend(maps.map(|map| remove(DELETE_SET, in_table().text(2, map))));
     batch.extend_from_slice(content);
-    batch.push(end());
+    batch.push(batch_end());
     batch
 }
 
 /// Returns the batch that deletes and recreates a table.
-pub(super) fn replace(name: &str, content: &[Message]) -> Vec<Message> {
+pub(super) fn replace_batch(name: &str, content: &[Message]) -> Vec<Message> {
     // Add before delete: deleting a table that is not there is an error.
-    let mut batch = vec![begin(), table(name, NEW_TABLE), table(name, DELETE_TABLE)];
-    batch.push(table(name, NEW_TABLE));
+    let mut batch = vec![
+        batch_begin(),
+        table_message(name, NEW_TABLE),
+        table_message(name, DELETE_TABLE),
+    ];
+    batch.push(table_message(name, NEW_TABLE));
     batch.extend_from_slice(content);
-    batch.push(end());
+    batch.push(batch_end());
     batch
 }
 
 /// Returns the batch that only adds to a table.
-pub(super) fn add(content: &[Message]) -> Vec<Message> {
-    let mut batch = vec![begin()];
+pub(super) fn add_batch(content: &[Message]) -> Vec<Message> {
+    let mut batch = vec![batch_begin()];
     batch.extend_from_slice(content);
-    batch.push(end());
+    batch.push(batch_end());
     batch
 }
 
 /// Returns the batch that deletes a table. It succeeds even if the table does not exist.
-pub(super) fn remove(name: &str) -> Vec<Message> {
+pub(super) fn delete_batch(name: &str) -> Vec<Message> {
     vec![
-        begin(),
-        table(name, NEW_TABLE),
-        table(name, DELETE_TABLE),
-        end(),
+        batch_begin(),
+        table_message(name, NEW_TABLE),
+        table_message(name, DELETE_TABLE),
+        batch_end(),
     ]
 }
 
 /// Returns the map values for an expression that picks one of several targets.
-fn targets(expression: &Expression) -> Option<Targets> {
+fn map_values(expression: &Expression) -> Option<MapValues> {
     let with_port = |(address, port): &(IpAddr, u16)| {
         let mut value = octets(*address);
         value.extend(port.to_be_bytes());
@@ -149,12 +157,12 @@ fn targets(expression: &Expression) -> Option<Targets> {
         value
     };
     match expression {
-        Expression::RedirectToAny(targets) => Some(Targets {
+        Expression::DnatToAny(targets) => Some(MapValues {
             is_v4: targets.iter().all(|(address, _)| address.is_ipv4()),
             has_ports: true,
             values: targets.iter().map(with_port).collect(),
         }),
-        Expression::LeadToAny(addresses) => Some(Targets {
+        Expression::DnatAddressAny(addresses) => Some(MapValues {
             is_v4: addresses.iter().all(IpAddr::is_ipv4),
             has_ports: false,
             values: addresses.iter().map(|address| octets(*address)).collect(),
@@ -173,7 +181,7 @@ pub(super) fn message(kind: u16, flags: u16, family: u8, attributes: Attributes)
     }
 }
 
-fn batch_edge(kind: u16) -> Message {
+fn batch_delimiter(kind: u16) -> Message {
     let subsystem = NF_TABLES.to_be_bytes();
     Message {
         kind,
@@ -182,22 +190,22 @@ fn batch_edge(kind: u16) -> Message {
     }
 }
 
-fn begin() -> Message {
-    batch_edge(BATCH_BEGIN)
+fn batch_begin() -> Message {
+    batch_delimiter(BATCH_BEGIN)
 }
 
-fn end() -> Message {
-    batch_edge(BATCH_END)
+fn batch_end() -> Message {
+    batch_delimiter(BATCH_END)
 }
 
-fn table(name: &str, kind: u16) -> Message {
+fn table_message(name: &str, kind: u16) -> Message {
     let attributes = Attributes::default().text(1, name);
     message(kind, flag::CREATE, INET, attributes)
 }
 
-fn chain(table: &str, chain: &Chain) -> Message {
+fn chain_message(table: &str, chain: &Chain) -> Message {
     let mut attributes = Attributes::default().text(1, table).text(3, &chain.name);
-    if let Some(Base {
+    if let Some(BaseChain {
         kind,
         hook,
         priority,
@@ -223,7 +231,7 @@ fn chain(table: &str, chain: &Chain) -> Message {
     message(NEW_CHAIN, flag::CREATE, INET, attributes)
 }
 
-fn rule(table: &str, chain: &str, expressions: &[Expression], map: &Map) -> Message {
+fn rule_message(table: &str, chain: &str, expressions: &[Expression], map: &MapRef) -> Message {
     let mut list = Attributes::default();
     for expression in expressions {
         for (name, data) in encode(expression, map) {
@@ -240,24 +248,24 @@ fn rule(table: &str, chain: &str, expressions: &[Expression], map: &Map) -> Mess
 
 /// A map's name and its ID within the batch.
 #[derive(Debug, Default)]
-struct Map {
+struct MapRef {
     name: String,
-    number: u32,
+    id: u32,
 }
 
 /// A map's values: addresses, or addresses with ports.
-struct Targets {
+struct MapValues {
     is_v4: bool,
     has_ports: bool,
     values: Vec<Vec<u8>>,
 }
 
 /// Encodes a map from an index to an address, or to an address and port.
-fn map(table: &str, map: &Map, targets: &Targets) -> Vec<Message> {
+fn map_messages(table: &str, map: &MapRef, targets: &MapValues) -> Vec<Message> {
     const TYPE_INTEGER: u32 = 4;
     const TYPE_IPV4: u32 = 7;
     const TYPE_IPV6: u32 = 8;
-    const THEN_SERVICE: u32 = 13;
+    const TYPE_INET_SERVICE: u32 = 13;
     const FLAG_MAP: u32 = 8;
     let (address, bytes) = if targets.is_v4 {
         (TYPE_IPV4, 4)
@@ -265,7 +273,7 @@ fn map(table: &str, map: &Map, targets: &Targets) -> Vec<Message> {
         (TYPE_IPV6, 16)
     };
     let (kind, bytes) = if targets.has_ports {
-        (address << 6 | THEN_SERVICE, bytes + 4)
+        (address << 6 | TYPE_INET_SERVICE, bytes + 4)
     } else {
         (address, bytes)
     };
@@ -277,12 +285,12 @@ fn map(table: &str, map: &Map, targets: &Targets) -> Vec<Message> {
         .be32(5, 4)
         .be32(6, kind)
         .be32(7, bytes)
-        .be32(10, map.number);
+        .be32(10, map.id);
     let mut messages = vec![message(NEW_SET, flag::CREATE, INET, set)];
     let numbered: Vec<(u32, &Vec<u8>)> = (0..).zip(&targets.values).collect();
-    for some in numbered.chunks(ELEMENTS_MAX) {
+    for chunk in numbered.chunks(ELEMENTS_MAX) {
         let mut elements = Attributes::default();
-        for (key, target) in some {
+        for (key, target) in chunk {
             let element = Attributes::default()
                 // `numgen` produces keys in native byte order.
                 .nest(1, Attributes::default().bytes(1, &key.to_ne_bytes()))
@@ -293,7 +301,7 @@ fn map(table: &str, map: &Map, targets: &Targets) -> Vec<Message> {
             .text(1, table)
             .text(2, &map.name)
             .nest(3, elements)
-            .be32(4, map.number);
+            .be32(4, map.id);
         messages.push(message(NEW_ELEMENT, flag::CREATE, INET, elements));
     }
     messages
@@ -302,7 +310,7 @@ fn map(table: &str, map: &Map, targets: &Targets) -> Vec<Message> {
 type Encoded = Vec<(&'static str, Attributes)>;
 
 /// Encodes one expression. `map` is used by expressions that pick one of several targets.
-fn encode(expression: &Expression, map: &Map) -> Encoded {
+fn encode(expression: &Expression, map: &MapRef) -> Encoded {
     match expression {
         Expression::Family(family) => {
             const META_NFPROTO: u32 = 15;
@@ -312,9 +320,9 @@ fn encode(expression: &Expression, map: &Map) -> Encoded {
             };
             vec![meta(META_NFPROTO), compare(true, &[number])]
         }
-        Expression::Source(prefix) => address(prefix, 12, 8, true),
-        Expression::SourceNot(prefix) => address(prefix, 12, 8, false),
-        Expression::Destination(prefix) => address(prefix, 16, 24, true),
+        Expression::Source(prefix) => match_address(prefix, 12, 8, true),
+        Expression::SourceNot(prefix) => match_address(prefix, 12, 8, false),
+        Expression::Destination(prefix) => match_address(prefix, 16, 24, true),
         Expression::Protocol(protocol) => {
             const META_L4PROTO: u32 = 16;
             vec![meta(META_L4PROTO), compare(true, &[protocol.number()])]
@@ -326,13 +334,13 @@ fn encode(expression: &Expression, map: &Map) -> Encoded {
                 compare(true, &port.to_be_bytes()),
             ]
         }
-        Expression::InputIs(name) => interface(META_INPUT_NAME, name, true),
-        Expression::InputIsNot(name) => interface(META_INPUT_NAME, name, false),
-        Expression::OutputIs(name) => interface(META_OUTPUT_NAME, name, true),
-        Expression::OutputIsNot(name) => interface(META_OUTPUT_NAME, name, false),
+        Expression::InputIs(name) => match_interface(META_INPUT_NAME, name, true),
+        Expression::InputIsNot(name) => match_interface(META_INPUT_NAME, name, false),
+        Expression::OutputIs(name) => match_interface(META_OUTPUT_NAME, name, true),
+        Expression::OutputIsNot(name) => match_interface(META_OUTPUT_NAME, name, false),
         Expression::ToLocal => to_local(),
-        Expression::Established => conntrack(CT_STATE, STATE_ESTABLISHED | STATE_RELATED),
-        Expression::Redirected => conntrack(CT_STATUS, STATUS_DESTINATION_NAT),
+        Expression::Established => match_conntrack(CT_STATE, STATE_ESTABLISHED | STATE_RELATED),
+        Expression::Dnated => match_conntrack(CT_STATUS, STATUS_DESTINATION_NAT),
         Expression::MarkFlowBySender => {
             const LINK_HEADER: u32 = 0;
             let set = Attributes::default().be32(2, CT_MARK).be32(4, REGISTER_1);
@@ -343,49 +351,49 @@ fn encode(expression: &Expression, map: &Map) -> Encoded {
         Expression::Return => vec![verdict(VERDICT_RETURN, None)],
         Expression::Accept => vec![verdict(VERDICT_ACCEPT, None)],
         Expression::Drop => vec![verdict(VERDICT_DROP, None)],
-        Expression::RedirectTo(address, port) => vec![
+        Expression::DnatTo(address, port) => vec![
             immediate(REGISTER_1, &octets(*address)),
             immediate(REGISTER_2, &port.to_be_bytes()),
-            redirect(Family::of(*address), Some(REGISTER_2)),
+            dnat(Family::of(*address), Some(REGISTER_2)),
         ],
-        Expression::RedirectToAny(targets) => redirect_to_any(targets, map),
-        Expression::LeadTo(address) => vec![
+        Expression::DnatToAny(targets) => dnat_to_any(targets, map),
+        Expression::DnatAddress(address) => vec![
             immediate(REGISTER_1, &octets(*address)),
-            redirect(Family::of(*address), None),
+            dnat(Family::of(*address), None),
         ],
-        Expression::LeadToAny(addresses) => lead_to_any(addresses, map),
-        Expression::Reset => vec![("reject", Attributes::default().be32(1, 1))],
-        Expression::Unreachable => unreachable_port(),
+        Expression::DnatAddressAny(addresses) => dnat_address_any(addresses, map),
+        Expression::RejectReset => vec![("reject", Attributes::default().be32(1, 1))],
+        Expression::RejectUnreachable => reject_unreachable(),
         Expression::Masquerade => vec![("masq", Attributes::default())],
     }
 }
 
 /// Encodes DNAT to the address and port of a random target.
-fn redirect_to_any(targets: &[(IpAddr, u16)], map: &Map) -> Encoded {
+fn dnat_to_any(targets: &[(IpAddr, u16)], map: &MapRef) -> Encoded {
     let is_v4 = targets.iter().all(|(address, _)| address.is_ipv4());
     let (family, port_at) = if is_v4 {
         (Family::V4, REGISTER_1_WORD_1)
     } else {
         (Family::V6, REGISTER_1_WORD_4)
     };
-    let mut encoded = choose(targets.len(), map);
-    encoded.push(redirect(family, Some(port_at)));
+    let mut encoded = pick_random(targets.len(), map);
+    encoded.push(dnat(family, Some(port_at)));
     encoded
 }
 
 /// Encodes DNAT to one of the addresses, chosen at random.
-fn lead_to_any(addresses: &[IpAddr], map: &Map) -> Encoded {
+fn dnat_address_any(addresses: &[IpAddr], map: &MapRef) -> Encoded {
     let is_v4 = addresses.iter().all(IpAddr::is_ipv4);
-    let mut encoded = choose(addresses.len(), map);
-    encoded.push(redirect(if is_v4 { Family::V4 } else { Family::V6 }, None));
+    let mut encoded = pick_random(addresses.len(), map);
+    encoded.push(dnat(if is_v4 { Family::V4 } else { Family::V6 }, None));
     encoded
 }
 
-fn unreachable_port() -> Encoded {
-    const BY_ICMP_OF_EITHER: u32 = 2;
+fn reject_unreachable() -> Encoded {
+    const NFT_REJECT_ICMPX_UNREACH: u32 = 2;
     const PORT_UNREACHABLE: u8 = 1;
     let reject = Attributes::default()
-        .be32(1, BY_ICMP_OF_EITHER)
+        .be32(1, NFT_REJECT_ICMPX_UNREACH)
         .bytes(2, &[PORT_UNREACHABLE]);
     vec![("reject", reject)]
 }
@@ -404,28 +412,28 @@ fn restore_mark() -> Encoded {
 
 fn to_local() -> Encoded {
     const RESULT_ADDRESS_TYPE: u32 = 3;
-    const OF_DESTINATION: u32 = 2;
-    const TYPE_LOCAL: u32 = 2;
+    const NFTA_FIB_F_DADDR: u32 = 2;
+    const RTN_LOCAL: u32 = 2;
     let fib = Attributes::default()
         .be32(1, REGISTER_1)
         .be32(2, RESULT_ADDRESS_TYPE)
-        .be32(3, OF_DESTINATION);
-    vec![("fib", fib), compare(true, &TYPE_LOCAL.to_ne_bytes())]
+        .be32(3, NFTA_FIB_F_DADDR);
+    vec![("fib", fib), compare(true, &RTN_LOCAL.to_ne_bytes())]
 }
 
 /// Loads a random one of the map's `count` values into register 1.
-fn choose(count: usize, map: &Map) -> Encoded {
-    const BY_CHANCE: u32 = 1;
-    let choose = Attributes::default()
+fn pick_random(count: usize, map: &MapRef) -> Encoded {
+    const NFT_NG_RANDOM: u32 = 1;
+    let numgen = Attributes::default()
         .be32(1, REGISTER_1)
         .be32(2, count as u32)
-        .be32(3, BY_CHANCE);
-    let look_up = Attributes::default()
+        .be32(3, NFT_NG_RANDOM);
+    let lookup = Attributes::default()
         .text(1, &map.name)
         .be32(2, REGISTER_1)
         .be32(3, REGISTER_1)
-        .be32(4, map.number);
-    vec![("numgen", choose), ("lookup", look_up)]
+        .be32(4, map.id);
+    vec![("numgen", numgen), ("lookup", lookup)]
 }
 
 fn meta(key: u32) -> (&'static str, Attributes) {
@@ -485,14 +493,14 @@ fn verdict(code: u32, chain: Option<&str>) -> (&'static str, Attributes) {
     ("immediate", attributes)
 }
 
-fn redirect(family: Family, port_register: Option<u32>) -> (&'static str, Attributes) {
-    const TO_DESTINATION: u32 = 1;
+fn dnat(family: Family, port_register: Option<u32>) -> (&'static str, Attributes) {
+    const NFT_NAT_DNAT: u32 = 1;
     let family = match family {
         Family::V4 => 2,
         Family::V6 => 10,
     };
     let mut attributes = Attributes::default()
-        .be32(1, TO_DESTINATION)
+        .be32(1, NFT_NAT_DNAT)
         .be32(2, family)
         .be32(3, REGISTER_1);
     if let Some(register) = port_register {
@@ -504,24 +512,24 @@ fn redirect(family: Family, port_register: Option<u32>) -> (&'static str, Attrib
 const META_INPUT_NAME: u32 = 6;
 const META_OUTPUT_NAME: u32 = 7;
 
-fn interface(key: u32, name: &str, equal: bool) -> Encoded {
+fn match_interface(key: u32, name: &str, equal: bool) -> Encoded {
     let mut padded = name.as_bytes().to_vec();
     padded.resize(INTERFACE_NAME_BYTES, 0);
     vec![meta(key), compare(equal, &padded)]
 }
 
 /// Encodes an address match. `v4` and `v6` are the address's byte offsets in the IP header.
-fn address(prefix: &Prefix, v4: u32, v6: u32, equal: bool) -> Encoded {
+fn match_address(prefix: &Prefix, v4: u32, v6: u32, equal: bool) -> Encoded {
     const NETWORK_HEADER: u32 = 1;
     let bytes = octets(prefix.address);
     let offset = if bytes.len() == 4 { v4 } else { v6 };
-    let kept = prefix_mask(bytes.len(), prefix.length);
-    let wanted: Vec<u8> = bytes.iter().zip(&kept).map(|(b, m)| b & m).collect();
+    let netmask = prefix_mask(bytes.len(), prefix.length);
+    let expected: Vec<u8> = bytes.iter().zip(&netmask).map(|(b, m)| b & m).collect();
     let mut encoded = vec![payload(NETWORK_HEADER, offset, bytes.len() as u32)];
-    if kept.iter().any(|byte| *byte != 0xff) {
-        encoded.push(mask(&kept));
+    if netmask.iter().any(|byte| *byte != 0xff) {
+        encoded.push(mask(&netmask));
     }
-    encoded.push(compare(equal, &wanted));
+    encoded.push(compare(equal, &expected));
     encoded
 }
 
@@ -542,7 +550,7 @@ const STATE_RELATED: u32 = 4;
 const STATUS_DESTINATION_NAT: u32 = 0x20;
 
 /// Matches if any of `bits` is set in the conntrack field `key`.
-fn conntrack(key: u32, bits: u32) -> Encoded {
+fn match_conntrack(key: u32, bits: u32) -> Encoded {
     let load = Attributes::default().be32(1, REGISTER_1).be32(2, key);
     vec![
         ("ct", load),
@@ -580,11 +588,11 @@ mod tests {
         for (address, has_port) in [("10.0.0.1", false), ("fd00::1", true)] {
             let address: IpAddr = address.parse().unwrap();
             let choice = if has_port {
-                Expression::RedirectToAny(vec![(address, 80); 2500])
+                Expression::DnatToAny(vec![(address, 80); 2500])
             } else {
-                Expression::LeadToAny(vec![address; 2500])
+                Expression::DnatAddressAny(vec![address; 2500])
             };
-            let messages = map("skep", &Map::default(), &targets(&choice).unwrap());
+            let messages = map_messages("skep", &MapRef::default(), &map_values(&choice).unwrap());
             assert_eq!(messages.len(), 1 + 3);
             assert!(messages.iter().all(|m| m.payload.len() < 1 << 16));
         }

@@ -10,7 +10,7 @@
 mod encode;
 mod kernel;
 
-pub(super) use kernel::{Firewall, Prepared, has_drop_policy};
+pub(super) use kernel::{Firewall, PreparedTable, drop_policy_chains};
 
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -44,7 +44,7 @@ pub(super) enum ChainType {
 
 /// The hook settings of a base chain. Lower priorities run first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Base {
+pub(super) struct BaseChain {
     pub(super) kind: ChainType,
     pub(super) hook: Hook,
     pub(super) priority: i32,
@@ -54,7 +54,7 @@ pub(super) struct Base {
 pub(super) struct Chain {
     pub(super) name: String,
     /// `None` for a regular chain, which is only reached by a jump.
-    pub(super) base: Option<Base>,
+    pub(super) base: Option<BaseChain>,
     pub(super) rules: Vec<Rule>,
 }
 
@@ -142,7 +142,7 @@ pub(super) enum Expression {
     /// Matches the conntrack states established and related.
     Established,
     /// Matches flows that were DNATed.
-    Redirected,
+    Dnated,
     /// Marks the flow with the last four bytes of the sender's MAC address.
     MarkFlowBySender,
     /// Copies the conntrack mark to the packet. Ends the rule if the flow has no mark.
@@ -153,19 +153,19 @@ pub(super) enum Expression {
     Accept,
     Drop,
     /// DNAT to an address and port. Needs `Family` before it.
-    RedirectTo(IpAddr, u16),
+    DnatTo(IpAddr, u16),
     /// DNAT to one of several targets, chosen at random per flow. The list must be non-empty and of
     /// one IP family.
-    RedirectToAny(Vec<(IpAddr, u16)>),
+    DnatToAny(Vec<(IpAddr, u16)>),
     /// DNAT of the address only, so it works for any protocol. Needs `Family` before it.
-    LeadTo(IpAddr),
-    /// Like `LeadTo`, with the address chosen at random per flow. The list must be non-empty and of
+    DnatAddress(IpAddr),
+    /// Like `DnatAddress`, with the address chosen at random per flow. The list must be non-empty and of
     /// one IP family.
-    LeadToAny(Vec<IpAddr>),
+    DnatAddressAny(Vec<IpAddr>),
     /// Rejects a TCP connection with a reset. Needs `Protocol` before it.
-    Reset,
+    RejectReset,
     /// Rejects the packet with ICMP port unreachable.
-    Unreachable,
+    RejectUnreachable,
     /// SNAT to the address of the outgoing interface.
     Masquerade,
 }

@@ -9,11 +9,11 @@ use std::os::fd::FromRawFd;
 use std::sync::Arc;
 use std::time::Instant;
 
-const VIRTUAL: &str = "10.77.0.200";
-const VIRTUAL_V6: &str = "fd00:77::200";
+const VIP: &str = "10.77.0.200";
+const VIP_V6: &str = "fd00:77::200";
 
-fn front(lab: &mut Lab) -> String {
-    lab.network("front", |spec| {
+fn create_front(node: &mut TestNode) -> String {
+    node.create_network("front", |spec| {
         let subnet = |subnet: &str| IpamConfig {
             subnet: subnet.into(),
             ..IpamConfig::default()
@@ -23,7 +23,7 @@ fn front(lab: &mut Lab) -> String {
     })
 }
 
-fn addresses(live: &Live) -> Vec<Address> {
+fn addresses(live: &LiveContainer) -> Vec<Address> {
     let mut all = Vec::new();
     for endpoint in live.sandbox.endpoints.values() {
         let pairs = [&endpoint.ip_address, &endpoint.global_ipv6_address];
@@ -38,7 +38,12 @@ fn addresses(live: &Live) -> Vec<Address> {
 
 /// Returns routes for the service `web` with these tasks. `alive` lists the containers that the
 /// cluster knows on the network.
-fn routes(network: &str, tasks: &[&Live], alive: &[&Live], is_dnsrr: bool) -> Routes {
+fn routes(
+    network: &str,
+    tasks: &[&LiveContainer],
+    alive: &[&LiveContainer],
+    is_dnsrr: bool,
+) -> Routes {
     let mut backends = Vec::new();
     for (slot, live) in (1..).zip(tasks) {
         backends.push(Backend {
@@ -53,10 +58,10 @@ fn routes(network: &str, tasks: &[&Live], alive: &[&Live], is_dnsrr: bool) -> Ro
     let virtual_ips = if is_dnsrr {
         Vec::new()
     } else {
-        vec![ip(VIRTUAL), ip(VIRTUAL_V6)]
+        vec![ip(VIP), ip(VIP_V6)]
     };
     let endpoint = |address: Address| Endpoint {
-        mac: skep_control::routes::mac_of(address.ip),
+        mac: skep_control::routes::mac_for_ip(address.ip),
         address,
         node: NodeId::from("n"),
     };
@@ -70,7 +75,7 @@ fn routes(network: &str, tasks: &[&Live], alive: &[&Live], is_dnsrr: bool) -> Ro
             publish_mode: "host".into(),
             ..PortConfig::default()
         }],
-        names: vec![Names {
+        names: vec![ServiceNames {
             network: network.into(),
             names: vec!["web".into(), "w".into()],
             virtual_ips,
@@ -88,7 +93,7 @@ fn routes(network: &str, tasks: &[&Live], alive: &[&Live], is_dnsrr: bool) -> Ro
 
 /// Starts a UDP server that replies to each datagram with `name`.
 fn serve_udp(netns: &Path, name: &'static str, port: u16) {
-    let socket = within(netns, || Ok(UdpSocket::bind(("0.0.0.0", port))?)).unwrap();
+    let socket = run_in_netns(netns, || Ok(UdpSocket::bind(("0.0.0.0", port))?)).unwrap();
     std::thread::spawn(move || {
         let mut bytes = [0; 64];
         while let Ok((_, from)) = socket.recv_from(&mut bytes) {
@@ -97,17 +102,17 @@ fn serve_udp(netns: &Path, name: &'static str, port: u16) {
     });
 }
 
-fn ask_udp(socket: &UdpSocket) -> std::io::Result<String> {
+fn query_udp(socket: &UdpSocket) -> std::io::Result<String> {
     socket.send(b"?")?;
     let mut bytes = [0; 64];
     let length = socket.recv(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes[..length]).into_owned())
 }
 
-fn udp_to(netns: &Path, server: (IpAddr, u16)) -> UdpSocket {
-    within(netns, || {
+fn connect_udp(netns: &Path, server: (IpAddr, u16)) -> UdpSocket {
+    run_in_netns(netns, || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(IO_TIMEOUT))?;
         socket.connect(server)?;
         Ok(socket)
     })
@@ -116,7 +121,7 @@ fn udp_to(netns: &Path, server: (IpAddr, u16)) -> UdpSocket {
 
 /// Sends one ICMP echo request and returns whether it was answered.
 fn ping(netns: &Path, to: IpAddr) -> bool {
-    let answered = within(netns, || {
+    let answered = run_in_netns(netns, || {
         crate::network::sysctl::set("net/ipv4/ping_group_range", "0 0")?;
         // SAFETY: the descriptor is a new socket, and the `UdpSocket` is its only owner.
         let socket = unsafe {
@@ -133,12 +138,12 @@ fn ping(netns: &Path, to: IpAddr) -> bool {
 }
 
 /// Makes `count` connections to the VIP and counts the responses per backend.
-fn shares(netns: &Path, port: u16, count: usize) -> BTreeMap<String, usize> {
-    within(netns, || {
+fn count_by_backend(netns: &Path, port: u16, count: usize) -> BTreeMap<String, usize> {
+    run_in_netns(netns, || {
         let mut shares = BTreeMap::new();
         for _ in 0..count {
-            let answer = ask_here((ip(VIRTUAL), port).into())?;
-            let name = answer.split(' ').next().unwrap_or_default().to_owned();
+            let response = fetch_local((ip(VIP), port).into())?;
+            let name = response.split(' ').next().unwrap_or_default().to_owned();
             *shares.entry(name).or_insert(0) += 1;
         }
         Ok(shares)
@@ -149,18 +154,18 @@ fn shares(netns: &Path, port: u16, count: usize) -> BTreeMap<String, usize> {
 #[test]
 fn vip_balances_evenly_and_works_from_a_backend_to_itself() {
     const CONNECTIONS: usize = 4000;
-    lab(|lab| {
-        let id = front(lab);
-        let (one, one_ns) = lab.attach("one", "front");
-        let (two, two_ns) = lab.attach("two", "front");
-        let (_, client) = lab.attach("client", "front");
+    with_node(|node| {
+        let id = create_front(node);
+        let (one, one_ns) = node.attach("one", "front");
+        let (two, two_ns) = node.attach("two", "front");
+        let (_, client) = node.attach("client", "front");
         serve(&one_ns, "one", 80);
         serve(&two_ns, "two", 80);
         serve_udp(&one_ns, "one", 53);
         serve_udp(&two_ns, "two", 53);
         let both = routes(&id, &[&one, &two], &[&one, &two], false);
-        lab.core().set_routes(&both).unwrap();
-        let shares = shares(&client, 80, CONNECTIONS);
+        node.controller().set_routes(&both).unwrap();
+        let shares = count_by_backend(&client, 80, CONNECTIONS);
         let even = CONNECTIONS / 2;
         assert_eq!(shares.len(), 2);
         assert!(
@@ -169,9 +174,9 @@ fn vip_balances_evenly_and_works_from_a_backend_to_itself() {
                 .all(|share| share.abs_diff(even) < even / 10),
             "{shares:?}"
         );
-        assert!(ping(&client, ip(VIRTUAL)), "a virtual address is there");
-        ask_udp(&udp_to(&client, (ip(VIRTUAL), 53))).unwrap();
-        let listener = within(&one_ns, || Ok(TcpListener::bind("[::]:81")?)).unwrap();
+        assert!(ping(&client, ip(VIP)), "the VIP answers pings");
+        query_udp(&connect_udp(&client, (ip(VIP), 53))).unwrap();
+        let listener = run_in_netns(&one_ns, || Ok(TcpListener::bind("[::]:81")?)).unwrap();
         std::thread::spawn(move || {
             while let Ok((mut stream, _)) = listener.accept() {
                 let _ = stream.write_all(b"six");
@@ -179,13 +184,16 @@ fn vip_balances_evenly_and_works_from_a_backend_to_itself() {
         });
         // A task is balanced to itself, over every protocol.
         let alone = routes(&id, &[&one], &[&one, &two], false);
-        lab.core().set_routes(&alone).unwrap();
+        node.controller().set_routes(&alone).unwrap();
         let own = format!("one {}", address(&one.sandbox, "front"));
-        assert_eq!(ask(&one_ns, (ip(VIRTUAL), 80)), Some(own));
-        assert_eq!(ask_udp(&udp_to(&one_ns, (ip(VIRTUAL), 53))).unwrap(), "one");
-        assert!(ping(&one_ns, ip(VIRTUAL)));
+        assert_eq!(fetch(&one_ns, (ip(VIP), 80)), Some(own));
+        assert_eq!(
+            query_udp(&connect_udp(&one_ns, (ip(VIP), 53))).unwrap(),
+            "one"
+        );
+        assert!(ping(&one_ns, ip(VIP)));
         for from in [&client, &one_ns] {
-            let six = ask(from, (ip(VIRTUAL_V6), 81));
+            let six = fetch(from, (ip(VIP_V6), 81));
             assert_eq!(six.as_deref(), Some("six"));
         }
     });
@@ -193,24 +201,24 @@ fn vip_balances_evenly_and_works_from_a_backend_to_itself() {
 
 #[test]
 fn vip_without_backends_refuses_connections_immediately() {
-    lab(|lab| {
-        let id = front(lab);
-        let (_, client) = lab.attach("client", "front");
-        lab.core()
+    with_node(|node| {
+        let id = create_front(node);
+        let (_, client) = node.attach("client", "front");
+        node.controller()
             .set_routes(&routes(&id, &[], &[], false))
             .unwrap();
-        let begun = Instant::now();
-        for address in [VIRTUAL, VIRTUAL_V6] {
-            let refused = within(&client, || {
+        let start = Instant::now();
+        for address in [VIP, VIP_V6] {
+            let refused = run_in_netns(&client, || {
                 Ok(TcpStream::connect_timeout(
                     &(ip(address), 80).into(),
-                    PATIENCE,
+                    IO_TIMEOUT,
                 ))
             });
             let refused = refused.unwrap().unwrap_err().kind();
             assert_eq!(refused, ErrorKind::ConnectionRefused, "{address}");
         }
-        let udp = ask_udp(&udp_to(&client, (ip(VIRTUAL), 53)))
+        let udp = query_udp(&connect_udp(&client, (ip(VIP), 53)))
             .unwrap_err()
             .kind();
         // The packet filter's `EPERM` may arrive before the corresponding ICMP error.
@@ -221,118 +229,122 @@ fn vip_without_backends_refuses_connections_immediately() {
             ),
             "{udp:?}"
         );
-        assert!(begun.elapsed() < PATIENCE, "no time-out");
+        assert!(start.elapsed() < IO_TIMEOUT, "no time-out");
     });
 }
 
 #[test]
 fn tcp_flows_survive_draining_and_are_reset_when_the_backend_is_gone() {
-    lab(|lab| {
-        let id = front(lab);
-        let (old, old_ns) = lab.attach("old", "front");
-        let (new, new_ns) = lab.attach("new", "front");
-        let (_, client) = lab.attach("client", "front");
+    with_node(|node| {
+        let id = create_front(node);
+        let (old, old_ns) = node.attach("old", "front");
+        let (new, new_ns) = node.attach("new", "front");
+        let (_, client) = node.attach("client", "front");
         serve_udp(&old_ns, "old", 53);
         serve_udp(&new_ns, "new", 53);
-        let listener = within(&old_ns, || Ok(TcpListener::bind("0.0.0.0:80")?)).unwrap();
-        let udp = udp_to(&client, (ip(VIRTUAL), 53));
+        let listener = run_in_netns(&old_ns, || Ok(TcpListener::bind("0.0.0.0:80")?)).unwrap();
+        let udp = connect_udp(&client, (ip(VIP), 53));
         let before = routes(&id, &[&old], &[&old, &new], false);
-        lab.core().set_routes(&before).unwrap();
-        assert_eq!(ask_udp(&udp).unwrap(), "old");
-        let mut stream = within(&client, || Ok(TcpStream::connect((ip(VIRTUAL), 80))?)).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        node.controller().set_routes(&before).unwrap();
+        assert_eq!(query_udp(&udp).unwrap(), "old");
+        let mut stream = run_in_netns(&client, || Ok(TcpStream::connect((ip(VIP), 80))?)).unwrap();
+        stream.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
         let mut served = listener.accept().unwrap().0;
         // Idle connections keep the kernel's default conntrack timeout.
-        let silence = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established";
-        let silence = within(&client, || Ok(std::fs::read_to_string(silence)?));
-        assert_eq!(silence.unwrap().trim(), "432000", "five days");
+        let idle_timeout = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established";
+        let idle_timeout = run_in_netns(&client, || Ok(std::fs::read_to_string(idle_timeout)?));
+        assert_eq!(idle_timeout.unwrap().trim(), "432000", "five days");
         // The backend drains: it gets no new flows, TCP continues, and UDP moves to another.
         let draining = routes(&id, &[&new], &[&old, &new], false);
-        lab.core().set_routes(&draining).unwrap();
-        lab.core().balance.forgetting.settle();
-        assert_eq!(ask_udp(&udp).unwrap(), "new");
+        node.controller().set_routes(&draining).unwrap();
+        node.controller().balance.flusher.wait_idle();
+        assert_eq!(query_udp(&udp).unwrap(), "new");
         stream.write_all(b"still").unwrap();
         let mut bytes = [0; 5];
         served.read_exact(&mut bytes).unwrap();
         assert_eq!(&bytes, b"still");
         // The backend disappears without closing its connections.
-        within(&old_ns, || {
-            Links::open()?.apply(&[Operation::Remove {
+        run_in_netns(&old_ns, || {
+            Links::open()?.apply(&[LinkOp::Remove {
                 name: "eth0".into(),
             }])
         })
         .unwrap();
-        lab.core()
+        node.controller()
             .set_routes(&routes(&id, &[&new], &[&new], false))
             .unwrap();
-        lab.core().balance.forgetting.settle();
+        node.controller().balance.flusher.wait_idle();
         stream.write_all(b"gone?").unwrap();
-        let told = stream.read(&mut bytes).map(|_| ()).unwrap_err().kind();
-        assert_eq!(told, ErrorKind::ConnectionReset, "not a silence");
+        let error = stream.read(&mut bytes).map(|_| ()).unwrap_err().kind();
+        assert_eq!(
+            error,
+            ErrorKind::ConnectionReset,
+            "expected a reset, not a timeout"
+        );
     });
 }
 
 #[test]
 fn published_udp_flow_moves_to_another_task_when_its_backend_drains() {
-    lab(|lab| {
-        let neighbour = lab.neighbour();
-        let id = lab.network("front", |_| {});
-        let (old, old_ns) = lab.attach("old", "front");
-        let (new, new_ns) = lab.attach("new", "front");
+    with_node(|node| {
+        let external = node.external_host();
+        let id = node.create_network("front", |_| {});
+        let (old, old_ns) = node.attach("old", "front");
+        let (new, new_ns) = node.attach("new", "front");
         serve_udp(&old_ns, "old", 80);
         serve_udp(&new_ns, "new", 80);
-        let client = udp_to(&neighbour, (ip("192.0.2.1"), 9000));
+        let client = connect_udp(&external, (ip("192.0.2.1"), 9000));
         for (to, name) in [(&old, "old"), (&new, "new")] {
-            let mut routes = service(&id, &[to], 9000);
+            let mut routes = service_routes(&id, &[to], 9000);
             let service = std::sync::Arc::make_mut(&mut routes.services[0]);
             service.ports[0].protocol = "udp".into();
-            lab.core().set_routes(&routes).unwrap();
-            lab.core().balance.forgetting.settle();
-            assert_eq!(ask_udp(&client).unwrap(), name);
+            node.controller().set_routes(&routes).unwrap();
+            node.controller().balance.flusher.wait_idle();
+            assert_eq!(query_udp(&client).unwrap(), name);
         }
     });
 }
 
 #[test]
 fn local_tasks_are_preferred_if_configured() {
-    lab(|lab| {
-        let id = front(lab);
-        let (near, near_ns) = lab.attach("near", "front");
-        let (far, _) = lab.attach("far", "front");
-        let (_, client) = lab.attach("client", "front");
+    with_node(|node| {
+        let id = create_front(node);
+        let (near, near_ns) = node.attach("near", "front");
+        let (far, _) = node.attach("far", "front");
+        let (_, client) = node.attach("client", "front");
         serve(&near_ns, "near", 80);
         let mut local = routes(&id, &[&near, &far], &[], false);
         let service = std::sync::Arc::make_mut(&mut local.services[0]);
         service.prefers_local = true;
         // Simulate a task on another node: no local container has this address.
         service.backends[1].addresses[0].ip = ip("10.77.0.99");
-        lab.core().set_routes(&local).unwrap();
-        let shares = shares(&client, 80, 50);
+        node.controller().set_routes(&local).unwrap();
+        let shares = count_by_backend(&client, 80, 50);
         assert_eq!(shares, BTreeMap::from([("near".to_owned(), 50)]));
         // Without a local task, remote ones are used.
-        lab.core().detach(&near.attach.container);
-        let led = lab.core().balance.led(&id);
-        assert_eq!(led[&ip(VIRTUAL)], [ip("10.77.0.99")]);
+        node.controller().detach(&near.attach.container);
+        let vip_routes = node.controller().balance.vip_backends(&id);
+        assert_eq!(vip_routes[&ip(VIP)], [ip("10.77.0.99")]);
     });
 }
 
 #[test]
 fn vip_tables_survive_a_restart_and_are_repaired() {
-    lab(|lab| {
-        let id = front(lab);
-        let (web, web_ns) = lab.attach("web", "front");
-        let (client, client_ns) = lab.attach("client", "front");
+    with_node(|node| {
+        let id = create_front(node);
+        let (web, web_ns) = node.attach("web", "front");
+        let (client, client_ns) = node.attach("client", "front");
         serve(&web_ns, "web", 80);
-        let mut led = routes(&id, &[&web], &[&web], false);
-        let service = std::sync::Arc::make_mut(&mut led.services[0]);
+        let mut vip_routes = routes(&id, &[&web], &[&web], false);
+        let service = std::sync::Arc::make_mut(&mut vip_routes.services[0]);
         let mut elsewhere = service.backends[0].clone();
         elsewhere.addresses[0].ip = ip("10.77.0.99");
         service.backends.push(elsewhere);
-        lab.core().set_routes(&led).unwrap();
-        let mut inside = within(&client_ns, Firewall::open).unwrap();
+        node.controller().set_routes(&vip_routes).unwrap();
+        let mut inside = run_in_netns(&client_ns, Firewall::open).unwrap();
         let prefix = crate::network::vip::table_name("").into_bytes();
-        let mut leading = || {
-            let mut chains = inside.raw().unwrap();
+        let mut vip_chains = || {
+            let mut chains = inside.dump_chains().unwrap();
             chains.retain(|chain| chain.windows(prefix.len()).any(|part| part == prefix));
             // Skip the header, which holds the namespace's ruleset generation counter.
             chains
@@ -340,79 +352,79 @@ fn vip_tables_survive_a_restart_and_are_repaired() {
                 .map(|chain| chain[4..].to_vec())
                 .collect::<Vec<_>>()
         };
-        let before = leading();
+        let before = vip_chains();
         assert_eq!(before.len(), 2);
-        lab.restart(&[web.clone(), client.clone()]);
-        assert_eq!(leading(), before, "nothing was touched");
-        lab.core().set_routes(&led).unwrap();
-        assert_eq!(leading(), before, "nor when told the same");
-        let wanted = inside.present().unwrap();
-        for table in wanted.tables() {
+        node.restart(&[web.clone(), client.clone()]);
+        assert_eq!(vip_chains(), before, "nothing was touched");
+        node.controller().set_routes(&vip_routes).unwrap();
+        assert_eq!(vip_chains(), before, "nor by identical routes");
+        let expected = inside.installed().unwrap();
+        for table in expected.tables() {
             inside.remove(table).unwrap();
         }
-        assert!(inside.present().unwrap().tables().next().is_none());
-        lab.core().repair_tables();
-        assert_eq!(inside.present().unwrap(), wanted);
-        assert_eq!(resolve(&client_ns, "web").1, [ip(VIRTUAL)]);
+        assert!(inside.installed().unwrap().tables().next().is_none());
+        node.controller().repair_tables();
+        assert_eq!(inside.installed().unwrap(), expected);
+        assert_eq!(resolve(&client_ns, "web").1, [ip(VIP)]);
         let alone = routes(&id, &[&web], &[&web], false);
-        lab.core().set_routes(&alone).unwrap();
-        assert!(ask(&client_ns, (ip(VIRTUAL), 80)).is_some());
+        node.controller().set_routes(&alone).unwrap();
+        assert!(fetch(&client_ns, (ip(VIP), 80)).is_some());
         // Removing the service removes its table.
-        lab.core().set_routes(&Routes::default()).unwrap();
-        assert_eq!(inside.present().unwrap().tables().count(), 1);
+        node.controller().set_routes(&Routes::default()).unwrap();
+        assert_eq!(inside.installed().unwrap().tables().count(), 1);
     });
 }
 
 #[test]
 fn dns_queries_are_queued_while_the_agent_is_down() {
-    lab(|lab| {
-        front(lab);
-        let (web, _) = lab.attach("web", "front");
-        let (client, client_ns) = lab.attach("client", "front");
+    with_node(|node| {
+        create_front(node);
+        let (web, _) = node.attach("web", "front");
+        let (client, client_ns) = node.attach("client", "front");
         let container = client.attach.container.clone();
         // Keep the sockets open, as the container's shim does.
-        let held = lab.core().resolver_sockets(&container);
-        assert_eq!(held.len(), 2);
-        drop(lab.core.take());
-        let asked = std::thread::spawn(move || resolve(&client_ns, "web"));
+        let sockets = node.controller().resolver_sockets(&container);
+        assert_eq!(sockets.len(), 2);
+        drop(node.controller.take());
+        let lookup = std::thread::spawn(move || resolve(&client_ns, "web"));
         std::thread::sleep(Duration::from_millis(500));
-        assert!(!asked.is_finished(), "it waits");
-        let mut core = Lab::open_core(&lab.dir);
-        core.held = BTreeMap::from([(container, held)]);
-        core.adopt(&[web.clone(), client]).unwrap();
-        lab.core = Some(core);
-        let answer = asked.join().unwrap();
-        assert_eq!(answer, (0, vec![address(&web.sandbox, "front")]));
+        assert!(!lookup.is_finished(), "it waits");
+        let mut controller = TestNode::open_controller(&node.dir);
+        controller.inherited_sockets = BTreeMap::from([(container, sockets)]);
+        controller.adopt(&[web.clone(), client]).unwrap();
+        node.controller = Some(controller);
+        let response = lookup.join().unwrap();
+        assert_eq!(response, (0, vec![address(&web.sandbox, "front")]));
     });
 }
 
 #[test]
 fn service_names_resolve_to_vips_or_tasks() {
-    lab(|lab| {
-        let id = front(lab);
-        let (one, _) = lab.attach("one", "front");
-        let (two, _) = lab.attach("two", "front");
-        let (_, client) = lab.attach("client", "front");
+    with_node(|node| {
+        let id = create_front(node);
+        let (one, _) = node.attach("one", "front");
+        let (two, _) = node.attach("two", "front");
+        let (_, client) = node.attach("client", "front");
         let tasks = [
             address(&one.sandbox, "front"),
             address(&two.sandbox, "front"),
         ];
-        let led = routes(&id, &[&one, &two], &[&one, &two], false);
-        lab.core().set_routes(&led).unwrap();
+        let vip_routes = routes(&id, &[&one, &two], &[&one, &two], false);
+        node.controller().set_routes(&vip_routes).unwrap();
         for name in ["web", "W", "web.front"] {
-            assert_eq!(resolve(&client, name), (0, vec![ip(VIRTUAL)]), "{name}");
+            assert_eq!(resolve(&client, name), (0, vec![ip(VIP)]), "{name}");
         }
-        let sorted = |mut answer: Vec<IpAddr>| {
-            answer.sort();
-            answer
+        let sorted = |mut response: Vec<IpAddr>| {
+            response.sort();
+            response
         };
         assert_eq!(sorted(resolve(&client, "tasks.web").1), tasks);
         assert_eq!(resolve(&client, "web.2.t").1, [tasks[1]]);
         assert_eq!(resolve(&client, &two.attach.container[..12]).1, [tasks[1]]);
         assert_eq!(resolve(&client, "tasks.nobody").0, 3);
         assert_eq!(resolve(&client, "_http._tcp.web"), (0, Vec::new()));
-        let turning = routes(&id, &[&one, &two], &[&one, &two], true);
-        lab.core().set_routes(&turning).unwrap();
+        let dnsrr = routes(&id, &[&one, &two], &[&one, &two], true);
+        node.controller().set_routes(&dnsrr).unwrap();
         let first = || resolve(&client, "web").1[0];
         // Check every other lookup, as for a client that also queries AAAA records.
         let firsts = (0..64).map(|_| first()).collect::<Vec<_>>();
@@ -421,16 +433,16 @@ fn service_names_resolve_to_vips_or_tasks() {
         assert!(firsts.any(|other| other != begin), "the order changes");
         assert_eq!(sorted(resolve(&client, "web").1), tasks);
         // An exited task leaves DNS before the cluster state is updated.
-        lab.core().detach(&two.attach.container);
+        node.controller().detach(&two.attach.container);
         assert_eq!(resolve(&client, "tasks.web").1, [tasks[0]]);
         // A redeployed stack reuses the addresses of the previous one, whose tasks may still be
         // stopping.
-        let mut anew = routes(&id, &[&one, &two], &[], false);
-        for backend in &mut Arc::make_mut(&mut anew.services[0]).backends {
+        let mut redeployed = routes(&id, &[&one, &two], &[], false);
+        for backend in &mut Arc::make_mut(&mut redeployed.services[0]).backends {
             backend.container = "anew".into();
         }
-        lab.core().set_routes(&anew).unwrap();
-        lab.core().detach(&one.attach.container);
+        node.controller().set_routes(&redeployed).unwrap();
+        node.controller().detach(&one.attach.container);
         assert_eq!(sorted(resolve(&client, "tasks.web").1), tasks);
     });
 }
@@ -440,11 +452,11 @@ fn a_thousand_endpoints_are_programmed_within_ten_seconds() {
     const SERVICES: u8 = 100;
     const TASKS: u8 = 10;
     const CONTAINERS: usize = 10;
-    lab(|lab| {
-        let id = front(lab);
-        let (one, _) = lab.attach("one", "front");
+    with_node(|node| {
+        let id = create_front(node);
+        let (one, _) = node.attach("one", "front");
         for number in 0..CONTAINERS {
-            lab.attach(&format!("client{number}"), "front");
+            node.attach(&format!("client{number}"), "front");
         }
         let template = routes(&id, &[&one], &[], false);
         let all = |shift: u8| {
@@ -468,11 +480,11 @@ fn a_thousand_endpoints_are_programmed_within_ten_seconds() {
             }
         };
         for (what, shift) in [("first", 0), ("changed", 1)] {
-            let begun = Instant::now();
-            lab.core().set_routes(&all(shift)).unwrap();
-            let took = begun.elapsed();
-            eprintln!("{what}: 1,000 endpoints in {CONTAINERS} containers after {took:?}");
-            assert!(took < Duration::from_secs(10), "{took:?}");
+            let start = Instant::now();
+            node.controller().set_routes(&all(shift)).unwrap();
+            let elapsed = start.elapsed();
+            eprintln!("{what}: 1,000 endpoints in {CONTAINERS} containers after {elapsed:?}");
+            assert!(elapsed < Duration::from_secs(10), "{elapsed:?}");
         }
     });
 }

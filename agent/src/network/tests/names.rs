@@ -13,9 +13,9 @@ fn resolve_v6(netns: &Path, name: &str) -> Vec<IpAddr> {
         .questions
         .push(Question::new(name, kind, class, false));
     let query = query.build_bytes_vec().unwrap();
-    let reply = within(netns, || {
+    let reply = run_in_netns(netns, || {
         let mut stream = TcpStream::connect("127.0.0.11:53")?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(IO_TIMEOUT))?;
         // Send the length prefix (RFC 1035, section 4.2.2).
         stream.write_all(&u16::try_from(query.len()).unwrap().to_be_bytes())?;
         stream.write_all(&query)?;
@@ -29,7 +29,7 @@ fn resolve_v6(netns: &Path, name: &str) -> Vec<IpAddr> {
     let reply = Packet::parse(&reply).unwrap();
     let answers = reply.answers.iter();
     let addresses = answers.filter_map(|record| match &record.rdata {
-        RData::AAAA(of) => Some(IpAddr::from(of.address.to_be_bytes())),
+        RData::AAAA(aaaa) => Some(IpAddr::from(aaaa.address.to_be_bytes())),
         _ => None,
     });
     addresses.collect()
@@ -37,16 +37,16 @@ fn resolve_v6(netns: &Path, name: &str) -> Vec<IpAddr> {
 
 #[test]
 fn resolves_aaaa_records_over_tcp() {
-    lab(|lab| {
-        lab.network("six", |spec| {
+    with_node(|node| {
+        node.create_network("six", |spec| {
             spec.enable_ipv6 = Some(true);
             spec.ipam.config = vec![IpamConfig {
                 subnet: "fd00:5::/64".into(),
                 ..IpamConfig::default()
             }];
         });
-        let (one, _) = lab.attach("one", "six");
-        let (_, two) = lab.attach("two", "six");
+        let (one, _) = node.attach("one", "six");
+        let (_, two) = node.attach("two", "six");
         let v6 = &one.sandbox.endpoints["six"].global_ipv6_address;
         assert_eq!(resolve_v6(&two, "one"), [ip(v6)]);
         assert_eq!(resolve(&two, "one").1, [address(&one.sandbox, "six")]);

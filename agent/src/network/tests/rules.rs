@@ -1,11 +1,11 @@
 //! Tests of nftables rule updates and their effect on existing flows.
 
 use super::*;
-use crate::network::conntrack::{Flows, forget};
+use crate::network::conntrack::{FlowFilter, flush};
 use crate::network::nft::{
-    ChainType, Expression, Family, Firewall, Hook, Prepared, Protocol, Ruleset, TABLE,
+    ChainType, Expression, Family, Firewall, Hook, PreparedTable, Protocol, Ruleset, TABLE,
 };
-use crate::network::rules::{PRIORITY_DESTINATION_NAT, base};
+use crate::network::rules::{PRIORITY_DESTINATION_NAT, base_chain};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,23 +15,23 @@ const FLOWS: u32 = 60_000;
 const CHANGES: usize = 500;
 
 /// Returns a ruleset that DNATs UDP port 8080 to port 8081 of one of the targets.
-fn leading(targets: [&str; 2]) -> Ruleset {
+fn dnat_ruleset(targets: [&str; 2]) -> Ruleset {
     let rule = vec![
         Expression::Family(Family::V4),
         Expression::Protocol(Protocol::Udp),
         Expression::DestinationPort(8080),
-        Expression::RedirectToAny(targets.map(|target| (ip(target), 8081)).to_vec()),
+        Expression::DnatToAny(targets.map(|target| (ip(target), 8081)).to_vec()),
     ];
     let output = (ChainType::Nat, Hook::Output, PRIORITY_DESTINATION_NAT);
     Ruleset {
-        chains: vec![base("lead", output.0, output.1, output.2, vec![rule])],
+        chains: vec![base_chain("lead", output.0, output.1, output.2, vec![rule])],
     }
 }
 
 #[test]
 fn no_packet_passes_between_old_rules_and_new_ones() {
-    lab(|_| {
-        let rulesets = [["127.0.0.1", "127.0.0.2"], ["127.0.0.2", "127.0.0.1"]].map(leading);
+    with_node(|_| {
+        let rulesets = [["127.0.0.1", "127.0.0.2"], ["127.0.0.2", "127.0.0.1"]].map(dnat_ruleset);
         let mut firewall = Firewall::open().unwrap();
         firewall.apply(&rulesets[0]).unwrap();
         let bound = |port| {
@@ -39,7 +39,7 @@ fn no_packet_passes_between_old_rules_and_new_ones() {
             socket.set_nonblocking(true).unwrap();
             socket
         };
-        let (led, missed) = (bound(8081), bound(8080));
+        let (redirected, missed) = (bound(8081), bound(8080));
         let received = |socket: &UdpSocket| {
             let mut count = 0;
             while socket.recv(&mut [0; 8]).is_ok() {
@@ -62,7 +62,7 @@ fn no_packet_passes_between_old_rules_and_new_ones() {
                 let to = std::net::Ipv4Addr::from(0x7f01_0000 + flow);
                 client.send_to(b"?", (to, 8080)).unwrap();
                 if flow % 64 == 0 {
-                    right += received(&led);
+                    right += received(&redirected);
                     wrong += received(&missed);
                 }
                 if flow % 256 == 0 && !changed.load(Ordering::Relaxed) {
@@ -70,20 +70,21 @@ fn no_packet_passes_between_old_rules_and_new_ones() {
                 }
             }
         });
-        assert!(right > 0, "none was led at all");
+        assert!(right > 0, "no packet was DNATed");
         assert_eq!(wrong + received(&missed), 0, "of {right}");
-        assert_eq!(firewall.present().unwrap().tables().next(), Some(TABLE));
+        assert_eq!(firewall.installed().unwrap().tables().next(), Some(TABLE));
     });
 }
 
 #[test]
 fn table_is_not_recreated_when_its_rules_change() {
-    lab(|_| {
-        let [one, other] = [["127.0.0.1", "127.0.0.2"], ["127.0.0.2", "127.0.0.1"]].map(leading);
+    with_node(|_| {
+        let [one, other] =
+            [["127.0.0.1", "127.0.0.2"], ["127.0.0.2", "127.0.0.1"]].map(dnat_ruleset);
         let mut firewall = Firewall::open().unwrap();
         let mut chains_after = |ruleset: &Ruleset| {
             firewall.apply(ruleset).unwrap();
-            let chains = firewall.raw().unwrap();
+            let chains = firewall.dump_chains().unwrap();
             // Skip the header, which holds the ruleset generation counter.
             let chains = chains.iter().map(|chain| chain[4..].to_vec());
             chains.collect::<Vec<_>>()
@@ -98,57 +99,57 @@ fn table_is_not_recreated_when_its_rules_change() {
 /// Flushing a table leaves its chains, including the marker chain that identifies its content.
 #[test]
 fn repair_restores_flushed_rules() {
-    lab(|lab| {
-        let neighbour = lab.neighbour();
-        lab.network("front", |_| {});
-        let (web, web_ns) = lab.attach_with("web", "front", |attach| {
+    with_node(|node| {
+        let external = node.external_host();
+        node.create_network("front", |_| {});
+        let (web, web_ns) = node.attach_with("web", "front", |attach| {
             attach.ports.insert("80/tcp".into(), binding("", 8000));
         });
         serve(&web_ns, "web", 80);
-        let asks = || ask(&neighbour, (ip("192.0.2.1"), 8000));
-        let answer = asks();
-        assert_eq!(answer.as_deref(), Some("web 192.0.2.2"));
-        Firewall::open().unwrap().empty(TABLE).unwrap();
-        let mut inside = within(&web_ns, Firewall::open).unwrap();
-        inside.empty(TABLE).unwrap();
-        assert_eq!(asks(), None);
-        lab.core().repair().unwrap();
-        assert_eq!(asks(), answer);
-        let known = resolve(&web_ns, "web");
-        assert_eq!(known, (0, vec![address(&web.sandbox, "front")]));
+        let request = || fetch(&external, (ip("192.0.2.1"), 8000));
+        let response = request();
+        assert_eq!(response.as_deref(), Some("web 192.0.2.2"));
+        Firewall::open().unwrap().flush_table(TABLE).unwrap();
+        let mut inside = run_in_netns(&web_ns, Firewall::open).unwrap();
+        inside.flush_table(TABLE).unwrap();
+        assert_eq!(request(), None);
+        node.controller().repair().unwrap();
+        assert_eq!(request(), response);
+        let resolved = resolve(&web_ns, "web");
+        assert_eq!(resolved, (0, vec![address(&web.sandbox, "front")]));
         // A correct table is not rewritten.
-        let chains = inside.raw().unwrap();
-        lab.core().repair().unwrap();
-        assert_eq!(inside.raw().unwrap(), chains);
+        let chains = inside.dump_chains().unwrap();
+        node.controller().repair().unwrap();
+        assert_eq!(inside.dump_chains().unwrap(), chains);
     });
 }
 
 #[test]
 fn differing_kernel_rule_count_is_adopted() {
-    lab(|_| {
-        let rules = leading(["127.0.0.1", "127.0.0.2"]);
-        let prepared = Prepared::miscounted(TABLE, &rules);
+    with_node(|_| {
+        let rules = dnat_ruleset(["127.0.0.1", "127.0.0.2"]);
+        let prepared = PreparedTable::miscounted(TABLE, &rules);
         let mut firewall = Firewall::open().unwrap();
-        let mut is_right = || {
-            let present = firewall.present().unwrap();
-            let is_right = present.has(&prepared);
-            if !is_right {
-                firewall.change(&present, &prepared).unwrap();
+        let mut is_current = || {
+            let installed = firewall.installed().unwrap();
+            let is_current = installed.is_current(&prepared);
+            if !is_current {
+                firewall.install(&installed, &prepared).unwrap();
             }
-            is_right
+            is_current
         };
         // The table is written once, and again to record the kernel's rule count.
-        assert_eq!([(); 4].map(|()| is_right()), [false, false, true, true]);
-        Firewall::open().unwrap().empty(TABLE).unwrap();
-        assert_eq!([(); 3].map(|()| is_right()), [false, true, true]);
+        assert_eq!([(); 4].map(|()| is_current()), [false, false, true, true]);
+        Firewall::open().unwrap().flush_table(TABLE).unwrap();
+        assert_eq!([(); 3].map(|()| is_current()), [false, true, true]);
     });
 }
 
 #[test]
 fn conntrack_cleanup_skips_closed_connections() {
-    lab(|_| {
+    with_node(|_| {
         // A NAT rule enables connection tracking in this namespace.
-        let rules = leading(["127.0.0.1", "127.0.0.2"]);
+        let rules = dnat_ruleset(["127.0.0.1", "127.0.0.2"]);
         Firewall::open().unwrap().apply(&rules).unwrap();
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let connect = || {
@@ -173,7 +174,7 @@ fn conntrack_cleanup_skips_closed_connections() {
         };
         let before = tracked();
         let gone = BTreeSet::from([ip("127.0.0.1")]);
-        forget(Flows::Of(&gone, Some(Protocol::Tcp))).unwrap();
+        flush(FlowFilter::Addresses(&gone, Some(Protocol::Tcp))).unwrap();
         assert_eq!(tracked(), before - 2);
     });
 }

@@ -9,8 +9,8 @@ const INIT: u8 = 1;
 const INIT_ACK: u8 = 2;
 
 /// Opens a raw socket that receives every SCTP packet in the namespace, including the IP header.
-fn socket(netns: &Path) -> UdpSocket {
-    within(netns, || {
+fn raw_socket(netns: &Path) -> UdpSocket {
+    run_in_netns(netns, || {
         let kind = SocketType::RAW;
         let protocol = Some(ipproto::SCTP);
         let raw =
@@ -38,7 +38,7 @@ fn packet(from: u16, to: u16, tag: u32, chunk: u8) -> Vec<u8> {
 }
 
 /// Returns the ports and chunk type of the next packet.
-fn next(socket: &UdpSocket) -> Option<(u16, u16, u8)> {
+fn recv_packet(socket: &UdpSocket) -> Option<(u16, u16, u8)> {
     let mut bytes = [0; 128];
     let length = socket.recv(&mut bytes).ok()?;
     let header = usize::from(bytes[0] & 0xf) * 4;
@@ -49,29 +49,33 @@ fn next(socket: &UdpSocket) -> Option<(u16, u16, u8)> {
 
 #[test]
 fn sctp_ports_are_forwarded_in_both_directions_and_balanced() {
-    lab(|lab| {
-        let neighbour = lab.neighbour();
-        let id = lab.network("front", |_| {});
-        let (one, one_ns) = lab.attach_with("one", "front", |attach| {
+    with_node(|node| {
+        let external = node.external_host();
+        let id = node.create_network("front", |_| {});
+        let (one, one_ns) = node.attach_with("one", "front", |attach| {
             attach.ports.insert("80/sctp".into(), binding("", 8000));
         });
-        let (two, two_ns) = lab.attach("two", "front");
-        let (client, server, other) = (socket(&neighbour), socket(&one_ns), socket(&two_ns));
+        let (two, two_ns) = node.attach("two", "front");
+        let (client, server, other) = (
+            raw_socket(&external),
+            raw_socket(&one_ns),
+            raw_socket(&two_ns),
+        );
         let send = |from: u16, to: u16| {
             let init = packet(from, to, 0, INIT);
             client.send_to(&init, "192.0.2.1:0").unwrap();
         };
         send(4000, 8000);
-        assert_eq!(next(&server), Some((4000, 80, INIT)));
-        let answer = packet(80, 4000, 0x0102_0304, INIT_ACK);
-        server.send_to(&answer, "192.0.2.2:0").unwrap();
-        assert_eq!(next(&client), Some((8000, 4000, INIT_ACK)));
-        let mut routes = service(&id, &[&one, &two], 9000);
+        assert_eq!(recv_packet(&server), Some((4000, 80, INIT)));
+        let reply = packet(80, 4000, 0x0102_0304, INIT_ACK);
+        server.send_to(&reply, "192.0.2.2:0").unwrap();
+        assert_eq!(recv_packet(&client), Some((8000, 4000, INIT_ACK)));
+        let mut routes = service_routes(&id, &[&one, &two], 9000);
         let service = std::sync::Arc::make_mut(&mut routes.services[0]);
         service.ports[0].protocol = "sctp".into();
-        lab.core().set_routes(&routes).unwrap();
+        node.controller().set_routes(&routes).unwrap();
         (5000..5040).for_each(|from| send(from, 9000));
-        let count = |socket: &UdpSocket| std::iter::from_fn(|| next(socket)).count();
+        let count = |socket: &UdpSocket| std::iter::from_fn(|| recv_packet(socket)).count();
         let counts = [count(&server), count(&other)];
         assert_eq!(counts.iter().sum::<usize>(), 40);
         assert!(counts.iter().all(|count| *count > 5), "{counts:?}");

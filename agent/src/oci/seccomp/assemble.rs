@@ -9,7 +9,8 @@
 //! A syscall takes about eight comparisons, regardless of the profile.
 
 use super::{
-    ALLOW, Arch, Condition, ENOSYS, ERRNO, KILL_PROCESS, LOG, Profile, Rule, TRACE, Test, calls,
+    ALLOW, Arch, CompareOp, Condition, ENOSYS, ERRNO, KILL_PROCESS, LOG, Profile, Rule, TRACE,
+    syscalls,
 };
 use std::collections::BTreeMap;
 
@@ -41,8 +42,8 @@ const X32_BIT: u32 = 0x4000_0000;
 
 /// The first numbers of the x32-specific and ARM-specific syscalls. These numbers do not indicate
 /// how new a syscall is.
-const X32_OWN_CALLS: u32 = 512;
-const ARM_OWN_CALLS: u32 = 0xf_0000;
+const X32_PRIVATE_BASE: u32 = 512;
+const ARM_PRIVATE_BASE: u32 = 0xf_0000;
 /// The action of a `SECCOMP_RET_*` value, without its data.
 const ACTION_MASK: u32 = 0xffff_0000;
 
@@ -64,14 +65,14 @@ pub(crate) fn compile(profile: &Profile, arches: &[Arch]) -> Vec<Instruction> {
     for arch in arches.iter().filter(|a| **a != Arch::X32) {
         let mut section = vec![statement(LOAD, NR)];
         if *arch == Arch::X86_64 && arches.contains(&Arch::X32) {
-            let native = tree(profile, Arch::X86_64);
+            let native = compile_arch(profile, Arch::X86_64);
             section.push(instruction(JUMP_GREATER_EQUAL, X32_BIT, 0, 1));
             section.push(statement(JUMP, native.len() as u32));
             section.extend(native);
             section.push(statement(AND, !X32_BIT));
-            section.extend(tree(profile, Arch::X32));
+            section.extend(compile_arch(profile, Arch::X32));
         } else {
-            section.extend(tree(profile, *arch));
+            section.extend(compile_arch(profile, *arch));
         }
         program.push(instruction(JUMP_EQUAL, arch.audit(), 1, 0));
         program.push(statement(JUMP, section.len() as u32));
@@ -82,17 +83,17 @@ pub(crate) fn compile(profile: &Profile, arches: &[Arch]) -> Vec<Instruction> {
 }
 
 /// A range of syscall numbers that starts at `first` and shares the same code.
-struct Run {
+struct SyscallRange {
     first: u32,
     code: Vec<Instruction>,
 }
 
-fn tree(profile: &Profile, arch: Arch) -> Vec<Instruction> {
-    let numbers: BTreeMap<&str, u32> = calls(arch).collect();
+fn compile_arch(profile: &Profile, arch: Arch) -> Vec<Instruction> {
+    let numbers: BTreeMap<&str, u32> = syscalls(arch).collect();
     let mut by_number: BTreeMap<u32, Vec<&Rule>> = BTreeMap::new();
     for rule in &profile.rules {
         for number in rule
-            .calls
+            .syscalls
             .iter()
             .filter_map(|call| numbers.get(call.as_str()))
         {
@@ -101,69 +102,69 @@ fn tree(profile: &Profile, arch: Arch) -> Vec<Instruction> {
     }
     // As in runc, a syscall newer than the profile fails with ENOSYS, so that C libraries fall back
     // to an older one.
-    let own_from = if arch == Arch::X32 {
-        X32_OWN_CALLS
+    let private_base = if arch == Arch::X32 {
+        X32_PRIVATE_BASE
     } else {
-        ARM_OWN_CALLS
+        ARM_PRIVATE_BASE
     };
     let newest = by_number
-        .range(..own_from)
+        .range(..private_base)
         .next_back()
         .map(|(number, _)| *number);
     let denies = ![ALLOW, LOG, TRACE].contains(&(profile.default & ACTION_MASK));
-    let unnamed = |number: u32| match denies && newest.is_some_and(|newest| number > newest) {
+    let fallback = |number: u32| match denies && newest.is_some_and(|newest| number > newest) {
         true => vec![statement(RETURN, ERRNO | ENOSYS)],
         false => vec![statement(RETURN, profile.default)],
     };
-    let mut runs = vec![Run {
+    let mut ranges = vec![SyscallRange {
         first: 0,
-        code: unnamed(0),
+        code: fallback(0),
     }];
-    let mut start = |first: u32, code: Vec<Instruction>| match runs.last_mut() {
+    let mut start = |first: u32, code: Vec<Instruction>| match ranges.last_mut() {
         Some(last) if last.code == code => {}
         Some(last) if last.first == first => last.code = code,
-        _ => runs.push(Run { first, code }),
+        _ => ranges.push(SyscallRange { first, code }),
     };
     for (number, rules) in &by_number {
-        start(*number, answer(rules, profile.default));
+        start(*number, emit_syscall(rules, profile.default));
         if !by_number.contains_key(&(number + 1)) {
-            start(number + 1, unnamed(number + 1));
+            start(number + 1, fallback(number + 1));
         }
     }
-    split(&runs)
+    emit_search(&ranges)
 }
 
-/// Emits a binary search over `runs`. Numbers from the start of the middle run upwards take the
+/// Emits a binary search over `ranges`. Numbers from the start of the middle run upwards take the
 /// right branch.
-fn split(runs: &[Run]) -> Vec<Instruction> {
-    let (left, right) = runs.split_at(runs.len() / 2);
+fn emit_search(ranges: &[SyscallRange]) -> Vec<Instruction> {
+    let (left, right) = ranges.split_at(ranges.len() / 2);
     let (Some(middle), false) = (right.first(), left.is_empty()) else {
         return right
             .first()
-            .map(|run| run.code.clone())
+            .map(|range| range.code.clone())
             .unwrap_or_default();
     };
-    let below = split(left);
+    let below = emit_search(left);
     let mut code = vec![
         instruction(JUMP_GREATER_EQUAL, middle.first, 0, 1),
         statement(JUMP, below.len() as u32),
     ];
-    if let Ok(near) = u8::try_from(below.len()) {
-        code = vec![instruction(JUMP_GREATER_EQUAL, middle.first, near, 0)];
+    if let Ok(offset) = u8::try_from(below.len()) {
+        code = vec![instruction(JUMP_GREATER_EQUAL, middle.first, offset, 0)];
     }
     code.extend(below);
-    code.extend(split(right));
+    code.extend(emit_search(right));
     code
 }
 
 /// Emits the code for one syscall, which applies the first rule whose conditions hold.
 /// Unconditional rules come after conditional ones, as in libseccomp.
-fn answer(rules: &[&Rule], default: u32) -> Vec<Instruction> {
+fn emit_syscall(rules: &[&Rule], default: u32) -> Vec<Instruction> {
     let mut code = Vec::new();
     for rule in rules.iter().filter(|rule| !rule.conditions.is_empty()) {
         let mut block: Vec<Instruction> = Vec::new();
         for condition in &rule.conditions {
-            block.extend(compare(*condition));
+            block.extend(emit_comparison(*condition));
         }
         block.push(statement(RETURN, rule.action));
         let length = block.len();
@@ -176,8 +177,11 @@ fn answer(rules: &[&Rule], default: u32) -> Vec<Instruction> {
         }
         code.extend(block);
     }
-    let plain = rules.iter().find(|rule| rule.conditions.is_empty());
-    code.push(statement(RETURN, plain.map_or(default, |rule| rule.action)));
+    let unconditional = rules.iter().find(|rule| rule.conditions.is_empty());
+    code.push(statement(
+        RETURN,
+        unconditional.map_or(default, |rule| rule.action),
+    ));
     // If every branch returns the same action, skip the argument checks.
     let last = code.last().copied();
     let returns = |i: &&Instruction| i.code == RETURN;
@@ -189,26 +193,26 @@ fn answer(rules: &[&Rule], default: u32) -> Vec<Instruction> {
 
 /// Emits one comparison of a 64-bit argument, as two 32-bit halves. Falls through if the condition
 /// holds.
-fn compare(condition: Condition) -> Vec<Instruction> {
+fn emit_comparison(condition: Condition) -> Vec<Instruction> {
     let low = ARGS + 8 * u32::from(condition.argument);
     let high = low + 4;
     let halves = |value: u64| ((value >> 32) as u32, value as u32);
     let (value_high, value_low) = halves(condition.value);
     let equal = |k, jt, jf| instruction(JUMP_EQUAL, k, jt, jf);
-    let mut code = match condition.test {
-        Test::Equal => vec![
+    let mut code = match condition.op {
+        CompareOp::Equal => vec![
             statement(LOAD, high),
             equal(value_high, 0, TO_FAIL),
             statement(LOAD, low),
             equal(value_low, 0, TO_FAIL),
         ],
-        Test::NotEqual => vec![
+        CompareOp::NotEqual => vec![
             statement(LOAD, high),
             equal(value_high, 0, TO_PASS),
             statement(LOAD, low),
             equal(value_low, TO_FAIL, 0),
         ],
-        Test::Masked(mask) => {
+        CompareOp::Masked(mask) => {
             let (mask_high, mask_low) = halves(mask);
             vec![
                 statement(LOAD, high),
@@ -220,14 +224,17 @@ fn compare(condition: Condition) -> Vec<Instruction> {
             ]
         }
         // The upper halves decide unless they are equal.
-        Test::Greater | Test::GreaterOrEqual | Test::Less | Test::LessOrEqual => {
-            let (test, wanted) = match condition.test {
-                Test::Greater => (JUMP_GREATER, true),
-                Test::LessOrEqual => (JUMP_GREATER, false),
-                Test::Less => (JUMP_GREATER_EQUAL, false),
+        CompareOp::Greater
+        | CompareOp::GreaterOrEqual
+        | CompareOp::Less
+        | CompareOp::LessOrEqual => {
+            let (op, pass_if_above) = match condition.op {
+                CompareOp::Greater => (JUMP_GREATER, true),
+                CompareOp::LessOrEqual => (JUMP_GREATER, false),
+                CompareOp::Less => (JUMP_GREATER_EQUAL, false),
                 _ => (JUMP_GREATER_EQUAL, true),
             };
-            let (above, below) = if wanted {
+            let (above, below) = if pass_if_above {
                 (TO_PASS, TO_FAIL)
             } else {
                 (TO_FAIL, TO_PASS)
@@ -237,7 +244,7 @@ fn compare(condition: Condition) -> Vec<Instruction> {
                 instruction(JUMP_GREATER, value_high, above, 0),
                 equal(value_high, 0, below),
                 statement(LOAD, low),
-                instruction(test, value_low, above, below),
+                instruction(op, value_low, above, below),
             ]
         }
     };
@@ -254,14 +261,14 @@ fn compare(condition: Condition) -> Vec<Instruction> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{ALLOW, Choice, ENOSYS, EPERM, ERRNO, docker};
+    use super::super::{ALLOW, ENOSYS, EPERM, ERRNO, Policy, docker};
     use super::*;
     use crate::oci::Capabilities;
 
     const ALL: [Arch; 5] = [Arch::X86_64, Arch::X32, Arch::X86, Arch::Aarch64, Arch::Arm];
 
     /// Interprets a cBPF program as the kernel would.
-    fn run(program: &[Instruction], arch: u32, nr: u32, args: [u64; 6]) -> u32 {
+    fn interpret(program: &[Instruction], arch: u32, nr: u32, args: [u64; 6]) -> u32 {
         let word = |offset: u32| match offset {
             NR => nr,
             ARCH => arch,
@@ -292,21 +299,21 @@ mod tests {
     fn expected(profile: &Profile, names: &[&str], args: [u64; 6]) -> u32 {
         let holds = |c: &Condition| {
             let argument = args[usize::from(c.argument)];
-            match c.test {
-                Test::Equal => argument == c.value,
-                Test::NotEqual => argument != c.value,
-                Test::Less => argument < c.value,
-                Test::LessOrEqual => argument <= c.value,
-                Test::GreaterOrEqual => argument >= c.value,
-                Test::Greater => argument > c.value,
-                Test::Masked(mask) => argument & mask == c.value,
+            match c.op {
+                CompareOp::Equal => argument == c.value,
+                CompareOp::NotEqual => argument != c.value,
+                CompareOp::Less => argument < c.value,
+                CompareOp::LessOrEqual => argument <= c.value,
+                CompareOp::GreaterOrEqual => argument >= c.value,
+                CompareOp::Greater => argument > c.value,
+                CompareOp::Masked(mask) => argument & mask == c.value,
             }
         };
         let rules = || {
             profile
                 .rules
                 .iter()
-                .filter(|r| r.calls.iter().any(|c| names.contains(&c.as_str())))
+                .filter(|r| r.syscalls.iter().any(|c| names.contains(&c.as_str())))
         };
         rules()
             .filter(|r| !r.conditions.is_empty())
@@ -317,7 +324,7 @@ mod tests {
 
     /// Returns all names of a syscall number. A rule for any of them applies.
     fn names(arch: Arch, nr: u32) -> Vec<&'static str> {
-        calls(arch)
+        syscalls(arch)
             .filter(|(_, n)| *n == nr)
             .map(|(n, _)| n)
             .collect()
@@ -343,10 +350,10 @@ mod tests {
                 let private = 0xf_0000..0xf_0008;
                 let is_named = |nr: &u32| {
                     let names = names(arch, *nr);
-                    let mut calls = profile.rules.iter().flat_map(|rule| &rule.calls);
+                    let mut calls = profile.rules.iter().flat_map(|rule| &rule.syscalls);
                     calls.any(|call| names.contains(&call.as_str()))
                 };
-                let newest = (0..X32_OWN_CALLS).rfind(is_named).unwrap();
+                let newest = (0..X32_PRIVATE_BASE).rfind(is_named).unwrap();
                 for nr in (0..600).chain(private) {
                     let called = if arch == Arch::X32 { nr | X32_BIT } else { nr };
                     let names = names(arch, nr);
@@ -354,7 +361,7 @@ mod tests {
                     for flag in flags {
                         let args = [flag, 0, 0, 0, 0, 0];
                         assert_eq!(
-                            run(&program, arch.audit(), called, args),
+                            interpret(&program, arch.audit(), called, args),
                             match is_too_new {
                                 true => ERRNO | ENOSYS,
                                 false => expected(&profile, &names, args),
@@ -364,22 +371,22 @@ mod tests {
                     }
                 }
             }
-            assert_eq!(run(&program, 0xc000_00f3, 0, [0; 6]), KILL_PROCESS);
+            assert_eq!(interpret(&program, 0xc000_00f3, 0, [0; 6]), KILL_PROCESS);
         }
     }
 
     #[test]
     fn default_profile_matches_docker_behaviour() {
-        let choice = Choice::Docker {
+        let policy = Policy::Docker {
             capabilities: Capabilities(0xa804_25fb),
         };
-        let program = compile(&choice.profile().unwrap(), Arch::native());
+        let program = compile(&policy.profile().unwrap(), Arch::native());
         let call = |name: &str, first: u64| {
             let arch = Arch::native()[0];
-            let nr = calls(arch).find(|(n, _)| *n == name).unwrap().1;
-            run(&program, arch.audit(), nr, [first, 0, 0, 0, 0, 0])
+            let nr = syscalls(arch).find(|(n, _)| *n == name).unwrap().1;
+            interpret(&program, arch.audit(), nr, [first, 0, 0, 0, 0, 0])
         };
-        for (name, first, answer) in [
+        for (name, first, action) in [
             ("read", 0, ALLOW),
             ("sethostname", 0, ERRNO | EPERM),
             ("clone3", 0, ERRNO | ENOSYS),
@@ -393,33 +400,33 @@ mod tests {
             ("keyctl", 0, ERRNO | EPERM),
             ("chroot", 0, ALLOW),
         ] {
-            assert_eq!(call(name, first), answer, "{name}({first:#x})");
+            assert_eq!(call(name, first), action, "{name}({first:#x})");
         }
     }
 
     #[test]
     fn all_comparisons_see_all_64_bits() {
         let numbers = [0, 1, 5, 0xffff_ffff, 1 << 32, (1 << 32) + 5, u64::MAX];
-        let tests = [
-            Test::Equal,
-            Test::NotEqual,
-            Test::Less,
-            Test::LessOrEqual,
-            Test::GreaterOrEqual,
-            Test::Greater,
-            Test::Masked(0xff_0000_00ff),
+        let ops = [
+            CompareOp::Equal,
+            CompareOp::NotEqual,
+            CompareOp::Less,
+            CompareOp::LessOrEqual,
+            CompareOp::GreaterOrEqual,
+            CompareOp::Greater,
+            CompareOp::Masked(0xff_0000_00ff),
         ];
-        for test in tests {
+        for op in ops {
             for value in numbers {
                 let condition = |argument| Condition {
                     argument,
-                    test,
+                    op,
                     value,
                 };
                 let profile = Profile {
                     default: ERRNO | EPERM,
                     rules: vec![Rule {
-                        calls: vec!["read".to_owned()],
+                        syscalls: vec!["read".to_owned()],
                         action: ALLOW,
                         conditions: vec![condition(1), condition(5)],
                     }],
@@ -428,9 +435,9 @@ mod tests {
                 for argument in numbers {
                     let args = [9, argument, 9, 9, 9, argument];
                     assert_eq!(
-                        run(&program, Arch::Aarch64.audit(), 63, args),
+                        interpret(&program, Arch::Aarch64.audit(), 63, args),
                         expected(&profile, &["read"], args),
-                        "{argument:#x} {test:?} {value:#x}"
+                        "{argument:#x} {op:?} {value:#x}"
                     );
                 }
             }

@@ -1,11 +1,11 @@
 //! Docker's default seccomp profile: the syscalls allowed in every container, and those that each
 //! capability adds. Other syscalls fail with EPERM.
 
-use super::{ALLOW, Condition, ENOSYS, EPERM, ERRNO, Profile, Rule, Test};
+use super::{ALLOW, CompareOp, Condition, ENOSYS, EPERM, ERRNO, Profile, Rule};
 use crate::oci::capabilities::Capabilities;
 
 /// Syscalls that are always allowed, with any arguments.
-const ALWAYS: &str = "accept accept4 access adjtimex alarm arch_prctl arm_fadvise64_64 \
+const ALWAYS_ALLOWED: &str = "accept accept4 access adjtimex alarm arch_prctl arm_fadvise64_64 \
 arm_sync_file_range bind breakpoint brk cacheflush cachestat capget capset chdir chmod chown \
 chown32 clock_adjtime clock_adjtime64 clock_getres clock_getres_time64 clock_gettime \
 clock_gettime64 clock_nanosleep clock_nanosleep_time64 close close_range connect copy_file_range \
@@ -88,8 +88,8 @@ const PERSONALITIES: [u64; 5] = [0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
 /// Returns the default profile for a process that has `capabilities`.
 pub(super) fn profile(capabilities: Capabilities) -> Profile {
-    let has = |name: &str| Capabilities::of(name).is_ok_and(|c| capabilities.contains(c));
-    let mut rules = vec![rule(ALWAYS, ALLOW, None)];
+    let has = |name: &str| Capabilities::parse(name).is_ok_and(|c| capabilities.contains(c));
+    let mut rules = vec![rule(ALWAYS_ALLOWED, ALLOW, None)];
     for (capability, names) in BY_CAPABILITY {
         if has(capability) {
             rules.push(rule(names, ALLOW, None));
@@ -98,12 +98,16 @@ pub(super) fn profile(capabilities: Capabilities) -> Profile {
     if has("PERFMON") {
         rules.push(rule("perf_event_open", ALLOW, None));
     }
-    rules.push(rule("socket", ALLOW, Some((Test::NotEqual, AF_VSOCK))));
+    rules.push(rule("socket", ALLOW, Some((CompareOp::NotEqual, AF_VSOCK))));
     for persona in PERSONALITIES {
-        rules.push(rule("personality", ALLOW, Some((Test::Equal, persona))));
+        rules.push(rule(
+            "personality",
+            ALLOW,
+            Some((CompareOp::Equal, persona)),
+        ));
     }
     if !has("SYS_ADMIN") {
-        let masked = Some((Test::Masked(NEW_NAMESPACES), 0));
+        let masked = Some((CompareOp::Masked(NEW_NAMESPACES), 0));
         rules.push(rule("clone", ALLOW, masked));
         // A filter cannot inspect `clone3`'s flags, which are passed in memory. ENOSYS makes C
         // libraries fall back to `clone`.
@@ -115,14 +119,14 @@ pub(super) fn profile(capabilities: Capabilities) -> Profile {
     }
 }
 
-fn rule(names: &str, action: u32, first_argument: Option<(Test, u64)>) -> Rule {
-    let condition = |(test, value)| Condition {
+fn rule(names: &str, action: u32, first_argument: Option<(CompareOp, u64)>) -> Rule {
+    let condition = |(op, value)| Condition {
         argument: 0,
-        test,
+        op,
         value,
     };
     Rule {
-        calls: names.split_whitespace().map(str::to_owned).collect(),
+        syscalls: names.split_whitespace().map(str::to_owned).collect(),
         action,
         conditions: first_argument.map(condition).into_iter().collect(),
     }
@@ -131,23 +135,26 @@ fn rule(names: &str, action: u32, first_argument: Option<(Test, u64)>) -> Rule {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::oci::seccomp::{Arch, calls};
+    use crate::oci::seccomp::{Arch, syscalls};
 
     /// Syscall names that may be absent from skep's tables, because they belong to other
     /// architectures or to no kernel.
-    const FOREIGN: [&str; 4] = ["epoll_ctl_old", "epoll_wait_old", "umount", "stime"];
+    const FOREIGN_SYSCALLS: [&str; 4] = ["epoll_ctl_old", "epoll_wait_old", "umount", "stime"];
 
     #[test]
     fn every_listed_syscall_exists_on_some_architecture() {
         let known: Vec<&str> = [Arch::X86_64, Arch::X86, Arch::Aarch64, Arch::Arm]
             .into_iter()
-            .flat_map(|arch| calls(arch).map(|(name, _)| name))
+            .flat_map(|arch| syscalls(arch).map(|(name, _)| name))
             .collect();
         let by_capability = BY_CAPABILITY
             .iter()
             .flat_map(|(_, names)| names.split_whitespace());
-        for name in ALWAYS.split_whitespace().chain(by_capability) {
-            assert!(known.contains(&name) || FOREIGN.contains(&name), "{name}");
+        for name in ALWAYS_ALLOWED.split_whitespace().chain(by_capability) {
+            assert!(
+                known.contains(&name) || FOREIGN_SYSCALLS.contains(&name),
+                "{name}"
+            );
         }
     }
 }

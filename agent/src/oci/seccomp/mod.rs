@@ -31,7 +31,7 @@ pub(super) const ENOSYS: u32 = 38;
 
 /// Which filter a container gets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Choice {
+pub(crate) enum Policy {
     #[default]
     Unconfined,
     /// Docker's default profile for a process with these capabilities.
@@ -49,10 +49,10 @@ pub(crate) struct Profile {
     rules: Vec<Rule>,
 }
 
-/// The action to take when one of `calls` is made and all `conditions` hold.
+/// The action to take when one of `syscalls` is made and all `conditions` hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Rule {
-    calls: Vec<String>,
+    syscalls: Vec<String>,
     action: u32,
     conditions: Vec<Condition>,
 }
@@ -62,12 +62,12 @@ struct Rule {
 struct Condition {
     /// The argument's index, 0 to 5.
     argument: u8,
-    test: Test,
+    op: CompareOp,
     value: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Test {
+enum CompareOp {
     Equal,
     NotEqual,
     Less,
@@ -78,7 +78,7 @@ enum Test {
     Masked(u64),
 }
 
-impl Choice {
+impl Policy {
     /// Returns the profile, or `None` if the container is unconfined.
     pub(crate) fn profile(&self) -> Option<Profile> {
         match self {
@@ -130,14 +130,14 @@ impl Arch {
     }
 }
 
-const NUMBERS: &str = include_str!("syscalls.txt");
+const SYSCALL_TABLE: &str = include_str!("syscalls.txt");
 
 /// Returns the name and number of every syscall of `arch`.
-fn calls(arch: Arch) -> impl Iterator<Item = (&'static str, u32)> {
-    NUMBERS.lines().filter_map(move |line| {
-        let mut words = line.split(' ').filter(|_| !line.starts_with('#'));
-        let name = words.next()?;
-        let number = words.nth(arch.column())?.parse().ok()?;
+fn syscalls(arch: Arch) -> impl Iterator<Item = (&'static str, u32)> {
+    SYSCALL_TABLE.lines().filter_map(move |line| {
+        let mut fields = line.split(' ').filter(|_| !line.starts_with('#'));
+        let name = fields.next()?;
+        let number = fields.nth(arch.column())?.parse().ok()?;
         Some((name, number))
     })
 }

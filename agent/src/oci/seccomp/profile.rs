@@ -1,8 +1,8 @@
 //! Parses a custom seccomp profile in Docker's JSON format.
 
 use super::{
-    ALLOW, Condition, EPERM, ERRNO, KILL_PROCESS, KILL_THREAD, LOG, Profile, Rule, TRACE, TRAP,
-    Test,
+    ALLOW, CompareOp, Condition, EPERM, ERRNO, KILL_PROCESS, KILL_THREAD, LOG, Profile, Rule,
+    TRACE, TRAP,
 };
 use crate::error::{Error, Result};
 use crate::oci::capabilities::Capabilities;
@@ -13,17 +13,17 @@ const CONDITIONS_MAX: usize = 32;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Document {
+struct ProfileJson {
     default_action: String,
     #[serde(default)]
     default_errno_ret: Option<u32>,
     #[serde(default)]
-    syscalls: Option<Vec<Entry>>,
+    syscalls: Option<Vec<SyscallEntry>>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Entry {
+struct SyscallEntry {
     #[serde(default)]
     name: String,
     #[serde(default)]
@@ -62,37 +62,40 @@ struct Filter {
 /// # Errors
 /// Fails on invalid JSON, or on an unsupported action, operator or argument index.
 pub(crate) fn parse(text: &str, capabilities: Capabilities) -> Result<Profile> {
-    let document: Document = serde_json::from_str(text)
+    let document: ProfileJson = serde_json::from_str(text)
         .map_err(|e| Error::invalid(format!("Decoding seccomp profile failed: {e}")))?;
     let mut rules = Vec::new();
     for entry in document.syscalls.unwrap_or_default() {
         if !applies(&entry, capabilities) {
             continue;
         }
-        let mut calls = entry.names;
+        let mut syscalls = entry.names;
         if !entry.name.is_empty() {
-            calls.push(entry.name);
+            syscalls.push(entry.name);
         }
         let conditions = entry.args.unwrap_or_default();
         if conditions.len() > CONDITIONS_MAX {
             return Err(Error::invalid(format!(
-                "the seccomp rule for {calls:?} has more than {CONDITIONS_MAX} args: split it"
+                "the seccomp rule for {syscalls:?} has more than {CONDITIONS_MAX} args: split it"
             )));
         }
         rules.push(Rule {
-            calls,
-            action: action(&entry.action, entry.errno_ret)?,
-            conditions: conditions.iter().map(condition).collect::<Result<_>>()?,
+            syscalls,
+            action: parse_action(&entry.action, entry.errno_ret)?,
+            conditions: conditions
+                .iter()
+                .map(parse_condition)
+                .collect::<Result<_>>()?,
         });
     }
     Ok(Profile {
-        default: action(&document.default_action, document.default_errno_ret)?,
+        default: parse_action(&document.default_action, document.default_errno_ret)?,
         rules,
     })
 }
 
 /// Returns Docker's name for the native architecture, which is Go's name.
-fn native() -> &'static str {
+fn native_arch() -> &'static str {
     if cfg!(target_arch = "aarch64") {
         "arm64"
     } else if cfg!(target_arch = "arm") {
@@ -102,21 +105,21 @@ fn native() -> &'static str {
     }
 }
 
-fn applies(entry: &Entry, capabilities: Capabilities) -> bool {
-    let has = |name: &String| Capabilities::of(name).is_ok_and(|c| capabilities.contains(c));
-    let here = |arch: &String| arch == native();
+fn applies(entry: &SyscallEntry, capabilities: Capabilities) -> bool {
+    let has = |name: &String| Capabilities::parse(name).is_ok_and(|c| capabilities.contains(c));
+    let is_native = |arch: &String| arch == native_arch();
     let included = entry.includes.as_ref().is_none_or(|filter| {
         filter
             .arches
             .as_ref()
-            .is_none_or(|list| list.is_empty() || list.iter().any(here))
+            .is_none_or(|list| list.is_empty() || list.iter().any(is_native))
             && filter.caps.as_ref().is_none_or(|list| list.iter().all(has))
     });
     let excluded = entry.excludes.as_ref().is_some_and(|filter| {
         filter
             .arches
             .as_ref()
-            .is_some_and(|list| list.iter().any(here))
+            .is_some_and(|list| list.iter().any(is_native))
             || filter
                 .caps
                 .as_ref()
@@ -125,7 +128,7 @@ fn applies(entry: &Entry, capabilities: Capabilities) -> bool {
     included && !excluded
 }
 
-fn action(name: &str, errno: Option<u32>) -> Result<u32> {
+fn parse_action(name: &str, errno: Option<u32>) -> Result<u32> {
     let data = |default: u32| errno.unwrap_or(default) & 0xffff;
     Ok(match name {
         "SCMP_ACT_ALLOW" => ALLOW,
@@ -143,16 +146,16 @@ fn action(name: &str, errno: Option<u32>) -> Result<u32> {
     })
 }
 
-fn condition(argument: &Argument) -> Result<Condition> {
-    let (test, value) = match argument.op.as_str() {
-        "SCMP_CMP_EQ" => (Test::Equal, argument.value),
-        "SCMP_CMP_NE" => (Test::NotEqual, argument.value),
-        "SCMP_CMP_LT" => (Test::Less, argument.value),
-        "SCMP_CMP_LE" => (Test::LessOrEqual, argument.value),
-        "SCMP_CMP_GE" => (Test::GreaterOrEqual, argument.value),
-        "SCMP_CMP_GT" => (Test::Greater, argument.value),
+fn parse_condition(argument: &Argument) -> Result<Condition> {
+    let (op, value) = match argument.op.as_str() {
+        "SCMP_CMP_EQ" => (CompareOp::Equal, argument.value),
+        "SCMP_CMP_NE" => (CompareOp::NotEqual, argument.value),
+        "SCMP_CMP_LT" => (CompareOp::Less, argument.value),
+        "SCMP_CMP_LE" => (CompareOp::LessOrEqual, argument.value),
+        "SCMP_CMP_GE" => (CompareOp::GreaterOrEqual, argument.value),
+        "SCMP_CMP_GT" => (CompareOp::Greater, argument.value),
         // `value` is the mask, and `value_two` is the expected result.
-        "SCMP_CMP_MASKED_EQ" => (Test::Masked(argument.value), argument.value_two),
+        "SCMP_CMP_MASKED_EQ" => (CompareOp::Masked(argument.value), argument.value_two),
         other => {
             return Err(Error::invalid(format!(
                 "invalid seccomp profile: operator '{other}' is not supported"
@@ -167,7 +170,7 @@ fn condition(argument: &Argument) -> Result<Condition> {
     }
     Ok(Condition {
         argument: argument.index,
-        test,
+        op,
         value,
     })
 }
@@ -187,11 +190,11 @@ mod tests {
         ]}"#;
         let none = parse(text, Capabilities(0)).unwrap();
         assert_eq!(none.default, ERRNO | 38);
-        let names: Vec<&str> = none.rules.iter().map(|r| r.calls[0].as_str()).collect();
+        let names: Vec<&str> = none.rules.iter().map(|r| r.syscalls[0].as_str()).collect();
         assert_eq!(names, ["read", "clone"]);
-        assert_eq!(none.rules[1].conditions[0].test, Test::Masked(255));
+        assert_eq!(none.rules[1].conditions[0].op, CompareOp::Masked(255));
         let admin = parse(text, Capabilities::SYS_ADMIN).unwrap();
-        assert_eq!(admin.rules[1].calls, ["mount"]);
+        assert_eq!(admin.rules[1].syscalls, ["mount"]);
     }
 
     #[test]

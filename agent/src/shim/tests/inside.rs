@@ -7,13 +7,13 @@ fn a_container_is_confined_by_default() {
     let script = "cat /proc/self/status; cat /proc/self/cgroup; id; pwd; env; hostname; ls /proc/self/fd; mount; \
                   touch /proc/sys/kernel/msgmax; hostname boo; unshare -m true; \
                   mknod /tmp/sda b 8 0 && dd if=/tmp/sda count=1 of=/dev/null; echo end";
-    let mut lab = lab(&["sh", "-c", script]);
-    let create = &mut lab.launch.inputs.create;
+    let mut fixture = fixture(&["sh", "-c", script]);
+    let create = &mut fixture.launch.inputs.create;
     create.config.env = vec!["COLOUR=blue".to_owned()];
     create.config.working_dir = "/made/here".to_owned();
     create.config.hostname = "box".to_owned();
-    let (record, out) = lab.run();
-    let errors = lab.log(false);
+    let (record, out) = fixture.run();
+    let errors = fixture.log(false);
     assert_eq!(record.code, 0, "{errors}");
     let has = |line: &str| {
         assert!(
@@ -39,8 +39,8 @@ fn a_container_is_confined_by_default() {
     has("HOSTNAME=box");
     has("end");
     // ls has stdin, stdout, stderr and the directory that it reads.
-    for (fd, there) in [("2", true), ("3", true), ("4", false), ("5", false)] {
-        assert_eq!(out.lines().any(|l| l == fd), there, "fd {fd}\n{out}");
+    for (fd, is_open) in [("2", true), ("3", true), ("4", false), ("5", false)] {
+        assert_eq!(out.lines().any(|l| l == fd), is_open, "fd {fd}\n{out}");
     }
     assert!(
         errors.contains("hostname: sethostname: Operation not permitted"),
@@ -59,16 +59,16 @@ fn a_container_is_confined_by_default() {
 fn user_limits_and_security_options_are_applied() {
     let script = "id; cat /proc/self/status; touch /x; cat /data/file; touch /data/y; \
                   ulimit -n; cat /proc/sys/net/ipv4/ip_unprivileged_port_start; mount";
-    let mut lab = lab(&["sh", "-c", script]);
-    std::fs::create_dir(lab.base.join("data")).unwrap();
-    std::fs::write(lab.base.join("data/file"), "from the host\n").unwrap();
-    lab.launch.inputs.mounts.push(oci::BindMount {
-        source: lab.base.join("data"),
+    let mut fixture = fixture(&["sh", "-c", script]);
+    std::fs::create_dir(fixture.base.join("data")).unwrap();
+    std::fs::write(fixture.base.join("data/file"), "from the host\n").unwrap();
+    fixture.launch.inputs.mounts.push(oci::BindMount {
+        source: fixture.base.join("data"),
         target: "/data".into(),
         read_only: true,
         ..oci::BindMount::default()
     });
-    let create = &mut lab.launch.inputs.create;
+    let create = &mut fixture.launch.inputs.create;
     create.config.user = "web".to_owned();
     let host = &mut create.host;
     host.readonly_rootfs = true;
@@ -82,8 +82,8 @@ fn user_limits_and_security_options_are_applied() {
         soft: 77,
         hard: 88,
     });
-    let (record, out) = lab.run();
-    let errors = lab.log(false);
+    let (record, out) = fixture.run();
+    let errors = fixture.log(false);
     let has = |line: &str| {
         assert!(
             out.replace('\t', " ").contains(line),
@@ -108,34 +108,34 @@ fn user_limits_and_security_options_are_applied() {
 
 #[test]
 fn a_container_starts_with_dockers_minimum_memory_limit() {
-    let mut lab = lab(&["echo", "small"]);
-    lab.launch.inputs.create.host.memory = 6 << 20;
-    let (record, out) = lab.run();
+    let mut fixture = fixture(&["echo", "small"]);
+    fixture.launch.inputs.create.host.memory = 6 << 20;
+    let (record, out) = fixture.run();
     assert_eq!((record.code, out.as_str()), (0, "small\n"));
 }
 
 #[test]
 fn a_container_may_have_one_process_and_no_more() {
-    let mut lab = lab(&["sh", "-c", "echo one; (echo two); echo three"]);
+    let mut fixture = fixture(&["sh", "-c", "echo one; (echo two); echo three"]);
     assert!(
-        cgroup::machine().pids,
+        cgroup::detect_features().pids,
         "this test needs the pids controller"
     );
-    lab.launch.inputs.create.host.pids_limit = Some(1);
-    let (record, out) = lab.run();
+    fixture.launch.inputs.create.host.pids_limit = Some(1);
+    let (record, out) = fixture.run();
     assert_eq!((record.code, out.as_str()), (2, "one\n"));
 }
 
 #[test]
 fn memory_kills_are_named() {
-    let mut lab = lab(&["tail", "/dev/zero"]);
+    let mut fixture = fixture(&["tail", "/dev/zero"]);
     assert!(
-        cgroup::machine().memory,
+        cgroup::detect_features().memory,
         "this test needs the memory controller"
     );
-    lab.launch.inputs.create.host.memory = 16 << 20;
-    lab.launch.inputs.create.host.memory_swap = 16 << 20;
-    let (record, _) = lab.run();
+    fixture.launch.inputs.create.host.memory = 16 << 20;
+    fixture.launch.inputs.create.host.memory_swap = 16 << 20;
+    let (record, _) = fixture.run();
     assert_eq!(
         (record.code, record.signal, record.oom_killed),
         (137, 9, true)
@@ -144,15 +144,15 @@ fn memory_kills_are_named() {
 
 #[test]
 fn limits_show_change_and_are_counted() {
-    let mut lab = lab(&["sh", "-c", "while :; do sleep 0.05; done"]);
+    let mut fixture = fixture(&["sh", "-c", "while :; do sleep 0.05; done"]);
     assert!(
-        cgroup::machine().memory,
+        cgroup::detect_features().memory,
         "this test needs the memory controller"
     );
-    lab.launch.inputs.create.host.memory = 64 << 20;
-    let cgroup = lab.launch.inputs.cgroup_path.clone();
+    fixture.launch.inputs.create.host.memory = 64 << 20;
+    let cgroup = fixture.launch.inputs.cgroup_path.clone();
     smol::future::block_on(async {
-        let shim = launch(lab.launch.clone(), Vec::new()).await.unwrap().0;
+        let shim = launch(fixture.launch.clone(), Vec::new()).await.unwrap().0;
         let before = stats::read(&cgroup, shim.pid());
         assert_eq!(before.memory.limit, 64 << 20);
         assert!(before.memory.usage > 0 && before.pids.current >= 1 && before.cpu.total > 0);
@@ -180,20 +180,20 @@ fn limits_show_change_and_are_counted() {
 
 #[test]
 fn an_unsupported_blkio_weight_is_a_warning() {
-    let mut lab = lab(&["sleep", "60"]);
-    lab.launch.inputs.create.host.blkio_weight = 300;
-    let folder = cgroup::folder(&lab.launch.inputs.cgroup_path, "blkio");
-    let shim = lab.start();
+    let mut fixture = fixture(&["sleep", "60"]);
+    fixture.launch.inputs.create.host.blkio_weight = 300;
+    let dir = cgroup::controller_dir(&fixture.launch.inputs.cgroup_path, "blkio");
+    let shim = fixture.start();
     let files = [
         "blkio.weight",
         "blkio.bfq.weight",
         "io.bfq.weight",
         "io.weight",
     ];
-    let is_there = files.iter().any(|file| folder.join(file).exists());
+    let is_supported = files.iter().any(|file| dir.join(file).exists());
     let mut warnings = shim.warnings().iter();
-    let is_told = warnings.any(|w| w.contains("does not support Block I/O weight"));
-    assert_eq!(is_told, !is_there, "{:?}", shim.warnings());
+    let has_warning = warnings.any(|w| w.contains("does not support Block I/O weight"));
+    assert_eq!(has_warning, !is_supported, "{:?}", shim.warnings());
     smol::future::block_on(async {
         shim.signal(libc::SIGKILL, false).await.unwrap();
         shim.wait().await.unwrap();

@@ -4,22 +4,27 @@ use super::*;
 
 #[test]
 fn exit_code_and_output_are_recorded() {
-    let lab = lab(&["sh", "-c", "echo out; echo err >&2; exit 7"]);
-    let (record, out) = lab.run();
+    let fixture = fixture(&["sh", "-c", "echo out; echo err >&2; exit 7"]);
+    let (record, out) = fixture.run();
     assert_eq!(
         (record.code, record.signal, record.oom_killed),
         (7, 0, false)
     );
     assert_eq!(record.error, "");
-    assert_eq!((out.as_str(), lab.log(false).as_str()), ("out\n", "err\n"));
-    assert_eq!(ExitRecord::read(&lab.launch.task_dir), Some(record));
-    let left: Vec<_> = std::fs::read_dir(&lab.launch.run_dir).unwrap().collect();
-    assert!(left.is_empty(), "{left:?}");
+    assert_eq!(
+        (out.as_str(), fixture.log(false).as_str()),
+        ("out\n", "err\n")
+    );
+    assert_eq!(ExitRecord::read(&fixture.launch.task_dir), Some(record));
+    let leftovers: Vec<_> = std::fs::read_dir(&fixture.launch.run_dir)
+        .unwrap()
+        .collect();
+    assert!(leftovers.is_empty(), "{leftovers:?}");
     assert!(
         smol::future::block_on(connect(
-            &lab.launch.id,
-            &lab.launch.run_dir,
-            &lab.launch.task_dir
+            &fixture.launch.id,
+            &fixture.launch.run_dir,
+            &fixture.launch.task_dir
         ))
         .is_err()
     );
@@ -28,17 +33,17 @@ fn exit_code_and_output_are_recorded() {
 #[test]
 fn an_exec_format_error_exits_with_255_and_logs_the_reason() {
     use std::os::unix::fs::PermissionsExt;
-    let lab = lab(&["/bin/text"]);
-    let program = lab.base.join("layer/bin/text");
+    let fixture = fixture(&["/bin/text"]);
+    let program = fixture.base.join("layer/bin/text");
     std::fs::set_permissions(program, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let (record, _) = lab.run();
+    let (record, _) = fixture.run();
     assert_eq!(record.code, 255);
-    assert_eq!(lab.log(false), "exec /bin/text: exec format error\n");
+    assert_eq!(fixture.log(false), "exec /bin/text: exec format error\n");
 }
 
 #[test]
 fn start_failures_have_dockers_exit_codes_and_messages() {
-    for (command, code, words) in [
+    for (command, code, expected) in [
         (
             "nosuch",
             127,
@@ -51,22 +56,22 @@ fn start_failures_have_dockers_exit_codes_and_messages() {
         ),
         ("/bin/text", 126, "exec: \"/bin/text\": permission denied"),
     ] {
-        let lab = lab(&[command]);
-        let failure = smol::future::block_on(launch(lab.launch.clone(), Vec::new()))
+        let fixture = fixture(&[command]);
+        let failure = smol::future::block_on(launch(fixture.launch.clone(), Vec::new()))
             .err()
             .unwrap();
         assert_eq!(failure.exit_code, code);
-        assert!(failure.message.contains(words), "{}", failure.message);
+        assert!(failure.message.contains(expected), "{}", failure.message);
         assert!(
-            std::fs::read_dir(&lab.launch.run_dir)
+            std::fs::read_dir(&fixture.launch.run_dir)
                 .unwrap()
                 .next()
                 .is_none()
         );
     }
-    let mut lab = lab(&["sh"]);
-    lab.launch.inputs.create.config.user = "ghost".to_owned();
-    let failure = smol::future::block_on(launch(lab.launch.clone(), Vec::new()))
+    let mut fixture = fixture(&["sh"]);
+    fixture.launch.inputs.create.config.user = "ghost".to_owned();
+    let failure = smol::future::block_on(launch(fixture.launch.clone(), Vec::new()))
         .err()
         .unwrap();
     assert_eq!(
@@ -77,49 +82,49 @@ fn start_failures_have_dockers_exit_codes_and_messages() {
 
 #[test]
 fn mounting_a_file_onto_a_directory_reports_both_paths() {
-    let mut lab = lab(&["sh"]);
-    let source = lab.base.join("layer/etc/passwd");
-    lab.launch.inputs.mounts.push(oci::BindMount {
+    let mut fixture = fixture(&["sh"]);
+    let source = fixture.base.join("layer/etc/passwd");
+    fixture.launch.inputs.mounts.push(oci::BindMount {
         source: source.clone(),
         target: "/etc".into(),
         ..oci::BindMount::default()
     });
-    let failure = smol::future::block_on(launch(lab.launch.clone(), Vec::new()))
+    let failure = smol::future::block_on(launch(fixture.launch.clone(), Vec::new()))
         .err()
         .unwrap();
-    let wanted = format!(
+    let expected = format!(
         "error mounting \"{}\" to rootfs at \"/etc\": not a directory",
         source.display()
     );
     assert_eq!(failure.exit_code, 127);
-    assert!(failure.message.contains(&wanted), "{}", failure.message);
+    assert!(failure.message.contains(&expected), "{}", failure.message);
 }
 
 #[test]
 fn start_errors_name_the_rejected_value() {
-    type Ask = fn(&mut ContainerCreate);
-    let sysctl: Ask = |create| {
+    type Configure = fn(&mut ContainerCreate);
+    let sysctl: Configure = |create| {
         let pair = ("net.nonsense".to_owned(), "1".to_owned());
         create.host.sysctls.extend([pair]);
     };
-    let outside: Ask = |create| {
+    let outside: Configure = |create| {
         let pair = ("vm.swappiness".to_owned(), "1".to_owned());
         create.host.sysctls.extend([pair]);
     };
-    let value: Ask = |create| {
+    let value: Configure = |create| {
         let pair = ("net.ipv4.ip_forward".to_owned(), "many".to_owned());
         create.host.sysctls.extend([pair]);
     };
-    let option: Ask = |create| {
+    let option: Configure = |create| {
         let pair = ("/x".to_owned(), "rw,nonsense".to_owned());
         create.host.tmpfs.extend([pair]);
     };
-    let size: Ask = |create| {
+    let size: Configure = |create| {
         let pair = ("/x".to_owned(), "size=many".to_owned());
         create.host.tmpfs.extend([pair]);
     };
-    let folder: Ask = |create| create.config.working_dir = "/etc/passwd".to_owned();
-    for (ask, words) in [
+    let cwd: Configure = |create| create.config.working_dir = "/etc/passwd".to_owned();
+    for (configure, expected) in [
         (
             sysctl,
             "open /proc/sys/net/nonsense: no such file or directory",
@@ -131,53 +136,57 @@ fn start_errors_name_the_rejected_value() {
         (value, "net.ipv4.ip_forward=many"),
         (option, "invalid tmpfs option \"nonsense\" for /x"),
         (size, "size=many"),
-        (folder, "\"/etc/passwd\": not a directory"),
+        (cwd, "\"/etc/passwd\": not a directory"),
     ] {
-        let mut lab = lab(&["sh"]);
-        ask(&mut lab.launch.inputs.create);
-        let failure = smol::future::block_on(launch(lab.launch.clone(), Vec::new()))
+        let mut fixture = fixture(&["sh"]);
+        configure(&mut fixture.launch.inputs.create);
+        let failure = smol::future::block_on(launch(fixture.launch.clone(), Vec::new()))
             .err()
             .unwrap();
-        assert!(failure.message.contains(words), "{}", failure.message);
+        assert!(failure.message.contains(expected), "{}", failure.message);
     }
 }
 
 #[test]
 fn a_new_agent_reconnects_to_the_shim() {
-    let lab = lab(&[
+    let fixture = fixture(&[
         "sh",
         "-c",
         "trap 'exit 9' TERM; while :; do sleep 0.1; done",
     ]);
     smol::future::block_on(async {
-        let kept = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let address = kept.local_addr().unwrap();
-        let held = vec![kept.into()];
-        let first = launch(lab.launch.clone(), held).await.unwrap().0;
-        let again = connect(&lab.launch.id, &lab.launch.run_dir, &lab.launch.task_dir)
-            .await
-            .unwrap();
+        let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let address = socket.local_addr().unwrap();
+        let stored = vec![socket.into()];
+        let first = launch(fixture.launch.clone(), stored).await.unwrap().0;
+        let reconnected = connect(
+            &fixture.launch.id,
+            &fixture.launch.run_dir,
+            &fixture.launch.task_dir,
+        )
+        .await
+        .unwrap();
         assert_eq!(
-            (first.pid(), first.started()),
-            (again.pid(), again.started())
+            (first.pid(), first.started_at()),
+            (reconnected.pid(), reconnected.started_at())
         );
         // A packet sent while no agent runs is queued in the socket that the shim holds.
-        let asker = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        asker.send_to(b"waits", address).unwrap();
-        let held = again.held();
-        assert_eq!(held.len(), 1);
-        let held = std::net::UdpSocket::from(held.into_iter().next().unwrap());
-        assert_eq!(held.local_addr().unwrap(), address);
-        assert_eq!(held.recv(&mut [0; 8]).unwrap(), 5);
-        let pids = cgroup::pids(&lab.launch.inputs.cgroup_path).unwrap();
+        let sender = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        sender.send_to(b"waits", address).unwrap();
+        let stored = reconnected.stored_sockets();
+        assert_eq!(stored.len(), 1);
+        let stored = std::net::UdpSocket::from(stored.into_iter().next().unwrap());
+        assert_eq!(stored.local_addr().unwrap(), address);
+        assert_eq!(stored.recv(&mut [0; 8]).unwrap(), 5);
+        let pids = cgroup::pids(&fixture.launch.inputs.cgroup_path).unwrap();
         assert!(pids.contains(&first.pid()), "{pids:?}");
         assert!(
-            launch(lab.launch.clone(), Vec::new()).await.is_err(),
+            launch(fixture.launch.clone(), Vec::new()).await.is_err(),
             "two shims for one container"
         );
-        again.signal(libc::SIGTERM, false).await.unwrap();
+        reconnected.signal(libc::SIGTERM, false).await.unwrap();
         assert_eq!(first.wait().await.unwrap().code, 9);
-        assert_eq!(again.wait().await.unwrap().code, 9);
+        assert_eq!(reconnected.wait().await.unwrap().code, 9);
     });
 }
 
@@ -185,34 +194,40 @@ fn a_new_agent_reconnects_to_the_shim() {
 fn a_held_listener_reaches_the_next_agent_but_not_the_container() {
     use std::io::{Read, Write};
     use std::os::unix::net::{UnixListener, UnixStream};
-    let (one, mut two) = (lab(&["sleep", "60"]), lab(&["sleep", "60"]));
+    let (one, mut two) = (fixture(&["sleep", "60"]), fixture(&["sleep", "60"]));
     two.launch.run_dir.clone_from(&one.launch.run_dir);
     let path = one.base.join("api");
     let listener = UnixListener::bind(&path).unwrap();
     smol::future::block_on(async {
         let mut shims = Vec::new();
-        for lab in [&one, &two] {
-            let held = vec![listener.try_clone().unwrap().into()];
-            let shim = launch(lab.launch.clone(), held).await.unwrap().0;
+        for fixture in [&one, &two] {
+            let stored = vec![listener.try_clone().unwrap().into()];
+            let shim = launch(fixture.launch.clone(), stored).await.unwrap().0;
             let inside = std::fs::read_dir(format!("/proc/{}/fd", shim.pid())).unwrap();
             for descriptor in inside.flatten() {
-                let is = std::fs::read_link(descriptor.path()).unwrap_or_default();
-                assert!(!is.to_string_lossy().starts_with("socket:"), "{is:?}");
+                let target = std::fs::read_link(descriptor.path()).unwrap_or_default();
+                assert!(
+                    !target.to_string_lossy().starts_with("socket:"),
+                    "{target:?}"
+                );
             }
             shims.push(shim);
         }
         drop(listener);
         let mut client = UnixStream::connect(&path).unwrap();
         client.write_all(b"waits").unwrap();
-        let again = held_listeners(&one.launch.run_dir);
-        assert_eq!(again.len(), 1, "both have the same");
-        let mut asked = [0; 5];
-        let (mut asker, _) = again[0].accept().unwrap();
-        asker.read_exact(&mut asked).unwrap();
-        assert_eq!(&asked, b"waits");
-        drop(again);
+        let reconnected = stored_listeners(&one.launch.run_dir);
+        assert_eq!(reconnected.len(), 1, "both shims hold the same socket");
+        let mut received = [0; 5];
+        let (mut sender, _) = reconnected[0].accept().unwrap();
+        sender.read_exact(&mut received).unwrap();
+        assert_eq!(&received, b"waits");
+        drop(reconnected);
         for shim in shims {
-            assert!(UnixStream::connect(&path).is_ok(), "one still has it");
+            assert!(
+                UnixStream::connect(&path).is_ok(),
+                "a shim still holds the socket"
+            );
             shim.signal(libc::SIGKILL, false).await.unwrap();
             shim.wait().await.unwrap();
         }
@@ -225,30 +240,30 @@ fn a_held_listener_reaches_the_next_agent_but_not_the_container() {
 
 #[test]
 fn a_container_restarts_after_its_shim_was_killed() {
-    let lab = lab(&["sleep", "60"]);
-    let control = lab.start().dial().unwrap();
+    let fixture = fixture(&["sleep", "60"]);
+    let control = fixture.start().dial().unwrap();
     let shim = rustix::net::sockopt::socket_peercred(&control).unwrap().pid;
     rustix::process::kill_process(shim, rustix::process::Signal::KILL).unwrap();
-    cgroup::sweep(&lab.launch.inputs.cgroup_path).unwrap();
-    forget(&lab.launch.run_dir, &lab.launch.id);
-    let left = std::fs::read_dir(&lab.launch.run_dir).unwrap().count();
-    assert_eq!(left, 0);
-    let again = lab.start();
+    cgroup::destroy(&fixture.launch.inputs.cgroup_path).unwrap();
+    remove_stale_files(&fixture.launch.run_dir, &fixture.launch.id);
+    let leftovers = std::fs::read_dir(&fixture.launch.run_dir).unwrap().count();
+    assert_eq!(leftovers, 0);
+    let reconnected = fixture.start();
     smol::future::block_on(async {
-        again.signal(libc::SIGKILL, false).await.unwrap();
-        assert_eq!(again.wait().await.unwrap().code, 137);
+        reconnected.signal(libc::SIGKILL, false).await.unwrap();
+        assert_eq!(reconnected.wait().await.unwrap().code, 137);
     });
 }
 
 #[test]
 fn a_paused_container_rejects_exec_and_can_be_killed() {
-    let lab = lab(&["sh", "-c", "while :; do echo tick; sleep 0.01; done"]);
-    let cgroup = lab.launch.inputs.cgroup_path.clone();
+    let fixture = fixture(&["sh", "-c", "while :; do echo tick; sleep 0.01; done"]);
+    let cgroup = fixture.launch.inputs.cgroup_path.clone();
     smol::future::block_on(async {
-        let shim = launch(lab.launch.clone(), Vec::new()).await.unwrap().0;
+        let shim = launch(fixture.launch.clone(), Vec::new()).await.unwrap().0;
         cgroup::freeze(&cgroup, true).unwrap();
         assert!(cgroup::is_frozen(&cgroup));
-        let Err(refused) = shim
+        let Err(failure) = shim
             .exec(ExecSpec {
                 id: "x".to_owned(),
                 args: vec!["id".to_owned()],
@@ -259,7 +274,7 @@ fn a_paused_container_rejects_exec_and_can_be_killed() {
             panic!()
         };
         assert!(
-            refused
+            failure
                 .message
                 .contains("is paused, unpause the container before exec")
         );
@@ -267,7 +282,7 @@ fn a_paused_container_rejects_exec_and_can_be_killed() {
         cgroup::freeze(&cgroup, true).unwrap();
         shim.signal(libc::SIGKILL, false).await.unwrap();
         assert_eq!(shim.wait().await.unwrap().code, 137);
-        cgroup::sweep(&cgroup).unwrap();
+        cgroup::destroy(&cgroup).unwrap();
         let gone = cgroup::freeze(&cgroup, true).unwrap_err();
         assert_eq!(gone.kind, crate::error::Kind::NotFound);
     });
@@ -275,8 +290,8 @@ fn a_paused_container_rejects_exec_and_can_be_killed() {
 
 #[test]
 fn no_line_of_a_fast_container_is_lost() {
-    let lab = lab(&["seq", "1", "50000"]);
-    let (record, out) = lab.run();
+    let fixture = fixture(&["seq", "1", "50000"]);
+    let (record, out) = fixture.run();
     assert_eq!(record.code, 0);
     let lines: Vec<&str> = out.lines().collect();
     assert_eq!(lines.len(), 50_000);
@@ -290,20 +305,20 @@ fn no_line_of_a_fast_container_is_lost() {
 
 #[test]
 fn log_followers_get_all_lines_and_stop_at_exit() {
-    let lab = lab(&[
+    let fixture = fixture(&[
         "sh",
         "-c",
         "for i in 1 2 3 4 5; do echo $i; sleep 0.02; done",
     ]);
     smol::future::block_on(async {
-        let select = logs::Select {
+        let select = logs::LogFilter {
             stdout: true,
             stderr: true,
-            ..logs::Select::default()
+            ..logs::LogFilter::default()
         };
         let follower =
-            smol::spawn(logs::follow(lab.launch.task_dir.clone(), select).collect::<Vec<_>>());
-        let shim = launch(lab.launch.clone(), Vec::new()).await.unwrap().0;
+            smol::spawn(logs::follow(fixture.launch.task_dir.clone(), select).collect::<Vec<_>>());
+        let shim = launch(fixture.launch.clone(), Vec::new()).await.unwrap().0;
         let entries = follower.await;
         let lines: Vec<_> = entries.into_iter().map(|e| e.unwrap().data).collect();
         assert_eq!(lines, [b"1", b"2", b"3", b"4", b"5"]);
@@ -314,16 +329,16 @@ fn log_followers_get_all_lines_and_stop_at_exit() {
 #[test]
 fn a_container_is_stopped_when_its_lease_expires() {
     let script = "trap 'exit 9' TERM; while :; do sleep 0.1; done";
-    let mut lab = lab(&["sh", "-c", script]);
-    let file = lab.base.join("lease");
+    let mut fixture = fixture(&["sh", "-c", script]);
+    let file = fixture.base.join("lease");
     let until = crate::shim::lease::now() + 3_000;
     std::fs::write(&file, until.to_string()).unwrap();
-    lab.launch.lease = Some(Lease {
+    fixture.launch.lease = Some(Lease {
         file,
         stop_signal: libc::SIGTERM,
     });
-    let (record, _) = lab.run();
+    let (record, _) = fixture.run();
     assert!(crate::shim::lease::now() >= until);
-    assert_eq!(record.code, 9, "it was told, and had time");
+    assert_eq!(record.code, 9, "the container had time to handle SIGTERM");
     assert!(record.error.contains("lease"), "{}", record.error);
 }

@@ -36,23 +36,23 @@ extern "C" fn become_shim(count: c_int, pointers: *const *const c_char) {
 static COUNT: AtomicU32 = AtomicU32::new(0);
 
 /// Fixture for one container, with its own directories and parent cgroup.
-struct Lab {
+struct Fixture {
     base: PathBuf,
-    launch: Launch,
+    launch: LaunchSpec,
 }
 
-fn lab(command: &[&str]) -> Lab {
+fn fixture(command: &[&str]) -> Fixture {
     crate::require_root();
     let busybox = ["/bin/busybox", "/usr/bin/busybox"]
         .into_iter()
         .find(|b| Path::new(b).exists())
-        .expect("busybox is there: install busybox-static");
+        .expect("busybox is missing: install busybox-static");
     let number = COUNT.fetch_add(1, Ordering::Relaxed);
     let name = format!("{}-{number}", std::process::id());
     let base = std::env::temp_dir().join(format!("skep-shim-{name}"));
     let layer = base.join("layer");
-    for folder in ["bin", "etc", "proc", "sys", "dev", "tmp", "root"] {
-        std::fs::create_dir_all(layer.join(folder)).unwrap();
+    for dir in ["bin", "etc", "proc", "sys", "dev", "tmp", "root"] {
+        std::fs::create_dir_all(layer.join(dir)).unwrap();
     }
     std::fs::copy(busybox, layer.join("bin/busybox")).unwrap();
     for applet in [
@@ -84,33 +84,33 @@ fn lab(command: &[&str]) -> Lab {
             u64::from(std::process::id()) << 16 | u64::from(number)
         )
     );
-    let inputs = oci::Inputs {
+    let inputs = oci::SpecInputs {
         id: id.clone(),
         create,
         cgroup_path: PathBuf::from(format!("/skep-test-{name}/{id}")),
-        ..oci::Inputs::default()
+        ..oci::SpecInputs::default()
     };
-    let launch = Launch {
+    let launch = LaunchSpec {
         id,
         task_dir: base.join("task"),
         run_dir: base.join("run"),
         layers: vec![layer],
         inputs,
         log: logs::Options::default(),
-        waiting: Vec::new(),
+        early_clients: Vec::new(),
         lease: None,
     };
-    Lab { base, launch }
+    Fixture { base, launch }
 }
 
-impl Drop for Lab {
+impl Drop for Fixture {
     fn drop(&mut self) {
-        let _ = cgroup::sweep(self.launch.inputs.cgroup_path.parent().unwrap());
+        let _ = cgroup::destroy(self.launch.inputs.cgroup_path.parent().unwrap());
         let _ = std::fs::remove_dir_all(&self.base);
     }
 }
 
-impl Lab {
+impl Fixture {
     fn start(&self) -> Shim {
         smol::future::block_on(launch(self.launch.clone(), Vec::new()))
             .unwrap()
@@ -125,10 +125,10 @@ impl Lab {
     }
 
     fn log(&self, stdout: bool) -> String {
-        let select = logs::Select {
+        let select = logs::LogFilter {
             stdout,
             stderr: !stdout,
-            ..logs::Select::default()
+            ..logs::LogFilter::default()
         };
         let entries = logs::read(&self.launch.task_dir, &select).unwrap();
         entries
@@ -144,7 +144,7 @@ fn text(chunks: &[Chunk], source: Source) -> String {
         .collect()
 }
 
-const BOTH: Attach = Attach {
+const STDOUT_AND_STDERR: AttachOptions = AttachOptions {
     stdin: false,
     stdout: true,
     stderr: true,

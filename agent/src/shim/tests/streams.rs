@@ -4,15 +4,15 @@ use super::*;
 
 #[test]
 fn attach_carries_stdin_and_both_outputs() {
-    let mut lab = lab(&["sh", "-c", "cat; echo done >&2"]);
-    lab.launch.inputs.create.config.open_stdin = true;
-    lab.launch.inputs.create.config.stdin_once = true;
+    let mut fixture = fixture(&["sh", "-c", "cat; echo done >&2"]);
+    fixture.launch.inputs.create.config.open_stdin = true;
+    fixture.launch.inputs.create.config.stdin_once = true;
     smol::future::block_on(async {
-        let shim = launch(lab.launch.clone(), Vec::new()).await.unwrap().0;
+        let shim = launch(fixture.launch.clone(), Vec::new()).await.unwrap().0;
         let attached = shim
-            .attach(Attach {
+            .attach(AttachOptions {
                 stdin: true,
-                ..BOTH
+                ..STDOUT_AND_STDERR
             })
             .await
             .unwrap();
@@ -35,12 +35,12 @@ fn attach_carries_stdin_and_both_outputs() {
 
 #[test]
 fn a_container_can_be_stopped_with_the_maximum_of_attached_clients() {
-    let lab = lab(&["sleep", "60"]);
+    let fixture = fixture(&["sleep", "60"]);
     smol::future::block_on(async {
-        let shim = launch(lab.launch.clone(), Vec::new()).await.unwrap().0;
-        let mut staying = Vec::new();
-        while let Ok(attached) = shim.attach(BOTH).await {
-            staying.push(attached);
+        let shim = launch(fixture.launch.clone(), Vec::new()).await.unwrap().0;
+        let mut clients = Vec::new();
+        while let Ok(attached) = shim.attach(STDOUT_AND_STDERR).await {
+            clients.push(attached);
         }
         shim.signal(libc::SIGKILL, false).await.unwrap();
         assert_eq!(shim.wait().await.unwrap().code, 137);
@@ -49,43 +49,43 @@ fn a_container_can_be_stopped_with_the_maximum_of_attached_clients() {
 
 #[test]
 fn clients_attached_before_the_start_get_all_output() {
-    let mut lab = lab(&["echo", "first"]);
-    lab.launch.waiting = vec![
-        BOTH,
-        Attach {
+    let mut fixture = fixture(&["echo", "first"]);
+    fixture.launch.early_clients = vec![
+        STDOUT_AND_STDERR,
+        AttachOptions {
             stderr: true,
-            ..Attach::default()
+            ..AttachOptions::default()
         },
     ];
     smol::future::block_on(async {
-        let (shim, waited) = launch(lab.launch.clone(), Vec::new()).await.unwrap();
-        let mut seen = Vec::new();
-        for attached in waited {
+        let (shim, attachments) = launch(fixture.launch.clone(), Vec::new()).await.unwrap();
+        let mut outputs = Vec::new();
+        for attached in attachments {
             let chunks: Vec<Chunk> = attached.output.into_stream().collect().await;
-            seen.push(text(&chunks, Source::Stdout));
+            outputs.push(text(&chunks, Source::Stdout));
         }
-        assert_eq!(seen, ["first\n", ""]);
+        assert_eq!(outputs, ["first\n", ""]);
         assert_eq!(shim.wait().await.unwrap().code, 0);
     });
 }
 
 #[test]
 fn a_terminal_can_be_resized_and_merges_stdout_and_stderr() {
-    let mut lab = lab(&[
+    let mut fixture = fixture(&[
         "sh",
         "-c",
         "sleep 0.2; tty; echo mine >/dev/pts/0; stty size; read line; stty size; echo got $line >&2; exit 5",
     ]);
-    let create = &mut lab.launch.inputs.create;
+    let create = &mut fixture.launch.inputs.create;
     create.config.tty = true;
     create.config.open_stdin = true;
     create.config.user = "web".to_owned();
     smol::future::block_on(async {
-        let shim = launch(lab.launch.clone(), Vec::new()).await.unwrap().0;
+        let shim = launch(fixture.launch.clone(), Vec::new()).await.unwrap().0;
         let attached = shim
-            .attach(Attach {
+            .attach(AttachOptions {
                 stdin: true,
-                ..BOTH
+                ..STDOUT_AND_STDERR
             })
             .await
             .unwrap();
@@ -95,7 +95,7 @@ fn a_terminal_can_be_resized_and_merges_stdout_and_stderr() {
         let chunks: Vec<Chunk> = attached.output.into_stream().collect().await;
         assert_eq!(shim.wait().await.unwrap().code, 5);
         assert_eq!(text(&chunks, Source::Stderr), "");
-        let log = lab.log(true);
+        let log = fixture.log(true);
         assert!(log.contains("/dev/pts/0"), "{log}");
         assert!(log.contains("mine"), "{log}");
         assert!(log.contains("33 101"), "{log}");
@@ -112,15 +112,15 @@ async fn exec(shim: &Shim, spec: ExecSpec) -> (i32, Vec<Chunk>) {
 
 #[test]
 fn execs_run_in_the_container_and_are_confined() {
-    let mut lab = lab(&["sleep", "60"]);
-    lab.launch.inputs.create.config.env = vec!["A=1".to_owned()];
+    let mut fixture = fixture(&["sleep", "60"]);
+    fixture.launch.inputs.create.config.env = vec!["A=1".to_owned()];
     smol::future::block_on(async {
-        let shim = launch(lab.launch.clone(), Vec::new()).await.unwrap().0;
+        let shim = launch(fixture.launch.clone(), Vec::new()).await.unwrap().0;
         let spec = |id: &str, script: &str| ExecSpec {
             id: id.to_owned(),
             args: ["sh", "-c", script].map(str::to_owned).to_vec(),
             env: vec!["B=2".to_owned()],
-            attach: BOTH,
+            attach: STDOUT_AND_STDERR,
             ..ExecSpec::default()
         };
         let (code, chunks) = exec(
@@ -162,7 +162,7 @@ fn execs_run_in_the_container_and_are_confined() {
             ..spec("three", "grep CapEff /proc/self/status")
         };
         let (_, chunks) = exec(&shim, privileged).await;
-        let all = format!("CapEff:\t{:016x}\n", cgroup::capabilities().0);
+        let all = format!("CapEff:\t{:016x}\n", cgroup::bounding_set().0);
         assert_eq!(text(&chunks, Source::Stdout), all);
 
         let tty = ExecSpec {
@@ -193,9 +193,9 @@ fn execs_run_in_the_container_and_are_confined() {
         );
 
         let stdin = ExecSpec {
-            attach: Attach {
+            attach: AttachOptions {
                 stdin: true,
-                ..BOTH
+                ..STDOUT_AND_STDERR
             },
             ..spec("six", "cat")
         };

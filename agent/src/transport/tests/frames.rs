@@ -6,26 +6,27 @@ fn frame(length: usize) -> Vec<u8> {
     (0..length).map(|at| (at % 251) as u8).collect()
 }
 
-async fn landed(node: &Node) -> (NodeId, u32, Vec<u8>) {
-    within(node.frames.recv()).await.expect("a frame")
+async fn next_frame(node: &Node) -> (NodeId, u32, Vec<u8>) {
+    with_timeout(node.frames.recv()).await.expect("a frame")
 }
 
 /// Returns the number of frame connections from `node` to `other`.
-fn open(node: &Node, other: &Node) -> usize {
+fn connection_count(node: &Node, other: &Node) -> usize {
     node.transport.0.frames.count(&other.node)
 }
 
 #[test]
 fn frames_of_any_size_arrive_intact_with_their_senders_id() {
     smol::future::block_on(async {
-        let (_authority, one, two) = joined([NodeRole::Manager, NodeRole::Worker]).await;
+        let (_ca, one, two) = connected_pair([NodeRole::Manager, NodeRole::Worker]).await;
         for length in [1, 60, 1412, 1464, 9014] {
             // These are queued while the connection is made.
-            one.transport.carry(&two.contact(), 4097, &frame(length));
+            one.transport
+                .send_frame(&two.contact(), 4097, &frame(length));
         }
         let mut lengths = Vec::new();
         for _ in 0..5 {
-            let (from, vni, bytes) = landed(&two).await;
+            let (from, vni, bytes) = next_frame(&two).await;
             assert_eq!((&from, vni), (&one.node, 4097));
             assert_eq!(bytes, frame(bytes.len()));
             lengths.push(bytes.len());
@@ -33,9 +34,12 @@ fn frames_of_any_size_arrive_intact_with_their_senders_id() {
         lengths.sort_unstable();
         assert_eq!(lengths, [1, 60, 1412, 1464, 9014]);
         // The reply uses the same connection.
-        two.transport.carry(&one.contact(), 5, &frame(7));
-        assert_eq!(landed(&one).await, (two.node.clone(), 5, frame(7)));
-        assert_eq!((open(&one, &two), open(&two, &one)), (1, 1));
+        two.transport.send_frame(&one.contact(), 5, &frame(7));
+        assert_eq!(next_frame(&one).await, (two.node.clone(), 5, frame(7)));
+        assert_eq!(
+            (connection_count(&one, &two), connection_count(&two, &one)),
+            (1, 1)
+        );
     });
 }
 
@@ -43,64 +47,64 @@ fn frames_of_any_size_arrive_intact_with_their_senders_id() {
 fn an_unreachable_node_is_asked_to_dial_back() {
     smol::future::block_on(async {
         // `one` dialed `two`, and `two` has an unreachable address for `one`.
-        let (_authority, one, two) = joined([NodeRole::Worker, NodeRole::Manager]).await;
-        let nowhere = Contact {
+        let (_ca, one, two) = connected_pair([NodeRole::Worker, NodeRole::Manager]).await;
+        let unreachable = Contact {
             node: one.node.clone(),
             addr: "127.0.0.1:1".parse().expect("an address"),
         };
-        two.transport.carry(&nowhere, 9, &frame(100));
-        assert_eq!(landed(&one).await, (two.node.clone(), 9, frame(100)));
-        assert_eq!(open(&two, &one), 1);
+        two.transport.send_frame(&unreachable, 9, &frame(100));
+        assert_eq!(next_frame(&one).await, (two.node.clone(), 9, frame(100)));
+        assert_eq!(connection_count(&two, &one), 1);
     });
 }
 
 #[test]
 fn frames_follow_a_node_to_its_new_address() {
     smol::future::block_on(async {
-        let (_authority, roams, stays) = joined([NodeRole::Worker, NodeRole::Manager]).await;
-        stays.transport.carry(&roams.contact(), 1, &frame(10));
-        landed(&roams).await;
+        let (_ca, mover, peer) = connected_pair([NodeRole::Worker, NodeRole::Manager]).await;
+        peer.transport.send_frame(&mover.contact(), 1, &frame(10));
+        next_frame(&mover).await;
         let any = "127.0.0.1:0".parse().expect("an address");
-        socket::rebind(&roams.transport.0.endpoint, any).expect("rebinds");
-        roams.transport.send(&stays.contact(), &report(2));
-        until(|| open(&stays, &roams) == 0).await;
-        stays.transport.carry(&roams.contact(), 1, &frame(11));
-        assert_eq!(landed(&roams).await, (stays.node.clone(), 1, frame(11)));
+        socket::rebind(&mover.transport.0.endpoint, any).expect("rebinds");
+        mover.transport.send(&peer.contact(), &report(2));
+        wait_until(|| connection_count(&peer, &mover) == 0).await;
+        peer.transport.send_frame(&mover.contact(), 1, &frame(11));
+        assert_eq!(next_frame(&mover).await, (peer.node.clone(), 1, frame(11)));
     });
 }
 
 #[test]
 fn frames_from_a_removed_node_are_not_delivered() {
     smol::future::block_on(async {
-        let (_authority, one, two) = joined([NodeRole::Manager, NodeRole::Worker]).await;
-        one.transport.carry(&two.contact(), 1, &frame(10));
-        landed(&two).await;
+        let (_ca, one, two) = connected_pair([NodeRole::Manager, NodeRole::Worker]).await;
+        one.transport.send_frame(&two.contact(), 1, &frame(10));
+        next_frame(&two).await;
         let trust = Trust {
             removed: [one.node.clone()].into(),
             ..Trust::default()
         };
-        two.transport.trust(&trust).expect("trusts");
-        until(|| open(&one, &two) == 0 && open(&two, &one) == 0).await;
-        one.transport.carry(&two.contact(), 1, &frame(10));
+        two.transport.set_trust(&trust).expect("trusts");
+        wait_until(|| connection_count(&one, &two) == 0 && connection_count(&two, &one) == 0).await;
+        one.transport.send_frame(&two.contact(), 1, &frame(10));
         Timer::after(Duration::from_millis(300)).await;
         assert!(two.frames.is_empty());
-        assert_eq!(open(&two, &one), 0);
+        assert_eq!(connection_count(&two, &one), 0);
     });
 }
 
 #[test]
 fn a_node_of_another_cluster_gets_no_frame_connection() {
     smol::future::block_on(async {
-        let (authority, node) = (authority(), key());
-        let member = Node::new(&authority, NodeRole::Manager);
+        let (ca, node) = (new_ca(), key());
+        let member = Node::new(&ca, NodeRole::Manager);
         // A node of another cluster, with its own CA.
-        let other = self::authority();
-        let stranger = Node::with(&other, NodeRole::Manager, &node);
+        let other = self::new_ca();
+        let stranger = Node::with_key(&other, NodeRole::Manager, &node);
         let shared = &stranger.transport.0;
-        let standing = shared.standing().expect("is a member");
-        let config = standing.frames.client.clone();
+        let tls_state = shared.tls().expect("is a member");
+        let config = tls_state.frames.client.clone();
         let name = member.node.as_str();
-        let made = dial::handshake(shared, config, member.addr(), name).await;
-        assert!(made.is_err());
+        let result = dial::handshake(shared, config, member.addr(), name).await;
+        assert!(result.is_err());
     });
 }

@@ -9,11 +9,11 @@ mod lasting;
 mod talking;
 
 use super::*;
-use crate::identity::Authority;
+use crate::identity::RootCa;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use skep_control::model::NodeRole;
-use skep_control::wire::{Lane, Report, Reported};
+use skep_control::wire::{Channel, Report, ReportAck};
 use smol::Timer;
 use smol::channel::Receiver;
 use smol::future::or;
@@ -24,9 +24,9 @@ use std::time::Duration;
 
 /// The default clock time of test nodes, in Unix seconds.
 const NOW: u64 = 1_900_000_000;
-const LIFE: Duration = Duration::from_secs(90 * 24 * 3600);
+const CERT_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Timeout for every wait. It is generous because the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node of a test cluster.
 struct Node {
@@ -39,8 +39,8 @@ struct Node {
     node: NodeId,
 }
 
-fn authority() -> Authority {
-    Authority::create(NOW).expect("an authority")
+fn new_ca() -> RootCa {
+    RootCa::create(NOW).expect("an authority")
 }
 
 fn key() -> Arc<NodeKey> {
@@ -48,7 +48,7 @@ fn key() -> Arc<NodeKey> {
 }
 
 /// Generates two keys. The one with the lower node ID is first.
-fn keys() -> (Arc<NodeKey>, Arc<NodeKey>) {
+fn ordered_keys() -> (Arc<NodeKey>, Arc<NodeKey>) {
     let (one, two) = (key(), key());
     match node_id(one.public()) < node_id(two.public()) {
         true => (one, two),
@@ -57,13 +57,13 @@ fn keys() -> (Arc<NodeKey>, Arc<NodeKey>) {
 }
 
 /// Returns a membership with a certificate issued at time `signed`.
-fn membership(by: &Authority, key: &NodeKey, role: NodeRole, signed: u64) -> Membership {
-    let request = key.request().expect("a request");
-    let issued = by.issue(&request, role, &"c1".into(), signed, LIFE);
+fn membership(ca: &RootCa, key: &NodeKey, role: NodeRole, signed: u64) -> Membership {
+    let request = key.csr().expect("a request");
+    let issued = ca.issue(&request, role, &"c1".into(), signed, CERT_LIFETIME);
     Membership {
         cluster: "c1".into(),
         chain_pem: issued.expect("a certificate").chain_pem,
-        ca_certs_pem: vec![by.certificate_pem().to_owned()],
+        ca_certs_pem: vec![ca.certificate_pem().to_owned()],
         addr: "127.0.0.1:0".parse().expect("an address"),
         managers: Vec::new(),
         ca_crosses_pem: Vec::new(),
@@ -81,14 +81,14 @@ fn start_at(
     clock: fn() -> u64,
     member: Option<&Membership>,
 ) -> Node {
-    let clock = Arc::new(Clock::of(clock));
-    let (landed, frames) = smol::channel::bounded(1024);
+    let clock = Arc::new(Clock::in_memory(clock));
+    let (frame_sender, frames) = smol::channel::bounded(1024);
     let settings = Settings {
         listen,
         key: key.clone(),
         clock: clock.clone(),
-        landing: Arc::new(move |from, vni, frame| {
-            let _ = landed.try_send((from.clone(), vni, frame.to_vec()));
+        on_frame: Arc::new(move |from, vni, frame| {
+            let _ = frame_sender.try_send((from.clone(), vni, frame.to_vec()));
         }),
     };
     let (sender, events) = smol::channel::bounded(64);
@@ -103,32 +103,32 @@ fn start_at(
 }
 
 /// Returns a CA and two connected members. The first one dialed.
-async fn joined(roles: [NodeRole; 2]) -> (Authority, Node, Node) {
-    let authority = authority();
-    let [one, two] = roles.map(|role| Node::new(&authority, role));
-    meet(&one, &two).await;
-    (authority, one, two)
+async fn connected_pair(roles: [NodeRole; 2]) -> (RootCa, Node, Node) {
+    let ca = new_ca();
+    let [one, two] = roles.map(|role| Node::new(&ca, role));
+    connect_pair(&one, &two).await;
+    (ca, one, two)
 }
 
 /// Connects `one` to `two` with a message, and consumes the resulting events.
-async fn meet(one: &Node, two: &Node) {
+async fn connect_pair(one: &Node, two: &Node) {
     one.transport.send(&two.contact(), &report(1));
     two.received().await;
     one.connected().await;
 }
 
 impl Node {
-    fn new(by: &Authority, role: NodeRole) -> Self {
-        Self::with(by, role, &key())
+    fn new(ca: &RootCa, role: NodeRole) -> Self {
+        Self::with_key(ca, role, &key())
     }
 
-    fn with(by: &Authority, role: NodeRole, key: &Arc<NodeKey>) -> Self {
-        start(key, || NOW, Some(&membership(by, key, role, NOW)))
+    fn with_key(ca: &RootCa, role: NodeRole, key: &Arc<NodeKey>) -> Self {
+        start(key, || NOW, Some(&membership(ca, key, role, NOW)))
     }
 
     fn addr(&self) -> SocketAddr {
         let addr = self.transport.0.endpoint.local_addr();
-        socket::plain(addr.expect("is bound"))
+        socket::unmapped(addr.expect("is bound"))
     }
 
     fn contact(&self) -> Contact {
@@ -138,62 +138,64 @@ impl Node {
         }
     }
 
-    async fn next(&self) -> Event {
-        within(self.events.recv()).await.expect("an event")
+    async fn next_event(&self) -> Event {
+        with_timeout(self.events.recv()).await.expect("an event")
     }
 
     async fn connected(&self) -> Peer {
-        match self.next().await {
-            Event::Heard(Heard::Connected(peer)) => peer,
-            other => panic!("expected a connection: {}", name(&other)),
+        match self.next_event().await {
+            Event::Engine(TransportEvent::Connected(peer)) => peer,
+            other => panic!("expected a connection: {}", describe(&other)),
         }
     }
 
     async fn disconnected(&self) -> NodeId {
-        match self.next().await {
-            Event::Heard(Heard::Disconnected(node)) => node,
-            other => panic!("expected a disconnection: {}", name(&other)),
+        match self.next_event().await {
+            Event::Engine(TransportEvent::Disconnected(node)) => node,
+            other => panic!("expected a disconnection: {}", describe(&other)),
         }
     }
 
     /// Returns the next message, skipping all other events.
     async fn received(&self) -> (Peer, Message) {
         loop {
-            if let Event::Heard(Heard::Received { from, message }) = self.next().await {
+            if let Event::Engine(TransportEvent::Received { from, message }) =
+                self.next_event().await
+            {
                 return (from, message);
             }
         }
     }
 
     fn link_to(&self, other: &Self) -> Option<Arc<Link>> {
-        let slot = self.transport.0.members().slots.get(&other.node).cloned();
-        slot.and_then(|slot| slot.link())
+        let peer = self.transport.0.members().peers.get(&other.node).cloned();
+        peer.and_then(|peer| peer.link())
     }
 
     /// Drops all of this node's packets from now on, in both directions.
-    fn deafen(&self) {
+    fn blackhole(&self) {
         let addr = self.addr();
         let endpoint = &self.transport.0.endpoint;
         endpoint
-            .rebind_abstract(Arc::new(Deaf(addr)))
+            .rebind_abstract(Arc::new(BlackholeSocket(addr)))
             .expect("rebinds");
     }
 
     /// Connects with this node's credentials, without registering or driving the connection.
-    async fn raw(&self, to: &Self) -> quinn::Connection {
-        let standing = self.transport.0.standing().expect("is a member");
-        let client = standing.client.clone();
+    async fn connect_raw(&self, to: &Self) -> quinn::Connection {
+        let tls_state = self.transport.0.tls().expect("is a member");
+        let client = tls_state.client.clone();
         let shared = &self.transport.0;
-        let made = dial::handshake(shared, client, to.addr(), to.node.as_str());
-        made.await.expect("connects")
+        let connecting = dial::handshake(shared, client, to.addr(), to.node.as_str());
+        connecting.await.expect("connects")
     }
 }
 
 /// A socket that drops all packets.
 #[derive(Debug)]
-struct Deaf(SocketAddr);
+struct BlackholeSocket(SocketAddr);
 
-impl AsyncUdpSocket for Deaf {
+impl AsyncUdpSocket for BlackholeSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Box::pin(Self(self.0))
     }
@@ -216,40 +218,40 @@ impl AsyncUdpSocket for Deaf {
     }
 }
 
-impl UdpPoller for Deaf {
+impl UdpPoller for BlackholeSocket {
     fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 }
 
-async fn within<T>(future: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     or(async { Some(future.await) }, async {
-        Timer::after(PATIENCE).await;
+        Timer::after(TIMEOUT).await;
         None
     })
     .await
     .expect("in time")
 }
 
-/// Polls until `what` returns true.
-async fn until(what: impl Fn() -> bool) {
-    within(async {
-        while !what() {
+/// Polls until `condition` returns true.
+async fn wait_until(condition: impl Fn() -> bool) {
+    with_timeout(async {
+        while !condition() {
             Timer::after(Duration::from_millis(5)).await;
         }
     })
     .await;
 }
 
-fn name(event: &Event) -> String {
+fn describe(event: &Event) -> String {
     match event {
-        Event::Heard(heard) => format!("{heard:?}"),
+        Event::Engine(input) => format!("{input:?}"),
         Event::Api { .. } => "Api".into(),
         Event::File { .. } => "File".into(),
         Event::Image { .. } => "Image".into(),
         Event::Join { .. } => "Join".into(),
-        Event::Unwelcome(node) => format!("Unwelcome({node})"),
-        Event::Expired(node) => format!("Expired({node})"),
+        Event::RejectedAsRemoved(node) => format!("Unwelcome({node})"),
+        Event::RejectedAsExpired(node) => format!("Expired({node})"),
     }
 }
 
@@ -261,14 +263,14 @@ fn report(number: u64) -> Message {
 }
 
 fn reported(number: u64) -> Message {
-    Message::Reported(Reported {
+    Message::Reported(ReportAck {
         term: 1,
         number,
         wants_whole: false,
     })
 }
 
-fn number(message: &Message) -> u64 {
+fn sequence_number(message: &Message) -> u64 {
     match message {
         Message::Report(report) => report.number,
         Message::Reported(reported) => reported.number,

@@ -1,10 +1,10 @@
 //! Builds a service's container spec.
 
 use super::super::model::{Content, Healthcheck, Service};
-use super::super::problem::Problem;
+use super::super::problem::ComposeError;
 use super::super::references::{Mode, Reference, References};
 use super::super::security::SecurityOption;
-use super::{Named, undefined, wrong};
+use super::{SpecBuilder, invalid, undefined};
 use crate::model::{
     ConfigReference, ContainerSpec, CredentialSpec, DnsConfig, Empty, FileTarget, HealthConfig,
     Privileges, SeccompOpts, SecretReference, Ulimit,
@@ -14,13 +14,13 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::IgnoredAny;
 use std::collections::{BTreeMap, BTreeSet};
 
-impl Named<'_> {
-    pub(super) fn container(&self, service: &Service) -> Result<ContainerSpec, Problem> {
+impl SpecBuilder<'_> {
+    pub(super) fn container(&self, service: &Service) -> Result<ContainerSpec, ComposeError> {
         let healthcheck = service.healthcheck.as_ref().map(healthcheck).transpose();
-        let healthcheck = healthcheck.map_err(|problem| problem.within("healthcheck"))?;
-        let secrets = self.files("secret", &service.secrets, &self.stack.secrets)?;
+        let healthcheck = healthcheck.map_err(|error| error.within("healthcheck"))?;
+        let secrets = self.file_targets("secret", &service.secrets, &self.stack.secrets)?;
         let privileges = Privileges {
-            credential_spec: self.credentials(service)?,
+            credential_spec: self.credential_spec(service)?,
             ..privileges(&service.security_opt)?
         };
         let configs = self.configs(service, privileges.credential_spec.as_ref())?;
@@ -68,7 +68,7 @@ impl Named<'_> {
 
     /// Builds the Windows credential spec. Nodes do not use it, but the service gets it as with
     /// Docker's client. A config is referenced by name until its ID is filled in.
-    fn credentials(&self, service: &Service) -> Result<Option<CredentialSpec>, Problem> {
+    fn credential_spec(&self, service: &Service) -> Result<Option<CredentialSpec>, ComposeError> {
         let spec = &service.credential_spec;
         let sources = [
             ("Config", &spec.config),
@@ -80,16 +80,16 @@ impl Named<'_> {
             return Ok(None);
         };
         if let Some((second, _)) = given.next() {
-            let what = format!("cannot specify both {first:?} and {second:?}");
-            return Err(wrong(what).within("credential_spec"));
+            let message = format!("cannot specify both {first:?} and {second:?}");
+            return Err(invalid(message).within("credential_spec"));
         }
-        let known = &self.stack.configs;
-        let config = match (spec.config.as_str(), known.get(&spec.config)) {
+        let defined = &self.stack.configs;
+        let config = match (spec.config.as_str(), defined.get(&spec.config)) {
             ("", _) => String::new(),
-            (name, Some(content)) => self.scoped(name, &content.name),
+            (name, Some(content)) => self.scoped_name(name, &content.name),
             (name, None) => {
-                let problem = undefined("config", name, known.keys()).within("config");
-                return Err(problem.within("credential_spec"));
+                let error = undefined("config", name, defined.keys()).within("config");
+                return Err(error.within("credential_spec"));
             }
         };
         Ok(Some(CredentialSpec {
@@ -105,35 +105,33 @@ impl Named<'_> {
         &self,
         service: &Service,
         credentials: Option<&CredentialSpec>,
-    ) -> Result<Vec<ConfigReference>, Problem> {
-        let files = self.files("config", &service.configs, &self.stack.configs)?;
-        let account = credentials.filter(|of| !of.config.is_empty());
-        let account = account.map(|of| ConfigReference {
+    ) -> Result<Vec<ConfigReference>, ComposeError> {
+        let files = self.file_targets("config", &service.configs, &self.stack.configs)?;
+        let credential_config = credentials.filter(|spec| !spec.config.is_empty());
+        let credential_config = credential_config.map(|spec| ConfigReference {
             runtime: Some(Empty::default()),
-            config_name: of.config.clone(),
+            config_name: spec.config.clone(),
             ..ConfigReference::default()
         });
         let files = files.into_iter().map(config_reference);
-        let mut configs: Vec<ConfigReference> = files.chain(account).collect();
+        let mut configs: Vec<ConfigReference> = files.chain(credential_config).collect();
         configs.sort_by(|one, other| one.config_name.cmp(&other.config_name));
         Ok(configs)
     }
 
     /// Returns the name and target file of each of a service's secrets or configs. They are sorted
     /// by name, so that reordering the stack file does not change the spec.
-    fn files(
+    fn file_targets(
         &self,
         kind: &str,
         references: &References,
-        known: &BTreeMap<String, Content>,
-    ) -> Result<Vec<(String, FileTarget)>, Problem> {
-        let file = |(number, reference): (usize, &Reference)| {
+        defined: &BTreeMap<String, Content>,
+    ) -> Result<Vec<(String, FileTarget)>, ComposeError> {
+        let file = |(index, reference): (usize, &Reference)| {
             let source = &reference.source;
-            let Some(content) = known.get(source) else {
-                let problem = undefined(kind, source, known.keys());
-                return Err(problem
-                    .within(number.to_string())
-                    .within(format!("{kind}s")));
+            let Some(content) = defined.get(source) else {
+                let error = undefined(kind, source, defined.keys());
+                return Err(error.within(index.to_string()).within(format!("{kind}s")));
             };
             let or = |text: &str, default: &str| match text {
                 "" => default.to_owned(),
@@ -145,14 +143,14 @@ impl Named<'_> {
                 gid: or(&reference.gid.0, "0"),
                 mode: reference.mode.unwrap_or(Mode(0o444)).0,
             };
-            Ok((self.scoped(source, &content.name), file))
+            Ok((self.scoped_name(source, &content.name), file))
         };
         let references = references.0.iter().enumerate();
         let mut files = references.map(file).collect::<Result<Vec<_>, _>>()?;
         let mut targets = BTreeSet::new();
         if let Some((name, _)) = files.iter().find(|(_, file)| !targets.insert(&file.name)) {
-            let what = format!("duplicate {kind} target for {name} not allowed");
-            return Err(wrong(what).within(format!("{kind}s")));
+            let message = format!("duplicate {kind} target for {name} not allowed");
+            return Err(invalid(message).within(format!("{kind}s")));
         }
         files.sort_by(|(one, _), (other, _)| one.cmp(other));
         Ok(files)
@@ -213,25 +211,25 @@ fn ulimits(service: &Service) -> Vec<Ulimit> {
 }
 
 /// Converts `security_opt` to privileges. Docker's client ignores this field.
-fn privileges(options: &[SecurityOption]) -> Result<Privileges, Problem> {
-    let mut made = Privileges::default();
-    for (number, option) in options.iter().enumerate() {
-        let wrong = |what: String| {
-            let problem = wrong(what).within(number.to_string());
-            problem.within("security_opt")
+fn privileges(options: &[SecurityOption]) -> Result<Privileges, ComposeError> {
+    let mut privileges = Privileges::default();
+    for (index, option) in options.iter().enumerate() {
+        let invalid_option = |message: String| {
+            let error = invalid(message).within(index.to_string());
+            error.within("security_opt")
         };
         match option.parts() {
-            ("no-new-privileges", "") => made.no_new_privileges = true,
+            ("no-new-privileges", "") => privileges.no_new_privileges = true,
             ("no-new-privileges", value) => {
-                made.no_new_privileges = value.parse().map_err(|_| {
-                    wrong(format!(
+                privileges.no_new_privileges = value.parse().map_err(|_| {
+                    invalid_option(format!(
                         "no-new-privileges must be true or false, not {value:?}"
                     ))
                 })?;
             }
-            ("seccomp", "" | "builtin" | "default") => made.seccomp = None,
+            ("seccomp", "" | "builtin" | "default") => privileges.seccomp = None,
             ("seccomp", "unconfined") => {
-                made.seccomp = Some(SeccompOpts {
+                privileges.seccomp = Some(SeccompOpts {
                     mode: "unconfined".to_owned(),
                     ..SeccompOpts::default()
                 });
@@ -239,9 +237,10 @@ fn privileges(options: &[SecurityOption]) -> Result<Privileges, Problem> {
             ("seccomp", value) => {
                 let profile = option.profile.as_deref().unwrap_or(value);
                 // Validate now; otherwise every task would fail at its start.
-                serde_json::from_str::<BTreeMap<String, IgnoredAny>>(profile)
-                    .map_err(|e| wrong(format!("has a seccomp profile that is no JSON: {e}")))?;
-                made.seccomp = Some(SeccompOpts {
+                serde_json::from_str::<BTreeMap<String, IgnoredAny>>(profile).map_err(|e| {
+                    invalid_option(format!("has a seccomp profile that is not valid JSON: {e}"))
+                })?;
+                privileges.seccomp = Some(SeccompOpts {
                     mode: "custom".to_owned(),
                     profile: STANDARD.encode(profile),
                 });
@@ -249,14 +248,14 @@ fn privileges(options: &[SecurityOption]) -> Result<Privileges, Problem> {
             _ => {}
         }
     }
-    Ok(made)
+    Ok(privileges)
 }
 
-fn healthcheck(check: &Healthcheck) -> Result<HealthConfig, Problem> {
+fn healthcheck(check: &Healthcheck) -> Result<HealthConfig, ComposeError> {
     let nanoseconds = |duration: Option<super::super::value::Duration>| duration.map_or(0, |d| d.0);
     if check.disable {
         if !check.test.0.is_empty() {
-            return Err(wrong("test and disable can't be set at the same time"));
+            return Err(invalid("test and disable can't be set at the same time"));
         }
         return Ok(HealthConfig {
             test: vec!["NONE".to_owned()],
@@ -270,14 +269,14 @@ fn healthcheck(check: &Healthcheck) -> Result<HealthConfig, Problem> {
         timeout: nanoseconds(check.timeout),
         start_period: nanoseconds(check.start_period),
         start_interval: nanoseconds(check.start_interval),
-        retries: retries.map_err(|_| wrong("has too many retries").within("retries"))?,
+        retries: retries.map_err(|_| invalid("has too many retries").within("retries"))?,
     })
 }
 
 /// Returns the added and dropped capabilities as sorted `CAP_*` names. One that is in both lists is
 /// added. `ALL` replaces the rest of its list.
 fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
-    let named = |names: &[String]| -> BTreeSet<String> {
+    let normalize = |names: &[String]| -> BTreeSet<String> {
         let name = |name: &String| {
             let name = name.trim().to_ascii_uppercase();
             match name.as_str() {
@@ -292,7 +291,7 @@ fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
             false => names,
         }
     };
-    let (add, drop) = (named(add), named(drop));
+    let (add, drop) = (normalize(add), normalize(drop));
     let drop = drop.difference(&add).cloned().collect();
     (add.into_iter().collect(), drop)
 }

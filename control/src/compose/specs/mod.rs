@@ -11,15 +11,15 @@ mod shared;
 
 use super::extensions;
 use super::model::{Content, Network, Service, Stack};
-use super::problem::{Place, Problem, nearest};
+use super::problem::{ComposeError, Position, closest_match};
 use crate::model::{
     self, FileKind, FileSpec, Labels, NetworkAttachmentConfig, NetworkSpec, ServiceSpec,
 };
 use std::collections::BTreeSet;
 
 pub use crate::model::STACK_LABEL as NAMESPACE_LABEL;
-pub(super) use address::passed_over;
-pub(super) use shared::discarded;
+pub(super) use address::ignored_address_warnings;
+pub(super) use shared::discarded_port_warnings;
 
 /// Service label that holds the image as named in the stack file.
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
@@ -48,50 +48,50 @@ pub struct NewFile {
 }
 
 /// A stack, and the name under which it is deployed.
-struct Named<'a> {
+struct SpecBuilder<'a> {
     name: &'a str,
     stack: &'a Stack,
     /// Services that are in no active profile.
-    left_out: &'a BTreeSet<String>,
+    inactive: &'a BTreeSet<String>,
 }
 
-/// Builds the specs for deploying a stack as `name`. `left_out` has the services in no active
+/// Builds the specs for deploying a stack as `name`. `inactive` has the services in no active
 /// profile.
-pub(super) fn specs(
+pub(super) fn build_specs(
     stack: &Stack,
-    left_out: &BTreeSet<String>,
+    inactive: &BTreeSet<String>,
     name: &str,
-) -> Result<Specs, Problem> {
+) -> Result<Specs, ComposeError> {
     let stack = &Stack {
-        networks: address::networks(stack),
+        networks: address::networks_with_ranges(stack),
         ..stack.clone()
     };
-    let named = Named {
+    let builder = SpecBuilder {
         name,
         stack,
-        left_out,
+        inactive,
     };
     let mut specs = Specs::default();
     for (name, service) in &stack.services {
-        let spec = named.service(name, service);
-        let spec = spec.map_err(|problem| problem.within(name).within("services"))?;
+        let spec = builder.service(name, service);
+        let spec = spec.map_err(|error| error.within(name).within("services"))?;
         specs.services.push(spec);
     }
-    let on = stack.services.values().flat_map(|service| {
+    let used_networks = stack.services.values().flat_map(|service| {
         let names = service.networks.0.keys().map(String::as_str);
-        let has_none = service.networks.0.is_empty() && !shared::is_on_host(service);
+        let has_none = service.networks.0.is_empty() && !shared::uses_host_network(service);
         let default = has_none.then_some(DEFAULT_NETWORK);
         names.chain(default)
     });
-    let on: BTreeSet<&str> = on.collect();
-    for name in on {
+    let used_networks: BTreeSet<&str> = used_networks.collect();
+    for name in used_networks {
         match stack.networks.get(name) {
             Some(network) if network.external.is_external => {
                 specs.external_networks.push(network.name.clone());
             }
             network => {
                 let network = network.cloned().unwrap_or_default();
-                specs.networks.push(named.network(name, &network));
+                specs.networks.push(builder.network(name, &network));
             }
         }
     }
@@ -105,9 +105,9 @@ pub(super) fn specs(
         .map(|config| (FileKind::Config, config));
     for (kind, (name, content)) in secrets.chain(configs) {
         if !content.external.is_external {
-            let file = named.file(kind, name, content);
+            let file = builder.file(kind, name, content);
             let within =
-                |problem: Problem| problem.within(name).within(format!("{}s", kind.noun()));
+                |error: ComposeError| error.within(name).within(format!("{}s", kind.noun()));
             specs.files.push(file.map_err(within)?);
         }
     }
@@ -115,28 +115,28 @@ pub(super) fn specs(
 }
 
 /// Returns an error whose position is found later from its path.
-fn wrong(what: impl Into<String>) -> Problem {
-    Problem::new(Place::default(), what)
+fn invalid(message: impl Into<String>) -> ComposeError {
+    ComposeError::new(Position::default(), message)
 }
 
 /// Returns the error for a reference to an object that the stack does not define.
-fn undefined<'a>(kind: &str, name: &str, known: impl Iterator<Item = &'a String>) -> Problem {
-    let hint = match nearest(name, known.map(String::as_str)) {
+fn undefined<'a>(kind: &str, name: &str, known: impl Iterator<Item = &'a String>) -> ComposeError {
+    let hint = match closest_match(name, known.map(String::as_str)) {
         Some(known) => format!("did you mean {known}?"),
         None => format!("define it under the top-level {kind}s"),
     };
-    wrong(format!("undefined {kind} {name:?}: {hint}"))
+    invalid(format!("undefined {kind} {name:?}: {hint}"))
 }
 
 /// Converts `privileged` and `devices` to labels. Docker's client drops them, because the API has
 /// no such fields.
-fn hardware(service: &Service, labels: &mut Labels) -> Result<(), Problem> {
+fn add_hardware_labels(service: &Service, labels: &mut Labels) -> Result<(), ComposeError> {
     if service.privileged {
         labels.insert(model::PRIVILEGED_LABEL.to_owned(), "true".to_owned());
     }
-    for (number, device) in service.devices.iter().enumerate() {
+    for (index, device) in service.devices.iter().enumerate() {
         let parsed = model::DeviceMapping::parse(device);
-        parsed.map_err(|why| wrong(why).within(number.to_string()).within("devices"))?;
+        parsed.map_err(|reason| invalid(reason).within(index.to_string()).within("devices"))?;
         let all = labels.entry(model::DEVICES_LABEL.to_owned()).or_default();
         if !all.is_empty() {
             all.push(',');
@@ -146,13 +146,13 @@ fn hardware(service: &Service, labels: &mut Labels) -> Result<(), Problem> {
     Ok(())
 }
 
-impl Named<'_> {
-    /// Returns an object's name in the cluster: `own` if set, otherwise `name` with the stack's
+impl SpecBuilder<'_> {
+    /// Returns an object's name in the cluster: `explicit` if set, otherwise `name` with the stack's
     /// prefix.
-    fn scoped(&self, name: &str, own: &str) -> String {
-        match own {
+    fn scoped_name(&self, name: &str, explicit: &str) -> String {
+        match explicit {
             "" => format!("{}_{name}", self.name),
-            own => own.to_owned(),
+            explicit => explicit.to_owned(),
         }
     }
 
@@ -170,7 +170,7 @@ impl Named<'_> {
             aux_addresses: pool.aux_addresses.0.clone(),
         };
         NetworkSpec {
-            name: self.scoped(name, &network.name),
+            name: self.scoped_name(name, &network.name),
             driver: match network.driver.as_str() {
                 "" => "overlay".to_owned(),
                 driver => driver.to_owned(),
@@ -190,16 +190,16 @@ impl Named<'_> {
         }
     }
 
-    fn file(&self, kind: FileKind, name: &str, content: &Content) -> Result<NewFile, Problem> {
+    fn file(&self, kind: FileKind, name: &str, content: &Content) -> Result<NewFile, ComposeError> {
         if !content.driver.is_empty() {
-            let what = "has a driver, and there are no plugins for content: give it a file";
-            return Err(wrong(what));
+            let message = "has a driver, but driver plugins are not supported: use a file";
+            return Err(invalid(message));
         }
         let variable = &content.environment;
         let data = match variable.name.as_str() {
             "" => content.content.clone(),
             name => variable.value.clone().ok_or_else(|| {
-                wrong(format!("variable {name} is not set")).within("environment")
+                invalid(format!("variable {name} is not set")).within("environment")
             })?,
         };
         let templating = (!content.template_driver.is_empty()).then(|| model::Driver {
@@ -209,7 +209,7 @@ impl Named<'_> {
         Ok(NewFile {
             kind,
             spec: FileSpec {
-                name: self.scoped(name, &content.name),
+                name: self.scoped_name(name, &content.name),
                 labels: self.labels(&content.labels),
                 data: data.into_bytes(),
                 templating,
@@ -218,23 +218,23 @@ impl Named<'_> {
         })
     }
 
-    fn service(&self, name: &str, service: &Service) -> Result<ServiceSpec, Problem> {
+    fn service(&self, name: &str, service: &Service) -> Result<ServiceSpec, ComposeError> {
         if service.image.is_empty() {
-            return Err(wrong("has no image: no image specified"));
+            return Err(invalid("has no image: no image specified"));
         }
-        self.check_awaited(name, service)?;
+        self.check_dependencies(name, service)?;
         let deploy = &service.deploy;
-        let within_deploy = |problem: Problem| problem.within("deploy");
+        let within_deploy = |error: ComposeError| error.within("deploy");
         let mut labels = self.labels(&deploy.labels);
         labels.insert(IMAGE_LABEL.to_owned(), service.image.clone());
-        hardware(service, &mut labels)?;
-        shared::label(service, &mut labels);
+        add_hardware_labels(service, &mut labels)?;
+        shared::add_namespace_labels(service, &mut labels);
         let log_driver = service.logging.as_ref().map(|logging| model::Driver {
             name: logging.driver.clone(),
             options: logging.options.0.clone(),
         });
         Ok(ServiceSpec {
-            name: self.scoped(name, ""),
+            name: self.scoped_name(name, ""),
             labels,
             task_template: model::TaskSpec {
                 container_spec: self.container(service)?,
@@ -246,28 +246,32 @@ impl Named<'_> {
                 ..model::TaskSpec::default()
             },
             mode: rollout::mode(deploy).map_err(within_deploy)?,
-            update_config: deploy.update_config.as_ref().map(rollout::update),
-            rollback_config: deploy.rollback_config.as_ref().map(rollout::update),
-            endpoint_spec: Some(rollout::endpoint(service)),
+            update_config: deploy.update_config.as_ref().map(rollout::update_config),
+            rollback_config: deploy.rollback_config.as_ref().map(rollout::update_config),
+            endpoint_spec: Some(rollout::endpoint_spec(service)),
             ..ServiceSpec::default()
         })
     }
 
     /// Checks that required dependencies exist. Otherwise the service would never start.
-    fn check_awaited(&self, name: &str, service: &Service) -> Result<(), Problem> {
+    fn check_dependencies(&self, name: &str, service: &Service) -> Result<(), ComposeError> {
         let known = &self.stack.services;
-        for (of, _) in extensions::awaited(&service.depends_on.0) {
-            let other = &of.service;
-            if !of.is_required || known.contains_key(other) {
+        for (dependency, _) in extensions::awaited_dependencies(&service.depends_on.0) {
+            let other = &dependency.service;
+            if !dependency.is_required || known.contains_key(other) {
                 continue;
             }
-            let problem = match self.left_out.contains(other) {
-                true => wrong(
-                    "is left out, for none of its profiles is active: activate one, or say required: false",
+            let error = match self.inactive.contains(other) {
+                true => invalid(
+                    "is disabled because none of its profiles is active: activate one, or set required: false",
                 ),
-                false => undefined("service", other, known.keys().filter(|of| *of != name)),
+                false => undefined(
+                    "service",
+                    other,
+                    known.keys().filter(|dependency| *dependency != name),
+                ),
             };
-            return Err(problem.within(other).within("depends_on"));
+            return Err(error.within(other).within("depends_on"));
         }
         Ok(())
     }
@@ -277,30 +281,30 @@ impl Named<'_> {
         &self,
         service_name: &str,
         service: &Service,
-    ) -> Result<Vec<NetworkAttachmentConfig>, Problem> {
+    ) -> Result<Vec<NetworkAttachmentConfig>, ComposeError> {
         /// Networks that every node has. They do not support aliases.
         const PREDEFINED: &[&str] = &["default", "bridge", "host", "none"];
-        if shared::is_on_host(service) {
+        if shared::uses_host_network(service) {
             return Ok(vec![NetworkAttachmentConfig {
                 target: "host".to_owned(),
                 ..NetworkAttachmentConfig::default()
             }]);
         }
-        let mut wanted = service.networks.0.clone();
-        if wanted.is_empty() {
-            wanted.insert(DEFAULT_NETWORK.to_owned(), None);
+        let mut requested = service.networks.0.clone();
+        if requested.is_empty() {
+            requested.insert(DEFAULT_NETWORK.to_owned(), None);
         }
         let mut attachments = Vec::new();
-        for (name, attachment) in wanted {
+        for (name, attachment) in requested {
             let network = self.stack.networks.get(&name);
             if network.is_none() && name != DEFAULT_NETWORK {
-                let problem = undefined("network", &name, self.stack.networks.keys());
-                return Err(problem.within(name).within("networks"));
+                let error = undefined("network", &name, self.stack.networks.keys());
+                return Err(error.within(name).within("networks"));
             }
             let attachment = attachment.unwrap_or_default();
-            let target = self.scoped(&name, network.map_or("", |network| &network.name));
+            let target = self.scoped_name(&name, network.map_or("", |network| &network.name));
             let mut driver_opts = attachment.driver_opts.0.clone();
-            let fixed = address::fixed(&attachment, network, &service.deploy);
+            let fixed = address::fixed_addresses(&attachment, network, &service.deploy);
             if let Some(fixed) = fixed {
                 driver_opts
                     .entry(model::ADDRESS_OPTION.to_owned())

@@ -1,34 +1,34 @@
 //! Builds a service's mount specs.
 
 use super::super::mounts::Mount;
-use super::super::problem::Problem;
+use super::super::problem::ComposeError;
 use super::super::{Service, Volume};
-use super::{Named, undefined, wrong};
+use super::{SpecBuilder, invalid, undefined};
 use crate::{model, units};
 use std::collections::BTreeMap;
 
 /// The mount point that `shm_size` applies to.
-const SHARED: &str = "/dev/shm";
+const SHM_PATH: &str = "/dev/shm";
 
-impl Named<'_> {
-    pub(super) fn mounts(&self, service: &Service) -> Result<Vec<model::Mount>, Problem> {
+impl SpecBuilder<'_> {
+    pub(super) fn mounts(&self, service: &Service) -> Result<Vec<model::Mount>, ComposeError> {
         let mounts = service.volumes.0.iter().enumerate();
-        let mount = |(number, mount): (usize, &Mount)| {
+        let mount = |(index, mount): (usize, &Mount)| {
             self.mount(mount)
-                .map_err(|problem| problem.within(number.to_string()).within("volumes"))
+                .map_err(|error| error.within(index.to_string()).within("volumes"))
         };
         let mut mounts = mounts.map(mount).collect::<Result<Vec<_>, _>>()?;
-        mounts.extend(in_memory(service)?);
+        mounts.extend(tmpfs_mounts(service)?);
         Ok(mounts)
     }
 
-    fn mount(&self, mount: &Mount) -> Result<model::Mount, Problem> {
+    fn mount(&self, mount: &Mount) -> Result<model::Mount, ComposeError> {
         let kind = match mount.kind.as_str() {
             "" => "volume",
             kind => kind,
         };
-        check(mount, kind)?;
-        let mut made = model::Mount {
+        validate_mount(mount, kind)?;
+        let mut spec = model::Mount {
             kind: kind.to_owned(),
             source: mount.source.clone(),
             target: mount.target.clone(),
@@ -49,20 +49,20 @@ impl Named<'_> {
             // An anonymous volume is created and removed with its task.
             "volume" if !mount.source.is_empty() => {
                 let volume = self.volume(&mount.source)?;
-                made.source = self.scoped(&mount.source, &volume.name);
-                made.volume_options = Some(self.volume_options(mount, volume));
+                spec.source = self.scoped_name(&mount.source, &volume.name);
+                spec.volume_options = Some(self.volume_options(mount, volume));
             }
             // Group names belong to the plugin and get no stack prefix.
             "cluster" if !mount.source.starts_with("group:") => {
                 let volume = self.volume(&mount.source)?;
-                made.source = self.scoped(&mount.source, &volume.name);
+                spec.source = self.scoped_name(&mount.source, &volume.name);
             }
             _ => {}
         }
-        Ok(made)
+        Ok(spec)
     }
 
-    fn volume(&self, name: &str) -> Result<&Volume, Problem> {
+    fn volume(&self, name: &str) -> Result<&Volume, ComposeError> {
         let volumes = &self.stack.volumes;
         let missing = || undefined("volume", name, volumes.keys());
         volumes.get(name).ok_or_else(missing)
@@ -71,26 +71,26 @@ impl Named<'_> {
     /// Returns the options for creating the volume on a node where it does not exist.
     fn volume_options(&self, mount: &Mount, volume: &Volume) -> model::VolumeOptions {
         let options = mount.volume.clone().unwrap_or_default();
-        let mut made = model::VolumeOptions {
+        let mut spec = model::VolumeOptions {
             no_copy: options.nocopy,
             subpath: options.subpath,
             ..model::VolumeOptions::default()
         };
         if !volume.external.is_external {
-            made.labels = self.labels(&volume.labels);
+            spec.labels = self.labels(&volume.labels);
             let driver = model::Driver {
                 name: volume.driver.clone(),
                 options: volume.driver_opts.0.clone(),
             };
-            made.driver_config = (driver != model::Driver::default()).then_some(driver);
+            spec.driver_config = (driver != model::Driver::default()).then_some(driver);
         }
-        made
+        spec
     }
 }
 
 /// Returns the mounts for `tmpfs` and `shm_size`, one per path. Docker's client ignores both
 /// fields.
-fn in_memory(service: &Service) -> Result<Vec<model::Mount>, Problem> {
+fn tmpfs_mounts(service: &Service) -> Result<Vec<model::Mount>, ComposeError> {
     let mut all = BTreeMap::new();
     let size = match service.shm_size.0.as_str() {
         "" => 0,
@@ -98,16 +98,16 @@ fn in_memory(service: &Service) -> Result<Vec<model::Mount>, Problem> {
             .ok()
             .filter(|size| *size >= 0)
             .ok_or_else(|| {
-                wrong(format!("must be a size such as 64M, not {text:?}")).within("shm_size")
+                invalid(format!("must be a size such as 64M, not {text:?}")).within("shm_size")
             })?,
     };
-    let is_shared = |mount: &Mount| mount.target.trim_end_matches('/') == SHARED;
-    if size > 0 && !service.volumes.0.iter().any(is_shared) {
-        all.insert(SHARED.to_owned(), tmpfs(SHARED, size, 0o1777));
+    let is_shm = |mount: &Mount| mount.target.trim_end_matches('/') == SHM_PATH;
+    if size > 0 && !service.volumes.0.iter().any(is_shm) {
+        all.insert(SHM_PATH.to_owned(), tmpfs(SHM_PATH, size, 0o1777));
     }
-    for (number, text) in service.tmpfs.0.iter().enumerate() {
-        let mount = with_options(text);
-        let mount = mount.map_err(|problem| problem.within(number.to_string()).within("tmpfs"))?;
+    for (index, text) in service.tmpfs.0.iter().enumerate() {
+        let mount = parse_tmpfs(text);
+        let mount = mount.map_err(|error| error.within(index.to_string()).within("tmpfs"))?;
         // A later file overrides an earlier one.
         all.insert(mount.target.clone(), mount);
     }
@@ -128,23 +128,23 @@ fn tmpfs(target: &str, size_bytes: i64, mode: u32) -> model::Mount {
 }
 
 /// Parses `/run:size=64m,mode=1777`, the syntax of `run --tmpfs`.
-fn with_options(text: &str) -> Result<model::Mount, Problem> {
-    let (target, words) = text.split_once(':').unwrap_or((text, ""));
+fn parse_tmpfs(text: &str) -> Result<model::Mount, ComposeError> {
+    let (target, option_list) = text.split_once(':').unwrap_or((text, ""));
     let target = target.trim_end_matches('/');
     if !target.starts_with('/') {
-        return Err(wrong(format!("{text:?} names no absolute path below /")));
+        return Err(invalid(format!("{text:?} names no absolute path below /")));
     }
     let (mut size_bytes, mut mode, mut read_only) = (0, 0, false);
     let mut others = Vec::new();
-    for word in words.split(',').filter(|word| !word.is_empty()) {
-        let (name, value) = word.split_once('=').unwrap_or((word, ""));
-        let (bytes, rights) = (units::ram_in_bytes(value), u32::from_str_radix(value, 8));
-        match (name, bytes, rights) {
+    for option in option_list.split(',').filter(|option| !option.is_empty()) {
+        let (name, value) = option.split_once('=').unwrap_or((option, ""));
+        let (bytes, bits) = (units::ram_in_bytes(value), u32::from_str_radix(value, 8));
+        match (name, bytes, bits) {
             ("ro", ..) => read_only = true,
             ("size", Ok(bytes), _) if bytes > 0 => size_bytes = bytes,
-            ("mode", _, Ok(rights)) if rights > 0 => mode = rights,
+            ("mode", _, Ok(bits)) if bits > 0 => mode = bits,
             // Pass other options to the kernel: `size=10%`, `uid=1000`, `exec`.
-            _ => others.push(word.split('=').map(str::to_owned).collect()),
+            _ => others.push(option.split('=').map(str::to_owned).collect()),
         }
     }
     let mut mount = tmpfs(target, size_bytes, mode);
@@ -156,21 +156,21 @@ fn with_options(text: &str) -> Result<model::Mount, Problem> {
 }
 
 /// Checks that a mount's type is known and that its source and options fit that type.
-fn check(mount: &Mount, kind: &str) -> Result<(), Problem> {
+fn validate_mount(mount: &Mount, kind: &str) -> Result<(), ComposeError> {
     const KINDS: &[&str] = &["volume", "bind", "tmpfs", "npipe", "image", "cluster"];
     if !KINDS.contains(&kind) {
         let kinds = KINDS.join(", ");
-        return Err(wrong(format!(
+        return Err(invalid(format!(
             "has an unknown type {kind:?}: it is one of {kinds}"
         )));
     }
     match (kind, mount.source.is_empty()) {
         ("tmpfs", false) => {
-            return Err(wrong("invalid tmpfs source, source must be empty"));
+            return Err(invalid("invalid tmpfs source, source must be empty"));
         }
         ("volume" | "tmpfs", _) | (_, false) => {}
         (kind, true) => {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "invalid {kind} source, source cannot be empty"
             )));
         }
@@ -184,10 +184,10 @@ fn check(mount: &Mount, kind: &str) -> Result<(), Problem> {
     ];
     match options
         .iter()
-        .find(|(of, is_given)| *is_given && *of != kind)
+        .find(|(option_kind, is_set)| *is_set && *option_kind != kind)
     {
-        Some((of, _)) => Err(wrong(format!(
-            "{of} options are incompatible with type {kind}"
+        Some((option_kind, _)) => Err(invalid(format!(
+            "{option_kind} options are incompatible with type {kind}"
         ))),
         None => Ok(()),
     }

@@ -1,10 +1,10 @@
 //! Builds a service's mode, placement, resources, endpoint, restart policy and update settings.
 
 use super::super::model::{self, Deploy, Service};
-use super::super::problem::Problem;
+use super::super::problem::ComposeError;
 use super::super::value::Scalar;
-use super::shared::is_on_host;
-use super::wrong;
+use super::invalid;
+use super::shared::uses_host_network;
 use crate::model::{
     DiscreteResource, Empty, EndpointSpec, GenericResource, Limits, Placement, PlacementPreference,
     PortConfig, ReplicatedJob, ReplicatedService, ResourceRequirements, Resources,
@@ -12,7 +12,7 @@ use crate::model::{
 };
 use crate::units;
 
-pub(super) fn mode(deploy: &Deploy) -> Result<ServiceMode, Problem> {
+pub(super) fn mode(deploy: &Deploy) -> Result<ServiceMode, ComposeError> {
     let replicas = deploy.replicas;
     let mut mode = ServiceMode::default();
     match deploy.mode.as_str() {
@@ -24,23 +24,23 @@ pub(super) fn mode(deploy: &Deploy) -> Result<ServiceMode, Problem> {
             });
         }
         "global" | "global-job" if replicas.is_some() => {
-            let what = "replicas can only be used with replicated or replicated-job mode";
-            return Err(wrong(what).within("replicas"));
+            let message = "replicas can only be used with replicated or replicated-job mode";
+            return Err(invalid(message).within("replicas"));
         }
         "global" => mode.global = Some(Empty {}),
         "global-job" => mode.global_job = Some(Empty {}),
         unknown => {
-            let what = format!(
+            let message = format!(
                 "unknown mode {unknown:?}: must be replicated, global, replicated-job or \
                  global-job"
             );
-            return Err(wrong(what).within("mode"));
+            return Err(invalid(message).within("mode"));
         }
     }
     Ok(mode)
 }
 
-pub(super) fn endpoint(service: &Service) -> EndpointSpec {
+pub(super) fn endpoint_spec(service: &Service) -> EndpointSpec {
     let port = |port: &super::super::ports::Port| PortConfig {
         protocol: port.protocol.clone(),
         // The parser has limited these to 65535.
@@ -50,7 +50,7 @@ pub(super) fn endpoint(service: &Service) -> EndpointSpec {
         host_ip: port.host_ip.0.clone(),
         ..PortConfig::default()
     };
-    let published = match is_on_host(service) {
+    let published = match uses_host_network(service) {
         true => &[][..],
         false => &service.ports.0[..],
     };
@@ -76,7 +76,7 @@ pub(super) fn placement(placement: &model::Placement) -> Placement {
     }
 }
 
-pub(super) fn update(rollout: &model::Rollout) -> UpdateConfig {
+pub(super) fn update_config(rollout: &model::Rollout) -> UpdateConfig {
     UpdateConfig {
         parallelism: rollout.parallelism.unwrap_or(1),
         delay: rollout.delay.0,
@@ -87,7 +87,9 @@ pub(super) fn update(rollout: &model::Rollout) -> UpdateConfig {
     }
 }
 
-pub(super) fn resources(resources: &model::Resources) -> Result<ResourceRequirements, Problem> {
+pub(super) fn resources(
+    resources: &model::Resources,
+) -> Result<ResourceRequirements, ComposeError> {
     let limits = resources.limits.as_ref().map(|limits| {
         Ok(Limits {
             nano_cpus: nano_cpus(&limits.cpus).map_err(|p| p.within("limits"))?,
@@ -99,10 +101,14 @@ pub(super) fn resources(resources: &model::Resources) -> Result<ResourceRequirem
         Ok(Resources {
             nano_cpus: nano_cpus(&reserved.cpus).map_err(|p| p.within("reservations"))?,
             memory_bytes: reserved.memory.0,
-            generic_resources: reserved.generic_resources.iter().map(generic).collect(),
+            generic_resources: reserved
+                .generic_resources
+                .iter()
+                .map(generic_resource)
+                .collect(),
         })
     });
-    let within = |problem: Problem| problem.within("resources");
+    let within = |error: ComposeError| error.within("resources");
     Ok(ResourceRequirements {
         limits: limits.transpose().map_err(within)?,
         reservations: reservations.transpose().map_err(within)?,
@@ -110,14 +116,14 @@ pub(super) fn resources(resources: &model::Resources) -> Result<ResourceRequirem
     })
 }
 
-fn nano_cpus(cpus: &Scalar) -> Result<i64, Problem> {
+fn nano_cpus(cpus: &Scalar) -> Result<i64, ComposeError> {
     if cpus.0.is_empty() {
         return Ok(0);
     }
-    units::nano_cpus(&cpus.0).map_err(|what| wrong(what).within("cpus"))
+    units::nano_cpus(&cpus.0).map_err(|message| invalid(message).within("cpus"))
 }
 
-fn generic(resource: &model::GenericResource) -> GenericResource {
+fn generic_resource(resource: &model::GenericResource) -> GenericResource {
     let discrete = resource.discrete_resource_spec.as_ref();
     GenericResource {
         discrete_resource_spec: discrete.map(|discrete| DiscreteResource {
@@ -129,9 +135,9 @@ fn generic(resource: &model::GenericResource) -> GenericResource {
 }
 
 /// Returns `deploy.restart_policy`, or else the Swarm equivalent of the older `restart` field.
-pub(super) fn restart_policy(service: &Service) -> Result<Option<RestartPolicy>, Problem> {
+pub(super) fn restart_policy(service: &Service) -> Result<Option<RestartPolicy>, ComposeError> {
     let Some(policy) = &service.deploy.restart_policy else {
-        return older_policy(&service.restart).map_err(|problem| problem.within("restart"));
+        return legacy_restart_policy(&service.restart).map_err(|error| error.within("restart"));
     };
     let condition = match policy.condition.as_str() {
         "" => None,
@@ -139,9 +145,11 @@ pub(super) fn restart_policy(service: &Service) -> Result<Option<RestartPolicy>,
         "on-failure" => Some(RestartCondition::OnFailure),
         "any" => Some(RestartCondition::Any),
         unknown => {
-            let what = format!("unknown condition {unknown:?}: it is none, on-failure or any");
-            let problem = wrong(what).within("condition").within("restart_policy");
-            return Err(problem.within("deploy"));
+            let message = format!("unknown condition {unknown:?}: it is none, on-failure or any");
+            let error = invalid(message)
+                .within("condition")
+                .within("restart_policy");
+            return Err(error.within("deploy"));
         }
     };
     Ok(Some(RestartPolicy {
@@ -152,7 +160,7 @@ pub(super) fn restart_policy(service: &Service) -> Result<Option<RestartPolicy>,
     }))
 }
 
-fn older_policy(restart: &str) -> Result<Option<RestartPolicy>, Problem> {
+fn legacy_restart_policy(restart: &str) -> Result<Option<RestartPolicy>, ComposeError> {
     let (condition, attempts) = match restart.split_once(':') {
         Some(("on-failure", attempts)) => ("on-failure", attempts.parse().ok()),
         Some(_) => ("", None),
@@ -169,7 +177,7 @@ fn older_policy(restart: &str) -> Result<Option<RestartPolicy>, Problem> {
             max_attempts: Some(attempts),
             ..RestartPolicy::default()
         })),
-        _ => Err(wrong(format!(
+        _ => Err(invalid(format!(
             "unknown policy {restart:?}: it is no, always, unless-stopped or on-failure[:ATTEMPTS]"
         ))),
     }

@@ -7,12 +7,12 @@ use super::super::model::{Service, Stack};
 use crate::model::{IPC_LABEL, Labels, PID_LABEL};
 
 /// Returns true if the service uses the host network. Explicit `networks` take precedence.
-pub(super) fn is_on_host(service: &Service) -> bool {
+pub(super) fn uses_host_network(service: &Service) -> bool {
     service.network_mode == "host" && service.networks.0.is_empty()
 }
 
 /// Converts `pid: host` and `ipc: host` to labels, because the API has no such fields.
-pub(super) fn label(service: &Service, labels: &mut Labels) {
+pub(super) fn add_namespace_labels(service: &Service, labels: &mut Labels) {
     for (mode, label) in [(&service.pid.0, PID_LABEL), (&service.ipc, IPC_LABEL)] {
         if mode == "host" {
             labels.insert(label.to_owned(), mode.clone());
@@ -21,9 +21,10 @@ pub(super) fn label(service: &Service, labels: &mut Labels) {
 }
 
 /// Returns a warning for each service that publishes ports while on the host network.
-pub(in crate::compose) fn discarded(stack: &Stack) -> impl Iterator<Item = String> {
+pub(in crate::compose) fn discarded_port_warnings(stack: &Stack) -> impl Iterator<Item = String> {
     let services = stack.services.iter();
-    let services = services.filter(|(_, of)| is_on_host(of) && !of.ports.0.is_empty());
+    let services =
+        services.filter(|(_, service)| uses_host_network(service) && !service.ports.0.is_empty());
     services.map(|(name, _)| {
         format!("services.{name}.ports: Published ports are discarded when using host network mode")
     })

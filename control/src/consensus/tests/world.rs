@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 const DELAY_TICKS: usize = 3;
 
 /// The state machine: the applied (index, value) pairs, in order.
-type Table = Vec<(u64, u64)>;
+type StateMachine = Vec<(u64, u64)>;
 
 pub(super) struct Member {
     pub(super) consensus: Option<Consensus>,
@@ -20,7 +20,7 @@ pub(super) struct Member {
     pub(super) disk: Vec<Record>,
     /// Pending writes: the records, their ready number, and the tick at which they become durable.
     writes: VecDeque<(Vec<Record>, u64, usize)>,
-    pub(super) table: Table,
+    pub(super) state: StateMachine,
     pub(super) applied: u64,
     image: Option<Vec<Record>>,
     proposed: BTreeMap<u64, u64>,
@@ -28,83 +28,80 @@ pub(super) struct Member {
 }
 
 /// A simulated cluster.
-pub(super) struct World {
+pub(super) struct Simulation {
     pub(super) random: Random,
     pub(super) now: usize,
     pub(super) members: BTreeMap<u64, Member>,
     /// Messages in flight: (delivery tick, sender, recipient, bytes).
-    net: Vec<(usize, u64, u64, Vec<u8>)>,
+    in_flight: Vec<(usize, u64, u64, Vec<u8>)>,
     /// Blocked links, as (sender, recipient).
-    pub(super) cut: BTreeSet<(u64, u64)>,
-    /// Exclusive upper bound for latency, in ticks. `loss` and `twice` are percentages of messages.
+    pub(super) blocked_links: BTreeSet<(u64, u64)>,
+    /// Exclusive upper bound for latency, in ticks. `loss` and `duplication` are percentages of messages.
     pub(super) delay: usize,
     pub(super) loss: usize,
-    pub(super) twice: usize,
+    pub(super) duplication: usize,
     /// Extra write latency, in ticks.
-    pub(super) writing: usize,
+    pub(super) write_delay: usize,
     leaders: BTreeMap<u64, u64>,
-    agreed: BTreeMap<u64, u64>,
+    committed: BTreeMap<u64, u64>,
     pub(super) acked: BTreeSet<u64>,
     acked_index: u64,
-    values: u64,
+    last_value: u64,
     pub(super) is_agreement_checked: bool,
     pub(super) reads_done: usize,
     pub(super) snapshots_taken: usize,
 }
 
-impl World {
+impl Simulation {
     pub(super) fn new(seed: u64) -> Self {
         let mut bytes = [0; 32];
         bytes[..8].copy_from_slice(&seed.to_le_bytes());
-        let mut world = Self {
+        let mut sim = Self {
             random: Random::new(bytes),
             now: 0,
             members: BTreeMap::new(),
-            net: Vec::new(),
-            cut: BTreeSet::new(),
+            in_flight: Vec::new(),
+            blocked_links: BTreeSet::new(),
             delay: DELAY_TICKS,
             loss: 0,
-            twice: 0,
-            writing: 0,
+            duplication: 0,
+            write_delay: 0,
             leaders: BTreeMap::new(),
-            agreed: BTreeMap::new(),
+            committed: BTreeMap::new(),
             acked: BTreeSet::new(),
             acked_index: 0,
-            values: 0,
+            last_value: 0,
             is_agreement_checked: true,
             reads_done: 0,
             snapshots_taken: 0,
         };
-        let word = world.random.word();
-        let (first, records) = Consensus::bootstrap("n".into(), 1, word).unwrap();
-        world.members.insert(1, Member::new(first, records));
-        world.settle();
-        world
+        let entropy = sim.random.next_u64();
+        let (first, records) = Consensus::bootstrap("n".into(), 1, entropy).unwrap();
+        sim.members.insert(1, Member::new(first, records));
+        sim.settle();
+        sim
     }
 
     /// Returns a stable cluster with the voters `1..=count`.
-    pub(super) fn of(seed: u64, count: u64) -> Self {
-        let mut world = Self::new(seed);
+    pub(super) fn with_voters(seed: u64, count: u64) -> Self {
+        let mut sim = Self::new(seed);
         for id in 2..=count {
-            world.add(id);
+            sim.add_learner(id);
             assert!(
-                world.run_until(200, |world| world.promote_if_caught_up(id)),
+                sim.run_until(200, |sim| sim.promote_if_caught_up(id)),
                 "member {id} never caught up"
             );
         }
-        let all = |world: &Self| {
-            let mut members = world.members.values();
+        let all = |sim: &Self| {
+            let mut members = sim.members.values();
             members.all(|member| member.consensus.as_ref().unwrap().voters().len() as u64 == count)
         };
-        assert!(
-            world.run_until(200, |world| all(world)),
-            "not all are voters"
-        );
-        world
+        assert!(sim.run_until(200, |sim| all(sim)), "not all are voters");
+        sim
     }
 
     pub(super) fn leader(&self) -> Option<u64> {
-        let leads = |member: &Member| {
+        let as_leader = |member: &Member| {
             let consensus = member.consensus.as_ref()?;
             consensus
                 .is_leader()
@@ -112,7 +109,7 @@ impl World {
         };
         self.members
             .values()
-            .filter_map(leads)
+            .filter_map(as_leader)
             .max()
             .map(|(_, id)| id)
     }
@@ -127,17 +124,17 @@ impl World {
     }
 
     /// Starts a member and has the leader propose it as a learner.
-    pub(super) fn add(&mut self, id: u64) {
-        let word = self.random.word();
-        let (joined, records) = Consensus::join("n".into(), id, word).unwrap();
+    pub(super) fn add_learner(&mut self, id: u64) {
+        let entropy = self.random.next_u64();
+        let (joined, records) = Consensus::join("n".into(), id, entropy).unwrap();
         self.members.insert(id, Member::new(joined, records));
-        let done = self.run_until(200, |world| {
-            let Some(leader) = world.leader() else {
+        let done = self.run_until(200, |sim| {
+            let Some(leader) = sim.leader() else {
                 return false;
             };
-            world.consensus(leader).add_learner(id).is_ok()
+            sim.consensus(leader).add_learner(id).is_ok()
         });
-        assert!(done, "no leader took {id} in");
+        assert!(done, "no leader added {id} as a learner");
     }
 
     pub(super) fn promote_if_caught_up(&mut self, id: u64) -> bool {
@@ -178,12 +175,12 @@ impl World {
     }
 
     pub(super) fn propose_at(&mut self, id: u64) -> Option<u64> {
-        let value = self.values + 1;
+        let value = self.last_value + 1;
         let member = self.members.get_mut(&id)?;
         let data = value.to_le_bytes().to_vec();
         let number = member.consensus.as_mut()?.propose(data).ok()?;
         member.proposed.insert(number, value);
-        self.values = value;
+        self.last_value = value;
         self.settle();
         Some(value)
     }
@@ -206,8 +203,8 @@ impl World {
         let member = self.members.get_mut(&id).unwrap();
         member.consensus = None;
         // A random prefix of the pending writes reaches the disk.
-        let made = self.random.below(member.writes.len() + 1);
-        for (records, ..) in member.writes.drain(..).take(made) {
+        let persisted = self.random.below(member.writes.len() + 1);
+        for (records, ..) in member.writes.drain(..).take(persisted) {
             member.disk.extend(records);
         }
     }
@@ -224,7 +221,7 @@ impl World {
     }
 
     /// Handles stale members as the engine does: wipes their disks and lets them rejoin.
-    pub(super) fn drop_stale(&mut self) {
+    pub(super) fn wipe_stale(&mut self) {
         let is_stale = |member: &Member| {
             let consensus = member.consensus.as_ref();
             consensus.is_some_and(|consensus| consensus.stale().is_some())
@@ -234,7 +231,7 @@ impl World {
             if is_stale(&self.members[&id]) {
                 assert!(
                     !self.is_agreement_checked,
-                    "member {id} takes itself for stale"
+                    "member {id} considers itself stale"
                 );
                 self.crash(id);
                 self.members.get_mut(&id).unwrap().disk.clear();
@@ -245,20 +242,20 @@ impl World {
 
     /// Starts a member from its durable records.
     pub(super) fn start(&mut self, id: u64) {
-        let word = self.random.word();
+        let entropy = self.random.next_u64();
         let member = self.members.get_mut(&id).unwrap();
-        let (consensus, state) = match Consensus::recover(member.disk.clone(), word).unwrap() {
+        let (consensus, state) = match Consensus::recover(member.disk.clone(), entropy).unwrap() {
             Some(recovered) => recovered,
             None => {
-                let (joined, records) = Consensus::join("n".into(), id, word).unwrap();
+                let (joined, records) = Consensus::join("n".into(), id, entropy).unwrap();
                 member.disk = records;
                 (joined, None)
             }
         };
-        member.begin(consensus);
-        let index = consensus_start(&member.disk);
+        member.reset(consensus);
+        let index = snapshot_index(&member.disk);
         if let Some(state) = state {
-            member.table = postcard::from_bytes(&state).unwrap();
+            member.state = postcard::from_bytes(&state).unwrap();
             member.applied = index;
         }
         self.settle();
@@ -269,14 +266,14 @@ impl World {
         let ids: Vec<u64> = self.members.keys().copied().collect();
         for id in &ids {
             let timeout = 9 + self.random.below(5);
-            self.write(*id);
+            self.complete_writes(*id);
             if let Some(consensus) = &mut self.members.get_mut(id).unwrap().consensus {
-                tick(consensus, timeout);
+                checked_tick(consensus, timeout);
             }
             // Settle after each member, so that no two tick at the same instant.
             self.settle();
             while self.delay == 1 && self.deliver() {
-                ids.iter().for_each(|id| self.write(*id));
+                ids.iter().for_each(|id| self.complete_writes(*id));
                 self.settle();
             }
         }
@@ -285,7 +282,7 @@ impl World {
         self.check_leaders();
     }
 
-    fn write(&mut self, id: u64) {
+    fn complete_writes(&mut self, id: u64) {
         let now = self.now;
         let member = self.members.get_mut(&id).unwrap();
         let Some(consensus) = &mut member.consensus else {
@@ -301,7 +298,7 @@ impl World {
     fn deliver(&mut self) -> bool {
         let now = self.now;
         let mut due = Vec::new();
-        self.net.retain_mut(|(at, from, to, bytes)| {
+        self.in_flight.retain_mut(|(at, from, to, bytes)| {
             let is_due = *at <= now;
             if is_due {
                 due.push((*from, *to, std::mem::take(bytes)));
@@ -311,7 +308,7 @@ impl World {
         let was_any = !due.is_empty();
         while !due.is_empty() {
             let (from, to, bytes) = due.swap_remove(self.random.below(due.len()));
-            if self.cut.contains(&(from, to)) {
+            if self.blocked_links.contains(&(from, to)) {
                 continue;
             }
             let Some(member) = self.members.get_mut(&to) else {
@@ -340,49 +337,49 @@ impl World {
     pub(super) fn settle(&mut self) {
         let ids: Vec<u64> = self.members.keys().copied().collect();
         for id in ids {
-            while let Some(ready) = self.next(id) {
-                self.take(id, ready);
+            while let Some(ready) = self.next_ready(id) {
+                self.handle_ready(id, ready);
             }
         }
     }
 
-    fn next(&mut self, id: u64) -> Option<Ready> {
+    fn next_ready(&mut self, id: u64) -> Option<Ready> {
         let member = self.members.get_mut(&id).unwrap();
         let consensus = member.consensus.as_mut()?;
         if consensus.wants_snapshot() {
-            consensus.offer_snapshot(postcard::to_allocvec(&member.table).unwrap());
+            consensus.offer_snapshot(postcard::to_allocvec(&member.state).unwrap());
         }
         consensus.ready()
     }
 
-    fn take(&mut self, id: u64, ready: Ready) {
+    fn handle_ready(&mut self, id: u64, ready: Ready) {
         let is_checked = self.is_agreement_checked;
         let member = self.members.get_mut(&id).unwrap();
         if let Some(state) = ready.restored {
             self.snapshots_taken += 1;
-            member.table = postcard::from_bytes(&state).unwrap();
-            member.applied = member.table.last().map_or(0, |(index, _)| *index);
-            for (index, value) in &member.table {
+            member.state = postcard::from_bytes(&state).unwrap();
+            member.applied = member.state.last().map_or(0, |(index, _)| *index);
+            for (index, value) in &member.state {
                 assert!(
-                    !is_checked || self.agreed.get(index) == Some(value),
+                    !is_checked || self.committed.get(index) == Some(value),
                     "snapshot differs"
                 );
             }
         }
         for committed in ready.committed {
             let index = committed.index;
-            assert!(index > member.applied, "entry {index} came twice");
+            assert!(index > member.applied, "entry {index} was applied twice");
             member.applied = index;
             let value = u64::from_le_bytes(committed.data.try_into().unwrap());
-            member.table.push((index, value));
-            let agreed = *self.agreed.entry(index).or_insert(value);
+            member.state.push((index, value));
+            let expected = *self.committed.entry(index).or_insert(value);
             assert!(
-                !is_checked || agreed == value,
+                !is_checked || expected == value,
                 "member {id} differs at {index}"
             );
             let own = committed
                 .proposal
-                .and_then(|of| member.proposed.remove(&of));
+                .and_then(|number| member.proposed.remove(&number));
             if let Some(proposed) = own {
                 assert_eq!(proposed, value);
                 self.acked.insert(value);
@@ -390,29 +387,32 @@ impl World {
             }
         }
         for confirmed in ready.reads {
-            let wanted = member.reads.remove(&confirmed.read).unwrap();
+            let min_index = member.reads.remove(&confirmed.read).unwrap();
             self.reads_done += 1;
-            assert!(!is_checked || confirmed.index >= wanted, "a read is stale");
+            assert!(
+                !is_checked || confirmed.index >= min_index,
+                "a read is stale"
+            );
         }
         if !ready.records.is_empty() {
-            let due = self.now + self.writing + self.random.below(self.delay);
+            let due = self.now + self.write_delay + self.random.below(self.delay);
             // Writes complete in order.
             let due = due.max(member.writes.back().map_or(0, |(.., due)| *due));
             member.writes.push_back((ready.records, ready.number, due));
         }
         for (to, bytes) in ready.sends {
-            self.post(id, to, bytes);
+            self.send(id, to, bytes);
         }
     }
 
-    fn post(&mut self, from: u64, to: u64, bytes: Vec<u8>) {
-        if self.random.below(100) < self.twice {
+    fn send(&mut self, from: u64, to: u64, bytes: Vec<u8>) {
+        if self.random.below(100) < self.duplication {
             let due = self.now + self.random.below(20);
-            self.net.push((due, from, to, bytes.clone()));
+            self.in_flight.push((due, from, to, bytes.clone()));
         }
         if self.random.below(100) >= self.loss {
             let due = self.now + self.random.below(self.delay);
-            self.net.push((due, from, to, bytes));
+            self.in_flight.push((due, from, to, bytes));
         }
     }
 
@@ -425,7 +425,7 @@ impl World {
         };
         let is_idle = member.writes.is_empty();
         if is_idle {
-            member.disk = consensus.compact(postcard::to_allocvec(&member.table).unwrap());
+            member.disk = consensus.compact(postcard::to_allocvec(&member.state).unwrap());
         }
         is_idle
     }
@@ -443,7 +443,7 @@ impl World {
                 assert_eq!(
                     *first,
                     consensus.raft_id(),
-                    "two lead in term {}",
+                    "two leaders in term {}",
                     consensus.term()
                 );
             }
@@ -458,43 +458,43 @@ impl World {
     /// Clears all faults, then asserts that the members converge and that no acknowledged entry is
     /// lost.
     pub(super) fn heal(&mut self) {
-        self.cut.clear();
-        (self.loss, self.twice) = (0, 0);
+        self.blocked_links.clear();
+        (self.loss, self.duplication) = (0, 0);
         let ids: Vec<u64> = self.members.keys().copied().collect();
         for id in ids {
             if self.members[&id].consensus.is_none() {
                 self.start(id);
             }
         }
-        let is_led = self.run_until(200, |world| {
-            world.drop_stale();
-            let leader = world.leader();
-            leader.is_some_and(|id| world.consensus(id).has_caught_up())
+        let has_leader = self.run_until(200, |sim| {
+            sim.wipe_stale();
+            let leader = sim.leader();
+            leader.is_some_and(|id| sim.consensus(id).has_caught_up())
         });
-        assert!(is_led, "nobody leads");
+        assert!(has_leader, "no leader was elected");
         // The leader may be in a leadership transfer.
-        let is_taken = self.run_until(100, |world| world.propose().is_some());
-        assert!(is_taken, "the leader refuses");
-        let done = self.run_until(200, |world| {
-            world.drop_stale();
-            world.is_even()
+        let is_accepted = self.run_until(100, |sim| sim.propose().is_some());
+        assert!(is_accepted, "the leader rejects proposals");
+        let done = self.run_until(200, |sim| {
+            sim.wipe_stale();
+            sim.has_converged()
         });
-        assert!(done, "they do not come to the same");
-        let table = &self.members[&self.leader().unwrap()].table;
-        let there: BTreeSet<u64> = table.iter().map(|(_, value)| *value).collect();
-        let lost: Vec<_> = self.acked.difference(&there).collect();
+        assert!(done, "the members did not converge");
+        let state = &self.members[&self.leader().unwrap()].state;
+        let present: BTreeSet<u64> = state.iter().map(|(_, value)| *value).collect();
+        let lost: Vec<_> = self.acked.difference(&present).collect();
         assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
     }
 
     /// Returns true if every voter and learner has the leader's state.
-    pub(super) fn is_even(&mut self) -> bool {
-        self.is_even_among(true)
+    pub(super) fn has_converged(&mut self) -> bool {
+        self.has_converged_among(true)
     }
-    pub(super) fn is_even_among_voters(&mut self) -> bool {
-        self.is_even_among(false)
+    pub(super) fn have_voters_converged(&mut self) -> bool {
+        self.has_converged_among(false)
     }
 
-    fn is_even_among(&mut self, with_learners: bool) -> bool {
+    fn has_converged_among(&mut self, with_learners: bool) -> bool {
         let Some(leader) = self.leader() else {
             return false;
         };
@@ -506,8 +506,8 @@ impl World {
             members.learners.clear();
         }
         let mut ids = members.voters.iter().chain(&members.learners);
-        let table = &self.members[&leader].table;
-        ids.all(|id| self.members[id].table == *table && self.members[id].consensus.is_some())
+        let state = &self.members[&leader].state;
+        ids.all(|id| self.members[id].state == *state && self.members[id].consensus.is_some())
     }
 }
 
@@ -517,7 +517,7 @@ impl Member {
             consensus: Some(consensus),
             disk,
             writes: VecDeque::new(),
-            table: Vec::new(),
+            state: Vec::new(),
             applied: 0,
             image: None,
             proposed: BTreeMap::new(),
@@ -525,10 +525,10 @@ impl Member {
         }
     }
 
-    fn begin(&mut self, consensus: Consensus) {
+    fn reset(&mut self, consensus: Consensus) {
         self.consensus = Some(consensus);
         self.writes.clear();
-        self.table.clear();
+        self.state.clear();
         self.applied = 0;
         self.proposed.clear();
         self.reads.clear();
@@ -536,7 +536,7 @@ impl Member {
 }
 
 /// Returns the index of the last snapshot in the log.
-fn consensus_start(disk: &[Record]) -> u64 {
+fn snapshot_index(disk: &[Record]) -> u64 {
     let snapshots = disk.iter().filter_map(|record| match record {
         Record::Snapshot { index, .. } => Some(*index),
         _ => None,
@@ -545,16 +545,20 @@ fn consensus_start(disk: &[Record]) -> u64 {
 }
 
 /// Ticks `consensus` and asserts that a tick that `quiet_ticks` predicted has no effect.
-fn tick(consensus: &mut Consensus, timeout: usize) {
-    let how = |of: &Consensus| {
-        let raft = &of.raw.raft;
-        let says = of.raw.has_ready() || !of.outbox.is_empty();
-        (raft.term, raft.state, raft.leader_id, says)
+fn checked_tick(consensus: &mut Consensus, timeout: usize) {
+    let observe = |member: &Consensus| {
+        let raft = &member.raw.raft;
+        let has_output = member.raw.has_ready() || !member.outbox.is_empty();
+        (raft.term, raft.state, raft.leader_id, has_output)
     };
-    let (quiet, before) = (consensus.quiet_ticks(), how(consensus));
+    let (quiet, before) = (consensus.quiet_ticks(), observe(consensus));
     consensus.tick(timeout);
     if quiet > 0 {
-        assert_eq!(how(consensus), before, "a tick that was foretold as quiet");
+        assert_eq!(
+            observe(consensus),
+            before,
+            "a tick predicted to be quiet had an effect"
+        );
         let left = consensus.quiet_ticks();
         assert!(
             left >= quiet - 1,

@@ -1,22 +1,22 @@
 //! Tests what a malicious worker and a demoted manager can do under each worker access level.
 
-use super::net::{Net, addr, id};
+use super::net::{SimNetwork, addr, id};
 use super::*;
 use crate::wire::Assign;
 
-fn swarm_with(access: WorkerAccess, managers: usize, workers: usize) -> Net {
-    let mut net = Net::of(managers, workers);
+fn swarm_with(access: WorkerAccess, managers: usize, workers: usize) -> SimNetwork {
+    let mut net = SimNetwork::cluster(managers, workers);
     let leader = net.leader();
     let cluster = net.node(leader).engine.view().cluster().unwrap().clone();
     let label = (WORKER_ACCESS_LABEL.to_owned(), access.as_str().to_owned());
-    net.ask(swarm_update(&cluster, |spec| spec.labels.extend([label])))
+    net.request(swarm_update(&cluster, |spec| spec.labels.extend([label])))
         .unwrap();
     net.run(2_000);
     net
 }
 
 /// Creates a published service whose only task runs on a manager.
-fn create_bank(net: &mut Net) {
+fn create_bank(net: &mut SimNetwork) {
     net.create_with("bank", 1, |spec| {
         let placement = spec.task_template.placement.get_or_insert_default();
         placement.constraints = vec!["node.role==manager".into()];
@@ -37,8 +37,8 @@ fn a_worker_can_hijack_the_traffic_of_other_tasks_only_with_full_access() {
         create_bank(&mut net);
         let gossip = net.node(1).engine.gossip.as_ref().unwrap();
         let stolen = gossip.record(&id(1)).unwrap().body().endpoints;
-        let liar = net.node(2);
-        let (now, gossip) = (liar.now, liar.engine.gossip.as_mut().unwrap());
+        let attacker = net.node(2);
+        let (now, gossip) = (attacker.now, attacker.engine.gossip.as_mut().unwrap());
         let mut body = gossip.record(&id(2)).unwrap().body();
         body.endpoints
             .extend(stolen.into_values().map(|mut endpoint| {
@@ -47,18 +47,18 @@ fn a_worker_can_hijack_the_traffic_of_other_tasks_only_with_full_access() {
                 ("invented".into(), endpoint)
             }));
         gossip.set_own(now, body);
-        liar.input(Input::Wake);
+        attacker.input(Input::Wake);
         net.run(3_000);
         for number in [1, 3] {
             let routes = &net.node(number).routes;
-            let backends = routes.services.iter().flat_map(|of| &of.backends);
-            let nodes: BTreeSet<&NodeId> = backends.map(|of| &of.node).collect();
-            let has_endpoint = routes.endpoints.iter().any(|of| {
-                of.node == id(2)
+            let backends = routes.services.iter().flat_map(|it| &it.backends);
+            let nodes: BTreeSet<&NodeId> = backends.map(|it| &it.node).collect();
+            let has_endpoint = routes.endpoints.iter().any(|it| {
+                it.node == id(2)
                     && routes.services[0]
                         .backends
                         .iter()
-                        .any(|task| task.addresses.contains(&of.address))
+                        .any(|task| task.addresses.contains(&it.address))
             });
             assert_eq!(
                 nodes.contains(&id(2)) || has_endpoint,
@@ -75,7 +75,7 @@ fn a_worker_can_hijack_the_traffic_of_other_tasks_only_with_full_access() {
 
 #[test]
 fn a_demoted_manager_is_obeyed_only_with_full_access() {
-    for (access, left) in [
+    for (access, remaining) in [
         (WorkerAccess::Full, 0),
         (WorkerAccess::Read, 1),
         (WorkerAccess::None, 1),
@@ -84,7 +84,7 @@ fn a_demoted_manager_is_obeyed_only_with_full_access() {
         net.create("web", 4);
         net.change_role(3, NodeRole::Worker).unwrap();
         net.run(15_000);
-        assert_eq!(net.on(4), 1);
+        assert_eq!(net.tasks_on(4), 1);
         // Its old certificate still has the manager role.
         let from = Peer {
             node: id(3),
@@ -98,32 +98,32 @@ fn a_demoted_manager_is_obeyed_only_with_full_access() {
         };
         let message = Message::Assign(Box::new(Assign { term: 1_000, set }));
         net.node(4)
-            .input(Input::Heard(Heard::Received { from, message }));
+            .input(Input::Heard(TransportEvent::Received { from, message }));
         net.run(5_000);
-        assert_eq!(net.on(4), left, "{access:?}");
+        assert_eq!(net.tasks_on(4), remaining, "{access:?}");
     }
 }
 
 #[test]
 fn a_worker_follows_managers_that_were_promoted_while_it_was_off() {
     let mut net = swarm_with(WorkerAccess::None, 1, 2);
-    net.cut(3);
+    net.power_off(3);
     net.change_role(2, NodeRole::Manager).unwrap();
     net.run(10_000);
     net.change_role(1, NodeRole::Worker).unwrap();
     net.run(10_000);
-    net.power(3);
+    net.power_on(3);
     net.run(90_000);
     net.create("web", 3);
     net.run(5_000);
-    assert_eq!(net.spread(), [1, 1, 1]);
+    assert_eq!(net.tasks_per_node(), [1, 1, 1]);
 }
 
 #[test]
 fn an_update_without_the_label_keeps_the_access() {
     let mut net = swarm_with(WorkerAccess::Read, 1, 1);
     let cluster = net.node(1).engine.view().cluster().unwrap().clone();
-    net.ask(swarm_update(&cluster, |spec| spec.labels.clear()))
+    net.request(swarm_update(&cluster, |spec| spec.labels.clear()))
         .unwrap();
     net.run(2_000);
     for number in [1, 2] {

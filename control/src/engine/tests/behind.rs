@@ -1,102 +1,115 @@
 //! Tests with managers that support different Raft log format versions.
 
-use super::net::{Net, id};
+use super::net::{SimNetwork, id};
 use super::*;
 use crate::view::Reachability;
 
-const LATER: u16 = 3;
+const NEWER_VERSION: u16 = 3;
 
-impl Net {
-    /// Sets the newest format version that a node reads. If `says_so`, the node also announces it.
-    fn reads(&mut self, number: usize, version: u16, says_so: bool) {
+impl SimNetwork {
+    /// Sets the newest format version that a node reads. If `announces`, the node also announces it.
+    fn set_max_version(&mut self, number: usize, version: u16, announces: bool) {
         let node = self.node(number);
-        node.engine.reads = version;
-        if says_so {
-            node.input(Input::Describe(about()));
+        node.engine.max_log_version = version;
+        if announces {
+            node.input(Input::Describe(description()));
             self.run(1_000);
         }
     }
 
     /// Requests a change that needs format `version`, by setting a node label.
-    fn change_of(&mut self, version: u16, label_on: usize) -> Result<Answer, Refusal> {
-        let row = self.row(label_on);
-        let mut spec = row.spec.clone();
+    fn request_versioned_change(
+        &mut self,
+        version: u16,
+        label_on: usize,
+    ) -> Result<RequestReply, ApiError> {
+        let node = self.stored_node(label_on);
+        let mut spec = node.spec.clone();
         spec.labels.insert("skep.next".into(), version.to_string());
-        self.ask(Request::NodeUpdate {
+        self.request(Request::NodeUpdate {
             node: id(label_on).to_string(),
-            version: row.meta.version.index,
+            version: node.meta.version.index,
             spec: Box::new(spec),
         })
     }
 
     /// Returns true if a node has the same cluster state as the leader.
-    fn agrees(&mut self, number: usize) -> bool {
+    fn has_leader_state(&mut self, number: usize) -> bool {
         let leader = self.leader();
-        let tables = self.node(leader).engine.state.to_snapshot();
-        self.node(number).engine.state.to_snapshot() == tables
+        let snapshot = self.node(leader).engine.state.to_snapshot();
+        self.node(number).engine.state.to_snapshot() == snapshot
     }
 }
 
 #[test]
 fn a_newer_format_is_proposed_only_when_every_manager_reads_it() {
-    let mut net = Net::of(3, 1);
+    let mut net = SimNetwork::cluster(3, 1);
     let leader = net.leader();
     let others: Vec<usize> = (1..=3).filter(|number| *number != leader).collect();
-    net.reads(leader, LATER, true);
+    net.set_max_version(leader, NEWER_VERSION, true);
     for number in &others {
-        let refusal = net.change_of(LATER, 4).unwrap_err();
-        assert!(refusal.message.contains("needs version 3"), "{refusal}");
-        assert!(refusal.message.contains("upgrade pi"), "{refusal}");
-        net.reads(*number, LATER, true);
+        let error = net.request_versioned_change(NEWER_VERSION, 4).unwrap_err();
+        assert!(error.message.contains("needs version 3"), "{error}");
+        assert!(error.message.contains("upgrade pi"), "{error}");
+        net.set_max_version(*number, NEWER_VERSION, true);
     }
-    net.change_of(LATER, 4).unwrap();
+    net.request_versioned_change(NEWER_VERSION, 4).unwrap();
     net.run(1_000);
     for number in 1..=3 {
-        assert!(net.agrees(number) && net.node(number).engine.behind.is_none());
+        assert!(
+            net.has_leader_state(number) && net.node(number).engine.required_log_version.is_none()
+        );
     }
 }
 
 #[test]
 fn a_manager_stops_at_an_unreadable_entry_until_it_is_upgraded() {
-    let mut net = Net::of(3, 1);
+    let mut net = SimNetwork::cluster(3, 1);
     net.create("web", 8);
     for number in 1..=3 {
-        net.reads(number, LATER, true);
+        net.set_max_version(number, NEWER_VERSION, true);
     }
-    let behind = (1..=3).find(|number| *number != net.leader()).unwrap();
+    let outdated = (1..=3).find(|number| *number != net.leader()).unwrap();
     // Downgrade the manager without announcing it.
-    net.reads(behind, 2, false);
-    let before = net.on(behind);
-    net.change_of(LATER, 4).unwrap();
+    net.set_max_version(outdated, 2, false);
+    let before = net.tasks_on(outdated);
+    net.request_versioned_change(NEWER_VERSION, 4).unwrap();
     net.run(2_000);
-    net.is_left_out(behind, before);
+    net.assert_suspended(outdated, before);
 
-    net.ask(Request::Barrier).unwrap();
+    net.request(Request::Barrier).unwrap();
     net.create("more", 4);
     net.run(1_000);
-    assert_eq!(net.running("more"), 4, "two of three go on");
-    net.change_of(LATER, 1).unwrap();
+    assert_eq!(
+        net.running_count("more"),
+        4,
+        "the other two managers keep working"
+    );
+    net.request_versioned_change(NEWER_VERSION, 1).unwrap();
     net.run(1_000);
-    assert!(net.on(behind) > before, "it runs what it is told");
+    assert!(
+        net.tasks_on(outdated) > before,
+        "it still accepts assignments"
+    );
 
     // After a restart it is still excluded, and its log is unchanged.
-    let kept = net.node(behind).consensus.clone();
-    net.cut(behind);
-    net.power(behind);
+    let kept = net.node(outdated).raft_log.clone();
+    net.power_off(outdated);
+    net.power_on(outdated);
     net.run(3_000);
-    net.is_left_out(behind, before);
-    assert_eq!(net.node(behind).consensus, kept);
+    net.assert_suspended(outdated, before);
+    assert_eq!(net.node(outdated).raft_log, kept);
 
     // Upgrade it to a binary that reads the entry.
-    let node = net.node(behind);
-    node.engine.reads = LATER;
-    node.engine.locked = Some(kept);
-    let key = LogKey::new([behind as u8; 32]);
+    let node = net.node(outdated);
+    node.engine.max_log_version = NEWER_VERSION;
+    node.engine.locked_log = Some(kept);
+    let key = LogKey::new([outdated as u8; 32]);
     node.engine.unlock(&key.into()).unwrap();
-    node.input(Input::Describe(about()));
+    node.input(Input::Describe(description()));
     net.run(5_000);
-    assert!(net.agrees(behind));
-    let row = net.row(behind);
+    assert!(net.has_leader_state(outdated));
+    let row = net.stored_node(outdated);
     let leader = net.leader();
     let view = net.node(leader).engine.view();
     assert!(view.node_status(&row).message.is_empty());
@@ -106,34 +119,34 @@ fn a_manager_stops_at_an_unreadable_entry_until_it_is_upgraded() {
 
 #[test]
 fn a_manager_that_joins_with_an_older_version_is_left_out_and_can_be_demoted() {
-    let mut net = Net::of(1, 1);
-    net.reads(1, LATER, true);
-    net.change_of(LATER, 2).unwrap();
+    let mut net = SimNetwork::cluster(1, 1);
+    net.set_max_version(1, NEWER_VERSION, true);
+    net.request_versioned_change(NEWER_VERSION, 2).unwrap();
     net.join(3, NodeRole::Manager).unwrap();
     net.run(3_000);
-    assert_eq!(net.node(3).engine.behind, Some(LATER));
+    assert_eq!(net.node(3).engine.required_log_version, Some(NEWER_VERSION));
     net.create("web", 3);
     net.run(1_000);
-    assert_eq!(net.on(3), 1);
+    assert_eq!(net.tasks_on(3), 1);
     net.change_role(3, NodeRole::Worker).unwrap();
     net.run(3_000);
-    assert_eq!(net.node(3).engine.behind, None);
-    assert_eq!((net.on(3), net.running("web")), (1, 3));
+    assert_eq!(net.node(3).engine.required_log_version, None);
+    assert_eq!((net.tasks_on(3), net.running_count("web")), (1, 3));
 }
 
-impl Net {
-    fn is_left_out(&mut self, number: usize, tasks: usize) {
+impl SimNetwork {
+    fn assert_suspended(&mut self, number: usize, tasks: usize) {
         let engine = &self.node(number).engine;
-        assert_eq!(engine.behind, Some(LATER));
+        assert_eq!(engine.required_log_version, Some(NEWER_VERSION));
         assert!(engine.manager.is_none() && engine.state.version() == 0);
-        let said = engine.view().trouble().unwrap();
-        assert!(said.contains("needs version 3") && said.contains("upgrade this node"));
-        assert!(self.on(number) >= tasks, "what runs, runs on");
-        let row = self.row(number);
+        let message = engine.view().trouble().unwrap();
+        assert!(message.contains("needs version 3") && message.contains("upgrade this node"));
+        assert!(self.tasks_on(number) >= tasks, "its tasks keep running");
+        let node = self.stored_node(number);
         let leader = self.leader();
         let view = self.node(leader).engine.view();
-        assert_eq!(view.node_status(&row).message, said, "for node inspect");
-        let status = view.manager_status(&row).unwrap();
+        assert_eq!(view.node_status(&node).message, message, "for node inspect");
+        let status = view.manager_status(&node).unwrap();
         assert_eq!(status.reachability, Reachability::Unreachable);
     }
 }

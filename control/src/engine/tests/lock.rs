@@ -1,17 +1,17 @@
 //! Tests of autolock and Raft log encryption.
 
-use super::net::Net;
+use super::net::SimNetwork;
 use super::*;
 use crate::refusal::LOCKED;
 
-const LEAVE: &str = "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message.";
+const LEAVE_LOCKED: &str = "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message.";
 
 fn key(number: u8) -> LogKey {
     LogKey::new([number; 32])
 }
 
 /// Returns the request for `swarm update --autolock=…` or `unlock-key --rotate`.
-fn autolock(cluster: &Cluster, locks: bool, rotates: bool) -> Request {
+fn autolock_request(cluster: &Cluster, locks: bool, rotates: bool) -> Request {
     let mut spec = cluster.spec.clone();
     spec.encryption_config.auto_lock_managers = locks;
     Request::SwarmUpdate {
@@ -23,16 +23,17 @@ fn autolock(cluster: &Cluster, locks: bool, rotates: bool) -> Request {
     }
 }
 
-impl Node {
-    fn autolock(&mut self, locks: bool, rotates: bool) -> Lock {
+impl TestNode {
+    fn set_autolock(&mut self, locks: bool, rotates: bool) -> Lock {
         let cluster = self.engine.view().cluster().unwrap().clone();
-        self.ask(autolock(&cluster, locks, rotates)).unwrap();
+        self.request(autolock_request(&cluster, locks, rotates))
+            .unwrap();
         self.engine.view().state().lock().clone()
     }
 
     /// Starts a new engine with `keys` from the current disk contents, as after a power loss.
     fn start_with(&self, keys: Option<LogKeys>) -> Result<Engine, Unreadable> {
-        let member = Member {
+        let member = NodeMembership {
             cluster: self.engine.view().cluster_id().unwrap().clone(),
             node: self.engine.view().node_id().unwrap().clone(),
             role: NodeRole::Manager,
@@ -45,8 +46,8 @@ impl Node {
             ..config(9)
         };
         let recovered = Recovered {
-            consensus: self.consensus.clone(),
-            node: self.log.clone(),
+            consensus: self.raft_log.clone(),
+            node: self.node_log.clone(),
             found: self.tasks().iter().map(|task| started(&task.id)).collect(),
             ..Recovered::default()
         };
@@ -54,58 +55,62 @@ impl Node {
     }
 
     /// Returns this node restarted without keys, and therefore locked.
-    fn locked(&self) -> Self {
+    fn restart_locked(&self) -> Self {
         let engine = self.start_with(None).unwrap();
         let mut node = Self::new();
         node.engine = engine;
         node.now = self.now;
         node.lock = None;
-        (node.consensus, node.log) = (self.consensus.clone(), self.log.clone());
-        node.input(Input::Describe(about()));
+        (node.raft_log, node.node_log) = (self.raft_log.clone(), self.node_log.clone());
+        node.input(Input::Describe(description()));
         node
     }
 }
 
 #[test]
 fn the_unlock_key_follows_the_autolock_setting_and_rotation() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     let open = Lock {
         key: None,
         version: 1,
     };
-    assert_eq!(node.lock, Some(open), "of this cluster: not sealed");
-    let first = node.autolock(true, false);
+    assert_eq!(node.lock, Some(open), "this cluster's setting: unlocked");
+    let first = node.set_autolock(true, false);
     assert!(first.key.is_some());
-    assert_eq!(node.lock.as_ref(), Some(&first), "the edge is told");
-    assert_eq!(node.autolock(true, false), first, "it is on already");
-    let second = node.autolock(true, true);
+    assert_eq!(node.lock.as_ref(), Some(&first), "the agent is notified");
+    assert_eq!(node.set_autolock(true, false), first, "it is on already");
+    let second = node.set_autolock(true, true);
     assert!(second.key != first.key && second.version > first.version);
     assert_eq!(node.lock.as_ref(), Some(&second));
-    let again = node.restart(Vec::new());
-    assert_eq!(again.lock.as_ref(), Some(&second), "told after each start");
-    let mut node = again;
-    let off = node.autolock(false, true);
+    let restarted = node.restart(Vec::new());
+    assert_eq!(
+        restarted.lock.as_ref(),
+        Some(&second),
+        "emitted after each start"
+    );
+    let mut node = restarted;
+    let off = node.set_autolock(false, true);
     assert!(off.key.is_none() && off.version > second.version);
     assert_eq!(node.lock.as_ref(), Some(&off));
-    assert_eq!(node.autolock(false, true), off, "nothing to rotate");
-    node.ask(Request::SwarmLeave { force: true }).unwrap();
-    assert_eq!(node.lock, Some(Lock::default()), "whatever it was, is over");
+    assert_eq!(node.set_autolock(false, true), off, "nothing to rotate");
+    node.request(Request::SwarmLeave { force: true }).unwrap();
+    assert_eq!(node.lock, Some(Lock::default()), "leaving resets the lock");
 }
 
 #[test]
 fn swarm_init_can_enable_autolock() {
-    let mut node = Node::new();
+    let mut node = TestNode::new();
     // As in Docker, only the spec enables autolock. This flag alone does not.
     let mut init = SwarmInit {
         auto_lock_managers: true,
         ..SwarmInit::default()
     };
-    node.ask(Request::SwarmInit(Box::new(init.clone())))
+    node.request(Request::SwarmInit(Box::new(init.clone())))
         .unwrap();
     assert_eq!(node.engine.view().state().lock().key, None);
-    let mut node = Node::new();
+    let mut node = TestNode::new();
     init.spec.encryption_config.auto_lock_managers = true;
-    node.ask(Request::SwarmInit(Box::new(init))).unwrap();
+    node.request(Request::SwarmInit(Box::new(init))).unwrap();
     let lock = node.engine.view().state().lock().clone();
     assert!(lock.key.is_some());
     assert_eq!(node.lock, Some(lock));
@@ -113,7 +118,7 @@ fn swarm_init_can_enable_autolock() {
 
 #[test]
 fn the_log_is_rewritten_under_a_new_data_key() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     node.create("web", |_| {});
     let changing = LogKeys {
         now: key(8),
@@ -123,7 +128,7 @@ fn the_log_is_rewritten_under_a_new_data_key() {
     let mut before = node.start_with(Some(changing.clone())).unwrap();
     let effects = before.step(node.now, WallTime(1), Input::Wake);
     let only = &effects.writes[..];
-    assert!(matches!(only, [Write::Replace { older, .. }] if *older == Older::Go));
+    assert!(matches!(only, [Write::Replace { older, .. }] if *older == OldLogPolicy::Go));
     assert_eq!(effects.rekeyed, None, "not durable yet");
     let stored = Input::Stored(effects.stored);
     let effects = before.step(node.now, WallTime(1), stored);
@@ -133,9 +138,9 @@ fn the_log_is_rewritten_under_a_new_data_key() {
     assert_eq!(node.rekeyed, [key(8)]);
     node.create("more", |_| {});
     for keys in [key(8).into(), changing] {
-        let mut again = node.start_with(Some(keys)).unwrap();
-        again.step(node.now, WallTime(1), Input::Wake);
-        assert!(again.view().state().find_service("more").is_ok());
+        let mut restarted = node.start_with(Some(keys)).unwrap();
+        restarted.step(node.now, WallTime(1), Input::Wake);
+        assert!(restarted.view().state().find_service("more").is_ok());
     }
     let old = node.start_with(Some(key(7).into())).err();
     assert!(matches!(old, Some(Unreadable::WrongKey(_))), "{old:?}");
@@ -145,16 +150,16 @@ fn the_log_is_rewritten_under_a_new_data_key() {
 
 #[test]
 fn a_damaged_log_keeps_its_key() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     node.create("web", |_| {});
-    node.consensus[40] ^= 1;
+    node.raft_log[40] ^= 1;
     let changing = LogKeys {
         now: key(8),
         before: vec![key(7)],
     };
     let mut engine = node.start_with(Some(changing)).unwrap();
     let effects = engine.step(node.now, WallTime(1), Input::Wake);
-    assert_eq!(effects.rekeyed, None, "somebody may mend it");
+    assert_eq!(effects.rekeyed, None, "a repair needs the old key");
     let stored = Input::Stored(effects.stored);
     let effects = engine.step(node.now, WallTime(1), stored);
     assert_eq!(effects.rekeyed, None);
@@ -162,29 +167,29 @@ fn a_damaged_log_keeps_its_key() {
 
 #[test]
 fn a_locked_manager_keeps_its_log_and_its_tasks() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     node.create("web", |_| {});
-    let task = node.newest();
-    node.see(prepared(&task));
-    node.see(started(&task));
-    let mut locked = node.locked();
+    let task = node.newest_task();
+    node.observe(prepared(&task));
+    node.observe(started(&task));
+    let mut locked = node.restart_locked();
     locked.now = locked.now.plus(60_000);
     locked.input(Input::Wake);
     assert!(locked.engine.is_locked());
     assert!(
         locked.steps.is_empty(),
-        "what runs, runs: {:?}",
+        "tasks keep running: {:?}",
         locked.steps
     );
-    assert_eq!(locked.consensus, node.consensus);
+    assert_eq!(locked.raft_log, node.raft_log);
     assert_eq!(locked.lock, None, "it knows of no lock");
     let view = locked.engine.view();
     assert!(view.is_member() && !view.is_manager());
     let service = "web".to_owned();
-    let outcome = locked.ask(Request::ServiceRemove { service });
-    assert_eq!(refused(outcome), (503, LOCKED.into()));
-    let outcome = locked.ask(Request::SwarmLeave { force: false });
-    assert_eq!(refused(outcome), (503, LEAVE.into()));
+    let outcome = locked.request(Request::ServiceRemove { service });
+    assert_eq!(error_of(outcome), (503, LOCKED.into()));
+    let outcome = locked.request(Request::SwarmLeave { force: false });
+    assert_eq!(error_of(outcome), (503, LEAVE_LOCKED.into()));
 
     let wrong = locked.engine.unlock(&key(1).into());
     assert!(matches!(wrong, Err(Unreadable::WrongKey(_))));
@@ -193,33 +198,38 @@ fn a_locked_manager_keeps_its_log_and_its_tasks() {
     locked.input(Input::Wake);
     assert_eq!(locked.service("web"), node.service("web"));
     assert!(locked.engine.view().is_leader());
-    assert!(locked.steps.is_empty(), "and goes on: {:?}", locked.steps);
+    assert!(
+        locked.steps.is_empty(),
+        "tasks still run: {:?}",
+        locked.steps
+    );
     locked.create("more", |_| {});
 }
 
 #[test]
 fn a_locked_manager_can_leave_by_force() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     node.create("web", |_| {});
-    let mut locked = node.locked();
-    locked.ask(Request::SwarmLeave { force: true }).unwrap();
+    let mut locked = node.restart_locked();
+    locked.request(Request::SwarmLeave { force: true }).unwrap();
     assert!(!locked.engine.is_locked() && !locked.engine.view().is_member());
-    assert!(locked.consensus.is_empty(), "nobody can read it");
+    assert!(locked.raft_log.is_empty(), "the unreadable log is erased");
     // The agent has generated new keys.
     locked.engine.unlock(&key(3).into()).unwrap();
     locked.input(Input::Wake);
-    locked.ask(Request::SwarmInit(Box::default())).unwrap();
-    let sealed = locked.start_with(Some(key(3).into()));
-    assert!(sealed.is_ok(), "{:?}", sealed.err());
+    locked.request(Request::SwarmInit(Box::default())).unwrap();
+    let encrypted = locked.start_with(Some(key(3).into()));
+    assert!(encrypted.is_ok(), "{:?}", encrypted.err());
     assert!(locked.start_with(Some(key(4).into())).is_err());
 }
 
 #[test]
 fn autolock_applies_on_promotion_and_ends_on_demotion() {
-    let mut net = Net::of(2, 1);
+    let mut net = SimNetwork::cluster(2, 1);
     let leader = net.leader();
     let cluster = net.node(leader).engine.view().cluster().unwrap().clone();
-    net.ask(autolock(&cluster, true, false)).unwrap();
+    net.request(autolock_request(&cluster, true, false))
+        .unwrap();
     let lock = net.node(leader).engine.view().state().lock().clone();
     net.run(500);
     assert_eq!(net.node(1).lock.as_ref(), Some(&lock));

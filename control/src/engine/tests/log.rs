@@ -1,6 +1,6 @@
 //! Tests of when state becomes durable and how it is recovered.
 
-use super::net::Net;
+use super::net::SimNetwork;
 use super::*;
 
 #[test]
@@ -11,7 +11,7 @@ fn a_response_waits_until_the_write_is_durable() {
     let mut effects = engine.step(Millis(0), WallTime(1), Input::Request { ticket, request });
     let mut stores = 0;
     while effects.answers.is_empty() {
-        assert!(!effects.writes.is_empty(), "it waits for nothing");
+        assert!(!effects.writes.is_empty(), "no write is pending");
         let again = engine.step(Millis(0), WallTime(1), Input::Wake);
         assert!(again.answers.is_empty() && again.writes.is_empty());
         let stored = Input::Stored(effects.stored);
@@ -23,9 +23,9 @@ fn a_response_waits_until_the_write_is_durable() {
 
 #[test]
 fn the_log_is_compacted_and_reads_back() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     let cluster = node.engine.view().cluster().unwrap().clone();
-    node.ask(snapshots_every(10, &cluster)).unwrap();
+    node.request(snapshots_every(10, &cluster)).unwrap();
     node.create("web", |spec| {
         spec.mode.replicated = Some(ReplicatedService { replicas: Some(0) });
     });
@@ -35,7 +35,7 @@ fn the_log_is_compacted_and_reads_back() {
         })
         .unwrap();
     }
-    assert!(node.consensus.len() < SEGMENT_BYTES as usize * 2);
+    assert!(node.raft_log.len() < SEGMENT_BYTES as usize * 2);
     let before = node.service("web");
     let version = node.engine.view().state().version();
     let again = node.restart(Vec::new());
@@ -47,26 +47,26 @@ fn the_log_is_compacted_and_reads_back() {
 #[test]
 fn a_manager_with_damaged_logs_recovers_from_the_others() {
     for share in [0, 1] {
-        let mut net = Net::of(3, 0);
+        let mut net = SimNetwork::cluster(3, 0);
         net.create("web", 3);
         net.run(1_000);
-        let (mut consensus, mut log) = net.card(2);
-        for file in [&mut consensus, &mut log] {
+        let (mut raft_log, mut log) = net.disk_image(2);
+        for file in [&mut raft_log, &mut log] {
             let used = file.iter().rposition(|byte| *byte != 0).unwrap();
             // Corrupt the first record or the middle of the file.
             file[(used * share / 2).max(40)] ^= 1;
         }
-        net.cut(2);
-        net.insert(2, (consensus, log));
-        net.power(2);
+        net.power_off(2);
+        net.restore_disk(2, (raft_log, log));
+        net.power_on(2);
         net.run(20_000);
         assert_eq!(net.managers(), [1, 2, 3]);
         let leader = net.leader();
-        let leaders = net.node(leader).engine.state.clone();
-        assert_eq!(net.node(2).engine.state, leaders);
+        let leader_state = net.node(leader).engine.state.clone();
+        assert_eq!(net.node(2).engine.state, leader_state);
         assert_eq!(net.node(2).engine.view().trouble(), None);
-        let tasks: usize = net.spread().iter().sum();
-        assert_eq!((net.running("web"), tasks), (3, 3));
+        let tasks: usize = net.tasks_per_node().iter().sum();
+        assert_eq!((net.running_count("web"), tasks), (3, 3));
     }
 }
 
@@ -74,125 +74,128 @@ fn a_manager_with_damaged_logs_recovers_from_the_others() {
 #[test]
 fn either_of_two_managers_recovers_a_damaged_log_from_the_other() {
     for number in [1, 2] {
-        let mut net = Net::of(2, 0);
-        let (mut consensus, log) = net.card(number);
-        consensus[40] ^= 1;
-        net.cut(number);
-        net.insert(number, (consensus, log));
-        net.power(number);
+        let mut net = SimNetwork::cluster(2, 0);
+        let (mut raft_log, log) = net.disk_image(number);
+        raft_log[40] ^= 1;
+        net.power_off(number);
+        net.restore_disk(number, (raft_log, log));
+        net.power_on(number);
         net.run(20_000);
         assert_eq!(net.managers(), [1, 2]);
-        let tables = net.node(1).engine.state.clone();
-        assert_eq!(net.node(2).engine.state, tables);
+        let state = net.node(1).engine.state.clone();
+        assert_eq!(net.node(2).engine.state, state);
     }
 }
 
 #[test]
 fn the_last_remaining_manager_leaves_its_damaged_log_untouched() {
-    let mut net = Net::of(2, 0);
+    let mut net = SimNetwork::cluster(2, 0);
     net.change_role(2, NodeRole::Worker).unwrap();
     net.run(5_000);
-    let (mut consensus, log) = net.card(1);
-    consensus[40] ^= 1;
-    net.cut(1);
-    net.insert(1, (consensus.clone(), log));
-    net.power(1);
+    let (mut raft_log, log) = net.disk_image(1);
+    raft_log[40] ^= 1;
+    net.power_off(1);
+    net.restore_disk(1, (raft_log.clone(), log));
+    net.power_on(1);
     net.run(5_000);
-    assert!(net.card(1).0 == consensus, "nobody would tell it again");
+    assert!(
+        net.disk_image(1).0 == raft_log,
+        "no peer could restore the log"
+    );
 }
 
 #[test]
 fn a_sole_manager_with_a_damaged_log_keeps_it_and_does_not_become_leader() {
-    let mut net = Net::of(1, 1);
+    let mut net = SimNetwork::cluster(1, 1);
     net.create("web", 2);
     net.run(1_000);
-    let (whole, log) = net.card(1);
-    let mut damaged = whole.clone();
+    let (intact, log) = net.disk_image(1);
+    let mut damaged = intact.clone();
     damaged[40] ^= 1;
-    net.cut(1);
-    net.insert(1, (damaged.clone(), log));
-    net.power(1);
+    net.power_off(1);
+    net.restore_disk(1, (damaged.clone(), log));
+    net.power_on(1);
     net.run(10_000);
     assert!(net.leaders().is_empty());
-    let refused = net.ask_at(1, Request::Barrier).unwrap_err();
-    let said = "the consensus log is damaged at byte 0: ";
-    assert!(refused.message.starts_with(said), "{refused}");
-    assert_eq!(net.node(1).engine.view().trouble(), Some(refused.message));
-    assert_eq!(net.spread(), [1, 1], "both run what they were told");
-    let (kept, log) = net.card(1);
-    assert!(kept == damaged, "somebody may mend it");
-    net.cut(1);
-    net.insert(1, (whole, log));
-    net.power(1);
+    let error = net.request_at(1, Request::Barrier).unwrap_err();
+    let expected = "the consensus log is damaged at byte 0: ";
+    assert!(error.message.starts_with(expected), "{error}");
+    assert_eq!(net.node(1).engine.view().trouble(), Some(error.message));
+    assert_eq!(net.tasks_per_node(), [1, 1], "both keep their assignments");
+    let (kept, log) = net.disk_image(1);
+    assert!(kept == damaged, "the file is kept for repair");
+    net.power_off(1);
+    net.restore_disk(1, (intact, log));
+    net.power_on(1);
     net.run(10_000);
-    assert_eq!((net.leader(), net.running("web")), (1, 2));
+    assert_eq!((net.leader(), net.running_count("web")), (1, 2));
 }
 
 #[test]
 fn a_sole_manager_recovers_from_a_truncated_log() {
-    let mut net = Net::of(1, 1);
+    let mut net = SimNetwork::cluster(1, 1);
     for name in ["one", "two"] {
         net.create(name, 2);
         net.run(1_000);
     }
-    let (mut consensus, log) = net.card(1);
-    let frames = frames(&consensus);
-    consensus.truncate(frames[frames.len() - 2]);
-    net.cut(1);
-    net.insert(1, (consensus, log));
-    net.power(1);
+    let (mut raft_log, log) = net.disk_image(1);
+    let frames = frame_offsets(&raft_log);
+    raft_log.truncate(frames[frames.len() - 2]);
+    net.power_off(1);
+    net.restore_disk(1, (raft_log, log));
+    net.power_on(1);
     net.run(60_000);
-    assert_eq!((net.leader(), net.running("one")), (1, 2));
+    assert_eq!((net.leader(), net.running_count("one")), (1, 2));
 }
 
 /// Uses the old logs that `swarm update --max-snapshots 2` keeps.
 #[test]
 fn a_sole_manager_recovers_from_an_older_log() {
-    let mut net = Net::of(1, 1);
+    let mut net = SimNetwork::cluster(1, 1);
     let cluster = net.node(1).engine.view().cluster().unwrap().clone();
     let keeps = swarm_update(&cluster, |spec| {
         spec.raft.snapshot_interval = 5;
         spec.raft.keep_old_snapshots = Some(2);
     });
-    net.ask(keeps).unwrap();
+    net.request(keeps).unwrap();
     net.create("one", 2);
     net.run(1_000);
     for round in 0..30 {
         net.create(&format!("more{round}"), 0);
     }
-    let older = net.node(1).older.clone();
+    let older = net.node(1).old_raft_logs.clone();
     assert_eq!(older.len(), 2, "and no more");
-    let (_, log) = net.card(1);
-    net.cut(1);
-    net.insert(1, (older[1].clone(), log));
-    net.power(1);
+    let (_, log) = net.disk_image(1);
+    net.power_off(1);
+    net.restore_disk(1, (older[1].clone(), log));
+    net.power_on(1);
     net.run(60_000);
-    assert_eq!((net.leader(), net.running("one")), (1, 2));
+    assert_eq!((net.leader(), net.running_count("one")), (1, 2));
     let state = &net.node(1).engine.state;
     assert!(state.find_service("more0").is_ok());
     assert!(state.find_service("more29").is_err());
 }
 
 /// Returns the offsets of a log's frames.
-fn frames(log: &[u8]) -> Vec<usize> {
-    let places = (0..log.len()).step_by(8);
-    places
+fn frame_offsets(log: &[u8]) -> Vec<usize> {
+    let offsets = (0..log.len()).step_by(8);
+    offsets
         .filter(|at| log[*at..].starts_with(b"skp1"))
         .collect()
 }
 
 #[test]
 fn a_node_that_left_starts_no_task_from_a_damaged_log() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     node.create("web", |_| {});
-    let task = node.newest();
-    node.run(&task);
-    let before = frames(&node.log).len();
-    node.ask(Request::SwarmLeave { force: true }).unwrap();
-    node.exit(&task, 0);
-    node.see(Observation::Removed { task });
-    let left = frames(&node.log)[before];
-    node.log[left + 24] ^= 1;
+    let task = node.newest_task();
+    node.run_task(&task);
+    let before = frame_offsets(&node.node_log).len();
+    node.request(Request::SwarmLeave { force: true }).unwrap();
+    node.exit_task(&task, 0);
+    node.observe(Observation::Removed { task });
+    let left = frame_offsets(&node.node_log)[before];
+    node.node_log[left + 24] ^= 1;
     let mut node = node.restart(Vec::new());
     let steps = node.take_steps();
     assert!(!steps.contains(&"prepare".to_owned()), "{steps:?}");
@@ -201,54 +204,51 @@ fn a_node_that_left_starts_no_task_from_a_damaged_log() {
 /// The readable part may predate a CA rotation or the return of a removed node.
 #[test]
 fn trust_configuration_is_not_taken_from_a_damaged_log() {
-    let mut net = Net::of(1, 1);
+    let mut net = SimNetwork::cluster(1, 1);
     for name in ["one", "two", "three"] {
         net.create(name, 2);
         net.run(1_000);
     }
     let before = net.node(2).trust.clone().unwrap();
-    let (consensus, mut log) = net.card(2);
-    let frames = frames(&log);
+    let (raft_log, mut log) = net.disk_image(2);
+    let frames = frame_offsets(&log);
     log[frames[frames.len() - 2] + 24] ^= 1;
-    net.cut(2);
-    net.insert(2, (consensus, log));
-    net.power(2);
+    net.power_off(2);
+    net.restore_disk(2, (raft_log, log));
+    net.power_on(2);
     let first = net.node(2).trust.clone().unwrap();
     assert!(first.ca_certs_pem.is_empty(), "as the node does already");
     net.run(10_000);
     assert_eq!(net.node(2).trust, Some(before));
-    assert_eq!(net.spread().iter().sum::<usize>(), 6);
+    assert_eq!(net.tasks_per_node().iter().sum::<usize>(), 6);
 }
 
 #[test]
 fn the_raft_log_is_encrypted_and_opens_only_with_its_key() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     node.create("very-secret-name", |_| {});
-    let shows = |bytes: &[u8]| bytes.windows(16).any(|of| of == b"very-secret-name");
-    assert!(!shows(&node.consensus));
+    let has_plaintext = |bytes: &[u8]| bytes.windows(16).any(|it| it == b"very-secret-name");
+    assert!(!has_plaintext(&node.raft_log));
     let mut other = config(1);
     other.log_keys = Some(LogKey::new([8; 32]).into());
     let recovered = Recovered {
-        consensus: node.consensus.clone(),
+        consensus: node.raft_log.clone(),
         ..Recovered::default()
     };
-    let refused = Engine::new(Millis(0), WallTime(1), other, recovered).err();
-    assert!(
-        matches!(refused, Some(Unreadable::WrongKey(_))),
-        "{refused:?}"
-    );
+    let error = Engine::new(Millis(0), WallTime(1), other, recovered).err();
+    assert!(matches!(error, Some(Unreadable::WrongKey(_))), "{error:?}");
     node.restart(Vec::new()).service("very-secret-name");
 }
 
 #[test]
 fn a_task_exit_is_reported_only_once_it_is_durable() {
-    let mut net = Net::of(1, 1);
+    let mut net = SimNetwork::cluster(1, 1);
     net.create("web", 2);
     net.run(2_000);
     let view = net.node(1).engine.view();
     let mut tasks = view.tasks().into_iter();
-    let of_two = tasks.find(|task| task.node == Some(super::net::id(2)));
-    let task = of_two.expect("it runs one").id;
+    let on_worker = tasks.find(|task| task.node == Some(super::net::id(2)));
+    let task = on_worker.expect("it runs one").id;
     let node = net.node(2);
     let now = node.now;
     let mut step = |input| node.engine.step(now, WallTime(1), input);
@@ -257,17 +257,28 @@ fn a_task_exit_is_reported_only_once_it_is_durable() {
         let reports = sends.filter(|send| matches!(send.message, Message::Report(_)));
         reports.count()
     };
-    let seen = step(Input::Observed(exited(&task, 3)));
-    assert!(!seen.writes.is_empty());
+    let exit_effects = step(Input::Observed(exited(&task, 3)));
+    assert!(!exit_effects.writes.is_empty());
     let again = step(Input::Wake);
-    let meanwhile = (seen.routes.is_some(), reports(&seen) + reports(&again));
-    assert_eq!(meanwhile, (true, 0), "no backend any more, and nobody told");
-    let stored = step(Input::Stored(seen.stored));
+    let meanwhile = (
+        exit_effects.routes.is_some(),
+        reports(&exit_effects) + reports(&again),
+    );
+    assert_eq!(
+        meanwhile,
+        (true, 0),
+        "backend removed, but not yet reported"
+    );
+    let stored = step(Input::Stored(exit_effects.stored));
     assert_eq!(reports(&stored), 1);
-    let told = stored.sends.iter().find_map(|send| match &send.message {
+    let observed = stored.sends.iter().find_map(|send| match &send.message {
         Message::Report(report) => report.seen[0].1.clone(),
         _ => None,
     });
-    let ended = told.unwrap().attempts[0].status.container.clone().unwrap();
+    let ended = observed.unwrap().attempts[0]
+        .status
+        .container
+        .clone()
+        .unwrap();
     assert_eq!(ended.exit_code, 3);
 }

@@ -5,30 +5,30 @@ use super::*;
 use std::net::{IpAddr, SocketAddr};
 
 /// A simulated host. `node` is `None` while it is powered off.
-struct Board {
-    node: Option<Node>,
-    member: Option<Member>,
-    consensus: Vec<u8>,
-    log: Vec<u8>,
+struct Host {
+    node: Option<TestNode>,
+    member: Option<NodeMembership>,
+    raft_log: Vec<u8>,
+    node_log: Vec<u8>,
     /// Tasks with a running process. They survive an agent restart.
     running: BTreeSet<TaskId>,
     links: BTreeSet<NodeId>,
     starts: u8,
 }
 
-pub(super) struct Net {
-    boards: BTreeMap<NodeId, Board>,
+pub(super) struct SimNetwork {
+    hosts: BTreeMap<NodeId, Host>,
     now: Millis,
-    flying: VecDeque<(NodeId, Contact, Packet)>,
-    gossips: bool,
+    in_flight: VecDeque<(NodeId, Contact, Packet)>,
+    has_gossip: bool,
     /// Nodes that are disconnected from the network.
     isolated: BTreeSet<NodeId>,
     /// Blocked links, as (sender, recipient).
-    parted: BTreeSet<(NodeId, NodeId)>,
+    partitions: BTreeSet<(NodeId, NodeId)>,
 }
 
 /// Node `COPY + n` is a clone of node `n`, with the same disk contents and key.
-pub(super) const COPY: usize = 100;
+pub(super) const CLONE_OFFSET: usize = 100;
 
 /// Fake keys: the signature is a checksum and the public key is the node ID.
 struct TestKeys(NodeId);
@@ -54,46 +54,46 @@ pub(super) fn id(number: usize) -> NodeId {
     NodeId(format!("n{number}"))
 }
 
-fn number(board: &NodeId) -> usize {
-    board.as_str()[1..].parse().unwrap()
+fn number(host: &NodeId) -> usize {
+    host.as_str()[1..].parse().unwrap()
 }
 
 /// Returns the node ID that belongs to a host's key. A clone has the original's.
-fn key_of(board: &NodeId) -> NodeId {
-    id(number(board) % COPY)
+fn node_id_of(host: &NodeId) -> NodeId {
+    id(number(host) % CLONE_OFFSET)
 }
 
-pub(super) fn addr(board: &NodeId) -> SocketAddr {
-    SocketAddr::from(([192, 0, 2, number(board) as u8], 2377))
+pub(super) fn addr(host: &NodeId) -> SocketAddr {
+    SocketAddr::from(([192, 0, 2, number(host) as u8], 2377))
 }
 
 /// Returns the host at an address. Only the last octet matters.
-fn at(addr: SocketAddr) -> NodeId {
+fn host_at(addr: SocketAddr) -> NodeId {
     match addr.ip() {
         IpAddr::V4(ip) => id(ip.octets()[3].into()),
-        IpAddr::V6(_) => unreachable!("no story has one"),
+        IpAddr::V6(_) => unreachable!("no test uses IPv6"),
     }
 }
 
-impl Net {
+impl SimNetwork {
     /// Returns a cluster of the single node `n1`.
     pub(super) fn new() -> Self {
-        Self::begin(true)
+        Self::bootstrap(true)
     }
 
-    fn begin(gossips: bool) -> Self {
+    fn bootstrap(has_gossip: bool) -> Self {
         let mut net = Self {
-            boards: BTreeMap::new(),
+            hosts: BTreeMap::new(),
             now: Millis(1000),
-            flying: VecDeque::new(),
-            gossips,
+            in_flight: VecDeque::new(),
+            has_gossip,
             isolated: BTreeSet::new(),
-            parted: BTreeSet::new(),
+            partitions: BTreeSet::new(),
         };
-        net.plug(1, false);
+        net.boot(1, false);
         let init = SwarmInit {
             advertise_addr: addr(&id(1)).to_string(),
-            founding: Founding {
+            founding: BootstrapCa {
                 node: id(1),
                 ca_cert_pem: "authority".into(),
                 ca_key_pem: "secret".into(),
@@ -101,10 +101,12 @@ impl Net {
             },
             ..SwarmInit::default()
         };
-        net.node(1).ask(Request::SwarmInit(Box::new(init))).unwrap();
+        net.node(1)
+            .request(Request::SwarmInit(Box::new(init)))
+            .unwrap();
         let view = net.node(1).engine.view();
         let cluster = view.cluster().unwrap().id.clone();
-        net.board(1).member = Some(Member {
+        net.host(1).member = Some(NodeMembership {
             cluster,
             node: id(1),
             role: NodeRole::Manager,
@@ -116,16 +118,16 @@ impl Net {
     }
 
     /// Returns a cluster in which the managers are numbered first, then the workers.
-    pub(super) fn of(managers: usize, workers: usize) -> Self {
-        Self::begin(true).with(managers, workers)
+    pub(super) fn cluster(managers: usize, workers: usize) -> Self {
+        Self::bootstrap(true).join_nodes(managers, workers)
     }
 
-    /// Like `of`, but without gossip, so that connections determine liveness.
-    pub(super) fn silent(managers: usize, workers: usize) -> Self {
-        Self::begin(false).with(managers, workers)
+    /// Like `cluster`, but without gossip, so that connections determine liveness.
+    pub(super) fn without_gossip(managers: usize, workers: usize) -> Self {
+        Self::bootstrap(false).join_nodes(managers, workers)
     }
 
-    fn with(self, managers: usize, workers: usize) -> Self {
+    fn join_nodes(self, managers: usize, workers: usize) -> Self {
         let mut net = self;
         for number in 2..=managers {
             net.join(number, NodeRole::Manager).unwrap();
@@ -137,41 +139,41 @@ impl Net {
         net
     }
 
-    fn plug(&mut self, number: usize, leads_on: bool) {
-        let board = self.boards.entry(id(number)).or_insert(Board {
+    fn boot(&mut self, number: usize, has_old_routes: bool) {
+        let host = self.hosts.entry(id(number)).or_insert(Host {
             node: None,
             member: None,
-            consensus: Vec::new(),
-            log: Vec::new(),
+            raft_log: Vec::new(),
+            node_log: Vec::new(),
             running: BTreeSet::new(),
             links: BTreeSet::new(),
             starts: 0,
         });
-        board.starts += 1;
+        host.starts += 1;
         let config = Config {
-            seed: [(number as u8).wrapping_mul(16) + board.starts; 32],
+            seed: [(number as u8).wrapping_mul(16) + host.starts; 32],
             listen_addr: addr(&id(number)).to_string(),
-            member: board.member.clone(),
-            log_keys: Some(LogKey::new([(number % COPY) as u8; 32]).into()),
+            member: host.member.clone(),
+            log_keys: Some(LogKey::new([(number % CLONE_OFFSET) as u8; 32]).into()),
         };
-        let found = board.running.iter().map(started).collect();
+        let found = host.running.iter().map(started).collect();
         let recovered = Recovered {
-            consensus: board.consensus.clone(),
-            node: board.log.clone(),
+            consensus: host.raft_log.clone(),
+            node: host.node_log.clone(),
             found,
-            leads_on,
+            leads_on: has_old_routes,
         };
-        let mut node = Node::start_as(config, recovered, self.now);
-        if self.gossips {
-            let keys = move || Box::new(TestKeys(key_of(&id(number)))) as Box<dyn Keys>;
+        let mut node = TestNode::start_with_config(config, recovered, self.now);
+        if self.has_gossip {
+            let keys = move || Box::new(TestKeys(node_id_of(&id(number)))) as Box<dyn Keys>;
             node.engine.gossip_with(Box::new(keys));
             node.input(Input::Wake);
         }
-        board.node = Some(node);
+        host.node = Some(node);
     }
 
     /// Joins node `number` through the leader, with the token for `role`.
-    pub(super) fn join(&mut self, number: usize, role: NodeRole) -> Result<Joined, Refusal> {
+    pub(super) fn join(&mut self, number: usize, role: NodeRole) -> Result<JoinAccepted, ApiError> {
         let leader = self.leader();
         let cluster = self.node(leader).engine.view().cluster().unwrap().clone();
         let token = match role {
@@ -186,72 +188,72 @@ impl Net {
         number: usize,
         token: Option<String>,
         wants: NodeRole,
-    ) -> Result<Joined, Refusal> {
+    ) -> Result<JoinAccepted, ApiError> {
         let request = Request::NodeJoin(Box::new(NodeJoin {
             token,
             node: id(number),
             addr: addr(&id(number)),
-            description: about(),
+            description: description(),
             availability: Availability::Active,
             wants,
         }));
-        let Answer::Joined(joined) = self.ask(request)? else {
+        let RequestReply::Joined(joined) = self.request(request)? else {
             panic!("no certificate");
         };
-        let member = Member {
+        let member = NodeMembership {
             cluster: joined.cluster.clone(),
             node: id(number),
             role: joined.role,
             addr: addr(&id(number)),
             managers: joined.managers.clone(),
         };
-        if !self.boards.contains_key(&id(number)) {
-            self.plug(number, false);
+        if !self.hosts.contains_key(&id(number)) {
+            self.boot(number, false);
         }
-        self.board(number).member = Some(member.clone());
+        self.host(number).member = Some(member.clone());
         self.node(number).input(Input::Joined(Box::new(member)));
         self.run(200);
         Ok(*joined)
     }
 
     /// Requests a certificate renewal for a node.
-    pub(super) fn renew(&mut self, number: usize) -> Result<Answer, Refusal> {
-        self.ask(Request::NodeJoin(Box::new(NodeJoin {
+    pub(super) fn renew(&mut self, number: usize) -> Result<RequestReply, ApiError> {
+        self.request(Request::NodeJoin(Box::new(NodeJoin {
             token: None,
             node: id(number),
             addr: addr(&id(number)),
-            description: about(),
+            description: description(),
             availability: Availability::Active,
             wants: NodeRole::Worker,
         })))
     }
 
     /// Cuts a node's power.
-    pub(super) fn cut(&mut self, number: usize) {
-        let board = self.board(number);
-        if let Some(node) = board.node.take() {
-            board.consensus = node.consensus;
-            board.log = node.log;
+    pub(super) fn power_off(&mut self, number: usize) {
+        let host = self.host(number);
+        if let Some(node) = host.node.take() {
+            host.raft_log = node.raft_log;
+            host.node_log = node.node_log;
         }
-        board.running.clear();
-        board.links.clear();
+        host.running.clear();
+        host.links.clear();
         self.unlink(&id(number));
     }
 
     /// Restarts a node's agent. Its tasks keep running.
     pub(super) fn restart(&mut self, number: usize) {
-        let running = self.board(number).running.clone();
-        self.cut(number);
-        self.board(number).running = running;
-        self.plug(number, true);
+        let running = self.host(number).running.clone();
+        self.power_off(number);
+        self.host(number).running = running;
+        self.boot(number, true);
     }
 
     fn unlink(&mut self, gone: &NodeId) {
-        for board in self.boards.values_mut() {
-            if board.links.remove(gone)
-                && let Some(node) = &mut board.node
+        for host in self.hosts.values_mut() {
+            if host.links.remove(gone)
+                && let Some(node) = &mut host.node
             {
-                node.input(Input::Heard(Heard::Disconnected(key_of(gone))));
+                node.input(Input::Heard(TransportEvent::Disconnected(node_id_of(gone))));
             }
         }
     }
@@ -260,79 +262,82 @@ impl Net {
     pub(super) fn isolate(&mut self, number: usize) {
         self.isolated.insert(id(number));
         self.unlink(&id(number));
-        let links = std::mem::take(&mut self.board(number).links);
+        let links = std::mem::take(&mut self.host(number).links);
         for other in links {
-            let gone = Heard::Disconnected(key_of(&other));
+            let gone = TransportEvent::Disconnected(node_id_of(&other));
             self.node(number).input(Input::Heard(gone));
         }
     }
 
-    pub(super) fn connect(&mut self, number: usize) {
+    pub(super) fn reconnect(&mut self, number: usize) {
         self.isolated.remove(&id(number));
     }
 
     /// Blocks traffic between two nodes. All others still reach both.
-    pub(super) fn part(&mut self, one: usize, other: usize) {
+    pub(super) fn partition(&mut self, one: usize, other: usize) {
         for (from, to) in [(one, other), (other, one)] {
-            self.parted.insert((id(from), id(to)));
-            if self.board(from).links.remove(&id(to)) {
-                let gone = Heard::Disconnected(id(to));
+            self.partitions.insert((id(from), id(to)));
+            if self.host(from).links.remove(&id(to)) {
+                let gone = TransportEvent::Disconnected(id(to));
                 self.node(from).input(Input::Heard(gone));
             }
         }
     }
     pub(super) fn heal(&mut self) {
-        self.parted.clear();
+        self.partitions.clear();
     }
 
     /// Returns a node's disk contents: the Raft log and the node log.
-    pub(super) fn card(&mut self, number: usize) -> (Vec<u8>, Vec<u8>) {
+    pub(super) fn disk_image(&mut self, number: usize) -> (Vec<u8>, Vec<u8>) {
         let node = self.node(number);
-        (node.consensus.clone(), node.log.clone())
+        (node.raft_log.clone(), node.node_log.clone())
     }
 
     /// Replaces the disk contents of a powered-off node.
-    pub(super) fn insert(&mut self, number: usize, (consensus, log): (Vec<u8>, Vec<u8>)) {
-        let board = self.board(number);
-        (board.consensus, board.log) = (consensus, log);
+    pub(super) fn restore_disk(&mut self, number: usize, (raft_log, log): (Vec<u8>, Vec<u8>)) {
+        let host = self.host(number);
+        (host.raft_log, host.node_log) = (raft_log, log);
     }
 
     /// Starts a clone of a node from a copy of its disk.
-    pub(super) fn copy(&mut self, number: usize) {
-        let (consensus, log) = self.card(number);
-        let copy = id(number + COPY);
-        let mut member = self.board(number).member.clone().expect("a member");
+    pub(super) fn clone_host(&mut self, number: usize) {
+        let (raft_log, log) = self.disk_image(number);
+        let copy = id(number + CLONE_OFFSET);
+        let mut member = self.host(number).member.clone().expect("a member");
         member.addr = addr(&copy);
-        let board = Board {
+        let host = Host {
             node: None,
             member: Some(member),
-            consensus,
-            log,
+            raft_log,
+            node_log: log,
             running: BTreeSet::new(),
             links: BTreeSet::new(),
             starts: 0,
         };
-        self.boards.insert(copy, board);
-        self.plug(number + COPY, false);
+        self.hosts.insert(copy, host);
+        self.boot(number + CLONE_OFFSET, false);
     }
 
     /// Discards all state of a node except its key, as after a leave or a disk replacement.
     pub(super) fn wipe(&mut self, number: usize) {
-        self.boards.remove(&id(number));
+        self.hosts.remove(&id(number));
     }
 
-    pub(super) fn power(&mut self, number: usize) {
-        self.plug(number, false);
+    pub(super) fn power_on(&mut self, number: usize) {
+        self.boot(number, false);
     }
 
-    pub(super) fn node(&mut self, number: usize) -> &mut Node {
-        self.board(number).node.as_mut().expect("its power is on")
+    pub(super) fn node(&mut self, number: usize) -> &mut TestNode {
+        self.host(number)
+            .node
+            .as_mut()
+            .expect("the host is powered on")
     }
-    fn board(&mut self, number: usize) -> &mut Board {
-        self.boards.get_mut(&id(number)).expect("a board")
+    fn host(&mut self, number: usize) -> &mut Host {
+        self.hosts.get_mut(&id(number)).expect("the host exists")
     }
-    fn numbers(&self) -> Vec<usize> {
-        let on = self.boards.iter().filter(|(_, board)| board.node.is_some());
+    fn powered_on(&self) -> Vec<usize> {
+        let on = self.hosts.iter().filter(|(_, host)| host.node.is_some());
         on.map(|(id, _)| number(id)).collect()
     }
 
@@ -344,7 +349,7 @@ impl Net {
         leader
     }
     pub(super) fn leaders(&mut self) -> Vec<usize> {
-        let mut numbers = self.numbers();
+        let mut numbers = self.powered_on();
         let isolated = self.isolated.clone();
         numbers.retain(|number| !isolated.contains(&id(*number)));
         numbers.retain(|number| self.node(*number).engine.view().is_leader());
@@ -352,23 +357,27 @@ impl Net {
     }
 
     /// Sends a request to the leader and waits for the response.
-    pub(super) fn ask(&mut self, request: Request) -> Result<Answer, Refusal> {
+    pub(super) fn request(&mut self, request: Request) -> Result<RequestReply, ApiError> {
         let leader = self.leader();
-        self.ask_at(leader, request)
+        self.request_at(leader, request)
     }
-    pub(super) fn ask_at(&mut self, number: usize, request: Request) -> Result<Answer, Refusal> {
+    pub(super) fn request_at(
+        &mut self,
+        number: usize,
+        request: Request,
+    ) -> Result<RequestReply, ApiError> {
         let node = self.node(number);
-        node.tickets += 1;
-        let ticket = Ticket(node.tickets);
+        node.last_ticket += 1;
+        let ticket = Ticket(node.last_ticket);
         node.input(Input::Request { ticket, request });
         for _ in 0..1000 {
             let node = self.node(number);
-            if let Some(at) = node.answers.iter().position(|(of, _)| *of == ticket) {
-                return node.answers.remove(at).1;
+            if let Some(at) = node.responses.iter().position(|(it, _)| *it == ticket) {
+                return node.responses.remove(at).1;
             }
             self.run(10);
         }
-        panic!("no answer within ten seconds");
+        panic!("no response within ten seconds");
     }
 
     /// Advances the simulation by `millis`.
@@ -376,7 +385,7 @@ impl Net {
         let until = self.now.plus(millis);
         while self.now < until {
             self.now = self.now.plus(1);
-            for number in self.numbers() {
+            for number in self.powered_on() {
                 let now = self.now;
                 let node = self.node(number);
                 node.now = now;
@@ -391,27 +400,27 @@ impl Net {
 
     fn execute(&mut self) {
         let now = self.now;
-        for number in self.numbers() {
+        for number in self.powered_on() {
             let steps = std::mem::take(&mut self.node(number).steps);
             for step in steps {
-                let board = self.board(number);
-                let mut seen = Vec::new();
+                let host = self.host(number);
+                let mut observations = Vec::new();
                 match step {
-                    Step::Prepare(run) => seen.push(prepared(&run.task)),
+                    Step::Prepare(run) => observations.push(prepared(&run.task)),
                     Step::Start { task } => {
-                        seen.push(started(&task));
-                        board.running.insert(task);
+                        observations.push(started(&task));
+                        host.running.insert(task);
                     }
                     Step::Stop { task, .. } => {
-                        board.running.remove(&task);
-                        seen.push(exited(&task, 0));
+                        host.running.remove(&task);
+                        observations.push(exited(&task, 0));
                     }
                     Step::Remove { task } => {
-                        board.running.remove(&task);
-                        seen.push(Observation::Removed { task });
+                        host.running.remove(&task);
+                        observations.push(Observation::Removed { task });
                     }
                     // Every task keeps a core busy.
-                    Step::Measure { task } => seen.push(Observation::Used {
+                    Step::Measure { task } => observations.push(Observation::Used {
                         task,
                         usage: Usage {
                             cpu_nanos: now.0 * 1_000_000,
@@ -420,8 +429,8 @@ impl Net {
                     }),
                     Step::RestartLocal { .. } | Step::KeepFiles { .. } => {}
                 }
-                for observation in seen {
-                    self.node(number).see(observation);
+                for observation in observations {
+                    self.node(number).observe(observation);
                 }
             }
         }
@@ -430,78 +439,74 @@ impl Net {
     /// Delivers the messages sent in the last millisecond. Messages sent meanwhile wait for the
     /// next one.
     fn deliver(&mut self) {
-        for (from, to, packet) in std::mem::take(&mut self.flying) {
-            let Some(member) = self.boards[&from].member.clone() else {
+        for (from, to, packet) in std::mem::take(&mut self.in_flight) {
+            let Some(member) = self.hosts[&from].member.clone() else {
                 continue;
             };
             let peer = Peer {
-                node: key_of(&from),
+                node: node_id_of(&from),
                 role: member.role,
                 addr: addr(&from),
             };
             // The sender connects to a node's key, not just to an address.
-            let wanted = to.node;
-            let to = at(to.addr);
-            let is_cut = self.isolated.contains(&from)
+            let expected_id = to.node;
+            let to = host_at(to.addr);
+            let is_blocked = self.isolated.contains(&from)
                 || self.isolated.contains(&to)
-                || self.parted.contains(&(from.clone(), to.clone()));
-            if is_cut || key_of(&to) != wanted || !self.boards.contains_key(&to) {
+                || self.partitions.contains(&(from.clone(), to.clone()));
+            if is_blocked || node_id_of(&to) != expected_id || !self.hosts.contains_key(&to) {
                 continue;
             }
-            if self
-                .boards
-                .get(&from)
-                .is_none_or(|from| from.node.is_none())
-            {
+            if self.hosts.get(&from).is_none_or(|from| from.node.is_none()) {
                 continue;
             }
-            let board = self.boards.get_mut(&to).unwrap();
-            let Some(node) = &mut board.node else {
+            let host = self.hosts.get_mut(&to).unwrap();
+            let Some(node) = &mut host.node else {
                 continue;
             };
-            if board.links.insert(from.clone()) {
-                node.input(Input::Heard(Heard::Connected(peer.clone())));
-                let back = Peer {
-                    node: wanted,
-                    role: self.boards[&to].member.as_ref().unwrap().role,
+            if host.links.insert(from.clone()) {
+                node.input(Input::Heard(TransportEvent::Connected(peer.clone())));
+                let reverse = Peer {
+                    node: expected_id,
+                    role: self.hosts[&to].member.as_ref().unwrap().role,
                     addr: addr(&to),
                 };
-                let other = self.boards.get_mut(&from).unwrap();
+                let other = self.hosts.get_mut(&from).unwrap();
                 if other.links.insert(to.clone())
                     && let Some(other) = &mut other.node
                 {
-                    other.input(Input::Heard(Heard::Connected(back)));
+                    other.input(Input::Heard(TransportEvent::Connected(reverse)));
                 }
             }
-            let node = self.boards.get_mut(&to).unwrap().node.as_mut().unwrap();
+            let node = self.hosts.get_mut(&to).unwrap().node.as_mut().unwrap();
             let from = peer;
             node.input(Input::Heard(match packet {
-                Packet::Message(message) => Heard::Received { from, message },
-                Packet::Datagram(bytes) => Heard::Datagram { from, bytes },
+                Packet::Message(message) => TransportEvent::Received { from, message },
+                Packet::Datagram(bytes) => TransportEvent::Datagram { from, bytes },
             }));
         }
-        for number in self.numbers() {
+        for number in self.powered_on() {
             let from = id(number);
             let node = self.node(number);
             let sends = std::mem::take(&mut node.sends).into_iter();
             let sends = sends.map(|send| (send.to, Packet::Message(send.message)));
             let datagrams = std::mem::take(&mut node.datagrams).into_iter();
-            let datagrams = datagrams.map(|of| (of.to, Packet::Datagram(of.bytes)));
+            let datagrams = datagrams.map(|it| (it.to, Packet::Datagram(it.bytes)));
             let all: Vec<_> = sends.chain(datagrams).collect();
             for (to, packet) in all {
-                self.flying.push_back((from.clone(), to, packet));
+                self.in_flight.push_back((from.clone(), to, packet));
             }
-            self.certify(number);
+            self.renew_certificate(number);
         }
     }
 
     /// Simulates the agent fetching a certificate for the node's new role.
-    fn certify(&mut self, number: usize) {
+    fn renew_certificate(&mut self, number: usize) {
         let Some(trust) = &self.node(number).trust else {
             return;
         };
         let role = trust.role;
-        let member = self.board(number).member.as_mut().unwrap();
+        let member = self.host(number).member.as_mut().unwrap();
         if member.role != role {
             member.role = role;
             self.node(number).input(Input::Certified(role));
@@ -529,12 +534,12 @@ impl Net {
             replicas: Some(replicas),
         });
         change(&mut spec);
-        self.ask_at(leader, Request::ServiceCreate(Box::new(spec)))
+        self.request_at(leader, Request::ServiceCreate(Box::new(spec)))
             .unwrap();
     }
 
     /// Returns the number of running tasks of a service, as known to the leader.
-    pub(super) fn running(&mut self, name: &str) -> u64 {
+    pub(super) fn running_count(&mut self, name: &str) -> u64 {
         let leader = self.leader();
         let view = self.node(leader).engine.view();
         view.counts(view.state().find_service(name).unwrap())
@@ -542,55 +547,56 @@ impl Net {
     }
 
     /// Returns the number of running tasks on one node.
-    pub(super) fn on(&mut self, number: usize) -> usize {
-        self.board(number).running.len()
+    pub(super) fn tasks_on(&mut self, number: usize) -> usize {
+        self.host(number).running.len()
     }
 
     /// Returns the number of running tasks on each node.
-    pub(super) fn spread(&self) -> Vec<usize> {
-        self.boards
-            .values()
-            .map(|board| board.running.len())
-            .collect()
+    pub(super) fn tasks_per_node(&self) -> Vec<usize> {
+        self.hosts.values().map(|host| host.running.len()).collect()
     }
 }
 
-impl Net {
+impl SimNetwork {
     /// Returns a node's entry in the leader's cluster state.
-    pub(super) fn row(&mut self, number: usize) -> crate::model::Node {
+    pub(super) fn stored_node(&mut self, number: usize) -> crate::model::Node {
         let leader = self.leader();
         let view = self.node(leader).engine.view();
         view.state().node(&id(number)).unwrap().clone()
     }
 
     /// Promotes or demotes a node.
-    pub(super) fn change_role(&mut self, number: usize, role: NodeRole) -> Result<Answer, Refusal> {
-        let row = self.row(number);
-        let mut spec = row.spec.clone();
+    pub(super) fn change_role(
+        &mut self,
+        number: usize,
+        role: NodeRole,
+    ) -> Result<RequestReply, ApiError> {
+        let node = self.stored_node(number);
+        let mut spec = node.spec.clone();
         spec.role = role;
-        self.ask(Request::NodeUpdate {
+        self.request(Request::NodeUpdate {
             node: id(number).to_string(),
-            version: row.meta.version.index,
+            version: node.meta.version.index,
             spec: Box::new(spec),
         })
     }
 
     /// Returns the running nodes that consider themselves managers.
     pub(super) fn managers(&mut self) -> Vec<usize> {
-        let mut numbers = self.numbers();
+        let mut numbers = self.powered_on();
         numbers.retain(|number| self.node(*number).engine.view().is_manager());
         numbers
     }
 }
 
-impl Net {
+impl SimNetwork {
     /// Exits the only task on a node with `code`. Returns true if another one runs there 300 ms
     /// later.
-    pub(super) fn end_one(&mut self, number: usize, code: i64) -> bool {
-        let board = self.board(number);
-        let task = board.running.pop_first().expect("a task");
-        self.node(number).see(exited(&task, code));
+    pub(super) fn exit_only_task(&mut self, number: usize, code: i64) -> bool {
+        let host = self.host(number);
+        let task = host.running.pop_first().expect("a task");
+        self.node(number).observe(exited(&task, code));
         self.run(300);
-        !self.board(number).running.is_empty()
+        !self.host(number).running.is_empty()
     }
 }

@@ -1,23 +1,23 @@
 //! Tests that a node's reports reach the leader and that older reports do not override them.
 
-use super::net::{Net, addr, id};
+use super::net::{SimNetwork, addr, id};
 use super::*;
 use crate::wire::Report;
 
 /// As after a partition: the node considered its leader dead, and the leader has no update to send.
 #[test]
 fn a_node_that_reports_to_a_follower_finds_the_leader() {
-    for (remembers, most_ms) in [(true, 2_000), (false, 70_000)] {
-        let mut net = Net::of(3, 1);
+    for (remembers, limit_ms) in [(true, 2_000), (false, 70_000)] {
+        let mut net = SimNetwork::cluster(3, 1);
         net.run(5_000);
         let leader = net.leader();
         let engine = &mut net.node(4).engine;
-        engine.reporter.follow(Some(id(leader % 3 + 1)));
-        engine.led.node.take_if(|_| !remembers);
-        net.run(most_ms);
+        engine.reporter.set_leader(Some(id(leader % 3 + 1)));
+        engine.known_leader.node.take_if(|_| !remembers);
+        net.run(limit_ms);
         let reporter = &net.node(4).engine.reporter;
         assert_eq!(
-            (reporter.leader(), reporter.due()),
+            (reporter.leader(), reporter.next_retry()),
             (Some(&id(leader)), None)
         );
     }
@@ -27,9 +27,9 @@ fn a_node_that_reports_to_a_follower_finds_the_leader() {
 /// two connections.
 #[test]
 fn an_out_of_order_report_is_ignored() {
-    let mut net = Net::of(1, 1);
+    let mut net = SimNetwork::cluster(1, 1);
     net.run(2_000);
-    let mut is_heard = |start: u64, count: u64| {
+    let mut is_acked = |start: u64, count: u64| {
         let from = Peer {
             node: id(2),
             role: NodeRole::Worker,
@@ -41,19 +41,19 @@ fn an_out_of_order_report_is_ignored() {
         };
         let (leader, message) = (net.node(1), Message::Report(Box::new(report)));
         leader.sends.clear();
-        leader.input(Input::Heard(Heard::Received { from, message }));
+        leader.input(Input::Heard(TransportEvent::Received { from, message }));
         let mut sends = leader.sends.iter();
         sends.any(|send| matches!(send.message, Message::Reported(_)))
     };
-    assert!(is_heard(7, 5) && !is_heard(7, 4) && is_heard(7, 6));
-    assert!(is_heard(3, 1), "its agent was started anew");
-    assert!(is_heard(0, 9) && is_heard(0, 1), "so was an older one");
+    assert!(is_acked(7, 5) && !is_acked(7, 4) && is_acked(7, 6));
+    assert!(is_acked(3, 1), "its agent restarted");
+    assert!(is_acked(0, 9) && is_acked(0, 1), "so was an older one");
 }
 
 /// The last state that the leader received is a finished attempt.
 #[test]
 fn a_fenced_task_is_not_replaced_while_its_node_may_restart_it() {
-    let mut net = Net::of(1, 2);
+    let mut net = SimNetwork::cluster(1, 2);
     net.create_with("only", 1, |spec| {
         spec.labels.insert(FENCE_LABEL.into(), "true".into());
         spec.task_template.placement = Some(Placement {
@@ -62,15 +62,18 @@ fn a_fenced_task_is_not_replaced_while_its_node_may_restart_it() {
         });
     });
     net.run(3_000);
-    let (here, there) = if net.on(2) == 1 { (2, 3) } else { (3, 2) };
+    let (here, there) = if net.tasks_on(2) == 1 { (2, 3) } else { (3, 2) };
     net.isolate(here);
-    for seen in net.node(1).engine.seen.values_mut() {
-        seen.attempts[0].status.state = TaskState::Rejected;
+    for observed in net.node(1).engine.observed.values_mut() {
+        observed.attempts[0].status.state = TaskState::Rejected;
     }
     net.drain(here);
     for _ in 0..300 {
         net.run(100);
-        assert!(net.on(here) + net.on(there) <= 1, "it runs twice");
+        assert!(
+            net.tasks_on(here) + net.tasks_on(there) <= 1,
+            "it runs twice"
+        );
     }
-    assert_eq!(net.on(there), 1);
+    assert_eq!(net.tasks_on(there), 1);
 }

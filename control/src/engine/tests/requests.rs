@@ -1,11 +1,11 @@
 //! Tests of API requests and their responses.
 
-use super::net::Net;
+use super::net::SimNetwork;
 use super::*;
 
 #[test]
 fn tasks_use_the_swarms_log_driver_unless_their_service_sets_one() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     let driver = |name: &str| {
         Some(Driver {
             name: name.into(),
@@ -15,7 +15,7 @@ fn tasks_use_the_swarms_log_driver_unless_their_service_sets_one() {
     let cluster = node.engine.view().cluster().unwrap().clone();
     let mut spec = cluster.spec.clone();
     spec.task_defaults.log_driver = driver("journald");
-    node.ask(Request::SwarmUpdate {
+    node.request(Request::SwarmUpdate {
         version: cluster.meta.version.index,
         spec: Box::new(spec),
         rotate_worker_token: false,
@@ -27,29 +27,29 @@ fn tasks_use_the_swarms_log_driver_unless_their_service_sets_one() {
     node.create("web", |spec| {
         spec.task_template.log_driver = driver("local");
     });
-    let made = node.steps.iter().filter_map(|step| match step {
+    let drivers = node.steps.iter().filter_map(|step| match step {
         Step::Prepare(run) => run.spec.log_driver.as_ref(),
         _ => None,
     });
-    let made: Vec<&str> = made.map(|driver| driver.name.as_str()).collect();
-    assert_eq!(made, ["journald", "local"]);
+    let drivers: Vec<&str> = drivers.map(|driver| driver.name.as_str()).collect();
+    assert_eq!(drivers, ["journald", "local"]);
 }
 
 #[test]
 fn requests_without_a_swarm_fail_with_dockers_errors() {
-    let mut node = Node::new();
-    let (status, message) = refused(node.try_create("web", |_| {}));
+    let mut node = TestNode::new();
+    let (status, message) = error_of(node.try_create("web", |_| {}));
     assert_eq!(status, 503);
     assert!(message.starts_with("This node is not a swarm manager."));
-    let leave = node.ask(Request::SwarmLeave { force: true });
-    let wanted = (503, "This node is not part of a swarm".to_owned());
-    assert_eq!(refused(leave), wanted);
-    assert!(node.consensus.is_empty() && node.log.is_empty());
+    let leave = node.request(Request::SwarmLeave { force: true });
+    let expected = (503, "This node is not part of a swarm".to_owned());
+    assert_eq!(error_of(leave), expected);
+    assert!(node.raft_log.is_empty() && node.node_log.is_empty());
 }
 
 #[test]
 fn init_makes_a_cluster_with_dockers_defaults() {
-    let node = Node::swarm();
+    let node = TestNode::with_swarm();
     let view = node.engine.view();
     let cluster = view.cluster().unwrap();
     let spec = &cluster.spec;
@@ -69,31 +69,31 @@ fn init_makes_a_cluster_with_dockers_defaults() {
 
 #[test]
 fn the_last_manager_leaves_only_by_force_and_erases_all_state() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     node.create("web", |_| {});
-    let task = node.newest();
-    node.run(&task);
+    let task = node.newest_task();
+    node.run_task(&task);
     node.take_steps();
-    let (status, message) = refused(node.ask(Request::SwarmLeave { force: false }));
+    let (status, message) = error_of(node.request(Request::SwarmLeave { force: false }));
     assert_eq!(status, 503);
     assert!(message.starts_with("You are attempting to leave the swarm on a node that is participating as a manager. Removing the last manager erases all current state of the swarm."));
     assert_eq!(
-        node.ask(Request::SwarmLeave { force: true }),
-        Ok(Answer::Done)
+        node.request(Request::SwarmLeave { force: true }),
+        Ok(RequestReply::Done)
     );
     assert_eq!(node.take_steps(), ["stop"]);
     assert!(node.routes.services.is_empty());
-    assert!(node.consensus.is_empty());
-    node.exit(&task, 0);
+    assert!(node.raft_log.is_empty());
+    node.exit_task(&task, 0);
     assert_eq!(node.take_steps(), ["remove"]);
-    node.see(Observation::Removed { task });
+    node.observe(Observation::Removed { task });
     assert!(node.engine.view().cluster().is_none());
     assert!(node.restart(Vec::new()).engine.view().node_id().is_none());
 }
 
 #[test]
 fn a_port_is_published_at_one_address_and_free_at_others() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     let publish = |host: &str| {
         let port = PortConfig {
             target_port: 80,
@@ -124,18 +124,18 @@ fn a_port_is_published_at_one_address_and_free_at_others() {
     }
     // Only each node knows an interface's addresses, so an interface name conflicts too.
     let outcome = node.try_create("v", |spec| spec.endpoint_spec = publish("eth0"));
-    assert_eq!(refused(outcome).0, 400);
+    assert_eq!(error_of(outcome).0, 400);
     let outcome = node.try_create("w", |spec| {
         spec.endpoint_spec = publish("");
         label(spec, "300.0.0.1");
     });
-    let wanted = "invalid IP address: 300.0.0.1 (port 8000 is to be published there)";
-    assert_eq!(refused(outcome), (400, wanted.into()));
+    let expected = "invalid IP address: 300.0.0.1 (port 8000 is to be published there)";
+    assert_eq!(error_of(outcome), (400, expected.into()));
 }
 
 #[test]
 fn invalid_service_requests_fail_with_dockers_messages() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     let publish = |mode: &str| {
         let port = PortConfig {
             target_port: 80,
@@ -151,47 +151,47 @@ fn invalid_service_requests_fail_with_dockers_messages() {
     let id = node.create("x", |spec| spec.endpoint_spec = publish("ingress"));
     let taken = format!("port '8000' is already in use by service 'x' ({id}) as an ingress port");
     let outcome = node.try_create("y", |spec| spec.endpoint_spec = publish("ingress"));
-    assert_eq!(refused(outcome), (400, taken));
+    assert_eq!(error_of(outcome), (400, taken));
     let taken = "name conflicts with an existing object: service x already exists";
     let outcome = node.try_create("x", |_| {});
-    assert_eq!(refused(outcome), (409, taken.into()));
+    assert_eq!(error_of(outcome), (409, taken.into()));
     let outcome = node.try_create("", |spec| spec.task_template.container_spec.image.clear());
-    let wanted = "ContainerSpec: image reference must be provided";
-    assert_eq!(refused(outcome), (400, wanted.into()));
+    let expected = "ContainerSpec: image reference must be provided";
+    assert_eq!(error_of(outcome), (400, expected.into()));
     let outcome = node.try_create("z", |spec| {
         spec.task_template.networks = vec![NetworkAttachmentConfig {
             target: "nowhere".into(),
             ..NetworkAttachmentConfig::default()
         }];
     });
-    assert_eq!(refused(outcome), (404, "network nowhere not found".into()));
+    assert_eq!(error_of(outcome), (404, "network nowhere not found".into()));
 
     let outcome = node.update("x", |spec| spec.name = "other".into());
-    let wanted = "renaming services is not supported";
-    assert_eq!(refused(outcome), (501, wanted.into()));
+    let expected = "renaming services is not supported";
+    assert_eq!(error_of(outcome), (501, expected.into()));
     let outcome = node.update("x", |spec| {
         spec.mode = ServiceMode {
             global: Some(Empty {}),
             ..ServiceMode::default()
         };
     });
-    let wanted = "service mode change is not allowed";
-    assert_eq!(refused(outcome), (501, wanted.into()));
-    let outcome = node.ask(Request::ServiceUpdate {
+    let expected = "service mode change is not allowed";
+    assert_eq!(error_of(outcome), (501, expected.into()));
+    let outcome = node.request(Request::ServiceUpdate {
         service: "x".into(),
         version: 1,
         spec: Box::default(),
         rollback: false,
     });
-    assert_eq!(refused(outcome), (500, "update out of sequence".into()));
+    assert_eq!(error_of(outcome), (500, "update out of sequence".into()));
     let service = "nothing".to_owned();
-    let outcome = node.ask(Request::ServiceRemove { service });
-    assert_eq!(refused(outcome), (404, "service nothing not found".into()));
+    let outcome = node.request(Request::ServiceRemove { service });
+    assert_eq!(error_of(outcome), (404, "service nothing not found".into()));
 }
 
 #[test]
 fn a_port_used_by_a_host_process_is_rejected_unless_already_published() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     let publish = |number: u32, mode: &str| {
         let port = PortConfig {
             target_port: 80,
@@ -221,35 +221,35 @@ fn a_port_used_by_a_host_process_is_rejected_unless_already_published() {
     }));
     for (number, by) in [(22, " by sshd"), (2049, "")] {
         let outcome = node.try_create("late", |spec| spec.endpoint_spec = publish(number, ""));
-        let wanted = format!("port {number}/tcp is already in use on node pi{by}");
-        let way_out = format!(
+        let expected = format!("port {number}/tcp is already in use on node pi{by}");
+        let hint = format!(
             ": choose another port, or publish at one interface or address with the label skep.publish.{number}=eth0"
         );
-        assert_eq!(refused(outcome), (400, wanted + &way_out));
+        assert_eq!(error_of(outcome), (400, expected + &hint));
     }
     let outcome = node.update("early", |spec| spec.endpoint_spec = publish(22, "ingress"));
-    assert_eq!(refused(outcome).0, 400);
-    let again = node.update("early", |spec| {
+    assert_eq!(error_of(outcome).0, 400);
+    let repeated = node.update("early", |spec| {
         spec.labels.insert("a".into(), "b".into());
     });
     let warning = "port 80/tcp is not published on node pi: nginx has it";
-    assert_eq!(warnings(again), [warning]);
+    assert_eq!(warnings(repeated), [warning]);
     let own = node.try_create("own", |spec| spec.endpoint_spec = publish(22, "host"));
-    assert!(refused(own).1.contains("by sshd: choose another port"));
+    assert!(error_of(own).1.contains("by sshd: choose another port"));
     node.create("open", |spec| spec.endpoint_spec = publish(0, ""));
     assert_eq!(node.service("open").ports[0].published_port, 30_001);
 }
 
-fn warnings(outcome: Result<Answer, Refusal>) -> Vec<String> {
+fn warnings(outcome: Result<RequestReply, ApiError>) -> Vec<String> {
     match outcome.unwrap() {
-        Answer::Service { warnings, .. } => warnings,
+        RequestReply::Service { warnings, .. } => warnings,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
 fn a_port_in_use_on_some_nodes_is_published_on_the_others() {
-    let mut net = Net::of(1, 5);
+    let mut net = SimNetwork::cluster(1, 5);
     for number in 1..=5 {
         let listener = |port: u16| Listener {
             protocol: "tcp".into(),
@@ -262,7 +262,7 @@ fn a_port_in_use_on_some_nodes_is_published_on_the_others() {
         }));
     }
     net.run(3_000);
-    let publish = |net: &mut Net, number: u32| {
+    let publish = |net: &mut SimNetwork, number: u32| {
         let mut spec = ServiceSpec {
             name: format!("web{number}"),
             ..ServiceSpec::default()
@@ -273,20 +273,20 @@ fn a_port_in_use_on_some_nodes_is_published_on_the_others() {
             published_port: number,
             ..PortConfig::default()
         }];
-        net.ask(Request::ServiceCreate(Box::new(spec)))
+        net.request(Request::ServiceCreate(Box::new(spec)))
     };
     assert!(warnings(publish(&mut net, 8080)).is_empty());
-    let wanted = [
+    let expected = [
         "port 80/tcp is not published on node pi: nginx has it",
         "port 80/tcp is not published on node pi: nginx has it",
         "port 80/tcp is not published on node pi: nginx has it",
         "port 80/tcp is not published on 2 more of 6 nodes",
     ];
-    assert_eq!(warnings(publish(&mut net, 80)), wanted);
-    net.cut(6);
+    assert_eq!(warnings(publish(&mut net, 80)), expected);
+    net.power_off(6);
     net.run(20_000);
-    let wanted = "port 443/tcp is already in use on node pi by nginx, and so on every other node that is up: choose another port, or publish at one interface or address with the label skep.publish.443=eth0";
-    assert_eq!(refused(publish(&mut net, 443)), (400, wanted.into()));
+    let expected = "port 443/tcp is already in use on node pi by nginx, and so on every other node that is up: choose another port, or publish at one interface or address with the label skep.publish.443=eth0";
+    assert_eq!(error_of(publish(&mut net, 443)), (400, expected.into()));
 
     let open = (30_000..=32_767).map(|port| Listener {
         protocol: "tcp".into(),
@@ -297,13 +297,13 @@ fn a_port_in_use_on_some_nodes_is_published_on_the_others() {
         listeners: open.collect(),
         ..Condition::default()
     }));
-    let wanted = "port 30000/tcp is not published on node pi: x has it";
-    assert_eq!(warnings(publish(&mut net, 0)), [wanted]);
+    let expected = "port 30000/tcp is not published on node pi: x has it";
+    assert_eq!(warnings(publish(&mut net, 0)), [expected]);
 }
 
 #[test]
 fn an_automatic_published_port_is_stable_across_updates() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     node.create("web", |spec| {
         let port = PortConfig {
             target_port: 80,
@@ -320,7 +320,7 @@ fn an_automatic_published_port_is_stable_across_updates() {
             ..EndpointSpec::default()
         });
     });
-    let ports = |node: &Node| -> Vec<u32> {
+    let ports = |node: &TestNode| -> Vec<u32> {
         let service = node.service("web");
         service
             .ports
@@ -339,17 +339,17 @@ fn an_automatic_published_port_is_stable_across_updates() {
 
 #[test]
 fn removing_a_network_in_use_names_the_service() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     let spec = NetworkSpec {
         name: "back".into(),
         ..NetworkSpec::default()
     };
     let create = Request::NetworkCreate(Box::new(spec));
-    let Ok(Answer::Network(id)) = node.ask(create.clone()) else {
+    let Ok(RequestReply::Network(id)) = node.request(create.clone()) else {
         panic!("no network");
     };
     let taken = "network with name back already exists";
-    assert_eq!(refused(node.ask(create)), (409, taken.into()));
+    assert_eq!(error_of(node.request(create)), (409, taken.into()));
     node.create("web", |spec| {
         spec.task_template.networks = vec![NetworkAttachmentConfig {
             target: "back".into(),
@@ -357,9 +357,9 @@ fn removing_a_network_in_use_names_the_service() {
         }];
     });
     let network = "back".to_owned();
-    let outcome = node.ask(Request::NetworkRemove { network });
-    let wanted = format!("network {id} is in use by service web");
-    assert_eq!(refused(outcome), (400, wanted));
+    let outcome = node.request(Request::NetworkRemove { network });
+    let expected = format!("network {id} is in use by service web");
+    assert_eq!(error_of(outcome), (400, expected));
     let attached = &node.service("web").spec.task_template.networks[0];
     assert_eq!(attached.target, id.0, "names become ids");
     let config = &node
@@ -377,9 +377,9 @@ fn removing_a_network_in_use_names_the_service() {
 
 #[test]
 fn join_tokens_rotate_independently() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     let cluster = node.engine.view().cluster().unwrap().clone();
-    node.ask(Request::SwarmUpdate {
+    node.request(Request::SwarmUpdate {
         version: cluster.meta.version.index,
         spec: Box::new(cluster.spec.clone()),
         rotate_worker_token: true,
@@ -395,7 +395,7 @@ fn join_tokens_rotate_independently() {
 
 #[test]
 fn an_external_ca_must_use_cfssl_over_https() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     let cluster = node.engine.view().cluster().unwrap().clone();
     let mut name = |protocol: &str, url: &str| {
         let mut spec = cluster.spec.clone();
@@ -404,7 +404,7 @@ fn an_external_ca_must_use_cfssl_over_https() {
             url: url.into(),
             ..ExternalCa::default()
         });
-        node.ask(Request::SwarmUpdate {
+        node.request(Request::SwarmUpdate {
             version: cluster.meta.version.index,
             spec: Box::new(spec),
             rotate_worker_token: false,
@@ -412,8 +412,8 @@ fn an_external_ca_must_use_cfssl_over_https() {
             rotate_manager_unlock_key: false,
         })
     };
-    assert_eq!(refused(name("acme", "https://ca")).0, 400);
-    assert_eq!(refused(name("cfssl", "http://ca")).0, 400);
+    assert_eq!(error_of(name("acme", "https://ca")).0, 400);
+    assert_eq!(error_of(name("cfssl", "http://ca")).0, 400);
     name("cfssl", "https://ca").unwrap();
 }
 
@@ -421,9 +421,9 @@ fn an_external_ca_must_use_cfssl_over_https() {
 /// them all.
 #[test]
 fn ca_rotation_keeps_cross_certificates_until_the_old_cas_are_retired() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     let mut rotate = |to: &str, cross: &str| {
-        node.ask(Request::CaRotate(Box::new(CaRotate {
+        node.request(Request::CaRotate(Box::new(CaRotate {
             ca_cert_pem: to.into(),
             ca_key_pem: "key".into(),
             ca_digest: "0".repeat(50),
@@ -440,9 +440,9 @@ fn ca_rotation_keeps_cross_certificates_until_the_old_cas_are_retired() {
     let after = rotate("F", "F by E");
     assert_eq!(after.ca_crosses_pem, ["F by E", "E by D", "C by B"]);
     assert_eq!(after.ca_certs_pem(), ["F", "E", "D", "C"]);
-    let told = crate::assign::bulletin(node.engine.view().state());
-    assert_eq!(told.ca_crosses_pem, after.ca_crosses_pem);
-    node.ask(Request::CaRetire).unwrap();
+    let actual = crate::assign::cluster_info(node.engine.view().state());
+    assert_eq!(actual.ca_crosses_pem, after.ca_crosses_pem);
+    node.request(Request::CaRetire).unwrap();
     let after = node.engine.view().cluster().unwrap().clone();
     assert_eq!(after.ca_certs_pem(), ["F"]);
     assert!(after.ca_crosses_pem.is_empty());
@@ -450,31 +450,31 @@ fn ca_rotation_keeps_cross_certificates_until_the_old_cas_are_retired() {
 
 #[test]
 fn the_last_manager_is_neither_demoted_nor_removed() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     let this = node.engine.view().state().nodes().next().unwrap().clone();
     let mut spec = this.spec.clone();
     spec.role = NodeRole::Worker;
-    let outcome = node.ask(Request::NodeUpdate {
+    let outcome = node.request(Request::NodeUpdate {
         node: "self".into(),
         version: this.meta.version.index,
         spec: Box::new(spec),
     });
-    let wanted = "attempting to demote the last manager of the swarm";
-    assert_eq!(refused(outcome), (400, wanted.into()));
-    let outcome = node.ask(Request::NodeRemove {
+    let expected = "attempting to demote the last manager of the swarm";
+    assert_eq!(error_of(outcome), (400, expected.into()));
+    let outcome = node.request(Request::NodeRemove {
         node: "pi".into(),
         force: true,
     });
-    let wanted = format!(
+    let expected = format!(
         "node {} is a cluster manager and is a member of the raft cluster. It must be demoted to worker before removal",
         this.id
     );
-    assert_eq!(refused(outcome), (400, wanted));
+    assert_eq!(error_of(outcome), (400, expected));
 }
 
 #[test]
 fn service_changes_emit_events_that_a_restart_does_not_replay() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     node.events.clear();
     node.create("web", |spec| {
         spec.mode.replicated = Some(ReplicatedService { replicas: Some(0) });
@@ -484,30 +484,33 @@ fn service_changes_emit_events_that_a_restart_does_not_replay() {
     })
     .unwrap();
     let service = "web".to_owned();
-    node.ask(Request::ServiceRemove { service }).unwrap();
-    let wanted = [
+    node.request(Request::ServiceRemove { service }).unwrap();
+    let expected = [
         "service create web",
         "service update web",
         "service remove web",
     ];
-    let told = node.events.iter().map(|event| {
+    let actual = node.events.iter().map(|event| {
         let name = &event.attributes["name"];
         format!("{} {} {name}", event.kind, event.action)
     });
-    assert_eq!(told.collect::<Vec<_>>(), wanted);
-    let again = node.restart(Vec::new());
-    assert!(again.events.is_empty(), "what is read back is no news");
+    assert_eq!(actual.collect::<Vec<_>>(), expected);
+    let repeated = node.restart(Vec::new());
+    assert!(
+        repeated.events.is_empty(),
+        "replayed entries emit no events"
+    );
 }
 
 #[test]
 fn a_manual_rollback_restores_the_previous_spec() {
-    let mut node = Node::swarm();
+    let mut node = TestNode::with_swarm();
     node.create("web", |spec| {
         spec.mode.replicated = Some(ReplicatedService { replicas: Some(0) });
     });
-    let rollback = |node: &mut Node| {
+    let rollback = |node: &mut TestNode| {
         let version = node.service("web").meta.version.index;
-        node.ask(Request::ServiceUpdate {
+        node.request(Request::ServiceUpdate {
             service: "web".into(),
             version,
             spec: Box::default(),
@@ -515,8 +518,8 @@ fn a_manual_rollback_restores_the_previous_spec() {
         })
     };
     let id = node.service("web").id;
-    let wanted = format!("service {id} does not have a previous spec");
-    assert_eq!(refused(rollback(&mut node)), (400, wanted));
+    let expected = format!("service {id} does not have a previous spec");
+    assert_eq!(error_of(rollback(&mut node)), (400, expected));
     node.update("web", |spec| {
         spec.task_template.container_spec.image = "web:2".into();
     })

@@ -1,41 +1,45 @@
 //! Tests a cluster with more members than a node has neighbours.
 
-use super::net::{Net, body, name};
+use super::net::{SimNetwork, body, node_id};
 use crate::gossip::neighbours::NEIGHBOURS;
 
-const BOARDS: usize = 110;
+const NODES: usize = 110;
 
 #[test]
 fn a_node_contacts_only_its_neighbours_but_knows_all_members() {
-    let mut net = Net::cluster(31, BOARDS);
+    let mut net = SimNetwork::cluster(31, NODES);
     let mut hidden = body(3);
     hidden.condition.lacks_vxlan = true;
-    net.act(0, |gossip, now| gossip.set_own(now, hidden));
+    net.with_gossip(0, |gossip, now| gossip.set_own(now, hidden));
     net.run(30_000);
-    assert!(net.is_whole());
-    net.boards
+    assert!(net.has_converged());
+    net.nodes
         .iter_mut()
-        .for_each(|board| board.partners.clear());
+        .for_each(|board| board.contacted.clear());
 
     // Run two full probe rounds, with a record change and a membership change.
-    net.act(17, |gossip, now| gossip.set_own(now, body(4)));
+    net.with_gossip(17, |gossip, now| gossip.set_own(now, body(4)));
     net.crash(2);
     net.run(6_500);
-    assert!(net.all_say(&name(2), false));
-    net.run(2 * 750 * BOARDS as u64);
-    assert!(net.is_whole());
-    let partners = |n: usize| net.boards[n].partners.len();
-    assert!(partners(0) >= BOARDS - 2, "who cannot be called calls all");
-    let most = (1..BOARDS).map(partners).max().expect("there are some");
-    assert!((NEIGHBOURS..NEIGHBOURS * 4 / 3).contains(&most), "{most}");
-    let went = net.boards.iter().flat_map(|board| &board.went);
+    assert!(net.all_agree(&node_id(2), false));
+    net.run(2 * 750 * NODES as u64);
+    assert!(net.has_converged());
+    let partners = |n: usize| net.nodes[n].contacted.len();
     assert!(
-        went.into_iter()
-            .all(|(_, node, is_up)| *is_up || *node == name(2))
+        partners(0) >= NODES - 2,
+        "a node behind a firewall contacts all members"
+    );
+    let most = (1..NODES).map(partners).max().expect("there are some");
+    assert!((NEIGHBOURS..NEIGHBOURS * 4 / 3).contains(&most), "{most}");
+    let changes = net.nodes.iter().flat_map(|board| &board.transitions);
+    assert!(
+        changes
+            .into_iter()
+            .all(|(_, node, is_up)| *is_up || *node == node_id(2))
     );
 
     // The two survivors detect all failures, including those of non-neighbours.
-    (0..BOARDS - 2).for_each(|n| net.crash(n));
-    net.run(2 * 750 * BOARDS as u64);
-    assert!(net.is_whole());
+    (0..NODES - 2).for_each(|n| net.crash(n));
+    net.run(2 * 750 * NODES as u64);
+    assert!(net.has_converged());
 }

@@ -5,120 +5,129 @@ mod liars;
 mod net;
 
 use super::*;
-use net::{Net, Seal, addr, body, name};
+use net::{FakeKeys, SimNetwork, addr, body, node_id};
 use std::net::IpAddr;
 
 #[test]
 fn five_nodes_converge_on_members_and_records() {
-    let mut net = Net::cluster(1, 5);
-    let took = net.wait(5_000, Net::is_whole).expect("they do");
+    let mut net = SimNetwork::cluster(1, 5);
+    let took = net
+        .wait(5_000, SimNetwork::has_converged)
+        .expect("the cluster converges");
     assert!(took <= 2_000, "{took} ms");
 }
 
 #[test]
 fn a_crashed_node_is_detected_in_time() {
-    for (boards, usual, most) in [(5, 3_800, 5_500), (50, 4_500, 6_500)] {
-        let (mut sum, mut worst, rounds) = (0, 0, if boards == 5 { 40 } else { 5 });
+    for (nodes, mean_limit, limit) in [(5, 3_800, 5_500), (50, 4_500, 6_500)] {
+        let (mut sum, mut worst, rounds) = (0, 0, if nodes == 5 { 40 } else { 5 });
         for seed in 0..rounds {
-            let mut net = Net::cluster(seed, boards);
-            net.wait(20_000, Net::is_whole)
-                .expect("they find each other");
-            let pause = net.chance.below(3_000) as u64;
+            let mut net = SimNetwork::cluster(seed, nodes);
+            net.wait(20_000, SimNetwork::has_converged)
+                .expect("the cluster converges");
+            let pause = net.rng.below(3_000) as u64;
             net.run(pause);
             net.crash(2);
-            let took = net.wait(20_000, |net| net.all_say(&name(2), false));
-            let took = took.expect("it is known");
+            let took = net.wait(20_000, |net| net.all_agree(&node_id(2), false));
+            let took = took.expect("all nodes learn of it");
             sum += took;
             worst = worst.max(took);
         }
         log::info!(
-            "{boards} boards: death known after {} ms, at worst {worst} ms",
+            "{nodes} nodes: death known after {} ms, at worst {worst} ms",
             sum / u64::from(rounds)
         );
-        assert!(worst <= most, "{boards} boards: {worst} ms");
+        assert!(worst <= limit, "{nodes} nodes: {worst} ms");
         let mean = sum / u64::from(rounds);
-        assert!(mean <= usual, "{boards} boards: {mean} ms in the mean");
+        assert!(mean <= mean_limit, "{nodes} nodes: {mean} ms in the mean");
     }
 }
 
 #[test]
 fn a_graceful_leave_is_known_within_half_a_second() {
-    let mut net = Net::cluster(3, 7);
-    net.wait(10_000, Net::is_whole)
-        .expect("they find each other");
-    net.act(3, Gossip::leave);
-    let took = net.wait(5_000, |net| net.all_say(&name(3), false));
-    assert!(took.expect("it is known") <= 500);
+    let mut net = SimNetwork::cluster(3, 7);
+    net.wait(10_000, SimNetwork::has_converged)
+        .expect("the cluster converges");
+    net.with_gossip(3, Gossip::leave);
+    let took = net.wait(5_000, |net| net.all_agree(&node_id(3), false));
+    assert!(took.expect("all nodes learn of it") <= 500);
     // It rejoins with the same key.
     net.crash(3);
     net.start(3);
-    net.act(3, |gossip, now| gossip.set_own(now, body(1)));
-    net.greet(3, 5);
-    net.wait(5_000, Net::is_whole).expect("it is back");
+    net.with_gossip(3, |gossip, now| gossip.set_own(now, body(1)));
+    net.announce(3, 5);
+    net.wait(5_000, SimNetwork::has_converged)
+        .expect("it is back");
 }
 
 #[test]
 fn a_node_that_restarts_without_state_is_not_taken_for_a_clone() {
     for seed in 0..10 {
-        let mut net = Net::cluster(seed, 5);
-        net.wait(10_000, Net::is_whole)
-            .expect("they find each other");
-        net.act(2, |gossip, now| gossip.set_own(now, body(4)));
+        let mut net = SimNetwork::cluster(seed, 5);
+        net.wait(10_000, SimNetwork::has_converged)
+            .expect("the cluster converges");
+        net.with_gossip(2, |gossip, now| gossip.set_own(now, body(4)));
         net.run(1_000);
         // Restart it either before or after its failure is detected.
         let later = if seed % 2 == 0 { 100 } else { 20_000 };
         net.crash(2);
         net.run(later);
         net.start(2);
-        net.act(2, |gossip, now| gossip.set_own(now, body(2)));
-        net.greet(2, 4);
-        let took = net.wait(20_000, Net::is_whole).expect("it is back");
+        net.with_gossip(2, |gossip, now| gossip.set_own(now, body(2)));
+        net.announce(2, 4);
+        let took = net
+            .wait(20_000, SimNetwork::has_converged)
+            .expect("it is back");
         assert!(took <= 12_000, "{took} ms");
-        assert_eq!(net.boards[2].twin, None);
-        assert!(net.boards.iter().all(|board| board.cloned.is_empty()));
+        assert_eq!(net.nodes[2].duplicate, None);
+        assert!(net.nodes.iter().all(|host| host.cloned.is_empty()));
     }
 }
 
 #[test]
 fn an_address_change_does_not_mark_a_node_down() {
-    let mut net = Net::cluster(5, 6);
-    net.wait(10_000, Net::is_whole)
-        .expect("they find each other");
-    net.carry(4, addr(99));
-    let took = net.wait(10_000, Net::is_whole).expect("they follow it");
+    let mut net = SimNetwork::cluster(5, 6);
+    net.wait(10_000, SimNetwork::has_converged)
+        .expect("the cluster converges");
+    net.move_node(4, addr(99));
+    let took = net
+        .wait(10_000, SimNetwork::has_converged)
+        .expect("they follow it");
     assert!(took <= 3_000, "{took} ms");
-    let downs = net.boards.iter().flat_map(|board| &board.went);
-    assert_eq!(downs.filter(|went| !went.2).count(), 0);
+    let downs = net.nodes.iter().flat_map(|host| &host.transitions);
+    assert_eq!(downs.filter(|change| !change.2).count(), 0);
 }
 
 /// The entire swarm moves to another network, so every known address is wrong.
 #[test]
 fn the_cluster_reconverges_after_all_addresses_change() {
-    const BOARDS: usize = 6;
+    const NODES: usize = 6;
     for seed in 0..8 {
-        let mut net = Net::cluster(seed, BOARDS);
-        net.wait(10_000, Net::is_whole)
-            .expect("they find each other");
+        let mut net = SimNetwork::cluster(seed, NODES);
+        net.wait(10_000, SimNetwork::has_converged)
+            .expect("the cluster converges");
         // Wait until digest comparisons have become infrequent.
         net.run(60_000);
-        net.finds = true;
-        let all: Vec<usize> = (0..BOARDS).collect();
-        let is_dark = seed >= 4;
-        if is_dark {
-            net.part(&all, &all, false);
+        net.routes_by_id = true;
+        let all: Vec<usize> = (0..NODES).collect();
+        let is_partitioned = seed >= 4;
+        if is_partitioned {
+            net.partition(&all, &all, false);
         }
-        for n in 0..BOARDS {
-            net.carry(n, addr(100 + n));
+        for n in 0..NODES {
+            net.move_node(n, addr(100 + n));
         }
-        if is_dark {
+        if is_partitioned {
             // The announcements of the new addresses are lost.
             net.run(3_000);
-            net.cut.clear();
-            for n in 1..BOARDS {
+            net.blocked_links.clear();
+            for n in 1..NODES {
                 net.link(0, n);
             }
         }
-        let took = net.wait(30_000, Net::is_whole).expect("they do");
+        let took = net
+            .wait(30_000, SimNetwork::has_converged)
+            .expect("the cluster converges");
         assert!(took <= 3_000, "seed {seed}: {took} ms");
     }
 }
@@ -126,16 +135,18 @@ fn the_cluster_reconverges_after_all_addresses_change() {
 #[test]
 fn halves_heal() {
     for seed in 0..5 {
-        let mut net = Net::cluster(seed, 6);
-        net.wait(10_000, Net::is_whole)
-            .expect("they find each other");
-        net.part(&[0, 1, 2], &[3, 4, 5], seed % 2 == 1);
+        let mut net = SimNetwork::cluster(seed, 6);
+        net.wait(10_000, SimNetwork::has_converged)
+            .expect("the cluster converges");
+        net.partition(&[0, 1, 2], &[3, 4, 5], seed % 2 == 1);
         net.run(30_000);
-        net.act(0, |gossip, now| gossip.set_own(now, body(7)));
-        net.act(4, |gossip, now| gossip.set_own(now, body(9)));
+        net.with_gossip(0, |gossip, now| gossip.set_own(now, body(7)));
+        net.with_gossip(4, |gossip, now| gossip.set_own(now, body(9)));
         net.run(30_000);
-        net.cut.clear();
-        let took = net.wait(60_000, Net::is_whole).expect("they heal");
+        net.blocked_links.clear();
+        let took = net
+            .wait(60_000, SimNetwork::has_converged)
+            .expect("they heal");
         log::info!("healed after {took} ms");
         assert!(took <= 30_000, "{took} ms");
     }
@@ -143,15 +154,17 @@ fn halves_heal() {
 
 #[test]
 fn the_cluster_reconverges_after_all_nodes_were_isolated() {
-    let mut net = Net::cluster(7, 5);
-    net.wait(10_000, Net::is_whole)
-        .expect("they find each other");
+    let mut net = SimNetwork::cluster(7, 5);
+    net.wait(10_000, SimNetwork::has_converged)
+        .expect("the cluster converges");
     let all: Vec<usize> = (0..5).collect();
-    net.part(&all, &all, false);
+    net.partition(&all, &all, false);
     net.run(60_000);
-    assert!(net.boards.iter().all(|board| board.up.is_empty()));
-    net.cut.clear();
-    let took = net.wait(60_000, Net::is_whole).expect("they heal");
+    assert!(net.nodes.iter().all(|host| host.up.is_empty()));
+    net.blocked_links.clear();
+    let took = net
+        .wait(60_000, SimNetwork::has_converged)
+        .expect("they heal");
     log::info!("together after {took} ms");
     assert!(took <= 15_000, "{took} ms");
 }
@@ -159,76 +172,81 @@ fn the_cluster_reconverges_after_all_nodes_were_isolated() {
 #[test]
 fn a_returning_isolated_node_marks_no_other_member_down() {
     for seed in 0..10 {
-        let mut net = Net::cluster(seed, 6);
-        net.wait(10_000, Net::is_whole)
-            .expect("they find each other");
-        net.part(&[5], &[0, 1, 2, 3, 4], false);
+        let mut net = SimNetwork::cluster(seed, 6);
+        net.wait(10_000, SimNetwork::has_converged)
+            .expect("the cluster converges");
+        net.partition(&[5], &[0, 1, 2, 3, 4], false);
         net.run(20_000);
-        assert!(net.all_say(&name(5), false));
-        net.cut.clear();
-        let buried = net.wait(30_000, |net| {
-            let all_see = |n: usize, other: usize| net.gossip(n).is_up(&name(other));
+        assert!(net.all_agree(&node_id(5), false));
+        net.blocked_links.clear();
+        let false_down_after = net.wait(30_000, |net| {
+            let all_see = |n: usize, other: usize| net.gossip(n).is_up(&node_id(other));
             (0..5).any(|n| (0..5).any(|other| n != other && !all_see(n, other)))
         });
-        assert_eq!(buried, None, "seed {seed}: after so many ms");
-        assert!(net.is_whole(), "seed {seed}");
+        assert_eq!(false_down_after, None, "seed {seed}: after so many ms");
+        assert!(net.has_converged(), "seed {seed}");
     }
 }
 
 #[test]
 fn moderate_packet_loss_causes_only_brief_false_failures() {
     for seed in 0..4 {
-        let mut net = Net::cluster(seed, 10);
-        net.wait(10_000, Net::is_whole)
-            .expect("they find each other");
+        let mut net = SimNetwork::cluster(seed, 10);
+        net.wait(10_000, SimNetwork::has_converged)
+            .expect("the cluster converges");
         (net.loss, net.duplicates, net.delay) = (50, 50, (1, 60));
         net.run(300_000);
-        let mut away = 0;
-        for board in &net.boards {
-            for (at, node, is_up) in &board.went {
+        let mut longest_down = 0;
+        for host in &net.nodes {
+            for (at, node, is_up) in &host.transitions {
                 if *is_up {
                     continue;
                 }
-                let back = board
-                    .went
+                let back = host
+                    .transitions
                     .iter()
                     .find(|(later, other, is_up)| later >= at && other == node && *is_up);
                 let back = back.map_or(net.now, |back| back.0);
-                away = away.max(back.since(*at));
+                longest_down = longest_down.max(back.since(*at));
             }
         }
-        log::info!("longest false death {away} ms");
-        assert!(away <= 3_000, "{away} ms");
+        log::info!("longest false death {longest_down} ms");
+        assert!(longest_down <= 3_000, "{longest_down} ms");
     }
 }
 
 #[test]
 fn a_stalled_node_marks_no_peer_down() {
-    let mut net = Net::cluster(9, 5);
-    net.wait(10_000, Net::is_whole)
-        .expect("they find each other");
+    let mut net = SimNetwork::cluster(9, 5);
+    net.wait(10_000, SimNetwork::has_converged)
+        .expect("the cluster converges");
     net.run(5_000);
-    net.boards[1].stalled = net.now.plus(8_000);
+    net.nodes[1].stalled_until = net.now.plus(8_000);
     net.run(30_000);
-    let blamed = net.boards[1].went.iter().filter(|went| !went.2).count();
+    let blamed = net.nodes[1]
+        .transitions
+        .iter()
+        .filter(|change| !change.2)
+        .count();
     assert_eq!(blamed, 0);
-    net.wait(20_000, Net::is_whole).expect("it is back");
+    net.wait(20_000, SimNetwork::has_converged)
+        .expect("it is back");
 }
 
 #[test]
 fn a_change_reaches_fifty_nodes_despite_packet_loss() {
     for seed in 0..5 {
-        let mut net = Net::cluster(seed, 50);
-        net.wait(30_000, Net::is_whole)
-            .expect("they find each other");
+        let mut net = SimNetwork::cluster(seed, 50);
+        net.wait(30_000, SimNetwork::has_converged)
+            .expect("the cluster converges");
         net.loss = 20;
         for change in 4..8 {
-            net.act(17, |gossip, now| gossip.set_own(now, body(change)));
-            let knows = |net: &Net| {
-                let mut all = (0..50).map(|n| net.gossip(n).record(&name(17)));
+            net.with_gossip(17, |gossip, now| gossip.set_own(now, body(change)));
+            let knows = |net: &SimNetwork| {
+                let mut all = (0..50).map(|n| net.gossip(n).record(&node_id(17)));
                 all.all(|record| record.is_some_and(|r| r.body().endpoints.len() == change))
             };
-            let took = net.wait(20_000, knows).expect("it is known");
+            let took = net.wait(20_000, knows).expect("all nodes learn of it");
             log::info!("known after {took} ms");
         }
     }
@@ -236,18 +254,21 @@ fn a_change_reaches_fifty_nodes_despite_packet_loss() {
 
 #[test]
 fn one_change_among_many_tasks_is_sent_as_a_small_delta() {
-    let mut net = Net::cluster(21, 5);
-    net.act(0, |gossip, now| gossip.set_own(now, body(200)));
+    let mut net = SimNetwork::cluster(21, 5);
+    net.with_gossip(0, |gossip, now| gossip.set_own(now, body(200)));
     net.run(10_000);
-    assert!(net.is_whole());
-    net.boards[0].sent = 0;
-    net.act(0, |gossip, now| gossip.set_own(now, body(201)));
-    let said = net.boards[0].sent;
-    let record = net.gossip(0).record(&name(0)).expect("its own");
-    let whole = record.whole(&name(0)).weight();
-    assert!((1..whole / 10).contains(&said), "{said} of {whole} bytes");
+    assert!(net.has_converged());
+    net.nodes[0].sent = 0;
+    net.with_gossip(0, |gossip, now| gossip.set_own(now, body(201)));
+    let message = net.nodes[0].sent;
+    let record = net.gossip(0).record(&node_id(0)).expect("its own");
+    let full = record.full_delta(&node_id(0)).estimated_len();
+    assert!(
+        (1..full / 10).contains(&message),
+        "{message} of {full} bytes"
+    );
     net.run(1_000);
-    assert!(net.is_whole(), "it is all that they lacked");
+    assert!(net.has_converged(), "the delta is enough to converge");
 }
 
 /// Nothing grows any further between ten and a hundred nodes, and more would take minutes in a
@@ -255,57 +276,59 @@ fn one_change_among_many_tasks_is_sent_as_a_small_delta() {
 #[test]
 fn idle_traffic_is_flat() {
     let five = idle_traffic(5);
-    for boards in [25, 100] {
-        let many = idle_traffic(boards);
-        assert!(many <= five * 6 / 5, "{five}, and {many} at {boards}");
+    for nodes in [25, 100] {
+        let many = idle_traffic(nodes);
+        assert!(many <= five * 6 / 5, "{five}, and {many} at {nodes}");
     }
 }
 
 #[test]
 fn an_idle_node_is_woken_only_to_probe() {
     const PROBES: usize = 80;
-    let mut net = Net::cluster(12, 5);
-    net.wait(10_000, Net::is_whole)
-        .expect("they find each other");
+    let mut net = SimNetwork::cluster(12, 5);
+    net.wait(10_000, SimNetwork::has_converged)
+        .expect("the cluster converges");
     net.run(25_000);
-    let before: Vec<usize> = net.boards.iter().map(|board| board.woken).collect();
+    let before: Vec<usize> = net.nodes.iter().map(|host| host.wakeups).collect();
     net.run(PROBES as u64 * 750);
-    for (board, before) in net.boards.iter().zip(before) {
-        let woken = board.woken - before;
+    for (host, before) in net.nodes.iter().zip(before) {
+        let woken = host.wakeups - before;
         // Allow a few extra wake-ups for digest comparisons.
         assert!(woken <= PROBES + 8, "{woken} times");
     }
 }
 
 /// Returns the idle traffic per node in bytes per second, in both directions and including headers.
-fn idle_traffic(boards: usize) -> usize {
+fn idle_traffic(nodes: usize) -> usize {
     const IDLE_MS: u64 = 20_000;
-    let mut net = Net::cluster(11, boards);
+    let mut net = SimNetwork::cluster(11, nodes);
     let took = net
-        .wait(120_000, Net::is_whole)
-        .expect("they find each other");
+        .wait(120_000, SimNetwork::has_converged)
+        .expect("the cluster converges");
     net.run(25_000);
-    for board in &mut net.boards {
-        (board.sent, board.received) = (0, 0);
+    for host in &mut net.nodes {
+        (host.sent, host.received) = (0, 0);
     }
     net.run(IDLE_MS);
-    let all: usize = net.boards.iter().map(|b| b.sent + b.received).sum();
-    let each = all * 1000 / IDLE_MS as usize / boards;
-    log::info!("{boards} boards: whole after {took} ms; {each} bytes a second each, both ways");
-    assert!(each <= 1_000, "{boards} boards: {each}");
-    each
+    let all: usize = net.nodes.iter().map(|b| b.sent + b.received).sum();
+    let per_node = all * 1000 / IDLE_MS as usize / nodes;
+    log::info!(
+        "{nodes} nodes: converged after {took} ms; {per_node} bytes a second each, both ways"
+    );
+    assert!(per_node <= 1_000, "{nodes} nodes: {per_node}");
+    per_node
 }
 
 #[test]
 fn the_simulation_is_deterministic_for_a_seed() {
     let run = |seed| {
-        let mut net = Net::cluster(seed, 8);
+        let mut net = SimNetwork::cluster(seed, 8);
         (net.loss, net.duplicates, net.delay) = (100, 50, (1, 200));
         net.run(10_000);
         net.crash(1);
         net.run(10_000);
         net.start(1);
-        net.greet(1, 3);
+        net.announce(1, 3);
         net.run(10_000);
         net.hash
     };
@@ -315,54 +338,56 @@ fn the_simulation_is_deterministic_for_a_seed() {
 
 #[test]
 fn forged_and_malformed_input_is_dropped() {
-    let mut net = Net::cluster(13, 4);
-    net.wait(10_000, Net::is_whole)
-        .expect("they find each other");
-    let mut other = Net::cluster(14, 4);
-    other.act(2, |gossip, now| gossip.set_own(now, body(9)));
+    let mut net = SimNetwork::cluster(13, 4);
+    net.wait(10_000, SimNetwork::has_converged)
+        .expect("the cluster converges");
+    let mut other = SimNetwork::cluster(14, 4);
+    other.with_gossip(2, |gossip, now| gossip.set_own(now, body(9)));
     other
-        .wait(10_000, Net::is_whole)
-        .expect("they find each other");
+        .wait(10_000, SimNetwork::has_converged)
+        .expect("the cluster converges");
     // Node 3 sends a record of node 2 with a forged epoch.
     let record = other
         .gossip(2)
-        .record(&name(2))
-        .expect("it is there")
+        .record(&node_id(2))
+        .expect("the record exists")
         .clone();
-    let mut delta = record.whole(&name(2));
+    let mut delta = record.full_delta(&node_id(2));
     delta.stamp.epoch += 1 << 32;
-    let said = Say::News(vec![delta.clone()]).bytes();
-    net.act(0, |gossip, now| gossip.message(now, &name(3), &said));
-    assert_eq!(net.gossip(0).refused.count(Why::Record), 1);
+    let message = GossipMessage::Updates(vec![delta.clone()]).encode();
+    net.with_gossip(0, |gossip, now| gossip.message(now, &node_id(3), &message));
+    assert_eq!(net.gossip(0).drops.count(DropReason::BadRecord), 1);
     // Node 2's record, relabeled as that of node 3.
-    delta = record.whole(&name(3));
+    delta = record.full_delta(&node_id(3));
     delta.stamp.epoch += 1 << 32;
-    let said = Say::News(vec![delta]).bytes();
-    net.act(0, |gossip, now| gossip.message(now, &name(3), &said));
-    assert_eq!(net.gossip(0).refused.count(Why::Record), 2);
+    let message = GossipMessage::Updates(vec![delta]).encode();
+    net.with_gossip(0, |gossip, now| gossip.message(now, &node_id(3), &message));
+    assert_eq!(net.gossip(0).drops.count(DropReason::BadRecord), 2);
     // A datagram whose source is not its sender.
     let mut swim = Swim::new(
-        identity::Identity::stranger(&net.boards[2].contact),
+        identity::Identity::placeholder(&net.nodes[2].contact),
         Random::new([9; 32]),
     );
     swim.announce(
         net.now,
-        identity::Identity::stranger(&net.boards[0].contact),
+        identity::Identity::placeholder(&net.nodes[0].contact),
     );
     let (_, bytes) = swim.take().datagrams.remove(0);
-    net.act(0, |gossip, now| gossip.datagram(now, &name(3), &bytes));
-    assert_eq!(net.gossip(0).refused.count(Why::Forged), 1);
+    net.with_gossip(0, |gossip, now| gossip.datagram(now, &node_id(3), &bytes));
+    assert_eq!(net.gossip(0).drops.count(DropReason::Forged), 1);
     // Undecodable bytes.
-    net.act(0, |gossip, now| gossip.datagram(now, &name(3), &[1, 2, 3]));
-    net.act(0, |gossip, now| gossip.message(now, &name(3), &[77]));
-    assert_eq!(net.gossip(0).refused.count(Why::Unreadable), 2);
-    assert!(net.is_whole());
+    net.with_gossip(0, |gossip, now| {
+        gossip.datagram(now, &node_id(3), &[1, 2, 3])
+    });
+    net.with_gossip(0, |gossip, now| gossip.message(now, &node_id(3), &[77]));
+    assert_eq!(net.gossip(0).drops.count(DropReason::Unreadable), 2);
+    assert!(net.has_converged());
     // A claim of the maximum incarnation for this node must not cause an overflow.
     let mut claimed = net.gossip(0).swim.me().clone();
     claimed.incarnation = u64::MAX;
-    let said = Say::Superseded(claimed).bytes();
-    net.act(0, |gossip, now| {
-        gossip.message(now, &name(3), &said);
+    let message = GossipMessage::Superseded(claimed).encode();
+    net.with_gossip(0, |gossip, now| {
+        gossip.message(now, &node_id(3), &message);
         gossip.moved(now, addr(50));
         gossip.leave(now);
     });
@@ -370,89 +395,95 @@ fn forged_and_malformed_input_is_dropped() {
 
 #[test]
 fn the_newer_of_two_clones_yields() {
-    let mut net = Net::cluster(15, 5);
-    net.wait(10_000, Net::is_whole)
-        .expect("they find each other");
+    let mut net = SimNetwork::cluster(15, 5);
+    net.wait(10_000, SimNetwork::has_converged)
+        .expect("the cluster converges");
     net.run(30_000);
-    let twin = net.add(name(2), addr(77));
-    net.greet(twin, 0);
+    let duplicate = net.add_node(node_id(2), addr(77));
+    net.announce(duplicate, 0);
     net.run(15_000);
-    let elder = net.boards[2].twin.expect("it is noticed");
-    let younger = net.boards[twin].twin.expect("it is noticed");
-    assert!(younger.stands_down && !elder.stands_down);
-    assert_eq!((younger.addr, elder.addr), (addr(2), addr(77)));
+    let original = net.nodes[2].duplicate.expect("it is noticed");
+    let copy = net.nodes[duplicate].duplicate.expect("it is noticed");
+    assert!(copy.stands_down && !original.stands_down);
+    assert_eq!((copy.addr, original.addr), (addr(2), addr(77)));
     let witness = net
-        .boards
+        .nodes
         .iter()
-        .any(|board| board.cloned.contains(&name(2)));
+        .any(|host| host.cloned.contains(&node_id(2)));
     assert!(witness, "others see it, too");
-    net.crash(twin);
+    net.crash(duplicate);
     // Wait until no packet is in flight to the clone.
     net.run(100);
-    net.boards.pop();
-    net.places.remove(&addr(77));
-    net.wait(20_000, Net::is_whole)
-        .expect("the elder has its name");
+    net.nodes.pop();
+    net.by_addr.remove(&addr(77));
+    net.wait(20_000, SimNetwork::has_converged)
+        .expect("the original keeps its ID");
 }
 
 #[test]
 fn a_node_behind_nat_is_notified_once_per_connection() {
-    let mut net = Net::cluster(18, 3);
-    net.wait(10_000, Net::is_whole)
-        .expect("they find each other");
-    let is_told = |net: &mut Net, n: usize, from: IpAddr| {
-        let before = net.boards[0].sent;
-        net.act(0, |gossip, _| gossip.comes_from(&name(n), from));
-        let is_told = net.boards[0].sent > before;
+    let mut net = SimNetwork::cluster(18, 3);
+    net.wait(10_000, SimNetwork::has_converged)
+        .expect("the cluster converges");
+    let is_notified = |net: &mut SimNetwork, n: usize, from: IpAddr| {
+        let before = net.nodes[0].sent;
+        net.with_gossip(0, |gossip, _| gossip.comes_from(&node_id(n), from));
+        let is_notified = net.nodes[0].sent > before;
         net.run(100);
-        is_told
+        is_notified
     };
-    let (said, from) = (addr(1).ip(), IpAddr::from([192, 0, 2, 1]));
-    assert!(is_told(&mut net, 1, from));
-    assert!(!is_told(&mut net, 1, from), "it knows");
-    assert!(!is_told(&mut net, 2, addr(2).ip()), "it is where it says");
-    assert!(!is_told(&mut net, 2, "fe80::1".parse().unwrap()));
-    let seen = Translated { said, from };
-    assert_eq!(net.gossip(1).elsewhere(), BTreeSet::from([seen]));
+    let (message, from) = (addr(1).ip(), IpAddr::from([192, 0, 2, 1]));
+    assert!(is_notified(&mut net, 1, from));
+    assert!(!is_notified(&mut net, 1, from), "it knows");
+    assert!(
+        !is_notified(&mut net, 2, addr(2).ip()),
+        "its advertised address matches"
+    );
+    assert!(!is_notified(&mut net, 2, "fe80::1".parse().unwrap()));
+    let mapping = NatMapping {
+        said: message,
+        from,
+    };
+    assert_eq!(net.gossip(1).elsewhere(), BTreeSet::from([mapping]));
     assert!(net.gossip(2).elsewhere().is_empty());
     net.link(0, 1);
-    assert!(is_told(&mut net, 1, from), "it may have been started anew");
-    net.act(1, |gossip, now| gossip.forget(now, &name(0)));
+    assert!(is_notified(&mut net, 1, from), "it may have restarted");
+    net.with_gossip(1, |gossip, now| gossip.forget(now, &node_id(0)));
     assert!(net.gossip(1).elsewhere().is_empty(), "it may have lied");
 }
 
 #[test]
 fn a_removed_node_is_not_readmitted() {
-    let mut net = Net::cluster(16, 4);
-    net.wait(10_000, Net::is_whole)
-        .expect("they find each other");
+    let mut net = SimNetwork::cluster(16, 4);
+    net.wait(10_000, SimNetwork::has_converged)
+        .expect("the cluster converges");
     for n in 0..3 {
-        net.act(n, |gossip, now| gossip.forget(now, &name(3)));
+        net.with_gossip(n, |gossip, now| gossip.forget(now, &node_id(3)));
     }
     net.run(60_000);
     for n in 0..3 {
         let gossip = net.gossip(n);
-        assert!(!gossip.is_up(&name(3)));
-        assert!(gossip.record(&name(3)).is_none() && gossip.contact(&name(3)).is_none());
+        assert!(!gossip.is_up(&node_id(3)));
+        assert!(gossip.record(&node_id(3)).is_none() && gossip.contact(&node_id(3)).is_none());
     }
 }
 
 #[test]
 fn the_number_of_remembered_contacts_is_bounded() {
-    let mut net = Net::cluster(17, 2);
-    net.wait(10_000, Net::is_whole)
-        .expect("they find each other");
-    net.act(0, |gossip, now| {
+    let mut net = SimNetwork::cluster(17, 2);
+    net.wait(10_000, SimNetwork::has_converged)
+        .expect("the cluster converges");
+    net.with_gossip(0, |gossip, now| {
         // Fill the table as a malicious member could over months, then add one more.
         for n in 2..=NODES_MAX {
-            let (node, addr) = (name(n), addr(7));
+            let (node, addr) = (node_id(n), addr(7));
             gossip.contacts.insert(node.clone(), Contact { node, addr });
         }
-        let (node, addr) = (name(NODES_MAX + 1), addr(8));
-        let invented = identity::Identity::stranger(&Contact { node, addr });
-        gossip.came_up(now, &invented);
+        let (node, addr) = (node_id(NODES_MAX + 1), addr(8));
+        let invented = identity::Identity::placeholder(&Contact { node, addr });
+        gossip.on_member_up(now, &invented);
         assert!(gossip.is_up(&invented.node));
-        gossip.went_down(&invented);
+        gossip.on_member_down(&invented);
         assert!(gossip.contact(&invented.node).is_none());
         assert_eq!(gossip.contacts.len(), NODES_MAX);
     });
@@ -461,53 +492,53 @@ fn the_number_of_remembered_contacts_is_bounded() {
 #[test]
 fn the_cluster_converges_after_random_faults() {
     for seed in 20..30 {
-        let mut net = Net::cluster(seed, 9);
+        let mut net = SimNetwork::cluster(seed, 9);
         for _ in 0..30 {
-            let n = net.chance.below(9);
-            match net.chance.below(8) {
+            let n = net.rng.below(9);
+            match net.rng.below(8) {
                 0 => net.crash(n),
                 1 | 2 => {
-                    if net.boards[n].gossip.is_none() {
+                    if net.nodes[n].gossip.is_none() {
                         net.start(n);
-                        net.act(n, |gossip, now| gossip.set_own(now, body(1)));
-                        net.greet(n, (n + 1) % 9);
+                        net.with_gossip(n, |gossip, now| gossip.set_own(now, body(1)));
+                        net.announce(n, (n + 1) % 9);
                     }
                 }
                 3 => {
-                    let other = net.chance.below(9);
-                    net.part(&[n], &[other], true);
+                    let other = net.rng.below(9);
+                    net.partition(&[n], &[other], true);
                 }
-                4 => net.cut.clear(),
-                5 => net.loss = net.chance.below(300),
+                4 => net.blocked_links.clear(),
+                5 => net.loss = net.rng.below(300),
                 6 => {
-                    let to = addr(100 + net.chance.below(100));
-                    if net.boards.iter().all(|board| board.contact.addr != to) {
-                        net.carry(n, to);
+                    let to = addr(100 + net.rng.below(100));
+                    if net.nodes.iter().all(|host| host.contact.addr != to) {
+                        net.move_node(n, to);
                     }
                 }
                 _ => {
-                    let tasks = net.chance.below(20);
-                    net.act(n, |gossip, now| gossip.set_own(now, body(tasks)));
+                    let tasks = net.rng.below(20);
+                    net.with_gossip(n, |gossip, now| gossip.set_own(now, body(tasks)));
                 }
             }
-            let pause = net.chance.below(6_000) as u64;
+            let pause = net.rng.below(6_000) as u64;
             net.run(pause);
         }
-        (net.loss, net.cut) = (10, BTreeSet::new());
+        (net.loss, net.blocked_links) = (10, BTreeSet::new());
         for n in 0..9 {
-            if net.boards[n].gossip.is_none() {
+            if net.nodes[n].gossip.is_none() {
                 net.start(n);
                 // A real node always knows some manager.
-                net.greet(n, (n + 1) % 9);
-                net.greet(n, (n + 2) % 9);
+                net.announce(n, (n + 1) % 9);
+                net.announce(n, (n + 2) % 9);
             }
         }
         let took = net
-            .wait(120_000, Net::is_whole)
-            .unwrap_or_else(|| panic!("seed {seed}: they do not agree: {}", net.tell()));
+            .wait(120_000, SimNetwork::has_converged)
+            .unwrap_or_else(|| panic!("seed {seed}: they do not agree: {}", net.dump_state()));
         log::info!("seed {seed}: agreed after {took} ms");
         assert!(
-            net.boards.iter().all(|board| board.twin.is_none()),
+            net.nodes.iter().all(|host| host.duplicate.is_none()),
             "seed {seed}"
         );
     }
@@ -516,8 +547,8 @@ fn the_cluster_converges_after_random_faults() {
 #[test]
 fn a_signed_record_round_trips_through_a_full_delta() {
     let record = Record::sign(
-        &Seal(name(1)),
-        &name(1),
+        &FakeKeys(node_id(1)),
+        &node_id(1),
         Stamp {
             epoch: 0,
             version: 1,
@@ -526,8 +557,8 @@ fn a_signed_record_round_trips_through_a_full_delta() {
         &[],
     );
     assert_eq!(
-        Record::merge(&Seal(name(2)), None, &record.whole(&name(1))),
-        record::Merged::News(Box::new(record))
+        Record::merge(&FakeKeys(node_id(2)), None, &record.full_delta(&node_id(1))),
+        record::MergeOutcome::Updated(Box::new(record))
     );
 }
 
@@ -536,7 +567,13 @@ fn link_mtu_is_unknown_unless_the_record_has_it() {
     let read = |link_mtu| {
         let mut body = body(1);
         body.condition.link_mtu = link_mtu;
-        let record = Record::sign(&Seal(name(1)), &name(1), Stamp::default(), &body, &[]);
+        let record = Record::sign(
+            &FakeKeys(node_id(1)),
+            &node_id(1),
+            Stamp::default(),
+            &body,
+            &[],
+        );
         record.body().condition.link_mtu
     };
     assert_eq!(read(Some(1400)), Some(1400));
@@ -546,7 +583,15 @@ fn link_mtu_is_unknown_unless_the_record_has_it() {
 #[test]
 fn listeners_decode_both_alone_and_with_the_body() {
     let mut body = body(1);
-    let sign = |body: &Body| Record::sign(&Seal(name(1)), &name(1), Stamp::default(), body, &[]);
+    let sign = |body: &Body| {
+        Record::sign(
+            &FakeKeys(node_id(1)),
+            &node_id(1),
+            Stamp::default(),
+            body,
+            &[],
+        )
+    };
     assert!(sign(&body).listeners().is_empty());
     let sshd = crate::model::Listener {
         protocol: "tcp".into(),

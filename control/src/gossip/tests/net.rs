@@ -12,9 +12,9 @@ use std::net::SocketAddr;
 const OVERHEAD: usize = 60;
 
 /// Fake keys, whose signature is a hash of the node ID and the data.
-pub(super) struct Seal(pub NodeId);
+pub(super) struct FakeKeys(pub NodeId);
 
-impl Keys for Seal {
+impl Keys for FakeKeys {
     fn sign(&self, bytes: &[u8]) -> Vec<u8> {
         let mut sum = 7u64;
         for byte in self.0.0.bytes().chain(bytes.iter().copied()) {
@@ -43,57 +43,57 @@ enum Packet {
     Message(Vec<u8>),
 }
 
-struct Flying {
+struct InFlight {
     from: usize,
     to: Contact,
     packet: Packet,
 }
 
 /// A simulated node.
-pub(super) struct Board {
+pub(super) struct SimNode {
     pub contact: Contact,
     pub gossip: Option<Gossip>,
     /// The members that are up according to its outputs. Must match `Gossip::members`.
     pub up: BTreeSet<NodeId>,
-    pub went: Vec<(Millis, NodeId, bool)>,
-    pub twin: Option<crate::gossip::Twin>,
+    pub transitions: Vec<(Millis, NodeId, bool)>,
+    pub duplicate: Option<crate::gossip::DuplicateNode>,
     pub cloned: Vec<NodeId>,
     /// The addresses that it has sent packets to.
-    pub partners: BTreeSet<SocketAddr>,
+    pub contacted: BTreeSet<SocketAddr>,
     pub sent: usize,
     pub received: usize,
     /// Number of timer wake-ups.
-    pub woken: usize,
+    pub wakeups: usize,
     /// The node is frozen until this time.
-    pub stalled: Millis,
+    pub stalled_until: Millis,
     due: Option<Millis>,
 }
 
-pub(super) struct Net {
+pub(super) struct SimNetwork {
     pub now: Millis,
-    pub boards: Vec<Board>,
-    pub chance: Random,
+    pub nodes: Vec<SimNode>,
+    pub rng: Random,
     /// Datagram loss rate, in thousandths.
     pub loss: usize,
     pub duplicates: usize,
     /// Minimum and maximum latency, in ms.
     pub delay: (u64, u64),
     /// Blocked links, as (sender, recipient).
-    pub cut: BTreeSet<(usize, usize)>,
+    pub blocked_links: BTreeSet<(usize, usize)>,
     /// Delivers packets to a node even at an outdated address, as persistent connections and
     /// discovery on the local link would.
-    pub finds: bool,
+    pub routes_by_id: bool,
     /// A hash of everything that was sent.
     pub hash: u64,
-    flying: BTreeMap<(Millis, u64), Flying>,
-    pub(super) places: BTreeMap<SocketAddr, usize>,
+    in_flight: BTreeMap<(Millis, u64), InFlight>,
+    pub(super) by_addr: BTreeMap<SocketAddr, usize>,
     wakes: BTreeSet<(Millis, usize)>,
-    count: u64,
+    packet_seq: u64,
     /// The arrival time of the last message on each link, which keeps messages in order.
-    lanes: BTreeMap<(usize, SocketAddr), Millis>,
+    last_arrival: BTreeMap<(usize, SocketAddr), Millis>,
 }
 
-pub(super) fn name(n: usize) -> NodeId {
+pub(super) fn node_id(n: usize) -> NodeId {
     NodeId(format!("{:0>25}", format!("n{n}")))
 }
 
@@ -120,56 +120,56 @@ pub(super) fn body(tasks: usize) -> Body {
     }
 }
 
-impl Net {
+impl SimNetwork {
     pub(super) fn new(seed: u8) -> Self {
         Self {
             now: Millis(1_000),
-            boards: Vec::new(),
-            chance: Random::new([seed; 32]),
+            nodes: Vec::new(),
+            rng: Random::new([seed; 32]),
             loss: 0,
             duplicates: 0,
             delay: (1, 5),
-            cut: BTreeSet::new(),
-            finds: false,
+            blocked_links: BTreeSet::new(),
+            routes_by_id: false,
             hash: 0,
-            flying: BTreeMap::new(),
-            places: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            by_addr: BTreeMap::new(),
             wakes: BTreeSet::new(),
-            count: 0,
-            lanes: BTreeMap::new(),
+            packet_seq: 0,
+            last_arrival: BTreeMap::new(),
         }
     }
 
-    /// Starts `boards` nodes, each of which announces itself to the first.
-    pub(super) fn cluster(seed: u8, boards: usize) -> Self {
+    /// Starts `nodes` nodes, each of which announces itself to the first.
+    pub(super) fn cluster(seed: u8, nodes: usize) -> Self {
         let mut net = Self::new(seed);
-        for n in 0..boards {
-            net.add(name(n), addr(n));
-            net.act(n, |gossip, now| gossip.set_own(now, body(3)));
+        for n in 0..nodes {
+            net.add_node(node_id(n), addr(n));
+            net.with_gossip(n, |gossip, now| gossip.set_own(now, body(3)));
             if n > 0 {
-                net.greet(n, 0);
+                net.announce(n, 0);
             }
         }
         net
     }
 
-    pub(super) fn add(&mut self, node: NodeId, addr: SocketAddr) -> usize {
-        self.boards.push(Board {
+    pub(super) fn add_node(&mut self, node: NodeId, addr: SocketAddr) -> usize {
+        self.nodes.push(SimNode {
             contact: Contact { node, addr },
             gossip: None,
             up: BTreeSet::new(),
-            went: Vec::new(),
-            twin: None,
+            transitions: Vec::new(),
+            duplicate: None,
             cloned: Vec::new(),
-            partners: BTreeSet::new(),
+            contacted: BTreeSet::new(),
             sent: 0,
             received: 0,
-            woken: 0,
-            stalled: Millis(0),
+            wakeups: 0,
+            stalled_until: Millis(0),
             due: None,
         });
-        let n = self.boards.len() - 1;
-        self.places.insert(addr, n);
+        let n = self.nodes.len() - 1;
+        self.by_addr.insert(addr, n);
         self.start(n);
         n
     }
@@ -177,58 +177,58 @@ impl Net {
     /// Starts a node with its key and no other state.
     pub(super) fn start(&mut self, n: usize) {
         let mut seed = [0u8; 32];
-        seed[..8].copy_from_slice(&self.chance.word().to_le_bytes());
-        let board = &mut self.boards[n];
-        let keys = Box::new(Seal(board.contact.node.clone()));
-        board.gossip = Some(Gossip::new(self.now, board.contact.clone(), 0, seed, keys));
-        board.up.clear();
-        self.after(n);
+        seed[..8].copy_from_slice(&self.rng.next_u64().to_le_bytes());
+        let host = &mut self.nodes[n];
+        let keys = Box::new(FakeKeys(host.contact.node.clone()));
+        host.gossip = Some(Gossip::new(self.now, host.contact.clone(), 0, seed, keys));
+        host.up.clear();
+        self.collect_output(n);
     }
 
     pub(super) fn crash(&mut self, n: usize) {
-        self.boards[n].gossip = None;
-        self.boards[n].up.clear();
-        self.after(n);
+        self.nodes[n].gossip = None;
+        self.nodes[n].up.clear();
+        self.collect_output(n);
     }
 
-    pub(super) fn carry(&mut self, n: usize, to: SocketAddr) {
-        self.places.remove(&self.boards[n].contact.addr);
-        self.places.insert(to, n);
-        self.boards[n].contact.addr = to;
-        self.act(n, |gossip, now| gossip.moved(now, to));
+    pub(super) fn move_node(&mut self, n: usize, to: SocketAddr) {
+        self.by_addr.remove(&self.nodes[n].contact.addr);
+        self.by_addr.insert(to, n);
+        self.nodes[n].contact.addr = to;
+        self.with_gossip(n, |gossip, now| gossip.moved(now, to));
     }
 
-    pub(super) fn greet(&mut self, n: usize, whom: usize) {
-        let contact = self.boards[whom].contact.clone();
-        self.act(n, |gossip, now| gossip.announce(now, &contact));
+    pub(super) fn announce(&mut self, n: usize, peer: usize) {
+        let contact = self.nodes[peer].contact.clone();
+        self.with_gossip(n, |gossip, now| gossip.announce(now, &contact));
     }
 
     /// Connects two nodes, so that each learns the other's address.
     pub(super) fn link(&mut self, one: usize, other: usize) {
         for (n, to) in [(one, other), (other, one)] {
-            let contact = self.boards[to].contact.clone();
-            self.act(n, |gossip, now| gossip.linked(now, &contact));
+            let contact = self.nodes[to].contact.clone();
+            self.with_gossip(n, |gossip, now| gossip.linked(now, &contact));
         }
     }
 
-    pub(super) fn act(&mut self, n: usize, act: impl FnOnce(&mut Gossip, Millis)) {
-        if let Some(gossip) = &mut self.boards[n].gossip {
+    pub(super) fn with_gossip(&mut self, n: usize, act: impl FnOnce(&mut Gossip, Millis)) {
+        if let Some(gossip) = &mut self.nodes[n].gossip {
             act(gossip, self.now);
         }
-        self.after(n);
+        self.collect_output(n);
     }
 
     pub(super) fn gossip(&self, n: usize) -> &Gossip {
-        self.boards[n].gossip.as_ref().expect("it runs")
+        self.nodes[n].gossip.as_ref().expect("the node is running")
     }
 
     /// Blocks traffic from `these` to `those`, and in the other direction unless `is_one_way`.
-    pub(super) fn part(&mut self, these: &[usize], those: &[usize], is_one_way: bool) {
+    pub(super) fn partition(&mut self, these: &[usize], those: &[usize], is_one_way: bool) {
         for a in these {
             for b in those {
-                self.cut.insert((*a, *b));
+                self.blocked_links.insert((*a, *b));
                 if !is_one_way {
-                    self.cut.insert((*b, *a));
+                    self.blocked_links.insert((*b, *a));
                 }
             }
         }
@@ -239,107 +239,114 @@ impl Net {
         self.run_until(end, |_| false);
     }
 
-    /// Runs until `holds` is true and returns the elapsed ms, or `None` after `most` ms.
-    pub(super) fn wait(&mut self, most: u64, holds: impl Fn(&Self) -> bool) -> Option<u64> {
-        let (start, end) = (self.now, self.now.plus(most));
-        let mut look = start;
-        while look < end {
-            if holds(self) {
+    /// Runs until `condition` is true and returns the elapsed ms, or `None` after `max_ms` ms.
+    pub(super) fn wait(&mut self, max_ms: u64, condition: impl Fn(&Self) -> bool) -> Option<u64> {
+        let (start, end) = (self.now, self.now.plus(max_ms));
+        let mut poll_at = start;
+        while poll_at < end {
+            if condition(self) {
                 return Some(self.now.since(start));
             }
-            look = look.plus(50);
-            self.run_until(look, |_| false);
+            poll_at = poll_at.plus(50);
+            self.run_until(poll_at, |_| false);
         }
-        holds(self).then(|| self.now.since(start))
+        condition(self).then(|| self.now.since(start))
     }
 
     fn run_until(&mut self, end: Millis, stop: impl Fn(&Self) -> bool) {
         while !stop(self) {
-            let packet = self.flying.keys().next().map(|key| key.0);
+            let packet = self.in_flight.keys().next().map(|key| key.0);
             let wake = self.wakes.first().map(|wake| wake.0);
             let Some(next) = packet.into_iter().chain(wake).min().filter(|at| *at <= end) else {
                 break;
             };
             self.now = self.now.max(next);
             if packet == Some(next) {
-                let (_, flying) = self.flying.pop_first().expect("it was looked at");
-                self.arrive(flying);
+                let (_, in_flight) = self.in_flight.pop_first().expect("the queue is not empty");
+                self.deliver(in_flight);
             } else {
-                let (_, n) = self.wakes.pop_first().expect("it was looked at");
-                let stalled = self.boards[n].stalled;
+                let (_, n) = self.wakes.pop_first().expect("the queue is not empty");
+                let stalled = self.nodes[n].stalled_until;
                 if stalled > self.now {
-                    self.boards[n].due = Some(stalled);
+                    self.nodes[n].due = Some(stalled);
                     self.wakes.insert((stalled, n));
                 } else {
-                    self.boards[n].due = None;
-                    self.boards[n].woken += 1;
-                    self.act(n, Gossip::wake);
+                    self.nodes[n].due = None;
+                    self.nodes[n].wakeups += 1;
+                    self.with_gossip(n, Gossip::wake);
                 }
             }
         }
         self.now = end;
     }
 
-    fn arrive(&mut self, flying: Flying) {
+    fn deliver(&mut self, in_flight: InFlight) {
         // Certificates name a node, so the host at the address must be the intended one.
-        let is_meant = |to: &usize| {
-            let board = &self.boards[*to];
-            board.contact.node == flying.to.node && board.gossip.is_some()
+        let is_recipient = |to: &usize| {
+            let host = &self.nodes[*to];
+            host.contact.node == in_flight.to.node && host.gossip.is_some()
         };
-        let to = self.places.get(&flying.to.addr).copied().filter(is_meant);
-        let found = || (0..self.boards.len()).find(|to| self.finds && is_meant(to));
+        let to = self
+            .by_addr
+            .get(&in_flight.to.addr)
+            .copied()
+            .filter(is_recipient);
+        let found = || (0..self.nodes.len()).find(|to| self.routes_by_id && is_recipient(to));
         let to = to.or_else(found);
-        let Some(to) = to.filter(|to| !self.cut.contains(&(flying.from, *to))) else {
+        let Some(to) = to.filter(|to| !self.blocked_links.contains(&(in_flight.from, *to))) else {
             return;
         };
-        let stalled = self.boards[to].stalled;
+        let stalled = self.nodes[to].stalled_until;
         if stalled > self.now {
-            self.count += 1;
-            self.flying.insert((stalled, self.count), flying);
+            self.packet_seq += 1;
+            self.in_flight.insert((stalled, self.packet_seq), in_flight);
             return;
         }
-        let from = self.boards[flying.from].contact.node.clone();
-        let size = match &flying.packet {
+        let from = self.nodes[in_flight.from].contact.node.clone();
+        let size = match &in_flight.packet {
             Packet::Datagram(bytes) | Packet::Message(bytes) => bytes.len(),
         };
-        self.boards[to].received += size + OVERHEAD;
-        self.act(to, |gossip, now| match &flying.packet {
+        self.nodes[to].received += size + OVERHEAD;
+        self.with_gossip(to, |gossip, now| match &in_flight.packet {
             Packet::Datagram(bytes) => gossip.datagram(now, &from, bytes),
             Packet::Message(bytes) => gossip.message(now, &from, bytes),
         });
     }
 
     /// Collects a node's output and schedules its next wake-up.
-    fn after(&mut self, n: usize) {
-        let board = &mut self.boards[n];
-        if let Some(due) = board.due.take() {
+    fn collect_output(&mut self, n: usize) {
+        let host = &mut self.nodes[n];
+        if let Some(due) = host.due.take() {
             self.wakes.remove(&(due, n));
         }
-        let Some(gossip) = &mut board.gossip else {
+        let Some(gossip) = &mut host.gossip else {
             return;
         };
         let out = gossip.take();
-        board.due = gossip.due();
-        if let Some(due) = board.due {
+        host.due = gossip.due();
+        if let Some(due) = host.due {
             self.wakes.insert((due.max(self.now), n));
-            board.due = Some(due.max(self.now));
+            host.due = Some(due.max(self.now));
         }
-        let has_news = !out.up.is_empty() || !out.down.is_empty();
+        let has_changed = !out.up.is_empty() || !out.down.is_empty();
         for contact in out.up {
-            board.went.push((self.now, contact.node.clone(), true));
-            board.up.insert(contact.node);
+            host.transitions
+                .push((self.now, contact.node.clone(), true));
+            host.up.insert(contact.node);
         }
         for (node, _) in out.down {
-            board.went.push((self.now, node.clone(), false));
-            board.up.remove(&node);
+            host.transitions.push((self.now, node.clone(), false));
+            host.up.remove(&node);
         }
-        if has_news {
-            let told = gossip.members().map(|member| &member.node);
-            assert!(told.eq(&board.up), "what was told is what is so");
+        if has_changed {
+            let members = gossip.members().map(|member| &member.node);
+            assert!(
+                members.eq(&host.up),
+                "the reported changes must match the member list"
+            );
         }
-        board.twin = out.twin.or(board.twin);
-        board
-            .cloned
+        host.duplicate = out.twin.or(host.duplicate);
+        host.cloned
             .extend(out.cloned.into_iter().map(|(node, _)| node));
         for (to, bytes) in out.datagrams {
             assert!(bytes.len() <= DATAGRAM_MAX);
@@ -352,69 +359,66 @@ impl Net {
 
     fn send(&mut self, from: usize, to: Contact, packet: Packet) {
         let (Packet::Datagram(bytes) | Packet::Message(bytes)) = &packet;
-        self.boards[from].partners.insert(to.addr);
-        self.boards[from].sent += bytes.len() + OVERHEAD;
+        self.nodes[from].contacted.insert(to.addr);
+        self.nodes[from].sent += bytes.len() + OVERHEAD;
         for byte in bytes.iter().chain(to.node.0.as_bytes()) {
             self.hash = self.hash.wrapping_mul(31).wrapping_add(u64::from(*byte));
         }
         self.hash = self.hash.wrapping_mul(31).wrapping_add(self.now.0);
-        let (least, most) = self.delay;
+        let (min_ms, max_ms) = self.delay;
         let mut copies = 1;
         if matches!(packet, Packet::Datagram(_)) {
-            copies += usize::from(self.chance.below(1000) < self.duplicates);
-            copies -= usize::from(self.chance.below(1000) < self.loss);
+            copies += usize::from(self.rng.below(1000) < self.duplicates);
+            copies -= usize::from(self.rng.below(1000) < self.loss);
         }
         for _ in 0..copies {
             let mut at = self
                 .now
-                .plus(least + self.chance.below((most - least + 1) as usize) as u64);
+                .plus(min_ms + self.rng.below((max_ms - min_ms + 1) as usize) as u64);
             if matches!(packet, Packet::Message(_)) {
-                let lane = self.lanes.entry((from, to.addr)).or_default();
-                at = at.max(*lane);
-                *lane = at;
+                let last = self.last_arrival.entry((from, to.addr)).or_default();
+                at = at.max(*last);
+                *last = at;
             }
-            self.count += 1;
-            let flying = Flying {
+            self.packet_seq += 1;
+            let in_flight = InFlight {
                 from,
                 to: to.clone(),
                 packet: packet.clone(),
             };
-            self.flying.insert((at, self.count), flying);
+            self.in_flight.insert((at, self.packet_seq), in_flight);
         }
     }
 
     /// Returns true if every running node knows every other one, with its current address and
     /// record.
-    pub(super) fn is_whole(&self) -> bool {
-        let alive: Vec<&Board> = self.boards.iter().filter(|b| b.gossip.is_some()).collect();
-        alive.iter().all(|board| {
-            let gossip = board.gossip.as_ref().expect("it runs");
-            board.up.len() + 1 == alive.len()
+    pub(super) fn has_converged(&self) -> bool {
+        let alive: Vec<&SimNode> = self.nodes.iter().filter(|b| b.gossip.is_some()).collect();
+        alive.iter().all(|host| {
+            let gossip = host.gossip.as_ref().expect("the node is running");
+            host.up.len() + 1 == alive.len()
                 && alive.iter().all(|other| {
-                    let own = other.gossip.as_ref().expect("it runs");
+                    let own = other.gossip.as_ref().expect("the node is running");
                     let node = &other.contact.node;
-                    (node == &board.contact.node || gossip.contact(node) == Some(&other.contact))
+                    (node == &host.contact.node || gossip.contact(node) == Some(&other.contact))
                         && gossip.record(node).map(|r| r.stamp) == own.record(node).map(|r| r.stamp)
                 })
         })
     }
 
     /// Returns true if all other running nodes consider `node` up (`is_up`) or down.
-    pub(super) fn all_say(&self, node: &NodeId, is_up: bool) -> bool {
-        let others = self
-            .boards
-            .iter()
-            .filter(|board| board.contact.node != *node);
+    pub(super) fn all_agree(&self, node: &NodeId, is_up: bool) -> bool {
+        let others = self.nodes.iter().filter(|host| host.contact.node != *node);
         others
-            .filter_map(|board| board.gossip.as_ref())
+            .filter_map(|host| host.gossip.as_ref())
             .all(|gossip| gossip.is_up(node) == is_up)
     }
 
     /// Formats every node's state for failure messages.
-    pub(super) fn tell(&self) -> String {
-        let boards = self.boards.iter().map(|board| {
-            let Some(gossip) = &board.gossip else {
-                return format!("{}: down", board.contact.node);
+    pub(super) fn dump_state(&self) -> String {
+        let nodes = self.nodes.iter().map(|host| {
+            let Some(gossip) = &host.gossip else {
+                return format!("{}: down", host.contact.node);
             };
             let up: Vec<_> = gossip
                 .members()
@@ -424,8 +428,8 @@ impl Net {
                 .records()
                 .map(|(node, record)| (&node.0[22..], record.stamp.epoch, record.stamp.version))
                 .collect();
-            format!("{}: up {up:?}, says {records:?}\n", board.contact.node)
+            format!("{}: up {up:?}, says {records:?}\n", host.contact.node)
         });
-        boards.collect()
+        nodes.collect()
     }
 }

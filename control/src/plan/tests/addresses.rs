@@ -27,8 +27,8 @@ pub(super) fn overlay(id: &str, subnets: &[(&str, &str)]) -> Network {
     }
 }
 
-pub(super) fn put(stage: &mut Stage, network: Network) {
-    stage.apply(vec![Change::PutNetwork(Box::new(network))]);
+pub(super) fn put_network(cluster: &mut TestCluster, network: Network) {
+    cluster.apply(vec![Change::PutNetwork(Box::new(network))]);
 }
 
 pub(super) fn attach(spec: &mut ServiceSpec, networks: &[&str]) {
@@ -41,56 +41,57 @@ pub(super) fn attach(spec: &mut ServiceSpec, networks: &[&str]) {
 
 /// Asserts that no two owners share an address, that no owner has a gateway's address, and that
 /// every scheduled task has its addresses.
-pub(super) fn check(stage: &Stage) {
-    let state = &stage.state;
+pub(super) fn check(cluster: &TestCluster) {
+    let state = &cluster.state;
     let mut owners: BTreeMap<(NetworkId, IpAddr), String> = BTreeMap::new();
-    let nodes = state.nodes().map(|of| (of.id.0.clone(), &of.addresses));
+    let nodes = state.nodes().map(|it| (it.id.0.clone(), &it.addresses));
     let services = state
         .services()
-        .map(|of| (of.id.0.clone(), &of.virtual_ips));
+        .map(|it| (it.id.0.clone(), &it.virtual_ips));
     let tasks = state
         .assignments()
-        .map(|of| (of.id.0.clone(), &of.addresses));
+        .map(|it| (it.id.0.clone(), &it.addresses));
     for (owner, addresses) in nodes.chain(services).chain(tasks) {
         for address in addresses {
             let key = (address.network.clone(), address.ip);
             let before = owners.insert(key, owner.clone());
             assert_eq!(before, None, "{address:?} is {owner}'s, too");
             let network = state.network(&address.network);
-            let mut configs = network.iter().flat_map(|of| &of.spec.ipam.config);
+            let mut configs = network.iter().flat_map(|it| &it.spec.ipam.config);
             let ip = address.ip.to_string();
             assert!(
-                configs.all(|of| of.gateway != ip),
-                "{owner} has a gateway's"
+                configs.all(|it| it.gateway != ip),
+                "{owner} has a gateway's address"
             );
         }
     }
-    for assignment in state.assignments().filter(|of| of.is_live()) {
+    for assignment in state.assignments().filter(|it| it.is_live()) {
         let revision = state.revision(&assignment.service, assignment.revision);
-        let named = revision.map_or(0, |of| of.task.networks.len());
-        let has: BTreeSet<&NetworkId> = assignment.addresses.iter().map(|of| &of.network).collect();
-        let has_ended = stage
-            .seen
+        let required = revision.map_or(0, |it| it.task.networks.len());
+        let networks: BTreeSet<&NetworkId> =
+            assignment.addresses.iter().map(|it| &it.network).collect();
+        let has_ended = cluster
+            .observed
             .get(&assignment.id)
-            .is_some_and(|of| of.state().is_terminal());
+            .is_some_and(|it| it.state().is_terminal());
         let is_bound = assignment.node.is_some();
         assert!(
-            has_ended || !is_bound || has.len() >= named,
+            has_ended || !is_bound || networks.len() >= required,
             "{assignment:?}"
         );
     }
-    let again = State::from_snapshot(&state.to_snapshot()).unwrap();
+    let restored = State::from_snapshot(&state.to_snapshot()).unwrap();
     assert!(
-        again == *state,
-        "a snapshot knows who has what, and what is next"
+        restored == *state,
+        "a snapshot preserves the allocator state"
     );
 }
 
 #[test]
 fn services_and_tasks_have_addresses_on_their_networks() {
-    let mut stage = Stage::new(2);
-    put(
-        &mut stage,
+    let mut cluster = TestCluster::new(2);
+    put_network(
+        &mut cluster,
         overlay(
             "net",
             &[("10.0.1.0/24", "10.0.1.1"), ("fd00::/64", "fd00::1")],
@@ -98,9 +99,9 @@ fn services_and_tasks_have_addresses_on_their_networks() {
     );
     let mut ingress = overlay("ingress", &[("10.0.0.0/24", "10.0.0.1")]);
     ingress.spec.ingress = true;
-    put(&mut stage, ingress);
-    stage.create("web", 2, |spec| attach(spec, &["net"]));
-    stage.publish(
+    put_network(&mut cluster, ingress);
+    cluster.create("web", 2, |spec| attach(spec, &["net"]));
+    cluster.publish(
         "web",
         vec![PortConfig {
             publish_mode: "ingress".into(),
@@ -108,16 +109,16 @@ fn services_and_tasks_have_addresses_on_their_networks() {
             ..PortConfig::default()
         }],
     );
-    stage.settle();
-    check(&stage);
-    let on = |addresses: &[Address]| -> Vec<String> {
+    cluster.settle();
+    check(&cluster);
+    let describe = |addresses: &[Address]| -> Vec<String> {
         addresses
             .iter()
-            .map(|of| format!("{} {}/{}", of.network, of.ip, of.prefix_len))
+            .map(|it| format!("{} {}/{}", it.network, it.ip, it.prefix_len))
             .collect()
     };
-    let service = stage.service("web");
-    let virtual_ips = on(&service.virtual_ips);
+    let service = cluster.service("web");
+    let virtual_ips = describe(&service.virtual_ips);
     assert_eq!(virtual_ips.len(), 3);
     assert!(virtual_ips[0].starts_with("ingress 10.0.0.") && virtual_ips[0].ends_with("/24"));
     assert_eq!(
@@ -128,185 +129,215 @@ fn services_and_tasks_have_addresses_on_their_networks() {
         ]
         .map(String::from)
     );
-    for task in stage.live("web") {
+    for task in cluster.live("web") {
         assert_eq!(task.addresses.len(), 3, "{task:?}");
     }
-    for node in stage.state.nodes() {
+    for node in cluster.state.nodes() {
         assert_eq!(node.addresses.len(), 1);
         assert_eq!(node.addresses[0].network.as_str(), "ingress");
     }
     // Switch to another network and remove the ports.
-    put(&mut stage, overlay("other", &[("10.0.2.0/24", "10.0.2.1")]));
-    stage.publish("web", Vec::new());
-    stage.update("web", |spec| attach(spec, &["other"]));
-    stage.settle();
-    check(&stage);
-    assert_eq!(on(&stage.service("web").virtual_ips), ["other 10.0.2.2/24"]);
-    stage.update("web", |spec| {
+    put_network(
+        &mut cluster,
+        overlay("other", &[("10.0.2.0/24", "10.0.2.1")]),
+    );
+    cluster.publish("web", Vec::new());
+    cluster.update("web", |spec| attach(spec, &["other"]));
+    cluster.settle();
+    check(&cluster);
+    assert_eq!(
+        describe(&cluster.service("web").virtual_ips),
+        ["other 10.0.2.2/24"]
+    );
+    cluster.update("web", |spec| {
         spec.endpoint_spec = Some(EndpointSpec {
             mode: "dnsrr".into(),
             ..EndpointSpec::default()
         });
     });
-    stage.settle();
-    assert!(stage.service("web").virtual_ips.is_empty());
+    cluster.settle();
+    assert!(cluster.service("web").virtual_ips.is_empty());
 }
 
 #[test]
 fn addresses_come_from_the_ip_range_and_skip_auxiliary_ones() {
-    let mut stage = Stage::new(1);
+    let mut cluster = TestCluster::new(1);
     let mut network = overlay("net", &[("10.0.1.0/24", "10.0.1.1")]);
     let config = &mut network.spec.ipam.config[0];
     config.ip_range = "10.0.1.8/30".into();
-    let kept = &mut config.aux_addresses;
-    kept.insert("printer".into(), "10.0.1.9".into());
-    put(&mut stage, network);
-    stage.create("web", 2, |spec| attach(spec, &["net"]));
-    stage.settle();
-    check(&stage);
-    let service = stage.service("web").virtual_ips.clone();
-    let mut given: Vec<IpAddr> = service.iter().map(|of| of.ip).collect();
-    for task in stage.live("web") {
-        given.extend(task.addresses.iter().map(|of| of.ip));
+    let reserved = &mut config.aux_addresses;
+    reserved.insert("printer".into(), "10.0.1.9".into());
+    put_network(&mut cluster, network);
+    cluster.create("web", 2, |spec| attach(spec, &["net"]));
+    cluster.settle();
+    check(&cluster);
+    let service = cluster.service("web").virtual_ips.clone();
+    let mut allocated: Vec<IpAddr> = service.iter().map(|it| it.ip).collect();
+    for task in cluster.live("web") {
+        allocated.extend(task.addresses.iter().map(|it| it.ip));
     }
-    given.sort();
+    allocated.sort();
     assert_eq!(
-        given,
+        allocated,
         [8, 10, 11].map(|last| IpAddr::from([10, 0, 1, last]))
     );
 }
 
 #[test]
 fn a_task_without_an_address_stays_pending_with_a_reason() {
-    let mut stage = Stage::new(1);
+    let mut cluster = TestCluster::new(1);
     // Six addresses: one is the gateway's, one the service's.
-    put(&mut stage, overlay("small", &[("10.0.1.0/29", "10.0.1.1")]));
-    stage.create("web", 5, |spec| attach(spec, &["small"]));
-    stage.settle();
-    check(&stage);
-    assert_eq!(stage.running("web"), 4);
-    let why: Vec<&String> = stage.pending[&"web".into()].assignments.values().collect();
+    put_network(
+        &mut cluster,
+        overlay("small", &[("10.0.1.0/29", "10.0.1.1")]),
+    );
+    cluster.create("web", 5, |spec| attach(spec, &["small"]));
+    cluster.settle();
+    check(&cluster);
+    assert_eq!(cluster.running("web"), 4);
+    let reasons: Vec<&String> = cluster.pending[&"web".into()]
+        .assignments
+        .values()
+        .collect();
     assert_eq!(
-        why,
+        reasons,
         ["could not find an available IP address: all of network small are taken"]
     );
-    stage.update("web", |spec| spec.mode = replicas(3));
-    stage.settle();
-    assert!(stage.pending.is_empty());
+    cluster.update("web", |spec| spec.mode = replicas(3));
+    cluster.settle();
+    assert!(cluster.pending.is_empty());
     // Ended tasks stay in the history but release their addresses to pending tasks.
     for image in ["two", "three", "four"] {
-        stage.update("web", |spec| {
+        cluster.update("web", |spec| {
             spec.task_template.container_spec.image = image.into();
         });
         for _ in 0..6 {
-            stage.settle();
-            check(&stage);
-            stage.now = stage.now.plus(60_000);
+            cluster.settle();
+            check(&cluster);
+            cluster.now = cluster.now.plus(60_000);
         }
-        assert_eq!(stage.images("web").get(image), Some(&3));
-        assert_eq!(stage.running("web"), 3);
+        assert_eq!(cluster.images("web").get(image), Some(&3));
+        assert_eq!(cluster.running("web"), 3);
     }
 }
 
 #[test]
 fn an_exhausted_ingress_network_suggests_a_larger_subnet() {
-    let mut stage = Stage::new(6);
+    let mut cluster = TestCluster::new(6);
     // Six addresses: one for the gateway and the rest for nodes.
     let mut ingress = overlay("ingress", &[("10.0.0.0/29", "10.0.0.1")]);
     ingress.spec.ingress = true;
-    put(&mut stage, ingress);
-    stage.settle();
-    stage.create("web", 1, |_| {});
+    put_network(&mut cluster, ingress);
+    cluster.settle();
+    cluster.create("web", 1, |_| {});
     let port = PortConfig {
         publish_mode: "ingress".into(),
         published_port: 80,
         ..PortConfig::default()
     };
-    stage.publish("web", vec![port]);
-    stage.settle();
-    let way = "`network create -d overlay --ingress --subnet 10.100.0.0/16 ingress`";
-    assert!(stage.why().ends_with(way), "{}", stage.why());
+    cluster.publish("web", vec![port]);
+    cluster.settle();
+    let hint = "`network create -d overlay --ingress --subnet 10.100.0.0/16 ingress`";
+    assert!(
+        cluster.pending_reason().ends_with(hint),
+        "{}",
+        cluster.pending_reason()
+    );
 }
 
 /// Tasks on a down node may still be running, so they keep their addresses. Removing the node frees
 /// them.
 #[test]
 fn a_removed_nodes_tasks_hold_no_addresses() {
-    let mut stage = Stage::new(2);
+    let mut cluster = TestCluster::new(2);
     // Six addresses: one is the gateway's, one the service's.
-    put(&mut stage, overlay("small", &[("10.0.1.0/29", "10.0.1.1")]));
-    stage.create("web", 4, |spec| attach(spec, &["small"]));
-    stage.settle();
-    assert_eq!((stage.running("web"), stage.on("web", 2)), (4, 2));
-    stage.reach(2, Reach::Down);
+    put_network(
+        &mut cluster,
+        overlay("small", &[("10.0.1.0/29", "10.0.1.1")]),
+    );
+    cluster.create("web", 4, |spec| attach(spec, &["small"]));
+    cluster.settle();
+    assert_eq!((cluster.running("web"), cluster.tasks_on("web", 2)), (4, 2));
+    cluster.set_liveness(2, NodeLiveness::Down);
     for _ in 0..4 {
-        stage.now = stage.now.plus(60_000);
-        stage.settle();
+        cluster.now = cluster.now.plus(60_000);
+        cluster.settle();
     }
-    assert_eq!(stage.on("web", 1), 2, "the others wait for addresses");
-    let why: Vec<&String> = stage.pending[&"web".into()].assignments.values().collect();
-    assert!(!why.is_empty());
-    assert!(why.iter().all(|why| why.contains("of network small")));
-    let node = stage.state.nodes().nth(1).unwrap().id.clone();
-    stage.apply(vec![Change::RemoveNode(node)]);
-    stage.settle();
-    check(&stage);
-    assert_eq!(stage.on("web", 1), 4);
-    assert!(stage.pending.is_empty());
+    assert_eq!(
+        cluster.tasks_on("web", 1),
+        2,
+        "the others wait for addresses"
+    );
+    let reasons: Vec<&String> = cluster.pending[&"web".into()]
+        .assignments
+        .values()
+        .collect();
+    assert!(!reasons.is_empty());
+    assert!(
+        reasons
+            .iter()
+            .all(|reasons| reasons.contains("of network small"))
+    );
+    let node = cluster.state.nodes().nth(1).unwrap().id.clone();
+    cluster.apply(vec![Change::RemoveNode(node)]);
+    cluster.settle();
+    check(&cluster);
+    assert_eq!(cluster.tasks_on("web", 1), 4);
+    assert!(cluster.pending.is_empty());
 }
 
 #[test]
 fn a_released_address_is_not_reused_immediately() {
-    let mut stage = Stage::new(1);
-    put(&mut stage, overlay("net", &[("10.0.1.0/27", "10.0.1.1")]));
+    let mut cluster = TestCluster::new(1);
+    put_network(&mut cluster, overlay("net", &[("10.0.1.0/27", "10.0.1.1")]));
     let mut last: Vec<IpAddr> = Vec::new();
     for number in 0..20 {
         let name = format!("s{number}");
-        stage.create(&name, 1, |spec| attach(spec, &["net"]));
-        stage.settle();
-        check(&stage);
-        let ip = stage.live(&name)[0].addresses[0].ip;
+        cluster.create(&name, 1, |spec| attach(spec, &["net"]));
+        cluster.settle();
+        check(&cluster);
+        let ip = cluster.live(&name)[0].addresses[0].ip;
         assert!(!last.iter().rev().take(10).any(|before| *before == ip));
         last.push(ip);
-        stage.apply(vec![Change::RemoveService(name.as_str().into())]);
-        stage.settle();
+        cluster.apply(vec![Change::RemoveService(name.as_str().into())]);
+        cluster.settle();
     }
 }
 
 #[test]
 fn a_fixed_address_is_assigned_once_it_is_free() {
-    let mut stage = Stage::new(1);
-    put(&mut stage, overlay("net", &[("10.0.1.0/24", "10.0.1.1")]));
-    let chosen = |spec: &mut ServiceSpec| {
+    let mut cluster = TestCluster::new(1);
+    put_network(&mut cluster, overlay("net", &[("10.0.1.0/24", "10.0.1.1")]));
+    let fixed_ip = |spec: &mut ServiceSpec| {
         attach(spec, &["net"]);
         let options = &mut spec.task_template.networks[0].driver_opts;
         options.insert(ADDRESS_OPTION.into(), "10.0.1.50".into());
     };
-    stage.create("web", 1, chosen);
-    stage.settle();
+    cluster.create("web", 1, fixed_ip);
+    cluster.settle();
     assert_eq!(
-        stage.live("web")[0].addresses[0].ip.to_string(),
+        cluster.live("web")[0].addresses[0].ip.to_string(),
         "10.0.1.50"
     );
     // The successor gets the address once its predecessor has stopped.
-    stage.update("web", |spec| {
+    cluster.update("web", |spec| {
         spec.task_template.container_spec.image = "two".into()
     });
     for _ in 0..4 {
-        stage.settle();
-        check(&stage);
+        cluster.settle();
+        check(&cluster);
     }
-    assert_eq!(stage.images("web").get("two"), Some(&1));
+    assert_eq!(cluster.images("web").get("two"), Some(&1));
     assert_eq!(
-        stage.live("web")[0].addresses[0].ip.to_string(),
+        cluster.live("web")[0].addresses[0].ip.to_string(),
         "10.0.1.50"
     );
-    assert_eq!(stage.running("web"), 1);
-    stage.create("other", 1, chosen);
-    stage.settle();
-    let why: Vec<&String> = stage.pending[&"other".into()]
+    assert_eq!(cluster.running("web"), 1);
+    cluster.create("other", 1, fixed_ip);
+    cluster.settle();
+    let reasons: Vec<&String> = cluster.pending[&"other".into()]
         .assignments
         .values()
         .collect();
-    assert_eq!(why, ["address 10.0.1.50 of network net is taken"]);
+    assert_eq!(reasons, ["address 10.0.1.50 of network net is taken"]);
 }

@@ -14,12 +14,12 @@ mod slots;
 
 use super::*;
 
-/// A simulated cluster. Its nodes apply their assignments only when `obey` is called.
-struct Stage {
+/// A simulated cluster. Its nodes apply their assignments only when `run_nodes` is called.
+struct TestCluster {
     state: State,
-    seen: BTreeMap<AssignmentId, Seen>,
+    observed: BTreeMap<AssignmentId, Observed>,
     usage: BTreeMap<AssignmentId, TaskLoad>,
-    reaches: Reaches,
+    liveness: LivenessTracker,
     /// Assignments on nodes that went down. They may overlap with their successors until the node
     /// learns that they were stopped.
     lost: BTreeSet<AssignmentId>,
@@ -30,13 +30,13 @@ struct Stage {
     pending: BTreeMap<ServiceId, Unplaced>,
 }
 
-impl Stage {
+impl TestCluster {
     fn new(nodes: usize) -> Self {
-        let mut stage = Self {
+        let mut cluster = Self {
             state: State::default(),
-            seen: BTreeMap::new(),
+            observed: BTreeMap::new(),
             usage: BTreeMap::new(),
-            reaches: Reaches::default(),
+            liveness: LivenessTracker::default(),
             lost: BTreeSet::new(),
             now: Millis(1_000_000),
             wall: WallTime(1),
@@ -44,11 +44,11 @@ impl Stage {
             planner: Planner::default(),
             pending: BTreeMap::new(),
         };
-        stage.apply(vec![Change::PutCluster(Box::default())]);
+        cluster.apply(vec![Change::PutCluster(Box::default())]);
         for number in 1..=nodes {
-            stage.join(number);
+            cluster.join(number);
         }
-        stage
+        cluster
     }
 
     fn join(&mut self, number: usize) {
@@ -61,16 +61,16 @@ impl Stage {
         node.description.platform.architecture = "aarch64".into();
         node.description.resources.nano_cpus = 4 * SECOND;
         node.description.resources.memory_bytes = 1 << 30;
-        self.reaches.note(self.now, &id, Reach::Up);
+        self.liveness.note(self.now, &id, NodeLiveness::Up);
         self.apply(vec![Change::PutNode(Box::new(node))]);
     }
 
-    fn reach(&mut self, number: usize, reach: Reach) {
+    fn set_liveness(&mut self, number: usize, liveness: NodeLiveness) {
         let id = NodeId(format!("n{number:04}"));
-        self.reaches.note(self.now, &id, reach);
-        if reach == Reach::Down {
-            let own = self.state.assignments_on(&id);
-            self.lost.extend(own.map(|of| of.id.clone()));
+        self.liveness.note(self.now, &id, liveness);
+        if liveness == NodeLiveness::Down {
+            let tasks = self.state.assignments_on(&id);
+            self.lost.extend(tasks.map(|task| task.id.clone()));
         }
     }
 
@@ -82,7 +82,7 @@ impl Stage {
         self.state.apply(index, self.wall, changes);
     }
 
-    fn node(&mut self, number: usize, change: impl FnOnce(&mut Node)) {
+    fn update_node(&mut self, number: usize, change: impl FnOnce(&mut Node)) {
         let id = NodeId(format!("n{number:04}"));
         let mut node = self.state.node(&id).unwrap().clone();
         change(&mut node);
@@ -105,7 +105,7 @@ impl Stage {
             spec,
             ..Service::default()
         };
-        let changes = self.state.revised(service);
+        let changes = self.state.revise_service(service);
         self.apply(changes);
     }
 
@@ -121,7 +121,7 @@ impl Stage {
         if let Some(job) = &mut service.job {
             job.job_iteration.index += 1;
         }
-        let changes = self.state.revised(service);
+        let changes = self.state.revise_service(service);
         self.apply(changes);
     }
 
@@ -131,11 +131,11 @@ impl Stage {
         let mut counts = Vec::new();
         let mut wake_at = None;
         while counts.last() != Some(&0) {
-            // A pass that reaches `NEW_MAX` needs another one.
-            let full = counts.iter().filter(|count| **count >= NEW_MAX).count();
+            // A pass that reaches `CREATED_MAX` needs another one.
+            let full = counts.iter().filter(|count| **count >= CREATED_MAX).count();
             // Ended tasks may have to release their addresses first, which takes several passes.
-            assert!(counts.len() < 8 + full, "it does not come to rest");
-            let plan = self.pass();
+            assert!(counts.len() < 8 + full, "planning does not converge");
+            let plan = self.run_pass();
             if let Some(pending) = plan.pending {
                 self.pending = pending;
             }
@@ -145,36 +145,36 @@ impl Stage {
                 self.apply(plan.changes);
             }
         }
-        self.assert_nothing_was_left_out();
+        self.assert_full_plan_is_empty();
         (counts.iter().sum(), wake_at)
     }
 
-    fn pass(&mut self) -> Plan {
+    fn run_pass(&mut self) -> Plan {
         let mut planner = std::mem::take(&mut self.planner);
         let mut random = std::mem::replace(&mut self.random, Random::new([0; 32]));
-        planner.rests_until = Millis(0);
-        let plan = planner.plan(self.world(), &mut random);
+        planner.throttled_until = Millis(0);
+        let plan = planner.plan(self.input(), &mut random);
         self.planner = planner;
         self.random = random;
         plan
     }
 
     /// Asserts that a fresh planner, which examines every service, finds nothing to do.
-    fn assert_nothing_was_left_out(&self) {
-        let whole = Planner::default().plan(self.world(), &mut Random::new([9; 32]));
-        assert_eq!(whole.changes, []);
-        assert_eq!(whole.pending.unwrap_or_default(), self.pending);
+    fn assert_full_plan_is_empty(&self) {
+        let full_plan = Planner::default().plan(self.input(), &mut Random::new([9; 32]));
+        assert_eq!(full_plan.changes, []);
+        assert_eq!(full_plan.pending.unwrap_or_default(), self.pending);
     }
 
-    fn world(&self) -> World<'_> {
+    fn input(&self) -> PlanInput<'_> {
         static LEADER: std::sync::LazyLock<NodeId> = std::sync::LazyLock::new(|| "n0001".into());
-        static DESCRIBED: BTreeMap<NodeId, NodeDescription> = BTreeMap::new();
-        World {
+        static DESCRIPTIONS: BTreeMap<NodeId, NodeDescription> = BTreeMap::new();
+        PlanInput {
             state: &self.state,
-            seen: &self.seen,
+            seen: &self.observed,
             usage: &self.usage,
-            reaches: &self.reaches,
-            described: &DESCRIBED,
+            reaches: &self.liveness,
+            described: &DESCRIPTIONS,
             leader: &LEADER,
             now: self.now,
             wall: self.wall,
@@ -183,13 +183,13 @@ impl Stage {
 
     /// Moves the tasks of every node that is not down to their desired state. Tasks of the image
     /// `bad` are rejected.
-    fn obey(&mut self) {
+    fn run_nodes(&mut self) {
         let assignments: Vec<Assignment> = self.state.assignments().cloned().collect();
         for assignment in assignments {
             let Some(node) = &assignment.node else {
                 continue;
             };
-            if self.reaches.of(node) == Reach::Down {
+            if self.liveness.of(node) == NodeLiveness::Down {
                 continue;
             }
             let state = match assignment.desired {
@@ -198,11 +198,14 @@ impl Stage {
                 TaskState::Ready => TaskState::Ready,
                 _ => TaskState::Shutdown,
             };
-            self.see(&assignment, state);
+            self.report(&assignment, state);
         }
-        let known: BTreeSet<AssignmentId> =
-            self.state.assignments().map(|of| of.id.clone()).collect();
-        self.seen.retain(|id, _| known.contains(id));
+        let known: BTreeSet<AssignmentId> = self
+            .state
+            .assignments()
+            .map(|task| task.id.clone())
+            .collect();
+        self.observed.retain(|id, _| known.contains(id));
     }
 
     fn image(&self, assignment: &Assignment) -> String {
@@ -213,25 +216,25 @@ impl Stage {
         revision.task.container_spec.image.clone()
     }
 
-    fn see(&mut self, assignment: &Assignment, state: TaskState) {
+    fn report(&mut self, assignment: &Assignment, state: TaskState) {
         let now = self.now;
         self.planner.saw(&self.state, &assignment.id);
-        let seen = self.seen.entry(assignment.id.clone()).or_default();
-        let is_over = seen.state().is_terminal();
+        let observed = self.observed.entry(assignment.id.clone()).or_default();
+        let has_ended = observed.state().is_terminal();
         // The node starts another attempt if the restart policy allows it.
-        let is_again = is_over && state == TaskState::Running && !seen.is_exhausted;
-        if seen.attempts.is_empty() || is_again {
-            let number = seen.attempts.len() as u32 + 1;
-            seen.attempts.push(Attempt {
+        let is_restart = has_ended && state == TaskState::Running && !observed.is_exhausted;
+        if observed.attempts.is_empty() || is_restart {
+            let number = observed.attempts.len() as u32 + 1;
+            observed.attempts.push(Attempt {
                 task: TaskId::of(&assignment.id, number),
                 number,
                 ..Attempt::default()
             });
-        } else if is_over {
-            seen.is_gone |= assignment.desired == TaskState::Remove;
+        } else if has_ended {
+            observed.is_gone |= assignment.desired == TaskState::Remove;
             return;
         }
-        let Some(attempt) = seen.attempts.last_mut() else {
+        let Some(attempt) = observed.attempts.last_mut() else {
             return;
         };
         attempt.status.state = state;
@@ -240,34 +243,34 @@ impl Stage {
         }
         if state.is_terminal() {
             attempt.ended = Some(now);
-            seen.is_gone |= assignment.desired == TaskState::Remove;
+            observed.is_gone |= assignment.desired == TaskState::Remove;
         }
     }
 
-    /// Alternates `plan` and `obey` until nothing changes.
+    /// Alternates `plan` and `run_nodes` until nothing changes.
     fn settle(&mut self) {
-        self.obey();
+        self.run_nodes();
         for _ in 0..20 {
             let (changes, _) = self.plan();
-            self.obey();
+            self.run_nodes();
             if changes == 0 {
                 return;
             }
         }
-        panic!("it does not come to rest");
+        panic!("planning does not converge");
     }
 
     fn live(&self, name: &str) -> Vec<&Assignment> {
-        let of_service = self.service_id(name);
+        let service = self.service_id(name);
         let all = self.state.assignments();
-        all.filter(|of| of.service == of_service && of.is_live())
+        all.filter(|task| task.service == service && task.is_live())
             .collect()
     }
     fn service_id(&self, name: &str) -> ServiceId {
         name.into()
     }
     fn slots(&self, name: &str) -> Vec<u64> {
-        let mut slots: Vec<u64> = self.live(name).iter().map(|of| of.slot).collect();
+        let mut slots: Vec<u64> = self.live(name).iter().map(|task| task.slot).collect();
         slots.sort_unstable();
         slots
     }
@@ -280,35 +283,33 @@ impl Stage {
         images
     }
     /// Returns the number of live tasks on node `number`.
-    fn on(&self, name: &str, number: usize) -> usize {
+    fn tasks_on(&self, name: &str, number: usize) -> usize {
         let id = NodeId(format!("n{number:04}"));
-        let of_service = self.live(name).into_iter();
-        of_service
-            .filter(|of| of.node.as_ref() == Some(&id))
-            .count()
+        let tasks = self.live(name).into_iter();
+        tasks.filter(|task| task.node.as_ref() == Some(&id)).count()
     }
     fn label(&mut self, number: usize, key: &str, value: &str) {
-        self.node(number, |node| {
+        self.update_node(number, |node| {
             node.spec.labels.insert(key.into(), value.into());
         });
     }
     fn drain(&mut self, numbers: &[usize]) {
         for number in numbers {
-            self.node(*number, |node| node.spec.availability = Availability::Drain);
+            self.update_node(*number, |node| node.spec.availability = Availability::Drain);
         }
     }
     fn running(&self, name: &str) -> usize {
-        let of_service = self.service_id(name);
+        let service = self.service_id(name);
         let all = self.state.assignments();
-        all.filter(|of| of.service == of_service)
-            .filter_map(|of| self.seen.get(&of.id))
-            .filter(|seen| seen.is_running())
+        all.filter(|task| task.service == service)
+            .filter_map(|task| self.observed.get(&task.id))
+            .filter(|observed| observed.is_running())
             .count()
     }
     fn publish(&mut self, name: &str, ports: Vec<PortConfig>) {
         let mut service = self.service(name).clone();
         service.ports = ports;
-        let changes = self.state.revised(service);
+        let changes = self.state.revise_service(service);
         self.apply(changes);
     }
     /// Adds `times` failed attempts to each live task on a node.
@@ -317,15 +318,15 @@ impl Stage {
         let ids: Vec<AssignmentId> = self
             .live(name)
             .into_iter()
-            .filter(|of| of.node.as_ref() == Some(&id))
-            .map(|of| of.id.clone())
+            .filter(|task| task.node.as_ref() == Some(&id))
+            .map(|task| task.id.clone())
             .collect();
         for id in ids {
             let now = self.now;
             self.planner.saw(&self.state, &id);
-            let seen = self.seen.entry(id.clone()).or_default();
+            let observed = self.observed.entry(id.clone()).or_default();
             for _ in 0..times {
-                let number = seen.attempts.len() as u32 + 1;
+                let number = observed.attempts.len() as u32 + 1;
                 let mut attempt = Attempt {
                     task: TaskId::of(&id, number),
                     number,
@@ -333,7 +334,7 @@ impl Stage {
                     ..Attempt::default()
                 };
                 attempt.status.state = TaskState::Failed;
-                seen.attempts.push(attempt);
+                observed.attempts.push(attempt);
             }
         }
     }
@@ -353,16 +354,16 @@ impl Stage {
     /// Returns the reasons of all unscheduled tasks.
     fn unplaced(&self) -> Vec<&str> {
         let all = self.pending.values();
-        all.flat_map(|of| of.assignments.values().chain(of.nodes.values()))
+        all.flat_map(|unplaced| unplaced.assignments.values().chain(unplaced.nodes.values()))
             .map(String::as_str)
             .collect()
     }
-    fn why(&self) -> &str {
+    fn pending_reason(&self) -> &str {
         self.unplaced().first().copied().unwrap_or_default()
     }
 }
 
-fn config(change: impl FnOnce(&mut UpdateConfig)) -> Option<UpdateConfig> {
+fn update_config(change: impl FnOnce(&mut UpdateConfig)) -> Option<UpdateConfig> {
     let mut config = UpdateConfig {
         parallelism: 1,
         ..UpdateConfig::default()
@@ -371,7 +372,7 @@ fn config(change: impl FnOnce(&mut UpdateConfig)) -> Option<UpdateConfig> {
     Some(config)
 }
 
-fn place(change: impl FnOnce(&mut Placement)) -> Option<Placement> {
+fn placement(change: impl FnOnce(&mut Placement)) -> Option<Placement> {
     let mut placement = Placement::default();
     change(&mut placement);
     Some(placement)
@@ -392,10 +393,10 @@ fn spread(labels: &[&str]) -> Option<Placement> {
             spread_descriptor: format!("node.labels.{label}"),
         }),
     };
-    place(|of| of.preferences = labels.iter().map(preference).collect())
+    placement(|it| it.preferences = labels.iter().map(preference).collect())
 }
 
-fn counted(kind: &str, value: i64) -> GenericResource {
+fn discrete(kind: &str, value: i64) -> GenericResource {
     GenericResource {
         discrete_resource_spec: Some(DiscreteResource {
             kind: kind.into(),

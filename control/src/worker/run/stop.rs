@@ -11,19 +11,19 @@ const GRACE_NANOS: i64 = 10 * SECOND;
 
 /// Time allowed beyond the grace period, in milliseconds. A kill may take ten seconds, and a busy
 /// node needs at least as much again.
-const LATE_MS: u64 = 30_000;
+const STOP_MARGIN_MS: u64 = 30_000;
 
 /// Number of `Stop` steps before giving up on a task.
-const TOLD_MAX: u32 = 2;
+const STOPS_MAX: u32 = 2;
 
 /// Docker's exit code for a killed process.
-const KILLED: i64 = 137;
+const KILLED_EXIT_CODE: i64 = 137;
 
 /// The number of `Stop` steps sent for the latest attempt, and the last one's deadline.
 #[derive(Debug, Default)]
-pub(super) struct Told {
-    times: u32,
-    late_at: Millis,
+pub(super) struct StopState {
+    count: u32,
+    deadline: Millis,
 }
 
 impl Run {
@@ -37,30 +37,33 @@ impl Run {
             false => grace_ms,
         };
         self.is_stopping = true;
-        self.told.times += 1;
-        self.told.late_at = now.plus(grace_ms).plus(LATE_MS);
+        self.stop_state.count += 1;
+        self.stop_state.deadline = now.plus(grace_ms).plus(STOP_MARGIN_MS);
         Step::Stop { task, grace_ms }
     }
 
     /// Returns the stop deadline if the attempt is still stopping.
-    pub(super) fn late_at(&self) -> Option<Millis> {
-        let last = self.seen.latest()?;
-        (self.is_stopping && !is_terminal(last)).then_some(self.told.late_at)
+    pub(super) fn stop_deadline(&self) -> Option<Millis> {
+        let last = self.observed.latest()?;
+        (self.is_stopping && !is_terminal(last)).then_some(self.stop_state.deadline)
     }
 
     /// Repeats the stop of an overdue task, or gives up on it.
-    pub(super) fn press(&mut self, at: Moment, steps: &mut Vec<Step>) {
-        if self.late_at().is_none_or(|late_at| late_at > at.now) {
+    pub(super) fn retry_stop(&mut self, at: Moment, steps: &mut Vec<Step>) {
+        if self
+            .stop_deadline()
+            .is_none_or(|deadline| deadline > at.now)
+        {
             return;
         }
-        let Some(task) = self.seen.latest().map(|last| last.task.clone()) else {
+        let Some(task) = self.observed.latest().map(|last| last.task.clone()) else {
             return;
         };
-        if self.told.times < TOLD_MAX || self.is_fenced {
+        if self.stop_state.count < STOPS_MAX || self.is_fenced {
             steps.push(self.stop(at.now, task));
         } else {
-            log::warn!("task {task} does not stop: it is stuck, and waited for no more");
-            self.exited(at, KILLED, false, "");
+            log::warn!("task {task} does not stop: it is stuck, so the agent stops waiting for it");
+            self.on_exited(at, KILLED_EXIT_CODE, false, "");
         }
     }
 }
@@ -76,20 +79,20 @@ mod tests {
                 now,
                 wall: WallTime(1),
             };
-            let mut assigned = Assigned {
+            let mut assigned = NodeAssignment {
                 id: "a".into(),
                 desired: TaskState::Running,
                 service_labels: Labels::from([(FENCE_LABEL.into(), fence.into())]),
-                ..Assigned::default()
+                ..NodeAssignment::default()
             };
             assigned.task.container_spec.stop_grace_period = Some(3 * SECOND);
             let mut run = Run::new(assigned);
             let (node, mut steps) = ("n".into(), Vec::new());
             run.drive(at(Millis(0)), &node, &mut steps);
             for state in [TaskState::Ready, TaskState::Starting, TaskState::Running] {
-                run.become_state(at(Millis(0)), state, "");
+                run.advance_state(at(Millis(0)), state, "");
             }
-            run.want(TaskState::Shutdown);
+            run.set_desired(TaskState::Shutdown);
             steps.clear();
             let mut next = Some(Millis(1_000));
             for _ in 0..5 {
@@ -98,7 +101,7 @@ mod tests {
                 next = run.due();
             }
             assert_eq!(steps.len(), times, "{steps:?}");
-            let with_its_grace = |step: &Step| {
+            let has_grace = |step: &Step| {
                 matches!(
                     step,
                     Step::Stop {
@@ -107,8 +110,8 @@ mod tests {
                     }
                 )
             };
-            assert!(steps.iter().all(with_its_grace), "{steps:?}");
-            assert_eq!(run.seen.state().is_terminal(), fence == "false");
+            assert!(steps.iter().all(has_grace), "{steps:?}");
+            assert_eq!(run.observed.state().is_terminal(), fence == "false");
         }
     }
 }

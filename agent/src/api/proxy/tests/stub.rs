@@ -4,7 +4,9 @@
 use crate::api::Server;
 use crate::backend::*;
 use crate::error::{Error, Result};
-use skep_control::engine::{Answer, Config, Contact, Engine, LogKey, Recovered, Request, View};
+use skep_control::engine::{
+    Config, Contact, Engine, LogKey, Recovered, Request, RequestReply, View,
+};
 use skep_control::model::WorkerAccess;
 use skep_control::model::{
     Cluster, ContainerCreate, ContainerId, EndpointSettings, Millis, NetworkId, NetworkSpec,
@@ -19,14 +21,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The simulated network: each node's listener, by node name.
-pub(super) type Street = Arc<Mutex<BTreeMap<String, Door>>>;
+pub(super) type Lan = Arc<Mutex<BTreeMap<String, StubListener>>>;
 
 /// How a node behaves when it is dialed.
 #[derive(Clone)]
-pub(super) enum Door {
+pub(super) enum StubListener {
     Open(Sender<PeerStream>),
     /// Responds to the ping, then reads the request and closes the connection.
-    Cut,
+    DropAfterPing,
     /// Closes the connection without responding even to a ping.
     Dead,
 }
@@ -36,18 +38,18 @@ pub(super) struct Stub(Arc<Inner>);
 
 struct Inner {
     name: String,
-    street: Street,
-    pub(super) said: Mutex<Said>,
+    lan: Lan,
+    pub(super) state: Mutex<StubState>,
 }
 
 /// The stub's configured state and the operations that it has performed.
 #[derive(Default)]
-pub(super) struct Said {
+pub(super) struct StubState {
     pub(super) leader: Option<Leadership>,
     pub(super) has_quorum: bool,
     pub(super) containers: Vec<String>,
-    pub(super) places: BTreeMap<String, Contact>,
-    pub(super) done: Vec<String>,
+    pub(super) locations: BTreeMap<String, Contact>,
+    pub(super) operations: Vec<String>,
 }
 
 pub(super) fn contact(name: &str) -> Contact {
@@ -59,40 +61,40 @@ pub(super) fn contact(name: &str) -> Contact {
 }
 
 impl Stub {
-    pub(super) fn new(street: &Street, name: &str, leader: Leadership) -> Self {
-        let said = Said {
+    pub(super) fn new(lan: &Lan, name: &str, leader: Leadership) -> Self {
+        let state = StubState {
             leader: Some(leader),
             has_quorum: true,
-            ..Said::default()
+            ..StubState::default()
         };
         Self(Arc::new(Inner {
             name: name.to_owned(),
-            street: street.clone(),
-            said: Mutex::new(said),
+            lan: lan.clone(),
+            state: Mutex::new(state),
         }))
     }
 
-    pub(super) fn said(&self) -> MutexGuard<'_, Said> {
-        self.0.said.lock().unwrap()
+    pub(super) fn state(&self) -> MutexGuard<'_, StubState> {
+        self.0.state.lock().unwrap()
     }
 
-    fn did(&self, what: String) {
-        self.said().done.push(what);
+    fn record(&self, operation: String) {
+        self.state().operations.push(operation);
     }
 
     /// Starts serving peers and clients. Returns the path of the client socket.
     pub(super) fn serve(&self) -> PathBuf {
         let (to, peers) = bounded(8);
-        let door = Door::Open(to);
+        let listener = StubListener::Open(to);
         self.0
-            .street
+            .lan
             .lock()
             .unwrap()
-            .insert(self.0.name.clone(), door);
-        let folder = std::env::temp_dir().join(format!("skep-pass-on-{}", std::process::id()));
+            .insert(self.0.name.clone(), listener);
+        let dir = std::env::temp_dir().join(format!("skep-pass-on-{}", std::process::id()));
         static NEXT: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
         let number = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        let path = folder.join(format!("{number}.sock"));
+        let path = dir.join(format!("{number}.sock"));
         let server = Server::bind(&[format!("unix://{}", path.display())], None).unwrap();
         let (stop, stopped) = bounded(1);
         // Keep the server running until the test process exits.
@@ -103,32 +105,32 @@ impl Stub {
 }
 
 /// Returns the error for operations that these tests do not use.
-fn unasked<T>() -> Result<T> {
+fn unsupported<T>() -> Result<T> {
     Err(Error::not_implemented("not in these tests"))
 }
 
 impl Backend for Stub {
-    async fn facts(&self) -> NodeFacts {
-        let mut facts = NodeFacts::default();
-        facts.swarm.node_id.clone_from(&self.0.name);
-        facts.swarm.state = SwarmState::Active;
-        facts
+    async fn info(&self) -> NodeInfo {
+        let mut info = NodeInfo::default();
+        info.swarm.node_id.clone_from(&self.0.name);
+        info.swarm.state = SwarmState::Active;
+        info
     }
     fn images(&self) -> &skep_images::Store {
-        unreachable!("these tests ask for no image")
+        unreachable!("these tests do not use the image store")
     }
-    fn events(&self, _since: Option<WallTime>) -> Events {
-        Events {
+    fn events(&self, _since: Option<WallTime>) -> EventSubscription {
+        EventSubscription {
             past: Vec::new(),
             live: Box::pin(smol::stream::empty()),
         }
     }
     fn publish(&self, _event: Event) {}
-    fn answered(&self, _status: u16) {}
-    async fn request(&self, request: Request) -> Result<Answer> {
-        self.did(format!("{request:?}"));
+    fn record_response(&self, _status: u16) {}
+    async fn request(&self, request: Request) -> Result<RequestReply> {
+        self.record(format!("{request:?}"));
         match request {
-            Request::NodePrune => Ok(Answer::Pruned(vec![self.0.name.as_str().into()])),
+            Request::NodePrune => Ok(RequestReply::Pruned(vec![self.0.name.as_str().into()])),
             _ => Err(Error::conflict("refused by its leader")),
         }
     }
@@ -150,55 +152,57 @@ impl Backend for Stub {
         TlsDescription::default()
     }
     async fn leader(&self) -> Leadership {
-        self.said().leader.clone().unwrap()
+        self.state().leader.clone().unwrap()
     }
-    async fn leader_wait(&self) -> std::time::Duration {
+    async fn leader_timeout(&self) -> std::time::Duration {
         std::time::Duration::from_secs(3)
     }
 
-    async fn disk_trouble(&self) -> Option<String> {
+    async fn disk_error(&self) -> Option<String> {
         None
     }
 
     async fn dial(&self, to: &Contact) -> Result<Box<dyn Duplex>> {
-        let door = self.0.street.lock().unwrap().get(to.node.as_str()).cloned();
-        let (own, other) = UnixStream::pair().unwrap();
-        match door {
+        let listener = self.0.lan.lock().unwrap().get(to.node.as_str()).cloned();
+        let (local, remote) = UnixStream::pair().unwrap();
+        match listener {
             None => return Err(Error::unavailable(format!("node {} is away", to.node))),
-            Some(Door::Open(door)) => {
+            Some(StubListener::Open(listener)) => {
                 let stream = PeerStream {
                     node: self.0.name.as_str().into(),
-                    stream: Box::new(other),
+                    stream: Box::new(remote),
                     access: WorkerAccess::Full,
                 };
-                assert!(door.send(stream).await.is_ok());
+                assert!(listener.send(stream).await.is_ok());
             }
-            Some(door @ (Door::Cut | Door::Dead)) => {
-                let mut other = other;
+            Some(listener @ (StubListener::DropAfterPing | StubListener::Dead)) => {
+                let mut remote = remote;
                 crate::threads::spawn(async move {
                     let mut request = [0; 512];
-                    let _ = other.read(&mut request).await;
-                    if matches!(door, Door::Cut) && request.starts_with(b"HEAD") {
-                        let _ = other.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await;
-                        let _ = other.read(&mut request).await;
+                    let _ = remote.read(&mut request).await;
+                    if matches!(listener, StubListener::DropAfterPing)
+                        && request.starts_with(b"HEAD")
+                    {
+                        let _ = remote.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await;
+                        let _ = remote.read(&mut request).await;
                     }
                 })
                 .detach();
             }
         }
-        Ok(Box::new(own))
+        Ok(Box::new(local))
     }
-    async fn barrier(&self) -> Result<()> {
-        match self.said().has_quorum {
+    async fn read_barrier(&self) -> Result<()> {
+        match self.state().has_quorum {
             true => Ok(()),
             false => Err(Error::unavailable("deposed")),
         }
     }
-    async fn place_of(&self, what: &str) -> Option<Contact> {
-        self.said().places.get(what).cloned()
+    async fn locate(&self, operation: &str) -> Option<Contact> {
+        self.state().locations.get(operation).cloned()
     }
     async fn container(&self, container: &str, _size: bool) -> Result<Container> {
-        match self.said().containers.iter().any(|name| name == container) {
+        match self.state().containers.iter().any(|name| name == container) {
             true => Ok(Container {
                 id: container.into(),
                 name: container.into(),
@@ -209,29 +213,33 @@ impl Backend for Stub {
     }
     async fn container_kill(&self, container: &str, signal: &str) -> Result<()> {
         self.container(container, false).await?;
-        self.did(format!("kill {container} {signal}"));
+        self.record(format!("kill {container} {signal}"));
         Ok(())
     }
     async fn archive_put(
         &self,
         container: &str,
         path: &str,
-        _options: ArchivePut,
+        _options: ArchivePutOptions,
         mut body: Reader,
     ) -> Result<()> {
         let mut all = Vec::new();
         body.read_to_end(&mut all).await?;
         let sum: u64 = all.iter().map(|byte| u64::from(*byte)).sum();
-        self.did(format!("put {container} {path} {} {sum}", all.len()));
+        self.record(format!("put {container} {path} {} {sum}", all.len()));
         Ok(())
     }
     async fn exec_create(&self, container: &str, exec: ExecConfig) -> Result<String> {
-        self.did(format!("exec {container} {:?}", exec.command));
+        self.record(format!("exec {container} {:?}", exec.command));
         Ok("e1".into())
     }
     async fn exec(&self, exec: &str) -> Result<Exec> {
-        let made = self.said().done.iter().any(|done| done.starts_with("exec"));
-        match made && exec == "e1" {
+        let exists = self
+            .state()
+            .operations
+            .iter()
+            .any(|done| done.starts_with("exec"));
+        match exists && exec == "e1" {
             true => Ok(Exec {
                 id: exec.into(),
                 ..Exec::default()
@@ -240,59 +248,59 @@ impl Backend for Stub {
         }
     }
     /// Echoes its input and writes `bye` at EOF.
-    async fn exec_start(&self, _exec: &str, _start: ExecStart) -> Result<Attached> {
-        let (input, ear) = UnixStream::pair()?;
-        let heard = smol::stream::unfold(Some(ear), |ear| async {
-            let mut ear = ear?;
+    async fn exec_start(&self, _exec: &str, _start: ExecStart) -> Result<AttachedIo> {
+        let (input, reader) = UnixStream::pair()?;
+        let echo = smol::stream::unfold(Some(reader), |reader| async {
+            let mut reader = reader?;
             let mut buffer = vec![0; 4096];
-            let count = ear.read(&mut buffer).await.ok()?;
+            let count = reader.read(&mut buffer).await.ok()?;
             buffer.truncate(count);
-            let (bytes, ear) = match count {
+            let (bytes, reader) = match count {
                 0 => (b"bye".to_vec(), None),
-                _ => (buffer, Some(ear)),
+                _ => (buffer, Some(reader)),
             };
             let stream = StdStream::Stdout;
-            Some((Ok(Chunk { stream, bytes }), ear))
+            Some((Ok(Chunk { stream, bytes }), reader))
         });
-        Ok(Attached {
+        Ok(AttachedIo {
             input: Some(Box::pin(input)),
-            output: heard.boxed(),
+            output: echo.boxed(),
         })
     }
-    async fn image_named(&self, _name: &str) -> Result<skep_images::Distribution> {
-        unasked()
+    async fn resolve_image(&self, _name: &str) -> Result<skep_images::Distribution> {
+        unsupported()
     }
 
-    async fn image_bring(
+    async fn fetch_image(
         &self,
         _name: &str,
         _platform: Option<skep_images::Platform>,
-        _moves: smol::channel::Sender<skep_images::registry::Transfer>,
+        _progress: smol::channel::Sender<skep_images::registry::Transfer>,
     ) -> Result<()> {
-        unasked()
+        unsupported()
     }
 
-    async fn layer_bring(
+    async fn fetch_layer(
         &self,
         _layer: skep_images::Digest,
         _size: Option<u64>,
-        _moves: smol::channel::Sender<skep_images::registry::Transfer>,
+        _progress: smol::channel::Sender<skep_images::registry::Transfer>,
     ) -> Result<()> {
-        unasked()
+        unsupported()
     }
 
-    async fn image_send(&self, _to: &Contact, _name: &str) -> Result<()> {
-        unasked()
+    async fn send_image(&self, _to: &Contact, _name: &str) -> Result<()> {
+        unsupported()
     }
 
-    async fn image_uses(&self) -> Vec<skep_images::Use> {
+    async fn images_in_use(&self) -> Vec<skep_images::ImageUse> {
         Default::default()
     }
     async fn swarm_join(&self, _join: JoinRequest) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn swarm_unlock(&self, _key: &str) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn containers(&self, _sizes: bool) -> Vec<Container> {
         Default::default()
@@ -303,10 +311,10 @@ impl Backend for Stub {
         _create: ContainerCreate,
         _platform: Option<String>,
     ) -> Result<ContainerId> {
-        unasked()
+        unsupported()
     }
     async fn container_start(&self, _container: &str) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn container_stop(
         &self,
@@ -314,7 +322,7 @@ impl Backend for Stub {
         _signal: &str,
         _grace_seconds: Option<i64>,
     ) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn container_restart(
         &self,
@@ -322,37 +330,37 @@ impl Backend for Stub {
         _signal: &str,
         _grace_seconds: Option<i64>,
     ) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn container_pause(&self, _container: &str) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn container_unpause(&self, _container: &str) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn container_rename(&self, _container: &str, _name: &str) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn container_unlink(&self, _container: &str, _alias: &str) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn container_update(&self, _container: &str, _update: ContainerUpdate) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn container_remove(&self, _container: &str, _options: RemoveOptions) -> Result<()> {
-        unasked()
+        unsupported()
     }
-    async fn container_wait(&self, _container: &str, _until: WaitCondition) -> Result<Waiter> {
-        unasked()
+    async fn container_wait(&self, _container: &str, _until: WaitCondition) -> Result<ExitFuture> {
+        unsupported()
     }
     async fn container_pids(&self, _container: &str) -> Result<Vec<u32>> {
-        unasked()
+        unsupported()
     }
     async fn container_stats(&self, _container: &str) -> Result<Stats> {
-        unasked()
+        unsupported()
     }
     async fn container_changes(&self, _container: &str) -> Result<Vec<Change>> {
-        unasked()
+        unsupported()
     }
     async fn container_commit(
         &self,
@@ -361,37 +369,37 @@ impl Backend for Stub {
         _pause: bool,
         _options: skep_images::ImportOptions,
     ) -> Result<String> {
-        unasked()
+        unsupported()
     }
     async fn container_export(&self, _container: &str) -> Result<ByteStream> {
-        unasked()
+        unsupported()
     }
     async fn archive_stat(&self, _container: &str, _path: &str) -> Result<PathStat> {
-        unasked()
+        unsupported()
     }
     async fn archive_get(&self, _container: &str, _path: &str) -> Result<(PathStat, ByteStream)> {
-        unasked()
+        unsupported()
     }
-    async fn attach(&self, _container: &str, _options: AttachOptions) -> Result<Attached> {
-        unasked()
+    async fn attach(&self, _container: &str, _options: AttachOptions) -> Result<AttachedIo> {
+        unsupported()
     }
     async fn logs(&self, _container: &str, _query: LogQuery) -> Result<LogStream> {
-        unasked()
+        unsupported()
     }
     async fn resize(&self, _container: &str, _size: TerminalSize) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn exec_resize(&self, _exec: &str, _size: TerminalSize) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn networks(&self) -> Vec<NetworkSnapshot> {
         Default::default()
     }
     async fn network_create(&self, _spec: NetworkSpec) -> Result<NetworkId> {
-        unasked()
+        unsupported()
     }
     async fn network_remove(&self, _network: &str) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn network_connect(
         &self,
@@ -399,7 +407,7 @@ impl Backend for Stub {
         _container: &str,
         _endpoint: EndpointSettings,
     ) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn network_disconnect(
         &self,
@@ -407,29 +415,29 @@ impl Backend for Stub {
         _container: &str,
         _force: bool,
     ) -> Result<()> {
-        unasked()
+        unsupported()
     }
     async fn volumes(&self, _sizes: bool) -> Vec<Volume> {
         Default::default()
     }
     async fn volume(&self, _name: &str) -> Result<Volume> {
-        unasked()
+        unsupported()
     }
     async fn volume_create(&self, _create: VolumeCreate) -> Result<Volume> {
-        unasked()
+        unsupported()
     }
     async fn volume_remove(&self, _name: &str, _force: bool) -> Result<()> {
-        unasked()
+        unsupported()
     }
 }
 
 /// Sends raw bytes and returns the whole response.
-pub(super) async fn say(socket: &PathBuf, bytes: &[u8]) -> String {
+pub(super) async fn send_raw(socket: &PathBuf, bytes: &[u8]) -> String {
     let mut stream = connect(socket).await;
     stream.write_all(bytes).await.unwrap();
-    let mut back = Vec::new();
-    stream.read_to_end(&mut back).await.unwrap();
-    String::from_utf8_lossy(&back).into_owned()
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.unwrap();
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 pub(super) async fn connect(socket: &PathBuf) -> UnixStream {
@@ -437,11 +445,11 @@ pub(super) async fn connect(socket: &PathBuf) -> UnixStream {
 }
 
 /// Sends a request with a JSON body, which may be empty, and returns the whole response.
-pub(super) async fn ask(socket: &PathBuf, line: &str, body: &str) -> String {
+pub(super) async fn send_request(socket: &PathBuf, line: &str, body: &str) -> String {
     let length = body.len();
     let head = format!(
         "{line} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Type: application/json\r\n\
          Content-Length: {length}\r\n\r\n{body}"
     );
-    say(socket, head.as_bytes()).await
+    send_raw(socket, head.as_bytes()).await
 }

@@ -1,7 +1,7 @@
 //! Merges the logs of many containers: by timestamp, or in arrival order when following.
 
-use super::source::{after, open, unavailable};
-use super::{Known, SOURCES_MAX, Source, look};
+use super::source::{open_log, resume_after, unavailable};
+use super::{LogSource, LogSources, SOURCES_MAX, current_sources};
 use crate::backend::{Backend, LogLine, LogQuery, LogStream};
 use crate::error::{Error, Result};
 use skep_control::model::WallTime;
@@ -16,27 +16,27 @@ use std::time::Duration;
 const LINES_MAX: usize = 64;
 /// Timeout per line when not following. Such a log is read from disk, so a node that stalls this
 /// long is considered lost.
-const LINE_PATIENCE: Duration = Duration::from_secs(5);
+const LINE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Poll interval for new tasks of a followed service.
-const LOOK_PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The distinct reasons why logs could not be retrieved.
 #[derive(Default)]
-struct Missing(BTreeSet<String>);
+struct MissingLogs(BTreeSet<String>);
 
-impl Missing {
-    fn note(&mut self, error: &Error) {
+impl MissingLogs {
+    fn record(&mut self, error: &Error) {
         self.0.insert(error.message.clone());
     }
 
     /// Returns true if this error is already recorded. Used to skip an unresponsive node's other
     /// logs.
-    fn has(&self, error: &Error) -> bool {
+    fn contains(&self, error: &Error) -> bool {
         self.0.contains(&error.message)
     }
 
     /// Returns Docker's final "incomplete log stream" error, if any logs are missing.
-    fn error(&self) -> Option<Error> {
+    fn to_error(&self) -> Option<Error> {
         let reasons: Vec<&str> = self.0.iter().map(String::as_str).collect();
         (!reasons.is_empty()).then(|| {
             Error::unavailable(format!(
@@ -47,38 +47,38 @@ impl Missing {
         })
     }
 
-    fn note_more(&mut self, more: usize) {
-        if more > 0 {
+    fn record_omitted(&mut self, omitted: usize) {
+        if omitted > 0 {
             self.0.insert(format!(
-                "{more} more tasks have logs: request the logs of individual tasks"
+                "{omitted} more tasks have logs: request the logs of individual tasks"
             ));
         }
     }
 }
 
 /// One log and its next line.
-struct Part {
-    source: Source,
+struct LogCursor {
+    source: LogSource,
     log: LogStream,
-    next: Option<LogLine>,
+    next_line: Option<LogLine>,
 }
 
-impl Part {
-    async fn advance(&mut self, missing: &mut Missing) {
-        let silent = unavailable(&self.source);
-        if missing.has(&silent) {
-            self.next = None;
+impl LogCursor {
+    async fn advance(&mut self, missing: &mut MissingLogs) {
+        let timeout_error = unavailable(&self.source);
+        if missing.contains(&timeout_error) {
+            self.next_line = None;
             return;
         }
         let line = async { self.log.next().await };
-        let late = async {
-            smol::Timer::after(LINE_PATIENCE).await;
-            Some(Err(silent))
+        let timeout = async {
+            smol::Timer::after(LINE_TIMEOUT).await;
+            Some(Err(timeout_error))
         };
-        self.next = match line.or(late).await {
+        self.next_line = match line.or(timeout).await {
             Some(Ok(line)) => Some(line),
             Some(Err(error)) => {
-                missing.note(&error);
+                missing.record(&error);
                 None
             }
             None => None,
@@ -87,175 +87,192 @@ impl Part {
 }
 
 /// Streams all existing lines, oldest first, followed by an error if any logs are missing.
-pub(super) fn merged<B: Backend>(node: B, query: LogQuery, known: Known) -> LogStream {
-    let merge = smol::stream::once_future(Merge::begin(node, query, known));
-    Box::pin(merge.flat_map(|merge| {
-        smol::stream::unfold(merge, |mut merge| async {
-            let line = merge.next().await?;
-            Some((line, merge))
+pub(super) fn merge_by_time<B: Backend>(
+    node: B,
+    query: LogQuery,
+    listing: LogSources,
+) -> LogStream {
+    let merger = smol::stream::once_future(LogMerger::open(node, query, listing));
+    Box::pin(merger.flat_map(|merger| {
+        smol::stream::unfold(merger, |mut merger| async {
+            let line = merger.next_line().await?;
+            Some((line, merger))
         })
         .boxed()
     }))
 }
 
-struct Merge {
-    parts: Vec<Part>,
+struct LogMerger {
+    cursors: Vec<LogCursor>,
     /// Index of the log whose current line is incomplete.
-    last: Option<usize>,
-    missing: Missing,
-    is_over: bool,
+    partial: Option<usize>,
+    missing: MissingLogs,
+    is_finished: bool,
 }
 
-impl Merge {
-    async fn begin<B: Backend>(node: B, query: LogQuery, known: Known) -> Self {
-        let mut missing = Missing::default();
-        missing.note_more(known.more);
+impl LogMerger {
+    async fn open<B: Backend>(node: B, query: LogQuery, listing: LogSources) -> Self {
+        let mut missing = MissingLogs::default();
+        missing.record_omitted(listing.more);
         // Open all logs concurrently, so that the timeouts of unreachable nodes overlap.
-        let begin = |source: Source| {
+        let spawn_open = |source: LogSource| {
             let (node, query) = (node.clone(), query.clone());
             crate::threads::spawn(async move {
-                let mut missing = Missing::default();
-                let mut part = Part {
-                    log: open(&node, &query, &source).await?,
+                let mut missing = MissingLogs::default();
+                let mut cursor = LogCursor {
+                    log: open_log(&node, &query, &source).await?,
                     source,
-                    next: None,
+                    next_line: None,
                 };
-                part.advance(&mut missing).await;
-                Ok::<_, Error>((part, missing))
+                cursor.advance(&mut missing).await;
+                Ok::<_, Error>((cursor, missing))
             })
         };
-        let beginning: Vec<Task<_>> = known.sources.into_iter().map(begin).collect();
-        let mut parts = Vec::new();
-        for begun in beginning {
-            match begun.await {
-                Ok((part, lost)) => {
+        let tasks: Vec<Task<_>> = listing.sources.into_iter().map(spawn_open).collect();
+        let mut cursors = Vec::new();
+        for task in tasks {
+            match task.await {
+                Ok((cursor, lost)) => {
                     missing.0.extend(lost.0);
-                    parts.push(part);
+                    cursors.push(cursor);
                 }
-                Err(error) => missing.note(&error),
+                Err(error) => missing.record(&error),
             }
         }
         Self {
-            parts,
-            last: None,
+            cursors,
+            partial: None,
             missing,
-            is_over: false,
+            is_finished: false,
         }
     }
 
-    async fn next(&mut self) -> Option<Result<LogLine>> {
-        let unfinished = self.last.filter(|at| self.time(*at).is_some());
+    async fn next_line(&mut self) -> Option<Result<LogLine>> {
+        let unfinished = self
+            .partial
+            .filter(|index| self.next_time(*index).is_some());
         let earliest = || {
-            let times = (0..self.parts.len()).filter_map(|at| Some((self.time(at)?, at)));
-            times.min().map(|(_, at)| at)
+            let times =
+                (0..self.cursors.len()).filter_map(|index| Some((self.next_time(index)?, index)));
+            times.min().map(|(_, index)| index)
         };
-        let Some(at) = unfinished.or_else(earliest) else {
-            let error = self.missing.error().filter(|_| !self.is_over)?;
-            self.is_over = true;
+        let Some(index) = unfinished.or_else(earliest) else {
+            let error = self.missing.to_error().filter(|_| !self.is_finished)?;
+            self.is_finished = true;
             return Some(Err(error));
         };
-        let part = self.parts.get_mut(at)?;
-        let line = part.next.take()?;
-        part.advance(&mut self.missing).await;
-        self.last = Some(at).filter(|_| !line.bytes.ends_with(b"\n"));
+        let cursor = self.cursors.get_mut(index)?;
+        let line = cursor.next_line.take()?;
+        cursor.advance(&mut self.missing).await;
+        self.partial = Some(index).filter(|_| !line.bytes.ends_with(b"\n"));
         Some(Ok(line))
     }
 
-    fn time(&self, at: usize) -> Option<WallTime> {
-        Some(self.parts.get(at)?.next.as_ref()?.time)
+    fn next_time(&self, index: usize) -> Option<WallTime> {
+        Some(self.cursors.get(index)?.next_line.as_ref()?.time)
     }
 }
 
 /// Follows a service's logs, including those of tasks that start later.
-pub(super) fn followed<B: Backend>(node: B, query: LogQuery, known: Known) -> LogStream {
-    let (lines, joined) = bounded(LINES_MAX);
-    flowing(
-        joined,
-        crate::threads::spawn(follow(node, query, known, lines)),
+pub(super) fn follow_service<B: Backend>(
+    node: B,
+    query: LogQuery,
+    listing: LogSources,
+) -> LogStream {
+    let (lines, receiver) = bounded(LINES_MAX);
+    into_log_stream(
+        receiver,
+        crate::threads::spawn(follow_loop(node, query, listing, lines)),
     )
 }
 
 /// Follows one task's log.
-pub(super) fn followed_one<B: Backend>(node: B, query: LogQuery, known: Known) -> LogStream {
-    let (lines, joined) = bounded(LINES_MAX);
+pub(super) fn follow_task<B: Backend>(node: B, query: LogQuery, listing: LogSources) -> LogStream {
+    let (lines, receiver) = bounded(LINES_MAX);
     let read = async move {
-        let mut missing = Missing::default();
-        for source in known.sources {
-            let read = read_one(node.clone(), query.clone(), source, None, lines.clone());
-            if let Ended::Lost(_, error) = read.await {
-                missing.note(&error);
+        let mut missing = MissingLogs::default();
+        for source in listing.sources {
+            let read = forward_log(node.clone(), query.clone(), source, None, lines.clone());
+            if let ReaderExit::Lost(_, error) = read.await {
+                missing.record(&error);
             }
         }
-        if let Some(error) = missing.error() {
+        if let Some(error) = missing.to_error() {
             let _ = lines.send(Err(error)).await;
         }
     };
-    flowing(joined, crate::threads::spawn(read))
+    into_log_stream(receiver, crate::threads::spawn(read))
 }
 
 /// Wraps the channel in a stream that cancels the readers when it is dropped.
-fn flowing(joined: Receiver<Result<LogLine>>, readers: Task<()>) -> LogStream {
+fn into_log_stream(receiver: Receiver<Result<LogLine>>, readers: Task<()>) -> LogStream {
     Box::pin(smol::stream::unfold(
-        (joined, readers),
-        |(joined, readers)| async {
-            let line = joined.recv().await.ok()?;
-            Some((line, (joined, readers)))
+        (receiver, readers),
+        |(receiver, readers)| async {
+            let line = receiver.recv().await.ok()?;
+            Some((line, (receiver, readers)))
         },
     ))
 }
 
 /// How a reader ended, with the timestamp of its last line.
-enum Ended {
-    AtItsEnd(Option<WallTime>),
+enum ReaderExit {
+    Eof(Option<WallTime>),
     /// Its node was lost.
     Lost(Option<WallTime>, Error),
 }
 
-async fn follow<B: Backend>(
+async fn follow_loop<B: Backend>(
     node: B,
     query: LogQuery,
-    known: Known,
+    listing: LogSources,
     lines: Sender<Result<LogLine>>,
 ) {
-    let read = |source: Source, query: LogQuery, last: Option<WallTime>| {
-        crate::threads::spawn(read_one(node.clone(), query, source, last, lines.clone()))
+    let read = |source: LogSource, query: LogQuery, last: Option<WallTime>| {
+        crate::threads::spawn(forward_log(
+            node.clone(),
+            query,
+            source,
+            last,
+            lines.clone(),
+        ))
     };
-    let (service, mut now) = (known.id, known.sources);
+    let (service, mut sources) = (listing.id, listing.sources);
     // Each reader is stored with its source as of the reader's start.
-    let mut readers: BTreeMap<String, (Source, Task<Ended>)> = BTreeMap::new();
+    let mut readers: BTreeMap<String, (LogSource, Task<ReaderExit>)> = BTreeMap::new();
     let mut ended: BTreeSet<String> = BTreeSet::new();
-    let first = now.iter();
-    let mut begin: Vec<(Source, LogQuery, Option<WallTime>)> = first
+    let first = sources.iter();
+    let mut to_start: Vec<(LogSource, LogQuery, Option<WallTime>)> = first
         .map(|source| (source.clone(), query.clone(), None))
         .collect();
     // Tasks that start later are read from the beginning, ignoring `tail`.
-    let from_begin = LogQuery {
+    let from_start = LogQuery {
         tail: None,
         ..query.clone()
     };
     while !lines.is_closed() {
-        for (source, query, last) in begin.drain(..) {
+        for (source, query, last) in to_start.drain(..) {
             let reader = read(source.clone(), query, last);
             readers.insert(source.container.clone(), (source, reader));
         }
-        smol::Timer::after(LOOK_PAUSE).await;
+        smol::Timer::after(POLL_INTERVAL).await;
         // Without a leader, keep the previous list.
-        now = look(&node, &service).await.unwrap_or(now);
-        let known: BTreeSet<&String> = now.iter().map(|source| &source.container).collect();
-        ended.retain(|container| known.contains(container));
+        sources = current_sources(&node, &service).await.unwrap_or(sources);
+        let listing: BTreeSet<&String> = sources.iter().map(|source| &source.container).collect();
+        ended.retain(|container| listing.contains(container));
         if readers.len() >= SOURCES_MAX {
             // Free the slots of finished readers whose tasks left the history. Do this only at the
             // limit: a new leader may not know those tasks yet, and their positions would be lost.
             readers.retain(|container, (_, reader)| {
-                let is_over = reader.is_finished();
-                known.contains(container) || !is_over
+                let is_finished = reader.is_finished();
+                listing.contains(container) || !is_finished
             });
         }
-        for source in &now {
+        for source in &sources {
             let container = &source.container;
             let state = match readers.remove(container) {
-                Some((began, reader)) if reader.is_finished() => {
-                    Some((began.started, reader.await))
+                Some((initial, reader)) if reader.is_finished() => {
+                    Some((initial.started, reader.await))
                 }
                 Some(reader) => {
                     readers.insert(container.clone(), reader);
@@ -264,14 +281,14 @@ async fn follow<B: Backend>(
                 None => None,
             };
             match state {
-                Some((true, Ended::AtItsEnd(_))) => {
+                Some((true, ReaderExit::Eof(_))) => {
                     ended.insert(container.clone());
                 }
-                Some((_, Ended::AtItsEnd(last) | Ended::Lost(last, _))) => {
-                    begin.push((source.clone(), query.clone(), last));
+                Some((_, ReaderExit::Eof(last) | ReaderExit::Lost(last, _))) => {
+                    to_start.push((source.clone(), query.clone(), last));
                 }
                 None if !ended.contains(container) && readers.len() < SOURCES_MAX => {
-                    begin.push((source.clone(), from_begin.clone(), None));
+                    to_start.push((source.clone(), from_start.clone(), None));
                 }
                 None => {}
             }
@@ -279,17 +296,17 @@ async fn follow<B: Backend>(
     }
 }
 
-/// Forwards one container's lines. Resumes after `last` if an earlier reader was interrupted.
-async fn read_one<B: Backend>(
+/// Forwards one container's lines. Resumes after `partial` if an earlier reader was interrupted.
+async fn forward_log<B: Backend>(
     node: B,
     query: LogQuery,
-    source: Source,
+    source: LogSource,
     mut last: Option<WallTime>,
     lines: Sender<Result<LogLine>>,
-) -> Ended {
-    let mut log = match open(&node, &after(&query, last), &source).await {
+) -> ReaderExit {
+    let mut log = match open_log(&node, &resume_after(&query, last), &source).await {
         Ok(log) => log,
-        Err(error) => return Ended::Lost(last, error),
+        Err(error) => return ReaderExit::Lost(last, error),
     };
     while let Some(line) = log.next().await {
         match line {
@@ -299,10 +316,10 @@ async fn read_one<B: Backend>(
                     break;
                 }
             }
-            Err(error) => return Ended::Lost(last, error),
+            Err(error) => return ReaderExit::Lost(last, error),
         }
     }
-    Ended::AtItsEnd(last)
+    ReaderExit::Eof(last)
 }
 
 #[cfg(test)]
@@ -310,7 +327,7 @@ mod tests {
     use super::*;
     use crate::backend::StdStream;
 
-    fn part(node: &str, lines: &[(i64, &str)], end: Option<Error>) -> Part {
+    fn cursor(node: &str, lines: &[(i64, &str)], end: Option<Error>) -> LogCursor {
         let lines: Vec<Result<LogLine>> = lines
             .iter()
             .map(|(time, text)| {
@@ -323,46 +340,46 @@ mod tests {
             })
             .chain(end.map(Err))
             .collect();
-        Part {
-            source: Source {
+        LogCursor {
+            source: LogSource {
                 container: node.into(),
                 node: node.into(),
                 started: true,
                 details: Default::default(),
             },
             log: Box::pin(smol::stream::iter(lines)),
-            next: None,
+            next_line: None,
         }
     }
 
     #[test]
     fn merges_lines_by_time_and_reports_missing_logs_last() {
         smol::future::block_on(async {
-            let mut merge = Merge {
-                parts: vec![
-                    part("a", &[(1, "a1\n"), (4, "a4-"), (6, "a6\n")], None),
-                    part(
+            let mut merger = LogMerger {
+                cursors: vec![
+                    cursor("a", &[(1, "a1\n"), (4, "a4-"), (6, "a6\n")], None),
+                    cursor(
                         "b",
                         &[(2, "b2\n"), (5, "b5\n")],
                         Some(Error::internal("gone")),
                     ),
                 ],
-                last: None,
-                missing: Missing::default(),
-                is_over: false,
+                partial: None,
+                missing: MissingLogs::default(),
+                is_finished: false,
             };
-            for part in &mut merge.parts {
-                part.advance(&mut merge.missing).await;
+            for cursor in &mut merger.cursors {
+                cursor.advance(&mut merger.missing).await;
             }
-            let mut told = Vec::new();
-            while let Some(line) = merge.next().await {
-                told.push(match line {
+            let mut output = Vec::new();
+            while let Some(line) = merger.next_line().await {
+                output.push(match line {
                     Ok(line) => String::from_utf8(line.bytes).unwrap(),
                     Err(error) => error.message,
                 });
             }
             assert_eq!(
-                told,
+                output,
                 [
                     "a1\n",
                     "b2\n",

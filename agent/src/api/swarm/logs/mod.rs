@@ -9,19 +9,19 @@
 mod joined;
 mod source;
 
-use super::read;
+use super::read_state;
 use crate::api::call::Call;
 use crate::api::containers::log_query;
 use crate::api::proxy;
-use crate::api::query::escape;
+use crate::api::query::percent_encode;
 use crate::api::reply::{self, Reply};
-use crate::api::router::{Place, Router};
+use crate::api::router::{RouteTarget, Router};
 use crate::api::stream::{LogStyle, log_reply};
 use crate::backend::Backend;
 use crate::error::{Error, Result};
 use hyper::Method;
 use serde::{Deserialize, Serialize};
-use skep_control::engine::{Refusal, View};
+use skep_control::engine::{ApiError, View};
 use skep_control::model::{Labels, NodeId, Task, TaskState};
 
 /// Maximum containers whose logs are merged, newest tasks of each slot first. Each costs a stream
@@ -35,7 +35,7 @@ const TASK_LABEL: &str = "com.docker.swarm.task.id";
 /// A container whose log is part of the output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Source {
+struct LogSource {
     container: String,
     node: NodeId,
     /// Whether the container has started. Until then, its log ends immediately.
@@ -43,9 +43,9 @@ struct Source {
     details: Labels,
 }
 
-impl Source {
+impl LogSource {
     /// Returns `None` if the task never had a container.
-    fn of(task: &Task) -> Option<Self> {
+    fn from_task(task: &Task) -> Option<Self> {
         let container = task.status.container.as_ref()?.container.to_string();
         let node = task.node.clone()?;
         let ids = [
@@ -66,85 +66,91 @@ impl Source {
 /// The log sources of a service or task, as reported by the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Known {
+struct LogSources {
     id: String,
     tty: bool,
-    sources: Vec<Source>,
+    sources: Vec<LogSource>,
     /// Number of sources omitted because of the limit.
     more: usize,
 }
 
 /// The kind of object whose logs are requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Noun {
+enum ObjectKind {
     Service,
     Task,
 }
 
-impl Noun {
-    fn address(self, id: &str) -> String {
-        let noun = match self {
+impl ObjectKind {
+    fn sources_path(self, id: &str) -> String {
+        let resource = match self {
             Self::Service => "services",
             Self::Task => "tasks",
         };
-        format!("/skep/v1/{noun}/{}/logs", escape(id))
+        format!("/skep/v1/{resource}/{}/logs", percent_encode(id))
     }
 }
 
 /// Registers the log routes. The receiving node merges, the leader lists the sources, and each
 /// container's node serves its log.
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
-    router.get("/services/{id}/logs", |call| of(call, Noun::Service));
-    router.get("/tasks/{id}/logs", |call| of(call, Noun::Task));
-    router.at(Place::Leader, |router| {
-        router.get("/skep/v1/services/{id}/logs", |call| {
-            whose(call, Noun::Service)
-        });
-        router.get("/skep/v1/tasks/{id}/logs", |call| whose(call, Noun::Task));
+    router.get("/services/{id}/logs", |call| {
+        stream_logs(call, ObjectKind::Service)
     });
-    router.at(Place::Each, |router| {
-        router.get("/skep/v1/containers/{id}/logs", of_container);
+    router.get("/tasks/{id}/logs", |call| {
+        stream_logs(call, ObjectKind::Task)
+    });
+    router.with_target(RouteTarget::Leader, |router| {
+        router.get("/skep/v1/services/{id}/logs", |call| {
+            list_sources(call, ObjectKind::Service)
+        });
+        router.get("/skep/v1/tasks/{id}/logs", |call| {
+            list_sources(call, ObjectKind::Task)
+        });
+    });
+    router.with_target(RouteTarget::AnyNode, |router| {
+        router.get("/skep/v1/containers/{id}/logs", container_logs);
     });
 }
 
-async fn whose<B: Backend>(call: Call<B>, noun: Noun) -> Result<Reply> {
-    let known = own(&call.node, noun, call.param("id")).await?;
-    Ok(reply::json(&known))
+async fn list_sources<B: Backend>(call: Call<B>, kind: ObjectKind) -> Result<Reply> {
+    let listing = local_sources(&call.node, kind, call.param("id")).await?;
+    Ok(reply::json(&listing))
 }
 
 /// Returns the log sources from this node's cluster state.
-async fn own<B: Backend>(node: &B, noun: Noun, id: &str) -> Result<Known> {
+async fn local_sources<B: Backend>(node: &B, kind: ObjectKind, id: &str) -> Result<LogSources> {
     let id = id.to_owned();
-    read(node, move |view| Known::of(&view, noun, &id)).await
+    read_state(node, move |view| LogSources::from_view(&view, kind, &id)).await
 }
 
-impl Known {
-    fn of(view: &View<'_>, noun: Noun, id: &str) -> Result<Self, Refusal> {
-        let (id, tty, tasks) = match noun {
-            Noun::Service => {
+impl LogSources {
+    fn from_view(view: &View<'_>, kind: ObjectKind, id: &str) -> Result<Self, ApiError> {
+        let (id, tty, tasks) = match kind {
+            ObjectKind::Service => {
                 let service = view.state().find_service(id)?;
                 let tty = service.spec.task_template.container_spec.tty;
                 (service.id.to_string(), tty, view.tasks_of(&service.id))
             }
-            Noun::Task => {
+            ObjectKind::Task => {
                 let task = view.find_task(id)?;
                 let tty = task.revision.task.container_spec.tty;
                 (task.id.to_string(), tty, vec![task])
             }
         };
-        let mut sources: Vec<Source> = tasks.iter().filter_map(Source::of).collect();
-        let more = sources.len().saturating_sub(SOURCES_MAX);
+        let mut sources: Vec<LogSource> = tasks.iter().filter_map(LogSource::from_task).collect();
+        let omitted = sources.len().saturating_sub(SOURCES_MAX);
         sources.truncate(SOURCES_MAX);
         Ok(Self {
             id,
             tty,
             sources,
-            more,
+            more: omitted,
         })
     }
 }
 
-async fn of<B: Backend>(call: Call<B>, noun: Noun) -> Result<Reply> {
+async fn stream_logs<B: Backend>(call: Call<B>, kind: ObjectKind) -> Result<Reply> {
     let (query, style) = log_query(&call.query)?;
     // Unlike container logs, where a non-numeric `tail` means all lines.
     if query.tail.is_none() && !matches!(call.query.text("tail"), "" | "all") {
@@ -153,48 +159,52 @@ async fn of<B: Backend>(call: Call<B>, noun: Noun) -> Result<Reply> {
         ));
     }
     let (node, id) = (call.node.clone(), call.param("id"));
-    let known = match proxy::ask(&node, Method::GET, &noun.address(id), None).await? {
+    let listing = match proxy::request_leader(&node, Method::GET, &kind.sources_path(id), None)
+        .await?
+    {
         Some(bytes) => serde_json::from_slice(&bytes)
             .map_err(|e| Error::internal(format!("invalid list of log sources for {id}: {e}")))?,
-        None => own(&node, noun, id).await?,
+        None => local_sources(&node, kind, id).await?,
     };
     let style = LogStyle {
-        tty: known.tty,
-        prefixes_pieces: true,
+        tty: listing.tty,
+        prefix_fragments: true,
         ..style
     };
-    let lines = match (query.follow, noun) {
-        (true, Noun::Service) => joined::followed(node, query, known),
-        (true, Noun::Task) => joined::followed_one(node, query, known),
-        (false, _) => joined::merged(node, query, known),
+    let lines = match (query.follow, kind) {
+        (true, ObjectKind::Service) => joined::follow_service(node, query, listing),
+        (true, ObjectKind::Task) => joined::follow_task(node, query, listing),
+        (false, _) => joined::merge_by_time(node, query, listing),
     };
     Ok(log_reply(lines, style, call.version))
 }
 
 /// Returns the service's current log sources, or `None` if they cannot be determined now.
-async fn look<B: Backend>(node: &B, service: &str) -> Option<Vec<Source>> {
-    let address = Noun::Service.address(service);
-    let known: Known = match proxy::fetch_value(node, &address).await {
-        Ok(Some(known)) => known,
-        Ok(None) => own(node, Noun::Service, service).await.ok()?,
+async fn current_sources<B: Backend>(node: &B, service: &str) -> Option<Vec<LogSource>> {
+    let path = ObjectKind::Service.sources_path(service);
+    let listing: LogSources = match proxy::get_json_from_leader(node, &path).await {
+        Ok(Some(listing)) => listing,
+        Ok(None) => local_sources(node, ObjectKind::Service, service)
+            .await
+            .ok()?,
         Err(error) => {
             log::debug!("failed to get the log sources of service {service}: {error}");
             return None;
         }
     };
-    Some(known.sources)
+    Some(listing.sources)
 }
 
 /// Serves a container's log to another node, always framed and with timestamps and details.
-async fn of_container<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn container_logs<B: Backend>(call: Call<B>) -> Result<Reply> {
     let (query, _) = log_query(&call.query)?;
     let style = LogStyle {
         tty: false,
         timestamps: true,
         details: true,
-        prefixes_pieces: true,
+        prefix_fragments: true,
     };
-    let lines = crate::api::stream::whole_lines(call.node.logs(call.param("id"), query).await?);
+    let lines = crate::api::stream::join_fragments(call.node.logs(call.param("id"), query).await?);
     Ok(log_reply(lines, style, call.version))
 }
 
@@ -220,13 +230,13 @@ mod tests {
             addresses: vec![],
             generic_resources: vec![],
         };
-        assert_eq!(Source::of(&task), None);
+        assert_eq!(LogSource::from_task(&task), None);
         task.status.container = Some(ContainerStatus {
             container: "c1".into(),
             pid: 1,
             exit_code: 0,
         });
-        let source = Source::of(&task).unwrap();
+        let source = LogSource::from_task(&task).unwrap();
         assert_eq!(
             (source.container.as_str(), source.node.as_str()),
             ("c1", "n1")

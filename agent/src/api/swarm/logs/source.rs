@@ -4,10 +4,10 @@
 //!
 //! Invariant: an oversized frame or a malformed line yields an error and is never guessed at.
 
-use super::Source;
+use super::LogSource;
 use crate::api::proxy;
-use crate::api::query::escape;
-use crate::api::stream::whole_lines;
+use crate::api::query::percent_encode;
+use crate::api::stream::join_fragments;
 use crate::api::time::parse_timestamp;
 use crate::backend::{Backend, LogLine, LogQuery, LogStream, StdStream};
 use crate::error::{Error, Kind, Result};
@@ -17,37 +17,37 @@ use smol::stream::StreamExt as _;
 use std::time::Duration;
 
 /// Response timeout, after which a node is considered unavailable.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Largest accepted frame. It holds a log line, or a fragment of a long one, and a prefix of a few
 /// hundred bytes.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 /// Size of a frame header.
-const FRAME_HEAD_BYTES: usize = 8;
+const FRAME_HEADER_BYTES: usize = 8;
 
 /// Opens one container's log. The log is empty if the container no longer exists.
 ///
 /// # Errors
 /// The container's node is unreachable.
-pub(super) async fn open<B: Backend>(
+pub(super) async fn open_log<B: Backend>(
     node: &B,
     query: &LogQuery,
-    source: &Source,
+    source: &LogSource,
 ) -> Result<LogStream> {
-    let (own, contact) = {
-        let wanted = source.node.clone();
-        node.view(move |view| (view.node_id() == Some(&wanted), view.contact(&wanted)))
+    let (is_local, contact) = {
+        let node_id = source.node.clone();
+        node.view(move |view| (view.node_id() == Some(&node_id), view.contact(&node_id)))
             .await
     };
-    let opened = match (own, contact) {
+    let opened = match (is_local, contact) {
         (true, _) => {
-            let pieces = node.logs(&source.container, query.clone()).await;
-            pieces.map(|pieces| Box::pin(whole_lines(pieces)) as LogStream)
+            let chunks = node.logs(&source.container, query.clone()).await;
+            chunks.map(|chunks| Box::pin(join_fragments(chunks)) as LogStream)
         }
         (false, None) => return Err(unavailable(source)),
         (false, Some(contact)) => {
-            let uri = address(&source.container, query);
-            match proxy::get(node, &contact, &uri, ANSWER_PATIENCE).await {
-                Ok(answered) => answered.into_stream().await.map(lines),
+            let uri = logs_uri(&source.container, query);
+            match proxy::get(node, &contact, &uri, RESPONSE_TIMEOUT).await {
+                Ok(response) => response.into_stream().await.map(decode_lines),
                 Err(error) => {
                     log::debug!("logs: {error}");
                     return Err(unavailable(source));
@@ -71,105 +71,105 @@ pub(super) async fn open<B: Backend>(
 }
 
 /// Returns Docker's error for an unavailable node.
-pub(super) fn unavailable(source: &Source) -> Error {
+pub(super) fn unavailable(source: &LogSource) -> Error {
     Error::unavailable(format!("node {} is not available", source.node))
 }
 
-fn address(container: &str, query: &LogQuery) -> String {
-    let mut address = format!(
+fn logs_uri(container: &str, query: &LogQuery) -> String {
+    let mut uri = format!(
         "/skep/v1/containers/{}/logs?stdout={}&stderr={}&follow={}",
-        escape(container),
+        percent_encode(container),
         u8::from(query.stdout),
         u8::from(query.stderr),
         u8::from(query.follow)
     );
     if let Some(tail) = query.tail {
-        address += &format!("&tail={tail}");
+        uri += &format!("&tail={tail}");
     }
     for (name, time) in [("since", query.since), ("until", query.until)] {
         if let Some(time) = time {
             let (seconds, nanos) = (time.0.div_euclid(SECOND), time.0.rem_euclid(SECOND));
-            address += &format!("&{name}={seconds}.{nanos:09}");
+            uri += &format!("&{name}={seconds}.{nanos:09}");
         }
     }
-    address
+    uri
 }
 
 /// Decodes another node's response body into log lines.
-fn lines(pieces: smol::stream::Boxed<Result<Bytes>>) -> LogStream {
-    let state = (pieces, Vec::new());
+fn decode_lines(chunks: smol::stream::Boxed<Result<Bytes>>) -> LogStream {
+    let state = (chunks, Vec::new());
     Box::pin(smol::stream::unfold(
         state,
-        |(mut pieces, mut buffer)| async {
+        |(mut chunks, mut buffer)| async {
             loop {
                 match take_frame(&mut buffer) {
                     Ok(None) => {}
                     Ok(Some((stream, bytes))) => {
-                        return Some((line(stream, &bytes), (pieces, buffer)));
+                        return Some((parse_line(stream, &bytes), (chunks, buffer)));
                     }
-                    Err(error) => return Some((Err(error), (ended(), Vec::new()))),
+                    Err(error) => return Some((Err(error), (empty_stream(), Vec::new()))),
                 }
-                match pieces.next().await {
+                match chunks.next().await {
                     Some(Ok(bytes)) => buffer.extend_from_slice(&bytes),
-                    Some(Err(error)) => return Some((Err(error), (ended(), Vec::new()))),
+                    Some(Err(error)) => return Some((Err(error), (empty_stream(), Vec::new()))),
                     None if buffer.is_empty() => return None,
-                    None => return Some((Err(unreadable()), (ended(), Vec::new()))),
+                    None => return Some((Err(malformed_error()), (empty_stream(), Vec::new()))),
                 }
             }
         },
     ))
 }
 
-fn ended() -> smol::stream::Boxed<Result<Bytes>> {
+fn empty_stream() -> smol::stream::Boxed<Result<Bytes>> {
     Box::pin(smol::stream::empty())
 }
 
-fn unreadable() -> Error {
+fn malformed_error() -> Error {
     Error::unavailable("a log that another node sent does not read")
 }
 
 /// Removes the first complete frame from `buffer` and returns its stream number and payload.
 fn take_frame(buffer: &mut Vec<u8>) -> Result<Option<(u8, Vec<u8>)>> {
     let Some((&[stream, _, _, _, a, b, c, d], rest)) =
-        buffer.split_first_chunk::<FRAME_HEAD_BYTES>()
+        buffer.split_first_chunk::<FRAME_HEADER_BYTES>()
     else {
         return Ok(None);
     };
     let length = u32::from_be_bytes([a, b, c, d]) as usize;
     if length > FRAME_BYTES_MAX {
-        return Err(unreadable());
+        return Err(malformed_error());
     }
     let Some(content) = rest.get(..length).map(<[u8]>::to_vec) else {
         return Ok(None);
     };
-    buffer.drain(..FRAME_HEAD_BYTES + length);
+    buffer.drain(..FRAME_HEADER_BYTES + length);
     Ok(Some((stream, content)))
 }
 
 /// Parses `TIME DETAILS TEXT`. An error frame yields the other node's message.
-fn line(stream: u8, bytes: &[u8]) -> Result<LogLine> {
+fn parse_line(stream: u8, bytes: &[u8]) -> Result<LogLine> {
     let stream = match stream {
         1 => StdStream::Stdout,
         2 => StdStream::Stderr,
         _ => {
-            let told = String::from_utf8_lossy(bytes);
-            return Err(Error::unavailable(told.trim().to_owned()));
+            let message = String::from_utf8_lossy(bytes);
+            return Err(Error::unavailable(message.trim().to_owned()));
         }
     };
     let mut parts = bytes.splitn(3, |byte| *byte == b' ');
-    let mut part = || parts.next().ok_or_else(unreadable);
+    let mut part = || parts.next().ok_or_else(malformed_error);
     let (time, details, text) = (part()?, part()?, part()?);
     let time = std::str::from_utf8(time).ok().and_then(parse_timestamp);
     Ok(LogLine {
         stream,
-        time: time.ok_or_else(unreadable)?,
+        time: time.ok_or_else(malformed_error)?,
         bytes: text.to_vec(),
-        details: read_details(details),
+        details: parse_details(details),
     })
 }
 
 /// Parses `k=v,k=v` with query-string escaping.
-fn read_details(bytes: &[u8]) -> Labels {
+fn parse_details(bytes: &[u8]) -> Labels {
     let pairs = bytes.split(|byte| *byte == b',');
     pairs
         .filter(|pair| !pair.is_empty())
@@ -178,7 +178,7 @@ fn read_details(bytes: &[u8]) -> Labels {
 }
 
 /// Returns a query that resumes after `time`.
-pub(super) fn after(query: &LogQuery, time: Option<WallTime>) -> LogQuery {
+pub(super) fn resume_after(query: &LogQuery, time: Option<WallTime>) -> LogQuery {
     let mut query = query.clone();
     if let Some(time) = time {
         query.since = Some(WallTime(time.0 + 1));
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
     use crate::api::stream::{LogStyle, log_line};
 
-    fn sent() -> Vec<LogLine> {
+    fn sample_lines() -> Vec<LogLine> {
         let line = |time, text: &str, details: &[(&str, &str)]| LogLine {
             stream: StdStream::Stderr,
             time: WallTime(time),
@@ -213,12 +213,12 @@ mod tests {
         ]
     }
 
-    fn received(bytes: &[u8], piece: usize) -> Vec<Result<LogLine>> {
-        let pieces: Vec<_> = bytes
-            .chunks(piece)
-            .map(|piece| Ok(Bytes::copy_from_slice(piece)))
+    fn decode_in_chunks(bytes: &[u8], chunk: usize) -> Vec<Result<LogLine>> {
+        let chunks: Vec<_> = bytes
+            .chunks(chunk)
+            .map(|chunk| Ok(Bytes::copy_from_slice(chunk)))
             .collect();
-        smol::future::block_on(lines(Box::pin(smol::stream::iter(pieces))).collect())
+        smol::future::block_on(decode_lines(Box::pin(smol::stream::iter(chunks))).collect())
     }
 
     #[test]
@@ -226,28 +226,31 @@ mod tests {
         let style = LogStyle {
             tty: false,
             timestamps: true,
-            prefixes_pieces: true,
+            prefix_fragments: true,
             details: true,
         };
-        let bytes: Vec<u8> = sent()
+        let bytes: Vec<u8> = sample_lines()
             .iter()
             .flat_map(|line| log_line(line, style))
             .collect();
-        for piece in [1, 7, 4096] {
-            let lines: Vec<LogLine> = received(&bytes, piece).into_iter().flatten().collect();
-            assert_eq!(lines, sent(), "in pieces of {piece}");
+        for chunk in [1, 7, 4096] {
+            let lines: Vec<LogLine> = decode_in_chunks(&bytes, chunk)
+                .into_iter()
+                .flatten()
+                .collect();
+            assert_eq!(lines, sample_lines(), "in pieces of {chunk}");
         }
-        let cut = received(&bytes[..bytes.len() - 1], 64);
-        assert_eq!(cut.len(), 3);
-        assert!(cut[2].is_err(), "a cut stream says so");
+        let truncated = decode_in_chunks(&bytes[..bytes.len() - 1], 64);
+        assert_eq!(truncated.len(), 3);
+        assert!(truncated[2].is_err(), "a truncated stream yields an error");
     }
 
     #[test]
     fn malformed_frames_yield_an_error() {
-        assert!(received(b"\x01\0\0\0\xff\xff\xff\xff", 8)[0].is_err());
-        assert!(received(b"\x01\0\0\0\0\0\0\x03a b", 64)[0].is_err());
-        let told = received(b"\x03\0\0\0\0\0\0\x03no\n", 64);
-        assert_eq!(told[0].as_ref().unwrap_err().message, "no");
+        assert!(decode_in_chunks(b"\x01\0\0\0\xff\xff\xff\xff", 8)[0].is_err());
+        assert!(decode_in_chunks(b"\x01\0\0\0\0\0\0\x03a b", 64)[0].is_err());
+        let message = decode_in_chunks(b"\x03\0\0\0\0\0\0\x03no\n", 64);
+        assert_eq!(message[0].as_ref().unwrap_err().message, "no");
     }
 
     #[test]
@@ -259,7 +262,7 @@ mod tests {
             ..LogQuery::default()
         };
         assert_eq!(
-            address("c1", &query),
+            logs_uri("c1", &query),
             "/skep/v1/containers/c1/logs?stdout=1&stderr=0&follow=0&tail=3&since=1.500000000"
         );
     }

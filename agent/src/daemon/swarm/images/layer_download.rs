@@ -2,13 +2,16 @@
 
 use super::super::Swarm;
 use super::lock;
-use super::protocol::{ANSWER, OFFERED_MAX, Offered, Question, Ranges, hear, say, within};
+use super::protocol::{
+    ImageRequest, OFFER_BYTES_MAX, PartOffer, RESPONSE_TIMEOUT, Ranges, read_message, with_timeout,
+    write_message,
+};
 use crate::daemon::engine_loop::monotonic;
 use crate::error::{Error, Result};
 use crate::transport::Stream;
 use skep_control::model::NodeId;
-use skep_control::share::{Answer, Next, Parts, Taker, Wish};
-use skep_control::wire::Kind;
+use skep_control::share::{DownloadAction, Downloader, PartRequest, PartResponse, PartSet};
+use skep_control::wire::StreamKind;
 use skep_images::{Digest, Partial};
 use smol::Timer;
 use smol::channel::{Receiver, Sender, bounded};
@@ -19,39 +22,39 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Bytes read at a time.
-const PIECE: usize = 32 << 10;
+const BUFFER_BYTES: usize = 32 << 10;
 /// Timeout for the first bytes of a part. The source may be sending another part first.
-const TURN: Duration = Duration::from_secs(120);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A layer download in progress.
-pub(super) struct Taking {
+pub(super) struct LayerDownload {
     layer: Digest,
     partial: Arc<Partial>,
-    taker: Mutex<Taker>,
+    scheduler: Mutex<Downloader>,
     /// A local error that aborts the download.
-    trouble: Mutex<Option<Error>>,
+    error: Mutex<Option<Error>>,
     /// Wakes the download loop when a part request completes or fails.
-    bell: (Sender<()>, Receiver<()>),
+    wake: (Sender<()>, Receiver<()>),
 }
 
 /// Why the download of a part failed.
-enum Fault {
+enum PartError {
     /// The source or the network failed.
-    Theirs(String),
+    Remote(String),
     /// The local disk failed.
-    Ours(Error),
+    Local(Error),
 }
 
-impl From<io::Error> for Fault {
+impl From<io::Error> for PartError {
     fn from(e: io::Error) -> Self {
-        Self::Theirs(e.to_string())
+        Self::Remote(e.to_string())
     }
 }
 
-impl Taking {
+impl LayerDownload {
     /// Returns the parts that are in flight.
-    pub(super) fn coming(&self) -> Parts {
-        lock(&self.taker).coming().clone()
+    pub(super) fn in_flight(&self) -> PartSet {
+        lock(&self.scheduler).coming().clone()
     }
 }
 
@@ -60,164 +63,184 @@ impl Swarm {
     ///
     /// # Errors
     /// Fails if no reachable node has the remaining parts, or if the local disk fails.
-    pub(super) async fn take_layer(
+    pub(super) async fn download_layer(
         &self,
         layer: Digest,
         partial: Arc<Partial>,
         sources: &[NodeId],
     ) -> Result<()> {
-        let mut lacks = Parts::default();
+        let mut missing = PartSet::default();
         partial
             .lacking()
             .into_iter()
-            .for_each(|part| lacks.add(part));
-        let taker = Taker::new(monotonic(), lacks, sources.iter().cloned());
-        let taking = Arc::new(Taking {
+            .for_each(|part| missing.add(part));
+        let scheduler = Downloader::new(monotonic(), missing, sources.iter().cloned());
+        let download = Arc::new(LayerDownload {
             layer,
             partial,
-            taker: Mutex::new(taker),
-            trouble: Mutex::default(),
-            bell: bounded(1),
+            scheduler: Mutex::new(scheduler),
+            error: Mutex::default(),
+            wake: bounded(1),
         });
-        lock(&self.0.images.taken).insert(layer, taking.clone());
-        let _end = Taken(self, layer);
-        self.take_parts(&taking).await
+        lock(&self.0.images.downloads).insert(layer, download.clone());
+        let _guard = DownloadGuard(self, layer);
+        self.download_parts(&download).await
     }
 
-    async fn take_parts(&self, taking: &Arc<Taking>) -> Result<()> {
+    async fn download_parts(&self, download: &Arc<LayerDownload>) -> Result<()> {
         // Dropping these tasks cancels them.
-        let mut asking = Vec::new();
+        let mut tasks = Vec::new();
         loop {
-            if let Some(error) = lock(&taking.trouble).take() {
+            if let Some(error) = lock(&download.error).take() {
                 return Err(error);
             }
             let now = monotonic();
-            let next = lock(&taking.taker).next(now);
+            let next = lock(&download.scheduler).next(now);
             match next {
-                Next::Done => return Ok(()),
-                Next::Lost => {
-                    let layer = taking.layer.short();
+                DownloadAction::Done => return Ok(()),
+                DownloadAction::Lost => {
+                    let layer = download.layer.short();
                     let message = format!("no reachable node has the rest of layer {layer}");
                     return Err(Error::unavailable(message));
                 }
-                Next::Ask { source, wish } => {
-                    let asked = self.clone().take_part(taking.clone(), source, wish);
-                    asking.retain(|asked: &smol::Task<()>| !asked.is_finished());
-                    asking.push(crate::threads::spawn(asked));
+                DownloadAction::Ask {
+                    source,
+                    wish: request,
+                } => {
+                    let task = self
+                        .clone()
+                        .download_part(download.clone(), source, request);
+                    tasks.retain(|task: &smol::Task<()>| !task.is_finished());
+                    tasks.push(crate::threads::spawn(task));
                 }
-                Next::Wait(until) => {
-                    let rung = async {
-                        let _ = taking.bell.1.recv().await;
+                DownloadAction::Wait(until) => {
+                    let woken = async {
+                        let _ = download.wake.1.recv().await;
                     };
-                    let late = async {
+                    let timeout = async {
                         Timer::after(Duration::from_millis(until.since(now))).await;
                     };
-                    or(rung, late).await;
+                    or(woken, timeout).await;
                 }
             }
         }
     }
 
-    async fn take_part(self, taking: Arc<Taking>, source: NodeId, wish: Wish) {
+    async fn download_part(
+        self,
+        download: Arc<LayerDownload>,
+        source: NodeId,
+        request: PartRequest,
+    ) {
         let mut part = None;
-        if let Err(fault) = self.ask_part(&taking, &source, wish, &mut part).await {
-            match fault {
-                Fault::Ours(error) => *lock(&taking.trouble) = Some(error),
-                Fault::Theirs(why) => {
-                    let is_over = lock(&taking.taker).failed(monotonic(), &source, part);
-                    let layer = taking.layer.short();
-                    match is_over {
+        if let Err(failure) = self
+            .request_part(&download, &source, request, &mut part)
+            .await
+        {
+            match failure {
+                PartError::Local(error) => *lock(&download.error) = Some(error),
+                PartError::Remote(reason) => {
+                    let gave_up = lock(&download.scheduler).failed(monotonic(), &source, part);
+                    let layer = download.layer.short();
+                    match gave_up {
                         true => log::warn!(
-                            "failed to download layer {layer} from node {source}: {why}; \
+                            "failed to download layer {layer} from node {source}: {reason}; \
                              giving up on this node"
                         ),
-                        false => log::debug!("node {source}: layer {layer}: {why}"),
+                        false => log::debug!("node {source}: layer {layer}: {reason}"),
                     }
                 }
             }
         }
         // One pending wake-up is enough.
-        let _ = taking.bell.0.try_send(());
+        let _ = download.wake.0.try_send(());
     }
 
-    async fn ask_part(
+    async fn request_part(
         &self,
-        taking: &Taking,
+        download: &LayerDownload,
         source: &NodeId,
-        wish: Wish,
-        taken: &mut Option<u32>,
-    ) -> Result<(), Fault> {
+        request: PartRequest,
+        claimed: &mut Option<u32>,
+    ) -> Result<(), PartError> {
         let node = source.clone();
-        let at = self.0.spine.view(move |view| view.contact(&node)).await;
-        let (Some(at), Some(transport)) = (at, self.transport()) else {
-            return Err(Fault::Theirs("nobody knows where it is".into()));
+        let contact = self.0.engine.view(move |view| view.contact(&node)).await;
+        let (Some(contact), Some(transport)) = (contact, self.transport()) else {
+            return Err(PartError::Remote("its address is unknown".into()));
         };
-        let opened = transport.open(&at, Kind::Image).await;
-        let mut stream = opened.map_err(|e| Fault::Theirs(e.message))?;
-        let (layer, insists) = (taking.layer, wish.insists);
-        within(ANSWER, say(&mut stream, &Question::Part { layer, wish })).await?;
-        let offered: Offered = within(ANSWER, hear(&mut stream, OFFERED_MAX)).await?;
+        let opened = transport.open_stream(&contact, StreamKind::Image).await;
+        let mut stream = opened.map_err(|e| PartError::Remote(e.message))?;
+        let (layer, insists) = (download.layer, request.insists);
+        with_timeout(
+            RESPONSE_TIMEOUT,
+            write_message(&mut stream, &ImageRequest::Part { layer, request }),
+        )
+        .await?;
+        let offer: PartOffer =
+            with_timeout(RESPONSE_TIMEOUT, read_message(&mut stream, OFFER_BYTES_MAX)).await?;
         let part = {
-            let mut taker = lock(&taking.taker);
-            taker.hear_of(offered.others);
-            match offered.answer {
-                Answer::Part(part) if taker.granted(monotonic(), source, part, insists) => {
+            let mut scheduler = lock(&download.scheduler);
+            scheduler.hear_of(offer.peers);
+            match offer.answer {
+                PartResponse::Part(part)
+                    if scheduler.granted(monotonic(), source, part, insists) =>
+                {
                     Some(part)
                 }
-                Answer::Part(_) => None,
+                PartResponse::Part(_) => None,
                 answer => {
-                    taker.refused(monotonic(), source, answer == Answer::Soon);
+                    scheduler.refused(monotonic(), source, answer == PartResponse::Soon);
                     return Ok(());
                 }
             }
         };
         let Some(part) = part else {
             // Decline the part: another source is sending it.
-            let _ = say(&mut stream, &Ranges::new()).await;
+            let _ = write_message(&mut stream, &Ranges::new()).await;
             return Ok(());
         };
-        *taken = Some(part);
-        let ranges = taking.partial.wanted(part);
-        within(ANSWER, say(&mut stream, &ranges)).await?;
-        let bytes = self.hear_part(&mut stream, &ranges).await?;
-        let partial = taking.partial.clone();
-        let kept = crate::threads::unblock(move || partial.keep(part, &bytes)).await;
-        match kept.map_err(|e| Fault::Ours(e.into()))? {
-            true => lock(&taking.taker).arrived(monotonic(), source, part),
+        *claimed = Some(part);
+        let ranges = download.partial.wanted(part);
+        with_timeout(RESPONSE_TIMEOUT, write_message(&mut stream, &ranges)).await?;
+        let bytes = self.read_part(&mut stream, &ranges).await?;
+        let partial = download.partial.clone();
+        let stored = crate::threads::unblock(move || partial.keep(part, &bytes)).await;
+        match stored.map_err(|e| PartError::Local(e.into()))? {
+            true => lock(&download.scheduler).arrived(monotonic(), source, part),
             false => {
                 log::warn!(
                     "node {source} sent wrong bytes of layer {}: it is not asked for it again",
-                    taking.layer
+                    download.layer
                 );
-                lock(&taking.taker).lied(source, part);
+                lock(&download.scheduler).lied(source, part);
             }
         }
         Ok(())
     }
 
     /// Reads exactly the bytes of the requested ranges.
-    async fn hear_part(&self, stream: &mut Stream, ranges: &Ranges) -> io::Result<Vec<u8>> {
+    async fn read_part(&self, stream: &mut Stream, ranges: &Ranges) -> io::Result<Vec<u8>> {
         let total: usize = ranges.iter().map(|(_, length)| *length as usize).sum();
         let mut bytes = Vec::with_capacity(total);
-        let mut patience = TURN;
+        let mut timeout = FIRST_BYTE_TIMEOUT;
         while bytes.len() < total {
             let start = bytes.len();
-            let length = PIECE.min(total - start);
+            let length = BUFFER_BYTES.min(total - start);
             bytes.resize(start + length, 0);
-            let piece = bytes.get_mut(start..).unwrap_or_default();
-            within(patience, stream.read_exact(piece)).await?;
-            self.0.images.received.pass(length).await;
-            patience = ANSWER;
+            let buffer = bytes.get_mut(start..).unwrap_or_default();
+            with_timeout(timeout, stream.read_exact(buffer)).await?;
+            self.0.images.receive_limit.acquire(length).await;
+            timeout = RESPONSE_TIMEOUT;
         }
         Ok(bytes)
     }
 }
 
 /// A guard that unregisters a layer download when it is dropped.
-struct Taken<'a>(&'a Swarm, Digest);
+struct DownloadGuard<'a>(&'a Swarm, Digest);
 
-impl Drop for Taken<'_> {
+impl Drop for DownloadGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.0.0.images.taken).remove(&self.1);
+        lock(&self.0.0.images.downloads).remove(&self.1);
     }
 }

@@ -2,14 +2,14 @@
 //! serves this node's images to them.
 //!
 //! ```text
-//!   find   resolves a name to a digest, and a digest to the nodes that have it
-//!   bring  fetches an image: documents, then layers; callers share one fetch
-//!   take   downloads a layer in parts, from several nodes at once
-//!   give   serves other nodes' requests
-//!   turn   chooses the node that pulls from a registry if no node has the image
-//!   need   decides which worker may download which image
-//!   words  the wire protocol, one request per stream
-//!   rate   the `--image-rate` limit
+//!   resolve         resolves a name to a digest, and a digest to the nodes that have it
+//!   fetch           fetches an image: documents, then layers; callers share one fetch
+//!   layer_download  downloads a layer in parts, from several nodes at once
+//!   server          serves other nodes' requests
+//!   pull_lease      chooses the node that pulls from a registry if no node has the image
+//!   authorization   decides which worker may download which image
+//!   protocol        the wire protocol, one request per stream
+//!   rate_limit      the `--image-rate` limit
 //! ```
 //!
 //! A "document" is an image's index, manifest or config.
@@ -29,10 +29,10 @@ mod resolve;
 mod server;
 
 use super::lock;
-use crate::executor::Came;
-use rate_limit::Rate;
+use crate::executor::FetchEvent;
+use rate_limit::RateLimiter;
 use skep_control::model::NodeId;
-use skep_control::pulls::Pulls;
+use skep_control::pulls::PullCoordinator;
 use skep_images::{Digest, Store};
 use smol::channel::Sender;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,41 +40,41 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 /// This node's state for peer-to-peer image transfer.
-pub(super) struct Images {
+pub(super) struct ImageTransfers {
     store: Store,
-    since: Instant,
+    started: Instant,
     /// The callers that wait for each running fetch.
-    awaited: Mutex<BTreeMap<String, Vec<Sender<Came>>>>,
+    waiters: Mutex<BTreeMap<String, Vec<Sender<FetchEvent>>>>,
     /// Layers that a fetch is downloading. Other fetches that need one of them wait.
-    busy: Mutex<BTreeSet<Digest>>,
+    locked_layers: Mutex<BTreeSet<Digest>>,
     /// Layer downloads in progress, for peers that request the same layers.
-    taken: Mutex<BTreeMap<Digest, Arc<layer_download::Taking>>>,
+    downloads: Mutex<BTreeMap<Digest, Arc<layer_download::LayerDownload>>>,
     /// Layers that this node is serving.
-    given: Mutex<BTreeMap<Digest, Arc<server::Giving>>>,
-    needs: Mutex<authorization::Needs>,
+    uploads: Mutex<BTreeMap<Digest, Arc<server::LayerUpload>>>,
+    authorizations: Mutex<authorization::Authorizations>,
     /// Which nodes pull from registries. Used only while this node is the leader.
-    pulls: Mutex<Pulls>,
+    pulls: Mutex<PullCoordinator>,
     /// One lock per peer, held while a part is sent to it.
-    turns: Mutex<BTreeMap<NodeId, Arc<smol::lock::Mutex<()>>>>,
-    sent: Rate,
-    received: Rate,
+    send_locks: Mutex<BTreeMap<NodeId, Arc<smol::lock::Mutex<()>>>>,
+    send_limit: RateLimiter,
+    receive_limit: RateLimiter,
 }
 
-impl Images {
+impl ImageTransfers {
     /// `rate` is the limit in bytes per second, for each direction.
     pub(super) fn new(store: Store, rate: Option<u64>) -> Self {
         Self {
             store,
-            since: Instant::now(),
-            awaited: Mutex::default(),
-            busy: Mutex::default(),
-            taken: Mutex::default(),
-            given: Mutex::default(),
-            needs: Mutex::default(),
+            started: Instant::now(),
+            waiters: Mutex::default(),
+            locked_layers: Mutex::default(),
+            downloads: Mutex::default(),
+            uploads: Mutex::default(),
+            authorizations: Mutex::default(),
             pulls: Mutex::default(),
-            turns: Mutex::default(),
-            sent: Rate::new(rate),
-            received: Rate::new(rate),
+            send_locks: Mutex::default(),
+            send_limit: RateLimiter::new(rate),
+            receive_limit: RateLimiter::new(rate),
         }
     }
 }

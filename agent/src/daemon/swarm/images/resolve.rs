@@ -1,15 +1,17 @@
 //! Resolves image names to digests, and finds the nodes that have a digest.
 
 use super::super::Swarm;
-use super::super::files::managers;
-use super::protocol::{ANSWER, DOCUMENT_MAX, Question, hear, say, within};
+use super::super::files::other_managers;
+use super::protocol::{
+    DOCUMENT_BYTES_MAX, ImageRequest, RESPONSE_TIMEOUT, read_message, with_timeout, write_message,
+};
 use crate::error::{Error, Result};
 use serde::de::DeserializeOwned;
 use skep_control::engine::{Contact, View};
 use skep_control::model::NodeId;
 use skep_control::model::WorkerAccess;
-use skep_control::share::keeper;
-use skep_control::wire::Kind;
+use skep_control::share::designated_holder;
+use skep_control::wire::StreamKind;
 use skep_images::{Digest, Distribution, Reference, unpacked};
 use smol::channel::bounded;
 use std::collections::BTreeMap;
@@ -18,13 +20,13 @@ use std::time::Duration;
 
 /// Maximum number of nodes to query, including those that do not advertise the image.
 /// Advertisements take a few seconds to spread, and list only some images if a node has many.
-pub(super) const ASKED_MAX: usize = 64;
+pub(super) const QUERIED_MAX: usize = 64;
 /// Number of nodes queried concurrently.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 /// Timeout for a node to report whether it has an item.
-pub(super) const NAMED: Duration = Duration::from_secs(5);
+pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a manager to query all nodes, one of which may have just died.
-const SEARCHED: Duration = NAMED.saturating_mul((ASKED_MAX / AT_ONCE) as u32);
+const SEARCH_TIMEOUT: Duration = LOOKUP_TIMEOUT.saturating_mul((QUERIED_MAX / CONCURRENCY) as u32);
 
 impl Swarm {
     /// Resolves an image name across the cluster. Only managers can search all nodes, so a worker
@@ -32,7 +34,10 @@ impl Swarm {
     ///
     /// # Errors
     /// Returns `No such image`, with a note on which other nodes were queried.
-    pub(in super::super::super) async fn find_name(&self, name: &str) -> Result<Distribution> {
+    pub(in super::super::super) async fn resolve_image_name(
+        &self,
+        name: &str,
+    ) -> Result<Distribution> {
         let (store, own) = (self.0.images.store.clone(), name.to_owned());
         let own = crate::threads::unblock(move || store.distribution(&own)).await;
         // A user-supplied image on another node takes precedence over a cached registry image here.
@@ -41,34 +46,34 @@ impl Swarm {
         }
         let (is_manager, others) = self
             .0
-            .spine
-            .view(|view| (view.is_manager(), up(view)))
+            .engine
+            .view(|view| (view.is_manager(), live_peers(view)))
             .await;
         // Otherwise a compromised worker could choose the image that all nodes run under a name.
-        let doubts_workers = self.worker_access().await != WorkerAccess::Full;
-        let asked = match is_manager && !doubts_workers {
+        let distrusts_workers = self.worker_access().await != WorkerAccess::Full;
+        let targets = match is_manager && !distrusts_workers {
             true => others,
-            false => self.0.spine.view(managers).await,
+            false => self.0.engine.view(other_managers).await,
         };
-        let (enough, patience) = match is_manager {
-            true => (usize::MAX, NAMED),
-            false => (1, SEARCHED),
+        let (enough, timeout) = match is_manager {
+            true => (usize::MAX, LOOKUP_TIMEOUT),
+            false => (1, SEARCH_TIMEOUT),
         };
-        let question = Question::Name(name.to_owned());
-        let told = self.ask_all::<Vec<u8>>(&asked, &question, enough, patience);
-        let told = told.await;
-        let told = told
+        let request = ImageRequest::Resolve(name.to_owned());
+        let responses = self.query_nodes::<Vec<u8>>(&targets, &request, enough, timeout);
+        let responses = responses.await;
+        let responses = responses
             .iter()
             .filter_map(|(_, json)| serde_json::from_slice(json).ok());
-        most(told.chain(own.as_ref().ok().cloned())).ok_or_else(|| {
+        pick_by_vote(responses.chain(own.as_ref().ok().cloned())).ok_or_else(|| {
             let absent = own.err().map(|absent| absent.message).unwrap_or_default();
             let message = match is_manager {
-                true if doubts_workers => {
+                true if distrusts_workers => {
                     format!(
                         "{absent}: no manager has it, and workers are not asked while their access is restricted"
                     )
                 }
-                true if asked.is_empty() => absent,
+                true if targets.is_empty() => absent,
                 true => format!("{absent}: no other node that is up has it"),
                 // The manager may know the image: workers can resolve only their tasks' images.
                 false => format!("{absent}: this worker may take only the images of its tasks from other nodes; pull or load it here, or prefetch it"),
@@ -86,23 +91,23 @@ impl Swarm {
     ) -> bool {
         /// Number of responses to collect. A node that has just fetched the image has not yet
         /// recorded its origin.
-        const WITNESSES: usize = 3;
+        const RESPONSES_MAX: usize = 3;
         let name = name.to_string();
-        let question = Question::Cached { image, name };
-        let told = self
-            .ask_all::<bool>(holders, &question, WITNESSES, NAMED)
+        let request = ImageRequest::Cached { image, name };
+        let responses = self
+            .query_nodes::<bool>(holders, &request, RESPONSES_MAX, LOOKUP_TIMEOUT)
             .await;
-        told.iter().any(|(_, is_cached)| *is_cached)
+        responses.iter().any(|(_, is_cached)| *is_cached)
     }
 
     /// Splits the other live nodes into those that advertise the manifest or index `digest`, and
     /// the rest.
     pub(super) async fn holders(&self, digest: Digest) -> (Vec<Contact>, Vec<Contact>) {
-        let read = self.0.spine.view(move |view| {
-            let starts = [digest, unpacked(&digest)].map(|digest| digest.start());
-            up(view).into_iter().partition(|node: &Contact| {
-                let said = view.said_by(&node.node);
-                said.is_some_and(|record| starts.iter().any(|start| record.holds(*start)))
+        let read = self.0.engine.view(move |view| {
+            let prefixes = [digest, unpacked(&digest)].map(|digest| digest.start());
+            live_peers(view).into_iter().partition(|node: &Contact| {
+                let advert = view.said_by(&node.node);
+                advert.is_some_and(|record| prefixes.iter().any(|start| record.holds(*start)))
             })
         });
         read.await
@@ -111,48 +116,50 @@ impl Swarm {
     /// Returns whether this node must keep an image for the cluster: a service runs it or would
     /// roll back to it, and no other node is chosen to keep it. Assumes that it is needed if no
     /// manager responds.
-    pub(in super::super) async fn is_missed(&self, image: Digest) -> bool {
+    pub(in super::super) async fn must_keep_image(&self, image: Digest) -> bool {
         let store = self.0.images.store.clone();
         let id = crate::threads::unblock(move || store.id_instead(&image)).await;
-        let here = self.0.spine.view(move |view| {
-            let is_missed = match is_kept_here(view, &image, id.as_ref()) {
-                true => misses(view, &image),
+        let here = self.0.engine.view(move |view| {
+            let is_needed = match is_designated_holder(view, &image, id.as_ref()) {
+                true => is_needed_by_service(view, &image),
                 false => Some(false),
             };
-            (is_missed, managers_up(view))
+            (is_needed, live_managers(view))
         });
-        let (is_missed, managers) = here.await;
-        if let Some(is_missed) = is_missed {
-            return is_missed;
+        let (is_needed, managers) = here.await;
+        if let Some(is_needed) = is_needed {
+            return is_needed;
         }
-        let question = Question::Missed(image);
-        let told = self.ask_all::<bool>(&managers, &question, 1, NAMED).await;
-        told.first().is_none_or(|(_, is_missed)| *is_missed)
+        let request = ImageRequest::InUse(image);
+        let responses = self
+            .query_nodes::<bool>(&managers, &request, 1, LOOKUP_TIMEOUT)
+            .await;
+        responses.first().is_none_or(|(_, is_needed)| *is_needed)
     }
 
-    /// Queries `nodes`, `AT_ONCE` at a time, until `enough` of them have returned a value.
-    pub(super) async fn ask_all<T: DeserializeOwned + Send + 'static>(
+    /// Queries `nodes`, `CONCURRENCY` at a time, until `enough` of them have returned a value.
+    pub(super) async fn query_nodes<T: DeserializeOwned + Send + 'static>(
         &self,
         nodes: &[Contact],
-        question: &Question,
+        request: &ImageRequest,
         enough: usize,
-        patience: Duration,
+        timeout: Duration,
     ) -> Vec<(NodeId, T)> {
-        let mut given = Vec::new();
-        for some in nodes
-            .get(..nodes.len().min(ASKED_MAX))
+        let mut results = Vec::new();
+        for batch in nodes
+            .get(..nodes.len().min(QUERIED_MAX))
             .unwrap_or_default()
-            .chunks(AT_ONCE)
+            .chunks(CONCURRENCY)
         {
-            let (to, answers) = bounded(AT_ONCE);
-            let asking = some.iter().map(|node| {
-                let (swarm, node, to) = (self.clone(), node.clone(), to.clone());
-                let question = question.clone();
+            let (tx, rx) = bounded(CONCURRENCY);
+            let tasks = batch.iter().map(|node| {
+                let (swarm, node, tx) = (self.clone(), node.clone(), tx.clone());
+                let request = request.clone();
                 crate::threads::spawn(async move {
-                    let asked = swarm.ask_one(&node, &question, DOCUMENT_MAX, patience);
-                    let asked = asked.await;
-                    match asked {
-                        Ok(answer) => drop(to.send((node.node, answer)).await),
+                    let result = swarm.query_node(&node, &request, DOCUMENT_BYTES_MAX, timeout);
+                    let result = result.await;
+                    match result {
+                        Ok(response) => drop(tx.send((node.node, response)).await),
                         Err(error) => {
                             log::debug!("image query to node {} failed: {error}", node.node)
                         }
@@ -160,62 +167,64 @@ impl Swarm {
                 })
             });
             // Dropping the tasks cancels the remaining queries.
-            let _asking: Vec<_> = asking.collect();
-            drop(to);
-            while let Ok((node, answer)) = answers.recv().await {
-                given.extend(answer.map(|answer: T| (node, answer)));
-                if given.len() >= enough {
-                    return given;
+            let _tasks: Vec<_> = tasks.collect();
+            drop(tx);
+            while let Ok((node, response)) = rx.recv().await {
+                results.extend(response.map(|response: T| (node, response)));
+                if results.len() >= enough {
+                    return results;
                 }
             }
         }
-        given
+        results
     }
 
     /// Queries one node. Returns `None` if the node has no result.
-    pub(super) async fn ask_one<T: DeserializeOwned>(
+    pub(super) async fn query_node<T: DeserializeOwned>(
         &self,
         node: &Contact,
-        question: &Question,
+        request: &ImageRequest,
         max: usize,
-        patience: Duration,
+        timeout: Duration,
     ) -> io::Result<Option<T>> {
         let transport = self.transport().ok_or(io::ErrorKind::NotConnected)?;
-        let stream = transport.open(node, Kind::Image).await;
+        let stream = transport.open_stream(node, StreamKind::Image).await;
         let mut stream = stream.map_err(io::Error::other)?;
-        within(ANSWER, say(&mut stream, question)).await?;
-        within(patience, hear(&mut stream, max)).await
+        with_timeout(RESPONSE_TIMEOUT, write_message(&mut stream, request)).await?;
+        with_timeout(timeout, read_message(&mut stream, max)).await
     }
 }
 
 /// Picks the image that most nodes have under a name. Ties are broken deterministically, so that
 /// nodes that resolve the name at different times run the same image. A user-supplied image takes
 /// precedence over a cached registry image.
-fn most(told: impl Iterator<Item = Distribution>) -> Option<Distribution> {
+fn pick_by_vote(responses: impl Iterator<Item = Distribution>) -> Option<Distribution> {
     let mut votes: BTreeMap<Digest, (usize, Distribution)> = BTreeMap::new();
-    for one in told {
-        let is_cached = one.is_cached;
-        let (votes, image) = votes.entry(one.descriptor.digest).or_insert((0, one));
+    for candidate in responses {
+        let is_cached = candidate.is_cached;
+        let (votes, image) = votes
+            .entry(candidate.descriptor.digest)
+            .or_insert((0, candidate));
         *votes += 1;
         image.is_cached &= is_cached;
     }
-    let most = votes
+    let winner = votes
         .into_values()
         .max_by_key(|(votes, image)| (!image.is_cached, *votes));
-    most.map(|(_, image)| image)
+    winner.map(|(_, image)| image)
 }
 
 /// Returns whether this node is the one chosen to keep an image, among its holders. Only holders
 /// with the same platform count, because each has only its own variant of an index. `id` is set if
 /// some layers exist here only unpacked. A node with the compressed layers is then preferred,
 /// because older nodes need those.
-fn is_kept_here(view: View<'_>, image: &Digest, id: Option<&Digest>) -> bool {
+fn is_designated_holder(view: View<'_>, image: &Digest, id: Option<&Digest>) -> bool {
     let Some(own) = view.node_id() else {
         return false;
     };
     let platform = &view.said_by(own).map(|own| own.description().platform);
-    let holders = |what: &Digest| {
-        let start = what.start();
+    let holders = |digest: &Digest| {
+        let start = digest.start();
         let holders = view.said().filter(move |(_, is_up, record)| {
             *is_up && record.holds(start) && Some(record.description().platform) == *platform
         });
@@ -225,26 +234,26 @@ fn is_kept_here(view: View<'_>, image: &Digest, id: Option<&Digest>) -> bool {
         return false;
     }
     let holders = holders(id.unwrap_or(image));
-    keeper(&image.to_string(), holders.chain([own])) == Some(own)
+    designated_holder(&image.to_string(), holders.chain([own])) == Some(own)
 }
 
 /// Returns whether a service needs the image, or `None` if this node is not a manager.
-pub(super) fn misses(view: View<'_>, image: &Digest) -> Option<bool> {
+pub(super) fn is_needed_by_service(view: View<'_>, image: &Digest) -> Option<bool> {
     let is_manager = view.is_manager();
     is_manager.then(|| view.misses_image(&image.to_string()))
 }
 
 /// Returns the other managers that are up, the leader first. A manager that is down would make
 /// every query wait for its timeout.
-pub(super) fn managers_up(view: View<'_>) -> Vec<Contact> {
-    let mut near = managers(view);
-    near.retain(|manager| view.is_up(&manager.node));
-    near
+pub(super) fn live_managers(view: View<'_>) -> Vec<Contact> {
+    let mut live = other_managers(view);
+    live.retain(|manager| view.is_up(&manager.node));
+    live
 }
 
 /// Returns the other nodes that are up.
-pub(super) fn up(view: View<'_>) -> Vec<Contact> {
-    let said = view.said();
-    let others = said.filter(|(node, is_up, _)| *is_up && Some(*node) != view.node_id());
+pub(super) fn live_peers(view: View<'_>) -> Vec<Contact> {
+    let records = view.said();
+    let others = records.filter(|(node, is_up, _)| *is_up && Some(*node) != view.node_id());
     others.filter_map(|(node, ..)| view.contact(node)).collect()
 }

@@ -2,12 +2,15 @@
 
 use super::super::Swarm;
 use super::lock;
-use super::protocol::{ANSWER, Offered, QUESTION_MAX, Question, Ranges, hear, say, within};
-use super::resolve::misses;
+use super::protocol::{
+    ImageRequest, PartOffer, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT, Ranges, read_message,
+    with_timeout, write_message,
+};
+use super::resolve::is_needed_by_service;
 use crate::daemon::engine_loop::monotonic;
 use crate::transport::Stream;
 use skep_control::model::{Millis, NodeId, NodeRole};
-use skep_control::share::{Answer, Giver, Parts, Stock, Wish};
+use skep_control::share::{Availability, PartRequest, PartResponse, PartSet, Seeder};
 use skep_control::wire::Peer;
 use skep_images::{CHUNK_BYTES_MAX, Digest, Offer, PART_BYTES};
 use smol::io::AsyncWriteExt as _;
@@ -17,38 +20,46 @@ use std::time::Duration;
 
 /// Maximum number of layers being served at once. Beyond that, the least recently requested layer's
 /// state is dropped, and which peer has which part must be learned again.
-const GIVEN_MAX: usize = 32;
+const UPLOADS_MAX: usize = 32;
 /// A layer's chunk list is dropped after this many milliseconds without a request.
-const FORGOTTEN_MS: u64 = 180_000;
+const IDLE_TTL_MS: u64 = 180_000;
 /// Bytes read and sent at a time, so that the node's other traffic can interleave.
-const PIECE: usize = 32 << 10;
+const BUFFER_BYTES: usize = 32 << 10;
 /// Timeout for sending a chunk list or document to a node on a slow link.
-const TAKEN: Duration = Duration::from_secs(600);
+const SEND_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The state of a layer that this node is serving.
 #[derive(Default)]
-pub(super) struct Giving {
-    giver: Mutex<Giver>,
+pub(super) struct LayerUpload {
+    seeder: Mutex<Seeder>,
     /// The chunk list. The first request computes it, and concurrent requests wait for it.
     chunks: smol::lock::Mutex<Option<Arc<Vec<u8>>>>,
-    asked_at: Mutex<Millis>,
+    requested_at: Mutex<Millis>,
 }
 
 impl Swarm {
     /// Serves one image request from another node.
-    pub(in super::super) async fn give_image(self, from: Peer, mut stream: Stream) {
-        let answered = async {
-            let question: Question = within(ANSWER, hear(&mut stream, QUESTION_MAX)).await?;
-            match question.content() {
-                Some(blob) if !self.may_give(&from, blob).await => {
-                    within(ANSWER, withhold(&question, &mut stream)).await?;
+    pub(in super::super) async fn serve_image(self, from: Peer, mut stream: Stream) {
+        let result = async {
+            let request: ImageRequest = with_timeout(
+                RESPONSE_TIMEOUT,
+                read_message(&mut stream, REQUEST_BYTES_MAX),
+            )
+            .await?;
+            match request.content() {
+                Some(blob) if !self.may_download(&from, blob).await => {
+                    with_timeout(RESPONSE_TIMEOUT, respond_not_found(&request, &mut stream))
+                        .await?;
                 }
-                _ => self.answer_image(&from, question, &mut stream).await?,
+                _ => {
+                    self.handle_image_request(&from, request, &mut stream)
+                        .await?
+                }
             }
             stream.close().await
         };
-        let answered: io::Result<()> = answered.await;
-        if let Err(error) = answered {
+        let result: io::Result<()> = result.await;
+        if let Err(error) = result {
             log::debug!(
                 "failed to handle an image request from node {}: {error}",
                 from.node
@@ -56,61 +67,76 @@ impl Swarm {
         }
     }
 
-    async fn answer_image(
+    async fn handle_image_request(
         &self,
         from: &Peer,
-        question: Question,
+        request: ImageRequest,
         stream: &mut Stream,
     ) -> io::Result<()> {
         let store = self.0.images.store.clone();
-        match question {
-            Question::Name(name) => {
-                let told = self.name_for(from, name).await;
-                let told = told.and_then(|told| serde_json::to_vec(&told).ok());
-                within(ANSWER, say(stream, &told)).await
+        match request {
+            ImageRequest::Resolve(name) => {
+                let resolved = self.resolve_for_peer(from, name).await;
+                let resolved = resolved.and_then(|resolved| serde_json::to_vec(&resolved).ok());
+                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &resolved)).await
             }
-            Question::Document(digest) => {
+            ImageRequest::Document(digest) => {
                 let document = crate::threads::unblock(move || store.document(&digest)).await;
-                within(TAKEN, say(stream, &document)).await
+                with_timeout(SEND_TIMEOUT, write_message(stream, &document)).await
             }
-            Question::Chunks(layer) => {
-                let chunks = self.chunks_of(layer).await;
-                within(TAKEN, say(stream, &chunks.as_deref())).await
+            ImageRequest::Chunks(layer) => {
+                let chunks = self.chunk_list(layer).await;
+                with_timeout(SEND_TIMEOUT, write_message(stream, &chunks.as_deref())).await
             }
-            Question::Sample(content) => {
+            ImageRequest::Sample(content) => {
                 let sample = crate::threads::unblock(move || store.sample(&content)).await;
-                within(TAKEN, say(stream, &sample)).await
+                with_timeout(SEND_TIMEOUT, write_message(stream, &sample)).await
             }
-            Question::Cached { image, name } => {
-                let look = move || store.is_cached(&image, &name.parse().ok()?);
-                within(ANSWER, say(stream, &crate::threads::unblock(look).await)).await
+            ImageRequest::Cached { image, name } => {
+                let lookup = move || store.is_cached(&image, &name.parse().ok()?);
+                with_timeout(
+                    RESPONSE_TIMEOUT,
+                    write_message(stream, &crate::threads::unblock(lookup).await),
+                )
+                .await
             }
-            Question::Bring(_) if from.role != NodeRole::Manager => {
+            ImageRequest::Prefetch(_) if from.role != NodeRole::Manager => {
                 Err(io::ErrorKind::PermissionDenied.into())
             }
-            Question::Bring(name) => {
-                let brought = self.prefetch_image(&name).await;
-                let why = brought.err().map(|error| error.message);
-                within(ANSWER, say(stream, &why)).await
+            ImageRequest::Prefetch(name) => {
+                let fetched = self.prefetch_image(&name).await;
+                let failure = fetched.err().map(|error| error.message);
+                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &failure)).await
             }
-            Question::Missed(image) => {
-                let is_missed = self.0.spine.view(move |view| misses(view, &image));
-                within(ANSWER, say(stream, &is_missed.await)).await
+            ImageRequest::InUse(image) => {
+                let is_needed = self
+                    .0
+                    .engine
+                    .view(move |view| is_needed_by_service(view, &image));
+                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &is_needed.await)).await
             }
-            Question::Pull { image, said } => {
-                let turn = self.give_turn(&from.node, image, said).await;
-                within(ANSWER, say(stream, &Some(turn))).await
+            ImageRequest::Pull { image, status } => {
+                let decision = self.decide_pull_lease(&from.node, image, status).await;
+                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &Some(decision))).await
             }
-            Question::Needed { node, names } => {
-                within(ANSWER, say(stream, &self.needed_here(&node, names).await)).await
+            ImageRequest::Authorize { node, names } => {
+                with_timeout(
+                    RESPONSE_TIMEOUT,
+                    write_message(stream, &self.authorize_locally(&node, names).await),
+                )
+                .await
             }
-            Question::Deploying(layer) => self.give_grant(&from.node, layer, stream).await,
-            Question::Shows(document) => {
-                self.learn(&from.node, &document).await;
-                within(ANSWER, say(stream, &Some(()))).await
+            ImageRequest::Grant(layer) => self.serve_grant(&from.node, layer, stream).await,
+            ImageRequest::ReportDocument(document) => {
+                self.record_document(&from.node, &document).await;
+                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &Some(()))).await
             }
-            Question::Part { layer, wish } => {
-                self.give_part(&from.node, layer, &wish, stream).await
+            ImageRequest::Part {
+                layer,
+                request: part_request,
+            } => {
+                self.serve_part(&from.node, layer, &part_request, stream)
+                    .await
             }
         }
     }
@@ -118,113 +144,130 @@ impl Swarm {
     /// Resolves a name for a peer. A manager gets only this node's local image, because it queries
     /// the other nodes itself. An authorized worker gets the result of a cluster-wide search, if
     /// this node is a manager.
-    async fn name_for(&self, from: &Peer, name: String) -> Option<skep_images::Distribution> {
+    async fn resolve_for_peer(
+        &self,
+        from: &Peer,
+        name: String,
+    ) -> Option<skep_images::Distribution> {
         if from.role == NodeRole::Manager {
             let store = self.0.images.store.clone();
             return crate::threads::unblock(move || store.distribution(&name).ok()).await;
         }
-        match self.may_name(&from.node, &name).await {
-            true => self.find_name(&name).await.ok(),
+        match self.may_resolve(&from.node, &name).await {
+            true => self.resolve_image_name(&name).await.ok(),
             false => None,
         }
     }
 
     /// Drops expired authorizations and the state of layers that are no longer requested. Must be
     /// called periodically.
-    pub(in super::super::super) fn forget_given(&self) {
+    pub(in super::super::super) fn prune_uploads(&self) {
         let now = monotonic();
-        lock(&self.0.images.needs).forget(now);
-        let mut given = lock(&self.0.images.given);
-        given.retain(|_, giving| lock(&giving.asked_at).plus(FORGOTTEN_MS) > now);
+        lock(&self.0.images.authorizations).prune(now);
+        let mut uploads = lock(&self.0.images.uploads);
+        uploads.retain(|_, upload| lock(&upload.requested_at).plus(IDLE_TTL_MS) > now);
     }
 
-    fn giving(&self, layer: Digest) -> Arc<Giving> {
-        let mut given = lock(&self.0.images.given);
-        if given.len() >= GIVEN_MAX && !given.contains_key(&layer) {
-            let oldest = given
+    fn upload_state(&self, layer: Digest) -> Arc<LayerUpload> {
+        let mut uploads = lock(&self.0.images.uploads);
+        if uploads.len() >= UPLOADS_MAX && !uploads.contains_key(&layer) {
+            let oldest = uploads
                 .iter()
-                .min_by_key(|(_, giving)| *lock(&giving.asked_at));
+                .min_by_key(|(_, upload)| *lock(&upload.requested_at));
             if let Some(layer) = oldest.map(|(layer, _)| *layer) {
-                given.remove(&layer);
+                uploads.remove(&layer);
             }
         }
-        let giving = given.entry(layer).or_default().clone();
-        *lock(&giving.asked_at) = monotonic();
-        giving
+        let upload = uploads.entry(layer).or_default().clone();
+        *lock(&upload.requested_at) = monotonic();
+        upload
     }
 
     /// Returns the layer's chunk list, or `None` if the layer is missing or corrupt.
-    async fn chunks_of(&self, layer: Digest) -> Option<Arc<Vec<u8>>> {
-        let giving = self.giving(layer);
-        let mut chunks = giving.chunks.lock().await;
+    async fn chunk_list(&self, layer: Digest) -> Option<Arc<Vec<u8>>> {
+        let upload = self.upload_state(layer);
+        let mut chunks = upload.chunks.lock().await;
         if chunks.is_none() {
             let store = self.0.images.store.clone();
             store.missing(&[layer]).is_empty().then_some(())?;
             match crate::threads::unblock(move || store.chunks(&layer)).await {
-                Ok(made) => *chunks = Some(Arc::new(made)),
+                Ok(list) => *chunks = Some(Arc::new(list)),
                 Err(error) => log::error!("{error}"),
             }
         }
         chunks.clone()
     }
 
-    async fn give_part(
+    async fn serve_part(
         &self,
         to: &NodeId,
         layer: Digest,
-        wish: &Wish,
+        part_request: &PartRequest,
         stream: &mut Stream,
     ) -> io::Result<()> {
         let store = self.0.images.store.clone();
         let offer = crate::threads::unblock(move || store.offer(&layer)).await;
-        let giving = self.giving(layer);
+        let upload = self.upload_state(layer);
         let (answer, others) = {
-            let mut giver = lock(&giving.giver);
-            let answer = self.choose_part(&mut giver, to, &layer, offer.as_ref(), wish);
-            (answer, giver.others(to))
+            let mut seeder = lock(&upload.seeder);
+            let answer = self.choose_part(&mut seeder, to, &layer, offer.as_ref(), part_request);
+            (answer, seeder.others(to))
         };
-        let given = async {
-            within(ANSWER, say(stream, &Offered { answer, others })).await?;
-            let (Answer::Part(part), Some(offer)) = (answer, offer) else {
+        let sent = async {
+            with_timeout(
+                RESPONSE_TIMEOUT,
+                write_message(
+                    stream,
+                    &PartOffer {
+                        answer,
+                        peers: others,
+                    },
+                ),
+            )
+            .await?;
+            let (PartResponse::Part(part), Some(offer)) = (answer, offer) else {
                 return Ok(true);
             };
-            let ranges: Ranges = within(ANSWER, hear(stream, QUESTION_MAX)).await?;
+            let ranges: Ranges =
+                with_timeout(RESPONSE_TIMEOUT, read_message(stream, REQUEST_BYTES_MAX)).await?;
             self.send_part(to, offer, part, &ranges, stream).await?;
             Ok(!ranges.is_empty())
         };
-        let given: io::Result<bool> = given.await;
-        if let (Answer::Part(part), Ok(false) | Err(_)) = (answer, &given) {
-            lock(&giving.giver).take_back(part);
+        let sent: io::Result<bool> = sent.await;
+        if let (PartResponse::Part(part), Ok(false) | Err(_)) = (answer, &sent) {
+            lock(&upload.seeder).take_back(part);
         }
-        given.map(drop)
+        sent.map(drop)
     }
 
     fn choose_part(
         &self,
-        giver: &mut Giver,
+        seeder: &mut Seeder,
         to: &NodeId,
         layer: &Digest,
         offer: Option<&Offer>,
-        wish: &Wish,
-    ) -> Answer {
-        let taking = lock(&self.0.images.taken).get(layer).cloned();
-        let coming = taking.map(|taking| taking.coming()).unwrap_or_default();
+        part_request: &PartRequest,
+    ) -> PartResponse {
+        let download = lock(&self.0.images.downloads).get(layer).cloned();
+        let in_flight = download
+            .map(|download| download.in_flight())
+            .unwrap_or_default();
         let count = offer.map_or(0, Offer::parts);
-        let mut has = Parts::default();
+        let mut has = PartSet::default();
         if let Some(Offer::Partly(partial)) = offer {
-            let held = wish.lacks.below(count);
+            let held = part_request.lacks.below(count);
             let held = held.filter(|part| partial.has_part(*part));
             held.for_each(|part| has.add(part));
         }
-        let stock = Stock {
+        let stock = Availability {
             count,
             has: match offer {
                 Some(Offer::Whole(..)) => None,
                 _ => Some(&has),
             },
-            coming: &coming,
+            coming: &in_flight,
         };
-        giver.answer(monotonic(), to, stock, wish)
+        seeder.answer(monotonic(), to, stock, part_request)
     }
 
     /// Sends the requested ranges of a part. Only one part at a time is sent to a node, which
@@ -241,41 +284,50 @@ impl Swarm {
         if total > PART_BYTES + CHUNK_BYTES_MAX as u64 {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        let turn = self.turn_of(to);
-        let _turn = turn.lock().await;
+        let send_lock = self.send_lock(to);
+        let _guard = send_lock.lock().await;
         for (at, length) in ranges {
             let end = at.saturating_add(u64::from(*length));
             let mut at = *at;
             while at < end {
-                let length = usize::try_from(end - at).unwrap_or(PIECE).min(PIECE);
+                let length = usize::try_from(end - at)
+                    .unwrap_or(BUFFER_BYTES)
+                    .min(BUFFER_BYTES);
                 let from = offer.clone();
-                let piece = crate::threads::unblock(move || {
-                    let mut piece = vec![0; length];
-                    from.read(part, at, &mut piece).map(|()| piece)
+                let buffer = crate::threads::unblock(move || {
+                    let mut buffer = vec![0; length];
+                    from.read(part, at, &mut buffer).map(|()| buffer)
                 });
-                let piece = piece.await.map_err(io::Error::other)?;
-                self.0.images.sent.pass(length).await;
-                within(ANSWER, stream.write_all(&piece)).await?;
+                let buffer = buffer.await.map_err(io::Error::other)?;
+                self.0.images.send_limit.acquire(length).await;
+                with_timeout(RESPONSE_TIMEOUT, stream.write_all(&buffer)).await?;
                 at += length as u64;
             }
         }
         Ok(())
     }
 
-    fn turn_of(&self, to: &NodeId) -> Arc<smol::lock::Mutex<()>> {
-        let mut turns = lock(&self.0.images.turns);
-        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-        turns.entry(to.clone()).or_default().clone()
+    fn send_lock(&self, to: &NodeId) -> Arc<smol::lock::Mutex<()>> {
+        let mut locks = lock(&self.0.images.send_locks);
+        locks.retain(|_, mutex| Arc::strong_count(mutex) > 1);
+        locks.entry(to.clone()).or_default().clone()
     }
 }
 
 /// Responds as if this node did not have the requested blob.
-async fn withhold(question: &Question, stream: &mut Stream) -> io::Result<()> {
-    match question {
-        Question::Part { .. } => {
-            let (answer, others) = (Answer::Nothing, Vec::new());
-            say(stream, &Offered { answer, others }).await
+async fn respond_not_found(request: &ImageRequest, stream: &mut Stream) -> io::Result<()> {
+    match request {
+        ImageRequest::Part { .. } => {
+            let (answer, others) = (PartResponse::Nothing, Vec::new());
+            write_message(
+                stream,
+                &PartOffer {
+                    answer,
+                    peers: others,
+                },
+            )
+            .await
         }
-        _ => say(stream, &None::<()>).await,
+        _ => write_message(stream, &None::<()>).await,
     }
 }
