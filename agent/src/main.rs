@@ -3,38 +3,8 @@
 //! The role is chosen here, before any thread exists. The shim clones the container's init process,
 //! and the clone of a multithreaded process may inherit a lock that is never released.
 
-mod api;
-mod backend;
-mod cli;
-mod clock;
 mod daemon;
-mod disk;
-mod error;
-mod executor;
-mod identity;
-mod kernel;
-mod logs;
-mod lookup;
-mod mdns;
 mod metrics;
-mod mounted;
-mod network;
-mod oci;
-
-mod shim;
-mod storage;
-mod text;
-mod threads;
-mod tls;
-mod transport;
-mod volumes;
-mod wifi;
-
-/// The version that this binary reports.
-const VERSION: &str = match cfg!(feature = "next") {
-    true => concat!(env!("CARGO_PKG_VERSION"), "-next"),
-    false => env!("CARGO_PKG_VERSION"),
-};
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -52,7 +22,7 @@ fn select_role(argv0: Option<&OsStr>, first: Option<&OsStr>) -> Role {
     let name = argv0.and_then(|path| Path::new(path).file_name());
     match first.and_then(OsStr::to_str) {
         _ if name == Some(OsStr::new("docker")) => Role::Client,
-        _ if name == Some(OsStr::new(shim::INIT_NAME)) => Role::Shim,
+        _ if name == Some(OsStr::new(skep_shim::INIT_NAME)) => Role::Shim,
         Some("agent") => Role::Agent,
         Some("shim") => Role::Shim,
         _ => Role::Client,
@@ -62,20 +32,12 @@ fn select_role(argv0: Option<&OsStr>, first: Option<&OsStr>) -> Role {
 fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
     let first = args.get(1).map(OsString::as_os_str);
-    skep_images::registry::set_resolver(lookup::resolve_host);
+    skep_images::registry::set_resolver(skep_base::resolver::resolve_host);
     match select_role(args.first().map(OsString::as_os_str), first) {
         Role::Agent => daemon::main(args.get(1..).unwrap_or_default()),
-        Role::Shim => shim::main(&args),
-        Role::Client => cli::main(args, <daemon::Flags as clap::CommandFactory>::command),
+        Role::Shim => skep_shim::main(&args),
+        Role::Client => skep_cli::main(args, <daemon::Flags as clap::CommandFactory>::command),
     }
-}
-
-/// Fails a test that needs root, so that it cannot pass without having run.
-#[cfg(test)]
-#[track_caller]
-fn require_root() {
-    let is_root = rustix::process::geteuid().is_root();
-    assert!(is_root, "this test needs root: run it with sudo");
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@
 //! records. The restrictions are sent as one entry of [`ClusterInfo::measured`], with a prefix that no
 //! service ID has. Older versions store and ignore that entry.
 
+use crate::discovery::NodeRouteInfo;
 use crate::model::*;
-use crate::routes::NodeRouteInfo;
 use crate::state::State;
 use crate::wire::ClusterInfo;
 use base64::Engine as _;
@@ -65,7 +65,7 @@ impl Restrictions {
                 ips.or_default().insert(address.ip);
             }
         }
-        let bytes = crate::disk::encode(&restrictions);
+        let bytes = crate::wal::writer::encode(&restrictions);
         Some(ServiceId(format!("{PREFIX}{}", STANDARD.encode(bytes))))
     }
 

@@ -4,8 +4,8 @@
 //! planner and the worker apply them again, because a log that an older version
 //! wrote may exceed them. `docs/limits.md` lists them for users.
 
+use crate::format::units;
 use crate::model::{Node, NodeDescription, NodeRole};
-use crate::units;
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 

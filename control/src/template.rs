@@ -1,11 +1,13 @@
 //! Expands Go templates such as `{{.Task.Slot}}` in a service's hostname, environment and mounts,
 //! and in templated secrets and configs.
 //!
-//! Request validation checks templates, and the task's node expands them. [`crate::golang`]
+//! Request validation checks templates, and the task's node expands them. [`crate::format::golang`]
 //! implements the language. This module supplies the data and functions.
 
-use crate::golang::{Context, Missing, Template, check_arity};
-use crate::json::Value;
+#[doc(hidden)]
+pub use crate::deprecated::template::*;
+use crate::format::golang::{Context, Missing, Template, check_arity};
+use crate::format::json::Value;
 use crate::model::*;
 use std::collections::BTreeMap;
 

@@ -22,32 +22,30 @@
 
 mod archive;
 pub mod bundle;
-mod changes;
+mod chunked;
 mod compression;
-mod config;
-mod digest;
+mod deprecated;
 mod error;
 mod limits;
-mod manifest;
-mod parts;
-mod platform;
-mod reference;
+mod oci;
 pub mod registry;
 mod store;
 mod unpack;
 
 pub use archive::OciLayout;
-pub use compression::decompress;
-pub use config::{ContainerDefaults, Empty, Healthcheck, HistoryStep, ImageConfig, RootFs};
-pub use digest::Digest;
-pub use error::{Error, Kind, Result};
-pub use manifest::Descriptor;
-pub use parts::{
+pub use chunked::{
     CHUNK_BYTES_MAX, Fetch, Offer, PART_BYTES, Partial, UNCOMPRESSED_RATIO_MAX, chunks_bytes_max,
     listed_bytes, named_in, unpacked,
 };
-pub use platform::Platform;
-pub use reference::{DEFAULT_DOMAIN, DEFAULT_TAG, Reference};
+pub use compression::decompress;
+#[doc(hidden)]
+pub use deprecated::root::*;
+pub use error::{Error, Kind, Result};
+pub use oci::config::{ContainerDefaults, Empty, Healthcheck, HistoryStep, ImageConfig, RootFs};
+pub use oci::digest::Digest;
+pub use oci::manifest::Descriptor;
+pub use oci::platform::Platform;
+pub use oci::reference::{DEFAULT_DOMAIN, DEFAULT_TAG, Reference};
 pub use store::{
     Blob, DiskUsage, Distribution, Hold, Image, ImageSummary, ImageUse, ImportOptions, InUse,
     LayerStep, LoadProgress, LoadedImage, PruneReport, Removed, Store,

@@ -6,8 +6,8 @@
 
 mod api;
 mod cluster;
-mod crowds;
-mod flash;
+mod disk_writes;
+mod full_size;
 mod gossip;
 mod growth;
 mod images;
@@ -30,14 +30,14 @@ const GROUPS: [Group; 13] = [
     ("start", start::measure),
     ("service", service::measure),
     ("memory", memory::measure),
-    ("flash", flash::measure),
+    ("flash", disk_writes::measure),
     ("plan", plan::measure),
     ("scale", scale::measure),
     ("gossip", gossip::measure),
     ("cluster", cluster::measure),
     ("network", network::measure),
     ("images", images::measure),
-    ("crowds", crowds::measure),
+    ("crowds", full_size::measure),
     ("growth", growth::measure),
 ];
 

@@ -2,7 +2,7 @@
 //!
 //! Each scenario runs once per client (docker and skep). Container names include the client's name.
 
-use crate::told::Session;
+use crate::both_clients::Session;
 use serde_json::json;
 use skep_tests::{Client, Node, run, run_with_input, until};
 use std::fs;

@@ -1,7 +1,7 @@
 //! Tests container logs: local storage and forwarding to log servers.
 
+use crate::both_clients::Session;
 use crate::containers::{COUNTER_SCRIPT, with_both_clients};
-use crate::told::Session;
 use serde_json::json;
 use skep_tests::{Client, Lan, Node, until};
 use std::fs;

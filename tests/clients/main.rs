@@ -1,30 +1,19 @@
 //! Tests third-party clients such as docker against the API socket, alongside skep's own client.
 
-mod anywhere;
-mod bundles;
-mod confined;
+mod both_clients;
 mod containers;
-mod deploying;
-mod differential;
 mod images;
 mod libraries;
+mod log_shipping;
 mod logging;
-mod mask;
 mod networks;
 mod node;
-mod pairs;
-mod real;
+mod parity;
 mod registry;
 mod runtime;
-mod services;
-mod shapes;
 mod shell;
-mod shipping;
-mod stacks;
-mod story;
-mod table;
+mod smoke;
+mod stack;
+mod swarm;
 mod terminal;
-mod textbook;
-mod told;
 mod volumes;
-mod words;

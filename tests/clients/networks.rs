@@ -1,7 +1,7 @@
 //! Compares `network` commands on one node with dockerd, using both clients. Most cases check error
 //! messages.
 
-use super::words::{MustMatch, OLDER_WORDING, Side, compare};
+use crate::parity::output::{MustMatch, OLDER_WORDING, Side, compare};
 use MustMatch::{All, Clients};
 use skep_tests::{Client, Dockerd, Node};
 

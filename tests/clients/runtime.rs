@@ -6,14 +6,14 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 
-pub(super) fn start_node() -> Node {
+pub(crate) fn start_node() -> Node {
     let node = Node::start("one");
     node.load("busybox");
     node
 }
 
 /// Runs a shell script on the node, where `skep` is its client.
-pub(super) fn sh(node: &Node, script: &str) -> CmdOutput {
+pub(crate) fn sh(node: &Node, script: &str) -> CmdOutput {
     let (binary, host) = (skep(), node.host());
     let script = format!(
         "skep() {{ {} -H {host} \"$@\"; }}; {script}",

@@ -3,18 +3,11 @@
 //! a reply that is not itself a request.
 #![no_main]
 
-#[path = "../../agent/src/network/neighbor_proxy.rs"]
-mod neighbor_proxy;
-
 use libfuzzer_sys::fuzz_target;
-use neighbor_proxy::NeighborPacket;
-use skep_control::frames::{FRAME_MAX, Reader, datagrams};
+use skep_control::wire::overlay_frames::{FRAME_MAX, Reader, datagrams};
 
 fuzz_target!(|bytes: &[u8]| {
-    if let Some(NeighborPacket::Request(request)) = neighbor_proxy::parse(bytes) {
-        let reply = request.reply([2, 0x42, 10, 0, 1, 6]);
-        assert_eq!(neighbor_proxy::parse(&reply), Some(NeighborPacket::Other));
-    }
+    skep_network::fuzz::neighbor_request(bytes);
     let mut reader = Reader::default();
     // Each datagram has a one-byte length prefix, so that one input can hold several fragments.
     let mut rest = bytes;

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use skep_control::journal::{Journal, Log, Write};
+use skep_control::wal::format::{Journal, Log, Write};
 
 fuzz_target!(|bytes: &[u8]| {
     drop(Journal::recover(Log::Node, bytes));

@@ -1,6 +1,6 @@
 //! A service keeps running while an operator changes the system around it.
 
-use super::{check_service, install_service};
+use crate::{check_service, install_service};
 use skep_tests::{GUEST_TIMEOUT, Guest, Node, within};
 
 type Step = (&'static str, fn(&Guest));

@@ -1,8 +1,8 @@
 //! A simulated disk. At a power cut, each unsynced write is kept, lost or torn at sector
 //! boundaries.
 
-use crate::chance::Rng;
-use skep_control::journal::{Log, SEGMENT_BYTES, Write};
+use crate::rng::Rng;
+use skep_control::wal::format::{Log, SEGMENT_BYTES, Write};
 
 const SECTOR: usize = 512;
 

@@ -1,7 +1,7 @@
 //! A simulated executor. Its containers start, fail and exit. They survive an agent restart but not
 //! a power cut.
 
-use crate::chance::Rng;
+use crate::rng::Rng;
 use skep_control::model::*;
 use skep_control::worker::{Observation, Step};
 use std::collections::{BTreeMap, BTreeSet};

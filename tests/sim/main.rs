@@ -12,16 +12,16 @@
 //!
 //! Invariant: the seed determines everything. Nothing here sleeps or reads a real clock.
 
-mod alone;
-mod chance;
 mod cluster;
 mod disk;
 mod executor;
-mod many;
 mod replay;
+mod rng;
+mod scale;
+mod single_node;
 
-use alone::SimNode;
-use chance::Rng;
+use rng::Rng;
+use single_node::SimNode;
 
 /// Prints the recent trace when a test panics.
 struct TraceOnPanic<'a>(&'a std::cell::RefCell<SimNode>);

@@ -4,8 +4,8 @@
 //!
 //! Invariant: dropping the cluster removes every node, whatever its state.
 
-use crate::board::Node;
 use crate::lan::Lan;
+use crate::node::Node;
 use crate::program::CmdOutput;
 use crate::wait::{back_off, until, within};
 use std::net::SocketAddr;

@@ -4,9 +4,9 @@
 //! the guest has no route out of it. Dropping a [`Guest`] ends its processes and
 //! deletes its disk, and prints its console if the test failed.
 
-use crate::beside::Background;
+use crate::background::Background;
+use crate::cleanup::{self, ResourceName};
 use crate::lan::Lan;
-use crate::leftovers::{self, ResourceName};
 use crate::program::{CmdOutput, run, run_with_timeout};
 use crate::wait::within;
 use crate::{root, skep, target};
@@ -41,7 +41,7 @@ impl Guest {
     /// When the image is missing or the guest does not boot.
     pub fn start() -> Self {
         let image = artifact("disk.img");
-        let (name, lan) = (leftovers::claim("guest"), Arc::new(Lan::new()));
+        let (name, lan) = (cleanup::claim("guest"), Arc::new(Lan::new()));
         let mut copy = Command::new("cp");
         copy.arg("--sparse=always").arg(image).arg(name.dir());
         run_with_timeout(GUEST_TIMEOUT, &mut copy).ok();

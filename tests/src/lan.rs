@@ -5,8 +5,8 @@
 //! its own address on the bridge. Tests use it as the "outside", as either a client or the gateway.
 //! It can also act as a NAT router between two LANs.
 
-use crate::board::Node;
-use crate::leftovers::{self, ResourceName};
+use crate::cleanup::{self, ResourceName};
+use crate::node::Node;
 use crate::program::{CmdOutput, run};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -81,7 +81,7 @@ impl Lan {
     }
 
     fn create(is_v6: bool, net: u8) -> Self {
-        let name = leftovers::claim("lan");
+        let name = cleanup::claim("lan");
         let netns = name.netns();
         ip(&["netns", "add", &netns]);
         ip(&["-n", &netns, "link", "set", "lo", "up"]);
@@ -188,7 +188,7 @@ impl Lan {
 
     /// Recreates a node's network namespace, as a reboot does.
     pub(crate) fn recreate_netns(&self, endpoint: &BridgePort) {
-        leftovers::remove_netns(&endpoint.netns);
+        cleanup::remove_netns(&endpoint.netns);
         // The veth peer is deleted with the namespace, but asynchronously.
         let port = format!("p{}", endpoint.number);
         crate::until("the old veth is gone", || {
@@ -224,7 +224,7 @@ impl Lan {
 
 impl Drop for Lan {
     fn drop(&mut self) {
-        leftovers::remove_netns(&self.name.netns());
+        cleanup::remove_netns(&self.name.netns());
         self.name.release();
     }
 }

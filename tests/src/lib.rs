@@ -19,6 +19,23 @@
 //! The harness runs the skep binary and does not use the product's crates. The exception
 //! is [`FakeCluster`], which drives an engine directly.
 
+mod background;
+mod cleanup;
+mod cluster;
+mod docker_swarm;
+mod dockerd;
+mod fake_cluster;
+pub mod generated;
+mod guest;
+mod lan;
+mod node;
+mod paths;
+mod program;
+mod records;
+mod runtime;
+mod task;
+mod wait;
+
 /// Arguments for `run` that start a container that the kernel OOM-kills.
 pub const OOM_ARGS: [&str; 7] = [
     "--memory",
@@ -30,35 +47,18 @@ pub const OOM_ARGS: [&str; 7] = [
     "/dev/zero",
 ];
 
-mod beside;
-mod board;
-mod cluster;
-mod crowd;
-pub mod generated;
-mod guest;
-mod lan;
-mod leftovers;
-mod paths;
-mod peer;
-mod peers;
-mod program;
-mod records;
-mod runtime;
-mod task;
-mod wait;
-
-pub use beside::Background;
-pub use board::{Client, Node, Reply};
+pub use background::Background;
 pub use cluster::{Cluster, NodeRow};
-pub use crowd::FakeCluster;
+pub use docker_swarm::DockerSwarm;
+pub use dockerd::Dockerd;
+pub use fake_cluster::FakeCluster;
 pub use guest::{GUEST_TIMEOUT, Guest};
 pub use lan::Lan;
+pub use node::{Client, Node, Reply};
 pub use paths::{
     count_modified_since, dist, docker, quick_build, root, sample, sample_for, skep, skep_next,
     skep_released, target,
 };
-pub use peer::Dockerd;
-pub use peers::DockerSwarm;
 pub use program::{CmdOutput, dir_contains, run, run_with_input, run_with_timeout};
 pub use runtime::check_runtime;
 pub use task::{DnsResponse, Task, resolve, try_resolve};

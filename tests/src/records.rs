@@ -1,6 +1,6 @@
 //! Reads and writes the record files that hold a node's identity.
 
-use crate::board::Node;
+use crate::node::Node;
 use std::fs;
 
 impl Node {

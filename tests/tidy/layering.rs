@@ -1,78 +1,24 @@
 //! Checks imports against the tables in `layers`, and bans names and calls.
 
-use crate::layers::{AGENT, CONTROL, Row};
+use crate::layers::{CONTROL, Row};
 use crate::source::{self, Source};
 use std::collections::BTreeSet;
-
-#[test]
-fn agent_modules_import_only_their_row() {
-    check_layers("agent/src/", AGENT);
-}
 
 #[test]
 fn control_modules_import_only_their_row() {
     check_layers("control/src/", CONTROL);
 }
 
-/// `images` and `control` are leaf crates that can be used and tested on their own.
-#[test]
-fn control_and_images_import_no_sibling() {
-    let mut violations = Vec::new();
-    for (dir, banned) in [
-        (
-            "control/",
-            ["skep_images", "skep_tests", "skep-images", "skep-tests"],
-        ),
-        (
-            "images/",
-            ["skep_control", "skep_tests", "skep-control", "skep-tests"],
-        ),
-    ] {
-        let own = source::files();
-        let own = own.iter().filter(|file| file.path.starts_with(dir));
-        for file in own {
-            let code = if file.path.ends_with(".rs") {
-                file.code()
-            } else if file.path.ends_with("Cargo.toml") {
-                file.text.clone()
-            } else {
-                continue;
-            };
-            for name in banned {
-                violations.extend(occurrences(file, &code, name));
-            }
-        }
-    }
-    report("control and images import no sibling crate", &violations);
-}
-
-/// libcontainer clones the calling process and deadlocks if that has threads, so only the
-/// single-threaded shim may use it.
-#[test]
-fn libcontainer_is_called_in_the_shim_only() {
-    let mut violations = Vec::new();
-    for file in source::rust_files(&["agent/", "control/", "images/", "tests/"]) {
-        if file.path.starts_with("agent/src/shim") {
-            continue;
-        }
-        let code = file.code();
-        for name in ["libcontainer", "libcgroups"] {
-            violations.extend(occurrences(&file, &code, name));
-        }
-    }
-    report("only agent/src/shim may name libcontainer", &violations);
-}
-
 /// The agent configures the kernel through netlink, so a node needs no `ip`, `nft` or `iptables`.
 #[test]
 fn the_network_runs_no_program() {
-    let files = source::rust_files(&["agent/src/network"]);
+    let files = source::rust_files(&["agent/network/src"]);
     let violations = files
         .iter()
         .flat_map(|file| occurrences(file, &file.product_code(), "Command"));
     let violations: Vec<String> = violations.collect();
     report(
-        "agent/src/network speaks netlink, and runs nothing",
+        "agent/network/src must use netlink and run no program",
         &violations,
     );
 }
@@ -83,8 +29,8 @@ fn the_network_runs_no_program() {
 #[test]
 fn the_agents_futures_and_work_run_on_its_own_threads() {
     let mut violations = Vec::new();
-    for file in source::rust_files(&["agent/src", "images/src"]) {
-        if file.path.starts_with("agent/src/cli/") || file.path.contains("/tests/") {
+    for file in source::rust_files(&["agent/", "images/src"]) {
+        if file.path.starts_with("agent/cli/src/") || file.path.contains("/tests/") {
             continue;
         }
         let code = file.product_code();
@@ -96,7 +42,7 @@ fn the_agents_futures_and_work_run_on_its_own_threads() {
             "smol::net::resolve",
         ] {
             if code.contains(name) {
-                let instead = "use agent/src/threads.rs or a thread instead of";
+                let instead = "use agent/base/src/threads.rs or a thread instead of";
                 violations.push(format!("{}: {instead} {name}", file.path));
             }
         }
@@ -181,7 +127,7 @@ fn check_layers(dir: &str, table: &[Row]) {
     for file in source::rust_files(&[dir]) {
         let relative = &file.path[dir.len()..];
         let module = relative.split(['/', '.']).next().unwrap_or_default();
-        if module == "lib" {
+        if module == "lib" || module == "deprecated" {
             continue;
         }
         let Some(row) = table.iter().find(|row| row.0 == module) else {

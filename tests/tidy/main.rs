@@ -7,5 +7,6 @@ mod compat;
 mod layering;
 mod layers;
 mod lengths;
+mod released_api;
 mod source;
 mod tree;

@@ -1,8 +1,8 @@
 //! Collects the node's state for the metrics endpoint on each scrape.
 
-use super::node::Node;
-use crate::backend::NodeInfo;
+use super::backend::Node;
 use crate::metrics::{ManagerMetrics, Server, Snapshot, SwarmMetrics};
+use skep_backend::NodeInfo;
 use skep_control::engine::View;
 
 /// Starts the metrics server, if one is configured.
@@ -15,7 +15,7 @@ pub(super) fn serve(server: Option<Server>, node: &Node) {
         let node = node.clone();
         async move { snapshot(&node).await }
     };
-    crate::threads::spawn(server.run(metrics, gather)).detach();
+    skep_base::threads::spawn(server.run(metrics, gather)).detach();
 }
 
 async fn snapshot(node: &Node) -> Snapshot {

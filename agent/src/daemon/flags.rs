@@ -1,8 +1,8 @@
 //! The agent's command-line flags. Users' systemd units and scripts depend on them, so
 //! names and defaults must not change.
 
-use crate::tls::PemFiles;
 use clap::Parser;
+use skep_base::tls::PemFiles;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
@@ -133,7 +133,7 @@ impl Flags {
 
 /// Parses a positive size in Docker's syntax, such as `2m`.
 fn parse_rate(text: &str) -> Result<u64, String> {
-    let bytes = skep_control::units::ram_in_bytes(text)?;
+    let bytes = skep_control::format::units::ram_in_bytes(text)?;
     let bytes = u64::try_from(bytes).ok().filter(|bytes| *bytes > 0);
     bytes.ok_or_else(|| format!("invalid rate: '{text}'"))
 }

@@ -64,7 +64,10 @@ fn journal_line(record: &Record<'_>) -> String {
 
 fn format_message(record: &Record<'_>) -> String {
     let target = record.target();
-    let target = target.strip_prefix("skep::").unwrap_or(target);
+    let short = target
+        .strip_prefix("skep::")
+        .or(target.strip_prefix("skep_"));
+    let target = short.unwrap_or(target);
     let text = record.args().to_string().replace('\n', " | ");
     format!("{target}: {text}")
 }
@@ -100,7 +103,7 @@ mod tests {
             at,
             &Record::builder()
                 .level(Level::Warn)
-                .target("skep::executor::start")
+                .target("skep_executor::start")
                 .args(format_args!("two\nlines"))
                 .build(),
         );

@@ -8,42 +8,36 @@
 //!                      └ steps ─► executor ──observations─────► loop
 //! ```
 
-mod address;
-mod bundles;
+mod backend;
+mod bundle_watcher;
 mod collect_metrics;
-mod devices;
 mod engine_loop;
-mod facts;
 mod flags;
-mod labels;
-mod load_monitor;
-mod log_writer;
+mod host;
 mod logger;
-mod node;
 mod shutdown;
 mod swarm;
-mod wait;
 
 pub(crate) use flags::Flags;
 
-use crate::api::Server;
-use crate::backend::{EventLog, NodeInfo, PeerStream};
-use crate::error::{Error, Result};
-use crate::executor::{ClusterRequest, Executor, Settings, StableApiSocket};
-use crate::identity::{GossipKeys, Identity, NodeKey};
 use crate::metrics::{self, Metrics};
-use crate::mounted::{Mounts, resolve_symlinks};
-use crate::network::Network;
-use crate::storage::{self, Log};
-use crate::text;
 use async_signal::{Signal, Signals};
+use backend::{Node, Subsystems};
 use clap::Parser;
+use engine_loop::log_writer::{LogWriter, Logs};
 use engine_loop::{EngineHandle, EngineLoop, Message};
-use log_writer::{LogWriter, Logs};
-use node::{Node, Subsystems};
+use skep_api::Server;
+use skep_backend::{EventLog, NodeInfo, PeerStream};
+use skep_base::error::{Error, Result};
+use skep_base::mount_check::{Mounts, resolve_symlinks};
+use skep_base::resident_pages;
+use skep_base::storage::{self, Log};
 use skep_control::engine::{self, Config, Engine, Input, KeySource, Recovered};
-use skep_control::journal::Journal;
+use skep_control::wal::format::Journal;
+use skep_executor::{ClusterRequest, Executor, Settings, StableApiSocket};
 use skep_images::registry::{Proxies, Registries};
+use skep_network::Network;
+use skep_transport::identity::{GossipKeys, Identity, NodeKey};
 use smol::channel::{Receiver, Sender};
 use smol::stream::StreamExt as _;
 use std::ffi::OsString;
@@ -92,8 +86,8 @@ pub(crate) fn main(args: &[OsString]) -> ExitCode {
         }
     };
     logger::install(flags.log_level);
-    crate::shim::files::raise();
-    crate::threads::spawn(release_code_pages()).detach();
+    skep_shim::nofile_limit::raise();
+    skep_base::threads::spawn(release_code_pages()).detach();
     // Not `smol::block_on`, which would make this thread take turns running the reactor.
     match smol::future::block_on(run(flags)) {
         Ok(()) => ExitCode::SUCCESS,
@@ -109,7 +103,7 @@ async fn run(flags: Flags) -> Result<()> {
         return shutdown::stop_containers(&flags).await;
     }
     wait_for_disk(&flags.data_dir).await;
-    crate::shim::home::configure(&flags.cgroup_parent);
+    skep_shim::systemd_scope::configure(&flags.cgroup_parent);
     serve(flags).await
 }
 
@@ -138,7 +132,7 @@ async fn serve(flags: Flags) -> Result<()> {
     let api_socket = open_container_socket(&flags, &mut server);
     let metrics_server = flags.metrics_addr.map(metrics::Server::bind).transpose()?;
     let metrics = Metrics::default();
-    let facts = facts::read(&flags)?;
+    let facts = host::info::read(&flags)?;
     log_startup(&facts);
     let images = open_images(&flags).await?;
     let events = EventLog::default();
@@ -160,7 +154,7 @@ async fn serve(flags: Flags) -> Result<()> {
     let (engine, logs) = open_engine(&flags, &identity, &executor, adopted).await?;
     let log_writer = LogWriter::start(logs, handle.clone(), metrics.clone())?;
     let (peers, from_peers) = smol::channel::bounded(PEER_STREAMS_MAX);
-    let description = facts::describe(&facts);
+    let description = host::info::describe(&facts);
     let services = peer_services(peers, &executor, &images).await;
     let swarm = Swarm::new(&flags, handle.clone(), description, identity, services);
     let write_error = log_writer.error();
@@ -178,7 +172,7 @@ async fn serve(flags: Flags) -> Result<()> {
         .await;
     swarm.start();
     let subsystems = Arc::new(Subsystems {
-        condition: load_monitor::spawn(&handle, &swarm, &executor, &images, facts.cpus),
+        condition: host::load_monitor::spawn(&handle, &swarm, &executor, &images, facts.cpus),
         executor,
         images,
         events,
@@ -191,7 +185,7 @@ async fn serve(flags: Flags) -> Result<()> {
     let node = Node(subsystems.clone());
     spawn_background_tasks(&flags, metrics_server, fetch_rx, &node);
     let (stop, stopped) = smol::channel::bounded::<()>(1);
-    let serving = crate::threads::spawn(server.run(node, from_peers, stopped));
+    let serving = skep_base::threads::spawn(server.run(node, from_peers, stopped));
     log::info!("serving {}", flags.api_hosts().join(", "));
     wait_for_signal(signals).await;
     shut_down(&flags, &subsystems, (stop, serving), engine_thread).await;
@@ -213,7 +207,7 @@ async fn shut_down(
     subsystems.swarm.close().await;
     // Stop the engine first, so that it does not see the containers' exits as failures.
     subsystems.engine.send(Message::Stop).await;
-    let _ = crate::threads::unblock(move || engine_thread.join()).await;
+    let _ = skep_base::threads::unblock(move || engine_thread.join()).await;
     if drains {
         subsystems.executor.stop_all().await;
     }
@@ -246,20 +240,20 @@ fn spawn_background_tasks(
         swarm,
         ..
     } = &*node.0;
-    crate::threads::spawn(swarm.clone().serve_executor(fetch_rx)).detach();
-    crate::threads::spawn(forward_names(executor.clone(), handle.clone())).detach();
-    crate::threads::spawn(executor.clone().compress_logs()).detach();
-    crate::threads::spawn(executor.clone().watch_resolvers()).detach();
+    skep_base::threads::spawn(swarm.clone().serve_executor(fetch_rx)).detach();
+    skep_base::threads::spawn(forward_names(executor.clone(), handle.clone())).detach();
+    skep_base::threads::spawn(executor.clone().compress_logs()).detach();
+    skep_base::threads::spawn(executor.clone().watch_resolvers()).detach();
     collect_metrics::serve(metrics_server, node);
-    bundles::watch(flags, node);
-    crate::threads::spawn(release_stale_attachments(node.clone())).detach();
+    bundle_watcher::watch(flags, node);
+    skep_base::threads::spawn(release_stale_attachments(node.clone())).detach();
 }
 
 /// Periodically notifies the leader of containers that have left swarm networks.
 async fn release_stale_attachments(node: Node) {
     loop {
         smol::Timer::after(ATTACHMENT_CHECK_INTERVAL).await;
-        crate::api::release_orphaned_addresses(&node).await;
+        skep_api::release_orphaned_addresses(&node).await;
     }
 }
 
@@ -274,7 +268,7 @@ async fn forward_names(executor: Executor, handle: EngineHandle) {
 async fn release_code_pages() {
     loop {
         smol::Timer::after(CODE_RELEASE_INTERVAL).await;
-        text::release_pages();
+        resident_pages::release_pages();
     }
 }
 
@@ -283,7 +277,7 @@ async fn open_images(flags: &Flags) -> Result<skep_images::Store> {
     let registries = Registries::new(&flags.registry_mirrors, &flags.insecure_registries)?;
     let registries = registries.with_proxies(Proxies::from_environment());
     let data_dir = flags.data_dir.clone();
-    let images = crate::threads::unblock(move || skep_images::Store::open(&data_dir)).await?;
+    let images = skep_base::threads::unblock(move || skep_images::Store::open(&data_dir)).await?;
     images.reach(registries);
     images.share_all_files(flags.image_share_all);
     Ok(images)
@@ -313,7 +307,7 @@ async fn open_executor(
     fetch_tx: Sender<ClusterRequest>,
     api_socket: Option<StableApiSocket>,
 ) -> Result<Executor> {
-    let network = Network::open(crate::network::Options {
+    let network = Network::open(skep_network::Options {
         data_dir: flags.data_dir.clone(),
         run_dir: flags.run_dir.clone(),
         no_vxlan: flags.no_vxlan,
@@ -339,7 +333,7 @@ async fn open_executor(
 
 /// Logs the version, the host name and any startup warnings.
 fn log_startup(facts: &NodeInfo) {
-    log::info!("skep {} on {}", crate::VERSION, facts.hostname);
+    log::info!("skep {} on {}", skep_base::VERSION, facts.hostname);
     for warning in &facts.warnings {
         log::warn!("{}", warning.trim_start_matches("WARNING: "));
     }
@@ -384,7 +378,7 @@ async fn open_engine(
         found: adopted,
         leads_on: executor.network().has_tunnel_state().await,
     };
-    let mut engine = Engine::new(engine_loop::monotonic(), crate::executor::now(), config, recovered)
+    let mut engine = Engine::new(engine_loop::monotonic(), skep_executor::now(), config, recovered)
         .map_err(|unreadable| {
             let dir = match unreadable.log() {
                 engine::Log::Consensus => "consensus",
@@ -409,10 +403,10 @@ fn gossip_keys(key: Arc<NodeKey>) -> KeySource {
 
 fn create_dir(dir: &Path, mode: u32) -> Result<()> {
     let existed = dir.exists();
-    fs::create_dir_all(dir).map_err(|e| crate::disk::io_error("mkdir", dir, &e))?;
+    fs::create_dir_all(dir).map_err(|e| skep_base::disk::io_error("mkdir", dir, &e))?;
     if !existed {
         fs::set_permissions(dir, Permissions::from_mode(mode))
-            .map_err(|e| crate::disk::io_error("chmod", dir, &e))?;
+            .map_err(|e| skep_base::disk::io_error("chmod", dir, &e))?;
     }
     Ok(())
 }
@@ -431,5 +425,5 @@ async fn wait_for_signal(mut signals: Signals) {
             std::process::exit(128 + signal as i32);
         }
     };
-    crate::threads::spawn(again).detach();
+    skep_base::threads::spawn(again).detach();
 }

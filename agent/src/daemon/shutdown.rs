@@ -4,9 +4,9 @@
 //! which stops only at shutdown and after the agent, runs [`stop_containers`].
 
 use super::{FETCH_REQUESTS_MAX, Flags, open_executor, open_images};
-use crate::backend::EventLog;
-use crate::error::Result;
-use crate::storage;
+use skep_backend::EventLog;
+use skep_base::error::Result;
+use skep_base::storage;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -49,7 +49,7 @@ pub(super) async fn is_host_stopping() -> bool {
     if !Path::new("/run/systemd/system").exists() {
         return false;
     }
-    let query = crate::threads::unblock(|| {
+    let query = skep_base::threads::unblock(|| {
         let query = Command::new("systemctl").arg("is-system-running").output();
         query.is_ok_and(|output| is_stopping(&output.stdout))
     });

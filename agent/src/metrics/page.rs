@@ -1,13 +1,13 @@
 //! Renders the counters and a state snapshot in the OpenMetrics text format.
 
 use super::Metrics;
-use crate::error::{Error, Result};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
+use skep_base::error::{Error, Result};
 use std::collections::BTreeMap;
 
 /// The node's state at the time of a scrape.
@@ -110,7 +110,7 @@ impl Metrics {
 
 fn register_engine(registry: &mut Registry, snapshot: &Snapshot) {
     let labels = vec![
-        ("version", crate::VERSION.to_owned()),
+        ("version", skep_base::VERSION.to_owned()),
         ("architecture", snapshot.architecture.clone()),
         ("kernel", snapshot.kernel.clone()),
         ("os_type", "linux".to_owned()),

@@ -1,13 +1,13 @@
 //! A minimal HTTP server for `/metrics`, with a limited connection lifetime.
 
 use super::{Metrics, Snapshot};
-use crate::error::{Error, Result};
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::CONTENT_TYPE;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
+use skep_base::error::{Error, Result};
 use smol::future::FutureExt as _;
 use smol::lock::Semaphore;
 use smol::net::{TcpListener, TcpStream};
@@ -57,7 +57,7 @@ impl Server {
             match self.0.accept().await {
                 Ok((stream, _)) => {
                     let serving = serve_connection(stream, metrics.clone(), gather.clone());
-                    crate::threads::spawn(async move {
+                    skep_base::threads::spawn(async move {
                         serving.await;
                         drop(permit);
                     })
@@ -141,7 +141,7 @@ mod tests {
         let server = Server::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
         let address = server.0.local_addr().expect("is bound");
         assert!(Server::bind(address).is_err_and(|e| e.message.contains("--metrics-addr")));
-        crate::threads::spawn(server.run(Metrics::default(), || async {
+        skep_base::threads::spawn(server.run(Metrics::default(), || async {
             Snapshot {
                 cpus: 7,
                 ..Snapshot::default()

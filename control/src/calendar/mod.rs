@@ -5,8 +5,8 @@
 
 mod cron;
 
+use crate::format::units;
 use crate::model::{Labels, SECOND};
-use crate::units;
 use cron::CronExpression;
 
 /// Label that makes a job scheduled. Its value is the five fields of a crontab.

@@ -1,11 +1,10 @@
 //! Translates Compose keys that stack files lack. Keys with an equivalent are moved there, keys
 //! without effect are reported, and keys that cannot safely be ignored are rejected.
 
-use super::extensions;
-use super::node::{Entry, MergeMode, Node, Value};
-use super::part::{DroppedKeys, handle_unknown_key};
-use super::problem::ComposeError;
-use super::security;
+use super::error::ComposeError;
+use super::section::{DroppedKeys, handle_unknown_key};
+use super::yaml::node::{Entry, MergeMode, Node, Value};
+use super::{extensions, security};
 use std::collections::BTreeSet;
 
 /// Options that a swarm does not support. A deployment lists them in one warning, as Docker's

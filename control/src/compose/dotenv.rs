@@ -5,8 +5,8 @@
 //! are substituted except in single quotes.
 
 use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
+use super::error::{ComposeError, Position};
 use super::interpolate::{Grammar, Lookup, substitute};
-use super::problem::{ComposeError, Position};
 use std::collections::BTreeMap;
 
 /// Maximum total bytes of all values in one file, after substitution.

@@ -1,6 +1,6 @@
 //! Decodes stack files and env files, and finds characters that mislead.
 
-use super::problem::{ComposeError, Position};
+use super::error::{ComposeError, Position};
 
 /// Replaces undecodable bytes. YAML forbids this character, so no valid file contains it.
 pub(super) const UNDECODABLE: char = '\u{ffff}';

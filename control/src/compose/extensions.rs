@@ -2,11 +2,11 @@
 //! the printed form of a file can be deployed with Docker's client and has the same meaning.
 
 use super::docker_keys::insert_if_absent;
+use super::error::{ComposeError, Position, closest_match};
 use super::model::Service;
-use super::node::{Entry, MergeMode, Node, Value};
-use super::part::{DroppedKeys, handle_unknown_key};
-use super::problem::{ComposeError, Position, closest_match};
+use super::section::{DroppedKeys, handle_unknown_key};
 use super::value::Dependency;
+use super::yaml::node::{Entry, MergeMode, Node, Value};
 use crate::model::{DEPENDS_LABEL, PREFETCH_LABEL};
 use std::collections::BTreeSet;
 

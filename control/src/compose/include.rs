@@ -4,11 +4,12 @@
 //! own directory. An included file may have its own variables and becomes part of the stack; the
 //! including file is merged over it. From an `extends` file, only the extended services are used.
 
-use super::node::{Entry, Node, Value};
-use super::part::{DroppedKeys, handle_unknown_key};
-use super::problem::{ComposeError, Position};
+use super::error::{ComposeError, Position};
+use super::section::{DroppedKeys, handle_unknown_key};
 use super::select::Base;
-use super::{File, PROFILES, Surroundings, dotenv, interpolate, read, resolve};
+use super::yaml::node::{Entry, Node, Value};
+use super::yaml::read;
+use super::{File, PROFILES, Surroundings, dotenv, interpolate, resolve};
 use std::collections::BTreeMap;
 
 /// Maximum number of files in a stack. The largest public stacks have ten.
@@ -17,7 +18,7 @@ const FILES_MAX: usize = 100;
 /// Reads a file by its absolute path.
 pub type Fetch<'a> = dyn FnMut(&str) -> Result<String, String> + 'a;
 
-/// Returns `files` and everything they include or extend, in the order that [`super::read`]
+/// Returns `files` and everything they include or extend, in the order that [`super::yaml::read`]
 /// expects.
 ///
 /// # Errors

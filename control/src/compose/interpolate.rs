@@ -5,8 +5,8 @@
 //! `docker stack`, and env files that of Compose.
 
 use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
-use super::node::{Node, Value};
-use super::problem::ComposeError;
+use super::error::ComposeError;
+use super::yaml::node::{Node, Value};
 
 /// Deepest nesting of `${...}` in defaults.
 const DEPTH_MAX: usize = 16;

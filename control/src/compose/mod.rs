@@ -22,39 +22,35 @@ mod docker_keys;
 mod dotenv;
 mod encoding;
 mod envfile;
+mod error;
 mod extensions;
 mod include;
 mod interpolate;
+mod merge_tags;
 mod model;
 mod mounts;
-mod node;
-mod part;
 mod ports;
-mod print;
-mod problem;
-mod read;
 mod references;
-mod replace;
 mod resolve;
-mod scalar;
+mod section;
 mod security;
 mod select;
 mod shell;
 mod specs;
-mod value;
-mod yaml;
-
 #[cfg(test)]
 mod tests;
+mod value;
+pub mod yaml;
 
+#[doc(hidden)]
+pub use crate::deprecated::compose::*;
 pub use docker_keys::Ineffective;
 pub use encoding::decode;
+pub use error::{ComposeError, Position};
 pub use include::{Fetch, with_included};
 pub use model::*;
 pub use mounts::{Bind, Cluster, ImageOptions, Mount, Mounts, Tmpfs, VolumeOptions};
 pub use ports::{HostIp, Port, Ports};
-pub use problem::{ComposeError, Position};
-pub use read::FILE_BYTES_MAX;
 pub use references::{Mode, Reference, References};
 pub use security::SecurityOption;
 pub use specs::{IMAGE_LABEL, NAMESPACE_LABEL, NewFile, Specs};
@@ -63,11 +59,12 @@ pub use value::{
     Environment, External, HealthTest, Hosts, Pairs, Ratio, Scalar, Size, StringList, Ulimit,
     Variable,
 };
+pub use yaml::read::FILE_BYTES_MAX;
 
-use node::{Entry, Node, Value};
-use part::Section;
+use section::Section;
 use select::{Bases, Selection};
 use std::collections::{BTreeMap, BTreeSet};
+use yaml::node::{Entry, Node, Value};
 
 /// One stack file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -319,7 +316,7 @@ fn parse(
     remarks: &mut Remarks,
 ) -> Result<(Node, Selection), ComposeError> {
     let mut selection = Selection::default();
-    let (entries, more) = read::read_document(&file.text)?;
+    let (entries, more) = yaml::read::read_document(&file.text)?;
     let mut root = Node {
         position: Position { line: 1, column: 1 },
         value: Value::Map(entries),
@@ -351,7 +348,7 @@ fn parse(
     }
     selection
         .replaced
-        .extend(replace::take_replaced_paths(&mut root)?);
+        .extend(merge_tags::take_replaced_paths(&mut root)?);
     Ok((root, selection))
 }
 
@@ -474,6 +471,6 @@ impl Stack {
             };
             entries.insert(1, services);
         }
-        print::print_document(&root)
+        yaml::print::print_document(&root)
     }
 }

@@ -2,9 +2,9 @@
 //! prints them. They are followed by the Compose Specification fields that skep also supports.
 
 use super::mounts::Mounts;
-use super::part::record;
 use super::ports::Ports;
 use super::references::References;
+use super::section::record;
 use super::security::SecurityOption;
 use super::value::{
     Attachments, Bytes, Command, Dependencies, Duration, EnvFiles, Environment, External,

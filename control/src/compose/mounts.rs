@@ -1,9 +1,9 @@
 //! A service's mounts, in short syntax (`data:/var/lib:ro`) or long syntax.
 
-use super::node::{Node, Value};
-use super::part::{DroppedKeys, Section, merge_by_key, record};
-use super::problem::ComposeError;
+use super::error::ComposeError;
 use super::references::Mode;
+use super::section::{DroppedKeys, Section, merge_by_key, record};
+use super::yaml::node::{Node, Value};
 
 record! {
     /// One mount of a task.

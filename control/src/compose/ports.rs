@@ -1,9 +1,9 @@
 //! Published ports: `8080:80/udp`, `127.0.0.1:8000-8010:80-90`, or the long
 //! form.
 
-use super::node::{Node, Value};
-use super::part::{DroppedKeys, Section, merge_by_key, record};
-use super::problem::ComposeError;
+use super::error::ComposeError;
+use super::section::{DroppedKeys, Section, merge_by_key, record};
+use super::yaml::node::{Node, Value};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 

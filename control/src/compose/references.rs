@@ -1,9 +1,9 @@
 //! A service's references to secrets and configs: a name, or the long syntax.
 
-use super::node::{Node, Value};
-use super::part::{DroppedKeys, Section, merge_by_key, record};
-use super::problem::ComposeError;
+use super::error::ComposeError;
+use super::section::{DroppedKeys, Section, merge_by_key, record};
 use super::value::Scalar;
+use super::yaml::node::{Node, Value};
 
 record! {
     /// A secret or config that is mounted as a file in a task.

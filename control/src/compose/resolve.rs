@@ -1,11 +1,11 @@
 //! Resolves the values that depend on the whole file or its environment: names of external objects,
 //! absolute paths and environment variables.
 
+use super::error::{ComposeError, Position};
 use super::model::{Content, Service, Stack};
-use super::node::Node;
-use super::part::Extensions;
-use super::problem::{ComposeError, Position};
+use super::section::Extensions;
 use super::value::{EnvFile, External, Scalar};
+use super::yaml::node::Node;
 use super::{Remarks, StackLayer, Surroundings, dotenv, encoding, envfile};
 use std::collections::BTreeMap;
 

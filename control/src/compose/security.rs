@@ -1,9 +1,9 @@
 //! Parses `security_opt`, which has the syntax of `run --security-opt`.
 
-use super::node::{Node, Value};
-use super::part::{DroppedKeys, Section};
-use super::problem::ComposeError;
+use super::error::ComposeError;
 use super::resolve::absolute_path;
+use super::section::{DroppedKeys, Section};
+use super::yaml::node::{Node, Value};
 
 /// One option, such as `no-new-privileges` or `seccomp=profile.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

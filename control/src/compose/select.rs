@@ -1,11 +1,11 @@
 //! Selects the services of active profiles and resolves `extends`, within a file and across files.
 
+use super::error::{ComposeError, Position, closest_match};
+use super::merge_tags::KeyPath;
 use super::model::{Service, Stack};
-use super::node::{Entry, MergeMode, Node, Value};
-use super::part::Section;
-use super::problem::{ComposeError, Position, closest_match};
-use super::replace::KeyPath;
 use super::resolve;
+use super::section::Section;
+use super::yaml::node::{Entry, MergeMode, Node, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The resolved services of `extends` files, by absolute file path.

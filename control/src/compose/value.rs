@@ -1,12 +1,12 @@
 //! Stack file values that have several notations: sizes, durations, lists that may be a single
 //! string, and mappings that may be lists.
 
+use super::error::{ComposeError, Position};
 use super::model::Attachment;
-use super::node::{Entry, Node, Value};
-use super::part::{DroppedKeys, Section, sorted};
-use super::problem::{ComposeError, Position};
+use super::section::{DroppedKeys, Section, sorted};
 use super::shell;
-use crate::units;
+use super::yaml::node::{Entry, Node, Value};
+use crate::format::units;
 use std::collections::BTreeMap;
 
 /// A string that may be written as a number: `cpus: 0.5`.
@@ -481,7 +481,7 @@ impl Section for External {
                 "name" => {
                     external.name = entry.node.text().map_err(|p| p.within("name"))?.to_owned()
                 }
-                _ => super::part::handle_unknown_key(entry, &["name"], &[], dropped)?,
+                _ => super::section::handle_unknown_key(entry, &["name"], &[], dropped)?,
             }
         }
         Ok(external)
@@ -528,7 +528,7 @@ impl Section for EnvFiles {
                     "path" => entry.node.text()?.clone_into(&mut file.path),
                     "required" => file.is_optional = !entry.node.boolean()?,
                     "format" if entry.node.value == Value::text("raw") => file.is_raw = true,
-                    _ => super::part::handle_unknown_key(
+                    _ => super::section::handle_unknown_key(
                         entry,
                         &["path", "required"],
                         &["format"],

@@ -48,7 +48,7 @@ pub(super) enum Envelope {
     Raft {
         from: u32,
         to: u32,
-        #[serde(with = "crate::bytes")]
+        #[serde(with = "crate::model::serde_bytes")]
         message: Vec<u8>,
     },
 }

@@ -46,16 +46,18 @@
 //! - Not covered: messages of an earlier incarnation that arrive more than two seconds late,
 //!   after a disk swap, at a member that did not respond.
 
+mod bootstrap;
+mod conf_change;
 mod handshake;
-mod members;
 mod message_filter;
 mod record;
 mod rejoin;
-mod start;
-mod store;
+mod storage;
 mod tick;
 mod timeouts;
 
+#[doc(hidden)]
+pub use crate::deprecated::consensus::*;
 pub use record::{
     CommittedEntry, ConfirmedRead, Members, MembershipChange, Progress, Ready, Record,
 };
@@ -68,7 +70,7 @@ use prost::Message as _;
 use raft::prelude::*;
 use raft::{RawNode, StateRole};
 use std::collections::{BTreeMap, VecDeque};
-use store::Store;
+use storage::Store;
 use timeouts::Timeouts;
 
 /// Default number of entries between snapshots, the same as Docker's.
@@ -318,7 +320,7 @@ impl Consensus {
         let entries = raft_ready.take_entries();
         ready
             .records
-            .extend(entries.iter().map(store::entry_record));
+            .extend(entries.iter().map(storage::entry_record));
         self.raw.mut_store().append(entries);
         ready.reads = self.confirmed_reads(raft_ready.take_read_states());
         ready

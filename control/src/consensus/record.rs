@@ -27,9 +27,9 @@ pub enum Record {
         kind: i32,
         term: u64,
         index: u64,
-        #[serde(with = "crate::bytes")]
+        #[serde(with = "crate::model::serde_bytes")]
         data: Vec<u8>,
-        #[serde(with = "crate::bytes")]
+        #[serde(with = "crate::model::serde_bytes")]
         context: Vec<u8>,
     },
     /// The cluster state after entry `index`.
@@ -37,7 +37,7 @@ pub enum Record {
         index: u64,
         term: u64,
         voters: Vec<u64>,
-        #[serde(with = "crate::bytes")]
+        #[serde(with = "crate::model::serde_bytes")]
         state: Vec<u8>,
     },
     /// The membership after entry `index`, including all changes up to it.

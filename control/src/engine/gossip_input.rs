@@ -5,9 +5,9 @@
 //! addresses. Without keys there is no gossip, and connections determine liveness.
 
 use super::*;
-use crate::assign::UNSPECIFIED_ADDR;
+use crate::discovery::{NodeRoute, NodeRouteInfo};
+use crate::dispatcher::assignments::UNSPECIFIED_ADDR;
 use crate::gossip::{Body, DuplicateNode, Endpoint, Gossip, GossipOutput, Keys};
-use crate::routes::{NodeRoute, NodeRouteInfo};
 use crate::state::FIRST_VERSION;
 use std::net::SocketAddr;
 

@@ -5,14 +5,14 @@
 //! is rebuilt for each leadership, so nothing from an earlier one is trusted.
 
 use super::*;
-use crate::assign::{AffectedNodes, assignments, cluster_info};
+use crate::clock_skew::Skew;
+use crate::dispatcher::assignments::{AffectedNodes, assignments, cluster_info};
+use crate::dispatcher::delivery::{Dispatcher, PendingUpdates};
 use crate::gossip::Record;
 use crate::outages::OutageEnd;
 use crate::plan::{LivenessTracker, NodeLiveness as Planned, Planner};
-use crate::report::is_superseded;
-use crate::skew::Skew;
-use crate::tell::{Dispatcher, PendingUpdates};
 use crate::wire::{Assign, ClusterInfo, Report, ReportAck};
+use crate::worker::reporter::is_superseded;
 
 /// The leader's in-memory state, which is not replicated.
 #[derive(Debug, Default)]

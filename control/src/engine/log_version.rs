@@ -11,7 +11,7 @@
 
 use super::replication::Proposal;
 use super::*;
-use crate::refusal::upgrade_message;
+use crate::error::upgrade_message;
 use crate::state;
 
 /// Decodes a log entry. `max_version` is the newest version that this node supports.

@@ -4,12 +4,12 @@
 use super::leader::LeaderState;
 use super::unresolved::UnresolvedProposal;
 use super::*;
-use crate::events::NodeEventTracker;
+use crate::error::{LOCKED, NO_LEADER, NOT_THE_LEADER};
 use crate::plan::PlanInput;
-use crate::refusal::{LOCKED, NO_LEADER, NOT_THE_LEADER};
 use crate::request::{self, Context, ManagerCounts};
 use crate::state::Change;
 use crate::view::NOT_A_MANAGER;
+use crate::view::events::NodeEventTracker;
 
 /// Maximum number of queued requests. Further ones are rejected, because no client would wait that
 /// long.
@@ -187,7 +187,7 @@ pub(super) const OUTCOME_UNKNOWN: &str = "the swarm lost its leader before the c
 /// Checks that every log entry decodes. Runs before this member acknowledges anything.
 pub(super) fn validate_log(raft: &Quorum, max_version: u16) -> Result<(), String> {
     let mut log = raft.log();
-    match log.find(|(_, data)| log_version::decode_entry(data, max_version).is_err()) {
+    match log.find(|(_, data)| super::log_version::decode_entry(data, max_version).is_err()) {
         Some((index, _)) => Err(format!(
             "failed to decode entry {index} (possibly from a newer version)"
         )),
@@ -337,7 +337,7 @@ impl Engine {
         }
         let undelivered = |node: &NodeId| {
             let record = self.gossip.as_ref().and_then(|it| it.record(node));
-            leader::undelivered_assignments(&self.state, &self.observed, record, node)
+            super::leader::undelivered_assignments(&self.state, &self.observed, record, node)
         };
         leader_state.update_liveness(at.now, &self.state, &self.liveness, own, undelivered);
         leader_state

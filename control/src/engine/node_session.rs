@@ -5,8 +5,8 @@
 //! cluster's sole manager, which may restart from an old disk image.
 
 use super::*;
-use crate::report::ReportInput;
 use crate::wire::{Assign, ClusterInfo, ReportAck};
+use crate::worker::reporter::ReportInput;
 
 /// Time without any leader message after which the sole manager is accepted in an earlier term, in
 /// milliseconds. Longer than any of its earlier messages stays in flight.

@@ -8,8 +8,8 @@
 //! the ID that the leader lists for it.
 
 use super::*;
-use crate::assign::UNSPECIFIED_ADDR;
-use crate::refusal::WAS_REMOVED;
+use crate::dispatcher::assignments::UNSPECIFIED_ADDR;
+use crate::error::WAS_REMOVED;
 use crate::request;
 use crate::state::Change;
 use crate::view::NOT_A_MANAGER;

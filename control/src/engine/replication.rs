@@ -5,12 +5,13 @@
 
 use super::manager::Reply;
 use super::*;
-use crate::assign::{AffectedNodes, managers};
-use crate::consensus::{CommittedEntry, ELECTION_TICKS, LOG_BYTES_FLOOR, Ready};
-use crate::consensus::{SNAPSHOT_INTERVAL, TICK_MS};
-use crate::disk::encode;
-use crate::events::event_for_change;
+use crate::consensus::{
+    CommittedEntry, ELECTION_TICKS, LOG_BYTES_FLOOR, Ready, SNAPSHOT_INTERVAL, TICK_MS,
+};
+use crate::dispatcher::assignments::{AffectedNodes, managers};
 use crate::state::Change;
+use crate::view::events::event_for_change;
+use crate::wal::writer::encode;
 use crate::wire::ManagerEntry;
 
 /// Delay before planning again after a failed proposal, in milliseconds.
@@ -160,7 +161,7 @@ impl Engine {
 
     /// Replaces this node's outdated cluster state with the leader's snapshot.
     fn restore_snapshot(&mut self, snapshot: &[u8]) {
-        match log_version::decode_snapshot(snapshot, self.max_log_version) {
+        match super::log_version::decode_snapshot(snapshot, self.max_log_version) {
             Ok(state) => self.state = state,
             Err(required) => return self.suspend_for_upgrade(required),
         }
@@ -259,11 +260,11 @@ impl Engine {
         if self.required_log_version.is_some() {
             return;
         }
-        let (wall, changes) = match log_version::decode_entry(&committed.data, self.max_log_version)
-        {
-            Ok(proposal) => proposal,
-            Err(required) => return self.suspend_for_upgrade(required),
-        };
+        let (wall, changes) =
+            match super::log_version::decode_entry(&committed.data, self.max_log_version) {
+                Ok(proposal) => proposal,
+                Err(required) => return self.suspend_for_upgrade(required),
+            };
         let manager = self.manager.as_ref();
         let is_new = manager.is_some_and(|it| !it.raft.was_found(index));
         if is_new {

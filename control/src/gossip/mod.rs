@@ -25,6 +25,8 @@ mod record;
 mod suspicion;
 mod swim;
 
+#[doc(hidden)]
+pub use crate::deprecated::gossip::*;
 pub use duplicate_id::DuplicateNode;
 pub use nat::NatMapping;
 pub use record::{Body, Condition, Endpoint, IMAGES_MAX, Images, Keys, Load, Record, Stamp};

@@ -576,6 +576,6 @@ mod compat {
             "gossip-signed-record",
             &signing_bytes(&"n1".into(), stamp, &parts),
         );
-        assert_eq!(Body::of(postcard::from_bytes(&parts).unwrap()), body);
+        assert_eq!(Body::decode(postcard::from_bytes(&parts).unwrap()), body);
     }
 }

@@ -55,7 +55,7 @@ impl FileKind {
 pub struct FileSpec {
     pub name: String,
     pub labels: Labels,
-    #[serde(with = "crate::bytes")]
+    #[serde(with = "super::serde_bytes")]
     pub data: Vec<u8>,
     /// `golang`: the content is a template that is rendered for each task.
     pub templating: Option<Driver>,

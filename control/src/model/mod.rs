@@ -10,13 +10,15 @@
 //! Durations are in nanoseconds and sizes in bytes, as in the API.
 
 mod access;
-mod assigned;
+mod assignment;
 mod autoscale;
 mod cluster;
+pub(crate) mod constraint;
 mod container;
 mod depend;
 mod deployment;
 mod device;
+pub(crate) mod dirty_nodes;
 mod event;
 mod fence;
 mod file;
@@ -25,13 +27,16 @@ mod lock;
 mod network;
 mod node;
 mod observed;
+pub(crate) mod serde_bytes;
 mod service;
 mod task;
 mod time;
 mod volume;
 
+#[doc(hidden)]
+pub use crate::deprecated::model::*;
 pub use access::*;
-pub use assigned::*;
+pub use assignment::*;
 pub use autoscale::*;
 pub use cluster::*;
 pub use container::*;

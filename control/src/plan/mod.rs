@@ -12,38 +12,25 @@
 
 mod addresses;
 mod autopilot;
-mod cron;
-mod depend;
-mod difference;
-mod drain;
-mod failover;
-mod filter;
-mod jobs;
-mod load;
+mod node_availability;
 mod nodes;
+mod orchestrator;
 mod planner;
-mod rank;
-mod reach;
-mod reap;
-mod rebalance;
-mod rollout;
-mod scale;
-mod schedule;
-mod services;
-mod shed;
-mod sticky;
+mod scheduler;
 
-pub use difference::RevisionComparer;
+#[doc(hidden)]
+pub use crate::deprecated::plan::*;
+pub use node_availability::{LivenessTracker, NodeLiveness};
+pub use orchestrator::spec_diff::RevisionComparer;
 pub use planner::Planner;
-pub use reach::{LivenessTracker, NodeLiveness};
 
-use crate::allocate::{AllocationError, Allocator};
+use crate::format::units;
+use crate::ipam::allocator::{AllocationError, Allocator};
 use crate::model::*;
 use crate::random::Random;
 use crate::state::{Change, State};
-use crate::units;
-use filter::{FailureCounts, FilterFailure, Requirement, explain};
-use load::NodeLoads;
+use scheduler::filter::{FailureCounts, FilterFailure, Requirement, explain};
+use scheduler::node_usage::NodeLoads;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The planner's input snapshot.
@@ -101,7 +88,7 @@ struct PlanPass<'a> {
     /// Number of stored replacements that have not started yet.
     in_flight: usize,
     /// Services that may be rebalanced.
-    candidates: Vec<rebalance::Candidate<'a>>,
+    candidates: Vec<orchestrator::rebalance::Candidate<'a>>,
     pending: BTreeMap<ServiceId, Unplaced>,
     /// Services that are blocked by something else in the cluster.
     blocked: BTreeSet<ServiceId>,
@@ -114,7 +101,7 @@ struct PlanPass<'a> {
     /// No role changes before this time.
     role_cooldown_until: Millis,
     /// Autoscaler state of each service.
-    scaler_states: BTreeMap<ServiceId, scale::ScalerState>,
+    scaler_states: BTreeMap<ServiceId, orchestrator::autoscale::ScalerState>,
     /// Services with tasks that must leave a node but fit nowhere else, and since when.
     drain_stuck_since: BTreeMap<ServiceId, Millis>,
     /// First start time of update tasks that have had an attempt end since.
@@ -207,7 +194,7 @@ impl PlanInput<'_> {
         let is_awaited = until > self.now
             && assignment.is_live()
             && node.spec.availability != Availability::Drain
-            && sticky::is_home(*self, assignment);
+            && scheduler::sticky::is_home(*self, assignment);
         is_awaited.then_some(until)
     }
 
@@ -298,15 +285,15 @@ impl<'a> PlanPass<'a> {
         nodes::plan(self, tracker);
         autopilot::plan(self);
         addresses::allocate_vips(self);
-        cron::plan(self);
-        services::plan(self);
-        scale::plan(self);
-        rebalance::plan(self);
-        schedule::plan(self);
+        orchestrator::cron::plan(self);
+        orchestrator::plan(self);
+        orchestrator::autoscale::plan(self);
+        orchestrator::rebalance::plan(self);
+        scheduler::plan(self);
         let new = std::mem::take(&mut self.created);
         let put = new.into_iter().map(Box::new).map(Change::PutAssignment);
         self.plan.changes.extend(put);
-        reap::plan(self);
+        orchestrator::reaper::plan(self);
     }
 
     /// Schedules a pass at `when` for everything that depends on nodes.

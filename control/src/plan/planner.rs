@@ -43,10 +43,10 @@ pub struct Planner {
     /// No role changes before this time.
     role_cooldown_until: Millis,
     pending: BTreeMap<ServiceId, Unplaced>,
-    scaler_states: BTreeMap<ServiceId, scale::ScalerState>,
+    scaler_states: BTreeMap<ServiceId, super::orchestrator::autoscale::ScalerState>,
     drain_stuck_since: BTreeMap<ServiceId, Millis>,
     first_started: BTreeMap<AssignmentId, Millis>,
-    stale_nodes: nodes::StaleNodes,
+    stale_nodes: super::nodes::StaleNodes,
     /// Nodes that may have more tasks than they can hold.
     unchecked: BTreeSet<NodeId>,
 }
@@ -96,7 +96,7 @@ impl Planner {
     pub fn plan(&mut self, input: PlanInput<'_>, random: &mut Random) -> Plan {
         self.invalidate(input);
         while let Some(node) = self.unchecked.first() {
-            let changes = shed::plan(input, node);
+            let changes = super::orchestrator::shed::plan(input, node);
             if !changes.is_empty() {
                 return Plan {
                     changes,
@@ -196,7 +196,8 @@ impl Planner {
                 due: pass.due.get(id).copied(),
                 is_blocked: reasons.is_some() || pass.blocked.contains(id),
                 depends_on_all_nodes: state.service(id).is_some_and(|service| {
-                    service.spec.mode.is_global() || rebalance::is_enabled(state, service)
+                    service.spec.mode.is_global()
+                        || super::orchestrator::rebalance::is_enabled(state, service)
                 }),
             };
             self.settled.insert(id.clone(), settled);

@@ -1,7 +1,7 @@
 //! Attaches standalone containers to cluster networks (`run --network`).
 
 use super::*;
-use crate::allocate::{self, Allocator};
+use crate::ipam::allocator::{self, Allocator};
 use crate::state::not_found;
 use std::net::IpAddr;
 
@@ -46,7 +46,7 @@ pub(super) fn attach(context: &mut Context<'_>, request: &AttachRequest) -> Outc
         return Err(ApiError::conflict(message));
     }
     for ip in &request.addresses {
-        allocate::check_requested_ip(network, *ip)?;
+        allocator::check_requested_ip(network, *ip)?;
     }
     let requested = request.addresses.iter().map(|ip| (network.id.clone(), *ip));
     let requested: Vec<(NetworkId, IpAddr)> = requested.collect();

@@ -2,7 +2,7 @@
 //! messages, and takes missing ones from the cluster's address pools.
 
 use super::*;
-use crate::subnet::{Subnet, ip_to_bits};
+use crate::ipam::subnet::{Subnet, ip_to_bits};
 use std::net::IpAddr;
 
 /// Docker's default address pool.
@@ -20,7 +20,7 @@ pub(super) fn check_pools(
     pools: &[String],
     requested: u32,
 ) -> Result<(Vec<String>, u32), ApiError> {
-    let size = swarm::subnet_size(requested);
+    let size = super::swarm::subnet_size(requested);
     let mut blocks: Vec<Subnet> = Vec::new();
     for pool in pools {
         let Some(block) = Subnet::parse(pool) else {

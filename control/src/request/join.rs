@@ -41,7 +41,7 @@ pub struct JoinAccepted {
 }
 
 pub(super) fn evaluate(context: &mut Context<'_>, join: NodeJoin) -> Outcome {
-    let cluster = swarm::current_cluster(context)?;
+    let cluster = super::swarm::current_cluster(context)?;
     let existing = context.state.node(&join.node);
     let (role, changes) = match &join.token {
         Some(token) => {

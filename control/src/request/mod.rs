@@ -5,19 +5,21 @@
 //! [`Kind`] to a status code.
 
 mod attach;
-mod check;
-mod file;
 mod ipam;
 mod join;
 mod limits;
-mod login;
 mod names;
 mod network;
 mod node;
 mod ports;
+mod registry_auth;
+mod secret;
 mod service;
 mod swarm;
+mod validate;
 
+#[doc(hidden)]
+pub use crate::deprecated::request::*;
 pub use attach::AttachRequest;
 pub use ipam::{check_ipam, check_reserved};
 pub use join::{JoinAccepted, NodeJoin};
@@ -29,11 +31,11 @@ pub(crate) use swarm::{
     new_cluster,
 };
 
-pub use crate::refusal::{ApiError, Kind};
+pub use crate::error::{ApiError, Kind};
 
+use crate::liveness::Liveness;
 use crate::model::*;
 use crate::random::Random;
-use crate::reach::Liveness;
 use crate::state::{Change, State};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -233,7 +235,7 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
             spec,
             rollback,
         } => service::update(context, &service, version, *spec, rollback),
-        Request::WithLogin { login, request } => login::evaluate(context, login, *request),
+        Request::WithLogin { login, request } => registry_auth::evaluate(context, login, *request),
         Request::ServiceRemove { service } => service::remove(context, &service),
         Request::NodeUpdate {
             node,
@@ -243,14 +245,14 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
         Request::NodeRemove { node, force } => node::remove(context, &node, force),
         Request::NetworkCreate(spec) => network::create(context, *spec),
         Request::NetworkRemove { network } => network::remove(context, &network),
-        Request::FileCreate { kind, spec } => file::create(context, kind, *spec),
+        Request::FileCreate { kind, spec } => secret::create(context, kind, *spec),
         Request::FileUpdate {
             kind,
             file,
             version,
             spec,
-        } => file::update(context, kind, &file, version, *spec),
-        Request::FileRemove { kind, file } => file::remove(context, kind, &file),
+        } => secret::update(context, kind, &file, version, *spec),
+        Request::FileRemove { kind, file } => secret::remove(context, kind, &file),
         Request::Attach(attach) => attach::attach(context, &attach),
         Request::Detach { container, network } => {
             attach::detach(context, &container, network.as_deref())

@@ -1,8 +1,8 @@
 //! Creates and removes cluster networks. Subnets and gateways are allocated at creation.
 
 use super::*;
-use crate::allocate;
-use crate::subnet::Subnet;
+use crate::ipam::allocator;
+use crate::ipam::subnet::Subnet;
 use std::net::SocketAddr;
 
 /// The driver of swarm networks that are configured separately on each node.
@@ -21,7 +21,7 @@ pub(super) fn ingress(
     };
     let empty = State::default();
     complete(&empty, cluster, lans, &mut spec, random)?;
-    let vni = allocate::next_vni(&empty);
+    let vni = allocator::next_vni(&empty);
     Ok(Network {
         id: random.id().into(),
         meta: Meta::default(),
@@ -32,9 +32,9 @@ pub(super) fn ingress(
 
 pub(super) fn create(context: &mut Context<'_>, mut spec: NetworkSpec) -> Outcome {
     let Some(cluster) = context.state.cluster() else {
-        return Err(ApiError::unavailable(crate::refusal::NOT_A_MANAGER));
+        return Err(ApiError::unavailable(crate::error::NOT_A_MANAGER));
     };
-    check::name(&spec.name)?;
+    super::validate::name(&spec.name)?;
     if context.state.network_named(&spec.name).is_some() {
         let message = format!("network with name {} already exists", spec.name);
         return Err(ApiError::conflict(message));
@@ -87,7 +87,7 @@ fn lans(context: &Context<'_>) -> Vec<Subnet> {
     let addrs = context.state.nodes().map(|node| &node.addr);
     let addrs = addrs.filter_map(|addr| addr.parse::<SocketAddr>().ok());
     let data_paths = (context.data_paths)();
-    ipam::lans(addrs.map(|addr| addr.ip()).chain(data_paths))
+    super::ipam::lans(addrs.map(|addr| addr.ip()).chain(data_paths))
 }
 
 /// Accepts only overlay without `--config-from`, or macvlan with it.
@@ -181,19 +181,19 @@ fn complete(
         // Each node configures its own addresses for it.
         return Ok(());
     }
-    ipam::allocate(state, cluster, lans, spec, random)
+    super::ipam::allocate(state, cluster, lans, spec, random)
 }
 
 /// Returns the VNI of a new overlay: the requested one, or the next free one.
 fn choose_vni(state: &State, spec: &NetworkSpec) -> Result<u32, ApiError> {
     let Some(requested) = spec.options.get(VNI_OPTION) else {
-        return Ok(allocate::next_vni(state));
+        return Ok(allocator::next_vni(state));
     };
     let Some(vni) = requested
         .trim()
         .parse()
         .ok()
-        .filter(|vni| allocate::is_valid_vni(*vni))
+        .filter(|vni| allocator::is_valid_vni(*vni))
     else {
         let message =
             format!("invalid vxlan id value {requested:?} passed: one number from 1 to 16777215");

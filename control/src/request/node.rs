@@ -11,7 +11,7 @@ pub(super) fn update(
     let node = context.state.find_node(name_or_id, Some(context.node))?;
     check_version(version, node.meta.version)?;
     if !spec.name.is_empty() {
-        check::name(&spec.name)?;
+        super::validate::name(&spec.name)?;
     }
     if node.spec.role == NodeRole::Manager && spec.role == NodeRole::Worker {
         check_demotion(context, node)?;

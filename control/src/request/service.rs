@@ -2,8 +2,8 @@
 
 use super::ports::{FreePorts, OtherPorts};
 use super::*;
-use crate::allocate::{self, Allocator};
 use crate::calendar::is_scheduled;
+use crate::ipam::allocator::{self, Allocator};
 use crate::state::not_found;
 
 /// Maximum number of nodes named in the warnings about a port that host processes use.
@@ -14,7 +14,7 @@ const PREDEFINED: [&str; 3] = ["host", "bridge", "none"];
 
 pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcome {
     if spec.name.is_empty() {
-        spec.name = names::generate(context.random);
+        spec.name = super::names::generate(context.random);
     }
     let mut spec = prepare(context.state, spec, None)?;
     spec.keep_scale(None);
@@ -43,8 +43,10 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
 }
 
 fn accept_revision(state: &State, mut service: Service, mut warnings: Vec<String>) -> Accepted {
-    warnings.extend(check::unknown_label_warnings(&service.spec.labels));
-    warnings.extend(ports::unreachable_warning(state, &service));
+    warnings.extend(super::validate::unknown_label_warnings(
+        &service.spec.labels,
+    ));
+    warnings.extend(super::ports::unreachable_warning(state, &service));
     let id = service.id.clone();
     // If a pool is exhausted, the planner allocates the VIP later.
     if let Ok(addresses) = Allocator::new(state).virtual_ips(&service) {
@@ -100,7 +102,7 @@ pub(super) fn update(
         allocate_ports(context, &service.id, &service.spec, &current.ports)?;
     service.ports = ports;
     warnings.extend(volume_warnings(&current.spec, &service.spec));
-    let outdated = file::outdated(context.state, &service);
+    let outdated = super::secret::outdated(context.state, &service);
     if is_rescaled {
         let (name, replicas) = (&service.spec.name, service.spec.mode.replicas());
         warnings.push(format!(
@@ -161,7 +163,7 @@ pub(super) fn remove(context: &mut Context<'_>, name_or_id: &str) -> Outcome {
     let removal = [Change::RemoveService(service.id.clone())].into_iter();
     Ok(Accepted {
         changes: removal
-            .chain(login::removal(context.state, &service.id))
+            .chain(super::registry_auth::removal(context.state, &service.id))
             .collect(),
         reply: RequestReply::Done,
     })
@@ -187,8 +189,8 @@ fn prepare(
     if spec.task_template.networks.is_empty() {
         spec.task_template.networks = std::mem::take(&mut spec.networks);
     }
-    check::service(&spec, before)?;
-    file::check_references(state, &spec.task_template.container_spec)?;
+    super::validate::service(&spec, before)?;
+    super::secret::check_references(state, &spec.task_template.container_spec)?;
     for attachment in &mut spec.task_template.networks {
         if PREDEFINED.contains(&attachment.target.as_str()) {
             continue;
@@ -244,7 +246,7 @@ fn check_addresses(
             let message = format!("{ADDRESS_OPTION}={text}: invalid address");
             return Err(ApiError::invalid(message));
         };
-        allocate::check_requested_ip(network, ip)?;
+        allocator::check_requested_ip(network, ip)?;
         let is_match = |it: &Address| it.network == network.id && it.ip == ip;
         if let Some(owner) = state
             .services()

@@ -1,7 +1,7 @@
 //! Creates, updates and leaves a cluster.
 
 use super::*;
-use crate::subnet::Subnet;
+use crate::ipam::subnet::Subnet;
 use std::net::{IpAddr, SocketAddr};
 
 /// Minimum lifetime of a node certificate, as in Docker.
@@ -112,7 +112,7 @@ pub(crate) fn new_cluster(
             return Err(ApiError::invalid(message));
         }
     };
-    let (pools, subnet_size) = ipam::check_pools(&init.default_addr_pool, init.subnet_size)?;
+    let (pools, subnet_size) = super::ipam::check_pools(&init.default_addr_pool, init.subnet_size)?;
     let mut cluster = Cluster {
         id: random.id().into(),
         spec,
@@ -143,7 +143,7 @@ pub(crate) fn new_cluster(
         addr: init.advertise_addr.clone(),
         ..Node::default()
     };
-    let ingress = network::ingress(&cluster, &lans(init), random)?;
+    let ingress = super::network::ingress(&cluster, &lans(init), random)?;
     let autolock = cluster.spec.encryption_config.auto_lock_managers;
     let lock = unlock_key_change(&Lock::default(), autolock, false, random);
     let mut changes = vec![
@@ -212,7 +212,7 @@ fn merge_spec(mut spec: ClusterSpec, asked: ClusterSpec) -> ClusterSpec {
 fn lans(init: &SwarmInit) -> Vec<Subnet> {
     let addr = init.advertise_addr.parse::<SocketAddr>();
     let data_path = init.data_path_addr.parse::<IpAddr>();
-    ipam::lans(addr.map(|addr| addr.ip()).into_iter().chain(data_path))
+    super::ipam::lans(addr.map(|addr| addr.ip()).into_iter().chain(data_path))
 }
 
 /// Returns the change that creates, rotates or removes the unlock key, if any. Rotation does
@@ -364,7 +364,7 @@ pub(super) fn retire_ca(context: &mut Context<'_>) -> Outcome {
 
 pub(super) fn current_cluster<'a>(context: &Context<'a>) -> Result<&'a Cluster, ApiError> {
     let cluster = context.state.cluster();
-    cluster.ok_or_else(|| ApiError::unavailable(crate::refusal::NOT_A_MANAGER))
+    cluster.ok_or_else(|| ApiError::unavailable(crate::error::NOT_A_MANAGER))
 }
 
 fn with_defaults(mut spec: ClusterSpec) -> ClusterSpec {

@@ -55,8 +55,8 @@ impl Change {
         match self {
             #[cfg(any(test, feature = "next"))]
             Self::Next(version) => *version,
-            Self::PutService(service) => version::for_service(service),
-            Self::PutRevision(revision) => version::for_task(&revision.task),
+            Self::PutService(service) => super::version::for_service(service),
+            Self::PutRevision(revision) => super::version::for_task(&revision.task),
             _ => super::FIRST_VERSION,
         }
     }

@@ -2,7 +2,7 @@
 //! unique id prefix.
 
 use super::*;
-use crate::refusal::ApiError;
+use crate::error::ApiError;
 
 impl State {
     /// Finds a service by id, name or id prefix.

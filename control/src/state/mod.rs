@@ -13,6 +13,8 @@ mod snapshot;
 mod totals;
 mod version;
 
+#[doc(hidden)]
+pub use crate::deprecated::state::*;
 pub use change::Change;
 pub(crate) use lookup::not_found;
 pub use version::{FIRST_VERSION, VERSION};

@@ -7,24 +7,27 @@
 
 mod admission;
 mod fence;
-mod limit;
-mod local;
-mod measure;
 mod record;
+pub(crate) mod reporter;
 mod restart;
 mod run;
+mod standalone_restart;
+mod start_timeout;
+mod usage;
 
-pub use local::{RestartDecision, decide_restart};
+#[doc(hidden)]
+pub use crate::deprecated::worker::*;
 pub use record::NodeRecord;
+pub use standalone_restart::{RestartDecision, decide_restart};
 
 use crate::model::*;
 use fence::Fence;
-use local::LocalRestarts;
-use measure::UsageTracker;
 pub use run::Moment;
 use run::Run;
 use serde::{Deserialize, Serialize};
+use standalone_restart::LocalRestarts;
 use std::collections::{BTreeMap, BTreeSet};
+use usage::UsageTracker;
 
 /// Everything needed to create one attempt's container without contacting a manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +43,7 @@ pub struct TaskRun {
     /// Networks are resolved to ids.
     pub spec: TaskSpec,
     /// All ports of the endpoint. `host` ports are published with the container, and `ingress`
-    /// ports through [`crate::routes`].
+    /// ports through [`crate::discovery`].
     pub ports: Vec<PortConfig>,
     /// The addresses that the leader allocated on cluster networks. The container must use exactly
     /// these.

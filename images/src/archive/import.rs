@@ -1,20 +1,17 @@
 //! Creates an image from a tar stream. `import` turns a root file system into a single-layer image.
 //! `commit` adds a container's changes on top of its image's layers.
 
-use crate::{
-    archive::load::{build_record, layer_type, store_manifest},
-    changes::apply_all,
-    compression::{Compression, Decoder, to_layer_stream},
-    config::{ContainerDefaults, HistoryStep, ImageConfig},
-    digest::Digest,
-    digest::HashingReader,
-    error::{Error, Result},
-    manifest::{Descriptor, Document, Manifest, OCI_CONFIG, OCI_MANIFEST},
-    platform::Platform,
-    reference::Reference,
-    store::{
-        ImportOptions, LayerRef, Lease, StoreInner, chain_ids, find_by_id, lock, now, record_layers,
-    },
+use super::load::{build_record, layer_type, store_manifest};
+use crate::compression::{Compression, Decoder, to_layer_stream};
+use crate::error::{Error, Result};
+use crate::oci::config::{ContainerDefaults, HistoryStep, ImageConfig};
+use crate::oci::config_changes::apply_all;
+use crate::oci::digest::{Digest, HashingReader};
+use crate::oci::manifest::{Descriptor, Document, Manifest, OCI_CONFIG, OCI_MANIFEST};
+use crate::oci::platform::Platform;
+use crate::oci::reference::Reference;
+use crate::store::{
+    ImportOptions, LayerRef, Lease, StoreInner, chain_ids, find_by_id, lock, now, record_layers,
 };
 use std::{
     io::{self, Read},

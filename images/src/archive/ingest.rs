@@ -2,16 +2,12 @@
 //! which blob. File order does not matter, and content is streamed in constant memory. A file named
 //! after a digest must match it.
 
-use crate::{
-    compression::Decoder,
-    digest::Digest,
-    error::{Error, Result},
-    store::{Lease, StoreInner, StoredBlob},
-    unpack::{
-        root::normalize_name,
-        stream::{TarLimits, drain, for_each_entry},
-    },
-};
+use crate::compression::Decoder;
+use crate::error::{Error, Result};
+use crate::oci::digest::Digest;
+use crate::store::{Lease, StoreInner, StoredBlob};
+use crate::unpack::safe_root::normalize_name;
+use crate::unpack::tar_reader::{TarLimits, drain, for_each_entry};
 use std::{collections::BTreeMap, io::Read};
 
 /// Maximum number of links followed to find one file. Archives of old Docker versions never chain

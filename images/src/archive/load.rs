@@ -2,23 +2,21 @@
 //! sizes and counts are cross-checked before any image is tagged, and then all images are committed
 //! atomically.
 
-use crate::{
-    archive::ingest::{self, ArchiveContents},
-    compression::Compression,
-    config::{ImageConfig, null_as_default},
-    digest::Digest,
-    error::{Error, Result},
-    manifest::{
-        Descriptor, Document, INDEX_ENTRIES_MAX, Index, LAYERS_MAX, Manifest, NAME_ANNOTATION,
-        OCI_CONFIG, OCI_INDEX, OCI_LAYER, OCI_LAYER_GZIP, OCI_LAYER_ZSTD, OCI_MANIFEST,
-        REF_NAME_ANNOTATION,
-    },
-    platform::Platform,
-    reference::Reference,
-    store::{
-        BlobStore, ImageRecord, ImageTable, LayerRef, Lease, LoadProgress, LoadedImage, StoreInner,
-        Variant, chain_ids, now, record_layers,
-    },
+use super::ingest::{self, ArchiveContents};
+use crate::compression::Compression;
+use crate::error::{Error, Result};
+use crate::oci::config::{ImageConfig, null_as_default};
+use crate::oci::digest::Digest;
+use crate::oci::manifest::{
+    Descriptor, Document, INDEX_ENTRIES_MAX, Index, LAYERS_MAX, Manifest, NAME_ANNOTATION,
+    OCI_CONFIG, OCI_INDEX, OCI_LAYER, OCI_LAYER_GZIP, OCI_LAYER_ZSTD, OCI_MANIFEST,
+    REF_NAME_ANNOTATION,
+};
+use crate::oci::platform::Platform;
+use crate::oci::reference::Reference;
+use crate::store::{
+    BlobStore, ImageRecord, ImageTable, LayerRef, Lease, LoadProgress, LoadedImage, StoreInner,
+    Variant, chain_ids, now, record_layers,
 };
 use serde::Deserialize;
 use std::{

@@ -13,10 +13,10 @@ pub(crate) use load::{DockerManifestEntry, annotated_name, commit_images, layer_
 pub use oci_layout::OciLayout;
 pub(crate) use save::variant_blobs;
 
-use crate::config::ContainerDefaults;
-use crate::digest::Digest;
 use crate::error::{Error, Result};
-use crate::platform::Platform;
+use crate::oci::config::ContainerDefaults;
+use crate::oci::digest::Digest;
+use crate::oci::platform::Platform;
 use crate::store::{
     ImportOptions, Lease, LoadProgress, LoadedImage, Store, find_by_id, lock, record_layers,
 };

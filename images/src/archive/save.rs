@@ -1,17 +1,15 @@
 //! Exports images as one tar: an OCI layout whose blobs are byte-identical to those imported, plus
 //! Docker's `manifest.json` for loaders that support only that.
 
-use crate::{
-    compression::{Compression, Decoder},
-    digest::{Digest, HashingReader},
-    error::{Error, Result},
-    manifest::{
-        Descriptor, Document, Index, NAME_ANNOTATION, OCI_INDEX, OCI_MANIFEST, REF_NAME_ANNOTATION,
-    },
-    platform::Platform,
-    reference::Reference,
-    store::{BlobStore, Image, Lease, Store, StoreInner, lock},
+use crate::compression::{Compression, Decoder};
+use crate::error::{Error, Result};
+use crate::oci::digest::{Digest, HashingReader};
+use crate::oci::manifest::{
+    Descriptor, Document, Index, NAME_ANNOTATION, OCI_INDEX, OCI_MANIFEST, REF_NAME_ANNOTATION,
 };
+use crate::oci::platform::Platform;
+use crate::oci::reference::Reference;
+use crate::store::{BlobStore, Image, Lease, Store, StoreInner, lock};
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},

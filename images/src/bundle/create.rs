@@ -1,26 +1,24 @@
 //! Creates a bundle: resolves the images and platforms, then writes them in one pass. The output is
 //! deterministic, except for the signature's timestamp.
 
+use super::delta::{ChunkIndex, Delta};
+use super::source::read_document;
+use super::variant::{Layer, Variant};
 use super::{
     BASE_ANNOTATION, BASE_COMPRESSED_ANNOTATION, BASE_LAYERS_ANNOTATION, BLOB_DIR, Bundle,
     CONTENTS_ANNOTATION, DELTA_DIR, INDEX_FILE, Index, LAYOUT_FILE, SECRETS_TYPE, SIGNATURE_FILE,
     STACK_TYPE, SecretKey, Source, UNCOMPRESSED_ANNOTATION,
-    delta::{ChunkIndex, Delta},
-    source::read_document,
-    variant::{Layer, Variant},
 };
-use crate::{
-    compression::decompress,
-    config::ImageConfig,
-    digest::{Digest, HashingReader},
-    error::{Error, Result},
-    manifest::{
-        self, Descriptor, Document, INDEX_ENTRIES_MAX, NAME_ANNOTATION, OCI_INDEX, OCI_MANIFEST,
-        REF_NAME_ANNOTATION,
-    },
-    platform::Platform,
-    reference::Reference,
+use crate::compression::decompress;
+use crate::error::{Error, Result};
+use crate::oci::config::ImageConfig;
+use crate::oci::digest::{Digest, HashingReader};
+use crate::oci::manifest::{
+    self, Descriptor, Document, INDEX_ENTRIES_MAX, NAME_ANNOTATION, OCI_INDEX, OCI_MANIFEST,
+    REF_NAME_ANNOTATION,
 };
+use crate::oci::platform::Platform;
+use crate::oci::reference::Reference;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},

@@ -12,14 +12,12 @@
 //!
 //! Numbers are big-endian. The caller must verify the rebuilt layer against its digest.
 
-use crate::{
-    compression::Decoder,
-    digest::{Digest, HashingReader},
-    error::{Error, Result},
-    limits::Limits,
-    parts::split_chunks,
-    store::Blob,
-};
+use crate::chunked::split_chunks;
+use crate::compression::Decoder;
+use crate::error::{Error, Result};
+use crate::limits::Limits;
+use crate::oci::digest::{Digest, HashingReader};
+use crate::store::Blob;
 use flate2::{Compression, write::GzEncoder};
 use std::{
     collections::HashMap,

@@ -1,22 +1,18 @@
 //! Reads a bundle file: lists its contents, verifies it, and streams the parts that a recipient
 //! still needs.
 
-use super::{
-    PublicKey, REMAINDER_DIR, SECRETS_TYPE, STACK_TYPE, UNCOMPRESSED_ANNOTATION,
-    create::tar_header,
-    reading::{BundleParser, ParsedEntry, Role},
-    source::FileRange,
-};
-use crate::{
-    archive::annotated_name,
-    compression::{self, decompress},
-    config::ImageConfig,
-    digest::{Digest, HashingReader},
-    error::{Error, Result},
-    manifest::{Descriptor, Document, INDEX_ENTRIES_MAX},
-    platform::Platform,
-    unpack::stream::header_error,
-};
+use super::create::tar_header;
+use super::reader::{BundleParser, ParsedEntry, Role};
+use super::source::FileRange;
+use super::{PublicKey, REMAINDER_DIR, SECRETS_TYPE, STACK_TYPE, UNCOMPRESSED_ANNOTATION};
+use crate::archive::annotated_name;
+use crate::compression::{self, decompress};
+use crate::error::{Error, Result};
+use crate::oci::config::ImageConfig;
+use crate::oci::digest::{Digest, HashingReader};
+use crate::oci::manifest::{Descriptor, Document, INDEX_ENTRIES_MAX};
+use crate::oci::platform::Platform;
+use crate::unpack::tar_reader::header_error;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,

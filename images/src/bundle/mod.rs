@@ -20,22 +20,25 @@
 //! Invariant: each blob occurs once. All documents (indexes, manifests, configs) are present,
 //! but layers that the recipient already has may be omitted.
 
-mod create;
+pub mod create;
 mod delta;
 mod file;
-mod reading;
-mod receive;
+mod import;
+mod reader;
 mod sign;
 mod source;
 mod variant;
 
+#[doc(hidden)]
+pub use crate::deprecated::bundle::*;
 pub use create::{BundleOptions, create};
 pub use file::{Bundle, BundleImage};
-pub use receive::{FetchLayer, Received, Step};
+pub use import::{FetchLayer, Received, Step};
 pub use sign::{PublicKey, SecretKey};
 pub use source::{Archive, Source};
 
-use crate::{Digest, manifest::Descriptor};
+use crate::Digest;
+use crate::oci::manifest::Descriptor;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 

@@ -2,17 +2,14 @@
 //! reads, or any other [`Source`] of blobs by digest. Files are read in place, without unpacking or
 //! copying.
 
-use crate::{
-    archive::{DockerManifestEntry, annotated_name, layer_type},
-    compression::Compression,
-    digest::{Digest, HashingReader},
-    error::{Error, Result},
-    manifest::{
-        DOCUMENT_BYTES_MAX, Descriptor, INDEX_ENTRIES_MAX, Index, Manifest, OCI_CONFIG,
-        OCI_MANIFEST,
-    },
-    reference::Reference,
+use crate::archive::{DockerManifestEntry, annotated_name, layer_type};
+use crate::compression::Compression;
+use crate::error::{Error, Result};
+use crate::oci::digest::{Digest, HashingReader};
+use crate::oci::manifest::{
+    DOCUMENT_BYTES_MAX, Descriptor, INDEX_ENTRIES_MAX, Index, Manifest, OCI_CONFIG, OCI_MANIFEST,
 };
+use crate::oci::reference::Reference;
 use std::{
     collections::BTreeMap,
     fs::File,

@@ -3,15 +3,13 @@
 //! the config and thus the image ID, but changes the manifest and thus the digest after `@`.
 
 use super::Source;
-use crate::{
-    compression::Decoder,
-    config::ImageConfig,
-    digest::{Digest, HashingReader},
-    error::{Error, Result},
-    limits::Limits,
-    manifest::{Descriptor, Manifest, OCI_CONFIG, OCI_LAYER, OCI_MANIFEST},
-    platform::Platform,
-};
+use crate::compression::Decoder;
+use crate::error::{Error, Result};
+use crate::limits::Limits;
+use crate::oci::config::ImageConfig;
+use crate::oci::digest::{Digest, HashingReader};
+use crate::oci::manifest::{Descriptor, Manifest, OCI_CONFIG, OCI_LAYER, OCI_MANIFEST};
+use crate::oci::platform::Platform;
 use std::{
     collections::BTreeMap,
     io::{self, Read},

@@ -1,7 +1,8 @@
 //! Caches recent manifests in memory, so that retrying a task's failed pull does not count against
 //! the registry's rate limit again.
 
-use crate::{digest::Digest, store::lock};
+use crate::oci::digest::Digest;
+use crate::store::lock;
 use std::{
     collections::VecDeque,
     sync::{Arc, Mutex},

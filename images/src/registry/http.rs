@@ -2,17 +2,13 @@
 //! connection. The DNS lookup, the connection, the response and each read of a body all have
 //! timeouts.
 
-use super::{
-    dial::dial,
-    proxy::{Proxies, Proxy},
-    trust::{self, TlsConfigs},
-    url,
-};
-use crate::{
-    error::{Error, Result},
-    limits::COPY_BUFFER_BYTES,
-    manifest::DOCUMENT_BYTES_MAX,
-};
+use super::dial::dial;
+use super::proxy::{Proxies, Proxy};
+use super::tls::{self, TlsConfigs};
+use super::url;
+use crate::error::{Error, Result};
+use crate::limits::COPY_BUFFER_BYTES;
+use crate::oci::manifest::DOCUMENT_BYTES_MAX;
 use futures_rustls::TlsConnector;
 use hyper::{
     Method, Request, StatusCode, Uri,
@@ -187,7 +183,7 @@ impl Client {
                 .map_err(|_| Error::invalid(format!("{host:?} is not a valid host name")))?;
             let connector = TlsConnector::from(self.trust.config(url::authority(uri))?);
             let secured = connector.connect(name, stream).await;
-            secured.map_err(|e| trust::tls_error(&e))
+            secured.map_err(|e| tls::tls_error(&e))
         };
         let handshake = async {
             handshake
@@ -375,7 +371,7 @@ fn classify_error(e: &hyper::Error) -> RoundTripError {
     }
     let is_tls = |e: &&io::Error| e.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
     match cause.downcast_ref::<io::Error>().filter(is_tls) {
-        Some(e) => RoundTripError::Tls(trust::tls_error(e)),
+        Some(e) => RoundTripError::Tls(tls::tls_error(e)),
         None => RoundTripError::Other(Error::internal(cause.to_string())),
     }
 }

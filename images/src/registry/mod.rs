@@ -11,37 +11,37 @@
 //! | `pull`, `push` | transfers of images between a session and the store |
 //! | `source` | registries as an image source for bundles |
 
+mod auth;
 mod cache;
 mod dial;
 mod http;
-mod login;
 mod proxy;
 mod pull;
 mod push;
-mod session;
+mod repository;
 mod source;
-mod trust;
+mod tls;
 mod url;
 
+#[doc(hidden)]
+pub use crate::deprecated::registry::*;
+pub use auth::Login;
 pub use dial::{Resolver, is_in_hosts_file, set_resolver};
 pub use http::post_json;
-pub use login::Login;
 pub use proxy::Proxies;
 pub use pull::{Progress, Pulled, Step, Transfer};
 pub use push::Pushed;
 pub use source::Remote;
-pub use trust::{insecure_verifier, system_ca_bundle};
+pub use tls::{insecure_verifier, system_ca_bundle};
 
-use crate::{
-    error::{Error, Kind, Result},
-    reference::{DEFAULT_DOMAIN, Reference},
-};
+use crate::error::{Error, Kind, Result};
+use crate::oci::reference::{DEFAULT_DOMAIN, Reference};
 use cache::ManifestCache;
 use http::{Client, ContactState};
 use hyper::Uri;
-use session::Session;
+use repository::Session;
 use std::{net::IpAddr, path::PathBuf, rc::Rc, time::Duration};
-use trust::TlsConfigs;
+use tls::TlsConfigs;
 
 /// The host behind `docker.io`.
 const HUB_HOST: &str = "registry-1.docker.io";

@@ -3,18 +3,16 @@
 //! the end.
 
 use super::{Login, REQUEST_TIMEOUT, RESOLVE_TIMEOUT, RegistryFailure, Session};
-use crate::{
-    archive::{self, ArchiveContents},
-    config::ImageConfig,
-    digest::Digest,
-    error::{Error, Result},
-    manifest::{
-        DOCUMENT_BYTES_MAX, Descriptor, Document, Index, Manifest, NAME_ANNOTATION, OCI_INDEX,
-    },
-    platform::Platform,
-    reference::Reference,
-    store::{Distribution, Lease, Store},
+use crate::archive::{self, ArchiveContents};
+use crate::error::{Error, Result};
+use crate::oci::config::ImageConfig;
+use crate::oci::digest::Digest;
+use crate::oci::manifest::{
+    DOCUMENT_BYTES_MAX, Descriptor, Document, Index, Manifest, NAME_ANNOTATION, OCI_INDEX,
 };
+use crate::oci::platform::Platform;
+use crate::oci::reference::Reference;
+use crate::store::{Distribution, Lease, Store};
 use std::{collections::BTreeMap, io::Read};
 
 /// Maximum nesting depth of indexes. Real images have two levels.

@@ -1,16 +1,15 @@
 //! Pushes an image to a registry: first the layers that it lacks, then the manifests and indexes,
 //! with the tagged one last.
 
-use super::{Login, Progress, REQUEST_TIMEOUT, Session, Step, Transfer, http::UploadBody, session};
-use crate::{
-    archive::variant_blobs,
-    digest::Digest,
-    error::{Error, Kind, Result},
-    manifest::{Descriptor, Document, Manifest},
-    platform::Platform,
-    reference::Reference,
-    store::{Image, ImageRecord, Lease, Store, Variant, lock, now},
-};
+use super::http::UploadBody;
+use super::{Login, Progress, REQUEST_TIMEOUT, Session, Step, Transfer, repository};
+use crate::archive::variant_blobs;
+use crate::error::{Error, Kind, Result};
+use crate::oci::digest::Digest;
+use crate::oci::manifest::{Descriptor, Document, Manifest};
+use crate::oci::platform::Platform;
+use crate::oci::reference::Reference;
+use crate::store::{Image, ImageRecord, Lease, Store, Variant, lock, now};
 use std::collections::BTreeSet;
 
 /// The result of a push.
@@ -92,7 +91,7 @@ impl Store {
         else {
             return Ok(());
         };
-        let media_type = session::document_type(&manifest.media_type, false);
+        let media_type = repository::document_type(&manifest.media_type, false);
         let mut blobs = variant_blobs(&self.inner, image)?;
         blobs.insert(*digest);
         let record = ImageRecord {
@@ -250,8 +249,10 @@ impl Push<'_, '_> {
                 false => doc.digest.to_string(),
             };
             let media_type = match &doc.document {
-                Document::Index(index) => session::document_type(&index.media_type, true),
-                Document::Manifest(manifest) => session::document_type(&manifest.media_type, false),
+                Document::Index(index) => repository::document_type(&index.media_type, true),
+                Document::Manifest(manifest) => {
+                    repository::document_type(&manifest.media_type, false)
+                }
             };
             let bytes = doc.bytes.clone();
             self.session

@@ -1,14 +1,13 @@
 //! Registries as an image source for bundles. Only manifests and indexes are cached; other blobs
 //! are streamed.
 
-use super::{Login, REQUEST_TIMEOUT, Registries, Session, pull::tag_or_digest};
-use crate::{
-    bundle::Source,
-    digest::Digest,
-    error::{Kind, Result},
-    manifest::{Descriptor, Document},
-    reference::Reference,
-};
+use super::pull::tag_or_digest;
+use super::{Login, REQUEST_TIMEOUT, Registries, Session};
+use crate::bundle::Source;
+use crate::error::{Kind, Result};
+use crate::oci::digest::Digest;
+use crate::oci::manifest::{Descriptor, Document};
+use crate::oci::reference::Reference;
 use std::{
     cell::RefCell,
     collections::BTreeMap,

@@ -1,11 +1,9 @@
 //! An open blob. It is backed either by its own file, or by an unpacked layer directory plus its
 //! tar-split metadata (`TarSplit`). Readers see no difference.
 
-use crate::{
-    digest::{Digest, Hasher},
-    store::blobs::{BlobStore, corruption_message},
-    unpack::tar_split::TarSplit,
-};
+use super::blobs::{BlobStore, corruption_message};
+use crate::oci::digest::{Digest, Hasher};
+use crate::unpack::tar_split::TarSplit;
 use std::{
     fs::{self, File},
     io::{self, ErrorKind, Read},

@@ -3,18 +3,14 @@
 //! therefore the digest of its content. Uncompressed layers are deleted once unpacked, and are
 //! rebuilt from their directories when read.
 
-use crate::{
-    compression::Compression,
-    digest::{Digest, Hasher, HashingReader},
-    error::{Error, Result},
-    limits::COPY_BUFFER_BYTES,
-    manifest::DOCUMENT_BYTES_MAX,
-    store::{
-        blob::Blob,
-        tar_split::{TAR_BYTES_MIN, TarSplitStore},
-    },
-    unpack::tar_split,
-};
+use super::blob::Blob;
+use super::tar_split::{TAR_BYTES_MIN, TarSplitStore};
+use crate::compression::Compression;
+use crate::error::{Error, Result};
+use crate::limits::COPY_BUFFER_BYTES;
+use crate::oci::digest::{Digest, Hasher, HashingReader};
+use crate::oci::manifest::DOCUMENT_BYTES_MAX;
+use crate::unpack::tar_split;
 use std::{
     collections::BTreeSet,
     fs::{self, File},

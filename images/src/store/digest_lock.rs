@@ -1,7 +1,7 @@
 //! Per-digest locks. A second caller waits for the first and then finds the work already done.
 
 use super::lock;
-use crate::digest::Digest;
+use crate::oci::digest::Digest;
 use std::{
     collections::BTreeSet,
     sync::{Condvar, Mutex, PoisonError},

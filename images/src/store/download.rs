@@ -2,16 +2,12 @@
 //! client) holds the bytes received so far. It survives a power failure, and the next attempt
 //! appends to it. The data is verified only at the end, against the blob's digest.
 
-use crate::{
-    digest::{Digest, Hasher},
-    error::{Error, Kind, Result},
-    limits::COPY_BUFFER_BYTES,
-    manifest::Descriptor,
-    store::{
-        blobs::{BlobStore, create_private_dir, path_error, verify_digest},
-        digest_lock::DigestLocks,
-    },
-};
+use super::blobs::{BlobStore, create_private_dir, path_error, verify_digest};
+use super::digest_lock::DigestLocks;
+use crate::error::{Error, Kind, Result};
+use crate::limits::COPY_BUFFER_BYTES;
+use crate::oci::digest::{Digest, Hasher};
+use crate::oci::manifest::Descriptor;
 use std::{
     fs::{self, File},
     io::{self, Read, Write},

@@ -3,13 +3,12 @@
 //! evicted. Leftovers of interrupted transfers are deleted when their space is needed. An image
 //! that cannot fit is rejected before it is downloaded.
 
-use crate::{
-    digest::Digest,
-    error::{Error, Result},
-    manifest::Descriptor,
-    reference::Reference,
-    store::{ImageRecord, State, Store, StoreInner, chain_ids, layers::empty_trash, lock},
-};
+use super::layers::empty_trash;
+use super::{ImageRecord, State, Store, StoreInner, chain_ids, lock};
+use crate::error::{Error, Result};
+use crate::oci::digest::Digest;
+use crate::oci::manifest::Descriptor;
+use crate::oci::reference::Reference;
 use std::{
     cmp::Reverse,
     collections::BTreeSet,

@@ -2,17 +2,14 @@
 //! is unpacked under a temporary name and renamed once its tar matches the diff ID in the image's
 //! config. Concurrent requests for the same layer unpack it only once.
 
-use crate::{
-    compression::Decoder,
-    digest::{Digest, HashingReader},
-    error::{Error, Result},
-    limits::Limits,
-    store::{
-        blobs::{BlobStore, create_private_dir, path_error},
-        digest_lock::DigestLocks,
-    },
-    unpack::{UnpackedLayer, dedup::DedupSources, unpack},
-};
+use super::blobs::{BlobStore, create_private_dir, path_error};
+use super::digest_lock::DigestLocks;
+use crate::compression::Decoder;
+use crate::error::{Error, Result};
+use crate::limits::Limits;
+use crate::oci::digest::{Digest, HashingReader};
+use crate::unpack::dedup::DedupSources;
+use crate::unpack::{UnpackedLayer, unpack};
 use std::{
     collections::BTreeSet,
     fs, io,

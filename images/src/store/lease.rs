@@ -2,18 +2,13 @@
 //! operation touches. When dropped, it removes whatever the operation added that no image
 //! references, so a failed load leaves the store unchanged.
 
-use crate::{
-    digest::Digest,
-    error::Result,
-    manifest::Descriptor,
-    store::{
-        StoreInner,
-        blobs::StoredBlob,
-        download::{OnProgress, OpenAt},
-        layers::{LayerRef, empty_trash},
-        lock,
-    },
-};
+use super::blobs::StoredBlob;
+use super::download::{OnProgress, OpenAt};
+use super::layers::{LayerRef, empty_trash};
+use super::{StoreInner, lock};
+use crate::error::Result;
+use crate::oci::digest::Digest;
+use crate::oci::manifest::Descriptor;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::Read,

@@ -12,23 +12,22 @@ mod blobs;
 mod digest_lock;
 mod download;
 mod gc;
-mod history;
 mod layers;
 mod lease;
+mod lru;
+mod metadata;
 mod query;
 mod recovery;
 mod remove;
-mod table;
 mod tar_split;
 mod types;
 
-use crate::{
-    digest::Digest,
-    error::{Error, Result},
-    limits::Limits,
-    parts::PartialRegistry,
-    registry::Registries,
-};
+use crate::chunked::PartialRegistry;
+use crate::error::{Error, Result};
+use crate::limits::Limits;
+use crate::oci::digest::Digest;
+use crate::registry::Registries;
+use download::Downloads;
 use rustix::fs::FlockOperation;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,12 +40,11 @@ use std::{
 
 pub use blob::Blob;
 pub(crate) use blobs::{BlobStore, StoredBlob};
-use download::Downloads;
 pub use gc::InUse;
 pub(crate) use layers::{LayerRef, chain_ids};
 pub(crate) use lease::Lease;
+pub(crate) use metadata::{ImageRecord, ImageTable, Variant};
 pub(crate) use query::{find_by_id, image_id, select_variant};
-pub(crate) use table::{ImageRecord, ImageTable, Variant};
 pub use types::{
     DiskUsage, Distribution, Image, ImageSummary, ImageUse, ImportOptions, LayerStep, LoadProgress,
     LoadedImage, PruneReport, Removed,

@@ -1,17 +1,13 @@
 //! Read-only queries of the store: name resolution, listing, history and disk usage.
 
-use crate::{
-    config::ImageConfig,
-    digest::Digest,
-    error::{Error, Result},
-    manifest::{Descriptor, Document},
-    platform::Platform,
-    reference::Reference,
-    store::{
-        DiskUsage, Distribution, Image, ImageSummary, LayerStep, Store, StoreInner, lock,
-        table::{ImageRecord, ImageTable, Variant},
-    },
-};
+use super::metadata::{ImageRecord, ImageTable, Variant};
+use super::{DiskUsage, Distribution, Image, ImageSummary, LayerStep, Store, StoreInner, lock};
+use crate::error::{Error, Result};
+use crate::oci::config::ImageConfig;
+use crate::oci::digest::Digest;
+use crate::oci::manifest::{Descriptor, Document};
+use crate::oci::platform::Platform;
+use crate::oci::reference::Reference;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The result of looking up an image reference.

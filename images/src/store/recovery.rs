@@ -2,17 +2,13 @@
 //! store. Only the last tag change or removal can be lost, never an image or a layer that a
 //! container uses.
 
-use crate::{
-    config::ImageConfig,
-    digest::Digest,
-    manifest::{DOCUMENT_BYTES_MAX, Descriptor, Document, OCI_MANIFEST},
-    store::{
-        blobs::BlobStore,
-        layers::{LayerStore, chain_ids},
-        now,
-        table::{ImageRecord, ImageTable, Variant},
-    },
-};
+use super::blobs::BlobStore;
+use super::layers::{LayerStore, chain_ids};
+use super::metadata::{ImageRecord, ImageTable, Variant};
+use super::now;
+use crate::oci::config::ImageConfig;
+use crate::oci::digest::Digest;
+use crate::oci::manifest::{DOCUMENT_BYTES_MAX, Descriptor, Document, OCI_MANIFEST};
 use std::{collections::BTreeSet, fs, path::Path};
 
 /// Updates the previous copy of the table to match the blobs and layers on disk.

@@ -2,16 +2,12 @@
 //! that a container uses is a conflict, which force overrides for a stopped container but not for a
 //! running one.
 
-use crate::{
-    digest::Digest,
-    error::{Error, Result},
-    reference::Reference,
-    store::{
-        Image, ImageUse, PruneReport, Removed, Store, lock,
-        query::{find_image, select_variant},
-        table::ImageTable,
-    },
-};
+use super::metadata::ImageTable;
+use super::query::{find_image, select_variant};
+use super::{Image, ImageUse, PruneReport, Removed, Store, lock};
+use crate::error::{Error, Result};
+use crate::oci::digest::Digest;
+use crate::oci::reference::Reference;
 use std::collections::BTreeSet;
 
 impl Store {

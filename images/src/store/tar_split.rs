@@ -12,13 +12,13 @@
 //! Invariant: every blob that the table needs is either stored as a file or has metadata whose layer
 //! is in the table. The file is deleted only after that table is on disk.
 
-use crate::{
-    digest::Digest,
-    error::Result,
-    parts::{ChunkList, Sample},
-    store::{blob::Blob, blobs::path_error, lock},
-    unpack::tar_split::{TarSplit, TarSplitWriter},
-};
+use super::blob::Blob;
+use super::blobs::path_error;
+use super::lock;
+use crate::chunked::{ChunkList, Sample};
+use crate::error::Result;
+use crate::oci::digest::Digest;
+use crate::unpack::tar_split::{TarSplit, TarSplitWriter};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,

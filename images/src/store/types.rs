@@ -1,6 +1,9 @@
 //! Argument and result types of the store's API.
 
-use crate::{config::ImageConfig, digest::Digest, manifest::Descriptor, platform::Platform};
+use crate::oci::config::ImageConfig;
+use crate::oci::digest::Digest;
+use crate::oci::manifest::Descriptor;
+use crate::oci::platform::Platform;
 use serde::{Deserialize, Serialize};
 
 /// A complete image for one platform.

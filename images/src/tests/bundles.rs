@@ -1,12 +1,12 @@
 //! Tests of creating bundles from archives and loading them into a store, including interrupted and
 //! invalid bundles.
 
-use super::build::*;
-use crate::{
-    Descriptor, Digest, Error, InUse, Platform, Store,
-    bundle::{Archive, Bundle, BundleOptions, PublicKey, Received, SecretKey, Source, create},
-    store::Lease,
+use super::builders::*;
+use crate::bundle::{
+    Archive, Bundle, BundleOptions, PublicKey, Received, SecretKey, Source, create,
 };
+use crate::store::Lease;
+use crate::{Descriptor, Digest, Error, InUse, Platform, Store};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,

@@ -4,7 +4,7 @@
 //! copy is reopened and must contain the complete old image, the new image completely or not at
 //! all, and no other files.
 
-use super::build::*;
+use super::builders::*;
 use crate::{Digest, Store};
 use std::{
     collections::BTreeSet,

@@ -1,6 +1,6 @@
 //! Tests of all supported archive formats, and that saving reproduces what was loaded.
 
-use super::build::*;
+use super::builders::*;
 use crate::{ContainerDefaults, Digest, ImportOptions, Kind, Platform, Store};
 use serde_json::json;
 use std::fs;

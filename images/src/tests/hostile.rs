@@ -5,7 +5,7 @@
 //! may change, and the store must contain exactly the same files as before. Entries that are valid
 //! but dangerous (devices, links) are tested in `layers`.
 
-use super::build::*;
+use super::builders::*;
 use crate::{Digest, Platform, Store};
 use serde_json::json;
 use std::{fs, path::Path};
@@ -315,7 +315,7 @@ fn bad_layouts() -> Vec<Case> {
     );
     fewer.name(manifest, "bad:1");
     let mut wrong_size = LayoutBuilder::default();
-    let config = wrong_size.blob(&super::build::image_config(
+    let config = wrong_size.blob(&super::builders::image_config(
         &host,
         vec![Digest::of(&hello_layer())],
     ));

@@ -1,6 +1,6 @@
 //! Tests of how layer entries are unpacked to disk and how layers stack.
 
-use super::build::*;
+use super::builders::*;
 use crate::Store;
 use std::{
     fs,

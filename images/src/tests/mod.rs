@@ -1,18 +1,19 @@
 //! Tests that load valid and malicious archives into a complete store. Unit tests are in the
 //! individual modules.
 
-mod build;
 mod bundles;
-mod contents;
+mod chunked;
 mod crash;
+mod dedup;
+mod disk_usage;
 mod formats;
+mod gc;
 mod hostile;
-mod husks;
 mod layers;
 mod names;
-mod parts;
 mod registry;
 mod registry_http;
-mod room;
-mod sharing;
-mod space;
+mod tar_split;
+mod uncompressed;
+
+mod builders;

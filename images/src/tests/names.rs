@@ -1,6 +1,6 @@
 //! Tests of tags, image IDs and the rules for removing images.
 
-use super::build::*;
+use super::builders::*;
 use crate::{Digest, ImageUse, Kind, Removed, Store};
 use std::collections::BTreeSet;
 

@@ -1,11 +1,9 @@
 //! Tests of pulling from a mock registry that requires tokens, drops connections and serves corrupt
 //! data.
 
-use super::build::{LayoutBuilder, TarBuilder, layout, load, small_limits, uncompressed_layers};
-use crate::{
-    Digest, InUse, Kind, Store,
-    registry::{Login, Registries, Step, Transfer},
-};
+use super::builders::{LayoutBuilder, TarBuilder, layout, load, small_limits, uncompressed_layers};
+use crate::registry::{Login, Registries, Step, Transfer};
+use crate::{Digest, InUse, Kind, Store};
 use serde_json::{Value, json};
 use std::{
     io::{BufRead, BufReader, Write},

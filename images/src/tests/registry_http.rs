@@ -1,11 +1,9 @@
 //! The HTTP and TLS behaviour of real registries, against mock servers: rate limits,
 //! redirects, proxies, paging and certificates.
 
-use super::build::{LayoutBuilder, hello_layer, small_limits, uncompressed_layers};
-use crate::{
-    Digest, Platform, Store,
-    registry::{Login, Proxies, Pulled, Registries, RegistryFailure},
-};
+use super::builders::{LayoutBuilder, hello_layer, small_limits, uncompressed_layers};
+use crate::registry::{Login, Proxies, Pulled, Registries, RegistryFailure};
+use crate::{Digest, Platform, Store};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use rustls::{
     RootCertStore, ServerConfig, ServerConnection, StreamOwned, pki_types::PrivatePkcs8KeyDer,

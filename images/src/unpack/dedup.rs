@@ -13,8 +13,12 @@
 //! it. By default, therefore, only programs, libraries and other files installed by packages are
 //! shared.
 
-use super::{reflink::ReflinkSource, root::RootDir, stream::EntryHeader, tree::is_allowed_xattr};
-use crate::{error::Result, limits::COPY_BUFFER_BYTES};
+use super::apply::is_allowed_xattr;
+use super::reflink::ReflinkSource;
+use super::safe_root::RootDir;
+use super::tar_reader::EntryHeader;
+use crate::error::Result;
+use crate::limits::COPY_BUFFER_BYTES;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use std::{
     collections::BTreeSet,

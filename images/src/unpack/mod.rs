@@ -2,29 +2,27 @@
 //! files. Optionally writes the tar-split metadata in the same pass. On error, the caller
 //! must delete the directory.
 
+mod apply;
 pub(crate) mod dedup;
 mod reflink;
-pub(crate) mod root;
-pub(crate) mod stream;
+pub(crate) mod safe_root;
+pub(crate) mod tar_reader;
 pub(crate) mod tar_split;
-mod tree;
 
-use crate::{
-    compression::Decoder,
-    digest::{Digest, HashingReader},
-    error::Result,
-    limits::Limits,
-};
+use crate::compression::Decoder;
+use crate::error::Result;
+use crate::limits::Limits;
+use crate::oci::digest::{Digest, HashingReader};
+use apply::LayerWriter;
 use dedup::DedupSources;
-use root::{RootDir, join_components, normalize_name};
+use safe_root::{RootDir, join_components, normalize_name};
 use std::{
     cell::{Cell, RefCell},
     io::{self, Read},
     path::{Path, PathBuf},
 };
-use stream::{TarLimits, drain, for_each_entry};
+use tar_reader::{TarLimits, drain, for_each_entry};
 use tar_split::TarSplitWriter;
-use tree::LayerWriter;
 
 /// The result of unpacking a layer.
 pub(crate) struct UnpackedLayer {

@@ -20,14 +20,12 @@
 //! writes a path twice cannot be rebuilt. Later changes to a file's content are detected
 //! only by the digest.
 
-use crate::{
-    compression::invalid,
-    digest::Digest,
-    error::Result,
-    parts::{ChunkList, Sample},
-    store::lock,
-    unpack::root::{RootDir, normalize_name},
-};
+use super::safe_root::{RootDir, normalize_name};
+use crate::chunked::{ChunkList, Sample};
+use crate::compression::invalid;
+use crate::error::Result;
+use crate::oci::digest::Digest;
+use crate::store::lock;
 use flate2::{Compression, read::ZlibDecoder, write::ZlibEncoder};
 use rustix::{
     fs::{Mode, OFlags},

@@ -9,6 +9,9 @@
 //! fixture is never overwritten.
 
 mod sample;
+mod support;
+
+pub use support::{SelfSigned, require_root};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::de::DeserializeOwned;

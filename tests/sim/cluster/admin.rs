@@ -6,13 +6,13 @@ use skep_control::engine::Request;
 use skep_control::model::ClusterSpec;
 
 /// The label of `swarm update --autopilot N`.
-pub(super) const AUTOPILOT: &str = "skep.autopilot";
+pub(crate) const AUTOPILOT: &str = "skep.autopilot";
 /// Largest manager count requested from autopilot.
 const MANAGERS_MAX: u64 = 5;
 
 impl Cluster {
     /// Applies the initial swarm settings of this run.
-    pub(super) fn apply_initial_settings(&mut self) {
+    pub(crate) fn apply_initial_settings(&mut self) {
         let Some(leader) = self.leader() else { return };
         if self.params.autopilot > 0 {
             self.set_autopilot(leader, self.params.autopilot);
@@ -27,7 +27,7 @@ impl Cluster {
     }
 
     /// Makes a random change to the autopilot or autolock settings.
-    pub(super) fn update_swarm(&mut self, leader: usize) {
+    pub(crate) fn update_swarm(&mut self, leader: usize) {
         if self.rng.percent(30) {
             let managers = self.rng.below(MANAGERS_MAX + 1);
             self.set_autopilot(leader, managers);

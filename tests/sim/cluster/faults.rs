@@ -19,7 +19,7 @@ const CATCH_UP_MS: u64 = 60_000;
 
 impl Cluster {
     /// Runs the fault phase: random faults mixed with operator requests.
-    pub(super) fn run_fault_phase(&mut self) {
+    pub(crate) fn run_fault_phase(&mut self) {
         self.faults_disabled = false;
         self.apply_initial_settings();
         for _ in 0..self.params.fault_actions {
@@ -77,7 +77,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn power_off(&mut self, n: usize) {
+    pub(crate) fn power_off(&mut self, n: usize) {
         if !self.nodes[n].is_on() {
             return;
         }
@@ -90,7 +90,7 @@ impl Cluster {
         self.schedule(after, Event::Start(n));
     }
 
-    pub(super) fn kill_agent(&mut self, n: usize) {
+    pub(crate) fn kill_agent(&mut self, n: usize) {
         if !self.nodes[n].is_on() || self.nodes[n].frozen_until(self.now).is_some() {
             return;
         }
@@ -101,12 +101,12 @@ impl Cluster {
         self.schedule(after, Event::Start(n));
     }
 
-    pub(super) fn on_agent_down(&mut self, n: usize) {
+    pub(crate) fn on_agent_down(&mut self, n: usize) {
         self.drop_links(n);
         self.operators.drop_requests_to(n);
     }
 
-    pub(super) fn isolate(&mut self, n: usize) {
+    pub(crate) fn isolate(&mut self, n: usize) {
         self.log(format!("{n} is isolated"));
         for other in 0..self.nodes.len() {
             self.cut(n, other);
@@ -160,7 +160,7 @@ impl Cluster {
         };
     }
 
-    pub(super) fn kill_container(&mut self, n: usize) {
+    pub(crate) fn kill_container(&mut self, n: usize) {
         let running = self.nodes[n].executor.running();
         let all: Vec<_> = running
             .map(|(task, item)| (task.clone(), item.run))
@@ -256,7 +256,7 @@ impl Cluster {
     }
 
     /// Returns whether the leader lists node `n` as a Raft member.
-    pub(super) fn is_raft_member(&self, n: usize) -> bool {
+    pub(crate) fn is_raft_member(&self, n: usize) -> bool {
         let leader = self
             .leader()
             .and_then(|item| self.nodes[item].engine.as_ref());
@@ -268,7 +268,7 @@ impl Cluster {
     }
 
     /// Returns whether all these nodes are up, connected to each other and at the leader's version.
-    pub(super) fn are_in_sync(&self, all: &[usize]) -> bool {
+    pub(crate) fn are_in_sync(&self, all: &[usize]) -> bool {
         let Some(leader) = self.leader() else {
             return false;
         };
@@ -284,7 +284,7 @@ impl Cluster {
     }
 
     /// Ends all node and network faults.
-    pub(super) fn stop_faults(&mut self) {
+    pub(crate) fn stop_faults(&mut self) {
         self.faults_disabled = true;
         self.network.loss = 0;
         self.heal();

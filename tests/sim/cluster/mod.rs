@@ -27,32 +27,32 @@
 //!
 //! Invariant: the seed determines everything that is sent.
 
+mod address_change;
 mod admin;
-mod broken;
-mod checks;
+mod checker_tests;
 mod faults;
-mod moves;
+mod force_new_cluster;
+mod liveness;
 mod network;
-mod newer;
 mod node;
 mod operators;
+mod params;
 mod rollouts;
-mod settled;
-mod shape;
-mod survivor;
+mod safety;
 mod vault;
+mod version_skew;
 mod wifi;
 
-use crate::chance::Rng;
 use crate::executor::ContainerEvent;
 use crate::replay;
-use broken::InjectedBug;
-use checks::Checks;
+use crate::rng::Rng;
+use checker_tests::InjectedBug;
 use network::{NetEvent, Network};
 use node::Node;
 use operators::Operators;
+use params::Params;
 use rollouts::Capacity;
-use shape::Params;
+use safety::Checks;
 use skep_control::engine::Input;
 use std::collections::{BTreeMap, VecDeque};
 

@@ -6,7 +6,7 @@
 //! flight are lost. A link is also lost when the peer's agent restarts.
 
 use super::node::id;
-use super::{Cluster, Event, newer};
+use super::{Cluster, Event, version_skew};
 use skep_control::engine::{Input, Message, TransportEvent, Trust};
 use skep_control::model::NodeId;
 use skep_control::wire::Channel;
@@ -24,11 +24,11 @@ const RESEND_MS: u64 = 200;
 const DIAL_QUEUE_MAX: usize = 256;
 
 #[derive(Default)]
-pub(super) struct Network {
+pub(crate) struct Network {
     /// Cut paths as (from, to), with the time of the cut.
     cut: BTreeMap<(usize, usize), u64>,
     /// Datagram loss, in percent.
-    pub(super) loss: u64,
+    pub(crate) loss: u64,
     links: BTreeMap<(usize, usize), Link>,
     dials: BTreeMap<(usize, usize), Dial>,
     epochs: u64,
@@ -60,7 +60,7 @@ enum Packet {
 }
 
 /// A network event at one node.
-pub(super) enum NetEvent {
+pub(crate) enum NetEvent {
     /// A datagram arrives from the given node.
     Datagram(usize, Vec<u8>),
     /// The next message of a channel arrives. The fields are the sender, the link epoch and the channel.
@@ -92,7 +92,7 @@ impl Network {
         self.cut.contains_key(&(from, to))
     }
     /// Restores both directions between two nodes.
-    pub(super) fn restore_path(&mut self, one: usize, other: usize) {
+    pub(crate) fn restore_path(&mut self, one: usize, other: usize) {
         self.cut.remove(&(one, other));
         self.cut.remove(&(other, one));
     }
@@ -105,7 +105,7 @@ impl Network {
         let own = self.links.iter().filter(|((a, b), _)| *a == n || *b == n);
         own.map(|((a, b), link)| (a + b - n, link.epoch)).collect()
     }
-    pub(super) fn any_link(&self, pick: u64) -> Option<(usize, usize)> {
+    pub(crate) fn any_link(&self, pick: u64) -> Option<(usize, usize)> {
         let count = self.links.len() as u64;
         let at = pick.checked_rem(count)?;
         self.links.keys().nth(at as usize).copied()
@@ -113,7 +113,7 @@ impl Network {
 }
 
 impl Cluster {
-    pub(super) fn handle_net_event(&mut self, n: usize, event: NetEvent) {
+    pub(crate) fn handle_net_event(&mut self, n: usize, event: NetEvent) {
         match event {
             NetEvent::Datagram(from, bytes) => self.deliver_datagram(from, n, bytes),
             NetEvent::Arrive(from, epoch, channel) => self.deliver_message(from, n, epoch, channel),
@@ -128,7 +128,7 @@ impl Cluster {
     }
 
     /// Cuts the path from `from` to `to`, in that direction only.
-    pub(super) fn cut(&mut self, from: usize, to: usize) {
+    pub(crate) fn cut(&mut self, from: usize, to: usize) {
         if from == to || self.network.is_cut(from, to) {
             return;
         }
@@ -136,12 +136,12 @@ impl Cluster {
         self.start_idle_timers(from, Some(to));
     }
 
-    pub(super) fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
         self.network.cut.clear();
     }
 
     /// Starts the idle timeout at the peers of node `n`, or only at `to` if given.
-    pub(super) fn start_idle_timers(&mut self, n: usize, to: Option<usize>) {
+    pub(crate) fn start_idle_timers(&mut self, n: usize, to: Option<usize>) {
         let since = self.now;
         for (other, epoch) in self.network.links_of(n) {
             if to.is_none_or(|to| to == other) {
@@ -153,7 +153,7 @@ impl Cluster {
     }
 
     /// Drops a node's link ends and dials because its agent has died.
-    pub(super) fn drop_links(&mut self, n: usize) {
+    pub(crate) fn drop_links(&mut self, n: usize) {
         self.start_idle_timers(n, None);
         for (other, epoch) in self.network.links_of(n) {
             if let Some(link) = self.network.link(n, other, epoch) {
@@ -177,7 +177,7 @@ impl Cluster {
     }
 
     /// Returns whether both nodes are up and can reach each other.
-    pub(super) fn can_communicate(&self, one: usize, other: usize) -> bool {
+    pub(crate) fn can_communicate(&self, one: usize, other: usize) -> bool {
         let is_up = |n: usize| {
             let node = &self.nodes[n];
             node.is_serving() && node.frozen_until(self.now).is_none()
@@ -188,29 +188,29 @@ impl Cluster {
             && !self.network.is_cut(other, one)
     }
 
-    pub(super) fn send(&mut self, from: usize, to: &NodeId, message: &Message) {
+    pub(crate) fn send(&mut self, from: usize, to: &NodeId, message: &Message) {
         let Some(to) = (0..self.nodes.len()).find(|n| id(*n) == *to) else {
             panic!("{from} sends a message to unknown node {to}: {message:?}");
         };
         self.checks.on_message(from, message);
         let channel = message.lane();
         if self.params.is_newer[from] {
-            if let Some((channel, bytes)) = newer::extra_message(&mut self.rng) {
+            if let Some((channel, bytes)) = version_skew::extra_message(&mut self.rng) {
                 self.transmit(from, to, Packet::Message(channel, bytes));
             }
-            let bytes = newer::encode(message, &mut self.rng);
+            let bytes = version_skew::encode(message, &mut self.rng);
             return self.transmit(from, to, Packet::Message(channel, bytes));
         }
         let bytes = message.to_bytes();
         self.transmit(from, to, Packet::Message(channel, bytes));
     }
 
-    pub(super) fn send_datagram(&mut self, from: usize, to: &NodeId, bytes: Vec<u8>) {
+    pub(crate) fn send_datagram(&mut self, from: usize, to: &NodeId, bytes: Vec<u8>) {
         let Some(to) = (0..self.nodes.len()).find(|n| id(*n) == *to) else {
             panic!("{from} sends to unknown node {to}");
         };
         if self.params.is_newer[from] && self.rng.percent(5) {
-            let bytes = newer::datagram(&mut self.rng);
+            let bytes = version_skew::datagram(&mut self.rng);
             self.transmit(from, to, Packet::Datagram(bytes));
         }
         self.transmit(from, to, Packet::Datagram(bytes));
@@ -393,7 +393,7 @@ impl Cluster {
     }
 
     /// Closes a link and drops its messages in flight.
-    pub(super) fn break_link(&mut self, one: usize, other: usize) {
+    pub(crate) fn break_link(&mut self, one: usize, other: usize) {
         if let Some(link) = self.network.links.get(&pair(one, other)) {
             let epoch = link.epoch;
             self.close_link_end(one, other, epoch);
@@ -402,7 +402,7 @@ impl Cluster {
 
     /// Applies a node's new trust settings. Closes links to removed nodes and schedules a check of
     /// the certificate's role.
-    pub(super) fn apply_trust(&mut self, n: usize, trust: Trust) {
+    pub(crate) fn apply_trust(&mut self, n: usize, trust: Trust) {
         self.nodes[n].trust = trust;
         for (other, epoch) in self.network.links_of(n) {
             if self.nodes[n].distrusts(other) {

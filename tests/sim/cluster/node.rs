@@ -3,17 +3,17 @@
 //! Each node has its own clocks. The monotonic clock restarts from a random value at each boot, and
 //! the wall clock is arbitrary.
 
-use super::broken::InjectedBug;
+use super::checker_tests::InjectedBug;
 use super::vault::Vault;
-use super::{Cluster, Event, moves};
-use crate::chance::Rng;
+use super::{Cluster, Event, address_change};
 use crate::disk::Disk;
 use crate::executor::{ContainerEvent, Executor};
+use crate::rng::Rng;
+use skep_control::discovery::Routes;
 use skep_control::engine::{
     Config, Effects, Engine, Input, KeySource, Keys, NodeMembership, Peer, Recovered, Step, Trust,
 };
 use skep_control::model::*;
-use skep_control::routes::Routes;
 use skep_control::worker::Observation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -26,42 +26,42 @@ pub(super) struct DiskImage {
     vault: Vault,
     member: Option<NodeMembership>,
     /// The node's join count when the copy was made, which identifies the membership.
-    pub(super) joins: u64,
+    pub(crate) joins: u64,
 }
 
-pub(super) struct Node {
+pub(crate) struct Node {
     n: usize,
-    pub(super) engine: Option<Engine>,
+    pub(crate) engine: Option<Engine>,
     pub(super) disk: Disk,
-    pub(super) executor: Executor,
-    pub(super) vault: Vault,
+    pub(crate) executor: Executor,
+    pub(crate) vault: Vault,
     /// The membership in the node's certificate. It is as durable as the disk.
-    pub(super) member: Option<NodeMembership>,
-    pub(super) joins: u64,
-    pub(super) incarnation: u64,
+    pub(crate) member: Option<NodeMembership>,
+    pub(crate) joins: u64,
+    pub(crate) incarnation: u64,
     /// Next wakeup, in simulation time.
-    pub(super) wake_at: Option<u64>,
+    pub(crate) wake_at: Option<u64>,
     /// The time at which the node lost power or its agent died.
-    pub(super) off_since: Option<u64>,
+    pub(crate) off_since: Option<u64>,
     /// Prevents the node from starting.
-    pub(super) is_kept_off: bool,
-    pub(super) is_link_stalled: bool,
+    pub(crate) is_kept_off: bool,
+    pub(crate) is_link_stalled: bool,
     /// Start and end time of a freeze.
-    pub(super) frozen: Option<(u64, u64)>,
+    pub(crate) frozen: Option<(u64, u64)>,
     /// Maximum extra delay of each operation, in ms.
-    pub(super) lag_ms: u64,
+    pub(crate) lag_ms: u64,
     /// The node's list of removed peers and its expected role.
-    pub(super) trust: Trust,
+    pub(crate) trust: Trust,
     /// Number of times the node may have lost data, synced or not.
-    pub(super) losses: u64,
+    pub(crate) losses: u64,
     /// Number of address changes.
-    pub(super) moves: u8,
+    pub(crate) moves: u8,
     /// The last routes that the engine produced.
-    pub(super) routes: Routes,
+    pub(crate) routes: Routes,
     /// The previous agent's forwarding rules are still in the kernel.
     has_old_rules: bool,
-    pub(super) disk_image: Option<DiskImage>,
-    pub(super) wall: i64,
+    pub(crate) disk_image: Option<DiskImage>,
+    pub(crate) wall: i64,
     /// Tasks that were running at a power cut.
     lost: BTreeSet<TaskId>,
     /// The time until which the executor is busy with each task.
@@ -70,11 +70,11 @@ pub(super) struct Node {
     clock_offset: i64,
 }
 
-pub(super) fn id(n: usize) -> NodeId {
+pub(crate) fn id(n: usize) -> NodeId {
     NodeId(format!("{:0>25}", format!("n{n}")))
 }
 
-pub(super) fn node_description(n: usize) -> NodeDescription {
+pub(crate) fn node_description(n: usize) -> NodeDescription {
     NodeDescription {
         hostname: format!("pi{n}"),
         resources: Resources {
@@ -109,7 +109,7 @@ fn key_source(n: usize) -> KeySource {
 }
 
 impl Node {
-    pub(super) fn new(n: usize, rng: &mut Rng) -> Self {
+    pub(crate) fn new(n: usize, rng: &mut Rng) -> Self {
         Self {
             n,
             engine: None,
@@ -138,41 +138,41 @@ impl Node {
         }
     }
 
-    pub(super) fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         self.engine.is_some()
     }
     /// Returns whether the agent is running and unlocked, so that it can accept connections.
-    pub(super) fn is_serving(&self) -> bool {
+    pub(crate) fn is_serving(&self) -> bool {
         self.is_on() && !self.vault.is_locked()
     }
-    pub(super) fn frozen_until(&self, now: u64) -> Option<u64> {
+    pub(crate) fn frozen_until(&self, now: u64) -> Option<u64> {
         let (_, until) = self.frozen?;
         (until > now).then_some(until)
     }
     /// Returns when the engine should next be woken.
-    pub(super) fn wakes_at(&self) -> Option<u64> {
+    pub(crate) fn wakes_at(&self) -> Option<u64> {
         let wake = self.wake_at.filter(|_| self.is_on())?;
         Some(wake.max(self.frozen_until(wake).unwrap_or(0)))
     }
     /// Returns the node's current address, which its agent may not have noticed yet.
-    pub(super) fn addr(&self) -> SocketAddr {
-        moves::addr(self.n, self.moves)
+    pub(crate) fn addr(&self) -> SocketAddr {
+        address_change::addr(self.n, self.moves)
     }
-    pub(super) fn peer(&self) -> Option<Peer> {
+    pub(crate) fn peer(&self) -> Option<Peer> {
         Some(Peer {
             node: id(self.n),
             role: self.member.as_ref()?.role,
             addr: self.addr(),
         })
     }
-    pub(super) fn member_role(&self) -> Option<NodeRole> {
+    pub(crate) fn member_role(&self) -> Option<NodeRole> {
         self.member.as_ref().map(|member| member.role)
     }
-    pub(super) fn distrusts(&self, other: usize) -> bool {
+    pub(crate) fn distrusts(&self, other: usize) -> bool {
         self.trust.removed.contains(&id(other))
     }
 
-    pub(super) fn step(&mut self, now: u64, input: Input) -> Option<Effects> {
+    pub(crate) fn step(&mut self, now: u64, input: Input) -> Option<Effects> {
         let at = self.clock(now);
         let effects = self.engine.as_mut()?.step(at, WallTime(self.wall), input);
         Some(effects)
@@ -186,7 +186,7 @@ impl Node {
     }
 
     /// Saves a copy of the node's disk.
-    pub(super) fn save_disk_image(&mut self) {
+    pub(crate) fn save_disk_image(&mut self) {
         self.disk_image = Some(DiskImage {
             disk: self.disk.clone(),
             executor: self.executor.clone(),
@@ -197,7 +197,7 @@ impl Node {
     }
 
     /// Restores an earlier copy of the disk while the node is off.
-    pub(super) fn restore_disk_image(&mut self, image: DiskImage, rng: &mut Rng) {
+    pub(crate) fn restore_disk_image(&mut self, image: DiskImage, rng: &mut Rng) {
         self.disk = image.disk;
         self.disk.lose_power(rng);
         self.executor.restore(image.executor);
@@ -210,14 +210,14 @@ impl Node {
 
     /// Flips a bit in a log while the agent is down. Everything recorded after that bit may be lost
     /// too.
-    pub(super) fn flip_bit(&mut self, rng: &mut Rng) {
+    pub(crate) fn flip_bit(&mut self, rng: &mut Rng) {
         self.disk.flip_bit(rng);
         self.executor.clear_history();
         self.losses += 1;
     }
 
     /// Cuts the node's power.
-    pub(super) fn lose_power(&mut self, now: u64, rng: &mut Rng) {
+    pub(crate) fn lose_power(&mut self, now: u64, rng: &mut Rng) {
         self.end_agent(now);
         self.disk.lose_power(rng);
         self.losses += 1;
@@ -230,7 +230,7 @@ impl Node {
 
     /// Kills only the agent. Writes that had reached the kernel become durable, and the others are
     /// lost.
-    pub(super) fn kill_agent(&mut self, now: u64, rng: &mut Rng) {
+    pub(crate) fn kill_agent(&mut self, now: u64, rng: &mut Rng) {
         self.end_agent(now);
         if rng.percent(50) {
             self.disk.sync(u64::MAX);
@@ -276,7 +276,7 @@ impl Node {
     }
 
     /// Passes the unlocked keys to the engine.
-    pub(super) fn unlock_engine(&mut self) {
+    pub(crate) fn unlock_engine(&mut self) {
         if let (Some(engine), Some(keys)) = (&mut self.engine, self.vault.log_keys()) {
             let unlocked = engine.unlock(&keys);
             unlocked.expect("it is the key that it was locked with");
@@ -295,7 +295,7 @@ fn format_observation(observation: &Observation) -> String {
 
 impl Cluster {
     /// Starts a node's agent unless it is running or the node is kept off.
-    pub(super) fn start(&mut self, n: usize) {
+    pub(crate) fn start(&mut self, n: usize) {
         if self.nodes[n].is_on() || self.nodes[n].is_kept_off {
             return;
         }
@@ -305,13 +305,13 @@ impl Cluster {
         let how = if is_locked { ", locked" } else { "" };
         self.log(format!("{n} starts{how}"));
         self.input(n, Input::Describe(node_description(n)));
-        self.schedule(moves::ADDRESS_POLL_MS, Event::PollAddress(n));
+        self.schedule(address_change::ADDRESS_POLL_MS, Event::PollAddress(n));
         if is_locked {
             self.schedule_unlock(n);
         }
     }
 
-    pub(super) fn apply_effects(&mut self, n: usize, mut effects: Effects) {
+    pub(crate) fn apply_effects(&mut self, n: usize, mut effects: Effects) {
         self.queue_key_changes(n, &mut effects);
         let now = self.now;
         let incarnation = self.nodes[n].incarnation;
@@ -368,7 +368,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn on_stored(&mut self, n: usize, incarnation: u64, number: u64) {
+    pub(crate) fn on_stored(&mut self, n: usize, incarnation: u64, number: u64) {
         let node = &mut self.nodes[n];
         if node.incarnation == incarnation && node.is_on() {
             node.disk.sync(number);
@@ -376,7 +376,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn on_container_event(&mut self, n: usize, incarnation: u64, event: ContainerEvent) {
+    pub(crate) fn on_container_event(&mut self, n: usize, incarnation: u64, event: ContainerEvent) {
         let node = &mut self.nodes[n];
         // Containers can exit without an agent. All other executor work is lost with the agent that
         // started it.

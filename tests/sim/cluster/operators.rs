@@ -6,7 +6,7 @@
 
 use super::node::{id, node_description};
 use super::{Cluster, Event};
-use crate::alone::random_spec;
+use crate::single_node::random_spec;
 use skep_control::engine::{
     ApiError, BootstrapCa, Input, JoinAccepted, NodeJoin, NodeMembership, Request, SwarmInit,
     Ticket, View,
@@ -24,13 +24,13 @@ const SERVICES_MAX: usize = 4;
 
 /// The values that one object may legally have.
 #[derive(Clone, Debug)]
-pub(super) struct Expectation<T> {
+pub(crate) struct Expectation<T> {
     /// The last acknowledged value.
-    pub(super) acked: T,
+    pub(crate) acked: T,
     /// Earlier acknowledged values.
-    pub(super) history: Vec<T>,
+    pub(crate) history: Vec<T>,
     /// Requested values whose outcome is unknown, with their tickets.
-    pub(super) pending: Vec<(u64, T)>,
+    pub(crate) pending: Vec<(u64, T)>,
 }
 
 impl<T: PartialEq> Expectation<T> {
@@ -49,7 +49,7 @@ impl<T: PartialEq> Expectation<T> {
 
 /// The object that a request changes, and the requested value.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Subject {
+pub(crate) enum Subject {
     /// `None` requests removal of the service.
     Service(String, Option<Box<ServiceSpec>>),
     /// `None` requests removal of the node.
@@ -66,16 +66,16 @@ pub(super) struct OpenRequest {
 }
 
 #[derive(Default)]
-pub(super) struct Operators {
+pub(crate) struct Operators {
     tickets: u64,
-    pub(super) open: BTreeMap<u64, OpenRequest>,
+    pub(crate) open: BTreeMap<u64, OpenRequest>,
     /// The latest response and its ticket.
     last_response: Option<(u64, Result<RequestReply, ApiError>)>,
-    pub(super) services: BTreeMap<String, Expectation<Option<ServiceSpec>>>,
+    pub(crate) services: BTreeMap<String, Expectation<Option<ServiceSpec>>>,
     /// Each node's availability. `None` means that the node is not in the cluster state.
-    pub(super) nodes: BTreeMap<usize, Expectation<Option<Availability>>>,
+    pub(crate) nodes: BTreeMap<usize, Expectation<Option<Availability>>>,
     /// `None` until `swarm init`.
-    pub(super) swarm: Option<Expectation<ClusterSpec>>,
+    pub(crate) swarm: Option<Expectation<ClusterSpec>>,
     /// Certificates that were issued but not yet delivered, as node and role.
     issued_certs: Vec<(usize, NodeRole)>,
 }
@@ -140,12 +140,12 @@ impl Operators {
     }
 
     /// Drops the open requests to node `n`, which will never be answered.
-    pub(super) fn drop_requests_to(&mut self, n: usize) {
+    pub(crate) fn drop_requests_to(&mut self, n: usize) {
         self.open.retain(|_, request| request.n != n);
     }
 
     /// Checks that a leader's state contains every acknowledged change.
-    pub(super) fn check_acked(&self, view: &View<'_>) {
+    pub(crate) fn check_acked(&self, view: &View<'_>) {
         if let (Some(expected), Some(actual)) = (&self.swarm, view.cluster()) {
             assert!(
                 expected.allows(&actual.spec),
@@ -207,7 +207,7 @@ fn resolve_request<T>(
 }
 
 impl Cluster {
-    pub(super) fn on_response(
+    pub(crate) fn on_response(
         &mut self,
         n: usize,
         ticket: Ticket,
@@ -220,7 +220,7 @@ impl Cluster {
     }
 
     /// Sends a request to node `n`. Returns the response if it succeeds in time.
-    pub(super) fn request(
+    pub(crate) fn request(
         &mut self,
         n: usize,
         request: Request,
@@ -230,7 +230,7 @@ impl Cluster {
             .ok()
     }
 
-    pub(super) fn request_within(
+    pub(crate) fn request_within(
         &mut self,
         n: usize,
         request: Request,
@@ -257,11 +257,11 @@ impl Cluster {
         Some(response)
     }
 
-    pub(super) fn view_of(&self, n: usize) -> Option<View<'_>> {
+    pub(crate) fn view_of(&self, n: usize) -> Option<View<'_>> {
         Some(self.nodes[n].engine.as_ref()?.view())
     }
 
-    pub(super) fn init_swarm(&mut self) {
+    pub(crate) fn init_swarm(&mut self) {
         let init = SwarmInit {
             advertise_addr: self.nodes[0].addr().to_string(),
             founding: BootstrapCa {
@@ -294,7 +294,7 @@ impl Cluster {
     }
 
     /// Joins node `n` to the cluster unless it is a member. Returns whether it joined.
-    pub(super) fn join(&mut self, n: usize, wanted_role: NodeRole) -> bool {
+    pub(crate) fn join(&mut self, n: usize, wanted_role: NodeRole) -> bool {
         let Some(leader) = self.leader() else {
             return false;
         };
@@ -365,7 +365,7 @@ impl Cluster {
     }
 
     /// Makes node `n` leave with `--force`, whatever its role.
-    pub(super) fn leave(&mut self, n: usize) {
+    pub(crate) fn leave(&mut self, n: usize) {
         let request = Request::SwarmLeave { force: true };
         if self.request(n, request, Subject::Other).is_some() {
             let node = &mut self.nodes[n];
@@ -376,7 +376,7 @@ impl Cluster {
     }
 
     /// Requests a new certificate if the node's role has changed. Retries until the node has one.
-    pub(super) fn renew_certificate(&mut self, n: usize, incarnation: u64) {
+    pub(crate) fn renew_certificate(&mut self, n: usize, incarnation: u64) {
         let node = &self.nodes[n];
         let wanted_role = node.trust.role;
         let is_due = node.incarnation == incarnation && node.is_on();
@@ -407,7 +407,7 @@ impl Cluster {
     }
 
     /// Delivers issued certificates to the nodes that requested them.
-    pub(super) fn deliver_certificates(&mut self) {
+    pub(crate) fn deliver_certificates(&mut self) {
         for (n, role) in std::mem::take(&mut self.operators.issued_certs) {
             let node = &mut self.nodes[n];
             let is_serving = node.is_on() && !node.vault.is_locked();
@@ -418,7 +418,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn random_operator_request(&mut self) {
+    pub(crate) fn random_operator_request(&mut self) {
         let Some(leader) = self.leader() else { return };
         let n = self.rng.below(self.nodes.len() as u64) as usize;
         match self.rng.below(18) {
@@ -460,7 +460,7 @@ impl Cluster {
         self.update_service(leader, service, spec);
     }
 
-    pub(super) fn update_service(
+    pub(crate) fn update_service(
         &mut self,
         leader: usize,
         service: &Service,
@@ -493,7 +493,7 @@ impl Cluster {
     }
 
     /// Creates a plain replicated service with a working image.
-    pub(super) fn create_service(&mut self, leader: usize, name: &str, replicas: u64) {
+    pub(crate) fn create_service(&mut self, leader: usize, name: &str, replicas: u64) {
         let mut spec = random_spec(name, replicas, "ok", &mut self.rng);
         spec.update_config = None;
         let request = Request::ServiceCreate(Box::new(spec.clone()));
@@ -502,7 +502,7 @@ impl Cluster {
         assert!(response.is_some(), "{name} was not created");
     }
 
-    pub(super) fn scale(&mut self, leader: usize, name: &str, replicas: u64) {
+    pub(crate) fn scale(&mut self, leader: usize, name: &str, replicas: u64) {
         let view = self.view_of(leader).expect("it runs");
         let service = view.state().service_named(name).cloned();
         let service = service.expect("it is there");
@@ -544,7 +544,7 @@ impl Cluster {
         self.set_availability(leader, n, desired);
     }
 
-    pub(super) fn set_availability(
+    pub(crate) fn set_availability(
         &mut self,
         leader: usize,
         n: usize,

@@ -5,10 +5,10 @@
 //! - Every update terminates.
 //! - A rollback restores the previous spec exactly.
 
-use super::checks::Slot;
 use super::node::{Node, id};
 use super::operators::Subject;
-use super::shape::Params;
+use super::params::Params;
+use super::safety::Slot;
 use super::{Cluster, Rng};
 use crate::replay;
 use skep_control::engine::{Request, Step, View};
@@ -32,7 +32,7 @@ const RESCHEDULE_GRACE_MS: u64 = 15_000;
 
 /// Tracks which slots have a running container and which may lack one.
 #[derive(Default)]
-pub(super) struct Capacity {
+pub(crate) struct Capacity {
     slots: BTreeMap<TaskId, Slot>,
     /// Tasks that received a stop step, possibly before they started.
     stopped: BTreeSet<TaskId>,
@@ -61,7 +61,7 @@ impl Capacity {
         }
     }
 
-    pub(super) fn on_step(&mut self, n: usize, step: &Step) {
+    pub(crate) fn on_step(&mut self, n: usize, step: &Step) {
         if let Step::Prepare(run) = step {
             let own = (run.slot == 0).then_some(n);
             let slot = (run.service.clone(), run.slot, own);
@@ -150,7 +150,7 @@ fn random_config(rng: &mut Rng, actions: &[&str]) -> UpdateConfig {
 }
 
 fn random_service_spec(rng: &mut Rng, name: &str) -> ServiceSpec {
-    let mut spec = crate::alone::random_spec(name, 1 + rng.below(6), "ok", rng);
+    let mut spec = crate::single_node::random_spec(name, 1 + rng.below(6), "ok", rng);
     spec.update_config = Some(random_config(
         rng,
         &["continue", "pause", "rollback", "rollback"],
@@ -179,7 +179,7 @@ struct Rollout {
 
 impl Cluster {
     /// Checks service capacity after a container changes state.
-    pub(super) fn check_capacity(&mut self, observation: &Observation, is_requested: bool) {
+    pub(crate) fn check_capacity(&mut self, observation: &Observation, is_requested: bool) {
         self.record_rollbacks();
         let Some(capacity) = &mut self.capacity else {
             return;

@@ -5,7 +5,7 @@
 //! really encrypted here, only marked as locked or unlocked.
 
 use super::{Cluster, Event};
-use crate::chance::Rng;
+use crate::rng::Rng;
 use skep_control::engine::{Effects, Input, LogKey, LogKeys};
 use skep_control::model::Lock;
 use std::collections::VecDeque;
@@ -33,7 +33,7 @@ impl Secrets {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Vault {
+pub(crate) struct Vault {
     disk: Secrets,
     /// The keys in memory. `None` while the node is locked.
     memory: Option<Secrets>,
@@ -43,7 +43,7 @@ pub(super) struct Vault {
 }
 
 impl Vault {
-    pub(super) fn new(rng: &mut Rng) -> Self {
+    pub(crate) fn new(rng: &mut Rng) -> Self {
         let disk = Secrets::new(rng);
         let memory = Some(disk.clone());
         let (pending, rekeyed) = (VecDeque::new(), None);
@@ -55,15 +55,15 @@ impl Vault {
         }
     }
 
-    pub(super) fn is_locked(&self) -> bool {
+    pub(crate) fn is_locked(&self) -> bool {
         self.memory.is_none()
     }
-    pub(super) fn log_keys(&self) -> Option<LogKeys> {
+    pub(crate) fn log_keys(&self) -> Option<LogKeys> {
         Some(self.memory.as_ref()?.log.clone())
     }
 
     /// Describes how the vault differs from `desired` or what is still pending, if anything.
-    pub(super) fn find_deviation(&self, desired: &Lock) -> Option<String> {
+    pub(crate) fn find_deviation(&self, desired: &Lock) -> Option<String> {
         let Some(memory) = &self.memory else {
             return Some("is locked".into());
         };
@@ -74,14 +74,14 @@ impl Vault {
     }
 
     /// Drops pending changes when the agent dies or the node loses power.
-    pub(super) fn drop_pending(&mut self) {
+    pub(crate) fn drop_pending(&mut self) {
         self.pending.clear();
         self.rekeyed = None;
     }
 
     /// Loads the keys at agent start. A locked node that crashed while leaving the swarm gets fresh
     /// keys, because it has nothing to lose.
-    pub(super) fn start(&mut self, is_member: bool, rng: &mut Rng) {
+    pub(crate) fn start(&mut self, is_member: bool, rng: &mut Rng) {
         if self.disk.lock.key.is_some() && !is_member {
             self.disk = Secrets::new(rng);
         }
@@ -134,7 +134,7 @@ impl Vault {
 
 impl Cluster {
     /// Queues the engine's key changes. They are applied asynchronously.
-    pub(super) fn queue_key_changes(&mut self, n: usize, effects: &mut Effects) {
+    pub(crate) fn queue_key_changes(&mut self, n: usize, effects: &mut Effects) {
         let (lock, rekeyed) = (effects.lock.take(), effects.rekeyed.take());
         if lock.is_none() && rekeyed.is_none() {
             return;
@@ -155,7 +155,7 @@ impl Cluster {
         self.schedule(after, Event::StoreKeys(n, incarnation));
     }
 
-    pub(super) fn store_keys(&mut self, n: usize, incarnation: u64) {
+    pub(crate) fn store_keys(&mut self, n: usize, incarnation: u64) {
         let node = &mut self.nodes[n];
         if node.incarnation != incarnation || !node.is_on() {
             return;
@@ -177,7 +177,7 @@ impl Cluster {
     }
 
     /// Schedules an operator to unlock a node that started locked.
-    pub(super) fn schedule_unlock(&mut self, n: usize) {
+    pub(crate) fn schedule_unlock(&mut self, n: usize) {
         let late = self.rng.percent(15);
         let after = self.rng.below(if late {
             LATE_UNLOCK_DELAY_MS
@@ -188,7 +188,7 @@ impl Cluster {
         self.schedule(after, Event::Unlock(n, incarnation));
     }
 
-    pub(super) fn unlock(&mut self, n: usize, incarnation: u64) {
+    pub(crate) fn unlock(&mut self, n: usize, incarnation: u64) {
         let node = &mut self.nodes[n];
         if node.incarnation != incarnation || !node.is_on() || !node.vault.is_locked() {
             return;

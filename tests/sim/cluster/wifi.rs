@@ -2,13 +2,13 @@
 //! handled quickly.
 
 use super::operators::Subject;
-use super::shape::Params;
+use super::params::Params;
 use super::{Cluster, Event, Rng};
-use crate::alone::random_spec;
 use crate::replay;
+use crate::single_node::random_spec;
 use skep_control::engine::Request;
+use skep_control::error::{NO_LEADER, NOT_THE_LEADER};
 use skep_control::model::*;
-use skep_control::refusal::{NO_LEADER, NOT_THE_LEADER};
 use std::collections::BTreeSet;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -16,7 +16,7 @@ const LOSS_PERCENT: u64 = 5;
 
 impl Cluster {
     /// Stalls a node's link for 1 to 4 s, and again every 10 to 30 s.
-    pub(super) fn begin_link_stall(&mut self, n: usize) {
+    pub(crate) fn begin_link_stall(&mut self, n: usize) {
         self.nodes[n].is_link_stalled = true;
         self.isolate(n);
         let (length, period) = (self.rng.below(3_001), self.rng.below(20_001));
@@ -24,7 +24,7 @@ impl Cluster {
         self.schedule(10_000 + period, Event::LinkStalls(n));
     }
 
-    pub(super) fn end_link_stall(&mut self, n: usize) {
+    pub(crate) fn end_link_stall(&mut self, n: usize) {
         self.log(format!("the link of {n} recovers"));
         self.nodes[n].is_link_stalled = false;
         for other in 0..self.nodes.len() {

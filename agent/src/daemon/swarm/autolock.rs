@@ -12,12 +12,12 @@
 //! started, without a restart.
 
 use super::{Swarm, lock};
-use crate::backend::parse_unlock_key;
-use crate::error::{Error, Result};
-use crate::identity::{Vault, wrong_key_error};
+use skep_backend::parse_unlock_key;
+use skep_base::error::{Error, Result};
 use skep_control::engine::{Input, LogKey};
 use skep_control::model::Lock;
 use skep_control::view::NOT_A_MANAGER;
+use skep_transport::identity::{Vault, wrong_key_error};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -53,11 +53,7 @@ impl Swarm {
     }
 
     /// Queues the key changes that the engine requests. Never blocks.
-    pub(in super::super) fn queue_key_changes(
-        &self,
-        desired: Option<Lock>,
-        rekeyed: Option<LogKey>,
-    ) {
+    pub(crate) fn queue_key_changes(&self, desired: Option<Lock>, rekeyed: Option<LogKey>) {
         if desired.is_none() && rekeyed.is_none() {
             return;
         }
@@ -119,7 +115,7 @@ impl Swarm {
         change: impl FnOnce(&mut Vault) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let swarm = self.clone();
-        crate::threads::unblock(move || {
+        skep_base::threads::unblock(move || {
             let _changing = lock(&swarm.0.secrets);
             let mut vault = lock(&swarm.0.identity).vault();
             let done = change(&mut vault)?;
@@ -178,7 +174,7 @@ impl Swarm {
     }
 
     /// Handles `swarm unlock`.
-    pub(in super::super) async fn unlock(&self, text: &str) -> Result<()> {
+    pub(crate) async fn unlock(&self, text: &str) -> Result<()> {
         let _guard = self.0.membership_lock.lock().await;
         if !self.is_locked() {
             let is_manager = self.0.engine.view(|view| view.is_manager()).await;
@@ -190,14 +186,14 @@ impl Swarm {
         }
         let key = parse_unlock_key(text)?.ok_or_else(wrong_key_error)?;
         let swarm = self.clone();
-        crate::threads::unblock(move || {
+        skep_base::threads::unblock(move || {
             let _changing = lock(&swarm.0.secrets);
             lock(&swarm.0.identity).unlock(&key)
         })
         .await?;
         if let Err(error) = self.send_keys_to_engine().await {
             let swarm = self.clone();
-            crate::threads::unblock(move || {
+            skep_base::threads::unblock(move || {
                 let _changing = lock(&swarm.0.secrets);
                 lock(&swarm.0.identity).relock();
             })

@@ -27,35 +27,23 @@
 //!   autolock  encryption of keys at rest, and `swarm unlock`
 //! ```
 
-mod admission;
-mod advertise_addr;
 mod autolock;
-mod dial;
-mod facts;
-mod files;
-mod frames;
-mod images;
-mod init;
-mod join;
-mod join_request;
-mod leave;
-mod port;
-mod removed;
-mod renewal;
-mod rotate;
-mod sign;
-mod watch;
+mod ca;
+mod image_sharing;
+mod info;
+mod membership;
+mod peer;
 
-pub(super) use rotate::tls_description;
+pub(super) use ca::rotation::tls_description;
 
 use super::Flags;
 use super::engine_loop::{EngineHandle, Message};
-use crate::backend::PeerStream;
-use crate::error::{Error, Result};
-use crate::identity::{Identity, Membership};
-use crate::network::Forwarders;
+use skep_backend::PeerStream;
+use skep_base::error::{Error, Result};
 use skep_control::engine::{Input, Trust};
 use skep_control::model::{Labels, NodeDescription};
+use skep_network::Forwarders;
+use skep_transport::identity::{Identity, Membership};
 use smol::channel::{Receiver, Sender, bounded};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -73,17 +61,17 @@ pub(super) struct Shared {
     /// Held while changing the identity's secrets. Lock it before `identity`.
     secrets: Mutex<()>,
     /// Open while this node is a member of a swarm or is joining one.
-    port: Mutex<Option<port::Port>>,
-    addresses: Mutex<Option<advertise_addr::NodeAddrs>>,
+    port: Mutex<Option<peer::endpoint::Port>>,
+    addresses: Mutex<Option<peer::advertise_addr::NodeAddrs>>,
     /// Passes other nodes' streams to this node's API server.
     streams: Sender<PeerStream>,
     forwarders: Forwarders,
-    images: images::ImageTransfers,
-    joining: Mutex<join::JoinState>,
+    images: image_sharing::ImageTransfers,
+    joining: Mutex<membership::join::JoinState>,
     /// What this node knows about its own removal from the swarm.
-    removal: Mutex<removed::RemovalState>,
+    removal: Mutex<membership::removal::RemovalState>,
     /// Reports from managers that this node's certificate has expired.
-    expiry: Mutex<renewal::ExpiryReports>,
+    expiry: Mutex<ca::renewal::ExpiryReports>,
     /// A user-facing description of what prevents this node from participating in its swarm.
     last_error: Mutex<Option<String>>,
     /// The engine's latest trust configuration. `None` until the engine has sent one.
@@ -117,7 +105,7 @@ impl Swarm {
         let swarm = Self(Arc::new(Shared {
             flags: flags.clone(),
             engine,
-            labels: Mutex::new(super::labels::measure(
+            labels: Mutex::new(super::host::labels::measure(
                 &flags.run_dir,
                 description.resources.memory_bytes,
             )),
@@ -128,7 +116,7 @@ impl Swarm {
             addresses: Mutex::default(),
             streams: services.streams,
             forwarders: services.forwarders,
-            images: images::ImageTransfers::new(services.images, flags.image_rate),
+            images: image_sharing::ImageTransfers::new(services.images, flags.image_rate),
             joining: Mutex::default(),
             removal: Mutex::default(),
             expiry: Mutex::default(),
@@ -146,13 +134,13 @@ impl Swarm {
     /// Starts the background tasks and, unless this node is locked, connects to the swarm.
     pub(super) fn start(&self) {
         // The membership has most of this information too, so an error is not fatal.
-        let addresses =
-            advertise_addr::NodeAddrs::load(&self.0.flags.data_dir).unwrap_or_else(|error| {
+        let addresses = peer::advertise_addr::NodeAddrs::load(&self.0.flags.data_dir)
+            .unwrap_or_else(|error| {
                 log::error!("{error}; this node uses the listen address from its flags");
                 None
             });
         *lock(&self.0.addresses) = addresses;
-        crate::threads::spawn(self.clone().run_key_writer()).detach();
+        skep_base::threads::spawn(self.clone().run_key_writer()).detach();
         if self.is_locked() {
             log::warn!(
                 "this manager is locked: its containers keep running; run `swarm unlock` \
@@ -167,7 +155,7 @@ impl Swarm {
     /// address current.
     fn connect(&self) {
         let swarm = self.clone();
-        crate::threads::spawn(async move {
+        skep_base::threads::spawn(async move {
             if let Err(error) = swarm.resume_init().await {
                 log::error!(
                     "failed to finish an interrupted swarm init: \
@@ -175,7 +163,7 @@ impl Swarm {
                 );
             }
             swarm.clone().open_at_start().await;
-            crate::threads::spawn(swarm.clone().watch_address()).detach();
+            skep_base::threads::spawn(swarm.clone().watch_address()).detach();
             swarm.run_renewal().await;
         })
         .detach();
@@ -189,7 +177,7 @@ impl Swarm {
     /// `membership_lock` lock.
     async fn store_membership(&self, member: Membership) -> Result<()> {
         let swarm = self.clone();
-        crate::threads::unblock(move || {
+        skep_base::threads::unblock(move || {
             let Some(entry) = lock(&swarm.0.identity).prepare_membership(member)? else {
                 return Ok(());
             };

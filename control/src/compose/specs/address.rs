@@ -6,9 +6,9 @@
 //! Invariant: a requested address lies outside the cluster's automatic allocation range. Otherwise
 //! another task could take it first.
 
-use super::super::model::{Attachment, Deploy, Network, Service, Stack};
+use crate::compose::model::{Attachment, Deploy, Network, Service, Stack};
+use crate::ipam::subnet::Subnet;
 use crate::model::ADDRESS_OPTION;
-use crate::subnet::Subnet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -80,7 +80,7 @@ fn largest_free_block(subnet: Subnet, requested: &[IpAddr]) -> Option<Subnet> {
 
 /// Returns warnings for fixed addresses on external networks. They are ignored, because only the
 /// operator knows whether the address could be allocated to another task.
-pub(in crate::compose) fn ignored_address_warnings(stack: &Stack) -> Vec<String> {
+pub(crate) fn ignored_address_warnings(stack: &Stack) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, service) in &stack.services {
         for (network_name, attachment) in &service.networks.0 {

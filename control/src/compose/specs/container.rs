@@ -1,10 +1,10 @@
 //! Builds a service's container spec.
 
-use super::super::model::{Content, Healthcheck, Service};
-use super::super::problem::ComposeError;
-use super::super::references::{Mode, Reference, References};
-use super::super::security::SecurityOption;
 use super::{SpecBuilder, invalid, undefined};
+use crate::compose::error::ComposeError;
+use crate::compose::model::{Content, Healthcheck, Service};
+use crate::compose::references::{Mode, Reference, References};
+use crate::compose::security::SecurityOption;
 use crate::model::{
     ConfigReference, ContainerSpec, CredentialSpec, DnsConfig, Empty, FileTarget, HealthConfig,
     Privileges, SeccompOpts, SecretReference, Ulimit,
@@ -202,7 +202,7 @@ fn dns(service: &Service) -> Option<DnsConfig> {
 }
 
 fn ulimits(service: &Service) -> Vec<Ulimit> {
-    let ulimit = |(name, ulimit): (&String, &super::super::value::Ulimit)| Ulimit {
+    let ulimit = |(name, ulimit): (&String, &crate::compose::value::Ulimit)| Ulimit {
         name: name.clone(),
         soft: ulimit.soft,
         hard: ulimit.hard,
@@ -252,7 +252,8 @@ fn privileges(options: &[SecurityOption]) -> Result<Privileges, ComposeError> {
 }
 
 fn healthcheck(check: &Healthcheck) -> Result<HealthConfig, ComposeError> {
-    let nanoseconds = |duration: Option<super::super::value::Duration>| duration.map_or(0, |d| d.0);
+    let nanoseconds =
+        |duration: Option<crate::compose::value::Duration>| duration.map_or(0, |d| d.0);
     if check.disable {
         if !check.test.0.is_empty() {
             return Err(invalid("test and disable can't be set at the same time"));

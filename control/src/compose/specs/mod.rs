@@ -5,13 +5,13 @@
 
 mod address;
 mod container;
+mod host_namespaces;
 mod mounts;
 mod rollout;
-mod shared;
 
+use super::error::{ComposeError, Position, closest_match};
 use super::extensions;
 use super::model::{Content, Network, Service, Stack};
-use super::problem::{ComposeError, Position, closest_match};
 use crate::model::{
     self, FileKind, FileSpec, Labels, NetworkAttachmentConfig, NetworkSpec, ServiceSpec,
 };
@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 pub use crate::model::STACK_LABEL as NAMESPACE_LABEL;
 pub(super) use address::ignored_address_warnings;
-pub(super) use shared::discarded_port_warnings;
+pub(super) use host_namespaces::discarded_port_warnings;
 
 /// Service label that holds the image as named in the stack file.
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
@@ -79,7 +79,8 @@ pub(super) fn build_specs(
     }
     let used_networks = stack.services.values().flat_map(|service| {
         let names = service.networks.0.keys().map(String::as_str);
-        let has_none = service.networks.0.is_empty() && !shared::uses_host_network(service);
+        let has_none =
+            service.networks.0.is_empty() && !host_namespaces::uses_host_network(service);
         let default = has_none.then_some(DEFAULT_NETWORK);
         names.chain(default)
     });
@@ -228,7 +229,7 @@ impl SpecBuilder<'_> {
         let mut labels = self.labels(&deploy.labels);
         labels.insert(IMAGE_LABEL.to_owned(), service.image.clone());
         add_hardware_labels(service, &mut labels)?;
-        shared::add_namespace_labels(service, &mut labels);
+        host_namespaces::add_namespace_labels(service, &mut labels);
         let log_driver = service.logging.as_ref().map(|logging| model::Driver {
             name: logging.driver.clone(),
             options: logging.options.0.clone(),
@@ -284,7 +285,7 @@ impl SpecBuilder<'_> {
     ) -> Result<Vec<NetworkAttachmentConfig>, ComposeError> {
         /// Networks that every node has. They do not support aliases.
         const PREDEFINED: &[&str] = &["default", "bridge", "host", "none"];
-        if shared::uses_host_network(service) {
+        if host_namespaces::uses_host_network(service) {
             return Ok(vec![NetworkAttachmentConfig {
                 target: "host".to_owned(),
                 ..NetworkAttachmentConfig::default()

@@ -1,10 +1,11 @@
 //! Builds a service's mount specs.
 
-use super::super::mounts::Mount;
-use super::super::problem::ComposeError;
-use super::super::{Service, Volume};
 use super::{SpecBuilder, invalid, undefined};
-use crate::{model, units};
+use crate::compose::error::ComposeError;
+use crate::compose::mounts::Mount;
+use crate::compose::{Service, Volume};
+use crate::format::units;
+use crate::model;
 use std::collections::BTreeMap;
 
 /// The mount point that `shm_size` applies to.

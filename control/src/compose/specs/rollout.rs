@@ -1,16 +1,16 @@
 //! Builds a service's mode, placement, resources, endpoint, restart policy and update settings.
 
-use super::super::model::{self, Deploy, Service};
-use super::super::problem::ComposeError;
-use super::super::value::Scalar;
+use super::host_namespaces::uses_host_network;
 use super::invalid;
-use super::shared::uses_host_network;
+use crate::compose::error::ComposeError;
+use crate::compose::model::{self, Deploy, Service};
+use crate::compose::value::Scalar;
+use crate::format::units;
 use crate::model::{
     DiscreteResource, Empty, EndpointSpec, GenericResource, Limits, Placement, PlacementPreference,
     PortConfig, ReplicatedJob, ReplicatedService, ResourceRequirements, Resources,
     RestartCondition, RestartPolicy, ServiceMode, SpreadOver, UpdateConfig,
 };
-use crate::units;
 
 pub(super) fn mode(deploy: &Deploy) -> Result<ServiceMode, ComposeError> {
     let replicas = deploy.replicas;
@@ -41,7 +41,7 @@ pub(super) fn mode(deploy: &Deploy) -> Result<ServiceMode, ComposeError> {
 }
 
 pub(super) fn endpoint_spec(service: &Service) -> EndpointSpec {
-    let port = |port: &super::super::ports::Port| PortConfig {
+    let port = |port: &crate::compose::ports::Port| PortConfig {
         protocol: port.protocol.clone(),
         // The parser has limited these to 65535.
         target_port: port.target as u32,

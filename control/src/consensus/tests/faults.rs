@@ -1,6 +1,6 @@
 //! Fault injection tests: seeded random faults and some specific scenarios.
 
-use super::world::Simulation;
+use super::simulation::Simulation;
 
 /// Seeds per randomized test, chosen to run in a few seconds. Each test has passed with 400.
 const SEEDS: u64 = 30;

@@ -1,8 +1,8 @@
 //! Tests of a single member. Tests with several members are in `faults`.
 
 mod faults;
-mod guards;
-mod world;
+mod message_filter;
+mod simulation;
 
 use super::*;
 use std::collections::BTreeMap;

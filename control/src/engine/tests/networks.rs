@@ -2,8 +2,8 @@
 
 use super::net::{SimNetwork, id};
 use super::*;
+use crate::discovery::{Backend, Routes};
 use crate::request::AttachRequest;
-use crate::routes::{Backend, Routes};
 
 type Outcome = Result<RequestReply, ApiError>;
 

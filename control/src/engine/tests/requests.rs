@@ -440,7 +440,7 @@ fn ca_rotation_keeps_cross_certificates_until_the_old_cas_are_retired() {
     let after = rotate("F", "F by E");
     assert_eq!(after.ca_crosses_pem, ["F by E", "E by D", "C by B"]);
     assert_eq!(after.ca_certs_pem(), ["F", "E", "D", "C"]);
-    let actual = crate::assign::cluster_info(node.engine.view().state());
+    let actual = crate::dispatcher::assignments::cluster_info(node.engine.view().state());
     assert_eq!(actual.ca_crosses_pem, after.ca_crosses_pem);
     node.request(Request::CaRetire).unwrap();
     let after = node.engine.view().cluster().unwrap().clone();

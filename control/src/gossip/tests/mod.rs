@@ -1,7 +1,7 @@
 //! Gossip tests on a simulated network.
 
-mod crowd;
-mod liars;
+mod large_cluster;
+mod malicious;
 mod net;
 
 use super::*;
@@ -365,12 +365,12 @@ fn forged_and_malformed_input_is_dropped() {
     assert_eq!(net.gossip(0).drops.count(DropReason::BadRecord), 2);
     // A datagram whose source is not its sender.
     let mut swim = Swim::new(
-        identity::Identity::placeholder(&net.nodes[2].contact),
+        super::identity::Identity::placeholder(&net.nodes[2].contact),
         Random::new([9; 32]),
     );
     swim.announce(
         net.now,
-        identity::Identity::placeholder(&net.nodes[0].contact),
+        super::identity::Identity::placeholder(&net.nodes[0].contact),
     );
     let (_, bytes) = swim.take().datagrams.remove(0);
     net.with_gossip(0, |gossip, now| gossip.datagram(now, &node_id(3), &bytes));
@@ -480,7 +480,7 @@ fn the_number_of_remembered_contacts_is_bounded() {
             gossip.contacts.insert(node.clone(), Contact { node, addr });
         }
         let (node, addr) = (node_id(NODES_MAX + 1), addr(8));
-        let invented = identity::Identity::placeholder(&Contact { node, addr });
+        let invented = super::identity::Identity::placeholder(&Contact { node, addr });
         gossip.on_member_up(now, &invented);
         assert!(gossip.is_up(&invented.node));
         gossip.on_member_down(&invented);
@@ -558,7 +558,7 @@ fn a_signed_record_round_trips_through_a_full_delta() {
     );
     assert_eq!(
         Record::merge(&FakeKeys(node_id(2)), None, &record.full_delta(&node_id(1))),
-        record::MergeOutcome::Updated(Box::new(record))
+        super::record::MergeOutcome::Updated(Box::new(record))
     );
 }
 

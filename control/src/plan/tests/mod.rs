@@ -2,12 +2,12 @@
 
 mod addresses;
 mod autopilot;
-mod beyond;
+mod drain;
+mod extensions;
 mod failover;
 mod jobs;
-mod moves;
+mod node_availability;
 mod properties;
-mod reach;
 mod rollout;
 mod schedule;
 mod slots;

@@ -32,9 +32,9 @@ fn with_networks(mut cluster: TestCluster) -> TestCluster {
         ),
         ("ingress", &[("10.0.0.0/24", "10.0.0.1")]),
     ] {
-        let mut network = addresses::overlay(id, subnets);
+        let mut network = super::addresses::overlay(id, subnets);
         network.spec.ingress = id == "ingress";
-        addresses::put_network(&mut cluster, network);
+        super::addresses::put_network(&mut cluster, network);
     }
     cluster
 }
@@ -83,7 +83,7 @@ fn random_service(random: &mut Random, cluster: &mut TestCluster, name: &str) {
     cluster.create(name, replicas, |spec| {
         randomize_task(random, spec);
         if has_networks {
-            addresses::attach(spec, random_networks(random));
+            super::addresses::attach(spec, random_networks(random));
         }
         if is_global {
             global(spec);
@@ -121,7 +121,7 @@ fn random_event(random: &mut Random, cluster: &mut TestCluster) {
                 spec.task_template.container_spec.image = image.into();
                 randomize_task(random, spec);
                 if has_networks {
-                    addresses::attach(spec, random_networks(random));
+                    super::addresses::attach(spec, random_networks(random));
                 }
             });
         }
@@ -191,7 +191,7 @@ fn reservations(cluster: &TestCluster, node: &NodeId) -> Reservations {
 }
 
 fn check(cluster: &TestCluster) {
-    addresses::check(cluster);
+    super::addresses::check(cluster);
     for node in cluster.state.nodes() {
         if cluster.liveness.of(&node.id) != NodeLiveness::Up {
             continue;

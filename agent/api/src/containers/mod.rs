@@ -1,0 +1,260 @@
+//! The `/containers` routes. Lifecycle handlers are here; the others are in submodules.
+
+mod archive;
+mod create;
+pub(crate) mod exec;
+mod inspect;
+mod list;
+mod stats;
+mod stdio;
+mod top;
+mod validate;
+
+use crate::http::request::Call;
+use crate::http::response::{self, Reply, no_content};
+use crate::http::router::{RouteTarget, Router};
+use crate::time;
+pub(crate) use list::usage_list;
+use skep_backend::{
+    Backend, Container, ContainerStatus, ContainerUpdate, RemoveOptions, WaitCondition,
+};
+use skep_base::error::{Error, Kind, Result};
+use skep_control::model::{HostConfig, HostRestartPolicy};
+pub(crate) use stdio::{log_query, terminal_size};
+use validate::validate_resources;
+
+use serde::Deserialize;
+use serde_json::json;
+use smol::stream::StreamExt;
+
+pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.get("/containers/json", list::list);
+    router.post("/containers/create", create::create);
+    router.post("/containers/prune", prune);
+    router.post("/containers/{id}/start", start);
+    router.post("/containers/{id}/restart", restart);
+    router.post("/containers/{id}/rename", rename);
+    router.post("/containers/{id}/update", update);
+    // A link is named `CONTAINER/ALIAS`.
+    router.delete("/containers/{id...}", remove);
+    // For a task's container, these are forwarded to the node that runs it.
+    router.with_target(RouteTarget::Container, |router| {
+        router.get("/containers/{id}/json", inspect::inspect);
+        router.post("/containers/{id}/stop", stop);
+        router.post("/containers/{id}/kill", kill);
+        router.post("/containers/{id}/pause", pause);
+        router.post("/containers/{id}/unpause", unpause);
+        router.post("/containers/{id}/wait", wait);
+        router.get("/containers/{id}/changes", changes);
+        router.get("/containers/{id}/export", export);
+        stdio::routes(router);
+        archive::routes(router);
+        router.get("/containers/{id}/stats", stats::stats);
+        router.get("/containers/{id}/top", top::top);
+    });
+}
+
+async fn start<B: Backend>(call: Call<B>) -> Result<Reply> {
+    call.node.container_start(call.param("id")).await?;
+    Ok(no_content())
+}
+
+async fn stop<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let grace = call.query.number("t")?;
+    call.node
+        .container_stop(call.param("id"), call.query.text("signal"), grace)
+        .await?;
+    Ok(no_content())
+}
+
+async fn restart<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let grace = call.query.number("t")?;
+    call.node
+        .container_restart(call.param("id"), call.query.text("signal"), grace)
+        .await?;
+    Ok(no_content())
+}
+
+async fn kill<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let container = call.param("id");
+    call.node
+        .container_kill(container, call.query.text("signal"))
+        .await
+        .map_err(|e| e.context(format!("cannot kill container: {container}")))?;
+    Ok(no_content())
+}
+
+async fn pause<B: Backend>(call: Call<B>) -> Result<Reply> {
+    call.node.container_pause(call.param("id")).await?;
+    Ok(no_content())
+}
+
+async fn unpause<B: Backend>(call: Call<B>) -> Result<Reply> {
+    call.node.container_unpause(call.param("id")).await?;
+    Ok(no_content())
+}
+
+async fn rename<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let name = call.query.text("name").trim_start_matches('/');
+    if name.is_empty() {
+        return Err(Error::invalid("Neither old nor new names may be empty"));
+    }
+    create::validate_name(name)?;
+    call.node.container_rename(call.param("id"), name).await?;
+    Ok(no_content())
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct UpdateBody {
+    restart_policy: Option<HostRestartPolicy>,
+}
+
+async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    let body: serde_json::Value = call.json().await?;
+    let policy: UpdateBody = crate::http::request::from_value(body.clone())?;
+    let resources: HostConfig = crate::http::request::from_value(body)?;
+    let policy = policy
+        .restart_policy
+        .filter(|policy| !policy.name.is_empty());
+    if let Some(policy) = &policy {
+        validate::check_restart_policy(policy)?;
+    }
+    let info = call.node.info().await;
+    let mut resources = HostConfig {
+        restart_policy: HostRestartPolicy::default(),
+        ..resources
+    };
+    let warnings = validate_resources(&mut resources, &info)?;
+    let update = ContainerUpdate {
+        resources,
+        restart_policy: policy,
+    };
+    call.node.container_update(call.param("id"), update).await?;
+    Ok(response::json(&json!({"Warnings": warnings})))
+}
+
+async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
+    if call.query.flag("link") {
+        let name = call.param("id").trim_matches('/');
+        let (container, alias) = name.split_once('/').ok_or_else(|| {
+            Error::conflict("Conflict, cannot remove the default link name of the container")
+        })?;
+        call.node.container_unlink(container, alias).await?;
+        return Ok(no_content());
+    }
+    let options = RemoveOptions {
+        force: call.query.flag("force"),
+        volumes: call.query.flag("v"),
+    };
+    call.node
+        .container_remove(call.param("id"), options)
+        .await?;
+    Ok(no_content())
+}
+
+/// Sends the response headers immediately, because clients call `wait` before `start`.
+async fn wait<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let until = match call.query.text("condition") {
+        "" | "not-running" => WaitCondition::NotRunning,
+        "next-exit" => WaitCondition::NextExit,
+        "removed" => WaitCondition::Removed,
+        other => return Err(Error::invalid(format!("invalid condition: \"{other}\""))),
+    };
+    let waiter = call.node.container_wait(call.param("id"), until).await?;
+    let body = smol::stream::once_future(async move {
+        let result = match waiter.await {
+            Ok(exit) => match exit.error {
+                Some(message) => json!({"StatusCode": exit.code, "Error": {"Message": message}}),
+                None => json!({"StatusCode": exit.code}),
+            },
+            Err(error) => json!({"StatusCode": -1, "Error": {"Message": error.message}}),
+        };
+        Ok(response::json_line(&result))
+    });
+    Ok(response::streaming(response::JSON, body))
+}
+
+async fn changes<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let changes = call.node.container_changes(call.param("id")).await?;
+    if changes.is_empty() {
+        return Ok(response::json(&serde_json::Value::Null));
+    }
+    let changes: Vec<_> = changes
+        .iter()
+        .map(|c| json!({"Path": c.path, "Kind": c.kind as u8}))
+        .collect();
+    Ok(response::json(&changes))
+}
+
+async fn export<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let tar = call.node.container_export(call.param("id")).await?;
+    Ok(response::streaming(
+        "application/octet-stream",
+        tar.map(|chunk| chunk),
+    ))
+}
+
+/// Returns true for a task's container that is created but still waits for a dependency, the task
+/// it replaces, or its restart delay.
+fn is_pending_task(c: &Container) -> bool {
+    let is_task = c.create.config.labels.contains_key(list::TASK_LABEL);
+    is_task && c.state.status == ContainerStatus::Created
+}
+
+/// Removes stopped containers and reports the reclaimed space.
+async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let filters = call.filters(&["until", "label", "label!"])?;
+    let until = match filters.values("until") {
+        [] => None,
+        [one] => Some(time::parse_until(one, time::now())?),
+        _ => return Err(Error::invalid("more than one until filter specified")),
+    };
+    let stopped = |c: &Container| {
+        !c.state.status.is_running()
+            && c.state.status != ContainerStatus::Restarting
+            && !is_pending_task(c)
+            && until.is_none_or(|until| c.created <= until)
+            && filters.matches_labels("label", &c.create.config.labels)
+            && filters.excludes_labels("label!", &c.create.config.labels)
+    };
+    let mut removed = Vec::new();
+    let mut reclaimed = 0;
+    for container in call.node.containers(true).await.into_iter().filter(stopped) {
+        let options = RemoveOptions::default();
+        match call
+            .node
+            .container_remove(container.id.as_str(), options)
+            .await
+        {
+            Ok(()) => {
+                reclaimed += container.size.map_or(0, |size| size.writable);
+                removed.push(container.id);
+            }
+            // Skip a container that was started or removed concurrently.
+            Err(error) if matches!(error.kind, Kind::NotFound | Kind::Conflict) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    let removed = (!removed.is_empty()).then_some(removed);
+    Ok(response::json(
+        &json!({"ContainersDeleted": removed, "SpaceReclaimed": reclaimed}),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_waiting_to_start_is_not_pruned() {
+        let mut container = Container::default();
+        container.state.status = ContainerStatus::Created;
+        assert!(!is_pending_task(&container), "a standalone container");
+        let labels = &mut container.create.config.labels;
+        labels.insert(list::TASK_LABEL.into(), String::new());
+        assert!(is_pending_task(&container));
+        container.state.status = ContainerStatus::Exited;
+        assert!(!is_pending_task(&container), "history");
+    }
+}

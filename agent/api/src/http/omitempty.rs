@@ -1,0 +1,84 @@
+//! Omits empty JSON members the way Go's encoder does.
+
+use super::response::is_empty;
+use serde_json::Value;
+
+/// Members that Go keeps when they are zero, because they have no `omitempty` or are pointers. An
+/// unset pointer is null here.
+const KEPT_WHEN_ZERO: &[&str] = &[
+    "ForceUpdate",
+    "Parallelism",
+    "MaxFailureRatio",
+    "Hard",
+    "Soft",
+    "UID",
+    "GID",
+    "NoNewPrivileges",
+    "Replicas",
+    "MaxAttempts",
+    "Delay",
+    "Window",
+    "StopGracePeriod",
+    "Init",
+    "TotalCompletions",
+    "MaxConcurrent",
+    "SwapBytes",
+    "MemorySwappiness",
+];
+/// Map members, which are omitted when empty. For other members, `{}` is meaningful (`Global`,
+/// `Limits`).
+const MAP_FIELDS: &[&str] = &[
+    "Labels",
+    "Options",
+    "DriverOpts",
+    "Sysctls",
+    "AuxiliaryAddresses",
+    "Annotations",
+];
+
+/// Recursively removes empty members, as Go's `omitempty` does in specs.
+pub(crate) fn without_empty(value: Value) -> Value {
+    match value {
+        Value::Object(members) => Value::Object(
+            members
+                .into_iter()
+                .map(|(name, member)| (name, without_empty(member)))
+                .filter(|(name, member)| is_kept(name, member))
+                .collect(),
+        ),
+        Value::Array(list) => Value::Array(list.into_iter().map(without_empty).collect()),
+        other => other,
+    }
+}
+
+fn is_kept(name: &str, member: &Value) -> bool {
+    match member {
+        Value::Object(members) => !members.is_empty() || !MAP_FIELDS.contains(&name),
+        Value::Null => false,
+        other => !is_empty(other) || KEPT_WHEN_ZERO.contains(&name),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn removes_empty_members_unless_they_are_meaningful() {
+        let spec = json!({
+            "Mode": {"Global": {}, "Replicated": null},
+            "TaskTemplate": {"ForceUpdate": 0, "Runtime": "", "Resources": {"Limits": {"NanoCPUs": 0}}},
+            "Labels": {},
+            "EndpointSpec": {"Mode": "", "Ports": []},
+        });
+        assert_eq!(
+            without_empty(spec),
+            json!({
+                "Mode": {"Global": {}},
+                "TaskTemplate": {"ForceUpdate": 0, "Resources": {"Limits": {}}},
+                "EndpointSpec": {},
+            })
+        );
+    }
+}

@@ -1,0 +1,275 @@
+//! HTTP responses with a buffered or streaming body.
+//!
+//! Invariant: the next chunk of a streaming body is requested only after the socket has accepted
+//! the previous one. A slow client therefore stalls its own source, and memory use does not grow.
+
+use hyper::body::{Bytes, Frame, SizeHint};
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{Response, StatusCode};
+use serde::Serialize;
+use serde_json::{Value, json};
+use skep_base::error::{Error, Kind};
+use smol::stream::{Boxed, Stream, StreamExt};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+pub(crate) const JSON: &str = "application/json";
+pub(super) const TAR: &str = "application/x-tar";
+pub(super) const TEXT: &str = "text/plain; charset=utf-8";
+pub(super) const RAW_STREAM: &str = "application/vnd.docker.raw-stream";
+pub(super) const MULTIPLEXED_STREAM: &str = "application/vnd.docker.multiplexed-stream";
+
+pub(crate) type Reply = Response<Body>;
+
+/// The body of a reply.
+pub(crate) enum Body {
+    Buffered(Option<Bytes>),
+    Streaming(Boxed<Result<Bytes, Error>>),
+}
+
+impl hyper::body::Body for Body {
+    type Data = Bytes;
+    type Error = Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+        match self.get_mut() {
+            Self::Buffered(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
+            Self::Streaming(stream) => stream
+                .as_mut()
+                .poll_next(context)
+                .map(|next| next.map(|chunk| chunk.map(Frame::data))),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self, Self::Buffered(None))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Buffered(bytes) => {
+                SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
+            }
+            Self::Streaming(_) => SizeHint::default(),
+        }
+    }
+}
+
+/// Returns a response with the given status and no body.
+pub(crate) fn empty(status: StatusCode) -> Reply {
+    let mut reply = Response::new(Body::Buffered(None));
+    *reply.status_mut() = status;
+    reply
+}
+
+pub(crate) fn no_content() -> Reply {
+    empty(StatusCode::NO_CONTENT)
+}
+
+pub(crate) fn text(text: impl Into<String>) -> Reply {
+    buffered(StatusCode::OK, TEXT, text.into().into_bytes())
+}
+
+/// Returns 200 with a JSON body.
+pub(crate) fn json(value: &impl Serialize) -> Reply {
+    json_with_status(StatusCode::OK, value)
+}
+
+/// Returns 200 with a JSON array. A long array is serialized in chunks as the client reads it.
+pub(crate) fn json_list<I>(items: I) -> Reply
+where
+    I: Iterator<Item = Value> + Send + 'static,
+{
+    const CHUNK_BYTES: usize = 64 << 10;
+    let (mut items, mut separator, mut is_done) = (items, "", false);
+    let chunks = std::iter::from_fn(move || {
+        let mut chunk = if separator.is_empty() {
+            b"[".to_vec()
+        } else {
+            Vec::new()
+        };
+        while !is_done && chunk.len() < CHUNK_BYTES {
+            match items.next() {
+                Some(item) => chunk.extend(format!("{separator}{item}").as_bytes()),
+                None => {
+                    chunk.extend(b"]\n");
+                    is_done = true;
+                }
+            }
+            separator = ",";
+        }
+        Some(chunk).filter(|chunk| !chunk.is_empty())
+    });
+    let mut chunks = chunks.peekable();
+    let first = chunks.next().unwrap_or_default();
+    match chunks.peek() {
+        None => buffered(StatusCode::OK, JSON, first),
+        Some(_) => streaming(
+            JSON,
+            smol::stream::iter(std::iter::once(first).chain(chunks).map(Ok)),
+        ),
+    }
+}
+
+/// Returns 201 with a JSON body.
+pub(crate) fn created(value: &impl Serialize) -> Reply {
+    json_with_status(StatusCode::CREATED, value)
+}
+
+pub(super) fn json_with_status(status: StatusCode, value: &impl Serialize) -> Reply {
+    buffered(status, JSON, json_line(value))
+}
+
+/// Streams one JSON value per line. An error becomes Docker's final line,
+/// `{"errorDetail":{"message":…},"error":…}`.
+pub(crate) fn ndjson<T, S>(values: S) -> Reply
+where
+    T: Serialize + Send + 'static,
+    S: Stream<Item = Result<T, Error>> + Send + 'static,
+{
+    streaming(
+        JSON,
+        values.map(|value| match value {
+            Ok(value) => Ok(json_line(&value)),
+            Err(error) => Ok(json_line(&json!({
+                "errorDetail": {"message": error.message}, "error": error.message
+            }))),
+        }),
+    )
+}
+
+/// Streams a tar archive. An error aborts the connection, so that the client cannot mistake a
+/// truncated archive for a complete one.
+pub(crate) fn tar<S>(chunks: S) -> Reply
+where
+    S: Stream<Item = Result<Vec<u8>, Error>> + Send + 'static,
+{
+    streaming(TAR, chunks)
+}
+
+/// Returns 200 with a streaming body.
+pub(crate) fn streaming<S>(content_type: &'static str, chunks: S) -> Reply
+where
+    S: Stream<Item = Result<Vec<u8>, Error>> + Send + 'static,
+{
+    let chunks = chunks.map(|chunk| chunk.map(Bytes::from));
+    with_content_type(
+        Response::new(Body::Streaming(Box::pin(chunks))),
+        content_type,
+    )
+}
+
+/// Returns Docker's `{"message": …}` with the status for the error's kind.
+pub(crate) fn from_error(error: &Error) -> Reply {
+    let status = status(error.kind);
+    if status == StatusCode::NOT_MODIFIED {
+        return empty(status);
+    }
+    json_with_status(status, &json!({"message": error.message}))
+}
+
+pub(super) fn status(kind: Kind) -> StatusCode {
+    match kind {
+        Kind::NotModified => StatusCode::NOT_MODIFIED,
+        Kind::Invalid => StatusCode::BAD_REQUEST,
+        Kind::Unauthorized => StatusCode::UNAUTHORIZED,
+        Kind::Forbidden => StatusCode::FORBIDDEN,
+        Kind::NotFound => StatusCode::NOT_FOUND,
+        Kind::Conflict => StatusCode::CONFLICT,
+        Kind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+        Kind::NotImplemented => StatusCode::NOT_IMPLEMENTED,
+        Kind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+    }
+}
+
+/// Serializes a value with a trailing newline, like Go's encoder.
+pub(crate) fn json_line(value: &impl Serialize) -> Vec<u8> {
+    // Serialization fails only for maps with non-string keys, and there are none.
+    let mut bytes = serde_json::to_vec(value)
+        .unwrap_or_else(|e| json!({"message": e.to_string()}).to_string().into_bytes());
+    bytes.push(b'\n');
+    bytes
+}
+
+/// Removes the named members if they are empty, like Go's `omitempty`.
+pub(crate) fn omit_empty(mut object: Value, names: &[&str]) -> Value {
+    if let Value::Object(members) = &mut object {
+        members.retain(|name, value| !names.contains(&name.as_str()) || !is_empty(value));
+    }
+    object
+}
+
+/// Sets the named members to null if they are empty, like Go's nil slices and maps.
+pub(crate) fn null_empty(mut object: Value, names: &[&str]) -> Value {
+    for name in names {
+        if let Some(member) = object.get_mut(*name).filter(|member| is_empty(member)) {
+            *member = Value::Null;
+        }
+    }
+    object
+}
+
+/// Returns true for values that Go's `omitempty` omits.
+pub(super) fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(on) => !on,
+        Value::Number(number) => number.as_f64() == Some(0.0),
+        Value::String(text) => text.is_empty(),
+        Value::Array(list) => list.is_empty(),
+        Value::Object(members) => members.is_empty(),
+    }
+}
+
+fn buffered(status: StatusCode, content_type: &'static str, bytes: Vec<u8>) -> Reply {
+    let mut reply = Response::new(Body::Buffered(Some(Bytes::from(bytes))));
+    *reply.status_mut() = status;
+    with_content_type(reply, content_type)
+}
+
+fn with_content_type(mut reply: Reply, content_type: &'static str) -> Reply {
+    reply
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    reply
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_response_has_dockers_format() {
+        let reply = from_error(&Error::not_found("No such container: x"));
+        assert_eq!(reply.status(), 404);
+        let Body::Buffered(Some(bytes)) = reply.into_body() else {
+            panic!("no body")
+        };
+        assert_eq!(&bytes[..], b"{\"message\":\"No such container: x\"}\n");
+        assert_eq!(from_error(&Error::not_modified("")).status(), 304);
+    }
+
+    #[test]
+    fn ndjson_ends_with_the_failure() {
+        let values = smol::stream::iter(vec![Ok(json!({"a": 1})), Err(Error::internal("no"))]);
+        let Body::Streaming(stream) = ndjson(values).into_body() else {
+            panic!("no stream")
+        };
+        let lines: Vec<_> = smol::future::block_on(stream.map(|line| line.unwrap()).collect());
+        assert_eq!(&lines[0][..], b"{\"a\":1}\n");
+        let last: Value = serde_json::from_slice(&lines[1]).unwrap();
+        assert_eq!(
+            last,
+            json!({"errorDetail": {"message": "no"}, "error": "no"})
+        );
+    }
+
+    #[test]
+    fn omit_empty_removes_only_the_named_members() {
+        let object = json!({"A": "", "B": 0, "C": [], "D": ""});
+        assert_eq!(omit_empty(object, &["A", "B", "C"]), json!({"D": ""}));
+    }
+}

@@ -1,0 +1,187 @@
+//! The `/images` and `/distribution` routes. They expose the image store in Docker's format, along
+//! with images on other nodes and in registries (`registry`).
+
+mod blocking_io;
+mod bundles;
+mod list;
+mod prefetch;
+mod registry;
+mod summary;
+mod transfer;
+
+use crate::http::request::Call;
+use crate::http::response::{self, Reply, empty};
+use crate::http::router::Router;
+use crate::time;
+use hyper::StatusCode;
+use serde_json::{Value, json};
+use skep_backend::{Backend, Event, EventKind};
+use skep_base::error::{Error, Result};
+use skep_control::model::Labels;
+use skep_images::{Platform, PruneReport, Removed, Store};
+
+pub(crate) use list::disk_usage;
+
+pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+    bundles::routes(router);
+    prefetch::routes(router);
+    registry::routes(router);
+    router.post("/commit", transfer::commit);
+    router.get("/images/json", list::list);
+    router.get("/images/get", transfer::save_many);
+    router.get("/images/search", search);
+    router.post("/images/create", transfer::create);
+    router.post("/images/load", transfer::load);
+    router.post("/images/prune", prune);
+    router.get("/images/{name...}/json", inspect);
+    router.get("/images/{name...}/history", history);
+    router.get("/images/{name...}/get", transfer::save_one);
+    router.post("/images/{name...}/tag", tag);
+    router.delete("/images/{name...}", remove);
+}
+
+/// Runs a store operation on a blocking thread.
+async fn with_store<B, T, F>(node: &B, operation: F) -> Result<T>
+where
+    B: Backend,
+    T: Send + 'static,
+    F: FnOnce(&Store) -> skep_images::Result<T> + Send + 'static,
+{
+    let store = node.images().clone();
+    Ok(skep_base::threads::unblock(move || operation(&store)).await?)
+}
+
+/// Publishes an image event.
+fn publish<B: Backend>(node: &B, action: &str, id: &str, name: &str) {
+    let mut attributes = Labels::new();
+    if !name.is_empty() {
+        attributes.insert("name".into(), name.into());
+    }
+    publish_with(node, action, id, attributes);
+}
+
+fn publish_with<B: Backend>(node: &B, action: &str, id: &str, attributes: Labels) {
+    node.publish(Event {
+        kind: EventKind::Image,
+        action: action.into(),
+        id: id.into(),
+        attributes,
+        swarm: false,
+        time: time::now(),
+    });
+}
+
+/// Parses the `platform_param` parameter: JSON since API 1.48, or `os/arch/variant` in pull and import.
+fn platform_param<B>(call: &Call<B>) -> Result<Option<Platform>> {
+    let text = match call.query.all("platform").as_slice() {
+        [] | [""] => return Ok(None),
+        [one] => *one,
+        _ => {
+            return Err(Error::invalid(
+                "multiple platforms parameters not supported",
+            ));
+        }
+    };
+    if text.starts_with('{') {
+        let platform: Platform = serde_json::from_str(text)
+            .map_err(|e| Error::invalid(format!("failed to parse platform: {e}")))?;
+        return Ok(Some(platform.normalised()));
+    }
+    Ok(Some(text.parse()?))
+}
+
+async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let (name, platform) = (call.param("name").to_owned(), platform_param(&call)?);
+    let (image, layers) = with_store(&call.node, move |store| {
+        let image = store.resolve(&name, platform.as_ref())?;
+        let layers = store.layer_folders(&image);
+        Ok((image, layers))
+    })
+    .await?;
+    Ok(response::json(&summary::inspect_json(
+        &image,
+        &layers,
+        call.version,
+    )))
+}
+
+async fn history<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let (name, platform) = (call.param("name").to_owned(), platform_param(&call)?);
+    let steps = with_store(&call.node, move |store| {
+        store.history(&name, platform.as_ref())
+    })
+    .await?;
+    let steps: Vec<Value> = steps.iter().map(summary::history_json).collect();
+    Ok(response::json(&steps))
+}
+
+async fn tag<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let source = call.param("name").to_owned();
+    let name = summary::join_reference(call.query.text("repo"), call.query.text("tag"));
+    let (id, familiar) = with_store(&call.node, move |store| {
+        store.tag(&source, &name)?;
+        let familiar = name.parse::<skep_images::Reference>()?.tagged().familiar();
+        Ok((store.resolve(&name, None)?.id, familiar))
+    })
+    .await?;
+    publish(&call.node, "tag", &id.to_string(), &familiar);
+    Ok(empty(StatusCode::CREATED))
+}
+
+async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let name = call.param("name").to_owned();
+    let force = call.query.flag("force");
+    let uses = call.node.images_in_use().await;
+    let (id, removed) = with_store(&call.node, move |store| {
+        let id = store.resolve(&name, None)?.id;
+        Ok((id, store.remove(&name, force, &uses)?))
+    })
+    .await?;
+    publish_removed(&call.node, &id.to_string(), &removed);
+    let removed: Vec<Value> = removed.iter().map(summary::removed_json).collect();
+    Ok(response::json(&removed))
+}
+
+fn publish_removed<B: Backend>(node: &B, id: &str, removed: &[Removed]) {
+    for one in removed {
+        match one {
+            Removed::Untagged(_) => publish(node, "untag", id, id),
+            Removed::Deleted(deleted) if deleted == id => publish(node, "delete", id, id),
+            Removed::Deleted(_) => {}
+        }
+    }
+}
+
+async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let filters = call.filters(&["dangling", "label", "label!", "until"])?;
+    let dangling = filters.flag("dangling")?.unwrap_or(true);
+    let until = match filters.values("until") {
+        [] => None,
+        [one] => Some(time::parse_until(one, time::now())?),
+        _ => return Err(Error::invalid("more than one until filter specified")),
+    };
+    let uses = call.node.images_in_use().await;
+    let PruneReport { removed, reclaimed } = with_store(&call.node, move |store| {
+        store.prune(!dangling, &uses, &|image| {
+            let labels = &image.config.config.labels;
+            let is_too_new = until.is_some_and(|until| summary::created_at(image) > until);
+            is_too_new
+                || !filters.matches_labels("label", labels)
+                || !filters.excludes_labels("label!", labels)
+        })
+    })
+    .await?;
+    let reclaimed_text = ("reclaimed".to_owned(), reclaimed.to_string());
+    publish_with(&call.node, "prune", "", Labels::from([reclaimed_text]));
+    let removed: Vec<Value> = removed.iter().map(summary::removed_json).collect();
+    let removed = (!removed.is_empty()).then_some(removed);
+    Ok(response::json(
+        &json!({"ImagesDeleted": removed, "SpaceReclaimed": reclaimed}),
+    ))
+}
+
+async fn search<B: Backend>(_call: Call<B>) -> Result<Reply> {
+    Err(Error::not_implemented(
+        "searching a registry is not supported: this node has the images that \"images\" lists",
+    ))
+}

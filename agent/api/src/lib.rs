@@ -1,0 +1,50 @@
+//! The Docker Engine API over HTTP and JSON, with one module per resource.
+//!
+//! Owns the sockets, the routes and Docker's response formats and messages. It accesses the node
+//! only through [`Backend`] and leaves all decisions to the executor and the engine.
+//!
+//! Invariant: no client input can terminate the process, and each client, however slow, uses a
+//! bounded amount of memory.
+
+mod containers;
+mod events;
+mod http;
+mod ignored;
+mod images;
+mod networks;
+mod proxy;
+mod swarm;
+mod system;
+mod time;
+mod unsupported;
+mod volumes;
+
+use http::router::{RouteTarget, Router};
+#[allow(unused_imports, reason = "the daemon makes it")]
+pub use http::server::Server;
+pub use networks::attachments::release_orphaned_addresses;
+use skep_backend::Backend;
+
+/// The newest supported API version.
+pub(crate) const API_VERSION: &str = "1.51";
+/// The oldest supported API version.
+pub(crate) const API_VERSION_MIN: &str = "1.24";
+
+/// Builds the router with all routes.
+fn router<B: Backend>() -> Router<B> {
+    let mut router = Router::new();
+    system::routes(&mut router);
+    unsupported::routes(&mut router);
+    containers::routes(&mut router);
+    containers::exec::routes(&mut router);
+    swarm::routes(&mut router);
+    images::routes(&mut router);
+    networks::routes(&mut router);
+    networks::attachments::routes(&mut router);
+    volumes::routes(&mut router);
+    router.with_target(RouteTarget::AnyNode, |router| {
+        events::routes(router);
+        proxy::routes(router);
+    });
+    router
+}

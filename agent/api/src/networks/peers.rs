@@ -1,0 +1,123 @@
+//! The `DockerSwarm` and `Services` sections of `network inspect`, which list an overlay network's
+//! members on all nodes.
+
+use super::is_on_every_node;
+use serde_json::{Map, Value, json};
+use skep_backend::NetworkSnapshot;
+use skep_control::discovery::{ServiceRoute, endpoint_id};
+use skep_control::engine::View;
+use skep_control::model::{Address, ContainerId, NetworkId, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// Length of the node ID prefix in a peer's name.
+const SHORT_ID_LEN: usize = 12;
+
+/// Returns the name and address of each node that participates in the network.
+pub(super) fn peers(view: &View<'_>, snapshot: &NetworkSnapshot) -> Vec<Value> {
+    let (routes, id) = (view.routes(), &snapshot.network.id);
+    let endpoints = routes.endpoints.iter();
+    let members = endpoints.filter(|item| item.address.network == *id);
+    let members: BTreeSet<&NodeId> = members.map(|item| &item.node).collect();
+    let hostname = |node: &NodeId| {
+        let description = view.said_by(node).map(|record| record.description());
+        description.unwrap_or_default().hostname
+    };
+    let nodes = routes.nodes.iter();
+    nodes
+        .filter(|peer| members.contains(&peer.node) || is_on_every_node(&snapshot.network))
+        .map(|peer| {
+            let (name, id) = (hostname(&peer.node), peer.node.as_str());
+            let short = id.get(..SHORT_ID_LEN).unwrap_or(id);
+            json!({"Name": format!("{name}-{short}"), "IP": peer.data_path})
+        })
+        .collect()
+}
+
+/// Returns the network's services and their tasks. Standalone containers are listed under the empty
+/// name, as in Docker.
+pub(super) fn services(view: &View<'_>, snapshot: &NetworkSnapshot) -> Map<String, Value> {
+    let (routes, id) = (view.routes(), &snapshot.network.id);
+    let hosts = routes.nodes.iter();
+    let hosts: BTreeMap<&NodeId, IpAddr> = hosts.map(|item| (&item.node, item.data_path)).collect();
+    let task = |name: &str, container: &ContainerId, ip: IpAddr, node: &NodeId| {
+        json!({
+            "Name": name,
+            "EndpointID": endpoint_id(id, container),
+            "EndpointIP": ip,
+            "Info": {"Host IP": hosts.get(node)},
+        })
+    };
+    let mut services = Map::new();
+    for service in &routes.services {
+        let on_network = service.backends.iter().filter_map(|item| {
+            let ip = first_ip_on(&item.addresses, id)?;
+            Some(task(&item.name, &item.container, ip, &item.node))
+        });
+        let tasks: Vec<Value> = on_network.collect();
+        if !tasks.is_empty() {
+            let ip = view.virtual_ip(&service.service, id);
+            let entry = service_json(ip, ports(service), tasks);
+            services.insert(service.name.clone(), entry);
+        }
+    }
+    let remote = routes.containers.iter();
+    let remote = remote.filter(|item| item.names.network == *id);
+    // Tasks with their own hostname are already listed above.
+    let backends = routes.services.iter().flat_map(|item| &item.backends);
+    let tasks: BTreeSet<&ContainerId> = backends.map(|item| &item.container).collect();
+    let remote = remote.filter(|item| !tasks.contains(&item.names.container));
+    let remote = remote.filter_map(|item| {
+        let name = item.names.names.first().map_or("", String::as_str);
+        Some(task(
+            name,
+            &item.names.container,
+            *item.addresses.first()?,
+            &item.node,
+        ))
+    });
+    let attached = view.attachments();
+    let is_attached = |container: &ContainerId| {
+        let mut attached = attached.iter();
+        attached.any(|item| item.container == *container && item.network == *id)
+    };
+    let local = snapshot.containers.iter();
+    let local = local.filter(|(container, _)| is_attached(container));
+    let local = local.filter_map(|(container, member)| {
+        let ip = [&member.ipv4_address, &member.ipv6_address];
+        let mut ip = ip
+            .into_iter()
+            .filter_map(|ip| ip.split('/').next()?.parse().ok());
+        Some(task(&member.name, container, ip.next()?, view.node_id()?))
+    });
+    let others: Vec<Value> = local.chain(remote).collect();
+    if !others.is_empty() {
+        services.insert(String::new(), service_json(None, Vec::new(), others));
+    }
+    services
+}
+
+fn service_json(ip: Option<IpAddr>, ports: Vec<String>, tasks: Vec<Value>) -> Value {
+    json!({
+        "VIP": ip.map_or_else(String::new, |ip| ip.to_string()),
+        "Ports": ports,
+        // Docker's index of a kernel load balancer, which skep does not use.
+        "LocalLBIndex": 0,
+        "Tasks": tasks,
+    })
+}
+
+fn ports(service: &ServiceRoute) -> Vec<String> {
+    let ports = service.ports.iter();
+    ports
+        .map(|port| {
+            let (target, published) = (port.target_port, port.published_port);
+            format!("Target: {target}, Publish: {published}")
+        })
+        .collect()
+}
+
+fn first_ip_on(addresses: &[Address], network: &NetworkId) -> Option<IpAddr> {
+    let mut on_network = addresses.iter().filter(|item| item.network == *network);
+    on_network.next().map(|item| item.ip)
+}

@@ -1,0 +1,108 @@
+//! Forwards container and exec requests to the node that has the container.
+
+use super::locate::{self, Location, RemoteExecs};
+use super::tunnel::{self, RequestHead};
+use crate::http::body::RequestBody;
+use crate::http::request::{JSON_BYTES_MAX, Origin, RawRequest, read_body};
+use crate::http::response::{self, Reply};
+use crate::http::router::Handler;
+use hyper::StatusCode;
+use hyper::body::Bytes;
+use serde_json::Value;
+use skep_backend::Backend;
+use skep_base::error::{Error, Result};
+use skep_control::engine::Contact;
+use std::time::Duration;
+
+/// Timeout for creating an exec on another node. Creation is immediate on a healthy node.
+const EXEC_CREATE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Handles a container request locally or forwards it.
+pub(super) async fn handle<B: Backend>(
+    node: B,
+    handler: Handler<B>,
+    request: RawRequest,
+) -> Result<Reply> {
+    match remote_node(&node, &request).await? {
+        Some(contact) => forward(&node, &contact, request).await,
+        None => handler(request.into_call(node)).await,
+    }
+}
+
+/// Returns the container's node. `None` means that it is local or unknown, and the local handler
+/// responds.
+async fn remote_node<B: Backend>(node: &B, request: &RawRequest) -> Result<Option<Contact>> {
+    if request.origin.is_node() {
+        return Ok(None);
+    }
+    Ok(
+        match locate::find_container(node, request.origin, request.id()).await? {
+            Location::Remote(contact) => Some(contact),
+            Location::Local | Location::Unknown => None,
+        },
+    )
+}
+
+/// Creates an exec. If it is on another node, records that node for later requests.
+pub(super) async fn handle_exec_create<B: Backend>(
+    node: B,
+    execs: &RemoteExecs,
+    handler: Handler<B>,
+    mut request: RawRequest,
+) -> Result<Reply> {
+    let Some(contact) = remote_node(&node, &request).await? else {
+        return handler(request.into_call(node)).await;
+    };
+    let head = request_head(&request);
+    let body = Bytes::from(read_body(&mut request.body, JSON_BYTES_MAX).await?);
+    let response = tunnel::send(&node, &contact, &head, &body, EXEC_CREATE_TIMEOUT).await?;
+    if response.status() != StatusCode::CREATED {
+        return Ok(response.into_reply(None));
+    }
+    let created: Value = serde_json::from_slice(&response.into_bytes().await?).map_err(|e| {
+        Error::internal(format!(
+            "invalid create response from node {}: {e}",
+            contact.node
+        ))
+    })?;
+    if let Some(id) = created.get("Id").and_then(Value::as_str) {
+        execs.insert(id.to_owned(), contact);
+    }
+    Ok(response::created(&created))
+}
+
+/// Handles an exec request locally or forwards it to the recorded node.
+pub(super) async fn handle_exec<B: Backend>(
+    node: B,
+    execs: &RemoteExecs,
+    handler: Handler<B>,
+    request: RawRequest,
+) -> Result<Reply> {
+    match execs.node_of(request.id()) {
+        Some(contact) if request.origin == Origin::Client => {
+            forward(&node, &contact, request).await
+        }
+        _ => handler(request.into_call(node)).await,
+    }
+}
+
+fn request_head(request: &RawRequest) -> RequestHead {
+    RequestHead {
+        method: request.head.method.clone(),
+        uri: request.head.uri.clone(),
+        headers: request.head.headers.clone(),
+    }
+}
+
+async fn forward<B: Backend>(node: &B, to: &Contact, mut request: RawRequest) -> Result<Reply> {
+    let head = request_head(&request);
+    let upgrade = request.upgrade.take();
+    let empty = || RequestBody::from_bytes(Bytes::new());
+    let mut body = std::mem::replace(&mut request.body, empty());
+    // A connection can only be upgraded after the request body has been read completely.
+    let body = match upgrade.is_some() || body.is_ended() {
+        true => tunnel::buffered_body(Bytes::from(read_body(&mut body, JSON_BYTES_MAX).await?)),
+        false => tunnel::streaming_body(body),
+    };
+    tunnel::forward(node, to, &head, body, upgrade).await
+}

@@ -1,0 +1,153 @@
+//! Locates containers, tasks and execs in the cluster.
+//!
+//! The leader knows where every task runs. Each node knows its own containers and the execs that it
+//! created on other nodes.
+//!
+//! Invariant: the list of remote execs is bounded. An evicted exec yields `No such exec instance`.
+
+use super::leader::get_json_from_leader;
+use crate::http::query::percent_encode;
+use crate::http::request::{Call, Origin};
+use crate::http::response::{self, Reply};
+use crate::http::router::Router;
+use serde_json::{Value, json};
+use skep_backend::{Backend, Container, Leadership};
+use skep_base::error::{Error, Kind, Result};
+use skep_control::engine::Contact;
+use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
+
+/// Maximum remote execs to track. Clients start an exec right after creating it.
+const EXECS_MAX: usize = 1024;
+
+/// The node of each remote exec, oldest first.
+#[derive(Default)]
+pub(crate) struct RemoteExecs(Mutex<VecDeque<(String, Contact)>>);
+
+impl RemoteExecs {
+    pub(super) fn insert(&self, exec: String, contact: Contact) {
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if entries.len() == EXECS_MAX {
+            entries.pop_front();
+        }
+        entries.push_back((exec, contact));
+    }
+
+    pub(super) fn node_of(&self, exec: &str) -> Option<Contact> {
+        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (_, contact) = entries.iter().find(|(id, _)| id == exec)?;
+        Some(contact.clone())
+    }
+}
+
+/// Registers the route by which other nodes query the leader. Clients do not need it.
+pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.get("/skep/v1/places/{id}", get_location);
+}
+
+/// Responds with the location of a container or task: `{"Here": true}` or the node's contact.
+async fn get_location<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let name = call.param("id");
+    match find_container(&call.node, call.origin, name).await? {
+        Location::Local => Ok(response::json(&json!({"Here": true}))),
+        Location::Remote(contact) => Ok(response::json(
+            &json!({"Node": contact.node, "Addr": contact.addr}),
+        )),
+        Location::Unknown => Err(Error::not_found(format!("No such container: {name}"))),
+    }
+}
+
+pub(super) enum Location {
+    Local,
+    Remote(Contact),
+    Unknown,
+}
+
+/// Locates a container, checking this node first. A short name (`web.2`) refers to the slot's
+/// newest task, which may run elsewhere while an older task's container is still here.
+///
+/// # Errors
+/// The name is ambiguous on this node.
+pub(super) async fn find_container<B: Backend>(
+    node: &B,
+    origin: Origin,
+    name: &str,
+) -> Result<Location> {
+    let local = match node.container(name, false).await {
+        Ok(container) if !is_short_name(name, &container) => return Ok(Location::Local),
+        Ok(_) => Location::Local,
+        Err(error) if error.kind == Kind::NotFound => Location::Unknown,
+        Err(error) => return Err(error),
+    };
+    if let Some(contact) = node.locate(name).await {
+        return Ok(Location::Remote(contact));
+    }
+    if origin.is_node() {
+        return Ok(local);
+    }
+    Ok(query_leader(node, name)
+        .await
+        .map_or(local, Location::Remote))
+}
+
+/// Returns whether `name` matched the container only by its slot name.
+fn is_short_name(name: &str, container: &Container) -> bool {
+    let name = name.strip_prefix('/').unwrap_or(name);
+    let rest = container.name.strip_prefix(name);
+    rest.is_some_and(|rest| rest.starts_with('.'))
+}
+
+/// Queries the leader for a container's node. Returns `None` if the container is unknown or there
+/// is no leader.
+async fn query_leader<B: Backend>(node: &B, name: &str) -> Option<Contact> {
+    // Do not wait for an election just to report that the container does not exist.
+    let Leadership::Remote(leader) = node.leader().await else {
+        return None;
+    };
+    let uri = format!("/skep/v1/places/{}", percent_encode(name));
+    let response: Value = match get_json_from_leader(node, &uri).await {
+        Ok(response) => response?,
+        Err(error) => {
+            log::debug!("failed to locate container {name}: {error}");
+            return None;
+        }
+    };
+    if response.get("Here").and_then(Value::as_bool) == Some(true) {
+        return Some(leader);
+    }
+    let contact = Contact {
+        node: response.get("Node")?.as_str()?.into(),
+        addr: response.get("Addr")?.as_str()?.parse().ok()?,
+    };
+    let local_id = node.info().await.swarm.node_id;
+    (contact.node.as_str() != local_id).then_some(contact)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bounded_number_of_execs_is_remembered() {
+        let execs = RemoteExecs::default();
+        let contact = Contact {
+            node: "n1".into(),
+            addr: ([10, 0, 0, 1], 2377).into(),
+        };
+        for number in 0..=EXECS_MAX {
+            execs.insert(number.to_string(), contact.clone());
+        }
+        assert_eq!(execs.node_of("0"), None);
+        assert_eq!(execs.node_of("1"), Some(contact));
+    }
+
+    #[test]
+    fn recognizes_a_slot_name_as_a_short_name() {
+        let container = Container {
+            name: "web.2.abc".into(),
+            ..Container::default()
+        };
+        assert!(is_short_name("web.2", &container) && is_short_name("/web.2", &container));
+        assert!(!is_short_name("web.2.abc", &container) && !is_short_name("we", &container));
+    }
+}

@@ -1,0 +1,395 @@
+//! Merges the logs of many containers: by timestamp, or in arrival order when following.
+
+use super::source::{open_log, resume_after, unavailable};
+use super::{LogSource, LogSources, SOURCES_MAX, current_sources};
+use skep_backend::{Backend, LogLine, LogQuery, LogStream};
+use skep_base::error::{Error, Result};
+use skep_control::model::WallTime;
+use smol::Task;
+use smol::channel::{Receiver, Sender, bounded};
+use smol::future::FutureExt as _;
+use smol::stream::StreamExt as _;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Maximum lines buffered between the readers and the client.
+const LINES_MAX: usize = 64;
+/// Timeout per line when not following. Such a log is read from disk, so a node that stalls this
+/// long is considered lost.
+const LINE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Poll interval for new tasks of a followed service.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The distinct reasons why logs could not be retrieved.
+#[derive(Default)]
+struct MissingLogs(BTreeSet<String>);
+
+impl MissingLogs {
+    fn record(&mut self, error: &Error) {
+        self.0.insert(error.message.clone());
+    }
+
+    /// Returns true if this error is already recorded. Used to skip an unresponsive node's other
+    /// logs.
+    fn contains(&self, error: &Error) -> bool {
+        self.0.contains(&error.message)
+    }
+
+    /// Returns Docker's final "incomplete log stream" error, if any logs are missing.
+    fn to_error(&self) -> Option<Error> {
+        let reasons: Vec<&str> = self.0.iter().map(String::as_str).collect();
+        (!reasons.is_empty()).then(|| {
+            Error::unavailable(format!(
+                "warning: incomplete log stream. some logs could not be retrieved for the \
+                 following reasons: {}",
+                reasons.join(", ")
+            ))
+        })
+    }
+
+    fn record_omitted(&mut self, omitted: usize) {
+        if omitted > 0 {
+            self.0.insert(format!(
+                "{omitted} more tasks have logs: request the logs of individual tasks"
+            ));
+        }
+    }
+}
+
+/// One log and its next line.
+struct LogCursor {
+    source: LogSource,
+    log: LogStream,
+    next_line: Option<LogLine>,
+}
+
+impl LogCursor {
+    async fn advance(&mut self, missing: &mut MissingLogs) {
+        let timeout_error = unavailable(&self.source);
+        if missing.contains(&timeout_error) {
+            self.next_line = None;
+            return;
+        }
+        let line = async { self.log.next().await };
+        let timeout = async {
+            smol::Timer::after(LINE_TIMEOUT).await;
+            Some(Err(timeout_error))
+        };
+        self.next_line = match line.or(timeout).await {
+            Some(Ok(line)) => Some(line),
+            Some(Err(error)) => {
+                missing.record(&error);
+                None
+            }
+            None => None,
+        };
+    }
+}
+
+/// Streams all existing lines, oldest first, followed by an error if any logs are missing.
+pub(super) fn merge_by_time<B: Backend>(
+    node: B,
+    query: LogQuery,
+    listing: LogSources,
+) -> LogStream {
+    let merger = smol::stream::once_future(LogMerger::open(node, query, listing));
+    Box::pin(merger.flat_map(|merger| {
+        smol::stream::unfold(merger, |mut merger| async {
+            let line = merger.next_line().await?;
+            Some((line, merger))
+        })
+        .boxed()
+    }))
+}
+
+struct LogMerger {
+    cursors: Vec<LogCursor>,
+    /// Index of the log whose current line is incomplete.
+    partial: Option<usize>,
+    missing: MissingLogs,
+    is_finished: bool,
+}
+
+impl LogMerger {
+    async fn open<B: Backend>(node: B, query: LogQuery, listing: LogSources) -> Self {
+        let mut missing = MissingLogs::default();
+        missing.record_omitted(listing.more);
+        // Open all logs concurrently, so that the timeouts of unreachable nodes overlap.
+        let spawn_open = |source: LogSource| {
+            let (node, query) = (node.clone(), query.clone());
+            skep_base::threads::spawn(async move {
+                let mut missing = MissingLogs::default();
+                let mut cursor = LogCursor {
+                    log: open_log(&node, &query, &source).await?,
+                    source,
+                    next_line: None,
+                };
+                cursor.advance(&mut missing).await;
+                Ok::<_, Error>((cursor, missing))
+            })
+        };
+        let tasks: Vec<Task<_>> = listing.sources.into_iter().map(spawn_open).collect();
+        let mut cursors = Vec::new();
+        for task in tasks {
+            match task.await {
+                Ok((cursor, lost)) => {
+                    missing.0.extend(lost.0);
+                    cursors.push(cursor);
+                }
+                Err(error) => missing.record(&error),
+            }
+        }
+        Self {
+            cursors,
+            partial: None,
+            missing,
+            is_finished: false,
+        }
+    }
+
+    async fn next_line(&mut self) -> Option<Result<LogLine>> {
+        let unfinished = self
+            .partial
+            .filter(|index| self.next_time(*index).is_some());
+        let earliest = || {
+            let times =
+                (0..self.cursors.len()).filter_map(|index| Some((self.next_time(index)?, index)));
+            times.min().map(|(_, index)| index)
+        };
+        let Some(index) = unfinished.or_else(earliest) else {
+            let error = self.missing.to_error().filter(|_| !self.is_finished)?;
+            self.is_finished = true;
+            return Some(Err(error));
+        };
+        let cursor = self.cursors.get_mut(index)?;
+        let line = cursor.next_line.take()?;
+        cursor.advance(&mut self.missing).await;
+        self.partial = Some(index).filter(|_| !line.bytes.ends_with(b"\n"));
+        Some(Ok(line))
+    }
+
+    fn next_time(&self, index: usize) -> Option<WallTime> {
+        Some(self.cursors.get(index)?.next_line.as_ref()?.time)
+    }
+}
+
+/// Follows a service's logs, including those of tasks that start later.
+pub(super) fn follow_service<B: Backend>(
+    node: B,
+    query: LogQuery,
+    listing: LogSources,
+) -> LogStream {
+    let (lines, receiver) = bounded(LINES_MAX);
+    into_log_stream(
+        receiver,
+        skep_base::threads::spawn(follow_loop(node, query, listing, lines)),
+    )
+}
+
+/// Follows one task's log.
+pub(super) fn follow_task<B: Backend>(node: B, query: LogQuery, listing: LogSources) -> LogStream {
+    let (lines, receiver) = bounded(LINES_MAX);
+    let read = async move {
+        let mut missing = MissingLogs::default();
+        for source in listing.sources {
+            let read = forward_log(node.clone(), query.clone(), source, None, lines.clone());
+            if let ReaderExit::Lost(_, error) = read.await {
+                missing.record(&error);
+            }
+        }
+        if let Some(error) = missing.to_error() {
+            let _ = lines.send(Err(error)).await;
+        }
+    };
+    into_log_stream(receiver, skep_base::threads::spawn(read))
+}
+
+/// Wraps the channel in a stream that cancels the readers when it is dropped.
+fn into_log_stream(receiver: Receiver<Result<LogLine>>, readers: Task<()>) -> LogStream {
+    Box::pin(smol::stream::unfold(
+        (receiver, readers),
+        |(receiver, readers)| async {
+            let line = receiver.recv().await.ok()?;
+            Some((line, (receiver, readers)))
+        },
+    ))
+}
+
+/// How a reader ended, with the timestamp of its last line.
+enum ReaderExit {
+    Eof(Option<WallTime>),
+    /// Its node was lost.
+    Lost(Option<WallTime>, Error),
+}
+
+async fn follow_loop<B: Backend>(
+    node: B,
+    query: LogQuery,
+    listing: LogSources,
+    lines: Sender<Result<LogLine>>,
+) {
+    let read = |source: LogSource, query: LogQuery, last: Option<WallTime>| {
+        skep_base::threads::spawn(forward_log(
+            node.clone(),
+            query,
+            source,
+            last,
+            lines.clone(),
+        ))
+    };
+    let (service, mut sources) = (listing.id, listing.sources);
+    // Each reader is stored with its source as of the reader's start.
+    let mut readers: BTreeMap<String, (LogSource, Task<ReaderExit>)> = BTreeMap::new();
+    let mut ended: BTreeSet<String> = BTreeSet::new();
+    let first = sources.iter();
+    let mut to_start: Vec<(LogSource, LogQuery, Option<WallTime>)> = first
+        .map(|source| (source.clone(), query.clone(), None))
+        .collect();
+    // Tasks that start later are read from the beginning, ignoring `tail`.
+    let from_start = LogQuery {
+        tail: None,
+        ..query.clone()
+    };
+    while !lines.is_closed() {
+        for (source, query, last) in to_start.drain(..) {
+            let reader = read(source.clone(), query, last);
+            readers.insert(source.container.clone(), (source, reader));
+        }
+        smol::Timer::after(POLL_INTERVAL).await;
+        // Without a leader, keep the previous list.
+        sources = current_sources(&node, &service).await.unwrap_or(sources);
+        let listing: BTreeSet<&String> = sources.iter().map(|source| &source.container).collect();
+        ended.retain(|container| listing.contains(container));
+        if readers.len() >= SOURCES_MAX {
+            // Free the slots of finished readers whose tasks left the history. Do this only at the
+            // limit: a new leader may not know those tasks yet, and their positions would be lost.
+            readers.retain(|container, (_, reader)| {
+                let is_finished = reader.is_finished();
+                listing.contains(container) || !is_finished
+            });
+        }
+        for source in &sources {
+            let container = &source.container;
+            let state = match readers.remove(container) {
+                Some((initial, reader)) if reader.is_finished() => {
+                    Some((initial.started, reader.await))
+                }
+                Some(reader) => {
+                    readers.insert(container.clone(), reader);
+                    continue;
+                }
+                None => None,
+            };
+            match state {
+                Some((true, ReaderExit::Eof(_))) => {
+                    ended.insert(container.clone());
+                }
+                Some((_, ReaderExit::Eof(last) | ReaderExit::Lost(last, _))) => {
+                    to_start.push((source.clone(), query.clone(), last));
+                }
+                None if !ended.contains(container) && readers.len() < SOURCES_MAX => {
+                    to_start.push((source.clone(), from_start.clone(), None));
+                }
+                None => {}
+            }
+        }
+    }
+}
+
+/// Forwards one container's lines. Resumes after `partial` if an earlier reader was interrupted.
+async fn forward_log<B: Backend>(
+    node: B,
+    query: LogQuery,
+    source: LogSource,
+    mut last: Option<WallTime>,
+    lines: Sender<Result<LogLine>>,
+) -> ReaderExit {
+    let mut log = match open_log(&node, &resume_after(&query, last), &source).await {
+        Ok(log) => log,
+        Err(error) => return ReaderExit::Lost(last, error),
+    };
+    while let Some(line) = log.next().await {
+        match line {
+            Ok(line) => {
+                last = Some(line.time);
+                if lines.send(Ok(line)).await.is_err() {
+                    break;
+                }
+            }
+            Err(error) => return ReaderExit::Lost(last, error),
+        }
+    }
+    ReaderExit::Eof(last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skep_backend::StdStream;
+
+    fn cursor(node: &str, lines: &[(i64, &str)], end: Option<Error>) -> LogCursor {
+        let lines: Vec<Result<LogLine>> = lines
+            .iter()
+            .map(|(time, text)| {
+                Ok(LogLine {
+                    stream: StdStream::Stdout,
+                    time: WallTime(*time),
+                    bytes: text.as_bytes().to_vec(),
+                    details: Default::default(),
+                })
+            })
+            .chain(end.map(Err))
+            .collect();
+        LogCursor {
+            source: LogSource {
+                container: node.into(),
+                node: node.into(),
+                started: true,
+                details: Default::default(),
+            },
+            log: Box::pin(smol::stream::iter(lines)),
+            next_line: None,
+        }
+    }
+
+    #[test]
+    fn merges_lines_by_time_and_reports_missing_logs_last() {
+        smol::future::block_on(async {
+            let mut merger = LogMerger {
+                cursors: vec![
+                    cursor("a", &[(1, "a1\n"), (4, "a4-"), (6, "a6\n")], None),
+                    cursor(
+                        "b",
+                        &[(2, "b2\n"), (5, "b5\n")],
+                        Some(Error::internal("gone")),
+                    ),
+                ],
+                partial: None,
+                missing: MissingLogs::default(),
+                is_finished: false,
+            };
+            for cursor in &mut merger.cursors {
+                cursor.advance(&mut merger.missing).await;
+            }
+            let mut output = Vec::new();
+            while let Some(line) = merger.next_line().await {
+                output.push(match line {
+                    Ok(line) => String::from_utf8(line.bytes).unwrap(),
+                    Err(error) => error.message,
+                });
+            }
+            assert_eq!(
+                output,
+                [
+                    "a1\n",
+                    "b2\n",
+                    "a4-",
+                    "a6\n",
+                    "b5\n",
+                    "warning: incomplete log stream. some logs could not be retrieved for the \
+                     following reasons: gone"
+                ]
+            );
+        });
+    }
+}

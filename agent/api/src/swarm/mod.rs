@@ -1,0 +1,65 @@
+//! The swarm routes: cluster, nodes, services, tasks, secrets and configs.
+//!
+//! Reads copy data from the engine's cluster state and serialize it outside the engine. The engine
+//! validates all changes.
+
+mod cluster;
+mod logs;
+mod node_status;
+mod nodes;
+mod redact;
+mod secrets;
+mod services;
+mod spec;
+mod tasks;
+
+use crate::http::router::{RouteTarget, Router};
+use serde_json::{Value, json};
+use skep_backend::Backend;
+use skep_base::error::Result;
+use skep_control::engine::{ApiError, View};
+use skep_control::model::Meta;
+
+pub(crate) use cluster::summary;
+
+pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+    cluster::routes(router);
+    logs::routes(router);
+    node_status::routes(router);
+    router.with_target(RouteTarget::Leader, |router| {
+        nodes::routes(router);
+        services::routes(router);
+        tasks::routes(router);
+        secrets::routes(router);
+    });
+}
+
+/// Runs `read_state` on the cluster state. Fails unless this node is a manager.
+async fn read_state<B, T, F>(node: &B, read: F) -> Result<T>
+where
+    B: Backend,
+    T: Send + 'static,
+    F: FnOnce(View<'_>) -> Result<T, ApiError> + Send + 'static,
+{
+    let result = node
+        .view(|view| {
+            view.managed()?;
+            read(view)
+        })
+        .await;
+    Ok(result?)
+}
+
+/// Adds `Version`, `CreatedAt` and `UpdatedAt` to an object.
+fn add_meta(value: &mut Value, meta: &Meta) {
+    if let Some(members) = value.as_object_mut() {
+        members.insert("Version".into(), json!({"Index": meta.version.index}));
+        members.insert("CreatedAt".into(), json!(meta.created_at));
+        members.insert("UpdatedAt".into(), json!(meta.updated_at));
+    }
+}
+
+/// Converts a model value to JSON. Serializing the model's types cannot fail.
+fn to_json(value: &impl serde::Serialize) -> Value {
+    serde_json::to_value(value).unwrap_or(Value::Null)
+}

@@ -1,0 +1,373 @@
+//! The `/services` routes.
+
+use super::spec::{canonicalize, port_json, spec_json, with_defaults};
+use super::{add_meta, read_state};
+use crate::http::filters::Filters;
+use crate::http::request::Call;
+use crate::http::response::{self, Reply, empty};
+use crate::http::router::Router;
+use hyper::StatusCode;
+use serde_json::{Value, json};
+use skep_backend::Backend;
+use skep_base::error::{Error, Result};
+use skep_control::engine::{Request, RequestReply};
+use skep_control::model::{RegistryLogin, Service, ServiceSpec, UpdateStatus};
+use skep_control::view::ServiceCounts;
+
+const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
+
+pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.get("/services", list);
+    router.post("/services/create", create);
+    router.get("/services/{id}", inspect);
+    router.delete("/services/{id}", remove);
+    router.post("/services/{id}/update", update);
+}
+
+async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let filters = call.filters(FILTERS)?;
+    let with_status = call.query.flag("status");
+    let services: Vec<(Service, Option<ServiceCounts>)> = read_state(&call.node, move |view| {
+        let matching = view
+            .state()
+            .services()
+            .filter(|service| matches_filters(&filters, service));
+        Ok(matching
+            .map(|s| (s.clone(), with_status.then(|| view.counts(s))))
+            .collect())
+    })
+    .await?;
+    let is_trusted = call.origin.is_trusted();
+    let services = services.into_iter().map(move |(mut service, counts)| {
+        if !is_trusted {
+            super::redact::service(&mut service);
+        }
+        let mut value = service_json(&service);
+        if let (Some(counts), Some(members)) = (counts, value.as_object_mut()) {
+            members.insert("ServiceStatus".into(), counts_json(counts));
+        }
+        value
+    });
+    Ok(response::json_list(services))
+}
+
+/// Parses the request's spec and returns warnings about settings that tasks will ignore or fail on.
+async fn read_spec<B: Backend>(call: &mut Call<B>) -> Result<(ServiceSpec, Vec<String>)> {
+    let body: Value = call.json().await?;
+    let mut warnings = crate::ignored::service_warnings(&body);
+    let spec: ServiceSpec = crate::http::request::from_value(body)?;
+    let driver = spec
+        .task_template
+        .log_driver
+        .as_ref()
+        .map_or("", |log_driver| &log_driver.name);
+    if !driver.is_empty() && !skep_backend::LOG_DRIVERS.contains(&driver) {
+        let error = skep_backend::unknown_log_driver(driver);
+        let drivers = skep_backend::LOG_DRIVERS.join(", ");
+        warnings.push(format!(
+            "every task will be rejected: {error}: use one of {drivers}"
+        ));
+    }
+    for network in &spec.task_template.networks {
+        warnings.extend(skep_backend::endpoint_options::check(
+            &skep_control::model::EndpointSettings {
+                driver_opts: network.driver_opts.clone(),
+                ..Default::default()
+            },
+        )?);
+    }
+    Ok((spec, warnings))
+}
+
+async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    let (spec, mut warnings) = read_spec(&mut call).await?;
+    check_image_reference(&spec)?;
+    let image = spec.task_template.container_spec.image.clone();
+    let request = Request::ServiceCreate(Box::new(canonicalize(spec)));
+    let request = with_login(&call, &image, request)?;
+    match call.node.request(request).await? {
+        RequestReply::Service { id, warnings: more } => {
+            warnings.extend(more);
+            let value = json!({"ID": id, "Warnings": warnings});
+            Ok(response::created(&response::omit_empty(
+                value,
+                &["Warnings"],
+            )))
+        }
+        other => Err(Error::internal(format!(
+            "unexpected response to service create: {other:?}"
+        ))),
+    }
+}
+
+/// Wraps the request with the client's registry credentials, if it sent any.
+fn with_login<B>(call: &Call<B>, image: &str, request: Request) -> Result<Request> {
+    let Some(login) = call.login()? else {
+        return Ok(request);
+    };
+    let login = serde_json::to_vec(&bind_to_registry(login, image));
+    let login = login.map_err(|e| Error::internal(e.to_string()))?;
+    let login = RegistryLogin(login);
+    let request = Box::new(request);
+    Ok(Request::WithLogin { login, request })
+}
+
+/// Binds credentials to the image's registry. Clients may omit the server address or send any
+/// value, and a later image may come from another registry.
+fn bind_to_registry(
+    mut login: skep_images::registry::Login,
+    image: &str,
+) -> skep_images::registry::Login {
+    if let Ok(image) = image.parse::<skep_images::Reference>() {
+        login.serveraddress = image.domain;
+    }
+    login
+}
+
+/// Validates the image reference. The engine rejects an empty one.
+fn check_image_reference(spec: &ServiceSpec) -> Result<()> {
+    let image = &spec.task_template.container_spec.image;
+    match image.parse::<skep_images::Reference>() {
+        Err(_) if !image.is_empty() => Err(Error::invalid(format!(
+            "ContainerSpec: {image:?} is not a valid repository/tag"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let id = call.param("id").to_owned();
+    let mut service = read_state(&call.node, move |view| {
+        view.state().find_service(&id).cloned()
+    })
+    .await?;
+    if !call.origin.is_trusted() {
+        super::redact::service(&mut service);
+    }
+    if call.query.flag("insertDefaults") {
+        service.spec = with_defaults(service.spec);
+    }
+    Ok(response::json(&service_json(&service)))
+}
+
+async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let service = call.param("id").to_owned();
+    call.node
+        .request(Request::ServiceRemove { service })
+        .await?;
+    Ok(empty(StatusCode::OK))
+}
+
+async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    let version = call.query.version()?;
+    let rollback = match call.query.text("rollback") {
+        "" | "none" => false,
+        "previous" => true,
+        other => {
+            return Err(Error::invalid(format!(
+                "unrecognized rollback option {other}"
+            )));
+        }
+    };
+    let (spec, mut warnings) = read_spec(&mut call).await?;
+    if !rollback {
+        check_image_reference(&spec)?;
+    }
+    let service = call.param("id").to_owned();
+    let image = match rollback {
+        // A rollback uses the previous image, which is not known here.
+        true => String::new(),
+        false => spec.task_template.container_spec.image.clone(),
+    };
+    let request = Request::ServiceUpdate {
+        service,
+        version,
+        spec: Box::new(canonicalize(spec)),
+        rollback,
+    };
+    let request = with_login(&call, &image, request)?;
+    if let RequestReply::Service { warnings: more, .. } = call.node.request(request).await? {
+        warnings.extend(more);
+    }
+    let warnings = (!warnings.is_empty()).then_some(warnings);
+    Ok(response::json(&json!({"Warnings": warnings})))
+}
+
+fn matches_filters(filters: &Filters, service: &Service) -> bool {
+    let mode = &service.spec.mode;
+    let mode = match (&mode.global, &mode.replicated_job, &mode.global_job) {
+        (Some(_), _, _) => "global",
+        (_, Some(_), _) => "replicated-job",
+        (_, _, Some(_)) => "global-job",
+        _ => "replicated",
+    };
+    filters.matches_prefix("id", service.id.as_str())
+        && filters.matches_prefix("name", &service.spec.name)
+        && filters.matches_labels("label", &service.spec.labels)
+        && filters.matches_exact("mode", mode)
+        && filters.matches_exact("runtime", "container")
+}
+
+fn counts_json(counts: ServiceCounts) -> Value {
+    json!({
+        "RunningTasks": counts.running, "DesiredTasks": counts.desired, "CompletedTasks": counts.completed,
+    })
+}
+
+fn service_json(service: &Service) -> Value {
+    let mut value = json!({
+        "ID": service.id,
+        "Spec": spec_json(&service.spec),
+        "Endpoint": endpoint_json(service),
+    });
+    add_meta(&mut value, &service.meta);
+    if let Some(members) = value.as_object_mut() {
+        if let Some(previous) = &service.previous_spec {
+            members.insert("PreviousSpec".into(), spec_json(previous));
+        }
+        if let Some(job) = &service.job {
+            members.insert("JobStatus".into(), super::to_json(job));
+        }
+        if let Some(status) = &service.update_status {
+            members.insert("UpdateStatus".into(), update_json(status));
+        }
+    }
+    value
+}
+
+fn has_networks(spec: &ServiceSpec) -> bool {
+    !spec.networks.is_empty() || !spec.task_template.networks.is_empty()
+}
+
+fn endpoint_json(service: &Service) -> Value {
+    let spec = service.spec.endpoint_spec.clone().unwrap_or_default();
+    // A service without ports and without a VIP has an empty endpoint spec.
+    let mut desired = match spec.mode.as_str() {
+        "" | "vip" if spec.ports.is_empty() && !has_networks(&service.spec) => json!({}),
+        "" => json!({"Mode": "vip"}),
+        mode => json!({"Mode": mode}),
+    };
+    let ports = |ports: &[_]| -> Value { ports.iter().map(port_json).collect() };
+    if let Some(members) = desired.as_object_mut().filter(|_| !spec.ports.is_empty()) {
+        members.insert("Ports".into(), ports(&spec.ports));
+    }
+    let mut value = json!({"Spec": desired});
+    if let Some(members) = value.as_object_mut().filter(|_| !service.ports.is_empty()) {
+        members.insert("Ports".into(), ports(&service.ports));
+    }
+    let virtual_ips = service.virtual_ips.iter().map(|address| {
+        json!({
+            "NetworkID": address.network,
+            "Addr": format!("{}/{}", address.ip, address.prefix_len),
+        })
+    });
+    let virtual_ips: Vec<Value> = virtual_ips.collect();
+    if let Some(members) = value.as_object_mut().filter(|_| !virtual_ips.is_empty()) {
+        members.insert("VirtualIPs".into(), virtual_ips.into());
+    }
+    value
+}
+
+fn update_json(status: &UpdateStatus) -> Value {
+    let mut value = json!({
+        "State": status.state.as_str(),
+        "StartedAt": status.started_at,
+        "Message": status.message,
+    });
+    if let Some(members) = value
+        .as_object_mut()
+        .filter(|_| !status.completed_at.is_never())
+    {
+        members.insert("CompletedAt".into(), json!(status.completed_at));
+    }
+    value
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skep_control::model::{EndpointSpec, PortConfig, UpdateState, WallTime};
+
+    fn service() -> Service {
+        let mut service = Service {
+            id: "s1".into(),
+            ..Service::default()
+        };
+        service.spec.name = "web".into();
+        service.spec.labels.insert("tier".into(), "front".into());
+        let port = PortConfig {
+            target_port: 80,
+            ..PortConfig::default()
+        };
+        service.spec.endpoint_spec = Some(EndpointSpec {
+            mode: String::new(),
+            ports: vec![port.clone()],
+        });
+        service.ports = vec![PortConfig {
+            published_port: 30_000,
+            ..port
+        }];
+        service
+    }
+
+    #[test]
+    fn a_login_is_bound_to_the_registry_of_its_image() {
+        let server_for = |address: &str, image: &str| {
+            let login = skep_images::registry::Login {
+                serveraddress: address.into(),
+                ..Default::default()
+            };
+            bind_to_registry(login, image).serveraddress
+        };
+        assert_eq!(server_for("", "reg.lan:5000/a:1"), "reg.lan:5000");
+        assert_eq!(
+            server_for("https://index.docker.io/v1/", "redis"),
+            "docker.io"
+        );
+        assert_eq!(
+            server_for("reg.lan", ""),
+            "reg.lan",
+            "a rollback names no image"
+        );
+    }
+
+    #[test]
+    fn the_endpoint_shows_requested_and_allocated_ports() {
+        assert_eq!(
+            service_json(&service())["Endpoint"],
+            json!({
+                "Spec": {"Mode": "vip", "Ports": [
+                    {"Protocol": "tcp", "TargetPort": 80, "PublishMode": "ingress"}]},
+                "Ports": [{"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 30000,
+                    "PublishMode": "ingress"}],
+            })
+        );
+    }
+
+    #[test]
+    fn a_running_update_has_no_completion_time() {
+        let mut status = UpdateStatus {
+            state: UpdateState::Updating,
+            started_at: WallTime(1),
+            completed_at: WallTime::NEVER,
+            message: "update in progress".into(),
+            born: 0,
+        };
+        assert!(update_json(&status).get("CompletedAt").is_none());
+        status.completed_at = WallTime(2);
+        assert_eq!(
+            update_json(&status)["CompletedAt"],
+            "1970-01-01T00:00:00.000000002Z"
+        );
+    }
+
+    #[test]
+    fn filters() {
+        let wanted =
+            |raw: &str| matches_filters(&Filters::parse(raw, FILTERS).unwrap(), &service());
+        assert!(wanted(
+            r#"{"name":["we"],"label":["tier"],"mode":["replicated"],"id":["s"]}"#
+        ));
+        assert!(!wanted(r#"{"mode":["global"]}"#) && !wanted(r#"{"name":["eb"]}"#));
+    }
+}

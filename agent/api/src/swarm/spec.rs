@@ -1,0 +1,314 @@
+//! Docker's JSON and default values for a service spec.
+
+use super::to_json;
+use crate::http::omitempty::without_empty;
+use serde_json::{Map, Value, json};
+use skep_control::model::{
+    CredentialSpec, DnsConfig, EndpointSpec, Limits, Placement, PortConfig, ReplicatedService,
+    ResourceRequirements, Resources, RestartCondition, RestartPolicy, SECOND, ServiceMode,
+    ServiceSpec, TaskSpec, UpdateConfig,
+};
+
+/// Nanoseconds between the stop signal and SIGKILL.
+const STOP_GRACE_DEFAULT: i64 = 10 * SECOND;
+const RESTART_DELAY_DEFAULT: i64 = 5 * SECOND;
+const MONITOR_DEFAULT: i64 = 5 * SECOND;
+
+/// Normalizes equivalent specs to one form. Clients send back what they read, and an unchanged spec
+/// must not restart tasks.
+pub(super) fn canonicalize(mut spec: ServiceSpec) -> ServiceSpec {
+    let task = &mut spec.task_template;
+    let container = &mut task.container_spec;
+    // Docker accepts any isolation for services and treats unknown values as the default.
+    container.isolation.make_ascii_lowercase();
+    if !["hyperv", "process"].contains(&container.isolation.as_str()) {
+        container.isolation.clear();
+    }
+    if task.runtime == "container" {
+        task.runtime.clear();
+    }
+    if let Some(resources) = &mut task.resources {
+        resources
+            .limits
+            .take_if(|limits| *limits == Limits::default());
+        resources
+            .reservations
+            .take_if(|reserved| *reserved == Resources::default());
+    }
+    task.resources
+        .take_if(|resources| *resources == ResourceRequirements::default());
+    task.placement
+        .take_if(|placement| *placement == Placement::default());
+    container
+        .dns_config
+        .take_if(|dns| *dns == DnsConfig::default());
+    if let Some(privileges) = &mut container.privileges {
+        privileges
+            .credential_spec
+            .take_if(|spec| *spec == CredentialSpec::default());
+    }
+    for config in [&mut spec.update_config, &mut spec.rollback_config]
+        .into_iter()
+        .flatten()
+    {
+        if config.order == "stop-first" {
+            config.order.clear();
+        }
+        if config.failure_action == "pause" {
+            config.failure_action.clear();
+        }
+    }
+    spec
+}
+
+/// Returns the spec with the same omissions as Docker. `Labels` is always present.
+pub(super) fn spec_json(spec: &ServiceSpec) -> Value {
+    let mut value = without_empty(to_json(spec));
+    if let Some(members) = value.as_object_mut() {
+        members.insert("Labels".into(), json!(spec.labels));
+        let mut task = task_json(&spec.task_template);
+        if let Some(task) = task.as_object_mut() {
+            task.entry("Runtime").or_insert_with(|| "container".into());
+        }
+        members.insert("TaskTemplate".into(), task);
+        if let Some(endpoint) = &spec.endpoint_spec {
+            // Traefik routes to the VIP only if the mode is explicitly `vip`.
+            let mode = Some(endpoint.mode.as_str()).filter(|mode| !mode.is_empty());
+            let ports: Vec<Value> = endpoint.ports.iter().map(port_json).collect();
+            let endpoint = json!({"Mode": mode.unwrap_or("vip"), "Ports": ports});
+            members.insert("EndpointSpec".into(), without_empty(endpoint));
+        }
+        for name in ["UpdateConfig", "RollbackConfig"] {
+            if let Some(config) = members.get_mut(name).and_then(Value::as_object_mut) {
+                config.entry("Order").or_insert_with(|| "stop-first".into());
+                config
+                    .entry("FailureAction")
+                    .or_insert_with(|| "pause".into());
+                normalize_numbers(config);
+            }
+        }
+    }
+    value
+}
+
+/// Matches Go, which omits a zero delay here and writes an integral ratio without a decimal point.
+fn normalize_numbers(config: &mut Map<String, Value>) {
+    if config.get("Delay").is_some_and(|delay| *delay == 0) {
+        config.remove("Delay");
+    }
+    let ratio = config.get("MaxFailureRatio").and_then(Value::as_f64);
+    for integer in [0, 1] {
+        if ratio == Some(f64::from(integer)) {
+            config.insert("MaxFailureRatio".into(), json!(integer));
+        }
+    }
+}
+
+pub(super) fn task_json(task: &TaskSpec) -> Value {
+    let mut value = without_empty(to_json(task));
+    // In Swarm these are enumerations and numbers, which always have a value. The
+    // planner takes them as equal to their absence.
+    let fill = |object: Option<&mut Value>, name: &str, default: Value| {
+        if let Some(members) = object.and_then(Value::as_object_mut) {
+            members.entry(name).or_insert(default);
+        }
+    };
+    fill(value.get_mut("RestartPolicy"), "Condition", json!("any"));
+    fill(value.get_mut("RestartPolicy"), "MaxAttempts", json!(0));
+    fill(
+        value.pointer_mut("/ContainerSpec/Privileges/Seccomp"),
+        "Mode",
+        json!("default"),
+    );
+    let mounts = value.pointer_mut("/ContainerSpec/Mounts");
+    for mount in mounts.and_then(Value::as_array_mut).into_iter().flatten() {
+        fill(
+            mount.get_mut("BindOptions"),
+            "Propagation",
+            json!("rprivate"),
+        );
+    }
+    if let Some(members) = value
+        .get_mut("ContainerSpec")
+        .and_then(Value::as_object_mut)
+    {
+        members
+            .entry("Isolation")
+            .or_insert_with(|| "default".into());
+    }
+    if let Some(members) = value.as_object_mut() {
+        let empty = || json!({"Limits": {}, "Reservations": {}});
+        let resources = members.entry("Resources").or_insert_with(empty);
+        if let Some(resources) = resources.as_object_mut() {
+            resources.entry("Limits").or_insert_with(|| json!({}));
+            resources.entry("Reservations").or_insert_with(|| json!({}));
+        }
+        members.entry("Placement").or_insert_with(|| json!({}));
+    }
+    value
+}
+
+/// Returns a published port with the default protocol and mode filled in.
+pub(super) fn port_json(port: &PortConfig) -> Value {
+    let mut port = port.clone();
+    let fill = |field: &mut String, value: &str| {
+        if field.is_empty() {
+            *field = value.to_owned();
+        }
+    };
+    fill(&mut port.protocol, "tcp");
+    fill(&mut port.publish_mode, "ingress");
+    without_empty(to_json(&port))
+}
+
+/// Fills in all of Docker's defaults (`insertDefaults`).
+pub(super) fn with_defaults(mut spec: ServiceSpec) -> ServiceSpec {
+    let task = &mut spec.task_template;
+    let container = &mut task.container_spec;
+    container
+        .stop_grace_period
+        .get_or_insert(STOP_GRACE_DEFAULT);
+    container.dns_config.get_or_insert_default();
+    let resources = task
+        .resources
+        .get_or_insert_with(ResourceRequirements::default);
+    resources.limits.get_or_insert_with(Limits::default);
+    resources
+        .reservations
+        .get_or_insert_with(Resources::default);
+    let restart = task
+        .restart_policy
+        .get_or_insert_with(RestartPolicy::default);
+    restart.condition.get_or_insert(RestartCondition::Any);
+    restart.delay.get_or_insert(RESTART_DELAY_DEFAULT);
+    restart.max_attempts.get_or_insert(0);
+    task.placement.get_or_insert_with(Placement::default);
+    fill_update_defaults(&mut spec.update_config);
+    fill_update_defaults(&mut spec.rollback_config);
+    if spec.mode == ServiceMode::default() {
+        spec.mode.replicated = Some(ReplicatedService::default());
+    }
+    if let Some(replicated) = &mut spec.mode.replicated {
+        replicated.replicas.get_or_insert(1);
+    }
+    let endpoint = spec.endpoint_spec.get_or_insert_with(EndpointSpec::default);
+    if endpoint.mode.is_empty() {
+        endpoint.mode = "vip".into();
+    }
+    spec
+}
+
+fn fill_update_defaults(config: &mut Option<UpdateConfig>) {
+    let config = config.get_or_insert_with(|| UpdateConfig {
+        parallelism: 1,
+        ..UpdateConfig::default()
+    });
+    if config.failure_action.is_empty() {
+        config.failure_action = "pause".into();
+    }
+    if config.monitor == 0 {
+        config.monitor = MONITOR_DEFAULT;
+    }
+    if config.order.is_empty() {
+        config.order = "stop-first".into();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::request::parse_json;
+
+    fn spec() -> ServiceSpec {
+        let mut spec = ServiceSpec {
+            name: "web".into(),
+            ..ServiceSpec::default()
+        };
+        spec.task_template.container_spec.image = "busybox".into();
+        spec.mode.replicated = Some(ReplicatedService { replicas: Some(2) });
+        spec
+    }
+
+    #[test]
+    fn spec_json_omits_the_same_fields_as_docker() {
+        assert_eq!(
+            spec_json(&spec()),
+            json!({
+                "Name": "web",
+                "Labels": {},
+                "TaskTemplate": {
+                    "ContainerSpec": {"Image": "busybox", "Isolation": "default"},
+                    "Resources": {"Limits": {}, "Reservations": {}},
+                    "Placement": {},
+                    "ForceUpdate": 0,
+                    "Runtime": "container",
+                },
+                "Mode": {"Replicated": {"Replicas": 2}},
+            })
+        );
+    }
+
+    #[test]
+    fn a_spec_is_unchanged_by_a_json_round_trip() {
+        for spec in [spec(), with_defaults(spec())] {
+            let stored = canonicalize(spec);
+            let read: ServiceSpec = serde_json::from_value(spec_json(&stored)).unwrap();
+            assert_eq!(canonicalize(read), stored);
+        }
+    }
+
+    /// The golden file has every field that API 1.51 defines for container services.
+    #[test]
+    fn every_field_comes_back() {
+        let text = include_str!("golden/service.json");
+        let sent: Value = serde_json::from_str(text).unwrap();
+        for text in [text, &text.replace("Healthcheck", "HealthCheck")] {
+            let spec: ServiceSpec = parse_json(text.as_bytes()).unwrap();
+            assert_eq!(spec_json(&canonicalize(spec)), sent);
+        }
+    }
+
+    #[test]
+    fn an_unknown_isolation_is_the_default() {
+        for (requested, stored) in [
+            ("Default", "default"),
+            ("foo", "default"),
+            ("HyperV", "hyperv"),
+        ] {
+            let mut isolated = spec();
+            isolated.task_template.container_spec.isolation = requested.into();
+            let value = spec_json(&canonicalize(isolated));
+            let container = &value["TaskTemplate"]["ContainerSpec"];
+            assert_eq!(container["Isolation"], stored, "{requested}");
+        }
+    }
+
+    #[test]
+    fn zero_replicas_is_not_omitted() {
+        let mut none = spec();
+        none.mode.replicated = Some(ReplicatedService { replicas: Some(0) });
+        assert_eq!(
+            spec_json(&none)["Mode"],
+            json!({"Replicated": {"Replicas": 0}})
+        );
+    }
+
+    #[test]
+    fn defaults_match_docker() {
+        let value = spec_json(&with_defaults(spec()));
+        let task = &value["TaskTemplate"];
+        assert_eq!(task["ContainerSpec"]["StopGracePeriod"], 10_000_000_000_i64);
+        assert_eq!(
+            task["RestartPolicy"],
+            json!({"Condition": "any", "Delay": 5_000_000_000_i64, "MaxAttempts": 0})
+        );
+        assert_eq!(
+            value["UpdateConfig"],
+            json!({
+                "Parallelism": 1, "FailureAction": "pause", "Monitor": 5_000_000_000_i64,
+                "MaxFailureRatio": 0, "Order": "stop-first",
+            })
+        );
+        assert_eq!(value["EndpointSpec"], json!({"Mode": "vip"}));
+    }
+}

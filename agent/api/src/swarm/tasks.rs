@@ -1,0 +1,362 @@
+//! The `/tasks` routes. A task is one attempt to run a service's slot.
+
+use super::spec::{port_json, task_json};
+use super::{add_meta, read_state, to_json};
+use crate::http::filters::Filters;
+use crate::http::omitempty::without_empty;
+use crate::http::request::{Call, Origin};
+use crate::http::response::{self, Reply};
+use crate::http::router::Router;
+use serde_json::{Value, json};
+use skep_backend::Backend;
+use skep_base::error::Result;
+use skep_control::engine::View;
+use skep_control::model::{Network, NetworkId, NodeId, ServiceId, Task, TaskStatus};
+use skep_control::plan::RevisionComparer;
+use std::collections::{BTreeMap, BTreeSet};
+
+const FILTERS: &[&str] = &[
+    "_up-to-date",
+    "desired-state",
+    "id",
+    "label",
+    "name",
+    "node",
+    "runtime",
+    "service",
+];
+
+/// Valid values of the `desired-state` filter.
+const STATES: &[&str] = &[
+    "new",
+    "pending",
+    "assigned",
+    "accepted",
+    "preparing",
+    "ready",
+    "starting",
+    "running",
+    "complete",
+    "shutdown",
+    "failed",
+    "rejected",
+    "remove",
+    "orphaned",
+];
+
+pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.get("/tasks", list);
+    router.get("/tasks/{id}", inspect);
+}
+
+/// Tasks and the networks that they are on.
+struct TaskList {
+    tasks: Vec<Task>,
+    networks: BTreeMap<NetworkId, Network>,
+}
+
+impl TaskList {
+    fn new(view: &View<'_>, tasks: Vec<Task>) -> Self {
+        let ids = tasks
+            .iter()
+            .flat_map(|task| task.addresses.iter().map(|a| &a.network));
+        let networks = BTreeSet::from_iter(ids)
+            .into_iter()
+            .filter_map(|id| Some((id.clone(), view.state().network(id)?.clone())))
+            .collect();
+        Self { tasks, networks }
+    }
+
+    fn into_json(mut self, origin: Origin) -> impl Iterator<Item = Value> {
+        if !origin.is_trusted() {
+            super::redact::tasks(&mut self.tasks);
+        }
+        let tasks = self.tasks.into_iter();
+        tasks.map(move |task| task_object(&task, &self.networks))
+    }
+}
+
+async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let filters = call.filters(FILTERS)?;
+    filters.check_values("desired-state", STATES)?;
+    let up_to_date = filters.flag("_up-to-date")?;
+    let task_list = read_state(&call.node, move |view| {
+        let resolved = ResolvedFilters::new(&view, &filters);
+        let mut tasks = match (&resolved.services[..], filters.values("service")) {
+            ([service], [_]) => view.tasks_of(service),
+            _ => view.tasks(),
+        };
+        tasks.retain(|task| resolved.matches(&filters, task));
+        if let Some(value) = up_to_date {
+            let (state, mut up_to_date) = (view.state(), RevisionComparer::default());
+            tasks.retain(|task| {
+                let (revision, node) = (task.revision.number, task.node.as_ref());
+                let service = state.service(&task.service);
+                value
+                    == service
+                        .is_some_and(|item| up_to_date.is_up_to_date(state, item, revision, node))
+            });
+        }
+        Ok(TaskList::new(&view, tasks))
+    })
+    .await?;
+    Ok(response::json_list(task_list.into_json(call.origin)))
+}
+
+async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let id = call.param("id").to_owned();
+    let task_list = read_state(&call.node, move |view| {
+        Ok(TaskList::new(&view, vec![view.find_task(&id)?]))
+    })
+    .await?;
+    Ok(response::json(&task_list.into_json(call.origin).next()))
+}
+
+/// The ids of the services and nodes that the filters name.
+struct ResolvedFilters {
+    services: Vec<ServiceId>,
+    nodes: Vec<NodeId>,
+}
+
+impl ResolvedFilters {
+    fn new(view: &View<'_>, filters: &Filters) -> Self {
+        let services = filters.values("service").iter();
+        let nodes = filters.values("node").iter();
+        Self {
+            services: services
+                .filter_map(|name| Some(view.state().find_service(name).ok()?.id.clone()))
+                .collect(),
+            nodes: nodes
+                .filter_map(|name| {
+                    Some(
+                        view.state()
+                            .find_node(name, view.node_id())
+                            .ok()?
+                            .id
+                            .clone(),
+                    )
+                })
+                .collect(),
+        }
+    }
+
+    fn matches(&self, filters: &Filters, task: &Task) -> bool {
+        // A removed service matches by its full ID for as long as its tasks exist.
+        let service =
+            |value: &str| self.services.contains(&task.service) || task.service.as_str() == value;
+        let node = |_: &str| {
+            task.node
+                .as_ref()
+                .is_some_and(|node| self.nodes.contains(node))
+        };
+        filters.matches_any("service", service)
+            && filters.matches_any("node", node)
+            && matches_filters(filters, task)
+    }
+}
+
+fn matches_filters(filters: &Filters, task: &Task) -> bool {
+    filters.matches_prefix("id", task.id.as_str())
+        && filters.matches_prefix("name", &task.name)
+        && filters.matches_labels("label", &task.revision.service_labels)
+        && filters.matches_any("desired-state", |value| {
+            value.eq_ignore_ascii_case(task.desired.as_str())
+        })
+        && filters.matches_exact("runtime", "container")
+}
+
+fn task_object(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> Value {
+    let generic_resources = without_empty(to_json(&task.generic_resources));
+    let mut value = json!({
+        "ID": task.id,
+        "Labels": {},
+        "Spec": task_json(&task.revision.task),
+        "ServiceID": task.service,
+        "Slot": slot(task),
+        "NodeID": task.node.as_ref().map_or("", NodeId::as_str),
+        "Status": status_json(&task.status),
+        "DesiredState": task.desired.as_str(),
+        "NetworksAttachments": attachments(task, networks),
+        // dockerd uses the first name, and the API documentation the second.
+        "GenericResources": generic_resources,
+        "AssignedGenericResources": generic_resources,
+    });
+    if let Some(iteration) = task.revision.job {
+        value["JobIteration"] = to_json(&iteration);
+    }
+    add_meta(&mut value, &task.meta);
+    let optional = [
+        "Slot",
+        "NodeID",
+        "NetworksAttachments",
+        "GenericResources",
+        "AssignedGenericResources",
+    ];
+    response::omit_empty(value, &optional)
+}
+
+/// Returns the slot as Docker numbers it. Job slots start at 0, and Docker's client uses them to
+/// track progress.
+fn slot(task: &Task) -> u64 {
+    match task.revision.job {
+        Some(_) => task.slot.saturating_sub(1),
+        None => task.slot,
+    }
+}
+
+fn status_json(status: &TaskStatus) -> Value {
+    let container = status.container.as_ref().map(|container| {
+        json!({
+            "ContainerID": container.container,
+            "PID": container.pid,
+            "ExitCode": container.exit_code,
+        })
+    });
+    let ports: Vec<Value> = status.ports.iter().map(port_json).collect();
+    let value = json!({
+        "Timestamp": status.timestamp,
+        "State": status.state.as_str(),
+        "Message": status.message,
+        "Err": status.err,
+        "ContainerStatus": container,
+        "PortStatus": response::omit_empty(json!({"Ports": ports}), &["Ports"]),
+    });
+    let mut value = response::omit_empty(value, &["Message", "Err", "ContainerStatus"]);
+    if let Some(members) = value.as_object_mut() {
+        members.entry("PortStatus").or_insert_with(|| json!({}));
+    }
+    value
+}
+
+/// Returns the IPAM options in Swarm's format, which differs from that of `/networks`.
+fn ipam_json(network: &Network) -> Value {
+    let ipam = &network.spec.ipam;
+    let configs = ipam.config.iter().map(|config| {
+        without_empty(json!({
+            "Subnet": config.subnet,
+            "Range": config.ip_range,
+            "Gateway": config.gateway,
+        }))
+    });
+    json!({
+        "Driver": {"Name": ipam.driver},
+        "Configs": configs.collect::<Vec<Value>>(),
+    })
+}
+
+/// Returns the task's attachments to swarm networks. Node-local networks are omitted.
+fn attachments(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> Vec<Value> {
+    let mut by_network: Vec<(&Network, Vec<String>)> = Vec::new();
+    for address in &task.addresses {
+        let Some(network) = networks.get(&address.network) else {
+            continue;
+        };
+        let text = format!("{}/{}", address.ip, address.prefix_len);
+        match by_network
+            .iter_mut()
+            .find(|(item, _)| item.id == network.id)
+        {
+            Some((_, addresses)) => addresses.push(text),
+            None => by_network.push((network, vec![text])),
+        }
+    }
+    let attachment = |(network, addresses): (&Network, Vec<String>)| {
+        let mut object = json!({"ID": network.id});
+        add_meta(&mut object, &network.meta);
+        if let Some(members) = object.as_object_mut() {
+            members.insert("Spec".into(), without_empty(to_json(&network.spec)));
+            let state = json!({"Name": network.spec.driver, "Options": network.driver_options()});
+            members.insert("DriverState".into(), state);
+            members.insert("IPAMOptions".into(), ipam_json(network));
+        }
+        json!({"Network": object, "Addresses": addresses})
+    };
+    by_network.into_iter().map(attachment).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skep_control::model::{
+        ContainerStatus, GenericResource, Meta, NamedResource, Revision, TaskState, WallTime,
+        task_name,
+    };
+
+    fn task() -> Task {
+        let mut revision = Revision::default();
+        revision
+            .service_labels
+            .insert("tier".into(), "front".into());
+        Task {
+            id: "t1".into(),
+            assignment: "a1".into(),
+            attempt: 1,
+            meta: Meta::default(),
+            service: "s1".into(),
+            slot: 2,
+            node: None,
+            name: task_name("web", 2, None, &"t1".into()),
+            revision: revision.into(),
+            desired: TaskState::Running,
+            status: TaskStatus {
+                state: TaskState::Failed,
+                timestamp: WallTime(1),
+                message: "started".into(),
+                err: "task: non-zero exit (3)".into(),
+                container: Some(ContainerStatus {
+                    container: "c1".into(),
+                    pid: 0,
+                    exit_code: 3,
+                }),
+                ports: vec![],
+            },
+            addresses: vec![],
+            generic_resources: vec![],
+        }
+    }
+
+    #[test]
+    fn status_of_a_failed_task_has_the_error_and_exit_code() {
+        let value = task_object(&task(), &BTreeMap::new());
+        assert_eq!(
+            value["Status"],
+            json!({
+                "Timestamp": "1970-01-01T00:00:00.000000001Z", "State": "failed",
+                "Message": "started", "Err": "task: non-zero exit (3)",
+                "ContainerStatus": {"ContainerID": "c1", "PID": 0, "ExitCode": 3},
+                "PortStatus": {},
+            })
+        );
+        assert_eq!(value["Slot"], 2);
+        assert!(value.get("NodeID").is_none() && value.get("NetworksAttachments").is_none());
+        assert!(value.get("AssignedGenericResources").is_none());
+    }
+
+    #[test]
+    fn a_task_lists_its_assigned_generic_resources() {
+        let mut task = task();
+        task.generic_resources = vec![GenericResource {
+            named_resource_spec: Some(NamedResource {
+                kind: "gpu".into(),
+                value: "uuid-1".into(),
+            }),
+            discrete_resource_spec: None,
+        }];
+        let value = task_object(&task, &BTreeMap::new());
+        let expected = json!([{"NamedResourceSpec": {"Kind": "gpu", "Value": "uuid-1"}}]);
+        assert_eq!(value["AssignedGenericResources"], expected);
+        assert_eq!(value["GenericResources"], expected);
+    }
+
+    #[test]
+    fn filters() {
+        let value = |raw: &str| matches_filters(&Filters::parse(raw, FILTERS).unwrap(), &task());
+        assert!(value(
+            r#"{"name":["web.2"],"label":["tier=front"],"id":["t"]}"#
+        ));
+        assert!(value(
+            r#"{"desired-state":["running"],"runtime":["container"]}"#
+        ));
+        assert!(!value(r#"{"desired-state":["shutdown"]}"#) && !value(r#"{"name":["web.3"]}"#));
+    }
+}

@@ -1,0 +1,52 @@
+//! Swarm types for the API: the leader's location, peer streams and join requests.
+
+use serde::Deserialize;
+use skep_control::engine::Contact;
+use skep_control::model::{NodeId, WorkerAccess};
+use smol::io::{AsyncRead, AsyncWrite};
+
+/// This node's view of which node is the leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Leadership {
+    /// This node.
+    Local,
+    /// Another node.
+    Remote(Contact),
+    /// No leader is reachable.
+    Unknown,
+    /// This node is in no swarm.
+    NoSwarm,
+}
+
+/// A bidirectional byte stream.
+pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
+
+/// A stream that another node opened to this node's API.
+pub struct PeerStream {
+    /// The peer's ID, authenticated by its certificate.
+    pub node: NodeId,
+    pub stream: Box<dyn Duplex>,
+    /// The peer's API access level.
+    pub access: WorkerAccess,
+}
+
+/// Incoming peer streams.
+pub type PeerStreams = smol::channel::Receiver<PeerStream>;
+
+/// The body of `POST /swarm/join`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct JoinRequest {
+    /// `IP[:PORT]`. If empty, the address configured at agent startup.
+    pub listen_addr: String,
+    /// An address or an interface, with or without a port, or empty.
+    pub advertise_addr: String,
+    pub data_path_addr: String,
+    /// `HOST[:PORT]` of managers, to be tried in turn.
+    pub remote_addrs: Vec<String>,
+    /// `SWMTKN-1-…`.
+    pub join_token: String,
+    /// `active`, `pause`, `drain`; empty is `active`.
+    pub availability: String,
+}

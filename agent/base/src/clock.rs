@@ -1,0 +1,65 @@
+//! Detects whether the wall clock can be trusted.
+//!
+//! A Raspberry Pi without an RTC boots with the time of its last shutdown, which looks plausible
+//! and may be weeks behind.
+
+use crate::disk::{self, Durability};
+use rustix::time::{ClockId, clock_gettime};
+use std::path::Path;
+
+/// Files from which fake-hwclock and systemd-timesyncd restore the time at boot.
+const SAVED_TIME_FILES: [&str; 2] = ["/etc/fake-hwclock.data", "/var/lib/systemd/timesync/clock"];
+/// Holds 1 if the kernel took the time from a real-time clock at boot.
+const RTC_HCTOSYS: &str = "/sys/class/rtc/rtc0/hctosys";
+/// A jump of more than this many seconds relative to the boot-time clock means that the time was
+/// set.
+const STEP_SECONDS: i64 = 2;
+
+/// Returns whether the kernel's clock is synchronized by NTP.
+pub(crate) fn is_synchronized() -> bool {
+    // SAFETY: all zeros is a valid `timex`, and with `modes` 0 the call only reads.
+    let state = unsafe { libc::adjtimex(&mut std::mem::zeroed()) };
+    state >= 0 && state != libc::TIME_ERROR
+}
+
+/// Returns whether the time was only restored from disk, and not set since the first
+/// call after the boot. That call leaves a record in `run_dir`.
+pub fn is_restored(run_dir: &Path) -> bool {
+    let has_rtc = std::fs::read_to_string(RTC_HCTOSYS).is_ok_and(|text| text.trim() == "1");
+    if has_rtc || !SAVED_TIME_FILES.iter().any(|file| Path::new(file).exists()) {
+        return false;
+    }
+    let boot_time =
+        clock_gettime(ClockId::Realtime).tv_sec - clock_gettime(ClockId::Boottime).tv_sec;
+    !was_set(&run_dir.join("clock"), boot_time, is_synchronized())
+}
+
+/// Returns whether the clock has been set since boot, and updates `record`. The record holds the
+/// wall time of the boot, or null once the clock was set.
+fn was_set(record: &Path, boot_time: i64, is_synchronized: bool) -> bool {
+    let recorded: Option<Option<i64>> = disk::read_record(record).unwrap_or_default();
+    let unset = recorded.unwrap_or(Some(boot_time));
+    let unset = unset.filter(|first| !is_synchronized && (boot_time - first).abs() <= STEP_SECONDS);
+    if recorded != Some(unset)
+        && let Err(error) = disk::write_record(record, &unset, Durability::Cached)
+    {
+        log::warn!("{error}");
+    }
+    unset.is_none()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clock_counts_as_set_after_a_step_or_ntp_sync() {
+        let record = std::env::temp_dir().join(format!("skep-clock-{}", std::process::id()));
+        for (boot_time, is_synchronized) in [(5_000, false), (1_000, true)] {
+            assert!(!was_set(&record, 1_000, false) && !was_set(&record, 1_001, false));
+            assert!(was_set(&record, boot_time, is_synchronized));
+            assert!(was_set(&record, 1_000, false));
+            std::fs::remove_file(&record).unwrap();
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! Atomic writes of small files, and removal of directory trees that containers created.
+//!
+//! A record is a header line with a version and a checksum, followed by JSON. It is written to a
+//! temporary file beside the target and then renamed, so it is never seen half written.
+
+use crate::error::{Error, Result};
+use rustix::fs::{AtFlags, Dir, Mode, OFlags};
+use rustix::io::Errno;
+use serde::{Serialize, de::DeserializeOwned};
+use std::ffi::CStr;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+/// The durability guarantee of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Durability {
+    /// The data survives a power failure after the call returns.
+    Synced,
+    /// The data survives a process crash. After a power failure, the older version or no file may
+    /// remain. Use it for data that can be recreated.
+    Cached,
+}
+
+/// The start of every record's header. The number is the format version.
+const MAGIC: &str = "skep-record-1";
+/// Maximum record size in bytes. The API limits a container request to 4 MiB, so skep never writes
+/// a larger record.
+const RECORD_BYTES_MAX: u64 = 16 << 20;
+/// Maximum recursion depth of a removal. Each level uses two file descriptors and some stack.
+const DEPTH_MAX: usize = 64;
+/// Flags for opening a directory that is to be emptied.
+const DIR_FLAGS: OFlags = OFlags::RDONLY
+    .union(OFlags::DIRECTORY)
+    .union(OFlags::NOFOLLOW)
+    .union(OFlags::CLOEXEC);
+/// File mode of records. Environment variables in them may hold secrets.
+const RECORD_MODE: u32 = 0o600;
+
+/// Atomically replaces the file at `path` with `bytes`.
+pub fn write(path: &Path, bytes: &[u8], durability: Durability) -> Result<()> {
+    let temp_path = path.with_extension("new");
+    let written = write_temp(&temp_path, bytes, durability)
+        .and_then(|()| fs::rename(&temp_path, path))
+        .and_then(|()| match (durability, path.parent()) {
+            (Durability::Synced, Some(dir)) => sync_dir(dir),
+            _ => Ok(()),
+        });
+    if written.is_err() {
+        // Remove the temporary file: the disk may have just run out of space.
+        let _ = fs::remove_file(&temp_path);
+    }
+    written.map_err(|e| io_error("write", path, &e))
+}
+
+fn write_temp(temp_path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
+    let mut file = fs::OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(RECORD_MODE)
+        .open(temp_path)?;
+    file.write_all(bytes)?;
+    if durability == Durability::Synced {
+        file.sync_data()?;
+    }
+    Ok(())
+}
+
+/// Fsyncs a directory, which makes its entries durable.
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+/// Atomically writes a record to `path`.
+pub fn write_record<T: Serialize>(path: &Path, record: &T, durability: Durability) -> Result<()> {
+    write(path, &encode(record)?, durability)
+}
+
+fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
+    let body = serde_json::to_vec(record).map_err(|e| Error::internal(format!("record: {e}")))?;
+    let mut bytes = format!("{MAGIC} {:08x}\n", crc32c::crc32c(&body)).into_bytes();
+    bytes.extend_from_slice(&body);
+    Ok(bytes)
+}
+
+/// Reads the record at `path`. Returns `None` if it does not exist, and an error that names the
+/// file if it is corrupt.
+pub fn read_record<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    let file = match File::open(path) {
+        Ok(file) => file,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(e) => return Err(io_error("read", path, &e)),
+    };
+    let mut bytes = Vec::new();
+    file.take(RECORD_BYTES_MAX)
+        .read_to_end(&mut bytes)
+        .map_err(|e| io_error("read", path, &e))?;
+    decode(&bytes)
+        .map(Some)
+        .map_err(|reason| Error::internal(format!("{}: {reason}", path.display())))
+}
+
+/// Like [`read_record`], for records that the node can run without. An unreadable file is renamed
+/// to `*.damaged` for inspection, and `remedy` is logged.
+pub fn read_or_quarantine<T: DeserializeOwned>(path: &Path, remedy: &str) -> Result<Option<T>> {
+    let error = match read_record(path) {
+        Err(error) => error,
+        read => return read,
+    };
+    let quarantined = path.with_extension("damaged");
+    fs::rename(path, &quarantined).map_err(|e| io_error("rename", path, &e))?;
+    log::error!("{error}; now {}: {remedy}", quarantined.display());
+    Ok(None)
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    let end = bytes.iter().position(|b| *b == b'\n');
+    let (header, body) = bytes.split_at(end.ok_or("damaged record: no header")?);
+    let body = body.get(1..).unwrap_or_default();
+    let header = std::str::from_utf8(header).map_err(|_| "damaged record: bad header")?;
+    let (magic, sum) = header.split_once(' ').ok_or("damaged record: bad header")?;
+    if magic != MAGIC {
+        return Err(format!(
+            "unknown record format {magic:?}, expected {MAGIC:?}"
+        ));
+    }
+    if u32::from_str_radix(sum, 16).ok() != Some(crc32c::crc32c(body)) {
+        return Err("damaged record: checksum does not match".into());
+    }
+    serde_json::from_slice(body).map_err(|e| format!("damaged record: {e}"))
+}
+
+/// Removes a directory tree of any depth. A container can create a tree deep enough to exhaust this
+/// process's descriptors or stack, so directories below `DEPTH_MAX` are first moved to the top of
+/// the tree.
+pub fn remove_tree(path: &Path) -> io::Result<()> {
+    let top = rustix::fs::open(path, DIR_FLAGS, Mode::empty())?;
+    let mut moved = 0;
+    loop {
+        let before = moved;
+        empty_dir(&top, &top, 0, &mut moved)?;
+        if moved == before {
+            return fs::remove_dir(path);
+        }
+    }
+}
+
+fn empty_dir(dir: &OwnedFd, top: &OwnedFd, depth: usize, moved: &mut u64) -> io::Result<()> {
+    for entry in Dir::read_from(dir)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        if matches!(name.to_bytes(), b"." | b"..") {
+            continue;
+        }
+        match rustix::fs::unlinkat(dir, name, AtFlags::empty()) {
+            Ok(()) | Err(Errno::NOENT) => continue,
+            Err(Errno::ISDIR | Errno::PERM) => {}
+            Err(e) => return Err(e.into()),
+        }
+        if depth == DEPTH_MAX {
+            move_up(dir, name, top, moved)?;
+            continue;
+        }
+        let inner = rustix::fs::openat(dir, name, DIR_FLAGS, Mode::empty())?;
+        empty_dir(&inner, top, depth + 1, moved)?;
+        rustix::fs::unlinkat(dir, name, AtFlags::REMOVEDIR)?;
+    }
+    Ok(())
+}
+
+fn move_up(dir: &OwnedFd, name: &CStr, top: &OwnedFd, moved: &mut u64) -> io::Result<()> {
+    loop {
+        *moved += 1;
+        match rustix::fs::renameat(dir, name, top, format!(".deep-{moved}")) {
+            // The name is left over from an interrupted removal.
+            Err(Errno::EXIST | Errno::NOTEMPTY) => {}
+            done => return Ok(done?),
+        }
+    }
+}
+
+/// Formats an I/O error as Docker's daemon would.
+pub fn io_error(action: &str, path: &Path, error: &io::Error) -> Error {
+    let text = error.to_string();
+    let reason = match error.raw_os_error().map(Errno::from_raw_os_error) {
+        Some(Errno::DQUOT) => "disk quota exceeded".to_owned(),
+        // Go's wording: the system's error text in lower case.
+        Some(_) => text.split(" (os error").next().unwrap_or("").to_lowercase(),
+        None => text,
+    };
+    Error::internal(format!("{action} {}: {reason}", path.display()))
+}
+
+/// Returns whether the file system of a directory rejects all writes.
+///
+/// After an error, ext4 does so while its mount flags still show `rw`. Removing a nonexistent
+/// extended attribute detects this without writing any data.
+pub fn is_read_only(directory: &Path) -> bool {
+    use rustix::io::Errno;
+    let removed = rustix::fs::removexattr(directory, "user.skep.probe");
+    matches!(removed, Err(Errno::ROFS | Errno::IO))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_round_trips() {
+        let bytes = encode(&vec!["a", "b"]).expect("strings have a JSON form");
+        assert_eq!(
+            decode::<Vec<String>>(&bytes),
+            Ok(vec!["a".into(), "b".into()])
+        );
+    }
+
+    #[test]
+    fn every_truncated_or_corrupted_record_is_rejected() {
+        let bytes = encode(&vec!["one", "two"]).expect("strings have a JSON form");
+        for cut in 0..bytes.len() {
+            assert!(
+                decode::<Vec<String>>(&bytes[..cut]).is_err(),
+                "cut at {cut}"
+            );
+        }
+        for at in 0..bytes.len() {
+            let mut bad = bytes.clone();
+            bad[at] ^= 0x11;
+            assert!(decode::<Vec<String>>(&bad).is_err(), "flipped at {at}");
+        }
+    }
+
+    #[test]
+    fn io_errors_use_dockers_wording() {
+        for (errno, text) in [
+            (Errno::NOSPC, "no space left on device"),
+            (Errno::ROFS, "read-only file system"),
+            (Errno::NOENT, "no such file or directory"),
+        ] {
+            let error = io::Error::from_raw_os_error(errno.raw_os_error());
+            let converted = io_error("write", Path::new("/d/x"), &error);
+            assert_eq!(converted.message, format!("write /d/x: {text}"));
+        }
+    }
+
+    #[test]
+    fn removes_a_tree_deeper_than_path_max() {
+        let dir = std::env::temp_dir().join(format!("skep-deep-{}", std::process::id()));
+        fs::create_dir_all(&dir).expect("temporary directory");
+        let mut at = OwnedFd::from(File::open(&dir).expect("opens"));
+        for _ in 0..3000 {
+            rustix::fs::mkdirat(&at, "d", Mode::RWXU).expect("makes");
+            rustix::fs::symlinkat("/", &at, "link").expect("links");
+            at = rustix::fs::openat(&at, "d", DIR_FLAGS, Mode::empty()).expect("opens");
+        }
+        drop(at);
+        fs::create_dir_all(dir.join(".deep-1/left")).expect("makes");
+        remove_tree(&dir).expect("removes");
+        assert!(!dir.exists());
+        let gone = remove_tree(&dir).expect_err("is gone");
+        assert_eq!(gone.kind(), io::ErrorKind::NotFound);
+    }
+
+    #[test]
+    fn write_replaces_the_file_and_leaves_no_temporary_file() {
+        let dir = std::env::temp_dir().join(format!("skep-disk-{}", std::process::id()));
+        fs::create_dir_all(&dir).expect("temporary directory");
+        let path = dir.join("record");
+        for text in ["first", "second"] {
+            write_record(&path, &text, Durability::Synced).expect("writes");
+        }
+        assert_eq!(
+            read_record::<String>(&path).expect("reads"),
+            Some("second".into())
+        );
+        assert_eq!(fs::read_dir(&dir).expect("lists").count(), 1);
+        assert!(write(&dir.join("no/such"), b"x", Durability::Cached).is_err());
+        let _ = fs::remove_dir_all(&dir);
+    }
+}

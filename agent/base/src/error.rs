@@ -1,0 +1,117 @@
+//! The agent's shared error type: a kind, which the API maps to an HTTP status code, and a
+//! human-readable message.
+
+use std::fmt;
+
+/// Starts the warning in `info` about a disk that cannot be written. `doctor` reports
+/// that warning as a problem.
+pub const DISK_WARNING: &str = "WARNING: disk: ";
+
+/// The category of an error, which determines its HTTP status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// 304: the object is already in the requested state.
+    NotModified,
+    /// 400: the request is invalid.
+    Invalid,
+    /// 401: the key or credentials are wrong.
+    Unauthorized,
+    /// 403: the operation is not allowed.
+    Forbidden,
+    /// 404: no such object.
+    NotFound,
+    /// 409: the object's state does not allow it.
+    Conflict,
+    /// 500: an internal failure that the caller did not cause.
+    Internal,
+    /// 501: skep does not support this.
+    NotImplemented,
+    /// 503: currently unavailable, because there is no swarm or no quorum, or the node is locked or
+    /// not a manager.
+    Unavailable,
+}
+
+/// An error. Its message should name the input, where it failed, and how to fix it.
+#[derive(Clone, Debug)]
+pub struct Error {
+    pub kind: Kind,
+    pub message: String,
+}
+
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+macro_rules! constructors {
+    ($($name:ident => $kind:ident;)*) => {$(
+        pub fn $name(message: impl Into<String>) -> Self {
+            Self { kind: Kind::$kind, message: message.into() }
+        }
+    )*};
+}
+
+impl Error {
+    constructors! {
+        not_modified => NotModified;
+        invalid => Invalid;
+        unauthorized => Unauthorized;
+        forbidden => Forbidden;
+        not_found => NotFound;
+        conflict => Conflict;
+        internal => Internal;
+        not_implemented => NotImplemented;
+        unavailable => Unavailable;
+    }
+
+    /// Prefixes the message with context.
+    pub fn context(mut self, context: impl fmt::Display) -> Self {
+        self.message = format!("{context}: {}", self.message);
+        self
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl From<std::io::Error> for Error {
+    fn from(e: std::io::Error) -> Self {
+        Self::internal(e.to_string())
+    }
+}
+
+impl From<skep_images::Error> for Error {
+    fn from(error: skep_images::Error) -> Self {
+        let kind = match error.kind {
+            skep_images::Kind::Invalid => Kind::Invalid,
+            skep_images::Kind::NotFound => Kind::NotFound,
+            skep_images::Kind::Conflict => Kind::Conflict,
+            skep_images::Kind::Unauthorized => Kind::Unauthorized,
+            skep_images::Kind::Internal => Kind::Internal,
+        };
+        Self {
+            kind,
+            message: error.message,
+        }
+    }
+}
+
+impl From<skep_control::engine::ApiError> for Error {
+    fn from(error: skep_control::engine::ApiError) -> Self {
+        use skep_control::engine::Kind as Why;
+        let kind = match error.kind {
+            Why::Invalid => Kind::Invalid,
+            Why::NotFound => Kind::NotFound,
+            Why::Conflict => Kind::Conflict,
+            Why::Internal => Kind::Internal,
+            Why::NotImplemented => Kind::NotImplemented,
+            Why::Unavailable | Why::NotLeader => Kind::Unavailable,
+        };
+        Self {
+            kind,
+            message: error.message,
+        }
+    }
+}

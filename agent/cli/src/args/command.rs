@@ -1,0 +1,93 @@
+//! The definition of a CLI command and the arguments that it is invoked with.
+
+use super::flags::Flags;
+use crate::client::Client;
+use crate::output::exit::CliResult;
+
+/// One command of the client.
+pub(crate) struct Command {
+    /// The command's names, with the management form first: `container ls`, `ps`.
+    pub(crate) names: &'static [&'static str],
+    /// The text after the name in the usage line.
+    pub(crate) operands: &'static str,
+    pub(crate) about: &'static str,
+    pub(crate) arity: Arity,
+    /// Blocks of a flag table, see [`super::flags`].
+    pub(crate) flags: &'static [&'static str],
+    /// For commands like `run`: arguments after the first operand belong to the container.
+    pub(crate) flags_end_at_operand: bool,
+    /// Shows the help if no flag is given.
+    pub(crate) shows_help_without_flags: bool,
+    pub(crate) run: fn(&Invocation) -> CliResult,
+}
+
+impl Command {
+    pub(crate) const fn new(
+        names: &'static [&'static str],
+        operands: &'static str,
+        about: &'static str,
+        arity: Arity,
+        flags: &'static [&'static str],
+        run: fn(&Invocation) -> CliResult,
+    ) -> Self {
+        Self {
+            names,
+            operands,
+            about,
+            arity,
+            flags,
+            flags_end_at_operand: false,
+            shows_help_without_flags: false,
+            run,
+        }
+    }
+
+    pub(crate) const fn flags_first(mut self) -> Self {
+        self.flags_end_at_operand = true;
+        self
+    }
+
+    pub(crate) const fn help_without_flags(mut self) -> Self {
+        self.shows_help_without_flags = true;
+        self
+    }
+}
+
+/// How many operands a command takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Arity {
+    Any,
+    Exactly(usize),
+    AtLeast(usize),
+    AtMost(usize),
+    Between(usize, usize),
+}
+
+impl Arity {
+    /// Returns the error text to print after the command's name if `count` is invalid.
+    pub(crate) fn check(self, count: usize) -> Option<String> {
+        let plural = |n: usize| if n == 1 { "argument" } else { "arguments" };
+        match self {
+            Self::Exactly(0) if count > 0 => Some("accepts no arguments".to_owned()),
+            Self::Exactly(n) if count != n => Some(format!("requires {n} {}", plural(n))),
+            Self::AtLeast(n) if count < n => Some(format!("requires at least {n} {}", plural(n))),
+            Self::AtMost(n) if count > n => Some(format!("requires at most {n} {}", plural(n))),
+            Self::Between(low, high) if count < low || count > high => Some(format!(
+                "requires at least {low} and at most {high} {}",
+                plural(high)
+            )),
+            _ => None,
+        }
+    }
+}
+
+/// A parsed command line and the client to run it with.
+pub(crate) struct Invocation {
+    /// The program's name as the user called it.
+    pub(crate) program: String,
+    /// The command name as the user typed it (`container ls`, `ps`).
+    pub(crate) path: String,
+    pub(crate) flags: Flags,
+    pub(crate) operands: Vec<String>,
+    pub(crate) client: Client,
+}

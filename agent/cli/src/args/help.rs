@@ -1,0 +1,257 @@
+//! Help texts generated from the command tables, and errors that include a usage line.
+
+use super::command::Command;
+use super::flags::{self, FlagError};
+use crate::commands::{self, Group};
+use crate::output::exit::{self, CliResult, Exit};
+
+/// Flags accepted before the command name.
+pub(crate) const GLOBAL_FLAGS: &str = "\
+H host list The node to talk to: unix://PATH, tcp://HOST:PORT or ssh://[USER@]HOST (default $SKEP_HOST, $DOCKER_HOST, unix:///run/skep/skep.sock)
+D debug bool Accepted, without effect
+l log-level string Accepted, without effect
+c context string The Docker context to use (default $DOCKER_CONTEXT, or the one of docker context use)
+. config string Directory of the client's configuration (default $DOCKER_CONFIG, ~/.docker)
+. tls bool Same as --tlsverify: the server is always verified
+. tlsverify bool Use TLS with a tcp:// host (default $DOCKER_TLS_VERIFY)
+. tlscacert string The CA certificate to trust, PEM (default ca.pem in $DOCKER_CERT_PATH)
+. tlscert string The client certificate, PEM (default cert.pem there)
+. tlskey string The client's private key, PEM (default key.pem there)
+v version bool Print the client's version";
+
+/// Commands a newcomer looks for first.
+const COMMON_COMMANDS: &[&str] = &["run", "exec", "ps", "load", "images", "version", "info"];
+
+/// Returns the error for an invalid flag, with Docker's exit code 125.
+pub(crate) fn flag_error(program: &str, path: &str, operands: &str, error: FlagError) -> Exit {
+    let name = join(program, path);
+    let usage = usage_line(&name, operands);
+    Exit::with_code(
+        125,
+        format!(
+            "{}\n\nUsage:  {usage}\n\nRun '{name} --help' for more information",
+            error.0
+        ),
+    )
+}
+
+pub(crate) fn arity_error(program: &str, path: &str, operands: &str, problem: &str) -> Exit {
+    // Docker uses "See" for this case and "Run" for the others.
+    let verb = if problem.contains("at least") && !problem.contains("at most") {
+        "See"
+    } else {
+        "Run"
+    };
+    let name = join(program, path);
+    let usage = usage_line(&name, operands);
+    Exit::failure(format!(
+        "{program}: '{name}' {problem}\n\nUsage:  {usage}\n\n{verb} '{name} --help' for more information"
+    ))
+}
+
+/// Returns a line that suggests the most similar of `candidates`, or an empty string.
+pub(crate) fn suggestion<'a>(
+    word: &str,
+    prefix: &str,
+    candidates: impl Iterator<Item = &'a str>,
+) -> String {
+    let distance = |name: &str| match word.len() > 2 && name.starts_with(word) {
+        true => 1,
+        false => strsim::damerau_levenshtein(&word.to_lowercase(), name),
+    };
+    let nearest = candidates
+        .map(|name| (distance(name), name.len(), name))
+        .min();
+    let near = nearest.filter(|(distance, ..)| *distance <= (word.len() / 3).clamp(1, 2));
+    near.map(|(.., name)| format!("Did you mean '{prefix}{name}'?\n"))
+        .unwrap_or_default()
+}
+
+fn join(program: &str, path: &str) -> String {
+    if path.is_empty() {
+        program.to_owned()
+    } else {
+        format!("{program} {path}")
+    }
+}
+
+fn usage_line(name: &str, operands: &str) -> String {
+    if operands.is_empty() {
+        name.to_owned()
+    } else {
+        format!("{name} {operands}")
+    }
+}
+
+/// Prints the help for `help COMMAND` and `COMMAND --help`.
+pub(crate) fn print_for(program: &str, args: &[String]) -> CliResult {
+    if args.is_empty() {
+        print_top(program);
+        return Ok(());
+    }
+    if let Some((command, used)) = commands::find(args) {
+        return exit::print(&command_text(program, &args[..used].join(" "), command));
+    }
+    match commands::GROUPS.iter().find(|g| g.name == args[0]) {
+        Some(group) => exit::print(&group_text(program, group)),
+        None => Err(Exit::failure(format!(
+            "unknown help topic: {}",
+            args.join(" ")
+        ))),
+    }
+}
+
+fn command_text(program: &str, path: &str, command: &Command) -> String {
+    let mut text = format!(
+        "Usage:  {}\n\n{}\n",
+        usage_line(&join(program, path), command.operands),
+        command.about
+    );
+    if command.names.len() > 1 {
+        let names: Vec<String> = command
+            .names
+            .iter()
+            .map(|n| format!("{program} {n}"))
+            .collect();
+        text += &format!("\nAliases:\n  {}\n", names.join(", "));
+    }
+    text += &options_text(&flags::table(command.flags), "Options");
+    for (title, body) in super::examples::sections(command) {
+        text += &format!("\n{title}:\n");
+        text.extend(body.lines().map(|line| format!("  {line}\n")));
+    }
+    text
+}
+
+/// Returns the type name that Docker's help shows for a flag kind.
+pub(crate) fn display_kind(kind: &str) -> &str {
+    match kind {
+        "env" | "label" | "host" | "address" | "resource" | "stream" | "rule" | "weight"
+        | "rate" | "count" => "list",
+        "gpus" => "gpu-request",
+        "sysctl" => "map",
+        kind => kind,
+    }
+}
+
+/// Formats a flag table, with one titled section per group.
+fn options_text(table: &[flags::Flag], default_title: &str) -> String {
+    let left = |flag: &flags::Flag| {
+        let short = flag
+            .short
+            .map_or_else(|| "    ".to_owned(), |c| format!("-{c}, "));
+        let kind = match display_kind(flag.kind) {
+            "bool" => String::new(),
+            kind => format!(" {kind}"),
+        };
+        format!("  {short}--{}{kind}", flag.long)
+    };
+    let width = table
+        .iter()
+        .map(|f| left(f).chars().count())
+        .max()
+        .unwrap_or(0)
+        + 3;
+    let mut titles: Vec<&str> = Vec::new();
+    for flag in table {
+        if !titles.contains(&flag.group) {
+            titles.push(flag.group);
+        }
+    }
+    let mut text = String::new();
+    for title in titles {
+        text += &format!(
+            "\n{}:\n",
+            if title.is_empty() {
+                default_title
+            } else {
+                title
+            }
+        );
+        for flag in table.iter().filter(|f| f.group == title) {
+            text += format!("{:width$}{}", left(flag), flag.about).trim_end();
+            text.push('\n');
+        }
+    }
+    text
+}
+
+fn listing(title: &str, rows: &[(&str, &str)]) -> String {
+    if rows.is_empty() {
+        return String::new();
+    }
+    let width = rows
+        .iter()
+        .map(|(name, _)| name.len())
+        .max()
+        .unwrap_or(0)
+        .max(9)
+        + 2;
+    let mut text = format!("\n{title}:\n");
+    for (name, about) in rows {
+        text += &format!("  {name:width$}{about}\n");
+    }
+    text
+}
+
+/// Returns the help text that lists a group's commands.
+pub(crate) fn group_text(program: &str, group: &Group) -> String {
+    let prefix = format!("{} ", group.name);
+    let mut rows: Vec<(&str, &str)> = commands::all()
+        .filter_map(|c| {
+            c.names[0]
+                .strip_prefix(prefix.as_str())
+                .map(|name| (name, c.about))
+        })
+        .collect();
+    rows.sort_unstable();
+    format!(
+        "Usage:  {program} {} COMMAND\n\n{}\n{}\nRun '{program} {} COMMAND --help' for more information on a command.\n",
+        group.name,
+        group.about,
+        listing("Commands", &rows),
+        group.name
+    )
+}
+
+pub(crate) fn print_top(program: &str) {
+    let short = |c: &'static Command| {
+        c.names
+            .iter()
+            .copied()
+            .find(|n| !n.contains(' '))
+            .map(|n| (n, c.about))
+    };
+    let mut rows: Vec<(&str, &str)> = commands::all().filter_map(short).collect();
+    rows.sort_unstable();
+    let common: Vec<_> = COMMON_COMMANDS
+        .iter()
+        .filter_map(|name| rows.iter().find(|(n, _)| n == name).copied())
+        .collect();
+    rows.retain(|(name, _)| !COMMON_COMMANDS.contains(name));
+    let groups = |swarm| -> Vec<_> {
+        commands::GROUPS
+            .iter()
+            .filter(|g| g.needs_swarm == swarm)
+            .map(|g| (g.name, g.about))
+            .collect()
+    };
+    // When invoked as `docker`, the program is only a client.
+    let node = match program {
+        "docker" => String::new(),
+        _ => listing(
+            "The node itself",
+            &[("agent", "Run this machine as a node; see skep agent --help")],
+        ),
+    };
+    let text = format!(
+        "Usage:  {program} [OPTIONS] COMMAND\n\nA container orchestrator for fleets of small machines\n{}{}{}{}{}{}\nRun '{program} COMMAND --help' for more information on a command.\n",
+        listing("Common Commands", &common),
+        listing("Management Commands", &groups(false)),
+        listing("Swarm Commands", &groups(true)),
+        listing("Commands", &rows),
+        node,
+        options_text(&flags::table(&[GLOBAL_FLAGS]), "Global Options"),
+    );
+    let _ = exit::print(&text);
+}

@@ -1,0 +1,274 @@
+//! Selects the node's API address and connects to it.
+
+use std::net::TcpStream;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use super::context;
+use crate::args::flags::Flags;
+use crate::output::exit::{self, Exit};
+use skep_base::tls::{self, PemFiles};
+
+/// The agent's default socket.
+const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
+/// Docker's port for an unencrypted API.
+const DEFAULT_TCP_PORT: u16 = 2375;
+/// Docker's port for the API over TLS.
+const DEFAULT_TLS_PORT: u16 = 2376;
+
+/// The address of a node's API.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Host {
+    Unix(String),
+    Tcp(String),
+    /// TCP with TLS.
+    Tls(String, PemFiles),
+    /// Connects by running `docker system dial-stdio` on the remote host.
+    Ssh {
+        user: Option<String>,
+        host: String,
+        port: Option<String>,
+        /// The remote socket path. If `None`, the remote client chooses.
+        socket: Option<String>,
+    },
+}
+
+impl Host {
+    /// Selects the host in Docker's order of precedence: `--context`, `-H`, `SKEP_HOST`,
+    /// `DOCKER_HOST`, `DOCKER_CONTEXT`, the current context, the default socket.
+    pub(crate) fn select(top: &Flags) -> Result<Self, Exit> {
+        let flag = top.list("host");
+        if flag.len() > 1 {
+            return Err(Exit::failure("Specify only one -H"));
+        }
+        let context_flag = top.get("context").filter(|name| !name.is_empty());
+        if context_flag.is_some() && !flag.is_empty() {
+            return Err(Exit::failure(
+                "conflicting options: cannot specify both --host and --context",
+            ));
+        }
+        let explicit = flag
+            .first()
+            .cloned()
+            .or_else(|| env_var("SKEP_HOST"))
+            .or_else(|| env_var("DOCKER_HOST"));
+        let context = match (context_flag, &explicit, env_var("DOCKER_CONTEXT")) {
+            (Some(context_flag), ..) => Some(context_flag.to_owned()),
+            (None, None, from_env) => from_env.or_else(context::current),
+            (None, Some(host), Some(ignored)) if ignored != "default" => {
+                exit::warn(&format!(
+                    "WARNING: DOCKER_CONTEXT={ignored} is ignored because the host {host} \
+                     is set explicitly"
+                ));
+                None
+            }
+            (None, Some(_), _) => None,
+        };
+        if let Some((host, files)) = context
+            .as_deref()
+            .map(context::endpoint)
+            .transpose()?
+            .flatten()
+        {
+            return Self::parse(&host, files).map_err(Exit::failure);
+        }
+        let explicit = explicit.as_deref().unwrap_or(DEFAULT_HOST);
+        Self::parse(explicit, tls_files(top)).map_err(Exit::failure)
+    }
+
+    /// Parses a host URL. TCP uses TLS if `files` is set.
+    fn parse(text: &str, files: Option<PemFiles>) -> Result<Self, String> {
+        let text = text.trim();
+        let (scheme, rest) = text.split_once("://").unwrap_or(("tcp", text));
+        match scheme {
+            "unix" if rest.is_empty() => Self::parse(DEFAULT_HOST, None),
+            "unix" => Ok(Self::Unix(rest.to_owned())),
+            "tcp" | "http" => {
+                let address = rest.split('/').next().unwrap_or(rest);
+                let address = if address.is_empty() {
+                    "localhost"
+                } else {
+                    address
+                };
+                let has_port = address
+                    .rsplit_once(':')
+                    .is_some_and(|(_, p)| p.parse::<u16>().is_ok());
+                let port = match files {
+                    Some(_) => DEFAULT_TLS_PORT,
+                    None => DEFAULT_TCP_PORT,
+                };
+                let address = match has_port {
+                    true => address.to_owned(),
+                    false => format!("{address}:{port}"),
+                };
+                Ok(match files {
+                    Some(files) => Self::Tls(address, files),
+                    None => Self::Tcp(address),
+                })
+            }
+            "ssh" => {
+                let (target, path) = rest.split_once('/').unwrap_or((rest, ""));
+                let socket = (!path.is_empty()).then(|| format!("/{path}"));
+                let (user, target) = match target.split_once('@') {
+                    Some((user, host)) => (Some(user.to_owned()), host),
+                    None => (None, target),
+                };
+                let (host, port) = match target.rsplit_once(':') {
+                    Some((host, port)) => (host.to_owned(), Some(port.to_owned())),
+                    None => (target.to_owned(), None),
+                };
+                // Reject names that ssh would parse as options, and paths that the remote shell
+                // would interpret.
+                let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
+                if host.is_empty()
+                    || !path.chars().all(is_plain)
+                    || host.starts_with('-')
+                    || user.as_deref().is_some_and(|u| u.starts_with('-'))
+                {
+                    return Err(format!("invalid ssh host: {text}"));
+                }
+                Ok(Self::Ssh {
+                    user,
+                    host,
+                    port,
+                    socket,
+                })
+            }
+            _ => Err(format!("unable to parse docker host `{text}`")),
+        }
+    }
+
+    /// Connects to the host. TCP and ssh connections are also returned as a `UnixStream`, because
+    /// reads, writes and shutdown work the same on all of them.
+    pub(crate) fn connect(&self) -> std::io::Result<UnixStream> {
+        match self {
+            Self::Unix(path) => UnixStream::connect(path),
+            Self::Tcp(address) => {
+                TcpStream::connect(&*skep_base::resolver::resolve_address(address)?)
+                    .map(|s| UnixStream::from(OwnedFd::from(s)))
+            }
+            Self::Tls(address, files) => {
+                let host_name = self.to_string();
+                tls::dial(address, files, move |e| {
+                    exit::warn(&format!("{host_name}: {e}"))
+                })
+            }
+            Self::Ssh {
+                user,
+                host,
+                port,
+                socket,
+            } => {
+                let (ours, theirs) = UnixStream::pair()?;
+                let mut ssh = Command::new("ssh");
+                ssh.args(["-o", "ConnectTimeout=30", "-T"]);
+                if let Some(user) = user {
+                    ssh.args(["-l", user]);
+                }
+                if let Some(port) = port {
+                    ssh.args(["-p", port]);
+                }
+                ssh.args(["--", host, "docker"]);
+                if let Some(socket) = socket {
+                    ssh.args(["--host", &format!("unix://{socket}")]);
+                }
+                ssh.args(["system", "dial-stdio"]);
+                ssh.stdin(Stdio::from(OwnedFd::from(theirs.try_clone()?)));
+                ssh.stdout(Stdio::from(OwnedFd::from(theirs)));
+                ssh.spawn()?;
+                Ok(ours)
+            }
+        }
+    }
+}
+
+impl std::fmt::Display for Host {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Unix(path) => write!(f, "unix://{path}"),
+            Self::Tcp(address) | Self::Tls(address, _) => write!(f, "tcp://{address}"),
+            Self::Ssh { host, .. } => write!(f, "ssh://{host}"),
+        }
+    }
+}
+
+/// Returns an environment variable if it is set and not empty.
+fn env_var(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// Returns the TLS files from Docker's flags and variables, or `None` if TLS is off.
+fn tls_files(top: &Flags) -> Option<PemFiles> {
+    let from_flag = top.bool("tls") || top.bool("tlsverify");
+    let from_env = || env_var("DOCKER_TLS").or_else(|| env_var("DOCKER_TLS_VERIFY"));
+    if !from_flag && from_env().is_none() {
+        return None;
+    }
+    let dir = env_var("DOCKER_CERT_PATH").map_or_else(context::config_directory, PathBuf::from);
+    let file = |flag: &str, name: &str| match top.str(flag) {
+        "" => dir.join(name),
+        path => PathBuf::from(path),
+    };
+    Some(PemFiles {
+        ca: file("tlscacert", "ca.pem"),
+        cert: file("tlscert", "cert.pem"),
+        key: file("tlskey", "key.pem"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tls_defaults_to_port_2376() {
+        let files = PemFiles {
+            ca: "ca.pem".into(),
+            cert: "cert.pem".into(),
+            key: "key.pem".into(),
+        };
+        let host = Host::parse("tcp://board", Some(files.clone()));
+        assert_eq!(host, Ok(Host::Tls("board:2376".into(), files.clone())));
+        let host = Host::parse("ssh://board", Some(files));
+        assert!(matches!(host, Ok(Host::Ssh { .. })));
+    }
+
+    #[test]
+    fn parses_host_urls_as_docker_does() {
+        assert_eq!(
+            Host::parse("unix:///a/b.sock", None),
+            Ok(Host::Unix("/a/b.sock".into()))
+        );
+        assert_eq!(
+            Host::parse("tcp://1.2.3.4", None),
+            Ok(Host::Tcp("1.2.3.4:2375".into()))
+        );
+        assert_eq!(
+            Host::parse("10.0.0.1:99", None),
+            Ok(Host::Tcp("10.0.0.1:99".into()))
+        );
+        assert_eq!(
+            Host::parse("ssh://pi@board:2222", None),
+            Ok(Host::Ssh {
+                user: Some("pi".into()),
+                host: "board".into(),
+                port: Some("2222".into()),
+                socket: None,
+            })
+        );
+        assert_eq!(
+            Host::parse("ssh://board/run/skep/skep.sock", None),
+            Ok(Host::Ssh {
+                user: None,
+                host: "board".into(),
+                port: None,
+                socket: Some("/run/skep/skep.sock".into()),
+            })
+        );
+        assert!(Host::parse("ssh://board/x;reboot", None).is_err());
+        assert!(Host::parse("ssh://-oProxyCommand=x", None).is_err());
+        assert!(Host::parse("ftp://x", None).is_err());
+    }
+}

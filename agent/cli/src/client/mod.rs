@@ -1,0 +1,537 @@
+//! The CLI's HTTP/1.1 client. It uses one connection per request, negotiates the API version with
+//! `/_ping`, reads bodies as blocking streams, and hijacks connections for attach and exec.
+
+pub(crate) mod context;
+pub(crate) mod credentials;
+pub(crate) mod filters;
+pub(crate) mod host;
+pub(crate) mod stdcopy;
+
+use std::io::{self, Read};
+use std::os::unix::net::UnixStream;
+use std::sync::OnceLock;
+
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Empty, Full, StreamBody};
+use hyper::body::{Bytes, Frame, Incoming};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderName, UPGRADE};
+use hyper::{Method, Request, StatusCode};
+use smol::io::AsyncReadExt;
+use smol_hyper::rt::FuturesIo;
+
+use crate::json::Value;
+use crate::output::exit::Exit;
+use host::Host;
+
+/// The newest Engine API version that this client supports.
+const API_VERSION: (u32, u32) = (1, 51);
+/// The version used if the daemon does not report one.
+const OLDEST_VERSION: (u32, u32) = (1, 24);
+/// Chunk size of uploads.
+const UPLOAD_CHUNK_BYTES: usize = 64 * 1024;
+/// Header that carries registry credentials.
+const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
+/// Longer error bodies are truncated.
+const ERROR_BODY_BYTES_MAX: u64 = 64 * 1024;
+
+type Body = UnsyncBoxBody<Bytes, io::Error>;
+type Stream = smol::Async<UnixStream>;
+
+/// A failed request.
+#[derive(Debug)]
+pub(crate) struct RequestError {
+    /// The HTTP status, if the daemon responded.
+    pub(crate) status: Option<u16>,
+    /// The daemon's error message, or a description of the local error.
+    pub(crate) message: String,
+}
+
+impl RequestError {
+    pub(crate) fn local(message: impl Into<String>) -> Self {
+        Self {
+            status: None,
+            message: message.into(),
+        }
+    }
+
+    pub(crate) fn is_not_found(&self) -> bool {
+        self.status == Some(404)
+    }
+}
+
+impl std::fmt::Display for RequestError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.status {
+            Some(_) => write!(f, "Error response from daemon: {}", self.message),
+            None => f.write_str(&self.message),
+        }
+    }
+}
+
+impl From<RequestError> for Exit {
+    fn from(error: RequestError) -> Self {
+        Self::failure(error.to_string())
+    }
+}
+
+pub(crate) type RequestResult<T> = Result<T, RequestError>;
+
+/// The result of API version negotiation.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Ping {
+    pub(super) version: (u32, u32),
+}
+
+/// A client for a node's API.
+pub(crate) struct Client {
+    host: Host,
+    ping: OnceLock<Ping>,
+}
+
+/// A request body.
+pub(crate) enum RequestBody {
+    Empty,
+    Json(String),
+    Tar(Box<dyn Read + Send + 'static>),
+}
+
+/// A query string builder.
+#[derive(Default)]
+pub(crate) struct Query(String);
+
+impl Query {
+    pub(crate) fn new() -> Self {
+        Self::default()
+    }
+
+    pub(crate) fn with(mut self, key: &str, value: impl AsRef<str>) -> Self {
+        self.0.push(if self.0.is_empty() { '?' } else { '&' });
+        self.0 += key;
+        self.0.push('=');
+        self.0 += &percent_encode(value.as_ref());
+        self
+    }
+
+    /// Adds `key=1` when the flag is set.
+    pub(crate) fn flag(self, key: &str, set: bool) -> Self {
+        if set { self.with(key, "1") } else { self }
+    }
+
+    /// Adds the pair unless the value is empty.
+    pub(crate) fn with_nonempty(self, key: &str, value: &str) -> Self {
+        if value.is_empty() {
+            self
+        } else {
+            self.with(key, value)
+        }
+    }
+
+    /// Adds the `filters` parameter unless it is empty.
+    pub(crate) fn filters(self, filters: &filters::Filters) -> Self {
+        if filters.is_empty() {
+            self
+        } else {
+            self.with("filters", filters.to_json())
+        }
+    }
+
+    pub(crate) fn append_to(self, path: &str) -> String {
+        format!("{path}{}", self.0)
+    }
+}
+
+/// Percent-encodes everything but unreserved characters; for queries and for
+/// one segment of a path alike.
+pub(crate) fn percent_encode(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) {
+            out.push(char::from(byte));
+        } else {
+            out += &format!("%{byte:02X}");
+        }
+    }
+    out
+}
+
+impl Client {
+    pub(crate) fn new(host: Host) -> Self {
+        Self {
+            host,
+            ping: OnceLock::new(),
+        }
+    }
+
+    pub(crate) fn host(&self) -> &Host {
+        &self.host
+    }
+
+    pub(crate) fn api_version(&self) -> RequestResult<(u32, u32)> {
+        Ok(self.ping()?.version)
+    }
+
+    /// Negotiates the API version on first use.
+    fn ping(&self) -> RequestResult<&Ping> {
+        if let Some(ping) = self.ping.get() {
+            return Ok(ping);
+        }
+        let response = smol::block_on(self.send(Method::HEAD, "/_ping", Vec::new(), empty_body()))?;
+        let header = |name: &str| {
+            response
+                .headers()
+                .get(name)
+                .and_then(|v| v.to_str().ok())
+                .unwrap_or("")
+        };
+        let server = parse_version(header("api-version")).unwrap_or(OLDEST_VERSION);
+        let requested = std::env::var("DOCKER_API_VERSION").ok();
+        let version = match requested.as_deref().filter(|v| !v.is_empty()) {
+            Some(text) => parse_version(text.trim_start_matches('v')).ok_or_else(|| {
+                RequestError::local(format!("invalid API version in DOCKER_API_VERSION: {text}"))
+            })?,
+            None => server.min(API_VERSION),
+        };
+        Ok(self.ping.get_or_init(|| Ping { version }))
+    }
+
+    pub(crate) fn get(&self, path: &str) -> RequestResult<Value> {
+        self.request(Method::GET, path, RequestBody::Empty)?.json()
+    }
+
+    /// Returns the raw response body, for printing it unchanged.
+    pub(crate) fn get_text(&self, path: &str) -> RequestResult<String> {
+        self.request(Method::GET, path, RequestBody::Empty)?.text()
+    }
+
+    pub(crate) fn post(&self, path: &str, body: Option<serde_json::Value>) -> RequestResult<Value> {
+        let body = body.map_or(RequestBody::Empty, |json| {
+            RequestBody::Json(json.to_string())
+        });
+        self.request(Method::POST, path, body)?.json()
+    }
+
+    /// Posts a document, typically one read from the daemon and then modified.
+    pub(crate) fn post_document(&self, path: &str, document: &Value) -> RequestResult<Value> {
+        self.post_document_with_auth(None, path, document)
+    }
+
+    /// Like `post_document`, with registry credentials.
+    pub(crate) fn post_document_with_auth(
+        &self,
+        login: Option<&str>,
+        path: &str,
+        document: &Value,
+    ) -> RequestResult<Value> {
+        let body = RequestBody::Json(document.to_json());
+        self.request_with_auth(login, Method::POST, path, body)?
+            .json()
+    }
+
+    pub(crate) fn delete(&self, path: &str) -> RequestResult<Value> {
+        self.request(Method::DELETE, path, RequestBody::Empty)?
+            .json()
+    }
+
+    /// Sends a request. An error status is returned as a `RequestError`.
+    pub(crate) fn request(
+        &self,
+        method: Method,
+        path: &str,
+        body: RequestBody,
+    ) -> RequestResult<Response> {
+        self.request_with_auth(None, method, path, body)
+    }
+
+    /// Like `request`, with registry credentials.
+    pub(crate) fn request_with_auth(
+        &self,
+        login: Option<&str>,
+        method: Method,
+        path: &str,
+        body: RequestBody,
+    ) -> RequestResult<Response> {
+        let path = self.versioned(path)?;
+        let head = method == Method::HEAD;
+        let (mut headers, body) = encode_body(body);
+        headers.extend(login.map(|login| (REGISTRY_AUTH, login.to_owned())));
+        let response = smol::block_on(self.send(method, &path, headers, body))?;
+        let response = Response {
+            inner: response,
+            pending: Bytes::new(),
+        };
+        response.error_for_status(head)
+    }
+
+    /// Sends an upgrade request. Returns the raw stream and the bytes already read from it.
+    pub(crate) fn hijack(
+        &self,
+        path: &str,
+        body: Option<serde_json::Value>,
+    ) -> RequestResult<(UnixStream, Vec<u8>)> {
+        let path = self.versioned(path)?;
+        let (mut headers, body) = encode_body(body.map_or(RequestBody::Empty, |json| {
+            RequestBody::Json(json.to_string())
+        }));
+        headers.push((CONNECTION, "Upgrade".to_owned()));
+        headers.push((UPGRADE, "tcp".to_owned()));
+        smol::block_on(async {
+            let response = self.send(Method::POST, &path, headers, body).await?;
+            if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                let status = response.status();
+                Response {
+                    inner: response,
+                    pending: Bytes::new(),
+                }
+                .error_for_status(false)?;
+                return Err(RequestError::local(format!(
+                    "unable to upgrade to tcp, received {}",
+                    status.as_u16()
+                )));
+            }
+            let upgrade_error = |e: &dyn std::fmt::Display| {
+                RequestError::local(format!("unable to upgrade to tcp: {e}"))
+            };
+            let upgraded = hyper::upgrade::on(response)
+                .await
+                .map_err(|e| upgrade_error(&e))?;
+            let parts = upgraded
+                .downcast::<FuturesIo<Stream>>()
+                .map_err(|_| upgrade_error(&"unexpected connection type"))?;
+            let stream = parts
+                .io
+                .into_inner()
+                .into_inner()
+                .map_err(|e| upgrade_error(&e))?;
+            stream
+                .set_nonblocking(false)
+                .map_err(|e| upgrade_error(&e))?;
+            Ok((stream, parts.read_buf.to_vec()))
+        })
+    }
+
+    fn versioned(&self, path: &str) -> RequestResult<String> {
+        let (major, minor) = self.ping()?.version;
+        Ok(format!("/v{major}.{minor}{path}"))
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        headers: Vec<(HeaderName, String)>,
+        body: Body,
+    ) -> RequestResult<hyper::Response<Incoming>> {
+        let stream = self.host.connect().map_err(|e| self.connect_error(&e))?;
+        let stream = smol::Async::new(stream).map_err(|e| self.connect_error(&e))?;
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(FuturesIo::new(stream))
+                .await
+                .map_err(|e| RequestError::local(e.to_string()))?;
+        smol::spawn(async move {
+            // Connection errors are reported through the pending request.
+            let _ = connection.with_upgrades().await;
+        })
+        .detach();
+        let mut request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header(HOST, "api.moby.localhost");
+        for (name, value) in headers {
+            request = request.header(name, value);
+        }
+        let request = request
+            .body(body)
+            .map_err(|e| RequestError::local(format!("invalid request: {e}")))?;
+        sender.send_request(request).await.map_err(|e| {
+            match e.is_canceled() || e.is_incomplete_message() {
+                true => self.connect_error(&io::Error::from(io::ErrorKind::UnexpectedEof)),
+                false => RequestError::local(format!("error during connect: {}", error_chain(&e))),
+            }
+        })
+    }
+
+    /// Returns Docker's error message for an unreachable daemon.
+    fn connect_error(&self, e: &io::Error) -> RequestError {
+        // A certificate error does not mean that the daemon is down.
+        if e.kind() == io::ErrorKind::InvalidData {
+            return RequestError::local(format!("error during connect: {}: {e}", self.host));
+        }
+        let Host::Unix(path) = &self.host else {
+            return RequestError::local(format!(
+                "Cannot connect to the Docker daemon at {}. Is the docker daemon running?",
+                self.host
+            ));
+        };
+        if e.kind() == io::ErrorKind::PermissionDenied {
+            return RequestError::local(format!(
+                "permission denied while trying to connect to the Docker daemon socket at unix://{path}: dial unix {path}: connect: permission denied"
+            ));
+        }
+        RequestError::local(format!(
+            "Cannot connect to the Docker daemon at unix://{path}. Is the docker daemon running?"
+        ))
+    }
+}
+
+/// Returns [`API_VERSION`] as a string.
+pub(crate) fn newest_version() -> String {
+    format!("{}.{}", API_VERSION.0, API_VERSION.1)
+}
+
+/// Formats an error with its chain of causes.
+fn error_chain(e: &dyn std::error::Error) -> String {
+    match e.source() {
+        Some(source) => format!("{e}: {}", error_chain(source)),
+        None => e.to_string(),
+    }
+}
+
+fn parse_version(text: &str) -> Option<(u32, u32)> {
+    let (major, minor) = text.split_once('.')?;
+    Some((major.parse().ok()?, minor.parse().ok()?))
+}
+
+fn empty_body() -> Body {
+    Empty::new().map_err(|never| match never {}).boxed_unsync()
+}
+
+fn encode_body(body: RequestBody) -> (Vec<(HeaderName, String)>, Body) {
+    match body {
+        RequestBody::Empty => (Vec::new(), empty_body()),
+        RequestBody::Json(value) => {
+            let bytes = Bytes::from(value);
+            let body = Full::new(bytes)
+                .map_err(|never| match never {})
+                .boxed_unsync();
+            (vec![(CONTENT_TYPE, "application/json".to_owned())], body)
+        }
+        RequestBody::Tar(reader) => {
+            let reader = smol::Unblock::with_capacity(UPLOAD_CHUNK_BYTES, reader);
+            let frames = smol::stream::unfold(reader, |mut reader| async {
+                let mut chunk = vec![0; UPLOAD_CHUNK_BYTES];
+                match reader.read(&mut chunk).await {
+                    Ok(0) => None,
+                    Ok(n) => {
+                        chunk.truncate(n);
+                        Some((Ok(Frame::data(Bytes::from(chunk))), reader))
+                    }
+                    Err(e) => Some((Err(e), reader)),
+                }
+            });
+            (
+                vec![(CONTENT_TYPE, "application/x-tar".to_owned())],
+                BodyExt::boxed_unsync(StreamBody::new(frames)),
+            )
+        }
+    }
+}
+
+/// A successful response. Reading its body blocks.
+pub(crate) struct Response {
+    inner: hyper::Response<Incoming>,
+    pending: Bytes,
+}
+
+impl Response {
+    pub(crate) fn header(&self, name: &str) -> &str {
+        self.inner
+            .headers()
+            .get(name)
+            .and_then(|v| v.to_str().ok())
+            .unwrap_or("")
+    }
+
+    /// Reads the whole body as text.
+    pub(super) fn text(mut self) -> RequestResult<String> {
+        let mut bytes = Vec::new();
+        self.read_to_end(&mut bytes)
+            .map_err(|e| RequestError::local(e.to_string()))?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// Reads the whole body as JSON. An empty body is null.
+    pub(crate) fn json(self) -> RequestResult<Value> {
+        let text = self.text()?;
+        if text.trim().is_empty() {
+            return Ok(Value::Null);
+        }
+        match Value::parse(text.as_bytes()) {
+            Ok(value) => Ok(value),
+            // Some routes, such as `/_ping`, respond in plain text.
+            Err(_) => Ok(Value::String(text)),
+        }
+    }
+
+    fn error_for_status(mut self, head: bool) -> RequestResult<Self> {
+        let status = self.inner.status();
+        if status.is_success()
+            || status == StatusCode::NOT_MODIFIED
+            || status == StatusCode::SWITCHING_PROTOCOLS
+        {
+            return Ok(self);
+        }
+        let mut body = Vec::new();
+        if !head {
+            let _ = self
+                .by_ref()
+                .take(ERROR_BODY_BYTES_MAX)
+                .read_to_end(&mut body);
+        }
+        let text = String::from_utf8_lossy(&body);
+        let message = match Value::parse(&body) {
+            Ok(json) if !json.text("message").is_empty() => json.text("message").trim().to_owned(),
+            _ if text.trim().is_empty() => {
+                format!(
+                    "request returned {} for API route and version {}",
+                    status,
+                    self.inner.status().as_u16()
+                )
+            }
+            _ => text.trim().to_owned(),
+        };
+        Err(RequestError {
+            status: Some(status.as_u16()),
+            message,
+        })
+    }
+}
+
+impl Read for Response {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        while self.pending.is_empty() {
+            let frame = match smol::block_on(self.inner.body_mut().frame()) {
+                None => return Ok(0),
+                Some(Ok(frame)) => frame,
+                Some(Err(e)) => return Err(io::Error::other(error_chain(&e))),
+            };
+            if let Ok(data) = frame.into_data() {
+                self.pending = data;
+            }
+        }
+        let n = buf.len().min(self.pending.len());
+        buf[..n].copy_from_slice(&self.pending.split_to(n));
+        Ok(n)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queries_are_escaped() {
+        let path = Query::new()
+            .with("a", "x y/&")
+            .flag("f", true)
+            .flag("g", false)
+            .with_nonempty("h", "")
+            .append_to("/p");
+        assert_eq!(path, "/p?a=x%20y%2F%26&f=1");
+    }
+
+    #[test]
+    fn versions_compare_by_number() {
+        assert!(parse_version("1.9").unwrap() < parse_version("1.41").unwrap());
+        assert_eq!(parse_version("x"), None);
+    }
+}

@@ -1,0 +1,211 @@
+//! Shell completion.
+//!
+//! The scripts only pass the command line to `skep __complete`, which gets candidates from the
+//! command tables and the node, so an installed script never goes out of date. The output has
+//! Cobra's format: `WORD<tab>DESCRIPTION` lines, then a `:DIRECTIVE` line.
+
+use crate::args::command::{Arity, Command, Invocation};
+use crate::args::flags::{self, Flag};
+use crate::args::{examples, help};
+use crate::client::host::Host;
+use crate::client::{Client, context};
+use crate::output::exit::{self, CliResult, Exit};
+use crate::{commands, opts};
+
+/// The hidden command that the scripts call.
+pub(crate) const COMPLETE_COMMAND: &str = "__complete";
+
+pub(super) const COMMAND: Command = Command::new(
+    &["completion"],
+    "bash|zsh|fish",
+    "Print the completion script for a shell",
+    Arity::Exactly(1),
+    &[],
+    print_script,
+);
+
+const BASH: &str = r#"_PROGRAM() {
+    local words line
+    read -ra words <<<"${COMP_LINE:0:COMP_POINT}"
+    [[ ${COMP_LINE:COMP_POINT-1:1} == " " ]] && words+=("")
+    # Bash replaces only what follows the last colon or equals sign.
+    local kept=${words[-1]%"${words[-1]##*[:=]}"}
+    COMPREPLY=()
+    while IFS=$'\t' read -r line _; do
+        [[ $line == :* ]] || COMPREPLY+=("${line#"$kept"}")
+    done < <("${words[0]}" __complete "${words[@]:1}" 2>/dev/null)
+}
+complete -o default -F _PROGRAM PROGRAM
+"#;
+
+const ZSH: &str = r#"#compdef PROGRAM
+_PROGRAM() {
+    local line
+    local -a found
+    for line in "${(@f)$("${words[1]}" __complete "${(@)words[2,CURRENT]}" 2>/dev/null)}"; do
+        [[ -z $line || $line == :* ]] || found+=("${${line//:/\\:}/$'\t'/:}")
+    done
+    if (( $#found )); then _describe PROGRAM found; else _files; fi
+}
+if [[ $funcstack[1] == _PROGRAM ]]; then _PROGRAM "$@"; else compdef _PROGRAM PROGRAM; fi
+"#;
+
+const FISH: &str = r#"function __PROGRAM_complete
+    set -l words (commandline -opc)
+    set -l current (commandline -ct)
+    set -l found ($words[1] __complete $words[2..] "$current" 2>/dev/null | string match -v ':*')
+    set -q found[1]; or set found (__fish_complete_path "$current")
+    string join \n -- $found
+end
+complete -c PROGRAM -f -a '(__PROGRAM_complete)'
+"#;
+
+fn print_script(inv: &Invocation) -> CliResult {
+    let script = match inv.operands[0].as_str() {
+        "bash" => BASH,
+        "zsh" => ZSH,
+        "fish" => FISH,
+        other => {
+            return Err(Exit::failure(format!(
+                "unknown shell {other:?}: use bash, zsh or fish"
+            )));
+        }
+    };
+    exit::print(&script.replace("PROGRAM", &inv.program))
+}
+
+/// A word and its description.
+type Candidate = (String, String);
+
+/// Prints the completions for the last word of a command line.
+pub(crate) fn complete(program: &str, line: &[String]) -> CliResult {
+    let (current, before) = line
+        .split_last()
+        .map_or(("", line), |(last, before)| (last, before));
+    let mut matches = candidates(before, current);
+    matches
+        .retain(|(word, _)| word.starts_with(current) && (program != "docker" || word != "agent"));
+    matches.sort();
+    matches.dedup_by(|a, b| a.0 == b.0);
+    // Names are user-controlled, so drop any that would break the line format.
+    matches.retain(|(word, _)| !word.contains(|c: char| c.is_whitespace() || c.is_control()));
+    let lines = matches
+        .iter()
+        .map(|(word, about)| format!("{word}\t{about}\n"));
+    // Cobra's directives: 0 falls back to file names, 4 does not.
+    exit::print(&format!(
+        "{}:{}\n",
+        lines.collect::<String>(),
+        if matches.is_empty() { 0 } else { 4 }
+    ))
+}
+
+fn candidates(before: &[String], current: &str) -> Vec<Candidate> {
+    let to_owned = |(word, about): (&str, &str)| (word.to_owned(), about.to_owned());
+    let global = flags::table(&[help::GLOBAL_FLAGS]);
+    // This fails if the word is the value of a global flag.
+    let Ok(top) = flags::parse(&global, before, flags::FlagOrder::FlagsFirst, opts::check) else {
+        return Vec::new();
+    };
+    let words = &top.operands;
+    let Some((command, used)) = commands::find(words) else {
+        return match words.first().map(String::as_str) {
+            None if current.starts_with('-') => flag_names(&global),
+            Some("agent") if current.starts_with('-') => agent_flags(),
+            None | Some("help") => commands::subcommands("").map(to_owned).collect(),
+            Some(group) if words.len() == 1 => commands::subcommands(group).map(to_owned).collect(),
+            Some(_) => Vec::new(),
+        };
+    };
+    let table = flags::table(command.flags);
+    let order = match command.flags_end_at_operand {
+        true => flags::FlagOrder::FlagsFirst,
+        false => flags::FlagOrder::Mixed,
+    };
+    let kind = match flags::parse(&table, &words[used..], order, opts::check) {
+        Ok(parsed) if command.flags_end_at_operand && !parsed.operands.is_empty() => {
+            return Vec::new();
+        }
+        Ok(_) if current.starts_with('-') => return flag_names(&table),
+        Ok(parsed) => operand_kind(command.operands, parsed.operands.len()),
+        Err(_) => match words.last().map_or("", String::as_str) {
+            "--network" | "--network-add" | "--network-rm" => "NETWORK",
+            "--image" => "IMAGE",
+            "--label" | "-l" | "--label-add" if command.names[0].starts_with("service ") => {
+                return examples::label_names().map(to_owned).collect();
+            }
+            _ => "",
+        },
+    };
+    if kind.contains("bash|") {
+        return kind.split('|').map(|shell| to_owned((shell, ""))).collect();
+    }
+    context::use_config_flag(&top.flags);
+    let client = Host::select(&top.flags).map(Client::new);
+    client
+        .and_then(|client| object_names(&client, kind))
+        .unwrap_or_default()
+}
+
+fn flag_names(table: &[Flag]) -> Vec<Candidate> {
+    table
+        .iter()
+        .map(|flag| (format!("--{}", flag.long), flag.about.to_owned()))
+        .collect()
+}
+
+fn agent_flags() -> Vec<Candidate> {
+    let agent = commands::AGENT
+        .get()
+        .map(|describe| describe())
+        .unwrap_or_default();
+    let flags = agent.get_arguments().filter_map(|flag| {
+        let about = flag.get_help().map(ToString::to_string).unwrap_or_default();
+        Some((format!("--{}", flag.get_long()?), about))
+    });
+    flags.collect()
+}
+
+/// Returns the usage line's word for the operand at an index, such as `SERVICE`.
+fn operand_kind(usage: &str, index: usize) -> &str {
+    let words: Vec<&str> = usage
+        .split(' ')
+        .filter(|word| *word != "[OPTIONS]")
+        .collect();
+    let repeated = words.last().filter(|word| word.contains("..."));
+    words.get(index).or(repeated).copied().unwrap_or_default()
+}
+
+/// Lists the node's objects of a kind.
+fn object_names(client: &Client, kind: &str) -> CliResult<Vec<Candidate>> {
+    const LISTS: [(&str, &str, &str); 9] = [
+        ("CONTAINER", "/containers/json?all=1", "Names"),
+        ("IMAGE", "/images/json", "RepoTags"),
+        ("SERVICE", "/services", "Spec.Name"),
+        ("NODE", "/nodes", "Description.Hostname"),
+        ("NETWORK", "/networks", "Name"),
+        ("VOLUME", "/volumes", "Name"),
+        ("SECRET", "/secrets", "Spec.Name"),
+        ("CONFIG", "/configs", "Spec.Name"),
+        ("STACK", "/services", "Spec.Labels"),
+    ];
+    let Some((noun, path, field)) = LISTS.iter().find(|(noun, ..)| kind.contains(noun)) else {
+        return Ok(Vec::new());
+    };
+    let response = client.get(path)?;
+    let objects = response.get("Volumes").unwrap_or(&response).elements();
+    let mut names = Vec::new();
+    for object in objects {
+        match *noun {
+            "CONTAINER" | "IMAGE" => names.extend(object.list(field).iter().map(|name| name.str())),
+            "STACK" => {
+                let labels = object.entries(field).iter();
+                let stack = labels.filter(|(key, _)| key == skep_control::compose::NAMESPACE_LABEL);
+                names.extend(stack.map(|(_, name)| name.str()));
+            }
+            _ => names.push(object.text(field)),
+        }
+    }
+    let candidate = |name: &str| (name.trim_start_matches('/').to_owned(), noun.to_lowercase());
+    Ok(names.into_iter().map(candidate).collect())
+}

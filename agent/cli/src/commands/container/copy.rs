@@ -1,0 +1,505 @@
+//! `cp`: copies files between a container and the local filesystem or a tar stream.
+//!
+//! Invariant: archives from a container are untrusted. No entry is written outside the destination,
+//! whatever its name or link target.
+
+use std::fs;
+use std::io::{self, Read};
+use std::path::{Component, Path, PathBuf};
+
+use base64::Engine as _;
+use hyper::Method;
+
+use super::target::path as container_path;
+use crate::args::command::Invocation;
+use crate::client::{Query, RequestBody, RequestResult};
+use crate::json::Value;
+use crate::opts::files::error_text;
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::units;
+
+pub(super) const FLAGS: &str = "\
+a archive bool Keep user and group ids
+L follow-link bool Copy what a link at SRC_PATH points to
+q quiet bool Suppress progress output";
+
+/// Go's `FileMode` bits, as used in the path stat header.
+const GO_MODE_DIR: i64 = 1 << 31;
+const GO_MODE_SYMLINK: i64 = 1 << 27;
+
+/// The daemon's metadata for a path in a container.
+struct Stat {
+    is_dir: bool,
+    is_link: bool,
+    link_target: String,
+}
+
+/// Splits `CONTAINER:PATH`. An operand that starts with a slash or a dot is a local path.
+fn split_operand(operand: &str) -> (Option<&str>, &str) {
+    if operand.starts_with('/') || operand.starts_with('.') {
+        return (None, operand);
+    }
+    match operand.split_once(':') {
+        Some((container, path)) => (Some(container), path),
+        None => (None, operand),
+    }
+}
+
+pub(super) fn run(inv: &Invocation) -> CliResult {
+    let (source, destination) = (
+        split_operand(&inv.operands[0]),
+        split_operand(&inv.operands[1]),
+    );
+    if source.1.is_empty() {
+        return Err(Exit::failure("source can not be empty"));
+    }
+    if destination.1.is_empty() {
+        return Err(Exit::failure("destination can not be empty"));
+    }
+    let bytes = match (source, destination) {
+        ((Some(_), _), (Some(_), _)) => {
+            return Err(Exit::failure("copying between containers is not supported"));
+        }
+        ((Some(container), from), (None, to)) => copy_from_container(inv, container, from, to)?,
+        ((None, from), (Some(container), to)) => copy_to_container(inv, container, from, to)?,
+        ((None, _), (None, _)) => {
+            return Err(Exit::failure("must specify at least one container source"));
+        }
+    };
+    let is_terminal = rustix::termios::isatty(io::stderr());
+    if let Some(bytes) = bytes
+        && is_terminal
+        && !inv.flags.bool("quiet")
+    {
+        let to = match destination {
+            (Some(container), path) => format!("{container}:{path}"),
+            (None, path) => path.to_owned(),
+        };
+        exit::warn(&format!(
+            "Successfully copied {} to {to}",
+            units::short_size(bytes as f64)
+        ));
+    }
+    Ok(())
+}
+
+fn archive_url(container: &str, path: &str) -> String {
+    container_path(
+        container,
+        &Query::new().with("path", path).append_to("/archive"),
+    )
+}
+
+/// Parses the daemon's path stat header.
+fn parse_stat(header: &str) -> Option<Stat> {
+    let bytes = base64::engine::general_purpose::STANDARD
+        .decode(header)
+        .ok()?;
+    let stat = Value::parse(&bytes).ok()?;
+    let mode = stat.int("mode");
+    Some(Stat {
+        is_dir: mode & GO_MODE_DIR != 0,
+        is_link: mode & GO_MODE_SYMLINK != 0,
+        link_target: stat.text("linkTarget").to_owned(),
+    })
+}
+
+fn stat(inv: &Invocation, container: &str, path: &str) -> RequestResult<Option<Stat>> {
+    let response = inv.client.request(
+        Method::HEAD,
+        &archive_url(container, path),
+        RequestBody::Empty,
+    )?;
+    Ok(parse_stat(response.header("x-docker-container-path-stat")))
+}
+
+/// Returns the last path component, or `None` for `/`, `.` and `..`.
+fn base_name(path: &str) -> Option<&str> {
+    path.trim_end_matches('/')
+        .rsplit('/')
+        .next()
+        .filter(|name| !matches!(*name, "" | "." | ".."))
+}
+
+/// Returns whether a path refers to a directory's contents rather than the directory itself.
+fn wants_contents(path: &str) -> bool {
+    path == "." || path.ends_with("/.")
+}
+
+/// A reader that counts bytes.
+struct CountingReader<R> {
+    inner: R,
+    bytes: u64,
+}
+
+impl<R: Read> Read for CountingReader<R> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let n = self.inner.read(buf)?;
+        self.bytes += n as u64;
+        Ok(n)
+    }
+}
+
+fn copy_from_container(
+    inv: &Invocation,
+    container: &str,
+    from: &str,
+    to: &str,
+) -> CliResult<Option<u64>> {
+    let mut source = from.to_owned();
+    let mut rename_from = None;
+    if inv.flags.bool("follow-link")
+        && let Ok(Some(stat)) = stat(inv, container, from)
+        && stat.is_link
+    {
+        source = if stat.link_target.starts_with('/') {
+            stat.link_target
+        } else {
+            let parent = from
+                .trim_end_matches('/')
+                .rsplit_once('/')
+                .map_or("", |(parent, _)| parent);
+            format!("{parent}/{}", stat.link_target)
+        };
+        rename_from = base_name(from);
+    }
+    let response = inv.client.request(
+        Method::GET,
+        &archive_url(container, &source),
+        RequestBody::Empty,
+    )?;
+    let metadata = parse_stat(response.header("x-docker-container-path-stat"));
+    let mut tar = CountingReader {
+        inner: response,
+        bytes: 0,
+    };
+    if to == "-" {
+        crate::client::stdcopy::copy(&mut tar, &mut io::stdout().lock())?;
+        return Ok(None);
+    }
+    let is_dir = metadata.is_some_and(|stat| stat.is_dir);
+    let name = rename_from.or_else(|| base_name(&source));
+    let destination = Destination::resolve(to, is_dir, name, wants_contents(from))?;
+    unpack(&mut tar, &destination, inv.flags.bool("archive"))?;
+    io::copy(&mut tar, &mut io::sink())?;
+    Ok(Some(tar.bytes))
+}
+
+/// The local destination of an archive.
+#[derive(Debug, PartialEq, Eq)]
+struct Destination {
+    /// The directory that all entries are written under.
+    root: PathBuf,
+    /// Replaces the first component of each entry's path. If empty, that component is dropped.
+    name: PathBuf,
+}
+
+impl Destination {
+    fn resolve(to: &str, is_dir: bool, name: Option<&str>, contents: bool) -> CliResult<Self> {
+        let path = Path::new(to);
+        if let Ok(existing) = fs::metadata(path) {
+            if existing.is_dir() {
+                let name = if contents {
+                    PathBuf::new()
+                } else {
+                    PathBuf::from(name.unwrap_or(""))
+                };
+                return Ok(Self {
+                    root: path.to_owned(),
+                    name,
+                });
+            }
+            if is_dir {
+                return Err(Exit::failure("cannot copy directory"));
+            }
+        }
+        let trimmed = Path::new(to.trim_end_matches('/'));
+        let parent = match trimmed.parent() {
+            Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),
+            _ => PathBuf::from("."),
+        };
+        if to.ends_with('/') && !is_dir {
+            return Err(Exit::failure("no such directory"));
+        }
+        if !parent.is_dir() {
+            let absolute = std::path::absolute(&parent).unwrap_or(parent);
+            return Err(Exit::failure(format!(
+                "invalid output path: directory {absolute:?} does not exist"
+            )));
+        }
+        let name = trimmed.file_name().map(PathBuf::from).unwrap_or_default();
+        Ok(Self { root: parent, name })
+    }
+
+    /// Returns an entry's path relative to `root`, or `None` if it would escape.
+    fn rebase(&self, entry: &Path) -> Option<PathBuf> {
+        let mut names = entry.components();
+        // The first component is the source's name, or `.` when copying contents.
+        names.next();
+        let mut path = self.name.clone();
+        for component in names {
+            match component {
+                Component::Normal(name) => path.push(name),
+                _ => return None,
+            }
+        }
+        Some(path)
+    }
+}
+
+/// Extracts an archive into the destination.
+fn unpack(tar: &mut impl Read, destination: &Destination, keep_owner: bool) -> CliResult {
+    let mut archive = tar::Archive::new(tar);
+    archive.set_overwrite(true);
+    archive.set_preserve_ownerships(keep_owner);
+    archive.set_preserve_permissions(true);
+    let root = destination.root.canonicalize()?;
+    let read_error = |e: io::Error| Exit::failure(format!("cannot read archive: {e}"));
+    for entry in archive.entries().map_err(read_error)? {
+        let mut entry = entry.map_err(read_error)?;
+        let name = entry.path().map_err(read_error)?.into_owned();
+        let reject = |reason: &str| {
+            Exit::failure(format!(
+                "refusing archive entry {}: {reason}",
+                name.display()
+            ))
+        };
+        let relative = destination
+            .rebase(&name)
+            .ok_or_else(|| reject("its path is outside the destination"))?;
+        if relative.as_os_str().is_empty() {
+            // This entry is the destination itself, which already exists.
+            continue;
+        }
+        let target = root.join(&relative);
+        if let Some(parent) = target.parent() {
+            // A symlink from an earlier entry may point outside the destination. Check before
+            // creating any directory.
+            let existing = parent.ancestors().find(|dir| dir.exists());
+            if !existing.unwrap_or(&root).canonicalize()?.starts_with(&root) {
+                return Err(reject("it would leave the destination through a link"));
+            }
+            fs::create_dir_all(parent)?;
+        }
+        let kind = entry.header().entry_type();
+        if kind.is_block_special() || kind.is_character_special() || kind.is_fifo() {
+            exit::warn(&format!(
+                "WARNING: {} is a device or pipe and was not copied",
+                name.display()
+            ));
+            continue;
+        }
+        if kind.is_dir() && target.is_dir() && !target.is_symlink() {
+            continue;
+        }
+        if kind.is_hard_link() {
+            let link = entry
+                .link_name()
+                .map_err(read_error)?
+                .ok_or_else(|| reject("it is a hard link without a target"))?;
+            let to = destination
+                .rebase(&link)
+                .map(|relative| root.join(relative));
+            let to = to.filter(|to| to.canonicalize().is_ok_and(|to| to.starts_with(&root)));
+            let to = to.ok_or_else(|| reject("its link target is not in the archive"))?;
+            let _ = fs::remove_file(&target);
+            fs::hard_link(to, &target)?;
+            continue;
+        }
+        entry
+            .unpack(&target)
+            .map_err(|e| Exit::failure(format!("{}: {e}", target.display())))?;
+    }
+    Ok(())
+}
+
+fn copy_to_container(
+    inv: &Invocation,
+    container: &str,
+    from: &str,
+    to: &str,
+) -> CliResult<Option<u64>> {
+    let mut to = to.to_owned();
+    let mut existing = stat(inv, container, &to).ok().flatten();
+    if let Some(stat) = existing.as_ref().filter(|stat| stat.is_link) {
+        let parent = to
+            .trim_end_matches('/')
+            .rsplit_once('/')
+            .map_or("", |(parent, _)| parent);
+        to = match stat.link_target.starts_with('/') {
+            true => stat.link_target.clone(),
+            false => format!("{parent}/{}", stat.link_target),
+        };
+        existing = self::stat(inv, container, &to).ok().flatten();
+    }
+    if from == "-" {
+        if existing.as_ref().is_some_and(|stat| !stat.is_dir) {
+            return Err(Exit::failure(format!(
+                "destination \"{container}:{to}\" must be a directory"
+            )));
+        }
+        upload_archive(inv, container, &to, Box::new(io::stdin()))?;
+        return Ok(None);
+    }
+    let follow = inv.flags.bool("follow-link");
+    let source = std::path::absolute(from)?;
+    let metadata = if follow {
+        fs::metadata(&source)
+    } else {
+        fs::symlink_metadata(&source)
+    };
+    let metadata = metadata
+        .map_err(|e| Exit::failure(format!("lstat {}: {}", source.display(), error_text(&e))))?;
+    let is_dir = metadata.is_dir() || wants_contents(from) && source.is_dir();
+    let to_is_dir = existing.as_ref().is_some_and(|stat| stat.is_dir);
+    let (dir, name) = if to_is_dir {
+        let name = if wants_contents(from) {
+            "."
+        } else {
+            base_name(from).unwrap_or(".")
+        };
+        (to.clone(), name.to_owned())
+    } else {
+        if existing.is_some() && is_dir {
+            return Err(Exit::failure("cannot copy directory"));
+        }
+        if to.ends_with('/') && !is_dir {
+            return Err(Exit::failure("no such directory"));
+        }
+        let trimmed = to.trim_end_matches('/');
+        let (parent, name) = trimmed.rsplit_once('/').unwrap_or(("", trimmed));
+        (
+            if parent.is_empty() {
+                "/".to_owned()
+            } else {
+                parent.to_owned()
+            },
+            name.to_owned(),
+        )
+    };
+    let (reader, writer) = io::pipe()?;
+    let packing = std::thread::spawn(move || pack(writer, &source, &name, is_dir, follow));
+    let sent = upload_archive(inv, container, &dir, Box::new(reader));
+    let packed = packing
+        .join()
+        .unwrap_or_else(|_| Err(io::Error::other("the archiving thread panicked")));
+    sent?;
+    Ok(Some(packed?))
+}
+
+fn upload_archive(
+    inv: &Invocation,
+    container: &str,
+    dir: &str,
+    tar: Box<dyn Read + Send>,
+) -> CliResult {
+    let query = Query::new()
+        .with("path", dir)
+        .with("noOverwriteDirNonDir", "true")
+        .with_nonempty(
+            "copyUIDGID",
+            if inv.flags.bool("archive") {
+                "true"
+            } else {
+                ""
+            },
+        );
+    inv.client.request(
+        Method::PUT,
+        &container_path(container, &query.append_to("/archive")),
+        RequestBody::Tar(tar),
+    )?;
+    Ok(())
+}
+
+/// Writes a file or directory as a tar archive under `name`. Returns the bytes written.
+fn pack(
+    to: impl io::Write,
+    source: &Path,
+    name: &str,
+    is_dir: bool,
+    follow: bool,
+) -> io::Result<u64> {
+    struct CountingWriter<W> {
+        inner: W,
+        bytes: u64,
+    }
+    impl<W: io::Write> io::Write for CountingWriter<W> {
+        fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
+            let n = self.inner.write(buf)?;
+            self.bytes += n as u64;
+            Ok(n)
+        }
+        fn flush(&mut self) -> io::Result<()> {
+            self.inner.flush()
+        }
+    }
+    let mut archive = tar::Builder::new(CountingWriter {
+        inner: to,
+        bytes: 0,
+    });
+    archive.follow_symlinks(false);
+    if is_dir {
+        archive.append_dir_all(name, source)?;
+    } else if follow {
+        archive.append_path_with_name(source.canonicalize()?, name)?;
+    } else {
+        archive.append_path_with_name(source, name)?;
+    }
+    let mut done = archive.into_inner()?;
+    io::Write::flush(&mut done)?;
+    Ok(done.bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_container_and_local_path_operands() {
+        assert_eq!(split_operand("c:/a"), (Some("c"), "/a"));
+        assert_eq!(split_operand("./c:/a"), (None, "./c:/a"));
+        assert_eq!(split_operand("-"), (None, "-"));
+        assert_eq!(base_name("/a/b/"), Some("b"));
+        assert_eq!(base_name("/"), None);
+        assert!(wants_contents("/a/.") && !wants_contents("/a"));
+    }
+
+    #[test]
+    fn entry_paths_cannot_escape_the_destination() {
+        let destination = Destination {
+            root: "/r".into(),
+            name: "n".into(),
+        };
+        assert_eq!(destination.rebase(Path::new("d/x/y")), Some("n/x/y".into()));
+        assert_eq!(destination.rebase(Path::new("d/../../etc")), None);
+        assert_eq!(destination.rebase(Path::new("d")), Some("n".into()));
+        assert_eq!(destination.rebase(Path::new("./f")), Some("n/f".into()));
+    }
+
+    #[test]
+    fn a_link_out_of_the_destination_is_refused() {
+        let root = std::env::temp_dir().join(format!("skep-cp-{}", std::process::id()));
+        fs::create_dir_all(root.join("in")).unwrap();
+        fs::create_dir_all(root.join("out")).unwrap();
+        let mut tar = tar::Builder::new(Vec::new());
+        let mut link = tar::Header::new_gnu();
+        link.set_entry_type(tar::EntryType::Symlink);
+        link.set_size(0);
+        tar.append_link(&mut link, "d/l", root.join("out")).unwrap();
+        let mut file = tar::Header::new_gnu();
+        file.set_size(1);
+        file.set_mode(0o644);
+        tar.append_data(&mut file, "d/l/new/evil", &b"x"[..])
+            .unwrap();
+        let bytes = tar.into_inner().unwrap();
+        let destination = Destination {
+            root: root.join("in"),
+            name: "d".into(),
+        };
+        let e = unpack(&mut bytes.as_slice(), &destination, false).unwrap_err();
+        assert!(e.message.contains("through a link"), "{}", e.message);
+        assert!(!root.join("out/new").exists());
+        fs::remove_dir_all(&root).unwrap();
+    }
+}

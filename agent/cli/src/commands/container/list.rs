@@ -1,0 +1,287 @@
+//! `ps`: lists containers.
+
+use crate::args::command::Invocation;
+use crate::client::Query;
+use crate::client::filters::Filters;
+use crate::json::Value;
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::format::{Listing, Row, ellipsis, join_host_port, short_id};
+use crate::output::time::Timestamp;
+use crate::output::units;
+
+pub(super) const FLAGS: &str = "\
+a all bool Show stopped containers too
+f filter filter Show only these (status=…, name=…, label=…, ancestor=…, …)
+. format string Format output using a template, table TEMPLATE, or json
+n last int Show the last N created, in any state
+l latest bool Show the last created, in any state
+. no-trunc bool Do not truncate output
+q quiet bool Only display IDs
+s size bool Show sizes";
+
+pub(crate) const LISTING: Listing = Listing {
+    row_type: "formatter.ContainerContext",
+    columns: "{{.ID}}\\t{{.Image}}\\t{{.Command}}\\t{{.RunningFor}}\\t{{.Status}}\\t{{.Ports}}\\t{{.Names}}",
+    quiet: "{{.ID}}",
+    headers: &[
+        ("ID", "CONTAINER ID"),
+        ("Names", "NAMES"),
+        ("Image", "IMAGE"),
+        ("Command", "COMMAND"),
+        ("CreatedAt", "CREATED AT"),
+        ("RunningFor", "CREATED"),
+        ("Ports", "PORTS"),
+        ("State", "STATE"),
+        ("Status", "STATUS"),
+        ("Size", "SIZE"),
+        ("Labels", "LABELS"),
+        ("Mounts", "MOUNTS"),
+        ("LocalVolumes", "LOCAL VOLUMES"),
+        ("Networks", "NETWORKS"),
+        ("Platform", "PLATFORM"),
+    ],
+};
+
+pub(super) fn run(inv: &Invocation) -> CliResult {
+    let flags = &inv.flags;
+    let (custom, quiet) = (flags.str("format"), flags.bool("quiet"));
+    if !custom.is_empty() && quiet {
+        exit::warn("WARNING: Ignoring custom format, because both --format and --quiet are set.");
+    }
+    let size = flags.bool("size") || !quiet && !flags.changed("size") && custom.contains(".Size");
+    let mut format = LISTING.resolve_format(if quiet { "" } else { custom }, quiet);
+    if size && !quiet && matches!(custom, "" | "table") {
+        format += "\\t{{.Size}}";
+    }
+    let limit = match flags.int("last") {
+        Some(n) => n,
+        None if flags.bool("latest") => 1,
+        None => -1,
+    };
+    let mut query = Query::new()
+        .flag("all", flags.bool("all"))
+        .flag("size", size);
+    if limit > 0 {
+        query = query.with("limit", limit.to_string());
+    }
+    let query = query.filters(&Filters::parse(flags.list("filter"))?);
+    let containers = inv.client.get(&query.append_to("/containers/json"))?;
+    let truncate = !flags.bool("no-trunc");
+    let rows: Vec<Value> = containers
+        .elements()
+        .iter()
+        .map(|c| row(c, truncate))
+        .collect();
+    // Validate the template on an empty row first, so unknown fields fail even with no rows.
+    LISTING
+        .render(&format, &[row(&Value::Null, true)])
+        .map_err(|e| {
+            let prefix = match e.message.contains(": executing ") {
+                true => "failed to execute template",
+                false => "failed to parse template",
+            };
+            Exit::failure(e.message.replacen("template parsing error", prefix, 1))
+        })?;
+    LISTING.print(&format, &rows)
+}
+
+/// Returns a container's row for the listing.
+pub(crate) fn row(c: &Value, truncate: bool) -> Value {
+    let id = c.text("Id");
+    let created = Timestamp {
+        seconds: c.int("Created"),
+        nanoseconds: 0,
+    };
+    let command = if truncate {
+        ellipsis(c.text("Command"), 20)
+    } else {
+        c.text("Command").to_owned()
+    };
+    let local = c
+        .list("Mounts")
+        .iter()
+        .filter(|m| m.text("Driver") == "local")
+        .count();
+    let networks: Vec<&str> = c
+        .entries("NetworkSettings.Networks")
+        .iter()
+        .map(|(k, _)| k.as_str())
+        .collect();
+    let mut size = units::short_size(c.float("SizeRw"));
+    if c.int("SizeRootFs") > 0 {
+        size += &format!(" (virtual {})", units::short_size(c.float("SizeRootFs")));
+    }
+    Row::new()
+        .id(id, truncate)
+        .with("Names", names(c, truncate))
+        .with("Image", image(c, truncate))
+        .with(
+            "Command",
+            format!(
+                "\"{}\"",
+                command.escape_debug().to_string().replace("\\'", "'")
+            ),
+        )
+        .with("CreatedAt", created.format_go_local())
+        .with(
+            "RunningFor",
+            format!("{} ago", units::human_duration(created.age_seconds())),
+        )
+        .with("Ports", display_ports(c.list("Ports")))
+        .with("State", c.text("State"))
+        .with("Status", c.text("Status"))
+        .with("Size", size)
+        .with("Mounts", mounts(c, truncate))
+        .with("LocalVolumes", local.to_string())
+        .with("Networks", networks.join(","))
+        .with("Platform", Value::Null)
+        .labels(c.at("Labels"))
+        .build()
+}
+
+fn mounts(c: &Value, truncate: bool) -> String {
+    let label = |m: &Value| {
+        let name = match m.text("Name") {
+            "" => m.text("Source"),
+            name => name,
+        };
+        if truncate {
+            ellipsis(name, 15)
+        } else {
+            name.to_owned()
+        }
+    };
+    c.list("Mounts")
+        .iter()
+        .map(label)
+        .collect::<Vec<_>>()
+        .join(",")
+}
+
+fn names(c: &Value, truncate: bool) -> String {
+    let names = c
+        .list("Names")
+        .iter()
+        .map(|n| n.str().trim_start_matches('/'));
+    if truncate {
+        // Skip legacy link names, which have the form `container/alias`.
+        return names
+            .into_iter()
+            .find(|n| !n.contains('/'))
+            .unwrap_or("")
+            .to_owned();
+    }
+    names.collect::<Vec<_>>().join(",")
+}
+
+/// Returns the image name. When truncating, shortens an ID and drops a digest.
+fn image(c: &Value, truncate: bool) -> String {
+    let name = c.text("Image");
+    if name.is_empty() {
+        return "<no image>".to_owned();
+    }
+    if !truncate {
+        return name.to_owned();
+    }
+    if short_id(c.text("ImageID")) == short_id(name) {
+        return short_id(name);
+    }
+    crate::opts::reference::without_digest(name)
+}
+
+/// Formats the PORTS column, merging consecutive ports into ranges.
+pub(super) fn display_ports(ports: &[Value]) -> String {
+    let mut ports: Vec<(i64, &str, i64, &str)> = ports
+        .iter()
+        .map(|p| {
+            (
+                p.int("PrivatePort"),
+                p.text("IP"),
+                p.int("PublicPort"),
+                p.text("Type"),
+            )
+        })
+        .collect();
+    ports.sort_unstable();
+    let (mut formatted, mut remapped) = (Vec::new(), Vec::new());
+    // Ranges of consecutive ports per address and protocol, in order of appearance.
+    let mut runs: Vec<(&str, &str, i64, i64)> = Vec::new();
+    for (private, ip, public, protocol) in ports {
+        if !ip.is_empty() && public != private {
+            remapped.push(format!(
+                "{}->{private}/{protocol}",
+                join_host_port(ip, &public.to_string())
+            ));
+            continue;
+        }
+        match runs
+            .iter_mut()
+            .find(|(i, p, ..)| *i == ip && *p == protocol)
+        {
+            None => runs.push((ip, protocol, private, private)),
+            Some((.., last)) if private == *last + 1 => *last = private,
+            Some(run) => {
+                formatted.push(format_port_range(*run));
+                *run = (ip, protocol, private, private);
+            }
+        }
+    }
+    formatted.extend(runs.into_iter().map(format_port_range));
+    formatted.extend(remapped);
+    formatted.join(", ")
+}
+
+fn format_port_range((ip, protocol, first, last): (&str, &str, i64, i64)) -> String {
+    let range = if first == last {
+        first.to_string()
+    } else {
+        format!("{first}-{last}")
+    };
+    if ip.is_empty() {
+        format!("{range}/{protocol}")
+    } else {
+        format!("{}->{range}/{protocol}", join_host_port(ip, &range))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn format_ports(json: &str) -> String {
+        display_ports(Value::parse(json.as_bytes()).unwrap().elements())
+    }
+
+    #[test]
+    fn consecutive_ports_are_merged_into_ranges() {
+        assert_eq!(
+            format_ports(r#"[{"PrivatePort":80,"Type":"tcp"},{"PrivatePort":81,"Type":"tcp"}]"#),
+            "80-81/tcp"
+        );
+        assert_eq!(
+            format_ports(
+                r#"[{"IP":"0.0.0.0","PrivatePort":80,"PublicPort":8080,"Type":"tcp"},{"IP":"::","PrivatePort":80,"PublicPort":8080,"Type":"tcp"}]"#
+            ),
+            "0.0.0.0:8080->80/tcp, [::]:8080->80/tcp"
+        );
+        assert_eq!(
+            format_ports(
+                r#"[{"IP":"0.0.0.0","PrivatePort":80,"PublicPort":80,"Type":"tcp"},{"IP":"0.0.0.0","PrivatePort":81,"PublicPort":81,"Type":"tcp"},{"PrivatePort":9,"Type":"udp"}]"#
+            ),
+            "9/udp, 0.0.0.0:80-81->80-81/tcp"
+        );
+    }
+
+    #[test]
+    fn a_row_is_truncated_unless_no_trunc_is_set() {
+        let c = Value::parse(br#"{"Id":"0123456789abcdef","Names":["/other/link","/me"],"Image":"repo/i:1@sha256:00","ImageID":"sha256:ff","Command":"sh -c 'a very long command'","Created":0,"Labels":{"a":"b"}}"#).unwrap();
+        let short = row(&c, true);
+        assert_eq!(short.text("ID"), "0123456789ab");
+        assert_eq!(short.text("Names"), "me");
+        assert_eq!(short.text("Image"), "repo/i:1");
+        assert_eq!(short.text("Command"), "\"sh -c 'a very long …\"");
+        let long = row(&c, false);
+        assert_eq!(long.text("Names"), "other/link,me");
+        assert_eq!(long.text("Command"), "\"sh -c 'a very long command'\"");
+    }
+}

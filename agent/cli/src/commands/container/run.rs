@@ -1,0 +1,290 @@
+//! `run`, `create` and `update`.
+
+use std::fs::File;
+use std::io::Write;
+
+use serde_json::{Value, json};
+
+use super::attach::{self, AttachEnd, SignalTargets, StreamOptions};
+use super::create_options;
+use super::target::path;
+use crate::args::command::Invocation;
+use crate::client::{Query, RequestError};
+use crate::commands::image;
+use crate::opts::reference::{familiar, with_default_tag};
+use crate::opts::{files, resources};
+use crate::output::exit::{self, CliResult, Exit};
+use crate::term;
+use crate::term::signals::Signals;
+
+pub(super) const RUN_FLAGS: &str = "\
+# Running
+d detach bool Run in the background and print the container's id
+. detach-keys string Keys that detach instead of ctrl-p,ctrl-q
+. sig-proxy bool Forward signals to the process (the default)";
+
+pub(super) const UPDATE_FLAGS: &str = "\
+m memory bytes Memory
+. memory-reservation bytes Soft memory limit
+. memory-swap bytes Memory and swap together, -1 for no limit
+. kernel-memory bytes Accepted, without effect
+. cpus decimal CPUs
+c cpu-shares int CPU shares (relative weight)
+. cpu-period int Period of the CPU quota, microseconds
+. cpu-quota int CPU time per period, microseconds
+. cpu-rt-period int Period of the real-time quota, microseconds
+. cpu-rt-runtime int Real-time CPU time per period, microseconds
+. cpuset-cpus string CPUs it may run on
+. cpuset-mems string Memory nodes it may use
+. pids-limit int Processes, -1 for no limit
+. blkio-weight uint Disk weight (10 to 1000, 0 for none)
+. restart string Restart policy";
+
+/// Returns a `run` failure with Docker's exit code and a pointer to `--help`.
+fn run_failure(inv: &Invocation, message: &str) -> Exit {
+    let code = match message {
+        m if m.contains("executable file not found")
+            || m.contains("no such file or directory")
+            || m.contains("system cannot find the file specified") =>
+        {
+            127
+        }
+        m if m.contains("permission denied") || m.contains("is a directory") => 126,
+        _ => 125,
+    };
+    with_help(inv, code, message)
+}
+
+fn with_help(inv: &Invocation, code: u8, message: &str) -> Exit {
+    let (program, command) = (&inv.program, inv.path.rsplit(' ').next().unwrap_or("run"));
+    Exit::with_code(
+        code,
+        format!("{program}: {message}\n\nRun '{program} {command} --help' for more information"),
+    )
+}
+
+fn check_pull(inv: &Invocation) -> CliResult {
+    match inv.flags.str("pull") {
+        "" | "always" | "missing" | "never" => Ok(()),
+        other => Err(with_help(
+            inv,
+            125,
+            &format!(
+                "invalid pull option: '{other}': must be one of \"always\", \"missing\" or \"never\""
+            ),
+        )),
+    }
+}
+
+fn create_request(inv: &Invocation) -> CliResult<Value> {
+    check_pull(inv)?;
+    create_options::create_request(&inv.flags, &inv.operands[0], &inv.operands[1..])
+        .map_err(|message| with_help(inv, 125, &message))
+}
+
+/// The `--cidfile` file. It is removed on drop if no ID was written.
+struct CidFile {
+    path: String,
+    file: Option<File>,
+}
+
+impl CidFile {
+    fn open(path: &str) -> Result<Self, String> {
+        if path.is_empty() {
+            return Ok(Self {
+                path: String::new(),
+                file: None,
+            });
+        }
+        let file = File::create_new(path).map_err(|e| match e.kind() {
+            std::io::ErrorKind::AlreadyExists => {
+                format!("container ID file found, make sure the other container isn't running or delete {path}")
+            }
+            _ => format!("failed to create the container ID file: open {path}: {}", files::error_text(&e)),
+        })?;
+        Ok(Self {
+            path: path.to_owned(),
+            file: Some(file),
+        })
+    }
+
+    fn write(mut self, id: &str) -> Result<(), String> {
+        match self.file.take() {
+            None => Ok(()),
+            Some(mut file) => file
+                .write_all(id.as_bytes())
+                .map_err(|e| format!("failed to write the container ID ({id}) to file: {e}")),
+        }
+    }
+}
+
+impl Drop for CidFile {
+    fn drop(&mut self) {
+        if self.file.take().is_some() {
+            let _ = std::fs::remove_file(&self.path);
+        }
+    }
+}
+
+/// Creates the container, pulling the image according to `--pull`.
+fn create(inv: &Invocation, request: &Value) -> Result<String, String> {
+    let flags = &inv.flags;
+    let image = &inv.operands[0];
+    let id_file = CidFile::open(flags.str("cidfile"))?;
+    let fetch = || {
+        image::pull_to_stderr(inv, &with_default_tag(image), flags.bool("quiet"))
+            .map_err(|exit| exit.message)
+    };
+    if flags.str("pull") == "always" {
+        fetch()?;
+    }
+    let query = Query::new()
+        .with_nonempty("name", flags.str("name"))
+        .with_nonempty("platform", flags.str("platform"));
+    let url = query.append_to("/containers/create");
+    let send_create = || inv.client.post(&url, Some(request.clone()));
+    let created = match send_create() {
+        Err(error) if is_missing_image(&error) && matches!(flags.str("pull"), "" | "missing") => {
+            if !flags.bool("quiet") {
+                exit::warn(&format!(
+                    "Unable to find image '{}' locally",
+                    familiar(&with_default_tag(image))
+                ));
+            }
+            fetch()?;
+            send_create()
+        }
+        other => other,
+    };
+    let created = created.map_err(|error| error.to_string())?;
+    for warning in created.strings("Warnings") {
+        exit::warn(&format!("WARNING: {warning}"));
+    }
+    let id = created.text("Id").to_owned();
+    id_file.write(&id)?;
+    Ok(id)
+}
+
+/// Distinguishes a missing image from other 404s, such as a missing network or container.
+fn is_missing_image(error: &RequestError) -> bool {
+    error.is_not_found() && error.message.to_lowercase().contains("image")
+}
+
+pub(super) fn run_create(inv: &Invocation) -> CliResult {
+    let request = create_request(inv)?;
+    exit::print_line(&create(inv, &request)?)
+}
+
+/// Returns the streams to attach. With `--detach` there are none, and `request` is updated to
+/// match.
+fn stream_options(inv: &Invocation, request: &mut Value) -> CliResult<StreamOptions> {
+    let flags = &inv.flags;
+    let detach_keys = flags.str("detach-keys").to_owned();
+    let tty = flags.bool("tty");
+    if flags.bool("detach") {
+        if !flags.list("attach").is_empty() {
+            return Err(Exit::failure(
+                "conflicting options: cannot specify both --attach and --detach",
+            ));
+        }
+        for field in ["AttachStdin", "AttachStdout", "AttachStderr", "StdinOnce"] {
+            request[field] = false.into();
+        }
+    } else {
+        attach::check_terminal(request["AttachStdin"] == true, tty)?;
+        term::parse_detach_keys(&detach_keys)?;
+    }
+    Ok(StreamOptions {
+        stdin: request["AttachStdin"] == true,
+        stdout: request["AttachStdout"] == true,
+        stderr: request["AttachStderr"] == true,
+        tty,
+        detach_keys,
+    })
+}
+
+pub(super) fn run(inv: &Invocation) -> CliResult {
+    let (flags, client) = (&inv.flags, &inv.client);
+    let mut request = create_request(inv)?;
+    let tty = flags.bool("tty");
+    let streams = stream_options(inv, &mut request)?;
+    let attaches = streams.stdin || streams.stdout || streams.stderr;
+    let signals = if attaches {
+        Some(Signals::block_all()?)
+    } else {
+        None
+    };
+    let id = create(inv, &request).map_err(|message| run_failure(inv, &message))?;
+    if !attaches {
+        exit::print_line(&id)?;
+        client
+            .post(&path(&id, "/start"), None)
+            .map_err(|f| run_failure(inv, &f.to_string()))?;
+        return Ok(());
+    }
+    let resize =
+        (tty && term::stdout_is_terminal()).then(|| attach::resize_path("containers", &id));
+    if let Some(signals) = signals {
+        let proxy_to = flags.bool_or("sig-proxy", true).then(|| id.clone());
+        attach::handle_signals(
+            signals,
+            client.host(),
+            SignalTargets {
+                proxy_to,
+                resize: resize.clone(),
+            },
+        );
+    }
+    let attached = attach::attach(client, &id, &streams)?;
+    let auto_remove = flags.bool("rm");
+    let wait_response = attach::wait(
+        client,
+        &id,
+        if auto_remove { "removed" } else { "next-exit" },
+    )?;
+    if let Err(error) = client.post(&path(&id, "/start"), None) {
+        attached.abort();
+        if auto_remove {
+            // Wait until the container that failed to start is removed.
+            let _ = wait_response.json();
+        }
+        return Err(run_failure(inv, &error.to_string()));
+    }
+    if let Some(resize) = &resize {
+        attach::send_initial_size(client, resize);
+    }
+    match attached.finish()? {
+        AttachEnd::Detached => Ok(()),
+        AttachEnd::Closed => attach::exit_with(wait_response),
+    }
+}
+
+pub(super) fn run_update(inv: &Invocation) -> CliResult {
+    let has_flags = crate::args::flags::table(&[UPDATE_FLAGS])
+        .iter()
+        .any(|flag| inv.flags.changed(flag.long));
+    if !has_flags {
+        return Err(Exit::failure(
+            "you must provide one or more flags when using this command",
+        ));
+    }
+    let mut body = json!({});
+    for (name, value) in create_options::limits(&inv.flags) {
+        body[name] = value;
+    }
+    body["RestartPolicy"] = resources::parse_restart_policy(inv.flags.str("restart"))?;
+    let (mut failures, mut warnings) = (Vec::new(), Vec::new());
+    for name in &inv.operands {
+        match inv.client.post(&path(name, "/update"), Some(body.clone())) {
+            Ok(response) => {
+                exit::print_line(name)?;
+                warnings.extend(response.strings("Warnings").into_iter().map(str::to_owned));
+            }
+            Err(error) => failures.push(error.to_string()),
+        }
+    }
+    if !warnings.is_empty() {
+        exit::print_line(&warnings.join("\n"))?;
+    }
+    Exit::from_failures(failures)
+}

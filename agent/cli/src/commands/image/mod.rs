@@ -1,0 +1,581 @@
+//! Images: `image …` and the short forms.
+
+mod list;
+
+pub(super) use list::{LISTING, rows};
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+use super::inspect;
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::filters::Filters;
+use crate::client::{Query, RequestBody, Response, credentials, percent_encode};
+use crate::json::Value;
+use crate::opts::files::{open, write_to};
+use crate::opts::reference::{split_tag, with_default_tag};
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::format::{Listing, Row, ellipsis};
+use crate::output::time::Timestamp;
+use crate::output::{progress, units};
+use crate::term::prompt;
+use hyper::Method;
+use skep_images::OciLayout;
+
+const PLATFORM_FLAG: &str = ". platform list Only these platforms (os[/arch[/variant]])";
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::new(
+        &["image ls", "image list", "images"],
+        "[OPTIONS] [REPOSITORY[:TAG]]",
+        "List images",
+        Arity::AtMost(1),
+        &[list::FLAGS],
+        images,
+    ),
+    Command::new(
+        &["image load", "load"],
+        "[OPTIONS]",
+        "Load images from an archive",
+        Arity::Exactly(0),
+        &[
+            "i input string Read from this file instead of standard input\nq quiet bool \
+             Suppress progress output",
+            PLATFORM_FLAG,
+        ],
+        load,
+    ),
+    Command::new(
+        &["image save", "save"],
+        "[OPTIONS] IMAGE [IMAGE...]",
+        "Save images to an archive",
+        Arity::AtLeast(1),
+        &[
+            "o output string Write to this file, not to standard output",
+            PLATFORM_FLAG,
+        ],
+        save,
+    ),
+    Command::new(
+        &["image import", "import"],
+        "[OPTIONS] file|URL|- [REPOSITORY[:TAG]]",
+        "Create an image from a root file system archive",
+        Arity::AtLeast(1),
+        &[
+            "c change list Apply a Dockerfile instruction\nm message string Set the \
+             commit message of the image\n. platform string Set the platform of the image",
+        ],
+        import,
+    ),
+    Command::new(
+        &["image pull", "pull"],
+        "[OPTIONS] NAME[:TAG|@DIGEST]",
+        "Download an image from a registry",
+        Arity::Exactly(1),
+        &[
+            "a all-tags bool Fetch every tag\nq quiet bool Print the name only\n. platform string Platform to fetch\n. disable-content-trust bool Accepted, without effect",
+        ],
+        pull,
+    ),
+    Command::new(
+        &["image prefetch"],
+        "[OPTIONS] NAME[:TAG|@DIGEST]",
+        "Download an image to the swarm's nodes before a task needs it",
+        Arity::Exactly(1),
+        &[
+            ". constraint list Only nodes that meet this (node.labels.disk==ssd)\nq quiet bool Show no progress",
+        ],
+        prefetch,
+    ),
+    Command::new(
+        &["image push", "push"],
+        "[OPTIONS] NAME[:TAG]",
+        "Send an image to a registry",
+        Arity::Exactly(1),
+        &[
+            "a all-tags bool Send every tag\nq quiet bool Print the name only\n. platform string Push only this platform's image\n. disable-content-trust bool Accepted, without effect",
+        ],
+        push,
+    ),
+    Command::new(
+        &["image tag", "tag"],
+        "SOURCE_IMAGE[:TAG] TARGET_IMAGE[:TAG]",
+        "Add a tag to an image",
+        Arity::Exactly(2),
+        &[],
+        tag,
+    ),
+    Command::new(
+        &["image rm", "image remove", "rmi"],
+        "[OPTIONS] IMAGE [IMAGE...]",
+        "Remove images",
+        Arity::AtLeast(1),
+        &[
+            "f force bool Remove the image even if other tags or stopped containers refer \
+             to it\n. no-prune bool Keep untagged parents",
+            PLATFORM_FLAG,
+        ],
+        remove,
+    ),
+    Command::new(
+        &["image inspect"],
+        "[OPTIONS] IMAGE [IMAGE...]",
+        "Display detailed information on images",
+        Arity::AtLeast(1),
+        &[
+            inspect::FLAGS,
+            ". platform string Inspect the image for this platform only",
+        ],
+        |inv| inspect::inspect_type(inv, "image"),
+    ),
+    Command::new(
+        &["image history", "history"],
+        "[OPTIONS] IMAGE",
+        "Show the history of an image",
+        Arity::Exactly(1),
+        &["\
+. format string Format output using a template, table TEMPLATE, or json
+H human bool Print human-readable sizes and dates (the default)
+. no-trunc bool Do not truncate output
+q quiet bool Only display IDs
+. platform string Only this platform's image"],
+        history,
+    ),
+    Command::new(
+        &["image prune"],
+        "[OPTIONS]",
+        "Remove unused images",
+        Arity::Exactly(0),
+        &[
+            "a all bool Remove all unused images, not just dangling ones\n. filter filter \
+             Remove only matching images (until=…, label=…)\nf force bool Do not prompt \
+             for confirmation",
+        ],
+        prune,
+    ),
+];
+
+/// Escapes an image name for a URL path, keeping `/`, `:` and `@`.
+fn escape_name(name: &str) -> String {
+    percent_encode(name)
+        .replace("%2F", "/")
+        .replace("%3A", ":")
+        .replace("%40", "@")
+}
+
+/// Adds each `--platform` value to the query as JSON.
+fn with_platforms(inv: &Invocation, query: Query, key: &str) -> Query {
+    inv.flags
+        .list("platform")
+        .iter()
+        .flat_map(|list| list.split(','))
+        .fold(query, |query, platform| {
+            query.with(key, platform_json(platform))
+        })
+}
+
+fn platform_json(platform: &str) -> String {
+    let mut parts = platform.splitn(3, '/');
+    let os = parts.next().unwrap_or("");
+    let mut json = serde_json::json!({ "os": os, "architecture": parts.next().unwrap_or("") });
+    if let Some(variant) = parts.next() {
+        json["variant"] = variant.into();
+    }
+    json.to_string()
+}
+
+fn load(inv: &Invocation) -> CliResult {
+    let input = inv.flags.str("input");
+    let mut packing = None;
+    let tar: Box<dyn io::Read + Send> = if input.is_empty() {
+        if rustix::termios::isatty(io::stdin()) {
+            return Err(Exit::failure(
+                "requested load from stdin, but stdin is empty",
+            ));
+        }
+        Box::new(io::stdin())
+    } else if Path::new(input).is_dir() {
+        let (layout, (reader, writer)) = (OciLayout::open(Path::new(input))?, io::pipe()?);
+        packing = Some(std::thread::spawn(move || layout.pack(writer)));
+        Box::new(reader)
+    } else {
+        Box::new(open(input)?)
+    };
+    let is_terminal = rustix::termios::isatty(io::stdout());
+    let quiet = inv.flags.bool("quiet") || !is_terminal;
+    let query = with_platforms(
+        inv,
+        Query::new().with("quiet", if quiet { "1" } else { "0" }),
+        "platform",
+    );
+    let response = inv.client.request(
+        Method::POST,
+        &query.append_to("/images/load"),
+        RequestBody::Tar(tar),
+    );
+    let loaded = response
+        .map_err(Exit::from)
+        .and_then(|it| progress::show(it, false));
+    // The node only sees a missing blob, so also report why writing the archive failed.
+    if let Some(Ok(Err(error))) = packing.filter(|it| it.is_finished()).map(|it| it.join()) {
+        exit::warn(&error.message);
+    }
+    loaded
+}
+
+fn images(inv: &Invocation) -> CliResult {
+    let count = list::run(inv)?;
+    if count == 0
+        && let Some(name) = inv.operands.first()
+        && COMMANDS
+            .iter()
+            .any(|command| command.names[0] == format!("image {name}"))
+    {
+        let program = &inv.program;
+        exit::warn(&format!(
+            "No images found matching {name:?}: did you mean \"{program} image {name}\"?"
+        ));
+    }
+    Ok(())
+}
+
+fn save(inv: &Invocation) -> CliResult {
+    let output = inv.flags.str("output");
+    if output.is_empty() && rustix::termios::isatty(io::stdout()) {
+        return Err(Exit::failure(
+            "cowardly refusing to save to a terminal. Use the -o flag or redirect",
+        ));
+    }
+    let query = inv
+        .operands
+        .iter()
+        .fold(Query::new(), |query, name| query.with("names", name));
+    let query = with_platforms(inv, query, "platform");
+    let mut response = inv.client.request(
+        Method::GET,
+        &query.append_to("/images/get"),
+        RequestBody::Empty,
+    )?;
+    write_to(&mut response, output)
+}
+
+fn import(inv: &Invocation) -> CliResult {
+    let source = inv.operands[0].as_str();
+    let is_url = source.starts_with("http://") || source.starts_with("https://");
+    let body = match source {
+        "-" => RequestBody::Tar(Box::new(io::stdin())),
+        _ if is_url => RequestBody::Empty,
+        path => RequestBody::Tar(Box::new(open(path)?)),
+    };
+    let flags = &inv.flags;
+    let query = Query::new()
+        .with("fromSrc", if is_url { source } else { "-" })
+        .with_nonempty("repo", inv.operands.get(1).map_or("", String::as_str))
+        .with_nonempty("message", flags.str("message"))
+        .with_nonempty("platform", flags.str("platform"));
+    let query = flags
+        .list("change")
+        .iter()
+        .fold(query, |query, change| query.with("changes", change));
+    let response = inv
+        .client
+        .request(Method::POST, &query.append_to("/images/create"), body)?;
+    progress::show(response, false)
+}
+
+fn prefetch(inv: &Invocation) -> CliResult {
+    let constraints = inv.flags.list("constraint").iter().map(String::as_str);
+    let response = request_prefetch(inv, &inv.operands[0], constraints)?;
+    progress::show(response, inv.flags.bool("quiet"))
+}
+
+/// Prefetches a service's image to the nodes that can run it. Progress goes to stderr.
+pub(super) fn prefetch_for(inv: &Invocation, spec: &Value) -> CliResult {
+    let (image, constraints) = image_and_constraints(spec);
+    let response = request_prefetch(inv, image, constraints.into_iter())?;
+    progress::show_on_stderr(response, inv.flags.bool("quiet"))
+}
+
+/// Returns a service's image and its set of placement constraints.
+pub(super) fn image_and_constraints(spec: &Value) -> (&str, BTreeSet<&str>) {
+    let template = spec.at("TaskTemplate");
+    let constraints = template.strings("Placement.Constraints").into_iter();
+    (template.text("ContainerSpec.Image"), constraints.collect())
+}
+
+fn request_prefetch<'a>(
+    inv: &Invocation,
+    image: &str,
+    constraints: impl Iterator<Item = &'a str>,
+) -> CliResult<Response> {
+    let query = Query::new().with("image", image);
+    let query = constraints.fold(query, |query, constraint| {
+        query.with("constraint", constraint)
+    });
+    let path = query.append_to("/skep/v1/images/prefetch");
+    // If no node has the image, one pulls it from the registry and needs credentials.
+    let login = credentials::auth_header_for_image(image)?;
+    let login = login.as_deref();
+    Ok(inv
+        .client
+        .request_with_auth(login, Method::POST, &path, RequestBody::Empty)?)
+}
+
+fn pull(inv: &Invocation) -> CliResult {
+    let name = &inv.operands[0];
+    if inv.flags.bool("all-tags") && split_tag(name).1.is_some() {
+        return Err(Exit::failure("tag can't be used with --all-tags/-a"));
+    }
+    let has_tag = name.contains('@') || split_tag(name).1.is_some();
+    let quiet = inv.flags.bool("quiet");
+    let full = if inv.flags.bool("all-tags") {
+        name.clone()
+    } else {
+        with_default_tag(name)
+    };
+    if !quiet && !has_tag && !inv.flags.bool("all-tags") {
+        exit::print_line("Using default tag: latest")?;
+    }
+    progress::show(request_pull(inv, &full)?, quiet)?;
+    exit::print_line(&canonical_name(&full))
+}
+
+/// Pulls an image for another command. Progress goes to stderr.
+pub(super) fn pull_to_stderr(inv: &Invocation, name: &str, quiet: bool) -> CliResult {
+    progress::show_on_stderr(request_pull(inv, name)?, quiet)
+}
+
+/// Sends the pull request to the daemon.
+fn request_pull(inv: &Invocation, name: &str) -> CliResult<crate::client::Response> {
+    let (repo, tag) = match name.split_once('@') {
+        Some((repo, digest)) => (split_tag(repo).0, digest),
+        None => (split_tag(name).0, split_tag(name).1.unwrap_or("")),
+    };
+    let query = Query::new()
+        .with("fromImage", canonical_name(repo))
+        .with_nonempty("tag", tag)
+        .with_nonempty("platform", inv.flags.str("platform"));
+    let (login, path) = (
+        credentials::auth_header_for_image(name)?,
+        query.append_to("/images/create"),
+    );
+    let login = login.as_deref();
+    Ok(inv
+        .client
+        .request_with_auth(login, Method::POST, &path, RequestBody::Empty)?)
+}
+
+fn push(inv: &Invocation) -> CliResult {
+    let (name, flags) = (&inv.operands[0], &inv.flags);
+    let (repository, tag) = split_tag(name);
+    let tag = match (tag, flags.bool("all-tags")) {
+        (Some(_), true) => {
+            return Err(Exit::failure("tag can't be used with --all-tags/-a"));
+        }
+        (Some(tag), false) => tag,
+        (None, true) => "",
+        (None, false) => {
+            if !flags.bool("quiet") {
+                exit::print_line("Using default tag: latest")?;
+            }
+            "latest"
+        }
+    };
+    let platform = match flags.str("platform") {
+        "" => String::new(),
+        platform => platform_json(platform),
+    };
+    let query = Query::new()
+        .with_nonempty("tag", tag)
+        .with_nonempty("platform", &platform);
+    let path = query.append_to(&format!("/images/{}/push", escape_name(repository)));
+    let login = credentials::auth_header_for_image(repository)?;
+    let client = &inv.client;
+    let response =
+        client.request_with_auth(login.as_deref(), Method::POST, &path, RequestBody::Empty)?;
+    progress::show(response, flags.bool("quiet"))?;
+    match flags.bool("quiet") {
+        true => exit::print_line(&canonical_name(&format!("{repository}:{tag}"))),
+        false => Ok(()),
+    }
+}
+
+/// Adds the default registry and the `library/` namespace where the name omits them.
+fn canonical_name(name: &str) -> String {
+    match name.split_once('/') {
+        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => name.to_owned(),
+        Some(_) => format!("docker.io/{name}"),
+        None => format!("docker.io/library/{name}"),
+    }
+}
+
+fn tag(inv: &Invocation) -> CliResult {
+    let (repo, tag) = split_tag(&inv.operands[1]);
+    let url = Query::new()
+        .with("repo", repo)
+        .with_nonempty("tag", tag.unwrap_or("latest"))
+        .append_to(&format!("/images/{}/tag", escape_name(&inv.operands[0])));
+    inv.client.post(&url, None)?;
+    Ok(())
+}
+
+fn remove(inv: &Invocation) -> CliResult {
+    let force = inv.flags.bool("force");
+    let query = Query::new()
+        .flag("force", force)
+        .flag("noprune", inv.flags.bool("no-prune"));
+    let query = with_platforms(inv, query, "platforms").append_to("");
+    let (mut failures, mut fatal) = (Vec::new(), false);
+    for name in &inv.operands {
+        match inv
+            .client
+            .delete(&format!("/images/{}{query}", escape_name(name)))
+        {
+            Ok(response) => {
+                for item in response.elements() {
+                    let line = match item.text("Deleted") {
+                        "" => format!("Untagged: {}", item.text("Untagged")),
+                        deleted => format!("Deleted: {deleted}"),
+                    };
+                    exit::print_line(&line)?;
+                }
+            }
+            Err(error) => {
+                fatal |= !error.is_not_found();
+                failures.push(error.to_string());
+            }
+        }
+    }
+    if force && !fatal {
+        failures.drain(..).for_each(|line| exit::warn(&line));
+    }
+    Exit::from_failures(failures)
+}
+
+const HISTORY_LISTING: Listing = Listing {
+    row_type: "image.historyContext",
+    columns: "{{.ID}}\\t{{.CreatedSince}}\\t{{.CreatedBy}}\\t{{.Size}}\\t{{.Comment}}",
+    quiet: "{{.ID}}",
+    headers: &[
+        ("ID", "IMAGE"),
+        ("CreatedSince", "CREATED"),
+        ("CreatedAt", "CREATED AT"),
+        ("CreatedBy", "CREATED BY"),
+        ("Size", "SIZE"),
+        ("Comment", "COMMENT"),
+    ],
+};
+
+/// 2000-01-01. Earlier times are shown as `N/A`.
+const EPOCH_SECONDS: i64 = 946_684_800;
+
+fn history(inv: &Invocation) -> CliResult {
+    let flags = &inv.flags;
+    let (human, truncate) = (flags.bool_or("human", true), !flags.bool("no-trunc"));
+    let layers = inv.client.get(&format!(
+        "/images/{}/history",
+        escape_name(&inv.operands[0])
+    ))?;
+    let rows: Vec<_> = layers
+        .elements()
+        .iter()
+        .map(|layer| {
+            let created = Timestamp {
+                seconds: layer.int("Created"),
+                nanoseconds: 0,
+            };
+            let at = created.local_rfc3339();
+            let since = match () {
+                () if !human => at.clone(),
+                () if created.seconds <= EPOCH_SECONDS => "N/A".to_owned(),
+                () => format!("{} ago", units::human_duration(created.age_seconds())),
+            };
+            let by = layer.text("CreatedBy").replace('\t', " ");
+            let size = layer.int("Size");
+            Row::new()
+                .id(layer.text("Id"), truncate)
+                .with("CreatedSince", since)
+                .with("CreatedAt", at)
+                .with("CreatedBy", if truncate { ellipsis(&by, 45) } else { by })
+                .with(
+                    "Size",
+                    if human {
+                        units::short_size(size as f64)
+                    } else {
+                        size.to_string()
+                    },
+                )
+                .with("Comment", layer.text("Comment"))
+                .build()
+        })
+        .collect();
+    let mut format = HISTORY_LISTING.resolve_format(flags.str("format"), flags.bool("quiet"));
+    if !human && matches!(flags.str("format"), "" | "table") {
+        format = format.replace("CreatedSince", "CreatedAt");
+    }
+    HISTORY_LISTING.print(&format, &rows)
+}
+
+fn prune(inv: &Invocation) -> CliResult {
+    let all = inv.flags.bool("all");
+    let warning = if all {
+        "WARNING! This will remove all images without at least one container associated to them.\nAre you sure you want to continue?"
+    } else {
+        "WARNING! This will remove all dangling images.\nAre you sure you want to continue?"
+    };
+    prompt::confirm(inv.flags.bool("force"), warning)?;
+    let (text, bytes) = prune_unused(inv, all, Filters::parse(inv.flags.list("filter"))?)?;
+    if !text.is_empty() {
+        exit::print_line(&text)?;
+    }
+    exit::print_line(&format!(
+        "Total reclaimed space: {}",
+        units::human_size(bytes)
+    ))
+}
+
+/// Removes unused images. Returns the report text and the reclaimed bytes.
+pub(super) fn prune_unused(
+    inv: &Invocation,
+    all: bool,
+    mut filters: Filters,
+) -> CliResult<(String, f64)> {
+    filters.add("dangling", if all { "false" } else { "true" });
+    let response = inv.client.post(
+        &Query::new().filters(&filters).append_to("/images/prune"),
+        None,
+    )?;
+    let mut text = String::new();
+    for item in response.list("ImagesDeleted") {
+        text += &match item.text("Untagged") {
+            "" => format!("deleted: {}\n", item.text("Deleted")),
+            untagged => format!("untagged: {untagged}\n"),
+        };
+    }
+    if !text.is_empty() {
+        text.insert_str(0, "Deleted Images:\n");
+    }
+    Ok((text, response.float("SpaceReclaimed")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn canonical_adds_the_default_registry_and_namespace() {
+        assert_eq!(canonical_name("redis"), "docker.io/library/redis");
+        assert_eq!(canonical_name("a/b:1"), "docker.io/a/b:1");
+        assert_eq!(canonical_name("localhost:5000/a"), "localhost:5000/a");
+        assert_eq!(canonical_name("reg.example/a/b"), "reg.example/a/b");
+    }
+
+    #[test]
+    fn platforms_are_encoded_as_json() {
+        assert_eq!(
+            platform_json("linux/arm64/v8"),
+            r#"{"architecture":"arm64","os":"linux","variant":"v8"}"#
+        );
+    }
+}

@@ -1,0 +1,161 @@
+//! `inspect` for all object types. Prints the daemon's JSON indented, or through a template.
+
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::{RequestError, RequestResult, percent_encode};
+use crate::json::{self, Value};
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::format::document_template;
+use crate::output::template::Scope;
+
+pub(super) const FLAGS: &str = "f format string Format output using a template, or json";
+
+const TOP_FLAGS: &str = "\
+f format string Format output using a template, or json
+s size bool Add a container's sizes
+. type string Only objects of this type";
+
+pub(super) const COMMAND: Command = Command::new(
+    &["inspect"],
+    "[OPTIONS] NAME|ID [NAME|ID...]",
+    "Display detailed information on objects of any type",
+    Arity::AtLeast(1),
+    &[TOP_FLAGS],
+    run,
+);
+
+/// Object types in lookup order: name, URL prefix, URL suffix, and whether templates treat the
+/// timestamps as time values instead of strings.
+const KINDS: &[(&str, &str, &str, bool)] = &[
+    ("container", "/containers/", "/json", false),
+    ("image", "/images/", "/json", false),
+    ("network", "/networks/", "", true),
+    ("volume", "/volumes/", "", false),
+    ("service", "/services/", "?insertDefaults=true", true),
+    ("task", "/tasks/", "", true),
+    ("node", "/nodes/", "", true),
+    ("plugin", "/plugins/", "/json", false),
+    ("secret", "/secrets/", "", true),
+    ("config", "/configs/", "", true),
+];
+
+/// Prints one document per name. Failures are reported at the end.
+pub(super) fn print_each(
+    inv: &Invocation,
+    names: &[String],
+    fetch: impl Fn(&str) -> RequestResult<(String, Scope)>,
+) -> CliResult {
+    let template = match inv.flags.str("format") {
+        "" => None,
+        format => Some(document_template(format)?),
+    };
+    let (mut texts, mut rendered, mut failures) = (Vec::new(), String::new(), Vec::new());
+    for name in names {
+        match fetch(name) {
+            Err(error) => failures.push(error.to_string()),
+            Ok((text, scope)) => match &template {
+                None => texts.push(text.trim().to_owned()),
+                Some(template) => {
+                    let document = Value::parse(text.as_bytes())
+                        .map_err(|e| Exit::failure(format!("unable to read inspect data: {e}")))?;
+                    match template.execute(&document, scope) {
+                        Ok(line) => rendered += &(line + "\n"),
+                        Err(e) => {
+                            exit::print(if rendered.is_empty() { "\n" } else { &rendered })?;
+                            return Err(Exit::failure(format!("template parsing error: {e}")));
+                        }
+                    }
+                }
+            },
+        }
+    }
+    match &template {
+        Some(_) if rendered.is_empty() => exit::print_line("")?,
+        Some(_) => exit::print(&rendered)?,
+        None => exit::print_line(&json::indent(&format!("[{}]", texts.join(","))))?,
+    }
+    Exit::from_failures(failures)
+}
+
+/// Runs [`print_each`] for one object type.
+pub(super) fn inspect_type(inv: &Invocation, kind: &str) -> CliResult {
+    let Some((_, prefix, suffix, typed)) = KINDS.iter().find(|(name, ..)| *name == kind) else {
+        return Err(Exit::failure(format!(
+            "{kind:?} is not a valid value for --type"
+        )));
+    };
+    let scope = scope(*typed);
+    print_each(inv, &inv.operands, |name| {
+        fetch(inv, prefix, name, suffix, scope)
+    })
+}
+
+fn scope(typed: bool) -> Scope {
+    if typed {
+        Scope::typed_document()
+    } else {
+        Scope::document()
+    }
+}
+
+fn fetch(
+    inv: &Invocation,
+    prefix: &str,
+    name: &str,
+    suffix: &str,
+    scope: Scope,
+) -> RequestResult<(String, Scope)> {
+    let size = if inv.flags.bool("size") && prefix == "/containers/" {
+        "?size=1"
+    } else {
+        ""
+    };
+    let verbose = if inv.flags.bool("verbose") && prefix == "/networks/" {
+        "?verbose=true"
+    } else {
+        ""
+    };
+    // Slashes in an image name are part of the path.
+    let name = percent_encode(name)
+        .replace("%2F", "/")
+        .replace("%3A", ":")
+        .replace("%40", "@");
+    inv.client
+        .get_text(&format!("{prefix}{name}{suffix}{size}{verbose}"))
+        .map(|text| (text, scope))
+}
+
+fn run(inv: &Invocation) -> CliResult {
+    let type_name = inv.flags.str("type");
+    if inv.flags.changed("type") && type_name.is_empty() {
+        return Err(Exit::failure(
+            "type is empty: must be one of \"config\", \"container\", \"image\", \"network\", \"node\", \"plugin\", \"secret\", \"service\", \"task\", \"volume\"",
+        ));
+    }
+    if !type_name.is_empty() {
+        return match KINDS.iter().any(|(kind, ..)| *kind == type_name) {
+            true => inspect_type(inv, type_name),
+            false => Err(Exit::failure(format!(
+                "unknown type: {type_name:?}: must be one of \"config\", \"container\", \"image\", \"network\", \"node\", \"plugin\", \"secret\", \"service\", \"task\", \"volume\""
+            ))),
+        };
+    }
+    print_each(inv, &inv.operands, |name| fetch_any_type(inv, name))
+}
+
+/// Returns the first object of any type with this name.
+fn fetch_any_type(inv: &Invocation, name: &str) -> RequestResult<(String, Scope)> {
+    for (_, prefix, suffix, typed) in KINDS {
+        match fetch(inv, prefix, name, suffix, scope(*typed)) {
+            // Try the next type: not found, not in a swarm, or not supported by this daemon.
+            Err(RequestError {
+                status: Some(400 | 404 | 406 | 501 | 503),
+                ..
+            }) => {}
+            other => return other,
+        }
+    }
+    Err(RequestError {
+        status: None,
+        message: format!("Error: No such object: {name}"),
+    })
+}

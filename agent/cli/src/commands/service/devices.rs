@@ -1,0 +1,49 @@
+//! Devices and privileged mode for services. Docker's API has no fields for them, so they are
+//! stored as labels, which any client can set.
+
+use crate::args::flags::Flags;
+use crate::json::Value;
+use crate::opts::resources;
+use crate::output::exit::CliResult;
+use skep_control::model::{DEVICES_LABEL, DeviceMapping, PRIVILEGED_LABEL};
+
+/// Applies the device and privilege flags to a service's labels.
+pub(super) fn apply_labels(flags: &Flags, labels: &mut Value) -> CliResult {
+    if flags.changed("privileged") {
+        match flags.bool("privileged") {
+            true => labels.set(PRIVILEGED_LABEL, "true"),
+            false => labels.remove(PRIVILEGED_LABEL),
+        }
+    }
+    let removed = flags.list("device-rm");
+    let added = [flags.list("device"), flags.list("device-add")].concat();
+    if removed.is_empty() && added.is_empty() {
+        return Ok(());
+    }
+    let before = labels.get(DEVICES_LABEL).map_or("", Value::str).to_owned();
+    let mut devices: Vec<&str> = before
+        .split(',')
+        .filter(|entry| !entry.is_empty())
+        .collect();
+    // An added device replaces an existing one with the same container path.
+    let added_paths: Vec<String> = added.iter().map(|entry| container_path(entry)).collect();
+    devices.retain(|entry| {
+        let path = container_path(entry);
+        !removed.contains(&path) && !added_paths.contains(&path)
+    });
+    for device in &added {
+        resources::parse_device(device)?;
+        devices.push(device);
+    }
+    match devices.is_empty() {
+        true => labels.remove(DEVICES_LABEL),
+        false => labels.set(DEVICES_LABEL, devices.join(",")),
+    }
+    Ok(())
+}
+
+/// Returns a device's container path, which identifies it for replacement and removal.
+fn container_path(device: &str) -> String {
+    DeviceMapping::parse(device)
+        .map_or_else(|_| device.to_owned(), |mapping| mapping.path_in_container)
+}

@@ -1,0 +1,252 @@
+//! The `service` commands and their shared code.
+//!
+//! `create` and `update` convert flags to a spec: `flags` defines them, `spec` sets the scalar
+//! fields, `lists` the list fields, and `hardware` the settings that Docker's API has no field for.
+//! `progress` then waits for the service to converge.
+
+mod create;
+mod devices;
+mod flags;
+mod list;
+mod logs;
+mod pretty;
+mod progress;
+mod screen;
+mod spec;
+pub(super) mod target;
+mod update;
+mod update_lists;
+
+use super::{inspect, task};
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::Query;
+use crate::client::filters::Filters;
+use crate::json::Value;
+use crate::output::exit::{self, CliResult, Exit};
+pub(super) use list::{FLAGS as LIST_FLAGS, print};
+pub(super) use progress::{Interrupt, is_terminal, wait};
+use skep_control::model::SCALED_PREFIX;
+pub(super) use spec::pin_image;
+use target::path;
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::new(
+        &["service create"],
+        "[OPTIONS] IMAGE [COMMAND] [ARG...]",
+        "Create a service",
+        Arity::AtLeast(1),
+        &[flags::SHARED, flags::CREATE],
+        create::run,
+    )
+    .flags_first(),
+    Command::new(
+        &["service update"],
+        "[OPTIONS] SERVICE",
+        "Update a service",
+        Arity::Exactly(1),
+        &[flags::SHARED, flags::UPDATE],
+        update::run,
+    ),
+    Command::new(
+        &["service scale"],
+        "SERVICE=REPLICAS [SERVICE=REPLICAS...]",
+        "Scale services to a number of replicas",
+        Arity::AtLeast(1),
+        &["d detach bool Do not wait for the services to converge"],
+        update::scale,
+    ),
+    Command::new(
+        &["service rollback"],
+        "[OPTIONS] SERVICE",
+        "Revert a service to its previous specification",
+        Arity::Exactly(1),
+        &["d detach bool Do not wait for the service to converge\nq quiet bool Show no progress"],
+        update::rollback,
+    ),
+    Command::new(
+        &["service ls", "service list"],
+        "[OPTIONS]",
+        "List services",
+        Arity::Exactly(0),
+        &[list::FLAGS],
+        list::run,
+    ),
+    Command::new(
+        &["service ps"],
+        "[OPTIONS] SERVICE [SERVICE...]",
+        "List the tasks of services",
+        Arity::AtLeast(1),
+        &[task::FLAGS],
+        ps,
+    ),
+    Command::new(
+        &["service inspect"],
+        "[OPTIONS] SERVICE [SERVICE...]",
+        "Display detailed information on services",
+        Arity::AtLeast(1),
+        &[
+            inspect::FLAGS,
+            ". pretty bool Print in a human-readable format",
+        ],
+        pretty::run,
+    ),
+    Command::new(
+        &["service logs"],
+        "[OPTIONS] SERVICE|TASK",
+        "Show the logs of a service or task",
+        Arity::Exactly(1),
+        &[logs::FLAGS],
+        logs::run,
+    ),
+    Command::new(
+        &["service rm", "service remove"],
+        "SERVICE [SERVICE...]",
+        "Remove services",
+        Arity::AtLeast(1),
+        &[],
+        remove,
+    ),
+];
+
+fn remove(inv: &Invocation) -> CliResult {
+    let mut failures = Vec::new();
+    for name in &inv.operands {
+        match inv.client.delete(&path(name, "")) {
+            Ok(_) => exit::print_line(name)?,
+            Err(error) => failures.push(error.to_string()),
+        }
+    }
+    Exit::from_failures(failures)
+}
+
+fn ps(inv: &Invocation) -> CliResult {
+    let (mut filters, missing, notes) = tasks_filter(inv)?;
+    // `self` in a node filter is this node.
+    let nodes: Vec<String> = filters.get("node").to_vec();
+    if nodes.iter().any(|n| n == "self") {
+        let info = inv.client.get("/info")?;
+        filters.remove("node");
+        for node in nodes {
+            filters.add(
+                "node",
+                if node == "self" {
+                    info.text("Swarm.NodeID").to_owned()
+                } else {
+                    node
+                },
+            );
+        }
+    }
+    let tasks = inv
+        .client
+        .get(&Query::new().filters(&filters).append_to("/tasks"))?;
+    task::print(inv, tasks.elements().to_vec())?;
+    notes.iter().for_each(|note| exit::warn(note));
+    Exit::from_failures(missing)
+}
+
+/// Builds the task filter for services given by ID, name or ID prefix. Also returns an error line
+/// for each unknown service and the status notes of the others.
+fn tasks_filter(inv: &Invocation) -> CliResult<(Filters, Vec<String>, Vec<String>)> {
+    let filter_by = |key: &str| -> CliResult<Value> {
+        let mut filters = Filters::default();
+        inv.operands
+            .iter()
+            .for_each(|name| filters.add(key, name.as_str()));
+        Ok(inv
+            .client
+            .get(&Query::new().filters(&filters).append_to("/services"))?)
+    };
+    let (by_id, by_name) = (filter_by("id")?, filter_by("name")?);
+    let mut filters = Filters::parse(inv.flags.list("filter"))?;
+    let (mut missing, mut notes, mut found) = (Vec::new(), Vec::new(), 0);
+    for name in &inv.operands {
+        let find_exact = |path: &str, services: &Value| {
+            services
+                .elements()
+                .iter()
+                .find(|s| s.text(path) == name)
+                .map(|s| s.text("ID").to_owned())
+        };
+        let exact = find_exact("ID", &by_id).or_else(|| find_exact("Spec.Name", &by_name));
+        let mut prefixed = by_id
+            .elements()
+            .iter()
+            .filter(|s| s.text("ID").starts_with(name.as_str()));
+        let id = match (exact, prefixed.next(), prefixed.next()) {
+            (Some(id), ..) => Some(id),
+            (None, Some(_), Some(_)) => {
+                return Err(Exit::failure(
+                    "multiple services found with provided prefix: ".to_owned() + name,
+                ));
+            }
+            (None, Some(only), None) => Some(only.text("ID").to_owned()),
+            (None, None, _) => None,
+        };
+        match id {
+            Some(id) => {
+                let mut all = by_id.elements().iter().chain(by_name.elements());
+                let service = all.find(|service| service.text("ID") == id);
+                notes.extend(service.into_iter().flat_map(status_notes));
+                filters.add("service", id);
+                found += 1;
+            }
+            None => missing.push(format!("no such service: {name}")),
+        }
+    }
+    if found == 0 {
+        return Err(Exit::failure(missing.join("\n")));
+    }
+    Ok((filters, missing, notes))
+}
+
+/// Returns notes that the task list does not show: the status of an update that has not completed
+/// normally, and the reason for the last autoscaling step.
+fn status_notes(service: &Value) -> Vec<String> {
+    let name = service.text("Spec.Name");
+    let message = service.text("UpdateStatus.Message");
+    let at = message.find(SCALED_PREFIX).unwrap_or(message.len());
+    let (update, scaled) = message.split_at(at);
+    let mut notes = Vec::new();
+    if !matches!(service.text("UpdateStatus.State"), "" | "completed") {
+        notes.push(format!("{name}: {}", update.trim_end_matches("; ")));
+    }
+    if !scaled.is_empty() {
+        notes.push(format!("{name} was {scaled}"));
+    }
+    notes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notes_report_unfinished_updates_and_autoscaling() {
+        let notes = |state: &str, message: &str| {
+            let mut service = Value::Null;
+            service.at_mut("Spec").set("Name", "web");
+            service.at_mut("UpdateStatus").set("State", state);
+            service.at_mut("UpdateStatus").set("Message", message);
+            status_notes(&service)
+        };
+        assert!(status_notes(&Value::Null).is_empty());
+        assert!(notes("completed", "update completed").is_empty());
+        let paused = "update paused due to failure or early termination of task t1";
+        assert_eq!(notes("paused", paused), [format!("web: {paused}")]);
+        assert_eq!(
+            notes("completed", "update completed; scaled from 1 to 2: busy"),
+            ["web was scaled from 1 to 2: busy"]
+        );
+        assert_eq!(
+            notes(
+                "rollback_completed",
+                "rollback completed; scaled from 1 to 2: busy"
+            ),
+            [
+                "web: rollback completed",
+                "web was scaled from 1 to 2: busy"
+            ]
+        );
+    }
+}

@@ -1,0 +1,394 @@
+//! `stack deploy`: creates or updates the objects that the stack files describe.
+//!
+//! Invariants: nothing is changed until every file is read and every spec is built. Deploying the
+//! same stack again changes nothing.
+
+use super::{FILE_FLAGS, load_from_flags, stack_query, warn_ignored};
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::filters::Filters;
+use crate::client::{Query, percent_encode};
+use crate::commands::{image, service};
+use crate::json::Value;
+use crate::opts::files;
+use crate::output::exit::{self, CliResult, Exit};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::json;
+use skep_control::compose::{IMAGE_LABEL, NewFile, Specs};
+use skep_control::model::{FileKind, NetworkSpec, ServiceSpec, is_prefetched};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(super) const COMMAND: Command = Command::new(
+    &["stack deploy", "stack up"],
+    "[OPTIONS] STACK",
+    "Deploy a new stack or update an existing stack",
+    Arity::Exactly(1),
+    &[
+        FILE_FLAGS,
+        "\
+d detach bool Do not wait until the services have settled (the default)
+. prune bool Remove services that the files no longer name
+q quiet bool Print no progress
+. resolve-image string When images get their digest: always, changed, never (default always)
+. with-registry-auth bool Send the login of images' registry along",
+    ],
+    run,
+);
+
+fn run(inv: &Invocation) -> CliResult {
+    let flags = &inv.flags;
+    let stack = &inv.operands[0];
+    super::check_name(stack)?;
+    let resolve = flags.get("resolve-image").unwrap_or("always");
+    if !["always", "changed", "never"].contains(&resolve) {
+        return Err(Exit::failure(format!(
+            "Invalid option {resolve} for flag --resolve-image"
+        )));
+    }
+    let loaded = load_from_flags(inv, true)?;
+    warn_ignored(&loaded);
+    let specs = loaded.specs(stack);
+    let specs = specs.map_err(|problem| Exit::failure(problem.to_string()))?;
+    let contents: Vec<Vec<u8>> = specs
+        .files
+        .iter()
+        .map(read_content)
+        .collect::<CliResult<_>>()?;
+    let contents = contents.into_iter().map(Some).collect();
+    deploy_stack(inv, stack, specs, contents, resolve)
+}
+
+/// Creates or updates a stack's objects to match `specs`, according to the flags of `inv`. A secret
+/// or config without content must already exist.
+pub(crate) fn deploy_stack(
+    inv: &Invocation,
+    stack: &str,
+    specs: Specs,
+    contents: Vec<Option<Vec<u8>>>,
+    resolve: &str,
+) -> CliResult {
+    let flags = &inv.flags;
+    // Wait only with an explicit `--detach=false`, as Docker's client does.
+    let waits = flags.changed("detach") && !flags.bool("detach");
+    let interrupt = service::Interrupt::install(!waits)?;
+    let existing = inv.client.get(&stack_query(stack).append_to("/services"))?;
+    if flags.bool("prune") {
+        prune(inv, &existing, &specs)?;
+    }
+    create_networks(inv, stack, &specs)?;
+    let mut ids = BTreeMap::new();
+    for (file, content) in specs.files.iter().zip(contents) {
+        if let Some(content) = content {
+            upsert_file(inv, file, &content)?;
+        }
+    }
+    for service in &specs.services {
+        resolve_file_ids(inv, service, &mut ids)?;
+    }
+    let (mut names, mut prepared) = (Vec::new(), Vec::new());
+    for spec in specs.services {
+        names.push(spec.name.clone());
+        prepared.push(prepare(inv, spec, &existing, &ids, resolve)?);
+    }
+    // Prefetch all images before updating any service, so the stack is updated together.
+    let prefetched = prepared.iter().filter(|service| service.is_prefetched);
+    for document in distinct_images(prefetched.map(|service| &service.document)) {
+        image::prefetch_for(inv, document)?;
+    }
+    let refreshed = match prepared.iter().any(|service| service.is_prefetched) {
+        true => inv.client.get(&stack_query(stack).append_to("/services"))?,
+        false => Value::Null,
+    };
+    for service in &prepared {
+        deploy_service(inv, service, &refreshed)?;
+    }
+    if waits {
+        for name in names {
+            service::wait(inv, &name, flags.bool("quiet"), &interrupt)?;
+        }
+    }
+    Ok(())
+}
+
+/// Keeps one service for each distinct combination of image and constraints.
+fn distinct_images<'a>(services: impl Iterator<Item = &'a Value>) -> Vec<&'a Value> {
+    let mut seen = BTreeSet::new();
+    services
+        .filter(|&service| seen.insert(image::image_and_constraints(service)))
+        .collect()
+}
+
+/// Returns the content of a secret or config.
+pub(crate) fn read_content(file: &NewFile) -> CliResult<Vec<u8>> {
+    let Some(path) = &file.path else {
+        return Ok(file.spec.data.clone());
+    };
+    let (noun, name) = (file.kind.noun(), &file.spec.name);
+    // Read one byte past the limit, so that oversized content is detected.
+    files::read(path, file.kind.bytes_max() as u64 + 1)
+        .map_err(|exit| Exit::failure(format!("{noun} {name}: {}", exit.message)))
+}
+
+fn prune(inv: &Invocation, existing: &Value, specs: &Specs) -> CliResult {
+    for service in existing.elements() {
+        let name = service.text("Spec.Name");
+        if !specs.services.iter().any(|spec| spec.name == name) {
+            exit::print_line(&format!("Removing service {name}"))?;
+            inv.client
+                .delete(&format!("/services/{}", percent_encode(service.text("ID"))))?;
+        }
+    }
+    Ok(())
+}
+
+fn create_networks(inv: &Invocation, stack: &str, specs: &Specs) -> CliResult {
+    for name in &specs.external_networks {
+        if ["host", "bridge", "none", "default"].contains(&name.as_str()) {
+            continue;
+        }
+        let found = inv
+            .client
+            .get(&format!("/networks/{}", percent_encode(name)));
+        match found {
+            Ok(network) if network.text("Scope") != "swarm" => {
+                let scope = network.text("Scope");
+                return Err(Exit::failure(format!(
+                    "network {name:?} is declared as external, but it is not in the right scope: {scope:?} instead of \"swarm\""
+                )));
+            }
+            Ok(_) => {}
+            Err(error) if error.is_not_found() => {
+                return Err(Exit::failure(format!(
+                    "network {name:?} is declared as external, but could not be found. You need to create a swarm-scoped network before the stack is deployed"
+                )));
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    let existing = inv.client.get(&stack_query(stack).append_to("/networks"))?;
+    let exists = |spec: &&NetworkSpec| {
+        let mut all = existing.elements().iter();
+        all.any(|network| network.text("Name") == spec.name)
+    };
+    for spec in specs.networks.iter().filter(|spec| !exists(spec)) {
+        exit::print_line(&format!("Creating network {}", spec.name))?;
+        let mut body = to_json(spec)?;
+        body["Scope"] = "swarm".into();
+        inv.client
+            .post("/networks/create", Some(body))
+            .map_err(|error| api_failure("create network", &spec.name, &error))?;
+    }
+    Ok(())
+}
+
+/// Creates a secret or config, or updates an existing one's labels.
+fn upsert_file(inv: &Invocation, file: &NewFile, content: &[u8]) -> CliResult {
+    let (noun, name) = (file.kind.noun(), &file.spec.name);
+    let body = json!({
+        "Name": name,
+        "Labels": file.spec.labels,
+        "Data": STANDARD.encode(content),
+        "Templating": file.spec.templating,
+    });
+    let path = format!("/{noun}s/{}", percent_encode(name));
+    match inv.client.get(&path) {
+        Ok(existing) => {
+            let version = existing.int("Version.Index").to_string();
+            let query = Query::new().with("version", version);
+            let path = format!("/{noun}s/{}/update", percent_encode(existing.text("ID")));
+            inv.client
+                .post(&query.append_to(&path), Some(body))
+                .map_err(|error| api_failure(&format!("update {noun}"), name, &error))?;
+        }
+        Err(error) if error.is_not_found() => {
+            exit::print_line(&format!("Creating {noun} {name}"))?;
+            inv.client
+                .post(&format!("/{noun}s/create"), Some(body))
+                .map_err(|error| api_failure(&format!("create {noun}"), name, &error))?;
+        }
+        Err(error) => return Err(error.into()),
+    }
+    Ok(())
+}
+
+/// IDs of the referenced secrets and configs, by kind and name.
+type FileIds = BTreeMap<(FileKind, String), String>;
+
+fn resolve_file_ids(inv: &Invocation, spec: &ServiceSpec, ids: &mut FileIds) -> CliResult {
+    for file in spec.task_template.container_spec.files() {
+        let (noun, key) = (file.kind.noun(), (file.kind, file.name.to_owned()));
+        if ids.contains_key(&key) {
+            continue;
+        }
+        let mut filters = Filters::default();
+        filters.add("name", file.name);
+        let found = inv.client.get(
+            &Query::new()
+                .filters(&filters)
+                .append_to(&format!("/{noun}s")),
+        )?;
+        let mut found = found.elements().iter();
+        let Some(found) = found.find(|item| item.text("Spec.Name") == file.name) else {
+            return Err(Exit::failure(format!("{noun} not found: {}", file.name)));
+        };
+        ids.insert(key, found.text("ID").to_owned());
+    }
+    Ok(())
+}
+
+/// A service that is ready to be deployed.
+struct PreparedService<'a> {
+    name: String,
+    /// The existing service with this name, if any.
+    existing: Option<&'a Value>,
+    document: Value,
+    /// Credentials for the image's registry.
+    auth: Option<String>,
+    is_prefetched: bool,
+}
+
+fn prepare<'a>(
+    inv: &Invocation,
+    mut spec: ServiceSpec,
+    existing: &'a Value,
+    ids: &FileIds,
+    resolve: &str,
+) -> CliResult<PreparedService<'a>> {
+    let container = &mut spec.task_template.container_spec;
+    let id = |kind, name: &str| ids.get(&(kind, name.to_owned())).cloned();
+    for secret in &mut container.secrets {
+        secret.secret_id = id(FileKind::Secret, &secret.secret_name).unwrap_or_default();
+    }
+    for config in &mut container.configs {
+        config.config_id = id(FileKind::Config, &config.config_name).unwrap_or_default();
+    }
+    let privileges = container.privileges.as_mut();
+    if let Some(credential_spec) = privileges.and_then(|item| item.credential_spec.as_mut()) {
+        credential_spec.config = id(FileKind::Config, &credential_spec.config).unwrap_or_default();
+    }
+    let name = spec.name.clone();
+    let image = container.image.clone();
+    let mut existing = existing.elements().iter();
+    let existing = existing.find(|service| service.text("Spec.Name") == name);
+    let is_same = existing.is_some_and(|service| {
+        let labels = service.at("Spec.Labels");
+        labels
+            .get(IMAGE_LABEL)
+            .is_some_and(|label| label.str() == image)
+    });
+    if let Some(existing) = existing {
+        // Keep the `ForceUpdate` counter, so an earlier `--force` does not cause another rollout.
+        let force = existing.int("Spec.TaskTemplate.ForceUpdate");
+        spec.task_template.force_update = force.unsigned_abs();
+        if is_same && resolve != "always" {
+            let pinned = existing.text("Spec.TaskTemplate.ContainerSpec.Image");
+            pinned.clone_into(&mut spec.task_template.container_spec.image);
+        }
+    }
+    let mut document = Value::from(to_json(&spec)?);
+    let should_resolve = resolve == "always" || resolve == "changed" && !is_same;
+    let auth = service::target::registry_auth(inv, &document)?;
+    if let Some(warning) = service::pin_image(inv, &mut document, should_resolve, auth.as_deref()) {
+        exit::warn(&warning);
+    }
+    Ok(PreparedService {
+        name,
+        existing,
+        document,
+        auth,
+        is_prefetched: is_prefetched(&spec.labels),
+    })
+}
+
+/// Creates or updates a service. `refreshed` holds the stack's services if they were fetched again.
+fn deploy_service(inv: &Invocation, service: &PreparedService<'_>, refreshed: &Value) -> CliResult {
+    let (name, document) = (&service.name, &service.document);
+    let auth = service.auth.as_deref();
+    let response = match service.existing {
+        None => {
+            exit::print_line(&format!("Creating service {name}"))?;
+            inv.client
+                .post_document_with_auth(auth, "/services/create", document)
+                .map_err(|error| api_failure("create service", name, &error))?
+        }
+        Some(existing) => {
+            let id = existing.text("ID");
+            exit::print_line(&format!("Updating service {name} (id: {id})"))?;
+            let version = update_version(existing, refreshed).to_string();
+            let query = Query::new().with("version", version);
+            let path = query.append_to(&format!("/services/{id}/update"));
+            inv.client
+                .post_document_with_auth(auth, &path, document)
+                .map_err(|error| api_failure("update service", name, &error))?
+        }
+    };
+    for warning in response.strings("Warnings") {
+        exit::warn(warning);
+    }
+    Ok(())
+}
+
+/// Returns the service version to update. Prefetching can take hours, and each step of a running
+/// update increments the version. The newer version is used unless the spec has changed.
+fn update_version(existing: &Value, refreshed: &Value) -> i64 {
+    let id = existing.text("ID");
+    let mut refreshed = refreshed.elements().iter();
+    let current = refreshed.find(|service| service.text("ID") == id);
+    let current = current.filter(|current| current.at("Spec") == existing.at("Spec"));
+    current.unwrap_or(existing).int("Version.Index")
+}
+
+fn to_json(spec: &impl serde::Serialize) -> CliResult<serde_json::Value> {
+    serde_json::to_value(spec)
+        .map_err(|e| Exit::failure(format!("failed to serialize a spec: {e}")))
+}
+
+fn api_failure(action: &str, name: &str, error: &crate::client::RequestError) -> Exit {
+    Exit::failure(format!("failed to {action} {name}: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_is_prefetched_once_per_set_of_constraints() {
+        let service = |name: &str, image: &str, constraints: &[&str]| {
+            Value::from(json!({
+                "Name": name,
+                "TaskTemplate": {
+                    "ContainerSpec": {"Image": image},
+                    "Placement": {"Constraints": constraints},
+                },
+            }))
+        };
+        let (worker, ssd) = ("node.role==worker", "node.labels.disk==ssd");
+        let all = [
+            service("web", "app:1", &[]),
+            service("queue", "app:1", &[]),
+            service("db", "db:1", &[]),
+            service("near", "app:1", &[worker, ssd]),
+            service("far", "app:1", &[ssd, worker]),
+            service("any", "app:1", &[worker]),
+        ];
+        let names = distinct_images(all.iter()).into_iter();
+        let names: Vec<&str> = names.map(|service| service.text("Name")).collect();
+        assert_eq!(names, ["web", "db", "near", "any"]);
+    }
+
+    #[test]
+    fn uses_the_newer_version_only_if_the_spec_is_unchanged() {
+        let service = |version: u32, image: &str| {
+            Value::from(json!({
+                "ID": "web",
+                "Version": {"Index": version},
+                "Spec": {"Image": image},
+            }))
+        };
+        let existing = service(1, "web:1");
+        let replaced = |refreshed: Vec<Value>| update_version(&existing, &Value::List(refreshed));
+        assert_eq!(replaced(vec![service(5, "web:1")]), 5);
+        assert_eq!(replaced(vec![service(5, "web:2")]), 1);
+        assert_eq!(replaced(Vec::new()), 1);
+    }
+}

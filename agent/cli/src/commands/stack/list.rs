@@ -1,0 +1,166 @@
+//! `stack ls`, `ps`, `services` and `rm`.
+
+use super::{check_name, stack_query};
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::filters::Filters;
+use crate::client::{Query, percent_encode};
+use crate::commands::{service, task};
+use crate::json::Value;
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::format::{Listing, Row};
+use crate::output::units::natural_key;
+use skep_control::compose::NAMESPACE_LABEL;
+use std::collections::BTreeMap;
+
+pub(super) const LIST: Command = Command::new(
+    &["stack ls", "stack list"],
+    "[OPTIONS]",
+    "List stacks",
+    Arity::Exactly(0),
+    &[". format string Format output using a template, table TEMPLATE, or json"],
+    list,
+);
+
+pub(super) const PS: Command = Command::new(
+    &["stack ps"],
+    "[OPTIONS] STACK",
+    "List a stack's tasks",
+    Arity::Exactly(1),
+    &[task::FLAGS],
+    ps,
+);
+
+pub(super) const SERVICES: Command = Command::new(
+    &["stack services"],
+    "[OPTIONS] STACK",
+    "List a stack's services",
+    Arity::Exactly(1),
+    &[service::LIST_FLAGS],
+    services,
+);
+
+pub(super) const REMOVE: Command = Command::new(
+    &["stack rm", "stack remove", "stack down"],
+    "[OPTIONS] STACK [STACK...]",
+    "Remove stacks but keep their volumes",
+    Arity::AtLeast(1),
+    &["d detach bool Do not wait until their tasks are gone (the default)"],
+    remove,
+);
+
+const LISTING: Listing = Listing {
+    row_type: "formatter.stackContext",
+    columns: "{{.Name}}\\t{{.Services}}",
+    quiet: "{{.Name}}",
+    headers: &[("Name", "NAME"), ("Services", "SERVICES")],
+};
+
+fn list(inv: &Invocation) -> CliResult {
+    let mut filters = Filters::default();
+    filters.add("label", NAMESPACE_LABEL);
+    let services = inv
+        .client
+        .get(&Query::new().filters(&filters).append_to("/services"))?;
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for service in services.elements() {
+        let labels = service.at("Spec.Labels");
+        let stack = labels.get(NAMESPACE_LABEL).map_or("", Value::str);
+        *counts.entry(stack).or_default() += 1;
+    }
+    let mut stacks: Vec<(&str, usize)> = counts.into_iter().collect();
+    stacks.sort_by_cached_key(|(name, _)| natural_key(name));
+    let row = |(name, count): (&str, usize)| {
+        let row = Row::new().with("Name", name);
+        row.with("Services", count.to_string()).build()
+    };
+    let rows: Vec<Value> = stacks.into_iter().map(row).collect();
+    LISTING.print(
+        &LISTING.resolve_format(inv.flags.str("format"), false),
+        &rows,
+    )
+}
+
+fn ps(inv: &Invocation) -> CliResult {
+    let stack = &inv.operands[0];
+    check_name(stack)?;
+    let filters = stack_filters(inv, stack)?;
+    let tasks = inv
+        .client
+        .get(&Query::new().filters(&filters).append_to("/tasks"))?;
+    if tasks.elements().is_empty() {
+        return Err(Exit::failure(format!("nothing found in stack: {stack}")));
+    }
+    task::print(inv, tasks.elements().to_vec())
+}
+
+fn services(inv: &Invocation) -> CliResult {
+    let stack = &inv.operands[0];
+    check_name(stack)?;
+    let filters = stack_filters(inv, stack)?;
+    let query = Query::new().with("status", "true").filters(&filters);
+    let services = inv.client.get(&query.append_to("/services"))?;
+    if services.elements().is_empty() {
+        exit::warn(&format!("Nothing found in stack: {stack}"));
+        return Ok(());
+    }
+    service::print(inv, &services)
+}
+
+/// Returns the user's filters plus the stack's label.
+fn stack_filters(inv: &Invocation, stack: &str) -> CliResult<Filters> {
+    let mut filters = Filters::parse(inv.flags.list("filter"))?;
+    filters.add("label", format!("{NAMESPACE_LABEL}={stack}"));
+    Ok(filters)
+}
+
+fn remove(inv: &Invocation) -> CliResult {
+    for stack in &inv.operands {
+        check_name(stack)?;
+    }
+    let mut failures = Vec::new();
+    for stack in &inv.operands {
+        let mut is_empty = true;
+        // Remove services first, so that the objects they use are no longer in use.
+        for (noun, id, name) in [
+            ("service", "ID", "Spec.Name"),
+            ("secret", "ID", "Spec.Name"),
+            ("config", "ID", "Spec.Name"),
+            ("network", "Id", "Name"),
+        ] {
+            let objects = inv
+                .client
+                .get(&stack_query(stack).append_to(&format!("/{noun}s")))?;
+            let mut objects: Vec<&Value> = objects.elements().iter().collect();
+            objects.sort_by_cached_key(|object| natural_key(object.text(name)));
+            for object in objects {
+                is_empty = false;
+                exit::print_line(&format!("Removing {noun} {}", object.text(name)))?;
+                let path = format!("/{noun}s/{}", percent_encode(object.text(id)));
+                if let Err(error) = inv.client.delete(&path) {
+                    let name = object.text(name);
+                    failures.push(format!("Failed to remove {noun} {name}: {error}"));
+                }
+            }
+        }
+        if is_empty {
+            exit::warn(&format!("Nothing found in stack: {stack}"));
+        }
+        if inv.flags.changed("detach") && !inv.flags.bool("detach") {
+            wait_for_tasks(inv, stack)?;
+        }
+    }
+    Exit::from_failures(failures)
+}
+
+/// Waits until all of a stack's tasks are in a terminal state.
+fn wait_for_tasks(inv: &Invocation, stack: &str) -> CliResult {
+    const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
+    loop {
+        let tasks = inv.client.get(&stack_query(stack).append_to("/tasks"))?;
+        let is_terminal = |task: &Value| service::is_terminal(task.text("Status.State"));
+        if tasks.elements().iter().all(is_terminal) {
+            return Ok(());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}

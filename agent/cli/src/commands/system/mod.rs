@@ -1,0 +1,394 @@
+//! Node-level commands: `version`, `info`, `doctor`, `events`, `system df`, `system prune`, and
+//! `system dial-stdio`, the proxy that runs on `ssh://` hosts.
+
+mod df;
+mod doctor;
+mod info;
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::Shutdown;
+
+use hyper::Method;
+
+use super::{container, image, inspect, network, volume};
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::filters::Filters;
+use crate::client::{Query, RequestBody, stdcopy};
+use crate::json::Value;
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::format::document_template;
+use crate::output::template::{Scope, Template};
+use crate::output::time::Timestamp;
+use crate::output::{table, units};
+use crate::term::prompt;
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::new(
+        &["version"],
+        "[OPTIONS]",
+        "Show the client's and the server's version",
+        Arity::Exactly(0),
+        &[inspect::FLAGS],
+        version,
+    ),
+    Command::new(
+        &["system info", "info"],
+        "[OPTIONS]",
+        "Show what the node is and has",
+        Arity::Exactly(0),
+        &[inspect::FLAGS],
+        info::run,
+    ),
+    Command::new(
+        &["doctor"],
+        "",
+        "Look for what is wrong with the node, and say what to do",
+        Arity::Exactly(0),
+        &[],
+        doctor::run,
+    ),
+    Command::new(
+        &["system events", "events"],
+        "[OPTIONS]",
+        "Stream events in real time",
+        Arity::Exactly(0),
+        &["\
+f filter filter Show only these (type=…, event=…, container=…, …)
+. format string Print by a template, or json
+. since string Begin at a time or so long ago
+. until string End at a time"],
+        events,
+    ),
+    Command::new(
+        &["system df"],
+        "[OPTIONS]",
+        "Show disk usage",
+        Arity::Exactly(0),
+        &[
+            ". format string Format the output: a template, table TEMPLATE, or json\nv \
+             verbose bool Show the usage of each object",
+        ],
+        df::run,
+    ),
+    Command::new(
+        &["system prune"],
+        "[OPTIONS]",
+        "Remove unused data",
+        Arity::Exactly(0),
+        &["\
+a all bool All unused images, not only those without a name
+. filter filter Remove only these (label=…, until=…)
+f force bool Do not ask
+. volumes bool Unused anonymous volumes too"],
+        prune,
+    ),
+    Command::new(
+        &["system dial-stdio"],
+        "",
+        "Proxy standard input and output to the node's API",
+        Arity::Exactly(0),
+        &[],
+        dial_stdio,
+    ),
+    inspect::COMMAND,
+];
+
+/// Prints the output of `skep --version`.
+pub(crate) fn short_version(program: &str) -> CliResult {
+    let version = skep_base::VERSION;
+    exit::print_line(&match program {
+        // Scripts parse this line.
+        "docker" => format!("Docker version {version}, build skep"),
+        _ => format!("{program} version {version}"),
+    })
+}
+
+/// Go's name (`GOARCH`) for the architecture that this client was built for.
+const ARCHITECTURE: &str = match std::env::consts::ARCH.as_bytes() {
+    b"x86_64" => "amd64",
+    b"aarch64" => "arm64",
+    b"x86" => "386",
+    _ => std::env::consts::ARCH,
+};
+
+/// The default template of `version`: the client section, then the server's components.
+const VERSION_TEMPLATE: &str = "\
+Client:
+ Version:\t{{.Client.Version}}
+ API version:\t{{.Client.ApiVersion}}{{if ne .Client.ApiVersion .Client.DefaultAPIVersion}} (downgraded from {{.Client.DefaultAPIVersion}}){{end}}
+ OS/Arch:\t{{.Client.Os}}/{{.Client.Arch}}
+ Context:\t{{.Client.Context}}
+{{- with .Server}}
+
+Server:{{if .Platform.Name}} {{.Platform.Name}}{{end}}
+{{- range .Components}}
+ {{.Name}}:
+{{- if eq .Name \"Engine\"}}
+  Version:\t{{.Version}}
+  API version:\t{{.Details.ApiVersion}} (minimum version {{.Details.MinAPIVersion}})
+{{- if .Details.GoVersion}}
+  Go version:\t{{.Details.GoVersion}}{{end}}
+  Git commit:\t{{.Details.GitCommit}}
+  Built:\t{{.Details.BuildTime}}
+  OS/Arch:\t{{.Details.Os}}/{{.Details.Arch}}
+  Experimental:\t{{.Details.Experimental}}
+{{- else}}
+  Version:\t{{.Version}}
+{{- range $key, $value := .Details}}
+  {{$key}}:\t{{$value}}
+{{- end}}
+{{- end}}
+{{- end}}
+{{- end}}
+";
+
+fn version(inv: &Invocation) -> CliResult {
+    let template = match inv.flags.str("format") {
+        "" => Template::parse(VERSION_TEMPLATE).map_err(Exit::failure)?,
+        format => document_template(format)?,
+    };
+    let default = crate::client::newest_version();
+    let server = inv
+        .client
+        .api_version()
+        .and_then(|version| Ok((version, inv.client.get("/version")?)));
+    let mut document = Value::Null;
+    let client = document.at_mut("Client");
+    client.set("Version", skep_base::VERSION);
+    client.set(
+        "ApiVersion",
+        match &server {
+            Ok(((major, minor), _)) => format!("{major}.{minor}"),
+            Err(_) => default.clone(),
+        },
+    );
+    client.set("DefaultAPIVersion", default);
+    client.set("Os", "linux");
+    client.set("Arch", ARCHITECTURE);
+    client.set("Context", "default");
+    let failed = match server {
+        Ok((_, server)) => {
+            document.set("Server", with_engine_component(server));
+            None
+        }
+        Err(error) => {
+            document.set("Server", Value::Null);
+            Some(error)
+        }
+    };
+    let text = template
+        .execute(&document, Scope::document())
+        .map_err(|e| Exit::failure(format!("template parsing error: {e}")))?;
+    exit::print(&table::align(
+        &(text.trim_end_matches('\n').to_owned() + "\n"),
+        20,
+        1,
+    ))?;
+    failed.map_or(Ok(()), |error| Err(error.into()))
+}
+
+/// Adds the `Engine` component and the other fields that the default template needs to the server's
+/// response, if they are missing.
+fn with_engine_component(mut server: Value) -> Value {
+    let mut components: Vec<Value> = server.list("Components").to_vec();
+    if !components.iter().any(|c| c.text("Name") == "Engine") {
+        let mut engine = Value::Null;
+        engine.set("Name", "Engine");
+        engine.set("Version", server.text("Version"));
+        components.push(engine);
+    }
+    for engine in components.iter_mut().filter(|c| c.text("Name") == "Engine") {
+        for key in [
+            "ApiVersion",
+            "MinAPIVersion",
+            "GoVersion",
+            "GitCommit",
+            "BuildTime",
+            "Os",
+            "Arch",
+            "Experimental",
+        ] {
+            if engine.at("Details").get(key).is_none() {
+                engine.at_mut("Details").set(key, server.text(key));
+            }
+        }
+        if let Some(built) = Timestamp::parse(engine.text("Details.BuildTime")) {
+            engine.at_mut("Details").set("BuildTime", built.ansi_c());
+        }
+    }
+    server.set("Components", Value::List(components));
+    if server.at("Platform").is_null() {
+        server.at_mut("Platform").set("Name", "");
+    }
+    server
+}
+
+/// Maximum length of one event line, in bytes.
+const EVENT_BYTES_MAX: u64 = 1024 * 1024;
+
+fn events(inv: &Invocation) -> CliResult {
+    let flags = &inv.flags;
+    let template = match flags.str("format") {
+        "" => None,
+        format => Some(event_template(format)?),
+    };
+    let timestamp = |name: &str| Timestamp::api_parameter(flags.str(name));
+    let query = Query::new()
+        .with_nonempty("since", &timestamp("since")?)
+        .with_nonempty("until", &timestamp("until")?)
+        .filters(&Filters::parse(flags.list("filter"))?);
+    let response =
+        inv.client
+            .request(Method::GET, &query.append_to("/events"), RequestBody::Empty)?;
+    let mut lines = BufReader::new(response);
+    loop {
+        let mut line = Vec::new();
+        if lines
+            .by_ref()
+            .take(EVENT_BYTES_MAX)
+            .read_until(b'\n', &mut line)?
+            == 0
+        {
+            return Ok(());
+        }
+        if line.trim_ascii().is_empty() {
+            continue;
+        }
+        let event = Value::parse(&line)
+            .map_err(|e| Exit::failure(format!("invalid event from daemon: {e}")))?;
+        let text = match &template {
+            None => event_text(&event),
+            Some(template) => template.execute(&event, Scope::event())?,
+        };
+        exit::print_line(&text)?;
+    }
+}
+
+/// Parses `format` and runs it on an empty event, so that errors are reported before the first
+/// event arrives.
+fn event_template(format: &str) -> CliResult<Template> {
+    let to_exit = |e: String| Exit::with_code(64, format!("Error parsing format: {e}"));
+    let source = match format {
+        "json" => "{{json .}}",
+        other => other,
+    };
+    let template = Template::parse(source).map_err(to_exit)?;
+    let empty_event = Value::from(serde_json::json!({"Actor": {"ID": "", "Attributes": {}}}));
+    template
+        .execute(&empty_event, Scope::event())
+        .map_err(to_exit)?;
+    Ok(template)
+}
+
+fn event_text(event: &Value) -> String {
+    let nanoseconds = event.int("timeNano");
+    let timestamp = match (nanoseconds, event.int("time")) {
+        (0, 0) => None,
+        (0, seconds) => Some(Timestamp {
+            seconds,
+            nanoseconds: 0,
+        }),
+        (n, _) => Some(Timestamp {
+            seconds: n.div_euclid(units::SECOND),
+            nanoseconds: u32::try_from(n.rem_euclid(units::SECOND)).unwrap_or(0),
+        }),
+    };
+    let mut text = timestamp
+        .map(|m| m.local_rfc3339_nanos() + " ")
+        .unwrap_or_default();
+    text += &format!(
+        "{} {} {}",
+        event.text("Type"),
+        event.text("Action"),
+        event.text("Actor.ID")
+    );
+    let attributes: Vec<String> = event
+        .sorted("Actor.Attributes")
+        .iter()
+        .map(|(k, v)| format!("{k}={}", v.str()))
+        .collect();
+    if !attributes.is_empty() {
+        text += &format!(" ({})", attributes.join(", "));
+    }
+    text
+}
+
+fn prune(inv: &Invocation) -> CliResult {
+    let flags = &inv.flags;
+    let (all, volumes) = (flags.bool("all"), flags.bool("volumes"));
+    let filters = || Filters::parse(flags.list("filter"));
+    if volumes && filters()?.contains("until") {
+        return Err(Exit::failure(
+            "ERROR: The \"until\" filter is not supported with \"--volumes\"",
+        ));
+    }
+    prompt::confirm(
+        flags.bool("force"),
+        &prune_warning(all, volumes, &filters()?),
+    )?;
+    let mut bytes = 0.0;
+    let mut report = |(text, reclaimed): (String, f64)| {
+        bytes += reclaimed;
+        if text.is_empty() {
+            Ok(())
+        } else {
+            exit::print_line(&text)
+        }
+    };
+    report(container::prune_stopped(inv, &filters()?)?)?;
+    report((network::prune_unused(inv, &filters()?)?, 0.0))?;
+    if volumes {
+        report(volume::prune_unused(inv, &filters()?)?)?;
+    }
+    report(image::prune_unused(inv, all, filters()?)?)?;
+    exit::print_line(&format!(
+        "Total reclaimed space: {}",
+        units::human_size(bytes)
+    ))
+}
+
+fn prune_warning(all: bool, volumes: bool, filters: &Filters) -> String {
+    let mut text = "WARNING! This will remove:\n  - all stopped containers\n  - all networks not used by at least one container\n".to_owned();
+    if volumes {
+        text += "  - all anonymous volumes not used by at least one container\n";
+    }
+    text += if all {
+        "  - all images without at least one container associated to them\n"
+    } else {
+        "  - all dangling images\n"
+    };
+    let mut named: Vec<String> = Vec::new();
+    for key in ["label", "label!", "until"] {
+        named.extend(
+            filters
+                .get(key)
+                .iter()
+                .map(|value| format!("{key}={value}")),
+        );
+    }
+    named.sort_by_cached_key(|text| crate::output::units::natural_key(text));
+    if !named.is_empty() {
+        text += "\n  Items to be pruned will be filtered with:\n";
+        named
+            .iter()
+            .for_each(|filter| text += &format!("  - {filter}\n"));
+    }
+    text + "\nAre you sure you want to continue?"
+}
+
+/// Proxies stdin and stdout to the API until the server closes the connection. EOF on stdin
+/// half-closes the connection, so pending requests still get their response.
+fn dial_stdio(inv: &Invocation) -> CliResult {
+    let unreachable =
+        |e: io::Error| Exit::failure(format!("failed to open the raw stream connection: {e}"));
+    let stream = inv.client.host().connect().map_err(unreachable)?;
+    let mut up = stream.try_clone()?;
+    std::thread::spawn(move || {
+        let _ = stdcopy::copy(&mut io::stdin().lock(), &mut up);
+        let _ = up.shutdown(Shutdown::Write);
+    });
+    let mut down = stream;
+    stdcopy::copy(&mut down, &mut io::stdout().lock())?;
+    io::stdout().flush()?;
+    Ok(())
+}

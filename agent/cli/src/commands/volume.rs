@@ -1,0 +1,200 @@
+//! The `volume` commands, which manage the volumes of the node that the client is connected to.
+
+use serde_json::json;
+
+use super::inspect;
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::filters::Filters;
+use crate::client::{Query, percent_encode};
+use crate::json::Value;
+use crate::opts::pairs;
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::format::{Listing, Row};
+use crate::output::units::{self, natural_key};
+use crate::term::prompt;
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::new(
+        &["volume create"],
+        "[OPTIONS] [VOLUME]",
+        "Create a volume",
+        Arity::AtMost(1),
+        &[
+            "d driver string Volume driver (default local)\n. label list Label of the volume\n. name string The same as VOLUME\no opt map Option for the driver",
+        ],
+        create,
+    ),
+    Command::new(
+        &["volume ls", "volume list"],
+        "[OPTIONS]",
+        "List volumes",
+        Arity::Exactly(0),
+        &["\
+f filter filter Show only these (dangling=true, driver=…, label=…, name=…)
+. format string Print by a template, table TEMPLATE, or json
+q quiet bool Only names"],
+        list,
+    ),
+    Command::new(
+        &["volume inspect"],
+        "[OPTIONS] VOLUME [VOLUME...]",
+        "Show detailed information about volumes",
+        Arity::AtLeast(1),
+        &[inspect::FLAGS],
+        |inv| inspect::inspect_type(inv, "volume"),
+    ),
+    Command::new(
+        &["volume rm", "volume remove"],
+        "[OPTIONS] VOLUME [VOLUME...]",
+        "Remove volumes",
+        Arity::AtLeast(1),
+        &["f force bool Remove the volume even if its driver returns an error"],
+        remove,
+    ),
+    Command::new(
+        &["volume prune"],
+        "[OPTIONS]",
+        "Remove unused volumes",
+        Arity::Exactly(0),
+        &[
+            "a all bool Also remove named volumes\n. filter filter Remove only matching \
+             volumes (label=…)\nf force bool Do not prompt for confirmation",
+        ],
+        prune,
+    ),
+];
+
+pub(super) const LISTING: Listing = Listing {
+    row_type: "formatter.volumeContext",
+    columns: "{{.Driver}}\\t{{.Name}}",
+    quiet: "{{.Name}}",
+    headers: &[
+        ("Name", "VOLUME NAME"),
+        ("Driver", "DRIVER"),
+        ("Scope", "SCOPE"),
+        ("Mountpoint", "MOUNTPOINT"),
+        ("Labels", "LABELS"),
+        ("Links", "LINKS"),
+        ("Size", "SIZE"),
+        ("Group", "GROUP"),
+        ("Availability", "AVAILABILITY"),
+        ("Status", "STATUS"),
+    ],
+};
+
+fn create(inv: &Invocation) -> CliResult {
+    let flags = &inv.flags;
+    let name = match (inv.operands.first(), flags.get("name")) {
+        (Some(_), Some(_)) => {
+            return Err(Exit::failure(
+                "conflicting options: cannot specify a volume-name through both --name and as a positional arg",
+            ));
+        }
+        (Some(name), None) => name.as_str(),
+        (None, name) => name.unwrap_or(""),
+    };
+    let body = json!({
+        "Name": name,
+        "Driver": flags.get("driver").unwrap_or("local"),
+        "DriverOpts": pairs::to_map(flags.list("opt")),
+        "Labels": pairs::to_map(flags.list("label")),
+    });
+    let volume = inv.client.post("/volumes/create", Some(body))?;
+    exit::print_line(volume.text("Name"))
+}
+
+fn list(inv: &Invocation) -> CliResult {
+    let flags = &inv.flags;
+    let query = Query::new().filters(&Filters::parse(flags.list("filter"))?);
+    let response = inv.client.get(&query.append_to("/volumes"))?;
+    let mut rows: Vec<Value> = response.list("Volumes").iter().map(row).collect();
+    rows.sort_by_cached_key(|row| natural_key(row.text("Name")));
+    LISTING.print(
+        &LISTING.resolve_format(flags.str("format"), flags.bool("quiet")),
+        &rows,
+    )
+}
+
+/// Builds the listing row for a volume.
+pub(super) fn row(volume: &Value) -> Value {
+    let used = |text: String| {
+        if volume.at("UsageData").is_null() {
+            "N/A".to_owned()
+        } else {
+            text
+        }
+    };
+    Row::new()
+        .with("Name", volume.text("Name"))
+        .with("Driver", volume.text("Driver"))
+        .with("Scope", volume.text("Scope"))
+        .with("Mountpoint", volume.text("Mountpoint"))
+        .with("Links", used(volume.int("UsageData.RefCount").to_string()))
+        .with(
+            "Size",
+            used(units::human_size(volume.float("UsageData.Size"))),
+        )
+        .with("Group", "N/A")
+        .with("Availability", "N/A")
+        .with("Status", "N/A")
+        .labels(volume.at("Labels"))
+        .build()
+}
+
+fn remove(inv: &Invocation) -> CliResult {
+    let query = Query::new()
+        .flag("force", inv.flags.bool("force"))
+        .append_to("");
+    let mut failures = Vec::new();
+    for name in &inv.operands {
+        match inv
+            .client
+            .delete(&format!("/volumes/{}{query}", percent_encode(name)))
+        {
+            Ok(_) => exit::print_line(name)?,
+            Err(error) => failures.push(error.to_string()),
+        }
+    }
+    Exit::from_failures(failures)
+}
+
+fn prune(inv: &Invocation) -> CliResult {
+    let all = inv.flags.bool("all");
+    let mut filters = Filters::parse(inv.flags.list("filter"))?;
+    let warning = if all {
+        if filters.contains("all") {
+            return Err(Exit::failure(
+                "conflicting options: cannot specify both --all and --filter all=1",
+            ));
+        }
+        filters.add("all", "true");
+        "WARNING! This will remove all local volumes not used by at least one container.\nAre you sure you want to continue?"
+    } else {
+        "WARNING! This will remove anonymous local volumes not used by at least one container.\nAre you sure you want to continue?"
+    };
+    prompt::confirm(inv.flags.bool("force"), warning)?;
+    let (text, bytes) = prune_unused(inv, &filters)?;
+    if !text.is_empty() {
+        exit::print_line(&text)?;
+    }
+    exit::print_line(&format!(
+        "Total reclaimed space: {}",
+        units::human_size(bytes)
+    ))
+}
+
+/// Removes unused volumes. Returns the text that lists them and the bytes reclaimed.
+pub(super) fn prune_unused(inv: &Invocation, filters: &Filters) -> CliResult<(String, f64)> {
+    let response = inv.client.post(
+        &Query::new().filters(filters).append_to("/volumes/prune"),
+        None,
+    )?;
+    let deleted = response.strings("VolumesDeleted");
+    if deleted.is_empty() {
+        return Ok((String::new(), 0.0));
+    }
+    Ok((
+        format!("Deleted Volumes:\n{}\n", deleted.join("\n")),
+        response.float("SpaceReclaimed"),
+    ))
+}

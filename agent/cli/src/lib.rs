@@ -1,0 +1,228 @@
+//! The Docker-compatible command-line client.
+//!
+//! Parses commands and flags, calls the Docker Engine API, and prints results and exits as `docker`
+//! does. It does not use the agent's stores or types: it handles only JSON, plus stack files and
+//! bundles, which Docker's API does not cover.
+//!
+//! Invariant: the client reaches the node only through the API socket, so every feature is
+//! available to other API clients too. The exception is `doctor`, which also inspects the machine
+//! for when no agent responds.
+
+mod args;
+mod client;
+mod commands;
+mod opts;
+mod output;
+mod term;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use args::command::{Command, Invocation};
+use args::flags::Flags;
+use client::Client;
+use client::host::Host;
+use commands::Group;
+use output::exit::{CliResult, Exit};
+use skep_control::format::json;
+
+/// Runs the client with the process's arguments, the program name first.
+/// Must be called before any thread exists: attaching masks signals.
+/// `agent` describes the flags of `skep agent`, for completion and man pages.
+pub fn main(args: Vec<OsString>, agent: fn() -> clap::Command) -> ExitCode {
+    let _ = commands::AGENT.set(agent);
+    let mut argv = args.into_iter().map(|a| a.to_string_lossy().into_owned());
+    let program = argv
+        .next()
+        .map_or_else(|| "skep".to_owned(), |path| program_name(&path));
+    let argv: Vec<String> = argv.collect();
+    output::exit::report(run(&program, &argv))
+}
+
+fn program_name(path: &str) -> String {
+    match path.rsplit('/').next() {
+        Some("docker") => "docker".to_owned(),
+        _ => "skep".to_owned(),
+    }
+}
+
+fn run(program: &str, argv: &[String]) -> CliResult {
+    if let Some((_, line)) = argv
+        .split_first()
+        .filter(|(first, _)| *first == commands::completion::COMPLETE_COMMAND)
+    {
+        return commands::completion::complete(program, line);
+    }
+    let top = args::flags::parse(
+        &args::flags::table(&[args::help::GLOBAL_FLAGS]),
+        argv,
+        args::flags::FlagOrder::FlagsFirst,
+        opts::check,
+    )
+    .map_err(|error| args::help::flag_error(program, "", "[OPTIONS] COMMAND [ARG...]", error))?;
+    client::context::use_config_flag(&top.flags);
+    let rest = &top.operands;
+    if top.flags.bool("version") {
+        return commands::system::short_version(program);
+    }
+    if rest.is_empty() {
+        args::help::print_top(program);
+        return Ok(());
+    }
+    if rest[0] == "help" {
+        return args::help::print_for(program, &rest[1..]);
+    }
+    let Some((command, used)) = commands::find(rest) else {
+        return no_such_command(program, rest);
+    };
+    if top.flags.bool("help") {
+        return args::help::print_for(program, &rest[..used]);
+    }
+    run_command(program, command, rest, used, &top.flags)
+}
+
+fn run_command(
+    program: &str,
+    command: &'static Command,
+    argv: &[String],
+    used: usize,
+    top: &Flags,
+) -> CliResult {
+    let path = argv[..used].join(" ");
+    let table = args::flags::table(command.flags);
+    let order = if command.flags_end_at_operand {
+        args::flags::FlagOrder::FlagsFirst
+    } else {
+        args::flags::FlagOrder::Mixed
+    };
+    let parsed = args::flags::parse(&table, &argv[used..], order, opts::check)
+        .map_err(|error| args::help::flag_error(program, &path, command.operands, error))?;
+    let bare = command.shows_help_without_flags && parsed.flags.is_empty();
+    if bare || parsed.flags.bool("help") {
+        return args::help::print_for(program, &argv[..used]);
+    }
+    if let Some(message) = command.arity.check(parsed.operands.len()) {
+        return Err(args::help::arity_error(
+            program,
+            &path,
+            command.operands,
+            &message,
+        ));
+    }
+    let host = Host::select(top)?;
+    let invocation = Invocation {
+        program: program.to_owned(),
+        path,
+        flags: parsed.flags,
+        operands: parsed.operands,
+        client: Client::new(host),
+    };
+    (command.run)(&invocation).map_err(|exit| add_hints(program, exit))
+}
+
+/// Rewrites Docker's messages, which the API keeps, to name `skep` commands, because the node may
+/// lack `docker`. Adds a hint if the agent is unreachable.
+fn add_hints(program: &str, mut exit: Exit) -> Exit {
+    if program == "docker" {
+        return exit;
+    }
+    for command in ["swarm", "node", "info", "login"] {
+        for quote in ['"', '\''] {
+            let (theirs, ours) = (
+                format!("{quote}docker {command}"),
+                format!("{quote}skep {command}"),
+            );
+            exit.message = exit.message.replace(&theirs, &ours);
+        }
+    }
+    if exit.message.contains("Cannot connect to the Docker daemon") {
+        exit.message += "\nStart it with `systemctl start skep` or `skep agent`. `skep doctor` checks why it does not run.";
+    }
+    exit
+}
+
+fn no_such_command(program: &str, argv: &[String]) -> CliResult {
+    let group = commands::GROUPS.iter().find(|g| g.name == argv[0]);
+    match (group, argv.get(1).map(String::as_str)) {
+        (Some(group), Some("--help" | "-h")) => {
+            output::exit::print(&args::help::group_text(program, group))
+        }
+        // Like Docker, print a bare group's help to stderr.
+        (Some(group), None) => {
+            output::exit::warn(args::help::group_text(program, group).trim_end());
+            Ok(())
+        }
+        (Some(Group { name, .. }), Some(arg)) if arg.starts_with('-') => {
+            let error = args::flags::FlagError::unknown(arg);
+            Err(args::help::flag_error(program, name, "", error))
+        }
+        (Some(Group { name, .. }), Some(arg)) => Err(Exit::failure(format!(
+            "{program}: unknown command: {program} {name} {arg}\n{}\nUsage:  {program} {name}\n\nRun '{program} {name} --help' for more information",
+            args::help::suggestion(
+                arg,
+                &format!("{program} {name} "),
+                commands::subcommands(name).map(|(arg, _)| arg)
+            )
+        ))),
+        (None, _) => Err(Exit::failure(format!(
+            "{program}: unknown command: {program} {}\n{}\nRun '{program} --help' for more information",
+            argv[0],
+            match alternative_hint(&argv[0]) {
+                "" => args::help::suggestion(
+                    &argv[0],
+                    &format!("{program} "),
+                    commands::subcommands("").map(|(arg, _)| arg)
+                ),
+                hint => hint.to_owned(),
+            }
+        ))),
+    }
+}
+
+/// Returns a hint about skep's alternative to a Docker command that it lacks.
+fn alternative_hint(arg: &str) -> &'static str {
+    match arg {
+        "build" | "builder" | "buildx" => {
+            "skep does not build images: build them elsewhere, then `load` or `pull` them.\n"
+        }
+        "compose" => "`stack deploy` reads the same files.\n",
+        "context" => {
+            "`--context` uses the contexts that Docker's client made; `-H` names a node.\n"
+        }
+        _ => "",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreachable_agent_error_suggests_skep_doctor() {
+        let message =
+            "Cannot connect to the Docker daemon at unix:///x. Is the docker daemon running?";
+        let ours = add_hints("skep", Exit::failure(message)).message;
+        assert!(ours.starts_with(message) && ours.contains("skep doctor"));
+        assert_eq!(add_hints("docker", Exit::failure(message)).message, message);
+        let other = add_hints("skep", Exit::failure("no such service: x"));
+        assert_eq!(other.message, "no such service: x");
+    }
+
+    #[test]
+    fn an_unknown_command_suggests_an_alternative() {
+        let message = |arg: &str| match no_such_command("skep", &[arg.to_owned()]) {
+            Err(exit) => exit.message,
+            Ok(()) => String::new(),
+        };
+        assert_eq!(
+            message("compose"),
+            "skep: unknown command: skep compose\n`stack deploy` reads the same files.\n\n\
+             Run 'skep --help' for more information"
+        );
+        assert_eq!(
+            message("nope"),
+            "skep: unknown command: skep nope\nDid you mean 'skep node'?\n\n\
+             Run 'skep --help' for more information"
+        );
+    }
+}

@@ -1,0 +1,78 @@
+//! Reads and writes local files, with error messages in Go's format.
+
+use crate::client::stdcopy;
+use crate::output::exit::{CliResult, Exit};
+use std::fs::File;
+use std::io::{self, Read};
+
+/// Opens a file for reading.
+pub(crate) fn open(path: &str) -> CliResult<File> {
+    File::open(path).map_err(|e| Exit::failure(format!("open {path}: {}", error_text(&e))))
+}
+
+/// Reads up to `limit` bytes from a file, or from standard input for `-`.
+pub(crate) fn read(path: &str, limit: u64) -> CliResult<Vec<u8>> {
+    let from: Box<dyn Read> = match path {
+        "-" => Box::new(io::stdin()),
+        path => Box::new(open(path)?),
+    };
+    let mut bytes = Vec::new();
+    let read = from.take(limit).read_to_end(&mut bytes);
+    read.map_err(|e| Exit::failure(format!("read {path}: {}", error_text(&e))))?;
+    Ok(bytes)
+}
+
+/// Formats an OS error like Go: in lowercase and without Rust's `(os error N)` suffix.
+pub(crate) fn error_text(e: &io::Error) -> String {
+    let text = e.to_string();
+    let text = text.split(" (os error").next().unwrap_or("");
+    text.to_lowercase()
+}
+
+/// Copies a download to a file, or to standard output if `output` is empty. The file is created
+/// atomically.
+pub(crate) fn write_to(from: &mut impl io::Read, output: &str) -> CliResult {
+    if output.is_empty() {
+        stdcopy::copy(from, &mut io::stdout().lock())?;
+        return Ok(());
+    }
+    write_atomic(output, |file| {
+        io::copy(from, file)?;
+        Ok(())
+    })
+}
+
+/// Writes a file atomically through a temporary file and a rename. An existing path must be a
+/// regular file, because the rename would otherwise replace a device such as `/dev/null`.
+pub(crate) fn write_atomic(output: &str, write: impl FnOnce(&mut File) -> CliResult) -> CliResult {
+    if std::fs::metadata(output).is_ok_and(|metadata| !metadata.is_file()) {
+        return Err(Exit::failure(format!(
+            "invalid output path: {output:?} must be a regular file: redirect standard output to anything else"
+        )));
+    }
+    let partial = format!("{output}.{}.partial", std::process::id());
+    let with_path = |e: io::Error| Exit::failure(format!("{output}: {e}"));
+    let mut file = File::create_new(&partial).map_err(with_path)?;
+    let written = write(&mut file).and_then(|()| {
+        file.sync_all()?;
+        Ok(std::fs::rename(&partial, output)?)
+    });
+    written.map_err(|exit| {
+        let _ = std::fs::remove_file(&partial);
+        Exit::failure(format!("{output}: {}", exit.message))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejects_devices_and_directories_as_output() {
+        for output in ["/dev/null", "/proc"] {
+            let error =
+                write_atomic(output, |_| Ok(())).expect_err("the output is not a regular file");
+            assert!(error.message.contains("must be a regular file"));
+        }
+    }
+}

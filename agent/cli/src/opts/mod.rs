@@ -1,0 +1,177 @@
+//! Converts CLI flags to API request bodies, with Docker's error messages.
+
+pub(crate) mod files;
+pub(crate) mod mount;
+pub(crate) mod networks;
+pub(crate) mod pairs;
+pub(crate) mod ports;
+pub(crate) mod reference;
+pub(crate) mod resources;
+pub(crate) mod service;
+pub(crate) mod subnets;
+
+use crate::args::go_literal::{parse_bool, parse_int, strconv_error};
+use crate::output::units;
+
+/// Parses `--external-ca protocol=cfssl,url=…[,cacert=FILE]`.
+pub(crate) fn parse_external_ca(text: &str, trust_root: &str) -> Result<serde_json::Value, String> {
+    let (mut protocol, mut url) = (String::new(), String::new());
+    let mut cert = trust_root.to_owned();
+    let mut options = serde_json::Map::new();
+    for field in text.split(',') {
+        let (key, value) = field
+            .split_once('=')
+            .ok_or_else(|| format!("invalid field '{field}' must be a key=value pair"))?;
+        match key.to_lowercase().as_str() {
+            "protocol" if value.eq_ignore_ascii_case("cfssl") => protocol = "cfssl".to_owned(),
+            "protocol" => return Err(format!("unrecognized external CA protocol {value}")),
+            "url" => url = value.to_owned(),
+            "cacert" => {
+                cert = std::fs::read_to_string(value)
+                    .map_err(|e| format!("unable to read CA cert for external CA: {e}"))?;
+            }
+            _ => {
+                options.insert(key.to_owned(), value.into());
+            }
+        }
+    }
+    if protocol.is_empty() {
+        return Err("the external-ca option needs a protocol= parameter".to_owned());
+    }
+    if url.is_empty() {
+        return Err("the external-ca option needs a url= parameter".to_owned());
+    }
+    Ok(serde_json::json!({ "Protocol": protocol, "URL": url, "Options": options, "CACert": cert }))
+}
+
+/// Checks that a certificate or key file is readable and in PEM format.
+fn check_pem_file(path: &str) -> Result<(), String> {
+    let text = std::fs::read(path).map_err(|e| {
+        let reason = e.to_string().to_lowercase();
+        let reason = reason.split(" (os error").next().unwrap_or_default();
+        format!("open {path}: {reason}")
+    })?;
+    match text.starts_with(b"-----BEGIN ") {
+        true => Ok(()),
+        false => Err("file contents must be in PEM format".to_owned()),
+    }
+}
+
+/// Validates a comma-separated list of CIDR networks.
+fn check_address_pools(text: &str) -> Result<(), String> {
+    for pool in text.split(',') {
+        let parts = pool.trim().split_once('/');
+        let is_pool = parts.is_some_and(|(ip, bits)| {
+            let max_bits = match ip.parse::<std::net::IpAddr>() {
+                Ok(ip) => {
+                    if ip.is_ipv4() {
+                        32
+                    } else {
+                        128
+                    }
+                }
+                Err(_) => return false,
+            };
+            bits.parse::<u8>().is_ok_and(|bits| bits <= max_bits)
+        });
+        if !is_pool {
+            return Err(format!("invalid string being converted to CIDR: {pool}"));
+        }
+    }
+    Ok(())
+}
+
+/// Validates an address or interface name with an optional port.
+fn check_node_address(text: &str) -> Result<(), String> {
+    match text.rsplit_once(':') {
+        Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
+            match port.parse::<u16>() {
+                Ok(_) => Ok(()),
+                Err(_) => Err(format!(
+                    "parse \"tcp://{text}\": invalid port \":{port}\" after host"
+                )),
+            }
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Validates a flag's value for its kind. Errors use Docker's messages.
+pub(crate) fn check(kind: &str, value: &str) -> Result<(), String> {
+    match kind {
+        "bool" => parse_bool(value).map(drop),
+        "int" => parse_int(value).map(drop),
+        "uint" | "uint16" => value
+            .parse::<u64>()
+            .map(drop)
+            .map_err(|_| strconv_error("ParseUint", value)),
+        "float" => value
+            .parse::<f64>()
+            .map(drop)
+            .map_err(|_| strconv_error("ParseFloat", value)),
+        "bytes" => units::ram_in_bytes(value).map(drop),
+        "decimal" => units::nano_cpus(value).map(drop),
+        "duration" => units::parse_duration(value).map(drop),
+        "filter" if !value.is_empty() && !value.contains('=') => {
+            Err("bad format of filter (expected name=value)".to_owned())
+        }
+        "mount" => mount::parse_mount(value).map(drop),
+        "network" => networks::parse_attachment(value).map(drop),
+        "resource" => service::parse_generic_resource(value).map(drop),
+        "command" => service::split_command_line(value).map(drop),
+        "pref" => service::parse_preference(value).map(drop),
+        "port" => service::parse_publish(value).map(drop),
+        "ulimit" => resources::parse_ulimit(value).map(drop),
+        "env" => pairs::check_variable_name(value),
+        "label" => pairs::check_label_name(value),
+        "host" => resources::parse_extra_host(value).map(drop),
+        "sysctl" => resources::check_sysctl(value),
+        "gpus" => resources::parse_gpus(value).map(drop),
+        "rule" => resources::check_device_rule(value),
+        "weight" => resources::parse_weight_device(value).map(drop),
+        "rate" => resources::parse_rate_device(value, true).map(drop),
+        "count" => resources::parse_rate_device(value, false).map(drop),
+        "external-ca" => parse_external_ca(value, "").map(drop),
+        "credential-spec" => service::parse_credential_spec(value).map(drop),
+        "pem-file" => check_pem_file(value),
+        "ipNetSlice" => check_address_pools(value),
+        "node-addr" => check_node_address(value),
+        "address" => value
+            .parse::<std::net::IpAddr>()
+            .map(drop)
+            .map_err(|_| format!("IP address is not correctly formatted: {value}")),
+        "stream" => match value.to_lowercase().as_str() {
+            "stdin" | "stdout" | "stderr" => Ok(()),
+            _ => Err("valid streams are STDIN, STDOUT and STDERR".to_owned()),
+        },
+        _ => Ok(()),
+    }
+}
+
+/// The kinds that [`check`] knows.
+#[cfg(test)]
+pub(crate) const KINDS: &[&str] = &[
+    "mount",
+    "resource",
+    "command",
+    "pref",
+    "port",
+    "network",
+    "ulimit",
+    "env",
+    "label",
+    "host",
+    "sysctl",
+    "gpus",
+    "rule",
+    "weight",
+    "rate",
+    "count",
+    "address",
+    "stream",
+    "external-ca",
+    "credential-spec",
+    "pem-file",
+    "ipNetSlice",
+    "node-addr",
+];

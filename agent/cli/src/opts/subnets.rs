@@ -1,0 +1,184 @@
+//! Converts the subnets, ranges and gateways of `network create` to the API's IPAM config.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde_json::{Value, json};
+
+/// A CIDR prefix.
+#[derive(Clone, Copy)]
+struct Prefix {
+    address: IpAddr,
+    bits: u32,
+}
+
+impl Prefix {
+    fn parse(text: &str) -> Result<Self, String> {
+        let invalid = || format!("invalid subnet: invalid CIDR address: {text}");
+        let (address, bits) = text.split_once('/').ok_or_else(invalid)?;
+        let address: IpAddr = address.parse().map_err(|_| invalid())?;
+        let bits: u32 = bits.parse().map_err(|_| invalid())?;
+        let width = if address.is_ipv4() { 32 } else { 128 };
+        if bits > width {
+            Err(invalid())
+        } else {
+            Ok(Self { address, bits })
+        }
+    }
+
+    fn contains(self, address: IpAddr) -> bool {
+        match (self.address, address) {
+            (IpAddr::V4(a), IpAddr::V4(b)) => {
+                let shift = 32 - self.bits;
+                self.bits == 0 || a.to_bits() >> shift == b.to_bits() >> shift
+            }
+            (IpAddr::V6(a), IpAddr::V6(b)) => {
+                let shift = 128 - self.bits;
+                self.bits == 0 || a.to_bits() >> shift == b.to_bits() >> shift
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Assigns each range, gateway and auxiliary address to the subnet that contains it.
+pub(crate) fn ipam_configs(
+    subnets: &[String],
+    ranges: &[String],
+    gateways: &[String],
+    reserved: &BTreeMap<String, String>,
+) -> Result<Vec<Value>, String> {
+    let split = |lists: &[String]| -> Vec<String> {
+        lists
+            .iter()
+            .flat_map(|l| l.split(','))
+            .map(str::to_owned)
+            .collect()
+    };
+    let (subnets, ranges, gateways) = (split(subnets), split(ranges), split(gateways));
+    if subnets.len() < ranges.len() || subnets.len() < gateways.len() {
+        return Err("every ip-range or gateway must have a corresponding subnet".to_owned());
+    }
+    let mut configs: Vec<(Prefix, Value)> = Vec::new();
+    for subnet in &subnets {
+        let prefix = Prefix::parse(subnet)?;
+        if configs
+            .iter()
+            .any(|(other, _)| other.contains(prefix.address) || prefix.contains(other.address))
+        {
+            return Err("multiple overlapping subnet configuration is not supported".to_owned());
+        }
+        configs.push((prefix, json!({ "Subnet": subnet })));
+    }
+    for range in &ranges {
+        let address = Prefix::parse(range)
+            .map_err(|e| e.replacen("invalid subnet: ", "", 1))?
+            .address;
+        assign_to_subnet(&mut configs, address, "IPRange", range, "ranges", "range")?;
+    }
+    for gateway in &gateways {
+        let address = gateway
+            .parse()
+            .map_err(|_| format!("invalid address {gateway}"))?;
+        assign_to_subnet(
+            &mut configs,
+            address,
+            "Gateway",
+            gateway,
+            "gateways",
+            "gateway",
+        )?;
+    }
+    for (name, text) in reserved.iter().filter(|(_, text)| !text.is_empty()) {
+        let address: IpAddr = text
+            .parse()
+            .map_err(|_| format!("ParseAddr({text:?}): unable to parse IP"))?;
+        let found = configs
+            .iter_mut()
+            .find(|(prefix, _)| prefix.contains(address));
+        let (_, config) =
+            found.ok_or_else(|| format!("no matching subnet for aux-address {text}"))?;
+        config["AuxiliaryAddresses"][name] = text.as_str().into();
+    }
+    Ok(configs.into_iter().map(|(_, config)| config).collect())
+}
+
+fn assign_to_subnet(
+    configs: &mut [(Prefix, Value)],
+    address: IpAddr,
+    field: &str,
+    text: &str,
+    plural: &str,
+    singular: &str,
+) -> Result<(), String> {
+    let found = configs
+        .iter_mut()
+        .find(|(prefix, _)| prefix.contains(address));
+    let (_, config) = found.ok_or_else(|| format!("no matching subnet for {singular} {text}"))?;
+    if let Some(other) = config[field].as_str() {
+        let subnet = config["Subnet"].as_str().unwrap_or("");
+        return Err(format!(
+            "cannot configure multiple {plural} ({text}, {other}) on the same subnet ({subnet})"
+        ));
+    }
+    config[field] = text.into();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn configs_for(
+        subnets: &[&str],
+        ranges: &[&str],
+        gateways: &[&str],
+    ) -> Result<Vec<Value>, String> {
+        let to_strings =
+            |l: &[&str]| -> Vec<String> { l.iter().map(|s| (*s).to_owned()).collect() };
+        ipam_configs(
+            &to_strings(subnets),
+            &to_strings(ranges),
+            &to_strings(gateways),
+            &BTreeMap::new(),
+        )
+    }
+
+    #[test]
+    fn ranges_and_gateways_are_assigned_to_their_subnet() {
+        let configs = configs_for(
+            &["10.1.0.0/16", "10.2.0.0/16"],
+            &["10.2.3.0/24"],
+            &["10.1.0.1"],
+        )
+        .unwrap();
+        assert_eq!(
+            configs[0],
+            json!({ "Subnet": "10.1.0.0/16", "Gateway": "10.1.0.1" })
+        );
+        assert_eq!(
+            configs[1],
+            json!({ "Subnet": "10.2.0.0/16", "IPRange": "10.2.3.0/24" })
+        );
+    }
+
+    #[test]
+    fn refusals_are_dockers() {
+        assert_eq!(
+            configs_for(&[], &[], &["10.0.0.1"]).unwrap_err(),
+            "every ip-range or gateway must have a corresponding subnet"
+        );
+        assert_eq!(
+            configs_for(&["10.0.0.0/8"], &[], &["11.0.0.1"]).unwrap_err(),
+            "no matching subnet for gateway 11.0.0.1"
+        );
+        assert_eq!(
+            configs_for(&["10.0.0.0/8", "10.1.0.0/16"], &[], &[]).unwrap_err(),
+            "multiple overlapping subnet configuration is not supported"
+        );
+        assert_eq!(
+            configs_for(&["x"], &[], &[]).unwrap_err(),
+            "invalid subnet: invalid CIDR address: x"
+        );
+    }
+}

@@ -1,0 +1,212 @@
+//! Prints rows of named fields as a table, through a template, or as one JSON object per line.
+
+use super::exit::{self, CliResult, Exit};
+use super::table;
+use super::template::{Scope, Template};
+use crate::json::Value;
+
+/// The columns and default templates of a listing.
+pub(crate) struct Listing {
+    /// The Go type name used in template errors.
+    pub(crate) row_type: &'static str,
+    /// The default table's template, without the word `table`.
+    pub(crate) columns: &'static str,
+    /// The template for `--quiet`.
+    pub(crate) quiet: &'static str,
+    /// Headers by field.
+    pub(crate) headers: &'static [(&'static str, &'static str)],
+}
+
+/// A row under construction.
+pub(crate) struct Row(Vec<(String, Value)>);
+
+impl Row {
+    pub(crate) fn new() -> Self {
+        Self(Vec::new())
+    }
+
+    pub(crate) fn with(mut self, field: &str, value: impl Into<Value>) -> Self {
+        self.0.push((field.to_owned(), value.into()));
+        self
+    }
+
+    /// Adds the `ID` column, shortened if `truncate` is set.
+    pub(crate) fn id(self, id: &str, truncate: bool) -> Self {
+        let shown = match truncate {
+            true => short_id(id),
+            false => id.to_owned(),
+        };
+        self.with("ID", shown)
+    }
+
+    /// Adds the labels that `.Labels` prints and `.Label "x"` looks up.
+    pub(crate) fn labels(self, labels: &Value) -> Self {
+        let pairs: Vec<String> = labels
+            .sorted_root()
+            .iter()
+            .map(|(k, v)| format!("{k}={}", v.str()))
+            .collect();
+        self.with("Labels", pairs.join(","))
+            .with("\0labels", labels.clone())
+    }
+
+    /// Finishes the row with its fields sorted by name, as in Docker's JSON.
+    pub(crate) fn build(mut self) -> Value {
+        self.0.sort_by(|a, b| a.0.cmp(&b.0));
+        Value::Map(self.0)
+    }
+}
+
+impl Listing {
+    /// Returns the requested format, or the default one.
+    pub(crate) fn resolve_format(&self, format: &str, quiet: bool) -> String {
+        match format {
+            "" | "table" if quiet => self.quiet.to_owned(),
+            "" | "table" => format!("table {}", self.columns),
+            other => other.to_owned(),
+        }
+    }
+
+    /// Prints rows in a chosen format.
+    pub(crate) fn print(&self, format: &str, rows: &[Value]) -> CliResult {
+        exit::print(&self.render(format, rows)?)
+    }
+
+    pub(crate) fn render(&self, format: &str, rows: &[Value]) -> CliResult<String> {
+        let (is_table, template) = match format {
+            "json" => (false, "{{json .}}".to_owned()),
+            _ => match format.strip_prefix("table") {
+                Some(rest) => (true, unescape(rest)),
+                None => (false, unescape(format)),
+            },
+        };
+        let template_error = |e: String| Exit::failure(format!("template parsing error: {e}"));
+        let template = Template::parse(&template).map_err(template_error)?;
+        let mut text = String::new();
+        if is_table {
+            let headers = Value::Map(
+                self.headers
+                    .iter()
+                    .map(|(field, header)| ((*field).to_owned(), (*header).into()))
+                    .collect(),
+            );
+            text = template
+                .execute(&headers, Scope::header())
+                .map_err(template_error)?
+                + "\n";
+        }
+        for row in rows {
+            text += &template
+                .execute(row, Scope::row(self.row_type))
+                .map_err(template_error)?;
+            text.push('\n');
+        }
+        Ok(if is_table {
+            table::align(&text, 10, 3)
+        } else {
+            text
+        })
+    }
+}
+
+/// Trims spaces and expands the `\t` and `\n` escapes.
+fn unescape(format: &str) -> String {
+    format
+        .trim_matches(' ')
+        .replace("\\t", "\t")
+        .replace("\\n", "\n")
+}
+
+/// Parses `--format` for a single document: `json` or a template.
+pub(crate) fn document_template(format: &str) -> CliResult<Template> {
+    let source = if format == "json" {
+        "{{json .}}"
+    } else {
+        format
+    };
+    Template::parse(source).map_err(|e| Exit::with_code(64, format!("template parsing error: {e}")))
+}
+
+/// Returns the first 12 characters of an ID, without its algorithm prefix.
+pub(crate) fn short_id(id: &str) -> String {
+    let id = id.split_once(':').map_or(id, |(_, hex)| hex);
+    id.chars().take(12).collect()
+}
+
+/// Truncates text to `width` characters, ending in an ellipsis if it was cut.
+pub(crate) fn ellipsis(text: &str, width: usize) -> String {
+    if text.chars().count() <= width {
+        return text.to_owned();
+    }
+    let mut short: String = text.chars().take(width.saturating_sub(1)).collect();
+    short.push('…');
+    short
+}
+
+/// Joins a host and port, with brackets around an IPv6 address: `[::]:80`.
+pub(crate) fn join_host_port(host: &str, port: &str) -> String {
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LISTING: Listing = Listing {
+        row_type: "formatter.thingContext",
+        columns: "{{.ID}}\t{{.Name}}",
+        quiet: "{{.ID}}",
+        headers: &[("ID", "ID"), ("Name", "NAME"), ("Labels", "LABELS")],
+    };
+
+    fn rows() -> Vec<Value> {
+        let labels = Value::parse(br#"{"b":"2","a":"1"}"#).unwrap();
+        vec![
+            Row::new()
+                .with("Name", "n")
+                .with("ID", "i")
+                .labels(&labels)
+                .build(),
+        ]
+    }
+
+    #[test]
+    fn tables_templates_quiet_and_json() {
+        let text = |format: &str, quiet| {
+            LISTING
+                .render(&LISTING.resolve_format(format, quiet), &rows())
+                .unwrap()
+        };
+        assert_eq!(text("", false), "ID        NAME\ni         n\n");
+        assert_eq!(text("", true), "i\n");
+        assert_eq!(
+            text("json", false),
+            "{\"ID\":\"i\",\"Labels\":\"a=1,b=2\",\"Name\":\"n\"}\n"
+        );
+        assert_eq!(
+            text(r#"table {{upper .Name}}\t{{.Label "a"}}"#, false),
+            "NAME      a\nN         1\n"
+        );
+        assert_eq!(text("{{.Name}}: {{.Labels}}", false), "n: a=1,b=2\n");
+    }
+
+    #[test]
+    fn a_template_error_names_the_unknown_field() {
+        let e = LISTING.render("{{.Foo}}", &rows()).unwrap_err();
+        assert_eq!(
+            e.message,
+            r#"template parsing error: template: :1:2: executing "" at <.Foo>: can't evaluate field Foo in type *formatter.thingContext"#
+        );
+    }
+
+    #[test]
+    fn shortening() {
+        assert_eq!(short_id("sha256:0123456789abcdef"), "0123456789ab");
+        assert_eq!(ellipsis("abcdef", 4), "abc…");
+        assert_eq!(ellipsis("abcd", 4), "abcd");
+    }
+}

@@ -1,0 +1,203 @@
+//! The in-memory index of this node's containers, by ID, name and task.
+
+use super::{Container, names};
+use skep_base::error::{Error, Result};
+use skep_control::model::TaskId;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+#[derive(Default)]
+pub(crate) struct Table {
+    containers: BTreeMap<String, Arc<Container>>,
+    /// Container IDs by name. A name is reserved before its container is created.
+    names: BTreeMap<String, String>,
+    tasks: BTreeMap<TaskId, String>,
+}
+
+impl Table {
+    pub(crate) fn find(&self, reference: &str) -> Result<Arc<Container>> {
+        let name = reference.strip_prefix('/').unwrap_or(reference);
+        let by_name = self.names.get(name).and_then(|id| self.containers.get(id));
+        if let Some(found) = self.containers.get(reference).or(by_name) {
+            return Ok(found.clone());
+        }
+        let missing = || Error::not_found(format!("No such container: {reference}"));
+        if name.is_empty() {
+            return Err(missing());
+        }
+        let mut prefixed = self
+            .containers
+            .range(name.to_owned()..)
+            .take_while(|(id, _)| id.starts_with(name));
+        match (prefixed.next(), prefixed.next()) {
+            (Some((_, found)), None) => Ok(found.clone()),
+            (Some(_), Some(_)) => Err(Error::invalid(format!(
+                "multiple IDs found with provided prefix: {reference}"
+            ))),
+            _ => self.find_task(name).ok_or_else(missing),
+        }
+    }
+
+    /// Finds a task's container by task ID, unique task ID prefix, or slot. A slot such as `web.2`
+    /// matches its newest task.
+    fn find_task(&self, reference: &str) -> Option<Arc<Container>> {
+        let from = TaskId(reference.to_owned());
+        let mut prefixed = self
+            .tasks
+            .range(from..)
+            .take_while(|(task, _)| task.as_str().starts_with(reference));
+        match (prefixed.next(), prefixed.next()) {
+            (Some((task, id)), more) if more.is_none() || task.as_str() == reference => {
+                return self.containers.get(id).cloned();
+            }
+            _ => {}
+        }
+        let slot = format!("{reference}.");
+        let in_slot = self.names.range(slot.clone()..);
+        let in_slot = in_slot.take_while(|(name, _)| name.starts_with(&slot));
+        let attempts = in_slot.filter_map(|(name, id)| {
+            let container = self.containers.get(id)?;
+            let inner = container.lock();
+            let task = inner.record.task.as_ref()?;
+            // `web.2` must not match a service named `web.2.x`.
+            let is_in_slot = name.strip_prefix(&slot) == Some(task.as_str());
+            is_in_slot.then(|| (inner.record.created, container.clone()))
+        });
+        let newest = attempts.max_by_key(|(created, _)| *created);
+        newest.map(|(_, container)| container)
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<Container>> {
+        self.containers.values().cloned().collect()
+    }
+
+    /// Returns the container of a task.
+    pub(crate) fn by_task(&self, task: &TaskId) -> Option<Arc<Container>> {
+        self.containers.get(self.tasks.get(task)?).cloned()
+    }
+
+    /// Reserves a name for the container `id`. If `name` is empty, one is generated.
+    pub(crate) fn reserve(
+        &mut self,
+        name: &str,
+        id: &str,
+        random: impl FnMut() -> u32,
+    ) -> Result<String> {
+        let name = match name.is_empty() {
+            true => names::generate(random, |name| self.names.contains_key(name)),
+            false => names::validate(name)?.to_owned(),
+        };
+        if let Some(owner) = self.names.get(&name) {
+            return Err(names::conflict(&name, owner));
+        }
+        self.names.insert(name.clone(), id.to_owned());
+        Ok(name)
+    }
+
+    /// Releases a name if it belongs to the container `id`.
+    pub(crate) fn release(&mut self, name: &str, id: &str) {
+        if self.names.get(name).is_some_and(|owner| owner == id) {
+            self.names.remove(name);
+        }
+    }
+
+    pub(crate) fn insert(&mut self, container: Arc<Container>) {
+        let (name, task) = {
+            let inner = container.lock();
+            (inner.record.name.clone(), inner.record.task.clone())
+        };
+        let id = container.id.0.clone();
+        self.names.insert(name, id.clone());
+        if let Some(task) = task {
+            self.tasks.insert(task, id.clone());
+        }
+        self.containers.insert(id, container);
+    }
+
+    pub(crate) fn remove(&mut self, container: &Container) {
+        let (name, task) = {
+            let inner = container.lock();
+            (inner.record.name.clone(), inner.record.task.clone())
+        };
+        self.release(&name, container.id.as_str());
+        if let Some(task) = task {
+            self.tasks.remove(&task);
+        }
+        self.containers.remove(container.id.as_str());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::container::record::{Record, State};
+    use skep_base::error::Kind;
+
+    fn table_with(entries: &[(&str, &str)]) -> Table {
+        let mut table = Table::default();
+        for (id, name) in entries {
+            let record = Record {
+                id: (*id).into(),
+                name: (*name).into(),
+                ..Record::default()
+            };
+            let container = Container::new("/none".into(), record, State::default());
+            table.insert(Arc::new(container));
+        }
+        table
+    }
+
+    #[test]
+    fn finds_by_id_then_name_then_unique_prefix() {
+        let table = table_with(&[("aa11", "web"), ("aa22", "bb33"), ("bb33", "aa11x")]);
+        let id = |reference: &str| table.find(reference).map(|found| found.id.0.clone());
+        assert_eq!(id("aa11").expect("by id"), "aa11");
+        assert_eq!(id("/web").expect("by name"), "aa11");
+        assert_eq!(id("bb33").expect("id before name"), "bb33");
+        assert_eq!(id("aa2").expect("by prefix"), "aa22");
+        assert_eq!(id("aa").expect_err("ambiguous").kind, Kind::Invalid);
+        for unknown in ["zz", "", "/"] {
+            let error = id(unknown).expect_err("none");
+            assert_eq!(error.message, format!("No such container: {unknown}"));
+        }
+    }
+
+    #[test]
+    fn tasks_are_found_by_id_and_by_slot() {
+        let mut table = table_with(&[("aa", "web.2.mine")]);
+        for (id, name, task, created) in [
+            ("bb", "web.2.xyz1", "xyz1", 7),
+            ("cc", "web.2.xyz2", "xyz2", 5),
+            ("dd", "web.22.uvw", "uvw", 9),
+        ] {
+            let record = Record {
+                id: id.into(),
+                name: name.into(),
+                task: Some(task.into()),
+                created: skep_control::model::WallTime(created),
+                ..Record::default()
+            };
+            let container = Container::new("/none".into(), record, State::default());
+            table.insert(Arc::new(container));
+        }
+        let id = |reference: &str| table.find(reference).map(|found| found.id.0.clone());
+        assert_eq!(id("xyz2").expect("by task"), "cc");
+        assert_eq!(id("uv").expect("by a task's prefix"), "dd");
+        assert_eq!(id("/web.2").expect("the newest of the slot"), "bb");
+        assert_eq!(id("web.2.xyz2").expect("by its whole name"), "cc");
+        assert_eq!(id("web").expect_err("no slot").kind, Kind::NotFound);
+        assert_eq!(id("xyz").expect_err("of two tasks").kind, Kind::NotFound);
+    }
+
+    #[test]
+    fn names_have_one_owner() {
+        let mut table = table_with(&[("aa", "web")]);
+        let error = table.reserve("web", "bb", || 0).expect_err("taken");
+        assert!(error.message.contains("already in use by container \"aa\""));
+        let name = table.reserve("", "bb", || 1).expect("invented");
+        table.release(&name, "cc");
+        assert!(table.reserve(&name, "cc", || 0).is_err());
+        table.release(&name, "bb");
+        assert!(table.reserve(&name, "cc", || 0).is_ok());
+    }
+}

@@ -1,0 +1,244 @@
+//! The in-memory representation of a container: its record, its state, its waiters, and the locks
+//! that serialize operations on it.
+
+mod events;
+pub(crate) mod index;
+mod inspect;
+pub(crate) mod names;
+pub(crate) mod record;
+pub(crate) mod record_log;
+
+use record::{Record, State};
+use skep_backend::{AttachOptions, AttachedIo, ContainerExit, Health};
+use skep_base::disk::{self, Durability};
+use skep_base::error::Result;
+use skep_control::model::ContainerId;
+use skep_network::Sandbox;
+use skep_shim::Shim;
+use smol::channel::{Receiver, Sender, bounded};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// The initiator of a container start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Initiator {
+    User,
+    /// The container's restart policy.
+    Policy,
+    /// The engine, for a service's task.
+    Engine,
+}
+
+/// Maximum number of clients that can attach before the container starts. It matches the number
+/// that the shim accepts.
+pub(crate) const WAITING_CLIENTS_MAX: usize = 32;
+
+pub(crate) struct Container {
+    pub(crate) id: ContainerId,
+    pub(crate) dir: PathBuf,
+    /// Held while starting, stopping, renaming, updating or removing the container.
+    pub(crate) op_lock: smol::lock::Mutex<()>,
+    /// Held in three cases:
+    /// - While a run's resources are released. A new run and the removal wait for that, but the
+    ///   engine does not.
+    /// - From a start until it is reported, so that the exit is handled afterwards.
+    /// - While a stopped container's file system is accessed, because a start would mount its
+    ///   directories a second time.
+    pub(crate) release_lock: Arc<smol::lock::Mutex<()>>,
+    /// Held while the state is written, because concurrent writers would share one temporary file.
+    save_lock: Mutex<()>,
+    inner: Mutex<ContainerInner>,
+}
+
+/// A container's mutable state. Its lock must never be held across an await.
+#[derive(Default)]
+pub(super) struct ContainerInner {
+    pub(crate) record: Record,
+    pub(crate) state: State,
+    /// The state as stored on disk, used to skip redundant writes. A missing file counts as the
+    /// default state.
+    saved: State,
+    pub(crate) shim: Option<Shim>,
+    /// The network sandbox of the last start. Its addresses are empty while the container is not
+    /// running.
+    pub(crate) sandbox: Sandbox,
+    /// The layer directories, lowest first, once they are known.
+    pub(crate) layers: Vec<PathBuf>,
+    pub(crate) waiting: Vec<WaitingClient>,
+    /// `None` without a health check.
+    pub(crate) health: Option<Health>,
+    /// A user is restarting the container, so the next exit is not final.
+    pub(crate) is_restarting: bool,
+    /// A start is in progress, so the volumes that it has mounted are in use.
+    pub(crate) is_starting: bool,
+    exit_waiters: Vec<Sender<ContainerExit>>,
+    removal_waiters: Vec<Sender<ContainerExit>>,
+}
+
+/// A client that attached before the start.
+pub(crate) struct WaitingClient {
+    pub(crate) options: AttachOptions,
+    pub(crate) reply: Sender<Result<AttachedIo>>,
+}
+
+impl Container {
+    pub(crate) fn new(dir: PathBuf, record: Record, state: State) -> Self {
+        let saved = state.clone();
+        Self {
+            id: record.id.clone(),
+            dir,
+            op_lock: smol::lock::Mutex::new(()),
+            release_lock: Arc::default(),
+            save_lock: Mutex::default(),
+            inner: Mutex::new(ContainerInner {
+                record,
+                state,
+                saved,
+                ..ContainerInner::default()
+            }),
+        }
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, ContainerInner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn name(&self) -> String {
+        self.lock().record.name.clone()
+    }
+
+    /// Returns a channel that receives the next exit.
+    pub(crate) fn next_exit(&self) -> Receiver<ContainerExit> {
+        let (tx, rx) = bounded(1);
+        add_waiter(&mut self.lock().exit_waiters, tx);
+        rx
+    }
+
+    /// Returns a channel that receives a message when the container is removed.
+    pub(super) fn removal(&self) -> Receiver<ContainerExit> {
+        let (tx, rx) = bounded(1);
+        add_waiter(&mut self.lock().removal_waiters, tx);
+        rx
+    }
+
+    /// Notifies all clients that wait for the exit.
+    pub(crate) fn notify_exit(&self, exit: &ContainerExit) {
+        for waiter in std::mem::take(&mut self.lock().exit_waiters) {
+            // The waiter may have disconnected.
+            let _ = waiter.try_send(exit.clone());
+        }
+    }
+
+    pub(crate) fn notify_removal(&self) {
+        let (waiters, exit) = {
+            let mut inner = self.lock();
+            let exit = ContainerExit {
+                code: inner.state.exit_code,
+                error: None,
+            };
+            let mut waiters = std::mem::take(&mut inner.removal_waiters);
+            // The container will never exit now, so also notify the clients that wait for an exit.
+            waiters.append(&mut inner.exit_waiters);
+            (waiters, exit)
+        };
+        for waiter in waiters {
+            let _ = waiter.try_send(exit.clone());
+        }
+    }
+
+    /// Writes the state if it changed. Blocks on the disk.
+    pub(crate) fn save_state(&self, durability: Durability) -> Result<()> {
+        let _saving = self
+            .save_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let state = {
+            let inner = self.lock();
+            if inner.saved == inner.state {
+                return Ok(());
+            }
+            inner.state.clone()
+        };
+        disk::write_record(&state_path(&self.dir), &state, durability)?;
+        self.lock().saved = state;
+        Ok(())
+    }
+
+    /// Saves the running state. Skips the write for a first run that needs no fsync, because after
+    /// a crash the root file system shows that it ran (see [`skep_shim::create::rootfs::ever_mounted`]).
+    pub(crate) fn save_started(&self, durability: Durability) -> Result<()> {
+        let is_first = self.lock().saved == State::default();
+        match is_first && durability == Durability::Cached {
+            true => Ok(()),
+            false => self.save_state(durability),
+        }
+    }
+
+    /// Saves the state without fsync and only logs a failure, for operations that a full disk must
+    /// not stop.
+    pub(crate) fn save_state_or_log(&self) {
+        if let Err(error) = self.save_state(Durability::Cached) {
+            log::error!("failed to save the state of container {}: {error}", self.id);
+        }
+    }
+
+    /// Runs `save_state_or_log` on a blocking thread.
+    pub(crate) async fn save_state_async(self: &Arc<Self>) {
+        let container = self.clone();
+        skep_base::threads::unblock(move || container.save_state_or_log()).await;
+    }
+}
+
+/// Adds a waiter and drops disconnected ones, which would otherwise accumulate on a long-running
+/// container.
+fn add_waiter(waiters: &mut Vec<Sender<ContainerExit>>, new_waiter: Sender<ContainerExit>) {
+    waiters.retain(|waiter| !waiter.is_closed());
+    waiters.push(new_waiter);
+}
+
+impl ContainerInner {
+    /// Returns the durability that writes for this container need.
+    pub(crate) fn durability(&self) -> Durability {
+        durability(&self.record)
+    }
+}
+
+/// Returns `Synced` for a persistent standalone container, because the user was promised that it
+/// exists. A task's container is tracked by the engine, and an auto-remove container would be gone
+/// after a reboot anyway.
+pub(crate) fn durability(record: &Record) -> Durability {
+    match record.task.is_some() || record.create.host.auto_remove {
+        true => Durability::Cached,
+        false => Durability::Synced,
+    }
+}
+
+pub(crate) fn state_path(dir: &Path) -> PathBuf {
+    dir.join("state")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_saves_leave_an_intact_state_file() {
+        let dir = std::env::temp_dir().join(format!("skep-state-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).expect("makes");
+        let container = Container::new(dir.clone(), Record::default(), State::default());
+        let save = || {
+            for _ in 0..500 {
+                container.lock().state.restart_count += 1;
+                container.save_state(Durability::Cached).expect("writes");
+            }
+        };
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(save);
+            }
+        });
+        let stored = disk::read_record::<State>(&state_path(&dir)).expect("reads");
+        assert_eq!(stored.as_ref(), Some(&container.lock().state));
+        let _ = std::fs::remove_dir_all(&dir);
+    }
+}

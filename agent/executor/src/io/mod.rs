@@ -1,0 +1,6 @@
+//! Data that flows between a running container and its clients: stdio, exec, logs and statistics.
+
+pub(crate) mod exec;
+pub(crate) mod log_config;
+mod stats;
+pub(crate) mod stdio;

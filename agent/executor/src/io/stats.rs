@@ -1,0 +1,65 @@
+//! Resource usage and process list of a running container.
+
+use crate::Executor;
+use skep_backend::Stats;
+use skep_base::error::{Error, Result};
+use skep_control::model::TaskId;
+use skep_control::worker::Observation;
+use skep_shim::cgroup::{self, stats};
+
+impl Executor {
+    /// Returns the PIDs of a container's processes, in the host's PID namespace.
+    pub async fn pids(&self, name_or_id: &str) -> Result<Vec<u32>> {
+        let container = self.find(name_or_id)?;
+        {
+            let inner = container.lock();
+            if !inner.state.is_running() {
+                return Err(Error::conflict(format!(
+                    "container {} is not running",
+                    container.id
+                )));
+            }
+        }
+        self.emit(&container, "top", &[]);
+        let group = self.cgroup(&container.lock().record);
+        let pids = skep_base::threads::unblock(move || cgroup::pids(&group)).await?;
+        Ok(pids
+            .into_iter()
+            .filter_map(|pid| u32::try_from(pid).ok())
+            .collect())
+    }
+
+    /// Returns a task's resource usage, or `None` if it is not running.
+    pub(crate) async fn usage(&self, task: TaskId) -> Option<Observation> {
+        let container = self.task_container(&task)?;
+        let (group, pid) = {
+            let inner = container.lock();
+            (self.cgroup(&inner.record), inner.state.pid)
+        };
+        if pid == 0 {
+            return None;
+        }
+        let usage = skep_base::threads::unblock(move || stats::usage(&group, pid)).await;
+        Some(Observation::Used { task, usage })
+    }
+
+    /// Returns one stats sample. As in Docker, it is all zero if the container is not running.
+    pub async fn stats(&self, name_or_id: &str) -> Result<Stats> {
+        let container = self.find(name_or_id)?;
+        let (group, pid) = {
+            let inner = container.lock();
+            (
+                self.cgroup(&inner.record),
+                i32::try_from(inner.state.pid).unwrap_or(0),
+            )
+        };
+        let sample = match pid {
+            0 => Stats::default(),
+            pid => skep_base::threads::unblock(move || stats::read(&group, pid)).await,
+        };
+        Ok(Stats {
+            read: crate::now(),
+            ..sample
+        })
+    }
+}

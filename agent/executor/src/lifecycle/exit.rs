@@ -1,0 +1,254 @@
+//! Handles a container's exit: detects it, releases the run's resources, saves the state and
+//! notifies waiters.
+
+use crate::Executor;
+use crate::container::Container;
+use crate::container::record::{Exit, Status};
+use skep_backend::ContainerExit;
+use skep_base::disk;
+use skep_base::error::Kind;
+use skep_control::model::WallTime;
+use skep_control::worker::Observation;
+use skep_shim::{ExitRecord, Shim, cgroup};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Exit code of a container whose shim was killed. The container is then killed too.
+const EXIT_KILLED: i64 = 137;
+
+/// Initial delay before retrying the removal of a cgroup that still has a process. It doubles for
+/// each of the `BUSY_RETRIES` attempts, about 11 hours in total.
+const BUSY_RETRY_DELAY: Duration = Duration::from_secs(10);
+const BUSY_RETRIES: u32 = 12;
+
+impl Executor {
+    /// Waits in the background for the container to exit.
+    pub(super) fn watch_exit(&self, container: Arc<Container>, shim: Shim) {
+        let executor = self.clone();
+        skep_base::threads::spawn(async move {
+            let exit = match shim.wait().await {
+                Some(record) => exit_from_record(&record),
+                None => executor.handle_lost_shim(&container).await,
+            };
+            executor.handle_exit(container, exit).await;
+        })
+        .detach();
+    }
+
+    /// Kills a container whose shim died without reporting an exit.
+    async fn handle_lost_shim(&self, container: &Arc<Container>) -> Exit {
+        log::warn!("container {}: its shim was killed", container.id);
+        self.kill_orphans(container).await;
+        Exit {
+            code: EXIT_KILLED,
+            at: crate::now(),
+            error: "the container's shim was killed".into(),
+            ..Exit::default()
+        }
+    }
+
+    /// Kills any remaining processes of a container whose shim is gone.
+    pub(super) async fn kill_orphans(&self, container: &Container) {
+        let group = self.cgroup(&container.lock().record);
+        let (id, dir) = (container.id.clone(), self.shim_dir());
+        skep_base::threads::unblock(move || {
+            super::orphans::kill(id.as_str());
+            if let Err(error) = cgroup::destroy(&group) {
+                log::warn!("container {id}: failed to clean up its cgroup: {error}");
+            }
+            skep_shim::remove_stale_files(&dir, id.as_str());
+        })
+        .await;
+    }
+
+    async fn handle_exit(&self, container: Arc<Container>, exit: Exit) {
+        let guard = container.release_lock.lock().await;
+        self.emit_exit_events(&container, &exit);
+        let (is_restarting, auto_remove, can_report_early) = {
+            let mut inner = container.lock();
+            inner.state.set_exited(&exit);
+            let policy = &inner.record.create.host.restart_policy;
+            let standalone = inner.record.task.is_none();
+            if standalone
+                && !inner.is_restarting
+                && inner.state.status == Status::Exited
+                && inner.state.will_restart(policy)
+            {
+                inner.state.status = Status::Restarting;
+            }
+            inner.shim = None;
+            // This task holds no host ports that its replacement could need.
+            let can_report_early = !standalone && inner.record.host_ports.is_empty();
+            (
+                inner.is_restarting,
+                inner.record.create.host.auto_remove,
+                can_report_early,
+            )
+        };
+        let mut observation = self
+            .exit_observation(&container, false)
+            .filter(|_| !is_restarting);
+        if can_report_early && let Some(observation) = observation.take() {
+            // Report the exit now, so that the replacement does not wait for the cleanup.
+            self.observe(observation).await;
+        }
+        self.release_run(&container).await;
+        clear_addresses(&mut container.lock().sandbox);
+        container.save_state_async().await;
+        drop(guard);
+        container.notify_exit(&ContainerExit {
+            code: exit.code,
+            error: (!exit.error.is_empty()).then(|| exit.error.clone()),
+        });
+        if let Some(observation) = observation {
+            self.observe(observation).await;
+        }
+        if auto_remove && !is_restarting {
+            self.remove_later(container);
+        }
+    }
+
+    /// Releases what only a running container needs: network endpoints, run directory, secrets,
+    /// volume mounts and cgroup.
+    pub(super) async fn release_run(&self, container: &Arc<Container>) {
+        let id = container.id.as_str();
+        if let Err(error) = self.0.network.detach(id).await {
+            log::warn!(
+                "failed to detach container {id} from its networks after it exited: {error}"
+            );
+        }
+        let dir = self.container_run_dir(id);
+        let group = self.cgroup(&container.lock().record);
+        let (executor, container_ref) = (self.clone(), container.clone());
+        let is_clear = skep_base::threads::unblock(move || {
+            if let Err(error) = std::fs::remove_dir_all(&dir)
+                && error.kind() != std::io::ErrorKind::NotFound
+            {
+                log::warn!("{}", disk::io_error("remove", &dir, &error));
+            }
+            executor.0.files.remove_files(container_ref.id.as_str());
+            executor.unmount_volumes(&container_ref);
+            cgroup::try_remove(&group)
+        })
+        .await;
+        if !is_clear {
+            self.retry_cgroup_removal(container.clone());
+        }
+    }
+
+    /// Retries the cgroup's removal in the background. A killed process that is blocked on an
+    /// unresponsive disk or server stays in its cgroup until that responds.
+    fn retry_cgroup_removal(&self, container: Arc<Container>) {
+        let group = self.cgroup(&container.lock().record);
+        skep_base::threads::spawn(async move {
+            for attempt in 0..BUSY_RETRIES {
+                smol::Timer::after(BUSY_RETRY_DELAY * 2_u32.pow(attempt)).await;
+                // The lock keeps the container from starting during this attempt.
+                let _guard = container.release_lock.lock().await;
+                let (is_running, group) = (container.lock().state.is_running(), group.clone());
+                if is_running
+                    || skep_base::threads::unblock(move || cgroup::try_remove(&group)).await
+                {
+                    return;
+                }
+            }
+        })
+        .detach();
+    }
+
+    /// Unmounts the container's mounted volumes, except those that another running or starting
+    /// container uses.
+    pub(super) fn unmount_volumes(&self, container: &Container) {
+        let mounts = container.lock().record.mounts.clone();
+        let volumes = &self.0.volumes;
+        for mount in mounts.iter().filter(|mount| mount.kind == "volume") {
+            let is_used = || {
+                volumes.users(&mount.name).into_iter().any(|user| {
+                    user != container.id.as_str()
+                        && self.find(&user).is_ok_and(|other| {
+                            let inner = other.lock();
+                            inner.is_starting || inner.state.is_running()
+                        })
+                })
+            };
+            match volumes.unmount_unless(&mount.name, is_used) {
+                Err(error) if error.kind != Kind::NotFound => {
+                    log::warn!("volume {}: {error}", mount.name);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn emit_exit_events(&self, container: &Container, exit: &Exit) {
+        let started_at = container.lock().state.started_at;
+        let seconds = exit.at.0.saturating_sub(started_at.0).max(0) / 1_000_000_000;
+        if exit.oom_killed {
+            self.emit(container, "oom", &[]);
+        }
+        let extra = [
+            ("exitCode", exit.code.to_string()),
+            ("execDuration", seconds.to_string()),
+        ];
+        self.emit(container, "die", &extra);
+        self.emit_network_events(container, "disconnect");
+        self.emit_mount_events(container, "unmount");
+    }
+
+    /// Returns the observation that reports a container's exit to the engine.
+    pub(crate) fn exit_observation(
+        &self,
+        container: &Container,
+        at_boot: bool,
+    ) -> Option<Observation> {
+        let inner = container.lock();
+        let state = &inner.state;
+        match &inner.record.task {
+            Some(task) => Some(Observation::Exited {
+                task: task.clone(),
+                code: state.exit_code,
+                oom: state.oom_killed,
+                message: match state.started_at.is_never() {
+                    true => state.error.clone(),
+                    false => String::new(),
+                },
+            }),
+            // It never ran, so its restart policy does not apply.
+            None if state.status == Status::Created => None,
+            None => Some(Observation::LocalExited {
+                container: container.id.clone(),
+                policy: inner.record.create.host.restart_policy.clone(),
+                code: state.exit_code,
+                by_user: state.stopped_by_user,
+                at_boot,
+            }),
+        }
+    }
+}
+
+/// Converts the shim's exit record to an `Exit`.
+pub(super) fn exit_from_record(record: &ExitRecord) -> Exit {
+    Exit {
+        code: i64::from(record.code),
+        oom_killed: record.oom_killed,
+        at: WallTime(record.finished),
+        error: record.error.clone(),
+    }
+}
+
+/// Clears the addresses and ports of a stopped container. It stays a member of its networks.
+pub(crate) fn clear_addresses(sandbox: &mut skep_network::Sandbox) {
+    for endpoint in sandbox.endpoints.values_mut() {
+        endpoint.endpoint_id.clear();
+        endpoint.gateway.clear();
+        endpoint.ip_address.clear();
+        endpoint.ip_prefix_len = 0;
+        endpoint.ipv6_gateway.clear();
+        endpoint.global_ipv6_address.clear();
+        endpoint.global_ipv6_prefix_len = 0;
+        endpoint.mac_address.clear();
+    }
+    sandbox.ports.clear();
+    sandbox.netns = None;
+    sandbox.id.clear();
+}

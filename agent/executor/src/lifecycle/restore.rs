@@ -1,0 +1,329 @@
+//! Recovers existing containers after an agent restart, an upgrade or a reboot.
+//!
+//! Containers with a live shim are adopted as they are. For the others, the shim's exit record
+//! gives the exit status. If there is none, as after a reboot, the status is unknown.
+
+use super::exit::exit_from_record;
+use super::stop::{thaw, with_timeout};
+use crate::Executor;
+use crate::container::record::{State, Status};
+use crate::container::{Container, state_path};
+use skep_base::disk;
+use skep_base::error::{Kind, Result};
+use skep_control::model::WallTime;
+use skep_control::worker::Observation;
+use skep_network::LiveContainer;
+use skep_shim::{ExitRecord, Shim, cgroup};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+/// Timeout for connecting to a shim. A shim responds at once unless the host is overloaded.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Connection attempts for a shim that is alive. A busy disk can stall it for many seconds, and its
+/// container is killed if all attempts fail.
+const CONNECT_ATTEMPTS: usize = 6;
+/// Delay between connection attempts.
+const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+impl Executor {
+    /// Adopts the existing containers and returns their observed states. Must be called once,
+    /// before any other operation.
+    pub async fn adopt(&self) -> Result<Vec<Observation>> {
+        let executor = self.clone();
+        let containers = skep_base::threads::unblock(move || executor.load_containers()).await?;
+        // Register the volumes' users first, so that no volume in use is removed or unmounted.
+        for container in &containers {
+            self.table().insert(container.clone());
+            self.acquire_volumes(container);
+        }
+        let mut live_states = Vec::new();
+        let mut running = Vec::new();
+        let mut lost = Vec::new();
+        // Connect concurrently: the node stays out of its swarm until all shims have responded.
+        let connect = |container: Arc<Container>| {
+            let executor = self.clone();
+            skep_base::threads::spawn(async move {
+                let connection = executor.reconnect(&container).await;
+                (container, connection)
+            })
+        };
+        let tasks: Vec<_> = containers.into_iter().map(connect).collect();
+        for tasks in tasks {
+            let (container, connection) = tasks.await;
+            match connection {
+                Some((shim, live)) => {
+                    live_states.push(live);
+                    running.push((container.clone(), shim));
+                }
+                None if self.recover_stopped(&container).await => lost.push(container.clone()),
+                None => {}
+            }
+        }
+        let held = running.iter().map(|(container, shim)| {
+            let id = container.id.as_str().to_owned();
+            (id, shim.clone())
+        });
+        let held: Vec<(String, Shim)> = held.collect();
+        let held = skep_base::threads::unblock(move || {
+            let held = held.into_iter();
+            held.map(|(id, shim)| (id, shim.stored_sockets())).collect()
+        });
+        if self
+            .all()
+            .iter()
+            .all(|other| other.lock().record.task.is_none())
+        {
+            self.0.files.retain(&BTreeSet::new());
+        }
+        self.0.network.adopt(&live_states, held.await).await?;
+        log::info!(
+            "restored {} containers, {} running",
+            self.all().len(),
+            running.len()
+        );
+        for (container, shim) in running {
+            self.start_health_check(&container, &shim);
+            self.watch_exit(container, shim);
+        }
+        Ok(self.startup_observations(&lost))
+    }
+
+    fn startup_observations(&self, lost: &[Arc<Container>]) -> Vec<Observation> {
+        let mut observations = Vec::new();
+        for container in self.all() {
+            let (is_running, cut_off, task, is_new, auto_remove) = {
+                let inner = container.lock();
+                (
+                    inner.state.is_running(),
+                    inner.state.cut_off,
+                    inner.record.task.clone(),
+                    inner.state.status == Status::Created,
+                    inner.record.create.host.auto_remove,
+                )
+            };
+            let id = container.id.clone();
+            match task {
+                _ if is_running => observations.push(self.running_observation(&container)),
+                // The engine will prepare the task again, which restores its secrets and configs.
+                Some(task) if is_new && self.has_lost_files(&container) => {
+                    observations.push(Observation::Preparing {
+                        task,
+                        message: String::new(),
+                    });
+                }
+                Some(task) if is_new => observations.push(Observation::Prepared {
+                    task,
+                    container: id,
+                }),
+                Some(task) if cut_off || lost.iter().any(|lost| lost.id == id) => {
+                    observations.push(Observation::Lost { task });
+                }
+                None if auto_remove => self.remove_later(container),
+                _ => observations.extend(self.exit_observation(&container, true)),
+            }
+        }
+        observations
+    }
+
+    /// Loads every container that has a record. Directories without a record are deleted: they are
+    /// left from an incomplete creation or removal.
+    fn load_containers(&self) -> Result<Vec<Arc<Container>>> {
+        let startup = &self.0.startup_records;
+        let records = std::mem::take(&mut *startup.lock().unwrap_or_else(PoisonError::into_inner));
+        let root = self.0.settings.data_dir.join("tasks");
+        let entries = std::fs::read_dir(&root).map_err(|e| disk::io_error("read", &root, &e))?;
+        for entry in entries.flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let id = name.strip_suffix(skep_shim::create::rootfs::STAGING_SUFFIX);
+            if !records.contains_key(id.unwrap_or(&name)) {
+                log::info!("container {name} has no record; removing its directory");
+                if let Err(error) = disk::remove_tree(&entry.path()) {
+                    log::warn!("{}", disk::io_error("remove", &entry.path(), &error));
+                }
+                self.0.files.remove_files(&name);
+            }
+        }
+        let mut containers = Vec::new();
+        for (id, record) in records {
+            let dir = self.container_dir(&id);
+            let record = match record {
+                Ok(record) => record,
+                Err(error) => {
+                    log::error!("container {id} is left alone: its record: {error}");
+                    continue;
+                }
+            };
+            // The directory may have been lost in a power failure.
+            if let Err(error) = std::fs::create_dir_all(&dir) {
+                log::warn!("{}", disk::io_error("mkdir", &dir, &error));
+            }
+            let state = read_state(&dir);
+            containers.push(Arc::new(Container::new(dir, record, state)));
+        }
+        Ok(containers)
+    }
+
+    /// Reconnects to a container's shim, if it is alive, and updates the container's state.
+    async fn reconnect(&self, container: &Arc<Container>) -> Option<(Shim, LiveContainer)> {
+        let id = container.id.as_str();
+        let dir = self.shim_dir();
+        let mut tries = 0;
+        let shim = loop {
+            let connected = skep_shim::connect(id, &dir, &container.dir);
+            match with_timeout(CONNECT_TIMEOUT, connected).await {
+                Some(Ok(shim)) => break shim,
+                // The socket may be held open by a process that a killed shim left behind.
+                None => log::warn!("container {id}: its shim does not answer"),
+                Some(Err(error)) if error.kind == Kind::NotFound => {}
+                Some(Err(error)) => log::warn!("container {id}: {error}"),
+            }
+            tries += 1;
+            if tries == CONNECT_ATTEMPTS || !skep_shim::is_alive(&dir, id) {
+                return None;
+            }
+            smol::Timer::after(CONNECT_RETRY_DELAY).await;
+        };
+        let path = self.container_run_dir(id).join("live");
+        let live = disk::read_record::<LiveContainer>(&path).unwrap_or_else(|error| {
+            log::error!("failed to restore the addresses of container {id}: {error}");
+            None
+        });
+        let group = self.cgroup(&container.lock().record);
+        let (marker, container_id) = (self.pause_marker(container), container.id.clone());
+        let frozen = skep_base::threads::unblock(move || {
+            // The previous agent froze the container temporarily, and nothing else would thaw it.
+            if marker.exists()
+                && let Err(error) = thaw(&group, &marker)
+            {
+                log::warn!("container {container_id}: {error}");
+            }
+            cgroup::is_frozen(&group)
+        })
+        .await;
+        let live = live.unwrap_or_default();
+        let health = super::health::read_saved_health(&self.container_run_dir(id));
+        let mut inner = container.lock();
+        let pid = u32::try_from(shim.pid()).unwrap_or(0);
+        if !inner.state.is_running() || inner.state.pid != pid {
+            inner.state.set_running(pid, WallTime(shim.started_at()));
+        }
+        // The previous agent died before it could stop the container.
+        inner.state.cut_off = false;
+        inner.state.status = match frozen {
+            true => Status::Paused,
+            false => Status::Running,
+        };
+        inner.shim = Some(shim.clone());
+        inner.sandbox = live.sandbox.clone();
+        inner.health = health;
+        drop(inner);
+        Some((shim, live))
+    }
+
+    /// Updates the state of a container that has no shim. Returns true if it was running and its
+    /// exit was not recorded.
+    async fn recover_stopped(&self, container: &Arc<Container>) -> bool {
+        let socket = self.shim_dir().join(format!("{}.sock", container.id));
+        if let Err(error) =
+            skep_shim::create::rootfs::OverlayDirs::new(&container.dir).restore_upper()
+        {
+            log::error!(
+                "container {}: failed to move its upper directory back: {error}",
+                container.id
+            );
+        }
+        // A leftover socket means that a run needs cleaning up, regardless of the state.
+        let needs_cleanup = socket.exists();
+        let dir = container.dir.clone();
+        let record = skep_base::threads::unblock(move || ExitRecord::read(&dir)).await;
+        let mut lost = false;
+        let ran = {
+            let mut inner = container.lock();
+            let ran = inner.state.is_running();
+            match record {
+                Some(record) if WallTime(record.finished) != inner.state.finished_at => {
+                    inner.state.started_at = WallTime(record.started);
+                    inner.state.set_exited(&exit_from_record(&record));
+                    true
+                }
+                _ if ran => {
+                    inner.state.set_lost(crate::now());
+                    lost = true;
+                    true
+                }
+                _ => {
+                    // A restart that was pending in the previous agent is reported as an exit
+                    // again.
+                    if inner.state.status == Status::Restarting {
+                        inner.state.status = Status::Exited;
+                    }
+                    needs_cleanup
+                }
+            }
+        };
+        if !ran {
+            return false;
+        }
+        container.save_state_or_log();
+        self.release_run(container).await;
+        self.kill_orphans(container).await;
+        lost
+    }
+
+    fn acquire_volumes(&self, container: &Container) {
+        let mounts = container.lock().record.mounts.clone();
+        for mount in mounts.iter().filter(|mount| mount.kind == "volume") {
+            if let Err(error) = self.0.volumes.acquire(&mount.name, container.id.as_str()) {
+                log::warn!("container {}: {error}", container.id);
+            }
+        }
+    }
+}
+
+/// Reads a container's state from its directory.
+fn read_state(dir: &Path) -> State {
+    let read = disk::read_record::<State>(&state_path(dir)).unwrap_or_else(|error| {
+        // Treat an unreadable state as an exit with unknown status.
+        log::warn!("{error}");
+        let mut state = State {
+            status: Status::Exited,
+            ..State::default()
+        };
+        state.set_lost(crate::now());
+        Some(state)
+    });
+    let first_run = || {
+        let mounted = skep_shim::create::rootfs::last_mounted(dir)?;
+        let since = mounted.duration_since(std::time::UNIX_EPOCH).ok()?;
+        Some(State {
+            status: Status::Running,
+            started_at: WallTime(i64::try_from(since.as_nanos()).unwrap_or(0)),
+            ..State::default()
+        })
+    };
+    read.or_else(first_run).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_the_state_of_new_running_and_corrupt_containers() {
+        let dir = std::env::temp_dir().join(format!("skep-adopt-{}", std::process::id()));
+        let _ = std::fs::remove_dir_all(&dir);
+        std::fs::create_dir_all(&dir).expect("makes");
+        assert_eq!(read_state(&dir), State::default());
+
+        std::fs::create_dir(dir.join(skep_shim::create::rootfs::WORK)).expect("makes");
+        let state = read_state(&dir);
+        assert!(state.is_running() && !state.started_at.is_never());
+
+        std::fs::write(state_path(&dir), "torn").expect("tears");
+        let state = read_state(&dir);
+        assert_eq!(state.exit_code, crate::container::record::EXIT_UNOBSERVED);
+        let _ = std::fs::remove_dir_all(&dir);
+    }
+}

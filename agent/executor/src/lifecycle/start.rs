@@ -1,0 +1,579 @@
+//! Starts a container from its record.
+//!
+//! This path is kept fast. The only fsync is for a user's start that must be remembered across a
+//! reboot. State that a reboot ends is written to the run directory.
+
+use super::signal;
+use crate::Executor;
+use crate::container::record::{Record, Status};
+use crate::container::{Container, Initiator, WaitingClient};
+use crate::fs::rootfs;
+use crate::io::{log_config, stdio};
+use skep_base::disk::{self, Durability};
+use skep_base::error::{Error, Result};
+use skep_control::model::{Address, ContainerCreate, Health, WallTime};
+use skep_control::worker::Observation;
+use skep_network::{AttachRequest, LiveContainer, Sandbox};
+use skep_oci::{BindMount, Namespace, SpecInputs};
+use skep_shim::{ExitRecord, LaunchSpec, Lease, StartFailure, cgroup, logs};
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Instant;
+
+/// Exit code of a container that could not be started because of a problem with the node.
+const EXIT_NODE_FAILURE: i32 = 128;
+/// Maximum size of a seccomp profile, in bytes. Docker's default profile is 12 kB.
+const PROFILE_BYTES_MAX: u64 = 1 << 20;
+
+impl Executor {
+    /// Starts a container at a user's request.
+    pub async fn start(&self, name_or_id: &str) -> Result<()> {
+        let container = self.find(name_or_id)?;
+        let _guard = container.op_lock.lock().await;
+        self.start_locked(&container, Initiator::User).await
+    }
+
+    /// Starts a container whose `op_lock` lock the caller holds.
+    pub(crate) async fn start_locked(
+        &self,
+        container: &Arc<Container>,
+        initiator: Initiator,
+    ) -> Result<()> {
+        container.lock().state.check_start()?;
+        // Do this before taking a start permit: an unreachable log server blocks for seconds, and a
+        // file server for minutes.
+        container.lock().is_starting = true;
+        let (executor, record) = (self.clone(), container.lock().record.clone());
+        let is_new =
+            initiator == Initiator::User && container.lock().state.status == Status::Created;
+        let log = skep_base::threads::unblock(move || {
+            executor.apply_volume_options(&record)?;
+            executor.check_volume_devices(&record, is_new)?;
+            executor.prepare_sources(&record, is_new)?;
+            let volumes = record.mounts.iter().filter(|mount| mount.kind == "volume");
+            for mount in volumes {
+                executor.0.volumes.mount(&mount.name)?;
+            }
+            log_config::open(&record, executor.json_log_path(&record))
+        })
+        .await;
+        // Wait until the previous run's resources are released. The lock also makes this run's
+        // exit, which may be immediate, be reported after its start. Otherwise the start would
+        // cancel the pending restart.
+        let _release_guard = container.release_lock.lock().await;
+        let _permit = self.0.starts.acquire().await;
+        let launched = self.launch(container, log).await;
+        container.lock().is_starting = false;
+        match launched {
+            Ok(()) => {
+                self.finish_start(container, initiator).await;
+                Ok(())
+            }
+            Err(failure) => {
+                self.handle_start_failure(container, &failure, initiator)
+                    .await;
+                Err(failure.into())
+            }
+        }
+    }
+
+    async fn launch(
+        &self,
+        container: &Arc<Container>,
+        log: Result<logs::Options>,
+    ) -> Result<(), StartFailure> {
+        let started = Instant::now();
+        skep_base::threads::unblock(cgroup::warm_up).detach();
+        self.load_layers(container).await?;
+        let record = container.lock().record.clone();
+        let log = log?;
+        let (executor, container_ref) = (self.clone(), container.clone());
+        skep_base::threads::unblock(move || executor.prepare_files(&container_ref)).await?;
+        let files_at = started.elapsed();
+        let attach = attach_request(&record);
+        self.reserve_addresses().await;
+        let sandbox = self.0.network.attach(attach.clone()).await?;
+        let network_at = started.elapsed();
+        let (executor, container_ref) = (self.clone(), container.clone());
+        let (record_copy, sandbox_copy) = (record.clone(), sandbox.clone());
+        let prepared = skep_base::threads::unblock(move || {
+            let files = executor.write_run_files(&record_copy, attach, &sandbox_copy)?;
+            executor.build_launch(&container_ref, &record_copy, &sandbox_copy, files, log)
+        });
+        let mut launch = prepared.await?;
+        let waiting = std::mem::take(&mut container.lock().waiting);
+        launch.early_clients = waiting
+            .iter()
+            .map(|client| stdio::shim_attach(client.options))
+            .collect();
+        let mut held_fds = self.0.network.resolver_sockets(container.id.as_str()).await;
+        let api_socket = self.0.api_socket.as_ref();
+        held_fds.extend(
+            api_socket.and_then(|api_socket| api_socket.listener_for(&launch.inputs.mounts)),
+        );
+        let (shim, streams) = skep_shim::launch(launch, held_fds).await?;
+        for (client, stream) in waiting.into_iter().zip(streams) {
+            // If the client has disconnected, its stream is dropped here.
+            let _ = client.reply.try_send(Ok(stdio::to_attached(stream)));
+        }
+        for warning in shim.warnings() {
+            log::warn!("container {}: {warning}", record.name);
+        }
+        log::debug!(
+            "container {}: files ready after {files_at:?}, network {network_at:?}, process {:?}",
+            record.name,
+            started.elapsed()
+        );
+        let late = {
+            let mut inner = container.lock();
+            let pid = u32::try_from(shim.pid()).unwrap_or(0);
+            inner.state.set_running(pid, WallTime(shim.started_at()));
+            inner.shim = Some(shim.clone());
+            inner.sandbox = sandbox;
+            std::mem::take(&mut inner.waiting)
+        };
+        self.attach_late_clients(&shim, late).await;
+        container.lock().health = None;
+        self.start_health_check(container, &shim);
+        self.watch_exit(container.clone(), shim);
+        Ok(())
+    }
+
+    /// Attaches the clients that arrived while the start was in progress.
+    async fn attach_late_clients(&self, shim: &skep_shim::Shim, late: Vec<WaitingClient>) {
+        for client in late {
+            let stream = shim.attach(stdio::shim_attach(client.options)).await;
+            let _ = client.reply.try_send(stream.map(stdio::to_attached));
+        }
+    }
+
+    /// Removes the previous run's exit record, and prepares the upper directory and the volumes.
+    fn prepare_files(&self, container: &Container) -> Result<()> {
+        let (mounts, layers) = {
+            let inner = container.lock();
+            (inner.record.mounts.clone(), inner.layers.clone())
+        };
+        ExitRecord::remove(&container.dir)?;
+        rootfs::create_upper(&container.dir, &layers)?;
+        self.populate_volumes(&mounts, &layers)
+    }
+
+    /// Writes the generated `/etc` files, and the network state that a restarted agent needs.
+    /// Returns the bind mounts for those files and for secrets and configs.
+    fn write_run_files(
+        &self,
+        record: &Record,
+        attach: AttachRequest,
+        sandbox: &Sandbox,
+    ) -> Result<Vec<BindMount>> {
+        let dir = self.container_run_dir(record.id.as_str());
+        std::fs::create_dir_all(&dir).map_err(|e| disk::io_error("mkdir", &dir, &e))?;
+        let config = &record.create.config;
+        let hostname = format!("{}\n", config.hostname);
+        let mut files = self.0.files.mounts(record.id.as_str(), &record.files)?;
+        for (name, target, text) in [
+            ("hosts", "/etc/hosts", sandbox.hosts.as_str()),
+            ("hostname", "/etc/hostname", hostname.as_str()),
+            (
+                "resolv.conf",
+                "/etc/resolv.conf",
+                sandbox.resolv_conf.as_str(),
+            ),
+        ] {
+            let source = dir.join(name);
+            if name == "hostname" || !self.share_network_file(record, name) {
+                std::fs::write(&source, text).map_err(|e| disk::io_error("write", &source, &e))?;
+            }
+            if !record
+                .mounts
+                .iter()
+                .any(|mount| mount.destination == target)
+            {
+                files.push(BindMount {
+                    source,
+                    target: target.into(),
+                    read_only: record.create.host.readonly_rootfs,
+                    ..BindMount::default()
+                });
+            }
+        }
+        let live = LiveContainer {
+            attach,
+            sandbox: sandbox.clone(),
+        };
+        disk::write_record(&dir.join("live"), &live, Durability::Cached)?;
+        Ok(files)
+    }
+
+    /// Hard-links an `/etc` file between containers that share a network namespace. For example, a
+    /// VPN client's `resolv.conf` must apply to the containers that use its network. Returns true
+    /// if another container owns the file.
+    fn share_network_file(&self, record: &Record, name: &str) -> bool {
+        let own = self.container_run_dir(record.id.as_str()).join(name);
+        let link = |other: &str| {
+            std::fs::hard_link(self.container_run_dir(other).join(name), &own).is_ok()
+        };
+        if let Some(owner) = record.create.host.network_mode.strip_prefix("container:") {
+            return link(owner);
+        }
+        // After a restart, the owner relinks its file from a container that kept running.
+        let mode = format!("container:{}", record.id);
+        let mut others = self.all().into_iter();
+        let borrower = others.find(|other| {
+            let inner = other.lock();
+            inner.state.is_running() && inner.record.create.host.network_mode == mode
+        });
+        if let Some(borrower) = borrower {
+            link(borrower.id.as_str());
+        }
+        false
+    }
+
+    /// Builds the shim's launch request. Blocks, because it reads volumes and a seccomp profile
+    /// that may be any file.
+    fn build_launch(
+        &self,
+        container: &Container,
+        record: &Record,
+        sandbox: &Sandbox,
+        files: Vec<BindMount>,
+        log: logs::Options,
+    ) -> Result<LaunchSpec> {
+        let host = &record.create.host;
+        let mut mounts = files;
+        for mount in record.mounts.iter().filter(|mount| mount.kind != "tmpfs") {
+            mounts.push(BindMount {
+                source: self.mount_source(mount)?,
+                subpath: PathBuf::from(&mount.subpath),
+                target: PathBuf::from(&mount.destination),
+                read_only: !mount.writable,
+                propagation: mount.propagation.clone(),
+                non_recursive: mount.non_recursive,
+            });
+        }
+        let inputs = SpecInputs {
+            id: record.id.0.clone(),
+            create: record.create.clone(),
+            mounts,
+            network: match &sandbox.netns {
+                Some(path) => Namespace::Path(path.clone()),
+                None => Namespace::Host,
+            },
+            pid: self.namespace_of(&host.pid_mode, "pid")?,
+            ipc: self.shared_ipc(&host.ipc_mode)?,
+            cgroup_path: self.cgroup(record),
+            seccomp_profile: seccomp_profile(&record.create)?,
+        };
+        Ok(LaunchSpec {
+            id: record.id.0.clone(),
+            task_dir: container.dir.clone(),
+            run_dir: self.shim_dir(),
+            layers: rootfs::with_mount_points(self.mount_points_dir(), &container.lock().layers),
+            inputs,
+            log,
+            early_clients: Vec::new(),
+            lease: record.is_fenced.then(|| Lease {
+                file: self.lease_file(),
+                stop_signal: signal::parse(&record.create.config.stop_signal)
+                    .unwrap_or(signal::TERM),
+            }),
+        })
+    }
+
+    fn mount_source(&self, mount: &crate::container::record::MountRecord) -> Result<PathBuf> {
+        if mount.kind == "bind" {
+            return Ok(self.bind_source(&mount.source));
+        }
+        let source = PathBuf::from(&mount.source);
+        if !mount.subpath.is_empty() {
+            // Check here, because the shim's error would not name the subpath.
+            rootfs::open_subpath(&source, Path::new(&mount.subpath))?;
+        }
+        Ok(source)
+    }
+
+    /// Returns the host path to mount for the requested bind source.
+    pub(crate) fn bind_source(&self, requested: &str) -> PathBuf {
+        let source = PathBuf::from(self.resolve_source(requested));
+        match &self.0.api_socket {
+            Some(api_socket) => api_socket.substitute(source),
+            None => source,
+        }
+    }
+
+    /// Like `namespace_of`, for IPC. The other container's IPC mode must allow sharing.
+    fn shared_ipc(&self, mode: &str) -> Result<Option<PathBuf>> {
+        if let Some(id) = mode.strip_prefix("container:") {
+            let donor = self.find(id)?;
+            let donor = donor.lock().record.create.host.ipc_mode.clone();
+            if matches!(donor.as_str(), "" | "private" | "none") {
+                return Err(Error::invalid(format!(
+                    "can't join IPC of container {id}: non-shareable IPC \
+                     (hint: use IpcMode:shareable for the donor container)"
+                )));
+            }
+        }
+        self.namespace_of(mode, "ipc")
+    }
+
+    /// Returns the path of the `kind` namespace of the container that a `container:ID` mode names.
+    fn namespace_of(&self, mode: &str, kind: &str) -> Result<Option<PathBuf>> {
+        let Some(id) = mode.strip_prefix("container:") else {
+            return Ok(None);
+        };
+        let pid = self.find(id)?.lock().state.pid;
+        if pid == 0 {
+            return Err(Error::conflict(format!(
+                "cannot join {} namespace of a non running container: {id}",
+                kind.to_ascii_uppercase()
+            )));
+        }
+        Ok(Some(PathBuf::from(format!("/proc/{pid}/ns/{kind}"))))
+    }
+
+    /// Returns a container's cgroup path, which is the same in every hierarchy.
+    pub(crate) fn cgroup(&self, record: &Record) -> PathBuf {
+        let parent = match record.create.host.cgroup_parent.trim_matches('/') {
+            "" => self.0.settings.cgroup_parent.trim_matches('/'),
+            parent => parent,
+        };
+        Path::new("/").join(parent).join(record.id.as_str())
+    }
+
+    async fn finish_start(&self, container: &Arc<Container>, initiator: Initiator) {
+        let durability = {
+            let mut inner = container.lock();
+            match initiator {
+                Initiator::User => inner.state.restart_count = 0,
+                Initiator::Policy => inner.state.restart_count += 1,
+                Initiator::Engine => {}
+            }
+            // Sync the state if the restart policy must restart the container after a reboot.
+            let policy = inner.record.create.host.restart_policy.name.as_str();
+            match initiator == Initiator::User && !matches!(policy, "" | "no") {
+                true => inner.durability(),
+                false => Durability::Cached,
+            }
+        };
+        let container_ref = container.clone();
+        skep_base::threads::unblock(move || {
+            if let Err(error) = container_ref.save_started(durability) {
+                log::error!(
+                    "container {}: failed to save its state: {error}",
+                    container_ref.id
+                );
+            }
+        })
+        .await;
+        self.update_linked(container);
+        self.emit_network_events(container, "connect");
+        self.emit_mount_events(container, "mount");
+        self.emit(container, "start", &[]);
+        if initiator == Initiator::User && container.lock().record.task.is_none() {
+            // Reset the engine's restart count.
+            let container = container.id.clone();
+            self.observe(Observation::LocalForgotten { container })
+                .await;
+        }
+        let observation = self.running_observation(container);
+        self.observe(observation).await;
+    }
+
+    /// Returns the observation that reports a running container to the engine.
+    pub(crate) fn running_observation(&self, container: &Container) -> Observation {
+        let inner = container.lock();
+        let Some(task) = inner.record.task.clone() else {
+            return Observation::LocalStarted {
+                container: container.id.clone(),
+            };
+        };
+        Observation::Started {
+            task,
+            container: container.id.clone(),
+            pid: inner.state.pid,
+            since: inner.state.started_at,
+            addresses: addresses(&inner.sandbox),
+            ports: bound_ports(&inner.record, &inner.sandbox),
+            health: inner.health.as_ref().map_or(Health::None, |health| {
+                super::health::to_engine_health(health.status)
+            }),
+        }
+    }
+
+    /// Cleans up after a failed start.
+    async fn handle_start_failure(
+        &self,
+        container: &Arc<Container>,
+        failure: &StartFailure,
+        initiator: Initiator,
+    ) {
+        let id = container.id.as_str();
+        if let Err(error) = self.0.network.detach(id).await {
+            log::warn!(
+                "container {id}: failed to detach from the network after a failed start: \
+                 {error}"
+            );
+        }
+        let dir = self.container_run_dir(id);
+        let code = match failure.exit_code {
+            0 => EXIT_NODE_FAILURE,
+            code => code,
+        };
+        {
+            let mut inner = container.lock();
+            inner
+                .state
+                .set_start_failed(i64::from(code), &failure.message);
+            inner.state.restart_count += u64::from(initiator == Initiator::Policy);
+            let policy = &inner.record.create.host.restart_policy;
+            if initiator == Initiator::Policy
+                && inner.state.status == Status::Exited
+                && inner.state.will_restart(policy)
+            {
+                inner.state.status = Status::Restarting;
+            }
+        }
+        // Attached clients get the error from the response to the start request.
+        container.lock().waiting.clear();
+        // A shim that was killed during the start may have launched the process already.
+        self.kill_orphans(container).await;
+        let (executor, container_ref) = (self.clone(), container.clone());
+        skep_base::threads::unblock(move || {
+            let _ = std::fs::remove_dir_all(dir);
+            executor.0.files.remove_files(container_ref.id.as_str());
+            executor.unmount_volumes(&container_ref);
+            container_ref.save_state_or_log();
+        })
+        .await;
+        let auto_remove = container.lock().record.create.host.auto_remove;
+        // A user gets the error from the start response. Notifying exit waiters as well would make
+        // clients print it twice.
+        if initiator != Initiator::User {
+            container.notify_exit(&skep_backend::ContainerExit {
+                code: i64::from(code),
+                error: Some(failure.message.clone()),
+            });
+        }
+        if auto_remove {
+            self.remove_later(container.clone());
+        }
+    }
+}
+
+/// Builds a container's network attachment request.
+pub(crate) fn attach_request(record: &Record) -> AttachRequest {
+    let (config, host) = (&record.create.config, &record.create.host);
+    AttachRequest {
+        container: record.id.0.clone(),
+        name: record.name.clone(),
+        hostname: config.hostname.clone(),
+        domainname: config.domainname.clone(),
+        mode: match config.network_disabled {
+            true => "none".into(),
+            false => host.network_mode.clone(),
+        },
+        endpoints: record.create.networking.endpoints_config.clone(),
+        ports: host.port_bindings.clone(),
+        exposed: config.exposed_ports.keys().cloned().collect(),
+        publish_all: host.publish_all_ports,
+        dns: host.dns.clone(),
+        dns_options: host.dns_options.clone(),
+        dns_search: host.dns_search.clone(),
+        is_task: record.task.is_some(),
+        extra_hosts: host.extra_hosts.clone(),
+        links: host.links.clone(),
+    }
+}
+
+/// Returns the custom seccomp profile, if any. The option holds either its JSON text, as the API
+/// sends it, or a file path.
+fn seccomp_profile(create: &ContainerCreate) -> Result<Option<String>> {
+    let chosen = create.host.security_opt.iter().find_map(|option| {
+        option
+            .strip_prefix("seccomp=")
+            .or(option.strip_prefix("seccomp:"))
+    });
+    match chosen {
+        None | Some("unconfined" | "builtin" | "default" | "") => Ok(None),
+        Some(text) if text.trim_start().starts_with('{') => Ok(Some(text.to_owned())),
+        Some(path) => {
+            let path = Path::new(path);
+            let failed = |reason: String| {
+                let path = path.display();
+                Error::invalid(format!("opening seccomp profile ({path}) failed: {reason}"))
+            };
+            let mut text = String::new();
+            let read = File::open(path)
+                .and_then(|file| file.take(PROFILE_BYTES_MAX + 1).read_to_string(&mut text));
+            match read.map_err(|e| failed(e.to_string()))? as u64 > PROFILE_BYTES_MAX {
+                true => Err(failed(format!("larger than {PROFILE_BYTES_MAX} bytes"))),
+                false => Ok(Some(text)),
+            }
+        }
+    }
+}
+
+fn addresses(sandbox: &Sandbox) -> Vec<Address> {
+    let mut addresses = Vec::new();
+    for endpoint in sandbox.endpoints.values() {
+        for (ip, prefix_len) in [
+            (&endpoint.ip_address, endpoint.ip_prefix_len),
+            (
+                &endpoint.global_ipv6_address,
+                endpoint.global_ipv6_prefix_len,
+            ),
+        ] {
+            if let Ok(ip) = ip.parse() {
+                let network = endpoint.network_id.as_str().into();
+                addresses.push(Address {
+                    network,
+                    ip,
+                    prefix_len,
+                });
+            }
+        }
+    }
+    addresses
+}
+
+/// Returns the task's host ports with the port numbers that were actually bound.
+fn bound_ports(record: &Record, sandbox: &Sandbox) -> Vec<skep_control::model::PortConfig> {
+    let mut ports = record.host_ports.clone();
+    for port in &mut ports {
+        let protocol = match port.protocol.as_str() {
+            "" => "tcp",
+            protocol => protocol,
+        };
+        let key = format!("{}/{protocol}", port.target_port);
+        let chosen = sandbox.ports.get(&key).into_iter().flatten();
+        if let Some(number) = chosen
+            .filter_map(|binding| binding.host_port.parse().ok())
+            .next()
+        {
+            port.published_port = number;
+        }
+    }
+    ports
+}
+
+impl Status {
+    /// Returns whether the container is waiting to be restarted by its restart policy.
+    pub(super) fn is_restarting(self) -> bool {
+        self == Self::Restarting
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reading_an_endless_seccomp_profile_stops_at_the_size_limit() {
+        let mut create = ContainerCreate::default();
+        create.host.security_opt = vec!["seccomp=/dev/zero".into()];
+        let error = seccomp_profile(&create).expect_err("is no profile");
+        assert!(error.message.contains("larger than"), "{error}");
+    }
+}

@@ -1,0 +1,286 @@
+//! Executes the engine's steps and reports the results as observations. Steps run in order for each
+//! task, and concurrently for different tasks.
+
+use crate::Executor;
+use crate::container::{Container, Initiator};
+use crate::lifecycle::create::CreateRequest;
+use crate::lifecycle::stop::StopOptions;
+use crate::mounts::secrets::RenderedFile;
+use skep_backend::RemoveOptions;
+use skep_base::error::Kind;
+use skep_control::model::{
+    ContainerCreate, ContainerId, EndpointSpec, Platform, PortConfig, ServiceSpec, TaskId,
+};
+use skep_control::template::TaskContext;
+use skep_control::worker::{Observation, Step, TaskRun};
+use skep_oci::task::{self, TaskIdentity};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+/// Queued steps, keyed by task or container ID. A key exists while its steps are being processed.
+/// The engine queues only a few steps per task.
+#[derive(Default)]
+pub(crate) struct Queues(BTreeMap<String, VecDeque<Step>>);
+
+/// The queue key for steps on secrets and configs. It is never a task ID.
+const FILES_QUEUE: &str = "files";
+
+/// Initial delay before retrying a failed container removal. It doubles on each attempt.
+const REMOVE_RETRY_MIN: Duration = Duration::from_secs(1);
+/// Maximum retry delay, which keeps retries cheap while a process is stuck in the kernel.
+const REMOVE_RETRY_MAX: Duration = Duration::from_secs(300);
+
+impl Executor {
+    /// Runs a step in the background, after earlier steps for the same task.
+    pub fn perform(&self, step: Step) {
+        let key = match &step {
+            Step::Prepare(run) => run.task.0.clone(),
+            Step::Start { task }
+            | Step::Stop { task, .. }
+            | Step::Remove { task }
+            | Step::Measure { task } => task.0.clone(),
+            Step::RestartLocal { container } => container.0.clone(),
+            Step::KeepFiles { .. } => FILES_QUEUE.to_owned(),
+        };
+        let mut queues = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(queue) = queues.0.get_mut(&key) {
+            queue.push_back(step);
+            return;
+        }
+        queues.0.insert(key.clone(), VecDeque::new());
+        let executor = self.clone();
+        skep_base::threads::spawn(async move { executor.drain_queue(&key, step).await }).detach();
+    }
+
+    async fn drain_queue(&self, key: &str, mut step: Step) {
+        loop {
+            if let Some(observation) = self.run_step(step).await {
+                self.observe(observation).await;
+            }
+            let mut queues = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+            match queues.0.get_mut(key).and_then(VecDeque::pop_front) {
+                Some(next) => step = next,
+                None => {
+                    queues.0.remove(key);
+                    return;
+                }
+            }
+        }
+    }
+
+    async fn run_step(&self, step: Step) -> Option<Observation> {
+        match step {
+            Step::Prepare(run) => Some(self.prepare(*run).await),
+            Step::Start { task } => self.start_task(task).await,
+            Step::Stop { task, grace_ms } => self.stop_task(task, grace_ms).await,
+            Step::Remove { task } => Some(self.remove_task(task).await),
+            Step::RestartLocal { container } => self.restart_local(container).await,
+            Step::Measure { task } => self.usage(task).await,
+            Step::KeepFiles { files } => {
+                let executor = self.clone();
+                skep_base::threads::unblock(move || executor.0.files.retain(&files)).await;
+                None
+            }
+        }
+    }
+
+    /// Returns whether another step is queued for the task, which supersedes the current one.
+    pub(crate) fn is_superseded(&self, task: &TaskId) -> bool {
+        let queues = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let queue = queues.0.get(task.as_str());
+        queue.is_some_and(|queue| !queue.is_empty())
+    }
+
+    pub(crate) fn task_container(&self, task: &TaskId) -> Option<Arc<Container>> {
+        self.table().by_task(task)
+    }
+
+    async fn prepare(&self, mut run: TaskRun) -> Observation {
+        let task = run.task.clone();
+        let existing = self.task_container(&task);
+        if let Some(existing) = &existing
+            && !self.has_lost_files(existing)
+        {
+            return Observation::Prepared {
+                task,
+                container: existing.id.clone(),
+            };
+        }
+        let context = template_context(&run);
+        if let Err(message) = context.fill(&mut run.spec.container_spec) {
+            return Observation::Rejected { task, message };
+        }
+        let spec = &run.spec.container_spec;
+        let files = self.fetch_task_files(&task, spec, &context).await;
+        let created = match (files, existing) {
+            (Ok(files), Some(existing)) => self.rewrite_files(existing, files).await,
+            (Ok(files), None) => self.create_container(to_create_request(run, files)).await,
+            (Err(error), _) => Err(error),
+        };
+        match created {
+            Ok(container) => Observation::Prepared {
+                task,
+                container: container.id.clone(),
+            },
+            Err(error) => Observation::Rejected {
+                task,
+                message: error.message,
+            },
+        }
+    }
+
+    async fn start_task(&self, task: TaskId) -> Option<Observation> {
+        let Some(container) = self.task_container(&task) else {
+            return Some(container_gone(task));
+        };
+        let _serial = container.op_lock.lock().await;
+        match self.start_locked(&container, Initiator::Engine).await {
+            // The start has already sent its observation.
+            Ok(()) => None,
+            Err(error) if error.kind == Kind::NotModified => {
+                Some(self.running_observation(&container))
+            }
+            Err(error) => {
+                let code = container.lock().state.exit_code;
+                Some(Observation::Exited {
+                    task,
+                    code,
+                    oom: false,
+                    message: error.message,
+                })
+            }
+        }
+    }
+
+    async fn stop_task(&self, task: TaskId, grace_ms: u64) -> Option<Observation> {
+        let Some(container) = self.task_container(&task) else {
+            return Some(container_gone(task));
+        };
+        let _serial = container.op_lock.lock().await;
+        if !container.lock().state.is_running() {
+            return self.exit_observation(&container, false);
+        }
+        let options = StopOptions {
+            signal: "",
+            grace_ms: Some(i64::try_from(grace_ms).unwrap_or(i64::MAX)),
+        };
+        match self.stop_locked(&container, options).await {
+            Ok(()) => {
+                self.emit(&container, "stop", &[]);
+                // The exit handler sends the observation.
+                None
+            }
+            Err(error) => {
+                log::error!("task {task}: {error}");
+                None
+            }
+        }
+    }
+
+    /// Removes a task's container. Retries until it succeeds, because the engine sends this step
+    /// only once.
+    async fn remove_task(&self, task: TaskId) -> Observation {
+        let mut delay = REMOVE_RETRY_MIN;
+        while let Some(container) = self.task_container(&task) {
+            let options = RemoveOptions {
+                force: true,
+                volumes: true,
+            };
+            match self.remove(container.id.as_str(), options).await {
+                Ok(()) => break,
+                Err(error) if error.kind == Kind::NotFound => break,
+                Err(error) => {
+                    let seconds = delay.as_secs();
+                    log::error!("task {task}: {error}; trying again in {seconds} s");
+                }
+            }
+            smol::Timer::after(delay).await;
+            delay = (delay * 2).min(REMOVE_RETRY_MAX);
+        }
+        Observation::Removed { task }
+    }
+
+    async fn restart_local(&self, id: ContainerId) -> Option<Observation> {
+        let container = match self.find(id.as_str()) {
+            Ok(container) => container,
+            Err(_) => return Some(Observation::LocalForgotten { container: id }),
+        };
+        let _serial = container.op_lock.lock().await;
+        match self.start_locked(&container, Initiator::Policy).await {
+            Ok(()) => None,
+            Err(error) if error.kind == Kind::NotModified => {
+                Some(self.running_observation(&container))
+            }
+            Err(error) => {
+                log::warn!("container {}: restart: {error}", container.id);
+                self.exit_observation(&container, false)
+            }
+        }
+    }
+}
+
+fn container_gone(task: TaskId) -> Observation {
+    Observation::Exited {
+        task,
+        code: 0,
+        oom: false,
+        message: "the container is gone".into(),
+    }
+}
+
+/// Returns the values that templates in a task's spec can use.
+fn template_context(run: &TaskRun) -> TaskContext {
+    let kernel = rustix::system::uname();
+    TaskContext {
+        service: run.service.clone(),
+        service_name: run.service_name.clone(),
+        service_labels: run.service_labels.clone(),
+        node: run.node.clone(),
+        hostname: kernel.nodename().to_string_lossy().into_owned(),
+        platform: Platform {
+            architecture: skep_images::Platform::machine(),
+            os: "linux".into(),
+        },
+        task: run.task.clone(),
+        task_name: run.name.clone(),
+        slot: run.slot,
+    }
+}
+
+/// Converts a task to a container creation request.
+fn to_create_request(run: TaskRun, files: Vec<RenderedFile>) -> CreateRequest {
+    let host_ports: Vec<PortConfig> = run
+        .ports
+        .iter()
+        .filter(|port| port.publish_mode == "host")
+        .cloned()
+        .collect();
+    let spec = ServiceSpec {
+        name: run.service_name.clone(),
+        labels: run.service_labels.clone(),
+        task_template: run.spec,
+        endpoint_spec: Some(EndpointSpec {
+            mode: String::new(),
+            ports: run.ports,
+        }),
+        ..ServiceSpec::default()
+    };
+    let identity = TaskIdentity {
+        service_id: run.service.as_str(),
+        service_name: &run.service_name,
+        task_id: run.task.as_str(),
+        slot: run.slot,
+        node_id: run.node.as_str(),
+    };
+    let create: ContainerCreate = task::container_create(&spec, identity, &run.addresses);
+    CreateRequest {
+        name: run.name,
+        create,
+        platform_name: None,
+        task: Some(run.task),
+        host_ports,
+        files,
+        is_fenced: skep_control::model::is_fenced(&run.service_labels),
+    }
+}

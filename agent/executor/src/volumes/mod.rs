@@ -1,0 +1,492 @@
+//! This node's named volumes: directories that outlive containers.
+//!
+//! `volumes/<name>/` holds the data in `_data` and a record of labels and options. The IDs of the
+//! containers that use each volume are kept in memory. Calls block on the disk.
+//!
+//! Invariants: only [`Volumes::remove`] deletes data, never while the volume is in use, and never
+//! through a mount. A damaged record loses the labels, but not the data.
+
+mod copy;
+mod options;
+
+use options::DeviceMount;
+use serde::{Deserialize, Serialize};
+use skep_base::disk::{self, Durability};
+use skep_base::error::{Error, Result};
+use skep_control::model::{Labels, WallTime};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+pub(crate) use copy::{copy_up, tree_size};
+
+/// Name length limits in characters: Docker's minimum, and the maximum of a file name.
+const NAME_CHARS_MIN: usize = 2;
+const NAME_CHARS_MAX: usize = 255;
+/// The directory that is mounted into containers.
+const DATA: &str = "_data";
+const RECORD: &str = "record";
+/// A volume that is being deleted is renamed to `.<name>` plus this suffix.
+const REMOVED_SUFFIX: &str = ".removed";
+
+/// A volume's stored record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Volume {
+    pub(crate) name: String,
+    pub(crate) created: WallTime,
+    pub(crate) labels: Labels,
+    /// The local driver's `type`, `device` and `o` options. Empty for a plain directory.
+    pub(crate) options: Labels,
+    /// Created for a mount without a volume name, and removed with its container.
+    pub(crate) anonymous: bool,
+}
+
+/// All volumes of a node.
+#[derive(Debug)]
+pub(crate) struct Volumes {
+    root: PathBuf,
+    state: Mutex<State>,
+}
+
+/// Per-volume lock, held while the volume is mounted, unmounted or filled.
+type VolumeLock = Arc<Mutex<()>>;
+
+#[derive(Debug, Default)]
+struct State {
+    volumes: BTreeMap<String, Volume>,
+    /// Per-volume locks, so that an unreachable server blocks only its own volume.
+    locks: BTreeMap<String, VolumeLock>,
+    /// Volume → containers, running or not, that mount it.
+    users: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl Volumes {
+    /// Loads the volumes under `root`. A volume with a damaged record keeps its data and loses its
+    /// labels, with a warning.
+    pub(crate) fn open(root: &Path) -> Result<Self> {
+        fs::create_dir_all(root).map_err(|e| disk::io_error("create", root, &e))?;
+        let mut state = State::default();
+        let entries = fs::read_dir(root).map_err(|e| disk::io_error("read", root, &e))?;
+        for entry in entries.flatten() {
+            let Ok(name) = entry.file_name().into_string() else {
+                continue;
+            };
+            let dir = entry.path();
+            if name.starts_with('.') && name.ends_with(REMOVED_SUFFIX) {
+                // The previous agent did not finish deleting this.
+                if let Err(e) = erase(&dir) {
+                    log::warn!("{}", disk::io_error("remove", &dir, &e));
+                }
+                continue;
+            }
+            if !dir.join(DATA).is_dir() {
+                continue;
+            }
+            let volume = disk::read_record::<Volume>(&dir.join(RECORD)).unwrap_or_else(|e| {
+                log::warn!("volume {name}: failed to read its metadata, labels are lost: {e}");
+                None
+            });
+            let volume = Volume {
+                name: name.clone(),
+                ..volume.unwrap_or_default()
+            };
+            state.volumes.insert(name, volume);
+        }
+        Ok(Self {
+            root: root.to_owned(),
+            state: Mutex::new(state),
+        })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Creates a volume. As in Docker, returns the existing one if the name is taken.
+    pub(crate) fn create(&self, volume: Volume) -> Result<Volume> {
+        check_name(&volume.name)?;
+        DeviceMount::parse(&volume.options)
+            .map_err(|e| e.context(format!("create {}", volume.name)))?;
+        let mut state = self.state();
+        if let Some(existing) = state.volumes.get(&volume.name) {
+            return Ok(existing.clone());
+        }
+        let dir = self.root.join(&volume.name);
+        let created = self.create_on_disk(&dir, &volume);
+        if created.is_err() {
+            let _ = fs::remove_dir_all(&dir);
+        }
+        created.map_err(|e| e.context(format!("create {}", volume.name)))?;
+        state.volumes.insert(volume.name.clone(), volume.clone());
+        Ok(volume)
+    }
+
+    fn create_on_disk(&self, dir: &Path, volume: &Volume) -> Result<()> {
+        let data = dir.join(DATA);
+        fs::create_dir_all(&data).map_err(|e| disk::io_error("mkdir", &data, &e))?;
+        // An anonymous volume needs no fsync: its container's record refers to it.
+        let durability = match volume.anonymous {
+            true => Durability::Cached,
+            false => Durability::Synced,
+        };
+        disk::write_record(&dir.join(RECORD), volume, durability)?;
+        if durability == Durability::Synced {
+            disk::sync_dir(&self.root).map_err(|e| disk::io_error("sync", &self.root, &e))?;
+        }
+        Ok(())
+    }
+
+    /// Changes a volume's driver options, and unmounts the old device. A plain volume
+    /// that holds files stays as it is, since the mount would hide them.
+    ///
+    /// # Errors
+    /// `is_busy`: another container is between mounting it and starting.
+    pub(crate) fn set_options(
+        &self,
+        name: &str,
+        options: &Labels,
+        is_busy: impl FnOnce() -> bool,
+    ) -> Result<()> {
+        let (path, lock) = (self.path(name), self.volume_lock(name));
+        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut volume = self.get(name)?;
+        if volume.options == *options {
+            return Ok(());
+        }
+        DeviceMount::parse(options).map_err(|e| e.context(format!("volume {name}")))?;
+        if volume.options.is_empty()
+            && fs::read_dir(&path).is_ok_and(|mut all| all.next().is_some())
+        {
+            log::warn!(
+                "volume {name} holds files, so its new driver options are ignored: remove it to apply them"
+            );
+            return Ok(());
+        }
+        if is_busy() {
+            return Err(Error::conflict(format!(
+                "volume {name}: another container is starting with other driver options: try again"
+            )));
+        }
+        unmount(&path)?;
+        volume.options.clone_from(options);
+        disk::write_record(
+            &self.root.join(name).join(RECORD),
+            &volume,
+            Durability::Synced,
+        )?;
+        log::info!("volume {name} has new driver options");
+        self.state().volumes.insert(name.to_owned(), volume);
+        Ok(())
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Result<Volume> {
+        self.state()
+            .volumes
+            .get(name)
+            .cloned()
+            .ok_or_else(|| Error::not_found(format!("get {name}: no such volume")))
+    }
+
+    pub(crate) fn list(&self) -> Vec<Volume> {
+        self.state().volumes.values().cloned().collect()
+    }
+
+    /// Returns the containers that use a volume, running or not.
+    pub(crate) fn users(&self, name: &str) -> Vec<String> {
+        let state = self.state();
+        state
+            .users
+            .get(name)
+            .into_iter()
+            .flatten()
+            .cloned()
+            .collect()
+    }
+
+    /// Registers a container as a user of a volume, which prevents its removal.
+    pub(crate) fn acquire(&self, name: &str, container: &str) -> Result<()> {
+        let mut state = self.state();
+        if !state.volumes.contains_key(name) {
+            return Err(Error::not_found(format!("get {name}: no such volume")));
+        }
+        state
+            .users
+            .entry(name.to_owned())
+            .or_default()
+            .insert(container.to_owned());
+        Ok(())
+    }
+
+    /// Releases all volumes that a container uses.
+    pub(crate) fn release(&self, container: &str) {
+        let mut state = self.state();
+        state.users.retain(|_, users| {
+            users.remove(container);
+            !users.is_empty()
+        });
+    }
+
+    /// Deletes a volume and its data.
+    pub(crate) fn remove(&self, name: &str) -> Result<()> {
+        let mut state = self.state();
+        if !state.volumes.contains_key(name) {
+            return Err(Error::not_found(format!("get {name}: no such volume")));
+        }
+        if let Some(users) = state.users.get(name) {
+            let users: Vec<&str> = users.iter().map(String::as_str).collect();
+            return Err(Error::conflict(format!(
+                "remove {name}: volume is in use - [{}]",
+                users.join(", ")
+            )));
+        }
+        unmount(&self.path(name))?;
+        let dir = self.root.join(name);
+        // Rename first, so that a crash leaves no half-deleted volume.
+        let trash = self.root.join(format!(".{name}{REMOVED_SUFFIX}"));
+        let failed = |e: std::io::Error| disk::io_error("remove", &dir, &e);
+        if trash.exists() {
+            // Left over from an earlier volume of the same name.
+            erase(&trash).map_err(failed)?;
+        }
+        fs::rename(&dir, &trash).map_err(failed)?;
+        if let Err(e) = ensure_not_mounted(&trash) {
+            let _ = fs::rename(&trash, &dir);
+            return Err(failed(e));
+        }
+        state.volumes.remove(name);
+        state.locks.remove(name);
+        drop(state);
+        erase(&trash).map_err(failed)
+    }
+
+    /// Returns the host path of a volume's data.
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.root.join(name).join(DATA)
+    }
+
+    /// Returns the total size of a volume's files in bytes.
+    pub(crate) fn size(&self, name: &str) -> u64 {
+        tree_size(&self.path(name))
+    }
+
+    /// Returns the host directory that a volume binds (`o=bind`), if it does.
+    pub(crate) fn bound_directory(&self, name: &str) -> Option<PathBuf> {
+        let device = DeviceMount::parse(&self.get(name).ok()?.options).ok()??;
+        device.bound_directory()
+    }
+
+    /// Mounts a volume that has driver options. Does nothing for other volumes or if it is already
+    /// mounted.
+    pub(crate) fn mount(&self, name: &str) -> Result<()> {
+        let volume = self.get(name)?;
+        let Some(device) = DeviceMount::parse(&volume.options)? else {
+            return Ok(());
+        };
+        let target = self.path(name);
+        let lock = self.volume_lock(name);
+        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
+        if options::is_mounted(&target) {
+            return Ok(());
+        }
+        device.mount(&target).map_err(|reason| {
+            let target = target.display();
+            Error::internal(format!("error while mounting volume '{target}': {reason}"))
+        })
+    }
+
+    /// Calls `fill_if_empty` with a volume's directory if it is empty. Concurrent callers wait, so that no
+    /// container starts with a partial copy.
+    pub(crate) fn fill_if_empty(
+        &self,
+        name: &str,
+        fill: impl FnOnce(&Path) -> Result<()>,
+    ) -> Result<()> {
+        let (path, lock) = (self.path(name), self.volume_lock(name));
+        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_empty = std::fs::read_dir(&path).is_ok_and(|mut all| all.next().is_none());
+        if is_empty { fill(&path) } else { Ok(()) }
+    }
+
+    /// Unmounts a volume that has driver options, unless `is_used` returns true. `is_used` runs
+    /// under the volume's lock, so a container must count as a user before it calls `mount`.
+    pub(crate) fn unmount_unless(&self, name: &str, is_used: impl FnOnce() -> bool) -> Result<()> {
+        if self.get(name)?.options.is_empty() {
+            return Ok(());
+        }
+        let lock = self.volume_lock(name);
+        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
+        match is_used() {
+            true => Ok(()),
+            false => unmount(&self.path(name)),
+        }
+    }
+
+    fn volume_lock(&self, name: &str) -> VolumeLock {
+        let mut state = self.state();
+        VolumeLock::clone(state.locks.entry(name.to_owned()).or_default())
+    }
+}
+
+/// Unmounts all mounts stacked at `target`.
+fn unmount(target: &Path) -> Result<()> {
+    while options::is_mounted(target) {
+        rustix::mount::unmount(target, rustix::mount::UnmountFlags::DETACH)
+            .map_err(|e| disk::io_error("unmount", target, &e.into()))?;
+    }
+    Ok(())
+}
+
+/// Renames the data directory of a volume that is being deleted. The kernel refuses this while it
+/// is a mount point, so files on a server or in a bound directory are never deleted.
+fn ensure_not_mounted(trash: &Path) -> std::io::Result<()> {
+    match fs::rename(trash.join(DATA), trash.join("data")) {
+        Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(e),
+        _ => Ok(()),
+    }
+}
+
+fn erase(trash: &Path) -> std::io::Result<()> {
+    ensure_not_mounted(trash)?;
+    disk::remove_tree(trash)
+}
+
+/// Validates a volume name by the rules of Docker's local driver.
+pub(crate) fn check_name(name: &str) -> Result<()> {
+    if name.chars().count() < NAME_CHARS_MIN {
+        return Err(Error::invalid(format!(
+            "create {name}: volume name is too short, names should be at least two alphanumeric characters"
+        )));
+    }
+    let first = name.starts_with(|c: char| c.is_ascii_alphanumeric());
+    let rest = name
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
+    if !first || !rest || name.len() > NAME_CHARS_MAX {
+        return Err(Error::invalid(format!(
+            "create {name}: \"{name}\" includes invalid characters for a local volume name, only \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. If you intended to pass a host directory, use absolute path"
+        )));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skep_base::error::Kind;
+
+    struct TempDir(PathBuf);
+    impl TempDir {
+        fn new(name: &str) -> Self {
+            let path = std::env::temp_dir().join(format!("skep-{name}-{}", std::process::id()));
+            let _ = fs::remove_dir_all(&path);
+            Self(path)
+        }
+    }
+    impl Drop for TempDir {
+        fn drop(&mut self) {
+            let _ = fs::remove_dir_all(&self.0);
+        }
+    }
+
+    fn named(name: &str) -> Volume {
+        Volume {
+            name: name.into(),
+            ..Volume::default()
+        }
+    }
+
+    #[test]
+    fn names_follow_dockers_rules() {
+        assert!(check_name("data_1.x-y").is_ok());
+        for bad in ["a", "-ab", "a/b", "a b", ".ab"] {
+            assert_eq!(check_name(bad).expect_err(bad).kind, Kind::Invalid);
+        }
+    }
+
+    #[test]
+    fn volumes_persist_and_cannot_be_removed_while_in_use() {
+        let dir = TempDir::new("volumes");
+        let volumes = Volumes::open(&dir.0).expect("opens");
+        let labels = Labels::from([("a".to_owned(), "b".to_owned())]);
+        volumes
+            .create(Volume {
+                labels: labels.clone(),
+                ..named("data")
+            })
+            .expect("creates");
+        fs::write(volumes.path("data").join("file"), "kept").expect("writes");
+
+        let volumes = Volumes::open(&dir.0).expect("opens again");
+        assert_eq!(volumes.get("data").expect("is there").labels, labels);
+        volumes.create(named("data")).expect("twice is no error");
+        volumes.acquire("data", "c1").expect("binds");
+        let error = volumes.remove("data").expect_err("in use");
+        assert_eq!(error.message, "remove data: volume is in use - [c1]");
+        volumes.release("c1");
+        volumes.remove("data").expect("free now");
+        assert_eq!(volumes.get("data").expect_err("gone").kind, Kind::NotFound);
+        assert_eq!(fs::read_dir(&dir.0).expect("lists").count(), 0);
+    }
+
+    #[test]
+    fn a_half_deleted_volume_is_cleaned_up_and_does_not_block_its_name() {
+        let dir = TempDir::new("volumes-half");
+        let half = dir.0.join(".data.removed");
+        fs::create_dir_all(half.join(DATA).join("old")).expect("makes");
+        let volumes = Volumes::open(&dir.0).expect("opens");
+        assert!(volumes.list().is_empty() && !half.exists());
+
+        volumes.create(named("data")).expect("creates");
+        fs::create_dir_all(half.join("data").join("old")).expect("makes");
+        volumes.remove("data").expect("removes both");
+        assert_eq!(fs::read_dir(&dir.0).expect("lists").count(), 0);
+    }
+
+    /// Needs root; mounts only in a namespace of the test's own thread.
+    #[test]
+    fn nothing_is_erased_through_a_mount() {
+        use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
+        use rustix::thread::{UnshareFlags, unshare_unsafe};
+        skep_compat::require_root();
+        let dir = TempDir::new("volumes-mounted");
+        let (volume, others) = (dir.0.join("volume"), dir.0.join("others"));
+        fs::create_dir_all(volume.join(DATA)).expect("makes");
+        fs::create_dir_all(&others).expect("makes");
+        fs::write(others.join("file"), "precious").expect("writes");
+        let mounted = || {
+            // SAFETY: only this thread's own mounts change, and it ends soon.
+            let own = unsafe { unshare_unsafe(UnshareFlags::FS | UnshareFlags::NEWNS) };
+            own.expect("has its own mounts");
+            let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
+            mount_change("/", private).expect("keeps them");
+            mount_bind(&others, volume.join(DATA)).expect("mounts");
+            erase(&volume)
+        };
+        let erased = std::thread::scope(|scope| scope.spawn(mounted).join());
+        let erased = erased.expect("no panic");
+        assert!(erased.is_err());
+        assert!(others.join("file").exists());
+    }
+
+    #[test]
+    fn a_volume_with_a_damaged_record_is_still_loaded() {
+        let dir = TempDir::new("volumes-torn");
+        let volumes = Volumes::open(&dir.0).expect("opens");
+        volumes.create(named("data")).expect("creates");
+        fs::write(dir.0.join("data").join(RECORD), "torn").expect("tears");
+        let volumes = Volumes::open(&dir.0).expect("opens despite the damage");
+        assert_eq!(volumes.get("data").expect("is there"), named("data"));
+    }
+}
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<Volume>("volume");
+    }
+}

@@ -1,0 +1,260 @@
+//! Options of the local volume driver, which mount a device, network share or directory as a
+//! volume.
+
+use rustix::mount::MountFlags;
+use skep_base::error::Error;
+use skep_control::model::Labels;
+use std::ffi::CString;
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+/// The mount specified by `--opt type=… --opt device=… --opt o=…`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct DeviceMount {
+    source: String,
+    kind: String,
+    flags: u32,
+    data: String,
+}
+
+/// The mount(8) options that are kernel mount flags, and whether each sets or clears its flag.
+const FLAGS: &[(&str, MountFlags, bool)] = &[
+    ("ro", MountFlags::RDONLY, true),
+    ("rw", MountFlags::RDONLY, false),
+    ("nosuid", MountFlags::NOSUID, true),
+    ("suid", MountFlags::NOSUID, false),
+    ("nodev", MountFlags::NODEV, true),
+    ("dev", MountFlags::NODEV, false),
+    ("noexec", MountFlags::NOEXEC, true),
+    ("exec", MountFlags::NOEXEC, false),
+    ("sync", MountFlags::SYNCHRONOUS, true),
+    ("async", MountFlags::SYNCHRONOUS, false),
+    ("dirsync", MountFlags::DIRSYNC, true),
+    ("noatime", MountFlags::NOATIME, true),
+    ("atime", MountFlags::NOATIME, false),
+    ("nodiratime", MountFlags::NODIRATIME, true),
+    ("diratime", MountFlags::NODIRATIME, false),
+    ("relatime", MountFlags::RELATIME, true),
+    ("norelatime", MountFlags::RELATIME, false),
+    ("bind", MountFlags::BIND, true),
+    ("rbind", MountFlags::BIND.union(MountFlags::REC), true),
+];
+
+impl DeviceMount {
+    pub(super) fn bound_directory(&self) -> Option<PathBuf> {
+        (self.flags & MountFlags::BIND.bits() != 0).then(|| PathBuf::from(&self.source))
+    }
+
+    /// Parses driver options. Returns `None` if there are none, which means a plain directory.
+    pub(super) fn parse(options: &Labels) -> Result<Option<Self>, Error> {
+        if options.is_empty() {
+            return Ok(None);
+        }
+        for key in options.keys() {
+            if !["type", "device", "o", "size"].contains(&key.as_str()) {
+                return Err(Error::invalid(format!("invalid option: {key:?}")));
+            }
+        }
+        if options.contains_key("size") {
+            return Err(Error::invalid("quota size requested but no quota support"));
+        }
+        let required = |key: &str| {
+            options
+                .get(key)
+                .cloned()
+                .ok_or_else(|| Error::invalid(format!("missing required option: {key:?}")))
+        };
+        let (source, kind) = (required("device")?, required("type")?);
+        let mut flags = MountFlags::empty();
+        let mut data = Vec::new();
+        for option in options.get("o").map_or("", String::as_str).split(',') {
+            match FLAGS.iter().find(|(name, ..)| *name == option) {
+                Some((_, flag, true)) => flags |= *flag,
+                Some((_, flag, false)) => flags &= !*flag,
+                None if option.is_empty() || option == "defaults" => {}
+                None => data.push(option.to_owned()),
+            }
+        }
+        Ok(Some(Self {
+            source,
+            kind,
+            flags: flags.bits(),
+            data: data.join(","),
+        }))
+    }
+
+    /// Returns the mount data with the host name in `addr=` resolved to an IP address.
+    fn resolved_data(&self) -> Result<String, String> {
+        if !matches!(self.kind.as_str(), "nfs" | "nfs4" | "cifs") {
+            return Ok(self.data.clone());
+        }
+        let parts = self
+            .data
+            .split(',')
+            .map(|option| match option.strip_prefix("addr=") {
+                Some(name) => resolve(name).map(|address| format!("addr={address}")),
+                None => Ok(option.to_owned()),
+            });
+        Ok(parts.collect::<Result<Vec<_>, _>>()?.join(","))
+    }
+
+    /// Mounts the device at `target`.
+    ///
+    /// # Errors
+    /// The mount arguments and the kernel's error, in Docker's format.
+    pub(super) fn mount(&self, target: &Path) -> Result<(), String> {
+        let data = self.resolved_data()?;
+        self.mount_syscall(target, &data).map_err(|error| {
+            let mut call = format!("mount {}:{}", self.source, target.display());
+            if self.flags != 0 {
+                call += &format!(", flags: {:#x}", self.flags);
+            }
+            if !data.is_empty() {
+                call += &format!(", data: {}", mask_passwords(&data));
+            }
+            let reason = error.to_string().to_lowercase();
+            let reason = reason.split(" (os error").next().unwrap_or_default();
+            format!("failed to mount local volume: {call}: {reason}")
+        })
+    }
+
+    fn mount_syscall(&self, target: &Path, data: &str) -> io::Result<()> {
+        let flags = MountFlags::from_bits_retain(self.flags);
+        let (source, kind) = (self.source.as_str(), self.kind.as_str());
+        let options = CString::new(data)?;
+        let options = (!data.is_empty()).then_some(options.as_c_str());
+        rustix::mount::mount(source, target, kind, flags, options)?;
+        // The kernel ignores read-only on the first call of a bind mount.
+        if flags.contains(MountFlags::BIND) && flags.contains(MountFlags::RDONLY) {
+            rustix::mount::mount_remount(target, flags, c"")?;
+        }
+        Ok(())
+    }
+}
+
+/// Resolves a server's name, because the kernel accepts only IP addresses.
+fn resolve(name: &str) -> Result<IpAddr, String> {
+    if let Ok(address) = name.parse() {
+        return Ok(address);
+    }
+    let error = |reason: &str| {
+        format!("error resolving passed in network volume address: {name}: {reason}")
+    };
+    let found = skep_base::resolver::resolve_host(name, 0).map_err(|e| error(&e.to_string()))?;
+    let address = found.first().ok_or_else(|| error("no such host"))?;
+    Ok(address.ip())
+}
+
+/// Masks the passwords in mount data, for error messages.
+fn mask_passwords(data: &str) -> String {
+    let parts = data.split(',').map(|option| match option.split_once('=') {
+        Some((name @ ("password" | "pass"), _)) => format!("{name}=********"),
+        _ => option.to_owned(),
+    });
+    parts.collect::<Vec<_>>().join(",")
+}
+
+/// Returns true if `target` is a mount point.
+pub(super) fn is_mounted(target: &Path) -> bool {
+    let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    // mountinfo has canonical paths, and the data directory may be a symlink. Resolve only the
+    // parent: accessing the target could hang if its server is down.
+    let real = target
+        .parent()
+        .and_then(|parent| parent.canonicalize().ok())
+        .zip(target.file_name())
+        .map(|(parent, name)| parent.join(name));
+    mounted_in(&table, real.as_deref().unwrap_or(target))
+}
+
+fn mounted_in(mountinfo: &str, target: &Path) -> bool {
+    // The kernel escapes spaces in paths as octal.
+    let escaped = target.to_string_lossy().replace(' ', "\\040");
+    mountinfo
+        .lines()
+        .any(|line| line.split(' ').nth(4) == Some(escaped.as_str()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(options: &[(&str, &str)]) -> Result<Option<DeviceMount>, Error> {
+        let options = options
+            .iter()
+            .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()));
+        DeviceMount::parse(&options.collect())
+    }
+
+    #[test]
+    fn mount_options_are_split_into_flags_and_data() {
+        let got = parse(&[
+            ("type", "tmpfs"),
+            ("device", "tmpfs"),
+            ("o", "size=1m,nodev,ro,uid=7"),
+        ])
+        .expect("is valid")
+        .expect("has a device");
+        assert_eq!(got.data, "size=1m,uid=7");
+        assert_eq!(got.flags, (MountFlags::NODEV | MountFlags::RDONLY).bits());
+        assert_eq!(parse(&[]).expect("is valid"), None);
+    }
+
+    #[test]
+    fn refusals_are_dockers() {
+        let message = |options: &[(&str, &str)]| parse(options).expect_err("refused").message;
+        assert_eq!(message(&[("x", "1")]), "invalid option: \"x\"");
+        assert_eq!(
+            message(&[("type", "tmpfs")]),
+            "missing required option: \"device\""
+        );
+    }
+
+    /// The kernel takes the server from `addr=`, and the path from after the device's first colon.
+    /// An IPv6 address in the device would become part of the path.
+    #[test]
+    fn the_device_is_passed_to_the_kernel_unchanged() {
+        for (kind, server) in [("nfs", "10.0.0.1"), ("nfs4", "fd00::1")] {
+            let options = format!("addr={server},rw,nolock,soft,ro,vers=4.2");
+            let got = parse(&[("type", kind), ("device", ":/x y"), ("o", &options)]);
+            let got = got.expect("is valid").expect("has a device");
+            assert_eq!((&*got.kind, &*got.source), (kind, ":/x y"));
+            assert_eq!(got.flags, MountFlags::RDONLY.bits());
+            let data = format!("addr={server},nolock,soft,vers=4.2");
+            assert_eq!(got.resolved_data(), Ok(data));
+        }
+    }
+
+    #[test]
+    fn passwords_are_masked_in_mount_errors() {
+        let options = "username=me,password=s3cret,pass=s3cret,vers=3.0";
+        let got = parse(&[("type", "none such"), ("device", "//x/y"), ("o", options)]);
+        let got = got.expect("is valid").expect("has a device");
+        let message = got.mount(Path::new("/nowhere")).expect_err("is refused");
+        let data = "data: username=me,password=********,pass=********,vers=3.0: ";
+        assert!(message.contains(data), "{message}");
+    }
+
+    #[test]
+    fn a_server_name_is_resolved_to_its_address() {
+        let data = |server: &str| {
+            let options = format!("{server},vers=4");
+            let got = parse(&[("type", "nfs"), ("device", ":/x"), ("o", &options)]);
+            let got = got.expect("is valid").expect("has a device");
+            got.resolved_data()
+        };
+        assert_eq!(data("addr=10.0.0.1"), Ok("addr=10.0.0.1,vers=4".into()));
+        let local = data("addr=localhost").expect("localhost resolves");
+        assert!(["addr=127.0.0.1,vers=4", "addr=::1,vers=4"].contains(&&*local));
+        let error = data("addr=nobody.invalid").expect_err("the name does not resolve");
+        assert!(error.contains("network volume address: nobody.invalid"));
+    }
+
+    #[test]
+    fn mount_table_is_read_by_its_fifth_column() {
+        let table = "36 35 98:0 / /a\\040b rw - ext3 /dev/root rw\n";
+        assert!(mounted_in(table, Path::new("/a b")));
+        assert!(!mounted_in(table, Path::new("/a")));
+    }
+}

@@ -1,0 +1,173 @@
+//! Read-only views of the node's network: attached containers, published ports and warnings for the
+//! operator.
+
+use crate::controller::NetworkController;
+use crate::firewall::PublishedPort;
+use crate::kernel::nft::{Firewall, Prefix, drop_policy_chains};
+use crate::store::config::{Subnet, network_config};
+use crate::{Member, Network, NetworkView, ports};
+use skep_base::error::{Error, Result};
+use skep_control::model::{Network as NetworkRecord, NetworkSpec};
+
+impl NetworkController {
+    pub(crate) fn views(&self) -> Vec<NetworkView> {
+        self.catalog
+            .all()
+            .map(|record| self.build_view(record))
+            .collect()
+    }
+
+    pub(crate) fn view(&self, network: &str) -> Result<NetworkView> {
+        self.catalog
+            .find(network)
+            .map(|record| self.build_view(record))
+    }
+
+    fn build_view(&self, record: &NetworkRecord) -> NetworkView {
+        let members = self.containers.iter().filter_map(|(id, attached)| {
+            let mut endpoints = attached.sandbox.endpoints.values();
+            let endpoint = endpoints.find(|e| e.network_id == record.id.0)?;
+            let member = Member {
+                name: attached.request.name.clone(),
+                endpoint: endpoint.clone(),
+            };
+            Some((id.clone(), member))
+        });
+        NetworkView {
+            members: members.collect(),
+            network: record.clone(),
+        }
+    }
+
+    /// Returns the warnings as complete sentences for `info`.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let problems = self.problems.iter().cloned();
+        let mut warnings: Vec<String> = problems.chain(self.macvlan.warnings()).collect();
+        warnings.extend(self.lan_overlap_warnings());
+        warnings.extend(self.bridge_overlap_warnings());
+        match Firewall::open().and_then(|mut tables| drop_policy_chains(&mut tables)) {
+            Ok(tables) if !tables.is_empty() => {
+                let bridges = self
+                    .active_bridge_networks()
+                    .into_iter()
+                    .map(|(_, config)| config.bridge);
+                warnings.push(drop_policy_warning(&tables, &bridges.collect::<Vec<_>>()));
+            }
+            Ok(_) => {}
+            Err(e) => {
+                log::debug!("network: cannot read the policies of other nftables tables: {e}")
+            }
+        }
+        warnings
+    }
+
+    /// Returns a warning for each overlay whose subnet contains this node's own address. This
+    /// happens if the node joins from a LAN that no node was on when the overlay was created.
+    fn lan_overlap_warnings(&self) -> Vec<String> {
+        let Some(local) = &self.tunnels.local_vtep else {
+            return Vec::new();
+        };
+        let ip = local.data_path;
+        let mut warnings = Vec::new();
+        for record in self.catalog.all() {
+            let config = network_config(record);
+            let mut subnets = config.subnets.iter();
+            if config.vni != 0 && subnets.any(|item| item.prefix.contains(ip)) {
+                let name = &record.spec.name;
+                warnings.push(format!(
+                    "WARNING: network {name} has the addresses of this node's own LAN ({ip}), which may be unreachable while the network is in use here: recreate it with another --subnet"
+                ));
+            }
+        }
+        warnings
+    }
+
+    /// Returns a warning for each overlay that overlaps a local bridge network. This happens if it
+    /// was created on another node, or before this node joined.
+    fn bridge_overlap_warnings(&self) -> Vec<String> {
+        let overlays = self.catalog.all().filter(|record| record.is_overlay());
+        let clash = |overlay: &NetworkRecord| {
+            let (name, own) = (&overlay.spec.name, self.overlapping_bridge(&overlay.spec)?);
+            Some(format!(
+                "WARNING: network {name} has addresses of this node's network {own}: containers here may not reach each other; recreate one of them with another --subnet"
+            ))
+        };
+        overlays.filter_map(clash).collect()
+    }
+
+    /// Returns the name of a local bridge network that overlaps the subnets of `spec`.
+    pub(super) fn overlapping_bridge(&self, spec: &NetworkSpec) -> Option<String> {
+        let prefixes = spec.ipam.config.iter();
+        let prefixes: Vec<Prefix> = prefixes
+            .filter_map(|item| Prefix::parse(&item.subnet))
+            .collect();
+        let overlaps = |own: &Subnet| prefixes.iter().any(|block| block.overlaps(own.prefix));
+        let mut own = self
+            .catalog
+            .all()
+            .filter(|item| self.catalog.is_local(&item.id));
+        let found = own.find(|item| {
+            item.spec.driver == "bridge" && network_config(item).subnets.iter().any(overlaps)
+        });
+        found.map(|item| item.spec.name.clone())
+    }
+
+    /// Returns all published ports, first those of containers and then those of services.
+    pub(crate) fn published_ports(&self) -> Vec<PublishedPort> {
+        let containers = self.containers.values().flat_map(|a| {
+            ports::published_ports(&self.without_macvlan(&a.sandbox), &a.request.mode)
+        });
+        containers.chain(self.service_ports()).collect()
+    }
+}
+
+impl Network {
+    /// Checks a new swarm network against this node's bridge networks. `host` is the node's name,
+    /// for the error message.
+    ///
+    /// # Errors
+    /// Fails if their subnets overlap.
+    pub async fn check_no_overlap(&self, spec: NetworkSpec, host: &str) -> Result<()> {
+        match self
+            .with_controller(move |core| core.overlapping_bridge(&spec))
+            .await
+        {
+            None => Ok(()),
+            Some(own) => Err(Error::forbidden(format!(
+                "invalid pool request: Pool overlaps with other one on this address space: network {own} of node {host}"
+            ))),
+        }
+    }
+}
+
+/// Formats the warning about foreign DROP policies. It names every bridge, because if Docker also
+/// runs on the node, even traffic within one bridge passes those tables.
+fn drop_policy_warning(tables: &[String], bridges: &[String]) -> String {
+    // IPv4 and IPv6 have tables of the same name.
+    let tables: std::collections::BTreeSet<&str> = tables.iter().map(String::as_str).collect();
+    format!(
+        "WARNING: the policy of {} is drop: another firewall discards what containers send and receive through this node; accept packets from and to {} there (with ufw: `ufw default allow routed`)",
+        Vec::from_iter(tables).join(", "),
+        bridges.join(", ")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drop_policy_warning_names_the_tables_and_all_bridges() {
+        let [table, own, another] = ["filter FORWARD", "skep0", "br-1"].map(str::to_owned);
+        let warning = drop_policy_warning(&[table.clone(), table], &[own, another]);
+        assert!(
+            warning.contains("the policy of filter FORWARD is drop"),
+            "{warning}"
+        );
+        assert!(
+            warning.contains("from and to skep0, br-1 there"),
+            "{warning}"
+        );
+        assert!(warning.contains("`ufw default allow routed`"), "{warning}");
+    }
+}

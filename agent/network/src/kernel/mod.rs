@@ -1,0 +1,14 @@
+//! The I/O layer: netlink, nftables, namespaces and sysctls. It holds no desired state.
+
+pub(crate) mod bridge_port;
+pub(crate) mod conntrack;
+pub(crate) mod conntrack_flush;
+pub(crate) mod fdb;
+pub(crate) mod fib_rules;
+mod forwarding;
+pub(crate) mod links;
+pub(crate) mod netlink;
+pub(crate) mod netns;
+pub(crate) mod nft;
+pub(crate) mod sysctl;
+pub(crate) mod tap;

@@ -1,0 +1,82 @@
+//! Creates and opens TAP devices, which expose a network's frames to the agent as a file.
+//!
+//! Invariant: a device outlives the agent that created it, and has no carrier while it is not open.
+//! A restarted agent therefore finds the network's links unchanged.
+
+use skep_base::error::{Error, Kind, Result};
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::time::Duration;
+
+const DEVICE: &str = "/dev/net/tun";
+/// The number of attempts and their interval while the device is busy, since its previous user may
+/// still be exiting.
+const BUSY_TRIES: usize = 100;
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(5);
+/// The size of an interface name, including the NUL.
+const NAME_BYTES: usize = 16;
+
+/// The kernel's `struct ifreq`, with only the fields used here.
+#[repr(C)]
+struct IfReq {
+    name: [u8; NAME_BYTES],
+    flags: libc::c_short,
+    rest: [u8; 22],
+}
+
+/// Creates a persistent TAP device if it does not exist.
+pub(super) fn create(name: &str) -> Result<()> {
+    let file = open(name)?;
+    // SAFETY: a number is passed by value, to an open descriptor.
+    let status = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETPERSIST as _, 1) };
+    match status {
+        0 => Ok(()),
+        _ => Err(tap_error(name, &io::Error::last_os_error())),
+    }
+}
+
+/// Opens a TAP device in non-blocking mode. Each read or write transfers one frame.
+pub(crate) fn open(name: &str) -> Result<File> {
+    let file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC)
+        .open(DEVICE)
+        .map_err(|e| tap_error(name, &e))?;
+    let mut request = IfReq {
+        name: [0; NAME_BYTES],
+        flags: (libc::IFF_TAP | libc::IFF_NO_PI) as libc::c_short,
+        rest: [0; 22],
+    };
+    let name_bytes = request.name.iter_mut().take(NAME_BYTES - 1);
+    name_bytes
+        .zip(name.bytes())
+        .for_each(|(to, byte)| *to = byte);
+    for _ in 0..BUSY_TRIES {
+        // SAFETY: the descriptor is open, and the structure is as large as the
+        // kernel's on every target; the kernel keeps no pointer to it.
+        let status =
+            unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF as _, &raw mut request) };
+        let error = io::Error::last_os_error();
+        match error.raw_os_error() {
+            _ if status == 0 => return Ok(file),
+            Some(libc::EBUSY) => std::thread::sleep(BUSY_RETRY_DELAY),
+            _ => return Err(tap_error(name, &error)),
+        }
+    }
+    Err(Error::internal(format!("TAP device {name} is in use")))
+}
+
+fn tap_error(name: &str, error: &io::Error) -> Error {
+    let is_absent = error.kind() == io::ErrorKind::NotFound
+        || matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENXIO));
+    match is_absent {
+        true => Error {
+            kind: Kind::NotImplemented,
+            message: format!("there is no {DEVICE} (module tun)"),
+        },
+        false => Error::internal(format!("TAP device {name}: {error}")),
+    }
+}

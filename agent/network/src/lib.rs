@@ -1,0 +1,339 @@
+//! Node-local networking: namespaces, bridges, addresses, published ports and DNS.
+//!
+//! This module owns all kernel state that carries container traffic, and the catalog of local
+//! networks on disk. It does not read the cluster state: the engine loop passes it the cluster's
+//! networks and routes.
+//!
+//! Invariant: it is level-triggered. The desired state is kept as data, the kernel's state is
+//! dumped, and only the difference is applied. A restarted agent therefore changes nothing that is
+//! already correct.
+
+mod cluster_state;
+mod controller;
+mod dns;
+mod firewall;
+mod inspect;
+mod ipam;
+mod kernel;
+mod macvlan;
+mod overlay;
+mod plan;
+mod ports;
+mod reconcile;
+mod sandbox;
+mod service;
+mod store;
+#[cfg(test)]
+mod tests;
+
+pub use overlay::Underlay;
+pub use overlay::userspace::{Forwarders, FrameSender};
+pub use sandbox::etc_files::check_names;
+pub use sandbox::{AttachRequest, LiveContainer, Sandbox};
+
+use controller::{HostFiles, NetworkController};
+use ring::rand::SecureRandom;
+use skep_base::error::Result;
+use skep_control::discovery::Routes;
+use skep_control::model::{
+    ContainerNames, EndpointSettings, Network as NetworkRecord, NetworkId, NetworkSpec, WallTime,
+};
+use smol::channel::Receiver;
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+/// The minimum interval between repair scans. State that another program removes is restored within
+/// seconds.
+const REPAIR_INTERVAL_MIN: Duration = Duration::from_secs(2);
+/// With many containers, repair scans run less often, up to an interval of `REPAIR_INTERVAL_MAX`. They
+/// use at most 1/`REPAIR_IDLE_FACTOR` of the time, which is half of an idle agent's budget.
+const REPAIR_IDLE_FACTOR: u32 = 1000;
+const REPAIR_INTERVAL_MAX: Duration = Duration::from_secs(10);
+
+/// How long a restarted agent keeps the previous agent's services if it receives no update. The
+/// engine sends one once the leader and the other nodes have responded, or eight seconds after it
+/// starts.
+const RESTORED_SERVICES_TTL: Duration = Duration::from_secs(15);
+
+/// The node's network configuration.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The persistent directory that contains `node/networks`.
+    pub data_dir: PathBuf,
+    /// The directory that contains `netns/`. It does not survive a reboot.
+    pub run_dir: PathBuf,
+    /// Disables VXLAN for overlays, even if the kernel supports it.
+    pub no_vxlan: bool,
+    /// Packets between the node's own links are forwarded too.
+    pub is_router: bool,
+}
+
+/// A running container on a network, for inspect.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Member {
+    pub name: String,
+    pub endpoint: EndpointSettings,
+}
+
+/// A network and its currently attached containers.
+#[derive(Clone, Debug, Default)]
+pub struct NetworkView {
+    pub network: NetworkRecord,
+    /// Container id → its endpoint.
+    pub members: BTreeMap<String, Member>,
+}
+
+/// The node's network; clones share it.
+#[derive(Clone)]
+pub struct Network(Arc<Mutex<NetworkController>>);
+
+impl Network {
+    /// Loads the node's networks, creating bridge, host and none on first use, and enables IP
+    /// forwarding. Leaves the kernel's links and rules unchanged until [`Self::adopt`].
+    pub async fn open(options: Options) -> Result<Self> {
+        skep_base::threads::unblock(move || {
+            let controller = NetworkController::open(&options, HostFiles::default(), now())?;
+            Ok(Self(Arc::new(Mutex::new(controller))))
+        })
+        .await
+    }
+
+    /// Runs `operation` under the core's lock, on a thread that may block.
+    async fn with_controller<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce(&mut NetworkController) -> T + Send + 'static,
+    ) -> T {
+        let controller = Arc::clone(&self.0);
+        skep_base::threads::unblock(move || {
+            operation(&mut controller.lock().unwrap_or_else(PoisonError::into_inner))
+        })
+        .await
+    }
+
+    /// Sets up the network namespace of a container that is about to start.
+    pub async fn attach(&self, request: AttachRequest) -> Result<Sandbox> {
+        self.with_controller(move |controller| controller.attach(request))
+            .await
+    }
+
+    /// Excludes the static addresses of these endpoints from dynamic allocation. Each endpoint is
+    /// paired with its network's name or ID.
+    pub async fn reserve(&self, fixed: Vec<(String, EndpointSettings)>) {
+        self.with_controller(move |controller| controller.static_endpoints = fixed)
+            .await;
+    }
+
+    /// Returns duplicates of a container's resolver sockets, or none if it has no resolver. They
+    /// are kept open while no agent runs, so that queries queue in them.
+    pub async fn resolver_sockets(&self, container: &str) -> Vec<OwnedFd> {
+        let container = container.to_owned();
+        self.with_controller(move |controller| controller.resolver_sockets(&container))
+            .await
+    }
+
+    /// Removes all network state of an exited container. Idempotent: an unknown ID is not an error.
+    pub async fn detach(&self, container: &str) -> Result<()> {
+        let container = container.to_owned();
+        self.with_controller(move |controller| controller.detach(&container))
+            .await;
+        Ok(())
+    }
+
+    /// Takes over the running containers and removes all state that belongs to none of them. Call
+    /// it once, before other operations. The cluster's networks may be set before or after, and
+    /// those with an attached container are left alone.
+    ///
+    /// `inherited_sockets` maps each container to its resolver sockets that were kept open, with their queued
+    /// queries.
+    pub async fn adopt(
+        &self,
+        live: &[LiveContainer],
+        inherited_sockets: BTreeMap<String, Vec<OwnedFd>>,
+    ) -> Result<()> {
+        let live = live.to_vec();
+        self.with_controller(move |controller| {
+            controller.inherited_sockets = inherited_sockets;
+            controller.adopt(&live)
+        })
+        .await?;
+        let network = self.clone();
+        skep_base::threads::spawn(async move {
+            smol::Timer::after(RESTORED_SERVICES_TTL).await;
+            if let Err(e) = network
+                .with_controller(NetworkController::expire_restored_services)
+                .await
+            {
+                log::warn!("network: services: {e}");
+            }
+        })
+        .detach();
+        skep_base::threads::spawn(repair_loop(Arc::downgrade(&self.0))).detach();
+        Ok(())
+    }
+
+    /// Returns whether traffic to other nodes is still forwarded using the previous agent's state.
+    pub async fn has_tunnel_state(&self) -> bool {
+        self.with_controller(|controller| controller.has_tunnel_state())
+            .await
+    }
+
+    /// Connects a running container to another network. Returns its updated sandbox.
+    pub async fn connect(
+        &self,
+        network: &str,
+        container: &str,
+        settings: EndpointSettings,
+    ) -> Result<Sandbox> {
+        let (network, container) = (network.to_owned(), container.to_owned());
+        self.with_controller(move |controller| controller.connect(&network, &container, &settings))
+            .await
+    }
+
+    /// Disconnects a running container from a network. Returns its updated sandbox.
+    pub async fn disconnect(&self, network: &str, container: &str) -> Result<Sandbox> {
+        let (network, container) = (network.to_owned(), container.to_owned());
+        self.with_controller(move |controller| controller.disconnect(&network, &container))
+            .await
+    }
+
+    /// Updates DNS after a container was renamed.
+    pub async fn rename(&self, container: &str, name: &str) {
+        let (container, name) = (container.to_owned(), name.to_owned());
+        self.with_controller(move |controller| controller.rename(&container, &name))
+            .await;
+    }
+
+    /// Updates a container's links after they changed, or after a linked container started or was
+    /// renamed. Returns the updated sandbox if its hosts file changed.
+    pub async fn update_links(&self, container: &str, links: Vec<String>) -> Option<Sandbox> {
+        let container = container.to_owned();
+        self.with_controller(move |controller| controller.update_links(&container, links))
+            .await
+    }
+
+    /// Subscribes to the names of standalone containers on swarm networks. Sends them now and after
+    /// every change. Supports one subscriber.
+    pub async fn subscribe_names(&self) -> Receiver<Vec<ContainerNames>> {
+        self.with_controller(NetworkController::subscribe_names)
+            .await
+    }
+
+    /// Returns the local networks and the last known swarm networks.
+    pub async fn networks(&self) -> Vec<NetworkView> {
+        self.with_controller(|controller| controller.views()).await
+    }
+
+    /// Finds a network by full ID, name or unique ID prefix. Fails with `network X not found`.
+    pub async fn network(&self, network: &str) -> Result<NetworkView> {
+        let network = network.to_owned();
+        self.with_controller(move |controller| controller.view(&network))
+            .await
+    }
+
+    /// Creates a network with local scope.
+    pub async fn create(&self, spec: NetworkSpec, now: WallTime) -> Result<NetworkId> {
+        self.with_controller(move |controller| controller.create(spec, now))
+            .await
+    }
+
+    /// Removes a local network. Fails while a container is attached.
+    pub async fn remove(&self, network: &str) -> Result<()> {
+        let network = network.to_owned();
+        self.with_controller(move |controller| controller.remove(&network))
+            .await
+    }
+
+    /// Sets this node's underlay configuration. Call it on every change, before setting routes.
+    pub async fn set_underlay(&self, underlay: Underlay) -> Result<()> {
+        self.with_controller(move |controller| controller.set_underlay(underlay))
+            .await
+    }
+
+    /// Replaces the full set of swarm networks. Call it whenever one changes.
+    pub async fn set_cluster_networks(&self, networks: Vec<NetworkRecord>) -> Result<()> {
+        self.with_controller(move |controller| controller.set_cluster_networks(networks))
+            .await
+    }
+
+    /// Replaces all service names, published ports and live backends. Once it returns, no new
+    /// connection goes to a backend that is not listed.
+    pub async fn set_routes(&self, routes: Routes) -> Result<()> {
+        self.with_controller(move |controller| controller.set_routes(&routes))
+            .await
+    }
+
+    /// Returns warnings for the operator, as complete sentences for `info`.
+    pub async fn warnings(&self) -> Vec<String> {
+        self.with_controller(|controller| controller.warnings())
+            .await
+    }
+}
+
+/// Periodically reverts external changes to the kernel's state, until the `Network` is dropped.
+async fn repair_loop(controller: Weak<Mutex<NetworkController>>) {
+    let mut last_error = String::new();
+    let mut interval = REPAIR_INTERVAL_MIN;
+    loop {
+        smol::Timer::after(interval).await;
+        let Some(network) = controller.upgrade().map(Network) else {
+            return;
+        };
+        let timed_repair = |controller: &mut NetworkController| {
+            let start = Instant::now();
+            (controller.repair(), start.elapsed())
+        };
+        let (repaired, elapsed) = network.with_controller(timed_repair).await;
+        interval = (elapsed * REPAIR_IDLE_FACTOR).clamp(REPAIR_INTERVAL_MIN, REPAIR_INTERVAL_MAX);
+        let failed = repaired.err();
+        let failed = failed.map_or_else(String::new, |e| e.message);
+        if failed != last_error && !failed.is_empty() {
+            log::warn!("network: repair: {failed}");
+        }
+        last_error = failed;
+    }
+}
+
+fn now() -> WallTime {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    WallTime(since.map_or(0, |since| since.as_nanos() as i64))
+}
+
+/// Unpredictable bytes.
+fn random_bytes<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    if ring::rand::SystemRandom::new().fill(&mut bytes).is_err() {
+        // The kernel has no random source, so fall back to bytes that merely differ.
+        use std::hash::{BuildHasher, RandomState};
+        for chunk in bytes.chunks_mut(8) {
+            let random = RandomState::new().hash_one(N).to_ne_bytes();
+            chunk.copy_from_slice(random.get(..chunk.len()).unwrap_or_default());
+        }
+    }
+    bytes
+}
+
+/// Returns `N` random bytes as `2 * N` hexadecimal digits.
+fn random_hex<const N: usize>() -> String {
+    random_bytes::<N>()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
+}
+
+/// Entry points for the fuzz targets in `tests/fuzz`. Each panics if an invariant is broken.
+#[cfg(feature = "fuzz")]
+pub mod fuzz {
+    pub use crate::dns::fuzz::dns_query;
+    use crate::overlay::userspace::neighbor_proxy::{NeighborPacket, parse};
+
+    /// Checks that the reply to an ARP or NDP request is not itself a request.
+    pub fn neighbor_request(frame: &[u8]) {
+        if let Some(NeighborPacket::Request(request)) = parse(frame) {
+            let reply = request.reply([2, 0x42, 10, 0, 1, 6]);
+            assert_eq!(parse(&reply), Some(NeighborPacket::Other));
+        }
+    }
+}

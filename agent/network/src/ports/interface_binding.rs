@@ -1,0 +1,221 @@
+//! Ports published on an interface by name. The bindings follow the interface's current addresses.
+
+use super::reservation::parse_port;
+use crate::controller::NetworkController;
+use crate::kernel::links::LinkSnapshot;
+use crate::kernel::nft::Protocol;
+use crate::service::ServicePort;
+use skep_control::model::{PortBinding, interface};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// This node's addresses by interface, excluding IPv6 link-local addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Interfaces(BTreeMap<String, BTreeSet<IpAddr>>);
+
+impl Interfaces {
+    /// Collects the addresses of all interfaces except skep's own, on which ports cannot be
+    /// published.
+    pub(super) fn from_links(snapshot: &LinkSnapshot) -> Self {
+        let mut interfaces = Self::default();
+        for link in snapshot.links.iter().filter(|link| link.owner().is_none()) {
+            let own = snapshot
+                .addresses
+                .iter()
+                .filter(|(on, _)| *on == link.index);
+            let own = own.map(|(_, prefix)| prefix.address);
+            let own = own.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
+            interfaces.0.insert(link.name.clone(), own.collect());
+        }
+        interfaces
+    }
+
+    pub(super) fn addresses(&self, name: &str) -> impl Iterator<Item = IpAddr> {
+        self.0.get(name).into_iter().flatten().copied()
+    }
+}
+
+impl NetworkController {
+    /// Returns the service ports to publish on this node, with interface names expanded to their
+    /// current addresses.
+    pub(crate) fn desired_ports(&self) -> Vec<ServicePort> {
+        let mut desired = Vec::new();
+        for port in &self.services.ports {
+            if port.interface.is_empty() {
+                desired.push(port.clone());
+                continue;
+            }
+            let is_v4 = port.expand_port.host.is_ipv4();
+            let addresses = self.interfaces.addresses(&port.interface);
+            desired.extend(addresses.filter(|ip| ip.is_ipv4() == is_v4).map(|host| {
+                let mut port = port.clone();
+                port.expand_port.host = host;
+                port
+            }));
+        }
+        desired
+    }
+
+    /// Returns a warning for each service port whose interface has no address on this node.
+    pub(crate) fn missing_interface_warnings(&self) -> BTreeSet<String> {
+        let ports = self.services.ports.iter();
+        let ports = ports.filter(|port| !port.interface.is_empty());
+        let warnings = ports.filter_map(|port| {
+            let (number, name) = (port.expand_port.port, &port.interface);
+            let has_address = self.interfaces.addresses(name).next().is_some();
+            (!has_address).then(|| {
+                format!(
+                    "WARNING: port {number} of {} is not published on this node: interface {name} has no address here",
+                    port.owner
+                )
+            })
+        });
+        warnings.collect()
+    }
+
+    /// Moves published ports when the addresses of their interfaces change.
+    pub(crate) fn update_interfaces(&mut self, snapshot: &LinkSnapshot) {
+        let interfaces = Interfaces::from_links(snapshot);
+        if interfaces == self.interfaces {
+            return;
+        }
+        self.interfaces = interfaces;
+        if self
+            .services
+            .ports
+            .iter()
+            .any(|item| !item.interface.is_empty())
+        {
+            self.allocate_service_ports();
+        }
+        let moved = self.containers.iter().filter_map(|(container, attached)| {
+            let moved = interface_bindings(&attached.request.ports, &self.interfaces);
+            (!moved.is_empty()).then(|| (container.clone(), moved))
+        });
+        for (container, moved) in moved.collect::<Vec<_>>() {
+            self.move_ports(&container, moved);
+        }
+    }
+
+    fn move_ports(&mut self, container: &str, moved: BTreeMap<String, Vec<PortBinding>>) {
+        let Some(attached) = self.containers.get_mut(container) else {
+            return;
+        };
+        attached.sandbox.ports.extend(moved);
+        let desired: BTreeSet<(Protocol, IpAddr, u16)> = attached
+            .sandbox
+            .ports
+            .iter()
+            .flat_map(|(port, bindings)| {
+                let protocol = parse_port(port).map(|(_, protocol)| protocol);
+                bindings.iter().filter_map(move |binding| {
+                    let (host, port) = (&binding.host_ip, &binding.host_port);
+                    Some((protocol?, host.parse().ok()?, port.parse().ok()?))
+                })
+            })
+            .collect();
+        self.ports.release(container, |protocol, host, port| {
+            desired.contains(&(protocol, host, port))
+        });
+        for (protocol, host, port) in desired {
+            if self.ports.holds(container, protocol, host, port) {
+                continue;
+            }
+            let range = Some(port..=port);
+            if let Err(error) = self.ports.allocate(container, protocol, &[host], range) {
+                log::warn!("network: port {port} of container {container} at {host}: {error}");
+            }
+        }
+    }
+}
+
+/// Returns the current bindings of the container ports that are published on a named interface with
+/// an explicit host port. Their other bindings, to explicit addresses, are included unchanged.
+fn interface_bindings(
+    requested: &BTreeMap<String, Vec<PortBinding>>,
+    interfaces: &Interfaces,
+) -> BTreeMap<String, Vec<PortBinding>> {
+    let expand = |binding: &PortBinding| -> Vec<PortBinding> {
+        let to_binding = |ip: IpAddr| PortBinding {
+            host_ip: ip.to_string(),
+            host_port: binding.host_port.clone(),
+        };
+        if let Some(address) = explicit_ip(binding) {
+            return vec![to_binding(address)];
+        }
+        let addresses = interfaces.addresses(&binding.host_ip);
+        addresses.map(to_binding).collect()
+    };
+    let is_named = |binding: &PortBinding| interface(&binding.host_ip).is_some();
+    let named = requested.iter().filter(|(_, bindings)| {
+        let is_explicit = |binding: &PortBinding| {
+            let has_host = is_named(binding) || explicit_ip(binding).is_some();
+            has_host && binding.host_port.parse::<u16>().is_ok()
+        };
+        bindings.iter().any(is_named) && bindings.iter().all(is_explicit)
+    });
+    named
+        .map(|(port, bindings)| (port.clone(), bindings.iter().flat_map(expand).collect()))
+        .collect()
+}
+
+/// Returns the binding's host address if it is an explicit IP address.
+fn explicit_ip(binding: &PortBinding) -> Option<IpAddr> {
+    binding.host_ip.trim_matches(['[', ']']).parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::links::Link;
+    use crate::kernel::nft::Prefix;
+
+    fn link_snapshot(addresses: &[&str]) -> LinkSnapshot {
+        let link = |index, name: &str, alias: &str| Link {
+            index,
+            name: name.into(),
+            alias: alias.into(),
+            ..Link::default()
+        };
+        let own = addresses
+            .iter()
+            .map(|item| (2, Prefix::parse(item).unwrap()));
+        let bridge = (3, Prefix::parse("10.0.0.1/24").unwrap());
+        LinkSnapshot {
+            links: vec![link(2, "eth0", ""), link(3, "br-1", "skep net")],
+            addresses: own.chain([bridge]).collect(),
+        }
+    }
+
+    #[test]
+    fn bindings_follow_the_interface_addresses() {
+        let interfaces = Interfaces::from_links(&link_snapshot(&[
+            "192.0.2.1/24",
+            "fe80::1/64",
+            "fd00::1/64",
+        ]));
+        assert_eq!(interfaces.addresses("br-1").count(), 0, "skep's own");
+        let binding = |host: &str, port: &str| PortBinding {
+            host_ip: host.into(),
+            host_port: port.into(),
+        };
+        let requested = BTreeMap::from([
+            ("80/tcp".to_owned(), vec![binding("eth0", "8080")]),
+            ("81/tcp".to_owned(), vec![binding("192.0.2.1", "8081")]),
+            ("82/tcp".to_owned(), vec![binding("", "8082")]),
+            (
+                "83/tcp".to_owned(),
+                vec![binding("eth0", "8083"), binding("127.0.0.1", "8084")],
+            ),
+        ]);
+        let moved = interface_bindings(&requested, &interfaces);
+        let on_eth0 = [binding("192.0.2.1", "8080"), binding("fd00::1", "8080")];
+        let both = ["192.0.2.1", "fd00::1"].map(|host| binding(host, "8083"));
+        let both = both.into_iter().chain([binding("127.0.0.1", "8084")]);
+        let desired: [(String, Vec<PortBinding>); 2] = [
+            ("80/tcp".to_owned(), on_eth0.into()),
+            ("83/tcp".to_owned(), both.collect()),
+        ];
+        assert_eq!(moved, BTreeMap::from(desired));
+    }
+}

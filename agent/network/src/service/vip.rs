@@ -1,0 +1,168 @@
+//! Builds the nftables rules that load-balance service VIPs to tasks inside a container's network
+//! namespace. No I/O.
+//!
+//! Invariants:
+//! - There is one table per network, identical for every container on it.
+//! - The rules apply only to the container's outgoing flows (hook `output`). They match on address
+//!   alone, so every protocol works, including `ping`.
+//! - Connections to a VIP without backends are rejected immediately.
+//!
+//! A task that is balanced to itself needs no hairpin rule: its packets stay on loopback and come
+//! from its own address.
+
+use super::ServiceAttachment;
+use crate::firewall::{PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, base_chain, host_prefix};
+use crate::kernel::nft::{Chain, ChainType, Expression, Family, Hook, Protocol, Ruleset, TABLE};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// The length of the network ID prefix in a table name, enough to be unique.
+const ID_LENGTH: usize = 12;
+
+/// Prefix of the tables' names.
+pub(super) const TABLE_PREFIX: &str = "to-";
+
+/// The backends of each VIP. The list may be empty.
+pub(crate) type VipBackends = BTreeMap<IpAddr, Vec<IpAddr>>;
+
+/// Returns the VIP backends by network ID. Addresses in `gone` are excluded. `local` holds the
+/// addresses of this node's containers.
+pub(crate) fn backends_by_network(
+    services: &[ServiceAttachment],
+    gone: &BTreeSet<IpAddr>,
+    local: &BTreeSet<IpAddr>,
+) -> BTreeMap<String, VipBackends> {
+    let mut networks: BTreeMap<String, VipBackends> = BTreeMap::new();
+    for service in services {
+        for virtual_ip in &service.virtual_ips {
+            let addresses = service.tasks.iter().flat_map(|task| &task.addresses);
+            let backends: Vec<IpAddr> = addresses
+                .filter(|address| address.is_ipv4() == virtual_ip.is_ipv4())
+                .filter(|address| !gone.contains(address))
+                .copied()
+                .collect();
+            let local_backends = backends.iter().filter(|address| local.contains(address));
+            let local_backends: Vec<IpAddr> = local_backends.copied().collect();
+            let vips = networks.entry(service.network.clone()).or_default();
+            let use_local = service.prefers_local && !local_backends.is_empty();
+            vips.insert(
+                *virtual_ip,
+                if use_local { local_backends } else { backends },
+            );
+        }
+    }
+    networks
+}
+
+pub(crate) fn table_name(network: &str) -> String {
+    let id = network.get(..ID_LENGTH).unwrap_or(network);
+    format!("{TABLE}-{TABLE_PREFIX}{id}")
+}
+
+/// Builds the ruleset for one network's table.
+pub(crate) fn table(vips: &VipBackends) -> Ruleset {
+    let mut dnat_rules = Vec::new();
+    let mut reject_rules = Vec::new();
+    for (virtual_ip, backends) in vips {
+        let match_vip = || {
+            vec![
+                Expression::Family(Family::of(*virtual_ip)),
+                Expression::Destination(host_prefix(*virtual_ip)),
+            ]
+        };
+        let rule = |steps: &[Expression]| [match_vip(), steps.to_vec()].concat();
+        match backends.as_slice() {
+            [] => {
+                reject_rules.push(rule(&[
+                    Expression::Protocol(Protocol::Tcp),
+                    Expression::RejectReset,
+                ]));
+                reject_rules.push(rule(&[Expression::RejectUnreachable]));
+            }
+            [only] => dnat_rules.push(rule(&[Expression::DnatAddress(*only)])),
+            _ => dnat_rules.push(rule(&[Expression::DnatAddressAny(backends.clone())])),
+        }
+    }
+    let dnat_chain = base_chain(
+        "lead",
+        ChainType::Nat,
+        Hook::Output,
+        PRIORITY_DESTINATION_NAT,
+        dnat_rules,
+    );
+    let mut chains: Vec<Chain> = vec![dnat_chain];
+    if !reject_rules.is_empty() {
+        // Every packet traverses this chain, so accept established flows first.
+        reject_rules.insert(0, vec![Expression::Established, Expression::Accept]);
+        chains.push(base_chain(
+            "refuse",
+            ChainType::Filter,
+            Hook::Output,
+            PRIORITY_FILTER,
+            reject_rules,
+        ));
+    }
+    Ruleset { chains }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::service::TaskAddresses;
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    fn service_endpoint(prefers_local: bool) -> ServiceAttachment {
+        let task = |addresses: [&str; 2]| TaskAddresses {
+            addresses: addresses.map(ip).to_vec(),
+            ..TaskAddresses::default()
+        };
+        ServiceAttachment {
+            network: "0123456789abcdef".into(),
+            virtual_ips: vec![ip("10.0.0.2"), ip("fd00::2")],
+            tasks: vec![
+                task(["10.0.0.5", "fd00::5"]),
+                task(["10.0.0.6", "fd00::6"]),
+                task(["10.0.0.7", "fd00::7"]),
+            ],
+            prefers_local,
+            ..ServiceAttachment::default()
+        }
+    }
+
+    #[test]
+    fn vip_backends_match_its_family_and_exclude_gone_tasks() {
+        let gone = BTreeSet::from([ip("10.0.0.7")]);
+        let local = BTreeSet::from([ip("10.0.0.5"), ip("10.0.0.7")]);
+        let all = backends_by_network(&[service_endpoint(false)], &gone, &local);
+        let all = &all["0123456789abcdef"];
+        assert_eq!(all[&ip("10.0.0.2")], [ip("10.0.0.5"), ip("10.0.0.6")]);
+        assert_eq!(all[&ip("fd00::2")].len(), 3);
+        let local_backends = backends_by_network(&[service_endpoint(true)], &gone, &local);
+        let local_backends = &local_backends["0123456789abcdef"];
+        assert_eq!(local_backends[&ip("10.0.0.2")], [ip("10.0.0.5")]);
+        assert_eq!(
+            local_backends[&ip("fd00::2")].len(),
+            3,
+            "no backend is local"
+        );
+    }
+
+    #[test]
+    fn vip_without_backends_is_rejected() {
+        let vips = VipBackends::from([
+            (ip("10.0.0.2"), vec![ip("10.0.0.5")]),
+            (ip("10.0.0.3"), vec![ip("10.0.0.6"), ip("10.0.0.7")]),
+        ]);
+        let ruleset = table(&vips);
+        assert_eq!(table_name("0123456789abcdef"), "skep-to-0123456789ab");
+        assert_eq!(ruleset.chains.len(), 1, "no per-packet filter chain");
+        assert_eq!(ruleset.chains[0].rules.len(), 2);
+        let empty = VipBackends::from([(ip("fd00::2"), Vec::new())]);
+        let reject_rules = table(&empty);
+        assert!(reject_rules.chains[0].rules.is_empty());
+        assert_eq!(reject_rules.chains[1].rules.len(), 3);
+    }
+}

@@ -1,0 +1,183 @@
+//! Computes capability sets by Docker's rules.
+
+use skep_base::error::{Error, Result};
+
+/// The capability names, indexed by the kernel's numbers.
+const NAMES: [&str; 41] = [
+    "CHOWN",
+    "DAC_OVERRIDE",
+    "DAC_READ_SEARCH",
+    "FOWNER",
+    "FSETID",
+    "KILL",
+    "SETGID",
+    "SETUID",
+    "SETPCAP",
+    "LINUX_IMMUTABLE",
+    "NET_BIND_SERVICE",
+    "NET_BROADCAST",
+    "NET_ADMIN",
+    "NET_RAW",
+    "IPC_LOCK",
+    "IPC_OWNER",
+    "SYS_MODULE",
+    "SYS_RAWIO",
+    "SYS_CHROOT",
+    "SYS_PTRACE",
+    "SYS_PACCT",
+    "SYS_ADMIN",
+    "SYS_BOOT",
+    "SYS_NICE",
+    "SYS_RESOURCE",
+    "SYS_TIME",
+    "SYS_TTY_CONFIG",
+    "MKNOD",
+    "LEASE",
+    "AUDIT_WRITE",
+    "AUDIT_CONTROL",
+    "SETFCAP",
+    "MAC_OVERRIDE",
+    "MAC_ADMIN",
+    "SYSLOG",
+    "WAKE_ALARM",
+    "BLOCK_SUSPEND",
+    "AUDIT_READ",
+    "PERFMON",
+    "BPF",
+    "CHECKPOINT_RESTORE",
+];
+
+/// Docker's 14 default capabilities.
+const DEFAULT: [&str; 14] = [
+    "CHOWN",
+    "DAC_OVERRIDE",
+    "FSETID",
+    "FOWNER",
+    "MKNOD",
+    "NET_RAW",
+    "SETGID",
+    "SETUID",
+    "SETFCAP",
+    "SETPCAP",
+    "NET_BIND_SERVICE",
+    "SYS_CHROOT",
+    "KILL",
+    "AUDIT_WRITE",
+];
+
+/// A set of capabilities, one bit each in the kernel's numbering.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Capabilities(pub u64);
+
+impl Capabilities {
+    pub(crate) const SYS_ADMIN: Self = Self(1 << 21);
+    pub(crate) const MKNOD: Self = Self(1 << 27);
+
+    /// Returns Docker's default set plus `add` and minus `drop`. Either list may contain `ALL`.
+    /// Capabilities that the node itself lacks (not in `available`) are omitted.
+    pub(crate) fn resolve(add: &[String], drop: &[String], available: Self) -> Result<Self> {
+        Self::check(add, drop)?;
+        let has_all = |list: &[String]| list.iter().any(|c| c.eq_ignore_ascii_case("ALL"));
+        let mut chosen = Self(0);
+        if has_all(add) {
+            chosen = available;
+        } else if !has_all(drop) {
+            for name in DEFAULT {
+                chosen.0 |= Self::parse(name)?.0;
+            }
+        }
+        if !has_all(drop) {
+            for name in drop {
+                chosen.0 &= !Self::parse(name)?.0;
+            }
+        }
+        for name in add.iter().filter(|c| !c.eq_ignore_ascii_case("ALL")) {
+            chosen.0 |= Self::parse(name)?.0;
+        }
+        Ok(Self(chosen.0 & available.0))
+    }
+
+    /// Checks that every name is a known capability or `ALL`.
+    pub fn check(add: &[String], drop: &[String]) -> Result<()> {
+        for (field, names) in [("CapAdd", add), ("CapDrop", drop)] {
+            for name in names.iter().filter(|c| !c.eq_ignore_ascii_case("ALL")) {
+                Self::parse(name).map_err(|e| e.context(format!("invalid {field}")))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Parses a name such as `NET_ADMIN`, `cap_net_admin` or `CAP_NET_ADMIN`.
+    pub(crate) fn parse(name: &str) -> Result<Self> {
+        let upper = name.to_ascii_uppercase();
+        let bare = upper.strip_prefix("CAP_").unwrap_or(&upper);
+        NAMES
+            .iter()
+            .position(|known| *known == bare)
+            .map(|bit| Self(1 << bit))
+            .ok_or_else(|| Error::invalid(format!("unknown capability: \"CAP_{bare}\"")))
+    }
+
+    pub(crate) fn contains(self, other: Self) -> bool {
+        self.0 & other.0 == other.0
+    }
+
+    pub(crate) fn with(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    pub(crate) fn without(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
+    }
+
+    /// Returns the names as they appear in the runtime spec.
+    pub(crate) fn names(self) -> Vec<String> {
+        NAMES
+            .iter()
+            .enumerate()
+            .filter(|(bit, _)| self.0 >> bit & 1 == 1)
+            .map(|(_, name)| format!("CAP_{name}"))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ALL: Capabilities = Capabilities((1 << 41) - 1);
+
+    fn resolve(add: &[&str], drop: &[&str]) -> u64 {
+        let list = |names: &[&str]| names.iter().map(|c| (*c).to_owned()).collect::<Vec<_>>();
+        Capabilities::resolve(&list(add), &list(drop), ALL)
+            .unwrap()
+            .0
+    }
+
+    #[test]
+    fn default_set_matches_docker() {
+        // This is the value in /proc/PID/status of a dockerd container.
+        assert_eq!(resolve(&[], &[]), 0x0000_0000_a804_25fb);
+    }
+
+    #[test]
+    fn additions_and_drops_combine_as_in_docker() {
+        assert_eq!(resolve(&["net_admin"], &["ALL"]), 1 << 12);
+        assert_eq!(
+            resolve(&["CAP_SYS_ADMIN"], &["CAP_MKNOD"]),
+            0xa004_25fb_u64 & !(1 << 27) | 1 << 21
+        );
+        assert_eq!(
+            resolve(&["ALL"], &["SYS_ADMIN"]),
+            ((1 << 41) - 1) & !(1 << 21)
+        );
+        assert_eq!(resolve(&[], &["ALL"]), 0);
+        let few = Capabilities::resolve(&["ALL".to_owned()], &[], Capabilities(5)).unwrap();
+        assert_eq!(few, Capabilities(5));
+        let error = Capabilities::resolve(&["CAP_FLY".to_owned()], &[], ALL).unwrap_err();
+        assert_eq!(
+            error.message,
+            "invalid CapAdd: unknown capability: \"CAP_FLY\""
+        );
+    }
+}

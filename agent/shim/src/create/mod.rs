@@ -1,0 +1,478 @@
+//! Creates the container and its exec processes. This is the only caller of libcontainer.
+//!
+//! It runs in a child of the shim that exits once the program has started. libcontainer's memory,
+//! low OOM score and non-dumpable flag therefore do not affect the shim. The new process is
+//! reparented to the shim, which is a subreaper.
+
+pub(crate) mod bind_mounts;
+pub(crate) mod error_pipe;
+mod host_info;
+mod log_capture;
+mod mountpoints;
+pub mod rootfs;
+pub(crate) mod seccomp_executor;
+mod shm;
+
+use crate::cgroup::{self, device_filter};
+use crate::protocol::{ExecSpec, LaunchSpec, StartFailure, StartInfo};
+use crate::sys;
+use bind_mounts::DeferredMount;
+use error_pipe::ErrorPipeWriter;
+use libcontainer::container::builder::ContainerBuilder;
+use libcontainer::syscall::linux::{MountOption, MountRecursive};
+use libcontainer::syscall::syscall::SyscallType;
+use seccomp_executor::{SeccompExecutor, os_error_text, start_failure};
+use skep_base::error::Error;
+use skep_control::model::HostConfig;
+use skep_oci::{LaunchPlan, seccomp};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+/// As in runc, containers do not inherit the agent's umask.
+const UMASK: rustix::fs::Mode = rustix::fs::Mode::from_raw_mode(0o022);
+
+/// The OCI bundle directory. It holds the files that exist only while the container runs.
+#[derive(Clone, Debug)]
+pub(crate) struct Bundle(pub(super) PathBuf);
+
+impl Bundle {
+    pub(crate) fn for_launch(launch: &LaunchSpec) -> Self {
+        Self(launch.run_dir.join(&launch.id))
+    }
+    /// Removes the bundle, unless the root mount point is in use. Never deletes through a mount.
+    pub(crate) fn remove(&self) {
+        let root = self.root();
+        if !root.exists() || std::fs::remove_dir(&root).is_ok() {
+            let _ = std::fs::remove_dir_all(&self.0);
+        }
+    }
+    pub(crate) fn root(&self) -> PathBuf {
+        self.0.join("rootfs")
+    }
+    pub(super) fn links(&self) -> PathBuf {
+        self.0.join("l")
+    }
+    /// Mount point for the /dev/shm of the container whose IPC namespace is shared.
+    pub(super) fn shm(&self) -> PathBuf {
+        self.0.join("shm")
+    }
+    /// libcontainer's own state.
+    pub(super) fn state(&self) -> PathBuf {
+        self.0.join("state")
+    }
+    pub(super) fn spec(&self) -> PathBuf {
+        self.0.join("config.json")
+    }
+    /// The compiled seccomp filter, for execs. Absent if the container is unconfined.
+    pub(super) fn filter(&self) -> PathBuf {
+        self.0.join("filter")
+    }
+    pub(crate) fn console(&self) -> PathBuf {
+        self.0.join("console.sock")
+    }
+    /// A bind mount of this binary, which stays valid if the binary is replaced.
+    pub(crate) fn init(&self) -> PathBuf {
+        self.0.join("init")
+    }
+}
+
+/// The container's ends of its stdio. All are `None` with a terminal.
+#[derive(Default)]
+pub(crate) struct ChildStdio {
+    pub(crate) stdin: Option<OwnedFd>,
+    pub(crate) stdout: Option<OwnedFd>,
+    pub(crate) stderr: Option<OwnedFd>,
+}
+
+impl ChildStdio {
+    /// Changes the owner of the pipes. A non-root process can reopen /dev/stdout only if it owns
+    /// the pipe.
+    fn chown(&self, uid: u32, gid: u32) {
+        let owner = (
+            rustix::fs::Uid::from_raw(uid),
+            rustix::fs::Gid::from_raw(gid),
+        );
+        for pipe in [&self.stdin, &self.stdout, &self.stderr]
+            .into_iter()
+            .flatten()
+        {
+            let is_fifo = rustix::fs::fstat(pipe)
+                .is_ok_and(|s| rustix::fs::FileType::from_raw_mode(s.st_mode).is_fifo());
+            if is_fifo {
+                let _ = rustix::fs::fchown(pipe.as_fd(), Some(owner.0), Some(owner.1));
+            }
+        }
+    }
+}
+
+fn spec_failure(error: &Error) -> StartFailure {
+    StartFailure {
+        exit_code: 128,
+        message: error.message.clone(),
+    }
+}
+
+/// Derives Docker's exit code from the error text, as dockerd does.
+fn create_failure(is_exec: bool, reason: &str) -> StartFailure {
+    let lower = reason.to_lowercase();
+    let code = if lower.contains("no such file") || lower.contains("executable file not found") {
+        127
+    } else if lower.contains("permission denied") || lower.contains("not a directory") {
+        126
+    } else {
+        128
+    };
+    start_failure(is_exec, code, reason)
+}
+
+/// Explains a failed creation. libcontainer does not report which mount or sysctl failed, so this
+/// checks for the common mistakes.
+fn explain_create_error(inputs: &skep_oci::SpecInputs, reason: &str) -> StartFailure {
+    let host = &inputs.create.host;
+    let sysctl = host_info::unknown_sysctl(host).filter(|_| reason.contains("subpath in procfs"));
+    if let Some(file) = sysctl {
+        let reason = format!("open {}: no such file or directory", file.display());
+        return create_failure(false, &reason);
+    }
+    let unknown = unknown_tmpfs_option(host).filter(|_| reason.contains("rootfs"));
+    if let Some((target, option)) = unknown {
+        let reason = format!("invalid tmpfs option \"{option}\" for {target}");
+        return create_failure(false, &reason);
+    }
+    create_failure(false, reason)
+}
+
+fn mountpoint_failure(error: &mountpoints::MountError) -> StartFailure {
+    if !error.is_mismatch {
+        return create_failure(false, &error.message);
+    }
+    // Docker uses 127 for this case only; other "not a directory" errors give 126.
+    let mut failure = start_failure(false, 127, &error.message);
+    failure.message += ": Are you trying to mount a directory onto a file (or vice-versa)? \
+                        Check if the specified host path exists and is the expected type";
+    failure
+}
+
+/// Returns the target and the option of the first tmpfs that has an unknown mount flag.
+fn unknown_tmpfs_option(host: &HostConfig) -> Option<(&str, &str)> {
+    // The kernel's tmpfs options that take no value.
+    const KNOWN: [&str; 4] = ["", "noswap", "inode32", "inode64"];
+    let is_unknown = |option: &&str| {
+        let is_flag =
+            MountOption::from_str(option).is_ok() || MountRecursive::from_str(option).is_ok();
+        !is_flag && !option.contains('=') && !KNOWN.contains(option)
+    };
+    host.tmpfs
+        .iter()
+        .find_map(|(target, options)| Some((target.as_str(), options.split(',').find(is_unknown)?)))
+}
+
+fn error_chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(inner) = cause {
+        let more = inner.to_string();
+        if !text.contains(&more) {
+            text = format!("{text}: {more}");
+        }
+        cause = inner.source();
+    }
+    text
+}
+
+/// Creates and starts the container, reports the result to `error_pipe` and exits.
+pub(crate) fn run_create(
+    launch: &LaunchSpec,
+    deferred: &[DeferredMount],
+    stdio: ChildStdio,
+    error_pipe: &ErrorPipeWriter,
+) -> ! {
+    match create(launch, deferred, stdio, error_pipe) {
+        Ok(started) => error_pipe.report_started(started),
+        Err(failure) => error_pipe.report_failure(&failure),
+    }
+    sys::exit_now(0)
+}
+
+fn create(
+    launch: &LaunchSpec,
+    deferred: &[DeferredMount],
+    stdio: ChildStdio,
+    error_pipe: &ErrorPipeWriter,
+) -> Result<StartInfo, StartFailure> {
+    let bundle = Bundle::for_launch(launch);
+    let io = |what: &'static str| {
+        move |e: std::io::Error| create_failure(false, &format!("{what}: {}", os_error_text(&e)))
+    };
+    rustix::process::umask(UMASK);
+    let mut inputs = launch.inputs.clone();
+    bind_mounts::pin_subpaths(&mut inputs.mounts, &bundle.0)
+        .map_err(io("cannot access subpath"))?;
+    bind_mounts::remove_dangling_symlinks(&bundle.root()).map_err(io("the root file system"))?;
+    let inputs = &inputs;
+    let gathered = host_info::gather(inputs, &bundle.root(), bundle.init());
+    let mut facts = gathered.map_err(|e| StartFailure {
+        exit_code: 127,
+        message: e.to_string(),
+    })?;
+    if let Some(ipc) = &inputs.ipc {
+        shm::share(ipc, &bundle.shm()).map_err(io("/dev/shm of the other container"))?;
+        facts.shm = Some(bundle.shm());
+    }
+    let mut plan = skep_oci::runtime_spec(inputs, &facts).map_err(|e| spec_failure(&e))?;
+    let deferred_cwd = mountpoints::prepare(&mut plan.spec, &bundle.root(), &launch.layers)
+        .map_err(|error| mountpoint_failure(&error))?;
+    let filter = write_plan(&bundle, &plan).map_err(io("bundle"))?;
+    stdio.chown(plan.user.uid, plan.user.gid);
+    let executor = SeccompExecutor {
+        has_temporary_caps: has_temporary_caps(&plan.spec),
+        filter,
+        capabilities: plan.capabilities.0,
+        is_exec: false,
+        deferred_cwd: deferred_cwd.clone(),
+        error_pipe: error_pipe.clone(),
+    };
+    let terminal = inputs.create.config.tty.then(|| bundle.console());
+    cgroup::create_parent(&inputs.cgroup_path);
+    let captured_log = log_capture::start();
+    let mut container = builder(&launch.id, &bundle.state(), executor, terminal, stdio)?
+        .as_init(&bundle.0)
+        .with_systemd(false)
+        .build()
+        .map_err(|e| explain_create_error(inputs, &captured_log.explain(error_chain(&e))))?;
+    let pid = container.pid().map_or(0, |pid| pid.as_raw());
+    bind_mounts::attach_deferred(deferred, pid).map_err(io("bind mounts"))?;
+    if let Some(cwd) = &deferred_cwd {
+        create_deferred_cwd(&bundle, &mut plan, pid, cwd).map_err(io("the working directory"))?;
+    }
+    cgroup::limit_pids(&inputs.cgroup_path, &inputs.create.host)
+        .map_err(io("cannot set the PID limit"))?;
+    let mut warnings = plan.warnings;
+    warnings.extend(cgroup::limit_disks(&inputs.cgroup_path, &plan.disks));
+    if facts.kernel.cgroup_v2 {
+        let host = &inputs.create.host;
+        warnings.extend(cgroup::limit_swap(&inputs.cgroup_path, host, &facts));
+        warnings.extend(device_filter::apply_rules(&inputs.cgroup_path, &plan.spec));
+    }
+    container
+        .start()
+        .map_err(|e| create_failure(false, &error_chain(&e)))?;
+    Ok(StartInfo {
+        pid,
+        warnings,
+        ..StartInfo::default()
+    })
+}
+
+/// Creates the working directory in a created, not yet started container, and writes it to the spec
+/// for later execs.
+fn create_deferred_cwd(
+    bundle: &Bundle,
+    plan: &mut LaunchPlan,
+    pid: i32,
+    cwd: &Path,
+) -> std::io::Result<()> {
+    host_info::create_dir_in_root(Path::new(&format!("/proc/{pid}/root")), cwd)?;
+    plan.spec["process"]["cwd"] = cwd.to_string_lossy().into();
+    std::fs::write(bundle.spec(), serde_json::to_vec(&plan.spec)?)
+}
+
+/// Returns true if the spec temporarily permits more capabilities than the process keeps.
+fn has_temporary_caps(spec: &serde_json::Value) -> bool {
+    let set = |name: &str| spec.pointer(&format!("/process/capabilities/{name}"));
+    set("permitted") != set("bounding")
+}
+
+fn builder(
+    id: &str,
+    state: &Path,
+    executor: SeccompExecutor,
+    terminal: Option<PathBuf>,
+    stdio: ChildStdio,
+) -> Result<ContainerBuilder, StartFailure> {
+    let is_exec = executor.is_exec;
+    let mut builder = ContainerBuilder::new(id.to_owned(), SyscallType::default())
+        .with_root_path(state)
+        .map_err(|e| create_failure(is_exec, &error_chain(&e)))?
+        .with_executor(executor)
+        .with_console_socket(terminal);
+    if let Some(stdin) = stdio.stdin {
+        builder = builder.with_stdin(stdin);
+    }
+    if let Some(stdout) = stdio.stdout {
+        builder = builder.with_stdout(stdout);
+    }
+    if let Some(stderr) = stdio.stderr {
+        builder = builder.with_stderr(stderr);
+    }
+    Ok(builder)
+}
+
+/// Writes the spec for libcontainer and the seccomp filter for later execs. Returns the filter.
+fn write_plan(bundle: &Bundle, plan: &LaunchPlan) -> std::io::Result<Vec<seccomp::Instruction>> {
+    std::fs::create_dir_all(bundle.state())?;
+    std::fs::write(bundle.spec(), serde_json::to_vec(&plan.spec)?)?;
+    let Some(profile) = plan.seccomp.profile() else {
+        return Ok(Vec::new());
+    };
+    let filter = seccomp::compile(&profile, seccomp::Arch::native());
+    let fields: Vec<(u16, u8, u8, u32)> =
+        filter.iter().map(|i| (i.code, i.jt, i.jf, i.k)).collect();
+    let bytes = postcard::to_allocvec(&fields).map_err(std::io::Error::other)?;
+    std::fs::write(bundle.filter(), bytes)?;
+    Ok(filter)
+}
+
+fn read_filter(bundle: &Bundle) -> std::io::Result<Vec<seccomp::Instruction>> {
+    let bytes = match std::fs::read(bundle.filter()) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        other => other?,
+    };
+    let fields: Vec<(u16, u8, u8, u32)> =
+        postcard::from_bytes(&bytes).map_err(std::io::Error::other)?;
+    let instruction = |(code, jt, jf, k)| seccomp::Instruction { code, jt, jf, k };
+    Ok(fields.into_iter().map(instruction).collect())
+}
+
+/// Parameters of an exec in a running container.
+pub(crate) struct ExecContext<'a> {
+    pub(crate) id: &'a str,
+    pub(crate) bundle: &'a Bundle,
+    /// PID of the container's init process.
+    pub(crate) init_pid: i32,
+    pub(crate) spec: &'a ExecSpec,
+    /// The container's `--group-add`.
+    pub(crate) group_add: &'a [String],
+    /// Used in the names of this exec's files in the bundle.
+    pub(crate) number: u64,
+}
+
+impl ExecContext<'_> {
+    pub(crate) fn console(&self) -> PathBuf {
+        self.bundle.0.join(format!("console-{}.sock", self.number))
+    }
+
+    /// Returns a temporary libcontainer state directory for this exec. libcontainer leaves a socket
+    /// behind for each exec, so health checks would otherwise fill the run directory.
+    fn state(&self) -> PathBuf {
+        self.bundle.0.join(format!("exec-{}", self.number))
+    }
+
+    /// Creates the state directory and writes `process` into it. Returns that file's path.
+    fn prepare(&self, process: &serde_json::Value) -> std::io::Result<PathBuf> {
+        const STATE: &str = "state.json";
+        let (own, file) = (
+            self.state().join(self.id),
+            self.state().join("process.json"),
+        );
+        std::fs::create_dir_all(&own)?;
+        std::fs::hard_link(
+            self.bundle.state().join(self.id).join(STATE),
+            own.join(STATE),
+        )?;
+        std::fs::write(&file, process.to_string())?;
+        Ok(file)
+    }
+
+    /// Returns the child cgroup that the init process has moved to, as systemd and dockerd do.
+    /// Cgroup v2 allows no processes in a cgroup that enables controllers for its children.
+    fn sub_cgroup(&self, spec: &serde_json::Value) -> Option<String> {
+        let own = spec.pointer("/linux/cgroupsPath")?.as_str()?;
+        let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", self.init_pid)).ok()?;
+        // On cgroup v1 the file does not start with `0::`.
+        let (_, below) = groups.strip_prefix("0::")?.split_once(&format!("{own}/"))?;
+        Some(below.trim_end().to_owned())
+    }
+}
+
+/// Starts a process in the container, reports the result to `error_pipe` and exits.
+pub(crate) fn run_exec(
+    context: &ExecContext<'_>,
+    stdio: ChildStdio,
+    error_pipe: &ErrorPipeWriter,
+) -> ! {
+    rustix::process::umask(UMASK);
+    let result = start_exec(context, stdio, error_pipe);
+    let _ = std::fs::remove_dir_all(context.state());
+    match result {
+        Ok(pid) => error_pipe.report_started(StartInfo {
+            pid,
+            ..StartInfo::default()
+        }),
+        Err(failure) => error_pipe.report_failure(&failure),
+    }
+    sys::exit_now(0)
+}
+
+fn start_exec(
+    context: &ExecContext<'_>,
+    stdio: ChildStdio,
+    error_pipe: &ErrorPipeWriter,
+) -> Result<i32, StartFailure> {
+    let bundle = context.bundle;
+    let io = |e: std::io::Error| create_failure(true, &e.to_string());
+    let spec: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(bundle.spec()).map_err(io)?)
+            .map_err(|e| io(e.into()))?;
+    let exec = context.spec;
+    let root = PathBuf::from(format!("/proc/{}/root", context.init_pid));
+    let exec_config = skep_oci::ExecConfig {
+        args: &exec.args,
+        env: &exec.env,
+        tty: exec.tty,
+        working_dir: &exec.working_dir,
+        user: &exec.user,
+        group_add: context.group_add,
+        privileged: exec.privileged,
+        available: cgroup::bounding_set(),
+    };
+    let (passwd, group) = if exec.user.is_empty() {
+        Default::default()
+    } else {
+        let read = |path| host_info::read_in_root(&root, path);
+        (read("etc/passwd"), read("etc/group"))
+    };
+    let (process, user, capabilities) =
+        skep_oci::exec_process(&spec, &exec_config, &passwd, &group)
+            .map_err(|e| spec_failure(&e))?;
+    if !exec.working_dir.is_empty() {
+        let dir = &exec.working_dir;
+        let describe = |e: std::io::Error| {
+            format!(
+                "chdir to cwd (\"{dir}\") set in config.json failed: {}",
+                os_error_text(&e)
+            )
+        };
+        host_info::check_dir_in_root(&root, Path::new(dir))
+            .map_err(|e| create_failure(true, &describe(e)))?;
+    }
+    let file = context.prepare(&process).map_err(io)?;
+    stdio.chown(user.uid, user.gid);
+    let executor = SeccompExecutor {
+        filter: read_filter(bundle).map_err(io)?,
+        capabilities: capabilities.0,
+        has_temporary_caps: has_temporary_caps(&serde_json::json!({ "process": process })),
+        is_exec: true,
+        deferred_cwd: None,
+        error_pipe: error_pipe.clone(),
+    };
+    let terminal = exec.tty.then(|| context.console());
+    let captured_log = log_capture::start();
+    builder(context.id, &context.state(), executor, terminal, stdio)?
+        .as_tenant()
+        .with_process(Some(&file))
+        .with_sub_cgroup(context.sub_cgroup(&spec))
+        .with_detach(true)
+        .build()
+        .map(|pid| pid.as_raw())
+        .map_err(|e| create_failure(true, &captured_log.explain(error_chain(&e))))
+}
+
+/// Mounts the root file system. Runs in the shim itself, whose mount namespace holds the mount.
+pub(crate) fn mount_root(launch: &LaunchSpec) -> Result<(), StartFailure> {
+    let bundle = Bundle::for_launch(launch);
+    let own = rootfs::OverlayDirs::new(&launch.task_dir);
+    let mounted = rootfs::mount(&launch.layers, &own, &bundle.root(), &bundle.links());
+    mounted.map_err(|e| create_failure(false, &format!("error mounting the root file system: {e}")))
+}

@@ -1,0 +1,217 @@
+//! Creates mount points and the working directory as runc does.
+//!
+//! libcontainer does not follow a dangling symlink in a mount's destination, does not
+//! give a tmpfs the mode of the directory that it covers, does not create the working
+//! directory, and reports a failure without its path and errno. So this module walks
+//! the mount table before libcontainer does, and rewrites the spec to match.
+//!
+//! Invariant: paths are opened with `RESOLVE_IN_ROOT`, so no symlink leads out of the
+//! root or out of a bind's source.
+
+use super::host_info::create_dir_in_root;
+use super::rootfs::open_in_root;
+use super::seccomp_executor::os_error_text;
+use rustix::fs::{FileType, Mode, OFlags};
+use serde_json::{Value, json};
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Component, Path, PathBuf};
+
+/// Maximum number of symlinks in one path, as in the kernel.
+const SYMLINKS_MAX: usize = 40;
+const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+
+/// Why the container cannot start.
+#[derive(Debug)]
+pub(super) struct MountError {
+    pub(super) message: String,
+    /// A directory was to be mounted on a file, or the reverse.
+    pub(super) is_mismatch: bool,
+}
+
+/// The container's file tree as it will be after the mounts so far.
+struct MountTree {
+    root: Mount,
+    mounts: Vec<Mount>,
+}
+
+struct Mount {
+    target: PathBuf,
+    /// The backing host path; `None` for a file system that does not exist yet.
+    source: Option<PathBuf>,
+    is_read_only: bool,
+}
+
+/// Prepares the tree for `spec`. `layers` are the image's.
+///
+/// Returns the working directory if it lies in a tmpfs, where it can be created only
+/// after the mount. The spec then names the tmpfs itself.
+pub(super) fn prepare(
+    spec: &mut Value,
+    root: &Path,
+    layers: &[PathBuf],
+) -> Result<Option<PathBuf>, MountError> {
+    let mut tree = MountTree {
+        root: Mount {
+            target: "/".into(),
+            source: Some(root.to_owned()),
+            is_read_only: false,
+        },
+        mounts: Vec::new(),
+    };
+    for mount in spec["mounts"].as_array_mut().into_iter().flatten() {
+        let text = |key: &str| mount[key].as_str().unwrap_or_default().to_owned();
+        let (source, destination) = (text("source"), text("destination"));
+        tree.add(mount, layers).map_err(|e| MountError {
+            message: format!(
+                "error mounting {source:?} to rootfs at {destination:?}: {}",
+                os_error_text(&e)
+            ),
+            is_mismatch: e.kind() == io::ErrorKind::NotADirectory,
+        })?;
+    }
+    let requested = PathBuf::from(spec["process"]["cwd"].as_str().unwrap_or("/"));
+    let failed = |e: io::Error| MountError {
+        message: format!("cannot mkdir: {requested:?}: {}", os_error_text(&e)),
+        is_mismatch: false,
+    };
+    let cwd = tree.resolve(&requested).map_err(failed)?;
+    let (mount, relative) = tree.locate(&cwd);
+    let is_deferred = mount.source.is_none() && !relative.as_os_str().is_empty();
+    mount.create(relative, true).map_err(failed)?;
+    spec["process"]["cwd"] =
+        json!(if is_deferred { &mount.target } else { &cwd }.to_string_lossy());
+    Ok(is_deferred.then_some(cwd))
+}
+
+impl MountTree {
+    fn add(&mut self, mount: &mut Value, layers: &[PathBuf]) -> io::Result<()> {
+        let path = |key: &str| PathBuf::from(mount[key].as_str().unwrap_or_default());
+        let target = self.resolve(&path("destination"))?;
+        if target.parent().is_none() {
+            return Err(io::Error::other("the destination is a symlink to /"));
+        }
+        let source = (mount["type"] == "bind").then(|| path("source"));
+        let metadata = source.as_deref().map(std::fs::metadata).transpose()?;
+        let (parent, relative) = self.locate(&target);
+        // A mount point that an earlier run created has no mode worth keeping.
+        let preexists = parent.target != self.root.target
+            || layers.iter().any(|layer| open_in(layer, relative).is_ok());
+        let covered = parent.mode(relative).filter(|_| preexists);
+        parent.create(relative, metadata.is_none_or(|entry| entry.is_dir()))?;
+        mount["destination"] = json!(target.to_string_lossy());
+        let is_tmpfs = mount["type"] == "tmpfs";
+        let mut is_read_only = false;
+        if let Some(options) = mount["options"].as_array_mut() {
+            is_read_only = options.contains(&json!("ro"));
+            // Insert first, so that the user's own `mode=` takes precedence.
+            if let Some(mode) = covered.filter(|_| is_tmpfs) {
+                options.insert(0, json!(format!("mode={:o}", mode & 0o7777)));
+            }
+        }
+        self.mounts.push(Mount {
+            target,
+            source,
+            is_read_only,
+        });
+        Ok(())
+    }
+
+    /// Returns the mount that holds a resolved path, and the path inside it.
+    fn locate<'a>(&self, path: &'a Path) -> (&Mount, &'a Path) {
+        let mut latest_first = self.mounts.iter().rev();
+        let found =
+            latest_first.find_map(|entry| Some((entry, path.strip_prefix(&entry.target).ok()?)));
+        found.unwrap_or((&self.root, path.strip_prefix("/").unwrap_or(path)))
+    }
+
+    /// Resolves the symlinks in a path. The last components need not exist.
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        let (mut resolved, mut rest) = (PathBuf::from("/"), path.to_owned());
+        let mut symlinks = 0;
+        while let Some(first) = rest.components().next() {
+            let mut next: PathBuf = rest.components().skip(1).collect();
+            match first {
+                Component::RootDir => resolved = "/".into(),
+                Component::ParentDir => drop(resolved.pop()),
+                Component::CurDir | Component::Prefix(_) => {}
+                Component::Normal(name) => {
+                    resolved.push(name);
+                    let (mount, relative) = self.locate(&resolved);
+                    if let Some(link) = mount.read_link(relative) {
+                        symlinks += 1;
+                        resolved.pop();
+                        next = link.join(next);
+                    }
+                }
+            }
+            if symlinks > SYMLINKS_MAX {
+                return Err(rustix::io::Errno::LOOP.into());
+            }
+            rest = next;
+        }
+        Ok(resolved)
+    }
+}
+
+impl Mount {
+    fn open(&self, relative: &Path) -> Option<OwnedFd> {
+        open_in(self.source.as_ref()?, relative).ok()
+    }
+
+    fn mode(&self, relative: &Path) -> Option<u32> {
+        Some(rustix::fs::fstat(self.open(relative)?).ok()?.st_mode)
+    }
+
+    fn read_link(&self, relative: &Path) -> Option<PathBuf> {
+        let link = rustix::fs::readlinkat(self.open(relative)?, "", Vec::new()).ok()?;
+        Some(OsString::from_vec(link.into_bytes()).into())
+    }
+
+    /// Creates a directory or an empty file, unless one is there.
+    fn create(&self, relative: &Path, is_directory: bool) -> io::Result<()> {
+        let Some(source) = self
+            .source
+            .as_ref()
+            .filter(|_| relative.file_name().is_some())
+        else {
+            return Ok(());
+        };
+        match open_in(source, relative) {
+            Ok(found) => {
+                let kind = FileType::from_raw_mode(rustix::fs::fstat(found)?.st_mode);
+                match kind.is_dir() == is_directory {
+                    true => Ok(()),
+                    false => Err(rustix::io::Errno::NOTDIR.into()),
+                }
+            }
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+            Err(_) if self.is_read_only => Err(rustix::io::Errno::ROFS.into()),
+            Err(_) if is_directory => create_dir_in_root(source, relative),
+            Err(_) => {
+                create_dir_in_root(source, relative.parent().unwrap_or(relative))?;
+                let base = rustix::fs::open(source, PATH_ONLY, Mode::empty())?;
+                let flags = OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+                match open_in_root(base, relative, flags, Mode::from_raw_mode(0o644)) {
+                    // `EEXIST`: another container with the same bind created it first.
+                    Ok(_) | Err(rustix::io::Errno::EXIST) => Ok(()),
+                    Err(e) => Err(e.into()),
+                }
+            }
+        }
+    }
+}
+
+/// Opens a path below a directory, without following a final symlink.
+fn open_in(base: &Path, relative: &Path) -> io::Result<OwnedFd> {
+    let base = rustix::fs::open(base, PATH_ONLY, Mode::empty())?;
+    let path = Path::new(".").join(relative);
+    Ok(open_in_root(
+        base,
+        &path,
+        PATH_ONLY | OFlags::NOFOLLOW,
+        Mode::empty(),
+    )?)
+}

@@ -1,0 +1,381 @@
+//! Implements the API's `Backend` by delegating each call to the responsible subsystem.
+
+use super::engine_loop::EngineHandle;
+use super::swarm::Swarm;
+use crate::metrics::Metrics;
+use skep_backend::*;
+use skep_base::error::Result;
+use skep_control::engine::{Contact, Request, RequestReply, View};
+use skep_control::model::{
+    Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, NetworkId, NetworkSpec,
+    TlsDescription, WallTime,
+};
+use skep_executor::Executor;
+use skep_images::registry::Transfer;
+use smol::channel::Sender;
+use std::sync::Arc;
+
+/// A shared handle to the node's subsystems.
+#[derive(Clone)]
+pub(super) struct Node(pub(super) Arc<Subsystems>);
+
+pub(super) struct Subsystems {
+    pub(super) condition: super::host::load_monitor::ConditionReporter,
+    pub(super) executor: Executor,
+    pub(super) images: skep_images::Store,
+    pub(super) events: EventLog,
+    pub(super) engine: EngineHandle,
+    pub(super) facts: NodeInfo,
+    pub(super) swarm: Swarm,
+    pub(super) metrics: Metrics,
+    pub(super) write_error: super::engine_loop::log_writer::WriteError,
+}
+
+impl Node {
+    fn executor(&self) -> &Executor {
+        &self.0.executor
+    }
+}
+
+impl Backend for Node {
+    async fn info(&self) -> NodeInfo {
+        let mut facts = self.0.facts.clone();
+        facts
+            .warnings
+            .extend(self.executor().network().warnings().await);
+        facts.ipv4_forwarding = super::host::info::is_forwarding_enabled();
+        facts.swarm = self.0.swarm.facts().await;
+        facts
+    }
+
+    fn images(&self) -> &skep_images::Store {
+        &self.0.images
+    }
+
+    async fn resolve_image(&self, name: &str) -> Result<skep_images::Distribution> {
+        self.0.swarm.resolve_image_name(name).await
+    }
+
+    async fn fetch_image(
+        &self,
+        name: &str,
+        platform: Option<skep_images::Platform>,
+        progress: Sender<Transfer>,
+    ) -> Result<()> {
+        let on_progress = |transfer| {
+            // Drop progress updates if the client is slow.
+            let _ = progress.try_send(transfer);
+        };
+        self.0
+            .swarm
+            .download_image(name, platform, on_progress)
+            .await
+    }
+
+    async fn fetch_layer(
+        &self,
+        layer: skep_images::Digest,
+        size: Option<u64>,
+        progress: Sender<Transfer>,
+    ) -> Result<()> {
+        let on_progress = |transfer| {
+            let _ = progress.try_send(transfer);
+        };
+        self.0
+            .swarm
+            .download_base_layer(layer, size, on_progress)
+            .await
+    }
+
+    async fn send_image(&self, to: &Contact, name: &str) -> Result<()> {
+        self.0.swarm.send_image(to, name).await
+    }
+
+    async fn images_in_use(&self) -> Vec<skep_images::ImageUse> {
+        self.executor().image_uses()
+    }
+
+    fn events(&self, since: Option<WallTime>) -> EventSubscription {
+        self.0.events.watch(since)
+    }
+
+    fn record_response(&self, status: u16) {
+        self.0.metrics.record_response(status);
+    }
+
+    fn publish(&self, event: Event) {
+        self.0.events.publish(event);
+    }
+
+    async fn request(&self, request: Request) -> Result<RequestReply> {
+        let subsystems = &self.0;
+        if request.publishes() {
+            subsystems.condition.refresh_ports().await;
+        }
+        if let Request::NetworkCreate(spec) = &request {
+            let network = self.executor().network();
+            network
+                .check_no_overlap((**spec).clone(), &subsystems.facts.hostname)
+                .await?;
+        }
+        match request {
+            Request::SwarmInit(init) => subsystems.swarm.init(init).await,
+            Request::SwarmLeave { force } => subsystems.swarm.leave(force).await,
+            request @ Request::SwarmUpdate { .. } => subsystems.swarm.update_swarm(request).await,
+            request => subsystems.engine.request(request).await,
+        }
+    }
+
+    async fn view<T, F>(&self, read: F) -> T
+    where
+        T: Send + 'static,
+        F: FnOnce(View<'_>) -> T + Send + 'static,
+    {
+        self.0.engine.view(read).await
+    }
+
+    fn tls(&self, cluster: &Cluster) -> TlsDescription {
+        super::swarm::tls_description(&cluster.ca_certs_pem(), &cluster.ca_cert_pem)
+            .unwrap_or_default()
+    }
+
+    async fn leader(&self) -> Leadership {
+        self.0.swarm.leader().await
+    }
+
+    async fn leader_timeout(&self) -> std::time::Duration {
+        std::time::Duration::from_millis(self.0.engine.view(|view| view.leader_wait_ms()).await)
+    }
+
+    async fn disk_error(&self) -> Option<String> {
+        let directory = self.0.facts.data_dir.clone();
+        let probed = directory.clone();
+        if skep_base::threads::unblock(move || skep_base::disk::is_read_only(probed.as_ref())).await
+        {
+            return Some(format!(
+                "The disk of {directory} is read-only, possibly after errors on a failing SD card: no container starts and no change is stored; `dmesg` names the errors"
+            ));
+        }
+        let error = self
+            .0
+            .write_error
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
+            .clone()?;
+        Some(format!("The swarm's state cannot be stored: {error}"))
+    }
+
+    async fn dial(&self, to: &Contact) -> Result<Box<dyn Duplex>> {
+        self.0.swarm.dial(to).await
+    }
+
+    async fn read_barrier(&self) -> Result<()> {
+        self.0.swarm.barrier().await
+    }
+
+    async fn locate(&self, task_or_container: &str) -> Option<Contact> {
+        self.0.swarm.locate(task_or_container).await
+    }
+
+    async fn swarm_join(&self, join: JoinRequest) -> Result<()> {
+        self.0.swarm.join(join).await
+    }
+
+    async fn swarm_unlock(&self, key: &str) -> Result<()> {
+        self.0.swarm.unlock(key).await
+    }
+
+    async fn containers(&self, sizes: bool) -> Vec<Container> {
+        self.executor().containers(sizes).await
+    }
+
+    async fn container(&self, container: &str, size: bool) -> Result<Container> {
+        self.executor().container(container, size).await
+    }
+
+    async fn container_create(
+        &self,
+        name: &str,
+        create: ContainerCreate,
+        platform: Option<String>,
+    ) -> Result<ContainerId> {
+        self.executor().create(name, create, platform).await
+    }
+
+    async fn container_start(&self, container: &str) -> Result<()> {
+        self.executor().start(container).await
+    }
+
+    async fn container_stop(
+        &self,
+        container: &str,
+        signal: &str,
+        grace_seconds: Option<i64>,
+    ) -> Result<()> {
+        self.executor().stop(container, signal, grace_seconds).await
+    }
+
+    async fn container_restart(
+        &self,
+        container: &str,
+        signal: &str,
+        grace_seconds: Option<i64>,
+    ) -> Result<()> {
+        self.executor()
+            .restart(container, signal, grace_seconds)
+            .await
+    }
+
+    async fn container_kill(&self, container: &str, signal: &str) -> Result<()> {
+        self.executor().kill(container, signal).await
+    }
+
+    async fn container_pause(&self, container: &str) -> Result<()> {
+        self.executor().pause(container).await
+    }
+
+    async fn container_unpause(&self, container: &str) -> Result<()> {
+        self.executor().unpause(container).await
+    }
+
+    async fn container_rename(&self, container: &str, name: &str) -> Result<()> {
+        self.executor().rename(container, name).await
+    }
+
+    async fn container_unlink(&self, container: &str, alias: &str) -> Result<()> {
+        self.executor().unlink(container, alias).await
+    }
+
+    async fn container_update(&self, container: &str, update: ContainerUpdate) -> Result<()> {
+        self.executor().update(container, update).await
+    }
+
+    async fn container_remove(&self, container: &str, options: RemoveOptions) -> Result<()> {
+        self.executor().remove(container, options).await
+    }
+
+    async fn container_wait(&self, container: &str, until: WaitCondition) -> Result<ExitFuture> {
+        self.executor().wait(container, until)
+    }
+
+    async fn container_pids(&self, container: &str) -> Result<Vec<u32>> {
+        self.executor().pids(container).await
+    }
+
+    async fn container_stats(&self, container: &str) -> Result<Stats> {
+        self.executor().stats(container).await
+    }
+
+    async fn container_changes(&self, container: &str) -> Result<Vec<Change>> {
+        self.executor().changes(container).await
+    }
+
+    async fn container_commit(
+        &self,
+        container: &str,
+        config: Config,
+        pause: bool,
+        options: skep_images::ImportOptions,
+    ) -> Result<String> {
+        self.executor()
+            .commit(container, config, pause, options)
+            .await
+    }
+
+    async fn container_export(&self, container: &str) -> Result<ByteStream> {
+        self.executor().export(container).await
+    }
+
+    async fn archive_stat(&self, container: &str, path: &str) -> Result<PathStat> {
+        self.executor().archive_stat(container, path).await
+    }
+
+    async fn archive_get(&self, container: &str, path: &str) -> Result<(PathStat, ByteStream)> {
+        self.executor().archive_get(container, path).await
+    }
+
+    async fn archive_put(
+        &self,
+        container: &str,
+        path: &str,
+        options: ArchivePutOptions,
+        body: Reader,
+    ) -> Result<()> {
+        self.executor()
+            .archive_put(container, path, options, body)
+            .await
+    }
+
+    async fn attach(&self, container: &str, options: AttachOptions) -> Result<AttachedIo> {
+        self.executor().attach(container, options).await
+    }
+
+    async fn logs(&self, container: &str, query: LogQuery) -> Result<LogStream> {
+        self.executor().logs(container, query).await
+    }
+
+    async fn resize(&self, container: &str, size: TerminalSize) -> Result<()> {
+        self.executor().resize(container, size).await
+    }
+
+    async fn exec_create(&self, container: &str, exec: ExecConfig) -> Result<String> {
+        self.executor().exec_create(container, exec).await
+    }
+
+    async fn exec_start(&self, exec: &str, start: ExecStart) -> Result<AttachedIo> {
+        self.executor().exec_start(exec, start).await
+    }
+
+    async fn exec_resize(&self, exec: &str, size: TerminalSize) -> Result<()> {
+        self.executor().exec_resize(exec, size).await
+    }
+
+    async fn exec(&self, exec: &str) -> Result<Exec> {
+        self.executor().exec(exec)
+    }
+
+    async fn networks(&self) -> Vec<NetworkSnapshot> {
+        self.executor().networks().await
+    }
+
+    async fn network_create(&self, spec: NetworkSpec) -> Result<NetworkId> {
+        self.executor().network_create(spec).await
+    }
+
+    async fn network_remove(&self, network: &str) -> Result<()> {
+        self.executor().network_remove(network).await
+    }
+
+    async fn network_connect(
+        &self,
+        network: &str,
+        container: &str,
+        endpoint: EndpointSettings,
+    ) -> Result<()> {
+        self.executor()
+            .network_connect(network, container, endpoint)
+            .await
+    }
+
+    async fn network_disconnect(&self, network: &str, container: &str, force: bool) -> Result<()> {
+        self.executor()
+            .network_disconnect(network, container, force)
+            .await
+    }
+
+    async fn volumes(&self, sizes: bool) -> Vec<Volume> {
+        self.executor().volume_list(sizes).await
+    }
+
+    async fn volume(&self, name: &str) -> Result<Volume> {
+        self.executor().volume(name).await
+    }
+
+    async fn volume_create(&self, create: VolumeCreate) -> Result<Volume> {
+        self.executor().volume_create(create).await
+    }
+
+    async fn volume_remove(&self, name: &str, force: bool) -> Result<()> {
+        self.executor().volume_remove(name, force).await
+    }
+}

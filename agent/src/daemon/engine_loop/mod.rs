@@ -1,0 +1,459 @@
+//! The engine loop: owns the engine, runs it on a dedicated thread and dispatches its effects. It
+//! makes no decisions itself.
+//!
+//! Invariants:
+//! - Inputs are processed one at a time, in arrival order.
+//! - The engine is notified of a write only after the write is durable.
+//! - A response that the engine holds back until then reaches the caller, or the caller gets an
+//!   error that explains why not.
+
+mod block_on;
+pub(super) mod log_writer;
+
+use super::swarm::Swarm;
+use crate::metrics::Metrics;
+use block_on::block_until;
+use log_writer::LogWriter;
+use skep_backend::{Event, EventKind, EventLog};
+use skep_base::error::{Error, Kind, Result};
+use skep_control::discovery::Routes;
+use skep_control::engine::{Effects, Engine, Input, LogKeys, Request, RequestReply, Ticket, View};
+use skep_control::model::{Event as ModelEvent, Millis, Network};
+use skep_control::request;
+use skep_control::worker::{Observation, Step};
+use skep_executor::Executor;
+use skep_network::Underlay;
+use skep_transport::identity::NodeKey;
+use smol::channel::{Receiver, Sender, bounded};
+use smol::future::FutureExt as _;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// Capacity of the engine's input queue. Starting 50 containers at once produces about 200 inputs.
+/// Senders wait when the queue is full.
+const INPUTS_MAX: usize = 1024;
+/// Maximum number of queued effect batches. The engine produces them much faster than they are
+/// applied.
+const BATCHES_MAX: usize = 256;
+/// Applying the networks takes time per network, so bursts of changes are batched. The pause after
+/// an update is 1 ms per `NETWORKS_PER_PAUSE_MS` networks, and at most `NETWORKS_PAUSE_MS_MAX` ms.
+const NETWORKS_PER_PAUSE_MS: usize = 4;
+const NETWORKS_PAUSE_MS_MAX: u64 = 500;
+/// There is no pause in a swarm with at most this many networks.
+const UNBATCHED_NETWORKS: usize = 16;
+
+type ReplySender = Sender<Result<RequestReply>>;
+type ViewFn = Box<dyn FnOnce(View<'_>) + Send>;
+
+/// A message to the engine loop.
+pub(super) enum Message {
+    Input(Input),
+    Request(Request, ReplySender),
+    View(ViewFn),
+    /// Supplies the Raft log keys and the node key to an engine that does not have them yet.
+    Unlock(LogKeys, Arc<NodeKey>, Sender<Result<()>>),
+    /// A write to the engine's logs failed.
+    WriteFailed(Error),
+    Stop,
+}
+
+/// A cloneable handle to the engine loop. Messages are boxed because the bounded channel allocates
+/// its full capacity up front.
+#[derive(Clone)]
+pub(super) struct EngineHandle(Sender<Box<Message>>);
+
+/// Effects for the network and the executor, applied in field order.
+struct Batch {
+    underlay: Option<Underlay>,
+    networks: Option<Vec<Network>>,
+    routes: Option<Routes>,
+    steps: Vec<Step>,
+}
+
+impl Batch {
+    /// Merges a later batch into this one. Full-state updates replace older ones, and steps are
+    /// appended.
+    fn merge(&mut self, next: Self) {
+        self.underlay = next.underlay.or(self.underlay.take());
+        self.networks = next.networks.or(self.networks.take());
+        self.routes = next.routes.or(self.routes.take());
+        self.steps.extend(next.steps);
+    }
+}
+
+impl EngineHandle {
+    pub(super) fn new() -> (Self, Receiver<Box<Message>>) {
+        let (tx, rx) = bounded(INPUTS_MAX);
+        (Self(tx), rx)
+    }
+
+    pub(super) async fn send(&self, message: Message) {
+        // The channel closes only after the loop has stopped.
+        let _ = self.0.send(Box::new(message)).await;
+    }
+
+    pub(super) fn send_blocking(&self, message: Message) {
+        let _ = self.0.send_blocking(Box::new(message));
+    }
+
+    /// Sends the message unless the queue is full. Use it only for messages that are repeated
+    /// anyway.
+    pub(super) fn try_send(&self, message: Message) {
+        let _ = self.0.try_send(Box::new(message));
+    }
+
+    /// Sends a request to the engine and waits for the response, which is sent once the result is
+    /// durable.
+    pub(super) async fn request(&self, request: Request) -> Result<RequestReply> {
+        let (reply_tx, reply) = bounded(1);
+        self.send(Message::Request(request, reply_tx)).await;
+        reply.recv().await.unwrap_or_else(|_| Err(stopping_error()))
+    }
+
+    /// Gives the engine the keys that it was started without.
+    ///
+    /// # Errors
+    /// Fails, without changing anything, if the keys do not decrypt the log.
+    pub(super) async fn unlock(&self, keys: LogKeys, node: Arc<NodeKey>) -> Result<()> {
+        let (reply_tx, reply) = bounded(1);
+        self.send(Message::Unlock(keys, node, reply_tx)).await;
+        reply.recv().await.unwrap_or_else(|_| Err(stopping_error()))
+    }
+
+    /// Runs `read` on a consistent view of the engine's state.
+    pub(super) async fn view<T, F>(&self, read: F) -> T
+    where
+        T: Send + 'static,
+        F: FnOnce(View<'_>) -> T + Send + 'static,
+    {
+        let (tx, rx) = bounded(1);
+        let view_fn: ViewFn = Box::new(move |view| {
+            let _ = tx.try_send(read(view));
+        });
+        self.send(Message::View(view_fn)).await;
+        match rx.recv().await {
+            Ok(value) => value,
+            // The agent is exiting, and the calling request ends with it.
+            Err(_) => std::future::pending().await,
+        }
+    }
+}
+
+fn stopping_error() -> Error {
+    Error::unavailable("the agent is stopping")
+}
+
+/// The state of the engine loop.
+pub(super) struct EngineLoop {
+    engine: Engine,
+    log_writer: LogWriter,
+    swarm: Swarm,
+    events: EventLog,
+    metrics: Metrics,
+    batches: Sender<Batch>,
+    executor: Executor,
+    pending: BTreeMap<Ticket, ReplySender>,
+    last_ticket: u64,
+    wake_at: Option<Millis>,
+    /// The node ID and data path port last sent to the network module.
+    underlay: Option<Underlay>,
+    /// The ID and version of each cluster network, as last sent to the network module.
+    networks: Vec<(String, u64)>,
+    /// Networks are not sent again before this time, unless a task or a route needs them.
+    networks_paused_until: Millis,
+    /// Whether the last step skipped the check for network changes.
+    are_networks_unchecked: bool,
+    /// The lease of fenced tasks, as last sent to the executor.
+    lease: Option<Millis>,
+}
+
+impl EngineLoop {
+    pub(super) fn new(
+        engine: Engine,
+        log_writer: LogWriter,
+        swarm: Swarm,
+        executor: Executor,
+        events: EventLog,
+        metrics: Metrics,
+    ) -> Self {
+        let (batches, batch_rx) = bounded(BATCHES_MAX);
+        skep_base::threads::spawn(apply_batches(batch_rx, executor.clone())).detach();
+        Self {
+            engine,
+            log_writer,
+            swarm,
+            events,
+            metrics,
+            batches,
+            executor,
+            pending: BTreeMap::new(),
+            last_ticket: 0,
+            wake_at: None,
+            underlay: None,
+            networks: Vec::new(),
+            networks_paused_until: Millis::default(),
+            are_networks_unchecked: false,
+            lease: None,
+        }
+    }
+
+    /// Starts the loop on its own thread.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be spawned.
+    pub(super) fn start(
+        self,
+        messages: Receiver<Box<Message>>,
+        observations: Receiver<Box<Observation>>,
+    ) -> Result<JoinHandle<()>> {
+        let thread = std::thread::Builder::new().name("engine".into());
+        thread
+            .spawn(move || self.run(messages, observations))
+            .map_err(|e| Error::internal(format!("cannot start a thread: {e}")))
+    }
+
+    /// Processes messages until `Message::Stop` arrives.
+    fn run(mut self, messages: Receiver<Box<Message>>, observations: Receiver<Box<Observation>>) {
+        self.step(Input::Wake);
+        loop {
+            let message = async { messages.recv().await.map_or(Message::Stop, |boxed| *boxed) };
+            let observed = async {
+                match observations.recv().await {
+                    Ok(boxed) => Message::Input(Input::Observed(*boxed)),
+                    Err(_) => std::future::pending().await,
+                }
+            };
+            let next = block_until(message.or(observed), self.next_wake());
+            match next.unwrap_or(Message::Input(Input::Wake)) {
+                Message::Input(input) => self.step(input),
+                Message::Request(request, reply_tx) => {
+                    self.last_ticket += 1;
+                    let ticket = Ticket(self.last_ticket);
+                    self.pending.insert(ticket, reply_tx);
+                    self.step(Input::Request { ticket, request });
+                }
+                Message::View(read) => read(self.engine.view()),
+                Message::Unlock(keys, node, reply_tx) => {
+                    let unlocked = self.unlock(&keys, node);
+                    let _ = reply_tx.try_send(unlocked);
+                }
+                Message::WriteFailed(error) => self.fail_pending(&error),
+                Message::Stop => break,
+            }
+        }
+        self.fail_pending(&stopping_error());
+    }
+
+    fn unlock(&mut self, keys: &LogKeys, node: Arc<NodeKey>) -> Result<()> {
+        let unlocked = self.engine.unlock(keys);
+        unlocked.map_err(|e| Error::internal(e.to_string()))?;
+        self.engine.gossip_with(super::gossip_keys(node));
+        self.step(Input::Wake);
+        Ok(())
+    }
+
+    /// Returns the next wake-up time: the engine's timer or the deferred network check.
+    fn next_wake(&self) -> Option<Instant> {
+        let networks = Some(self.networks_paused_until).filter(|_| self.are_networks_unchecked);
+        let left = self
+            .wake_at
+            .into_iter()
+            .chain(networks)
+            .min()?
+            .since(monotonic());
+        Instant::now().checked_add(Duration::from_millis(left))
+    }
+
+    fn step(&mut self, input: Input) {
+        let started = Instant::now();
+        let effects = self.engine.step(monotonic(), skep_executor::now(), input);
+        self.metrics.record_step(started.elapsed());
+        self.sync_lease();
+        let Effects {
+            routes,
+            steps,
+            writes,
+            stored,
+            answers,
+            events,
+            sends,
+            datagrams,
+            trust,
+            lock,
+            rekeyed,
+            wake_at,
+        } = effects;
+        self.wake_at = wake_at;
+        let underlay = self.changed_underlay();
+        let networks = self.changed_networks(routes.is_some() || !steps.is_empty());
+        // Creating a container needs no network, so these steps bypass the queue.
+        let is_early = |step: &Step| matches!(step, Step::Prepare(_));
+        let (early, steps): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(is_early);
+        for step in early {
+            perform(&self.executor, step);
+        }
+        let has_changes = underlay.is_some() || networks.is_some() || routes.is_some();
+        if has_changes || !steps.is_empty() {
+            // The queue is bounded: the engine blocks if effects are applied too slowly.
+            let _ = self.batches.send_blocking(Batch {
+                underlay,
+                networks,
+                routes,
+                steps,
+            });
+        }
+        if !writes.is_empty() {
+            self.log_writer.submit(writes, stored);
+        }
+        self.swarm.apply_effects(&sends, datagrams, trust);
+        self.swarm.queue_key_changes(lock, rekeyed);
+        for (ticket, reply) in answers {
+            if let Some(reply_tx) = self.pending.remove(&ticket) {
+                let _ = reply_tx.try_send(reply.map_err(to_agent_error));
+            }
+        }
+        for event in events {
+            self.events.publish(to_api_event(event));
+        }
+    }
+
+    /// Sends a changed lease to the executor. Must run before the steps that start tasks under it.
+    fn sync_lease(&mut self) {
+        let lease = self.engine.lease();
+        if let Some(until) = lease.filter(|_| lease != self.lease) {
+            self.executor.extend_lease(until);
+        }
+        self.lease = lease;
+    }
+
+    /// Returns the node ID and data path port if they changed since they were last sent.
+    fn changed_underlay(&mut self) -> Option<Underlay> {
+        let view = self.engine.view();
+        let current = Underlay {
+            node: view.node_id()?.clone(),
+            port: view.data_path_port()?,
+        };
+        if self.underlay.as_ref() == Some(&current) {
+            return None;
+        }
+        self.underlay = Some(current.clone());
+        Some(current)
+    }
+
+    /// Returns the cluster's networks if they changed since they were last sent.
+    fn changed_networks(&mut self, is_urgent: bool) -> Option<Vec<Network>> {
+        self.are_networks_unchecked = !is_urgent && monotonic() < self.networks_paused_until;
+        if self.are_networks_unchecked {
+            return None;
+        }
+        let current = self.engine.view().networks();
+        let versions: Vec<(String, u64)> = current
+            .iter()
+            .map(|network| (network.id.0.clone(), network.meta.version.index))
+            .collect();
+        if versions == self.networks {
+            return None;
+        }
+        let pause_ms =
+            (versions.len().saturating_sub(UNBATCHED_NETWORKS) / NETWORKS_PER_PAUSE_MS) as u64;
+        self.networks_paused_until = monotonic().plus(pause_ms.min(NETWORKS_PAUSE_MS_MAX));
+        self.networks = versions;
+        Some(self.engine.view().networks().into_iter().cloned().collect())
+    }
+
+    /// Fails all pending requests with `error`, so that no caller waits on a full disk.
+    fn fail_pending(&mut self, error: &Error) {
+        for reply_tx in std::mem::take(&mut self.pending).into_values() {
+            let _ = reply_tx.try_send(Err(error.clone()));
+        }
+    }
+}
+
+/// Applies the engine's effects in order: underlay, networks and routes first, then the task steps
+/// that depend on them.
+async fn apply_batches(batches: Receiver<Batch>, executor: Executor) {
+    while let Ok(mut batch) = batches.recv().await {
+        // Merge all queued batches, so that newer state replaces older state. Otherwise a node that
+        // applies routes slowly would fall further and further behind.
+        let waiting = std::iter::from_fn(|| batches.try_recv().ok());
+        waiting.take(BATCHES_MAX).for_each(|next| batch.merge(next));
+        if let Some(underlay) = batch.underlay
+            && let Err(error) = executor.network().set_underlay(underlay).await
+        {
+            log::error!("failed to configure the tunnels between nodes: {error}");
+        }
+        if let Some(networks) = batch.networks
+            && let Err(error) = executor.network().set_cluster_networks(networks).await
+        {
+            log::error!("failed to configure the cluster networks: {error}");
+        }
+        if let Some(routes) = batch.routes
+            && let Err(error) = executor.network().set_routes(routes).await
+        {
+            log::error!("routes: {error}");
+        }
+        for step in batch.steps {
+            perform(&executor, step);
+        }
+    }
+}
+
+fn perform(executor: &Executor, step: Step) {
+    log::debug!("step {}", describe_step(&step));
+    executor.perform(step);
+}
+
+/// Formats a step for the log, without its spec.
+fn describe_step(step: &Step) -> String {
+    match step {
+        Step::Prepare(run) => format!("prepare {}", run.name),
+        Step::Start { task } => format!("start {task}"),
+        Step::Stop { task, grace_ms } => format!("stop {task} within {grace_ms} ms"),
+        Step::Remove { task } => format!("remove {task}"),
+        Step::RestartLocal { container } => format!("restart container {container}"),
+        Step::Measure { task } => format!("measure {task}"),
+        Step::KeepFiles { files } => format!("keep {} secrets and configs", files.len()),
+    }
+}
+
+/// Returns the engine's clock in milliseconds. This is `CLOCK_BOOTTIME`, which keeps running during
+/// suspend.
+pub(super) fn monotonic() -> Millis {
+    let at = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    let millis = i128::from(at.tv_sec) * 1000 + i128::from(at.tv_nsec) / 1_000_000;
+    Millis(u64::try_from(millis).unwrap_or(0))
+}
+
+fn to_agent_error(error: request::ApiError) -> Error {
+    let kind = match error.kind {
+        request::Kind::Invalid => Kind::Invalid,
+        request::Kind::NotFound => Kind::NotFound,
+        request::Kind::Conflict => Kind::Conflict,
+        request::Kind::Internal => Kind::Internal,
+        request::Kind::NotImplemented => Kind::NotImplemented,
+        request::Kind::Unavailable | request::Kind::NotLeader => Kind::Unavailable,
+    };
+    Error {
+        kind,
+        message: error.message,
+    }
+}
+
+fn to_api_event(event: ModelEvent) -> Event {
+    Event {
+        kind: match event.kind {
+            "node" => EventKind::Node,
+            "network" => EventKind::Network,
+            "secret" => EventKind::Secret,
+            "config" => EventKind::Config,
+            _ => EventKind::Service,
+        },
+        action: event.action.to_owned(),
+        id: event.id,
+        attributes: event.attributes,
+        swarm: true,
+        time: event.time,
+    }
+}

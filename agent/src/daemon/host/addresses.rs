@@ -1,0 +1,200 @@
+//! Lists this host's IP addresses and selects source addresses.
+
+use skep_base::error::{Error, Result};
+use std::ffi::CStr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd;
+
+/// Maximum number of interface addresses to list. A node with more has a bridge per container.
+const ADDRESSES_MAX: usize = 4096;
+/// Addresses in the documentation ranges, used to look up the default route. No packet is sent to
+/// them.
+const PROBE_ADDRS: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
+
+/// An address specified by the user.
+pub(crate) struct AddrSpec {
+    pub(crate) addr: SocketAddr,
+    /// The interface, if the user specified one instead of an IP address.
+    pub(crate) interface: Option<String>,
+}
+
+/// Parses an IP address or interface name with an optional port. `port` is the default.
+///
+/// # Errors
+/// Fails if the host part is neither an IP address nor an interface that has one.
+pub(crate) fn parse_addr_spec(spec: &str, port: u16) -> Result<AddrSpec> {
+    let (host, port) = split_host_port(spec, port);
+    let (ip, interface) = match host.parse() {
+        Ok(ip) => (ip, None),
+        Err(_) => {
+            let ip = interface_addr(host, false).ok_or_else(|| {
+                let message = format!("interface {host} not found, and not an IP address");
+                Error::invalid(message)
+            })?;
+            (ip, Some(host.to_owned()))
+        }
+    };
+    Ok(AddrSpec {
+        addr: SocketAddr::new(ip, port),
+        interface,
+    })
+}
+
+fn split_host_port(spec: &str, default: u16) -> (&str, u16) {
+    if spec.parse::<IpAddr>().is_ok() {
+        return (spec, default);
+    }
+    let with_port = spec.rsplit_once(':');
+    let with_port = with_port.and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    let (host, port) = with_port.unwrap_or((spec, default));
+    (host.trim_matches(['[', ']']), port)
+}
+
+/// Returns the source address that the kernel would use to reach `remote`. No packet is sent.
+pub(crate) fn source_for(remote: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = match remote {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    if remote.is_ipv6() {
+        prefer_stable_source(&socket);
+    }
+    socket.connect(remote).ok()?;
+    let ip = socket.local_addr().ok()?.ip();
+    (!ip.is_unspecified() && !is_link_local(ip)).then_some(ip)
+}
+
+/// Prefers a stable IPv6 source address. With privacy extensions, the temporary address changes
+/// daily.
+fn prefer_stable_source(socket: &UdpSocket) {
+    let preference: libc::c_int = libc::IPV6_PREFER_SRC_PUBLIC;
+    // SAFETY: the descriptor is open, and the value is an int of the stated size. If the call
+    // fails, the kernel uses its default preference.
+    unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_IPV6,
+            libc::IPV6_ADDR_PREFERENCES,
+            (&raw const preference).cast(),
+            size_of::<libc::c_int>() as libc::socklen_t,
+        );
+    }
+}
+
+/// Returns whether `ip` is an IPv6 link-local address, which is unusable without an interface.
+fn is_link_local(ip: IpAddr) -> bool {
+    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
+}
+
+/// Returns the source address of the default route, or else an address on a network without a
+/// gateway, where other nodes may still be. That fallback skips container networks, which are all
+/// that an unplugged node has. Prefers IPv6 if `is_v6` is set, and IPv4 otherwise.
+pub(crate) fn default_source(is_v6: bool) -> Option<IpAddr> {
+    let is_other_family = |ip: &IpAddr| ip.is_ipv6() != is_v6;
+    let mut probes = PROBE_ADDRS;
+    probes.sort_by_key(is_other_family);
+    let routed = probes.into_iter().find_map(|ip| source_for((ip, 9).into()));
+    routed.or_else(|| {
+        let all = interface_addrs().into_iter();
+        let usable = all.filter(|(name, ip)| !is_container_interface(name) && !ip.is_loopback());
+        usable.map(|(_, ip)| ip).min_by_key(is_other_family)
+    })
+}
+
+/// Returns whether `interface` is named like a container bridge or veth of Docker or skep.
+fn is_container_interface(interface: &str) -> bool {
+    ["skep", "docker", "br-", "veth"]
+        .iter()
+        .any(|own| interface.starts_with(own))
+}
+
+/// Returns the result of `default_source`, preferring IPv4, or else the loopback address.
+pub(crate) fn default_or_loopback() -> IpAddr {
+    default_source(false).unwrap_or(Ipv4Addr::LOCALHOST.into())
+}
+
+/// Returns an address of the interface, preferring the family that `is_v6` selects.
+pub(crate) fn interface_addr(name: &str, is_v6: bool) -> Option<IpAddr> {
+    let all = interface_addrs().into_iter();
+    let own = all.filter_map(|(interface, ip)| (interface == name).then_some(ip));
+    own.min_by_key(|ip| ip.is_ipv6() != is_v6)
+}
+
+/// Returns whether `ip` is assigned to a local interface.
+pub(crate) fn is_local(ip: IpAddr) -> bool {
+    interface_addrs().iter().any(|(_, own)| *own == ip)
+}
+
+/// Lists interface names and addresses, except IPv6 link-local addresses.
+fn interface_addrs() -> Vec<(String, IpAddr)> {
+    let mut addrs = Vec::new();
+    let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
+    // SAFETY: `list` is valid for the call to write a pointer to.
+    if unsafe { libc::getifaddrs(&raw mut list) } != 0 {
+        return addrs;
+    }
+    let mut next = list;
+    while !next.is_null() && addrs.len() < ADDRESSES_MAX {
+        // SAFETY: the list's entries are valid until it is freed below, and
+        // `next` is one of them.
+        let entry = unsafe { &*next };
+        next = entry.ifa_next;
+        if entry.ifa_addr.is_null() || entry.ifa_name.is_null() {
+            continue;
+        }
+        // SAFETY: `ifa_addr` is not null and points to a complete socket address of the family in
+        // its first field.
+        let ip = unsafe {
+            match i32::from((*entry.ifa_addr).sa_family) {
+                libc::AF_INET => {
+                    let address = entry.ifa_addr.cast::<libc::sockaddr_in>().read_unaligned();
+                    Some(IpAddr::V4(Ipv4Addr::from(u32::from_be(
+                        address.sin_addr.s_addr,
+                    ))))
+                }
+                libc::AF_INET6 => {
+                    let address = entry.ifa_addr.cast::<libc::sockaddr_in6>().read_unaligned();
+                    Some(IpAddr::V6(Ipv6Addr::from(address.sin6_addr.s6_addr)))
+                }
+                _ => None,
+            }
+        };
+        // SAFETY: the name is not null, is NUL-terminated, and is valid until the list is freed.
+        let name = unsafe { CStr::from_ptr(entry.ifa_name) };
+        if let Some(ip) = ip.filter(|ip| !is_link_local(*ip)) {
+            addrs.push((name.to_string_lossy().into_owned(), ip));
+        }
+    }
+    // SAFETY: `list` came from `getifaddrs`, and no reference into it remains.
+    unsafe { libc::freeifaddrs(list) };
+    addrs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recognizes_container_interfaces_by_name() {
+        assert!(["skep0", "docker0", "br-3f2a", "veth12"].map(is_container_interface) == [true; 4]);
+        assert!(["eth0", "wlan0", "end0", "br0"].map(is_container_interface) == [false; 4]);
+    }
+
+    #[test]
+    fn parses_an_address_or_interface_with_an_optional_port() {
+        let parse = |spec: &str| parse_addr_spec(spec, 2377).expect(spec).addr.to_string();
+        assert_eq!(parse("10.1.2.3"), "10.1.2.3:2377");
+        assert_eq!(parse("10.1.2.3:99"), "10.1.2.3:99");
+        assert_eq!(parse("fd00::1"), "[fd00::1]:2377");
+        assert_eq!(parse("[fd00::1]:5"), "[fd00::1]:5");
+        assert_eq!(parse("[fd00::1]"), "[fd00::1]:2377");
+        assert!(parse_addr_spec("no-such-interface", 1).is_err());
+        let lo = parse_addr_spec("lo:7", 1).expect("every machine has it");
+        assert_eq!(lo.interface.as_deref(), Some("lo"));
+        assert!(is_local(lo.addr.ip()));
+    }
+}

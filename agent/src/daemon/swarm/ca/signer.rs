@@ -1,0 +1,62 @@
+//! Signs node certificates. Uses the external CA servers that the spec lists for the current CA, or
+//! else the CA key in this manager's cluster state.
+//!
+//! **Invariant:** if external servers are configured, certificates for other nodes come only from
+//! them, even if the swarm has the CA key.
+
+use crate::daemon::swarm::{Swarm, lock};
+use skep_base::error::Result;
+use skep_base::threads::unblock;
+use skep_control::model::{Cluster, ExternalCa, NodeRole};
+use skep_transport::identity::{ExternalCaClient, RootCa};
+use std::time::Duration;
+
+/// Loads the cluster's current signing CA.
+pub(super) fn load_ca(cluster: &Cluster) -> Result<RootCa> {
+    RootCa::load(&cluster.ca_cert_pem, &cluster.ca_key_pem)
+}
+
+impl Swarm {
+    /// Issues a certificate for the CSR `request`. Returns it and its issuer's certificate as PEM.
+    /// An external CA chooses the validity period itself.
+    pub(crate) async fn issue(
+        &self,
+        cluster: &Cluster,
+        request: &[u8],
+        role: NodeRole,
+        validity_nanos: i64,
+    ) -> Result<String> {
+        let servers = &cluster.spec.ca_config.external_cas;
+        let Some(external) = self.external_ca(&load_ca(cluster)?, servers)? else {
+            return self.issue_locally(cluster, request, role, validity_nanos);
+        };
+        let (request, id) = (request.to_vec(), cluster.id.clone());
+        let issued = unblock(move || external.issue(&request, role, &id)).await?;
+        Ok(issued.chain_pem)
+    }
+
+    /// Like `issue`, but always signs with the swarm's own CA key.
+    pub(super) fn issue_locally(
+        &self,
+        cluster: &Cluster,
+        request: &[u8],
+        role: NodeRole,
+        validity_nanos: i64,
+    ) -> Result<String> {
+        let validity = u64::try_from(validity_nanos).unwrap_or(0);
+        let (now, validity) = (self.clock().now(), Duration::from_nanos(validity));
+        let issued = load_ca(cluster)?.issue(request, role, &cluster.id, now, validity)?;
+        Ok(issued.chain_pem)
+    }
+
+    /// Returns a client for those servers in `servers` that sign for `ca`, if there are any.
+    pub(super) fn external_ca(
+        &self,
+        ca: &RootCa,
+        servers: &[ExternalCa],
+    ) -> Result<Option<ExternalCaClient>> {
+        let identity = lock(&self.0.identity);
+        let (key, clock) = (identity.key()?, identity.clock.clone());
+        ExternalCaClient::new(ca, servers, identity.member(), &key, clock)
+    }
+}

@@ -1,0 +1,80 @@
+//! Peer-to-peer image transfer: fetches images that tasks need from other nodes, and
+//! serves this node's images to them.
+//!
+//! ```text
+//!   resolve         resolves a name to a digest, and a digest to the nodes that have it
+//!   fetch           fetches an image: documents, then layers; callers share one fetch
+//!   layer_download  downloads a layer in parts, from several nodes at once
+//!   server          serves other nodes' requests
+//!   pull_lease      chooses the node that pulls from a registry if no node has the image
+//!   authorization   decides which worker may download which image
+//!   protocol        the wire protocol, one request per stream
+//!   rate_limit      the `--image-rate` limit
+//! ```
+//!
+//! A "document" is an image's index, manifest or config.
+//!
+//! **Invariant:** a worker can resolve a name or download content only if `authorization` allows it.
+//!
+//! `skep_control::distribution::scheduler` decides which part goes to which node. `skep_images` verifies the
+//! received data.
+
+mod authorization;
+mod fetch;
+mod layer_download;
+mod protocol;
+mod pull_lease;
+mod rate_limit;
+mod resolve;
+mod server;
+
+use super::lock;
+use rate_limit::RateLimiter;
+use skep_control::distribution::pull_lease::PullCoordinator;
+use skep_control::model::NodeId;
+use skep_executor::FetchEvent;
+use skep_images::{Digest, Store};
+use smol::channel::Sender;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+/// This node's state for peer-to-peer image transfer.
+pub(super) struct ImageTransfers {
+    store: Store,
+    started: Instant,
+    /// The callers that wait for each running fetch.
+    waiters: Mutex<BTreeMap<String, Vec<Sender<FetchEvent>>>>,
+    /// Layers that a fetch is downloading. Other fetches that need one of them wait.
+    locked_layers: Mutex<BTreeSet<Digest>>,
+    /// Layer downloads in progress, for peers that request the same layers.
+    downloads: Mutex<BTreeMap<Digest, Arc<layer_download::LayerDownload>>>,
+    /// Layers that this node is serving.
+    uploads: Mutex<BTreeMap<Digest, Arc<server::LayerUpload>>>,
+    authorizations: Mutex<authorization::Authorizations>,
+    /// Which nodes pull from registries. Used only while this node is the leader.
+    pulls: Mutex<PullCoordinator>,
+    /// One lock per peer, held while a part is sent to it.
+    send_locks: Mutex<BTreeMap<NodeId, Arc<smol::lock::Mutex<()>>>>,
+    send_limit: RateLimiter,
+    receive_limit: RateLimiter,
+}
+
+impl ImageTransfers {
+    /// `rate` is the limit in bytes per second, for each direction.
+    pub(super) fn new(store: Store, rate: Option<u64>) -> Self {
+        Self {
+            store,
+            started: Instant::now(),
+            waiters: Mutex::default(),
+            locked_layers: Mutex::default(),
+            downloads: Mutex::default(),
+            uploads: Mutex::default(),
+            authorizations: Mutex::default(),
+            pulls: Mutex::default(),
+            send_locks: Mutex::default(),
+            send_limit: RateLimiter::new(rate),
+            receive_limit: RateLimiter::new(rate),
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! Resolves image names to digests, and finds the nodes that have a digest.
+
+use super::protocol::{
+    DOCUMENT_BYTES_MAX, ImageRequest, RESPONSE_TIMEOUT, read_message, with_timeout, write_message,
+};
+use crate::daemon::swarm::Swarm;
+use crate::daemon::swarm::peer::secrets::other_managers;
+use serde::de::DeserializeOwned;
+use skep_base::error::{Error, Result};
+use skep_control::distribution::scheduler::designated_holder;
+use skep_control::engine::{Contact, View};
+use skep_control::model::{NodeId, WorkerAccess};
+use skep_control::wire::StreamKind;
+use skep_images::{Digest, Distribution, Reference, unpacked};
+use smol::channel::bounded;
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+/// Maximum number of nodes to query, including those that do not advertise the image.
+/// Advertisements take a few seconds to spread, and list only some images if a node has many.
+pub(super) const QUERIED_MAX: usize = 64;
+/// Number of nodes queried concurrently.
+const CONCURRENCY: usize = 16;
+/// Timeout for a node to report whether it has an item.
+pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a manager to query all nodes, one of which may have just died.
+const SEARCH_TIMEOUT: Duration = LOOKUP_TIMEOUT.saturating_mul((QUERIED_MAX / CONCURRENCY) as u32);
+
+impl Swarm {
+    /// Resolves an image name across the cluster. Only managers can search all nodes, so a worker
+    /// queries the managers.
+    ///
+    /// # Errors
+    /// Returns `No such image`, with a note on which other nodes were queried.
+    pub(crate) async fn resolve_image_name(&self, name: &str) -> Result<Distribution> {
+        let (store, own) = (self.0.images.store.clone(), name.to_owned());
+        let own = skep_base::threads::unblock(move || store.distribution(&own)).await;
+        // A user-supplied image on another node takes precedence over a cached registry image here.
+        if own.as_ref().is_ok_and(|found| !found.is_cached) || self.transport().is_none() {
+            return Ok(own?);
+        }
+        let (is_manager, others) = self
+            .0
+            .engine
+            .view(|view| (view.is_manager(), live_peers(view)))
+            .await;
+        // Otherwise a compromised worker could choose the image that all nodes run under a name.
+        let distrusts_workers = self.worker_access().await != WorkerAccess::Full;
+        let targets = match is_manager && !distrusts_workers {
+            true => others,
+            false => self.0.engine.view(other_managers).await,
+        };
+        let (enough, timeout) = match is_manager {
+            true => (usize::MAX, LOOKUP_TIMEOUT),
+            false => (1, SEARCH_TIMEOUT),
+        };
+        let request = ImageRequest::Resolve(name.to_owned());
+        let responses = self.query_nodes::<Vec<u8>>(&targets, &request, enough, timeout);
+        let responses = responses.await;
+        let responses = responses
+            .iter()
+            .filter_map(|(_, json)| serde_json::from_slice(json).ok());
+        pick_by_vote(responses.chain(own.as_ref().ok().cloned())).ok_or_else(|| {
+            let absent = own.err().map(|absent| absent.message).unwrap_or_default();
+            let message = match is_manager {
+                true if distrusts_workers => {
+                    format!(
+                        "{absent}: no manager has it, and workers are not asked while their access is restricted"
+                    )
+                }
+                true if targets.is_empty() => absent,
+                true => format!("{absent}: no other node that is up has it"),
+                // The manager may know the image: workers can resolve only their tasks' images.
+                false => format!("{absent}: this worker may take only the images of its tasks from other nodes; pull or load it here, or prefetch it"),
+            };
+            Error::not_found(message)
+        })
+    }
+
+    /// Returns whether any of `holders` reports that the image came from the registry in its name.
+    pub(super) async fn is_cached(
+        &self,
+        holders: &[Contact],
+        image: Digest,
+        name: &Reference,
+    ) -> bool {
+        /// Number of responses to collect. A node that has just fetched the image has not yet
+        /// recorded its origin.
+        const RESPONSES_MAX: usize = 3;
+        let name = name.to_string();
+        let request = ImageRequest::Cached { image, name };
+        let responses = self
+            .query_nodes::<bool>(holders, &request, RESPONSES_MAX, LOOKUP_TIMEOUT)
+            .await;
+        responses.iter().any(|(_, is_cached)| *is_cached)
+    }
+
+    /// Splits the other live nodes into those that advertise the manifest or index `digest`, and
+    /// the rest.
+    pub(super) async fn holders(&self, digest: Digest) -> (Vec<Contact>, Vec<Contact>) {
+        let read = self.0.engine.view(move |view| {
+            let prefixes = [digest, unpacked(&digest)].map(|digest| digest.start());
+            live_peers(view).into_iter().partition(|node: &Contact| {
+                let advert = view.said_by(&node.node);
+                advert.is_some_and(|record| prefixes.iter().any(|start| record.holds(*start)))
+            })
+        });
+        read.await
+    }
+
+    /// Returns whether this node must keep an image for the cluster: a service runs it or would
+    /// roll back to it, and no other node is chosen to keep it. Assumes that it is needed if no
+    /// manager responds.
+    pub(crate) async fn must_keep_image(&self, image: Digest) -> bool {
+        let store = self.0.images.store.clone();
+        let id = skep_base::threads::unblock(move || store.id_instead(&image)).await;
+        let here = self.0.engine.view(move |view| {
+            let is_needed = match is_designated_holder(view, &image, id.as_ref()) {
+                true => is_needed_by_service(view, &image),
+                false => Some(false),
+            };
+            (is_needed, live_managers(view))
+        });
+        let (is_needed, managers) = here.await;
+        if let Some(is_needed) = is_needed {
+            return is_needed;
+        }
+        let request = ImageRequest::InUse(image);
+        let responses = self
+            .query_nodes::<bool>(&managers, &request, 1, LOOKUP_TIMEOUT)
+            .await;
+        responses.first().is_none_or(|(_, is_needed)| *is_needed)
+    }
+
+    /// Queries `nodes`, `CONCURRENCY` at a time, until `enough` of them have returned a value.
+    pub(super) async fn query_nodes<T: DeserializeOwned + Send + 'static>(
+        &self,
+        nodes: &[Contact],
+        request: &ImageRequest,
+        enough: usize,
+        timeout: Duration,
+    ) -> Vec<(NodeId, T)> {
+        let mut results = Vec::new();
+        for batch in nodes
+            .get(..nodes.len().min(QUERIED_MAX))
+            .unwrap_or_default()
+            .chunks(CONCURRENCY)
+        {
+            let (tx, rx) = bounded(CONCURRENCY);
+            let tasks = batch.iter().map(|node| {
+                let (swarm, node, tx) = (self.clone(), node.clone(), tx.clone());
+                let request = request.clone();
+                skep_base::threads::spawn(async move {
+                    let result = swarm.query_node(&node, &request, DOCUMENT_BYTES_MAX, timeout);
+                    let result = result.await;
+                    match result {
+                        Ok(response) => drop(tx.send((node.node, response)).await),
+                        Err(error) => {
+                            log::debug!("image query to node {} failed: {error}", node.node)
+                        }
+                    }
+                })
+            });
+            // Dropping the tasks cancels the remaining queries.
+            let _tasks: Vec<_> = tasks.collect();
+            drop(tx);
+            while let Ok((node, response)) = rx.recv().await {
+                results.extend(response.map(|response: T| (node, response)));
+                if results.len() >= enough {
+                    return results;
+                }
+            }
+        }
+        results
+    }
+
+    /// Queries one node. Returns `None` if the node has no result.
+    pub(super) async fn query_node<T: DeserializeOwned>(
+        &self,
+        node: &Contact,
+        request: &ImageRequest,
+        max: usize,
+        timeout: Duration,
+    ) -> io::Result<Option<T>> {
+        let transport = self.transport().ok_or(io::ErrorKind::NotConnected)?;
+        let stream = transport.open_stream(node, StreamKind::Image).await;
+        let mut stream = stream.map_err(io::Error::other)?;
+        with_timeout(RESPONSE_TIMEOUT, write_message(&mut stream, request)).await?;
+        with_timeout(timeout, read_message(&mut stream, max)).await
+    }
+}
+
+/// Picks the image that most nodes have under a name. Ties are broken deterministically, so that
+/// nodes that resolve the name at different times run the same image. A user-supplied image takes
+/// precedence over a cached registry image.
+fn pick_by_vote(responses: impl Iterator<Item = Distribution>) -> Option<Distribution> {
+    let mut votes: BTreeMap<Digest, (usize, Distribution)> = BTreeMap::new();
+    for candidate in responses {
+        let is_cached = candidate.is_cached;
+        let (votes, image) = votes
+            .entry(candidate.descriptor.digest)
+            .or_insert((0, candidate));
+        *votes += 1;
+        image.is_cached &= is_cached;
+    }
+    let winner = votes
+        .into_values()
+        .max_by_key(|(votes, image)| (!image.is_cached, *votes));
+    winner.map(|(_, image)| image)
+}
+
+/// Returns whether this node is the one chosen to keep an image, among its holders. Only holders
+/// with the same platform count, because each has only its own variant of an index. `id` is set if
+/// some layers exist here only unpacked. A node with the compressed layers is then preferred,
+/// because older nodes need those.
+fn is_designated_holder(view: View<'_>, image: &Digest, id: Option<&Digest>) -> bool {
+    let Some(own) = view.node_id() else {
+        return false;
+    };
+    let platform = &view.said_by(own).map(|own| own.description().platform);
+    let holders = |digest: &Digest| {
+        let start = digest.start();
+        let holders = view.said().filter(move |(_, is_up, record)| {
+            *is_up && record.holds(start) && Some(record.description().platform) == *platform
+        });
+        holders.map(|(node, ..)| node)
+    };
+    if id.is_some() && holders(image).any(|node| node != own) {
+        return false;
+    }
+    let holders = holders(id.unwrap_or(image));
+    designated_holder(&image.to_string(), holders.chain([own])) == Some(own)
+}
+
+/// Returns whether a service needs the image, or `None` if this node is not a manager.
+pub(super) fn is_needed_by_service(view: View<'_>, image: &Digest) -> Option<bool> {
+    let is_manager = view.is_manager();
+    is_manager.then(|| view.misses_image(&image.to_string()))
+}
+
+/// Returns the other managers that are up, the leader first. A manager that is down would make
+/// every query wait for its timeout.
+pub(super) fn live_managers(view: View<'_>) -> Vec<Contact> {
+    let mut live = other_managers(view);
+    live.retain(|manager| view.is_up(&manager.node));
+    live
+}
+
+/// Returns the other nodes that are up.
+pub(super) fn live_peers(view: View<'_>) -> Vec<Contact> {
+    let records = view.said();
+    let others = records.filter(|(node, is_up, _)| *is_up && Some(*node) != view.node_id());
+    others.filter_map(|(node, ..)| view.contact(node)).collect()
+}

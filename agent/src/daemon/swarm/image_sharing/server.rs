@@ -1,0 +1,335 @@
+//! Serves other nodes' requests for image metadata and layers.
+
+use super::lock;
+use super::protocol::{
+    ImageRequest, PartOffer, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT, Ranges, read_message,
+    with_timeout, write_message,
+};
+use super::resolve::is_needed_by_service;
+use crate::daemon::engine_loop::monotonic;
+use crate::daemon::swarm::Swarm;
+use skep_control::distribution::scheduler::{
+    Availability, PartRequest, PartResponse, PartSet, Seeder,
+};
+use skep_control::model::{Millis, NodeId, NodeRole};
+use skep_control::wire::Peer;
+use skep_images::{CHUNK_BYTES_MAX, Digest, Offer, PART_BYTES};
+use skep_transport::Stream;
+use smol::io::AsyncWriteExt as _;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// Maximum number of layers being served at once. Beyond that, the least recently requested layer's
+/// state is dropped, and which peer has which part must be learned again.
+const UPLOADS_MAX: usize = 32;
+/// A layer's chunk list is dropped after this many milliseconds without a request.
+const IDLE_TTL_MS: u64 = 180_000;
+/// Bytes read and sent at a time, so that the node's other traffic can interleave.
+const BUFFER_BYTES: usize = 32 << 10;
+/// Timeout for sending a chunk list or document to a node on a slow link.
+const SEND_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The state of a layer that this node is serving.
+#[derive(Default)]
+pub(super) struct LayerUpload {
+    seeder: Mutex<Seeder>,
+    /// The chunk list. The first request computes it, and concurrent requests wait for it.
+    chunks: smol::lock::Mutex<Option<Arc<Vec<u8>>>>,
+    requested_at: Mutex<Millis>,
+}
+
+impl Swarm {
+    /// Serves one image request from another node.
+    pub(crate) async fn serve_image(self, from: Peer, mut stream: Stream) {
+        let result = async {
+            let request: ImageRequest = with_timeout(
+                RESPONSE_TIMEOUT,
+                read_message(&mut stream, REQUEST_BYTES_MAX),
+            )
+            .await?;
+            match request.content() {
+                Some(blob) if !self.may_download(&from, blob).await => {
+                    with_timeout(RESPONSE_TIMEOUT, respond_not_found(&request, &mut stream))
+                        .await?;
+                }
+                _ => {
+                    self.handle_image_request(&from, request, &mut stream)
+                        .await?
+                }
+            }
+            stream.close().await
+        };
+        let result: io::Result<()> = result.await;
+        if let Err(error) = result {
+            log::debug!(
+                "failed to handle an image request from node {}: {error}",
+                from.node
+            );
+        }
+    }
+
+    async fn handle_image_request(
+        &self,
+        from: &Peer,
+        request: ImageRequest,
+        stream: &mut Stream,
+    ) -> io::Result<()> {
+        let store = self.0.images.store.clone();
+        match request {
+            ImageRequest::Resolve(name) => {
+                let resolved = self.resolve_for_peer(from, name).await;
+                let resolved = resolved.and_then(|resolved| serde_json::to_vec(&resolved).ok());
+                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &resolved)).await
+            }
+            ImageRequest::Document(digest) => {
+                let document = skep_base::threads::unblock(move || store.document(&digest)).await;
+                with_timeout(SEND_TIMEOUT, write_message(stream, &document)).await
+            }
+            ImageRequest::Chunks(layer) => {
+                let chunks = self.chunk_list(layer).await;
+                with_timeout(SEND_TIMEOUT, write_message(stream, &chunks.as_deref())).await
+            }
+            ImageRequest::Sample(content) => {
+                let sample = skep_base::threads::unblock(move || store.sample(&content)).await;
+                with_timeout(SEND_TIMEOUT, write_message(stream, &sample)).await
+            }
+            ImageRequest::Cached { image, name } => {
+                let lookup = move || store.is_cached(&image, &name.parse().ok()?);
+                with_timeout(
+                    RESPONSE_TIMEOUT,
+                    write_message(stream, &skep_base::threads::unblock(lookup).await),
+                )
+                .await
+            }
+            ImageRequest::Prefetch(_) if from.role != NodeRole::Manager => {
+                Err(io::ErrorKind::PermissionDenied.into())
+            }
+            ImageRequest::Prefetch(name) => {
+                let fetched = self.prefetch_image(&name).await;
+                let failure = fetched.err().map(|error| error.message);
+                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &failure)).await
+            }
+            ImageRequest::InUse(image) => {
+                let is_needed = self
+                    .0
+                    .engine
+                    .view(move |view| is_needed_by_service(view, &image));
+                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &is_needed.await)).await
+            }
+            ImageRequest::Pull { image, status } => {
+                let decision = self.decide_pull_lease(&from.node, image, status).await;
+                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &Some(decision))).await
+            }
+            ImageRequest::Authorize { node, names } => {
+                with_timeout(
+                    RESPONSE_TIMEOUT,
+                    write_message(stream, &self.authorize_locally(&node, names).await),
+                )
+                .await
+            }
+            ImageRequest::Grant(layer) => self.serve_grant(&from.node, layer, stream).await,
+            ImageRequest::ReportDocument(document) => {
+                self.record_document(&from.node, &document).await;
+                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &Some(()))).await
+            }
+            ImageRequest::Part {
+                layer,
+                request: part_request,
+            } => {
+                self.serve_part(&from.node, layer, &part_request, stream)
+                    .await
+            }
+        }
+    }
+
+    /// Resolves a name for a peer. A manager gets only this node's local image, because it queries
+    /// the other nodes itself. An authorized worker gets the result of a cluster-wide search, if
+    /// this node is a manager.
+    async fn resolve_for_peer(
+        &self,
+        from: &Peer,
+        name: String,
+    ) -> Option<skep_images::Distribution> {
+        if from.role == NodeRole::Manager {
+            let store = self.0.images.store.clone();
+            return skep_base::threads::unblock(move || store.distribution(&name).ok()).await;
+        }
+        match self.may_resolve(&from.node, &name).await {
+            true => self.resolve_image_name(&name).await.ok(),
+            false => None,
+        }
+    }
+
+    /// Drops expired authorizations and the state of layers that are no longer requested. Must be
+    /// called periodically.
+    pub(crate) fn prune_uploads(&self) {
+        let now = monotonic();
+        lock(&self.0.images.authorizations).prune(now);
+        let mut uploads = lock(&self.0.images.uploads);
+        uploads.retain(|_, upload| lock(&upload.requested_at).plus(IDLE_TTL_MS) > now);
+    }
+
+    fn upload_state(&self, layer: Digest) -> Arc<LayerUpload> {
+        let mut uploads = lock(&self.0.images.uploads);
+        if uploads.len() >= UPLOADS_MAX && !uploads.contains_key(&layer) {
+            let oldest = uploads
+                .iter()
+                .min_by_key(|(_, upload)| *lock(&upload.requested_at));
+            if let Some(layer) = oldest.map(|(layer, _)| *layer) {
+                uploads.remove(&layer);
+            }
+        }
+        let upload = uploads.entry(layer).or_default().clone();
+        *lock(&upload.requested_at) = monotonic();
+        upload
+    }
+
+    /// Returns the layer's chunk list, or `None` if the layer is missing or corrupt.
+    async fn chunk_list(&self, layer: Digest) -> Option<Arc<Vec<u8>>> {
+        let upload = self.upload_state(layer);
+        let mut chunks = upload.chunks.lock().await;
+        if chunks.is_none() {
+            let store = self.0.images.store.clone();
+            store.missing(&[layer]).is_empty().then_some(())?;
+            match skep_base::threads::unblock(move || store.chunks(&layer)).await {
+                Ok(list) => *chunks = Some(Arc::new(list)),
+                Err(error) => log::error!("{error}"),
+            }
+        }
+        chunks.clone()
+    }
+
+    async fn serve_part(
+        &self,
+        to: &NodeId,
+        layer: Digest,
+        part_request: &PartRequest,
+        stream: &mut Stream,
+    ) -> io::Result<()> {
+        let store = self.0.images.store.clone();
+        let offer = skep_base::threads::unblock(move || store.offer(&layer)).await;
+        let upload = self.upload_state(layer);
+        let (answer, others) = {
+            let mut seeder = lock(&upload.seeder);
+            let answer = self.choose_part(&mut seeder, to, &layer, offer.as_ref(), part_request);
+            (answer, seeder.others(to))
+        };
+        let sent = async {
+            with_timeout(
+                RESPONSE_TIMEOUT,
+                write_message(
+                    stream,
+                    &PartOffer {
+                        answer,
+                        peers: others,
+                    },
+                ),
+            )
+            .await?;
+            let (PartResponse::Part(part), Some(offer)) = (answer, offer) else {
+                return Ok(true);
+            };
+            let ranges: Ranges =
+                with_timeout(RESPONSE_TIMEOUT, read_message(stream, REQUEST_BYTES_MAX)).await?;
+            self.send_part(to, offer, part, &ranges, stream).await?;
+            Ok(!ranges.is_empty())
+        };
+        let sent: io::Result<bool> = sent.await;
+        if let (PartResponse::Part(part), Ok(false) | Err(_)) = (answer, &sent) {
+            lock(&upload.seeder).take_back(part);
+        }
+        sent.map(drop)
+    }
+
+    fn choose_part(
+        &self,
+        seeder: &mut Seeder,
+        to: &NodeId,
+        layer: &Digest,
+        offer: Option<&Offer>,
+        part_request: &PartRequest,
+    ) -> PartResponse {
+        let download = lock(&self.0.images.downloads).get(layer).cloned();
+        let in_flight = download
+            .map(|download| download.in_flight())
+            .unwrap_or_default();
+        let count = offer.map_or(0, Offer::parts);
+        let mut has = PartSet::default();
+        if let Some(Offer::Partly(partial)) = offer {
+            let held = part_request.lacks.below(count);
+            let held = held.filter(|part| partial.has_part(*part));
+            held.for_each(|part| has.add(part));
+        }
+        let stock = Availability {
+            count,
+            has: match offer {
+                Some(Offer::Whole(..)) => None,
+                _ => Some(&has),
+            },
+            coming: &in_flight,
+        };
+        seeder.answer(monotonic(), to, stock, part_request)
+    }
+
+    /// Sends the requested ranges of a part. Only one part at a time is sent to a node, which
+    /// leaves room on the link for other traffic.
+    async fn send_part(
+        &self,
+        to: &NodeId,
+        offer: Offer,
+        part: u32,
+        ranges: &Ranges,
+        stream: &mut Stream,
+    ) -> io::Result<()> {
+        let total: u64 = ranges.iter().map(|(_, length)| u64::from(*length)).sum();
+        if total > PART_BYTES + CHUNK_BYTES_MAX as u64 {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        let send_lock = self.send_lock(to);
+        let _guard = send_lock.lock().await;
+        for (at, length) in ranges {
+            let end = at.saturating_add(u64::from(*length));
+            let mut at = *at;
+            while at < end {
+                let length = usize::try_from(end - at)
+                    .unwrap_or(BUFFER_BYTES)
+                    .min(BUFFER_BYTES);
+                let from = offer.clone();
+                let buffer = skep_base::threads::unblock(move || {
+                    let mut buffer = vec![0; length];
+                    from.read(part, at, &mut buffer).map(|()| buffer)
+                });
+                let buffer = buffer.await.map_err(io::Error::other)?;
+                self.0.images.send_limit.acquire(length).await;
+                with_timeout(RESPONSE_TIMEOUT, stream.write_all(&buffer)).await?;
+                at += length as u64;
+            }
+        }
+        Ok(())
+    }
+
+    fn send_lock(&self, to: &NodeId) -> Arc<smol::lock::Mutex<()>> {
+        let mut locks = lock(&self.0.images.send_locks);
+        locks.retain(|_, mutex| Arc::strong_count(mutex) > 1);
+        locks.entry(to.clone()).or_default().clone()
+    }
+}
+
+/// Responds as if this node did not have the requested blob.
+async fn respond_not_found(request: &ImageRequest, stream: &mut Stream) -> io::Result<()> {
+    match request {
+        ImageRequest::Part { .. } => {
+            let (answer, others) = (PartResponse::Nothing, Vec::new());
+            write_message(
+                stream,
+                &PartOffer {
+                    answer,
+                    peers: others,
+                },
+            )
+            .await
+        }
+        _ => write_message(stream, &None::<()>).await,
+    }
+}

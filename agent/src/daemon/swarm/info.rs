@@ -1,0 +1,168 @@
+//! Reports this node's swarm status, and locates the leader and the nodes of tasks.
+
+use super::membership::join::JoinState;
+use super::{Swarm, lock};
+use skep_backend::{Leadership, SwarmInfo, SwarmState};
+use skep_base::error::Result;
+use skep_control::engine::{Contact, Request, View, WAS_REMOVED};
+use skep_control::model::Task;
+use skep_control::view::LOCKED;
+
+/// The engine's part of the swarm status.
+struct EngineStatus {
+    is_manager: bool,
+    /// Why this manager does not participate in Raft, such as an unreadable log.
+    error: Option<String>,
+    managers: Vec<(String, String)>,
+}
+
+impl Swarm {
+    /// Returns the swarm section of `info`.
+    pub(crate) async fn facts(&self) -> SwarmInfo {
+        let Some(member) = self.membership() else {
+            return self.non_member_facts();
+        };
+        if self.is_locked() {
+            return SwarmInfo {
+                state: SwarmState::Locked,
+                node_addr: member.addr.ip().to_string(),
+                error: LOCKED.to_owned(),
+                ..SwarmInfo::default()
+            };
+        }
+        let status = self.0.engine.view(engine_status).await;
+        let mut managers = status.managers;
+        if managers.is_empty() {
+            let known = member.managers.iter();
+            managers = known
+                .map(|manager| (manager.node.0.clone(), manager.addr.to_string()))
+                .collect();
+        }
+        let error = match self.is_removed() {
+            true => WAS_REMOVED.to_owned(),
+            false => {
+                let trouble = lock(&self.0.last_error).clone();
+                trouble.or(status.error).unwrap_or_default()
+            }
+        };
+        SwarmInfo {
+            state: match error.is_empty() {
+                true => SwarmState::Active,
+                false => SwarmState::Error,
+            },
+            node_id: lock(&self.0.identity).node.0.clone(),
+            node_addr: member.addr.ip().to_string(),
+            manager: status.is_manager,
+            error,
+            managers,
+        }
+    }
+
+    /// Returns the status of a node that is not in a swarm, or is still joining one.
+    fn non_member_facts(&self) -> SwarmInfo {
+        match &*lock(&self.0.joining) {
+            JoinState::Idle => SwarmInfo::default(),
+            JoinState::Failed(reason) => SwarmInfo {
+                error: reason.clone(),
+                ..SwarmInfo::default()
+            },
+            JoinState::Pending {
+                managers,
+                last_error: trouble,
+                ..
+            } => SwarmInfo {
+                state: SwarmState::Pending,
+                error: trouble.clone(),
+                managers: managers
+                    .iter()
+                    .map(|addr| (String::new(), addr.clone()))
+                    .collect(),
+                ..SwarmInfo::default()
+            },
+        }
+    }
+
+    pub(crate) async fn leader(&self) -> Leadership {
+        if self.membership().is_none() || self.is_removed() || self.is_locked() {
+            return Leadership::NoSwarm;
+        }
+        let leadership = self
+            .0
+            .engine
+            .view(|view| (view.is_leader(), view.leader()))
+            .await;
+        match leadership {
+            (true, _) => Leadership::Local,
+            (false, Some(leader)) => Leadership::Remote(leader),
+            (false, None) => Leadership::Unknown,
+        }
+    }
+
+    pub(crate) async fn barrier(&self) -> Result<()> {
+        self.0.engine.request(Request::Barrier).await.map(drop)
+    }
+
+    /// Returns the node that has the given task or container, unless it is this node.
+    pub(crate) async fn locate(&self, name_or_id: &str) -> Option<Contact> {
+        let name_or_id = name_or_id.trim_start_matches('/').to_owned();
+        self.0
+            .engine
+            .view(move |view| locate_task(view, &name_or_id))
+            .await
+    }
+}
+
+fn engine_status(view: View<'_>) -> EngineStatus {
+    let managers = view.managers().into_iter();
+    EngineStatus {
+        is_manager: view.is_manager(),
+        error: view.trouble(),
+        managers: managers
+            .map(|manager| (manager.node.0, manager.addr.to_string()))
+            .collect(),
+    }
+}
+
+fn locate_task(view: View<'_>, name_or_id: &str) -> Option<Contact> {
+    let tasks = view.tasks();
+    let task = find_task(&tasks, name_or_id)?;
+    let node = task.node.as_ref()?;
+    if Some(node) == view.node_id() {
+        return None;
+    }
+    view.contact(node)
+}
+
+/// Finds a task by full ID, by name, then by unique ID prefix. `tasks` is sorted newest first, so a
+/// short name matches its latest attempt.
+fn find_task<'a>(tasks: &'a [Task], name_or_id: &str) -> Option<&'a Task> {
+    if name_or_id.is_empty() {
+        return None;
+    }
+    let exact = |task: &&Task| {
+        task.id.as_str() == name_or_id
+            || task.name == name_or_id
+            || container_id(task) == name_or_id
+    };
+    let short = |task: &&Task| {
+        task.name
+            .rsplit_once('.')
+            .is_some_and(|(name, _)| name == name_or_id)
+    };
+    if let Some(task) = tasks
+        .iter()
+        .find(exact)
+        .or_else(|| tasks.iter().find(short))
+    {
+        return Some(task);
+    }
+    let mut matching = tasks.iter().filter(|task| {
+        task.id.as_str().starts_with(name_or_id) || container_id(task).starts_with(name_or_id)
+    });
+    matching.next().filter(|_| matching.next().is_none())
+}
+
+fn container_id(task: &Task) -> &str {
+    let info = task.status.container.as_ref();
+    info.map_or("", |status| status.container.as_str())
+}

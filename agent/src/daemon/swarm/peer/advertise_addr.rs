@@ -1,0 +1,233 @@
+//! This node's listen, advertise and data path addresses.
+//!
+//! Owns `DATA/node/place`, which stores the addresses given to `swarm init` or `swarm join` for as
+//! long as the membership lasts.
+//!
+//! Invariant: a user-specified address that is not local (a router forwards it), or that comes from
+//! the agent's flags or the listen address, never changes. Any other address follows the host to a
+//! new network.
+
+use crate::daemon::Flags;
+use crate::daemon::host::addresses;
+use crate::daemon::swarm::{Swarm, lock};
+use serde::{Deserialize, Serialize};
+use skep_base::disk::{self, Durability};
+use skep_base::error::{Error, Result};
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+/// The value that Docker's client sends by default. It is treated as unspecified.
+const LISTEN_DEFAULT: &str = "0.0.0.0:2377";
+
+/// The addresses of this node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NodeAddrs {
+    /// The address of the swarm's single UDP port.
+    pub(crate) listen: SocketAddr,
+    /// The current advertise address.
+    pub(crate) addr: SocketAddr,
+    /// The interface to take the address from, if the user specified one.
+    interface: Option<String>,
+    /// Whether `addr` must never be updated automatically.
+    is_fixed: bool,
+    /// The address for container traffic between nodes. `None` means `addr`.
+    pub(crate) data_path: Option<IpAddr>,
+}
+
+impl NodeAddrs {
+    /// Builds the addresses from a request. Empty values default to the agent's flags. `peer` is
+    /// a peer that is used to select the source address.
+    ///
+    /// # Errors
+    /// Fails if a value is neither an IP address nor an interface.
+    pub(crate) fn resolve(
+        listen: &str,
+        advertise: &str,
+        flags: &Flags,
+        peer: Option<SocketAddr>,
+    ) -> Result<Self> {
+        let listen = parse_listen_addr(listen, flags.listen)?;
+        let port = listen.port();
+        if advertise.is_empty() {
+            let configured = flags.advertise_addr.or_else(|| if_specified(listen.ip()));
+            let found = configured.or_else(|| peer.and_then(addresses::source_for));
+            let ip = found.unwrap_or_else(addresses::default_or_loopback);
+            return Ok(Self {
+                listen,
+                addr: SocketAddr::new(ip, port),
+                interface: None,
+                is_fixed: configured.is_some(),
+                data_path: None,
+            });
+        }
+        let spec = addresses::parse_addr_spec(advertise, port).map_err(|e| {
+            Error::invalid(format!(
+                "advertise address must be a non-zero IP address or network interface (with \
+                 optional port number): {e}"
+            ))
+        })?;
+        Ok(Self {
+            listen,
+            addr: spec.addr,
+            is_fixed: spec.interface.is_none() && !addresses::is_local(spec.addr.ip()),
+            interface: spec.interface,
+            data_path: None,
+        })
+    }
+
+    /// Sets the data path address from an IP address or interface name, unless `spec` is empty.
+    ///
+    /// # Errors
+    /// Fails if the value is neither of these, or has a port.
+    pub(crate) fn with_data_path(mut self, spec: &str) -> Result<Self> {
+        if spec.is_empty() {
+            return Ok(self);
+        }
+        // Docker's error text.
+        const INVALID_DATA_PATH: &str = "data path address must be a non-zero IP address or network interface (without a port number)";
+        let parsed = addresses::parse_addr_spec(spec, 0)
+            .map_err(|e| Error::invalid(format!("{INVALID_DATA_PATH}: {e}")))?
+            .addr;
+        if parsed.port() != 0 || parsed.ip().is_unspecified() {
+            return Err(Error::invalid(INVALID_DATA_PATH));
+        }
+        self.data_path = Some(parsed.ip());
+        Ok(self)
+    }
+
+    /// Creates a `NodeAddrs` from only the listen and advertise addresses.
+    pub(super) fn new(listen: SocketAddr, addr: SocketAddr) -> Self {
+        Self {
+            listen,
+            addr,
+            interface: None,
+            is_fixed: false,
+            data_path: None,
+        }
+    }
+
+    /// Returns the new addresses if the advertise address is no longer local and may be changed.
+    pub(super) fn refreshed(&self) -> Option<Self> {
+        if self.is_fixed || addresses::is_local(self.addr.ip()) {
+            return None;
+        }
+        // Keep the address family: peers may support only the one that they already use.
+        let is_v6 = self.addr.is_ipv6();
+        let interface = self.interface.as_deref();
+        let interface_ip = interface.and_then(|name| addresses::interface_addr(name, is_v6));
+        // If there is no address at all, the cable is unplugged, so keep the old one.
+        let ip = interface_ip.or_else(|| addresses::default_source(is_v6))?;
+        Some(Self {
+            addr: SocketAddr::new(ip, self.addr.port()),
+            ..self.clone()
+        })
+    }
+
+    pub(crate) fn load(data_dir: &Path) -> Result<Option<Self>> {
+        disk::read_record(&path(data_dir))
+    }
+
+    /// Writes the addresses to disk and syncs them.
+    pub(crate) fn save(&self, data_dir: &Path) -> Result<()> {
+        disk::write_record(&path(data_dir), self, Durability::Synced)
+    }
+
+    pub(crate) fn remove(data_dir: &Path) {
+        // A leftover file has no effect without the membership.
+        let _ = std::fs::remove_file(path(data_dir));
+    }
+}
+
+impl Swarm {
+    /// Returns the data path address, if the user specified one.
+    pub(crate) fn data_path(&self) -> Option<IpAddr> {
+        lock(&self.0.addresses).as_ref()?.data_path
+    }
+}
+
+fn path(data_dir: &Path) -> PathBuf {
+    data_dir.join("node").join("place")
+}
+
+fn if_specified(ip: IpAddr) -> Option<IpAddr> {
+    (!ip.is_unspecified()).then_some(ip)
+}
+
+/// Parses a listen address: an IP address or interface name, with an optional port.
+fn parse_listen_addr(spec: &str, default: SocketAddr) -> Result<SocketAddr> {
+    if spec.is_empty() || spec == LISTEN_DEFAULT {
+        return Ok(default);
+    }
+    let parsed = addresses::parse_addr_spec(spec, default.port())
+        .map_err(|e| Error::invalid(format!("listen address must be an IP address or network interface (with optional port number): {e}")))?;
+    Ok(parsed.addr)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser as _;
+
+    fn resolve(flags: &[&str], listen: &str, advertise: &str) -> NodeAddrs {
+        let flags = Flags::try_parse_from([&["agent"], flags].concat()).expect("valid");
+        NodeAddrs::resolve(listen, advertise, &flags, None).expect("valid addresses")
+    }
+
+    #[test]
+    fn the_clients_default_listen_address_counts_as_unspecified() {
+        let flags = ["--listen", "127.0.0.1:7000"];
+        let addrs = resolve(&flags, LISTEN_DEFAULT, "");
+        assert_eq!(addrs.listen.to_string(), "127.0.0.1:7000");
+        assert_eq!(addrs.addr.to_string(), "127.0.0.1:7000");
+        assert_eq!(
+            resolve(&flags, "0.0.0.0:9", "").listen.to_string(),
+            "0.0.0.0:9"
+        );
+        assert_eq!(
+            resolve(&flags, "127.0.0.2", "").listen.to_string(),
+            "127.0.0.2:7000"
+        );
+    }
+
+    #[test]
+    fn parses_and_validates_the_data_path_address() {
+        let addrs = |spec: &str| resolve(&[], "", "127.0.0.1").with_data_path(spec);
+        let data_path = |spec: &str| addrs(spec).expect("valid addresses").data_path;
+        assert_eq!(data_path(""), None);
+        assert_eq!(data_path("10.9.0.1"), "10.9.0.1".parse().ok());
+        assert_eq!(data_path("lo"), "127.0.0.1".parse().ok());
+        for invalid in ["0.0.0.0", "10.9.0.1:4789", "nowhere0"] {
+            let error = addrs(invalid).expect_err("refused");
+            assert!(error.message.starts_with("data path address must be"));
+        }
+    }
+
+    #[test]
+    fn a_forwarded_address_stays_and_a_vanished_local_one_is_replaced() {
+        let forwarded = resolve(&[], "", "203.0.113.9:99");
+        assert_eq!(forwarded.addr.to_string(), "203.0.113.9:99");
+        assert_eq!(forwarded.refreshed(), None);
+        assert_eq!(
+            resolve(&[], "", "127.0.0.1").refreshed(),
+            None,
+            "the address is local"
+        );
+        let gone = NodeAddrs {
+            addr: "203.0.113.9:99".parse().expect("an address"),
+            interface: Some("lo".into()),
+            ..resolve(&[], "", "127.0.0.1")
+        };
+        let moved = gone.refreshed().expect("the address is not local");
+        assert_eq!(moved.addr.to_string(), "127.0.0.1:99");
+    }
+}
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<NodeAddrs>("node-place");
+    }
+}

@@ -1,0 +1,116 @@
+//! Opens streams to other nodes' APIs.
+//!
+//! When a node loses power, its connection appears healthy for several seconds. A leader change is
+//! detected sooner, so an unanswered request to the old leader is aborted at that point. Once a
+//! response has started, the stream is kept: after a stall, a former leader still reports the
+//! outcome of a write.
+
+use crate::daemon::swarm::Swarm;
+use skep_backend::Duplex;
+use skep_base::error::{Error, Result};
+use skep_control::engine::Contact;
+use skep_control::model::NodeId;
+use skep_control::wire::StreamKind;
+use skep_transport::Stream;
+use smol::Task;
+use smol::io::{AsyncRead, AsyncWrite};
+use std::future::Future as _;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+/// Interval between leader checks while waiting for a response.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of consecutive checks that must show that the peer is no longer the leader. A leader that
+/// handed over still completes the requests that it had started.
+const CHECKS_MIN: u32 = 4;
+
+impl Swarm {
+    /// Opens a stream to another node's API.
+    pub(crate) async fn dial(&self, to: &Contact) -> Result<Box<dyn Duplex>> {
+        let transport = self.transport();
+        let transport =
+            transport.ok_or_else(|| Error::unavailable("this node is not connected to a swarm"))?;
+        let stream = transport.open_stream(to, StreamKind::Api).await?;
+        if !self.is_leader(&to.node).await {
+            return Ok(Box::new(stream));
+        }
+        let leader_change =
+            skep_base::threads::spawn(self.clone().wait_for_leader_change(to.node.clone()));
+        Ok(Box::new(LeaderStream {
+            stream,
+            leader_change: Some(leader_change),
+        }))
+    }
+
+    async fn is_leader(&self, node: &NodeId) -> bool {
+        let node = node.clone();
+        let is_node = move |leader: Contact| leader.node == node;
+        self.0
+            .engine
+            .view(move |view| view.leader().is_some_and(is_node))
+            .await
+    }
+
+    /// Resolves when this node no longer sees `node` as the leader.
+    async fn wait_for_leader_change(self, node: NodeId) {
+        let mut checks = 0;
+        while checks < CHECKS_MIN {
+            smol::Timer::after(POLL_INTERVAL).await;
+            checks = match self.is_leader(&node).await {
+                true => 0,
+                false => checks + 1,
+            };
+        }
+    }
+}
+
+/// A stream to the leader. A read fails if leadership changes before the response starts.
+struct LeaderStream {
+    stream: Stream,
+    /// Completes when the peer loses leadership. `None` once the response has started.
+    leader_change: Option<Task<()>>,
+}
+
+impl AsyncRead for LeaderStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
+        if read.is_ready() {
+            self.leader_change = None;
+            return read;
+        }
+        match &mut self.leader_change {
+            Some(leader_change) => Pin::new(leader_change).poll(context).map(|()| {
+                self.leader_change = None;
+                Err(io::Error::new(
+                    io::ErrorKind::ConnectionReset,
+                    "the leader changed before it responded",
+                ))
+            }),
+            None => Poll::Pending,
+        }
+    }
+}
+
+impl AsyncWrite for LeaderStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_close(context)
+    }
+}

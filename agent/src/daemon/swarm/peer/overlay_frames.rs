@@ -1,0 +1,32 @@
+//! Connects the userspace overlay to the QUIC transport, which tunnels containers' Ethernet frames
+//! through the swarm port.
+
+use crate::daemon::swarm::Swarm;
+use skep_control::engine::Contact;
+use skep_network::FrameSender;
+use skep_transport::FrameHandler;
+use std::sync::Arc;
+
+/// Sends frames through the transport. Drops them while the port is closed.
+struct TransportFrameSender(Swarm);
+
+impl FrameSender for TransportFrameSender {
+    fn send_frame(&self, to: &Contact, vni: u32, frame: &[u8]) {
+        if let Some(transport) = self.0.transport() {
+            transport.send_frame(to, vni, frame);
+        }
+    }
+}
+
+impl Swarm {
+    pub(crate) fn install_frame_sender(&self) {
+        let port = Box::new(TransportFrameSender(self.clone()));
+        self.0.forwarders.set_sender(port);
+    }
+
+    /// Returns the callback that delivers frames received from other nodes.
+    pub(super) fn frame_handler(&self) -> FrameHandler {
+        let forwarders = self.0.forwarders.clone();
+        Arc::new(move |from, vni, frame| forwarders.deliver(from, vni, frame))
+    }
+}

@@ -1,0 +1,372 @@
+//! Finds cluster members by mDNS (RFC 6762, 6763) after all their addresses have changed,
+//! for example when the whole cluster was moved to another network.
+//!
+//! A node that cannot reach a member sends a query for its cluster, and members respond with
+//! their ID and port. Over IPv4 the response's source address is used. Over IPv6 the source
+//! is link-local and cannot be shared with other nodes, so the response lists global
+//! addresses. Nothing is sent while all members are reachable.
+//!
+//! ```text
+//!   PTR  CLUSTER._sub._skep._udp.local → NODE._skep._udp.local
+//!   SRV  NODE._skep._udp.local         → port
+//!   AAAA NODE._skep._udp.local         → the interface's addresses
+//! ```
+//!
+//! **Invariant:** a response is only an address to try. The TLS handshake authenticates the
+//! peer, and a forged response wastes one dial attempt in three. Responses for unknown nodes
+//! are ignored, so memory is bounded. One socket serves IPv4 and IPv6.
+
+use crate::{Shared, limits, random_byte};
+use simple_dns::rdata::{AAAA, PTR, RData, SRV};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, ResourceRecord, TYPE};
+use skep_base::mdns::{PACKET_MAX, PORT, join_groups, open, parse, send};
+use skep_control::model::{ClusterId, NodeId};
+use smol::Timer;
+use smol::channel::Receiver;
+use smol::future::or;
+use smol::net::UdpSocket;
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::Weak;
+use std::time::{Duration, Instant};
+
+/// TTL of the records in a response, in seconds.
+const TTL_SECS: u32 = 120;
+/// Maximum number of members read from one packet.
+const MEMBERS_MAX: usize = 16;
+/// Maximum number of addresses listed in a response.
+const ADDRESSES_MAX: usize = 4;
+/// Minimum interval between this node's queries.
+const QUERY_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum interval between this node's responses.
+const RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before reopening the socket after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// An event of the mDNS loop.
+enum MdnsEvent {
+    Received(usize, SocketAddr),
+    Triggered,
+    Failed(io::Error),
+    Ended,
+}
+
+/// Sends a query whenever `trigger` is signalled, and responds to queries, until the transport is
+/// dropped.
+pub(crate) async fn run(shared: Weak<Shared>, trigger: Receiver<()>, interfaces: fn() -> Vec<u32>) {
+    loop {
+        let error = match open(PORT) {
+            Ok(socket) => match serve(&shared, &trigger, &socket, interfaces).await {
+                Some(error) => error,
+                None => return,
+            },
+            Err(error) => error,
+        };
+        log::debug!("mDNS discovery of cluster members failed: {error}");
+        Timer::after(RETRY_DELAY).await;
+        if trigger.is_closed() {
+            return;
+        }
+    }
+}
+
+/// Runs the mDNS loop. Returns the error if the socket fails, or `None` when the transport is
+/// dropped.
+async fn serve(
+    shared: &Weak<Shared>,
+    trigger: &Receiver<()>,
+    socket: &UdpSocket,
+    interfaces: fn() -> Vec<u32>,
+) -> Option<io::Error> {
+    // A random query ID lets this node ignore its own queries.
+    let id = u16::from_le_bytes([random_byte(), random_byte()]);
+    let mut packet = [0; PACKET_MAX];
+    let (mut last_query, mut last_response) = (None, None);
+    join_groups(socket, &interfaces());
+    loop {
+        let received = async {
+            match socket.recv_from(&mut packet).await {
+                Ok((length, from)) => MdnsEvent::Received(length, from),
+                Err(error) => MdnsEvent::Failed(error),
+            }
+        };
+        let triggered = async {
+            trigger
+                .recv()
+                .await
+                .map_or(MdnsEvent::Ended, |()| MdnsEvent::Triggered)
+        };
+        let next = or(received, triggered).await;
+        let shared = shared.upgrade()?;
+        let Some(cluster) = shared.tls().map(|it| it.cluster.clone()) else {
+            continue;
+        };
+        match next {
+            MdnsEvent::Ended => return None,
+            MdnsEvent::Failed(error) => return Some(error),
+            MdnsEvent::Triggered if is_due(&mut last_query, QUERY_INTERVAL) => {
+                log::debug!("sending an mDNS query for cluster members");
+                let question = build_query(&cluster, id);
+                send(socket, &interfaces(), |_| question.clone()).await;
+            }
+            MdnsEvent::Triggered => {}
+            MdnsEvent::Received(length, from) => {
+                let bytes = packet.get(..length).unwrap_or_default();
+                for (node, addr) in parse_response(bytes, &cluster, from.ip().to_canonical()) {
+                    shared.set_mdns_addr(&node, addr);
+                }
+                if is_peer_query(bytes, &cluster, id)
+                    && is_due(&mut last_response, RESPONSE_INTERVAL)
+                {
+                    let port = shared.endpoint.local_addr().map_or(0, |addr| addr.port());
+                    let response = |index| {
+                        build_response(&cluster, &shared.node, port, &global_addresses(index))
+                    };
+                    send(socket, &interfaces(), response).await;
+                }
+            }
+        }
+    }
+}
+
+/// Rate limiter: returns true and updates `last` if `interval` has elapsed since then.
+fn is_due(last: &mut Option<Instant>, interval: Duration) -> bool {
+    let is_due = last.is_none_or(|last| last.elapsed() >= interval);
+    if is_due {
+        *last = Some(Instant::now());
+    }
+    is_due
+}
+
+/// Returns the global-scope IPv6 addresses of an interface.
+fn global_addresses(index: u32) -> Vec<Ipv6Addr> {
+    let text = std::fs::read_to_string("/proc/self/net/if_inet6").unwrap_or_default();
+    parse_if_inet6(&text, index)
+}
+
+fn parse_if_inet6(text: &str, index: u32) -> Vec<Ipv6Addr> {
+    // Address, index, length, scope, flags, name; all but the name hexadecimal.
+    let parse_line = |line: &str| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [address, interface, _, scope, ..] = fields[..] else {
+            return None;
+        };
+        let is_global = u32::from_str_radix(interface, 16) == Ok(index) && scope == "00";
+        let address = u128::from_str_radix(address, 16).ok()?;
+        is_global.then_some(Ipv6Addr::from_bits(address))
+    };
+    text.lines()
+        .filter_map(parse_line)
+        .take(ADDRESSES_MAX)
+        .collect()
+}
+
+fn service_name(cluster: &ClusterId) -> String {
+    format!("{cluster}._sub.{SERVICE}")
+}
+const SERVICE: &str = "_skep._udp.local";
+
+fn build_query(cluster: &ClusterId, id: u16) -> Option<Vec<u8>> {
+    let name = service_name(cluster);
+    let (kind, class) = (QTYPE::TYPE(TYPE::PTR), QCLASS::CLASS(CLASS::IN));
+    let mut packet = Packet::new_query(id);
+    let question = Question::new(Name::new(&name).ok()?, kind, class, false);
+    packet.questions.push(question);
+    packet.build_bytes_vec().ok()
+}
+
+fn build_response(
+    cluster: &ClusterId,
+    node: &NodeId,
+    port: u16,
+    addresses: &[Ipv6Addr],
+) -> Option<Vec<u8>> {
+    let (service, instance) = (service_name(cluster), format!("{node}.{SERVICE}"));
+    let service = Name::new(&service).ok()?;
+    let instance = Name::new(&instance).ok()?;
+    let mut packet = Packet::new_reply(0);
+    packet.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
+    let pointer = RData::PTR(PTR(instance.clone()));
+    let srv = RData::SRV(SRV {
+        priority: 0,
+        weight: 0,
+        port,
+        target: instance.clone(),
+    });
+    let addresses = addresses.iter().map(|address| {
+        let address = address.to_bits();
+        (instance.clone(), RData::AAAA(AAAA { address }))
+    });
+    let addresses: Vec<_> = addresses.collect();
+    let records = [(service, pointer), (instance, srv)];
+    for (name, data) in records.into_iter().chain(addresses) {
+        let record = ResourceRecord::new(name, CLASS::IN, TTL_SECS, data);
+        packet.answers.push(record);
+    }
+    packet.build_bytes_vec_compressed().ok()
+}
+
+/// Returns true if the packet is another node's query for this cluster.
+fn is_peer_query(bytes: &[u8], cluster: &ClusterId, own_id: u16) -> bool {
+    let Some(packet) = parse(bytes) else {
+        return false;
+    };
+    let service = service_name(cluster);
+    let matches_service = |question: &Question<'_>| is_name(&question.qname, &service);
+    !packet.has_flags(PacketFlag::RESPONSE)
+        && packet.id() != own_id
+        && packet.questions.iter().any(matches_service)
+}
+
+/// Returns the node IDs and unverified addresses in a response for this cluster.
+fn parse_response(bytes: &[u8], cluster: &ClusterId, from: IpAddr) -> Vec<(NodeId, SocketAddr)> {
+    let Some(packet) = parse(bytes) else {
+        return Vec::new();
+    };
+    let service = service_name(cluster);
+    let is_ours = packet
+        .answers
+        .iter()
+        .any(|record| matches!(record.rdata, RData::PTR(_)) && is_name(&record.name, &service));
+    if !is_ours || !packet.has_flags(PacketFlag::RESPONSE) {
+        return Vec::new();
+    }
+    let of = |name: &Name<'_>| {
+        let mut answers = packet.answers.iter().filter(|record| record.name == *name);
+        answers.find_map(|record| match &record.rdata {
+            RData::AAAA(of) => Some(IpAddr::from(Ipv6Addr::from_bits(of.address))),
+            _ => None,
+        })
+    };
+    let place = |record: &ResourceRecord<'_>| match &record.rdata {
+        RData::SRV(place) => {
+            let name = record.name.to_string();
+            let node = name.strip_suffix(SERVICE)?.strip_suffix('.')?;
+            let ip = if from.is_ipv4() {
+                Some(from)
+            } else {
+                of(&record.name)
+            };
+            // An interface without an address sends from the unspecified address.
+            let ip = ip.filter(|ip| !ip.is_unspecified())?;
+            Some((NodeId::from(node), (ip, place.port).into()))
+        }
+        _ => None,
+    };
+    let members = packet.answers.iter().filter_map(place);
+    members.take(MEMBERS_MAX).collect()
+}
+
+fn is_name(name: &Name<'_>, text: &str) -> bool {
+    name.to_string().eq_ignore_ascii_case(text)
+}
+
+impl Shared {
+    /// Records an address found by mDNS as a dial candidate for a known member.
+    fn set_mdns_addr(&self, node: &NodeId, addr: SocketAddr) {
+        let peer = self.members().peers.get(node).cloned();
+        if let Some(peer) = peer {
+            peer.state().dial.mdns = Some(addr);
+            log::debug!("node {node} was found by mDNS at {addr}");
+        }
+    }
+
+    /// Triggers an mDNS query once enough dials to a member have failed.
+    pub(crate) fn trigger_mdns(&self, failures: u32) {
+        if failures >= limits::MDNS_AFTER_FAILURES {
+            let _ = self.mdns_trigger.try_send(());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skep_base::mdns::parse_interfaces;
+
+    #[test]
+    fn queries_and_responses_match_only_their_own_cluster() {
+        let (ours, theirs) = (ClusterId::from("c1"), ClusterId::from("c2"));
+        let query = build_query(&ours, 7).expect("builds");
+        assert!(is_peer_query(&query, &ours, 8));
+        assert!(!is_peer_query(&query, &ours, 7), "its own");
+        assert!(!is_peer_query(&query, &theirs, 8));
+        let (v4, v6) = (IpAddr::from([192, 0, 2, 7]), "fe80::7".parse().unwrap());
+        assert!(parse_response(&query, &ours, v4).is_empty());
+        let (node, addrs) = (NodeId::from("n0de"), ["fd00::7".parse().unwrap()]);
+        let response = build_response(&ours, &node, 2377, &addrs).expect("builds");
+        for (from, at) in [(v4, "192.0.2.7:2377"), (v6, "[fd00::7]:2377")] {
+            let at = (node.clone(), at.parse().unwrap());
+            assert_eq!(parse_response(&response, &ours, from), [at]);
+        }
+        let without = build_response(&ours, &node, 2377, &[]).expect("builds");
+        assert!(
+            parse_response(&without, &ours, v6).is_empty(),
+            "the response lists no address"
+        );
+        assert!(parse_response(&response, &theirs, v4).is_empty());
+        assert!(!is_peer_query(&response, &ours, 8));
+        for cut in 0..response.len() {
+            parse_response(&response[..cut], &ours, v6);
+            is_peer_query(&response[..cut], &ours, 8);
+        }
+    }
+
+    #[test]
+    fn headers_with_inflated_record_counts_are_rejected() {
+        let (ours, node) = (ClusterId::from("c1"), NodeId::from("n0de"));
+        let good = build_response(&ours, &node, 2377, &[]).expect("builds");
+        assert!(parse(&good).is_some());
+        for at in [4, 6, 8, 10] {
+            let mut header = [0; 12];
+            header[at..at + 2].fill(0xff);
+            assert!(parse(&header).is_none(), "{at}");
+        }
+    }
+
+    #[test]
+    fn corrupted_packets_do_not_cause_a_panic() {
+        let (ours, from) = (ClusterId::from("c1"), IpAddr::from([192, 0, 2, 7]));
+        let (node, addrs) = (NodeId::from("n0de"), ["fd00::7".parse().unwrap()]);
+        let good = build_response(&ours, &node, 2377, &addrs).expect("builds");
+        let mut seed = 0x9e37_79b9_7f4a_7c15u64;
+        let mut random = move || {
+            seed ^= seed << 13;
+            seed ^= seed >> 7;
+            seed ^= seed << 17;
+            seed as usize
+        };
+        for _ in 0..50_000 {
+            let mut bytes = good.clone();
+            for _ in 0..random() % 8 {
+                let at = random() % bytes.len();
+                bytes[at] = random() as u8;
+            }
+            bytes.truncate(random() % (2 * good.len()));
+            parse_response(&bytes, &ours, from);
+            is_peer_query(&bytes, &ours, 8);
+        }
+    }
+
+    #[test]
+    fn loopback_and_container_interfaces_are_skipped() {
+        let text = "Idx\tDevice    : Count Querier\tGroup    Users Timer\tReporter\n\
+            1\tlo        :     1      V3\n\t\t\t\t010000E0     1 0:00000000\t\t0\n\
+            4\teth0      :     1      V3\n\t\t\t\t010000E0     1 0:00000000\t\t0\n\
+            9\tvethab    :     1      V3\n12\tbr-3f     :     1      V3\n";
+        assert_eq!(parse_interfaces(text), [4]);
+    }
+
+    #[test]
+    fn only_global_addresses_are_advertised() {
+        let text = "fe8000000000000000fc00fffe000001 04 40 20 80     eth0\n\
+            fd000000000000000000000000000002 04 40 00 82     eth0\n\
+            fd000000000000000000000000000009 0a 40 00 82     eth1\n\
+            00000000000000000000000000000001 01 80 10 80       lo\n";
+        assert_eq!(
+            parse_if_inet6(text, 4),
+            ["fd00::2".parse::<Ipv6Addr>().unwrap()]
+        );
+        assert!(parse_if_inet6(text, 1).is_empty());
+    }
+}

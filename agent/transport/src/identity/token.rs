@@ -1,0 +1,41 @@
+//! Join tokens: `SWMTKN-1-<CA digest>-<secret>`.
+
+use super::base36::DIGEST_DIGITS;
+use skep_base::error::{Error, Result};
+use skep_control::model::ID_LEN;
+use std::str::FromStr;
+
+/// A join token. It identifies the CA to trust and authorizes the join.
+#[derive(Clone, PartialEq, Eq)]
+pub struct JoinToken {
+    /// The digest of the CA certificate, as 50 base-36 digits.
+    pub digest: String,
+    /// The full token, which the managers compare.
+    pub text: String,
+}
+
+impl FromStr for JoinToken {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        // Pasted tokens come with line ends, spaces and byte order marks.
+        let text = text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
+        let parts: Vec<&str> = text.split('-').collect();
+        let is_base36 = |part: &str, len| {
+            let is_digit = |b: u8| b.is_ascii_digit() || b.is_ascii_lowercase();
+            part.len() == len && part.bytes().all(is_digit)
+        };
+        match parts[..] {
+            ["SWMTKN", "1", digest, secret]
+                if is_base36(digest, DIGEST_DIGITS) && is_base36(secret, ID_LEN) =>
+            {
+                Ok(Self {
+                    digest: digest.to_owned(),
+                    text: text.to_owned(),
+                })
+            }
+            // Docker's error text. It omits the token, which is a secret.
+            _ => Err(Error::invalid("invalid join token")),
+        }
+    }
+}

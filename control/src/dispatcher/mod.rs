@@ -1,0 +1,4 @@
+//! Computes each node's assignments on the leader, and tracks their delivery.
+
+pub(crate) mod assignments;
+pub(crate) mod delivery;

@@ -1,0 +1,4 @@
+//! IP address management for cluster networks: subnets, addresses and VNIs.
+
+pub(crate) mod allocator;
+pub(crate) mod subnet;

@@ -1,0 +1,82 @@
+//! Delays a service's first start until its dependencies are met.
+//!
+//! Invariant: once any task of the service has been scheduled, dependencies are ignored. They never
+//! block recovery, moves or updates.
+
+use crate::plan::*;
+
+/// Returns a message that names the first unmet dependency, if the service must wait.
+pub(crate) fn wait_reason(input: PlanInput<'_>, service: &Service) -> Option<String> {
+    // Stored labels were validated on submission.
+    let dependencies = Dependency::all(&service.spec.labels).ok()?;
+    if dependencies.is_empty() || has_started(input.state, service) {
+        return None;
+    }
+    let unmet = dependencies.iter().find_map(|dependency| {
+        let condition = dependency.condition.as_str();
+        let name = &dependency.service;
+        let Some(other) = find(input.state, service, name) else {
+            return Some(format!("service {name} to be there"));
+        };
+        let is_met = is_met(input, other, dependency.condition);
+        (!is_met).then(|| format!("service {} to be {condition}", other.spec.name))
+    });
+    unmet.map(|what| format!("waits for {what} ({DEPENDS_LABEL})"))
+}
+
+fn has_started(state: &State, service: &Service) -> bool {
+    let mut tasks = state.assignments_of(&service.id);
+    tasks.any(|task| task.node.is_some())
+}
+
+/// Looks up a service by its name in the same stack, then by its full name.
+fn find<'a>(state: &'a State, service: &Service, name: &str) -> Option<&'a Service> {
+    let stack = service.spec.labels.get(crate::model::STACK_LABEL);
+    let scoped = stack.and_then(|stack| state.service_named(&format!("{stack}_{name}")));
+    scoped.or_else(|| state.service_named(name))
+}
+
+fn is_met(input: PlanInput<'_>, other: &Service, condition: Condition) -> bool {
+    let tasks = || input.state.assignments_of(&other.id);
+    let state_of = |task: &Assignment| {
+        let observed = input
+            .observed(task)
+            .filter(|_| !input.is_on_down_node(task));
+        observed.map_or(TaskState::New, Observed::state)
+    };
+    match condition {
+        Condition::Started => tasks().any(|task| {
+            let state = state_of(task);
+            // A completed task also counts as started.
+            (task.is_live() && (TaskState::Starting..=TaskState::Running).contains(&state))
+                || has_completed(input, task)
+        }),
+        // A task with a health check reaches `Running` only once it is healthy.
+        Condition::Healthy => {
+            tasks().any(|task| task.is_live() && state_of(task) == TaskState::Running)
+        }
+        Condition::Completed => {
+            let mode = &other.spec.mode;
+            let required = match &mode.replicated_job {
+                Some(job) => job.completions(),
+                None if mode.replicated.is_some() => mode.replicas(),
+                None => tasks()
+                    .filter(|task| task.desired <= TaskState::Complete)
+                    .filter(|task| !input.is_on_down_node(task) || has_completed(input, task))
+                    .count() as u64,
+            };
+            let completed = tasks().filter(|task| has_completed(input, task)).count() as u64;
+            completed >= required.max(1)
+        }
+    }
+}
+
+/// Returns true if the task has completed, even if its restart policy started it again.
+fn has_completed(input: PlanInput<'_>, task: &Assignment) -> bool {
+    let has_succeeded = |observed: &Observed| {
+        let mut attempts = observed.attempts.iter();
+        attempts.any(|attempt| attempt.status.state == TaskState::Complete)
+    };
+    task.desired == TaskState::Complete
+        || (task.is_live() && input.observed(task).is_some_and(has_succeeded))
+}

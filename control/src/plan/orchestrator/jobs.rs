@@ -1,0 +1,154 @@
+//! Plans jobs: a fixed number of completions, or one on each node. Each new run recreates all
+//! tasks.
+//!
+//! Completions are written to the log, because the task's node may be unavailable to the next
+//! leader. A task that has exhausted its restart policy keeps its slot and is not retried until the
+//! next run.
+
+use super::{SlotKey, Slots, initial_desired, plan_global};
+use crate::calendar::is_scheduled;
+use crate::limits::SwarmLimits;
+use crate::plan::*;
+
+/// The slots and nodes of the current run that need no new task.
+#[derive(Default)]
+struct Run {
+    slots: BTreeSet<u64>,
+    nodes: BTreeSet<NodeId>,
+    /// Number of tasks that have not finished.
+    active: u64,
+}
+
+pub(super) fn plan(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>) {
+    let run = observe(pass, service);
+    // A task that is being stopped must exit before its successor starts.
+    for slot in slots.values_mut() {
+        let ended = slot
+            .live
+            .extract_if(.., |task| pass.ended.contains(&task.id));
+        slot.stopping
+            .extend(ended.filter(|task| pass.input.is_alive(task)));
+    }
+    if is_idle(service) {
+        return;
+    }
+    match &service.spec.mode.replicated_job {
+        Some(job) => plan_replicated(pass, service, job, slots, &run),
+        None => plan_global(pass, service, slots, &run.nodes),
+    }
+}
+
+/// Returns true for a scheduled job whose current spec has not been triggered yet.
+fn is_idle(service: &Service) -> bool {
+    let has_run = service.job.is_none_or(|job| !job.last_execution.is_never());
+    !has_run && is_scheduled(&service.spec.labels)
+}
+
+/// Records completed tasks and stops the tasks of earlier runs.
+fn observe(pass: &mut PlanPass<'_>, service: &Service) -> Run {
+    let input = pass.input;
+    let (mut run, homes) = (Run::default(), home_assignments(input, service));
+    for assignment in input.state.assignments_of(&service.id) {
+        if assignment.revision != service.revision {
+            match homes.contains(&assignment.id) {
+                true => pass.end(assignment, TaskState::Shutdown),
+                false => pass.end(assignment, TaskState::Remove),
+            }
+            continue;
+        }
+        if !holds_slot(service, assignment) || pass.ended.contains(&assignment.id) {
+            continue;
+        }
+        let observed = input.observed(assignment);
+        if assignment.is_live() {
+            if observed.is_some_and(|observed| observed.state() == TaskState::Complete) {
+                pass.end(assignment, TaskState::Complete);
+            } else if input.is_draining(assignment) {
+                pass.end(assignment, TaskState::Shutdown);
+                continue;
+            } else if !observed.is_some_and(|observed| observed.is_exhausted) {
+                run.active += 1;
+            }
+        }
+        run.slots.insert(assignment.slot);
+        run.nodes.extend(assignment.node.clone());
+    }
+    run
+}
+
+/// Returns the assignments that record which nodes hold a sticky job's volumes for the next run.
+fn home_assignments<'a>(input: PlanInput<'a>, service: &Service) -> BTreeSet<&'a AssignmentId> {
+    let homes = is_sticky(&service.spec.labels)
+        .then(|| crate::plan::scheduler::sticky::homes(input, &service.id));
+    homes
+        .into_iter()
+        .flatten()
+        .map(|(_, task)| &task.id)
+        .collect()
+}
+
+/// Returns true if a task of the current run is unfinished or has yet to be created.
+pub(super) fn is_in_progress(input: PlanInput<'_>, service: &Service) -> bool {
+    let tasks = || input.state.assignments_of(&service.id);
+    let is_unfinished = |it: &Assignment| {
+        let observed = input.observed(it);
+        let is_finished =
+            observed.is_some_and(|it| it.is_exhausted || it.state() == TaskState::Complete);
+        it.is_live() && !is_finished
+    };
+    let created = tasks().filter(|it| holds_slot(service, it)).count() as u64;
+    let job = service.spec.mode.replicated_job.as_ref();
+    tasks().any(is_unfinished)
+        || !is_idle(service) && job.is_some_and(|job| created < job.completions())
+}
+
+/// Returns true if the assignment belongs to the current run and is live or complete.
+fn holds_slot(service: &Service, task: &Assignment) -> bool {
+    task.revision == service.revision && task.desired <= TaskState::Complete
+}
+
+fn plan_replicated(
+    pass: &mut PlanPass<'_>,
+    service: &Service,
+    job: &ReplicatedJob,
+    slots: &Slots<'_>,
+    run: &Run,
+) {
+    let concurrency = job.at_once().saturating_sub(run.active);
+    let tasks_max = SwarmLimits::for_managers(pass.input.state.nodes_managing()).tasks;
+    let missing = job
+        .completions()
+        .min(tasks_max)
+        .saturating_sub(run.slots.len() as u64);
+    let budget = CREATED_MAX.saturating_sub(pass.created.len());
+    let count = concurrency.min(missing);
+    if (budget as u64) < count {
+        pass.unfinished.insert(service.id.clone());
+    }
+    let free = (1..).filter(|number| !run.slots.contains(number));
+    for number in free.take(budget.min(count as usize)) {
+        let desired = initial_desired(slots.get(&SlotKey::Number(number)));
+        pass.create(service, number, desired);
+    }
+}
+
+/// Removes the tasks of earlier runs. The current run's results stay available.
+pub(super) fn reap(pass: &mut PlanPass<'_>, service: &Service) {
+    let input = pass.input;
+    let homes = home_assignments(input, service);
+    for assignment in input.state.assignments_of(&service.id) {
+        let observed = input.observed(assignment);
+        let has_completed =
+            observed.is_some_and(|observed| observed.state() == TaskState::Complete);
+        let is_kept = has_completed || !pass.ended.contains(&assignment.id);
+        if is_kept && holds_slot(service, assignment) || homes.contains(&assignment.id) {
+            continue;
+        }
+        if super::reaper::is_gone(input, assignment) {
+            let id = assignment.id.clone();
+            pass.plan.changes.push(Change::RemoveAssignment(id));
+        } else if !input.is_alive(assignment) {
+            pass.end(assignment, TaskState::Remove);
+        }
+    }
+}

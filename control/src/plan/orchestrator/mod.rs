@@ -1,0 +1,349 @@
+//! Reconciles each service's slots: decides which tasks to stop and which to create.
+
+pub(super) mod autoscale;
+pub(super) mod cron;
+pub(super) mod depends_on;
+mod drain;
+mod failover;
+mod jobs;
+pub(super) mod reaper;
+pub(super) mod rebalance;
+pub(super) mod shed;
+pub(super) mod spec_diff;
+mod update;
+
+use super::scheduler::node_usage::keeps_failing;
+use super::*;
+use crate::limits::SwarmLimits;
+
+/// Replicated services have numbered slots. Global services have one slot per node.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum SlotKey {
+    Number(u64),
+    Node(NodeId),
+}
+
+/// The tasks of one slot that should be running or may still be running.
+#[derive(Debug, Default)]
+pub(super) struct Slot<'a> {
+    /// Tasks that should run, oldest first. More than one only during a replacement.
+    pub(super) live: Vec<&'a Assignment>,
+    /// Tasks that should stop but have not been observed to.
+    pub(super) stopping: Vec<&'a Assignment>,
+    /// Tasks on a down node, which keep their desired state until a replacement has run.
+    pub(super) lost: Vec<&'a Assignment>,
+}
+
+impl<'a> Slot<'a> {
+    /// Returns the tasks that may hold node resources.
+    pub(super) fn all(&self) -> Vec<&'a Assignment> {
+        [&self.live[..], &self.stopping[..]].concat()
+    }
+}
+
+pub(super) type Slots<'a> = BTreeMap<SlotKey, Slot<'a>>;
+
+pub(super) fn plan(pass: &mut PlanPass<'_>) {
+    let state = pass.input.state;
+    for id in pass.scope.clone() {
+        let Some(service) = state.service(id) else {
+            continue;
+        };
+        let mut slots = collect_slots(pass, service);
+        if service.job.is_some() {
+            jobs::plan(pass, service, &mut slots);
+            for slot in slots.values() {
+                hand_over(pass, slot, false);
+            }
+            continue;
+        }
+        if service.spec.mode.is_global() {
+            plan_global(pass, service, &slots, &BTreeSet::new());
+        } else {
+            failover::cancel_replacements(pass, &mut slots);
+            plan_replicated(pass, service, &mut slots);
+            failover::stop_replaced(pass, service, &slots);
+        }
+        update::plan(pass, service, &slots);
+        drain::plan(pass, service, &slots);
+        let kept = update::fallback_slot(pass, service, &slots);
+        for (key, slot) in &slots {
+            hand_over(pass, slot, kept == Some(key));
+        }
+        let candidate = rebalance::candidate(pass, service, &slots);
+        pass.candidates.extend(candidate);
+    }
+}
+
+/// Groups a service's assignments into slots, and stops those that may not stay on their node.
+fn collect_slots<'a>(pass: &mut PlanPass<'a>, service: &Service) -> Slots<'a> {
+    let input = pass.input;
+    let mut requirements: BTreeMap<u64, Requirement> = BTreeMap::new();
+    let mut slots = Slots::new();
+    for assignment in input.state.assignments_of(&service.id) {
+        pass.cost += 1;
+        let key = match &assignment.node {
+            Some(node) if assignment.slot == 0 => SlotKey::Node(node.clone()),
+            _ => SlotKey::Number(assignment.slot),
+        };
+        let liveness = match &assignment.node {
+            Some(node) => input.reaches.of(node),
+            None => NodeLiveness::Unknown,
+        };
+        if liveness == NodeLiveness::Down {
+            let (fenced, awaited) = (
+                input.fenced_until(assignment),
+                input.reschedule_at(assignment),
+            );
+            for until in fenced.into_iter().chain(awaited) {
+                pass.wake(&service.id, until);
+            }
+        }
+        if !assignment.is_live() {
+            if input.is_alive(assignment) {
+                slots.entry(key).or_default().stopping.push(assignment);
+            }
+            continue;
+        }
+        let observed = input.observed(assignment);
+        if observed.is_some_and(|observed| keeps_failing(observed, input.now)) {
+            pass.failing.insert(assignment.id.clone());
+        }
+        // Use the task's own revision. The rolling update applies newer requirements.
+        let requirement = requirements.entry(assignment.revision).or_insert_with(|| {
+            let revision = input.state.revision(&service.id, assignment.revision);
+            revision.map_or_else(Requirement::default, |it| Requirement::from_revision(it))
+        });
+        if assignment.node.is_none() {
+            let key = (service.id.clone(), assignment.revision);
+            pass.unscheduled.push((assignment.id.clone(), key));
+        }
+        let status = (liveness, observed);
+        if may_stay(input, service, assignment, status, requirement) {
+            if assignment.by_update && input.is_starting(assignment) {
+                pass.in_flight += 1;
+                pass.blocked.insert(service.id.clone());
+            }
+            slots.entry(key).or_default().live.push(assignment);
+        } else if failover::may_return(input, service, assignment, requirement) {
+            slots.entry(key).or_default().lost.push(assignment);
+        } else {
+            if input.is_alive(assignment) {
+                slots.entry(key).or_default().stopping.push(assignment);
+            }
+            pass.end(assignment, TaskState::Shutdown);
+        }
+    }
+    for slot in slots.values_mut() {
+        slot.live.sort_by_key(|assignment| assignment.born);
+    }
+    slots
+}
+
+fn may_stay(
+    input: PlanInput<'_>,
+    service: &Service,
+    assignment: &Assignment,
+    (liveness, observed): (NodeLiveness, Option<&Observed>),
+    requirement: &Requirement,
+) -> bool {
+    let Some(id) = &assignment.node else {
+        return true;
+    };
+    let Some(node) = input.state.node(id) else {
+        return false;
+    };
+    if observed.is_some_and(|observed| observed.is_exhausted) {
+        // The task has finished for good, so the node's state does not matter.
+        return true;
+    }
+    match node.spec.availability {
+        _ if liveness == NodeLiveness::Down
+            && !waits_for_node(input, service, node, assignment) =>
+        {
+            false
+        }
+        _ if input.is_undelivered(assignment, liveness, observed) => false,
+        // The `drain` stage moves replicas gradually.
+        Availability::Drain => !service.spec.mode.is_global(),
+        // Pausing also prevents evictions.
+        Availability::Pause => true,
+        Availability::Active => requirement.may_stay_on(node),
+    }
+}
+
+/// Returns true if the task's node is down and the task is not being replaced.
+pub(super) fn is_unavailable(input: PlanInput<'_>, service: &Service, task: &Assignment) -> bool {
+    let node = task.node.as_ref().and_then(|id| input.state.node(id));
+    input.is_on_down_node(task)
+        && node.is_some_and(|node| waits_for_node(input, service, node, task))
+}
+
+/// Returns true if a task stays assigned to its down node, because its service delays rescheduling
+/// or its successor could run nowhere else.
+fn waits_for_node(input: PlanInput<'_>, service: &Service, node: &Node, task: &Assignment) -> bool {
+    let mode = &service.spec.mode;
+    let is_at_home = || {
+        is_sticky(&service.spec.labels)
+            && !mode.is_job()
+            && node.spec.availability != Availability::Drain
+            && super::scheduler::sticky::is_home(input, task)
+    };
+    mode.global.is_some() || is_at_home() || input.reschedule_at(task).is_some()
+}
+
+fn plan_replicated(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>) {
+    let desired_count = service.spec.mode.replicas();
+    let live = slots.values().filter(|slot| !slot.live.is_empty()).count() as u64;
+    // An older version may have accepted more than the managers can hold.
+    let target =
+        desired_count.min(SwarmLimits::for_managers(pass.input.state.nodes_managing()).tasks);
+    if live < target {
+        let lost = slots.iter().filter_map(|(key, slot)| match key {
+            SlotKey::Number(number) if slot.live.is_empty() && !slot.lost.is_empty() => {
+                Some(*number)
+            }
+            _ => None,
+        });
+        let is_unused = |number: &u64| {
+            let slot = slots.get(&SlotKey::Number(*number));
+            slot.is_none_or(|slot| slot.live.is_empty() && slot.lost.is_empty())
+        };
+        let free = lost.chain((1..).filter(is_unused));
+        let budget = CREATED_MAX.saturating_sub(pass.created.len());
+        if (budget as u64) < target - live {
+            pass.unfinished.insert(service.id.clone());
+        }
+        for number in free.take(budget.min((target - live) as usize)) {
+            let desired = initial_desired(slots.get(&SlotKey::Number(number)));
+            pass.create(service, number, desired);
+        }
+    } else if live > desired_count {
+        scale_down(pass, service, slots, (live - desired_count) as usize);
+    }
+}
+
+/// Returns a new task's desired state: `Ready` while a predecessor is still stopping, else
+/// `Running`.
+pub(super) fn initial_desired(slot: Option<&Slot<'_>>) -> TaskState {
+    match slot {
+        Some(slot) if !slot.stopping.is_empty() => TaskState::Ready,
+        _ => TaskState::Running,
+    }
+}
+
+/// Removes `surplus` slots: first those on drained or down nodes, then those on the nodes with the
+/// most tasks of the service, then those that are not running, then the highest numbers.
+fn scale_down(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>, surplus: usize) {
+    let input = pass.input;
+    let desired = match is_sticky(&service.spec.labels) {
+        // Keep the assignment, so that the slot returns to its node on scale-up.
+        true => TaskState::Shutdown,
+        false => TaskState::Remove,
+    };
+    let mut by_node: BTreeMap<Option<&NodeId>, usize> = BTreeMap::new();
+    let mut order: Vec<(bool, &SlotKey)> = slots
+        .iter()
+        .filter(|(_, slot)| !slot.live.is_empty())
+        .map(|(key, slot)| {
+            let runs = |task: &&Assignment| input.is_running(task);
+            (!slot.live.iter().any(runs), key)
+        })
+        .collect();
+    // Sort running tasks first, so that idle ones are the first to go on each node.
+    order.sort();
+    let mut ranked: Vec<(bool, usize, bool, SlotKey)> = order
+        .into_iter()
+        .map(|(is_idle, key)| {
+            let last = slots[key].live.last();
+            let is_unavailable = !slots[key].lost.is_empty()
+                || last.is_some_and(|last| input.is_draining(last) || input.is_on_down_node(last));
+            let node = last.and_then(|last| last.node.as_ref());
+            let nth = by_node.entry(node).or_default();
+            *nth += 1;
+            (is_unavailable, *nth, is_idle, key.clone())
+        })
+        .collect();
+    ranked.sort();
+    for (.., key) in ranked.into_iter().rev().take(surplus) {
+        if let Some(slot) = slots.remove(&key) {
+            for assignment in slot.live.into_iter().chain(slot.lost) {
+                pass.end(assignment, desired);
+            }
+        }
+    }
+}
+
+/// Creates a task on each eligible node that lacks one, except the nodes in `done`.
+pub(super) fn plan_global(
+    pass: &mut PlanPass<'_>,
+    service: &Service,
+    slots: &Slots<'_>,
+    done: &BTreeSet<NodeId>,
+) {
+    let state = pass.input.state;
+    let Some(revision) = state.revision(&service.id, service.revision) else {
+        return;
+    };
+    let requirement = Requirement::from_revision(revision);
+    let wait_reason = depends_on::wait_reason(pass.input, service);
+    for node in state.nodes() {
+        let key = SlotKey::Node(node.id.clone());
+        let slot = slots.get(&key);
+        let has_task = done.contains(&node.id) || slot.is_some_and(|slot| !slot.live.is_empty());
+        let is_eligible = || node.takes_tasks() && requirement.may_stay_on(node);
+        if has_task || !is_eligible() || pass.input.reaches.of(&node.id) != NodeLiveness::Up {
+            continue;
+        }
+        let desired = initial_desired(slot);
+        let leaving = slot.map_or(&[][..], |slot| &slot.stopping);
+        let result = match &wait_reason {
+            Some(reason) => Err(reason.clone()),
+            None => pass
+                .create_on(service, &node.id, desired, leaving)
+                .map(|_| ()),
+        };
+        if let Err(reason) = result {
+            let unplaced = pass.pending.entry(service.id.clone()).or_default();
+            unplaced.nodes.insert(node.id.clone(), reason);
+        }
+    }
+}
+
+/// Hands a slot over from older tasks to the newest. A `Ready` task starts once its predecessors
+/// have stopped. Once the newest task runs, the older ones are stopped, unless `is_kept`.
+fn hand_over(pass: &mut PlanPass<'_>, slot: &Slot<'_>, is_kept: bool) {
+    let input = pass.input;
+    let Some((newest, older)) = slot.live.split_last() else {
+        return;
+    };
+    if pass.ended.contains(&newest.id) {
+        return;
+    }
+    let is_unneeded = newest.by_update
+        && newest.node.is_none()
+        && older
+            .last()
+            .is_some_and(|old| old.revision == newest.revision && !input.is_draining(old));
+    if is_unneeded {
+        // The node is no longer drained, so the replacement is not needed.
+        pass.end(newest, TaskState::Remove);
+        return;
+    }
+    // An older task that was not stopped is meant to overlap. A task on a down node waits, because
+    // what still runs there is unknown until the node returns.
+    let may_start = slot.stopping.is_empty()
+        && !older.iter().any(|task| pass.ended.contains(&task.id))
+        && !input.is_on_down_node(newest);
+    if newest.desired == TaskState::Ready && may_start {
+        pass.plan.changes.push(Change::SetDesired {
+            assignment: newest.id.clone(),
+            desired: TaskState::Running,
+        });
+    }
+    if !older.is_empty() && !is_kept && input.is_running(newest) {
+        for assignment in older {
+            pass.end(assignment, TaskState::Shutdown);
+        }
+    }
+}

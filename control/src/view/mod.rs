@@ -1,0 +1,380 @@
+//! The read-only view that the API uses. It combines the desired state from Raft with the node and
+//! task statuses from gossip.
+
+pub(crate) mod events;
+mod tasks;
+
+use crate::discovery::Routes;
+use crate::error::{ApiError, upgrade_message};
+pub use crate::error::{LOCKED, NOT_A_MANAGER};
+use crate::gossip::{Gossip, NatMapping, Record};
+use crate::liveness::Liveness;
+use crate::model::constraint::{Constraint, Eligibility};
+use crate::model::*;
+use crate::state::State;
+use crate::wire::{ClusterInfo, Contact};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// A service's task counts: Docker's `ServiceStatus`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ServiceCounts {
+    pub running: u64,
+    pub desired: u64,
+    /// Completed tasks of a job's current run.
+    pub completed: u64,
+}
+
+/// A node's state as others see it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeStatus {
+    pub state: NodeState,
+    pub message: String,
+    /// Address alone, without port.
+    pub addr: String,
+}
+
+/// A manager's Raft status: Docker's `ManagerStatus`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ManagerStatus {
+    pub is_leader: bool,
+    pub reachability: Reachability,
+    /// `ip:port`.
+    pub addr: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reachability {
+    Unknown,
+    Unreachable,
+    Reachable,
+}
+
+impl Reachability {
+    /// Returns the name used in the API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::Unreachable => "unreachable",
+            Self::Reachable => "reachable",
+        }
+    }
+}
+
+/// Provides the routes of all cluster networks, including those that this node is not attached to.
+pub(crate) trait ClusterRoutes {
+    fn routes(&self) -> Routes;
+}
+
+/// A consistent read-only view of this node's knowledge of the cluster.
+#[derive(Clone, Copy)]
+pub struct View<'a> {
+    pub(crate) state: &'a State,
+    pub(crate) observed: &'a BTreeMap<AssignmentId, Observed>,
+    /// Unscheduled tasks by service. Empty unless this node is the leader.
+    pub(crate) pending: &'a BTreeMap<ServiceId, Unplaced>,
+    pub(crate) liveness: &'a Liveness,
+    pub(crate) all_routes: &'a dyn ClusterRoutes,
+    pub(crate) gossip: Option<&'a Gossip>,
+    pub(crate) node: Option<&'a NodeId>,
+    /// The last cluster info that this node received.
+    pub(crate) cluster_info: Option<&'a ClusterInfo>,
+    pub(crate) leader_wait_ms: u64,
+    /// Decoded from that cluster info.
+    pub(crate) access: WorkerAccess,
+    /// The log format version that this node would need to be a Raft member, if it is too old.
+    pub(crate) required_version: Option<u16>,
+    /// Describes the corruption of its log, until other managers have resent the state.
+    pub(crate) corruption: Option<&'a str>,
+    /// The Raft ids of the voters. `None` if this node is not a Raft member.
+    pub(crate) voters: Option<&'a [u64]>,
+    pub(crate) is_leader: bool,
+    /// The leader, as far as this node knows.
+    pub(crate) leader: Option<&'a NodeId>,
+}
+
+impl<'a> View<'a> {
+    /// Returns this node's id, or `None` if it is not in a cluster.
+    pub fn node_id(&self) -> Option<&'a NodeId> {
+        self.node
+    }
+    /// Returns the cluster object. `None` outside a cluster and on workers, which have no cluster
+    /// state.
+    pub fn cluster(&self) -> Option<&'a Cluster> {
+        self.state.cluster()
+    }
+    /// Returns the cluster id. Also works on workers.
+    pub fn cluster_id(&self) -> Option<&'a ClusterId> {
+        let from_info = self.cluster_info.map(|info| &info.cluster);
+        self.cluster().map(|cluster| &cluster.id).or(from_info)
+    }
+    /// Returns the cluster object for an operation that requires a manager.
+    ///
+    /// # Errors
+    /// Docker's 503 error if this node is not a manager.
+    pub fn managed(&self) -> Result<&'a Cluster, ApiError> {
+        let cluster = self.cluster().filter(|_| self.voters.is_some());
+        cluster.ok_or_else(|| ApiError::unavailable(NOT_A_MANAGER))
+    }
+    /// Returns a secret, config or registry login, but only if a live task on `node` uses it.
+    pub fn file_for(&self, node: &NodeId, file: &FileId) -> Option<&'a StoredFile> {
+        let state = self.state;
+        let mut live = state.assignments_on(node).filter(|it| it.is_live());
+        let uses_file = |it: &Assignment| {
+            if it.service.as_str() == file.as_str() {
+                return true;
+            }
+            let revision = state.revision(&it.service, it.revision);
+            revision.is_some_and(|revision| {
+                let mut files = revision.task.container_spec.files();
+                files.any(|named| named.id == file.as_str())
+            })
+        };
+        live.any(uses_file).then(|| state.file(file))?
+    }
+    /// Returns true if a live task on `node` uses the image `name`, spelled as in its service spec.
+    pub fn runs_image(&self, node: &NodeId, name: &str) -> bool {
+        self.images_on(node).any(|image| image == name)
+    }
+    /// Returns the image of each live task on `node`, spelled as in its service spec.
+    pub fn images_on(&self, node: &NodeId) -> impl Iterator<Item = &'a str> {
+        let state = self.state;
+        let live = state.assignments_on(node).filter(|it| it.is_live());
+        let revisions = live.filter_map(|it| state.revision(&it.service, it.revision));
+        revisions.map(|revision| revision.task.container_spec.image.as_str())
+    }
+    /// Returns true if the node's labels let it fetch images that none of its tasks use.
+    pub fn may_prefetch(&self, node: &NodeId) -> bool {
+        let node = self.state.node(node);
+        node.is_some_and(|node| is_prefetched(&node.spec.labels))
+    }
+    /// Returns true if any service's current or previous spec uses the image with this digest.
+    pub fn misses_image(&self, digest: &str) -> bool {
+        let specs = self.state.services().flat_map(|service| {
+            let before = service.previous_spec.iter();
+            before.chain([&service.spec])
+        });
+        let mut images = specs.map(|spec| &spec.task_template.container_spec.image);
+        images.any(|image| image.ends_with(digest))
+    }
+    /// Returns the description and contact of each node that is eligible for `placement`. The
+    /// contact is `None` for nodes that are not up.
+    ///
+    /// # Errors
+    /// A constraint does not parse.
+    pub fn nodes_for(
+        &self,
+        placement: &Placement,
+    ) -> Result<Vec<(NodeDescription, Option<Contact>)>, ApiError> {
+        for constraint in &placement.constraints {
+            Constraint::parse(constraint).map_err(ApiError::invalid)?;
+        }
+        let eligibility = Eligibility::from_placement(Some(placement));
+        let nodes = self.state.nodes();
+        let nodes = nodes.filter(|node| eligibility.includes(node));
+        let found = nodes.map(|node| {
+            let is_up = self.liveness.is_up(&node.id);
+            let contact = is_up.then(|| self.contact(&node.id)).flatten();
+            (node.description.clone(), contact)
+        });
+        Ok(found.collect())
+    }
+    /// Returns what workers may do in this swarm, on workers too.
+    pub fn worker_access(&self) -> WorkerAccess {
+        self.cluster()
+            .map_or(self.access, |it| it.worker_access().min(self.access))
+    }
+    /// Returns the role that a peer is treated as. Where workers are restricted, a
+    /// manager's certificate counts only while the node is a manager.
+    pub fn effective_role(&self, peer: &NodeId, certified: NodeRole) -> NodeRole {
+        let mut info = self
+            .cluster_info
+            .into_iter()
+            .flat_map(|info| &info.managers);
+        let is_manager = match self.state.node(peer) {
+            Some(node) => node.spec.role == NodeRole::Manager,
+            None => info.any(|manager| manager.contact.node == *peer),
+        };
+        match is_manager || self.worker_access() == WorkerAccess::Full {
+            true => certified,
+            false => NodeRole::Worker,
+        }
+    }
+    /// Returns true if this node is in a cluster, in any role.
+    pub fn is_member(&self) -> bool {
+        self.node.is_some()
+    }
+    /// Returns true if this node is a Raft member and has the cluster state.
+    pub fn is_manager(&self) -> bool {
+        self.voters.is_some() && self.cluster().is_some()
+    }
+    /// Returns the cluster state, for lookups such as `find_service`. It is empty on workers and
+    /// may lag on followers.
+    pub fn state(&self) -> &'a State {
+        self.state
+    }
+    /// Returns true if this node is the leader. A sole manager always is.
+    pub fn is_leader(&self) -> bool {
+        self.is_leader
+    }
+    /// Returns the last known leader, to which managers and workers forward requests. If that node
+    /// is no longer the leader, it responds with `NotLeader`, and its own view names the leader
+    /// that it knows.
+    pub fn leader(&self) -> Option<Contact> {
+        self.contact(self.leader?)
+    }
+    /// Returns how long a request should wait for a leader, in ms. That is longer
+    /// after recent link stalls.
+    pub fn leader_wait_ms(&self) -> u64 {
+        self.leader_wait_ms
+    }
+    /// Returns the managers, reachable ones first, for use when no leader is known.
+    pub fn managers(&self) -> Vec<Contact> {
+        let stored = self.state.nodes().filter(|node| node.raft_id.is_some());
+        let stored = stored.filter_map(|node| self.contact(&node.id));
+        let info = self
+            .cluster_info
+            .into_iter()
+            .flat_map(|info| &info.managers);
+        let info = info.map(|manager| manager.contact.clone());
+        let all: BTreeSet<Contact> = stored.chain(info).collect();
+        let (up, down): (Vec<_>, Vec<_>) = all
+            .into_iter()
+            .partition(|it| self.liveness.is_up(&it.node));
+        up.into_iter().chain(down).collect()
+    }
+    /// Returns true if this node considers `node` reachable.
+    pub fn is_up(&self, node: &NodeId) -> bool {
+        self.liveness.is_up(node)
+    }
+    /// Returns a node's address: the last observed one, else the one in the cluster state or the cluster info.
+    pub fn contact(&self, node: &NodeId) -> Option<Contact> {
+        let stored = || self.state.node(node)?.addr.parse().ok();
+        let info = || {
+            let mut managers = self.cluster_info?.managers.iter();
+            let manager = managers.find(|manager| manager.contact.node == *node)?;
+            Some(manager.contact.addr)
+        };
+        let addr = self.liveness.addr(node).or_else(stored).or_else(info)?;
+        let node = node.clone();
+        Some(Contact { node, addr })
+    }
+
+    /// Returns the swarm-scoped networks. Also works on workers.
+    pub fn networks(&self) -> Vec<&'a Network> {
+        match self.cluster() {
+            Some(_) => self.state.networks().collect(),
+            None => self
+                .cluster_info
+                .map_or_else(Vec::new, |info| info.networks.iter().collect()),
+        }
+    }
+    /// Returns this node's standalone container attachments, from the last cluster info.
+    pub fn attachments(&self) -> Vec<&'a Attachment> {
+        let info = self.cluster_info.into_iter();
+        let info = info.flat_map(|info| info.attachments.iter());
+        info.filter(|it| Some(&it.node) == self.node).collect()
+    }
+    /// Returns the UDP port of the tunnels between nodes. Also works on workers. `None` if it is
+    /// not known yet or there is no cluster.
+    pub fn data_path_port(&self) -> Option<u16> {
+        let stored = self.cluster().map(|cluster| cluster.data_path_port);
+        let info = || self.cluster_info.map(|info| info.data_path_port);
+        let port = u16::try_from(stored.or_else(info)?).ok()?;
+        (port != 0).then_some(port)
+    }
+    /// Returns one swarm-scoped network.
+    pub fn network(&self, id: &NetworkId) -> Option<&'a Network> {
+        self.networks()
+            .into_iter()
+            .find(|network| network.id == *id)
+    }
+
+    /// Returns the routes of all cluster networks. Also works on workers. Each call rebuilds them
+    /// from every node's record.
+    pub fn routes(&self) -> Routes {
+        self.all_routes.routes()
+    }
+    /// Returns a service's VIP on a network. Also works on workers.
+    pub fn virtual_ip(&self, service: &ServiceId, network: &NetworkId) -> Option<IpAddr> {
+        let mut directory = self.cluster_info?.directory.iter();
+        let entry = directory.find(|entry| entry.service == *service)?;
+        let mut all = entry.virtual_ips.iter();
+        all.find(|it| it.network == *network).map(|it| it.ip)
+    }
+
+    /// Returns every node's gossip record and whether the node is up, including this node. Works on
+    /// any node, with or without a leader. The records stay encoded, because decoding all of them
+    /// would take ten times the memory.
+    pub fn said(&self) -> impl Iterator<Item = (&'a NodeId, bool, &'a Record)> + use<'a> {
+        let own = self.node;
+        self.gossip.into_iter().flat_map(move |gossip| {
+            let records = gossip.records();
+            records
+                .map(move |(node, record)| (node, gossip.is_up(node) || own == Some(node), record))
+        })
+    }
+
+    /// Returns one node's gossip record.
+    pub fn said_by(&self, node: &NodeId) -> Option<&'a Record> {
+        self.gossip?.record(node)
+    }
+
+    /// Returns the addresses at which peers see this node that differ from its advertised one.
+    pub fn elsewhere(&self) -> BTreeSet<NatMapping> {
+        self.gossip.map(Gossip::elsewhere).unwrap_or_default()
+    }
+
+    /// Returns why this manager cannot be a Raft member, or `None` if it can.
+    pub fn trouble(&self) -> Option<String> {
+        let corruption = self.corruption.map(str::to_owned);
+        self.required_version.map(upgrade_message).or(corruption)
+    }
+
+    /// Returns a node's status as seen from this node.
+    pub fn node_status(&self, node: &Node) -> NodeStatus {
+        let addr = self.liveness.addr(&node.id);
+        let state = self.liveness.state(&node.id);
+        NodeStatus {
+            state,
+            message: match self.unreadable_version(&node.id) {
+                0 => self.liveness.message(&node.id),
+                version => upgrade_message(version),
+            },
+            addr: addr.map_or_else(
+                || without_port(&node.addr).to_owned(),
+                |addr| addr.ip().to_string(),
+            ),
+        }
+    }
+    /// Returns the log format version that a reachable manager reports being unable to read, or 0.
+    fn unreadable_version(&self, node: &NodeId) -> u16 {
+        let gossip = self.gossip.filter(|_| self.liveness.is_up(node));
+        gossip.map_or(0, |gossip| gossip.lacks(node))
+    }
+    /// Returns a node's Raft status, or `None` if it is not a voter yet. A promoted node considers
+    /// itself a worker until it is notified, and may leave like one.
+    pub fn manager_status(&self, node: &Node) -> Option<ManagerStatus> {
+        let raft_id = node.raft_id?;
+        let votes = self.voters.is_some_and(|ids| ids.contains(&raft_id));
+        let reachability = match self.liveness.state(&node.id) {
+            _ if self.unreadable_version(&node.id) != 0 => Reachability::Unreachable,
+            _ if !votes => return None,
+            NodeState::Ready => Reachability::Reachable,
+            NodeState::Unknown => Reachability::Unknown,
+            NodeState::Down | NodeState::Disconnected => Reachability::Unreachable,
+        };
+        Some(ManagerStatus {
+            is_leader: self.leader == Some(&node.id),
+            reachability,
+            addr: node.addr.clone(),
+        })
+    }
+}
+
+fn without_port(addr: &str) -> &str {
+    let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
+    host.trim_matches(['[', ']'])
+}

@@ -1,0 +1,446 @@
+//! The node-to-node protocol: stream kinds, messages, versions and size limits. It is independent
+//! of the transport.
+//!
+//! A stream begins with a [`Hello`]. Each frame is a length-prefixed [`Message`] in postcard.
+//!
+//! Versions are mixed during a rolling upgrade, so the handshake selects the newest that both nodes
+//! support (ALPN `skep/N`). Add variants only at the end, with their version in [`Message::since`].
+//! They are not sent to older peers, which would skip them. Add fields only at the very end of a
+//! message, where older peers ignore them. Any other change needs a new variant.
+//!
+//! Invariant: the sender is authenticated by its certificate (see [`Peer`]), never by the content
+//! of a message.
+
+pub mod overlay_frames;
+
+#[doc(hidden)]
+pub use crate::deprecated::wire::*;
+use crate::model::*;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// The newest protocol version of this build. A stream states its connection's version. A higher
+/// one is rejected with both numbers in the error.
+pub const VERSION: u16 = if cfg!(feature = "next") { 2 } else { 1 };
+
+/// The oldest protocol version that this build supports.
+pub const VERSION_MIN: u16 = 1;
+
+/// Maximum datagram payload in bytes. With QUIC and UDP headers it comes to 1200, which fits every
+/// path.
+pub const DATAGRAM_MAX: usize = 1150;
+
+/// Maximum frame size in bytes. A snapshot of 100,000 assignments is about 20 MB.
+pub const FRAME_MAX: usize = 64 << 20;
+
+/// A node and the address to try first. The address is only a hint, because a node is identified by
+/// its key.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Contact {
+    pub node: NodeId,
+    pub addr: SocketAddr,
+}
+
+/// The other end of a connection, as identified by its certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Peer {
+    pub node: NodeId,
+    pub role: NodeRole,
+    /// The current source address of its packets.
+    pub addr: SocketAddr,
+}
+
+/// An event that the transport delivers to the engine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TransportEvent {
+    /// A connection to a node was established or re-established, by either side. Messages sent
+    /// earlier may have been lost.
+    Connected(Peer),
+    /// The last connection to the node closed.
+    Disconnected(NodeId),
+    Received {
+        from: Peer,
+        message: Message,
+    },
+    /// At most [`DATAGRAM_MAX`] bytes.
+    Datagram {
+        from: Peer,
+        bytes: Vec<u8>,
+    },
+    /// A second host with the key of a connected node was rejected. `addrs` holds the connected
+    /// host's address, then the rejected one's.
+    Copied {
+        node: NodeId,
+        addrs: [SocketAddr; 2],
+    },
+    /// `by` rejected this host as a duplicate of the host at `first`.
+    TakenForCopy {
+        by: Peer,
+        first: SocketAddr,
+    },
+}
+
+/// The purpose of a stream, stated in its first frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StreamKind {
+    /// Unidirectional: any number of messages of one [`Channel`].
+    Messages(Channel),
+    /// Bidirectional: HTTP/1.1 to the peer's API.
+    Api,
+    /// Bidirectional: a node without a certificate requests one. The only kind that an
+    /// unauthenticated peer may open.
+    Join,
+    /// Bidirectional: the id of a secret or config that one of the requester's tasks needs,
+    /// followed by its content in response.
+    File,
+    /// Bidirectional, without payload: requests that the peer open a connection for
+    /// [`frames`](overlay_frames), because this node cannot.
+    Frames,
+    /// Bidirectional: an image request and its response. Has the lowest priority.
+    Image,
+    /// Bidirectional: messages of a channel that [has responses](Lane::has_answers). The peer accepts
+    /// with the same [`Hello`] and sends its own messages of that channel on its half. Peers that do
+    /// not know this kind get [`Channel::one_way`] instead.
+    Exchange(Channel),
+}
+
+impl StreamKind {
+    /// Returns true if a peer with this role may open the stream. `None` means unauthenticated.
+    pub fn may_open(self, role: Option<NodeRole>) -> bool {
+        match self {
+            Self::Join => true,
+            Self::Messages(Channel::Consensus) => role == Some(NodeRole::Manager),
+            Self::Exchange(channel) => channel.has_answers() && role.is_some(),
+            Self::Messages(_) | Self::Api | Self::File | Self::Frames | Self::Image => {
+                role.is_some()
+            }
+        }
+    }
+}
+
+/// The first frame of every stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hello {
+    pub version: u16,
+    pub kind: StreamKind,
+}
+
+/// A class of messages with its own stream, so that a snapshot does not delay a probe. Messages on
+/// one channel to one peer arrive in order, or are lost when the connection closes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Channel {
+    /// Raft messages between managers. If the queue is full, the newest is dropped and `raft`
+    /// retransmits it.
+    Consensus,
+    /// Gossip record updates. If the queue is full, the newest is dropped and anti-entropy repairs
+    /// the loss.
+    Gossip,
+    /// Assignments and reports. If the queue is full, the connection is closed and the sender
+    /// restarts with a full sync.
+    Control,
+    /// Anti-entropy digests and the missing records. Separate from `Gossip`, so that updates do not
+    /// queue behind megabytes. If the queue is full, the newest is dropped and the next comparison
+    /// finds the gap.
+    Sync,
+}
+
+impl Channel {
+    /// Returns true if responses travel on the same channel, which makes its stream bidirectional.
+    pub fn has_answers(self) -> bool {
+        matches!(self, Self::Control | Self::Sync)
+    }
+
+    /// Returns the unidirectional stream kind for this channel, which every version supports.
+    pub fn one_way(self) -> StreamKind {
+        StreamKind::Messages(match self {
+            Self::Sync => Self::Gossip,
+            channel => channel,
+        })
+    }
+
+    /// Returns true if `message` is allowed on this channel. `Gossip` and `Sync` are interchangeable,
+    /// because versions classify them differently.
+    pub fn carries(self, message: &Message) -> bool {
+        message.lane().one_way() == self.one_way()
+    }
+}
+
+/// Every message between engines, except datagrams.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Message {
+    /// An opaque message of the `consensus` module.
+    Consensus(#[serde(with = "crate::model::serde_bytes")] Vec<u8>),
+    /// An opaque message of the `gossip` module.
+    Gossip(#[serde(with = "crate::model::serde_bytes")] Vec<u8>),
+    Assign(Box<Assign>),
+    Bulletin(Box<ClusterInfo>),
+    Report(Box<Report>),
+    Reported(ReportAck),
+    /// Node → leader: the sender is leaving the cluster, or its agent is stopping permanently. The
+    /// leader should not wait for it.
+    Leaving,
+    /// Test-only message that older versions cannot read.
+    #[cfg(feature = "next")]
+    Next(String),
+}
+
+/// Number of [`Message`] variants that this version knows.
+const MESSAGE_KINDS: u32 = if cfg!(feature = "next") { 8 } else { 7 };
+
+/// The kinds of gossip message, given by the first byte, that belong to anti-entropy.
+const SYNC_KINDS: std::ops::RangeInclusive<u8> = 1..=7;
+
+/// Why a frame could not be decoded as a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DecodeError {
+    /// A message kind of a newer version. This is not a protocol violation.
+    Unknown(u32),
+    /// The frame is malformed.
+    Garbage,
+}
+
+impl fmt::Display for DecodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unknown(kind) => write!(
+                f,
+                "a message of kind {kind}, which this program's version {VERSION} does not know"
+            ),
+            Self::Garbage => write!(f, "a message that cannot be read"),
+        }
+    }
+}
+
+impl Message {
+    /// Returns the protocol version that introduced this message.
+    pub fn since(&self) -> u16 {
+        match self {
+            #[cfg(feature = "next")]
+            Self::Next(_) => 2,
+            _ => VERSION_MIN,
+        }
+    }
+
+    /// Encodes the message as a frame payload.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        // Writing to memory cannot fail for types of known length.
+        postcard::to_allocvec(self).unwrap_or_default()
+    }
+
+    /// Decodes a frame payload, ignoring trailing fields from newer versions.
+    ///
+    /// # Errors
+    /// The message kind is unknown, in which case the caller should skip it, or the payload is
+    /// malformed.
+    pub fn read(bytes: &[u8]) -> Result<Self, DecodeError> {
+        match postcard::take_from_bytes::<u32>(bytes) {
+            Ok((kind, _)) if kind >= MESSAGE_KINDS => Err(DecodeError::Unknown(kind)),
+            _ => postcard::from_bytes(bytes).map_err(|_| DecodeError::Garbage),
+        }
+    }
+
+    pub fn lane(&self) -> Channel {
+        match self {
+            Self::Consensus(_) => Channel::Consensus,
+            Self::Gossip(bytes) => match bytes.first() {
+                Some(kind) if SYNC_KINDS.contains(kind) => Channel::Sync,
+                _ => Channel::Gossip,
+            },
+            Self::Assign(_)
+            | Self::Bulletin(_)
+            | Self::Report(_)
+            | Self::Reported(_)
+            | Self::Leaving => Channel::Control,
+            #[cfg(feature = "next")]
+            Self::Next(_) => Channel::Control,
+        }
+    }
+
+    /// Returns true if a node with this role may send the message.
+    pub fn may_send(&self, role: NodeRole) -> bool {
+        match self {
+            Self::Consensus(_) | Self::Assign(_) | Self::Bulletin(_) | Self::Reported(_) => {
+                role == NodeRole::Manager
+            }
+            Self::Gossip(_) | Self::Report(_) | Self::Leaving => true,
+            #[cfg(feature = "next")]
+            Self::Next(_) => true,
+        }
+    }
+}
+
+/// Leader → node: the node's complete set of assignments.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assign {
+    /// The leader's Raft term. The higher term wins.
+    pub term: u64,
+    pub set: AssignmentSet,
+}
+
+/// Leader → node: the cluster information that every node needs, regardless of its tasks. Always
+/// sent in full. Large fields are shared between the copies for all nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterInfo {
+    pub term: u64,
+    /// The log index at which it was built. A node rejects an older one.
+    pub version: u64,
+    pub cluster: ClusterId,
+    /// The recipient's desired role.
+    pub role: NodeRole,
+    pub managers: Vec<ManagerEntry>,
+    /// Removed nodes, with which no node may communicate.
+    pub removed: Arc<Vec<NodeId>>,
+    /// The cluster's CA certificates, PEM. There is more than one during a rotation.
+    pub ca_certs_pem: Vec<String>,
+    /// The swarm-scoped networks, sorted by id.
+    pub networks: Arc<Vec<Network>>,
+    /// The services' published ports and DNS names, sorted by service id.
+    pub directory: Arc<Vec<DirectoryEntry>>,
+    /// The recipient's own addresses on cluster networks.
+    pub addresses: Vec<Address>,
+    /// The attachments of all nodes' standalone containers to cluster networks.
+    pub attachments: Arc<Vec<Attachment>>,
+    /// The UDP port of the tunnels between nodes.
+    pub data_path_port: u32,
+    /// As [`Cluster::ca_crosses_pem`](crate::model::Cluster). The recipient presents them with its
+    /// own certificate.
+    pub ca_crosses_pem: Vec<String>,
+    /// Autoscaled services, for which nodes report task usage. If workers are restricted, the last
+    /// entry is not an id but encodes the restrictions.
+    pub measured: Arc<Vec<ServiceId>>,
+}
+
+impl ClusterInfo {
+    /// Returns true if `other` differs at most in its term and version.
+    pub fn says_the_same(&self, other: &Self) -> bool {
+        let Self {
+            term: _,
+            version: _,
+            cluster,
+            role,
+            managers,
+            removed,
+            ca_certs_pem,
+            networks,
+            directory,
+            addresses,
+            attachments,
+            data_path_port,
+            ca_crosses_pem,
+            measured,
+        } = self;
+        *cluster == other.cluster
+            && *role == other.role
+            && *managers == other.managers
+            && *removed == other.removed
+            && *ca_certs_pem == other.ca_certs_pem
+            && *networks == other.networks
+            && *directory == other.directory
+            && *addresses == other.addresses
+            && *attachments == other.attachments
+            && *data_path_port == other.data_path_port
+            && *ca_crosses_pem == other.ca_crosses_pem
+            && *measured == other.measured
+    }
+
+    /// Returns true if `other` differs at most in services and networks. A node without tasks of
+    /// those can wait for such an update.
+    pub fn differs_in_services(&self, other: &Self) -> bool {
+        let patched = Self {
+            networks: other.networks.clone(),
+            directory: other.directory.clone(),
+            measured: other.measured.clone(),
+            ..self.clone()
+        };
+        patched.says_the_same(other)
+    }
+}
+
+/// A manager as every node knows it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManagerEntry {
+    pub contact: Contact,
+    /// The manager's Raft member id.
+    pub raft_id: u64,
+}
+
+/// The service information that every node needs for DNS and load balancing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DirectoryEntry {
+    pub service: ServiceId,
+    pub name: String,
+    /// `dnsrr`: the service has no VIP.
+    pub is_dnsrr: bool,
+    /// Ports of mode `ingress`.
+    pub ports: Vec<PortConfig>,
+    /// The service's DNS names on each network, its own name first.
+    pub names: Vec<(NetworkId, Vec<String>)>,
+    /// One VIP per network and family. Empty for `dnsrr`.
+    pub virtual_ips: Vec<Address>,
+    /// Connections go to tasks on the client's own node, if there are any.
+    pub prefers_local: bool,
+}
+
+/// Node → leader: the node's description and task status. Resent until acknowledged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// The lower 32 bits count the node's reports since its start. The upper 32 bits are random for
+    /// each start, and 0 in older agents.
+    pub number: u64,
+    /// If true, the report replaces all earlier ones. Otherwise `seen` holds only the changes.
+    pub is_whole: bool,
+    /// `Some` in a full report, or if it changed.
+    pub description: Option<NodeDescription>,
+    /// The role in the node's certificate.
+    pub role: NodeRole,
+    /// The generation of the last assignment set that it received.
+    pub generation: u64,
+    pub bulletin: u64,
+    /// `None` if the node no longer has the assignment.
+    pub seen: Vec<(AssignmentId, Option<Observed>)>,
+    /// The sender's monotonic clock at send time. The monotonic times in `seen` use the same clock.
+    pub now: Millis,
+    /// The resource usage of the measured tasks in `seen`.
+    pub loads: Vec<(AssignmentId, TaskLoad)>,
+}
+
+/// Leader → node: acknowledges a report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportAck {
+    pub term: u64,
+    pub number: u64,
+    /// The leader has no earlier state of this node and requests a full report.
+    pub wants_whole: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ignores_trailing_fields_and_reports_unknown_message_kinds() {
+        let mut bytes = Message::Leaving.to_bytes();
+        assert_eq!(u32::from(bytes[0]) + 1, MESSAGE_KINDS, "the last kind");
+        bytes.extend([1, 2, 3]);
+        assert_eq!(Message::read(&bytes), Ok(Message::Leaving));
+        assert_eq!(Message::read(&[7, 1, 2]), Err(DecodeError::Unknown(7)));
+        let error = Message::read(&[200, 1]).unwrap_err();
+        assert_eq!(error, DecodeError::Unknown(200));
+        assert!(error.to_string().contains("kind 200"));
+        for garbage in [&[][..], &[1, 9], &[0x80]] {
+            assert_eq!(Message::read(garbage), Err(DecodeError::Garbage));
+        }
+    }
+}
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<Message>("wire-message");
+    }
+}

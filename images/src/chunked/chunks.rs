@@ -1,0 +1,187 @@
+//! Content-defined chunking of blobs. Chunk boundaries depend on the content, so chunks still match
+//! after an insertion or deletion.
+
+use super::sample::Sample;
+use crate::error::{Error, Result};
+use crate::oci::digest::{Digest, HashingReader};
+use fastcdc::v2020::StreamCDC;
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::ops::Range;
+
+/// Maximum chunk size.
+pub const CHUNK_BYTES_MAX: usize = 64 << 10;
+/// Minimum, average and maximum chunk size. A small file in a package spans one or two chunks, and
+/// each chunk costs about 20 bytes in the chunk list.
+pub(super) const CHUNK_BYTES: [usize; 3] = [2 << 10, 8 << 10, CHUNK_BYTES_MAX];
+/// Size of a part, the range of a blob that one request covers. A chunk belongs to the part in
+/// which it starts.
+pub const PART_BYTES: u64 = 1 << 20;
+/// Length of a chunk's hash, which is a prefix of its digest. It is long enough that finding
+/// another chunk with the same hash is infeasible.
+const HASH_BYTES: usize = 16;
+/// Size of a chunk list entry: the hash and the length.
+const ENTRY_BYTES: usize = HASH_BYTES + 4;
+
+/// Splits a stream into chunks.
+pub(crate) fn split_chunks<R: Read>(reader: R) -> StreamCDC<R> {
+    let [min, avg, max] = CHUNK_BYTES;
+    StreamCDC::new(reader, min, avg, max)
+}
+
+/// Returns the number of parts in a blob of `size` bytes.
+pub(super) fn part_count(size: u64) -> u32 {
+    u32::try_from(size.div_ceil(PART_BYTES)).unwrap_or(u32::MAX)
+}
+
+/// Returns the maximum size of the chunk list for a blob of `size` bytes.
+#[must_use]
+pub fn chunks_bytes_max(size: u64) -> u64 {
+    let [min, ..] = CHUNK_BYTES;
+    let chunks = size / min as u64 + 2;
+    (chunks * ENTRY_BYTES as u64).min(LIST_BYTES_MAX)
+}
+
+/// Returns the blob size that a chunk list claims.
+#[must_use]
+pub fn listed_bytes(list: &[u8]) -> u64 {
+    let lengths = list.chunks(ENTRY_BYTES).filter_map(<[u8]>::last_chunk);
+    lengths
+        .map(|length| u64::from(u32::from_be_bytes(*length)))
+        .sum()
+}
+
+/// Maximum size of a chunk list, which stays in memory during the download. Enough for a blob of
+/// about 25 GB.
+const LIST_BYTES_MAX: u64 = 64 << 20;
+
+pub(super) type ChunkHash = [u8; HASH_BYTES];
+
+pub(super) fn chunk_hash(bytes: &[u8]) -> ChunkHash {
+    let mut hash = ChunkHash::default();
+    let digest = Digest::of(bytes);
+    hash.iter_mut()
+        .zip(digest.bytes())
+        .for_each(|(to, from)| *to = *from);
+    hash
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Chunk {
+    pub(super) hash: ChunkHash,
+    /// Byte offset in the blob.
+    pub(super) offset: u64,
+    pub(super) length: u32,
+}
+
+/// A blob's chunk list, in order and without gaps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ChunkList(Vec<Chunk>);
+
+impl ChunkList {
+    /// Computes a blob's digest and chunk list.
+    pub(crate) fn compute(blob: impl Read) -> io::Result<(Digest, Self)> {
+        let mut bytes = HashingReader::new(blob);
+        let mut chunks = Vec::new();
+        for chunk in split_chunks(&mut bytes) {
+            let chunk = chunk.map_err(io::Error::from)?;
+            chunks.push(Chunk {
+                hash: chunk_hash(&chunk.data),
+                offset: chunk.offset,
+                length: u32::try_from(chunk.length).unwrap_or(u32::MAX),
+            });
+        }
+        Ok((bytes.finish().0, Self(chunks)))
+    }
+
+    /// Computes a blob's chunk list and verifies the blob against `digest`.
+    pub(super) fn compute_verified(digest: &Digest, blob: impl Read) -> Result<Self> {
+        match Self::compute(blob)? {
+            (actual, chunks) if actual == *digest => Ok(chunks),
+            (actual, _) => Err(Error::internal(format!(
+                "blob {digest} is damaged on disk, its content has the digest {actual}: load its \
+                 image again"
+            ))),
+        }
+    }
+
+    /// Parses and validates an untrusted chunk list for a blob of `size` bytes.
+    pub(crate) fn parse(list: &[u8], size: u64) -> Result<Self> {
+        let mut chunks = Vec::with_capacity(list.len() / ENTRY_BYTES);
+        let mut offset = 0_u64;
+        for entry in list.chunks(ENTRY_BYTES) {
+            let entry = entry.split_first_chunk::<HASH_BYTES>();
+            let (hash, length) = entry.ok_or_else(invalid_list_error)?;
+            let length = u32::from_be_bytes(length.try_into().map_err(|_| invalid_list_error())?);
+            if length == 0 || length as usize > CHUNK_BYTES_MAX {
+                return Err(invalid_list_error());
+            }
+            chunks.push(Chunk {
+                hash: *hash,
+                offset,
+                length,
+            });
+            offset += u64::from(length);
+        }
+        match offset == size {
+            true => Ok(Self(chunks)),
+            false => Err(invalid_list_error()),
+        }
+    }
+
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+        let entries = self.0.iter();
+        let bytes = entries.flat_map(|chunk| {
+            let length = chunk.length.to_be_bytes();
+            chunk.hash.into_iter().chain(length)
+        });
+        bytes.collect()
+    }
+
+    /// Returns the sample used to find blobs that share many of these chunks.
+    pub(crate) fn sample(&self) -> Sample {
+        Sample::from_chunks(&self.0)
+    }
+
+    pub(super) fn as_slice(&self) -> &[Chunk] {
+        &self.0
+    }
+
+    /// Returns the duplicate chunks, as a map from the index of the first occurrence to the indexes
+    /// of the others.
+    pub(super) fn duplicates(&self) -> BTreeMap<usize, Vec<usize>> {
+        let key = |index: &usize| self.0.get(*index).map(|chunk| (chunk.hash, chunk.length));
+        let mut indexes: Vec<usize> = (0..self.0.len()).collect();
+        indexes.sort_unstable_by_key(|index| (key(index), *index));
+        let groups = indexes.chunk_by(|one, other| key(one) == key(other));
+        groups
+            .filter_map(<[usize]>::split_first)
+            .filter(|(_, others)| !others.is_empty())
+            .map(|(first, others)| (*first, others.to_vec()))
+            .collect()
+    }
+
+    /// Returns the indexes of the chunks that start in `part`.
+    pub(super) fn in_part(&self, part: u32) -> Range<usize> {
+        let start = u64::from(part) * PART_BYTES;
+        let index_at = |offset: u64| self.0.partition_point(|chunk| chunk.offset < offset);
+        index_at(start)..index_at(start.saturating_add(PART_BYTES))
+    }
+
+    /// Returns the indexes of the chunks that overlap a byte range.
+    pub(super) fn overlapping(&self, offset: u64, length: u64) -> Range<usize> {
+        let end = offset.saturating_add(length);
+        let first = self
+            .0
+            .partition_point(|chunk| chunk.offset + u64::from(chunk.length) <= offset);
+        first
+            ..self
+                .0
+                .partition_point(|chunk| chunk.offset < end)
+                .max(first)
+    }
+}
+
+fn invalid_list_error() -> Error {
+    Error::invalid("received a list of chunks that is malformed or does not match the blob's size")
+}

@@ -1,0 +1,549 @@
+//! Writes a layer's entries into a directory in overlayfs format: a whiteout is a 0/0 character
+//! device, and an opaque directory has the overlayfs xattr. As in Docker, owners, modes (with
+//! setuid and setgid), timestamps, device nodes and file capabilities are preserved. Xattrs that
+//! would control overlayfs are never taken from an archive.
+
+use super::dedup::DedupSources;
+use super::safe_root::{PathComponents, RootDir, join_components, normalize_name, remove_tree};
+use super::tar_reader::EntryHeader;
+use crate::error::{Error, Kind, Result};
+use crate::limits::{COPY_BUFFER_BYTES, DEFERRED_BYTES_MAX};
+use rustix::{
+    fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags},
+    io::Errno,
+};
+use std::{
+    io::{Read, Write},
+    os::fd::{AsFd, BorrowedFd, OwnedFd},
+};
+
+const WHITEOUT_PREFIX: &[u8] = b".wh.";
+const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
+/// Prefix of AUFS metadata files, which old Docker layers contain.
+const AUFS_META_PREFIX: &[u8] = b".wh..wh.";
+const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
+/// Mode of a directory that has no entry in any layer, as in Docker.
+const IMPLIED_MODE: u32 = 0o755;
+
+/// A layer directory being populated.
+pub(crate) struct LayerWriter {
+    root: RootDir,
+    /// The lower layers, nearest first. They supply the metadata of directories that have no entry
+    /// in this layer.
+    lower_layers: Vec<RootDir>,
+    dedup_sources: DedupSources,
+    /// The last parent directory, cached because entries are grouped by directory.
+    last_parent: Option<(PathComponents, OwnedFd)>,
+    /// Directories whose timestamps are set at the end.
+    deferred: Vec<(PathComponents, (i64, i64))>,
+    deferred_bytes: usize,
+    root_is_opaque: bool,
+    size: u64,
+    buffer: Vec<u8>,
+}
+
+impl LayerWriter {
+    pub(crate) fn new(
+        root: RootDir,
+        lower_layers: Vec<RootDir>,
+        dedup_sources: DedupSources,
+    ) -> Result<Self> {
+        let mut tree = Self {
+            root,
+            lower_layers,
+            dedup_sources,
+            last_parent: None,
+            deferred: Vec::new(),
+            deferred_bytes: 0,
+            root_is_opaque: false,
+            size: 0,
+            buffer: vec![0; COPY_BUFFER_BYTES],
+        };
+        tree.copy_lower_metadata(&[], &tree.root.open_dir(&[])?)?;
+        Ok(tree)
+    }
+
+    /// Unpacks one entry.
+    pub(crate) fn unpack_entry(&mut self, entry: &EntryHeader, body: &mut dyn Read) -> Result<()> {
+        if entry.kind.is_pax_global_extensions() {
+            return Ok(());
+        }
+        let mut path = normalize_name(&entry.name)?;
+        let Some(name) = path.pop() else {
+            return self.set_root_metadata(entry);
+        };
+        if name == OPAQUE_WHITEOUT {
+            return self.mark_opaque(&path);
+        }
+        if name.starts_with(AUFS_META_PREFIX) {
+            return Ok(());
+        }
+        let hidden = name.strip_prefix(WHITEOUT_PREFIX);
+        if let Some(hidden) = hidden {
+            check_whiteout_name(hidden)?;
+            if !self.exists_in_lower(&path, hidden) {
+                // Skip it, because overlayfs shows a whiteout that hides nothing as a device.
+                return Ok(());
+            }
+        }
+        let parent = self.open_parent(&path)?;
+        let result = match hidden {
+            Some(hidden) => create_whiteout(parent.as_fd(), hidden),
+            None => self.create_entry(&path, parent.as_fd(), &name, entry, body),
+        };
+        self.last_parent = Some((path, parent));
+        result
+    }
+
+    /// Applies the deferred changes. Returns the total size of the files in bytes.
+    pub(crate) fn finish(mut self) -> Result<u64> {
+        if self.root_is_opaque {
+            self.whiteout_all_lower()?;
+        }
+        while let Some((path, mtime)) = self.deferred.pop() {
+            // A later entry may have replaced the directory, in which case there is nothing to set.
+            if let Ok(dir) = self.root.open_dir_nofollow(&path) {
+                rustix::fs::futimens(&dir, &timestamps(mtime))?;
+            }
+        }
+        Ok(self.size)
+    }
+
+    /// Opens an entry's parent directory, creating it if the archive has no entry for it.
+    fn open_parent(&mut self, path: &[Vec<u8>]) -> Result<OwnedFd> {
+        if let Some((recent, fd)) = self.last_parent.take()
+            && recent == path
+        {
+            return Ok(fd);
+        }
+        match self.root.open_dir(path) {
+            Err(Errno::NOENT | Errno::NOTDIR) => self.create_implied_dirs(path),
+            result => result.map_err(|e| parent_error(path, e)),
+        }
+    }
+
+    fn create_implied_dirs(&mut self, path: &[Vec<u8>]) -> Result<OwnedFd> {
+        let mut above = self.root.open_dir(&[])?;
+        for (depth, name) in path.iter().enumerate() {
+            let current = path.get(..=depth).unwrap_or(path);
+            above = match self.root.open_dir(current) {
+                Ok(fd) => fd,
+                // The layer deletes the lower directory and starts a new one.
+                Err(Errno::NOTDIR) if is_whiteout(above.as_fd(), name) => {
+                    rustix::fs::unlinkat(&above, name.as_slice(), AtFlags::empty())?;
+                    let mode = Mode::from_raw_mode(IMPLIED_MODE);
+                    rustix::fs::mkdirat(&above, name.as_slice(), mode)?;
+                    let created = self
+                        .root
+                        .open_dir(current)
+                        .map_err(|e| parent_error(current, e))?;
+                    rustix::fs::fchmod(&created, mode)?;
+                    rustix::fs::fsetxattr(&created, OPAQUE_XATTR, b"y", XattrFlags::empty())?;
+                    created
+                }
+                Err(Errno::NOTDIR) => return Err(parent_error(path, Errno::NOTDIR)),
+                Err(Errno::NOENT) => {
+                    let mode = Mode::from_raw_mode(IMPLIED_MODE);
+                    rustix::fs::mkdirat(&above, name.as_slice(), mode)
+                        .map_err(|e| parent_error(current, e))?;
+                    let created = self
+                        .root
+                        .open_dir(current)
+                        .map_err(|e| parent_error(current, e))?;
+                    self.copy_lower_metadata(current, &created)?;
+                    created
+                }
+                Err(e) => return Err(parent_error(current, e)),
+            };
+        }
+        Ok(above)
+    }
+
+    /// Copies a directory's mode, owner and mtime from the lower layers, so that creating it
+    /// implicitly does not change the merged view.
+    fn copy_lower_metadata(&mut self, path: &[Vec<u8>], to: &OwnedFd) -> Result<()> {
+        let lower = self
+            .lower_layers
+            .iter()
+            .find_map(|parent| parent.open_dir_nofollow(path).ok());
+        let Some(lower) = lower else {
+            rustix::fs::fchmod(to, Mode::from_raw_mode(IMPLIED_MODE))?;
+            return Ok(());
+        };
+        let stat = rustix::fs::fstat(&lower)?;
+        rustix::fs::fchown(
+            to,
+            Some(Uid::from_raw(stat.st_uid)),
+            Some(Gid::from_raw(stat.st_gid)),
+        )?;
+        rustix::fs::fchmod(to, Mode::from_raw_mode(stat.st_mode & 0o7777))?;
+        #[allow(
+            clippy::useless_conversion,
+            reason = "its type differs between targets"
+        )]
+        let mtime = (
+            i64::from(stat.st_mtime),
+            i64::try_from(stat.st_mtime_nsec).unwrap_or(0),
+        );
+        self.defer_mtime(path.to_vec(), mtime);
+        Ok(())
+    }
+
+    fn set_root_metadata(&mut self, entry: &EntryHeader) -> Result<()> {
+        if !entry.kind.is_dir() {
+            return Err(Error::invalid("the root itself can only be a directory"));
+        }
+        let root = self.root.open_dir(&[])?;
+        set_metadata(root.as_fd(), entry)?;
+        self.defer_mtime(PathComponents::new(), entry.mtime);
+        Ok(())
+    }
+
+    fn mark_opaque(&mut self, path: &[Vec<u8>]) -> Result<()> {
+        if path.is_empty() {
+            self.root_is_opaque = true;
+            return Ok(());
+        }
+        let dir = self.open_parent(path)?;
+        Ok(rustix::fs::fsetxattr(
+            &dir,
+            OPAQUE_XATTR,
+            b"y",
+            XattrFlags::empty(),
+        )?)
+    }
+
+    /// Returns true if any lower layer has `name`, even as a whiteout.
+    fn exists_in_lower(&self, path: &[Vec<u8>], name: &[u8]) -> bool {
+        self.lower_layers.iter().any(|parent| {
+            let dir = parent.open_dir_nofollow(path);
+            dir.is_ok_and(|dir| rustix::fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).is_ok())
+        })
+    }
+
+    /// Creates a whiteout for each top-level name of the lower layers, because overlayfs never
+    /// treats a layer's root as opaque.
+    fn whiteout_all_lower(&mut self) -> Result<()> {
+        for parent in &self.lower_layers {
+            for entry in Dir::read_from(parent.fd())? {
+                let entry = entry?;
+                match entry.file_name().to_bytes() {
+                    b"." | b".." => {}
+                    name => create_whiteout(self.root.fd(), name)?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn create_entry(
+        &mut self,
+        path: &[Vec<u8>],
+        parent: BorrowedFd<'_>,
+        name: &[u8],
+        entry: &EntryHeader,
+        body: &mut dyn Read,
+    ) -> Result<()> {
+        let kind = entry.kind;
+        if kind.is_dir() {
+            return self.create_dir(path, parent, name, entry);
+        }
+        if kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse() {
+            return self.create_file(path, parent, name, entry, body);
+        }
+        if kind.is_hard_link() {
+            return self.create_hard_link(parent, name, entry);
+        }
+        if kind.is_symlink() {
+            if entry.link.is_empty() || entry.link.contains(&0) {
+                return Err(Error::invalid("a symbolic link without a usable target"));
+            }
+            create_or_replace(parent, name, || {
+                rustix::fs::symlinkat(entry.link.as_slice(), parent, name)
+            })?;
+            set_owner(parent, name, entry)?;
+            // Docker counts the length of a symlink's target as its size.
+            self.size += entry.link.len() as u64;
+        } else {
+            let node = match kind {
+                kind if kind.is_character_special() => FileType::CharacterDevice,
+                kind if kind.is_block_special() => FileType::BlockDevice,
+                kind if kind.is_fifo() => FileType::Fifo,
+                kind => {
+                    return Err(Error::invalid(format!(
+                        "unhandled tar header type {}",
+                        kind.as_byte()
+                    )));
+                }
+            };
+            let (major, minor) = entry.device;
+            let device = rustix::fs::makedev(major, minor);
+            let mode = Mode::from_raw_mode(entry.mode);
+            create_or_replace(parent, name, || {
+                rustix::fs::mknodat(parent, name, node, mode, device)
+            })?;
+            set_owner(parent, name, entry)?;
+            rustix::fs::chmodat(parent, name, mode, AtFlags::empty())?;
+        }
+        Ok(rustix::fs::utimensat(
+            parent,
+            name,
+            &timestamps(entry.mtime),
+            AtFlags::SYMLINK_NOFOLLOW,
+        )?)
+    }
+
+    fn create_dir(
+        &mut self,
+        path: &[Vec<u8>],
+        parent: BorrowedFd<'_>,
+        name: &[u8],
+        entry: &EntryHeader,
+    ) -> Result<()> {
+        let was_hidden = is_whiteout(parent, name);
+        let mkdir = || rustix::fs::mkdirat(parent, name, Mode::from_raw_mode(0o700));
+        match mkdir() {
+            // Merge with an existing directory, and replace anything else.
+            Err(Errno::EXIST) if is_dir(parent, name) => {}
+            Err(Errno::EXIST) => create_or_replace(parent, name, mkdir)?,
+            result => result?,
+        }
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let dir = rustix::fs::openat(parent, name, flags, Mode::empty())?;
+        set_metadata(dir.as_fd(), entry)?;
+        if was_hidden {
+            rustix::fs::fsetxattr(&dir, OPAQUE_XATTR, b"y", XattrFlags::empty())?;
+        }
+        let mut dir_path = path.to_vec();
+        dir_path.push(name.to_vec());
+        self.defer_mtime(dir_path, entry.mtime);
+        Ok(())
+    }
+
+    fn create_file(
+        &mut self,
+        path: &[Vec<u8>],
+        parent: BorrowedFd<'_>,
+        name: &[u8],
+        entry: &EntryHeader,
+        body: &mut dyn Read,
+    ) -> Result<()> {
+        let mut candidate = self
+            .dedup_sources
+            .find_link_candidate(path, parent, name, entry);
+        if let Some(candidate) = &mut candidate
+            && candidate.matches(body)?
+            && candidate.link(parent, name)
+        {
+            self.size += entry.size;
+            return Ok(());
+        }
+        let flags =
+            OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let create = || rustix::fs::openat(parent, name, flags, Mode::from_raw_mode(0o600));
+        let mut file = std::fs::File::from(create_or_replace(parent, name, create)?);
+        if let Some(candidate) = candidate {
+            self.size += candidate.write_consumed(&mut file)?;
+        } else if let Some(source) = self.dedup_sources.find_reflink_source(path, name, entry) {
+            self.size += source.write_file(&file, body)?;
+        }
+        loop {
+            let n = body.read(&mut self.buffer)?;
+            if n == 0 {
+                break;
+            }
+            file.write_all(self.buffer.get(..n).unwrap_or_default())?;
+            self.size += n as u64;
+        }
+        set_metadata(file.as_fd(), entry)?;
+        Ok(rustix::fs::futimens(&file, &timestamps(entry.mtime))?)
+    }
+
+    fn create_hard_link(
+        &mut self,
+        parent: BorrowedFd<'_>,
+        name: &[u8],
+        entry: &EntryHeader,
+    ) -> Result<()> {
+        let display = String::from_utf8_lossy(&entry.link).into_owned();
+        let invalid =
+            |reason: &str| Error::invalid(format!("invalid hardlink to {display:?}: {reason}"));
+        let mut target = normalize_name(&entry.link).map_err(|e| invalid(&e.message))?;
+        let Some(last) = target.pop() else {
+            return Err(invalid("it is the root"));
+        };
+        let from = self
+            .root
+            .open_dir(&target)
+            .map_err(|e| invalid(&errno_message(e)))?;
+        if is_dir(from.as_fd(), &last) {
+            return Err(invalid("it is a directory"));
+        }
+        let link = || rustix::fs::linkat(&from, last.as_slice(), parent, name, AtFlags::empty());
+        match link() {
+            Ok(()) => Ok(()),
+            Err(Errno::EXIST) if is_same_inode(from.as_fd(), &last, parent, name) => Ok(()),
+            Err(Errno::EXIST) => {
+                create_or_replace(parent, name, link).map_err(|e| invalid(&e.message))
+            }
+            Err(Errno::NOENT) => Err(invalid("no such file in this layer")),
+            // Not caused by the archive, for example a full disk.
+            Err(other) => Err(other.into()),
+        }
+    }
+
+    fn defer_mtime(&mut self, path: PathComponents, mtime: (i64, i64)) {
+        let bytes = path
+            .iter()
+            .map(|name| name.len() + size_of::<Vec<u8>>())
+            .sum::<usize>();
+        if self.deferred_bytes + bytes <= DEFERRED_BYTES_MAX {
+            self.deferred_bytes += bytes;
+            self.deferred.push((path, mtime));
+        }
+    }
+}
+
+/// Runs `create_entry`. If `name` already exists, removes it and runs `create_entry` again.
+fn create_or_replace<T>(
+    parent: BorrowedFd<'_>,
+    name: &[u8],
+    make: impl Fn() -> Result<T, Errno>,
+) -> Result<T> {
+    match make() {
+        Err(Errno::EXIST) => {
+            remove_tree(parent, name)?;
+            Ok(make()?)
+        }
+        result => Ok(result?),
+    }
+}
+
+fn check_whiteout_name(name: &[u8]) -> Result<()> {
+    match name {
+        b"" | b"." | b".." => Err(Error::invalid("a whiteout without a name to hide")),
+        _ => Ok(()),
+    }
+}
+
+/// Hides `name` in the lower layers. An entry of that name in this layer stays, because a whiteout
+/// applies only to lower layers, regardless of entry order.
+fn create_whiteout(parent: BorrowedFd<'_>, name: &[u8]) -> Result<()> {
+    let mode = Mode::empty();
+    match rustix::fs::mknodat(parent, name, FileType::CharacterDevice, mode, 0) {
+        Err(Errno::EXIST) if is_dir(parent, name) => {
+            let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let dir = rustix::fs::openat(parent, name, flags, Mode::empty())?;
+            Ok(rustix::fs::fsetxattr(
+                &dir,
+                OPAQUE_XATTR,
+                b"y",
+                XattrFlags::empty(),
+            )?)
+        }
+        Err(Errno::EXIST) => Ok(()),
+        result => Ok(result?),
+    }
+}
+
+/// Sets the owner, mode and xattrs of an open file or directory. The owner is set first, because
+/// changing it clears setuid, setgid and capabilities.
+fn set_metadata(fd: BorrowedFd<'_>, entry: &EntryHeader) -> Result<()> {
+    rustix::fs::fchown(
+        fd,
+        Some(Uid::from_raw(entry.uid)),
+        Some(Gid::from_raw(entry.gid)),
+    )?;
+    rustix::fs::fchmod(fd, Mode::from_raw_mode(entry.mode))?;
+    for (name, value) in &entry.xattrs {
+        if !is_allowed_xattr(name) {
+            continue;
+        }
+        match rustix::fs::fsetxattr(fd, name.as_slice(), value, XattrFlags::empty()) {
+            // The file system does not support this xattr. Docker ignores that too.
+            Ok(()) | Err(Errno::NOTSUP) => {}
+            Err(Errno::PERM) if name.starts_with(b"user.") => {}
+            Err(e) => {
+                let name = String::from_utf8_lossy(name);
+                return Err(Error::from(e).within(format_args!("extended attribute {name}")));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns true for capabilities, ACLs and `user.` xattrs other than overlayfs's own. `trusted.` is
+/// excluded, because an archive could redirect overlayfs to other files. Other `security.` xattrs
+/// are excluded, because security labels are up to the host.
+pub(super) fn is_allowed_xattr(name: &[u8]) -> bool {
+    let is_user_xattr = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
+    let allowed: [&[u8]; 3] = [
+        b"security.capability",
+        b"system.posix_acl_access",
+        b"system.posix_acl_default",
+    ];
+    (is_user_xattr || allowed.contains(&name)) && !name.contains(&0)
+}
+
+fn set_owner(parent: BorrowedFd<'_>, name: &[u8], entry: &EntryHeader) -> Result<()> {
+    let (uid, gid) = (Uid::from_raw(entry.uid), Gid::from_raw(entry.gid));
+    Ok(rustix::fs::chownat(
+        parent,
+        name,
+        Some(uid),
+        Some(gid),
+        AtFlags::SYMLINK_NOFOLLOW,
+    )?)
+}
+
+fn is_dir(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
+    rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)
+        .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Directory)
+}
+
+fn is_whiteout(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
+    rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|stat| {
+        FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice && stat.st_rdev == 0
+    })
+}
+
+fn is_same_inode(a: BorrowedFd<'_>, a_name: &[u8], b: BorrowedFd<'_>, b_name: &[u8]) -> bool {
+    let inode = |fd, name: &[u8]| {
+        let stat = rustix::fs::statat(fd, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+        Some((stat.st_dev, stat.st_ino))
+    };
+    matches!((inode(a, a_name), inode(b, b_name)), (Some(a), Some(b)) if a == b)
+}
+
+fn timestamps((seconds, nanos): (i64, i64)) -> Timestamps {
+    #[allow(
+        clippy::useless_conversion,
+        reason = "its type differs between targets"
+    )]
+    let time = Timespec {
+        tv_sec: seconds,
+        tv_nsec: nanos.try_into().unwrap_or(0),
+    };
+    Timestamps {
+        last_access: time,
+        last_modification: time,
+    }
+}
+
+fn errno_message(e: Errno) -> String {
+    Error::from(e).message
+}
+
+/// Builds the error for an unusable parent directory. It blames the archive, except for disk and
+/// resource errors.
+fn parent_error(path: &[Vec<u8>], e: Errno) -> Error {
+    let display = String::from_utf8_lossy(&join_components(path)).into_owned();
+    let kind = match e {
+        Errno::NOSPC | Errno::IO | Errno::ROFS | Errno::DQUOT | Errno::MFILE => Kind::Internal,
+        _ => Kind::Invalid,
+    };
+    Error {
+        kind,
+        message: format!("its directory {display:?}: {}", errno_message(e)),
+    }
+}

@@ -1,0 +1,5 @@
+//! Tests that run real applications and tutorials.
+
+mod redis_cluster;
+mod tutorials;
+mod voting;

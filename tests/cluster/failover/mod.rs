@@ -1,0 +1,10 @@
+//! Tests of crashes, power cuts, failed disks and lost links.
+
+mod chaos;
+mod disks;
+mod live_restore;
+mod node_loss;
+mod power_failures;
+mod reboot;
+mod stalls;
+mod streams;

@@ -1,0 +1,11 @@
+//! Tests of overlay networks, published ports and DNS across nodes.
+
+mod connectivity;
+mod dns;
+mod flooding;
+mod ingress;
+mod ipv6;
+mod overlay;
+pub(crate) mod overlay_quic;
+mod reverse_proxies;
+mod underlay;

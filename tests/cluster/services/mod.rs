@@ -1,0 +1,9 @@
+//! Tests of scheduling, jobs, image distribution and service options.
+
+mod extensions;
+pub(crate) mod image_sharing;
+mod invalid_input;
+mod jobs;
+mod missing_controllers;
+mod placement;
+mod under_load;

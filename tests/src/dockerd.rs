@@ -1,0 +1,184 @@
+//! Runs Debian's dockerd in its own network namespace and directories, for comparison with skep in
+//! the same test run. skep itself never depends on it.
+
+use crate::cleanup::{self, ResourceName};
+use crate::lan::{BridgePort, Lan, netns_command};
+use crate::program::{CmdOutput, run, run_with_timeout};
+use crate::wait::until;
+use std::fs::{self, File};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Timeout for loading an image.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// A running dockerd, which is stopped and cleaned up on drop.
+pub struct Dockerd {
+    name: ResourceName,
+    daemon: Option<Child>,
+    port: BridgePort,
+    lan: Arc<Lan>,
+}
+
+impl Dockerd {
+    /// Starts dockerd, which starts its own containerd, and waits for its API.
+    ///
+    /// # Panics
+    /// If dockerd does not respond.
+    pub fn start() -> Self {
+        Self::start_in(&Arc::new(Lan::new()))
+    }
+
+    /// Like `start`, on an existing LAN.
+    ///
+    /// # Panics
+    /// If dockerd does not respond.
+    pub fn start_in(lan: &Arc<Lan>) -> Self {
+        let name = cleanup::claim("p");
+        let port = lan.join(&name.netns());
+        // Make registry requests fail at once. If packets were dropped instead, every Swarm task
+        // would first wait 20 s, which would skew the comparison.
+        let route = ["-n", &port.netns, "route", "add", "unreachable", "default"];
+        run(Command::new("ip").args(["-n", &port.netns, "route", "del", "default"])).ok();
+        run(Command::new("ip").args(route)).ok();
+        let mut dockerd = Self {
+            port,
+            name,
+            daemon: None,
+            lan: lan.clone(),
+        };
+        dockerd.spawn();
+        dockerd
+    }
+
+    fn spawn(&mut self) {
+        let dir = self.name.dir();
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(dir.join("log"));
+        let mut command = netns_command(&self.port.netns, &["dockerd"]);
+        command
+            .arg("--host")
+            .arg(self.host())
+            .arg("--data-root")
+            .arg(self.data_dir())
+            .arg("--exec-root")
+            .arg(dir.join("e"))
+            .arg("--pidfile")
+            .arg(dir.join("pid"))
+            .args(["--cgroup-parent", &self.name.cgroup()]);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log.expect("a log"));
+        self.daemon = Some(command.spawn().expect("dockerd starts"));
+        until("dockerd answers", || {
+            (self.docker(&["version"]).code == 0).then_some(())
+        });
+    }
+
+    /// Kills dockerd with SIGKILL. Its containerd and containers keep running.
+    pub fn kill(&mut self) {
+        if let Some(mut daemon) = self.daemon.take() {
+            drop(daemon.kill());
+            drop(daemon.wait());
+        }
+    }
+
+    /// Starts dockerd again.
+    ///
+    /// # Panics
+    /// If dockerd does not respond.
+    pub fn restart(&mut self) {
+        drop(fs::remove_file(self.name.dir().join("pid")));
+        self.spawn();
+    }
+
+    /// Simulates a power cut: disconnects the node and kills all its processes.
+    pub fn power_off(&mut self) {
+        self.lan.set_link(&self.port, false);
+        self.kill();
+        self.name.tear_down();
+    }
+
+    /// Returns the PIDs of dockerd and its direct children.
+    pub fn pids(&self) -> Vec<u32> {
+        let Some(daemon) = &self.daemon else {
+            return Vec::new();
+        };
+        let children = run(Command::new("pgrep").args(["-P", &daemon.id().to_string()]));
+        let children = children.lines();
+        let children = children.iter().filter_map(|pid| pid.parse().ok());
+        std::iter::once(daemon.id()).chain(children).collect()
+    }
+
+    /// Returns its address on the LAN.
+    pub fn address(&self) -> IpAddr {
+        self.port.address
+    }
+
+    /// Returns the number of bytes that it has sent on the LAN.
+    pub fn sent_bytes(&self) -> u64 {
+        self.lan.sent_bytes(&self.port)
+    }
+
+    /// Returns dockerd's data directory, which survives a power cut.
+    pub fn data_dir(&self) -> PathBuf {
+        self.name.dir().join("d")
+    }
+
+    /// Returns the API endpoint as a value for `-H`.
+    pub fn host(&self) -> String {
+        format!("unix://{}", self.socket().display())
+    }
+
+    /// Returns the path of the API socket.
+    pub fn socket(&self) -> PathBuf {
+        self.name.dir().join("docker.sock")
+    }
+
+    /// Runs the docker client against it.
+    pub fn docker(&self, args: &[&str]) -> CmdOutput {
+        run(Command::new(crate::docker())
+            .env("DOCKER_HOST", self.host())
+            .args(args))
+    }
+
+    /// Loads a sample image.
+    ///
+    /// # Panics
+    /// If the load fails.
+    pub fn load(&self, name: &str) {
+        let mut command = Command::new(crate::docker());
+        command.env("DOCKER_HOST", self.host());
+        run_with_timeout(
+            LOAD_TIMEOUT,
+            command.args(["load", "-q", "-i"]).arg(crate::sample(name)),
+        )
+        .ok();
+    }
+}
+
+impl Drop for Dockerd {
+    fn drop(&mut self) {
+        if let Some(mut daemon) = self.daemon.take() {
+            drop(run(Command::new("kill").arg(daemon.id().to_string())));
+            for _ in 0..500 {
+                if matches!(daemon.try_wait(), Ok(Some(_)) | Err(_)) {
+                    break;
+                }
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            drop(daemon.kill());
+            drop(daemon.wait());
+        }
+        self.name.tear_down();
+        cleanup::remove_netns(&self.port.netns);
+        drop(fs::remove_dir_all(self.name.dir()));
+        self.name.release();
+    }
+}
