@@ -81,7 +81,7 @@ pub(crate) fn json(value: &impl Serialize) -> Reply {
 /// Returns 200 with a JSON array. A long array is serialized in chunks as the client reads it.
 pub(crate) fn json_list<I>(items: I) -> Reply
 where
-    I: Iterator<Item = Value> + Send + 'static,
+    I: Iterator<Item: Serialize> + Send + 'static,
 {
     const CHUNK_BYTES: usize = 64 << 10;
     let (mut items, mut separator, mut is_done) = (items, "", false);
@@ -93,7 +93,10 @@ where
         };
         while !is_done && chunk.len() < CHUNK_BYTES {
             match items.next() {
-                Some(item) => chunk.extend(format!("{separator}{item}").as_bytes()),
+                Some(item) => {
+                    chunk.extend(separator.as_bytes());
+                    chunk.extend(json_line(&item).trim_ascii_end());
+                }
                 None => {
                     chunk.extend(b"]\n");
                     is_done = true;

@@ -16,6 +16,7 @@ use http_body_util::{BodyExt, Empty, Full, StreamBody};
 use hyper::body::{Bytes, Frame, Incoming};
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderName, UPGRADE};
 use hyper::{Method, Request, StatusCode};
+use serde::{Serialize, de::DeserializeOwned};
 use smol::io::AsyncReadExt;
 use smol_hyper::rt::FuturesIo;
 
@@ -56,6 +57,26 @@ impl RequestError {
 
     pub(crate) fn is_not_found(&self) -> bool {
         self.status == Some(404)
+    }
+}
+
+/// Decodes a response body. An empty or null body is the default value.
+pub(crate) fn decode<T: DeserializeOwned + Default>(body: &str) -> RequestResult<T> {
+    let malformed = |error: &dyn std::fmt::Display| {
+        RequestError::local(format!("failed to decode the daemon's response: {error}"))
+    };
+    if matches!(body.trim(), "" | "null") {
+        return Ok(T::default());
+    }
+    let body = serde_json::from_str(body).map_err(|e| malformed(&e))?;
+    skep_types::decode(body).map_err(|e| malformed(&e))
+}
+
+impl RequestBody {
+    pub(crate) fn json(body: &impl Serialize) -> RequestResult<Self> {
+        let text = serde_json::to_string(body);
+        text.map(Self::Json)
+            .map_err(|e| RequestError::local(format!("failed to encode the request: {e}")))
     }
 }
 
@@ -196,6 +217,22 @@ impl Client {
 
     pub(crate) fn get(&self, path: &str) -> RequestResult<Value> {
         self.request(Method::GET, path, RequestBody::Empty)?.json()
+    }
+
+    /// Gets `path` and decodes the response.
+    pub(crate) fn get_as<T: DeserializeOwned + Default>(&self, path: &str) -> RequestResult<T> {
+        self.request(Method::GET, path, RequestBody::Empty)?
+            .decode()
+    }
+
+    /// Posts `body` and decodes the response.
+    pub(crate) fn post_as<T: DeserializeOwned + Default>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> RequestResult<T> {
+        self.request(Method::POST, path, RequestBody::json(body)?)?
+            .decode()
     }
 
     /// Returns the raw response body, for printing it unchanged.
@@ -460,6 +497,11 @@ impl Response {
             // Some routes, such as `/_ping`, respond in plain text.
             Err(_) => Ok(Value::String(text)),
         }
+    }
+
+    /// Reads the whole body as a `T`. An empty or null body is the default value.
+    pub(crate) fn decode<T: DeserializeOwned + Default>(self) -> RequestResult<T> {
+        decode(&self.text()?)
     }
 
     fn error_for_status(mut self, head: bool) -> RequestResult<Self> {

@@ -50,6 +50,12 @@ impl Row {
             .with("\0labels", labels.clone())
     }
 
+    /// Adds the `Labels` column, and the labels that `.Label` looks up in a template.
+    pub(crate) fn with_labels(self, labels: &skep_control::model::Labels) -> Self {
+        let entry = |(key, value): (&String, &String)| (key.clone(), Value::String(value.clone()));
+        self.labels(&Value::Map(labels.iter().map(entry).collect()))
+    }
+
     /// Finishes the row with its fields sorted by name, as in Docker's JSON.
     pub(crate) fn build(mut self) -> Value {
         self.0.sort_by(|a, b| a.0.cmp(&b.0));

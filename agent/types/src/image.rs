@@ -1,0 +1,1 @@
+//! Bodies of the `/images`, `/distribution` and `/skep/v1/bundles` routes.

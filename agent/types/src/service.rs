@@ -1,0 +1,1 @@
+//! Bodies of the `/services` routes.

@@ -1,0 +1,1 @@
+//! Bodies of `/version`, `/info`, `/events`, `/auth` and `/system/df`.
