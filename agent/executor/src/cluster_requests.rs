@@ -1,12 +1,12 @@
 //! Requests from the executor to other nodes. The swarm module sends them.
 
-use crate::mounts::secrets::FileContent;
-use skep_base::error::Result;
+use serde::{Deserialize, Serialize};
+use skep_base::error::{Error, Result};
 use skep_control::distribution::pull_lease::{PullDirective, PullStatus};
 use skep_control::model::FileId;
 use skep_images::registry::Transfer;
 use skep_images::{Digest, Platform};
-use smol::channel::Sender;
+use smol::channel::{Receiver, Sender, bounded};
 
 /// A request and the channel for its response.
 pub enum ClusterRequest {
@@ -34,6 +34,14 @@ pub enum ClusterRequest {
     },
 }
 
+/// A secret or config as received from a manager.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct FileContent {
+    pub data: Vec<u8>,
+    /// Whether the data is a template that is expanded for each task.
+    pub is_template: bool,
+}
+
 /// A progress update or the result of an image fetch.
 #[derive(Clone, Debug)]
 pub enum FetchEvent {
@@ -43,4 +51,80 @@ pub enum FetchEvent {
     Progress(Transfer),
     /// The final result. On success, the image is in the store.
     Done(Result<()>),
+}
+
+/// Sends each [`ClusterRequest`] and receives its response. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct ClusterClient {
+    requests: Sender<ClusterRequest>,
+}
+
+impl ClusterClient {
+    pub(crate) fn new(requests: Sender<ClusterRequest>) -> Self {
+        Self { requests }
+    }
+
+    /// Requests a file from the managers once, without caching it.
+    pub(crate) async fn fetch_file(&self, file: &FileId) -> Result<FileContent> {
+        let (reply, reply_rx) = bounded(1);
+        let file = file.clone();
+        let is_sent = self
+            .requests
+            .send(ClusterRequest::File { file, reply })
+            .await
+            .is_ok();
+        let response = match is_sent {
+            true => reply_rx.recv().await.ok(),
+            false => None,
+        };
+        response.unwrap_or_else(|| Err(agent_stopping()))
+    }
+
+    /// Starts to fetch an image from other nodes, and returns the fetch's events.
+    pub(crate) async fn fetch_image(
+        &self,
+        name: &str,
+        platform: Option<Platform>,
+    ) -> Result<Receiver<FetchEvent>> {
+        let (reply, events) = bounded(1);
+        let request = ClusterRequest::Image {
+            name: name.to_owned(),
+            platform,
+            reply,
+        };
+        let sent = self.requests.send(request).await;
+        sent.map(|()| events).map_err(|_| agent_stopping())
+    }
+
+    /// Returns whether the cluster still needs an image that is about to be evicted. Blocks until
+    /// the response arrives.
+    pub(crate) fn must_keep_image(&self, image: Digest) -> bool {
+        let (reply, reply_rx) = bounded(1);
+        let request = ClusterRequest::MustKeep { image, reply };
+        let sent = self.requests.send_blocking(request);
+        // If the agent is stopping, keep the image.
+        sent.is_err() || reply_rx.recv_blocking().unwrap_or(true)
+    }
+
+    /// Reports this node's pull status for an image. Returns the leader's decision, if there is
+    /// one.
+    pub(crate) async fn report_pull_status(
+        &self,
+        image: &str,
+        status: PullStatus,
+    ) -> Option<PullDirective> {
+        let (reply, response) = bounded(1);
+        let request = ClusterRequest::PullLease {
+            image: image.to_owned(),
+            status,
+            reply,
+        };
+        self.requests.send(request).await.ok()?;
+        response.recv().await.ok()?
+    }
+}
+
+/// Returns the error for a request whose channel was closed.
+pub(crate) fn agent_stopping() -> Error {
+    Error::unavailable("the agent is stopping")
 }

@@ -243,7 +243,7 @@ impl Backend for Node {
     }
 
     async fn container_unlink(&self, container: &str, alias: &str) -> Result<()> {
-        self.executor().unlink(container, alias).await
+        self.executor().networks().unlink(container, alias).await
     }
 
     async fn container_update(&self, container: &str, update: ContainerUpdate) -> Result<()> {
@@ -259,15 +259,15 @@ impl Backend for Node {
     }
 
     async fn container_pids(&self, container: &str) -> Result<Vec<u32>> {
-        self.executor().pids(container).await
+        self.executor().stats().pids(container).await
     }
 
     async fn container_stats(&self, container: &str) -> Result<Stats> {
-        self.executor().stats(container).await
+        self.executor().stats().sample(container).await
     }
 
     async fn container_changes(&self, container: &str) -> Result<Vec<Change>> {
-        self.executor().changes(container).await
+        self.executor().fs().changes(container).await
     }
 
     async fn container_commit(
@@ -283,15 +283,15 @@ impl Backend for Node {
     }
 
     async fn container_export(&self, container: &str) -> Result<ByteStream> {
-        self.executor().export(container).await
+        self.executor().fs().export(container).await
     }
 
     async fn archive_stat(&self, container: &str, path: &str) -> Result<PathStat> {
-        self.executor().archive_stat(container, path).await
+        self.executor().fs().archive_stat(container, path).await
     }
 
     async fn archive_get(&self, container: &str, path: &str) -> Result<(PathStat, ByteStream)> {
-        self.executor().archive_get(container, path).await
+        self.executor().fs().archive_get(container, path).await
     }
 
     async fn archive_put(
@@ -302,48 +302,49 @@ impl Backend for Node {
         body: Reader,
     ) -> Result<()> {
         self.executor()
+            .fs()
             .archive_put(container, path, options, body)
             .await
     }
 
     async fn attach(&self, container: &str, options: AttachOptions) -> Result<AttachedIo> {
-        self.executor().attach(container, options).await
+        self.executor().stdio().attach(container, options).await
     }
 
     async fn logs(&self, container: &str, query: LogQuery) -> Result<LogStream> {
-        self.executor().logs(container, query).await
+        self.executor().stdio().logs(container, query).await
     }
 
     async fn resize(&self, container: &str, size: TerminalSize) -> Result<()> {
-        self.executor().resize(container, size).await
+        self.executor().stdio().resize(container, size).await
     }
 
     async fn exec_create(&self, container: &str, exec: ExecConfig) -> Result<String> {
-        self.executor().exec_create(container, exec).await
+        self.executor().execs().create(container, exec).await
     }
 
     async fn exec_start(&self, exec: &str, start: ExecStart) -> Result<AttachedIo> {
-        self.executor().exec_start(exec, start).await
+        self.executor().execs().start(exec, start).await
     }
 
     async fn exec_resize(&self, exec: &str, size: TerminalSize) -> Result<()> {
-        self.executor().exec_resize(exec, size).await
+        self.executor().execs().resize(exec, size).await
     }
 
     async fn exec(&self, exec: &str) -> Result<Exec> {
-        self.executor().exec(exec)
+        self.executor().execs().inspect(exec)
     }
 
     async fn networks(&self) -> Vec<NetworkSnapshot> {
-        self.executor().networks().await
+        self.executor().networks().list().await
     }
 
     async fn network_create(&self, spec: NetworkSpec) -> Result<NetworkId> {
-        self.executor().network_create(spec).await
+        self.executor().networks().create(spec).await
     }
 
     async fn network_remove(&self, network: &str) -> Result<()> {
-        self.executor().network_remove(network).await
+        self.executor().networks().remove(network).await
     }
 
     async fn network_connect(
@@ -353,29 +354,31 @@ impl Backend for Node {
         endpoint: EndpointSettings,
     ) -> Result<()> {
         self.executor()
-            .network_connect(network, container, endpoint)
+            .networks()
+            .connect(network, container, endpoint)
             .await
     }
 
     async fn network_disconnect(&self, network: &str, container: &str, force: bool) -> Result<()> {
         self.executor()
-            .network_disconnect(network, container, force)
+            .networks()
+            .disconnect(network, container, force)
             .await
     }
 
     async fn volumes(&self, sizes: bool) -> Vec<Volume> {
-        self.executor().volume_list(sizes).await
+        self.executor().volumes().list(sizes).await
     }
 
     async fn volume(&self, name: &str) -> Result<Volume> {
-        self.executor().volume(name).await
+        self.executor().volumes().inspect(name).await
     }
 
     async fn volume_create(&self, create: VolumeCreate) -> Result<Volume> {
-        self.executor().volume_create(create).await
+        self.executor().volumes().create(create).await
     }
 
     async fn volume_remove(&self, name: &str, force: bool) -> Result<()> {
-        self.executor().volume_remove(name, force).await
+        self.executor().volumes().remove(name, force).await
     }
 }

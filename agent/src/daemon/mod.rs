@@ -242,8 +242,8 @@ fn spawn_background_tasks(
     } = &*node.0;
     skep_base::threads::spawn(swarm.clone().serve_executor(fetch_rx)).detach();
     skep_base::threads::spawn(forward_names(executor.clone(), handle.clone())).detach();
-    skep_base::threads::spawn(executor.clone().compress_logs()).detach();
-    skep_base::threads::spawn(executor.clone().watch_resolvers()).detach();
+    skep_base::threads::spawn(executor.stdio().clone().compress_logs()).detach();
+    skep_base::threads::spawn(executor.networks().clone().watch_resolvers()).detach();
     collect_metrics::serve(metrics_server, node);
     bundle_watcher::watch(flags, node);
     skep_base::threads::spawn(release_stale_attachments(node.clone())).detach();

@@ -1,13 +1,101 @@
 //! The in-memory index of this node's containers, by ID, name and task.
 
+use super::record::Status;
 use super::{Container, names};
 use skep_base::error::{Error, Result};
 use skep_control::model::TaskId;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// This node's containers. Clones share one index.
+///
+/// Lock order: the index, then a container's state. A caller must not hold [`Container::lock`].
+#[derive(Clone, Default)]
+pub(crate) struct ContainerIndex(Arc<Mutex<Table>>);
+
+impl ContainerIndex {
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Finds a container by full ID, name or unique ID prefix.
+    pub(crate) fn find(&self, name_or_id: &str) -> Result<Arc<Container>> {
+        self.table().find(name_or_id)
+    }
+
+    /// Finds a container that another container's request refers to. A missing one is a 400,
+    /// because clients take a 404 to mean that the image is missing, and pull it.
+    pub(crate) fn find_referenced(&self, name_or_id: &str) -> Result<Arc<Container>> {
+        self.find(name_or_id).map_err(|e| Error::invalid(e.message))
+    }
+
+    /// Returns all containers, in no particular order.
+    pub(crate) fn all(&self) -> Vec<Arc<Container>> {
+        self.table().all()
+    }
+
+    /// Returns the container of a task.
+    pub(crate) fn by_task(&self, task: &TaskId) -> Option<Arc<Container>> {
+        self.table().by_task(task)
+    }
+
+    /// Reserves a name for the container `id`. If `name` is empty, one is generated.
+    pub(crate) fn reserve_name(
+        &self,
+        name: &str,
+        id: &str,
+        random: impl FnMut() -> u32,
+    ) -> Result<String> {
+        self.table().reserve(name, id, random)
+    }
+
+    /// Releases a name if it belongs to the container `id`.
+    pub(crate) fn release_name(&self, name: &str, id: &str) {
+        self.table().release(name, id);
+    }
+
+    pub(crate) fn insert(&self, container: Arc<Container>) {
+        self.table().insert(container);
+    }
+
+    pub(crate) fn remove(&self, container: &Container) {
+        self.table().remove(container);
+    }
+
+    /// Counts the containers in each of Docker's three states: running, paused and stopped.
+    pub(crate) fn count_by_state(&self) -> BTreeMap<&'static str, u64> {
+        let mut states = BTreeMap::from([("running", 0), ("paused", 0), ("stopped", 0)]);
+        for container in self.all() {
+            let state = match container.lock().state.status {
+                Status::Running => "running",
+                Status::Paused => "paused",
+                _ => "stopped",
+            };
+            *states.entry(state).or_default() += 1;
+        }
+        states
+    }
+
+    /// Returns the image that each container uses.
+    pub(crate) fn image_uses(&self) -> Vec<skep_images::ImageUse> {
+        let mut uses = Vec::new();
+        for container in self.all() {
+            let inner = container.lock();
+            match inner.record.image_id.parse() {
+                Ok(image) => uses.push(skep_images::ImageUse {
+                    image,
+                    container: container.id.0.clone(),
+                    running: inner.state.is_running(),
+                }),
+                Err(error) => log::error!("container {}: image id: {error}", container.id),
+            }
+        }
+        uses
+    }
+}
 
 #[derive(Default)]
-pub(crate) struct Table {
+struct Table {
     containers: BTreeMap<String, Arc<Container>>,
     /// Container IDs by name. A name is reserved before its container is created.
     names: BTreeMap<String, String>,
@@ -15,7 +103,7 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    pub(crate) fn find(&self, reference: &str) -> Result<Arc<Container>> {
+    fn find(&self, reference: &str) -> Result<Arc<Container>> {
         let name = reference.strip_prefix('/').unwrap_or(reference);
         let by_name = self.names.get(name).and_then(|id| self.containers.get(id));
         if let Some(found) = self.containers.get(reference).or(by_name) {
@@ -67,22 +155,15 @@ impl Table {
         newest.map(|(_, container)| container)
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<Container>> {
+    fn all(&self) -> Vec<Arc<Container>> {
         self.containers.values().cloned().collect()
     }
 
-    /// Returns the container of a task.
-    pub(crate) fn by_task(&self, task: &TaskId) -> Option<Arc<Container>> {
+    fn by_task(&self, task: &TaskId) -> Option<Arc<Container>> {
         self.containers.get(self.tasks.get(task)?).cloned()
     }
 
-    /// Reserves a name for the container `id`. If `name` is empty, one is generated.
-    pub(crate) fn reserve(
-        &mut self,
-        name: &str,
-        id: &str,
-        random: impl FnMut() -> u32,
-    ) -> Result<String> {
+    fn reserve(&mut self, name: &str, id: &str, random: impl FnMut() -> u32) -> Result<String> {
         let name = match name.is_empty() {
             true => names::generate(random, |name| self.names.contains_key(name)),
             false => names::validate(name)?.to_owned(),
@@ -94,14 +175,13 @@ impl Table {
         Ok(name)
     }
 
-    /// Releases a name if it belongs to the container `id`.
-    pub(crate) fn release(&mut self, name: &str, id: &str) {
+    fn release(&mut self, name: &str, id: &str) {
         if self.names.get(name).is_some_and(|owner| owner == id) {
             self.names.remove(name);
         }
     }
 
-    pub(crate) fn insert(&mut self, container: Arc<Container>) {
+    fn insert(&mut self, container: Arc<Container>) {
         let (name, task) = {
             let inner = container.lock();
             (inner.record.name.clone(), inner.record.task.clone())
@@ -114,7 +194,7 @@ impl Table {
         self.containers.insert(id, container);
     }
 
-    pub(crate) fn remove(&mut self, container: &Container) {
+    fn remove(&mut self, container: &Container) {
         let (name, task) = {
             let inner = container.lock();
             (inner.record.name.clone(), inner.record.task.clone())

@@ -1,9 +1,7 @@
 //! The in-memory representation of a container: its record, its state, its waiters, and the locks
 //! that serialize operations on it.
 
-mod events;
 pub(crate) mod index;
-mod inspect;
 pub(crate) mod names;
 pub(crate) mod record;
 pub(crate) mod record_log;
@@ -165,7 +163,8 @@ impl Container {
     }
 
     /// Saves the running state. Skips the write for a first run that needs no fsync, because after
-    /// a crash the root file system shows that it ran (see [`skep_shim::create::rootfs::ever_mounted`]).
+    /// a crash the root file system shows that it ran. See
+    /// [`skep_shim::create::rootfs::last_mounted`].
     pub(crate) fn save_started(&self, durability: Durability) -> Result<()> {
         let is_first = self.lock().saved == State::default();
         match is_first && durability == Durability::Cached {

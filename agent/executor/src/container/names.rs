@@ -81,7 +81,8 @@ const SURNAMES: [&str; 60] = [
 ];
 
 /// Generates an unused name such as `merry_hopper`. `random` may return any number. After
-/// `UNSUFFIXED_ATTEMPTS` collisions a number is appended, as in Docker, which guarantees termination.
+/// `UNSUFFIXED_ATTEMPTS` collisions a number is appended, as in Docker, which guarantees
+/// termination.
 pub(super) fn generate(mut random: impl FnMut() -> u32, taken: impl Fn(&str) -> bool) -> String {
     let mut pick = |words: &[&'static str]| {
         let at = random() as usize % words.len();

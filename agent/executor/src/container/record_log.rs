@@ -12,6 +12,7 @@
 //! - A container directory without a record is an orphan.
 
 use super::record::Record;
+use super::{Container, durability};
 use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
@@ -23,7 +24,7 @@ use skep_control::wal::format::{self, Journal, Write};
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// A log smaller than this many bytes is never compacted. This is one preallocation unit of the
 /// file.
@@ -74,6 +75,21 @@ impl RecordLog {
     pub(crate) fn put(&self, record: &Record, durability: Durability) -> Result<()> {
         let entry = strip_defaults(to_json(record)?, &to_json(&Record::default())?);
         self.append(&entry, durability)
+    }
+
+    /// Replaces the container's record, first on disk and then in memory.
+    pub(crate) async fn save_record(
+        self: &Arc<Self>,
+        container: &Arc<Container>,
+        record: Record,
+    ) -> Result<()> {
+        let (log, container) = (self.clone(), container.clone());
+        skep_base::threads::unblock(move || {
+            log.put(&record, durability(&record))?;
+            container.lock().record = record;
+            Ok(())
+        })
+        .await
     }
 
     /// Removes a container's record.
@@ -209,8 +225,8 @@ fn strip_defaults(value: Value, default: &Value) -> Value {
     }
 }
 
-/// Reverses `strip_defaults`: adds the fields that only `default` has. This also fills in fields that later
-/// versions add to records.
+/// Reverses `strip_defaults`: adds the fields that only `default` has. This also fills in fields
+/// that later versions add to records.
 fn fill_defaults(value: Value, default: &Value) -> Value {
     match (value, default) {
         (Value::Object(mut fields), Value::Object(defaults)) => {

@@ -5,12 +5,12 @@
 //! archives are treated as untrusted. Tar data is read and written on the blocking thread pool, a
 //! few buffers ahead of the client.
 
+use super::ContainerFs;
 use super::diff::is_opaque;
 use super::extract::{self, ResolvedPath, is_dir};
 use super::rootfs::{self, Root};
-use crate::Executor;
 use crate::container::Container;
-use crate::mounts::clean_path;
+use crate::paths::clean_path;
 use rustix::fs::{Mode, OFlags, Stat};
 use skep_backend::{ArchivePutOptions, ByteStream, PathStat, Reader};
 use skep_base::error::{Error, Kind, Result};
@@ -48,13 +48,13 @@ pub(crate) enum ArchiveScope {
     Layer,
 }
 
-impl Executor {
+impl ContainerFs {
     /// Stats a path in the container's file system, without following a final symlink.
     pub async fn archive_stat(&self, name_or_id: &str, path: &str) -> Result<PathStat> {
         let container = self.container_with_layers(name_or_id).await?;
-        let (executor, path, name_or_id) = (self.clone(), path.to_owned(), name_or_id.to_owned());
+        let (fs, path, name_or_id) = (self.clone(), path.to_owned(), name_or_id.to_owned());
         skep_base::threads::unblock(move || {
-            let location = executor.resolve_path(&container, &path)?;
+            let location = fs.resolve_path(&container, &path)?;
             stat(&location, &path).map_err(|e| path_error(&e, &path, &name_or_id))
         })
         .await
@@ -67,10 +67,10 @@ impl Executor {
         path: &str,
     ) -> Result<(PathStat, ByteStream)> {
         let container = self.container_with_layers(name_or_id).await?;
-        self.emit(&container, "archive-path", &[]);
-        let (executor, path, name_or_id) = (self.clone(), path.to_owned(), name_or_id.to_owned());
+        self.events.emit(&container, "archive-path", &[]);
+        let (fs, path, name_or_id) = (self.clone(), path.to_owned(), name_or_id.to_owned());
         skep_base::threads::unblock(move || {
-            let location = executor.resolve_path(&container, &path)?;
+            let location = fs.resolve_path(&container, &path)?;
             let found = stat(&location, &path).map_err(|e| path_error(&e, &path, &name_or_id))?;
             // Clients replace this name with the destination's name.
             let name = match path.ends_with("/.") {
@@ -88,11 +88,10 @@ impl Executor {
     /// Returns the root file system as a tar stream, without the contents of nested mounts.
     pub async fn export(&self, name_or_id: &str) -> Result<ByteStream> {
         let container = self.container_with_layers(name_or_id).await?;
-        let executor = self.clone();
+        let fs = self.clone();
         let container_ref = container.clone();
-        let root =
-            skep_base::threads::unblock(move || executor.open_rootfs(&container_ref)).await?;
-        self.emit(&container, "export", &[]);
+        let root = skep_base::threads::unblock(move || fs.open_rootfs(&container_ref)).await?;
+        self.events.emit(&container, "export", &[]);
         let all = PathBuf::from("/");
         Ok(tar_stream(
             root,
@@ -111,10 +110,10 @@ impl Executor {
         body: Reader,
     ) -> Result<()> {
         let container = self.container_with_layers(name_or_id).await?;
-        self.emit(&container, "extract-to-dir", &[]);
-        let (executor, path, name_or_id) = (self.clone(), path.to_owned(), name_or_id.to_owned());
+        self.events.emit(&container, "extract-to-dir", &[]);
+        let (fs, path, name_or_id) = (self.clone(), path.to_owned(), name_or_id.to_owned());
         let put = move |body: &mut dyn io::Read| {
-            let location = executor.resolve_path(&container, &path)?;
+            let location = fs.resolve_path(&container, &path)?;
             if !location.writable {
                 return Err(Error::forbidden("container rootfs is marked read-only"));
             }
@@ -145,8 +144,8 @@ impl Executor {
     }
 
     async fn container_with_layers(&self, name_or_id: &str) -> Result<Arc<Container>> {
-        let container = self.find(name_or_id)?;
-        self.load_layers(&container).await?;
+        let container = self.containers.find(name_or_id)?;
+        self.images.load_layers(&container).await?;
         Ok(container)
     }
 

@@ -1,8 +1,8 @@
 //! Lists a container's file system changes by comparing its overlay upper directory with the
 //! image's layers.
 
+use super::ContainerFs;
 use super::rootfs::{self, Root};
-use crate::Executor;
 use rustix::fs::OFlags;
 use skep_backend::{Change, ChangeKind};
 use skep_base::disk;
@@ -29,11 +29,11 @@ const MOUNT_POINTS: [&str; 11] = [
     "/sys",
 ];
 
-impl Executor {
+impl ContainerFs {
     /// Returns the paths that differ from the image, sorted by path.
     pub async fn changes(&self, name_or_id: &str) -> Result<Vec<Change>> {
-        let container = self.find(name_or_id)?;
-        self.load_layers(&container).await?;
+        let container = self.containers.find(name_or_id)?;
+        self.images.load_layers(&container).await?;
         let (layers, upper) = {
             let inner = container.lock();
             let mounts: Vec<String> = inner

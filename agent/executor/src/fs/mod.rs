@@ -4,3 +4,33 @@ pub(crate) mod archive;
 mod diff;
 mod extract;
 pub(crate) mod rootfs;
+
+use crate::container::index::ContainerIndex;
+use crate::events::Events;
+use crate::image::Images;
+use crate::paths::Paths;
+
+/// Reads and writes the files of containers. Cheap to clone.
+#[derive(Clone)]
+pub struct ContainerFs {
+    containers: ContainerIndex,
+    images: Images,
+    events: Events,
+    paths: Paths,
+}
+
+impl ContainerFs {
+    pub(crate) fn new(
+        containers: ContainerIndex,
+        images: Images,
+        events: Events,
+        paths: Paths,
+    ) -> Self {
+        Self {
+            containers,
+            images,
+            events,
+            paths,
+        }
+    }
+}

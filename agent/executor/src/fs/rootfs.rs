@@ -5,8 +5,9 @@
 //! in the private mount namespace of a short-lived thread. The open directory keeps the mount
 //! alive, no other process sees it, and a crash leaves nothing to clean up.
 
-use crate::Executor;
+use super::ContainerFs;
 use crate::container::Container;
+use crate::shim_processes::is_shim;
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::mount::{MountFlags, MountPropagationFlags};
 use rustix::thread::UnshareFlags;
@@ -74,7 +75,7 @@ impl Entry {
     }
 }
 
-impl Executor {
+impl ContainerFs {
     /// Opens the container's root: its init process's root if it is running, or else a private
     /// mount of its overlay. Blocks.
     pub(super) fn open_rootfs(&self, container: &Container) -> Result<Root> {
@@ -91,7 +92,7 @@ impl Executor {
             _ => Ok(Root {
                 _start_guard: Some(guard),
                 ..open_stopped(
-                    &with_mount_points(self.mount_points_dir(), &layers),
+                    &with_mount_points(self.paths.mount_points_dir(), &layers),
                     &container.dir,
                 )?
             }),
@@ -111,20 +112,6 @@ impl Executor {
             _start_guard: (!is_running).then_some(guard),
             ..open_root(&container.dir.join(UPPER))?
         })
-    }
-
-    /// Loads the container's layer directories, unless they are known already.
-    pub(crate) async fn load_layers(&self, container: &Container) -> Result<()> {
-        let image = {
-            let inner = container.lock();
-            if !inner.layers.is_empty() {
-                return Ok(());
-            }
-            inner.record.image_id.clone()
-        };
-        let layers = self.layer_dirs(&image).await?;
-        container.lock().layers = layers;
-        Ok(())
     }
 }
 
@@ -158,7 +145,7 @@ fn open_process_root(pid: u32, id: &str) -> Result<Root> {
         let status = rustix::fs::openat(&process, "status", read, Mode::empty())?;
         let status = std::io::read_to_string(std::fs::File::from(status))?;
         let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"));
-        if !parent.is_some_and(|parent| crate::lifecycle::orphans::is_shim(parent.trim(), id)) {
+        if !parent.is_some_and(|parent| is_shim(parent.trim(), id)) {
             return Ok(None);
         }
         let root = rustix::fs::openat(&process, "root", flags, Mode::empty())?;
@@ -229,8 +216,8 @@ pub(crate) fn with_mount_points(mount_points: PathBuf, layers: &[PathBuf]) -> Ve
         .collect()
 }
 
-/// Builds the overlay mount options. Layer paths are relative to [`common_parent`], so that more fit into
-/// one page.
+/// Builds the overlay mount options. Layer paths are relative to [`common_parent`], so that more
+/// fit into one page.
 fn overlay_options(layers: &[PathBuf], upper: Option<(&Path, &Path)>) -> Result<CString> {
     let base = common_parent(layers);
     let escaped = |path: &Path| -> Vec<u8> {

@@ -1,29 +1,51 @@
-//! Resolves an image name to the configuration and layers that a container needs. The store's calls
-//! block, so they run on the blocking thread pool.
+//! The images of containers: finds them in the local store or on other nodes, pulls them from their
+//! registries (`pull`), and evicts unused ones (`gc`). The store's calls block, so they run on the
+//! blocking thread pool.
 
-mod commit;
+pub(crate) mod gc;
 pub(crate) mod pull;
-mod pull_lease;
 
-use crate::Executor;
-use crate::cluster_requests::{ClusterRequest, FetchEvent};
+use crate::cluster_requests::{ClusterClient, FetchEvent, agent_stopping};
+use crate::container::Container;
+use crate::observations::Observer;
+use crate::step_queues::{CANCEL_POLL_INTERVAL, StepQueues};
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::{Argv, Config, Empty, HealthConfig, TaskId};
+use skep_control::model::{Argv, Config, Empty, HealthConfig, Labels, TaskId};
 use skep_control::worker::Observation;
-use skep_images::{ContainerDefaults, Hold, Image, Platform};
-use smol::channel::bounded;
+use skep_images::{ContainerDefaults, Digest, Hold, Image, ImportOptions, Platform, Store};
+use skep_oci::task::SERVICE_ID_LABEL;
 use smol::future::or;
+use std::io::Read;
 use std::path::PathBuf;
-use std::time::Duration;
 
-/// Interval between checks that a task is still desired while its image is downloading.
-pub(super) const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Resolves image names to configurations and layers. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Images {
+    store: Store,
+    cluster: ClusterClient,
+    steps: StepQueues,
+    observer: Observer,
+}
 
-impl Executor {
+impl Images {
+    pub(crate) fn new(
+        store: Store,
+        cluster: ClusterClient,
+        steps: StepQueues,
+        observer: Observer,
+    ) -> Self {
+        Self {
+            store,
+            cluster,
+            steps,
+            observer,
+        }
+    }
+
     /// Resolves an image name. Also returns a hold that protects the image from removal until the
     /// container's record does. For a task, a missing image is fetched from other nodes. A user
     /// gets an error and must pull it.
-    pub(crate) async fn resolve_image(
+    async fn resolve_image(
         &self,
         name: &str,
         platform: Option<&str>,
@@ -41,7 +63,7 @@ impl Executor {
                 self.fetch_from_peers(name, platform.clone(), task).await?;
                 let (image, hold) = self.find_image(name, platform).await?;
                 if !is_user_image {
-                    let (images, target) = (self.0.images.clone(), image.target.digest);
+                    let (images, target) = (self.store.clone(), image.target.digest);
                     skep_base::threads::unblock(move || images.came_by_itself(&target)).await?;
                 }
                 Ok((image, hold))
@@ -52,12 +74,8 @@ impl Executor {
 
     /// Resolves an image in the local store only. An image that lost a layer counts as missing, so
     /// that the caller fetches it again.
-    pub(super) async fn find_image(
-        &self,
-        name: &str,
-        platform: Option<Platform>,
-    ) -> Result<(Image, Hold)> {
-        let (images, name) = (self.0.images.clone(), name.to_owned());
+    async fn find_image(&self, name: &str, platform: Option<Platform>) -> Result<(Image, Hold)> {
+        let (images, name) = (self.store.clone(), name.to_owned());
         skep_base::threads::unblock(move || {
             let image = images.resolve(&name, platform.as_ref())?;
             if !images.is_whole(&image) {
@@ -72,7 +90,7 @@ impl Executor {
     }
 
     async fn is_user_image(&self, name: &str, platform: Option<Platform>) -> bool {
-        let (images, name) = (self.0.images.clone(), name.to_owned());
+        let (images, name) = (self.store.clone(), name.to_owned());
         skep_base::threads::unblock(move || {
             let image = images.resolve(&name, platform.as_ref());
             image.is_ok_and(|image| images.was_brought(&image.target.digest))
@@ -87,15 +105,7 @@ impl Executor {
         platform: Option<Platform>,
         task: &TaskId,
     ) -> Result<()> {
-        let (reply, events) = bounded(1);
-        let request = ClusterRequest::Image {
-            name: name.to_owned(),
-            platform,
-            reply,
-        };
-        let stopping = || Error::unavailable("the agent is stopping");
-        let sent = self.0.files.requests.send(request).await;
-        sent.map_err(|_| stopping())?;
+        let events = self.cluster.fetch_image(name, platform).await?;
         loop {
             let event = async { Some(events.recv().await) };
             let tick = async {
@@ -103,32 +113,54 @@ impl Executor {
                 None
             };
             match or(event, tick).await {
-                None | Some(Ok(FetchEvent::Progress(_))) if self.is_superseded(task) => {
+                None | Some(Ok(FetchEvent::Progress(_))) if self.steps.is_superseded(task) => {
                     return Err(Error::unavailable("it is not wanted any more"));
                 }
                 None | Some(Ok(FetchEvent::Progress(_))) => {}
                 Some(Ok(FetchEvent::Status(message))) => {
                     let task = task.clone();
-                    self.observe(Observation::Preparing { task, message }).await;
+                    self.observer
+                        .observe(Observation::Preparing { task, message })
+                        .await;
                 }
                 Some(Ok(FetchEvent::Done(result))) => return result,
-                Some(Err(_)) => return Err(stopping()),
+                Some(Err(_)) => return Err(agent_stopping()),
             }
         }
     }
 
-    /// Deletes images that were force-removed while a container used them, once that container is
-    /// gone. This is cheap if there are none.
-    pub(crate) async fn collect_images(&self) {
-        let used = self
-            .image_uses()
-            .into_iter()
-            .map(|usage| usage.image)
-            .collect();
-        let images = self.0.images.clone();
-        if let Err(error) = skep_base::threads::unblock(move || images.gc(&used)).await {
-            log::warn!("failed to garbage-collect unused images: {error}");
-        }
+    /// Records that a container uses `image`. May block on the store.
+    pub(crate) fn record_image_use(&self, image: &Digest, labels: &Labels) {
+        let service = labels.get(SERVICE_ID_LABEL).map_or("", String::as_str);
+        self.store.note_use(image, service);
+    }
+
+    /// Stores the tar stream `layer` on top of `parent` as a new image, and returns its ID. Blocks.
+    pub(crate) fn commit(
+        &self,
+        layer: impl Read + Send,
+        parent: &Digest,
+        config: ContainerDefaults,
+        options: &ImportOptions,
+    ) -> Result<String> {
+        Ok(self
+            .store
+            .commit(layer, parent, config, options)?
+            .to_string())
+    }
+
+    /// Loads the container's layer directories, unless they are known already.
+    pub(crate) async fn load_layers(&self, container: &Container) -> Result<()> {
+        let image = {
+            let inner = container.lock();
+            if !inner.layers.is_empty() {
+                return Ok(());
+            }
+            inner.record.image_id.clone()
+        };
+        let layers = self.layer_dirs(&image).await?;
+        container.lock().layers = layers;
+        Ok(())
     }
 
     /// Returns the directories of an image's layers, lowest first.
@@ -136,13 +168,13 @@ impl Executor {
         let id = image_id
             .parse()
             .map_err(|e| Error::internal(format!("image id {image_id:?}: {e}")))?;
-        let images = self.0.images.clone();
+        let images = self.store.clone();
         skep_base::threads::unblock(move || Ok(images.layers(&id)?)).await
     }
 }
 
 /// Converts a container's configuration to an image's. Both use Docker's JSON field names.
-pub(super) fn to_image_config(config: &Config) -> Result<ContainerDefaults> {
+pub(crate) fn to_image_config(config: &Config) -> Result<ContainerDefaults> {
     let value = serde_json::to_value(config).and_then(serde_json::from_value);
     let mut defaults: ContainerDefaults = value.map_err(|e| {
         Error::internal(format!(

@@ -1,7 +1,9 @@
 //! `exec`: creates, starts and inspects additional processes in running containers.
 
 use super::stdio;
-use crate::Executor;
+use crate::container::index::ContainerIndex;
+use crate::events::Events;
+use crate::id::random_id;
 use skep_backend::{AttachedIo, Exec, ExecConfig, ExecStart, TerminalSize};
 use skep_base::error::{Error, Result};
 use skep_control::model::ContainerId;
@@ -9,7 +11,7 @@ use skep_shim::{AttachOptions, ExecSpec, Shim};
 use smol::channel::{Receiver, Sender, bounded};
 use smol::stream::{self, StreamExt};
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long a resize waits for its exec to start, as in dockerd, and how often it checks.
@@ -26,7 +28,7 @@ const EXIT_NOT_STARTED: i64 = 126;
 const EXIT_NOT_FOUND: i32 = 127;
 
 #[derive(Default)]
-pub(crate) struct ExecSessions {
+struct SessionTable {
     sessions: BTreeMap<String, Session>,
     /// The number of sessions created so far. It orders sessions, so that the oldest is evicted
     /// first.
@@ -40,7 +42,7 @@ struct Session {
     started: bool,
 }
 
-impl ExecSessions {
+impl SessionTable {
     fn get(&mut self, id: &str) -> Result<&mut Session> {
         self.sessions
             .get_mut(id)
@@ -69,14 +71,30 @@ impl ExecSessions {
     }
 }
 
-impl Executor {
-    fn execs(&self) -> std::sync::MutexGuard<'_, ExecSessions> {
-        self.0.execs.lock().unwrap_or_else(PoisonError::into_inner)
+/// The exec sessions of all containers. Clones share them.
+#[derive(Clone)]
+pub struct ExecSessions {
+    containers: ContainerIndex,
+    events: Events,
+    table: Arc<Mutex<SessionTable>>,
+}
+
+impl ExecSessions {
+    pub(crate) fn new(containers: ContainerIndex, events: Events) -> Self {
+        Self {
+            containers,
+            events,
+            table: Arc::default(),
+        }
+    }
+
+    fn table(&self) -> MutexGuard<'_, SessionTable> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Creates an exec session and returns its ID.
-    pub async fn exec_create(&self, name_or_id: &str, config: ExecConfig) -> Result<String> {
-        let container = self.find(name_or_id)?;
+    pub async fn create(&self, name_or_id: &str, config: ExecConfig) -> Result<String> {
+        let container = self.containers.find(name_or_id)?;
         container.lock().state.check_exec(container.id.as_str())?;
         if config.command.first().is_none_or(String::is_empty) {
             return Err(Error::invalid("No exec command specified"));
@@ -87,23 +105,24 @@ impl Executor {
                 "Cwd must be an absolute path, not {directory:?}"
             )));
         }
-        let id = crate::random_id()?;
+        let id = random_id()?;
         let line = config.command.join(" ");
-        self.execs().insert(Exec {
+        self.table().insert(Exec {
             id: id.clone(),
             container: container.id.clone(),
             config,
             ..Exec::default()
         });
         let extra = [("execID", id.clone())];
-        self.emit(&container, &format!("exec_create: {line}"), &extra);
+        self.events
+            .emit(&container, &format!("exec_create: {line}"), &extra);
         Ok(id)
     }
 
     /// Starts an exec session.
-    pub async fn exec_start(&self, exec: &str, start: ExecStart) -> Result<AttachedIo> {
+    pub async fn start(&self, exec: &str, start: ExecStart) -> Result<AttachedIo> {
         let prepared = {
-            let mut execs = self.execs();
+            let mut execs = self.table();
             let session = execs.get(exec)?;
             if session.started {
                 let how = if session.exec.running {
@@ -118,7 +137,7 @@ impl Executor {
         };
         let result = self.spawn_exec(&prepared, start).await;
         if result.is_err() {
-            let mut execs = self.execs();
+            let mut execs = self.table();
             let session = execs.get(exec)?;
             // A start that failed because of the container's state may be retried.
             if session.exec.exit_code.is_none() {
@@ -129,7 +148,7 @@ impl Executor {
     }
 
     async fn spawn_exec(&self, prepared: &Exec, start: ExecStart) -> Result<AttachedIo> {
-        let container = self.find(prepared.container.as_str())?;
+        let container = self.containers.find(prepared.container.as_str())?;
         container.lock().state.check_exec(container.id.as_str())?;
         let shim = container.lock().shim.clone();
         let shim = shim
@@ -147,14 +166,15 @@ impl Executor {
             }
         };
         {
-            let mut execs = self.execs();
+            let mut execs = self.table();
             let session = execs.get(&prepared.id)?;
             session.exec.running = true;
             session.exec.pid = u32::try_from(started.pid).unwrap_or(0);
         }
         let line = prepared.config.command.join(" ");
         let extra = [("execID", prepared.id.clone())];
-        self.emit(&container, &format!("exec_start: {line}"), &extra);
+        self.events
+            .emit(&container, &format!("exec_start: {line}"), &extra);
         let (done_tx, done_rx) = bounded(1);
         self.watch_exec(shim, prepared.id.clone(), container.id.clone(), done_tx);
         Ok(match start.detach {
@@ -166,7 +186,7 @@ impl Executor {
     /// Waits in the background for the command to exit. Drops `done_tx` once the exit code is
     /// recorded.
     fn watch_exec(&self, shim: Shim, exec: String, container_id: ContainerId, done_tx: Sender<()>) {
-        let executor = self.clone();
+        let sessions = self.clone();
         skep_base::threads::spawn(async move {
             let code = match shim.wait_exec(&exec).await {
                 Ok(code) => i64::from(code),
@@ -175,28 +195,28 @@ impl Executor {
                     EXIT_NOT_STARTED
                 }
             };
-            executor.finish_exec(&exec, code);
+            sessions.finish_exec(&exec, code);
             drop(done_tx);
-            if let Ok(container) = executor.find(container_id.as_str()) {
+            if let Ok(container) = sessions.containers.find(container_id.as_str()) {
                 let extra = [("execID", exec), ("exitCode", code.to_string())];
-                executor.emit(&container, "exec_die", &extra);
+                sessions.events.emit(&container, "exec_die", &extra);
             }
         })
         .detach();
     }
 
     fn finish_exec(&self, exec: &str, code: i64) {
-        if let Ok(session) = self.execs().get(exec) {
+        if let Ok(session) = self.table().get(exec) {
             session.exec.running = false;
             session.exec.exit_code = Some(code);
         }
     }
 
-    pub async fn exec_resize(&self, exec: &str, size: TerminalSize) -> Result<()> {
+    pub async fn resize(&self, exec: &str, size: TerminalSize) -> Result<()> {
         // Clients resize as soon as the start's connection is upgraded.
         let deadline = Instant::now() + START_TIMEOUT;
         let container_id = loop {
-            let found = self.exec(exec)?;
+            let found = self.inspect(exec)?;
             if found.running {
                 break found.container;
             }
@@ -205,19 +225,24 @@ impl Executor {
             }
             smol::Timer::after(START_POLL_INTERVAL).await;
         };
-        let shim = self.find(container_id.as_str())?.lock().shim.clone();
+        let shim = self
+            .containers
+            .find(container_id.as_str())?
+            .lock()
+            .shim
+            .clone();
         let shim = shim
             .ok_or_else(|| Error::conflict(format!("container {container_id} is not running")))?;
         shim.resize_exec(exec, size.rows, size.columns).await
     }
 
-    pub fn exec(&self, exec: &str) -> Result<Exec> {
-        Ok(self.execs().get(exec)?.exec.clone())
+    pub fn inspect(&self, exec: &str) -> Result<Exec> {
+        Ok(self.table().get(exec)?.exec.clone())
     }
 
     /// Returns the IDs of the exec sessions that are running in a container.
-    pub(crate) fn running_execs(&self, container: &ContainerId) -> Vec<String> {
-        let execs = self.execs();
+    pub(crate) fn running_in(&self, container: &ContainerId) -> Vec<String> {
+        let execs = self.table();
         let sessions = execs.sessions.values();
         sessions
             .filter(|session| session.exec.running && session.exec.container == *container)
@@ -226,8 +251,8 @@ impl Executor {
     }
 
     /// Drops the sessions of a removed container.
-    pub(crate) fn remove_execs(&self, container: &ContainerId) {
-        self.execs()
+    pub(crate) fn remove_all(&self, container: &ContainerId) {
+        self.table()
             .sessions
             .retain(|_, session| session.exec.container != *container);
     }
@@ -275,7 +300,7 @@ mod tests {
 
     #[test]
     fn sessions_are_bounded_and_running_ones_stay() {
-        let mut execs = ExecSessions::default();
+        let mut execs = SessionTable::default();
         for number in 0..SESSIONS_MAX + 10 {
             execs.insert(Exec {
                 id: format!("{number:08}"),

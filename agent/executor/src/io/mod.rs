@@ -2,5 +2,5 @@
 
 pub(crate) mod exec;
 pub(crate) mod log_config;
-mod stats;
+pub(crate) mod stats;
 pub(crate) mod stdio;

@@ -1,8 +1,11 @@
 //! Streams between a client and a container: attach, logs and terminal resize.
 
 use super::log_config;
-use crate::Executor;
+use crate::container::index::ContainerIndex;
+use crate::container::record::Status;
 use crate::container::{Container, WAITING_CLIENTS_MAX, WaitingClient};
+use crate::events::Events;
+use crate::paths::Paths;
 use skep_backend::{
     AttachOptions, AttachedIo, Chunk, LogLine, LogQuery, LogStream, StdStream, TerminalSize, Writer,
 };
@@ -26,10 +29,26 @@ const COMPRESS_INTERVAL: Duration = Duration::from_secs(300);
 /// disk is already worn.
 const COMPRESS_RETRY_DELAY: Duration = Duration::from_secs(6 * 3600);
 
-impl Executor {
+/// Connects clients to the stdio and logs of containers. Cheap to clone.
+#[derive(Clone)]
+pub struct ContainerStdio {
+    containers: ContainerIndex,
+    events: Events,
+    paths: Paths,
+}
+
+impl ContainerStdio {
+    pub(crate) fn new(containers: ContainerIndex, events: Events, paths: Paths) -> Self {
+        Self {
+            containers,
+            events,
+            paths,
+        }
+    }
+
     /// Attaches to the container's stdio, either now or at its next start.
     pub async fn attach(&self, name_or_id: &str, options: AttachOptions) -> Result<AttachedIo> {
-        let container = self.find(name_or_id)?;
+        let container = self.containers.find(name_or_id)?;
         let tty = container.lock().record.create.config.tty;
         let open_stdin = container.lock().record.create.config.open_stdin;
         let options = AttachOptions {
@@ -40,7 +59,7 @@ impl Executor {
         };
         let shim = {
             let mut inner = container.lock();
-            if inner.state.status == crate::container::record::Status::Paused {
+            if inner.state.status == Status::Paused {
                 return Err(Error::conflict(format!(
                     "container {} is paused, unpause the container before attach",
                     container.id
@@ -55,7 +74,7 @@ impl Executor {
             Ok(shim) => to_attached(shim.attach(requested_streams(options)).await?),
             Err(later) => later,
         };
-        self.emit(&container, "attach", &[]);
+        self.events.emit(&container, "attach", &[]);
         Ok(stream)
     }
 
@@ -101,7 +120,7 @@ impl Executor {
 
     /// Streams the container's logs. With `follow`, also streams new output.
     pub async fn logs(&self, name_or_id: &str, query: LogQuery) -> Result<LogStream> {
-        let container = self.find(name_or_id)?;
+        let container = self.containers.find(name_or_id)?;
         let (record, is_running) = {
             let inner = container.lock();
             (inner.record.clone(), inner.state.is_running())
@@ -131,28 +150,17 @@ impl Executor {
         Ok(Box::pin(lines))
     }
 
-    /// Returns the path of the container's Docker-format JSON log, if one is written.
-    pub(crate) fn json_log_path(
-        &self,
-        record: &crate::container::record::Record,
-    ) -> Option<std::path::PathBuf> {
-        let kind = record.create.host.log_config.kind.as_str();
-        let is_enabled = self.0.settings.json_logs && matches!(kind, "" | "json-file");
-        let id = record.id.as_str();
-        is_enabled.then(|| self.container_dir(id).join(format!("{id}-json.log")))
-    }
-
     /// Compresses the rotated log files of containers that enable it, for the lifetime of the
     /// agent. Files are compressed one at a time, because each briefly uses a full core.
     pub async fn compress_logs(self) {
         let mut delay = COMPRESS_INTERVAL;
         loop {
             smol::Timer::after(delay).await;
-            let mut containers = self.all();
+            let mut containers = self.containers.all();
             containers.retain(|container| {
                 log_config::is_compressed(&container.lock().record.create.host.log_config)
             });
-            let staged = self.0.settings.data_dir.join("node").join("packed-log");
+            let staged = self.paths.data_dir().join("node").join("packed-log");
             let compress = move || {
                 logs::compress_logs(
                     containers.iter().map(|container| container.dir.as_path()),
@@ -167,7 +175,7 @@ impl Executor {
     }
 
     pub async fn resize(&self, name_or_id: &str, size: TerminalSize) -> Result<()> {
-        let container = self.find(name_or_id)?;
+        let container = self.containers.find(name_or_id)?;
         let shim = container.lock().shim.clone();
         let shim = shim.ok_or_else(|| {
             Error::conflict(format!(
@@ -210,11 +218,8 @@ fn to_log_line(entry: Entry, details: &Labels) -> LogLine {
     }
 }
 
-pub(crate) fn shim_attach(options: AttachOptions) -> skep_shim::AttachOptions {
-    requested_streams(options)
-}
-
-fn requested_streams(options: AttachOptions) -> skep_shim::AttachOptions {
+/// Converts the streams that a client requested to the shim's type.
+pub(crate) fn requested_streams(options: AttachOptions) -> skep_shim::AttachOptions {
     skep_shim::AttachOptions {
         stdin: options.stdin,
         stdout: options.stdout,

@@ -1,34 +1,37 @@
 //! Creates containers, without starting them. A failed creation leaves nothing behind except images
 //! and named volumes.
 
-use super::signal;
+use super::{Executor, signal};
 use crate::container::record::{Record, State};
 use crate::container::{Container, durability};
 use crate::fs::rootfs::create_upper;
+use crate::id::random_id;
 use crate::io::log_config;
-use crate::mounts::secrets::RenderedFile;
-use crate::{Executor, image, now, random_id};
+use crate::secrets::RenderedFile;
+use crate::time::now;
+use crate::{image, mounts};
 use skep_base::disk::{self, Durability};
-use skep_base::error::{Error, Kind, Result};
+use skep_base::error::{Error, Result};
 use skep_base::threads::BackgroundDrop;
 use skep_control::model::{ContainerCreate, PortConfig, TaskId};
+use skep_images::Digest;
 use skep_oci::Capabilities;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// A request to create a container.
-pub(crate) struct CreateRequest {
+pub(super) struct CreateRequest {
     /// If empty, a name is generated.
-    pub(crate) name: String,
-    pub(crate) create: ContainerCreate,
-    pub(crate) platform_name: Option<String>,
-    pub(crate) task: Option<TaskId>,
+    pub(super) name: String,
+    pub(super) create: ContainerCreate,
+    pub(super) platform_name: Option<String>,
+    pub(super) task: Option<TaskId>,
     /// Ports that the task publishes on this node.
-    pub(crate) host_ports: Vec<PortConfig>,
+    pub(super) host_ports: Vec<PortConfig>,
     /// The task's secrets and configs.
-    pub(crate) files: Vec<RenderedFile>,
+    pub(super) files: Vec<RenderedFile>,
     /// Whether the task's service is fenced.
-    pub(crate) is_fenced: bool,
+    pub(super) is_fenced: bool,
 }
 
 impl Executor {
@@ -53,13 +56,13 @@ impl Executor {
             .map(|container| container.id.clone())
     }
 
-    pub(crate) async fn create_container(&self, request: CreateRequest) -> Result<Arc<Container>> {
+    pub(super) async fn create_container(&self, request: CreateRequest) -> Result<Arc<Container>> {
         let id = random_id()?;
         // Reserve the name first, so that one of two conflicting creations fails early.
         let mut seed = id.bytes().cycle();
         let random =
             move || (0..4).fold(0, |word, _| word << 8 | u32::from(seed.next().unwrap_or(0)));
-        let name = self.table().reserve(&request.name, &id, random)?;
+        let name = self.0.containers.reserve_name(&request.name, &id, random)?;
         let created = self.create_reserved(&id, &name, request).await;
         if created.is_err() {
             self.rollback_create(&id, &name).await;
@@ -74,21 +77,12 @@ impl Executor {
         request: CreateRequest,
     ) -> Result<Arc<Container>> {
         let mut create = request.create;
-        let (image_name, requested_platform) =
-            (&create.config.image, request.platform_name.as_deref());
-        let found = self
-            .resolve_image(image_name, requested_platform, request.task.as_ref())
-            .await;
-        let (image, hold) = match (found, &request.task) {
-            // No node has the image, or none is reachable.
-            (Err(absent), Some(task))
-                if matches!(absent.kind, Kind::NotFound | Kind::Unavailable)
-                    && !self.is_superseded(task) =>
-            {
-                self.pull_image(task, &create, absent).await?
-            }
-            (found, _) => found?,
-        };
+        let (platform, task) = (request.platform_name.as_deref(), request.task.as_ref());
+        let (image, hold) = self
+            .0
+            .puller
+            .resolve_or_pull(&create, platform, task)
+            .await?;
         let _hold = BackgroundDrop::new(hold);
         skep_oci::merge(
             &mut create.config,
@@ -96,24 +90,16 @@ impl Executor {
         );
         validate(&create)?;
         self.fill_defaults(id, &mut create)?;
-        let command: Vec<String> = [&create.config.entrypoint, &create.config.cmd]
-            .into_iter()
-            .flatten()
-            .flat_map(|argv| argv.0.iter().cloned())
-            .collect();
-        let (path, args) = command
-            .split_first()
-            .filter(|(path, _)| !path.is_empty())
-            .ok_or_else(|| Error::invalid("no command specified"))?;
-        let (executor, layers) = (self.clone(), self.layer_dirs(&image.id.to_string()).await?);
-        let mut record = Record {
+        let (path, args) = split_command(&create)?;
+        let layers = self.0.images.layer_dirs(&image.id.to_string()).await?;
+        let record = Record {
             id: id.into(),
             name: name.to_owned(),
             created: now(),
             image_id: image.id.to_string(),
             image_manifest: Some(image.manifest.to_string()),
-            path: path.clone(),
-            args: args.to_vec(),
+            path,
+            args,
             platform: platform_name(&image.platform),
             create,
             mounts: Vec::new(),
@@ -122,54 +108,53 @@ impl Executor {
             files: Vec::new(),
             is_fenced: request.is_fenced,
         };
-        let files = request.files;
-        let dir = self.container_dir(id);
-        let container = skep_base::threads::unblock(move || {
-            executor.record_image_use(&image.id, &record.create.config.labels);
-            record.mounts = executor.create_mounts(record.id.as_str(), &record.create)?;
-            executor.apply_volume_options(&record)?;
-            record.files = executor.0.files.write_files(record.id.as_str(), files)?;
-            executor.populate_volumes(&record.mounts, &layers)?;
-            executor.persist(&dir, &record, &layers)?;
-            let container = Container::new(dir, record, State::default());
-            container.lock().layers = layers;
-            Ok::<_, Error>(Arc::new(container))
-        })
-        .await?;
-        self.table().insert(container.clone());
-        self.emit(&container, "create", &[]);
+        let (executor, files) = (self.clone(), request.files);
+        let write = move || executor.write_container(record, &image.id, layers, files);
+        let container = skep_base::threads::unblock(write).await?;
+        self.0.containers.insert(container.clone());
+        self.0.events.emit(&container, "create", &[]);
         Ok(container)
+    }
+
+    /// Creates the container's volumes, secrets, configs, directory and record. Blocks.
+    fn write_container(
+        &self,
+        mut record: Record,
+        image: &Digest,
+        layers: Vec<PathBuf>,
+        files: Vec<RenderedFile>,
+    ) -> Result<Arc<Container>> {
+        let dir = self.0.paths.container_dir(record.id.as_str());
+        self.0
+            .images
+            .record_image_use(image, &record.create.config.labels);
+        record.mounts = self
+            .0
+            .mounts
+            .create_mounts(record.id.as_str(), &record.create)?;
+        self.0.mounts.apply_volume_options(&record)?;
+        record.files = self.0.secrets.write_files(record.id.as_str(), files)?;
+        self.0.mounts.populate_volumes(&record.mounts, &layers)?;
+        self.persist(&dir, &record, &layers)?;
+        let container = Container::new(dir, record, State::default());
+        container.lock().layers = layers;
+        Ok(Arc::new(container))
     }
 
     /// Cleans up after a failed creation.
     async fn rollback_create(&self, id: &str, name: &str) {
-        self.table().release(name, id);
+        self.0.containers.release_name(name, id);
         let (executor, id) = (self.clone(), id.to_owned());
         skep_base::threads::unblock(move || {
-            let volumes = &executor.0.volumes;
-            let anonymous: Vec<String> = volumes
-                .list()
-                .into_iter()
-                .filter(|volume| volume.anonymous && volumes.users(&volume.name) == [id.clone()])
-                .map(|volume| volume.name)
-                .collect();
-            volumes.release(&id);
-            for name in anonymous {
-                if let Err(error) = volumes.remove(&name) {
-                    log::warn!(
-                        "failed to remove volume {name} after container creation failed: \
-                         {error}"
-                    );
-                }
-            }
+            executor.0.mounts.rollback_create(&id);
             if let Err(error) = executor.0.record_log.remove(&id, Durability::Cached) {
                 log::warn!(
                     "failed to remove the record of container {id} after its creation failed: \
                      {error}"
                 );
             }
-            let _ = std::fs::remove_dir_all(executor.container_dir(&id));
-            executor.0.files.remove_files(&id);
+            let _ = std::fs::remove_dir_all(executor.0.paths.container_dir(&id));
+            executor.0.secrets.remove_files(&id);
         })
         .await;
     }
@@ -190,15 +175,15 @@ impl Executor {
             &mut create.host.pid_mode,
         ] {
             if let Some(other) = mode.strip_prefix("container:") {
-                *mode = format!("container:{}", self.find_referenced(other)?.id);
+                *mode = format!("container:{}", self.0.containers.find_referenced(other)?.id);
             }
         }
-        self.resolve_links(&mut create.host)?;
+        self.0.networks.resolve_links(&mut create.host)?;
         let shares_names = create.host.network_mode == "host" || create.host.uts_mode == "host";
         let owner = create.host.network_mode.strip_prefix("container:");
         if let (Some(owner), false) = (owner, shares_names) {
             // The container also shares the other one's hosts file, which has only that host name.
-            let owner = self.find_referenced(owner)?;
+            let owner = self.0.containers.find_referenced(owner)?;
             let inner = owner.lock();
             let config = &inner.record.create.config;
             create.config.hostname.clone_from(&config.hostname);
@@ -231,7 +216,21 @@ fn validate(create: &ContainerCreate) -> Result<()> {
     Capabilities::check(&create.host.cap_add, &create.host.cap_drop)?;
     skep_network::check_names(&create.config, &create.host)?;
     log_config::ring_options(&create.host.log_config)?;
-    crate::mounts::parse(create).map(drop)
+    mounts::validate(create)
+}
+
+/// Joins the entrypoint and the command, and returns the program and its arguments.
+fn split_command(create: &ContainerCreate) -> Result<(String, Vec<String>)> {
+    let command: Vec<String> = [&create.config.entrypoint, &create.config.cmd]
+        .into_iter()
+        .flatten()
+        .flat_map(|argv| argv.0.iter().cloned())
+        .collect();
+    let (path, args) = command
+        .split_first()
+        .filter(|(path, _)| !path.is_empty())
+        .ok_or_else(|| Error::invalid("no command specified"))?;
+    Ok((path.clone(), args.to_vec()))
 }
 
 /// Returns `linux`, or the full platform if the image's architecture is not this node's.

@@ -1,14 +1,16 @@
 //! Handles a container's exit: detects it, releases the run's resources, saves the state and
 //! notifies waiters.
 
-use crate::Executor;
+use super::Executor;
 use crate::container::Container;
 use crate::container::record::{Exit, Status};
+use crate::network::clear_addresses;
+use crate::observations::exit_observation;
+use crate::shim_processes;
+use crate::time::now;
 use skep_backend::ContainerExit;
 use skep_base::disk;
-use skep_base::error::Kind;
 use skep_control::model::WallTime;
-use skep_control::worker::Observation;
 use skep_shim::{ExitRecord, Shim, cgroup};
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +43,7 @@ impl Executor {
         self.kill_orphans(container).await;
         Exit {
             code: EXIT_KILLED,
-            at: crate::now(),
+            at: now(),
             error: "the container's shim was killed".into(),
             ..Exit::default()
         }
@@ -49,10 +51,10 @@ impl Executor {
 
     /// Kills any remaining processes of a container whose shim is gone.
     pub(super) async fn kill_orphans(&self, container: &Container) {
-        let group = self.cgroup(&container.lock().record);
-        let (id, dir) = (container.id.clone(), self.shim_dir());
+        let group = self.0.paths.cgroup(&container.lock().record);
+        let (id, dir) = (container.id.clone(), self.0.paths.shim_dir());
         skep_base::threads::unblock(move || {
-            super::orphans::kill(id.as_str());
+            shim_processes::kill(id.as_str());
             if let Err(error) = cgroup::destroy(&group) {
                 log::warn!("container {id}: failed to clean up its cgroup: {error}");
             }
@@ -85,12 +87,10 @@ impl Executor {
                 can_report_early,
             )
         };
-        let mut observation = self
-            .exit_observation(&container, false)
-            .filter(|_| !is_restarting);
+        let mut observation = exit_observation(&container, false).filter(|_| !is_restarting);
         if can_report_early && let Some(observation) = observation.take() {
             // Report the exit now, so that the replacement does not wait for the cleanup.
-            self.observe(observation).await;
+            self.0.observer.observe(observation).await;
         }
         self.release_run(&container).await;
         clear_addresses(&mut container.lock().sandbox);
@@ -101,7 +101,7 @@ impl Executor {
             error: (!exit.error.is_empty()).then(|| exit.error.clone()),
         });
         if let Some(observation) = observation {
-            self.observe(observation).await;
+            self.0.observer.observe(observation).await;
         }
         if auto_remove && !is_restarting {
             self.remove_later(container);
@@ -117,8 +117,8 @@ impl Executor {
                 "failed to detach container {id} from its networks after it exited: {error}"
             );
         }
-        let dir = self.container_run_dir(id);
-        let group = self.cgroup(&container.lock().record);
+        let dir = self.0.paths.container_run_dir(id);
+        let group = self.0.paths.cgroup(&container.lock().record);
         let (executor, container_ref) = (self.clone(), container.clone());
         let is_clear = skep_base::threads::unblock(move || {
             if let Err(error) = std::fs::remove_dir_all(&dir)
@@ -126,8 +126,8 @@ impl Executor {
             {
                 log::warn!("{}", disk::io_error("remove", &dir, &error));
             }
-            executor.0.files.remove_files(container_ref.id.as_str());
-            executor.unmount_volumes(&container_ref);
+            executor.0.secrets.remove_files(container_ref.id.as_str());
+            executor.0.mounts.unmount_volumes(&container_ref);
             cgroup::try_remove(&group)
         })
         .await;
@@ -139,7 +139,7 @@ impl Executor {
     /// Retries the cgroup's removal in the background. A killed process that is blocked on an
     /// unresponsive disk or server stays in its cgroup until that responds.
     fn retry_cgroup_removal(&self, container: Arc<Container>) {
-        let group = self.cgroup(&container.lock().record);
+        let group = self.0.paths.cgroup(&container.lock().record);
         skep_base::threads::spawn(async move {
             for attempt in 0..BUSY_RETRIES {
                 smol::Timer::after(BUSY_RETRY_DELAY * 2_u32.pow(attempt)).await;
@@ -156,73 +156,19 @@ impl Executor {
         .detach();
     }
 
-    /// Unmounts the container's mounted volumes, except those that another running or starting
-    /// container uses.
-    pub(super) fn unmount_volumes(&self, container: &Container) {
-        let mounts = container.lock().record.mounts.clone();
-        let volumes = &self.0.volumes;
-        for mount in mounts.iter().filter(|mount| mount.kind == "volume") {
-            let is_used = || {
-                volumes.users(&mount.name).into_iter().any(|user| {
-                    user != container.id.as_str()
-                        && self.find(&user).is_ok_and(|other| {
-                            let inner = other.lock();
-                            inner.is_starting || inner.state.is_running()
-                        })
-                })
-            };
-            match volumes.unmount_unless(&mount.name, is_used) {
-                Err(error) if error.kind != Kind::NotFound => {
-                    log::warn!("volume {}: {error}", mount.name);
-                }
-                _ => {}
-            }
-        }
-    }
-
     fn emit_exit_events(&self, container: &Container, exit: &Exit) {
         let started_at = container.lock().state.started_at;
         let seconds = exit.at.0.saturating_sub(started_at.0).max(0) / 1_000_000_000;
         if exit.oom_killed {
-            self.emit(container, "oom", &[]);
+            self.0.events.emit(container, "oom", &[]);
         }
         let extra = [
             ("exitCode", exit.code.to_string()),
             ("execDuration", seconds.to_string()),
         ];
-        self.emit(container, "die", &extra);
-        self.emit_network_events(container, "disconnect");
-        self.emit_mount_events(container, "unmount");
-    }
-
-    /// Returns the observation that reports a container's exit to the engine.
-    pub(crate) fn exit_observation(
-        &self,
-        container: &Container,
-        at_boot: bool,
-    ) -> Option<Observation> {
-        let inner = container.lock();
-        let state = &inner.state;
-        match &inner.record.task {
-            Some(task) => Some(Observation::Exited {
-                task: task.clone(),
-                code: state.exit_code,
-                oom: state.oom_killed,
-                message: match state.started_at.is_never() {
-                    true => state.error.clone(),
-                    false => String::new(),
-                },
-            }),
-            // It never ran, so its restart policy does not apply.
-            None if state.status == Status::Created => None,
-            None => Some(Observation::LocalExited {
-                container: container.id.clone(),
-                policy: inner.record.create.host.restart_policy.clone(),
-                code: state.exit_code,
-                by_user: state.stopped_by_user,
-                at_boot,
-            }),
-        }
+        self.0.events.emit(container, "die", &extra);
+        self.0.events.emit_network_events(container, "disconnect");
+        self.0.events.emit_mount_events(container, "unmount");
     }
 }
 
@@ -234,21 +180,4 @@ pub(super) fn exit_from_record(record: &ExitRecord) -> Exit {
         at: WallTime(record.finished),
         error: record.error.clone(),
     }
-}
-
-/// Clears the addresses and ports of a stopped container. It stays a member of its networks.
-pub(crate) fn clear_addresses(sandbox: &mut skep_network::Sandbox) {
-    for endpoint in sandbox.endpoints.values_mut() {
-        endpoint.endpoint_id.clear();
-        endpoint.gateway.clear();
-        endpoint.ip_address.clear();
-        endpoint.ip_prefix_len = 0;
-        endpoint.ipv6_gateway.clear();
-        endpoint.global_ipv6_address.clear();
-        endpoint.global_ipv6_prefix_len = 0;
-        endpoint.mac_address.clear();
-    }
-    sandbox.ports.clear();
-    sandbox.netns = None;
-    sandbox.id.clear();
 }

@@ -1,13 +1,207 @@
-//! The state changes of a container: create, start, stop, exit, remove, and restore after an agent
-//! restart.
+//! [`Executor`] and the state changes of a container: create, start, stop, exit, remove, and
+//! restore after an agent restart. `task` runs the engine's steps, and `inspect` and `commit` serve
+//! the API operations that combine several parts.
 
-pub(crate) mod create;
-pub(crate) mod exit;
-mod health;
-pub(crate) mod orphans;
+mod commit;
+mod create;
+mod exit;
+mod inspect;
 mod remove;
 mod restore;
 mod signal;
-pub(crate) mod start;
-pub(crate) mod stop;
+mod start;
+mod stop;
+mod task;
 mod update;
+
+use crate::cluster_requests::{ClusterClient, ClusterRequest};
+use crate::container::index::ContainerIndex;
+use crate::container::record_log::{RecordLog, StartupRecords};
+use crate::events::Events;
+use crate::fs::{ContainerFs, rootfs};
+use crate::health::HealthMonitor;
+use crate::image::Images;
+use crate::image::gc::ImageGc;
+use crate::image::pull::Puller;
+use crate::io::exec::ExecSessions;
+use crate::io::stats::StatsReader;
+use crate::io::stdio::ContainerStdio;
+use crate::mounts::ContainerMounts;
+use crate::mounts::api_socket::StableApiSocket;
+use crate::network::NetworkService;
+use crate::observations::Observer;
+use crate::paths::{Paths, Settings};
+use crate::secrets::SecretStore;
+use crate::step_queues::StepQueues;
+use crate::volumes::Volumes;
+use crate::volumes::service::VolumeService;
+use skep_backend::EventLog;
+use skep_base::disk::{self, Durability};
+use skep_base::error::Result;
+use skep_control::model::Millis;
+use skep_control::worker::Observation;
+use skep_network::Network;
+use smol::channel::Sender;
+use smol::lock::Semaphore;
+use std::sync::{Arc, Mutex};
+
+/// Maximum number of concurrent container starts. Each costs a process and a few milliseconds of
+/// CPU, and more concurrency only delays all of them.
+const CONCURRENT_STARTS_MAX: usize = 8;
+
+/// A cloneable handle to the node's containers. It runs their lifecycle, and gives access to the
+/// parts that serve the API's other operations.
+#[derive(Clone)]
+pub struct Executor(Arc<Inner>);
+
+struct Inner {
+    paths: Paths,
+    containers: ContainerIndex,
+    record_log: Arc<RecordLog>,
+    /// The records read at startup, until `adopt` takes them.
+    startup_records: Mutex<StartupRecords>,
+    starts: Semaphore,
+    steps: StepQueues,
+    events: Events,
+    observer: Observer,
+    images: Images,
+    puller: Puller,
+    image_gc: ImageGc,
+    secrets: SecretStore,
+    volumes: VolumeService,
+    mounts: ContainerMounts,
+    network: Network,
+    networks: NetworkService,
+    fs: ContainerFs,
+    execs: ExecSessions,
+    stdio: ContainerStdio,
+    stats: StatsReader,
+    health: HealthMonitor,
+}
+
+impl Executor {
+    /// Creates an executor with no containers. [`Executor::adopt`] loads the existing ones.
+    pub fn new(
+        settings: Settings,
+        store: skep_images::Store,
+        network: Network,
+        events: EventLog,
+        observations: Sender<Box<Observation>>,
+        requests: Sender<ClusterRequest>,
+        api_socket: Option<StableApiSocket>,
+    ) -> Result<Self> {
+        let paths = Paths::new(settings);
+        let (record_log, startup_records, volumes) = open_storage(&paths)?;
+        let (containers, steps) = (ContainerIndex::default(), StepQueues::default());
+        let (events, observer) = (Events::new(events), Observer::new(observations));
+        let cluster = ClusterClient::new(requests);
+        let images = Images::new(store, cluster.clone(), steps.clone(), observer.clone());
+        let puller = Puller::new(images.clone());
+        Ok(Self(Arc::new(Inner {
+            image_gc: ImageGc::new(puller.clone(), images.clone(), containers.clone()),
+            secrets: SecretStore::new(paths.run_dir(), cluster, steps.clone()),
+            volumes: VolumeService::new(volumes.clone(), events.clone()),
+            mounts: ContainerMounts::new(
+                volumes,
+                containers.clone(),
+                events.clone(),
+                paths.clone(),
+                api_socket,
+            ),
+            networks: NetworkService::new(
+                network.clone(),
+                containers.clone(),
+                record_log.clone(),
+                events.clone(),
+                paths.clone(),
+            ),
+            fs: ContainerFs::new(
+                containers.clone(),
+                images.clone(),
+                events.clone(),
+                paths.clone(),
+            ),
+            execs: ExecSessions::new(containers.clone(), events.clone()),
+            stdio: ContainerStdio::new(containers.clone(), events.clone(), paths.clone()),
+            stats: StatsReader::new(containers.clone(), events.clone(), paths.clone()),
+            health: HealthMonitor::new(events.clone(), observer.clone(), paths.clone()),
+            startup_records: Mutex::new(startup_records),
+            starts: Semaphore::new(CONCURRENT_STARTS_MAX),
+            paths,
+            containers,
+            record_log,
+            steps,
+            events,
+            observer,
+            images,
+            puller,
+            network,
+        })))
+    }
+
+    /// Returns the node's network layer.
+    pub fn network(&self) -> &Network {
+        &self.0.network
+    }
+
+    /// Returns the network operations that also involve containers or publish events.
+    pub fn networks(&self) -> &NetworkService {
+        &self.0.networks
+    }
+
+    pub fn volumes(&self) -> &VolumeService {
+        &self.0.volumes
+    }
+
+    pub fn fs(&self) -> &ContainerFs {
+        &self.0.fs
+    }
+
+    pub fn execs(&self) -> &ExecSessions {
+        &self.0.execs
+    }
+
+    pub fn stdio(&self) -> &ContainerStdio {
+        &self.0.stdio
+    }
+
+    pub fn stats(&self) -> &StatsReader {
+        &self.0.stats
+    }
+
+    /// Starts image garbage collection, with the disk usage `threshold` in percent. Call it once,
+    /// after [`Executor::adopt`].
+    pub fn start_image_gc(&self, threshold: u8) {
+        self.0.image_gc.start(threshold);
+    }
+
+    /// Extends the lease of fenced tasks to `until`, on the boot-time clock. Their shims enforce it
+    /// even if this agent dies.
+    pub fn extend_lease(&self, until: Millis) {
+        let text = until.0.to_string();
+        let written = disk::write(
+            &self.0.paths.lease_file(),
+            text.as_bytes(),
+            Durability::Cached,
+        );
+        if let Err(error) = written {
+            log::error!("{error}; fenced tasks will stop");
+        }
+    }
+}
+
+/// Creates the executor's directories, and loads the container records and the volumes.
+fn open_storage(paths: &Paths) -> Result<(Arc<RecordLog>, StartupRecords, Arc<Volumes>)> {
+    let data_dir = paths.data_dir();
+    rootfs::create_mount_points(&paths.mount_points_dir())?;
+    let (record_log, records) = RecordLog::open(&data_dir.join("node").join("containers"))?;
+    for dir in [
+        data_dir.join("tasks"),
+        paths.shim_dir(),
+        paths.run_dir().join("tasks"),
+    ] {
+        std::fs::create_dir_all(&dir).map_err(|e| disk::io_error("mkdir", &dir, &e))?;
+    }
+    let volumes = Volumes::open(&data_dir.join("volumes"))?;
+    Ok((Arc::new(record_log), records, Arc::new(volumes)))
+}

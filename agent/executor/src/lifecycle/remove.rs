@@ -1,6 +1,6 @@
 //! Removes a container: its processes, record, directories and anonymous volumes.
 
-use crate::Executor;
+use super::Executor;
 use crate::container::Container;
 use crate::container::record::Status;
 use skep_backend::RemoveOptions;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 impl Executor {
     /// Removes a container at a user's request.
     pub async fn remove(&self, name_or_id: &str, options: RemoveOptions) -> Result<()> {
-        let container = self.find(name_or_id)?;
+        let container = self.0.containers.find(name_or_id)?;
         if options.force {
             // Kill before locking, because a stop with a long grace period may hold the lock.
             self.kill_if_running(&container).await;
@@ -59,17 +59,19 @@ impl Executor {
             container.lock().state.status = Status::Dead;
             return Err(error.context(format!("cannot remove container \"/{name}\"")));
         }
-        self.table().remove(container);
-        self.collect_images().await;
+        self.0.containers.remove(container);
+        self.0.image_gc.collect().await;
         container.lock().waiting.clear();
-        self.remove_execs(&container.id);
+        self.0.execs.remove_all(&container.id);
         container.notify_removal();
-        self.emit(container, "destroy", &[]);
+        self.0.events.emit(container, "destroy", &[]);
         if container.lock().record.task.is_none() {
-            self.observe(Observation::LocalForgotten {
-                container: container.id.clone(),
-            })
-            .await;
+            self.0
+                .observer
+                .observe(Observation::LocalForgotten {
+                    container: container.id.clone(),
+                })
+                .await;
         }
         Ok(())
     }
@@ -91,9 +93,9 @@ impl Executor {
                 let _ = disk::remove_tree(dir);
                 executor.0.record_log.remove(id, durability)?;
             }
-            executor.release_volumes(&container, with_volumes);
-            let _ = std::fs::remove_dir_all(executor.container_run_dir(id));
-            executor.0.files.remove_files(id);
+            executor.0.mounts.release_volumes(&container, with_volumes);
+            let _ = std::fs::remove_dir_all(executor.0.paths.container_run_dir(id));
+            executor.0.secrets.remove_files(id);
             match disk::remove_tree(dir) {
                 Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
                     // The container is removed anyway. The next agent start retries the deletion.
@@ -104,24 +106,6 @@ impl Executor {
             Ok(())
         })
         .await
-    }
-
-    /// Releases a container's volumes, and removes its anonymous ones if `with_anonymous` is set.
-    fn release_volumes(&self, container: &Container, with_anonymous: bool) {
-        let mounts = container.lock().record.mounts.clone();
-        self.0.volumes.release(container.id.as_str());
-        for mount in mounts
-            .iter()
-            .filter(|mount| mount.anonymous && with_anonymous)
-        {
-            match self.0.volumes.remove(&mount.name) {
-                Ok(()) => self.emit_volume_event(&mount.name, "destroy"),
-                // Another container uses it through `--volumes-from`.
-                Err(error) if error.kind == Kind::Conflict => {}
-                Err(error) if error.kind == Kind::NotFound => {}
-                Err(error) => log::warn!("volume {}: {error}", mount.name),
-            }
-        }
     }
 
     /// Removes a `--rm` container in the background, once no other operation holds it.

@@ -3,11 +3,14 @@
 //! Containers with a live shim are adopted as they are. For the others, the shim's exit record
 //! gives the exit status. If there is none, as after a reboot, the status is unknown.
 
+use super::Executor;
 use super::exit::exit_from_record;
-use super::stop::{thaw, with_timeout};
-use crate::Executor;
+use super::stop::thaw;
 use crate::container::record::{State, Status};
 use crate::container::{Container, state_path};
+use crate::health::read_saved_health;
+use crate::observations::{exit_observation, running_observation};
+use crate::time::{now, with_timeout};
 use skep_base::disk;
 use skep_base::error::{Kind, Result};
 use skep_control::model::WallTime;
@@ -35,8 +38,8 @@ impl Executor {
         let containers = skep_base::threads::unblock(move || executor.load_containers()).await?;
         // Register the volumes' users first, so that no volume in use is removed or unmounted.
         for container in &containers {
-            self.table().insert(container.clone());
-            self.acquire_volumes(container);
+            self.0.containers.insert(container.clone());
+            self.0.mounts.acquire_volumes(container);
         }
         let mut live_states = Vec::new();
         let mut running = Vec::new();
@@ -71,20 +74,22 @@ impl Executor {
             held.map(|(id, shim)| (id, shim.stored_sockets())).collect()
         });
         if self
+            .0
+            .containers
             .all()
             .iter()
             .all(|other| other.lock().record.task.is_none())
         {
-            self.0.files.retain(&BTreeSet::new());
+            self.0.secrets.retain(&BTreeSet::new());
         }
         self.0.network.adopt(&live_states, held.await).await?;
         log::info!(
             "restored {} containers, {} running",
-            self.all().len(),
+            self.0.containers.all().len(),
             running.len()
         );
         for (container, shim) in running {
-            self.start_health_check(&container, &shim);
+            self.0.health.start(&container, &shim);
             self.watch_exit(container, shim);
         }
         Ok(self.startup_observations(&lost))
@@ -92,7 +97,7 @@ impl Executor {
 
     fn startup_observations(&self, lost: &[Arc<Container>]) -> Vec<Observation> {
         let mut observations = Vec::new();
-        for container in self.all() {
+        for container in self.0.containers.all() {
             let (is_running, cut_off, task, is_new, auto_remove) = {
                 let inner = container.lock();
                 (
@@ -105,9 +110,9 @@ impl Executor {
             };
             let id = container.id.clone();
             match task {
-                _ if is_running => observations.push(self.running_observation(&container)),
+                _ if is_running => observations.push(running_observation(&container)),
                 // The engine will prepare the task again, which restores its secrets and configs.
-                Some(task) if is_new && self.has_lost_files(&container) => {
+                Some(task) if is_new && self.0.secrets.has_lost_files(&container) => {
                     observations.push(Observation::Preparing {
                         task,
                         message: String::new(),
@@ -121,7 +126,7 @@ impl Executor {
                     observations.push(Observation::Lost { task });
                 }
                 None if auto_remove => self.remove_later(container),
-                _ => observations.extend(self.exit_observation(&container, true)),
+                _ => observations.extend(exit_observation(&container, true)),
             }
         }
         observations
@@ -132,7 +137,7 @@ impl Executor {
     fn load_containers(&self) -> Result<Vec<Arc<Container>>> {
         let startup = &self.0.startup_records;
         let records = std::mem::take(&mut *startup.lock().unwrap_or_else(PoisonError::into_inner));
-        let root = self.0.settings.data_dir.join("tasks");
+        let root = self.0.paths.data_dir().join("tasks");
         let entries = std::fs::read_dir(&root).map_err(|e| disk::io_error("read", &root, &e))?;
         for entry in entries.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -142,12 +147,12 @@ impl Executor {
                 if let Err(error) = disk::remove_tree(&entry.path()) {
                     log::warn!("{}", disk::io_error("remove", &entry.path(), &error));
                 }
-                self.0.files.remove_files(&name);
+                self.0.secrets.remove_files(&name);
             }
         }
         let mut containers = Vec::new();
         for (id, record) in records {
-            let dir = self.container_dir(&id);
+            let dir = self.0.paths.container_dir(&id);
             let record = match record {
                 Ok(record) => record,
                 Err(error) => {
@@ -168,7 +173,7 @@ impl Executor {
     /// Reconnects to a container's shim, if it is alive, and updates the container's state.
     async fn reconnect(&self, container: &Arc<Container>) -> Option<(Shim, LiveContainer)> {
         let id = container.id.as_str();
-        let dir = self.shim_dir();
+        let dir = self.0.paths.shim_dir();
         let mut tries = 0;
         let shim = loop {
             let connected = skep_shim::connect(id, &dir, &container.dir);
@@ -185,12 +190,12 @@ impl Executor {
             }
             smol::Timer::after(CONNECT_RETRY_DELAY).await;
         };
-        let path = self.container_run_dir(id).join("live");
+        let path = self.0.paths.container_run_dir(id).join("live");
         let live = disk::read_record::<LiveContainer>(&path).unwrap_or_else(|error| {
             log::error!("failed to restore the addresses of container {id}: {error}");
             None
         });
-        let group = self.cgroup(&container.lock().record);
+        let group = self.0.paths.cgroup(&container.lock().record);
         let (marker, container_id) = (self.pause_marker(container), container.id.clone());
         let frozen = skep_base::threads::unblock(move || {
             // The previous agent froze the container temporarily, and nothing else would thaw it.
@@ -203,7 +208,7 @@ impl Executor {
         })
         .await;
         let live = live.unwrap_or_default();
-        let health = super::health::read_saved_health(&self.container_run_dir(id));
+        let health = read_saved_health(&self.0.paths.container_run_dir(id));
         let mut inner = container.lock();
         let pid = u32::try_from(shim.pid()).unwrap_or(0);
         if !inner.state.is_running() || inner.state.pid != pid {
@@ -225,7 +230,11 @@ impl Executor {
     /// Updates the state of a container that has no shim. Returns true if it was running and its
     /// exit was not recorded.
     async fn recover_stopped(&self, container: &Arc<Container>) -> bool {
-        let socket = self.shim_dir().join(format!("{}.sock", container.id));
+        let socket = self
+            .0
+            .paths
+            .shim_dir()
+            .join(format!("{}.sock", container.id));
         if let Err(error) =
             skep_shim::create::rootfs::OverlayDirs::new(&container.dir).restore_upper()
         {
@@ -249,7 +258,7 @@ impl Executor {
                     true
                 }
                 _ if ran => {
-                    inner.state.set_lost(crate::now());
+                    inner.state.set_lost(now());
                     lost = true;
                     true
                 }
@@ -271,15 +280,6 @@ impl Executor {
         self.kill_orphans(container).await;
         lost
     }
-
-    fn acquire_volumes(&self, container: &Container) {
-        let mounts = container.lock().record.mounts.clone();
-        for mount in mounts.iter().filter(|mount| mount.kind == "volume") {
-            if let Err(error) = self.0.volumes.acquire(&mount.name, container.id.as_str()) {
-                log::warn!("container {}: {error}", container.id);
-            }
-        }
-    }
 }
 
 /// Reads a container's state from its directory.
@@ -291,7 +291,7 @@ fn read_state(dir: &Path) -> State {
             status: Status::Exited,
             ..State::default()
         };
-        state.set_lost(crate::now());
+        state.set_lost(now());
         Some(state)
     });
     let first_run = || {

@@ -3,15 +3,16 @@
 //! This path is kept fast. The only fsync is for a user's start that must be remembered across a
 //! reboot. State that a reboot ends is written to the run directory.
 
-use super::signal;
-use crate::Executor;
+use super::{Executor, signal};
 use crate::container::record::{Record, Status};
 use crate::container::{Container, Initiator, WaitingClient};
 use crate::fs::rootfs;
 use crate::io::{log_config, stdio};
+use crate::network::attach_request;
+use crate::observations::running_observation;
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
-use skep_control::model::{Address, ContainerCreate, Health, WallTime};
+use skep_control::model::{ContainerCreate, WallTime};
 use skep_control::worker::Observation;
 use skep_network::{AttachRequest, LiveContainer, Sandbox};
 use skep_oci::{BindMount, Namespace, SpecInputs};
@@ -30,13 +31,13 @@ const PROFILE_BYTES_MAX: u64 = 1 << 20;
 impl Executor {
     /// Starts a container at a user's request.
     pub async fn start(&self, name_or_id: &str) -> Result<()> {
-        let container = self.find(name_or_id)?;
+        let container = self.0.containers.find(name_or_id)?;
         let _guard = container.op_lock.lock().await;
         self.start_locked(&container, Initiator::User).await
     }
 
-    /// Starts a container whose `op_lock` lock the caller holds.
-    pub(crate) async fn start_locked(
+    /// Starts a container whose `op_lock` the caller holds.
+    pub(super) async fn start_locked(
         &self,
         container: &Arc<Container>,
         initiator: Initiator,
@@ -49,14 +50,8 @@ impl Executor {
         let is_new =
             initiator == Initiator::User && container.lock().state.status == Status::Created;
         let log = skep_base::threads::unblock(move || {
-            executor.apply_volume_options(&record)?;
-            executor.check_volume_devices(&record, is_new)?;
-            executor.prepare_sources(&record, is_new)?;
-            let volumes = record.mounts.iter().filter(|mount| mount.kind == "volume");
-            for mount in volumes {
-                executor.0.volumes.mount(&mount.name)?;
-            }
-            log_config::open(&record, executor.json_log_path(&record))
+            executor.0.mounts.prepare_start(&record, is_new)?;
+            log_config::open(&record, executor.0.paths.json_log_path(&record))
         })
         .await;
         // Wait until the previous run's resources are released. The lock also makes this run's
@@ -86,14 +81,14 @@ impl Executor {
     ) -> Result<(), StartFailure> {
         let started = Instant::now();
         skep_base::threads::unblock(cgroup::warm_up).detach();
-        self.load_layers(container).await?;
+        self.0.images.load_layers(container).await?;
         let record = container.lock().record.clone();
         let log = log?;
         let (executor, container_ref) = (self.clone(), container.clone());
         skep_base::threads::unblock(move || executor.prepare_files(&container_ref)).await?;
         let files_at = started.elapsed();
         let attach = attach_request(&record);
-        self.reserve_addresses().await;
+        self.0.networks.reserve_addresses().await;
         let sandbox = self.0.network.attach(attach.clone()).await?;
         let network_at = started.elapsed();
         let (executor, container_ref) = (self.clone(), container.clone());
@@ -106,13 +101,10 @@ impl Executor {
         let waiting = std::mem::take(&mut container.lock().waiting);
         launch.early_clients = waiting
             .iter()
-            .map(|client| stdio::shim_attach(client.options))
+            .map(|client| stdio::requested_streams(client.options))
             .collect();
         let mut held_fds = self.0.network.resolver_sockets(container.id.as_str()).await;
-        let api_socket = self.0.api_socket.as_ref();
-        held_fds.extend(
-            api_socket.and_then(|api_socket| api_socket.listener_for(&launch.inputs.mounts)),
-        );
+        held_fds.extend(self.0.mounts.api_listener(&launch.inputs.mounts));
         let (shim, streams) = skep_shim::launch(launch, held_fds).await?;
         for (client, stream) in waiting.into_iter().zip(streams) {
             // If the client has disconnected, its stream is dropped here.
@@ -136,7 +128,7 @@ impl Executor {
         };
         self.attach_late_clients(&shim, late).await;
         container.lock().health = None;
-        self.start_health_check(container, &shim);
+        self.0.health.start(container, &shim);
         self.watch_exit(container.clone(), shim);
         Ok(())
     }
@@ -144,7 +136,7 @@ impl Executor {
     /// Attaches the clients that arrived while the start was in progress.
     async fn attach_late_clients(&self, shim: &skep_shim::Shim, late: Vec<WaitingClient>) {
         for client in late {
-            let stream = shim.attach(stdio::shim_attach(client.options)).await;
+            let stream = shim.attach(stdio::requested_streams(client.options)).await;
             let _ = client.reply.try_send(stream.map(stdio::to_attached));
         }
     }
@@ -157,7 +149,7 @@ impl Executor {
         };
         ExitRecord::remove(&container.dir)?;
         rootfs::create_upper(&container.dir, &layers)?;
-        self.populate_volumes(&mounts, &layers)
+        self.0.mounts.populate_volumes(&mounts, &layers)
     }
 
     /// Writes the generated `/etc` files, and the network state that a restarted agent needs.
@@ -168,11 +160,11 @@ impl Executor {
         attach: AttachRequest,
         sandbox: &Sandbox,
     ) -> Result<Vec<BindMount>> {
-        let dir = self.container_run_dir(record.id.as_str());
+        let dir = self.0.paths.container_run_dir(record.id.as_str());
         std::fs::create_dir_all(&dir).map_err(|e| disk::io_error("mkdir", &dir, &e))?;
         let config = &record.create.config;
         let hostname = format!("{}\n", config.hostname);
-        let mut files = self.0.files.mounts(record.id.as_str(), &record.files)?;
+        let mut files = self.0.secrets.mounts(record.id.as_str(), &record.files)?;
         for (name, target, text) in [
             ("hosts", "/etc/hosts", sandbox.hosts.as_str()),
             ("hostname", "/etc/hostname", hostname.as_str()),
@@ -211,16 +203,20 @@ impl Executor {
     /// VPN client's `resolv.conf` must apply to the containers that use its network. Returns true
     /// if another container owns the file.
     fn share_network_file(&self, record: &Record, name: &str) -> bool {
-        let own = self.container_run_dir(record.id.as_str()).join(name);
+        let own = self
+            .0
+            .paths
+            .container_run_dir(record.id.as_str())
+            .join(name);
         let link = |other: &str| {
-            std::fs::hard_link(self.container_run_dir(other).join(name), &own).is_ok()
+            std::fs::hard_link(self.0.paths.container_run_dir(other).join(name), &own).is_ok()
         };
         if let Some(owner) = record.create.host.network_mode.strip_prefix("container:") {
             return link(owner);
         }
         // After a restart, the owner relinks its file from a container that kept running.
         let mode = format!("container:{}", record.id);
-        let mut others = self.all().into_iter();
+        let mut others = self.0.containers.all().into_iter();
         let borrower = others.find(|other| {
             let inner = other.lock();
             inner.state.is_running() && inner.record.create.host.network_mode == mode
@@ -243,16 +239,7 @@ impl Executor {
     ) -> Result<LaunchSpec> {
         let host = &record.create.host;
         let mut mounts = files;
-        for mount in record.mounts.iter().filter(|mount| mount.kind != "tmpfs") {
-            mounts.push(BindMount {
-                source: self.mount_source(mount)?,
-                subpath: PathBuf::from(&mount.subpath),
-                target: PathBuf::from(&mount.destination),
-                read_only: !mount.writable,
-                propagation: mount.propagation.clone(),
-                non_recursive: mount.non_recursive,
-            });
-        }
+        mounts.extend(self.0.mounts.bind_mounts(record)?);
         let inputs = SpecInputs {
             id: record.id.0.clone(),
             create: record.create.clone(),
@@ -263,50 +250,32 @@ impl Executor {
             },
             pid: self.namespace_of(&host.pid_mode, "pid")?,
             ipc: self.shared_ipc(&host.ipc_mode)?,
-            cgroup_path: self.cgroup(record),
+            cgroup_path: self.0.paths.cgroup(record),
             seccomp_profile: seccomp_profile(&record.create)?,
         };
         Ok(LaunchSpec {
             id: record.id.0.clone(),
             task_dir: container.dir.clone(),
-            run_dir: self.shim_dir(),
-            layers: rootfs::with_mount_points(self.mount_points_dir(), &container.lock().layers),
+            run_dir: self.0.paths.shim_dir(),
+            layers: rootfs::with_mount_points(
+                self.0.paths.mount_points_dir(),
+                &container.lock().layers,
+            ),
             inputs,
             log,
             early_clients: Vec::new(),
             lease: record.is_fenced.then(|| Lease {
-                file: self.lease_file(),
+                file: self.0.paths.lease_file(),
                 stop_signal: signal::parse(&record.create.config.stop_signal)
                     .unwrap_or(signal::TERM),
             }),
         })
     }
 
-    fn mount_source(&self, mount: &crate::container::record::MountRecord) -> Result<PathBuf> {
-        if mount.kind == "bind" {
-            return Ok(self.bind_source(&mount.source));
-        }
-        let source = PathBuf::from(&mount.source);
-        if !mount.subpath.is_empty() {
-            // Check here, because the shim's error would not name the subpath.
-            rootfs::open_subpath(&source, Path::new(&mount.subpath))?;
-        }
-        Ok(source)
-    }
-
-    /// Returns the host path to mount for the requested bind source.
-    pub(crate) fn bind_source(&self, requested: &str) -> PathBuf {
-        let source = PathBuf::from(self.resolve_source(requested));
-        match &self.0.api_socket {
-            Some(api_socket) => api_socket.substitute(source),
-            None => source,
-        }
-    }
-
     /// Like `namespace_of`, for IPC. The other container's IPC mode must allow sharing.
     fn shared_ipc(&self, mode: &str) -> Result<Option<PathBuf>> {
         if let Some(id) = mode.strip_prefix("container:") {
-            let donor = self.find(id)?;
+            let donor = self.0.containers.find(id)?;
             let donor = donor.lock().record.create.host.ipc_mode.clone();
             if matches!(donor.as_str(), "" | "private" | "none") {
                 return Err(Error::invalid(format!(
@@ -323,7 +292,7 @@ impl Executor {
         let Some(id) = mode.strip_prefix("container:") else {
             return Ok(None);
         };
-        let pid = self.find(id)?.lock().state.pid;
+        let pid = self.0.containers.find(id)?.lock().state.pid;
         if pid == 0 {
             return Err(Error::conflict(format!(
                 "cannot join {} namespace of a non running container: {id}",
@@ -331,15 +300,6 @@ impl Executor {
             )));
         }
         Ok(Some(PathBuf::from(format!("/proc/{pid}/ns/{kind}"))))
-    }
-
-    /// Returns a container's cgroup path, which is the same in every hierarchy.
-    pub(crate) fn cgroup(&self, record: &Record) -> PathBuf {
-        let parent = match record.create.host.cgroup_parent.trim_matches('/') {
-            "" => self.0.settings.cgroup_parent.trim_matches('/'),
-            parent => parent,
-        };
-        Path::new("/").join(parent).join(record.id.as_str())
     }
 
     async fn finish_start(&self, container: &Arc<Container>, initiator: Initiator) {
@@ -367,39 +327,20 @@ impl Executor {
             }
         })
         .await;
-        self.update_linked(container);
-        self.emit_network_events(container, "connect");
-        self.emit_mount_events(container, "mount");
-        self.emit(container, "start", &[]);
+        self.0.networks.update_linked(container);
+        self.0.events.emit_network_events(container, "connect");
+        self.0.events.emit_mount_events(container, "mount");
+        self.0.events.emit(container, "start", &[]);
         if initiator == Initiator::User && container.lock().record.task.is_none() {
             // Reset the engine's restart count.
             let container = container.id.clone();
-            self.observe(Observation::LocalForgotten { container })
+            self.0
+                .observer
+                .observe(Observation::LocalForgotten { container })
                 .await;
         }
-        let observation = self.running_observation(container);
-        self.observe(observation).await;
-    }
-
-    /// Returns the observation that reports a running container to the engine.
-    pub(crate) fn running_observation(&self, container: &Container) -> Observation {
-        let inner = container.lock();
-        let Some(task) = inner.record.task.clone() else {
-            return Observation::LocalStarted {
-                container: container.id.clone(),
-            };
-        };
-        Observation::Started {
-            task,
-            container: container.id.clone(),
-            pid: inner.state.pid,
-            since: inner.state.started_at,
-            addresses: addresses(&inner.sandbox),
-            ports: bound_ports(&inner.record, &inner.sandbox),
-            health: inner.health.as_ref().map_or(Health::None, |health| {
-                super::health::to_engine_health(health.status)
-            }),
-        }
+        let observation = running_observation(container);
+        self.0.observer.observe(observation).await;
     }
 
     /// Cleans up after a failed start.
@@ -416,7 +357,7 @@ impl Executor {
                  {error}"
             );
         }
-        let dir = self.container_run_dir(id);
+        let dir = self.0.paths.container_run_dir(id);
         let code = match failure.exit_code {
             0 => EXIT_NODE_FAILURE,
             code => code,
@@ -442,8 +383,8 @@ impl Executor {
         let (executor, container_ref) = (self.clone(), container.clone());
         skep_base::threads::unblock(move || {
             let _ = std::fs::remove_dir_all(dir);
-            executor.0.files.remove_files(container_ref.id.as_str());
-            executor.unmount_volumes(&container_ref);
+            executor.0.secrets.remove_files(container_ref.id.as_str());
+            executor.0.mounts.unmount_volumes(&container_ref);
             container_ref.save_state_or_log();
         })
         .await;
@@ -459,31 +400,6 @@ impl Executor {
         if auto_remove {
             self.remove_later(container.clone());
         }
-    }
-}
-
-/// Builds a container's network attachment request.
-pub(crate) fn attach_request(record: &Record) -> AttachRequest {
-    let (config, host) = (&record.create.config, &record.create.host);
-    AttachRequest {
-        container: record.id.0.clone(),
-        name: record.name.clone(),
-        hostname: config.hostname.clone(),
-        domainname: config.domainname.clone(),
-        mode: match config.network_disabled {
-            true => "none".into(),
-            false => host.network_mode.clone(),
-        },
-        endpoints: record.create.networking.endpoints_config.clone(),
-        ports: host.port_bindings.clone(),
-        exposed: config.exposed_ports.keys().cloned().collect(),
-        publish_all: host.publish_all_ports,
-        dns: host.dns.clone(),
-        dns_options: host.dns_options.clone(),
-        dns_search: host.dns_search.clone(),
-        is_task: record.task.is_some(),
-        extra_hosts: host.extra_hosts.clone(),
-        links: host.links.clone(),
     }
 }
 
@@ -512,56 +428,6 @@ fn seccomp_profile(create: &ContainerCreate) -> Result<Option<String>> {
                 false => Ok(Some(text)),
             }
         }
-    }
-}
-
-fn addresses(sandbox: &Sandbox) -> Vec<Address> {
-    let mut addresses = Vec::new();
-    for endpoint in sandbox.endpoints.values() {
-        for (ip, prefix_len) in [
-            (&endpoint.ip_address, endpoint.ip_prefix_len),
-            (
-                &endpoint.global_ipv6_address,
-                endpoint.global_ipv6_prefix_len,
-            ),
-        ] {
-            if let Ok(ip) = ip.parse() {
-                let network = endpoint.network_id.as_str().into();
-                addresses.push(Address {
-                    network,
-                    ip,
-                    prefix_len,
-                });
-            }
-        }
-    }
-    addresses
-}
-
-/// Returns the task's host ports with the port numbers that were actually bound.
-fn bound_ports(record: &Record, sandbox: &Sandbox) -> Vec<skep_control::model::PortConfig> {
-    let mut ports = record.host_ports.clone();
-    for port in &mut ports {
-        let protocol = match port.protocol.as_str() {
-            "" => "tcp",
-            protocol => protocol,
-        };
-        let key = format!("{}/{protocol}", port.target_port);
-        let chosen = sandbox.ports.get(&key).into_iter().flatten();
-        if let Some(number) = chosen
-            .filter_map(|binding| binding.host_port.parse().ok())
-            .next()
-        {
-            port.published_port = number;
-        }
-    }
-    ports
-}
-
-impl Status {
-    /// Returns whether the container is waiting to be restarted by its restart policy.
-    pub(super) fn is_restarting(self) -> bool {
-        self == Self::Restarting
     }
 }
 

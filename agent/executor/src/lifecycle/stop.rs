@@ -1,14 +1,14 @@
 //! Stops, kills, restarts and pauses containers.
 
+use super::Executor;
 use super::signal::{self, KILL, TERM};
-use crate::Executor;
 use crate::container::record::Status;
 use crate::container::{Container, Initiator};
+use crate::time::with_timeout;
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::worker::Observation;
 use skep_shim::cgroup;
-use smol::future::FutureExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +21,11 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options for stopping a container.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct StopOptions<'a> {
+pub(super) struct StopOptions<'a> {
     /// If empty, the container's stop signal is used.
-    pub(crate) signal: &'a str,
+    pub(super) signal: &'a str,
     /// `None` uses the container's stop timeout. A negative value waits forever.
-    pub(crate) grace_ms: Option<i64>,
+    pub(super) grace_ms: Option<i64>,
 }
 
 impl Executor {
@@ -36,9 +36,9 @@ impl Executor {
         signal: &str,
         grace_seconds: Option<i64>,
     ) -> Result<()> {
-        let container = self.find(name_or_id)?;
+        let container = self.0.containers.find(name_or_id)?;
         let _guard = container.op_lock.lock().await;
-        if container.lock().state.status.is_restarting() {
+        if container.lock().state.status == Status::Restarting {
             return self.cancel_restart(&container).await;
         }
         if !container.lock().state.is_running() {
@@ -48,7 +48,7 @@ impl Executor {
         let grace_ms = grace_seconds.map(|seconds| seconds.saturating_mul(1000));
         self.stop_locked(&container, StopOptions { signal, grace_ms })
             .await?;
-        self.emit(&container, "stop", &[]);
+        self.0.events.emit(&container, "stop", &[]);
         Ok(())
     }
 
@@ -56,11 +56,13 @@ impl Executor {
     async fn cancel_restart(&self, container: &Arc<Container>) -> Result<()> {
         container.lock().state.status = Status::Exited;
         self.mark_stopped_by_user(container).await;
-        self.observe(Observation::LocalForgotten {
-            container: container.id.clone(),
-        })
-        .await;
-        self.emit(container, "stop", &[]);
+        self.0
+            .observer
+            .observe(Observation::LocalForgotten {
+                container: container.id.clone(),
+            })
+            .await;
+        self.0.events.emit(container, "stop", &[]);
         Ok(())
     }
 
@@ -89,7 +91,7 @@ impl Executor {
 
     /// Sends the stop signal, waits for the grace period, then kills. The caller must hold
     /// `op_lock`.
-    pub(crate) async fn stop_locked(
+    pub(super) async fn stop_locked(
         &self,
         container: &Arc<Container>,
         options: StopOptions<'_>,
@@ -158,16 +160,18 @@ impl Executor {
         };
         let shim = shim.ok_or_else(|| Error::not_found("its process is gone"))?;
         shim.signal(signal, false).await?;
-        self.emit(container, "kill", &[("signal", signal.to_string())]);
+        self.0
+            .events
+            .emit(container, "kill", &[("signal", signal.to_string())]);
         if paused {
-            self.resume(container, false).await?;
+            self.resume(container).await?;
         }
         Ok(())
     }
 
     /// Handles `docker kill`. Takes no lock, so that it works on a container that is being stopped.
     pub async fn kill(&self, name_or_id: &str, signal: &str) -> Result<()> {
-        let container = self.find(name_or_id)?;
+        let container = self.0.containers.find(name_or_id)?;
         let number = match signal {
             "" => KILL,
             text => signal::parse(text)?,
@@ -197,7 +201,7 @@ impl Executor {
         signal: &str,
         grace_seconds: Option<i64>,
     ) -> Result<()> {
-        let container = self.find(name_or_id)?;
+        let container = self.0.containers.find(name_or_id)?;
         let _guard = container.op_lock.lock().await;
         // Validate the signal before anything is stopped.
         if !signal.is_empty() {
@@ -212,30 +216,30 @@ impl Executor {
         container.lock().is_restarting = false;
         stopped?;
         if ran {
-            self.emit(&container, "stop", &[]);
+            self.0.events.emit(&container, "stop", &[]);
         }
         self.start_locked(&container, Initiator::User).await?;
-        self.emit(&container, "restart", &[]);
+        self.0.events.emit(&container, "restart", &[]);
         Ok(())
     }
 
     pub async fn pause(&self, name_or_id: &str) -> Result<()> {
-        let container = self.find(name_or_id)?;
+        let container = self.0.containers.find(name_or_id)?;
         self.pause_container(&container, false).await
     }
 
-    /// Pauses a container temporarily, until [`Self::end_temporary_pause`]. If this agent exits first, the next
-    /// one resumes the container.
-    pub(crate) async fn pause_temporarily(&self, container: &Arc<Container>) -> Result<()> {
+    /// Pauses a container temporarily, until [`Self::end_temporary_pause`]. If this agent exits
+    /// first, the next one resumes the container.
+    pub(super) async fn pause_temporarily(&self, container: &Arc<Container>) -> Result<()> {
         self.pause_container(container, true).await
     }
 
     /// Ends a temporary pause. Does nothing if a user has unpaused the container since, even if
     /// they paused it again.
-    pub(crate) async fn end_temporary_pause(&self, container: &Arc<Container>) -> Result<()> {
+    pub(super) async fn end_temporary_pause(&self, container: &Arc<Container>) -> Result<()> {
         let _guard = container.op_lock.lock().await;
         match self.pause_marker(container).exists() {
-            true => self.resume(container, false).await,
+            true => self.resume(container).await,
             false => Ok(()),
         }
     }
@@ -243,13 +247,16 @@ impl Executor {
     /// Returns the path of the marker file that exists during a temporary pause. It is deleted with
     /// the run directory.
     pub(super) fn pause_marker(&self, container: &Container) -> PathBuf {
-        self.container_run_dir(container.id.as_str()).join("held")
+        self.0
+            .paths
+            .container_run_dir(container.id.as_str())
+            .join("held")
     }
 
     async fn pause_container(&self, container: &Arc<Container>, is_temporary: bool) -> Result<()> {
         let _guard = container.op_lock.lock().await;
         container.lock().state.pause(container.id.as_str())?;
-        let group = self.cgroup(&container.lock().record);
+        let group = self.0.paths.cgroup(&container.lock().record);
         let marker = self.pause_marker(container);
         let paused = skep_base::threads::unblock(move || {
             // Write the marker first: the agent could be killed right after the freeze.
@@ -268,19 +275,18 @@ impl Executor {
             return Err(error);
         }
         container.save_state_async().await;
-        self.emit(container, "pause", &[]);
+        self.0.events.emit(container, "pause", &[]);
         Ok(())
     }
 
     pub async fn unpause(&self, name_or_id: &str) -> Result<()> {
-        let container = self.find(name_or_id)?;
+        let container = self.0.containers.find(name_or_id)?;
         let _guard = container.op_lock.lock().await;
-        self.resume(&container, false).await?;
+        self.resume(&container).await?;
         Ok(())
     }
 
-    async fn resume(&self, container: &Arc<Container>, frozen: bool) -> Result<()> {
-        debug_assert!(!frozen, "pause checks first");
+    async fn resume(&self, container: &Arc<Container>) -> Result<()> {
         container
             .lock()
             .state
@@ -296,12 +302,12 @@ impl Executor {
         {
             container.save_state_async().await;
         }
-        self.emit(container, "unpause", &[]);
+        self.0.events.emit(container, "unpause", &[]);
         Ok(())
     }
 
     async fn thaw(&self, container: &Container) -> Result<()> {
-        let group = self.cgroup(&container.lock().record);
+        let group = self.0.paths.cgroup(&container.lock().record);
         let marker = self.pause_marker(container);
         skep_base::threads::unblock(move || thaw(&group, &marker)).await
     }
@@ -310,7 +316,7 @@ impl Executor {
     /// user's stop, so restart policies apply when the next agent starts. Tasks are marked as
     /// `cut_off`.
     pub async fn stop_all(&self) {
-        let mut running = self.all();
+        let mut running = self.0.containers.all();
         running.retain(|container| container.lock().state.is_running());
         // Mark all of them first, because stopping one container may make another exit.
         let marks: Vec<_> = running
@@ -366,17 +372,4 @@ fn mark_cut_off(container: &Container) {
             container.id
         );
     }
-}
-
-/// Runs `future` with a timeout. Returns `None` if the timeout expires first.
-pub(super) async fn with_timeout<T>(
-    timeout: Duration,
-    future: impl Future<Output = T>,
-) -> Option<T> {
-    let value = async { Some(future.await) };
-    let expired = async {
-        smol::Timer::after(timeout).await;
-        None
-    };
-    value.or(expired).await
 }

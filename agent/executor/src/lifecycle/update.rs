@@ -1,17 +1,16 @@
 //! Changes a container's name, resource limits or restart policy without restarting it.
 
-use crate::Executor;
-use crate::container::record::{Record, Status};
-use crate::container::{Container, names};
+use super::Executor;
+use crate::container::names;
+use crate::container::record::Status;
 use skep_backend::ContainerUpdate;
 use skep_base::error::{Error, Result};
 use skep_control::model::HostConfig;
 use skep_shim::cgroup;
-use std::sync::Arc;
 
 impl Executor {
     pub async fn rename(&self, reference: &str, name: &str) -> Result<()> {
-        let container = self.find(reference)?;
+        let container = self.0.containers.find(reference)?;
         let _serial = container.op_lock.lock().await;
         if name.is_empty() {
             return Err(Error::invalid("Neither old nor new names may be empty"));
@@ -23,22 +22,26 @@ impl Executor {
                 "Renaming a container with the same name as its current name",
             ));
         }
-        self.table().reserve(&name, container.id.as_str(), || 0)?;
+        self.0
+            .containers
+            .reserve_name(&name, container.id.as_str(), || 0)?;
         let mut record = container.lock().record.clone();
         record.name.clone_from(&name);
-        if let Err(error) = self.save_record(&container, record).await {
-            self.table().release(&name, container.id.as_str());
+        if let Err(error) = self.0.record_log.save_record(&container, record).await {
+            self.0.containers.release_name(&name, container.id.as_str());
             return Err(error);
         }
-        self.table().release(&old, container.id.as_str());
+        self.0.containers.release_name(&old, container.id.as_str());
         self.0.network.rename(container.id.as_str(), &name).await;
-        self.update_linked(&container);
-        self.emit(&container, "rename", &[("oldName", format!("/{old}"))]);
+        self.0.networks.update_linked(&container);
+        self.0
+            .events
+            .emit(&container, "rename", &[("oldName", format!("/{old}"))]);
         Ok(())
     }
 
     pub async fn update(&self, reference: &str, update: ContainerUpdate) -> Result<()> {
-        let container = self.find(reference)?;
+        let container = self.0.containers.find(reference)?;
         let _serial = container.op_lock.lock().await;
         let (mut record, status) = {
             let inner = container.lock();
@@ -64,7 +67,7 @@ impl Executor {
             record.create.host.restart_policy = policy;
         }
         if matches!(status, Status::Running | Status::Paused) {
-            let group = self.cgroup(&record);
+            let group = self.0.paths.cgroup(&record);
             let reference = with_paired_limits(update.resources, &record.create.host);
             let warnings =
                 skep_base::threads::unblock(move || cgroup::update(&group, &reference)).await?;
@@ -72,25 +75,9 @@ impl Executor {
                 log::warn!("container {}: {warning}", record.name);
             }
         }
-        self.save_record(&container, record).await?;
-        self.emit(&container, "update", &[]);
+        self.0.record_log.save_record(&container, record).await?;
+        self.0.events.emit(&container, "update", &[]);
         Ok(())
-    }
-
-    /// Replaces the container's record, first on disk and then in memory.
-    pub(crate) async fn save_record(
-        &self,
-        container: &Arc<Container>,
-        record: Record,
-    ) -> Result<()> {
-        let (executor, container_ref) = (self.clone(), container.clone());
-        skep_base::threads::unblock(move || {
-            let durability = crate::container::durability(&record);
-            executor.0.record_log.put(&record, durability)?;
-            container_ref.lock().record = record;
-            Ok(())
-        })
-        .await
     }
 }
 

@@ -7,7 +7,7 @@
 //! containers' shims keep it open, and the next agent retrieves it from them. Connections made in
 //! between wait in the listen backlog.
 
-use crate::random_id;
+use crate::id::random_id;
 use skep_base::disk::io_error;
 use skep_base::error::{Error, Result};
 use skep_oci::BindMount;
@@ -29,10 +29,10 @@ pub struct StableApiSocket {
 }
 
 impl StableApiSocket {
-    /// Retrieves the socket from the shims or creates it, with the same owner and mode as the
-    /// agent's sockets `agent_sockets`. Also returns all listeners that containers may have mounted, which
-    /// the caller must serve. There is more than one only if an earlier agent failed to retrieve
-    /// the socket. Blocks briefly.
+    /// Retrieves the socket from the shims or creates it, with the same owner and mode as
+    /// `agent_sockets`. Also returns all listeners that containers may have mounted, which the
+    /// caller must serve. There is more than one only if an earlier agent failed to retrieve the
+    /// socket. Blocks briefly.
     ///
     /// # Errors
     /// Also fails if a later agent could not retrieve the socket (Linux before 5.6).
@@ -66,7 +66,7 @@ impl StableApiSocket {
     /// Returns the stable socket's path if `source` is one of the agent's sockets, or else
     /// `source`. Also compares paths, because a stopping agent has removed its sockets but may
     /// still start containers.
-    pub(crate) fn substitute(&self, source: PathBuf) -> PathBuf {
+    pub(super) fn substitute(&self, source: PathBuf) -> PathBuf {
         let meta = fs::metadata(&source).ok();
         let identity = meta.map(|meta| (meta.dev(), meta.ino()));
         let is_own = |(path, device, inode): &(PathBuf, u64, u64)| {
@@ -80,7 +80,7 @@ impl StableApiSocket {
 
     /// Returns the listener that the container's shim must keep open, if `mounts` include the
     /// socket.
-    pub(crate) fn listener_for(&self, mounts: &[BindMount]) -> Option<OwnedFd> {
+    pub(super) fn listener_for(&self, mounts: &[BindMount]) -> Option<OwnedFd> {
         let is_mounted = mounts.iter().any(|mount| mount.source == self.path);
         is_mounted.then(|| self.listener.try_clone().ok()).flatten()
     }

@@ -1,346 +1,53 @@
-//! Builds a container's mount list from `-v`, `--mount`, the image's volumes and `--volumes-from`.
-//! Parsing does no I/O, and creating volumes does.
+//! A container's mounts, from its creation to its removal: bind mounts, and its use of volumes.
+//!
+//! `parse` turns a create request into a list of mounts, `sources` resolves and checks host paths,
+//! and `api_socket` is the socket that containers get in place of the agent's.
 
 pub(crate) mod api_socket;
-pub(crate) mod secrets;
+mod parse;
 mod sources;
-mod volume_api;
 
-use crate::container::record::MountRecord;
-use crate::volumes::Volume;
-use crate::{Executor, Settings, now, random_id};
-use skep_base::error::{Error, Result};
-use skep_control::model::{ContainerCreate, Labels, Mount};
-use std::collections::BTreeSet;
-use std::path::{Component, Path, PathBuf};
+use crate::container::Container;
+use crate::container::index::ContainerIndex;
+use crate::container::record::{MountRecord, Record};
+use crate::events::Events;
+use crate::fs::rootfs;
+use crate::id::random_id;
+use crate::paths::Paths;
+use crate::time::now;
+use crate::volumes::{Volume, Volumes};
+use api_socket::StableApiSocket;
+use parse::{MountRequest, missing_source, parse};
+use skep_base::error::{Error, Kind, Result};
+use skep_control::model::{ContainerCreate, Labels};
+use skep_oci::BindMount;
+use sources::BindSources;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-/// Maximum mounts per container. The kernel allows 100,000 per namespace, but a request for more
-/// than this is a mistake.
-const MOUNTS_MAX: usize = 1024;
-
-const PROPAGATIONS: [&str; 6] = [
-    "private", "rprivate", "shared", "rshared", "slave", "rslave",
-];
-
-/// A requested mount, with the settings for its volume if it has one.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct MountRequest {
-    pub(super) mount: MountRecord,
-    volume_labels: Labels,
-    volume_options: Labels,
-    volume_driver: String,
-    /// If set, a missing source is an error instead of being created as a directory.
-    must_exist: bool,
+/// Sets up and releases the mounts of containers. Calls block on the disk or on a file server.
+pub(crate) struct ContainerMounts {
+    volumes: Arc<Volumes>,
+    sources: BindSources,
+    containers: ContainerIndex,
+    events: Events,
 }
 
-impl MountRequest {
-    /// Returns whether this is an image volume or `-v /path`. A `--volumes-from` mount with the
-    /// same target replaces such a volume.
-    fn is_overridable(&self) -> bool {
-        self.mount.anonymous && self.mount.mode.is_empty()
-    }
-}
-
-/// Parses all mounts of a request except those from `--volumes-from`.
-pub(crate) fn parse(create: &ContainerCreate) -> Result<Vec<MountRequest>> {
-    let mut requests = Vec::new();
-    for bind in &create.host.binds {
-        requests.push(parse_volume_flag(bind, &create.host.volume_driver)?);
-    }
-    for mount in &create.host.mounts {
-        let request = parse_mount(mount)
-            .map_err(|e| e.context(format!("invalid mount config for type \"{}\"", mount.kind)))?;
-        requests.push(request);
-    }
-    let mut targets = BTreeSet::new();
-    for request in &requests {
-        if !targets.insert(request.mount.destination.clone()) {
-            return Err(Error::invalid(format!(
-                "Duplicate mount point: {}",
-                request.mount.destination
-            )));
+impl ContainerMounts {
+    pub(crate) fn new(
+        volumes: Arc<Volumes>,
+        containers: ContainerIndex,
+        events: Events,
+        paths: Paths,
+        api_socket: Option<StableApiSocket>,
+    ) -> Self {
+        Self {
+            volumes,
+            sources: BindSources::new(paths, api_socket),
+            containers,
+            events,
         }
-    }
-    targets.extend(create.host.tmpfs.keys().map(|path| clean_path(path)));
-    for path in create.config.volumes.keys() {
-        let target = parse_target(path)?;
-        if targets.insert(target.clone()) {
-            requests.push(volume_request("", target, &create.host.volume_driver));
-        }
-    }
-    match requests.len() > MOUNTS_MAX {
-        true => Err(Error::invalid(format!("more than {MOUNTS_MAX} mounts"))),
-        false => Ok(requests),
-    }
-}
-
-fn volume_request(name: &str, target: String, driver: &str) -> MountRequest {
-    MountRequest {
-        mount: MountRecord {
-            kind: "volume".into(),
-            name: name.to_owned(),
-            destination: target,
-            mode: if name.is_empty() { "" } else { "z" }.into(),
-            writable: true,
-            anonymous: name.is_empty(),
-            copy_up: true,
-            ..MountRecord::default()
-        },
-        volume_driver: driver.to_owned(),
-        ..MountRequest::default()
-    }
-}
-
-/// Parses `source:target[:options]`, or a target alone.
-fn parse_volume_flag(text: &str, driver: &str) -> Result<MountRequest> {
-    let invalid =
-        |reason: &str| Error::invalid(format!("invalid volume specification: '{text}'{reason}"));
-    let parts: Vec<&str> = text.split(':').collect();
-    let (source, to, mode) = match parts[..] {
-        [to] => ("", to, ""),
-        [source, to] => (source, to, ""),
-        [source, to, mode] => (source, to, mode),
-        _ => return Err(invalid("")),
-    };
-    if to.is_empty() || (source.is_empty() && parts.len() > 1) {
-        return Err(invalid(""));
-    }
-    let destination = parse_target(to).map_err(|e| {
-        let kind = if source.starts_with('/') {
-            "bind"
-        } else {
-            "volume"
-        };
-        invalid(&format!(
-            ": invalid mount config for type \"{kind}\": {}",
-            e.message
-        ))
-    })?;
-    let mut request = if source.starts_with('/') {
-        MountRequest {
-            mount: MountRecord {
-                kind: "bind".into(),
-                source: clean_path(source),
-                destination,
-                writable: true,
-                propagation: "rprivate".into(),
-                ..MountRecord::default()
-            },
-            ..MountRequest::default()
-        }
-    } else {
-        if !source.is_empty() {
-            crate::volumes::check_name(source)?;
-        }
-        volume_request(source, destination, driver)
-    };
-    if !mode.is_empty() {
-        mode.clone_into(&mut request.mount.mode);
-        apply_options(mode, &mut request.mount)?;
-    }
-    Ok(request)
-}
-
-fn apply_options(mode: &str, mounted: &mut MountRecord) -> Result<()> {
-    for option in mode.split(',') {
-        match option {
-            "ro" | "readonly" => mounted.writable = false,
-            "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" => {}
-            "nocopy" if mounted.kind == "volume" => mounted.copy_up = false,
-            option if PROPAGATIONS.contains(&option) && mounted.kind == "bind" => {
-                option.clone_into(&mut mounted.propagation);
-            }
-            _ => return Err(Error::invalid(format!("invalid mode: {mode}"))),
-        }
-    }
-    Ok(())
-}
-
-/// Parses a `--mount` entry. The caller prefixes errors with the mount's type.
-fn parse_mount(mount: &Mount) -> Result<MountRequest> {
-    if mount.target.is_empty() {
-        return Err(Error::invalid("field Target must not be empty"));
-    }
-    let mounted = MountRecord {
-        kind: mount.kind.clone(),
-        destination: parse_target(&mount.target)?,
-        writable: !mount.read_only,
-        ..MountRecord::default()
-    };
-    match mount.kind.as_str() {
-        "bind" => parse_bind_mount(mount, mounted),
-        "volume" => parse_volume_mount(mount, mounted),
-        "tmpfs" => {
-            if !mount.source.is_empty() {
-                return Err(Error::invalid("field Source must not be specified"));
-            }
-            Ok(MountRequest {
-                mount: mounted,
-                ..MountRequest::default()
-            })
-        }
-        _ => Err(Error::invalid("mount type unknown")),
-    }
-}
-
-fn parse_bind_mount(mount: &Mount, mounted: MountRecord) -> Result<MountRequest> {
-    if mount.source.is_empty() {
-        return Err(Error::invalid("field Source must not be empty"));
-    }
-    if !mount.source.starts_with('/') {
-        return Err(Error::invalid(format!(
-            "invalid mount path: '{}' mount path must be absolute",
-            mount.source
-        )));
-    }
-    let options = mount.bind_options.clone().unwrap_or_default();
-    let propagation = match options.propagation.as_str() {
-        "" => "rprivate".to_owned(),
-        known if PROPAGATIONS.contains(&known) => known.to_owned(),
-        other => return Err(Error::invalid(format!("invalid propagation: {other}"))),
-    };
-    if options.read_only_force_recursive {
-        if options.read_only_non_recursive {
-            return Err(Error::invalid(
-                "ReadOnlyForceRecursive conflicts with ReadOnlyNonRecursive",
-            ));
-        }
-        // With any other propagation, later host mounts would appear writable.
-        if propagation != "rprivate" {
-            return Err(Error::invalid(format!(
-                "ReadOnlyForceRecursive needs the propagation rprivate, not {propagation}"
-            )));
-        }
-    }
-    Ok(MountRequest {
-        mount: MountRecord {
-            source: clean_path(&mount.source),
-            propagation,
-            non_recursive: options.non_recursive,
-            ..mounted
-        },
-        must_exist: !options.create_mountpoint,
-        ..MountRequest::default()
-    })
-}
-
-/// Returns whether the bind at `destination` was given by `--mount`, which never
-/// creates its source.
-pub(super) fn must_exist(create: &ContainerCreate, destination: &str) -> bool {
-    let mut binds = create
-        .host
-        .mounts
-        .iter()
-        .filter(|mount| mount.kind == "bind");
-    let bind = binds.find(|mount| clean_path(&mount.target) == destination);
-    bind.is_some_and(|bind| {
-        !bind
-            .bind_options
-            .as_ref()
-            .is_some_and(|options| options.create_mountpoint)
-    })
-}
-
-pub(super) fn missing_source(source: &Path) -> Error {
-    Error::invalid(format!(
-        "invalid mount config for type \"bind\": bind source path does not exist: {}",
-        source.display()
-    ))
-}
-
-fn parse_volume_mount(mount: &Mount, mounted: MountRecord) -> Result<MountRequest> {
-    if !mount.source.is_empty() {
-        crate::volumes::check_name(&mount.source)?;
-    }
-    let options = mount.volume_options.clone().unwrap_or_default();
-    let driver = options.driver_config.unwrap_or_default();
-    if options.subpath.starts_with('/')
-        || Path::new(&options.subpath)
-            .components()
-            .any(|part| part == Component::ParentDir)
-    {
-        return Err(Error::invalid(
-            "subpath must be a relative path within the volume",
-        ));
-    }
-    Ok(MountRequest {
-        mount: MountRecord {
-            name: mount.source.clone(),
-            mode: "z".into(),
-            anonymous: mount.source.is_empty(),
-            copy_up: !options.no_copy && options.subpath.is_empty(),
-            subpath: options.subpath,
-            ..mounted
-        },
-        volume_labels: options.labels,
-        volume_options: driver.options,
-        volume_driver: driver.name,
-        must_exist: false,
-    })
-}
-
-/// Validates and normalizes a mount's target path in the container.
-fn parse_target(path: &str) -> Result<String> {
-    if !path.starts_with('/') {
-        return Err(Error::invalid(format!(
-            "invalid mount path: '{path}' mount path must be absolute"
-        )));
-    }
-    match clean_path(path) {
-        root if root == "/" => Err(Error::invalid(
-            "invalid specification: destination can't be '/'",
-        )),
-        cleaned => Ok(cleaned),
-    }
-}
-
-/// Returns the path without `.`, `..` and repeated slashes. The result is always absolute.
-pub(crate) fn clean_path(path: &str) -> String {
-    let mut cleaned = PathBuf::from("/");
-    for part in Path::new(path).components() {
-        match part {
-            Component::Normal(name) => cleaned.push(name),
-            Component::ParentDir => {
-                cleaned.pop();
-            }
-            _ => {}
-        }
-    }
-    cleaned.to_string_lossy().into_owned()
-}
-
-/// Maps Docker's socket and data paths, which tools commonly mount, to skep's equivalents.
-fn map_docker_path(requested: &str, settings: &Settings) -> Option<String> {
-    let mapped = match requested {
-        "/var/run/docker.sock" | "/run/docker.sock" => settings.run_dir.join("skep.sock"),
-        _ => {
-            let rest = Path::new(requested).strip_prefix("/var/lib/docker").ok()?;
-            match rest.strip_prefix("containers") {
-                Ok(rest) => settings.data_dir.join("tasks").join(rest),
-                Err(_) => settings.data_dir.join(rest),
-            }
-        }
-    };
-    Some(clean_path(&mapped.to_string_lossy()))
-}
-
-/// Returns whether Docker or another program uses `path`. An empty directory does not count,
-/// because `-v` creates one for a missing source. A volume's `_data` directory counts even if
-/// empty.
-fn is_in_use(path: &Path) -> bool {
-    match std::fs::read_dir(path) {
-        Ok(mut inside) => path.ends_with("_data") || inside.next().is_some(),
-        Err(_) => path.exists(),
-    }
-}
-
-impl Executor {
-    /// Resolves a bind source. A Docker path that is not in use maps to skep's equivalent, if that
-    /// exists.
-    pub(crate) fn resolve_source(&self, requested: &str) -> String {
-        map_docker_path(requested, &self.0.settings)
-            .filter(|mapped| !is_in_use(Path::new(requested)) && Path::new(mapped).exists())
-            .unwrap_or_else(|| requested.to_owned())
     }
 
     /// Creates the volumes of a request and registers the container as their user. Returns all its
@@ -363,7 +70,7 @@ impl Executor {
                 };
                 if !requests.iter().any(covered) {
                     if mount.kind == "volume" {
-                        self.0.volumes.acquire(&mount.name, container)?;
+                        self.volumes.acquire(&mount.name, container)?;
                     }
                     mounts.push(mount);
                 }
@@ -386,7 +93,7 @@ impl Executor {
             "ro" => Some(false),
             _ => return Err(Error::invalid(format!("invalid mode: {mode}"))),
         };
-        let other = self.find_referenced(name)?;
+        let other = self.containers.find_referenced(name)?;
         let mut mounts = other.lock().record.mounts.clone();
         mounts.retain(|mount| mount.kind != "tmpfs");
         for mount in &mut mounts {
@@ -401,7 +108,7 @@ impl Executor {
     /// Rejects a mount whose source or volume driver does not exist on this node.
     fn check_source(&self, request: &MountRequest) -> Result<()> {
         if request.must_exist {
-            let source = self.resolve_source(&request.mount.source);
+            let source = self.sources.resolve_source(&request.mount.source);
             if !Path::new(&source).exists() {
                 return Err(missing_source(Path::new(&source)));
             }
@@ -417,13 +124,13 @@ impl Executor {
     fn create_mount(&self, container: &str, request: MountRequest) -> Result<MountRecord> {
         let mut mounted = request.mount;
         match mounted.kind.as_str() {
-            "bind" => mounted.source = self.resolve_source(&mounted.source),
+            "bind" => mounted.source = self.sources.resolve_source(&mounted.source),
             "volume" => {
                 if mounted.anonymous {
                     mounted.name = random_id()?;
                 }
-                let is_new = self.0.volumes.get(&mounted.name).is_err();
-                self.0.volumes.create(Volume {
+                let is_new = self.volumes.get(&mounted.name).is_err();
+                self.volumes.create(Volume {
                     name: mounted.name.clone(),
                     created: now(),
                     labels: match mounted.anonymous {
@@ -437,10 +144,10 @@ impl Executor {
                     anonymous: mounted.anonymous,
                 })?;
                 if is_new {
-                    self.emit_volume_event(&mounted.name, "create");
+                    self.events.emit_volume_event(&mounted.name, "create");
                 }
-                self.0.volumes.acquire(&mounted.name, container)?;
-                let path = self.0.volumes.path(&mounted.name);
+                self.volumes.acquire(&mounted.name, container)?;
+                let path = self.volumes.path(&mounted.name);
                 mounted.source = path.to_string_lossy().into_owned();
             }
             _ => {}
@@ -457,14 +164,14 @@ impl Executor {
     ) -> Result<()> {
         let mut view = None;
         for mount in mounts.iter().filter(|mount| mount.kind == "volume") {
-            self.0.volumes.mount(&mount.name)?;
+            self.volumes.mount(&mount.name)?;
             if !mount.copy_up {
                 continue;
             }
-            self.0.volumes.fill_if_empty(&mount.name, |path| {
+            self.volumes.fill_if_empty(&mount.name, |path| {
                 let view = match &view {
                     Some(view) => view,
-                    None => view.insert(crate::fs::rootfs::open_image(layers)?),
+                    None => view.insert(rootfs::open_image(layers)?),
                 };
                 let from = view.open_dir(Path::new(&mount.destination));
                 from.map_or(Ok(()), |from| crate::volumes::copy_up(&from.path(), path))
@@ -472,121 +179,163 @@ impl Executor {
         }
         Ok(())
     }
+
+    /// Releases the volumes of a container whose creation failed, and removes the anonymous volumes
+    /// that only it used.
+    pub(crate) fn rollback_create(&self, id: &str) {
+        let volumes = &self.volumes;
+        let anonymous: Vec<String> = volumes
+            .list()
+            .into_iter()
+            .filter(|volume| volume.anonymous && volumes.users(&volume.name) == [id])
+            .map(|volume| volume.name)
+            .collect();
+        volumes.release(id);
+        for name in anonymous {
+            if let Err(error) = volumes.remove(&name) {
+                log::warn!(
+                    "failed to remove volume {name} after container creation failed: {error}"
+                );
+            }
+        }
+    }
+
+    /// Applies the driver options in a task's spec to its volumes. Running containers keep the
+    /// mount that they started with. Blocks.
+    pub(crate) fn apply_volume_options(&self, record: &Record) -> Result<()> {
+        let volumes = &self.volumes;
+        for (name, options) in requested_options(record).filter(|_| record.task.is_some()) {
+            let is_starting = |user: &String| {
+                *user != record.id.as_str()
+                    && self
+                        .containers
+                        .find(user)
+                        .is_ok_and(|other| other.lock().is_starting)
+            };
+            volumes.set_options(name, options, || {
+                volumes.users(name).iter().any(is_starting)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Checks the sources of a container's mounts, and mounts its volumes. `is_new` is set for a
+    /// user's first start of the container, which accepts the host paths in their current state.
+    pub(crate) fn prepare_start(&self, record: &Record, is_new: bool) -> Result<()> {
+        self.apply_volume_options(record)?;
+        self.check_volume_devices(record, is_new)?;
+        self.sources.prepare_sources(record, is_new)?;
+        let volumes = record.mounts.iter().filter(|mount| mount.kind == "volume");
+        for mount in volumes {
+            self.volumes.mount(&mount.name)?;
+        }
+        Ok(())
+    }
+
+    /// Checks the directories that the container's volumes bind (`o=bind`).
+    fn check_volume_devices(&self, record: &Record, is_new: bool) -> Result<()> {
+        let volumes = record.mounts.iter().filter(|mount| mount.kind == "volume");
+        let devices = volumes.filter_map(|mount| self.volumes.bound_directory(&mount.name));
+        self.sources.check_disks(devices.collect(), is_new)
+    }
+
+    /// Returns the bind mounts for a container's host paths and volumes.
+    pub(crate) fn bind_mounts(&self, record: &Record) -> Result<Vec<BindMount>> {
+        let mut mounts = Vec::new();
+        for mount in record.mounts.iter().filter(|mount| mount.kind != "tmpfs") {
+            mounts.push(BindMount {
+                source: self.mount_source(mount)?,
+                subpath: PathBuf::from(&mount.subpath),
+                target: PathBuf::from(&mount.destination),
+                read_only: !mount.writable,
+                propagation: mount.propagation.clone(),
+                non_recursive: mount.non_recursive,
+            });
+        }
+        Ok(mounts)
+    }
+
+    fn mount_source(&self, mount: &MountRecord) -> Result<PathBuf> {
+        if mount.kind == "bind" {
+            return Ok(self.sources.bind_source(&mount.source));
+        }
+        let source = PathBuf::from(&mount.source);
+        if !mount.subpath.is_empty() {
+            // Check here, because the shim's error would not name the subpath.
+            rootfs::open_subpath(&source, Path::new(&mount.subpath))?;
+        }
+        Ok(source)
+    }
+
+    /// Returns the listener that the container's shim must keep open, if `mounts` include the API
+    /// socket. Does not block.
+    pub(crate) fn api_listener(&self, mounts: &[BindMount]) -> Option<OwnedFd> {
+        self.sources.api_listener(mounts)
+    }
+
+    /// Unmounts the container's mounted volumes, except those that another running or starting
+    /// container uses.
+    pub(crate) fn unmount_volumes(&self, container: &Container) {
+        let mounts = container.lock().record.mounts.clone();
+        let volumes = &self.volumes;
+        for mount in mounts.iter().filter(|mount| mount.kind == "volume") {
+            let is_used = || {
+                volumes.users(&mount.name).into_iter().any(|user| {
+                    user != container.id.as_str()
+                        && self.containers.find(&user).is_ok_and(|other| {
+                            let inner = other.lock();
+                            inner.is_starting || inner.state.is_running()
+                        })
+                })
+            };
+            match volumes.unmount_unless(&mount.name, is_used) {
+                Err(error) if error.kind != Kind::NotFound => {
+                    log::warn!("volume {}: {error}", mount.name);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Registers a restored container as a user of its volumes.
+    pub(crate) fn acquire_volumes(&self, container: &Container) {
+        let mounts = container.lock().record.mounts.clone();
+        for mount in mounts.iter().filter(|mount| mount.kind == "volume") {
+            if let Err(error) = self.volumes.acquire(&mount.name, container.id.as_str()) {
+                log::warn!("container {}: {error}", container.id);
+            }
+        }
+    }
+
+    /// Releases a container's volumes, and removes its anonymous ones if `with_anonymous` is set.
+    pub(crate) fn release_volumes(&self, container: &Container, with_anonymous: bool) {
+        let mounts = container.lock().record.mounts.clone();
+        self.volumes.release(container.id.as_str());
+        for mount in mounts
+            .iter()
+            .filter(|mount| mount.anonymous && with_anonymous)
+        {
+            match self.volumes.remove(&mount.name) {
+                Ok(()) => self.events.emit_volume_event(&mount.name, "destroy"),
+                // Another container uses it through `--volumes-from`.
+                Err(error) if error.kind == Kind::Conflict => {}
+                Err(error) if error.kind == Kind::NotFound => {}
+                Err(error) => log::warn!("volume {}: {error}", mount.name),
+            }
+        }
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use skep_control::model::{Config, Empty, HostConfig};
+/// Checks the syntax of a request's mounts. Does no I/O.
+pub(crate) fn validate(create: &ContainerCreate) -> Result<()> {
+    parse(create).map(drop)
+}
 
-    fn binds(binds: &[&str]) -> Result<Vec<MountRequest>> {
-        parse(&ContainerCreate {
-            host: HostConfig {
-                binds: binds.iter().map(|bind| (*bind).to_owned()).collect(),
-                ..HostConfig::default()
-            },
-            ..ContainerCreate::default()
-        })
-    }
-
-    #[test]
-    fn short_forms() {
-        let requests = binds(&["/host/../h:/a:ro,rslave", "data:/b", "/c"]).expect("are valid");
-        let [bind, named, anonymous] = &requests[..] else {
-            panic!("three, not {}", requests.len());
-        };
-        assert_eq!(
-            (bind.mount.kind.as_str(), bind.mount.source.as_str()),
-            ("bind", "/h")
-        );
-        assert_eq!(
-            (bind.mount.writable, bind.mount.propagation.as_str()),
-            (false, "rslave")
-        );
-        assert_eq!(
-            (named.mount.name.as_str(), named.mount.mode.as_str()),
-            ("data", "z")
-        );
-        assert!(anonymous.mount.anonymous && anonymous.mount.copy_up);
-    }
-
-    #[test]
-    fn refusals_are_dockers() {
-        let error_of = |bind| binds(&[bind]).expect_err(bind).message;
-        assert_eq!(
-            error_of("a:b:c:d"),
-            "invalid volume specification: 'a:b:c:d'"
-        );
-        assert_eq!(error_of("/a:/b:foo"), "invalid mode: foo");
-        assert_eq!(
-            error_of("/a:b"),
-            "invalid volume specification: '/a:b': invalid mount config for type \"bind\": invalid mount path: 'b' mount path must be absolute"
-        );
-        assert_eq!(
-            binds(&["/a:/x", "/b:/x/"]).expect_err("twice").message,
-            "Duplicate mount point: /x"
-        );
-    }
-
-    #[test]
-    fn dockers_socket_and_data_paths_map_to_skeps() {
-        let settings = Settings {
-            json_logs: false,
-            data_dir: "/data".into(),
-            run_dir: "/run/skep".into(),
-            cgroup_parent: String::new(),
-        };
-        for (requested, mapped) in [
-            ("/var/run/docker.sock", Some("/run/skep/skep.sock")),
-            ("/run/docker.sock", Some("/run/skep/skep.sock")),
-            ("/var/lib/docker", Some("/data")),
-            ("/var/lib/docker/volumes", Some("/data/volumes")),
-            ("/var/lib/dockers", None),
-            ("/srv", None),
-        ] {
-            assert_eq!(
-                map_docker_path(requested, &settings).as_deref(),
-                mapped,
-                "{requested}"
-            );
-        }
-    }
-
-    #[test]
-    fn an_empty_directory_is_not_in_use_unless_it_is_a_volume() {
-        let dir = std::env::temp_dir().join(format!("skep-places-{}", std::process::id()));
-        let (socket, volume) = (dir.join("docker.sock"), dir.join("_data"));
-        for made in [&socket, &volume] {
-            std::fs::create_dir_all(made).expect("makes");
-        }
-        assert!(!is_in_use(&socket) && !is_in_use(&dir.join("none")));
-        assert!(is_in_use(&volume) && is_in_use(&dir));
-        std::fs::remove_dir(&socket).expect("removes");
-        let _listener = std::os::unix::net::UnixListener::bind(&socket).expect("binds");
-        assert!(is_in_use(&socket));
-        let _ = std::fs::remove_dir_all(&dir);
-    }
-
-    #[test]
-    fn user_mounts_replace_image_volumes() {
-        let create = ContainerCreate {
-            config: Config {
-                volumes: [
-                    ("/data".to_owned(), Empty {}),
-                    ("/tmp".to_owned(), Empty {}),
-                ]
-                .into(),
-                ..Config::default()
-            },
-            host: HostConfig {
-                binds: vec!["mine:/data".into()],
-                tmpfs: [("/tmp/".to_owned(), String::new())].into(),
-                ..HostConfig::default()
-            },
-            ..ContainerCreate::default()
-        };
-        let requests = parse(&create).expect("are valid");
-        assert_eq!(requests.len(), 1);
-        assert_eq!(requests[0].mount.name, "mine");
-    }
+/// Returns the driver options that a container's mounts specify, by volume name.
+fn requested_options(record: &Record) -> impl Iterator<Item = (&String, &Labels)> {
+    record.create.host.mounts.iter().filter_map(|mount| {
+        let driver = mount.volume_options.as_ref()?.driver_config.as_ref()?;
+        let has_options = !mount.source.is_empty() && !driver.options.is_empty();
+        has_options.then_some((&mount.source, &driver.options))
+    })
 }

@@ -1,15 +1,19 @@
-//! Checks the host paths of a container's mounts before each start.
+//! Resolves the host paths of a container's mounts, and checks them before each start.
 //!
 //! Invariant: no container starts on the empty mount point of a disk that is in `/etc/fstab`, or
 //! that an earlier start found mounted there. The restart policy retries a rejected start, so a
 //! disk that is mounted late only delays it.
 
+use super::api_socket::StableApiSocket;
+use super::parse::{missing_source, must_exist};
 use crate::container::record::Record;
-use crate::{Executor, mounts};
+use crate::paths::{Paths, clean_path};
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
 use skep_base::mount_check::{Mounts, resolve_symlinks};
+use skep_oci::BindMount;
 use std::collections::BTreeSet;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
@@ -20,13 +24,49 @@ const DISKS_MAX: usize = 256;
 /// Virtual file systems that are recreated at boot. Mount points under them are not recorded.
 const VOLATILE: [&str; 4] = ["/dev", "/proc", "/run", "/sys"];
 
-/// Serialises updates of [`DISKS_FILE`].
-static DISKS_LOCK: Mutex<()> = Mutex::new(());
+/// The host side of bind mounts.
+pub(super) struct BindSources {
+    paths: Paths,
+    /// The stable API socket for containers. `None` if it could not be opened.
+    api_socket: Option<StableApiSocket>,
+    /// Serializes updates of [`DISKS_FILE`].
+    disks_lock: Mutex<()>,
+}
 
-impl Executor {
+impl BindSources {
+    pub(super) fn new(paths: Paths, api_socket: Option<StableApiSocket>) -> Self {
+        Self {
+            paths,
+            api_socket,
+            disks_lock: Mutex::default(),
+        }
+    }
+
+    /// Resolves a bind source. A Docker path that is not in use maps to skep's equivalent, if that
+    /// exists.
+    pub(super) fn resolve_source(&self, requested: &str) -> String {
+        map_docker_path(requested, &self.paths)
+            .filter(|mapped| !is_in_use(Path::new(requested)) && Path::new(mapped).exists())
+            .unwrap_or_else(|| requested.to_owned())
+    }
+
+    /// Returns the host path to mount for the requested bind source.
+    pub(super) fn bind_source(&self, requested: &str) -> PathBuf {
+        let source = PathBuf::from(self.resolve_source(requested));
+        match &self.api_socket {
+            Some(api_socket) => api_socket.substitute(source),
+            None => source,
+        }
+    }
+
+    /// Returns the API socket's listener, if `mounts` include that socket.
+    pub(super) fn api_listener(&self, mounts: &[BindMount]) -> Option<OwnedFd> {
+        self.api_socket.as_ref()?.listener_for(mounts)
+    }
+
     /// Checks the bind sources, and creates the missing ones that `-v` may create. `is_new` is set
     /// for a user's first start of the container, which accepts the paths in their current state.
-    pub(crate) fn prepare_sources(&self, record: &Record, is_new: bool) -> Result<()> {
+    pub(super) fn prepare_sources(&self, record: &Record, is_new: bool) -> Result<()> {
         let binds = record.mounts.iter().filter(|mount| mount.kind == "bind");
         let binds: Vec<_> = binds
             .map(|mount| (mount, self.bind_source(&mount.source)))
@@ -36,8 +76,8 @@ impl Executor {
             is_new,
         )?;
         for (mount, source) in binds.into_iter().filter(|(_, source)| !source.exists()) {
-            if mounts::must_exist(&record.create, &mount.destination) {
-                return Err(mounts::missing_source(&source));
+            if must_exist(&record.create, &mount.destination) {
+                return Err(missing_source(&source));
             }
             std::fs::create_dir_all(&source).map_err(|e| {
                 let what = "error while creating mount source path";
@@ -48,14 +88,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Checks the directories that the container's volumes bind (`o=bind`).
-    pub(crate) fn check_volume_devices(&self, record: &Record, is_new: bool) -> Result<()> {
-        let volumes = record.mounts.iter().filter(|mount| mount.kind == "volume");
-        let devices = volumes.filter_map(|mount| self.0.volumes.bound_directory(&mount.name));
-        self.check_disks(devices.collect(), is_new)
-    }
-
-    fn check_disks(&self, sources: Vec<PathBuf>, is_new: bool) -> Result<()> {
+    /// Fails if one of `sources` is on a disk that is not mounted, and records their mount points.
+    pub(super) fn check_disks(&self, sources: Vec<PathBuf>, is_new: bool) -> Result<()> {
         if sources.is_empty() {
             return Ok(());
         }
@@ -63,8 +97,11 @@ impl Executor {
             .iter()
             .map(|source| resolve_symlinks(source))
             .collect();
-        let (mounts, file) = (Mounts::read(), self.0.settings.data_dir.join(DISKS_FILE));
-        let _guard = DISKS_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let (mounts, file) = (Mounts::read(), self.paths.data_dir().join(DISKS_FILE));
+        let _guard = self
+            .disks_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let mut known: BTreeSet<PathBuf> =
             disk::read_record(&file).ok().flatten().unwrap_or_default();
         let count = known.len();
@@ -106,8 +143,33 @@ impl Executor {
     }
 }
 
-/// Returns whether `mount_point` is under `VOLATILE`. `/run/media` is an exception, because udisks mounts
-/// removable disks there.
+/// Maps Docker's socket and data paths, which tools commonly mount, to skep's equivalents.
+fn map_docker_path(requested: &str, paths: &Paths) -> Option<String> {
+    let mapped = match requested {
+        "/var/run/docker.sock" | "/run/docker.sock" => paths.run_dir().join("skep.sock"),
+        _ => {
+            let rest = Path::new(requested).strip_prefix("/var/lib/docker").ok()?;
+            match rest.strip_prefix("containers") {
+                Ok(rest) => paths.data_dir().join("tasks").join(rest),
+                Err(_) => paths.data_dir().join(rest),
+            }
+        }
+    };
+    Some(clean_path(&mapped.to_string_lossy()))
+}
+
+/// Returns whether Docker or another program uses `path`. An empty directory does not count,
+/// because `-v` creates one for a missing source. A volume's `_data` directory counts even if
+/// empty.
+fn is_in_use(path: &Path) -> bool {
+    match std::fs::read_dir(path) {
+        Ok(mut inside) => path.ends_with("_data") || inside.next().is_some(),
+        Err(_) => path.exists(),
+    }
+}
+
+/// Returns whether `mount_point` is under `VOLATILE`. `/run/media` is an exception, because udisks
+/// mounts removable disks there.
 fn is_volatile(mount_point: &Path) -> bool {
     VOLATILE.iter().any(|top| mount_point.starts_with(top))
         && !mount_point.starts_with("/run/media")
@@ -126,4 +188,49 @@ fn not_mounted(source: &Path, mount_point: &Path, remedy: &str) -> Error {
         source.display(),
         mount_point.display()
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::paths::Settings;
+
+    #[test]
+    fn dockers_socket_and_data_paths_map_to_skeps() {
+        let paths = Paths::new(Settings {
+            json_logs: false,
+            data_dir: "/data".into(),
+            run_dir: "/run/skep".into(),
+            cgroup_parent: String::new(),
+        });
+        for (requested, mapped) in [
+            ("/var/run/docker.sock", Some("/run/skep/skep.sock")),
+            ("/run/docker.sock", Some("/run/skep/skep.sock")),
+            ("/var/lib/docker", Some("/data")),
+            ("/var/lib/docker/volumes", Some("/data/volumes")),
+            ("/var/lib/dockers", None),
+            ("/srv", None),
+        ] {
+            assert_eq!(
+                map_docker_path(requested, &paths).as_deref(),
+                mapped,
+                "{requested}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_empty_directory_is_not_in_use_unless_it_is_a_volume() {
+        let dir = std::env::temp_dir().join(format!("skep-places-{}", std::process::id()));
+        let (socket, volume) = (dir.join("docker.sock"), dir.join("_data"));
+        for made in [&socket, &volume] {
+            std::fs::create_dir_all(made).expect("makes");
+        }
+        assert!(!is_in_use(&socket) && !is_in_use(&dir.join("none")));
+        assert!(is_in_use(&volume) && is_in_use(&dir));
+        std::fs::remove_dir(&socket).expect("removes");
+        let _listener = std::os::unix::net::UnixListener::bind(&socket).expect("binds");
+        assert!(is_in_use(&socket));
+        let _ = std::fs::remove_dir_all(&dir);
+    }
 }

@@ -4,7 +4,7 @@
 //! A link is stored as `ID:ALIAS` with the full container ID, so renames do not affect it. Docker's
 //! environment variables for linked containers are not set, because Docker is dropping them.
 
-use crate::Executor;
+use super::NetworkService;
 use crate::container::Container;
 use skep_base::error::{Error, Result};
 use skep_control::model::HostConfig;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// The `NetworkMode` values that mean the default network.
 const DEFAULT_NETWORK_MODES: [&str; 3] = ["", "default", "bridge"];
 
-impl Executor {
+impl NetworkService {
     /// Resolves the links of a new container to container IDs. On a user-defined network, links
     /// belong to the endpoint instead.
     pub(crate) fn resolve_links(&self, host: &mut HostConfig) -> Result<()> {
@@ -43,13 +43,13 @@ impl Executor {
             let message = format!("could not get container for {name}: {}", e.message);
             Error::invalid(message)
         };
-        let mut other = self.find(name).map_err(unknown)?;
+        let mut other = self.containers.find(name).map_err(unknown)?;
         loop {
             let mode = other.lock().record.create.host.network_mode.clone();
             let Some(owner) = mode.strip_prefix("container:") else {
                 break;
             };
-            other = self.find(owner).map_err(unknown)?;
+            other = self.containers.find(owner).map_err(unknown)?;
         }
         if !is_on_default_bridge(&other) {
             return Err(Error::invalid(format!(
@@ -65,7 +65,7 @@ impl Executor {
         let links = std::mem::take(&mut snapshot.create.host.links);
         let named = links.iter().filter_map(|link| {
             let (id, alias) = link.split_once(':')?;
-            let other = self.find(id).ok()?.name();
+            let other = self.containers.find(id).ok()?.name();
             Some(format!("/{other}:/{}/{alias}", snapshot.name))
         });
         snapshot.create.host.links = named.collect();
@@ -73,7 +73,7 @@ impl Executor {
 
     /// Removes the link with the given alias. The linked container is not affected.
     pub async fn unlink(&self, name_or_id: &str, alias: &str) -> Result<()> {
-        let container = self.find(name_or_id)?;
+        let container = self.containers.find(name_or_id)?;
         let _guard = container.op_lock.lock().await;
         let mut record = container.lock().record.clone();
         let links = &mut record.create.host.links;
@@ -83,7 +83,7 @@ impl Executor {
             let message = format!("No such container: {name_or_id}/{alias}");
             return Err(Error::not_found(message));
         }
-        self.save_record(&container, record).await?;
+        self.record_log.save_record(&container, record).await?;
         self.write_links(&container).await;
         Ok(())
     }
@@ -97,9 +97,9 @@ impl Executor {
             let mut links = inner.record.create.host.links.iter();
             links.any(|link| link.starts_with(&prefix))
         };
-        for other in self.all().into_iter().filter(is_linked) {
-            let executor = self.clone();
-            skep_base::threads::spawn(async move { executor.refresh_links(&other).await }).detach();
+        for other in self.containers.all().into_iter().filter(is_linked) {
+            let service = self.clone();
+            skep_base::threads::spawn(async move { service.refresh_links(&other).await }).detach();
         }
     }
 
@@ -117,7 +117,7 @@ impl Executor {
             }
             inner.record.create.host.links.clone()
         };
-        let network = &self.0.network;
+        let network = &self.network;
         if let Some(sandbox) = network.update_links(container.id.as_str(), links).await {
             self.replace_sandbox(container, sandbox).await;
         }

@@ -5,46 +5,75 @@ mod legacy_links;
 mod resolv_conf;
 
 use crate::container::Container;
+use crate::container::index::ContainerIndex;
 use crate::container::record::Record;
-use crate::{Executor, now};
+use crate::container::record_log::RecordLog;
+use crate::events::Events;
+use crate::paths::Paths;
+use crate::time::now;
 use skep_backend::{NetworkMember, NetworkSnapshot};
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
-use skep_control::model::{ContainerId, EndpointSettings, Labels, NetworkId, NetworkSpec};
-use skep_network::{LiveContainer, NetworkView, Sandbox};
+use skep_control::model::{ContainerId, EndpointSettings, NetworkId, NetworkSpec};
+use skep_network::{AttachRequest, LiveContainer, Network, NetworkView, Sandbox};
 use std::sync::Arc;
 
-/// Networks that every node has and that cannot be removed.
-const PREDEFINED: [&str; 3] = ["bridge", "host", "none"];
+/// Keeps the node's networks and the network state of containers consistent. Cheap to clone.
+#[derive(Clone)]
+pub struct NetworkService {
+    network: Network,
+    containers: ContainerIndex,
+    record_log: Arc<RecordLog>,
+    events: Events,
+    paths: Paths,
+}
 
-impl Executor {
-    pub async fn networks(&self) -> Vec<NetworkSnapshot> {
-        let views = self.0.network.networks().await;
+impl NetworkService {
+    pub(crate) fn new(
+        network: Network,
+        containers: ContainerIndex,
+        record_log: Arc<RecordLog>,
+        events: Events,
+        paths: Paths,
+    ) -> Self {
+        Self {
+            network,
+            containers,
+            record_log,
+            events,
+            paths,
+        }
+    }
+
+    pub async fn list(&self) -> Vec<NetworkSnapshot> {
+        let views = self.network.networks().await;
         views
             .into_iter()
             .map(|view| self.network_snapshot(view))
             .collect()
     }
 
-    pub async fn network_create(&self, spec: NetworkSpec) -> Result<NetworkId> {
+    pub async fn create(&self, spec: NetworkSpec) -> Result<NetworkId> {
         let (name, kind) = (spec.name.clone(), spec.driver.clone());
-        let id = self.0.network.create(spec, now()).await?;
-        self.emit_network_event(&id, &name, &kind, "create", None);
+        let id = self.network.create(spec, now()).await?;
+        self.events
+            .emit_network_event(&id, &name, &kind, "create", None);
         Ok(id)
     }
 
-    pub async fn network_remove(&self, name_or_id: &str) -> Result<()> {
-        let view = self.0.network.network(name_or_id).await?;
+    pub async fn remove(&self, name_or_id: &str) -> Result<()> {
+        let view = self.network.network(name_or_id).await?;
         let (id, spec) = (view.network.id.clone(), view.network.spec.clone());
-        self.0.network.remove(name_or_id).await?;
-        self.emit_network_event(&id, &spec.name, &spec.driver, "destroy", None);
+        self.network.remove(name_or_id).await?;
+        self.events
+            .emit_network_event(&id, &spec.name, &spec.driver, "destroy", None);
         Ok(())
     }
 
     /// Reserves the static addresses of all standalone containers, including stopped ones.
     pub(crate) async fn reserve_addresses(&self) {
         let mut fixed = Vec::new();
-        for container in self.all() {
+        for container in self.containers.all() {
             let inner = container.lock();
             let endpoints = inner.record.create.networking.endpoints_config.iter();
             let with_address = endpoints.filter(|(_, settings)| settings.ipam_config.is_some());
@@ -55,18 +84,18 @@ impl Executor {
                     .map(|(a, b)| (a.clone(), b.clone())),
             );
         }
-        self.0.network.reserve(fixed).await;
+        self.network.reserve(fixed).await;
     }
 
-    pub async fn network_connect(
+    pub async fn connect(
         &self,
         network: &str,
         name_or_id: &str,
         settings: EndpointSettings,
     ) -> Result<()> {
-        let container = self.find(name_or_id)?;
+        let container = self.containers.find(name_or_id)?;
         let _guard = container.op_lock.lock().await;
-        let view = self.0.network.network(network).await?;
+        let view = self.network.network(network).await?;
         let (name, id) = (view.network.spec.name.clone(), view.network.id.clone());
         if matches!(name.as_str(), "host" | "none") {
             return Err(Error::invalid(format!(
@@ -99,7 +128,7 @@ impl Executor {
         let sandbox = match is_running {
             true => {
                 self.reserve_addresses().await;
-                let network = &self.0.network;
+                let network = &self.network;
                 let joined = network.connect(id.as_str(), container.id.as_str(), settings);
                 Some(joined.await?)
             }
@@ -109,23 +138,18 @@ impl Executor {
             .await
     }
 
-    pub async fn network_disconnect(
-        &self,
-        network: &str,
-        name_or_id: &str,
-        force: bool,
-    ) -> Result<()> {
-        let container = match self.find(name_or_id) {
+    pub async fn disconnect(&self, network: &str, name_or_id: &str, force: bool) -> Result<()> {
+        let container = match self.containers.find(name_or_id) {
             Ok(container) => container,
             // A removed container leaves no endpoint behind.
             Err(_) if force => {
-                self.0.network.network(network).await?;
+                self.network.network(network).await?;
                 return Err(Error::not_found(format!("endpoint {name_or_id} not found")));
             }
             Err(error) => return Err(error),
         };
         let _guard = container.op_lock.lock().await;
-        let view = self.0.network.network(network).await?;
+        let view = self.network.network(network).await?;
         let (name, id) = (view.network.spec.name.clone(), view.network.id.clone());
         let (is_running, mut record) = {
             let inner = container.lock();
@@ -155,7 +179,7 @@ impl Executor {
         }
         let sandbox = match is_running {
             true => {
-                let network = &self.0.network;
+                let network = &self.network;
                 let left = network.disconnect(id.as_str(), container.id.as_str());
                 Some(left.await?)
             }
@@ -178,17 +202,18 @@ impl Executor {
         if let Some(sandbox) = sandbox {
             self.replace_sandbox(container, sandbox).await;
         }
-        self.save_record(container, record).await?;
+        self.record_log.save_record(container, record).await?;
         let (id, spec) = (&view.network.id, &view.network.spec);
-        self.emit_network_event(id, &spec.name, &spec.driver, action, Some(container));
+        self.events
+            .emit_network_event(id, &spec.name, &spec.driver, action, Some(container));
         Ok(())
     }
 
     /// Applies a running container's new network state: rewrites its `hosts` and `resolv.conf`, and
     /// the record that a restarted agent reads.
-    pub(super) async fn replace_sandbox(&self, container: &Arc<Container>, sandbox: Sandbox) {
-        let dir = self.container_run_dir(container.id.as_str());
-        let attach = crate::lifecycle::start::attach_request(&container.lock().record);
+    async fn replace_sandbox(&self, container: &Arc<Container>, sandbox: Sandbox) {
+        let dir = self.paths.container_run_dir(container.id.as_str());
+        let attach = attach_request(&container.lock().record);
         container.lock().sandbox = sandbox.clone();
         let written = skep_base::threads::unblock(move || {
             // Write in place, because these files are bind-mounted into the container.
@@ -222,6 +247,7 @@ impl Executor {
                 || endpoints.contains_key(id)
         };
         let users = self
+            .containers
             .all()
             .iter()
             .filter(|container| uses(container))
@@ -254,32 +280,46 @@ impl Executor {
             network: view.network,
         }
     }
+}
 
-    fn emit_network_event(
-        &self,
-        id: &NetworkId,
-        name: &str,
-        driver: &str,
-        action: &str,
-        container: Option<&Container>,
-    ) {
-        let kind = match driver {
-            "" if PREDEFINED.contains(&name) => name,
-            "" => "bridge",
-            driver => driver,
-        };
-        let mut attributes = Labels::from([
-            ("name".to_owned(), name.to_owned()),
-            ("type".to_owned(), kind.to_owned()),
-        ]);
-        if let Some(container) = container {
-            attributes.insert("container".into(), container.id.0.clone());
-        }
-        self.publish(
-            skep_backend::EventKind::Network,
-            action,
-            id.as_str(),
-            attributes,
-        );
+/// Builds a container's network attachment request.
+pub(crate) fn attach_request(record: &Record) -> AttachRequest {
+    let (config, host) = (&record.create.config, &record.create.host);
+    AttachRequest {
+        container: record.id.0.clone(),
+        name: record.name.clone(),
+        hostname: config.hostname.clone(),
+        domainname: config.domainname.clone(),
+        mode: match config.network_disabled {
+            true => "none".into(),
+            false => host.network_mode.clone(),
+        },
+        endpoints: record.create.networking.endpoints_config.clone(),
+        ports: host.port_bindings.clone(),
+        exposed: config.exposed_ports.keys().cloned().collect(),
+        publish_all: host.publish_all_ports,
+        dns: host.dns.clone(),
+        dns_options: host.dns_options.clone(),
+        dns_search: host.dns_search.clone(),
+        is_task: record.task.is_some(),
+        extra_hosts: host.extra_hosts.clone(),
+        links: host.links.clone(),
     }
+}
+
+/// Clears the addresses and ports of a stopped container. It stays a member of its networks.
+pub(crate) fn clear_addresses(sandbox: &mut skep_network::Sandbox) {
+    for endpoint in sandbox.endpoints.values_mut() {
+        endpoint.endpoint_id.clear();
+        endpoint.gateway.clear();
+        endpoint.ip_address.clear();
+        endpoint.ip_prefix_len = 0;
+        endpoint.ipv6_gateway.clear();
+        endpoint.global_ipv6_address.clear();
+        endpoint.global_ipv6_prefix_len = 0;
+        endpoint.mac_address.clear();
+    }
+    sandbox.ports.clear();
+    sandbox.netns = None;
+    sandbox.id.clear();
 }

@@ -4,7 +4,7 @@
 //!
 //! Invariant: a file that the container has edited is not changed.
 
-use crate::Executor;
+use super::{NetworkService, attach_request};
 use crate::container::Container;
 use skep_base::disk::{self, Durability};
 use skep_base::error::Result;
@@ -19,7 +19,7 @@ use std::time::Duration;
 /// Poll interval for the node's resolver files.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-impl Executor {
+impl NetworkService {
     /// Polls for resolver changes for the lifetime of the agent.
     pub async fn watch_resolvers(self) {
         // `done` holds the runs that are up to date with `seen`. A container that was starting
@@ -27,7 +27,7 @@ impl Executor {
         let (mut seen, mut done) = (Vec::new(), BTreeSet::new());
         loop {
             smol::Timer::after(POLL_INTERVAL).await;
-            let mut running = self.all();
+            let mut running = self.containers.all();
             running.retain(|container| container.lock().state.is_running());
             if running.is_empty() {
                 continue;
@@ -43,7 +43,8 @@ impl Executor {
                 }
             }
             done.retain(|(id, pid)| {
-                self.find(id.as_str())
+                self.containers
+                    .find(id.as_str())
                     .is_ok_and(|other| other.lock().state.pid == *pid)
             });
         }
@@ -55,7 +56,6 @@ impl Executor {
             return false;
         };
         let Some(text) = self
-            .0
             .network
             .refresh_resolv_conf(container.id.as_str())
             .await
@@ -65,13 +65,10 @@ impl Executor {
         let (before, live) = {
             let mut inner = container.lock();
             let before = std::mem::replace(&mut inner.sandbox.resolv_conf, text);
-            let (attach, sandbox) = (
-                crate::lifecycle::start::attach_request(&inner.record),
-                inner.sandbox.clone(),
-            );
+            let (attach, sandbox) = (attach_request(&inner.record), inner.sandbox.clone());
             (before, LiveContainer { attach, sandbox })
         };
-        let dir = self.container_run_dir(container.id.as_str());
+        let dir = self.paths.container_run_dir(container.id.as_str());
         if let Err(error) = skep_base::threads::unblock(move || rewrite(&dir, &before, &live)).await
         {
             log::warn!("container {}: {error}", container.id);

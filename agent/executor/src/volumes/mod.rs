@@ -8,6 +8,7 @@
 
 mod copy;
 mod options;
+pub(crate) mod service;
 
 use options::DeviceMount;
 use serde::{Deserialize, Serialize};
@@ -296,7 +297,7 @@ impl Volumes {
         })
     }
 
-    /// Calls `fill_if_empty` with a volume's directory if it is empty. Concurrent callers wait, so that no
+    /// Calls `fill` with a volume's directory if it is empty. Concurrent callers wait, so that no
     /// container starts with a partial copy.
     pub(crate) fn fill_if_empty(
         &self,

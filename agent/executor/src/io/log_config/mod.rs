@@ -240,7 +240,7 @@ fn hostname() -> String {
 /// Returns the local time zone's current offset from UTC, in seconds.
 fn utc_offset() -> i32 {
     // The type is inferred because `time_t` is about to change for musl.
-    let seconds = crate::now().seconds() as _;
+    let seconds = crate::time::now().seconds() as _;
     // SAFETY: all-zero is a valid `tm`: integers and a null name.
     let mut tm: libc::tm = unsafe { std::mem::zeroed() };
     // SAFETY: both pointers are to live values of the right type.

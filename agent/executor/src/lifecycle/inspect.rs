@@ -1,9 +1,9 @@
-//! Point-in-time copies of containers for the API.
+//! Point-in-time copies of containers for the API, and waiting for a container's exit or removal.
 
-use super::record::Status;
-use super::{Container, ContainerInner};
-use crate::Executor;
-use crate::lifecycle::exit::clear_addresses;
+use super::Executor;
+use crate::container::record::MountRecord;
+use crate::container::{Container, ContainerInner};
+use crate::network::clear_addresses;
 use skep_backend::{
     ContainerExit, ContainerSize, ContainerState, ExitFuture, HostFiles, NetworkState,
     WaitCondition,
@@ -29,41 +29,37 @@ fn with_default_paths(mut create: ContainerCreate) -> ContainerCreate {
 impl Executor {
     /// Counts the containers in each of Docker's three states: running, paused and stopped.
     pub fn count_by_state(&self) -> BTreeMap<&'static str, u64> {
-        let mut states = BTreeMap::from([("running", 0), ("paused", 0), ("stopped", 0)]);
-        for container in self.all() {
-            let state = match container.lock().state.status {
-                Status::Running => "running",
-                Status::Paused => "paused",
-                _ => "stopped",
-            };
-            *states.entry(state).or_default() += 1;
-        }
-        states
+        self.0.containers.count_by_state()
+    }
+
+    /// Returns the image that each container uses.
+    pub fn image_uses(&self) -> Vec<skep_images::ImageUse> {
+        self.0.containers.image_uses()
     }
 
     pub async fn containers(&self, sizes: bool) -> Vec<skep_backend::Container> {
         let mut all = Vec::new();
-        for container in self.all() {
+        for container in self.0.containers.all() {
             all.push(self.snapshot(&container, sizes).await);
         }
         all
     }
 
     pub async fn container(&self, name_or_id: &str, size: bool) -> Result<skep_backend::Container> {
-        let container = self.find(name_or_id)?;
+        let container = self.0.containers.find(name_or_id)?;
         Ok(self.snapshot(&container, size).await)
     }
 
     async fn snapshot(&self, container: &Arc<Container>, size: bool) -> skep_backend::Container {
         // Load the layers only if sizes are requested. If they are unavailable, they are omitted.
         if size {
-            let _ = self.load_layers(container).await;
+            let _ = self.0.images.load_layers(container).await;
         }
         let mut snapshot = {
             let inner = container.lock();
             self.build_snapshot(container, &inner)
         };
-        self.format_links(&mut snapshot);
+        self.0.networks.format_links(&mut snapshot);
         if size {
             snapshot.size = Some(self.measure_size(container).await);
         }
@@ -96,20 +92,16 @@ impl Executor {
                 health: inner.health.clone(),
             },
             restart_count: state.restart_count,
-            mounts: record
-                .mounts
-                .iter()
-                .map(super::record::MountRecord::snapshot)
-                .collect(),
+            mounts: record.mounts.iter().map(MountRecord::snapshot).collect(),
             network: network_state(inner),
-            exec_ids: self.running_execs(&record.id),
+            exec_ids: self.0.execs.running_in(&record.id),
             files: self.host_files(container, inner),
             size: None,
         }
     }
 
     fn host_files(&self, container: &Container, inner: &ContainerInner) -> HostFiles {
-        let run = self.container_run_dir(container.id.as_str());
+        let run = self.0.paths.container_run_dir(container.id.as_str());
         let text = |path: std::path::PathBuf| path.to_string_lossy().into_owned();
         let layers: Vec<String> = inner
             .layers
@@ -128,6 +120,8 @@ impl Executor {
             hostname: text(run.join("hostname")),
             hosts: text(run.join("hosts")),
             log: self
+                .0
+                .paths
                 .json_log_path(&inner.record)
                 .map(text)
                 .unwrap_or_default(),
@@ -155,7 +149,7 @@ impl Executor {
 
     /// Registers a waiter. The returned future resolves when the condition `until` is met.
     pub fn wait(&self, name_or_id: &str, until: WaitCondition) -> Result<ExitFuture> {
-        let container = self.find(name_or_id)?;
+        let container = self.0.containers.find(name_or_id)?;
         let exit_rx = match until {
             WaitCondition::Removed => container.removal(),
             WaitCondition::NextExit | WaitCondition::NotRunning => container.next_exit(),
@@ -177,23 +171,6 @@ impl Executor {
                 .await
                 .map_err(|_| Error::internal("the container is gone"))
         }))
-    }
-
-    /// Returns the image that each container uses.
-    pub fn image_uses(&self) -> Vec<skep_images::ImageUse> {
-        let mut uses = Vec::new();
-        for container in self.all() {
-            let inner = container.lock();
-            match inner.record.image_id.parse() {
-                Ok(image) => uses.push(skep_images::ImageUse {
-                    image,
-                    container: container.id.0.clone(),
-                    running: inner.state.is_running(),
-                }),
-                Err(error) => log::error!("container {}: image id: {error}", container.id),
-            }
-        }
-        uses
     }
 }
 

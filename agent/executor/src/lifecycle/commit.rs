@@ -4,10 +4,11 @@
 //! paused for the commit resumes as soon as its files are read, because unpacking and storing them
 //! takes much longer on a slow disk.
 
+use super::Executor;
 use crate::container::Container;
 use crate::container::record::Status;
 use crate::fs::archive::{ArchiveScope, tar_stream};
-use crate::{Executor, image};
+use crate::image;
 use skep_backend::{ByteStream, EventKind};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::model::{Config, Labels};
@@ -33,8 +34,8 @@ impl Executor {
         pause: bool,
         options: ImportOptions,
     ) -> Result<String> {
-        let container = self.find(name_or_id)?;
-        self.load_layers(&container).await?;
+        let container = self.0.containers.find(name_or_id)?;
+        self.0.images.load_layers(&container).await?;
         let parent = {
             let inner = container.lock();
             skep_oci::merge(&mut config, &inner.record.create.config);
@@ -63,15 +64,14 @@ impl Executor {
         let (done_tx, done_rx) = bounded(1);
         let (executor, source) = (self.clone(), container.clone());
         let import = skep_base::threads::unblock(move || {
-            let upper = executor.open_upper(&source)?;
+            let upper = executor.0.fs.open_upper(&source)?;
             let layer = LayerReader {
                 stream: tar_stream(upper, "/".into(), PathBuf::new(), ArchiveScope::Layer),
                 buffer: io::Cursor::default(),
                 done_tx: Some(done_tx),
                 container: source,
             };
-            let images = &executor.0.images;
-            Ok::<_, Error>(images.commit(layer, &parent, config, &options)?.to_string())
+            executor.0.images.commit(layer, &parent, config, &options)
         });
         let resume = async {
             // Nothing is sent: the channel closes after the last byte is read, or on failure.
@@ -83,16 +83,17 @@ impl Executor {
         };
         let image_id = zip(import, resume).await.0?;
 
+        let events = &self.0.events;
         if !name.is_empty() {
             let attributes = Labels::from([("name".to_owned(), name.clone())]);
-            self.publish(EventKind::Image, "tag", &image_id, attributes);
+            events.publish(EventKind::Image, "tag", &image_id, attributes);
         }
         let details = [
             ("comment", comment),
             ("imageID", image_id.clone()),
             ("imageRef", name),
         ];
-        self.emit(&container, "commit", &details);
+        events.emit(&container, "commit", &details);
         Ok(image_id)
     }
 }

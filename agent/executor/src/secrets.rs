@@ -9,17 +9,15 @@
 //! **Invariant:** all files are on a dedicated tmpfs. They survive an agent restart, so the
 //! next agent can restart tasks without a manager. They do not survive a power failure.
 
-use crate::Executor;
-use crate::cluster_requests::ClusterRequest;
+use crate::cluster_requests::{ClusterClient, FileContent};
 use crate::container::Container;
+use crate::step_queues::StepQueues;
 use rustix::mount::MountFlags;
-use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
 use skep_control::model::{ContainerSpec, FileId, FileKind, TaskId};
 use skep_control::template::{FileContext, TaskContext};
 use skep_oci::BindMount;
-use smol::channel::{Sender, bounded};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -32,14 +30,6 @@ const SECRETS_DIR: &str = "/run/secrets";
 /// Delay between attempts to fetch a file that no manager could provide.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A secret or config as received from a manager.
-#[derive(Clone, Serialize, Deserialize)]
-pub struct FileContent {
-    pub data: Vec<u8>,
-    /// Whether the data is a template that is expanded for each task.
-    pub is_template: bool,
-}
-
 /// An expanded secret or config, ready to be written for a container.
 pub(crate) struct RenderedFile {
     target: PathBuf,
@@ -49,21 +39,24 @@ pub(crate) struct RenderedFile {
     data: Vec<u8>,
 }
 
-/// The tmpfs directory, and the channel for requests to other nodes.
-pub(crate) struct FileStore {
-    dir: PathBuf,
+/// The secrets and configs of this node's tasks. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct SecretStore {
+    /// The mount point of the tmpfs.
+    dir: Arc<Path>,
     /// Held while the tmpfs is mounted, because a second mount would hide the first.
-    mount_lock: Mutex<()>,
-    pub(crate) requests: Sender<ClusterRequest>,
+    mount_lock: Arc<Mutex<()>>,
+    cluster: ClusterClient,
+    steps: StepQueues,
 }
 
-impl FileStore {
-    pub(crate) fn new(run_dir: &Path, requests: Sender<ClusterRequest>) -> Self {
-        let dir = run_dir.join("files");
+impl SecretStore {
+    pub(crate) fn new(run_dir: &Path, cluster: ClusterClient, steps: StepQueues) -> Self {
         Self {
-            dir,
-            mount_lock: Mutex::default(),
-            requests,
+            dir: run_dir.join("files").into(),
+            mount_lock: Arc::default(),
+            cluster,
+            steps,
         }
     }
 
@@ -81,7 +74,7 @@ impl FileStore {
             .mount_lock
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let dir = &self.dir;
+        let dir = &*self.dir;
         let failed = |e: std::io::Error| disk::io_error("mkdir", dir, &e);
         fs::create_dir_all(dir).map_err(failed)?;
         let device = |path: &Path| fs::metadata(path).map(|meta| meta.dev()).map_err(failed);
@@ -101,22 +94,6 @@ impl FileStore {
             fs::create_dir_all(dir.join(subdir)).map_err(failed)?;
         }
         Ok(())
-    }
-
-    /// Requests a file from the managers once, without caching it.
-    pub(crate) async fn fetch(&self, file: &FileId) -> Result<FileContent> {
-        let (reply, reply_rx) = bounded(1);
-        let file = file.clone();
-        let is_sent = self
-            .requests
-            .send(ClusterRequest::File { file, reply })
-            .await
-            .is_ok();
-        let response = match is_sent {
-            true => reply_rx.recv().await.ok(),
-            false => None,
-        };
-        response.unwrap_or_else(|| Err(Error::unavailable("the agent is stopping")))
     }
 
     /// Reads a cached file. Returns `None` if it is missing or corrupt, so that it is fetched
@@ -199,9 +176,7 @@ impl FileStore {
             }
         }
     }
-}
 
-impl Executor {
     /// Fetches and expands the secrets and configs of a task. Retries until a manager provides
     /// them, for as long as the task is still desired.
     pub(crate) async fn fetch_task_files(
@@ -224,7 +199,7 @@ impl Executor {
     /// Returns whether a container's in-memory secrets and configs have been lost.
     pub(crate) fn has_lost_files(&self, container: &Container) -> bool {
         let targets = container.lock().record.files.clone();
-        self.0.files.is_lost(container.id.as_str(), &targets)
+        self.is_lost(container.id.as_str(), &targets)
     }
 
     /// Rewrites the files of a container that was created before a power failure and never started.
@@ -233,32 +208,29 @@ impl Executor {
         container: Arc<Container>,
         files: Vec<RenderedFile>,
     ) -> Result<Arc<Container>> {
-        let executor = self.clone();
+        let store = self.clone();
         skep_base::threads::unblock(move || {
-            let written = executor.0.files.write_files(container.id.as_str(), files);
+            let written = store.write_files(container.id.as_str(), files);
             written.map(|_| container)
         })
         .await
     }
 
     async fn fetch_task_file(&self, task: &TaskId, file: &FileId) -> Result<FileContent> {
-        let (executor, id) = (self.clone(), file.clone());
-        if let Some(cached) =
-            skep_base::threads::unblock(move || executor.0.files.read_cached(&id)).await
-        {
+        let (store, id) = (self.clone(), file.clone());
+        if let Some(cached) = skep_base::threads::unblock(move || store.read_cached(&id)).await {
             return Ok(cached);
         }
         let mut is_logged = false;
         loop {
-            match self.0.files.fetch(file).await {
+            match self.cluster.fetch_file(file).await {
                 Ok(content) => {
-                    let (executor, file) = (self.clone(), file.clone());
+                    let (store, file) = (self.clone(), file.clone());
                     let cached = content.clone();
-                    skep_base::threads::unblock(move || executor.0.files.cache(&file, &cached))
-                        .await?;
+                    skep_base::threads::unblock(move || store.cache(&file, &cached)).await?;
                     return Ok(content);
                 }
-                Err(error) if self.is_superseded(task) => return Err(error),
+                Err(error) if self.steps.is_superseded(task) => return Err(error),
                 Err(error) => {
                     if !std::mem::replace(&mut is_logged, true) {
                         log::warn!("task {task} waits: {error}");

@@ -1,5 +1,6 @@
-//! Kills the helper processes that a killed shim leaves behind. They would wait for it forever, and
-//! hold resources that the container's next start needs.
+//! Finds the processes of a container's shim in `/proc`, and kills the helper processes that a
+//! killed shim leaves behind. They would wait for it forever, and hold resources that the
+//! container's next start needs.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
@@ -14,7 +15,7 @@ const KILL_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Kills all shim processes of a container. Call it only once the executor considers the run to be
 /// over. Blocks.
-pub(super) fn kill(id: &str) {
+pub(crate) fn kill(id: &str) {
     for _ in 0..KILL_ATTEMPTS {
         let pids = shim_pids(id);
         if pids.is_empty() {

@@ -1,11 +1,12 @@
 //! Executes the engine's steps and reports the results as observations. Steps run in order for each
 //! task, and concurrently for different tasks.
 
-use crate::Executor;
-use crate::container::{Container, Initiator};
-use crate::lifecycle::create::CreateRequest;
-use crate::lifecycle::stop::StopOptions;
-use crate::mounts::secrets::RenderedFile;
+use super::Executor;
+use super::create::CreateRequest;
+use super::stop::StopOptions;
+use crate::container::Initiator;
+use crate::observations::{exit_observation, running_observation};
+use crate::secrets::RenderedFile;
 use skep_backend::RemoveOptions;
 use skep_base::error::Kind;
 use skep_control::model::{
@@ -14,17 +15,7 @@ use skep_control::model::{
 use skep_control::template::TaskContext;
 use skep_control::worker::{Observation, Step, TaskRun};
 use skep_oci::task::{self, TaskIdentity};
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
-
-/// Queued steps, keyed by task or container ID. A key exists while its steps are being processed.
-/// The engine queues only a few steps per task.
-#[derive(Default)]
-pub(crate) struct Queues(BTreeMap<String, VecDeque<Step>>);
-
-/// The queue key for steps on secrets and configs. It is never a task ID.
-const FILES_QUEUE: &str = "files";
 
 /// Initial delay before retrying a failed container removal. It doubles on each attempt.
 const REMOVE_RETRY_MIN: Duration = Duration::from_secs(1);
@@ -34,21 +25,9 @@ const REMOVE_RETRY_MAX: Duration = Duration::from_secs(300);
 impl Executor {
     /// Runs a step in the background, after earlier steps for the same task.
     pub fn perform(&self, step: Step) {
-        let key = match &step {
-            Step::Prepare(run) => run.task.0.clone(),
-            Step::Start { task }
-            | Step::Stop { task, .. }
-            | Step::Remove { task }
-            | Step::Measure { task } => task.0.clone(),
-            Step::RestartLocal { container } => container.0.clone(),
-            Step::KeepFiles { .. } => FILES_QUEUE.to_owned(),
-        };
-        let mut queues = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(queue) = queues.0.get_mut(&key) {
-            queue.push_back(step);
+        let Some((key, step)) = self.0.steps.submit(step) else {
             return;
-        }
-        queues.0.insert(key.clone(), VecDeque::new());
+        };
         let executor = self.clone();
         skep_base::threads::spawn(async move { executor.drain_queue(&key, step).await }).detach();
     }
@@ -56,15 +35,11 @@ impl Executor {
     async fn drain_queue(&self, key: &str, mut step: Step) {
         loop {
             if let Some(observation) = self.run_step(step).await {
-                self.observe(observation).await;
+                self.0.observer.observe(observation).await;
             }
-            let mut queues = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-            match queues.0.get_mut(key).and_then(VecDeque::pop_front) {
+            match self.0.steps.next(key) {
                 Some(next) => step = next,
-                None => {
-                    queues.0.remove(key);
-                    return;
-                }
+                None => return,
             }
         }
     }
@@ -76,31 +51,20 @@ impl Executor {
             Step::Stop { task, grace_ms } => self.stop_task(task, grace_ms).await,
             Step::Remove { task } => Some(self.remove_task(task).await),
             Step::RestartLocal { container } => self.restart_local(container).await,
-            Step::Measure { task } => self.usage(task).await,
+            Step::Measure { task } => self.0.stats.usage(task).await,
             Step::KeepFiles { files } => {
                 let executor = self.clone();
-                skep_base::threads::unblock(move || executor.0.files.retain(&files)).await;
+                skep_base::threads::unblock(move || executor.0.secrets.retain(&files)).await;
                 None
             }
         }
     }
 
-    /// Returns whether another step is queued for the task, which supersedes the current one.
-    pub(crate) fn is_superseded(&self, task: &TaskId) -> bool {
-        let queues = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        let queue = queues.0.get(task.as_str());
-        queue.is_some_and(|queue| !queue.is_empty())
-    }
-
-    pub(crate) fn task_container(&self, task: &TaskId) -> Option<Arc<Container>> {
-        self.table().by_task(task)
-    }
-
     async fn prepare(&self, mut run: TaskRun) -> Observation {
         let task = run.task.clone();
-        let existing = self.task_container(&task);
+        let existing = self.0.containers.by_task(&task);
         if let Some(existing) = &existing
-            && !self.has_lost_files(existing)
+            && !self.0.secrets.has_lost_files(existing)
         {
             return Observation::Prepared {
                 task,
@@ -112,9 +76,9 @@ impl Executor {
             return Observation::Rejected { task, message };
         }
         let spec = &run.spec.container_spec;
-        let files = self.fetch_task_files(&task, spec, &context).await;
+        let files = self.0.secrets.fetch_task_files(&task, spec, &context).await;
         let created = match (files, existing) {
-            (Ok(files), Some(existing)) => self.rewrite_files(existing, files).await,
+            (Ok(files), Some(existing)) => self.0.secrets.rewrite_files(existing, files).await,
             (Ok(files), None) => self.create_container(to_create_request(run, files)).await,
             (Err(error), _) => Err(error),
         };
@@ -131,16 +95,14 @@ impl Executor {
     }
 
     async fn start_task(&self, task: TaskId) -> Option<Observation> {
-        let Some(container) = self.task_container(&task) else {
+        let Some(container) = self.0.containers.by_task(&task) else {
             return Some(container_gone(task));
         };
         let _serial = container.op_lock.lock().await;
         match self.start_locked(&container, Initiator::Engine).await {
             // The start has already sent its observation.
             Ok(()) => None,
-            Err(error) if error.kind == Kind::NotModified => {
-                Some(self.running_observation(&container))
-            }
+            Err(error) if error.kind == Kind::NotModified => Some(running_observation(&container)),
             Err(error) => {
                 let code = container.lock().state.exit_code;
                 Some(Observation::Exited {
@@ -154,12 +116,12 @@ impl Executor {
     }
 
     async fn stop_task(&self, task: TaskId, grace_ms: u64) -> Option<Observation> {
-        let Some(container) = self.task_container(&task) else {
+        let Some(container) = self.0.containers.by_task(&task) else {
             return Some(container_gone(task));
         };
         let _serial = container.op_lock.lock().await;
         if !container.lock().state.is_running() {
-            return self.exit_observation(&container, false);
+            return exit_observation(&container, false);
         }
         let options = StopOptions {
             signal: "",
@@ -167,7 +129,7 @@ impl Executor {
         };
         match self.stop_locked(&container, options).await {
             Ok(()) => {
-                self.emit(&container, "stop", &[]);
+                self.0.events.emit(&container, "stop", &[]);
                 // The exit handler sends the observation.
                 None
             }
@@ -182,7 +144,7 @@ impl Executor {
     /// only once.
     async fn remove_task(&self, task: TaskId) -> Observation {
         let mut delay = REMOVE_RETRY_MIN;
-        while let Some(container) = self.task_container(&task) {
+        while let Some(container) = self.0.containers.by_task(&task) {
             let options = RemoveOptions {
                 force: true,
                 volumes: true,
@@ -202,19 +164,17 @@ impl Executor {
     }
 
     async fn restart_local(&self, id: ContainerId) -> Option<Observation> {
-        let container = match self.find(id.as_str()) {
+        let container = match self.0.containers.find(id.as_str()) {
             Ok(container) => container,
             Err(_) => return Some(Observation::LocalForgotten { container: id }),
         };
         let _serial = container.op_lock.lock().await;
         match self.start_locked(&container, Initiator::Policy).await {
             Ok(()) => None,
-            Err(error) if error.kind == Kind::NotModified => {
-                Some(self.running_observation(&container))
-            }
+            Err(error) if error.kind == Kind::NotModified => Some(running_observation(&container)),
             Err(error) => {
                 log::warn!("container {}: restart: {error}", container.id);
-                self.exit_observation(&container, false)
+                exit_observation(&container, false)
             }
         }
     }

@@ -1,8 +1,7 @@
 //! Coordinates registry pulls. If no node has an image, one of the nodes that need it pulls it. The
 //! others wait and then download it from that node.
 
-use crate::Executor;
-use crate::cluster_requests::ClusterRequest;
+use super::Puller;
 use skep_base::error::Result;
 use skep_base::threads::BackgroundDrop;
 use skep_control::distribution::pull_lease::{PullDirective, PullStatus, REPORT_INTERVAL_MS};
@@ -11,7 +10,6 @@ use skep_control::worker::Observation;
 use skep_images::Platform;
 use skep_oci::task::SERVICE_ID_LABEL;
 use smol::Timer;
-use smol::channel::bounded;
 use smol::future::or;
 use smol::lock::{Semaphore, SemaphoreGuard};
 use std::time::Duration;
@@ -21,7 +19,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(REPORT_INTERVAL_MS);
 /// Electing a new leader takes much less time.
 const UNANSWERED_MAX: u32 = 5;
 
-impl Executor {
+impl Puller {
     /// Obtains a task's image, by pulling it here or from the node that the leader chose to pull
     /// it. `permit` is a permit from this node's pull semaphore.
     pub(super) async fn pull_with_lease(
@@ -47,8 +45,8 @@ impl Executor {
             Ok(()) => PullStatus::Has,
             Err(_) => PullStatus::Failed,
         };
-        let executor = self.clone();
-        let report = async move { executor.report_pull_status(&image, status).await };
+        let cluster = self.images.cluster.clone();
+        let report = async move { cluster.report_pull_status(&image, status).await };
         skep_base::threads::spawn(report).detach();
         pulled
     }
@@ -63,27 +61,34 @@ impl Executor {
         permit: SemaphoreGuard<'a>,
     ) -> Result<Option<SemaphoreGuard<'a>>> {
         let query = |is_first: bool| async move {
-            let decision = self.report_pull_status(image, PullStatus::Wants).await;
+            let decision = self
+                .images
+                .cluster
+                .report_pull_status(image, PullStatus::Wants)
+                .await;
             if is_first && decision == Some(PullDirective::Wait) {
                 let (task, message) = (task.clone(), format!("another node is pulling {name}"));
-                self.observe(Observation::Preparing { task, message }).await;
+                self.images
+                    .observer
+                    .observe(Observation::Preparing { task, message })
+                    .await;
             }
             decision
         };
         let awaited =
-            async { Ok(await_decision(self.pull_permits(), permit, REPORT_INTERVAL, query).await) };
-        let cancelled = async { Err(self.wait_until_cancelled(task).await) };
+            async { Ok(await_decision(&self.state.permits, permit, REPORT_INTERVAL, query).await) };
+        let cancelled = async { Err(self.images.steps.wait_until_cancelled(task).await) };
         let (decision, permit) = or(awaited, cancelled).await?;
         if decision != PullDirective::Take {
             return Ok(Some(permit));
         }
         drop(permit);
-        match self.resolve_image(name, None, Some(task)).await {
+        match self.images.resolve_image(name, None, Some(task)).await {
             Ok((_, hold)) => {
                 drop(BackgroundDrop::new(hold));
                 Ok(None)
             }
-            Err(error) if self.is_superseded(task) => Err(error),
+            Err(error) if self.images.steps.is_superseded(task) => Err(error),
             Err(error) => {
                 log::info!("image {name} does not come from the node that pulled it: {error}");
                 self.acquire_pull_permit(task).await.map(Some)
@@ -95,25 +100,15 @@ impl Executor {
     async fn renew_pull_lease(&self, image: &str) -> Result<()> {
         loop {
             Timer::after(REPORT_INTERVAL).await;
-            self.report_pull_status(image, PullStatus::Wants).await;
+            self.images
+                .cluster
+                .report_pull_status(image, PullStatus::Wants)
+                .await;
         }
-    }
-
-    /// Reports this node's pull status for an image. Returns the leader's decision, if there is
-    /// one.
-    async fn report_pull_status(&self, image: &str, status: PullStatus) -> Option<PullDirective> {
-        let (reply, response) = bounded(1);
-        let request = ClusterRequest::PullLease {
-            image: image.to_owned(),
-            status,
-            reply,
-        };
-        self.0.files.requests.send(request).await.ok()?;
-        response.recv().await.ok()?
     }
 }
 
-/// Polls the leader until the decision is no longer `Turn::Wait`. Releases the permit between
+/// Polls the leader until the decision is no longer `Wait`. Releases the permit between
 /// polls, because other tasks may have been chosen to pull their images.
 async fn await_decision<'a, F: Future<Output = Option<PullDirective>>>(
     permits: &'a Semaphore,

@@ -1,11 +1,24 @@
 //! Publishes Docker events for containers, and for the networks and volumes that they use.
 
-use super::Container;
-use crate::{Executor, now};
-use skep_backend::{Event, EventKind};
-use skep_control::model::Labels;
+use crate::container::Container;
+use crate::time::now;
+use skep_backend::{Event, EventKind, EventLog};
+use skep_control::model::{Labels, NetworkId};
 
-impl Executor {
+/// Networks that every node has and that cannot be removed.
+const PREDEFINED: [&str; 3] = ["bridge", "host", "none"];
+
+/// Publishes events to the node's event log. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Events {
+    log: EventLog,
+}
+
+impl Events {
+    pub(crate) fn new(log: EventLog) -> Self {
+        Self { log }
+    }
+
     /// Publishes a container event. Its attributes are the container's labels, image and name, plus
     /// `extra`.
     pub(crate) fn emit(&self, container: &Container, action: &str, extra: &[(&str, String)]) {
@@ -51,6 +64,30 @@ impl Executor {
         }
     }
 
+    /// Publishes an event for one network. `container` is the one that joined or left it, if any.
+    pub(crate) fn emit_network_event(
+        &self,
+        id: &NetworkId,
+        name: &str,
+        driver: &str,
+        action: &str,
+        container: Option<&Container>,
+    ) {
+        let kind = match driver {
+            "" if PREDEFINED.contains(&name) => name,
+            "" => "bridge",
+            driver => driver,
+        };
+        let mut attributes = Labels::from([
+            ("name".to_owned(), name.to_owned()),
+            ("type".to_owned(), kind.to_owned()),
+        ]);
+        if let Some(container) = container {
+            attributes.insert("container".into(), container.id.0.clone());
+        }
+        self.publish(EventKind::Network, action, id.as_str(), attributes);
+    }
+
     /// Publishes a `mount` or `unmount` event for each volume of a container.
     pub(crate) fn emit_mount_events(&self, container: &Container, action: &str) {
         let mounts = container.lock().record.mounts.clone();
@@ -74,7 +111,7 @@ impl Executor {
     }
 
     pub(crate) fn publish(&self, kind: EventKind, action: &str, id: &str, attributes: Labels) {
-        self.0.events.publish(Event {
+        self.log.publish(Event {
             kind,
             action: action.to_owned(),
             id: id.to_owned(),

@@ -4,9 +4,13 @@
 //! The status logic does no I/O. Probing runs from the container's start to its exit. After an
 //! agent restart it resumes with the previous status and a reset failure count.
 
-use super::stop::with_timeout;
-use crate::Executor;
 use crate::container::Container;
+use crate::container::record::Status;
+use crate::events::Events;
+use crate::id::random_id;
+use crate::observations::{Observer, to_engine_health};
+use crate::paths::Paths;
+use crate::time::{now, with_timeout};
 use rustix::process::{Pid, Signal, kill_process};
 use skep_backend::{Health, HealthStatus, Probe};
 use skep_control::model::{self, HealthConfig};
@@ -34,7 +38,7 @@ const EXIT_UNKNOWN: i64 = -1;
 
 /// A container's health check with defaults applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct HealthCheck {
+struct HealthCheck {
     command: Vec<String>,
     interval: Duration,
     timeout: Duration,
@@ -45,7 +49,7 @@ pub(super) struct HealthCheck {
 
 impl HealthCheck {
     /// Returns the container's health check, or `None` if it has none.
-    pub(super) fn from_config(config: &model::Config) -> Option<Self> {
+    fn from_config(config: &model::Config) -> Option<Self> {
         let check = config.healthcheck.as_ref()?;
         let (kind, rest) = check.test.split_first()?;
         let command = match kind.as_str() {
@@ -114,15 +118,31 @@ impl HealthCheck {
     }
 }
 
-impl Executor {
+/// Runs the health checks of containers and reports status changes. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct HealthMonitor {
+    events: Events,
+    observer: Observer,
+    paths: Paths,
+}
+
+impl HealthMonitor {
+    pub(crate) fn new(events: Events, observer: Observer, paths: Paths) -> Self {
+        Self {
+            events,
+            observer,
+            paths,
+        }
+    }
+
     /// Starts probing a running container until it exits, if it has a health check.
-    pub(super) fn start_health_check(&self, container: &Arc<Container>, shim: &Shim) {
+    pub(crate) fn start(&self, container: &Arc<Container>, shim: &Shim) {
         let Some(check) = HealthCheck::from_config(&container.lock().record.create.config) else {
             return;
         };
         container.lock().health.get_or_insert_default();
         let exit = container.next_exit();
-        let (executor, container, shim) = (self.clone(), container.clone(), shim.clone());
+        let (monitor, container, shim) = (self.clone(), container.clone(), shim.clone());
         skep_base::threads::spawn(async move {
             let now = Instant::now();
             // Use the process's age, because a previous agent may have started the container.
@@ -137,14 +157,14 @@ impl Executor {
                 if !container.lock().state.is_running() {
                     return;
                 }
-                if container.lock().state.status == crate::container::record::Status::Paused {
+                if container.lock().state.status == Status::Paused {
                     continue;
                 }
                 let probe = run_probe(&check, &shim, &mut pending).await;
                 if !container.lock().state.is_running() {
                     return;
                 }
-                executor
+                monitor
                     .record_probe(&container, &check, probe, started.elapsed())
                     .await;
             }
@@ -171,29 +191,30 @@ impl Executor {
             return;
         }
         // The run directory keeps the status across an agent restart, but not across a reboot.
-        let file = health_file(&self.container_run_dir(container.id.as_str()));
+        let file = health_file(&self.paths.container_run_dir(container.id.as_str()));
         if let Err(error) = std::fs::write(&file, status.as_str()) {
             log::warn!("{}", skep_base::disk::io_error("write", &file, &error));
         }
-        self.emit(
+        self.events.emit(
             container,
             &format!("health_status: {}", status.as_str()),
             &[],
         );
         if let Some(task) = task {
             let health = to_engine_health(status);
-            self.observe(Observation::Health {
-                task,
-                health,
-                output,
-            })
-            .await;
+            self.observer
+                .observe(Observation::Health {
+                    task,
+                    health,
+                    output,
+                })
+                .await;
         }
     }
 }
 
 /// Reads the health status that the previous agent saved for a container that is still running.
-pub(super) fn read_saved_health(run_dir: &Path) -> Option<Health> {
+pub(crate) fn read_saved_health(run_dir: &Path) -> Option<Health> {
     let text = std::fs::read_to_string(health_file(run_dir)).ok()?;
     let known = [HealthStatus::Healthy, HealthStatus::Unhealthy];
     let status = known.into_iter().find(|status| status.as_str() == text)?;
@@ -205,15 +226,6 @@ pub(super) fn read_saved_health(run_dir: &Path) -> Option<Health> {
 
 fn health_file(run_dir: &Path) -> PathBuf {
     run_dir.join("health")
-}
-
-/// Converts a health status to the engine's type.
-pub(super) fn to_engine_health(status: HealthStatus) -> model::Health {
-    match status {
-        HealthStatus::Starting => model::Health::Starting,
-        HealthStatus::Healthy => model::Health::Healthy,
-        HealthStatus::Unhealthy => model::Health::Unhealthy,
-    }
 }
 
 /// Returns a process's age on the boot-time clock, which cannot be set. Returns zero if the process
@@ -240,14 +252,14 @@ fn parse_start_time(stat: &str) -> Option<Duration> {
 /// Runs one probe.
 async fn run_probe(check: &HealthCheck, shim: &Shim, pending: &mut PendingProbe) -> Probe {
     let mut probe = Probe {
-        start: crate::now(),
+        start: now(),
         ..Probe::default()
     };
     let (exit_code, output) = match exec_probe(check, shim, pending).await {
         Ok(result) => result,
         Err(reason) => (EXIT_UNKNOWN, reason),
     };
-    probe.end = crate::now();
+    probe.end = now();
     probe.exit_code = exit_code;
     probe.output = output;
     probe
@@ -259,7 +271,7 @@ async fn exec_probe(
     pending: &mut PendingProbe,
 ) -> Result<(i64, String), String> {
     let spec = ExecSpec {
-        id: crate::random_id().map_err(|e| e.message)?,
+        id: random_id().map_err(|e| e.message)?,
         args: check.command.clone(),
         attach: AttachOptions {
             stdin: false,
@@ -315,9 +327,9 @@ fn kill(pid: i32) {
 struct PendingProbe(Option<Task<()>>);
 
 impl PendingProbe {
-    /// Returns the future's value if it completes within `timeout`. A later value is passed to `cleanup`,
-    /// because the abandoned probe still starts. No new future is polled until then: each holds one
-    /// of the shim's few connections, and stopping the container needs a free one.
+    /// Returns the future's value if it completes within `timeout`. A later value is passed to
+    /// `cleanup`, because the abandoned probe still starts. No new future is polled until then:
+    /// each holds one of the shim's few connections, and stopping the container needs a free one.
     async fn run_with_timeout<T: Send + 'static>(
         &mut self,
         timeout: Duration,

@@ -1,0 +1,130 @@
+//! Reports the state of containers to the engine.
+
+use crate::container::Container;
+use crate::container::record::{Record, Status};
+use skep_backend::HealthStatus;
+use skep_control::model::{Address, Health};
+use skep_control::worker::Observation;
+use skep_network::Sandbox;
+use smol::channel::Sender;
+
+/// The channel to the engine. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Observer {
+    /// Boxed, because the bounded channel allocates its full capacity up front.
+    sender: Sender<Box<Observation>>,
+}
+
+impl Observer {
+    pub(crate) fn new(sender: Sender<Box<Observation>>) -> Self {
+        Self { sender }
+    }
+
+    /// Sends an observation to the engine. The channel is closed only during shutdown.
+    pub(crate) async fn observe(&self, observation: Observation) {
+        let sent = self.sender.send(Box::new(observation)).await;
+        if sent.is_err() {
+            log::debug!("dropped an observation during shutdown");
+        }
+    }
+}
+
+/// Returns the observation that reports a running container to the engine.
+pub(crate) fn running_observation(container: &Container) -> Observation {
+    let inner = container.lock();
+    let Some(task) = inner.record.task.clone() else {
+        return Observation::LocalStarted {
+            container: container.id.clone(),
+        };
+    };
+    Observation::Started {
+        task,
+        container: container.id.clone(),
+        pid: inner.state.pid,
+        since: inner.state.started_at,
+        addresses: addresses(&inner.sandbox),
+        ports: bound_ports(&inner.record, &inner.sandbox),
+        health: inner
+            .health
+            .as_ref()
+            .map_or(Health::None, |health| to_engine_health(health.status)),
+    }
+}
+
+/// Returns the observation that reports a container's exit to the engine.
+pub(crate) fn exit_observation(container: &Container, at_boot: bool) -> Option<Observation> {
+    let inner = container.lock();
+    let state = &inner.state;
+    match &inner.record.task {
+        Some(task) => Some(Observation::Exited {
+            task: task.clone(),
+            code: state.exit_code,
+            oom: state.oom_killed,
+            message: match state.started_at.is_never() {
+                true => state.error.clone(),
+                false => String::new(),
+            },
+        }),
+        // It never ran, so its restart policy does not apply.
+        None if state.status == Status::Created => None,
+        None => Some(Observation::LocalExited {
+            container: container.id.clone(),
+            policy: inner.record.create.host.restart_policy.clone(),
+            code: state.exit_code,
+            by_user: state.stopped_by_user,
+            at_boot,
+        }),
+    }
+}
+
+/// Converts a health status to the engine's type.
+pub(crate) fn to_engine_health(status: HealthStatus) -> Health {
+    match status {
+        HealthStatus::Starting => Health::Starting,
+        HealthStatus::Healthy => Health::Healthy,
+        HealthStatus::Unhealthy => Health::Unhealthy,
+    }
+}
+
+fn addresses(sandbox: &Sandbox) -> Vec<Address> {
+    let mut addresses = Vec::new();
+    for endpoint in sandbox.endpoints.values() {
+        for (ip, prefix_len) in [
+            (&endpoint.ip_address, endpoint.ip_prefix_len),
+            (
+                &endpoint.global_ipv6_address,
+                endpoint.global_ipv6_prefix_len,
+            ),
+        ] {
+            if let Ok(ip) = ip.parse() {
+                let network = endpoint.network_id.as_str().into();
+                addresses.push(Address {
+                    network,
+                    ip,
+                    prefix_len,
+                });
+            }
+        }
+    }
+    addresses
+}
+
+/// Returns the task's host ports with the port numbers that were actually bound.
+fn bound_ports(record: &Record, sandbox: &Sandbox) -> Vec<skep_control::model::PortConfig> {
+    let mut ports = record.host_ports.clone();
+    for port in &mut ports {
+        let protocol = match port.protocol.as_str() {
+            "" => "tcp",
+            protocol => protocol,
+        };
+        let key = format!("{}/{protocol}", port.target_port);
+        let chosen = sandbox.ports.get(&key).into_iter().flatten();
+        if let Some(number) = chosen
+            .filter_map(|binding| binding.host_port.parse().ok())
+            .next()
+        {
+            port.published_port = number;
+        }
+    }
+    ports
+}
