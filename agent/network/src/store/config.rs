@@ -5,8 +5,9 @@
 //! they are created.
 
 use crate::kernel::nft::Prefix;
+use siphasher::sip::SipHasher13;
 use skep_control::model::{IpamConfig, Network as NetworkRecord, NetworkSpec};
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::Hasher;
 use std::net::IpAddr;
 
 /// The options of the bridge driver.
@@ -186,9 +187,13 @@ pub(super) fn parse_subnet(config: &IpamConfig) -> Option<Subnet> {
 }
 
 /// Derives a locally administered MAC address deterministically from `text`.
+///
+/// Existing links have addresses and names derived from it, so the result must never change. It is
+/// SipHash-1-3 with a zero key, over the text and a terminating 0xff.
 pub(super) fn hashed_mac(text: &str) -> [u8; 6] {
-    let mut hasher = DefaultHasher::new();
-    text.hash(&mut hasher);
+    let mut hasher = SipHasher13::new_with_keys(0, 0);
+    hasher.write(text.as_bytes());
+    hasher.write_u8(0xff);
     let [a, b, c, d, e, ..] = hasher.finish().to_be_bytes();
     [0x02, a, b, c, d, e]
 }
@@ -243,6 +248,21 @@ mod tests {
             2,
             "locally administered and unicast"
         );
+    }
+
+    /// Running containers and existing links have these addresses and names.
+    #[test]
+    fn derived_mac_addresses_and_tunnel_names_never_change() {
+        let mut record = NetworkRecord {
+            id: "0123456789abcdef".into(),
+            ..NetworkRecord::default()
+        };
+        let options = &mut record.spec.options;
+        options.insert(option::NAME.into(), "mine".into());
+        let config = network_config(&record);
+        assert_eq!(format_mac(config.mac), "02:3c:dd:3e:e8:e7");
+        assert_eq!(config.vxlan_name(), "vx-1ab06cf407");
+        assert_eq!(config.tap_name(), "qx-1ab06cf407");
     }
 
     #[test]

@@ -4,7 +4,8 @@
 
 use super::{BaseChain, Chain, ChainType, Expression, Family, Hook, Prefix, Ruleset, octets};
 use crate::kernel::netlink::{Attributes, Message, flag};
-use std::hash::{DefaultHasher, Hash, Hasher};
+use siphasher::sip::SipHasher13;
+use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 
 /// The nfnetlink subsystem ID, which is the high byte of the message type.
@@ -50,7 +51,8 @@ const MARKER_PREFIX: &str = "content-";
 /// and jumps. Comparing that with the kernel's count detects removed rules, since the marker itself
 /// would remain.
 pub(super) fn fingerprint(ruleset: &Ruleset) -> String {
-    let mut hasher = DefaultHasher::new();
+    // A fixed algorithm, so that an upgraded agent recognises the installed tables.
+    let mut hasher = SipHasher13::new_with_keys(0, 0);
     ruleset.hash(&mut hasher);
     let rules = || ruleset.chains.iter().flat_map(|chain| &chain.rules);
     let steps = rules().flatten();
@@ -581,6 +583,28 @@ mod tests {
         };
         assert_eq!(fingerprint(&one(80)), fingerprint(&one(80)));
         assert_ne!(fingerprint(&one(80)), fingerprint(&one(81)));
+    }
+
+    /// A different value makes an upgraded agent replace every table. `Hash` writes lengths and
+    /// discriminants as native words, so the value is specific to the word size and byte order.
+    #[test]
+    #[cfg(all(target_pointer_width = "64", target_endian = "little"))]
+    fn the_fingerprint_is_the_same_in_every_release() {
+        let rule = vec![
+            Expression::Source(Prefix::parse("10.0.0.0/8").unwrap()),
+            Expression::Destination(Prefix::parse("fd00::/64").unwrap()),
+            Expression::DestinationPort(80),
+            Expression::Accept,
+        ];
+        let chains = vec![Chain {
+            name: "ports".into(),
+            base: None,
+            rules: vec![rule],
+        }];
+        assert_eq!(
+            fingerprint(&Ruleset { chains }),
+            "content-3b613703d3dbc59d-1"
+        );
     }
 
     #[test]
