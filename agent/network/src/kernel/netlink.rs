@@ -72,7 +72,7 @@ pub(crate) struct NetlinkSocket {
 impl NetlinkSocket {
     /// Opens a socket. `protocol` is, for example, `NETLINK_ROUTE` or `NETLINK_NETFILTER`.
     pub(crate) fn open(protocol: isize) -> Result<Self> {
-        let mut socket = Socket::new(protocol).map_err(|e| io_error("open", &e))?;
+        let mut socket = Socket::new(protocol).map_err(|e| io_error("open a socket", &e))?;
         for option in [libc::SO_RCVBUFFORCE, libc::SO_SNDBUFFORCE] {
             // SAFETY: an int option of an open socket, passed with its size. On failure the default
             // size remains, which suffices for small rulesets.
@@ -86,10 +86,12 @@ impl NetlinkSocket {
                 );
             }
         }
-        socket.bind_auto().map_err(|e| io_error("bind", &e))?;
+        socket
+            .bind_auto()
+            .map_err(|e| io_error("bind a socket", &e))?;
         socket
             .connect(&SocketAddr::new(0, 0))
-            .map_err(|e| io_error("connect", &e))?;
+            .map_err(|e| io_error("connect to the kernel", &e))?;
         Ok(Self {
             socket,
             sequence: 0,
@@ -197,7 +199,7 @@ impl NetlinkSocket {
                     NLMSG_ERROR => {
                         let errno = errno_of(reply.payload);
                         let error = std::io::Error::from_raw_os_error(errno);
-                        return Err(io_error("dump from", &error));
+                        return Err(io_error("read a dump", &error));
                     }
                     kind => entries.extend(keep(kind, reply.payload, entries.len())),
                 }
@@ -220,7 +222,7 @@ impl NetlinkSocket {
 
     fn write(&self, bytes: &[u8]) -> Result<()> {
         let sent = self.socket.send(bytes, 0);
-        sent.map(drop).map_err(|e| io_error("send to", &e))
+        sent.map(drop).map_err(|e| io_error("send a request", &e))
     }
 
     /// Returns the next queued datagram, if any.
@@ -231,14 +233,14 @@ impl NetlinkSocket {
                 Ok(_) => return Ok(Some(bytes)),
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
                 Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => return Ok(None),
-                Err(e) => return Err(io_error("receive from", &e)),
+                Err(e) => return Err(io_error("receive a reply", &e)),
             }
         }
     }
 }
 
 fn io_error(action: &str, error: &std::io::Error) -> Error {
-    Error::internal(format!("netlink: {action} the kernel: {error}"))
+    Error::internal(format!("netlink: cannot {action}: {error}"))
 }
 
 fn append_message(bytes: &mut Vec<u8>, kind: u16, flags: u16, sequence: u32, payload: &[u8]) {
@@ -355,6 +357,14 @@ pub(super) fn attribute(mut bytes: &[u8], kind: u16) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failure_to_open_names_the_socket() {
+        const UNKNOWN_PROTOCOL: isize = 1000;
+        let error = NetlinkSocket::open(UNKNOWN_PROTOCOL).err().unwrap();
+        let expected = "netlink: cannot open a socket: ";
+        assert!(error.message.starts_with(expected), "{error}");
+    }
 
     #[test]
     fn attributes_are_padded_and_found_again() {
