@@ -21,7 +21,7 @@ use rtnetlink::{
     AddressMessageBuilder, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan,
     RouteMessageBuilder,
 };
-use skep_base::error::{Error, Result};
+use skep_base::error::{Error, Kind, Result};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::RawFd;
 use std::time::Duration;
@@ -256,21 +256,8 @@ impl Links {
                 alias,
                 mac,
                 mtu,
-            } => {
-                let mut bridge = LinkBridge::new(name).address(mac.to_vec());
-                if *mtu != 0 {
-                    bridge = bridge.mtu(*mtu);
-                }
-                let add = RouteNetlinkMessage::NewLink(bridge.build());
-                let add = encode_message(&add, flag::CREATE | flag::EXCLUSIVE);
-                self.send(&[add, set_alias(name, alias)])
-            }
-            LinkOp::Remove { name } => {
-                let link = LinkUnspec::new_with_name(name).build();
-                let remove = RouteNetlinkMessage::DelLink(link);
-                self.send(&[encode_message(&remove, 0)])
-                    .or_else(ignore_not_found)
-            }
+            } => self.add(bridge_message(name, *mac, *mtu), name, alias),
+            LinkOp::Remove { name } => self.remove(name),
             LinkOp::SetUp { name } => self.set(LinkUnspec::new_with_name(name).up()),
             LinkOp::SetMtu { name, mtu } => self.set(LinkUnspec::new_with_name(name).mtu(*mtu)),
             LinkOp::AddVxlan {
@@ -278,11 +265,7 @@ impl Links {
                 alias,
                 vxlan,
                 mtu,
-            } => {
-                let add = RouteNetlinkMessage::NewLink(vxlan_message(name, vxlan, *mtu));
-                let add = encode_message(&add, flag::CREATE | flag::EXCLUSIVE);
-                self.send(&[add, set_alias(name, alias)])
-            }
+            } => self.add(vxlan_message(name, vxlan, *mtu), name, alias),
             LinkOp::AddTap { name, alias, mtu } => {
                 super::tap::create(name)?;
                 self.set(LinkUnspec::new_with_name(name).mtu(*mtu).up())?;
@@ -311,16 +294,33 @@ impl Links {
                 self.send(&[encode_message(&remove, 0)])
             }
             LinkOp::SetDefaultRoute { name, gateway } => {
-                let index = self.index(name)?;
-                let add = RouteNetlinkMessage::NewRoute(default_route(index, *gateway));
-                self.send(&[encode_message(&add, flag::CREATE | flag::REPLACE)])
+                self.replace_route(default_route(self.index(name)?, *gateway))
             }
             LinkOp::AddOnLinkRoute { name, prefix } => {
-                let index = self.index(name)?;
-                let add = RouteNetlinkMessage::NewRoute(route_on_link(index, *prefix));
-                self.send(&[encode_message(&add, flag::CREATE | flag::REPLACE)])
+                self.replace_route(route_on_link(self.index(name)?, *prefix))
             }
         }
+    }
+
+    /// Creates the link called `name` and sets its alias. Fails if the link exists.
+    fn add(&mut self, link: LinkMessage, name: &str, alias: &str) -> Result<()> {
+        let add = RouteNetlinkMessage::NewLink(link);
+        let add = encode_message(&add, flag::CREATE | flag::EXCLUSIVE);
+        self.send(&[add, set_alias(name, alias)])
+    }
+
+    /// Removes a link. Succeeds if it does not exist.
+    fn remove(&mut self, name: &str) -> Result<()> {
+        let remove = RouteNetlinkMessage::DelLink(LinkUnspec::new_with_name(name).build());
+        match self.send(&[encode_message(&remove, 0)]) {
+            Err(error) if error.kind == Kind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    fn replace_route(&mut self, route: RouteMessage) -> Result<()> {
+        let add = RouteNetlinkMessage::NewRoute(route);
+        self.send(&[encode_message(&add, flag::CREATE | flag::REPLACE)])
     }
 
     /// Creates a veth pair, with the inner end placed directly in `namespace`.
@@ -398,14 +398,6 @@ impl Links {
     }
 }
 
-/// Treats "not found" as success when removing a link.
-fn ignore_not_found(error: Error) -> Result<()> {
-    match error.kind {
-        skep_base::error::Kind::NotFound => Ok(()),
-        _ => Err(error),
-    }
-}
-
 pub(crate) fn encode_message(message: &RouteNetlinkMessage, flags: u16) -> Message {
     let mut payload = vec![0; NetlinkSerializable::buffer_len(message)];
     NetlinkSerializable::serialize(message, &mut payload);
@@ -435,6 +427,14 @@ fn set_port_kind(name: &str, port_kind: BridgePortKind) -> Message {
         .set_port_data(InfoPortData::BridgePort(port_kind.flags()))
         .build();
     encode_message(&RouteNetlinkMessage::NewLink(port), 0)
+}
+
+fn bridge_message(name: &str, mac: [u8; 6], mtu: u32) -> LinkMessage {
+    let bridge = LinkBridge::new(name).address(mac.to_vec());
+    match mtu {
+        0 => bridge.build(),
+        mtu => bridge.mtu(mtu).build(),
+    }
 }
 
 fn vxlan_message(name: &str, vxlan: &Vxlan, mtu: u32) -> LinkMessage {
