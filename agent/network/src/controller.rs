@@ -374,7 +374,7 @@ impl NetworkController {
             allocated = endpoint::allocate(request, settings, &record, &config, pools);
         }
         for prefix in allocated.iter().flat_map(endpoint::addresses) {
-            self.exited_backends.remove(&prefix.address);
+            self.exited_backends.remove(&prefix.addr());
         }
         allocated
     }
@@ -390,7 +390,7 @@ impl NetworkController {
                 other.network_id == network.id.0
                     && endpoint::addresses(other)
                         .iter()
-                        .any(|prefix| prefix.address == address)
+                        .any(|prefix| prefix.addr() == address)
             };
             let mut all = self.containers.values();
             if let Some(holder) =
@@ -453,7 +453,7 @@ impl NetworkController {
         let endpoints = attached.sandbox.endpoints.values();
         let addresses = endpoints
             .flat_map(endpoint::addresses)
-            .map(|prefix| prefix.address);
+            .map(|prefix| prefix.addr());
         // A container that stops slowly may outlive its network. Another container may have its
         // addresses by then, since a redeployed stack gets the same ones.
         let holders = self.services.address_owners();
@@ -506,8 +506,8 @@ impl NetworkController {
             };
             for prefix in endpoint::addresses(endpoint) {
                 for pool in pools.iter_mut() {
-                    if pool.subnet().contains(prefix.address) {
-                        pool.release(prefix.address);
+                    if pool.subnet().contains(&prefix.addr()) {
+                        pool.release(prefix.addr());
                     }
                 }
             }
@@ -603,7 +603,7 @@ impl NetworkController {
             };
             for pool in self.network_pools(&record.id, &network_config(&record)) {
                 for prefix in endpoint::addresses(&endpoint) {
-                    pool.mark_allocated(prefix.address);
+                    pool.mark_allocated(prefix.addr());
                 }
             }
         }

@@ -8,9 +8,10 @@
 //! - No container can send VXLAN packets to a node.
 
 use crate::kernel::nft::{
-    BaseChain, Chain, ChainType, Expression, Family, Hook, Prefix, Protocol, Ruleset,
+    BaseChain, Chain, ChainType, Expression, Family, Hook, Protocol, Ruleset,
 };
 use crate::store::config::{DriverKind, NetworkConfig};
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -133,7 +134,7 @@ pub(crate) fn container_ruleset(udp_port: u16, tcp_port: u16) -> Ruleset {
     let to_resolver = |protocol, port| {
         vec![
             Expression::Family(Family::V4),
-            Expression::Destination(host_prefix(IpAddr::V4(RESOLVER_IP))),
+            Expression::Destination(IpNet::from(IpAddr::V4(RESOLVER_IP))),
             Expression::Protocol(protocol),
             Expression::DestinationPort(DNS_PORT),
             Expression::DnatTo(IpAddr::V4(RESOLVER_IP), port),
@@ -171,18 +172,8 @@ pub(crate) fn base_chain(
     }
 }
 
-pub(crate) fn host_prefix(address: IpAddr) -> Prefix {
-    Prefix {
-        address,
-        length: if address.is_ipv4() { 32 } else { 128 },
-    }
-}
-
-fn loopback_prefix() -> Prefix {
-    Prefix {
-        address: IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)),
-        length: 8,
-    }
+fn loopback_prefix() -> IpNet {
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8)
 }
 
 fn jump_to_published() -> Vec<Expression> {
@@ -208,7 +199,7 @@ fn published_rules(published: &[PublishedPort]) -> Vec<Vec<Expression>> {
         // IPv6 cannot route replies back to loopback, so those clients are proxied.
         rules.push(vec![
             Expression::Family(Family::V6),
-            Expression::Destination(host_prefix(IpAddr::V6(Ipv6Addr::LOCALHOST))),
+            Expression::Destination(IpNet::from(IpAddr::V6(Ipv6Addr::LOCALHOST))),
             Expression::Return,
         ]);
     }
@@ -226,7 +217,7 @@ fn published_rules(published: &[PublishedPort]) -> Vec<Vec<Expression>> {
         }
         let mut rule = vec![Expression::Family(Family::of(port.host))];
         if !port.host.is_unspecified() {
-            rule.push(Expression::Destination(host_prefix(port.host)));
+            rule.push(Expression::Destination(IpNet::from(port.host)));
         }
         rule.push(Expression::Protocol(port.protocol));
         rule.push(Expression::DestinationPort(port.port));
@@ -263,7 +254,7 @@ fn postrouting_rules(bridges: &[&NetworkConfig]) -> Vec<Vec<Expression>> {
             // Hairpin NAT: without SNAT, the reply would go straight to the client, from an address
             // that the client never contacted.
             rules.push(vec![
-                Expression::Family(Family::of(subnet.prefix.address)),
+                Expression::Family(Family::of(subnet.prefix.addr())),
                 Expression::Source(subnet.prefix),
                 out(),
                 Expression::Dnated,
@@ -288,7 +279,7 @@ fn postrouting_rules(bridges: &[&NetworkConfig]) -> Vec<Vec<Expression>> {
     for config in bridges.iter().filter(|s| s.masquerade && !s.internal) {
         for subnet in &config.subnets {
             rules.push(vec![
-                Expression::Family(Family::of(subnet.prefix.address)),
+                Expression::Family(Family::of(subnet.prefix.addr())),
                 Expression::Source(subnet.prefix),
                 Expression::OutputIsNot(config.bridge.clone()),
                 Expression::Masquerade,
@@ -307,9 +298,9 @@ fn ingress_snat_rules(bridges: &[&NetworkConfig]) -> Vec<Vec<Expression>> {
     };
     let others = bridges.iter().filter(|config| !config.is_ingress);
     let subnets = others.flat_map(|config| &config.subnets);
-    let rule = |prefix: Prefix| {
+    let rule = |prefix: IpNet| {
         vec![
-            Expression::Family(Family::of(prefix.address)),
+            Expression::Family(Family::of(prefix.addr())),
             Expression::Source(prefix),
             Expression::OutputIs(ingress.bridge.clone()),
             Expression::Dnated,

@@ -3,9 +3,10 @@
 
 use crate::controller::NetworkController;
 use crate::firewall::PublishedPort;
-use crate::kernel::nft::{Firewall, Prefix, drop_policy_chains};
+use crate::kernel::nft::{Firewall, drop_policy_chains};
 use crate::store::config::{Subnet, network_config};
 use crate::{Member, Network, NetworkView, ports};
+use ipnet::IpNet;
 use skep_base::error::{Error, Result};
 use skep_control::model::{Network as NetworkRecord, NetworkSpec};
 
@@ -72,7 +73,7 @@ impl NetworkController {
         for record in self.catalog.all() {
             let config = network_config(record);
             let mut subnets = config.subnets.iter();
-            if config.vni != 0 && subnets.any(|item| item.prefix.contains(ip)) {
+            if config.vni != 0 && subnets.any(|item| item.prefix.contains(&ip)) {
                 let name = &record.spec.name;
                 warnings.push(format!(
                     "WARNING: network {name} has the addresses of this node's own LAN ({ip}), which may be unreachable while the network is in use here: recreate it with another --subnet"
@@ -98,10 +99,14 @@ impl NetworkController {
     /// Returns the name of a local bridge network that overlaps the subnets of `spec`.
     pub(super) fn overlapping_bridge(&self, spec: &NetworkSpec) -> Option<String> {
         let prefixes = spec.ipam.config.iter();
-        let prefixes: Vec<Prefix> = prefixes
-            .filter_map(|item| Prefix::parse(&item.subnet))
+        let prefixes: Vec<IpNet> = prefixes
+            .filter_map(|item| crate::cidr::parse(&item.subnet))
             .collect();
-        let overlaps = |own: &Subnet| prefixes.iter().any(|block| block.overlaps(own.prefix));
+        let overlaps = |own: &Subnet| {
+            prefixes
+                .iter()
+                .any(|block| crate::cidr::overlaps(*block, own.prefix))
+        };
         let mut own = self
             .catalog
             .all()

@@ -6,7 +6,7 @@
 //!
 //! Nothing is persisted here. The container records show which addresses are in use.
 
-use crate::kernel::nft::Prefix;
+use ipnet::IpNet;
 use skep_base::error::{Error, Result};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// It is well above a bridge's limit of 1024 ports.
 const CANDIDATES_MAX: u128 = 1 << 17;
 
-pub(super) fn to_u128(address: IpAddr) -> u128 {
+fn to_u128(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(v4) => u128::from(u32::from(v4)),
         IpAddr::V6(v6) => u128::from(v6),
@@ -29,71 +29,12 @@ fn from_u128(number: u128, family: IpAddr) -> IpAddr {
     }
 }
 
-impl Prefix {
-    /// Parses CIDR notation such as `10.0.0.0/24`. Keeps the host bits.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
-        let (address, length) = text.split_once('/')?;
-        let address: IpAddr = address.parse().ok()?;
-        let length: u8 = length.parse().ok()?;
-        (length <= address_bits(address)).then_some(Self { address, length })
-    }
-
-    /// Returns the prefix with its host bits cleared.
-    pub(crate) fn network(self) -> Self {
-        Self {
-            address: from_u128(to_u128(self.address) & !self.host_mask(), self.address),
-            length: self.length,
-        }
-    }
-
-    fn host_mask(self) -> u128 {
-        match address_bits(self.address) - self.length {
-            128 => u128::MAX,
-            host => (1 << host) - 1,
-        }
-    }
-
-    pub(crate) fn first(self) -> u128 {
-        to_u128(self.address) & !self.host_mask()
-    }
-
-    pub(crate) fn last(self) -> u128 {
-        to_u128(self.address) | self.host_mask()
-    }
-
-    pub(crate) fn contains(self, other: IpAddr) -> bool {
-        self.address.is_ipv4() == other.is_ipv4()
-            && (self.first()..=self.last()).contains(&to_u128(other))
-    }
-
-    pub(crate) fn overlaps(self, other: Self) -> bool {
-        self.address.is_ipv4() == other.address.is_ipv4()
-            && self.first() <= other.last()
-            && other.first() <= self.last()
-    }
-
-    /// Returns the address at `offset` from the start of the block.
-    pub(crate) fn nth(self, offset: u128) -> IpAddr {
-        from_u128(self.first() + offset, self.address)
-    }
-}
-
-impl std::fmt::Display for Prefix {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.address, self.length)
-    }
-}
-
-fn address_bits(address: IpAddr) -> u8 {
-    if address.is_ipv4() { 32 } else { 128 }
-}
-
 /// The addresses of one subnet.
 #[derive(Clone, Debug)]
 pub(crate) struct Pool {
-    subnet: Prefix,
+    subnet: IpNet,
     /// The range for dynamically allocated addresses.
-    range: Prefix,
+    range: IpNet,
     allocated: BTreeSet<u128>,
     /// Static addresses of containers, running or not. They are allocated only on explicit request.
     reserved: BTreeSet<u128>,
@@ -104,24 +45,24 @@ pub(crate) struct Pool {
 impl Pool {
     /// Creates a pool. `taken` holds the gateway and auxiliary addresses, which are never
     /// allocated.
-    pub(crate) fn new(subnet: Prefix, range: Option<Prefix>, taken: &[IpAddr]) -> Self {
-        let subnet = subnet.network();
-        let range = range.map_or(subnet, Prefix::network);
+    pub(crate) fn new(subnet: IpNet, range: Option<IpNet>, taken: &[IpAddr]) -> Self {
+        let subnet = subnet.trunc();
+        let range = range.map_or(subnet, |range| range.trunc());
         Self {
             subnet,
             range,
             allocated: taken.iter().map(|address| to_u128(*address)).collect(),
             reserved: BTreeSet::new(),
-            next: range.first(),
+            next: to_u128(range.network()),
         }
     }
 
-    pub(crate) fn subnet(&self) -> Prefix {
+    pub(crate) fn subnet(&self) -> IpNet {
         self.subnet
     }
 
     pub(crate) fn reserve(&mut self, addresses: &[IpAddr]) {
-        let inside = addresses.iter().filter(|ip| self.subnet.contains(**ip));
+        let inside = addresses.iter().filter(|ip| self.subnet.contains(*ip));
         self.reserved = inside.copied().map(to_u128).collect();
     }
 
@@ -129,13 +70,13 @@ impl Pool {
     pub(crate) fn allocate(&mut self) -> Result<IpAddr> {
         // Skip the network address and, in IPv4, the broadcast address. A block of one or two
         // addresses has neither.
-        let tiny = address_bits(self.subnet.address) - self.subnet.length <= 1;
-        let mut low = self.range.first();
-        let mut high = self.range.last();
+        let tiny = self.subnet.max_prefix_len() - self.subnet.prefix_len() <= 1;
+        let mut low = to_u128(self.range.network());
+        let mut high = to_u128(self.range.broadcast());
         if !tiny {
-            low = low.max(self.subnet.first() + 1);
-            let reserved = u128::from(self.subnet.address.is_ipv4());
-            high = high.min(self.subnet.last() - reserved);
+            low = low.max(to_u128(self.subnet.network()) + 1);
+            let reserved = u128::from(self.subnet.addr().is_ipv4());
+            high = high.min(to_u128(self.subnet.broadcast()) - reserved);
         }
         if low > high {
             return Err(self.exhausted_error());
@@ -149,7 +90,7 @@ impl Pool {
                 if self.next > high {
                     self.next = low;
                 }
-                return Ok(from_u128(candidate, self.subnet.address));
+                return Ok(from_u128(candidate, self.subnet.addr()));
             }
         }
         Err(self.exhausted_error())
@@ -158,14 +99,14 @@ impl Pool {
     fn exhausted_error(&self) -> Error {
         Error::internal(format!(
             "no available IPv{} addresses on this network's address pools: {}",
-            if self.subnet.address.is_ipv4() { 4 } else { 6 },
+            if self.subnet.addr().is_ipv4() { 4 } else { 6 },
             self.range
         ))
     }
 
     /// Allocates the specific address that the user requested.
     pub(crate) fn allocate_exact(&mut self, requested: IpAddr) -> Result<()> {
-        if !self.subnet.contains(requested) {
+        if !self.subnet.contains(&requested) {
             return Err(Error::invalid(format!(
                 "invalid endpoint settings:\nno configured subnet or ip-range contain the IP address {requested}"
             )));
@@ -179,7 +120,7 @@ impl Pool {
 
     /// Marks a running container's address as allocated, for example after an agent restart.
     pub(crate) fn mark_allocated(&mut self, ip: IpAddr) {
-        if self.subnet.contains(ip) && self.allocated.insert(to_u128(ip)) {
+        if self.subnet.contains(&ip) && self.allocated.insert(to_u128(ip)) {
             self.next = self.next.max(to_u128(ip) + 1);
         }
     }
@@ -193,8 +134,8 @@ impl Pool {
 mod tests {
     use super::*;
 
-    fn prefix(text: &str) -> Prefix {
-        Prefix::parse(text).unwrap()
+    fn prefix(text: &str) -> IpNet {
+        crate::cidr::parse(text).unwrap()
     }
 
     fn ip(text: &str) -> IpAddr {
@@ -250,15 +191,5 @@ mod tests {
         assert_eq!(v4.allocate().unwrap(), ip("0.0.0.1"));
         let mut one = Pool::new(prefix("10.0.0.0/31"), None, &[]);
         assert_eq!(one.allocate().unwrap(), ip("10.0.0.0"));
-    }
-
-    #[test]
-    fn prefixes_parse_and_detect_overlap() {
-        assert!(prefix("10.0.0.0/8").overlaps(prefix("10.9.0.0/16")));
-        assert!(!prefix("10.0.0.0/16").overlaps(prefix("10.1.0.0/16")));
-        assert!(!prefix("::/0").overlaps(prefix("0.0.0.0/0")));
-        assert_eq!(prefix("10.1.2.3/16").network().to_string(), "10.1.0.0/16");
-        assert_eq!(Prefix::parse("10.0.0.0/33"), None);
-        assert_eq!(Prefix::parse("10.0.0.0"), None);
     }
 }

@@ -8,6 +8,7 @@
 //! dumped, and only the difference is applied. A restarted agent therefore changes nothing that is
 //! already correct.
 
+mod cidr;
 mod cluster_state;
 mod controller;
 mod dns;

@@ -5,7 +5,7 @@
 
 use crate::kernel::bridge_port::BridgePortKind;
 use crate::kernel::links::{ALIAS_PREFIX, Link, LinkOp, LinkSnapshot, Vxlan};
-use crate::kernel::nft::Prefix;
+use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A desired bridge.
@@ -14,7 +14,7 @@ pub(crate) struct DesiredBridge {
     pub(crate) name: String,
     pub(crate) network: String,
     /// The gateway addresses, each with its subnet's prefix length.
-    pub(crate) addresses: Vec<Prefix>,
+    pub(crate) addresses: Vec<IpNet>,
     pub(crate) mac: [u8; 6],
     /// 0 uses the kernel's default.
     pub(crate) mtu: u32,
@@ -91,10 +91,10 @@ pub(crate) fn plan(desired: &DesiredLinks, actual: &LinkSnapshot) -> LinkPlan {
 }
 
 /// Returns operations that restore the routes to bridge subnets that are missing from `routes`.
-pub(crate) fn plan_missing_routes(bridges: &[DesiredBridge], routes: &[Prefix]) -> Vec<LinkOp> {
+pub(crate) fn plan_missing_routes(bridges: &[DesiredBridge], routes: &[IpNet]) -> Vec<LinkOp> {
     let mut operations = Vec::new();
     for bridge in bridges {
-        let subnets = bridge.addresses.iter().map(|address| address.network());
+        let subnets = bridge.addresses.iter().map(|address| address.trunc());
         let missing = subnets.filter(|prefix| !routes.contains(prefix));
         operations.extend(missing.map(|prefix| LinkOp::AddOnLinkRoute {
             name: bridge.name.clone(),
@@ -182,7 +182,7 @@ fn plan_removals(desired: &DesiredLinks, actual: &LinkSnapshot, operations: &mut
 
 fn plan_bridge(bridge: &DesiredBridge, actual: &LinkSnapshot, operations: &mut Vec<LinkOp>) {
     let name = || bridge.name.clone();
-    let add = |address: &Prefix| LinkOp::AddAddress {
+    let add = |address: &IpNet| LinkOp::AddAddress {
         name: name(),
         address: *address,
     };
@@ -196,7 +196,7 @@ fn plan_bridge(bridge: &DesiredBridge, actual: &LinkSnapshot, operations: &mut V
         operations.extend(bridge.addresses.iter().map(add));
         return;
     };
-    let assigned: Vec<Prefix> = actual
+    let assigned: Vec<IpNet> = actual
         .addresses
         .iter()
         .filter(|(index, _)| *index == link.index)
@@ -232,8 +232,8 @@ fn plan_bridge(bridge: &DesiredBridge, actual: &LinkSnapshot, operations: &mut V
 }
 
 /// Returns whether this is an IPv6 link-local address, which the kernel assigns itself.
-fn is_link_local(prefix: &Prefix) -> bool {
-    match prefix.address {
+fn is_link_local(prefix: &IpNet) -> bool {
+    match prefix.addr() {
         std::net::IpAddr::V4(_) => false,
         std::net::IpAddr::V6(v6) => v6.is_unicast_link_local(),
     }
@@ -247,7 +247,7 @@ mod tests {
         DesiredBridge {
             name: name.into(),
             network: format!("net-{name}"),
-            addresses: vec![Prefix::parse(address).unwrap()],
+            addresses: vec![crate::cidr::parse(address).unwrap()],
             mac: [2, 0, 0, 0, 0, 1],
             mtu: 0,
         }
@@ -417,7 +417,7 @@ mod tests {
                     ..Link::default()
                 },
             ],
-            addresses: vec![(4, Prefix::parse("10.9.0.1/24").unwrap())],
+            addresses: vec![(4, crate::cidr::parse("10.9.0.1/24").unwrap())],
         };
         let first = plan(&desired, &actual);
         assert!(first.missing.is_empty());

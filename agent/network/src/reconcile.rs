@@ -7,7 +7,7 @@ use crate::firewall::{self, PublishedPort};
 use crate::kernel::bridge_port::BridgePortKind;
 use crate::kernel::conntrack::{self, FlowFilter};
 use crate::kernel::links::{LinkOp, Veth};
-use crate::kernel::nft::{Family, Firewall, Prefix, PreparedTable, Protocol, TABLE};
+use crate::kernel::nft::{Family, Firewall, PreparedTable, Protocol, TABLE};
 use crate::kernel::{netns, sysctl};
 use crate::plan::{
     DesiredBridge, DesiredLinks, DesiredPort, plan, plan_missing_routes, veth_alias,
@@ -17,6 +17,7 @@ use crate::sandbox::nft_tables::ContainerTables;
 use crate::sandbox::{LiveContainer, Sandbox, setup};
 use crate::service::ServiceAttachment;
 use crate::store::config::{DriverKind, NetworkConfig, network_config, parse_mac};
+use ipnet::IpNet;
 use skep_base::error::{Error, Result};
 use skep_control::model::{EndpointSettings, Network as NetworkRecord};
 use std::collections::{BTreeMap, BTreeSet};
@@ -120,7 +121,7 @@ impl NetworkController {
         allow_loopback(bridge)?;
         let has_v6 = bridges
             .iter()
-            .any(|b| b.name == bridge && b.addresses.iter().any(|a| a.address.is_ipv6()));
+            .any(|b| b.name == bridge && b.addresses.iter().any(|a| a.addr().is_ipv6()));
         let disabled = if has_v6 { "0" } else { "1" };
         let set = sysctl::set(&format!("net/ipv6/conf/{bridge}/disable_ipv6"), disabled);
         if has_v6 {
@@ -294,7 +295,7 @@ impl NetworkController {
             for endpoint in endpoints.filter(|item| ingress.as_ref() != Some(&item.network_id)) {
                 for prefix in endpoint::addresses(endpoint) {
                     for name in &endpoint.dns_names {
-                        zone.add(&endpoint.network_id, name, Some(prefix.address));
+                        zone.add(&endpoint.network_id, name, Some(prefix.addr()));
                     }
                 }
             }
@@ -398,7 +399,7 @@ impl NetworkController {
                     name.trim_start_matches('/').to_owned(),
                 )
             });
-        let own: Vec<Prefix> = ordered
+        let own: Vec<IpNet> = ordered
             .iter()
             .flat_map(|(_, endpoint)| endpoint::addresses(endpoint))
             .collect();

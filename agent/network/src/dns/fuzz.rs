@@ -2,7 +2,6 @@
 
 use super::response::{Outcome, Transport, UDP_BYTES_MAX, error_reply, handle_query};
 use super::zone::{ClientView, Service, SrvPort, Upstreams, Zone};
-use crate::kernel::nft::Prefix;
 use simple_dns::{Packet, RCODE};
 use std::net::IpAddr;
 use std::sync::LazyLock;
@@ -47,7 +46,7 @@ fn check_reply(query: &[u8], reply: &[u8], limit: usize) {
 /// resolve it.
 fn test_zone() -> (Zone, ClientView) {
     let mut zone = Zone::default();
-    let block = Prefix::parse("10.0.0.0/24").expect("a block");
+    let block = crate::cidr::parse("10.0.0.0/24").expect("a block");
     zone.add_network("n", "front", vec![block]);
     let task = |at: u8| {
         let (v4, v6) = ([10, 0, 0, at], [0xfd00, 0, 0, 0, 0, 0, 0, at.into()]);

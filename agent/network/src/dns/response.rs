@@ -297,11 +297,10 @@ fn reverse_address(name: &str) -> Option<IpAddr> {
 mod tests {
     use super::*;
     use crate::dns::zone::{Service, Upstreams};
-    use crate::kernel::nft::Prefix;
 
     fn zone(backends: u8) -> (Zone, ClientView) {
         let mut zone = Zone::default();
-        let block = Prefix::parse("10.0.0.0/24").unwrap();
+        let block = crate::cidr::parse("10.0.0.0/24").unwrap();
         zone.add_network("n", "front", vec![block]);
         let task = |at: u8| {
             let address = IpAddr::from([10, 0, 0, at + 2]);

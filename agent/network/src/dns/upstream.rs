@@ -6,8 +6,8 @@
 use super::forward::UpstreamState;
 use super::zone::Upstreams;
 use crate::firewall::RESOLVER_IP;
-use crate::kernel::nft::Prefix;
 use crate::sandbox::etc_files::ResolvConf;
+use ipnet::IpNet;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice};
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::path::PathBuf;
@@ -63,10 +63,10 @@ impl NodeResolvers {
 /// Without an external route, only those on loopback or on its own networks are kept.
 pub(crate) fn select_upstreams(
     configured: &[String],
-    own: &[Prefix],
+    own: &[IpNet],
     has_external_route: bool,
 ) -> Upstreams {
-    let is_on_link = |ip: IpAddr| ip.is_loopback() || own.iter().any(|own| own.contains(ip));
+    let is_on_link = |ip: IpAddr| ip.is_loopback() || own.iter().any(|own| own.contains(&ip));
     let mut usable = parse_servers(configured);
     // Exclude the embedded resolver, which would forward to itself.
     usable.retain(|server| {
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn container_without_external_route_uses_only_on_link_servers() {
-        let own = [Prefix::parse("10.1.0.2/24").unwrap()];
+        let own = [crate::cidr::parse("10.1.0.2/24").unwrap()];
         let item = |configured: &[&str], has_external_route: bool| {
             let configured: Vec<String> =
                 configured.iter().map(|item| (*item).to_owned()).collect();

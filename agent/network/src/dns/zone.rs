@@ -1,6 +1,6 @@
 //! The DNS names on each network, and lookups in them. No I/O.
 
-use crate::kernel::nft::Prefix;
+use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,7 +13,7 @@ struct NetworkNames {
     /// The network's name, in lower case.
     network: String,
     /// The network's subnets. Reverse lookups of unknown addresses in them get NXDOMAIN.
-    subnets: Vec<Prefix>,
+    subnets: Vec<IpNet>,
     /// Addresses by lower-case name. An empty list means that the name exists without addresses.
     addresses: BTreeMap<String, Vec<IpAddr>>,
     /// Services by lower-case name.
@@ -89,7 +89,7 @@ pub(crate) enum Upstreams {
 }
 
 impl Zone {
-    pub(crate) fn add_network(&mut self, id: &str, name: &str, subnets: Vec<Prefix>) {
+    pub(crate) fn add_network(&mut self, id: &str, name: &str, subnets: Vec<IpNet>) {
         let names = self.0.entry(id.to_owned()).or_default();
         names.network = name.to_lowercase();
         names.subnets = subnets;
@@ -217,7 +217,7 @@ impl Zone {
         let mut subnets = networks().flat_map(|names| &names.subnets);
         match named {
             Some(name) => Lookup::Found(name),
-            None if subnets.any(|subnet| subnet.contains(address)) => Lookup::NxDomain,
+            None if subnets.any(|subnet| subnet.contains(&address)) => Lookup::NxDomain,
             None => client.unknown_name(),
         }
     }
@@ -315,7 +315,7 @@ mod tests {
         zone.add_network(
             "n2",
             "back",
-            Prefix::parse("10.2.0.0/16").into_iter().collect(),
+            crate::cidr::parse("10.2.0.0/16").into_iter().collect(),
         );
         zone.add("n1", "web", Some("10.1.0.2".parse().unwrap()));
         zone.add("n2", "postgres", Some("10.2.0.3".parse().unwrap()));

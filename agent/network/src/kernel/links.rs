@@ -6,7 +6,7 @@
 
 use super::bridge_port::BridgePortKind;
 use super::netlink::{Message, NetlinkSocket, flag};
-use super::nft::Prefix;
+use ipnet::IpNet;
 use rtnetlink::packet_core::{NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
@@ -81,7 +81,7 @@ impl Link {
 pub(crate) struct LinkSnapshot {
     pub(crate) links: Vec<Link>,
     /// Index of the link, and the address.
-    pub(crate) addresses: Vec<(u32, Prefix)>,
+    pub(crate) addresses: Vec<(u32, IpNet)>,
 }
 
 impl LinkSnapshot {
@@ -148,11 +148,11 @@ pub(crate) enum LinkOp {
     },
     AddAddress {
         name: String,
-        address: Prefix,
+        address: IpNet,
     },
     RemoveAddress {
         name: String,
-        address: Prefix,
+        address: IpNet,
     },
     /// Sets the default route for the gateway's IP family.
     SetDefaultRoute {
@@ -162,7 +162,7 @@ pub(crate) enum LinkOp {
     /// Adds an on-link route for the block.
     AddOnLinkRoute {
         name: String,
-        prefix: Prefix,
+        prefix: IpNet,
     },
 }
 
@@ -198,7 +198,7 @@ impl Links {
             .collect())
     }
 
-    fn addresses(&mut self) -> Result<Vec<(u32, Prefix)>> {
+    fn addresses(&mut self) -> Result<Vec<(u32, IpNet)>> {
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
         let replies = self.dump(request)?;
         Ok(replies
@@ -211,7 +211,7 @@ impl Links {
     }
 
     /// Returns the destinations of this namespace's unicast routes, except default routes.
-    pub(crate) fn routes(&mut self) -> Result<Vec<Prefix>> {
+    pub(crate) fn routes(&mut self) -> Result<Vec<IpNet>> {
         let request = RouteNetlinkMessage::GetRoute(RouteMessage::default());
         let replies = self.dump(request)?;
         Ok(replies
@@ -452,16 +452,16 @@ fn vxlan_message(name: &str, vxlan: &Vxlan, mtu: u32) -> LinkMessage {
     .build()
 }
 
-fn address_message(index: u32, address: Prefix) -> AddressMessage {
-    match address.address {
+fn address_message(index: u32, address: IpNet) -> AddressMessage {
+    match address.addr() {
         IpAddr::V4(v4) => AddressMessageBuilder::<Ipv4Addr>::new()
             .index(index)
-            .address(v4, address.length)
+            .address(v4, address.prefix_len())
             .build(),
         IpAddr::V6(v6) => {
             let mut message = AddressMessageBuilder::<Ipv6Addr>::new()
                 .index(index)
-                .address(v6, address.length)
+                .address(v6, address.prefix_len())
                 .build();
             // skep guarantees that the address is unique, so skip duplicate address detection,
             // which takes a second.
@@ -486,16 +486,16 @@ fn default_route(index: u32, gateway: IpAddr) -> RouteMessage {
     }
 }
 
-fn route_on_link(index: u32, prefix: Prefix) -> RouteMessage {
-    match prefix.address {
+fn route_on_link(index: u32, prefix: IpNet) -> RouteMessage {
+    match prefix.addr() {
         IpAddr::V4(v4) => RouteMessageBuilder::<Ipv4Addr>::new()
-            .destination_prefix(v4, prefix.length)
+            .destination_prefix(v4, prefix.prefix_len())
             .output_interface(index)
             // Without link scope, a gateway in this block would be rejected.
             .scope(RouteScope::Link)
             .build(),
         IpAddr::V6(v6) => RouteMessageBuilder::<Ipv6Addr>::new()
-            .destination_prefix(v6, prefix.length)
+            .destination_prefix(v6, prefix.prefix_len())
             .output_interface(index)
             .build(),
     }
@@ -552,7 +552,7 @@ fn parse_vxlan(data: &[InfoVxlan]) -> Vxlan {
     vxlan
 }
 
-fn parse_address(message: &AddressMessage) -> Option<(u32, Prefix)> {
+fn parse_address(message: &AddressMessage) -> Option<(u32, IpNet)> {
     let mut found = None;
     for attribute in &message.attributes {
         match attribute {
@@ -565,14 +565,11 @@ fn parse_address(message: &AddressMessage) -> Option<(u32, Prefix)> {
             _ => {}
         }
     }
-    let prefix = Prefix {
-        address: found?,
-        length: message.header.prefix_len,
-    };
+    let prefix = IpNet::new(found?, message.header.prefix_len).ok()?;
     Some((message.header.index, prefix))
 }
 
-fn parse_route(message: &RouteMessage) -> Option<Prefix> {
+fn parse_route(message: &RouteMessage) -> Option<IpNet> {
     let length = message.header.destination_prefix_length;
     if message.header.kind != RouteType::Unicast || length == 0 {
         return None;
@@ -582,5 +579,5 @@ fn parse_route(message: &RouteMessage) -> Option<Prefix> {
         RouteAttribute::Destination(RouteAddress::Inet6(v6)) => Some(IpAddr::V6(*v6)),
         _ => None,
     })?;
-    Some(Prefix { address, length })
+    IpNet::new(address, length).ok()
 }

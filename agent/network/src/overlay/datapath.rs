@@ -91,7 +91,7 @@ impl Datapath {
             false => self.mtu,
         };
         let mut subnets = config.subnets.iter();
-        match subnets.any(|subnet| subnet.prefix.address.is_ipv6()) {
+        match subnets.any(|subnet| subnet.prefix.addr().is_ipv6()) {
             // IPv6 has a minimum MTU. Packets too large for the path are fragmented.
             true => mtu.max(MTU_MIN),
             false => mtu,

@@ -13,7 +13,7 @@ mod vxlan;
 
 use crate::kernel::fdb::FdbEntry;
 use crate::kernel::links::LinkSnapshot;
-use crate::kernel::nft::Prefix;
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use skep_control::discovery::{Routes, mac_on_network};
 use skep_control::model::{Address, NetworkId, NodeId};
@@ -167,14 +167,11 @@ impl Tunnels {
     }
 
     /// The node's own addresses on a network.
-    pub(super) fn node_addresses(&self, network: &str) -> Vec<Prefix> {
+    pub(super) fn node_addresses(&self, network: &str) -> Vec<IpNet> {
         let local = self.local_vtep.iter().flat_map(|local| &local.addresses);
         local
             .filter(|address| address.network.as_str() == network)
-            .map(|address| Prefix {
-                address: address.ip,
-                length: address.prefix_len,
-            })
+            .filter_map(|address| IpNet::new(address.ip, address.prefix_len).ok())
             .collect()
     }
 
@@ -262,7 +259,7 @@ impl Tunnels {
     pub(super) fn source_address(&self, snapshot: &LinkSnapshot) -> Option<IpAddr> {
         let data_path = self.local_vtep.as_ref()?.data_path;
         let mut addresses = snapshot.addresses.iter();
-        let is_own = addresses.any(|(_, own)| own.address == data_path);
+        let is_own = addresses.any(|(_, own)| own.addr() == data_path);
         is_own.then_some(data_path)
     }
 }
@@ -297,7 +294,7 @@ fn clamp_link_mtu(link: Option<u32>) -> u32 {
 /// Returns the MTU of the link that has this address.
 fn mtu_for_address(snapshot: &LinkSnapshot, address: IpAddr) -> Option<u32> {
     let mut addresses = snapshot.addresses.iter();
-    let (index, _) = addresses.find(|(_, own)| own.address == address)?;
+    let (index, _) = addresses.find(|(_, own)| own.addr() == address)?;
     let link = snapshot.links.iter().find(|link| link.index == *index)?;
     Some(link.mtu)
 }
@@ -401,7 +398,7 @@ mod tests {
         for address in ["192.0.2.1/24", "2001:db8::1/64"] {
             snapshot
                 .addresses
-                .push((3, Prefix::parse(address).unwrap()));
+                .push((3, crate::cidr::parse(address).unwrap()));
         }
         assert_eq!(mtu(&tunnels, &snapshot), (8950, 1398));
         tunnels.local_vtep.as_mut().unwrap().data_path = "2001:db8::1".parse().unwrap();

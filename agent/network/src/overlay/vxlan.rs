@@ -8,11 +8,11 @@ use crate::controller::NetworkController;
 use crate::kernel::bridge_port::BridgePortKind;
 use crate::kernel::fdb::FdbEntry;
 use crate::kernel::links::{LinkOp, LinkSnapshot, Vxlan};
-use crate::kernel::nft::Prefix;
 use crate::kernel::sysctl;
 use crate::plan::{DesiredPort, DesiredTunnel};
 use crate::sandbox::endpoint;
 use crate::store::config::{NetworkConfig, network_config};
+use ipnet::IpNet;
 use skep_base::error::{Error, Kind, Result};
 use skep_control::discovery::Routes;
 use skep_control::model::{EndpointSettings, Network as NetworkRecord};
@@ -86,19 +86,17 @@ impl NetworkController {
     }
 
     /// The addresses of a network's bridge.
-    pub(crate) fn bridge_addresses(&self, network: &str, config: &NetworkConfig) -> Vec<Prefix> {
+    pub(crate) fn bridge_addresses(&self, network: &str, config: &NetworkConfig) -> Vec<IpNet> {
         if config.is_ingress {
             return self.tunnels.node_addresses(network);
         }
         if config.vni != 0 && config.internal {
             return Vec::new();
         }
-        let gateways = config.subnets.iter().filter_map(|subnet| {
-            Some(Prefix {
-                address: subnet.gateway?,
-                length: subnet.prefix.length,
-            })
-        });
+        let gateways = config
+            .subnets
+            .iter()
+            .filter_map(|subnet| IpNet::new(subnet.gateway?, subnet.prefix.prefix_len()).ok());
         gateways.collect()
     }
 
@@ -244,7 +242,7 @@ impl NetworkController {
 fn disable_ipv6_autoconf(tunnel: &DesiredTunnel, config: &NetworkConfig) {
     let mut subnets = config.subnets.iter();
     let proxies_ndp =
-        tunnel.vxlan.is_some() && subnets.any(|subnet| subnet.prefix.address.is_ipv6());
+        tunnel.vxlan.is_some() && subnets.any(|subnet| subnet.prefix.addr().is_ipv6());
     let disabled = if proxies_ndp { "0" } else { "1" };
     // A kernel without IPv6 has no such file.
     for (key, value) in [("addr_gen_mode", "1"), ("disable_ipv6", disabled)] {

@@ -23,7 +23,7 @@ impl Interfaces {
                 .addresses
                 .iter()
                 .filter(|(on, _)| *on == link.index);
-            let own = own.map(|(_, prefix)| prefix.address);
+            let own = own.map(|(_, prefix)| prefix.addr());
             let own = own.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
             interfaces.0.insert(link.name.clone(), own.collect());
         }
@@ -168,7 +168,6 @@ fn explicit_ip(binding: &PortBinding) -> Option<IpAddr> {
 mod tests {
     use super::*;
     use crate::kernel::links::Link;
-    use crate::kernel::nft::Prefix;
 
     fn link_snapshot(addresses: &[&str]) -> LinkSnapshot {
         let link = |index, name: &str, alias: &str| Link {
@@ -179,8 +178,8 @@ mod tests {
         };
         let own = addresses
             .iter()
-            .map(|item| (2, Prefix::parse(item).unwrap()));
-        let bridge = (3, Prefix::parse("10.0.0.1/24").unwrap());
+            .map(|item| (2, crate::cidr::parse(item).unwrap()));
+        let bridge = (3, crate::cidr::parse("10.0.0.1/24").unwrap());
         LinkSnapshot {
             links: vec![link(2, "eth0", ""), link(3, "br-1", "skep net")],
             addresses: own.chain([bridge]).collect(),

@@ -160,13 +160,13 @@ pub(crate) fn published_ports(sandbox: &Sandbox, mode: &str) -> Vec<PublishedPor
             let host: IpAddr = host;
             let mut same_family = targets.iter();
             let same_family =
-                same_family.find(|target| Family::of(target.address) == Family::of(host));
+                same_family.find(|target| Family::of(target.addr()) == Family::of(host));
             let target = same_family.or_else(|| targets.first().filter(|_| host.is_ipv6()));
             published.extend(target.map(|target| PublishedPort {
                 host,
                 port: host_port,
                 protocol,
-                targets: vec![(target.address, number)],
+                targets: vec![(target.addr(), number)],
             }));
         }
     }

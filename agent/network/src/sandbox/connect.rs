@@ -53,7 +53,7 @@ impl NetworkController {
         };
         let changed = self.apply_endpoints(container, sandbox);
         let released = endpoint::addresses(&endpoint);
-        let released = released.into_iter().map(|prefix| prefix.address).collect();
+        let released = released.into_iter().map(|prefix| prefix.addr()).collect();
         warn_on_error(
             "flows",
             conntrack::flush(FlowFilter::Addresses(&released, None)),

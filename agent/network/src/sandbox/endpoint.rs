@@ -3,8 +3,8 @@
 
 use super::AttachRequest;
 use crate::ipam::Pool;
-use crate::kernel::nft::Prefix;
 use crate::store::config::{NetworkConfig, default_mac, format_mac, parse_mac};
+use ipnet::IpNet;
 use skep_base::error::{Error, Result};
 use skep_control::discovery::{endpoint_id, mac_for_ip};
 use skep_control::model::{ContainerId, EndpointSettings, Network as NetworkRecord};
@@ -22,7 +22,7 @@ pub(crate) fn veth_name(endpoint: &EndpointSettings) -> String {
 }
 
 /// Returns an endpoint's addresses with their prefix lengths.
-pub(crate) fn addresses(endpoint: &EndpointSettings) -> Vec<Prefix> {
+pub(crate) fn addresses(endpoint: &EndpointSettings) -> Vec<IpNet> {
     let pairs = [
         (&endpoint.ip_address, endpoint.ip_prefix_len),
         (
@@ -32,10 +32,7 @@ pub(crate) fn addresses(endpoint: &EndpointSettings) -> Vec<Prefix> {
     ];
     pairs
         .into_iter()
-        .filter_map(|(address, length)| {
-            let address = address.parse().ok()?;
-            Some(Prefix { address, length })
-        })
+        .filter_map(|(address, length)| IpNet::new(address.parse().ok()?, length).ok())
         .collect()
 }
 
@@ -115,18 +112,18 @@ pub(crate) fn allocate(
             return Err(e);
         }
     };
-    let gateway = |prefix: Prefix| {
+    let gateway = |prefix: IpNet| {
         let subnet = config.subnets.iter().find(|s| s.prefix == prefix)?;
         (!config.internal && !config.is_ingress).then_some(subnet.gateway?.to_string())
     };
     if let Some((address, prefix)) = v4 {
         endpoint.ip_address = address.to_string();
-        endpoint.ip_prefix_len = prefix.length;
+        endpoint.ip_prefix_len = prefix.prefix_len();
         endpoint.gateway = gateway(prefix).unwrap_or_default();
     }
     if let Some((address, prefix)) = v6 {
         endpoint.global_ipv6_address = address.to_string();
-        endpoint.global_ipv6_prefix_len = prefix.length;
+        endpoint.global_ipv6_prefix_len = prefix.prefix_len();
         endpoint.ipv6_gateway = gateway(prefix).unwrap_or_default();
     }
     let mac = match v4.or(v6) {
@@ -172,7 +169,7 @@ fn requested_mac(text: &str) -> Result<Option<[u8; 6]>> {
 }
 
 /// The result of an allocation: the address and its subnet.
-type Allocation = Result<Option<(IpAddr, Prefix)>>;
+type Allocation = Result<Option<(IpAddr, IpNet)>>;
 
 /// Takes the overlay address that the leader assigned, which is unique in the cluster. Never
 /// allocates locally, since another node might use the same address.
@@ -209,7 +206,7 @@ fn allocate_from_pool(pools: &mut [Pool], v4: bool, requested: &str) -> Allocati
 }
 
 fn has_family(pool: &Pool, v4: bool) -> bool {
-    pool.subnet().address.is_ipv4() == v4
+    pool.subnet().addr().is_ipv4() == v4
 }
 
 /// Parses an address and finds the pool that contains it.
@@ -230,7 +227,7 @@ fn find_pool<'a>(
         })?;
     let mut candidates = pools.iter_mut().filter(|pool| has_family(pool, v4));
     let pool = candidates
-        .find(|pool| pool.subnet().contains(requested))
+        .find(|pool| pool.subnet().contains(&requested))
         .ok_or_else(|| {
             Error::invalid(format!(
                 "invalid endpoint settings:\nno configured subnet or ip-range contain the IP address {requested}"
@@ -239,7 +236,7 @@ fn find_pool<'a>(
     Ok((requested, pool))
 }
 
-fn release(pools: &mut [Pool], allocated: Option<&(IpAddr, Prefix)>) {
+fn release(pools: &mut [Pool], allocated: Option<&(IpAddr, IpNet)>) {
     let Some((address, prefix)) = allocated else {
         return;
     };

@@ -14,7 +14,7 @@ impl NetworkController {
         let addresses: Vec<String> = ordered
             .iter()
             .flat_map(|(_, e)| endpoint::addresses(e))
-            .map(|prefix| prefix.address.to_string())
+            .map(|prefix| prefix.addr().to_string())
             .collect();
         let gateway = self.host_gateway(ordered.iter().map(|(_, endpoint)| *endpoint));
         let others = [request.extra_hosts.clone(), self.linked_hosts(request)].concat();

@@ -30,7 +30,7 @@ impl NetworkController {
             lines.extend(
                 addresses
                     .iter()
-                    .map(|prefix| format!("{names}:{}", prefix.address)),
+                    .map(|prefix| format!("{names}:{}", prefix.addr())),
             );
         }
         lines

@@ -4,9 +4,9 @@ use super::endpoint::{addresses, gateways};
 use crate::dns::Sockets;
 use crate::kernel::links::{LinkOp, LinkSnapshot, Links};
 use crate::kernel::netns::run_in_netns;
-use crate::kernel::nft::Prefix;
 use crate::kernel::sysctl;
 use crate::store::config::Subnet;
+use ipnet::IpNet;
 use skep_backend::endpoint_options;
 use skep_base::error::{Error, Result};
 use skep_control::model::EndpointSettings;
@@ -54,8 +54,8 @@ pub(crate) fn configure(
         let addresses = addresses(endpoint);
         let link_local = endpoint_options::link_local_ips(endpoint)?.into_iter();
         let mut all = addresses.clone();
-        all.extend(link_local.map(|(address, length)| Prefix { address, length }));
-        if all.iter().any(|prefix| prefix.address.is_ipv6()) {
+        all.extend(link_local.filter_map(|(address, length)| IpNet::new(address, length).ok()));
+        if all.iter().any(|prefix| prefix.addr().is_ipv6()) {
             sysctl::set(&format!("net/ipv6/conf/{name}/disable_ipv6"), "0")?;
         }
         for (path, value) in endpoint_options::sysctls(endpoint, name)? {
@@ -84,10 +84,10 @@ pub(crate) fn configure(
 
 /// Returns whether `own` has an address of the block's IP family, and that address is outside the
 /// block.
-fn is_other_subnet(subnet_prefix: Prefix, own: &[Prefix]) -> bool {
-    let is_v4 = subnet_prefix.address.is_ipv4();
-    let own = own.iter().find(|own| own.address.is_ipv4() == is_v4);
-    own.is_some_and(|own| !subnet_prefix.contains(own.address))
+fn is_other_subnet(subnet_prefix: IpNet, own: &[IpNet]) -> bool {
+    let is_v4 = subnet_prefix.addr().is_ipv4();
+    let own = own.iter().find(|own| own.addr().is_ipv4() == is_v4);
+    own.is_some_and(|own| !subnet_prefix.contains(&own.addr()))
 }
 
 /// Sets the MTU of the interface that has the endpoint's addresses.
@@ -144,13 +144,13 @@ fn endpoint_interface(
     endpoint: &EndpointSettings,
     gateway: IpAddr,
 ) -> Option<String> {
-    let own: Prefix = addresses(endpoint)
+    let own: IpNet = addresses(endpoint)
         .into_iter()
-        .find(|own| own.address.is_ipv4() == gateway.is_ipv4())?;
+        .find(|own| own.addr().is_ipv4() == gateway.is_ipv4())?;
     link_with_address(snapshot, own)
 }
 
-fn link_with_address(snapshot: &LinkSnapshot, own: Prefix) -> Option<String> {
+fn link_with_address(snapshot: &LinkSnapshot, own: IpNet) -> Option<String> {
     let (index, _) = snapshot
         .addresses
         .iter()

@@ -55,7 +55,7 @@ impl Teardowns {
         let addresses: BTreeSet<IpAddr> = endpoints
             .iter()
             .flat_map(endpoint::addresses)
-            .map(|prefix| prefix.address)
+            .map(|prefix| prefix.addr())
             .collect();
         let addressed = endpoints
             .iter()
@@ -113,7 +113,7 @@ impl Teardowns {
             endpoint.network_id == network
                 && assigned
                     .iter()
-                    .any(|assigned| addresses.contains(&assigned.address))
+                    .any(|assigned| addresses.contains(&assigned.addr()))
         };
         let owners = self
             .0

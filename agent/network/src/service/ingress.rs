@@ -11,10 +11,11 @@ use crate::firewall::PublishedPort;
 use crate::kernel::fib_rules::PolicyRouting;
 use crate::kernel::links::{LinkOp, Links};
 use crate::kernel::netns::{exists, run_in_netns};
-use crate::kernel::nft::{Firewall, Prefix, RETURN_TABLE};
+use crate::kernel::nft::{Firewall, RETURN_TABLE};
 use crate::kernel::sysctl;
 use crate::sandbox::Sandbox;
 use crate::sandbox::endpoint::{addresses, by_priority, gateways};
+use ipnet::IpNet;
 use skep_base::error::Result;
 use skep_control::discovery::Routes;
 use skep_control::model::{EndpointSettings, NetworkId};
@@ -27,7 +28,7 @@ struct IngressContainer<'a> {
     /// The container's name.
     task: &'a str,
     netns: PathBuf,
-    addresses: Vec<Prefix>,
+    addresses: Vec<IpNet>,
     /// The source addresses of its default routes, at most one per IP family.
     default_sources: Vec<IpAddr>,
 }
@@ -82,7 +83,7 @@ impl NetworkController {
         let containers = self.containers.values();
         let endpoints = containers.flat_map(|attached| attached.sandbox.endpoints.values());
         let prefixes = endpoints.flat_map(addresses);
-        prefixes.map(|prefix| prefix.address).collect()
+        prefixes.map(|prefix| prefix.addr()).collect()
     }
 
     /// Deletes the conntrack entries of containers that have left the cluster. Further packets of
@@ -180,7 +181,7 @@ fn default_sources(sandbox: &Sandbox, mode: &str) -> Vec<IpAddr> {
             gateways.any(|gateway| gateway.is_ipv4() == is_v4)
         });
         let own = addresses(out.next()?.1).into_iter();
-        let mut own = own.map(|prefix| prefix.address);
+        let mut own = own.map(|prefix| prefix.addr());
         own.find(|address| address.is_ipv4() == is_v4)
     };
     [first_source(true), first_source(false)]
@@ -198,7 +199,7 @@ fn install_return_routes(
     let own: Vec<IpAddr> = member
         .addresses
         .iter()
-        .map(|prefix| prefix.address)
+        .map(|prefix| prefix.addr())
         .collect();
     // Skip routes for an IP family that the container does not have.
     let has = |is_v4: bool| own.iter().any(|address| address.is_ipv4() == is_v4);
@@ -210,7 +211,7 @@ fn install_return_routes(
     run_in_netns(&member.netns, || {
         let actual = Links::open()?.snapshot()?;
         let mut assigned = actual.addresses.iter();
-        let index = assigned.find(|(_, assigned)| own.contains(&assigned.address));
+        let index = assigned.find(|(_, assigned)| own.contains(&assigned.addr()));
         let index = index.map(|(index, _)| *index);
         let Some(link) = actual.links.iter().find(|link| Some(link.index) == index) else {
             return Ok(());

@@ -9,8 +9,9 @@
 //! nftables rule changes when nodes join or leave.
 
 use super::OpenPorts;
-use crate::firewall::{PRIORITY_DESTINATION_NAT, base_chain, host_prefix};
-use crate::kernel::nft::{ChainType, Expression, Family, Hook, Prefix, Protocol, Rule, Ruleset};
+use crate::firewall::{PRIORITY_DESTINATION_NAT, base_chain};
+use crate::kernel::nft::{ChainType, Expression, Family, Hook, Protocol, Rule, Ruleset};
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use skep_control::discovery::{NodeRoute, mac_on_network};
 use skep_control::model::NetworkId;
@@ -91,7 +92,7 @@ pub(super) fn return_routes(nodes: &[NodeRoute], network: &NetworkId) -> BTreeSe
 /// there, `open` its allowed ports, and `default_sources` the source addresses of its default routes.
 pub(super) fn ruleset(
     interface: &str,
-    own: &[Prefix],
+    own: &[IpNet],
     default_sources: &[IpAddr],
     open: &OpenPorts,
 ) -> Ruleset {
@@ -161,20 +162,20 @@ fn admission_rules(interface: &str, open: &OpenPorts) -> Vec<Rule> {
 /// Returns rules that route replies by their flow's mark. A container without a default route gets
 /// one on the ingress interface so that it can reply, and these rules reject its other traffic on
 /// that route.
-fn reply_rules(interface: &str, own: &[Prefix], default_sources: &[IpAddr]) -> Vec<Rule> {
+fn reply_rules(interface: &str, own: &[IpNet], default_sources: &[IpAddr]) -> Vec<Rule> {
     let unrouted = own
         .iter()
-        .filter(|own| lacks_default_route(own.address, default_sources));
-    let unrouted: Vec<&Prefix> = unrouted.collect();
+        .filter(|own| lacks_default_route(own.addr(), default_sources));
+    let unrouted: Vec<&IpNet> = unrouted.collect();
     if unrouted.is_empty() {
         return vec![vec![Expression::RestoreMark]];
     }
     let mut rules = vec![vec![Expression::RestoreMark, Expression::Accept]];
     for prefix in unrouted {
-        let family = || Expression::Family(Family::of(prefix.address));
+        let family = || Expression::Family(Family::of(prefix.addr()));
         rules.push(vec![
             family(),
-            Expression::Destination(prefix.network()),
+            Expression::Destination(prefix.trunc()),
             Expression::Accept,
         ]);
         // The node would drop this traffic anyway. Rejecting it here makes it fail immediately.
@@ -200,10 +201,10 @@ pub(super) fn lacks_default_route(own: IpAddr, default_sources: &[IpAddr]) -> bo
 /// Returns rules that DNAT external clients' UDP datagrams to the source address of the container's
 /// default route. A wildcard-bound socket replies from that address, because it is chosen before
 /// any mark applies.
-fn udp_dnat_rules(interface: &str, own: &[Prefix], default_sources: &[IpAddr]) -> Vec<Rule> {
+fn udp_dnat_rules(interface: &str, own: &[IpNet], default_sources: &[IpAddr]) -> Vec<Rule> {
     let mut rules = Vec::new();
     for prefix in own {
-        let is_v4 = prefix.address.is_ipv4();
+        let is_v4 = prefix.addr().is_ipv4();
         let Some(default_sources) = default_sources
             .iter()
             .find(|default_sources| default_sources.is_ipv4() == is_v4)
@@ -212,9 +213,9 @@ fn udp_dnat_rules(interface: &str, own: &[Prefix], default_sources: &[IpAddr]) -
         };
         rules.push(vec![
             Expression::InputIs(interface.into()),
-            Expression::Family(Family::of(prefix.address)),
-            Expression::SourceNot(prefix.network()),
-            Expression::Destination(host_prefix(prefix.address)),
+            Expression::Family(Family::of(prefix.addr())),
+            Expression::SourceNot(prefix.trunc()),
+            Expression::Destination(IpNet::from(prefix.addr())),
             Expression::Protocol(Protocol::Udp),
             Expression::DnatAddress(*default_sources),
         ]);
@@ -261,7 +262,7 @@ mod tests {
 
     #[test]
     fn container_without_default_route_may_only_send_replies() {
-        let own = [Prefix::parse("10.0.0.5/24").unwrap()];
+        let own = [crate::cidr::parse("10.0.0.5/24").unwrap()];
         let last = |default_sources: &[IpAddr]| {
             let rules = reply_rules("eth0", &own, default_sources);
             (

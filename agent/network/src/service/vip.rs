@@ -11,8 +11,9 @@
 //! from its own address.
 
 use super::ServiceAttachment;
-use crate::firewall::{PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, base_chain, host_prefix};
+use crate::firewall::{PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, base_chain};
 use crate::kernel::nft::{Chain, ChainType, Expression, Family, Hook, Protocol, Ruleset, TABLE};
+use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -67,7 +68,7 @@ pub(crate) fn table(vips: &VipBackends) -> Ruleset {
         let match_vip = || {
             vec![
                 Expression::Family(Family::of(*virtual_ip)),
-                Expression::Destination(host_prefix(*virtual_ip)),
+                Expression::Destination(IpNet::from(*virtual_ip)),
             ]
         };
         let rule = |steps: &[Expression]| [match_vip(), steps.to_vec()].concat();

@@ -4,7 +4,8 @@
 //! Invariant: an unparsable option falls back to Docker's default, since records are validated when
 //! they are created.
 
-use crate::kernel::nft::Prefix;
+use crate::cidr;
+use ipnet::IpNet;
 use siphasher::sip::SipHasher13;
 use skep_control::model::{IpamConfig, Network as NetworkRecord, NetworkSpec};
 use std::hash::Hasher;
@@ -46,9 +47,9 @@ impl DriverKind {
 /// One subnet of a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Subnet {
-    pub(crate) prefix: Prefix,
+    pub(crate) prefix: IpNet,
     pub(crate) gateway: Option<IpAddr>,
-    pub(crate) range: Option<Prefix>,
+    pub(crate) range: Option<IpNet>,
     /// Addresses that are never allocated.
     pub(crate) reserved: Vec<IpAddr>,
 }
@@ -160,7 +161,7 @@ fn parse_subnets(spec: &NetworkSpec) -> Vec<Subnet> {
             .iter_mut()
             .filter(|subnet_config| subnet_config.gateway.is_none())
         {
-            let first = subnet.prefix.nth(1);
+            let first = cidr::default_gateway(subnet.prefix);
             subnet.gateway = Some(first);
             subnet.reserved.push(first);
         }
@@ -170,7 +171,7 @@ fn parse_subnets(spec: &NetworkSpec) -> Vec<Subnet> {
 
 /// Parses an IPAM config. Returns `None` if its subnet is invalid.
 pub(super) fn parse_subnet(config: &IpamConfig) -> Option<Subnet> {
-    let prefix = Prefix::parse(&config.subnet)?.network();
+    let prefix = cidr::parse(&config.subnet)?.trunc();
     // Some clients write the gateway with the subnet's length.
     let plain = |text: &str| text.split('/').next()?.parse::<IpAddr>().ok();
     let gateway = plain(&config.gateway);
@@ -178,7 +179,7 @@ pub(super) fn parse_subnet(config: &IpamConfig) -> Option<Subnet> {
     Some(Subnet {
         prefix,
         gateway,
-        range: Prefix::parse(&config.ip_range).map(Prefix::network),
+        range: cidr::parse(&config.ip_range).map(|range| range.trunc()),
         reserved: gateway
             .into_iter()
             .chain(auxiliary.filter_map(|text| plain(text)))

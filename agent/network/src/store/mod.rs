@@ -8,9 +8,9 @@
 pub(crate) mod config;
 mod config_from;
 
-use crate::kernel::nft::Prefix;
-use crate::macvlan;
+use crate::{cidr, macvlan};
 use config::{DEFAULT_BRIDGE, option, parse_bool, parse_subnet};
+use ipnet::IpNet;
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
 use skep_control::model::{
@@ -46,7 +46,7 @@ pub(crate) struct Catalog {
 impl Catalog {
     /// Loads the catalog and adds any missing predefined networks. `occupied` holds the prefixes
     /// that the host already has routes for.
-    pub(crate) fn open(data_dir: &Path, occupied: &[Prefix], now: WallTime) -> Result<Self> {
+    pub(crate) fn open(data_dir: &Path, occupied: &[IpNet], now: WallTime) -> Result<Self> {
         let dir = data_dir.join("node");
         std::fs::create_dir_all(&dir).map_err(|e| disk::io_error("create", &dir, &e))?;
         let path = dir.join("networks");
@@ -73,12 +73,7 @@ impl Catalog {
         Ok(catalog)
     }
 
-    fn predefined_spec(
-        &self,
-        name: &str,
-        driver: &str,
-        occupied: &[Prefix],
-    ) -> Result<NetworkSpec> {
+    fn predefined_spec(&self, name: &str, driver: &str, occupied: &[IpNet]) -> Result<NetworkSpec> {
         let mut spec = NetworkSpec {
             name: name.into(),
             driver: driver.into(),
@@ -171,7 +166,7 @@ impl Catalog {
     pub(crate) fn create(
         &mut self,
         mut spec: NetworkSpec,
-        occupied: &[Prefix],
+        occupied: &[IpNet],
         now: WallTime,
     ) -> Result<NetworkId> {
         self.check_name(&spec.name)?;
@@ -273,8 +268,8 @@ impl Catalog {
         Ok(())
     }
 
-    fn allocate_subnets(&self, spec: &mut NetworkSpec, occupied: &[Prefix]) -> Result<()> {
-        let mut in_use: Vec<Prefix> = self.subnets().collect();
+    fn allocate_subnets(&self, spec: &mut NetworkSpec, occupied: &[IpNet]) -> Result<()> {
+        let mut in_use: Vec<IpNet> = self.subnets().collect();
         // A macvlan network's gateway is on the external LAN, so none is assigned here.
         let has_gateway = spec.driver != macvlan::DRIVER;
         for config in &mut spec.ipam.config {
@@ -286,7 +281,7 @@ impl Catalog {
             };
             if in_use
                 .iter()
-                .any(|in_use| in_use.overlaps(requested.prefix))
+                .any(|in_use| cidr::overlaps(*in_use, requested.prefix))
             {
                 return Err(Error::forbidden(
                     "invalid pool request: Pool overlaps with other one on this address space",
@@ -294,12 +289,12 @@ impl Catalog {
             }
             in_use.push(requested.prefix);
             if requested.gateway.is_none() && has_gateway {
-                config.gateway = requested.prefix.nth(1).to_string();
+                config.gateway = cidr::default_gateway(requested.prefix).to_string();
             }
         }
         let has = |v4: bool| {
             let mut prefixes = spec.ipam.config.iter().filter_map(parse_subnet);
-            prefixes.any(|s| s.prefix.address.is_ipv4() == v4)
+            prefixes.any(|s| s.prefix.addr().is_ipv4() == v4)
         };
         let (has_v4, has_v6) = (has(true), has(false));
         let mut missing = Vec::new();
@@ -318,34 +313,28 @@ impl Catalog {
         Ok(())
     }
 
-    fn subnets(&self) -> impl Iterator<Item = Prefix> {
+    fn subnets(&self) -> impl Iterator<Item = IpNet> {
         let networks = self.all().filter(|record| !record.spec.config_only);
         let configs = networks.flat_map(|record| &record.spec.ipam.config);
         configs.filter_map(parse_subnet).map(|subnet| subnet.prefix)
     }
 
     /// Returns the first subnet of Docker's default pools that overlaps no network or host route.
-    fn free_subnet(&self, occupied: &[Prefix]) -> Result<IpamConfig> {
-        let in_use: Vec<Prefix> = self.subnets().chain(occupied.iter().copied()).collect();
+    fn free_subnet(&self, occupied: &[IpNet]) -> Result<IpamConfig> {
+        let in_use: Vec<IpNet> = self.subnets().chain(occupied.iter().copied()).collect();
         for (block, length) in POOLS {
-            let Some(block) = Prefix::parse(block) else {
-                continue;
-            };
-            let step = 1u128 << (32 - length);
-            let mut first = block.first();
-            while first <= block.last() {
-                let candidate = Prefix {
-                    address: block.nth(first - block.first()),
-                    length,
-                };
-                if !in_use.iter().any(|in_use| in_use.overlaps(candidate)) {
+            let candidates = cidr::parse(block).and_then(|block| block.subnets(length).ok());
+            for candidate in candidates.into_iter().flatten() {
+                if !in_use
+                    .iter()
+                    .any(|in_use| cidr::overlaps(*in_use, candidate))
+                {
                     return Ok(IpamConfig {
                         subnet: candidate.to_string(),
-                        gateway: candidate.nth(1).to_string(),
+                        gateway: cidr::default_gateway(candidate).to_string(),
                         ..IpamConfig::default()
                     });
                 }
-                first += step;
             }
         }
         Err(Error::invalid(
@@ -387,7 +376,7 @@ fn check_driver(spec: &mut NetworkSpec) -> Result<()> {
 fn check_bridge(spec: &NetworkSpec) -> Result<()> {
     let subnets = || spec.ipam.config.iter().filter_map(parse_subnet);
     let v4_count = subnets()
-        .filter(|subnet_config| subnet_config.prefix.address.is_ipv4())
+        .filter(|subnet_config| subnet_config.prefix.addr().is_ipv4())
         .count();
     if spec.driver == "bridge" && (v4_count > 1 || subnets().count() - v4_count > 1) {
         return Err(Error::forbidden(
@@ -427,13 +416,10 @@ fn unique_local_subnet() -> IpamConfig {
     let mut octets = [0; 16];
     octets[0] = 0xfd;
     octets[1..8].copy_from_slice(&random);
-    let block = Prefix {
-        address: IpAddr::from(octets),
-        length: 64,
-    };
+    let block = IpNet::new_assert(IpAddr::from(octets), 64);
     IpamConfig {
         subnet: block.to_string(),
-        gateway: block.nth(1).to_string(),
+        gateway: cidr::default_gateway(block).to_string(),
         ..IpamConfig::default()
     }
 }
@@ -445,7 +431,7 @@ mod tests {
 
     fn catalog(occupied: &[&str]) -> (Catalog, PathBuf) {
         let dir = std::env::temp_dir().join(format!("skep-net-{}", crate::random_hex::<8>()));
-        let occupied: Vec<_> = occupied.iter().filter_map(|p| Prefix::parse(p)).collect();
+        let occupied: Vec<_> = occupied.iter().filter_map(|p| cidr::parse(p)).collect();
         let catalog = Catalog::open(&dir, &occupied, WallTime::default()).unwrap();
         (catalog, dir)
     }

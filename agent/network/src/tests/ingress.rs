@@ -128,7 +128,7 @@ impl TestNode {
             crate::kernel::sysctl::set("net/ipv6/conf/eth0/disable_ipv6", "0")?;
             let mut links = Links::open()?;
             for address in addresses {
-                let address = Prefix::parse(address).unwrap();
+                let address = crate::cidr::parse(address).unwrap();
                 let name = "eth0".into();
                 links.apply(&[LinkOp::AddAddress { name, address }])?;
             }

@@ -63,7 +63,7 @@ fn macvlan_containers_are_reachable_on_the_lan() {
         run_in_netns(&external, || {
             Links::open()?.apply(&[LinkOp::AddAddress {
                 name: "lo".into(),
-                address: Prefix::parse("198.51.100.1/32").unwrap(),
+                address: crate::cidr::parse("198.51.100.1/32").unwrap(),
             }])
         })
         .unwrap();

@@ -18,7 +18,6 @@ mod userspace_overlay;
 use crate::controller::{HostFiles, NetworkController};
 use crate::kernel::links::{LinkOp, LinkSnapshot, Links};
 use crate::kernel::netns::{NetnsDir, run_in_netns};
-use crate::kernel::nft::Prefix;
 use crate::sandbox::{AttachRequest, LiveContainer, Sandbox};
 use crate::{Options, random_hex};
 use rustix::mount::UnmountFlags;
@@ -124,7 +123,7 @@ impl TestNode {
         };
         let address = |name: &str, address: &str| LinkOp::AddAddress {
             name: name.into(),
-            address: Prefix::parse(address).unwrap(),
+            address: crate::cidr::parse(address).unwrap(),
         };
         links
             .apply(&[bridge, address("wire", "192.0.2.1/24")])

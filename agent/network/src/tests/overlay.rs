@@ -106,7 +106,7 @@ pub(super) fn two_nodes(mtu: u32, test: impl FnOnce(&NodeThread, &NodeThread)) {
 fn address_ops(name: &str, number: u8) -> Vec<LinkOp> {
     let add = |address: String| LinkOp::AddAddress {
         name: name.into(),
-        address: Prefix::parse(&address).unwrap(),
+        address: crate::cidr::parse(&address).unwrap(),
     };
     vec![
         add(format!("192.0.2.{number}/24")),

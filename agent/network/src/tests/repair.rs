@@ -5,6 +5,7 @@ use super::*;
 use crate::kernel::bridge_port::BridgePortKind;
 use crate::kernel::fdb::FdbEntry;
 use crate::kernel::links::{Link, Vxlan, encode_message};
+use ipnet::IpNet;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::route::{RouteProtocol, RouteScope};
@@ -97,8 +98,8 @@ fn repair_reverts_external_changes_and_leaves_foreign_links_alone() {
         let all: Vec<Option<BridgePortKind>> = port_kinds(before.0.clone()).into_values().collect();
         assert!(all.contains(&Some(container)) && all.contains(&Some(BridgePortKind::Tunnel)));
         let remove = |name: &str| vec![LinkOp::Remove { name: name.into() }];
-        let address = |operation: fn(String, Prefix) -> LinkOp, address: &str| {
-            let address = Prefix::parse(address).unwrap();
+        let address = |operation: fn(String, IpNet) -> LinkOp, address: &str| {
+            let address = crate::cidr::parse(address).unwrap();
             vec![operation("br-front0123456".into(), address)]
         };
         let damages = [

@@ -2,8 +2,9 @@
 //!
 //! Constants and names are from the kernel's `linux/netfilter/nf_tables.h`.
 
-use super::{BaseChain, Chain, ChainType, Expression, Family, Hook, Prefix, Ruleset, octets};
+use super::{BaseChain, Chain, ChainType, Expression, Family, Hook, Ruleset, octets};
 use crate::kernel::netlink::{Attributes, Message, flag};
+use ipnet::IpNet;
 use siphasher::sip::SipHasher13;
 use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
@@ -521,27 +522,16 @@ fn match_interface(key: u32, name: &str, equal: bool) -> Encoded {
 }
 
 /// Encodes an address match. `v4` and `v6` are the address's byte offsets in the IP header.
-fn match_address(prefix: &Prefix, v4: u32, v6: u32, equal: bool) -> Encoded {
+fn match_address(prefix: &IpNet, v4: u32, v6: u32, equal: bool) -> Encoded {
     const NETWORK_HEADER: u32 = 1;
-    let bytes = octets(prefix.address);
-    let offset = if bytes.len() == 4 { v4 } else { v6 };
-    let netmask = prefix_mask(bytes.len(), prefix.length);
-    let expected: Vec<u8> = bytes.iter().zip(&netmask).map(|(b, m)| b & m).collect();
-    let mut encoded = vec![payload(NETWORK_HEADER, offset, bytes.len() as u32)];
+    let (expected, netmask) = (octets(prefix.network()), octets(prefix.netmask()));
+    let offset = if prefix.addr().is_ipv4() { v4 } else { v6 };
+    let mut encoded = vec![payload(NETWORK_HEADER, offset, expected.len() as u32)];
     if netmask.iter().any(|byte| *byte != 0xff) {
         encoded.push(mask(&netmask));
     }
     encoded.push(compare(equal, &expected));
     encoded
-}
-
-fn prefix_mask(bytes: usize, length: u8) -> Vec<u8> {
-    (0..bytes)
-        .map(|at| {
-            let bits = u32::from(length).saturating_sub(at as u32 * 8).min(8);
-            (0xff00u16 >> bits) as u8
-        })
-        .collect()
 }
 
 const CT_STATE: u32 = 0;
@@ -566,13 +556,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn masks_end_inside_a_byte() {
-        assert_eq!(prefix_mask(4, 12), [0xff, 0xf0, 0, 0]);
-        assert_eq!(prefix_mask(4, 32), [0xff; 4]);
-        assert_eq!(prefix_mask(4, 0), [0; 4]);
-    }
-
-    #[test]
     fn an_equal_ruleset_has_an_equal_fingerprint() {
         let one = |port| Ruleset {
             chains: vec![Chain {
@@ -591,8 +574,8 @@ mod tests {
     #[cfg(all(target_pointer_width = "64", target_endian = "little"))]
     fn the_fingerprint_is_the_same_in_every_release() {
         let rule = vec![
-            Expression::Source(Prefix::parse("10.0.0.0/8").unwrap()),
-            Expression::Destination(Prefix::parse("fd00::/64").unwrap()),
+            Expression::Source(crate::cidr::parse("10.0.0.0/8").unwrap()),
+            Expression::Destination(crate::cidr::parse("fd00::/64").unwrap()),
             Expression::DestinationPort(80),
             Expression::Accept,
         ];

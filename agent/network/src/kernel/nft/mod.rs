@@ -12,6 +12,7 @@ mod kernel;
 
 pub(crate) use kernel::{Firewall, PreparedTable, drop_policy_chains};
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -112,24 +113,17 @@ impl Protocol {
     }
 }
 
-/// An IP prefix in CIDR form.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Prefix {
-    pub(crate) address: IpAddr,
-    pub(crate) length: u8,
-}
-
 /// One expression of a rule. A match that fails ends the rule.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Expression {
     /// IPv4 or IPv6 packets only.
     Family(Family),
     /// Needs `Family` before it.
-    Source(Prefix),
+    Source(IpNet),
     /// Needs `Family` before it.
-    SourceNot(Prefix),
+    SourceNot(IpNet),
     /// Needs `Family` before it.
-    Destination(Prefix),
+    Destination(IpNet),
     Protocol(Protocol),
     /// Needs `Protocol` before it.
     DestinationPort(u16),
