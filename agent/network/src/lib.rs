@@ -1,28 +1,41 @@
 //! Node-local networking: namespaces, bridges, addresses, published ports and DNS.
 //!
-//! This module owns all kernel state that carries container traffic, and the catalog of local
+//! This crate owns all kernel state that carries container traffic, and the catalog of local
 //! networks on disk. It does not read the cluster state: the engine loop passes it the cluster's
 //! networks and routes.
 //!
 //! Invariant: it is level-triggered. The desired state is kept as data, the kernel's state is
 //! dumped, and only the difference is applied. A restarted agent therefore changes nothing that is
 //! already correct.
+//!
+//! The modules form layers, and each imports only from those listed after it:
+//!
+//! | Modules | Role |
+//! |---|---|
+//! | `controller` | Calls the parts below in the right order. [`Network`] is its async handle. |
+//! | `dns` | The embedded resolver of each container. |
+//! | `service` | Load balancing and the routing mesh. |
+//! | `overlay`, `ports`, `macvlan`, `forwarding` | Tunnels, host ports, macvlan, IP forwarding. |
+//! | `sandbox` | Attached containers: namespaces, endpoints and `/etc` files. |
+//! | `plan`, `firewall`, `ipam` | Link changes, nftables rules and address allocation. No I/O. |
+//! | `store`, `state_dir` | The catalog of networks, and records for the next agent. |
+//! | `kernel` | Netlink, nftables, namespaces and sysctls. |
 
 mod cidr;
-mod cluster_state;
 mod controller;
 mod dns;
 mod firewall;
-mod inspect;
+mod forwarding;
 mod ipam;
 mod kernel;
 mod macvlan;
 mod overlay;
 mod plan;
 mod ports;
-mod reconcile;
+mod random;
 mod sandbox;
 mod service;
+mod state_dir;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -32,15 +45,17 @@ pub use overlay::userspace::{Forwarders, FrameSender};
 pub use sandbox::etc_files::check_names;
 pub use sandbox::{AttachRequest, LiveContainer, Sandbox};
 
-use controller::{HostFiles, NetworkController};
-use ring::rand::SecureRandom;
-use skep_base::error::Result;
+use controller::NetworkController;
+use sandbox::etc_contents::HostFiles;
+use skep_base::error::{Error, Result};
 use skep_control::discovery::Routes;
 use skep_control::model::{
-    ContainerNames, EndpointSettings, Network as NetworkRecord, NetworkId, NetworkSpec, WallTime,
+    ContainerNames, EndpointSettings, Listener, Network as NetworkRecord, NetworkId, NetworkSpec,
+    WallTime,
 };
 use smol::channel::Receiver;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -102,7 +117,7 @@ impl Network {
         .await
     }
 
-    /// Runs `operation` under the core's lock, on a thread that may block.
+    /// Runs `operation` under the controller's lock, on a thread that may block.
     async fn with_controller<T: Send + 'static>(
         &self,
         operation: impl FnOnce(&mut NetworkController) -> T + Send + 'static,
@@ -123,7 +138,7 @@ impl Network {
     /// Excludes the static addresses of these endpoints from dynamic allocation. Each endpoint is
     /// paired with its network's name or ID.
     pub async fn reserve(&self, fixed: Vec<(String, EndpointSettings)>) {
-        self.with_controller(move |controller| controller.static_endpoints = fixed)
+        self.with_controller(move |controller| controller.set_static_endpoints(fixed))
             .await;
     }
 
@@ -155,11 +170,8 @@ impl Network {
         inherited_sockets: BTreeMap<String, Vec<OwnedFd>>,
     ) -> Result<()> {
         let live = live.to_vec();
-        self.with_controller(move |controller| {
-            controller.inherited_sockets = inherited_sockets;
-            controller.adopt(&live)
-        })
-        .await?;
+        self.with_controller(move |controller| controller.adopt(&live, inherited_sockets))
+            .await?;
         let network = self.clone();
         skep_base::threads::spawn(async move {
             smol::Timer::after(RESTORED_SERVICES_TTL).await;
@@ -177,7 +189,7 @@ impl Network {
 
     /// Returns whether traffic to other nodes is still forwarded using the previous agent's state.
     pub async fn has_tunnel_state(&self) -> bool {
-        self.with_controller(|controller| controller.has_tunnel_state())
+        self.with_controller(|controller| controller.overlay().data_path_address().is_some())
             .await
     }
 
@@ -266,6 +278,71 @@ impl Network {
             .await
     }
 
+    /// Returns the userspace forwarders that exchange overlay frames with other nodes.
+    pub async fn forwarders(&self) -> Forwarders {
+        self.with_controller(|controller| controller.overlay().forwarders())
+            .await
+    }
+
+    /// Returns whether other nodes must use QUIC datagrams to reach this node.
+    pub async fn lacks_vxlan(&self) -> bool {
+        self.with_controller(|controller| controller.overlay().lacks_vxlan())
+            .await
+    }
+
+    /// Sets which of this node's addresses is behind NAT as seen from other nodes.
+    pub async fn set_nat_address(&self, address: Option<IpAddr>) {
+        self.with_controller(move |controller| controller.set_nat_address(address))
+            .await;
+    }
+
+    /// Sets the discovered path MTUs in bytes, by peer address.
+    pub async fn set_path_mtus(&self, paths: BTreeMap<IpAddr, u32>) {
+        self.with_controller(move |controller| controller.set_path_mtus(&paths))
+            .await;
+    }
+
+    /// Returns the MTU of this node's underlay link, or a smaller path MTU to another node. `None`
+    /// if unknown.
+    pub async fn link_mtu(&self) -> Option<u32> {
+        self.with_controller(|controller| controller.overlay().link_mtu())
+            .await
+    }
+
+    /// Returns the ports used by host processes, followed by those of standalone containers.
+    pub async fn listeners(&self) -> Vec<Listener> {
+        self.with_controller(NetworkController::listeners).await
+    }
+
+    /// Returns the contents of the host files from which `resolv.conf` is derived.
+    pub fn resolver_files() -> Vec<String> {
+        HostFiles::default().resolver_files()
+    }
+
+    /// Regenerates a running container's `resolv.conf`. Returns the text if it changed.
+    pub async fn refresh_resolv_conf(&self, container: &str) -> Option<String> {
+        let container = container.to_owned();
+        self.with_controller(move |controller| controller.refresh_resolv_conf(&container))
+            .await
+    }
+
+    /// Checks a new swarm network against this node's bridge networks. `host` is the node's name,
+    /// for the error message.
+    ///
+    /// # Errors
+    /// Fails if their subnets overlap.
+    pub async fn check_no_overlap(&self, spec: NetworkSpec, host: &str) -> Result<()> {
+        match self
+            .with_controller(move |controller| controller.overlapping_bridge(&spec))
+            .await
+        {
+            None => Ok(()),
+            Some(own) => Err(Error::forbidden(format!(
+                "invalid pool request: Pool overlaps with other one on this address space: network {own} of node {host}"
+            ))),
+        }
+    }
+
     /// Returns warnings for the operator, as complete sentences for `info`.
     pub async fn warnings(&self) -> Vec<String> {
         self.with_controller(|controller| controller.warnings())
@@ -300,28 +377,6 @@ async fn repair_loop(controller: Weak<Mutex<NetworkController>>) {
 fn now() -> WallTime {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     WallTime(since.map_or(0, |since| since.as_nanos() as i64))
-}
-
-/// Unpredictable bytes.
-fn random_bytes<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    if ring::rand::SystemRandom::new().fill(&mut bytes).is_err() {
-        // The kernel has no random source, so fall back to bytes that merely differ.
-        use std::hash::{BuildHasher, RandomState};
-        for chunk in bytes.chunks_mut(8) {
-            let random = RandomState::new().hash_one(N).to_ne_bytes();
-            chunk.copy_from_slice(random.get(..chunk.len()).unwrap_or_default());
-        }
-    }
-    bytes
-}
-
-/// Returns `N` random bytes as `2 * N` hexadecimal digits.
-fn random_hex<const N: usize>() -> String {
-    random_bytes::<N>()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
 }
 
 /// Entry points for the fuzz targets in `tests/fuzz`. Each panics if an invariant is broken.

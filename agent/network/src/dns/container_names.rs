@@ -6,7 +6,8 @@
 //! Invariant: the subscriber is notified of every change, but several changes may be coalesced into
 //! one notification.
 
-use crate::controller::NetworkController;
+use crate::sandbox::containers::Containers;
+use crate::store::Catalog;
 use skep_control::model::{ContainerId, ContainerNames, NetworkId};
 use smol::channel::{Receiver, Sender, bounded};
 
@@ -21,62 +22,60 @@ pub(crate) struct ContainerNamePublisher {
     subscriber: Option<Sender<Vec<ContainerNames>>>,
 }
 
-impl NetworkController {
-    /// Returns a channel that receives all names now and after every change.
-    pub(crate) fn subscribe_names(&mut self) -> Receiver<Vec<ContainerNames>> {
+impl ContainerNamePublisher {
+    /// Replaces the subscriber. It receives the names from the next [`Self::publish`] on.
+    pub(crate) fn subscribe(&mut self) -> Receiver<Vec<ContainerNames>> {
         let (sender, receiver) = bounded(1);
-        self.name_publisher = ContainerNamePublisher {
-            subscriber: Some(sender),
-            ..ContainerNamePublisher::default()
-        };
-        self.publish_names();
+        self.subscriber = Some(sender);
+        self.published.clear();
         receiver
     }
 
-    pub(crate) fn publish_names(&mut self) {
-        let Some(subscriber) = self.name_publisher.subscriber.clone() else {
+    /// Sends the containers' names to the subscriber if they have changed.
+    pub(crate) fn publish(&mut self, catalog: &Catalog, containers: &Containers) {
+        let Some(subscriber) = &self.subscriber else {
             return;
         };
-        let names = self.container_names();
+        let names = container_names(catalog, containers);
         // This replaces a message that has not been received yet.
-        if names != self.name_publisher.published && subscriber.force_send(names.clone()).is_ok() {
-            self.name_publisher.published = names;
+        if names != self.published && subscriber.force_send(names.clone()).is_ok() {
+            self.published = names;
         }
     }
+}
 
-    fn container_names(&self) -> Vec<ContainerNames> {
-        let mut names = Vec::new();
-        let mut bytes = 0;
-        for (container, attached) in &self.containers {
-            let request = &attached.request;
-            // The default hostname is the short ID, which other nodes already know.
-            if request.is_task && container.starts_with(&request.hostname) {
+fn container_names(catalog: &Catalog, containers: &Containers) -> Vec<ContainerNames> {
+    let mut names = Vec::new();
+    let mut bytes = 0;
+    for (container, attached) in containers.iter() {
+        let request = &attached.request;
+        // The default hostname is the short ID, which other nodes already know.
+        if request.is_task && container.starts_with(&request.hostname) {
+            continue;
+        }
+        for endpoint in attached.sandbox.endpoints.values() {
+            let network = catalog.get(&endpoint.network_id);
+            if !network.is_some_and(|network| network.is_overlay()) {
                 continue;
             }
-            for endpoint in attached.sandbox.endpoints.values() {
-                let network = self.catalog.get(&endpoint.network_id);
-                if !network.is_some_and(|network| network.is_overlay()) {
-                    continue;
-                }
-                let dns_names = match request.is_task {
-                    // A reverse lookup returns the first name.
-                    true => vec![request.name.clone(), request.hostname.clone()],
-                    false => endpoint.dns_names.clone(),
-                };
-                bytes += dns_names.iter().map(String::len).sum::<usize>();
-                if bytes > BYTES_MAX {
-                    log::warn!(
-                        "network: too many container names to publish: those of container {container} and later ones resolve only on this node"
-                    );
-                    return names;
-                }
-                names.push(ContainerNames {
-                    container: ContainerId(container.clone()),
-                    network: NetworkId(endpoint.network_id.clone()),
-                    names: dns_names,
-                });
+            let dns_names = match request.is_task {
+                // A reverse lookup returns the first name.
+                true => vec![request.name.clone(), request.hostname.clone()],
+                false => endpoint.dns_names.clone(),
+            };
+            bytes += dns_names.iter().map(String::len).sum::<usize>();
+            if bytes > BYTES_MAX {
+                log::warn!(
+                    "network: too many container names to publish: those of container {container} and later ones resolve only on this node"
+                );
+                return names;
             }
+            names.push(ContainerNames {
+                container: ContainerId(container.clone()),
+                network: NetworkId(endpoint.network_id.clone()),
+                names: dns_names,
+            });
         }
-        names
     }
+    names
 }

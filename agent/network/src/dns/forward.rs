@@ -215,7 +215,7 @@ async fn query_udp(
     let socket = UdpSocket::from(Async::new(std::net::UdpSocket::from(socket))?);
     // A connected socket accepts only this upstream's packets and reports ICMP errors.
     socket.connect(upstream).await?;
-    let id = crate::random_bytes::<2>();
+    let id = crate::random::random_bytes::<2>();
     socket.send(&with_id(query, id)).await?;
     let mut bytes = vec![0; UDP_BYTES_MAX];
     loop {
@@ -248,7 +248,7 @@ async fn query_tcp(
     netns: Option<&Path>,
 ) -> io::Result<Vec<u8>> {
     let mut stream = connect(upstream, netns).await?;
-    let id = crate::random_bytes::<2>();
+    let id = crate::random::random_bytes::<2>();
     write_message(&mut stream, &with_id(query, id)).await?;
     let response = read_message(&mut stream).await?;
     if message_id(&response) != Some(id) || !is_response(&response) {

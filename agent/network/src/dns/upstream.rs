@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn the_file_is_read_again_when_it_has_changed() {
-        let name = format!("skep-resolv-{}", crate::random_hex::<6>());
+        let name = format!("skep-resolv-{}", crate::random::random_hex::<6>());
         let path = std::env::temp_dir().join(name);
         let resolvers = NodeResolvers::new(path.clone());
         assert!(resolvers.current().is_empty());

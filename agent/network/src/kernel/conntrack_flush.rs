@@ -11,16 +11,17 @@
 use super::conntrack::{self, FlowFilter};
 use super::netlink::NetlinkSocket;
 use super::nft::Protocol;
-use crate::controller::warn_on_error;
-use crate::service::vip::VipBackends;
 use skep_base::error::Result;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The worker's stack size. It can be small because dump replies are stored on the heap.
 const THREAD_STACK_BYTES: usize = 128 << 10;
+
+/// The backends of each VIP. The list may be empty.
+pub(crate) type VipBackends = BTreeMap<IpAddr, Vec<IpAddr>>;
 
 /// A netfilter netlink socket in a container's namespace.
 pub(crate) type SharedSocket = Arc<Mutex<NetlinkSocket>>;
@@ -109,13 +110,12 @@ impl ConntrackFlusher {
     fn run(&self) {
         while let Some((host_addresses, task)) = self.pop() {
             for (gone, only) in host_addresses.iter().zip([None, Some(Protocol::Udp)]) {
-                warn_on_error("flows", conntrack::flush(FlowFilter::Addresses(gone, only)));
+                if let Err(e) = conntrack::flush(FlowFilter::Addresses(gone, only)) {
+                    log::warn!("network: failed to flush the host's conntrack entries: {e}");
+                }
             }
-            if let Some(task) = task {
-                warn_on_error(
-                    "failed to flush a container's conntrack entries",
-                    task.flush(),
-                );
+            if let Some(Err(e)) = task.as_ref().map(FlushTask::flush) {
+                log::warn!("network: failed to flush a container's conntrack entries: {e}");
             }
         }
     }

@@ -5,8 +5,9 @@
 //! route is skep's if it has skep's protocol number. All other rules and routes are ignored.
 
 use super::netlink::{Attributes, Message, NetlinkSocket, attribute, flag, u32_at};
-use crate::service::return_path::{InstalledRoutes, ReturnRoute, RouteKey, RouteOp};
+use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 const RTM_NEWROUTE: u16 = 24;
@@ -32,6 +33,47 @@ const PROTOCOL: u8 = 77;
 
 const V4: u8 = libc::AF_INET as u8;
 const V6: u8 = libc::AF_INET6 as u8;
+
+/// A return route: flows with `mark` are routed through `gateway`, an ingress node's address. The
+/// mark is also the number of the routing table, which holds one route per IP family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct ReturnRoute {
+    pub(crate) mark: u32,
+    pub(crate) gateway: IpAddr,
+}
+
+/// Identifies a return route's policy rule and routing table in the kernel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RouteKey {
+    pub(crate) is_v4: bool,
+    pub(crate) mark: u32,
+}
+
+/// The return rules and routes of skep that exist in the kernel.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct InstalledRoutes {
+    pub(crate) rules: BTreeSet<RouteKey>,
+    /// Each route's gateway and outgoing link index.
+    pub(crate) routes: BTreeMap<RouteKey, (IpAddr, u32)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RouteOp {
+    /// Replaces the table's route.
+    SetRoute(ReturnRoute),
+    RemoveRoute(RouteKey),
+    AddRule(RouteKey),
+    RemoveRule(RouteKey),
+}
+
+impl ReturnRoute {
+    pub(crate) fn key(self) -> RouteKey {
+        RouteKey {
+            is_v4: self.gateway.is_ipv4(),
+            mark: self.mark,
+        }
+    }
+}
 
 /// Manages the return routes of the network namespace in which it was opened.
 pub(crate) struct PolicyRouting(NetlinkSocket);

@@ -1,11 +1,11 @@
-//! The I/O layer: netlink, nftables, namespaces and sysctls. It holds no desired state.
+//! The I/O layer: netlink, nftables, namespaces and sysctls. It holds no desired state, and
+//! imports nothing from the rest of the crate.
 
 pub(crate) mod bridge_port;
 pub(crate) mod conntrack;
 pub(crate) mod conntrack_flush;
 pub(crate) mod fdb;
 pub(crate) mod fib_rules;
-mod forwarding;
 pub(crate) mod links;
 pub(crate) mod netlink;
 pub(crate) mod netns;

@@ -11,7 +11,7 @@ pub(crate) fn set(path: &str, value: &str) -> std::io::Result<()> {
     std::fs::write(Path::new("/proc/sys").join(path), value)
 }
 
-pub(super) fn has_value(path: &str, value: &str) -> bool {
+pub(crate) fn has_value(path: &str, value: &str) -> bool {
     let current = std::fs::read_to_string(Path::new("/proc/sys").join(path));
     current.is_ok_and(|current| current.trim() == value)
 }

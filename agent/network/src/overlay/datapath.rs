@@ -4,28 +4,27 @@
 //! nodes support it.
 
 use super::mtu::MinWithHysteresis;
-use super::userspace::Forwarders;
-use super::vxlan::WARNING_PREFIX;
 use super::{MTU_MIN, QuicScope, Tunnels, effective_mtu, quic_mtu, vxlan_mtu};
-use crate::Network;
-use crate::controller::{NetworkController, warn_on_error};
 use crate::kernel::links::{LinkSnapshot, Links};
-use crate::plan::DesiredTunnel;
+use crate::state_dir::StateDir;
 use crate::store::config::NetworkConfig;
 use rtnetlink::packet_route::link::InfoKind;
 use skep_base::error::Result;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
+/// The names of the records in the state directory.
+const NAT_ADDRESS_RECORD: &str = "translated";
+const PATH_MTU_RECORD: &str = "path";
+
 /// The datapath state shared by all tunnels to other nodes.
-pub(crate) struct Datapath {
+pub(super) struct Datapath {
     /// The largest packet in bytes that reaches all other nodes, as of the last link scan. `None`
     /// if unknown.
     link_mtu: Option<u32>,
     /// The smallest path MTU to any other node. `None` if no path is known to be below the link
     /// MTU.
-    pub(crate) path_mtu: Option<u32>,
+    path_mtu: Option<u32>,
     /// The smallest link MTU of all nodes.
     min_mtu: MinWithHysteresis<u32>,
     /// Whether all tunnels use IPv4. `false` gives the smaller MTU.
@@ -34,19 +33,19 @@ pub(crate) struct Datapath {
     mtu: u32,
     mtu_encrypted: u32,
     /// A human-readable reason why this node cannot use VXLAN. `None` if it can.
-    pub(crate) no_vxlan: Option<&'static str>,
+    no_vxlan: Option<&'static str>,
     /// An address of this node that is behind NAT as seen from other nodes. The NAT router only
     /// admits replies, so it drops their VXLAN packets.
-    pub(crate) nat_address: Option<IpAddr>,
+    nat_address: Option<IpAddr>,
     /// The local tunnel endpoint is the `nat_address` address, as of the last link scan.
     is_behind_nat: bool,
-    pub(crate) forwarders: Forwarders,
+    state_dir: StateDir,
 }
 
 impl Datapath {
     /// Probes for VXLAN support, unless `is_disabled` (`--no-vxlan`) is set. A kernel module
     /// installed later is detected at the next start.
-    pub(crate) fn open(links: &mut Links, is_disabled: bool) -> Result<Self> {
+    pub(super) fn open(links: &mut Links, is_disabled: bool, state_dir: StateDir) -> Result<Self> {
         let no_vxlan = match is_disabled {
             true => Some("--no-vxlan is set"),
             false if links.supports_kind(InfoKind::Vxlan)? => None,
@@ -54,19 +53,48 @@ impl Datapath {
         };
         Ok(Self {
             link_mtu: None,
-            path_mtu: None,
+            path_mtu: state_dir.load(PATH_MTU_RECORD).flatten(),
             min_mtu: MinWithHysteresis::default(),
             is_v4: MinWithHysteresis::default(),
             mtu: 0,
             mtu_encrypted: 0,
             no_vxlan,
-            nat_address: None,
+            nat_address: state_dir.load(NAT_ADDRESS_RECORD).flatten(),
             is_behind_nat: false,
-            forwarders: Forwarders::default(),
+            state_dir,
         })
     }
 
-    pub(crate) fn update_mtu(&mut self, now: Instant, tunnels: &Tunnels, links: &LinkSnapshot) {
+    /// Sets the address that is behind NAT, and returns whether it changed. Saves it, because the
+    /// next agent creates its tunnels before it learns the address.
+    pub(super) fn set_nat_address(&mut self, address: Option<IpAddr>) -> bool {
+        if self.nat_address == address {
+            return false;
+        }
+        self.nat_address = address;
+        self.state_dir.save(NAT_ADDRESS_RECORD, &address);
+        true
+    }
+
+    /// Sets the path MTU, and returns whether it changed. Saves it for the next agent, because
+    /// discovery takes a while.
+    pub(super) fn set_path_mtu(&mut self, path: Option<u32>) -> bool {
+        if self.path_mtu == path {
+            return false;
+        }
+        if let Some(path) = path {
+            log::info!("network: packets of at most {path} bytes get through to every node");
+        }
+        self.path_mtu = path;
+        self.state_dir.save(PATH_MTU_RECORD, &path);
+        true
+    }
+
+    pub(super) fn link_mtu(&self) -> Option<u32> {
+        self.link_mtu
+    }
+
+    pub(super) fn update_mtu(&mut self, now: Instant, tunnels: &Tunnels, links: &LinkSnapshot) {
         let vtep = tunnels.local_vtep.as_ref().map(|local| local.data_path);
         self.is_behind_nat = vtep.is_some() && vtep == self.nat_address;
         if tunnels.local_vtep.is_none() {
@@ -120,80 +148,18 @@ impl Datapath {
     pub(super) fn warning(&self) -> Option<String> {
         let reason = self.no_vxlan_reason()?;
         Some(format!(
-            "{WARNING_PREFIX}go over QUIC on this node, which takes more of its CPU than VXLAN: {reason}"
+            "WARNING: overlay networks go over QUIC on this node, which takes more of its CPU than VXLAN: {reason}"
         ))
     }
 }
 
-impl NetworkController {
-    /// Sets the address that is behind NAT. Saves it, because the next agent creates its tunnels
-    /// before it learns the address.
-    pub(crate) fn set_nat_address(&mut self, address: Option<IpAddr>) {
-        if self.datapath.nat_address != address {
-            self.datapath.nat_address = address;
-            self.save_state("translated", &address);
-            warn_on_error("tunnels", self.reconcile_links());
-        }
+#[cfg(test)]
+impl Datapath {
+    pub(super) fn path_mtu(&self) -> Option<u32> {
+        self.path_mtu
     }
 
-    /// Updates the path MTU. Saves it for the next agent, because discovery takes a while.
-    pub(crate) fn set_path_mtus(&mut self, paths: &BTreeMap<IpAddr, u32>) {
-        let path = self.tunnels.min_path_mtu(paths);
-        if self.datapath.path_mtu == path {
-            return;
-        }
-        if let Some(path) = path {
-            log::info!("network: packets of at most {path} bytes get through to every node");
-        }
-        self.datapath.path_mtu = path;
-        self.save_state("path", &path);
-        warn_on_error("tunnels", self.reconcile_links());
-    }
-
-    /// Closes the TAP devices that are no longer needed.
-    pub(super) fn close_unused_taps(
-        &self,
-        desired: &[DesiredTunnel],
-        networks: &[(String, NetworkConfig)],
-    ) {
-        let over_quic = desired.iter().filter(|tunnel| tunnel.vxlan.is_none());
-        let over_quic: BTreeSet<&str> = over_quic.map(|tunnel| tunnel.network.as_str()).collect();
-        let configs = networks.iter();
-        let configs = configs.filter(|(network, _)| over_quic.contains(network.as_str()));
-        let kept = configs.map(|(_, config)| config.vni).collect();
-        self.datapath.forwarders.retain(&kept);
-    }
-}
-
-impl Network {
-    /// Returns the userspace forwarders that exchange overlay frames with other nodes.
-    pub async fn forwarders(&self) -> Forwarders {
-        self.with_controller(|controller| controller.datapath.forwarders.clone())
-            .await
-    }
-
-    /// Returns whether other nodes must use QUIC datagrams to reach this node.
-    pub async fn lacks_vxlan(&self) -> bool {
-        self.with_controller(|controller| controller.datapath.lacks_vxlan())
-            .await
-    }
-
-    /// Sets which of this node's addresses is behind NAT as seen from other nodes.
-    pub async fn set_nat_address(&self, address: Option<IpAddr>) {
-        self.with_controller(move |controller| controller.set_nat_address(address))
-            .await;
-    }
-
-    /// Sets the discovered path MTUs in bytes, by peer address.
-    pub async fn set_path_mtus(&self, paths: BTreeMap<IpAddr, u32>) {
-        self.with_controller(move |controller| controller.set_path_mtus(&paths))
-            .await;
-    }
-
-    /// Returns the MTU of this node's underlay link, or a smaller path MTU to another node. `None`
-    /// if unknown.
-    pub async fn link_mtu(&self) -> Option<u32> {
-        self.with_controller(|controller| controller.datapath.link_mtu)
-            .await
+    pub(super) fn set_no_vxlan(&mut self, reason: Option<&'static str>) {
+        self.no_vxlan = reason;
     }
 }

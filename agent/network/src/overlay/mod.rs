@@ -1,15 +1,17 @@
-//! This node's view of the overlay networks. No I/O.
+//! Overlay networks, which connect the bridges of all nodes through tunnels.
 //!
-//! Derives from the cluster's routes which node hosts each remote endpoint, and whether its frames
-//! use VXLAN or QUIC datagrams.
+//! This file derives from the cluster's routes which node hosts each remote endpoint, and whether
+//! its frames use VXLAN or QUIC datagrams. It does no I/O. [`Overlay`] applies the result.
 //!
 //! Invariant: the state is serializable, so a restarted agent changes nothing until it receives new
 //! routes.
 
-pub(crate) mod datapath;
+mod datapath;
 mod mtu;
+mod reconcile;
 pub(crate) mod userspace;
-mod vxlan;
+
+pub(crate) use reconcile::Overlay;
 
 use crate::kernel::fdb::FdbEntry;
 use crate::kernel::links::LinkSnapshot;
@@ -24,7 +26,7 @@ use std::sync::Arc;
 use userspace::forwarding_table::ForwardingTable;
 
 /// The default UDP port for VXLAN, assigned by IANA.
-pub(super) const VXLAN_PORT: u16 = 4789;
+const VXLAN_PORT: u16 = 4789;
 /// The link MTU assumed when none is known.
 const MTU_DEFAULT: u32 = 1500;
 /// The VXLAN overhead in bytes: Ethernet, IP, UDP and VXLAN headers. If any node uses IPv6, all
@@ -39,7 +41,7 @@ const QUIC_OVERHEAD: u32 = 102;
 const QUIC_MTU_MAX: u32 = MTU_DEFAULT - QUIC_OVERHEAD;
 /// The minimum MTU of IPv6. A smaller reported link MTU is raised to this, because QUIC between
 /// nodes needs about as much, and one node's report affects all overlays.
-pub(super) const MTU_MIN: u32 = 1280;
+const MTU_MIN: u32 = 1280;
 /// The number of bytes by which QUIC's path MTU discovery may underestimate.
 const PMTUD_SLACK: u32 = 4;
 
@@ -53,24 +55,24 @@ pub struct Underlay {
 
 /// This node's tunnel endpoint and overlay addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LocalVtep {
+struct LocalVtep {
     /// The local tunnel endpoint address.
-    pub(crate) data_path: IpAddr,
+    data_path: IpAddr,
     /// The node's own addresses on cluster networks.
-    pub(super) addresses: Vec<Address>,
+    addresses: Vec<Address>,
 }
 
 /// An overlay endpoint on another node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct RemoteEndpoint {
-    pub(super) ip: IpAddr,
-    pub(super) mac: [u8; 6],
-    pub(super) node: NodeId,
+struct RemoteEndpoint {
+    ip: IpAddr,
+    mac: [u8; 6],
+    node: NodeId,
 }
 
 /// Another node's tunnel endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RemoteVtep {
+struct RemoteVtep {
     /// The node's data path address.
     data_path: IpAddr,
     /// The node's QUIC port.
@@ -86,9 +88,9 @@ pub(super) struct RemoteVtep {
 pub(crate) struct Tunnels {
     /// `None` if not known yet, or if the node is not in a cluster.
     #[serde(rename = "here")]
-    pub(crate) local_vtep: Option<LocalVtep>,
+    local_vtep: Option<LocalVtep>,
     /// The VXLAN port, or 0 if unknown.
-    pub(super) port: u16,
+    port: u16,
     #[serde(rename = "ends")]
     vteps: BTreeMap<NodeId, RemoteVtep>,
     /// The remote endpoints by network ID.
@@ -98,7 +100,7 @@ pub(crate) struct Tunnels {
 
 /// Which part of a network's traffic uses QUIC datagrams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum QuicScope {
+enum QuicScope {
     /// All traffic, because the network is encrypted or this node has no VXLAN.
     All,
     /// Only traffic to nodes that have no VXLAN or whose address is of the other IP family.
@@ -106,7 +108,7 @@ pub(super) enum QuicScope {
 }
 
 impl Tunnels {
-    pub(super) fn from_routes(routes: &Routes, underlay: &Underlay) -> Self {
+    fn from_routes(routes: &Routes, underlay: &Underlay) -> Self {
         let mut tunnels = Self {
             local_vtep: None,
             port: underlay.port,
@@ -167,7 +169,7 @@ impl Tunnels {
     }
 
     /// The node's own addresses on a network.
-    pub(super) fn node_addresses(&self, network: &str) -> Vec<IpNet> {
+    fn node_addresses(&self, network: &str) -> Vec<IpNet> {
         let local = self.local_vtep.iter().flat_map(|local| &local.addresses);
         local
             .filter(|address| address.network.as_str() == network)
@@ -176,12 +178,12 @@ impl Tunnels {
     }
 
     /// The MAC address of the node's bridge on a network where it has one.
-    pub(super) fn bridge_mac(&self, network: &NetworkId) -> Option<[u8; 6]> {
+    fn bridge_mac(&self, network: &NetworkId) -> Option<[u8; 6]> {
         mac_on_network(&self.local_vtep.as_ref()?.addresses, network)
     }
 
     /// The entries of a network's VXLAN device.
-    pub(super) fn vxlan_entries(&self, network: &str) -> BTreeSet<FdbEntry> {
+    fn vxlan_entries(&self, network: &str) -> BTreeSet<FdbEntry> {
         let remotes = self.remote_endpoints(network, QuicScope::Fallback);
         let over_vxlan = remotes.filter(|(_, _, over_quic)| !over_quic);
         let entries = over_vxlan.flat_map(|(remote, vtep, _)| {
@@ -196,13 +198,13 @@ impl Tunnels {
     }
 
     /// Returns whether any endpoint of the network is reached over QUIC.
-    pub(super) fn uses_quic(&self, network: &str, scope: QuicScope) -> bool {
+    fn uses_quic(&self, network: &str, scope: QuicScope) -> bool {
         let mut remotes = self.remote_endpoints(network, scope);
         remotes.any(|(_, _, over_quic)| over_quic)
     }
 
     /// Returns the bridge FDB entries for the network's TAP device.
-    pub(super) fn tap_entries(&self, network: &str, scope: QuicScope) -> BTreeSet<FdbEntry> {
+    fn tap_entries(&self, network: &str, scope: QuicScope) -> BTreeSet<FdbEntry> {
         let remotes = self.remote_endpoints(network, scope);
         let scope = remotes.filter(|(_, _, over_quic)| *over_quic);
         scope
@@ -211,7 +213,7 @@ impl Tunnels {
     }
 
     /// Returns the network's forwarding table for the QUIC datapath.
-    pub(super) fn forwarding_table(&self, network: &str, scope: QuicScope) -> ForwardingTable {
+    fn forwarding_table(&self, network: &str, scope: QuicScope) -> ForwardingTable {
         let contacts = self.vteps.iter().map(|(node, vtep)| {
             let (node, addr) = (node.clone(), SocketAddr::new(vtep.data_path, vtep.port));
             (node.clone(), Arc::new(Contact { node, addr }))
@@ -228,13 +230,13 @@ impl Tunnels {
 
     /// Returns the MTU of the link with the data path address, or `None` if that address is not
     /// local.
-    pub(super) fn link_mtu(&self, snapshot: &LinkSnapshot) -> Option<u32> {
+    fn link_mtu(&self, snapshot: &LinkSnapshot) -> Option<u32> {
         mtu_for_address(snapshot, self.local_vtep.as_ref()?.data_path)
     }
 
     /// Returns the smallest path MTU to another node's tunnel endpoint. `paths` holds the known
     /// reduced path MTUs by destination.
-    pub(super) fn min_path_mtu(&self, paths: &BTreeMap<IpAddr, u32>) -> Option<u32> {
+    fn min_path_mtu(&self, paths: &BTreeMap<IpAddr, u32>) -> Option<u32> {
         let vteps = self.vteps.values();
         vteps
             .filter_map(|vtep| paths.get(&vtep.data_path).copied())
@@ -242,13 +244,13 @@ impl Tunnels {
     }
 
     /// Returns the smallest known link MTU of all nodes.
-    pub(super) fn min_link_mtu(&self, link_mtu: Option<u32>) -> Option<u32> {
+    fn min_link_mtu(&self, link_mtu: Option<u32>) -> Option<u32> {
         let others = self.vteps.values().filter_map(|vtep| vtep.link_mtu);
         others.chain(link_mtu).min()
     }
 
     /// Returns whether all nodes have IPv4 tunnel endpoints.
-    pub(super) fn is_v4(&self) -> bool {
+    fn is_v4(&self) -> bool {
         let local = self.local_vtep.iter().map(|local| local.data_path);
         let others = self.vteps.values().map(|vtep| vtep.data_path);
         others.chain(local).all(|ip| ip.is_ipv4())
@@ -256,7 +258,7 @@ impl Tunnels {
 
     /// Returns the source address for tunnels. Returns `None` if the data path address is not local
     /// because a router forwards it. The kernel then picks the source by route.
-    pub(super) fn source_address(&self, snapshot: &LinkSnapshot) -> Option<IpAddr> {
+    fn source_address(&self, snapshot: &LinkSnapshot) -> Option<IpAddr> {
         let data_path = self.local_vtep.as_ref()?.data_path;
         let mut addresses = snapshot.addresses.iter();
         let is_own = addresses.any(|(_, own)| own.addr() == data_path);
@@ -266,14 +268,14 @@ impl Tunnels {
 
 /// Returns the largest packet size that reaches every other node, given this node's link MTU and
 /// the smallest path MTU.
-pub(super) fn effective_mtu(link: Option<u32>, path: Option<u32>) -> Option<u32> {
+fn effective_mtu(link: Option<u32>, path: Option<u32>) -> Option<u32> {
     let is_narrower = |path: &u32| path + PMTUD_SLACK < link.unwrap_or(MTU_DEFAULT);
     path.filter(is_narrower).or(link)
 }
 
 /// Returns the container MTU over VXLAN, given the smallest link MTU. `is_v4` means that all
 /// tunnels use IPv4.
-pub(super) fn vxlan_mtu(link: Option<u32>, is_v4: bool) -> u32 {
+fn vxlan_mtu(link: Option<u32>, is_v4: bool) -> u32 {
     let overhead = if is_v4 {
         VXLAN_OVERHEAD_V4
     } else {
@@ -283,7 +285,7 @@ pub(super) fn vxlan_mtu(link: Option<u32>, is_v4: bool) -> u32 {
 }
 
 /// Returns the container MTU that fits into one QUIC datagram, given the smallest link MTU.
-pub(super) fn quic_mtu(link: Option<u32>) -> u32 {
+fn quic_mtu(link: Option<u32>) -> u32 {
     (clamp_link_mtu(link) - QUIC_OVERHEAD).min(QUIC_MTU_MAX)
 }
 

@@ -5,10 +5,9 @@
 //! holds for a task or service are never reported.
 
 use super::owner_lookup::{diag_listeners, proc_listeners, process_name, socket_owners};
-use super::reservation::EPHEMERAL;
-use crate::Network;
-use crate::controller::NetworkController;
+use super::reservation::{EPHEMERAL, PortAllocator};
 use crate::kernel::nft::Protocol;
+use crate::sandbox::containers::Containers;
 use skep_control::model::Listener;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,7 +20,7 @@ const NAME_CHARS_MAX: usize = 40;
 
 /// The socket inode of each port, and the listeners last derived from them.
 #[derive(Default)]
-pub(crate) struct ListenerCache {
+pub(super) struct ListenerCache {
     sockets: BTreeMap<(u16, Protocol), String>,
     listeners: Vec<Listener>,
     /// The kernel has no `tcp_diag`. Cached, because each attempt makes the kernel search for the
@@ -30,6 +29,32 @@ pub(crate) struct ListenerCache {
 }
 
 impl ListenerCache {
+    /// Returns the ports used by host processes, followed by those of standalone containers.
+    pub(super) fn listeners(
+        &mut self,
+        allocator: &PortAllocator,
+        containers: &Containers,
+    ) -> Vec<Listener> {
+        let mut sockets = BTreeMap::new();
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            for (port, socket) in self.scan(protocol) {
+                // Ephemeral UDP ports usually belong to short-lived clients.
+                let may_be_client = protocol == Protocol::Udp && EPHEMERAL.contains(&port);
+                if !may_be_client && !allocator.is_allocated(protocol, port) {
+                    sockets.insert((port, protocol), socket);
+                }
+            }
+        }
+        if sockets != self.sockets {
+            self.listeners = describe_listeners(&sockets);
+            self.sockets = sockets;
+        }
+        let all = self.listeners.iter().cloned();
+        all.chain(container_listeners(allocator, containers))
+            .take(LISTENERS_MAX)
+            .collect()
+    }
+
     fn scan(&mut self, protocol: Protocol) -> BTreeMap<u16, String> {
         if protocol == Protocol::Tcp && !self.lacks_diag {
             match diag_listeners() {
@@ -41,49 +66,20 @@ impl ListenerCache {
     }
 }
 
-impl NetworkController {
-    fn listeners(&mut self) -> Vec<Listener> {
-        let mut sockets = BTreeMap::new();
-        for protocol in [Protocol::Tcp, Protocol::Udp] {
-            for (port, socket) in self.listening.scan(protocol) {
-                // Ephemeral UDP ports usually belong to short-lived clients.
-                let may_be_client = protocol == Protocol::Udp && EPHEMERAL.contains(&port);
-                if !may_be_client && !self.ports.is_allocated(protocol, port) {
-                    sockets.insert((port, protocol), socket);
-                }
-            }
-        }
-        if sockets != self.listening.sockets {
-            self.listening.listeners = describe_listeners(&sockets);
-            self.listening.sockets = sockets;
-        }
-        let all = self.listening.listeners.iter().cloned();
-        all.chain(self.container_listeners())
-            .take(LISTENERS_MAX)
-            .collect()
-    }
-
-    fn container_listeners(&self) -> impl Iterator<Item = Listener> {
-        let standalone = self
-            .containers
-            .values()
-            .filter(|item| !item.request.is_task);
-        standalone.flat_map(|item| {
-            let ports = self.ports.owned_by(&item.request.container).into_iter();
-            ports.map(|(port, protocol)| Listener {
-                protocol: protocol.as_str().to_owned(),
-                port,
-                process: format!("container {:.NAME_CHARS_MAX$}", item.request.name),
-            })
+/// Returns the ports that standalone containers publish.
+fn container_listeners(
+    allocator: &PortAllocator,
+    containers: &Containers,
+) -> impl Iterator<Item = Listener> {
+    let standalone = containers.values().filter(|item| !item.request.is_task);
+    standalone.flat_map(|item| {
+        let ports = allocator.owned_by(&item.request.container).into_iter();
+        ports.map(|(port, protocol)| Listener {
+            protocol: protocol.as_str().to_owned(),
+            port,
+            process: format!("container {:.NAME_CHARS_MAX$}", item.request.name),
         })
-    }
-}
-
-impl Network {
-    /// Returns the ports used by host processes, followed by those of standalone containers.
-    pub async fn listeners(&self) -> Vec<Listener> {
-        self.with_controller(NetworkController::listeners).await
-    }
+    })
 }
 
 fn describe_listeners(sockets: &BTreeMap<(u16, Protocol), String>) -> Vec<Listener> {

@@ -1,17 +1,17 @@
 //! Ports published on an interface by name. The bindings follow the interface's current addresses.
 
-use super::reservation::parse_port;
-use crate::controller::NetworkController;
+use super::host_ports;
+use super::reservation::PortAllocator;
 use crate::kernel::links::LinkSnapshot;
 use crate::kernel::nft::Protocol;
-use crate::service::ServicePort;
+use crate::sandbox::containers::AttachedContainer;
 use skep_control::model::{PortBinding, interface};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 /// This node's addresses by interface, excluding IPv6 link-local addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Interfaces(BTreeMap<String, BTreeSet<IpAddr>>);
+pub(super) struct Interfaces(BTreeMap<String, BTreeSet<IpAddr>>);
 
 impl Interfaces {
     /// Collects the addresses of all interfaces except skep's own, on which ports cannot be
@@ -35,96 +35,29 @@ impl Interfaces {
     }
 }
 
-impl NetworkController {
-    /// Returns the service ports to publish on this node, with interface names expanded to their
-    /// current addresses.
-    pub(crate) fn desired_ports(&self) -> Vec<ServicePort> {
-        let mut desired = Vec::new();
-        for port in &self.services.ports {
-            if port.interface.is_empty() {
-                desired.push(port.clone());
-                continue;
-            }
-            let is_v4 = port.expand_port.host.is_ipv4();
-            let addresses = self.interfaces.addresses(&port.interface);
-            desired.extend(addresses.filter(|ip| ip.is_ipv4() == is_v4).map(|host| {
-                let mut port = port.clone();
-                port.expand_port.host = host;
-                port
-            }));
-        }
-        desired
+/// Moves a container's ports to the current addresses of the interfaces they are published on.
+pub(super) fn move_ports(
+    allocator: &mut PortAllocator,
+    interfaces: &Interfaces,
+    attached: &mut AttachedContainer,
+) {
+    let moved = interface_bindings(&attached.request.ports, interfaces);
+    if moved.is_empty() {
+        return;
     }
-
-    /// Returns a warning for each service port whose interface has no address on this node.
-    pub(crate) fn missing_interface_warnings(&self) -> BTreeSet<String> {
-        let ports = self.services.ports.iter();
-        let ports = ports.filter(|port| !port.interface.is_empty());
-        let warnings = ports.filter_map(|port| {
-            let (number, name) = (port.expand_port.port, &port.interface);
-            let has_address = self.interfaces.addresses(name).next().is_some();
-            (!has_address).then(|| {
-                format!(
-                    "WARNING: port {number} of {} is not published on this node: interface {name} has no address here",
-                    port.owner
-                )
-            })
-        });
-        warnings.collect()
-    }
-
-    /// Moves published ports when the addresses of their interfaces change.
-    pub(crate) fn update_interfaces(&mut self, snapshot: &LinkSnapshot) {
-        let interfaces = Interfaces::from_links(snapshot);
-        if interfaces == self.interfaces {
-            return;
+    attached.sandbox.ports.extend(moved);
+    let container = attached.request.container.as_str();
+    let desired: BTreeSet<(Protocol, IpAddr, u16)> = host_ports(&attached.sandbox).collect();
+    allocator.release(container, |protocol, host, port| {
+        desired.contains(&(protocol, host, port))
+    });
+    for (protocol, host, port) in desired {
+        if allocator.holds(container, protocol, host, port) {
+            continue;
         }
-        self.interfaces = interfaces;
-        if self
-            .services
-            .ports
-            .iter()
-            .any(|item| !item.interface.is_empty())
-        {
-            self.allocate_service_ports();
-        }
-        let moved = self.containers.iter().filter_map(|(container, attached)| {
-            let moved = interface_bindings(&attached.request.ports, &self.interfaces);
-            (!moved.is_empty()).then(|| (container.clone(), moved))
-        });
-        for (container, moved) in moved.collect::<Vec<_>>() {
-            self.move_ports(&container, moved);
-        }
-    }
-
-    fn move_ports(&mut self, container: &str, moved: BTreeMap<String, Vec<PortBinding>>) {
-        let Some(attached) = self.containers.get_mut(container) else {
-            return;
-        };
-        attached.sandbox.ports.extend(moved);
-        let desired: BTreeSet<(Protocol, IpAddr, u16)> = attached
-            .sandbox
-            .ports
-            .iter()
-            .flat_map(|(port, bindings)| {
-                let protocol = parse_port(port).map(|(_, protocol)| protocol);
-                bindings.iter().filter_map(move |binding| {
-                    let (host, port) = (&binding.host_ip, &binding.host_port);
-                    Some((protocol?, host.parse().ok()?, port.parse().ok()?))
-                })
-            })
-            .collect();
-        self.ports.release(container, |protocol, host, port| {
-            desired.contains(&(protocol, host, port))
-        });
-        for (protocol, host, port) in desired {
-            if self.ports.holds(container, protocol, host, port) {
-                continue;
-            }
-            let range = Some(port..=port);
-            if let Err(error) = self.ports.allocate(container, protocol, &[host], range) {
-                log::warn!("network: port {port} of container {container} at {host}: {error}");
-            }
+        let range = Some(port..=port);
+        if let Err(error) = allocator.allocate(container, protocol, &[host], range) {
+            log::warn!("network: port {port} of container {container} at {host}: {error}");
         }
     }
 }

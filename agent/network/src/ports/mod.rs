@@ -1,20 +1,30 @@
-//! Allocates a container's published host ports and derives their DNAT targets.
+//! Published ports: reserves them on the host for containers and services, and derives the DNAT
+//! targets of containers' ports.
 
-pub(crate) mod host_listeners;
-pub(crate) mod interface_binding;
+mod host_listeners;
+mod interface_binding;
 mod owner_lookup;
-pub(crate) mod reservation;
+mod reservation;
+mod service_ports;
 pub(crate) mod userland_proxy;
 
+pub(crate) use reservation::SERVICE_OWNER_PREFIX;
+pub(crate) use service_ports::ServicePort;
+
 use crate::firewall::PublishedPort;
+use crate::kernel::conntrack::{self, FlowFilter};
+use crate::kernel::links::LinkSnapshot;
 use crate::kernel::nft::{Family, Protocol};
+use crate::sandbox::containers::Containers;
 use crate::sandbox::endpoint::{addresses, by_priority};
 use crate::sandbox::{AttachRequest, Sandbox};
+use host_listeners::ListenerCache;
 use interface_binding::Interfaces;
 use reservation::{PortAllocator, has_v6, parse_port, parse_range};
+use service_ports::Failures;
 use skep_base::error::{Error, Result};
-use skep_control::model::{EndpointSettings, PortBinding, interface};
-use std::collections::BTreeMap;
+use skep_control::model::{EndpointSettings, Listener, PortBinding, interface};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The limit on exposed ports per container: twice the full port range.
@@ -22,6 +32,148 @@ const EXPOSED_MAX: usize = 1 << 17;
 
 pub(crate) const ANY_V4: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 pub(crate) const ANY_V6: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
+
+/// The host ports of this node's containers and services.
+#[derive(Default)]
+pub(crate) struct Ports {
+    allocator: PortAllocator,
+    /// The host's interfaces, as of the last link scan.
+    interfaces: Interfaces,
+    /// The host's listening ports, as of the last scan.
+    listeners: ListenerCache,
+    service_failures: Failures,
+    /// The UDP ports that have DNAT rules in the kernel.
+    forwarded_udp: BTreeSet<u16>,
+}
+
+impl Ports {
+    /// Reserves the ports that a container requests and returns the bindings. `host_binding` is the
+    /// default host address. On error, the caller must release the container's ports.
+    pub(crate) fn reserve(
+        &mut self,
+        request: &AttachRequest,
+        sandbox: &Sandbox,
+        host_binding: Option<IpAddr>,
+    ) -> Result<BTreeMap<String, Vec<PortBinding>>> {
+        allocate_ports(
+            &mut self.allocator,
+            request,
+            sandbox,
+            host_binding,
+            &self.interfaces,
+        )
+    }
+
+    /// Reserves the ports of a container that was running when the agent started.
+    pub(crate) fn adopt(&mut self, container: &str, sandbox: &Sandbox) {
+        for (protocol, host, port) in host_ports(sandbox) {
+            let range = Some(port..=port);
+            if let Err(error) = self.allocator.allocate(container, protocol, &[host], range) {
+                log::warn!(
+                    "network: cannot reserve port {port} again for container {container}, which \
+                     keeps it: {error}"
+                );
+            }
+        }
+    }
+
+    /// Releases all ports of a container.
+    pub(crate) fn release(&mut self, container: &str) {
+        self.allocator.release(container, |_, _, _| false);
+    }
+
+    /// Reserves exactly these service ports, and leaves those of `containers` alone.
+    pub(crate) fn reserve_service_ports(&mut self, ports: &[ServicePort], containers: &Containers) {
+        service_ports::reserve(
+            &mut self.allocator,
+            &mut self.service_failures,
+            &self.interfaces,
+            ports,
+            containers,
+        );
+    }
+
+    /// Returns whether a service port could not be reserved.
+    pub(crate) fn has_service_failures(&self) -> bool {
+        !self.service_failures.is_empty()
+    }
+
+    /// Returns those of `ports` that this node has reserved, one entry per host address.
+    pub(crate) fn reserved_service_ports(&self, ports: &[ServicePort]) -> Vec<ServicePort> {
+        let mut ports = service_ports::expand_interfaces(ports, &self.interfaces);
+        ports.retain(
+            |ServicePort {
+                 owner, published, ..
+             }| {
+                self.allocator
+                    .holds(owner, published.protocol, published.host, published.port)
+            },
+        );
+        ports
+    }
+
+    /// Moves published ports when the addresses of their interfaces change.
+    pub(crate) fn update_interfaces(
+        &mut self,
+        snapshot: &LinkSnapshot,
+        service_ports: &[ServicePort],
+        containers: &mut Containers,
+    ) {
+        let interfaces = Interfaces::from_links(snapshot);
+        if interfaces == self.interfaces {
+            return;
+        }
+        self.interfaces = interfaces;
+        if service_ports.iter().any(|port| !port.interface.is_empty()) {
+            self.reserve_service_ports(service_ports, containers);
+        }
+        for attached in containers.values_mut() {
+            interface_binding::move_ports(&mut self.allocator, &self.interfaces, attached);
+        }
+    }
+
+    /// Starts forwarding the traffic that DNAT misses. Call it after installing the DNAT rules of
+    /// `published`, or the proxies would hide early clients' addresses.
+    pub(crate) fn activate(&mut self, published: &[PublishedPort]) {
+        self.allocator.set_proxy_targets(published);
+        let udp: BTreeSet<u16> = published
+            .iter()
+            .filter(|port| port.protocol == Protocol::Udp && !port.targets.is_empty())
+            .map(|port| port.port)
+            .collect();
+        let new = udp.difference(&self.forwarded_udp).copied().collect();
+        self.forwarded_udp = udp;
+        // Flows that began before the port had a DNAT rule would keep bypassing it.
+        if let Err(e) = conntrack::flush(FlowFilter::NotRedirected(&new)) {
+            log::warn!("network: failed to flush the conntrack entries of new UDP ports: {e}");
+        }
+    }
+
+    /// Returns the ports whose IPv4 loopback addresses belong to a process of the host.
+    pub(crate) fn shared_with_loopback(&self) -> impl Iterator<Item = (Protocol, u16)> {
+        self.allocator.shared_with_loopback()
+    }
+
+    /// Returns the ports used by host processes, followed by those of standalone containers.
+    pub(crate) fn listeners(&mut self, containers: &Containers) -> Vec<Listener> {
+        self.listeners.listeners(&self.allocator, containers)
+    }
+
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
+        self.service_failures.warnings()
+    }
+}
+
+/// Returns the protocol, host address and host port of each of a container's bindings.
+fn host_ports(sandbox: &Sandbox) -> impl Iterator<Item = (Protocol, IpAddr, u16)> {
+    sandbox.ports.iter().flat_map(|(port, bindings)| {
+        let protocol = parse_port(port).map(|(_, protocol)| protocol);
+        bindings.iter().filter_map(move |binding| {
+            let (host, port) = (&binding.host_ip, &binding.host_port);
+            Some((protocol?, host.parse().ok()?, port.parse().ok()?))
+        })
+    })
+}
 
 /// Returns the endpoint that published ports are forwarded to, which is the one with the default
 /// route.
@@ -36,7 +188,7 @@ pub(crate) fn target_endpoint<'a>(
 
 /// Allocates the host ports that the container requests and returns the bindings. On error, the
 /// caller must release the container's ports.
-pub(crate) fn allocate_ports(
+fn allocate_ports(
     ports: &mut PortAllocator,
     request: &AttachRequest,
     sandbox: &Sandbox,

@@ -36,8 +36,8 @@ pub(crate) const SERVICE_OWNER_PREFIX: &str = "service ";
 const PORT_COOLDOWN: Duration = Duration::from_secs(60);
 
 /// The reason why a port cannot be allocated, displayed with Docker's error text.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum PortError {
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PortError {
     /// The port is bound by a socket that this allocator does not manage.
     InUse(Protocol, SocketAddr),
     Other(String),
@@ -63,7 +63,7 @@ enum Reservation {
     Proxied(UserlandProxy),
 }
 
-pub(crate) struct PortAllocator {
+pub(super) struct PortAllocator {
     allocations: BTreeMap<(Protocol, u16), Vec<Allocation>>,
     /// The total number of entries in `allocations`.
     count: usize,
@@ -88,7 +88,7 @@ impl Default for PortAllocator {
 impl PortAllocator {
     /// Allocates the first port in `range` that is free on all of `hosts`. `None` selects an
     /// ephemeral port.
-    pub(crate) fn allocate(
+    pub(super) fn allocate(
         &mut self,
         owner: &str,
         protocol: Protocol,
@@ -208,7 +208,7 @@ impl PortAllocator {
     }
 
     /// Allocates a port for a service, unless a host process uses it or used it recently.
-    pub(crate) fn allocate_after_cooldown(
+    pub(super) fn allocate_after_cooldown(
         &mut self,
         owner: &str,
         protocol: Protocol,
@@ -235,7 +235,7 @@ impl PortAllocator {
     }
 
     /// Returns whether `owner` holds this port on exactly this address.
-    pub(crate) fn holds(&self, owner: &str, protocol: Protocol, host: IpAddr, port: u16) -> bool {
+    pub(super) fn holds(&self, owner: &str, protocol: Protocol, host: IpAddr, port: u16) -> bool {
         let mut allocation = self.allocations_at(protocol, port);
         allocation.any(|allocation| allocation.owner == owner && allocation.host == host)
     }
@@ -251,7 +251,7 @@ impl PortAllocator {
     }
 
     /// The ports whose IPv4 loopback addresses belong to a process of the host.
-    pub(crate) fn shared_with_loopback(&self) -> impl Iterator<Item = (Protocol, u16)> {
+    pub(super) fn shared_with_loopback(&self) -> impl Iterator<Item = (Protocol, u16)> {
         let is_shared = |allocation: &Allocation| {
             allocation.host.is_ipv4()
                 && matches!(allocation.reservation, Reservation::SharedWithLoopback)
@@ -269,7 +269,7 @@ impl PortAllocator {
     }
 
     /// Sets the targets of the userspace proxies, which handle the traffic that DNAT misses.
-    pub(crate) fn set_proxy_targets(&self, published: &[PublishedPort]) {
+    pub(super) fn set_proxy_targets(&self, published: &[PublishedPort]) {
         let targets = published
             .iter()
             .rev()
@@ -289,12 +289,12 @@ impl PortAllocator {
     }
 
     /// Releases the owner's ports for which `keep` returns false.
-    pub(crate) fn release(&mut self, owner: &str, keep: impl Fn(Protocol, IpAddr, u16) -> bool) {
+    pub(super) fn release(&mut self, owner: &str, keep: impl Fn(Protocol, IpAddr, u16) -> bool) {
         self.retain(|holder, (protocol, host, port)| holder != owner || keep(protocol, host, port));
     }
 
     /// Releases all ports for which `keep` returns false. `keep` receives the owner and the port.
-    pub(crate) fn retain(&mut self, keep: impl Fn(&str, (Protocol, IpAddr, u16)) -> bool) {
+    pub(super) fn retain(&mut self, keep: impl Fn(&str, (Protocol, IpAddr, u16)) -> bool) {
         self.allocations.retain(|(protocol, port), all| {
             all.retain(|allocation| keep(&allocation.owner, (*protocol, allocation.host, *port)));
             !all.is_empty()
@@ -318,7 +318,7 @@ impl fmt::Display for PortError {
 
 impl PortError {
     /// Returns the error text, prefixed with the name of the process that holds the port.
-    pub(crate) fn with_holder(&self) -> String {
+    pub(super) fn with_holder(&self) -> String {
         let holder = match self {
             Self::InUse(protocol, address) => owning_process(*protocol, *address),
             Self::Other(_) => None,
@@ -441,7 +441,7 @@ pub(super) fn parse_range(text: &str) -> Option<Option<RangeInclusive<u16>>> {
 }
 
 /// Parses a container port such as `80/tcp` or `80`.
-pub(crate) fn parse_port(text: &str) -> Option<(u16, Protocol)> {
+pub(super) fn parse_port(text: &str) -> Option<(u16, Protocol)> {
     let (port, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let port: u16 = port.parse().ok().filter(|port| *port != 0)?;
     Some((port, Protocol::parse(protocol)?))

@@ -91,7 +91,7 @@ pub(crate) fn allocate(
         gw_priority: settings.gw_priority,
         network_id: record.id.0.clone(),
         endpoint_id: match config.vni {
-            0 => crate::random_hex::<32>(),
+            0 => crate::random::random_hex::<32>(),
             _ => endpoint_id(&record.id, &ContainerId(attach.container.clone())),
         },
         ..EndpointSettings::default()

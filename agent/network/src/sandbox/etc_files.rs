@@ -175,7 +175,7 @@ pub(super) fn render_hosts(
 }
 
 /// Adds `name:ip` lines.
-pub(crate) fn append_extra_hosts(text: &mut String, extra: &[String], gateway: Option<&str>) {
+pub(super) fn append_extra_hosts(text: &mut String, extra: &[String], gateway: Option<&str>) {
     if !text.is_empty() && !text.ends_with('\n') {
         text.push('\n');
     }

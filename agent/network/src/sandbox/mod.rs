@@ -4,16 +4,16 @@
 //! place where an address is persisted. After an agent restart, `adopt` rebuilds all other tables
 //! from it.
 
-mod connect;
+pub(crate) mod address_pools;
+pub(crate) mod containers;
 pub(crate) mod endpoint;
-mod etc_contents;
+pub(crate) mod etc_contents;
 pub(crate) mod etc_files;
-mod legacy_links;
-pub(crate) mod nft_tables;
-mod resolv_conf;
 pub(crate) mod setup;
 pub(crate) mod teardown;
 
+use crate::store::Catalog;
+use crate::store::config::network_config;
 use serde::{Deserialize, Serialize};
 use skep_control::model::{EndpointSettings, PortBinding};
 use std::collections::BTreeMap;
@@ -70,6 +70,19 @@ pub struct Sandbox {
     pub resolv_conf: String,
     /// Text of /etc/hosts.
     pub hosts: String,
+}
+
+impl Sandbox {
+    /// Returns whether any of the sandbox's networks provides DNS names.
+    pub(crate) fn has_dns(&self, catalog: &Catalog) -> bool {
+        let known = self
+            .endpoints
+            .values()
+            .filter_map(|endpoint| catalog.get(&endpoint.network_id));
+        known
+            .map(network_config)
+            .any(|config| config.has_dns && config.driver.has_endpoints())
+    }
 }
 
 /// A container that was already running when the agent started.

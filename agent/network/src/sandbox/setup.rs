@@ -1,7 +1,6 @@
 //! Operations inside a container's network namespace. Each runs on its own thread.
 
 use super::endpoint::{addresses, gateways};
-use crate::dns::Sockets;
 use crate::kernel::links::{LinkOp, LinkSnapshot, Links};
 use crate::kernel::netns::run_in_netns;
 use crate::kernel::sysctl;
@@ -157,9 +156,4 @@ fn link_with_address(snapshot: &LinkSnapshot, own: IpNet) -> Option<String> {
         .find(|(_, assigned)| *assigned == own)?;
     let link = snapshot.links.iter().find(|link| link.index == *index)?;
     Some(link.name.clone())
-}
-
-/// Opens the resolver's sockets at 127.0.0.11.
-pub(crate) fn open_resolver(netns: &Path, container: &str) -> Result<Sockets> {
-    run_in_netns(netns, || Sockets::open(container))
 }

@@ -10,7 +10,7 @@ use super::endpoint;
 use crate::kernel::conntrack::{self, FlowFilter};
 use crate::kernel::links::{LinkOp, Links};
 use crate::kernel::netns::NetnsDir;
-use crate::macvlan::reconcile;
+use skep_base::error::Result;
 use skep_control::model::EndpointSettings;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -37,8 +37,8 @@ struct Teardown {
 
 impl Teardowns {
     /// Starts tearing down a container's conntrack entries, veths, macvlan interfaces (through
-    /// `macvlan_links`) and namespace (if `netns_dir` is given). Returns the endpoints of earlier teardowns
-    /// that have finished.
+    /// `macvlan_links`) and namespace (if `netns_dir` is given). Returns the endpoints of earlier
+    /// teardowns that have finished.
     pub(crate) fn start(
         &mut self,
         container: &str,
@@ -156,7 +156,7 @@ fn tear_down(
     let removed = Links::open().and_then(|mut links| links.apply(&removals));
     let flushed = conntrack::flush(FlowFilter::Addresses(addresses, None));
     // Run every step even if an earlier one failed.
-    let macvlan_links = macvlan_links.map_or(Ok(()), reconcile::delete_interfaces);
+    let macvlan_links = macvlan_links.map_or(Ok(()), delete_macvlans);
     for (what, result) in [
         ("links", removed),
         ("flows", flushed),
@@ -169,4 +169,17 @@ fn tear_down(
     if let Some(netns_dir) = netns_dir {
         netns_dir.remove(container);
     }
+}
+
+/// Deletes an exiting container's macvlan interfaces. The next container may need their addresses
+/// before the kernel has destroyed the namespace.
+fn delete_macvlans(mut socket: Links) -> Result<()> {
+    let snapshot = socket.snapshot()?;
+    let own = snapshot.links.iter().filter(|link| link.owner().is_some());
+    let removals: Vec<LinkOp> = own
+        .map(|link| LinkOp::Remove {
+            name: link.name.clone(),
+        })
+        .collect();
+    socket.apply(&removals)
 }

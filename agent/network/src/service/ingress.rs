@@ -1,25 +1,23 @@
-//! The routing mesh on this node: finds the containers on the ingress network, prefers local
-//! backends, and makes each task reply through the node that received the client's connection.
+//! The routing mesh on this node: makes each task on the ingress network reply through the node
+//! that received the client's connection.
 //!
 //! Invariant: state that is already correct is not touched, so adding or removing a container does
 //! not disturb other flows.
 
-use super::OpenPorts;
-use super::return_path::{self, ReturnRoute, lacks_default_route};
-use crate::controller::{NetworkController, warn_on_error};
-use crate::firewall::PublishedPort;
-use crate::kernel::fib_rules::PolicyRouting;
+use super::return_path::{self, lacks_default_route};
+use super::{OpenPorts, Services};
+use crate::kernel::fib_rules::{PolicyRouting, ReturnRoute};
 use crate::kernel::links::{LinkOp, Links};
 use crate::kernel::netns::{exists, run_in_netns};
 use crate::kernel::nft::{Firewall, RETURN_TABLE};
 use crate::kernel::sysctl;
 use crate::sandbox::Sandbox;
+use crate::sandbox::containers::Containers;
 use crate::sandbox::endpoint::{addresses, by_priority, gateways};
 use ipnet::IpNet;
 use skep_base::error::Result;
-use skep_control::discovery::Routes;
 use skep_control::model::{EndpointSettings, NetworkId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -37,70 +35,19 @@ struct IngressContainer<'a> {
 /// and an idle node should stay idle.
 const CONTAINERS_PER_SCAN: usize = 4;
 
-impl NetworkController {
-    /// Returns the ingress network, over which nodes forward clients to tasks on other nodes.
-    pub(crate) fn ingress(&self) -> Option<NetworkId> {
-        let mut all = self.catalog.all();
-        let actual = all.find(|record| record.spec.ingress);
-        actual.map(|record| record.id.clone())
-    }
+/// The return routes in the namespaces of the containers on the ingress network.
+#[derive(Default)]
+pub(crate) struct IngressRouting {
+    /// What was last installed in each container, by container ID.
+    installed: BTreeMap<String, (BTreeSet<ReturnRoute>, OpenPorts)>,
+    /// The container that the periodic scan checked last.
+    scan_cursor: String,
+}
 
-    /// Returns the service ports that this node has bound, with their backends. Uses only local
-    /// backends if there are any.
-    pub(crate) fn service_ports(&self) -> Vec<PublishedPort> {
-        let local = self.local_addresses();
-        let ports = self.desired_ports().into_iter().filter(|port| {
-            let PublishedPort {
-                host,
-                port: number,
-                protocol,
-                ..
-            } = port.expand_port;
-            self.ports.holds(&port.owner, protocol, host, number)
-        });
-        let ports = ports.map(|port| {
-            let mut published = port.expand_port;
-            let backends = port.local_targets.iter().chain(&published.targets);
-            let mut backends: Vec<(IpAddr, u16)> = backends
-                .filter(|(address, _)| local.contains(address))
-                .copied()
-                .collect();
-            if backends
-                .iter()
-                .all(|(address, _)| self.exited_backends.contains(address))
-            {
-                backends = published.targets;
-            }
-            backends.retain(|(address, _)| !self.exited_backends.contains(address));
-            published.targets = backends;
-            published
-        });
-        ports.collect()
-    }
-
-    /// Addresses of this node's containers.
-    pub(crate) fn local_addresses(&self) -> BTreeSet<IpAddr> {
-        let containers = self.containers.values();
-        let endpoints = containers.flat_map(|attached| attached.sandbox.endpoints.values());
-        let prefixes = endpoints.flat_map(addresses);
-        prefixes.map(|prefix| prefix.addr()).collect()
-    }
-
-    /// Deletes the conntrack entries of containers that have left the cluster. Further packets of
-    /// those flows reach another backend, which rejects them instead of leaving the client waiting.
-    pub(crate) fn flush_departed(&mut self, routes: &Routes) {
-        let current = routes
-            .endpoints
-            .iter()
-            .map(|endpoint| endpoint.address.ip)
-            .collect();
-        let before = std::mem::replace(&mut self.cluster_addresses, current);
-        let gone: BTreeSet<IpAddr> = before
-            .difference(&self.cluster_addresses)
-            .copied()
-            .collect();
-        self.flush_container_flows(&gone);
-        self.balance.flusher.enqueue_host(gone, false);
+impl IngressRouting {
+    /// Makes the next reconciliation check this container.
+    pub(crate) fn invalidate(&mut self, container: &str) {
+        self.installed.remove(container);
     }
 
     /// Installs return routes in every container on the ingress network, so that replies go through
@@ -108,12 +55,15 @@ impl NetworkController {
     ///
     /// `is_scan` marks the periodic scan, which also rechecks containers whose configuration has
     /// not changed.
-    pub(crate) fn reconcile_return_routes(&mut self, is_scan: bool) {
-        let Some(ingress) = self.ingress() else {
-            return;
-        };
-        let members = self.containers.iter().filter_map(|(container, attached)| {
-            let (netns, endpoint) = on_network(&attached.sandbox, &ingress)?;
+    pub(crate) fn reconcile(
+        &mut self,
+        ingress: &NetworkId,
+        containers: &Containers,
+        services: &Services,
+        is_scan: bool,
+    ) {
+        let members = containers.iter().filter_map(|(container, attached)| {
+            let (netns, endpoint) = on_network(&attached.sandbox, ingress)?;
             let sources = default_sources(&attached.sandbox, &attached.request.mode);
             let member = IngressContainer {
                 task: &attached.request.name,
@@ -124,24 +74,20 @@ impl NetworkController {
             Some((container.clone(), member))
         });
         let mut members: Vec<(String, IngressContainer)> = members.collect();
-        self.return_routes
-            .retain(|container, _| members.iter().any(|(members, _)| members == container));
+        self.installed
+            .retain(|container, _| members.iter().any(|(member, _)| member == container));
         if is_scan && !members.is_empty() {
-            let next =
-                members.partition_point(|(container, _)| *container <= self.return_scan_cursor);
+            let next = members.partition_point(|(container, _)| *container <= self.scan_cursor);
             let count = members.len();
             members.rotate_left(next % count);
             members.truncate(CONTAINERS_PER_SCAN);
-            self.return_scan_cursor = members
+            self.scan_cursor = members
                 .last()
                 .map_or_else(String::new, |last| last.0.clone());
         }
         for (container, member) in members {
-            let (routes, open) = (
-                &self.services.return_routes,
-                self.services.open_ports(member.task),
-            );
-            let installed = self.return_routes.get(&container);
+            let (routes, open) = (&services.return_routes, services.open_ports(member.task));
+            let installed = self.installed.get(&container);
             if !is_scan
                 && installed.is_some_and(|(old_routes, old_ports)| {
                     old_routes == routes && *old_ports == open
@@ -150,12 +96,11 @@ impl NetworkController {
                 continue;
             }
             match install_return_routes(&member, routes, &open) {
-                Ok(()) => drop(self.return_routes.insert(container, (routes.clone(), open))),
+                Ok(()) => drop(self.installed.insert(container, (routes.clone(), open))),
                 Err(e) => {
-                    self.return_routes.remove(&container);
-                    warn_on_error(
-                        &format!("failed to set up the return path of container {container}"),
-                        Err(e),
+                    self.installed.remove(&container);
+                    log::warn!(
+                        "network: failed to set up the return path of container {container}: {e}"
                     );
                 }
             }

@@ -1,44 +1,31 @@
-//! Derives this node's view of services from the cluster's routes: published ports and their
-//! backends, DNS names, and return routes. No I/O.
+//! Swarm services on this node: load balancing and the routing mesh.
+//!
+//! This file derives the node's view of services from the cluster's routes: published ports and
+//! their backends, DNS names, and return routes. It does no I/O. [`LoadBalancer`] and
+//! [`IngressRouting`] apply the result.
 //!
 //! Invariant: the state is serializable, so a restarted agent keeps the previous agent's view until
 //! it receives new routes.
 
+mod container_tables;
 mod ingress;
-pub(crate) mod return_path;
+mod load_balancer;
+mod return_path;
 pub(crate) mod vip;
 
+pub(crate) use ingress::IngressRouting;
+pub(crate) use load_balancer::LoadBalancer;
+
 use crate::firewall::PublishedPort;
+use crate::kernel::fib_rules::ReturnRoute;
 use crate::kernel::nft::Protocol;
-use crate::ports::reservation::SERVICE_OWNER_PREFIX;
-use crate::ports::{ANY_V4, ANY_V6};
-use return_path::{ReturnRoute, return_routes};
+use crate::ports::{ANY_V4, ANY_V6, SERVICE_OWNER_PREFIX, ServicePort};
+use return_path::return_routes;
 use serde::{Deserialize, Serialize};
 use skep_control::discovery::{Backend, NamedContainer, Routes, ServiceRoute};
 use skep_control::model::{NetworkId, PortConfig};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-
-/// A service port that is published on every node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ServicePort {
-    /// The port's owner, `service NAME`. The prefix distinguishes it from a container ID.
-    pub(crate) owner: String,
-    /// If set, the port is published at this interface's addresses of the same IP family as
-    /// `expand_port.host`. If empty, it is published at `expand_port.host`.
-    #[serde(default)]
-    pub(crate) interface: String,
-    /// The port and its backends on the ingress network, which every node can reach.
-    #[serde(rename = "published")]
-    pub(crate) expand_port: PublishedPort,
-    /// Backends that are not on the ingress network, which only their own node can reach.
-    #[serde(default)]
-    #[serde(rename = "near")]
-    pub(super) local_targets: Vec<(IpAddr, u16)>,
-    /// The port that the tasks listen on. `None` in state saved by an older agent.
-    #[serde(default)]
-    pub(super) target: Option<u16>,
-}
 
 /// The ports on which a service's tasks accept ingress traffic. `None` if unknown.
 pub(crate) type OpenPorts = Option<BTreeSet<(Protocol, u16)>>;
@@ -72,8 +59,7 @@ pub(super) struct TaskAddresses {
 pub(super) struct NamedPort {
     pub(crate) name: String,
     pub(crate) protocol: String,
-    #[serde(rename = "published")]
-    pub(crate) expand_port: u16,
+    pub(crate) published: u16,
     pub(crate) target: u16,
 }
 
@@ -135,8 +121,7 @@ impl Services {
     /// Returns the addresses of all backends.
     pub(crate) fn backends(&self) -> BTreeSet<IpAddr> {
         let ports = self.ports.iter();
-        let ports =
-            ports.flat_map(|port| port.local_targets.iter().chain(&port.expand_port.targets));
+        let ports = ports.flat_map(|port| port.local_targets.iter().chain(&port.published.targets));
         let tasks = self
             .attachments
             .iter()
@@ -153,7 +138,7 @@ impl Services {
         let service = task.split('.').next().unwrap_or_default();
         let owner = format!("{SERVICE_OWNER_PREFIX}{service}");
         let ports = self.ports.iter().filter(|port| port.owner == owner);
-        let ports = ports.map(|port| Some((port.expand_port.protocol, port.target?)));
+        let ports = ports.map(|port| Some((port.published.protocol, port.target?)));
         let open: BTreeSet<(Protocol, u16)> = ports.collect::<Option<_>>()?;
         (!open.is_empty() || self.unpublished.contains(service)).then_some(open)
     }
@@ -176,7 +161,7 @@ impl Services {
         let local = &self.local_backends;
         let is_kept = |address: &IpAddr| !local.contains(address) || alive.contains(address);
         for port in &mut self.ports {
-            let targets = &mut port.expand_port.targets;
+            let targets = &mut port.published.targets;
             targets.retain(|(address, _)| is_kept(address));
             port.local_targets.retain(|(address, _)| is_kept(address));
         }
@@ -244,7 +229,7 @@ fn expand_port(
         ServicePort {
             owner: format!("{SERVICE_OWNER_PREFIX}{}", service.name),
             interface: port.interface().unwrap_or_default().to_owned(),
-            expand_port: PublishedPort {
+            published: PublishedPort {
                 host,
                 port: number,
                 protocol,
@@ -286,7 +271,7 @@ fn service_attachments(service: &ServiceRoute) -> Vec<ServiceAttachment> {
         Some(NamedPort {
             name: port.name.clone(),
             protocol: port.protocol().to_owned(),
-            expand_port: port.published_port.try_into().ok()?,
+            published: port.published_port.try_into().ok()?,
             target: port.target_port.try_into().ok()?,
         })
     });
@@ -352,11 +337,7 @@ mod tests {
         let mut services = Services::from_routes(&routes, Some(&"front".into()), &own);
         assert_eq!(services.ports.len(), 2, "host mode is the container's own");
         for port in &services.ports {
-            assert_eq!(
-                port.expand_port.targets.len(),
-                2,
-                "IPv6 is proxied: {port:?}"
-            );
+            assert_eq!(port.published.targets.len(), 2, "IPv6 is proxied: {port:?}");
         }
         assert_eq!(services.attachments[0].names, ["web", "w"]);
         assert_eq!(services.attachments[0].tasks.len(), 2);
@@ -368,7 +349,7 @@ mod tests {
         assert_eq!(services.backends().len(), 2, "one is another node's");
         services.retain_backends(&BTreeSet::new());
         assert_eq!(services.backends().len(), 1);
-        assert_eq!(services.ports[0].expand_port.targets.len(), 1);
+        assert_eq!(services.ports[0].published.targets.len(), 1);
         assert_eq!(services.attachments[0].tasks.len(), 1);
     }
 
@@ -381,7 +362,7 @@ mod tests {
             ..Routes::default()
         };
         let services = Services::from_routes(&routes, Some(&"front".into()), &BTreeSet::new());
-        let hosts: Vec<IpAddr> = services.ports.iter().map(|p| p.expand_port.host).collect();
+        let hosts: Vec<IpAddr> = services.ports.iter().map(|p| p.published.host).collect();
         assert_eq!(hosts, ["192.0.2.1".parse::<IpAddr>().unwrap()]);
         assert!(services.ports[0].interface.is_empty());
     }
@@ -395,7 +376,7 @@ mod tests {
         let services = Services::from_routes(&routes, Some(&"ingress".into()), &BTreeSet::new());
         let port = &services.ports[0];
         assert_eq!(
-            (port.expand_port.targets.len(), port.local_targets.len()),
+            (port.published.targets.len(), port.local_targets.len()),
             (0, 2)
         );
     }

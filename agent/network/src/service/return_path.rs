@@ -10,9 +10,9 @@
 
 use super::OpenPorts;
 use crate::firewall::{PRIORITY_DESTINATION_NAT, base_chain};
+use crate::kernel::fib_rules::{InstalledRoutes, ReturnRoute, RouteKey, RouteOp};
 use crate::kernel::nft::{ChainType, Expression, Family, Hook, Protocol, Rule, Ruleset};
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
 use skep_control::discovery::{NodeRoute, mac_on_network};
 use skep_control::model::NetworkId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,47 +23,6 @@ const PRIORITY_MANGLE: i32 = -150;
 
 /// Routing table numbers below this are left to the kernel.
 const RESERVED_TABLES: u32 = 256;
-
-/// A return route: flows with `mark` are routed through `gateway`, an ingress node's address. The
-/// mark is also the number of the routing table, which holds one route per IP family.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct ReturnRoute {
-    pub(crate) mark: u32,
-    pub(crate) gateway: IpAddr,
-}
-
-/// Identifies a return route's policy rule and routing table in the kernel.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct RouteKey {
-    pub(crate) is_v4: bool,
-    pub(crate) mark: u32,
-}
-
-/// The return rules and routes of skep that exist in the kernel.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct InstalledRoutes {
-    pub(crate) rules: BTreeSet<RouteKey>,
-    /// Each route's gateway and outgoing link index.
-    pub(crate) routes: BTreeMap<RouteKey, (IpAddr, u32)>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RouteOp {
-    /// Replaces the table's route.
-    SetRoute(ReturnRoute),
-    RemoveRoute(RouteKey),
-    AddRule(RouteKey),
-    RemoveRule(RouteKey),
-}
-
-impl ReturnRoute {
-    pub(crate) fn key(self) -> RouteKey {
-        RouteKey {
-            is_v4: self.gateway.is_ipv4(),
-            mark: self.mark,
-        }
-    }
-}
 
 /// Returns the return routes through every node on the ingress network `network`.
 pub(super) fn return_routes(nodes: &[NodeRoute], network: &NetworkId) -> BTreeSet<ReturnRoute> {

@@ -12,6 +12,7 @@
 
 use super::ServiceAttachment;
 use crate::firewall::{PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, base_chain};
+use crate::kernel::conntrack_flush::VipBackends;
 use crate::kernel::nft::{Chain, ChainType, Expression, Family, Hook, Protocol, Ruleset, TABLE};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,9 +23,6 @@ const ID_LENGTH: usize = 12;
 
 /// Prefix of the tables' names.
 pub(super) const TABLE_PREFIX: &str = "to-";
-
-/// The backends of each VIP. The list may be empty.
-pub(crate) type VipBackends = BTreeMap<IpAddr, Vec<IpAddr>>;
 
 /// Returns the VIP backends by network ID. Addresses in `gone` are excluded. `local` holds the
 /// addresses of this node's containers.

@@ -4,6 +4,7 @@
 //! Invariant: an unparsable option falls back to Docker's default, since records are validated when
 //! they are created.
 
+use super::macvlan_options;
 use crate::cidr;
 use ipnet::IpNet;
 use siphasher::sip::SipHasher13;
@@ -117,7 +118,7 @@ pub(crate) fn network_config(record: &NetworkRecord) -> NetworkConfig {
         driver: match spec.driver.as_str() {
             "host" => DriverKind::Host,
             "null" => DriverKind::Null,
-            crate::macvlan::DRIVER => DriverKind::Macvlan,
+            macvlan_options::DRIVER => DriverKind::Macvlan,
             _ => DriverKind::Bridge,
         },
         bridge: bridge.unwrap_or_else(|| format!("br-{}", id.get(..12).unwrap_or(id))),
@@ -129,7 +130,7 @@ pub(crate) fn network_config(record: &NetworkRecord) -> NetworkConfig {
             .and_then(|mtu| mtu.parse().ok())
             .unwrap_or(0),
         subnets: parse_subnets(spec),
-        internal: spec.internal || crate::macvlan::is_parentless(spec),
+        internal: spec.internal || macvlan_options::is_parentless(spec),
         is_ingress: spec.ingress,
         masquerade: is_true(option::MASQUERADE),
         icc: is_true(option::ICC),

@@ -7,8 +7,9 @@
 
 pub(crate) mod config;
 mod config_from;
+pub(crate) mod macvlan_options;
 
-use crate::{cidr, macvlan};
+use crate::cidr;
 use config::{DEFAULT_BRIDGE, option, parse_bool, parse_subnet};
 use ipnet::IpNet;
 use skep_base::disk::{self, Durability};
@@ -102,7 +103,7 @@ impl Catalog {
     }
 
     fn insert(&mut self, spec: NetworkSpec, now: WallTime) -> NetworkId {
-        let id = NetworkId(crate::random_hex::<32>());
+        let id = NetworkId(crate::random::random_hex::<32>());
         let record = NetworkRecord {
             id: id.clone(),
             meta: Meta {
@@ -176,13 +177,13 @@ impl Catalog {
         }
         if spec.config_only {
             config_from::check_template(&mut spec)?;
-            macvlan::check_wired(&spec)?;
+            macvlan_options::check_wired(&spec)?;
             return self.insert_and_save(spec, now);
         }
         self.inherit(&mut spec)?;
         check_driver(&mut spec)?;
         check_options(&spec.options)?;
-        macvlan::check(&spec, self.all())?;
+        macvlan_options::check(&spec, self.all())?;
         check_ipam(&spec.ipam)?;
         spec.enable_ipv4.get_or_insert(true);
         spec.enable_ipv6.get_or_insert(false);
@@ -221,6 +222,12 @@ impl Catalog {
             return Err(e);
         }
         Ok(())
+    }
+
+    /// Returns the ingress network, over which nodes forward clients to tasks on other nodes.
+    pub(crate) fn ingress(&self) -> Option<&NetworkId> {
+        let ingress = self.all().find(|record| record.spec.ingress)?;
+        Some(&ingress.id)
     }
 
     /// Returns whether the network is local to this node.
@@ -271,7 +278,7 @@ impl Catalog {
     fn allocate_subnets(&self, spec: &mut NetworkSpec, occupied: &[IpNet]) -> Result<()> {
         let mut in_use: Vec<IpNet> = self.subnets().collect();
         // A macvlan network's gateway is on the external LAN, so none is assigned here.
-        let has_gateway = spec.driver != macvlan::DRIVER;
+        let has_gateway = spec.driver != macvlan_options::DRIVER;
         for config in &mut spec.ipam.config {
             if config.subnet.is_empty() {
                 config.subnet = self.free_subnet(occupied)?.subnet;
@@ -350,7 +357,7 @@ pub(crate) fn is_predefined(name: &str) -> bool {
 fn check_driver(spec: &mut NetworkSpec) -> Result<()> {
     match spec.driver.as_str() {
         "" | "default" | "bridge" => spec.driver = "bridge".into(),
-        macvlan::DRIVER => {}
+        macvlan_options::DRIVER => {}
         "host" | "null" => {
             return Err(Error::forbidden(format!(
                 "only one instance of \"{}\" network is allowed",
@@ -412,7 +419,7 @@ fn check_options(options: &Labels) -> Result<()> {
 
 /// Returns a random IPv6 unique local /64 subnet (RFC 4193).
 fn unique_local_subnet() -> IpamConfig {
-    let random = crate::random_bytes::<7>();
+    let random = crate::random::random_bytes::<7>();
     let mut octets = [0; 16];
     octets[0] = 0xfd;
     octets[1..8].copy_from_slice(&random);
@@ -430,7 +437,8 @@ mod tests {
     use skep_base::error::Kind;
 
     fn catalog(occupied: &[&str]) -> (Catalog, PathBuf) {
-        let dir = std::env::temp_dir().join(format!("skep-net-{}", crate::random_hex::<8>()));
+        let dir =
+            std::env::temp_dir().join(format!("skep-net-{}", crate::random::random_hex::<8>()));
         let occupied: Vec<_> = occupied.iter().filter_map(|p| cidr::parse(p)).collect();
         let catalog = Catalog::open(&dir, &occupied, WallTime::default()).unwrap();
         (catalog, dir)

@@ -1,9 +1,8 @@
 //! Tests of the routing mesh: published ports on a node without a task, and the tasks' return path.
 
 use super::*;
-use crate::kernel::fib_rules::PolicyRouting;
+use crate::kernel::fib_rules::{InstalledRoutes, PolicyRouting, RouteOp};
 use crate::kernel::links::Veth;
-use crate::service::return_path::{InstalledRoutes, RouteOp};
 use crate::store::config::network_config;
 use skep_control::discovery::{Endpoint, NodeRoute, mac_for_ip};
 use skep_control::model::{Network as NetworkRecord, NodeId};
@@ -354,7 +353,7 @@ fn port_binds_only_its_host_ip_and_flows_to_gone_tasks_are_reset() {
         };
         let set = |test_node: &mut TestNode, routes: &Routes| {
             test_node.controller().set_routes(routes).unwrap();
-            test_node.controller().balance.flusher.wait_idle();
+            test_node.controller().balancer().wait_for_flush();
         };
         set(
             test_node,
@@ -374,7 +373,7 @@ fn port_binds_only_its_host_ip_and_flows_to_gone_tasks_are_reset() {
             &at("203.0.113.9", &["10.255.0.50"], &["10.255.0.50"]),
         );
         assert!(
-            test_node.controller().problems.is_empty(),
+            test_node.controller().problems().is_empty(),
             "the port is bound although the address is not local"
         );
 
@@ -434,7 +433,11 @@ fn node_without_a_task_forwards_to_a_remote_one() {
         );
         test_node.restart(&[]);
         assert!(
-            test_node.controller().has_tunnel_state(),
+            test_node
+                .controller()
+                .overlay()
+                .data_path_address()
+                .is_some(),
             "though nothing runs here"
         );
         assert_eq!(

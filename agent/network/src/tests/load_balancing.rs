@@ -257,7 +257,7 @@ fn tcp_flows_survive_draining_and_are_reset_when_the_backend_is_gone() {
         // The backend drains: it gets no new flows, TCP continues, and UDP moves to another.
         let draining = routes(&id, &[&new], &[&old, &new], false);
         node.controller().set_routes(&draining).unwrap();
-        node.controller().balance.flusher.wait_idle();
+        node.controller().balancer().wait_for_flush();
         assert_eq!(query_udp(&udp).unwrap(), "new");
         stream.write_all(b"still").unwrap();
         let mut bytes = [0; 5];
@@ -273,7 +273,7 @@ fn tcp_flows_survive_draining_and_are_reset_when_the_backend_is_gone() {
         node.controller()
             .set_routes(&routes(&id, &[&new], &[&new], false))
             .unwrap();
-        node.controller().balance.flusher.wait_idle();
+        node.controller().balancer().wait_for_flush();
         stream.write_all(b"gone?").unwrap();
         let error = stream.read(&mut bytes).map(|_| ()).unwrap_err().kind();
         assert_eq!(
@@ -299,7 +299,7 @@ fn published_udp_flow_moves_to_another_task_when_its_backend_drains() {
             let service = std::sync::Arc::make_mut(&mut routes.services[0]);
             service.ports[0].protocol = "udp".into();
             node.controller().set_routes(&routes).unwrap();
-            node.controller().balance.flusher.wait_idle();
+            node.controller().balancer().wait_for_flush();
             assert_eq!(query_udp(&client).unwrap(), name);
         }
     });
@@ -323,7 +323,7 @@ fn local_tasks_are_preferred_if_configured() {
         assert_eq!(shares, BTreeMap::from([("near".to_owned(), 50)]));
         // Without a local task, remote ones are used.
         node.controller().detach(&near.attach.container);
-        let vip_routes = node.controller().balance.vip_backends(&id);
+        let vip_routes = node.controller().balancer().vip_backends(&id);
         assert_eq!(vip_routes[&ip(VIP)], [ip("10.77.0.99")]);
     });
 }
@@ -363,7 +363,7 @@ fn vip_tables_survive_a_restart_and_are_repaired() {
             inside.remove(table).unwrap();
         }
         assert!(inside.installed().unwrap().tables().next().is_none());
-        node.controller().repair_tables();
+        node.controller().balancer().repair_tables();
         assert_eq!(inside.installed().unwrap(), expected);
         assert_eq!(resolve(&client_ns, "web").1, [ip(VIP)]);
         let alone = routes(&id, &[&web], &[&web], false);
@@ -390,8 +390,8 @@ fn dns_queries_are_queued_while_the_agent_is_down() {
         std::thread::sleep(Duration::from_millis(500));
         assert!(!lookup.is_finished(), "it waits");
         let mut controller = TestNode::open_controller(&node.dir);
-        controller.inherited_sockets = BTreeMap::from([(container, sockets)]);
-        controller.adopt(&[web.clone(), client]).unwrap();
+        let inherited = BTreeMap::from([(container, sockets)]);
+        controller.adopt(&[web.clone(), client], inherited).unwrap();
         node.controller = Some(controller);
         let response = lookup.join().unwrap();
         assert_eq!(response, (0, vec![address(&web.sandbox, "front")]));

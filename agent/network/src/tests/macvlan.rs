@@ -173,8 +173,7 @@ fn parent_links_are_created_if_the_kernel_supports_them() {
                     assert!(node.kernel_state().0.contains(&created));
                     let (_, netns) = node.attach("one", "x");
                     assert!(interface(&netns).is_up);
-                    let containers: Vec<String> =
-                        node.controller().containers.keys().cloned().collect();
+                    let containers: Vec<String> = node.controller().containers().ids();
                     containers
                         .iter()
                         .for_each(|id| node.controller().detach(id));

@@ -15,11 +15,13 @@ mod rules;
 mod sctp;
 mod userspace_overlay;
 
-use crate::controller::{HostFiles, NetworkController};
+use crate::Options;
+use crate::controller::NetworkController;
 use crate::kernel::links::{LinkOp, LinkSnapshot, Links};
 use crate::kernel::netns::{NetnsDir, run_in_netns};
+use crate::random::random_hex;
+use crate::sandbox::etc_contents::HostFiles;
 use crate::sandbox::{AttachRequest, LiveContainer, Sandbox};
-use crate::{Options, random_hex};
 use rustix::mount::UnmountFlags;
 use skep_control::discovery::{Backend, Routes, ServiceNames, ServiceRoute};
 use skep_control::model::{
@@ -65,7 +67,7 @@ impl TestNode {
     fn restart(&mut self, live: &[LiveContainer]) {
         drop(self.controller.take());
         let mut controller = Self::open_controller(&self.dir);
-        controller.adopt(live).unwrap();
+        controller.adopt(live, BTreeMap::new()).unwrap();
         self.controller = Some(controller);
     }
 
@@ -158,7 +160,7 @@ impl TestNode {
 impl Drop for TestNode {
     fn drop(&mut self) {
         if let Some(controller) = &mut self.controller {
-            let containers: Vec<String> = controller.containers.keys().cloned().collect();
+            let containers: Vec<String> = controller.containers().ids();
             containers
                 .iter()
                 .for_each(|container| controller.detach(container));
@@ -199,7 +201,7 @@ fn enter_new_node() -> TestNode {
         dir,
         controller: Some(controller),
     };
-    node.controller().adopt(&[]).unwrap();
+    node.controller().adopt(&[], BTreeMap::new()).unwrap();
     node
 }
 
@@ -300,7 +302,7 @@ fn two_containers_communicate_and_detach_leaves_nothing() {
         node.controller().detach(&two.attach.container);
         node.controller().reap(|_| true);
         assert_eq!(node.kernel_state(), before);
-        assert!(node.controller().netns_dir.list().unwrap().is_empty());
+        assert!(node.controller().netns_dir().list().unwrap().is_empty());
         let (third, _) = node.attach("three", "bridge");
         assert_eq!(
             address(&third.sandbox, "bridge"),
@@ -399,7 +401,7 @@ fn port_conflicts_are_reported_and_failed_attaches_roll_back() {
         assert!(refused.contains("in use by process "), "{refused}");
         let routes = service_routes("none", &[&first], 8002);
         node.controller().set_routes(&routes).unwrap();
-        let problems = node.controller().problems.clone();
+        let problems = node.controller().problems();
         let what = "WARNING: port 8002 of service web is not published on this node: the port ";
         assert!(
             problems
@@ -408,12 +410,12 @@ fn port_conflicts_are_reported_and_failed_attaches_roll_back() {
             "{problems:?}"
         );
         node.controller().set_routes(&routes).unwrap();
-        assert_eq!(node.controller().problems, problems, "reported once");
+        assert_eq!(node.controller().problems(), problems, "reported once");
         node.controller().repair().unwrap();
-        assert_eq!(node.controller().problems, problems, "and not again");
+        assert_eq!(node.controller().problems(), problems, "and not again");
         assert!(node.controller().service_ports().is_empty(), "nor by IPv6");
         assert_eq!(
-            node.controller().netns_dir.list().unwrap(),
+            node.controller().netns_dir().list().unwrap(),
             [first.attach.container]
         );
         let refused = node
@@ -586,9 +588,10 @@ fn restarted_agent_leaves_correct_state_unchanged() {
         let (next, _) = node.attach("next", "front");
         assert!(address(&next.sandbox, "front") > address(&web.sandbox, "front"));
         // A deleted bridge is recreated, and its ports are reattached.
-        let bridge =
-            crate::store::config::network_config(node.controller().catalog.find("front").unwrap())
-                .bridge;
+        let bridge = crate::store::config::network_config(
+            node.controller().catalog().find("front").unwrap(),
+        )
+        .bridge;
         let remove = LinkOp::Remove { name: bridge };
         Links::open().unwrap().apply(&[remove]).unwrap();
         node.restart(std::slice::from_ref(&web));

@@ -463,7 +463,7 @@ fn smaller_path_mtu_is_applied_inside_the_container() {
         one.run(|test_node| {
             test_node.restart(&[]);
             assert_eq!(
-                test_node.controller().datapath.path_mtu,
+                test_node.controller().overlay().path_mtu(),
                 None,
                 "it was another cluster's"
             );
@@ -550,7 +550,7 @@ fn re_added_network_can_assign_addresses_again() {
                 .set_cluster_networks(Vec::new())
                 .unwrap();
             let endpoints: Vec<_> = gone.sandbox.endpoints.into_values().collect();
-            test_node.controller().release_addresses(&endpoints);
+            test_node.controller().pools().release(&endpoints);
             test_node
                 .apply_cluster_state("one", &routes(V4, &[address_on("front", "10.0.1.6")], &[]));
             test_node.attach_at("next", &[("front", "10.0.1.6")]);

@@ -37,7 +37,7 @@ impl FrameSender for DirectSender {
 impl FakeLan {
     /// Connects a node as `name`. Its frames are delivered with the sender ID `from`.
     fn join(&self, node: &NodeThread, name: &str, from: &str) {
-        let forwarders = node.run(|test_node| test_node.controller().datapath.forwarders.clone());
+        let forwarders = node.run(|test_node| test_node.controller().overlay().forwarders());
         forwarders.set_sender(Box::new(DirectSender {
             from: from.into(),
             lan: self.clone(),
@@ -103,7 +103,12 @@ fn encrypted_overlay_uses_only_quic_datagrams() {
 #[test]
 fn a_node_without_vxlan_shares_networks_with_others() {
     two_nodes(1500, |one, two| {
-        two.run(|test_node| test_node.controller().datapath.no_vxlan = Some("so a test says"));
+        two.run(|test_node| {
+            test_node
+                .controller()
+                .overlay_mut()
+                .set_no_vxlan(Some("so a test says"))
+        });
         let mut topology = routes(
             V4,
             &[
@@ -144,7 +149,7 @@ fn a_node_without_vxlan_shares_networks_with_others() {
             "{warnings:?}"
         );
         // The node gains VXLAN support, and the other node learns of it.
-        two.run(|test_node| test_node.controller().datapath.no_vxlan = None);
+        two.run(|test_node| test_node.controller().overlay_mut().set_no_vxlan(None));
         let topology = routes(
             V4,
             &[address_on("front", "10.0.1.5")],

@@ -574,8 +574,8 @@ mod tests {
     #[cfg(all(target_pointer_width = "64", target_endian = "little"))]
     fn the_fingerprint_is_the_same_in_every_release() {
         let rule = vec![
-            Expression::Source(crate::cidr::parse("10.0.0.0/8").unwrap()),
-            Expression::Destination(crate::cidr::parse("fd00::/64").unwrap()),
+            Expression::Source("10.0.0.0/8".parse().unwrap()),
+            Expression::Destination("fd00::/64".parse().unwrap()),
             Expression::DestinationPort(80),
             Expression::Accept,
         ];

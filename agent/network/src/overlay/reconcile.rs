@@ -3,65 +3,132 @@
 //! Invariants: the cluster assigns overlay addresses, and this node uses them unchanged. A tunnel
 //! that cannot be created causes a warning and does not affect anything else.
 
+use super::datapath::Datapath;
+use super::userspace::Forwarders;
 use super::{QuicScope, Tunnels, Underlay, VXLAN_PORT};
-use crate::controller::NetworkController;
 use crate::kernel::bridge_port::BridgePortKind;
 use crate::kernel::fdb::FdbEntry;
-use crate::kernel::links::{LinkOp, LinkSnapshot, Vxlan};
+use crate::kernel::links::{LinkOp, LinkSnapshot, Links, Vxlan};
 use crate::kernel::sysctl;
 use crate::plan::{DesiredPort, DesiredTunnel};
-use crate::sandbox::endpoint;
+use crate::state_dir::StateDir;
 use crate::store::config::{NetworkConfig, network_config};
 use ipnet::IpNet;
 use skep_base::error::{Error, Kind, Result};
 use skep_control::discovery::Routes;
-use skep_control::model::{EndpointSettings, Network as NetworkRecord};
+use skep_control::model::Network as NetworkRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Instant;
 
-/// The prefix of all tunnel warnings.
-pub(super) const WARNING_PREFIX: &str = "WARNING: overlay networks ";
+/// The names of the records in the state directory.
+const UNDERLAY_RECORD: &str = "underlay";
+const TUNNELS_RECORD: &str = "tunnels";
 
-impl NetworkController {
+/// This node's tunnels to the other nodes.
+///
+/// Each setter returns whether the caller must reconcile the links.
+pub(crate) struct Overlay {
+    /// `None` until it has been received.
+    underlay: Option<Underlay>,
+    tunnels: Tunnels,
+    datapath: Datapath,
+    forwarders: Forwarders,
+    /// The warnings of the last reconciliation.
+    warnings: BTreeSet<String>,
+    state_dir: StateDir,
+}
+
+impl Overlay {
+    /// Restores the previous agent's state. `no_vxlan` sends all frames over QUIC.
+    pub(crate) fn open(links: &mut Links, no_vxlan: bool, state_dir: StateDir) -> Result<Self> {
+        Ok(Self {
+            underlay: state_dir.load(UNDERLAY_RECORD),
+            tunnels: state_dir.load(TUNNELS_RECORD).unwrap_or_default(),
+            datapath: Datapath::open(links, no_vxlan, state_dir.clone())?,
+            forwarders: Forwarders::default(),
+            warnings: BTreeSet::new(),
+            state_dir,
+        })
+    }
+
     /// Sets this node's ID and VXLAN port.
-    pub(crate) fn set_underlay(&mut self, underlay: Underlay) -> Result<()> {
+    #[must_use]
+    pub(crate) fn set_underlay(&mut self, underlay: Underlay) -> bool {
         if self.underlay.as_ref() == Some(&underlay) {
-            return Ok(());
+            return false;
         }
-        self.save_state("underlay", &underlay);
+        self.state_dir.save(UNDERLAY_RECORD, &underlay);
         let port = underlay.port;
         self.underlay = Some(underlay);
         if self.tunnels.local_vtep.is_none() || self.tunnels.port == port {
-            return Ok(());
+            return false;
         }
         self.tunnels.port = port;
-        self.save_state("tunnels", &self.tunnels);
-        self.reconcile_links()
+        self.state_dir.save(TUNNELS_RECORD, &self.tunnels);
+        true
     }
 
-    /// Updates the tunnels from the current locations of nodes and endpoints.
-    pub(crate) fn set_tunnels(&mut self, routes: &Routes) -> Result<()> {
-        let tunnels = self
-            .underlay
-            .as_ref()
-            .map_or_else(Tunnels::default, |underlay| {
-                Tunnels::from_routes(routes, underlay)
-            });
+    /// Sets the current locations of nodes and endpoints.
+    #[must_use]
+    pub(crate) fn set_routes(&mut self, routes: &Routes) -> bool {
+        let tunnels = match &self.underlay {
+            Some(underlay) => Tunnels::from_routes(routes, underlay),
+            None => Tunnels::default(),
+        };
         if tunnels == self.tunnels {
-            return Ok(());
+            return false;
         }
         self.tunnels = tunnels;
-        self.save_state("tunnels", &self.tunnels);
+        self.state_dir.save(TUNNELS_RECORD, &self.tunnels);
         if self.tunnels.local_vtep.is_none() {
             // Clear the path MTU, also for the next agent, since the next cluster has different
             // paths.
-            self.set_path_mtus(&BTreeMap::new());
+            self.datapath.set_path_mtu(None);
         }
-        self.reconcile_links()
+        true
     }
 
-    /// Returns a network's configuration with this node's MTU, bridge MAC address and bridge
-    /// ownership.
+    /// Sets which of this node's addresses is behind NAT.
+    #[must_use]
+    pub(crate) fn set_nat_address(&mut self, address: Option<IpAddr>) -> bool {
+        self.datapath.set_nat_address(address)
+    }
+
+    /// Sets the discovered path MTUs, by peer address.
+    #[must_use]
+    pub(crate) fn set_path_mtus(&mut self, paths: &BTreeMap<IpAddr, u32>) -> bool {
+        self.datapath.set_path_mtu(self.tunnels.min_path_mtu(paths))
+    }
+
+    /// Recomputes the overlay MTU from the host's current links.
+    pub(crate) fn update_mtu(&mut self, now: Instant, links: &LinkSnapshot) {
+        self.datapath.update_mtu(now, &self.tunnels, links);
+    }
+
+    /// Returns the address of the local tunnel endpoint, or `None` outside of a swarm. Right after
+    /// a restart, it comes from the previous agent.
+    pub(crate) fn data_path_address(&self) -> Option<IpAddr> {
+        Some(self.tunnels.local_vtep.as_ref()?.data_path)
+    }
+
+    pub(crate) fn forwarders(&self) -> Forwarders {
+        self.forwarders.clone()
+    }
+
+    pub(crate) fn lacks_vxlan(&self) -> bool {
+        self.datapath.lacks_vxlan()
+    }
+
+    pub(crate) fn link_mtu(&self) -> Option<u32> {
+        self.datapath.link_mtu()
+    }
+
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
+        self.warnings.iter().cloned()
+    }
+
+    /// Returns a network's configuration with this node's MTU and bridge MAC address.
     pub(crate) fn network_config(&self, record: &NetworkRecord) -> NetworkConfig {
         let mut config = network_config(record);
         if config.vni != 0 && config.mtu == 0 {
@@ -70,7 +137,7 @@ impl NetworkController {
         if let Some(mac) = self.tunnels.bridge_mac(&record.id) {
             config.mac = mac;
         }
-        config.is_foreign = self.foreign_bridges.contains(&config.bridge);
+
         config
     }
 
@@ -100,6 +167,7 @@ impl NetworkController {
         gateways.collect()
     }
 
+    /// Returns the tunnel devices that the `active` networks need.
     pub(crate) fn desired_tunnels(
         &self,
         active: &[(String, NetworkConfig)],
@@ -145,39 +213,38 @@ impl NetworkController {
     }
 
     /// Reconciles the tunnel devices and their entries.
-    pub(crate) fn reconcile_tunnels(
+    pub(crate) fn reconcile(
         &mut self,
+        links: &mut Links,
         desired: &[DesiredTunnel],
         mut operations: BTreeMap<String, Vec<LinkOp>>,
         active: &[(String, NetworkConfig)],
     ) {
-        let mut warnings = Vec::new();
+        let mut warnings = BTreeSet::new();
         for tunnel in desired {
             let operations = operations.remove(&tunnel.port.name).unwrap_or_default();
             let mut configs = active.iter();
             let Some((_, config)) = configs.find(|(network, _)| *network == tunnel.network) else {
                 continue;
             };
-            if let Err(e) = self.reconcile_tunnel(tunnel, &operations, config) {
-                warnings.push(tunnel_warning(&e, tunnel));
+            if let Err(e) = self.reconcile_tunnel(links, tunnel, &operations, config) {
+                warnings.insert(tunnel_warning(&e, tunnel));
             }
         }
         self.close_unused_taps(desired, active);
         if self.tunnels.local_vtep.is_some() {
             warnings.extend(self.datapath.warning());
         }
-        let is_new = |warning: &String| !self.problems.contains(warning);
-        for warning in warnings.iter().filter(|warning| is_new(warning)) {
+        for warning in warnings.difference(&self.warnings) {
             log::warn!("network: {warning}");
         }
-        self.problems
-            .retain(|warning| !warning.starts_with(WARNING_PREFIX));
-        self.problems.extend(warnings);
+        self.warnings = warnings;
     }
 
     /// Reconciles one tunnel device and its entries.
     fn reconcile_tunnel(
-        &mut self,
+        &self,
+        links: &mut Links,
         tunnel: &DesiredTunnel,
         operations: &[LinkOp],
         config: &NetworkConfig,
@@ -185,7 +252,7 @@ impl NetworkController {
         let name = &tunnel.port.name;
         let mut is_new = false;
         for operation in operations {
-            self.links.apply(std::slice::from_ref(operation))?;
+            links.apply(std::slice::from_ref(operation))?;
             let is_created = matches!(operation, LinkOp::AddVxlan { .. } | LinkOp::AddTap { .. });
             if is_created {
                 is_new = true;
@@ -194,47 +261,44 @@ impl NetworkController {
         }
         if tunnel.vxlan.is_some() {
             let entries = self.tunnels.vxlan_entries(&tunnel.network);
-            return self.set_entries(name, &entries);
+            return set_entries(links, name, &entries);
         }
         let quic_scope = self.datapath.quic_scope(config);
         let entries = self.tunnels.tap_entries(&tunnel.network, quic_scope);
-        self.set_entries(name, &entries)?;
+        set_entries(links, name, &entries)?;
         let table = self.tunnels.forwarding_table(&tunnel.network, quic_scope);
-        self.datapath
-            .forwarders
-            .open(config.vni, name, is_new, table)
+        self.forwarders.open(config.vni, name, is_new, table)
     }
 
-    pub(super) fn set_entries(&mut self, name: &str, entries: &BTreeSet<FdbEntry>) -> Result<()> {
-        let index = self.links.index(name)?;
-        let changed = self.links.set_fdb_entries(index, entries)?;
-        if changed > 0 {
-            log::debug!("network: {changed} entries of {name} changed");
-        }
-        Ok(())
+    /// Closes the TAP devices that are no longer needed.
+    fn close_unused_taps(&self, desired: &[DesiredTunnel], networks: &[(String, NetworkConfig)]) {
+        let over_quic = desired.iter().filter(|tunnel| tunnel.vxlan.is_none());
+        let over_quic: BTreeSet<&str> = over_quic.map(|tunnel| tunnel.network.as_str()).collect();
+        let configs = networks.iter();
+        let configs = configs.filter(|(network, _)| over_quic.contains(network.as_str()));
+        let kept = configs.map(|(_, config)| config.vni).collect();
+        self.forwarders.retain(&kept);
+    }
+}
+
+#[cfg(test)]
+impl Overlay {
+    pub(crate) fn path_mtu(&self) -> Option<u32> {
+        self.datapath.path_mtu()
     }
 
-    /// Waits for the teardown of any containers that still hold the addresses assigned to this
-    /// endpoint.
-    pub(crate) fn wait_for_addresses(&mut self, network: &str, requested: &EndpointSettings) {
-        let requested = endpoint::static_addresses(requested);
-        let holders = self.teardowns.address_owners(network, &requested);
-        if !holders.is_empty() {
-            self.reap(|container| holders.contains(container));
-        }
+    pub(crate) fn set_no_vxlan(&mut self, reason: Option<&'static str>) {
+        self.datapath.set_no_vxlan(reason);
     }
+}
 
-    /// Reverts external changes to the kernel's network state.
-    pub(crate) fn repair(&mut self) -> Result<()> {
-        self.reap(|_| false);
-        self.enable_forwarding(crate::kernel::nft::Family::V4);
-        self.reconcile_links()?;
-        self.reconcile_return_routes(true);
-        self.repair_tables();
-        self.retry_service_ports();
-        self.apply_firewall()?;
-        self.repair_bridge_routes()
+fn set_entries(links: &mut Links, name: &str, entries: &BTreeSet<FdbEntry>) -> Result<()> {
+    let index = links.index(name)?;
+    let changed = links.set_fdb_entries(index, entries)?;
+    if changed > 0 {
+        log::debug!("network: {changed} entries of {name} changed");
     }
+    Ok(())
 }
 
 /// Prevents a tunnel device from getting an IPv6 address of its own. IPv6 stays enabled only on a
@@ -259,5 +323,7 @@ fn tunnel_warning(error: &Error, tunnel: &DesiredTunnel) -> String {
         ),
         _ => format!("{name} of network {network}: {error}"),
     };
-    format!("{WARNING_PREFIX}end at this node, where containers still reach each other: {reason}")
+    format!(
+        "WARNING: overlay networks end at this node, where containers still reach each other: {reason}"
+    )
 }

@@ -1,14 +1,16 @@
 //! Read-only views of the node's network: attached containers, published ports and warnings for the
 //! operator.
 
-use crate::controller::NetworkController;
-use crate::firewall::PublishedPort;
+use super::NetworkController;
 use crate::kernel::nft::{Firewall, drop_policy_chains};
+use crate::overlay::Overlay;
 use crate::store::config::{Subnet, network_config};
-use crate::{Member, Network, NetworkView, ports};
+use crate::{Member, NetworkView, cidr};
 use ipnet::IpNet;
-use skep_base::error::{Error, Result};
-use skep_control::model::{Network as NetworkRecord, NetworkSpec};
+use skep_base::error::Result;
+use skep_control::model::{Listener, Network as NetworkRecord, NetworkSpec};
+use std::collections::BTreeSet;
+use std::os::fd::OwnedFd;
 
 impl NetworkController {
     pub(crate) fn views(&self) -> Vec<NetworkView> {
@@ -40,9 +42,19 @@ impl NetworkController {
         }
     }
 
+    /// Returns what the parts failed to apply to the kernel.
+    pub(crate) fn problems(&self) -> BTreeSet<String> {
+        self.forwarding
+            .warnings()
+            .chain(self.overlay.warnings())
+            .chain(self.ports.warnings())
+            .chain(self.firewall_warning.clone())
+            .collect()
+    }
+
     /// Returns the warnings as complete sentences for `info`.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let problems = self.problems.iter().cloned();
+        let problems = self.problems().into_iter();
         let mut warnings: Vec<String> = problems.chain(self.macvlan.warnings()).collect();
         warnings.extend(self.lan_overlap_warnings());
         warnings.extend(self.bridge_overlap_warnings());
@@ -65,10 +77,9 @@ impl NetworkController {
     /// Returns a warning for each overlay whose subnet contains this node's own address. This
     /// happens if the node joins from a LAN that no node was on when the overlay was created.
     fn lan_overlap_warnings(&self) -> Vec<String> {
-        let Some(local) = &self.tunnels.local_vtep else {
+        let Some(ip) = self.overlay.data_path_address() else {
             return Vec::new();
         };
-        let ip = local.data_path;
         let mut warnings = Vec::new();
         for record in self.catalog.all() {
             let config = network_config(record);
@@ -97,15 +108,15 @@ impl NetworkController {
     }
 
     /// Returns the name of a local bridge network that overlaps the subnets of `spec`.
-    pub(super) fn overlapping_bridge(&self, spec: &NetworkSpec) -> Option<String> {
+    pub(crate) fn overlapping_bridge(&self, spec: &NetworkSpec) -> Option<String> {
         let prefixes = spec.ipam.config.iter();
         let prefixes: Vec<IpNet> = prefixes
-            .filter_map(|item| crate::cidr::parse(&item.subnet))
+            .filter_map(|item| cidr::parse(&item.subnet))
             .collect();
         let overlaps = |own: &Subnet| {
             prefixes
                 .iter()
-                .any(|block| crate::cidr::overlaps(*block, own.prefix))
+                .any(|block| cidr::overlaps(*block, own.prefix))
         };
         let mut own = self
             .catalog
@@ -117,31 +128,18 @@ impl NetworkController {
         found.map(|item| item.spec.name.clone())
     }
 
-    /// Returns all published ports, first those of containers and then those of services.
-    pub(crate) fn published_ports(&self) -> Vec<PublishedPort> {
-        let containers = self.containers.values().flat_map(|a| {
-            ports::published_ports(&self.without_macvlan(&a.sandbox), &a.request.mode)
-        });
-        containers.chain(self.service_ports()).collect()
+    pub(crate) fn overlay(&self) -> &Overlay {
+        &self.overlay
     }
-}
 
-impl Network {
-    /// Checks a new swarm network against this node's bridge networks. `host` is the node's name,
-    /// for the error message.
-    ///
-    /// # Errors
-    /// Fails if their subnets overlap.
-    pub async fn check_no_overlap(&self, spec: NetworkSpec, host: &str) -> Result<()> {
-        match self
-            .with_controller(move |core| core.overlapping_bridge(&spec))
-            .await
-        {
-            None => Ok(()),
-            Some(own) => Err(Error::forbidden(format!(
-                "invalid pool request: Pool overlaps with other one on this address space: network {own} of node {host}"
-            ))),
-        }
+    /// Returns duplicates of a container's resolver sockets.
+    pub(crate) fn resolver_sockets(&self, container: &str) -> Vec<OwnedFd> {
+        self.resolvers.sockets(container)
+    }
+
+    /// Returns the ports used by host processes, followed by those of standalone containers.
+    pub(crate) fn listeners(&mut self) -> Vec<Listener> {
+        self.ports.listeners(&self.containers)
     }
 }
 
@@ -149,7 +147,7 @@ impl Network {
 /// runs on the node, even traffic within one bridge passes those tables.
 fn drop_policy_warning(tables: &[String], bridges: &[String]) -> String {
     // IPv4 and IPv6 have tables of the same name.
-    let tables: std::collections::BTreeSet<&str> = tables.iter().map(String::as_str).collect();
+    let tables: BTreeSet<&str> = tables.iter().map(String::as_str).collect();
     format!(
         "WARNING: the policy of {} is drop: another firewall discards what containers send and receive through this node; accept packets from and to {} there (with ufw: `ufw default allow routed`)",
         Vec::from_iter(tables).join(", "),

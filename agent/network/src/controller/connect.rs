@@ -1,8 +1,8 @@
-//! Connects running containers to networks and disconnects them.
+//! Changes to a running container: its networks, name, legacy links and `resolv.conf`.
 
-use super::{AttachRequest, Sandbox, endpoint};
-use crate::controller::{NetworkController, warn_on_error};
+use super::{NetworkController, warn_on_error};
 use crate::kernel::conntrack::{self, FlowFilter};
+use crate::sandbox::{AttachRequest, Sandbox, endpoint};
 use crate::store::config::network_config;
 use skep_base::error::{Error, Result};
 use skep_control::model::EndpointSettings;
@@ -37,7 +37,7 @@ impl NetworkController {
                     attached.sandbox.endpoints.remove(&name);
                 }
                 warn_on_error("links", self.reconcile_links());
-                self.release_addresses(std::slice::from_ref(&endpoint));
+                self.pools.release(std::slice::from_ref(&endpoint));
                 Err(e)
             }
         }
@@ -58,7 +58,7 @@ impl NetworkController {
             "flows",
             conntrack::flush(FlowFilter::Addresses(&released, None)),
         );
-        self.release_addresses(std::slice::from_ref(&endpoint));
+        self.pools.release(std::slice::from_ref(&endpoint));
         changed
     }
 
@@ -90,7 +90,9 @@ impl NetworkController {
         attached.sandbox = sandbox.clone();
         let request = attached.request.clone();
         self.reconcile_for(container)?;
-        self.set_default_routes(container)?;
+        if let Some(attached) = self.containers.get(container) {
+            attached.set_default_routes()?;
+        }
         self.refresh_resolver(container)?;
         self.render_etc_files(&request, &mut sandbox);
         if let Some(attached) = self.containers.get_mut(container) {
@@ -99,9 +101,47 @@ impl NetworkController {
         self.rebuild_zone();
         self.apply_firewall()?;
         // The container's default route may have changed.
-        self.return_routes.remove(container);
+        self.ingress.invalidate(container);
         self.reconcile_return_routes(false);
-        self.apply_vips()?;
+        self.balancer.apply_vips(&self.containers)?;
         Ok(sandbox)
+    }
+
+    pub(crate) fn rename(&mut self, container: &str, name: &str) {
+        let Some(attached) = self.containers.get_mut(container) else {
+            return;
+        };
+        attached.request.name = name.to_owned();
+        for endpoint in attached.sandbox.endpoints.values_mut() {
+            if !endpoint.dns_names.is_empty() {
+                endpoint.dns_names = endpoint::dns_names(&attached.request, &endpoint.aliases);
+            }
+        }
+        self.rebuild_zone();
+    }
+
+    /// Regenerates a container's hosts file from the current addresses of its links. Returns the
+    /// updated sandbox if the file changed.
+    pub(crate) fn update_links(&mut self, container: &str, links: Vec<String>) -> Option<Sandbox> {
+        let attached = self.containers.get_mut(container)?;
+        attached.request.links = links;
+        let (request, mut sandbox) = (attached.request.clone(), attached.sandbox.clone());
+        self.render_etc_files(&request, &mut sandbox);
+        let attached = self.containers.get_mut(container)?;
+        if attached.sandbox.hosts == sandbox.hosts {
+            return None;
+        }
+        attached.sandbox = sandbox.clone();
+        Some(sandbox)
+    }
+
+    /// Regenerates a container's `resolv.conf`. Returns the text if it changed.
+    pub(crate) fn refresh_resolv_conf(&mut self, container: &str) -> Option<String> {
+        let owner = self.containers.namespace_owner(container)?;
+        let text =
+            self.host_files
+                .render_resolv_conf(&self.catalog, &owner.request, &owner.sandbox);
+        let stored = &mut self.containers.get_mut(container)?.sandbox.resolv_conf;
+        (std::mem::replace(stored, text.clone()) != text).then_some(text)
     }
 }

@@ -1,0 +1,84 @@
+//! Fills the DNS zone with the names of containers, services and tasks. No I/O.
+
+use super::zone::{Service, SrvPort, Zone};
+use crate::sandbox::containers::Containers;
+use crate::sandbox::endpoint;
+use crate::service::{LoadBalancer, ServiceAttachment};
+use crate::store::Catalog;
+use crate::store::config::network_config;
+use std::net::IpAddr;
+
+/// Builds the zone of all networks that have DNS.
+pub(crate) fn build_zone(
+    catalog: &Catalog,
+    containers: &Containers,
+    balancer: &LoadBalancer,
+) -> Zone {
+    let mut zone = Zone::default();
+    for record in catalog.all() {
+        let config = network_config(record);
+        if config.has_dns && config.driver.has_endpoints() {
+            let subnets = config.subnets.iter().map(|subnet| subnet.prefix);
+            zone.add_network(record.id.as_str(), &record.spec.name, subnets.collect());
+        }
+    }
+    // The ingress network gets no names, since it only serves published ports.
+    let ingress = catalog.ingress().map(|network| &network.0);
+    for attached in containers.values() {
+        let endpoints = attached.sandbox.endpoints.values();
+        for endpoint in endpoints.filter(|item| ingress != Some(&item.network_id)) {
+            for prefix in endpoint::addresses(endpoint) {
+                for name in &endpoint.dns_names {
+                    zone.add(&endpoint.network_id, name, Some(prefix.addr()));
+                }
+            }
+        }
+    }
+    for remote in &balancer.services().remote_containers {
+        for (name, address) in pairs(&remote.names, &remote.addresses) {
+            zone.add(&remote.network, name, Some(*address));
+        }
+    }
+    for entry in &balancer.services().attachments {
+        add_service_names(&mut zone, entry, balancer);
+    }
+    zone
+}
+
+/// Adds the names of a service and its tasks to the zone.
+fn add_service_names(zone: &mut Zone, entry: &ServiceAttachment, balancer: &LoadBalancer) {
+    let mut tasks = Vec::new();
+    for task in &entry.tasks {
+        let alive = task.addresses.iter().filter(|a| !balancer.has_exited(a));
+        let addresses: Vec<IpAddr> = alive.copied().collect();
+        let short = task.container.get(..12).unwrap_or(&task.container);
+        for name in [task.name.as_str(), short] {
+            for address in addresses.iter().filter(|_| !name.is_empty()) {
+                zone.add(&entry.network, name, Some(*address));
+            }
+        }
+        tasks.push((task.name.clone(), addresses));
+    }
+    let ports = entry.ports.iter().map(|port| SrvPort {
+        name: port.name.to_lowercase(),
+        protocol: port.protocol.clone(),
+        published: port.published,
+        target: port.target,
+    });
+    let service = Service {
+        virtual_ips: entry.virtual_ips.clone(),
+        tasks,
+        ports: ports.collect(),
+    };
+    for name in &entry.names {
+        zone.add_service(&entry.network, name, &service);
+    }
+}
+
+fn pairs<'a>(
+    names: &'a [String],
+    addresses: &'a [IpAddr],
+) -> impl Iterator<Item = (&'a String, &'a IpAddr)> {
+    let each = names.iter();
+    each.flat_map(|name| addresses.iter().map(move |address| (name, address)))
+}
