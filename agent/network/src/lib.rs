@@ -64,8 +64,8 @@ use std::time::{Duration, Instant};
 /// The minimum interval between repair scans. State that another program removes is restored within
 /// seconds.
 const REPAIR_INTERVAL_MIN: Duration = Duration::from_secs(2);
-/// With many containers, repair scans run less often, up to an interval of `REPAIR_INTERVAL_MAX`. They
-/// use at most 1/`REPAIR_IDLE_FACTOR` of the time, which is half of an idle agent's budget.
+/// With many containers, repair scans run less often, up to an interval of `REPAIR_INTERVAL_MAX`.
+/// They use at most 1/`REPAIR_IDLE_FACTOR` of the time, which is half of an idle agent's budget.
 const REPAIR_IDLE_FACTOR: u32 = 1000;
 const REPAIR_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
@@ -162,8 +162,8 @@ impl Network {
     /// it once, before other operations. The cluster's networks may be set before or after, and
     /// those with an attached container are left alone.
     ///
-    /// `inherited_sockets` maps each container to its resolver sockets that were kept open, with their queued
-    /// queries.
+    /// `inherited_sockets` maps each container to its resolver sockets that were kept open, with
+    /// their queued queries.
     pub async fn adopt(
         &self,
         live: &[LiveContainer],

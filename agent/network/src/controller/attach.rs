@@ -148,7 +148,6 @@ impl NetworkController {
         self.reconcile_for(&container)?;
         let target = macvlan::without_macvlan(&self.catalog, &sandbox).into_owned();
         let host_binding = self.host_binding(&target, &request.mode);
-
         sandbox.ports = self.ports.reserve(&request, &target, host_binding)?;
         self.render_etc_files(&request, &mut sandbox);
         self.containers.insert(request, sandbox.clone());

@@ -1,7 +1,7 @@
 //! Forwards DNS queries for non-local names to upstream resolvers.
 //!
-//! Invariant: a query is answered or abandoned within [`QUERY_TIMEOUT`]. It fails immediately if the
-//! network reports the upstreams as unreachable, and quickly if all of them have recently been
+//! Invariant: a query is answered or abandoned within [`QUERY_TIMEOUT`]. It fails immediately if
+//! the network reports the upstreams as unreachable, and quickly if all of them have recently been
 //! unresponsive. The query is forwarded unchanged, except for a new random ID.
 
 use super::response::{Transport, UDP_BYTES_MAX};
@@ -71,8 +71,8 @@ impl UpstreamState {
 type Exchange = Pin<Box<dyn Future<Output = io::Result<Vec<u8>>> + Send>>;
 
 /// Returns the first successful response, or else the first failure response, or `None` if no
-/// upstream responded. Queries are sent from the network namespace at `netns`, or from the host's if
-/// it is `None`.
+/// upstream responded. Queries are sent from the network namespace at `netns`, or from the host's
+/// if it is `None`.
 pub(super) async fn forward(
     query: &[u8],
     upstreams: &[SocketAddr],

@@ -34,8 +34,9 @@ const QUERY_BYTES_MAX: usize = 4096;
 /// Wait after an error of a socket, so that a persistent one does not spin.
 const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// The rate limit. After a burst worth `BURST`, one container's resolver gets at most
-/// 1/`CPU_SHARE_DIVISOR` of the core that all resolvers share. On a small node that is a few thousand
-/// responses per second. Excess queries queue in the container's own socket and are dropped there.
+/// 1/`CPU_SHARE_DIVISOR` of the core that all resolvers share. On a small node that is a few
+/// thousand responses per second. Excess queries queue in the container's own socket and are
+/// dropped there.
 const CPU_SHARE_DIVISOR: u32 = 4;
 const BURST: Duration = Duration::from_millis(20);
 /// The port range for the resolver's sockets. The first port tried is derived from the container
@@ -236,8 +237,8 @@ impl RateLimiter {
         }
     }
 
-    /// Accounts for a query that started at `started` and took `cost`. Returns how long to sleep, if
-    /// at all.
+    /// Accounts for a query that started at `started` and took `cost`. Returns how long to sleep,
+    /// if at all.
     fn charge(&mut self, started: Instant, cost: Duration) -> Option<Duration> {
         let credit = started.saturating_duration_since(self.last) / CPU_SHARE_DIVISOR;
         self.debt = self.debt.saturating_sub(credit) + cost;

@@ -1,9 +1,9 @@
 //! Tracks unresponsive upstream resolvers and chooses the timeout for each. No I/O: the caller
 //! passes the time.
 //!
-//! Invariant: an upstream is unresponsive after [`TIMEOUTS_MAX`] consecutive timeouts with no response in
-//! between. Any response resets this, even one that arrives too late for the client, because a slow
-//! link is not a dead one.
+//! Invariant: an upstream is unresponsive after [`TIMEOUTS_MAX`] consecutive timeouts with no
+//! response in between. Any response resets this, even one that arrives too late for the client,
+//! because a slow link is not a dead one.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! The I/O layer for policy routing rules and their tables. Translates [`RouteOp`]s to rtnetlink and
-//! makes no decisions.
+//! The I/O layer for policy routing rules and their tables. Translates [`RouteOp`]s to rtnetlink
+//! and makes no decisions.
 //!
 //! Invariant: a rule is skep's if it has skep's priority and its table number equals its mark. A
 //! route is skep's if it has skep's protocol number. All other rules and routes are ignored.

@@ -1,8 +1,8 @@
 //! The I/O layer for the kernel's links, addresses and routes. Translates [`LinkOp`]s to
 //! rtnetlink and makes no decisions.
 //!
-//! Invariant: every link created here has an alias that starts with [`ALIAS_PREFIX`], so that a later agent
-//! can distinguish its own links from Docker's or the operator's.
+//! Invariant: every link created here has an alias that starts with [`ALIAS_PREFIX`], so that a
+//! later agent can distinguish its own links from Docker's or the operator's.
 
 use super::bridge_port::BridgePortKind;
 use super::netlink::{Message, NetlinkSocket, flag};

@@ -27,8 +27,8 @@ impl<T: Copy + Ord> MinWithHysteresis<T> {
         self.min
     }
 
-    /// Updates the minimum. `observed` is the current minimum of the nodes that are up. `None` means
-    /// unknown and changes nothing.
+    /// Updates the minimum. `observed` is the current minimum of the nodes that are up. `None`
+    /// means unknown and changes nothing.
     pub(super) fn update(&mut self, now: Instant, observed: Option<T>) {
         let Some(observed) = observed else {
             return;

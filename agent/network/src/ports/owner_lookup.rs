@@ -127,8 +127,8 @@ pub(super) fn proc_listeners(protocol: Protocol) -> BTreeMap<u16, String> {
     found
 }
 
-/// Does the same as `proc_listeners` for TCP, but through `sock_diag`. Reading the table in `/proc` walks
-/// the whole connection hash table, which takes 10 ms on a host with a lot of memory.
+/// Does the same as `proc_listeners` for TCP, but through `sock_diag`. Reading the table in `/proc`
+/// walks the whole connection hash table, which takes 10 ms on a host with a lot of memory.
 ///
 /// # Errors
 /// Fails if the kernel has no `tcp_diag`.
@@ -194,8 +194,8 @@ fn listeners_in(
     })
 }
 
-/// Returns the inode of the first socket in `read_table` that is bound to `port` at an address accepted
-/// by `addresses`.
+/// Returns the inode of the first socket in `read_table` that is bound to `port` at an address
+/// accepted by `addresses`.
 fn find_socket(table: &str, port: u16, addresses: impl Fn(&str) -> bool) -> Option<String> {
     let port = format!("{port:04X}");
     table.lines().skip(1).find_map(|line| {

@@ -147,8 +147,8 @@ ff02::2\tip6-allrouters\n";
 /// The keyword for the node's own address in `--add-host`.
 const HOST_GATEWAY: &str = "host-gateway";
 
-/// Returns the text of `/etc/hosts`. `addresses` holds the container's addresses, and `gateway` is the
-/// address for `host-gateway`.
+/// Returns the text of `/etc/hosts`. `addresses` holds the container's addresses, and `gateway` is
+/// the address for `host-gateway`.
 pub(super) fn render_hosts(
     addresses: &[String],
     hostname: &str,

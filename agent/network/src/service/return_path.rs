@@ -48,7 +48,8 @@ pub(super) fn return_routes(nodes: &[NodeRoute], network: &NetworkId) -> BTreeSe
 }
 
 /// Builds the table that marks flows arriving on `interface`. `own` holds the task's addresses
-/// there, `open` its allowed ports, and `default_sources` the source addresses of its default routes.
+/// there, `open` its allowed ports, and `default_sources` the source addresses of its default
+/// routes.
 pub(super) fn ruleset(
     interface: &str,
     own: &[IpNet],

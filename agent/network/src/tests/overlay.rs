@@ -202,7 +202,7 @@ pub(super) const V4: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
 const V6: [&str; 2] = ["2001:db8::1", "2001:db8::2"];
 
 impl TestNode {
-    /// Passes the underlay, networks and routes to the core.
+    /// Passes the underlay, networks and routes to the controller.
     fn apply_cluster_state(&mut self, node: &str, routes: &Routes) {
         let underlay = Underlay {
             node: node.into(),

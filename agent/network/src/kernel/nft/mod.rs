@@ -153,8 +153,8 @@ pub(crate) enum Expression {
     DnatToAny(Vec<(IpAddr, u16)>),
     /// DNAT of the address only, so it works for any protocol. Needs `Family` before it.
     DnatAddress(IpAddr),
-    /// Like `DnatAddress`, with the address chosen at random per flow. The list must be non-empty and of
-    /// one IP family.
+    /// Like `DnatAddress`, with the address chosen at random per flow. The list must be non-empty
+    /// and of one IP family.
     DnatAddressAny(Vec<IpAddr>),
     /// Rejects a TCP connection with a reset. Needs `Protocol` before it.
     RejectReset,

@@ -9,7 +9,7 @@
 //! Holds one open TAP device per network. QUIC connections are the `FrameSender`'s concern.
 //!
 //! Invariants: forwarding never blocks, so a frame that cannot be accepted immediately is
-//! dropped. Forwarding never takes the network core's lock.
+//! dropped. Forwarding never takes the network controller's lock.
 
 pub(super) mod forwarding_table;
 pub(crate) mod neighbor_proxy;
