@@ -1,12 +1,12 @@
 //! The I/O layer for the kernel's links, addresses and routes. Translates [`LinkOp`]s to
 //! rtnetlink and makes no decisions.
 //!
-//! Invariant: every link created here has an alias that starts with [`ALIAS_PREFIX`], so that a later agent
-//! can distinguish its own links from Docker's or the operator's.
+//! Invariant: every link created here has an alias that starts with [`ALIAS_PREFIX`], so that a
+//! later agent can distinguish its own links from Docker's or the operator's.
 
 use super::bridge_port::BridgePortKind;
 use super::netlink::{Message, NetlinkSocket, flag};
-use super::nft::Prefix;
+use ipnet::IpNet;
 use rtnetlink::packet_core::{NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
@@ -21,7 +21,7 @@ use rtnetlink::{
     AddressMessageBuilder, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan,
     RouteMessageBuilder,
 };
-use skep_base::error::{Error, Result};
+use skep_base::error::{Error, Kind, Result};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::RawFd;
 use std::time::Duration;
@@ -81,7 +81,7 @@ impl Link {
 pub(crate) struct LinkSnapshot {
     pub(crate) links: Vec<Link>,
     /// Index of the link, and the address.
-    pub(crate) addresses: Vec<(u32, Prefix)>,
+    pub(crate) addresses: Vec<(u32, IpNet)>,
 }
 
 impl LinkSnapshot {
@@ -148,11 +148,11 @@ pub(crate) enum LinkOp {
     },
     AddAddress {
         name: String,
-        address: Prefix,
+        address: IpNet,
     },
     RemoveAddress {
         name: String,
-        address: Prefix,
+        address: IpNet,
     },
     /// Sets the default route for the gateway's IP family.
     SetDefaultRoute {
@@ -162,7 +162,7 @@ pub(crate) enum LinkOp {
     /// Adds an on-link route for the block.
     AddOnLinkRoute {
         name: String,
-        prefix: Prefix,
+        prefix: IpNet,
     },
 }
 
@@ -198,7 +198,7 @@ impl Links {
             .collect())
     }
 
-    fn addresses(&mut self) -> Result<Vec<(u32, Prefix)>> {
+    fn addresses(&mut self) -> Result<Vec<(u32, IpNet)>> {
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
         let replies = self.dump(request)?;
         Ok(replies
@@ -211,7 +211,7 @@ impl Links {
     }
 
     /// Returns the destinations of this namespace's unicast routes, except default routes.
-    pub(crate) fn routes(&mut self) -> Result<Vec<Prefix>> {
+    pub(crate) fn routes(&mut self) -> Result<Vec<IpNet>> {
         let request = RouteNetlinkMessage::GetRoute(RouteMessage::default());
         let replies = self.dump(request)?;
         Ok(replies
@@ -256,21 +256,8 @@ impl Links {
                 alias,
                 mac,
                 mtu,
-            } => {
-                let mut bridge = LinkBridge::new(name).address(mac.to_vec());
-                if *mtu != 0 {
-                    bridge = bridge.mtu(*mtu);
-                }
-                let add = RouteNetlinkMessage::NewLink(bridge.build());
-                let add = encode_message(&add, flag::CREATE | flag::EXCLUSIVE);
-                self.send(&[add, set_alias(name, alias)])
-            }
-            LinkOp::Remove { name } => {
-                let link = LinkUnspec::new_with_name(name).build();
-                let remove = RouteNetlinkMessage::DelLink(link);
-                self.send(&[encode_message(&remove, 0)])
-                    .or_else(ignore_not_found)
-            }
+            } => self.add(bridge_message(name, *mac, *mtu), name, alias),
+            LinkOp::Remove { name } => self.remove(name),
             LinkOp::SetUp { name } => self.set(LinkUnspec::new_with_name(name).up()),
             LinkOp::SetMtu { name, mtu } => self.set(LinkUnspec::new_with_name(name).mtu(*mtu)),
             LinkOp::AddVxlan {
@@ -278,11 +265,7 @@ impl Links {
                 alias,
                 vxlan,
                 mtu,
-            } => {
-                let add = RouteNetlinkMessage::NewLink(vxlan_message(name, vxlan, *mtu));
-                let add = encode_message(&add, flag::CREATE | flag::EXCLUSIVE);
-                self.send(&[add, set_alias(name, alias)])
-            }
+            } => self.add(vxlan_message(name, vxlan, *mtu), name, alias),
             LinkOp::AddTap { name, alias, mtu } => {
                 super::tap::create(name)?;
                 self.set(LinkUnspec::new_with_name(name).mtu(*mtu).up())?;
@@ -311,16 +294,33 @@ impl Links {
                 self.send(&[encode_message(&remove, 0)])
             }
             LinkOp::SetDefaultRoute { name, gateway } => {
-                let index = self.index(name)?;
-                let add = RouteNetlinkMessage::NewRoute(default_route(index, *gateway));
-                self.send(&[encode_message(&add, flag::CREATE | flag::REPLACE)])
+                self.replace_route(default_route(self.index(name)?, *gateway))
             }
             LinkOp::AddOnLinkRoute { name, prefix } => {
-                let index = self.index(name)?;
-                let add = RouteNetlinkMessage::NewRoute(route_on_link(index, *prefix));
-                self.send(&[encode_message(&add, flag::CREATE | flag::REPLACE)])
+                self.replace_route(route_on_link(self.index(name)?, *prefix))
             }
         }
+    }
+
+    /// Creates the link called `name` and sets its alias. Fails if the link exists.
+    fn add(&mut self, link: LinkMessage, name: &str, alias: &str) -> Result<()> {
+        let add = RouteNetlinkMessage::NewLink(link);
+        let add = encode_message(&add, flag::CREATE | flag::EXCLUSIVE);
+        self.send(&[add, set_alias(name, alias)])
+    }
+
+    /// Removes a link. Succeeds if it does not exist.
+    fn remove(&mut self, name: &str) -> Result<()> {
+        let remove = RouteNetlinkMessage::DelLink(LinkUnspec::new_with_name(name).build());
+        match self.send(&[encode_message(&remove, 0)]) {
+            Err(error) if error.kind == Kind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    fn replace_route(&mut self, route: RouteMessage) -> Result<()> {
+        let add = RouteNetlinkMessage::NewRoute(route);
+        self.send(&[encode_message(&add, flag::CREATE | flag::REPLACE)])
     }
 
     /// Creates a veth pair, with the inner end placed directly in `namespace`.
@@ -398,14 +398,6 @@ impl Links {
     }
 }
 
-/// Treats "not found" as success when removing a link.
-fn ignore_not_found(error: Error) -> Result<()> {
-    match error.kind {
-        skep_base::error::Kind::NotFound => Ok(()),
-        _ => Err(error),
-    }
-}
-
 pub(crate) fn encode_message(message: &RouteNetlinkMessage, flags: u16) -> Message {
     let mut payload = vec![0; NetlinkSerializable::buffer_len(message)];
     NetlinkSerializable::serialize(message, &mut payload);
@@ -437,6 +429,14 @@ fn set_port_kind(name: &str, port_kind: BridgePortKind) -> Message {
     encode_message(&RouteNetlinkMessage::NewLink(port), 0)
 }
 
+fn bridge_message(name: &str, mac: [u8; 6], mtu: u32) -> LinkMessage {
+    let bridge = LinkBridge::new(name).address(mac.to_vec());
+    match mtu {
+        0 => bridge.build(),
+        mtu => bridge.mtu(mtu).build(),
+    }
+}
+
 fn vxlan_message(name: &str, vxlan: &Vxlan, mtu: u32) -> LinkMessage {
     let link = LinkVxlan::new(name, vxlan.vni)
         .port(vxlan.port)
@@ -452,16 +452,16 @@ fn vxlan_message(name: &str, vxlan: &Vxlan, mtu: u32) -> LinkMessage {
     .build()
 }
 
-fn address_message(index: u32, address: Prefix) -> AddressMessage {
-    match address.address {
+fn address_message(index: u32, address: IpNet) -> AddressMessage {
+    match address.addr() {
         IpAddr::V4(v4) => AddressMessageBuilder::<Ipv4Addr>::new()
             .index(index)
-            .address(v4, address.length)
+            .address(v4, address.prefix_len())
             .build(),
         IpAddr::V6(v6) => {
             let mut message = AddressMessageBuilder::<Ipv6Addr>::new()
                 .index(index)
-                .address(v6, address.length)
+                .address(v6, address.prefix_len())
                 .build();
             // skep guarantees that the address is unique, so skip duplicate address detection,
             // which takes a second.
@@ -486,16 +486,16 @@ fn default_route(index: u32, gateway: IpAddr) -> RouteMessage {
     }
 }
 
-fn route_on_link(index: u32, prefix: Prefix) -> RouteMessage {
-    match prefix.address {
+fn route_on_link(index: u32, prefix: IpNet) -> RouteMessage {
+    match prefix.addr() {
         IpAddr::V4(v4) => RouteMessageBuilder::<Ipv4Addr>::new()
-            .destination_prefix(v4, prefix.length)
+            .destination_prefix(v4, prefix.prefix_len())
             .output_interface(index)
             // Without link scope, a gateway in this block would be rejected.
             .scope(RouteScope::Link)
             .build(),
         IpAddr::V6(v6) => RouteMessageBuilder::<Ipv6Addr>::new()
-            .destination_prefix(v6, prefix.length)
+            .destination_prefix(v6, prefix.prefix_len())
             .output_interface(index)
             .build(),
     }
@@ -552,7 +552,7 @@ fn parse_vxlan(data: &[InfoVxlan]) -> Vxlan {
     vxlan
 }
 
-fn parse_address(message: &AddressMessage) -> Option<(u32, Prefix)> {
+fn parse_address(message: &AddressMessage) -> Option<(u32, IpNet)> {
     let mut found = None;
     for attribute in &message.attributes {
         match attribute {
@@ -565,14 +565,11 @@ fn parse_address(message: &AddressMessage) -> Option<(u32, Prefix)> {
             _ => {}
         }
     }
-    let prefix = Prefix {
-        address: found?,
-        length: message.header.prefix_len,
-    };
+    let prefix = IpNet::new(found?, message.header.prefix_len).ok()?;
     Some((message.header.index, prefix))
 }
 
-fn parse_route(message: &RouteMessage) -> Option<Prefix> {
+fn parse_route(message: &RouteMessage) -> Option<IpNet> {
     let length = message.header.destination_prefix_length;
     if message.header.kind != RouteType::Unicast || length == 0 {
         return None;
@@ -582,5 +579,5 @@ fn parse_route(message: &RouteMessage) -> Option<Prefix> {
         RouteAttribute::Destination(RouteAddress::Inet6(v6)) => Some(IpAddr::V6(*v6)),
         _ => None,
     })?;
-    Some(Prefix { address, length })
+    IpNet::new(address, length).ok()
 }

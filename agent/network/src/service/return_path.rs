@@ -9,9 +9,10 @@
 //! nftables rule changes when nodes join or leave.
 
 use super::OpenPorts;
-use crate::firewall::{PRIORITY_DESTINATION_NAT, base_chain, host_prefix};
-use crate::kernel::nft::{ChainType, Expression, Family, Hook, Prefix, Protocol, Rule, Ruleset};
-use serde::{Deserialize, Serialize};
+use crate::firewall::{PRIORITY_DESTINATION_NAT, base_chain};
+use crate::kernel::fib_rules::{InstalledRoutes, ReturnRoute, RouteKey, RouteOp};
+use crate::kernel::nft::{ChainType, Expression, Family, Hook, Protocol, Rule, Ruleset};
+use ipnet::IpNet;
 use skep_control::discovery::{NodeRoute, mac_on_network};
 use skep_control::model::NetworkId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,47 +23,6 @@ const PRIORITY_MANGLE: i32 = -150;
 
 /// Routing table numbers below this are left to the kernel.
 const RESERVED_TABLES: u32 = 256;
-
-/// A return route: flows with `mark` are routed through `gateway`, an ingress node's address. The
-/// mark is also the number of the routing table, which holds one route per IP family.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct ReturnRoute {
-    pub(crate) mark: u32,
-    pub(crate) gateway: IpAddr,
-}
-
-/// Identifies a return route's policy rule and routing table in the kernel.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct RouteKey {
-    pub(crate) is_v4: bool,
-    pub(crate) mark: u32,
-}
-
-/// The return rules and routes of skep that exist in the kernel.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct InstalledRoutes {
-    pub(crate) rules: BTreeSet<RouteKey>,
-    /// Each route's gateway and outgoing link index.
-    pub(crate) routes: BTreeMap<RouteKey, (IpAddr, u32)>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RouteOp {
-    /// Replaces the table's route.
-    SetRoute(ReturnRoute),
-    RemoveRoute(RouteKey),
-    AddRule(RouteKey),
-    RemoveRule(RouteKey),
-}
-
-impl ReturnRoute {
-    pub(crate) fn key(self) -> RouteKey {
-        RouteKey {
-            is_v4: self.gateway.is_ipv4(),
-            mark: self.mark,
-        }
-    }
-}
 
 /// Returns the return routes through every node on the ingress network `network`.
 pub(super) fn return_routes(nodes: &[NodeRoute], network: &NetworkId) -> BTreeSet<ReturnRoute> {
@@ -88,10 +48,11 @@ pub(super) fn return_routes(nodes: &[NodeRoute], network: &NetworkId) -> BTreeSe
 }
 
 /// Builds the table that marks flows arriving on `interface`. `own` holds the task's addresses
-/// there, `open` its allowed ports, and `default_sources` the source addresses of its default routes.
+/// there, `open` its allowed ports, and `default_sources` the source addresses of its default
+/// routes.
 pub(super) fn ruleset(
     interface: &str,
-    own: &[Prefix],
+    own: &[IpNet],
     default_sources: &[IpAddr],
     open: &OpenPorts,
 ) -> Ruleset {
@@ -161,20 +122,20 @@ fn admission_rules(interface: &str, open: &OpenPorts) -> Vec<Rule> {
 /// Returns rules that route replies by their flow's mark. A container without a default route gets
 /// one on the ingress interface so that it can reply, and these rules reject its other traffic on
 /// that route.
-fn reply_rules(interface: &str, own: &[Prefix], default_sources: &[IpAddr]) -> Vec<Rule> {
+fn reply_rules(interface: &str, own: &[IpNet], default_sources: &[IpAddr]) -> Vec<Rule> {
     let unrouted = own
         .iter()
-        .filter(|own| lacks_default_route(own.address, default_sources));
-    let unrouted: Vec<&Prefix> = unrouted.collect();
+        .filter(|own| lacks_default_route(own.addr(), default_sources));
+    let unrouted: Vec<&IpNet> = unrouted.collect();
     if unrouted.is_empty() {
         return vec![vec![Expression::RestoreMark]];
     }
     let mut rules = vec![vec![Expression::RestoreMark, Expression::Accept]];
     for prefix in unrouted {
-        let family = || Expression::Family(Family::of(prefix.address));
+        let family = || Expression::Family(Family::of(prefix.addr()));
         rules.push(vec![
             family(),
-            Expression::Destination(prefix.network()),
+            Expression::Destination(prefix.trunc()),
             Expression::Accept,
         ]);
         // The node would drop this traffic anyway. Rejecting it here makes it fail immediately.
@@ -200,10 +161,10 @@ pub(super) fn lacks_default_route(own: IpAddr, default_sources: &[IpAddr]) -> bo
 /// Returns rules that DNAT external clients' UDP datagrams to the source address of the container's
 /// default route. A wildcard-bound socket replies from that address, because it is chosen before
 /// any mark applies.
-fn udp_dnat_rules(interface: &str, own: &[Prefix], default_sources: &[IpAddr]) -> Vec<Rule> {
+fn udp_dnat_rules(interface: &str, own: &[IpNet], default_sources: &[IpAddr]) -> Vec<Rule> {
     let mut rules = Vec::new();
     for prefix in own {
-        let is_v4 = prefix.address.is_ipv4();
+        let is_v4 = prefix.addr().is_ipv4();
         let Some(default_sources) = default_sources
             .iter()
             .find(|default_sources| default_sources.is_ipv4() == is_v4)
@@ -212,9 +173,9 @@ fn udp_dnat_rules(interface: &str, own: &[Prefix], default_sources: &[IpAddr]) -
         };
         rules.push(vec![
             Expression::InputIs(interface.into()),
-            Expression::Family(Family::of(prefix.address)),
-            Expression::SourceNot(prefix.network()),
-            Expression::Destination(host_prefix(prefix.address)),
+            Expression::Family(Family::of(prefix.addr())),
+            Expression::SourceNot(prefix.trunc()),
+            Expression::Destination(IpNet::from(prefix.addr())),
             Expression::Protocol(Protocol::Udp),
             Expression::DnatAddress(*default_sources),
         ]);
@@ -261,7 +222,7 @@ mod tests {
 
     #[test]
     fn container_without_default_route_may_only_send_replies() {
-        let own = [Prefix::parse("10.0.0.5/24").unwrap()];
+        let own = [crate::cidr::parse("10.0.0.5/24").unwrap()];
         let last = |default_sources: &[IpAddr]| {
             let rules = reply_rules("eth0", &own, default_sources);
             (

@@ -4,9 +4,12 @@
 //! Invariant: an unparsable option falls back to Docker's default, since records are validated when
 //! they are created.
 
-use crate::kernel::nft::Prefix;
+use super::macvlan_options;
+use crate::cidr;
+use ipnet::IpNet;
+use siphasher::sip::SipHasher13;
 use skep_control::model::{IpamConfig, Network as NetworkRecord, NetworkSpec};
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::Hasher;
 use std::net::IpAddr;
 
 /// The options of the bridge driver.
@@ -45,9 +48,9 @@ impl DriverKind {
 /// One subnet of a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Subnet {
-    pub(crate) prefix: Prefix,
+    pub(crate) prefix: IpNet,
     pub(crate) gateway: Option<IpAddr>,
-    pub(crate) range: Option<Prefix>,
+    pub(crate) range: Option<IpNet>,
     /// Addresses that are never allocated.
     pub(crate) reserved: Vec<IpAddr>,
 }
@@ -115,7 +118,7 @@ pub(crate) fn network_config(record: &NetworkRecord) -> NetworkConfig {
         driver: match spec.driver.as_str() {
             "host" => DriverKind::Host,
             "null" => DriverKind::Null,
-            crate::macvlan::DRIVER => DriverKind::Macvlan,
+            macvlan_options::DRIVER => DriverKind::Macvlan,
             _ => DriverKind::Bridge,
         },
         bridge: bridge.unwrap_or_else(|| format!("br-{}", id.get(..12).unwrap_or(id))),
@@ -127,7 +130,7 @@ pub(crate) fn network_config(record: &NetworkRecord) -> NetworkConfig {
             .and_then(|mtu| mtu.parse().ok())
             .unwrap_or(0),
         subnets: parse_subnets(spec),
-        internal: spec.internal || crate::macvlan::is_parentless(spec),
+        internal: spec.internal || macvlan_options::is_parentless(spec),
         is_ingress: spec.ingress,
         masquerade: is_true(option::MASQUERADE),
         icc: is_true(option::ICC),
@@ -159,7 +162,7 @@ fn parse_subnets(spec: &NetworkSpec) -> Vec<Subnet> {
             .iter_mut()
             .filter(|subnet_config| subnet_config.gateway.is_none())
         {
-            let first = subnet.prefix.nth(1);
+            let first = cidr::default_gateway(subnet.prefix);
             subnet.gateway = Some(first);
             subnet.reserved.push(first);
         }
@@ -169,7 +172,7 @@ fn parse_subnets(spec: &NetworkSpec) -> Vec<Subnet> {
 
 /// Parses an IPAM config. Returns `None` if its subnet is invalid.
 pub(super) fn parse_subnet(config: &IpamConfig) -> Option<Subnet> {
-    let prefix = Prefix::parse(&config.subnet)?.network();
+    let prefix = cidr::parse(&config.subnet)?.trunc();
     // Some clients write the gateway with the subnet's length.
     let plain = |text: &str| text.split('/').next()?.parse::<IpAddr>().ok();
     let gateway = plain(&config.gateway);
@@ -177,7 +180,7 @@ pub(super) fn parse_subnet(config: &IpamConfig) -> Option<Subnet> {
     Some(Subnet {
         prefix,
         gateway,
-        range: Prefix::parse(&config.ip_range).map(Prefix::network),
+        range: cidr::parse(&config.ip_range).map(|range| range.trunc()),
         reserved: gateway
             .into_iter()
             .chain(auxiliary.filter_map(|text| plain(text)))
@@ -186,9 +189,13 @@ pub(super) fn parse_subnet(config: &IpamConfig) -> Option<Subnet> {
 }
 
 /// Derives a locally administered MAC address deterministically from `text`.
+///
+/// Existing links have addresses and names derived from it, so the result must never change. It is
+/// SipHash-1-3 with a zero key, over the text and a terminating 0xff.
 pub(super) fn hashed_mac(text: &str) -> [u8; 6] {
-    let mut hasher = DefaultHasher::new();
-    text.hash(&mut hasher);
+    let mut hasher = SipHasher13::new_with_keys(0, 0);
+    hasher.write(text.as_bytes());
+    hasher.write_u8(0xff);
     let [a, b, c, d, e, ..] = hasher.finish().to_be_bytes();
     [0x02, a, b, c, d, e]
 }
@@ -243,6 +250,21 @@ mod tests {
             2,
             "locally administered and unicast"
         );
+    }
+
+    /// Running containers and existing links have these addresses and names.
+    #[test]
+    fn derived_mac_addresses_and_tunnel_names_never_change() {
+        let mut record = NetworkRecord {
+            id: "0123456789abcdef".into(),
+            ..NetworkRecord::default()
+        };
+        let options = &mut record.spec.options;
+        options.insert(option::NAME.into(), "mine".into());
+        let config = network_config(&record);
+        assert_eq!(format_mac(config.mac), "02:3c:dd:3e:e8:e7");
+        assert_eq!(config.vxlan_name(), "vx-1ab06cf407");
+        assert_eq!(config.tap_name(), "qx-1ab06cf407");
     }
 
     #[test]

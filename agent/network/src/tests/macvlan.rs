@@ -63,7 +63,7 @@ fn macvlan_containers_are_reachable_on_the_lan() {
         run_in_netns(&external, || {
             Links::open()?.apply(&[LinkOp::AddAddress {
                 name: "lo".into(),
-                address: Prefix::parse("198.51.100.1/32").unwrap(),
+                address: crate::cidr::parse("198.51.100.1/32").unwrap(),
             }])
         })
         .unwrap();
@@ -173,8 +173,7 @@ fn parent_links_are_created_if_the_kernel_supports_them() {
                     assert!(node.kernel_state().0.contains(&created));
                     let (_, netns) = node.attach("one", "x");
                     assert!(interface(&netns).is_up);
-                    let containers: Vec<String> =
-                        node.controller().containers.keys().cloned().collect();
+                    let containers: Vec<String> = node.controller().containers().ids();
                     containers
                         .iter()
                         .for_each(|id| node.controller().detach(id));

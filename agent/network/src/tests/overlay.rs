@@ -106,7 +106,7 @@ pub(super) fn two_nodes(mtu: u32, test: impl FnOnce(&NodeThread, &NodeThread)) {
 fn address_ops(name: &str, number: u8) -> Vec<LinkOp> {
     let add = |address: String| LinkOp::AddAddress {
         name: name.into(),
-        address: Prefix::parse(&address).unwrap(),
+        address: crate::cidr::parse(&address).unwrap(),
     };
     vec![
         add(format!("192.0.2.{number}/24")),
@@ -202,7 +202,7 @@ pub(super) const V4: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
 const V6: [&str; 2] = ["2001:db8::1", "2001:db8::2"];
 
 impl TestNode {
-    /// Passes the underlay, networks and routes to the core.
+    /// Passes the underlay, networks and routes to the controller.
     fn apply_cluster_state(&mut self, node: &str, routes: &Routes) {
         let underlay = Underlay {
             node: node.into(),
@@ -463,7 +463,7 @@ fn smaller_path_mtu_is_applied_inside_the_container() {
         one.run(|test_node| {
             test_node.restart(&[]);
             assert_eq!(
-                test_node.controller().datapath.path_mtu,
+                test_node.controller().overlay().path_mtu(),
                 None,
                 "it was another cluster's"
             );
@@ -550,7 +550,7 @@ fn re_added_network_can_assign_addresses_again() {
                 .set_cluster_networks(Vec::new())
                 .unwrap();
             let endpoints: Vec<_> = gone.sandbox.endpoints.into_values().collect();
-            test_node.controller().release_addresses(&endpoints);
+            test_node.controller().pools().release(&endpoints);
             test_node
                 .apply_cluster_state("one", &routes(V4, &[address_on("front", "10.0.1.6")], &[]));
             test_node.attach_at("next", &[("front", "10.0.1.6")]);

@@ -2,9 +2,11 @@
 //!
 //! Constants and names are from the kernel's `linux/netfilter/nf_tables.h`.
 
-use super::{BaseChain, Chain, ChainType, Expression, Family, Hook, Prefix, Ruleset, octets};
+use super::{BaseChain, Chain, ChainType, Expression, Family, Hook, Ruleset, octets};
 use crate::kernel::netlink::{Attributes, Message, flag};
-use std::hash::{DefaultHasher, Hash, Hasher};
+use ipnet::IpNet;
+use siphasher::sip::SipHasher13;
+use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 
 /// The nfnetlink subsystem ID, which is the high byte of the message type.
@@ -50,7 +52,8 @@ const MARKER_PREFIX: &str = "content-";
 /// and jumps. Comparing that with the kernel's count detects removed rules, since the marker itself
 /// would remain.
 pub(super) fn fingerprint(ruleset: &Ruleset) -> String {
-    let mut hasher = DefaultHasher::new();
+    // A fixed algorithm, so that an upgraded agent recognises the installed tables.
+    let mut hasher = SipHasher13::new_with_keys(0, 0);
     ruleset.hash(&mut hasher);
     let rules = || ruleset.chains.iter().flat_map(|chain| &chain.rules);
     let steps = rules().flatten();
@@ -519,27 +522,16 @@ fn match_interface(key: u32, name: &str, equal: bool) -> Encoded {
 }
 
 /// Encodes an address match. `v4` and `v6` are the address's byte offsets in the IP header.
-fn match_address(prefix: &Prefix, v4: u32, v6: u32, equal: bool) -> Encoded {
+fn match_address(prefix: &IpNet, v4: u32, v6: u32, equal: bool) -> Encoded {
     const NETWORK_HEADER: u32 = 1;
-    let bytes = octets(prefix.address);
-    let offset = if bytes.len() == 4 { v4 } else { v6 };
-    let netmask = prefix_mask(bytes.len(), prefix.length);
-    let expected: Vec<u8> = bytes.iter().zip(&netmask).map(|(b, m)| b & m).collect();
-    let mut encoded = vec![payload(NETWORK_HEADER, offset, bytes.len() as u32)];
+    let (expected, netmask) = (octets(prefix.network()), octets(prefix.netmask()));
+    let offset = if prefix.addr().is_ipv4() { v4 } else { v6 };
+    let mut encoded = vec![payload(NETWORK_HEADER, offset, expected.len() as u32)];
     if netmask.iter().any(|byte| *byte != 0xff) {
         encoded.push(mask(&netmask));
     }
     encoded.push(compare(equal, &expected));
     encoded
-}
-
-fn prefix_mask(bytes: usize, length: u8) -> Vec<u8> {
-    (0..bytes)
-        .map(|at| {
-            let bits = u32::from(length).saturating_sub(at as u32 * 8).min(8);
-            (0xff00u16 >> bits) as u8
-        })
-        .collect()
 }
 
 const CT_STATE: u32 = 0;
@@ -564,13 +556,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn masks_end_inside_a_byte() {
-        assert_eq!(prefix_mask(4, 12), [0xff, 0xf0, 0, 0]);
-        assert_eq!(prefix_mask(4, 32), [0xff; 4]);
-        assert_eq!(prefix_mask(4, 0), [0; 4]);
-    }
-
-    #[test]
     fn an_equal_ruleset_has_an_equal_fingerprint() {
         let one = |port| Ruleset {
             chains: vec![Chain {
@@ -581,6 +566,28 @@ mod tests {
         };
         assert_eq!(fingerprint(&one(80)), fingerprint(&one(80)));
         assert_ne!(fingerprint(&one(80)), fingerprint(&one(81)));
+    }
+
+    /// A different value makes an upgraded agent replace every table. `Hash` writes lengths and
+    /// discriminants as native words, so the value is specific to the word size and byte order.
+    #[test]
+    #[cfg(all(target_pointer_width = "64", target_endian = "little"))]
+    fn the_fingerprint_is_the_same_in_every_release() {
+        let rule = vec![
+            Expression::Source("10.0.0.0/8".parse().unwrap()),
+            Expression::Destination("fd00::/64".parse().unwrap()),
+            Expression::DestinationPort(80),
+            Expression::Accept,
+        ];
+        let chains = vec![Chain {
+            name: "ports".into(),
+            base: None,
+            rules: vec![rule],
+        }];
+        assert_eq!(
+            fingerprint(&Ruleset { chains }),
+            "content-3b613703d3dbc59d-1"
+        );
     }
 
     #[test]
