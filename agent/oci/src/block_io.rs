@@ -3,7 +3,7 @@
 //! They are not part of the runtime spec, because libcontainer fails to start a container if the
 //! kernel lacks one of the files, as it does without the BFQ scheduler.
 
-use crate::Device;
+use crate::inputs::Device;
 use skep_base::error::{Error, Result};
 use skep_control::model::{HostConfig, ThrottleDevice};
 use std::path::Path;

@@ -1,68 +1,70 @@
 //! Computes capability sets by Docker's rules.
 
+use oci_spec::runtime::Capability;
 use skep_base::error::{Error, Result};
+use std::collections::HashSet;
 
-/// The capability names, indexed by the kernel's numbers.
-const NAMES: [&str; 41] = [
-    "CHOWN",
-    "DAC_OVERRIDE",
-    "DAC_READ_SEARCH",
-    "FOWNER",
-    "FSETID",
-    "KILL",
-    "SETGID",
-    "SETUID",
-    "SETPCAP",
-    "LINUX_IMMUTABLE",
-    "NET_BIND_SERVICE",
-    "NET_BROADCAST",
-    "NET_ADMIN",
-    "NET_RAW",
-    "IPC_LOCK",
-    "IPC_OWNER",
-    "SYS_MODULE",
-    "SYS_RAWIO",
-    "SYS_CHROOT",
-    "SYS_PTRACE",
-    "SYS_PACCT",
-    "SYS_ADMIN",
-    "SYS_BOOT",
-    "SYS_NICE",
-    "SYS_RESOURCE",
-    "SYS_TIME",
-    "SYS_TTY_CONFIG",
-    "MKNOD",
-    "LEASE",
-    "AUDIT_WRITE",
-    "AUDIT_CONTROL",
-    "SETFCAP",
-    "MAC_OVERRIDE",
-    "MAC_ADMIN",
-    "SYSLOG",
-    "WAKE_ALARM",
-    "BLOCK_SUSPEND",
-    "AUDIT_READ",
-    "PERFMON",
-    "BPF",
-    "CHECKPOINT_RESTORE",
+/// All capabilities, indexed by the kernel's numbers.
+const BY_NUMBER: [Capability; 41] = [
+    Capability::Chown,
+    Capability::DacOverride,
+    Capability::DacReadSearch,
+    Capability::Fowner,
+    Capability::Fsetid,
+    Capability::Kill,
+    Capability::Setgid,
+    Capability::Setuid,
+    Capability::Setpcap,
+    Capability::LinuxImmutable,
+    Capability::NetBindService,
+    Capability::NetBroadcast,
+    Capability::NetAdmin,
+    Capability::NetRaw,
+    Capability::IpcLock,
+    Capability::IpcOwner,
+    Capability::SysModule,
+    Capability::SysRawio,
+    Capability::SysChroot,
+    Capability::SysPtrace,
+    Capability::SysPacct,
+    Capability::SysAdmin,
+    Capability::SysBoot,
+    Capability::SysNice,
+    Capability::SysResource,
+    Capability::SysTime,
+    Capability::SysTtyConfig,
+    Capability::Mknod,
+    Capability::Lease,
+    Capability::AuditWrite,
+    Capability::AuditControl,
+    Capability::Setfcap,
+    Capability::MacOverride,
+    Capability::MacAdmin,
+    Capability::Syslog,
+    Capability::WakeAlarm,
+    Capability::BlockSuspend,
+    Capability::AuditRead,
+    Capability::Perfmon,
+    Capability::Bpf,
+    Capability::CheckpointRestore,
 ];
 
 /// Docker's 14 default capabilities.
-const DEFAULT: [&str; 14] = [
-    "CHOWN",
-    "DAC_OVERRIDE",
-    "FSETID",
-    "FOWNER",
-    "MKNOD",
-    "NET_RAW",
-    "SETGID",
-    "SETUID",
-    "SETFCAP",
-    "SETPCAP",
-    "NET_BIND_SERVICE",
-    "SYS_CHROOT",
-    "KILL",
-    "AUDIT_WRITE",
+const DEFAULT: [Capability; 14] = [
+    Capability::Chown,
+    Capability::DacOverride,
+    Capability::Fsetid,
+    Capability::Fowner,
+    Capability::Mknod,
+    Capability::NetRaw,
+    Capability::Setgid,
+    Capability::Setuid,
+    Capability::Setfcap,
+    Capability::Setpcap,
+    Capability::NetBindService,
+    Capability::SysChroot,
+    Capability::Kill,
+    Capability::AuditWrite,
 ];
 
 /// A set of capabilities, one bit each in the kernel's numbering.
@@ -82,9 +84,7 @@ impl Capabilities {
         if has_all(add) {
             chosen = available;
         } else if !has_all(drop) {
-            for name in DEFAULT {
-                chosen.0 |= Self::parse(name)?.0;
-            }
+            chosen = DEFAULT.into_iter().collect();
         }
         if !has_all(drop) {
             for name in drop {
@@ -111,11 +111,14 @@ impl Capabilities {
     pub(crate) fn parse(name: &str) -> Result<Self> {
         let upper = name.to_ascii_uppercase();
         let bare = upper.strip_prefix("CAP_").unwrap_or(&upper);
-        NAMES
-            .iter()
-            .position(|known| *known == bare)
-            .map(|bit| Self(1 << bit))
-            .ok_or_else(|| Error::invalid(format!("unknown capability: \"CAP_{bare}\"")))
+        bare.parse()
+            .map(Self::only)
+            .map_err(|_| Error::invalid(format!("unknown capability: \"CAP_{bare}\"")))
+    }
+
+    fn only(capability: Capability) -> Self {
+        let number = BY_NUMBER.iter().position(|known| *known == capability);
+        Self(number.map_or(0, |number| 1 << number))
     }
 
     pub(crate) fn contains(self, other: Self) -> bool {
@@ -130,14 +133,19 @@ impl Capabilities {
         Self(self.0 & !other.0)
     }
 
-    /// Returns the names as they appear in the runtime spec.
-    pub(crate) fn names(self) -> Vec<String> {
-        NAMES
-            .iter()
-            .enumerate()
-            .filter(|(bit, _)| self.0 >> bit & 1 == 1)
-            .map(|(_, name)| format!("CAP_{name}"))
-            .collect()
+    /// Returns the set in the form that the runtime spec uses.
+    pub(crate) fn to_spec(self) -> HashSet<Capability> {
+        let is_member = |capability: &Capability| self.contains(Self::only(*capability));
+        BY_NUMBER.into_iter().filter(is_member).collect()
+    }
+}
+
+impl FromIterator<Capability> for Capabilities {
+    fn from_iter<I: IntoIterator<Item = Capability>>(capabilities: I) -> Self {
+        capabilities
+            .into_iter()
+            .map(Self::only)
+            .fold(Self(0), Self::with)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Translates resource limits for a running container into cgroup file writes.
 
-use crate::HostFacts;
+use crate::inputs::HostFacts;
 use crate::resources::{cpu_quota, swap_limit};
 use skep_control::model::HostConfig;
 

@@ -1,8 +1,8 @@
 //! Builds the container's mount table: Docker's system mounts, then the user's mounts, sorted so
 //! that no mount hides one below it.
 
-use crate::{BindMount, HostFacts, SpecInputs};
-use serde_json::{Value, json};
+use crate::inputs::{BindMount, HostFacts, SpecInputs};
+use oci_spec::runtime::Mount;
 use skep_base::error::{Error, Result};
 use std::path::{Path, PathBuf};
 
@@ -34,8 +34,21 @@ pub const READONLY_PATHS: [&str; 5] = [
     "/proc/sysrq-trigger",
 ];
 
-fn mount(target: &str, kind: &str, source: &str, options: &[&str]) -> Value {
-    json!({"destination": target, "type": kind, "source": source, "options": options})
+fn mount(
+    target: impl AsRef<Path>,
+    kind: &str,
+    source: impl AsRef<Path>,
+    options: &[&str],
+) -> Mount {
+    let mut mount = Mount::default();
+    mount
+        .set_destination(target.as_ref().to_owned())
+        .set_typ(Some(kind.to_owned()))
+        .set_source(Some(source.as_ref().to_owned()))
+        .set_options(Some(
+            options.iter().map(|&option| option.to_owned()).collect(),
+        ));
+    mount
 }
 
 /// Returns all mounts of the container.
@@ -44,16 +57,15 @@ pub(crate) fn mounts(
     facts: &HostFacts,
     init: Option<&Path>,
     writable_cgroups: Option<bool>,
-) -> Result<Vec<Value>> {
-    let user = user_mounts(inputs, init)?;
-    let is_overridden = |target: &Value| user.iter().any(|m| &m["destination"] == target);
-    let mut all: Vec<Value> = system_mounts(inputs, facts.shm.as_deref(), writable_cgroups)
-        .into_iter()
-        .filter(|m| !is_overridden(&m["destination"]))
-        .collect();
-    let mut user = user;
+) -> Result<Vec<Mount>> {
+    let mut user = user_mounts(inputs, init)?;
+    let mut all = system_mounts(inputs, facts.shm.as_deref(), writable_cgroups);
+    all.retain(|system| {
+        let target = system.destination().as_os_str();
+        user.iter().all(|m| m.destination().as_os_str() != target)
+    });
     // The sort is stable, so mounts of equal depth keep their order and the later one wins.
-    user.sort_by_key(|m| depth(m["destination"].as_str().unwrap_or_default()));
+    user.sort_by_key(|m| m.destination().components().count());
     all.extend(user);
     Ok(all)
 }
@@ -73,15 +85,11 @@ pub(crate) fn propagation_warnings(inputs: &SpecInputs) -> impl Iterator<Item = 
     })
 }
 
-fn depth(target: &str) -> usize {
-    Path::new(target).components().count()
-}
-
 fn system_mounts(
     inputs: &SpecInputs,
     shm: Option<&Path>,
     writable_cgroups: Option<bool>,
-) -> Vec<Value> {
+) -> Vec<Mount> {
     let host = &inputs.create.host;
     let writable = if host.privileged { "rw" } else { "ro" };
     let mut table = vec![
@@ -128,12 +136,7 @@ fn system_mounts(
         return table;
     }
     if let Some(shm) = shm {
-        table.push(mount(
-            "/dev/shm",
-            "bind",
-            &shm.to_string_lossy(),
-            &["rbind"],
-        ));
+        table.push(mount("/dev/shm", "bind", shm, &["rbind"]));
     } else if host.ipc_mode != "none" {
         let bytes = if host.shm_size > 0 {
             host.shm_size
@@ -147,7 +150,7 @@ fn system_mounts(
     table
 }
 
-fn user_mounts(inputs: &SpecInputs, init: Option<&Path>) -> Result<Vec<Value>> {
+fn user_mounts(inputs: &SpecInputs, init: Option<&Path>) -> Result<Vec<Mount>> {
     let mut table = Vec::new();
     for bind in inputs
         .mounts
@@ -192,19 +195,19 @@ fn user_mounts(inputs: &SpecInputs, init: Option<&Path>) -> Result<Vec<Value>> {
 }
 
 /// Builds a tmpfs mount with Docker's default flags, which the user's options override.
-fn tmpfs(target: &str, user_options: Vec<String>) -> Result<Value> {
+fn tmpfs(target: &str, user_options: Vec<String>) -> Result<Mount> {
     check_absolute(Path::new(target))?;
     let mut options = Vec::new();
     for (default, opposite) in [("noexec", "exec"), ("nosuid", "suid"), ("nodev", "dev")] {
         if !user_options.iter().any(|o| o == opposite) {
-            options.push(default.to_owned());
+            options.push(default);
         }
     }
-    options.extend(user_options);
-    Ok(json!({"destination": target, "type": "tmpfs", "source": "tmpfs", "options": options}))
+    options.extend(user_options.iter().map(String::as_str));
+    Ok(mount(target, "tmpfs", "tmpfs", &options))
 }
 
-fn bind_mount(bind: &BindMount, inputs: &SpecInputs) -> Result<Value> {
+fn bind_mount(bind: &BindMount, inputs: &SpecInputs) -> Result<Mount> {
     check_absolute(&bind.target)?;
     let kind = if bind.non_recursive { "bind" } else { "rbind" };
     let propagation = match bind.propagation.as_str() {
@@ -223,9 +226,7 @@ fn bind_mount(bind: &BindMount, inputs: &SpecInputs) -> Result<Value> {
     if inputs.is_recursive_read_only(bind) {
         options.push("rro");
     }
-    Ok(json!({
-        "destination": bind.target, "type": "bind", "source": bind.source, "options": options,
-    }))
+    Ok(mount(&bind.target, "bind", &bind.source, &options))
 }
 
 fn check_absolute(target: &Path) -> Result<()> {
@@ -241,13 +242,15 @@ fn check_absolute(target: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{Value, json};
     use skep_control::model::{Mount, TmpfsOptions};
 
-    fn find<'a>(table: &'a [Value], target: &str) -> Vec<&'a Value> {
-        table
+    /// Returns the mounts at `target`, as JSON.
+    fn find(table: &[super::Mount], target: &str) -> Vec<Value> {
+        let found = table
             .iter()
-            .filter(|m| m["destination"] == target)
-            .collect()
+            .filter(|m| m.destination() == Path::new(target));
+        found.map(|m| json!(m)).collect()
     }
 
     #[test]
@@ -286,7 +289,7 @@ mod tests {
         let at = |target: &str| {
             table
                 .iter()
-                .position(|m| m["destination"] == target)
+                .position(|m| m.destination() == Path::new(target))
                 .unwrap()
         };
         assert!(at("/data") < at("/data/deep"));

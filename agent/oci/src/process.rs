@@ -1,10 +1,13 @@
 //! Builds the `process` object of the runtime spec: command, user, environment and limits.
 
 use crate::capabilities::Capabilities;
-use crate::user::ResolvedUser;
-use serde_json::{Value, json};
+use crate::user::{self, ResolvedUser};
+use oci_spec::runtime::{
+    LinuxCapabilities, PosixRlimit, PosixRlimitBuilder, PosixRlimitType, Process, User,
+};
 use skep_base::error::{Error, Result};
 use skep_control::model::{Config, HostConfig, Ulimit};
+use std::collections::HashSet;
 
 /// The default `PATH`.
 pub(crate) const DEFAULT_PATH: &str =
@@ -65,57 +68,52 @@ pub(crate) fn env(config: &Config, hostname: &str, home: &str) -> Vec<String> {
 /// Installing a seccomp filter without `no_new_privs` requires CAP_SYS_ADMIN. With `needs_sys_admin`,
 /// the process gets it in the permitted and effective sets for that call, and drops it before
 /// `exec`.
-pub(super) fn capability_sets(capabilities: Capabilities, needs_sys_admin: bool) -> Value {
+fn capability_sets(capabilities: Capabilities, needs_sys_admin: bool) -> LinuxCapabilities {
     let permitted = if needs_sys_admin {
         capabilities.with(Capabilities::SYS_ADMIN)
     } else {
         capabilities
     };
-    json!({
-        "bounding": capabilities.names(),
-        "effective": permitted.names(),
-        "permitted": permitted.names(),
-        "inheritable": [],
-        "ambient": [],
-    })
+    let mut sets = LinuxCapabilities::default();
+    sets.set_bounding(Some(capabilities.to_spec()))
+        .set_effective(Some(permitted.to_spec()))
+        .set_permitted(Some(permitted.to_spec()))
+        .set_inheritable(Some(HashSet::new()))
+        .set_ambient(Some(HashSet::new()));
+    sets
 }
 
-/// Converts ulimits to the spec's rlimits. Docker's names are the kernel's, in lower case and
-/// without `RLIMIT_`.
-pub(super) fn rlimits(ulimits: &[Ulimit]) -> Result<Vec<Value>> {
-    const KNOWN: [&str; 16] = [
-        "core",
-        "cpu",
-        "data",
-        "fsize",
-        "locks",
-        "memlock",
-        "msgqueue",
-        "nice",
-        "nofile",
-        "nproc",
-        "rss",
-        "rtprio",
-        "rttime",
-        "sigpending",
-        "stack",
-        "as",
-    ];
-    let rlimit = |limit: &Ulimit| {
-        if !KNOWN.contains(&limit.name.as_str()) {
-            return Err(Error::invalid(format!(
-                "invalid ulimit type: {}",
-                limit.name
-            )));
-        }
-        // Docker's -1 (unlimited) casts to `RLIM_INFINITY`.
-        Ok(json!({
-            "type": format!("RLIMIT_{}", limit.name.to_ascii_uppercase()),
-            "hard": limit.hard as u64,
-            "soft": limit.soft as u64,
-        }))
+/// Returns true if `process` starts with more capabilities than it keeps, in order to install its
+/// seccomp filter.
+pub fn has_temporary_capabilities(process: &Process) -> bool {
+    let sets = process.capabilities().as_ref();
+    sets.is_some_and(|sets| sets.permitted() != sets.bounding())
+}
+
+/// Converts a ulimit to an rlimit. Docker's names are the kernel's, in lower case and without
+/// `RLIMIT_`.
+fn rlimit(limit: &Ulimit) -> Result<PosixRlimit> {
+    let name = &limit.name;
+    let kind = format!("RLIMIT_{}", name.to_ascii_uppercase()).parse::<PosixRlimitType>();
+    let is_lower_case = name.bytes().all(|byte| byte.is_ascii_lowercase());
+    let (Ok(kind), true) = (kind, is_lower_case) else {
+        return Err(Error::invalid(format!("invalid ulimit type: {name}")));
     };
-    ulimits.iter().map(rlimit).collect()
+    // Docker's -1 (unlimited) casts to `RLIM_INFINITY`.
+    PosixRlimitBuilder::default()
+        .typ(kind)
+        .hard(limit.hard as u64)
+        .soft(limit.soft as u64)
+        .build()
+        .map_err(|e| Error::internal(format!("ulimit {name}: {e}")))
+}
+
+fn spec_user(resolved: &ResolvedUser) -> User {
+    let mut user = User::default();
+    user.set_uid(resolved.uid)
+        .set_gid(resolved.gid)
+        .set_additional_gids(Some(resolved.groups.clone()));
+    user
 }
 
 /// The settings that every process in the container has.
@@ -132,27 +130,29 @@ pub(crate) struct ProcessConfig<'a> {
 
 impl ProcessConfig<'_> {
     /// Returns the `process` object of the runtime spec.
-    pub(crate) fn spec(&self, host: &HostConfig) -> Result<Value> {
+    pub(crate) fn spec(&self, host: &HostConfig) -> Result<Process> {
         let cwd = if self.working_dir.is_empty() {
             "/"
         } else {
             self.working_dir
         };
-        Ok(json!({
-            "terminal": self.tty,
-            "user": {
-                "uid": self.user.uid,
-                "gid": self.user.gid,
-                "additionalGids": self.user.groups,
-            },
-            "args": self.args,
-            "env": self.env,
-            "cwd": cwd,
-            "capabilities": capability_sets(self.capabilities, self.needs_sys_admin),
-            "rlimits": rlimits(&host.ulimits)?,
-            "noNewPrivileges": self.no_new_privileges,
-            "oomScoreAdj": host.oom_score_adj,
-        }))
+        let rlimits = host.ulimits.iter().map(rlimit).collect::<Result<_>>()?;
+        let score = host.oom_score_adj;
+        let score = i32::try_from(score)
+            .map_err(|_| Error::invalid(format!("invalid OOM score adjustment: {score}")))?;
+        let capabilities = capability_sets(self.capabilities, self.needs_sys_admin);
+        let mut process = Process::default();
+        process
+            .set_terminal(Some(self.tty))
+            .set_user(spec_user(self.user))
+            .set_args(Some(self.args.to_vec()))
+            .set_env(Some(self.env.to_vec()))
+            .set_cwd(cwd.into())
+            .set_capabilities(Some(capabilities))
+            .set_rlimits(Some(rlimits))
+            .set_no_new_privileges(Some(self.no_new_privileges))
+            .set_oom_score_adj(Some(score));
+        Ok(process)
     }
 }
 
@@ -173,33 +173,21 @@ pub struct ExecConfig<'a> {
     pub available: Capabilities,
 }
 
-/// Derives an exec's `process` object from the container's `spec`. Also returns the exec's user and
-/// the capabilities that it keeps.
+/// Derives an exec's `process` object from `init`, that of the container. Also returns the
+/// capabilities that the exec keeps.
 pub fn exec_process(
-    spec: &Value,
+    init: &Process,
     exec: &ExecConfig<'_>,
     passwd: &str,
     group: &str,
-) -> Result<(Value, ResolvedUser, Capabilities)> {
-    let init = spec
-        .get("process")
-        .ok_or_else(|| Error::internal("the container's spec has no process"))?;
+) -> Result<(Process, Capabilities)> {
     let mut process = init.clone();
-    let identity = if exec.user.is_empty() {
-        init_identity(init)
-    } else {
-        crate::user::resolve(exec.user, exec.group_add, passwd, group)?
-    };
-    let strings = |value: Option<&Value>| -> Vec<String> {
-        let list = value.and_then(Value::as_array).into_iter().flatten();
-        list.filter_map(|v| v.as_str().map(str::to_owned)).collect()
-    };
-    let mut env = strings(init.get("env"));
+    let mut env = init.env().clone().unwrap_or_default();
     if !exec.user.is_empty() {
-        // A `SHIM_CGROUP` equal to the container user's home directory was set by default. Any other value
+        let identity = user::resolve(exec.user, exec.group_add, passwd, group)?;
+        // A `HOME` equal to the container user's home directory was set by default. Any other value
         // was set explicitly and also applies to other users.
-        let init = init_identity(init).uid.to_string();
-        let default_home = crate::user::resolve(&init, &[], passwd, group)?.home;
+        let default_home = user::resolve(&init.user().uid().to_string(), &[], passwd, group)?.home;
         let is_explicit = env
             .iter()
             .filter_map(|v| v.strip_prefix("HOME="))
@@ -207,57 +195,40 @@ pub fn exec_process(
         if !is_explicit {
             env = overlay_env(env, &[format!("HOME={}", identity.home)]);
         }
+        process.set_user(spec_user(&identity));
     }
     if exec.tty && !env.iter().any(|v| v.starts_with("TERM=")) {
         env.push("TERM=xterm".to_owned());
     }
-    env = overlay_env(env, exec.env);
-    let mut capabilities = Capabilities::default();
-    for name in strings(init.pointer("/capabilities/bounding")) {
-        capabilities = capabilities.with(Capabilities::parse(&name)?);
-    }
-    if exec.privileged {
-        capabilities = exec.available;
-    }
-    let needs_sys_admin =
-        init.pointer("/capabilities/permitted") != init.pointer("/capabilities/bounding");
-    process["args"] = json!(exec.args);
-    process["env"] = json!(env);
-    process["terminal"] = json!(exec.tty);
-    process["capabilities"] = capability_sets(capabilities, needs_sys_admin);
-    process["user"] = json!({
-        "uid": identity.uid, "gid": identity.gid, "additionalGids": identity.groups,
-    });
-    if !exec.working_dir.is_empty() {
-        process["cwd"] = json!(exec.working_dir);
-    }
-    Ok((process, identity, capabilities))
-}
-
-fn init_identity(process: &Value) -> ResolvedUser {
-    let number = |pointer: &str| {
-        let value = process.pointer(pointer).and_then(Value::as_u64);
-        value.and_then(|v| u32::try_from(v).ok()).unwrap_or(0)
+    let capabilities = if exec.privileged {
+        exec.available
+    } else {
+        let sets = init.capabilities().as_ref();
+        let bounding = sets.and_then(|sets| sets.bounding().as_ref());
+        bounding.into_iter().flatten().copied().collect()
     };
-    let groups = process.pointer("/user/additionalGids");
-    let groups = groups.and_then(Value::as_array).into_iter().flatten();
-    ResolvedUser {
-        uid: number("/user/uid"),
-        gid: number("/user/gid"),
-        groups: groups
-            .filter_map(|g| g.as_u64().and_then(|g| u32::try_from(g).ok()))
-            .collect(),
-        home: "/".to_owned(),
+    let sets = capability_sets(capabilities, has_temporary_capabilities(init));
+    process
+        .set_args(Some(exec.args.to_vec()))
+        .set_env(Some(overlay_env(env, exec.env)))
+        .set_terminal(Some(exec.tty))
+        .set_capabilities(Some(sets));
+    if !exec.working_dir.is_empty() {
+        process.set_cwd(exec.working_dir.into());
     }
+    Ok((process, capabilities))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use oci_spec::runtime::Capability;
+    use serde_json::json;
     use skep_control::model::Argv;
+    use std::path::Path;
 
-    fn strings(to_args: &[&str]) -> Vec<String> {
-        to_args.iter().map(|w| (*w).to_owned()).collect()
+    fn strings(list: &[&str]) -> Vec<String> {
+        list.iter().map(|w| (*w).to_owned()).collect()
     }
 
     #[test]
@@ -291,11 +262,11 @@ mod tests {
 
     #[test]
     fn an_exec_inherits_and_overrides() {
-        let spec = json!({"process": {
+        let init: Process = serde_json::from_value(json!({
             "user": {"uid": 33, "gid": 33, "additionalGids": [33, 50]},
             "env": ["PATH=/bin", "HOME=/srv", "A=1"], "cwd": "/srv",
             "capabilities": {"bounding": ["CAP_CHOWN"], "permitted": ["CAP_CHOWN", "CAP_SYS_ADMIN"]},
-        }});
+        })).unwrap();
         let command = strings(&["sh"]);
         let added = strings(&["A=2"]);
         let mut exec = ExecConfig {
@@ -308,34 +279,56 @@ mod tests {
             privileged: false,
             available: Capabilities(7),
         };
-        let (process, identity, capabilities) = exec_process(&spec, &exec, "", "").unwrap();
-        assert_eq!((identity.uid, identity.groups), (33, vec![33, 50]));
-        assert_eq!(capabilities.names(), ["CAP_CHOWN"]);
+        let (process, capabilities) = exec_process(&init, &exec, "", "").unwrap();
+        assert_eq!(process.user(), init.user());
+        assert_eq!(capabilities.to_spec(), [Capability::Chown].into());
+        let expected = strings(&["PATH=/bin", "HOME=/srv", "A=2", "TERM=xterm"]);
+        assert_eq!(*process.env(), Some(expected));
+        assert_eq!(process.cwd(), Path::new("/srv"));
         assert_eq!(
-            process["env"],
-            json!(["PATH=/bin", "HOME=/srv", "A=2", "TERM=xterm"])
-        );
-        assert_eq!(process["cwd"], "/srv");
-        assert_eq!(
-            process["capabilities"]["permitted"],
-            json!(["CAP_CHOWN", "CAP_SYS_ADMIN"])
+            *process.capabilities().as_ref().unwrap().permitted(),
+            Some([Capability::Chown, Capability::SysAdmin].into())
         );
 
         exec.user = "0";
         exec.privileged = true;
         exec.working_dir = "/tmp";
         let passwd = "root:x:0:0::/root:/bin/sh\nwww:x:33:33::/srv:/bin/sh\n";
-        let (process, identity, capabilities) = exec_process(&spec, &exec, passwd, "").unwrap();
-        assert_eq!((identity.uid, identity.gid), (0, 0));
+        let (process, capabilities) = exec_process(&init, &exec, passwd, "").unwrap();
+        assert_eq!((process.user().uid(), process.user().gid()), (0, 0));
         assert_eq!(capabilities, Capabilities(7));
-        assert_eq!(process["cwd"], "/tmp");
-        let has_home = |process: &Value, home: &str| {
-            let expected = json!(format!("HOME={home}"));
-            process["env"].as_array().unwrap().contains(&expected)
+        assert_eq!(process.cwd(), Path::new("/tmp"));
+        let has_home = |process: &Process, home: &str| {
+            process
+                .env()
+                .as_ref()
+                .unwrap()
+                .contains(&format!("HOME={home}"))
         };
-        assert!(has_home(&process, "/root"), "{process}");
-        // `SHIM_CGROUP` differs from the container user's home, so it counts as explicit.
-        let (process, ..) = exec_process(&spec, &exec, "", "").unwrap();
-        assert!(has_home(&process, "/srv"), "{process}");
+        assert!(has_home(&process, "/root"), "{process:?}");
+        // `HOME` differs from the container user's home, so it counts as explicit.
+        let (process, _) = exec_process(&init, &exec, "", "").unwrap();
+        assert!(has_home(&process, "/srv"), "{process:?}");
+    }
+
+    #[test]
+    fn ulimits_have_docker_names() {
+        let convert = |name: &str| {
+            rlimit(&Ulimit {
+                name: name.to_owned(),
+                soft: 1,
+                hard: -1,
+            })
+        };
+        let names = "core cpu data fsize locks memlock msgqueue nice nofile nproc rss rtprio \
+                     rttime sigpending stack as";
+        for name in names.split(' ') {
+            let limit = convert(name).unwrap();
+            assert_eq!((limit.soft(), limit.hard()), (1, u64::MAX), "{name}");
+        }
+        for name in ["NOFILE", "files", ""] {
+            let error = convert(name).unwrap_err();
+            assert_eq!(error.message, format!("invalid ulimit type: {name}"));
+        }
     }
 }

@@ -1,8 +1,10 @@
 //! Translates Docker's resource limits into cgroup settings, for the controllers that this kernel
 //! has.
 
-use crate::{Device, HostFacts};
-use serde_json::{Map, Value, json};
+use crate::inputs::{Device, HostFacts};
+use oci_spec::runtime::{
+    LinuxCpu, LinuxDeviceCgroup, LinuxDeviceType, LinuxMemory, LinuxPids, LinuxResources,
+};
 use skep_base::error::{Error, Result};
 use skep_control::model::HostConfig;
 
@@ -10,23 +12,24 @@ use skep_control::model::HostConfig;
 const CPU_PERIOD: i64 = 100_000;
 
 /// Returns the `resources` object, and a warning for each discarded limit.
-pub(crate) fn resources(host: &HostConfig, facts: &HostFacts) -> Result<(Value, Vec<String>)> {
+pub(crate) fn resources(
+    host: &HostConfig,
+    facts: &HostFacts,
+) -> Result<(LinuxResources, Vec<String>)> {
     let kernel = &facts.kernel;
     let mut warnings = Vec::new();
     let mut check_support = |present: bool, requested: bool, what: &str, name: &str| {
         if requested && !present {
             warnings.push(format!(
-                "Your kernel does not support {what} or the cgroup is not mounted. {name} discarded."
+                "Your kernel does not support {what} or the cgroup is not mounted. \
+                 {name} discarded."
             ));
         }
         requested && present
     };
-    let mut all = Map::new();
+    let mut all = LinuxResources::default();
     if kernel.devices || kernel.cgroup_v2 {
-        all.insert(
-            "devices".to_owned(),
-            json!(device_rules(host, &facts.devices)?),
-        );
+        all.set_devices(Some(device_rules(host, &facts.devices)?));
     }
     let requested = host.memory > 0 || host.memory_reservation > 0;
     if check_support(
@@ -44,7 +47,7 @@ pub(crate) fn resources(host: &HostConfig, facts: &HostFacts) -> Result<(Value, 
         );
         // cgroup v2 has a separate swap limit, which the shim sets.
         let swap = swap_limit(host).filter(|_| kernel.swap && !kernel.cgroup_v2);
-        all.insert("memory".to_owned(), memory(host, swap, kernel.cgroup_v2));
+        all.set_memory(Some(memory(host, swap, kernel.cgroup_v2)));
     }
     let requested = host.pids_limit.is_some_and(|limit| limit > 0);
     if check_support(
@@ -54,14 +57,18 @@ pub(crate) fn resources(host: &HostConfig, facts: &HostFacts) -> Result<(Value, 
         "PIDs limit",
     ) {
         // Creating a container needs two processes. The shim applies a limit of one itself.
-        let limit = host.pids_limit.map(|limit| limit.max(2));
-        all.insert("pids".to_owned(), json!({"limit": limit}));
+        let mut pids = LinuxPids::default();
+        pids.set_limit(host.pids_limit.unwrap_or_default().max(2));
+        all.set_pids(Some(pids));
     }
     let cpu = cpu(host, &mut check_support, kernel.cpu, kernel.cpuset);
-    if !cpu.is_empty() {
-        all.insert("cpu".to_owned(), Value::Object(cpu));
-    }
-    Ok((Value::Object(all), warnings))
+    all.set_cpu((cpu != LinuxCpu::default()).then_some(cpu));
+    Ok((all, warnings))
+}
+
+/// Converts one of Docker's limits, which is unset unless it is positive.
+fn positive<T: TryFrom<i64>>(limit: i64) -> Option<T> {
+    T::try_from(limit).ok().filter(|_| limit > 0)
 }
 
 /// Returns the limit for memory plus swap. As in Docker, the default is twice the memory limit, and
@@ -74,24 +81,18 @@ pub(crate) fn swap_limit(host: &HostConfig) -> Option<i64> {
     }
 }
 
-fn memory(host: &HostConfig, swap: Option<i64>, v2: bool) -> Value {
-    let mut memory = Map::new();
-    if host.memory > 0 {
-        memory.insert("limit".to_owned(), json!(host.memory));
+fn memory(host: &HostConfig, swap: Option<i64>, v2: bool) -> LinuxMemory {
+    let mut memory = LinuxMemory::default();
+    memory
+        .set_limit(positive(host.memory))
+        .set_reservation(positive(host.memory_reservation))
+        .set_swap(swap);
+    if !v2 {
+        memory
+            .set_swappiness(host.memory_swappiness.and_then(|s| u64::try_from(s).ok()))
+            .set_disable_oom_killer(host.oom_kill_disable.filter(|disable| *disable));
     }
-    if host.memory_reservation > 0 {
-        memory.insert("reservation".to_owned(), json!(host.memory_reservation));
-    }
-    if let Some(swap) = swap {
-        memory.insert("swap".to_owned(), json!(swap));
-    }
-    if let Some(swappiness) = host.memory_swappiness.filter(|s| *s >= 0 && !v2) {
-        memory.insert("swappiness".to_owned(), json!(swappiness));
-    }
-    if host.oom_kill_disable == Some(true) && !v2 {
-        memory.insert("disableOOMKiller".to_owned(), json!(true));
-    }
-    Value::Object(memory)
+    memory
 }
 
 /// Returns the CFS period and quota in microseconds. `--cpus` overrides both.
@@ -108,48 +109,58 @@ fn cpu(
     check_support: &mut impl FnMut(bool, bool, &str, &str) -> bool,
     has_cpu: bool,
     has_cpuset: bool,
-) -> Map<String, Value> {
-    let mut cpu = Map::new();
+) -> LinuxCpu {
+    let mut cpu = LinuxCpu::default();
     if check_support(has_cpu, host.cpu_shares > 0, "CPU shares", "Shares") {
-        cpu.insert("shares".to_owned(), json!(host.cpu_shares));
+        cpu.set_shares(positive(host.cpu_shares));
     }
     let (period, quota) = cpu_quota(host);
     if check_support(has_cpu, period > 0 || quota > 0, "CPU CFS quota", "Quota") {
-        if period > 0 {
-            cpu.insert("period".to_owned(), json!(period));
-        }
-        if quota > 0 {
-            cpu.insert("quota".to_owned(), json!(quota));
-        }
+        cpu.set_period(positive(period)).set_quota(positive(quota));
     }
     let sets = !host.cpuset_cpus.is_empty() || !host.cpuset_mems.is_empty();
     if check_support(has_cpuset, sets, "cpuset", "Cpuset") {
-        if !host.cpuset_cpus.is_empty() {
-            cpu.insert("cpus".to_owned(), json!(host.cpuset_cpus));
-        }
-        if !host.cpuset_mems.is_empty() {
-            cpu.insert("mems".to_owned(), json!(host.cpuset_mems));
-        }
+        let non_empty = |set: &str| (!set.is_empty()).then(|| set.to_owned());
+        cpu.set_cpus(non_empty(&host.cpuset_cpus))
+            .set_mems(non_empty(&host.cpuset_mems));
     }
     cpu
 }
 
+/// Returns a rule that allows or denies every access to every device.
+fn all_devices(allow: bool) -> LinuxDeviceCgroup {
+    let mut rule = LinuxDeviceCgroup::default();
+    rule.set_allow(allow).set_access(Some("rwm".to_owned()));
+    rule
+}
+
+/// Returns a rule that allows `access`. A number that is `None` matches any.
+fn allow(
+    kind: LinuxDeviceType,
+    major: Option<i64>,
+    minor: Option<i64>,
+    access: &str,
+) -> LinuxDeviceCgroup {
+    let mut rule = LinuxDeviceCgroup::default();
+    rule.set_allow(true)
+        .set_typ(Some(kind))
+        .set_major(major)
+        .set_minor(minor)
+        .set_access(Some(access.to_owned()));
+    rule
+}
+
 /// Returns Docker's device rules: deny everything except `mknod`, the harmless default devices,
 /// terminals and the requested devices.
-fn device_rules(host: &HostConfig, devices: &[Device]) -> Result<Vec<Value>> {
+fn device_rules(host: &HostConfig, devices: &[Device]) -> Result<Vec<LinuxDeviceCgroup>> {
     if host.privileged {
-        return Ok(vec![json!({"allow": true, "access": "rwm"})]);
+        return Ok(vec![all_devices(true)]);
     }
-    let allow = |kind: &str, major: i64, minor: Option<i64>, access: &str| {
-        let mut rule = json!({"allow": true, "type": kind, "major": major, "access": access});
-        if let Some(minor) = minor {
-            rule["minor"] = json!(minor);
-        }
-        rule
-    };
-    let mut rules = vec![json!({"allow": false, "access": "rwm"})];
-    rules.push(json!({"allow": true, "type": "c", "access": "m"}));
-    rules.push(json!({"allow": true, "type": "b", "access": "m"}));
+    let mut rules = vec![
+        all_devices(false),
+        allow(LinuxDeviceType::C, None, None, "m"),
+        allow(LinuxDeviceType::B, None, None, "m"),
+    ];
     for (major, minor) in [
         (1, 3),
         (1, 5),
@@ -162,13 +173,17 @@ fn device_rules(host: &HostConfig, devices: &[Device]) -> Result<Vec<Value>> {
         // /dev/net/tun, which VPN images create themselves.
         (10, 200),
     ] {
-        rules.push(allow("c", major, Some(minor), "rwm"));
+        rules.push(allow(LinuxDeviceType::C, Some(major), Some(minor), "rwm"));
     }
-    rules.push(allow("c", 136, None, "rwm"));
+    rules.push(allow(LinuxDeviceType::C, Some(136), None, "rwm"));
     for device in devices.iter().filter(|d| !d.permissions.is_empty()) {
-        let kind = if device.block { "b" } else { "c" };
         let (major, minor) = (i64::from(device.major), i64::from(device.minor));
-        rules.push(allow(kind, major, Some(minor), &device.permissions));
+        rules.push(allow(
+            device.kind(),
+            Some(major),
+            Some(minor),
+            &device.permissions,
+        ));
     }
     for rule in &host.device_cgroup_rules {
         rules.push(parse_device_rule(rule)?);
@@ -177,7 +192,7 @@ fn device_rules(host: &HostConfig, devices: &[Device]) -> Result<Vec<Value>> {
 }
 
 /// Parses a device cgroup rule such as `c 42:* rmw`.
-fn parse_device_rule(text: &str) -> Result<Value> {
+fn parse_device_rule(text: &str) -> Result<LinuxDeviceCgroup> {
     let invalid = || Error::invalid(format!("invalid device cgroup rule format: '{text}'"));
     let mut fields = text.split_whitespace();
     let (Some(kind), Some(numbers), Some(access), None) =
@@ -186,25 +201,32 @@ fn parse_device_rule(text: &str) -> Result<Value> {
         return Err(invalid());
     };
     let (major, minor) = numbers.split_once(':').ok_or_else(invalid)?;
-    let is_valid = matches!(kind, "a" | "b" | "c")
-        && !access.is_empty()
-        && access.chars().all(|c| "rwm".contains(c));
-    if !is_valid {
+    let kind = match kind {
+        "a" => LinuxDeviceType::A,
+        "b" => LinuxDeviceType::B,
+        "c" => LinuxDeviceType::C,
+        _ => return Err(invalid()),
+    };
+    if !access.chars().all(|c| "rwm".contains(c)) {
         return Err(invalid());
     }
-    let mut rule = json!({"allow": true, "type": kind, "access": access});
-    for (name, number) in [("major", major), ("minor", minor)] {
-        if number != "*" {
-            rule[name] = json!(number.parse::<i64>().map_err(|_| invalid())?);
-        }
-    }
-    Ok(rule)
+    let number = |text: &str| match text {
+        "*" => Ok(None),
+        _ => text.parse().map(Some).map_err(|_| invalid()),
+    };
+    Ok(allow(kind, number(major)?, number(minor)?, access))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::KernelFeatures;
+    use serde_json::{Value, json};
+
+    fn resources_json(host: &HostConfig, facts: &HostFacts) -> (Value, Vec<String>) {
+        let (all, warnings) = resources(host, facts).unwrap();
+        (json!(all), warnings)
+    }
 
     fn all_controllers() -> HostFacts {
         HostFacts {
@@ -234,7 +256,7 @@ mod tests {
 
     #[test]
     fn limits_become_settings() {
-        let (all, warnings) = resources(&host(), &all_controllers()).unwrap();
+        let (all, warnings) = resources_json(&host(), &all_controllers());
         assert!(warnings.is_empty());
         assert_eq!(
             all["memory"],
@@ -248,19 +270,19 @@ mod tests {
         assert_eq!(all["devices"][0], json!({"allow": false, "access": "rwm"}));
         let mut facts = all_controllers();
         facts.kernel.cgroup_v2 = true;
-        let (all, _) = resources(&host(), &facts).unwrap();
+        let (all, _) = resources_json(&host(), &facts);
         assert_eq!(all["memory"], json!({"limit": 67_108_864}));
     }
 
     #[test]
     fn missing_controllers_are_warnings() {
-        let (all, warnings) = resources(&host(), &HostFacts::default()).unwrap();
+        let (all, warnings) = resources_json(&host(), &HostFacts::default());
         assert_eq!(all, json!({}));
         assert_eq!(warnings.len(), 4);
         assert!(warnings[0].starts_with("Your kernel does not support memory limit capabilities"));
         let mut facts = all_controllers();
         facts.kernel.swap = false;
-        let (all, warnings) = resources(&host(), &facts).unwrap();
+        let (all, warnings) = resources_json(&host(), &facts);
         assert_eq!(
             (&all["memory"], warnings.len()),
             (&json!({"limit": 67_108_864}), 0)
@@ -270,7 +292,7 @@ mod tests {
     #[test]
     fn device_rules_parse_or_are_refused() {
         assert_eq!(
-            parse_device_rule("c 42:* rw").unwrap(),
+            json!(parse_device_rule("c 42:* rw").unwrap()),
             json!({"allow": true, "type": "c", "major": 42, "access": "rw"})
         );
         for invalid in [
@@ -286,7 +308,7 @@ mod tests {
         }
         let mut privileged = host();
         privileged.privileged = true;
-        let (all, _) = resources(&privileged, &all_controllers()).unwrap();
+        let (all, _) = resources_json(&privileged, &all_controllers());
         assert_eq!(all["devices"], json!([{"allow": true, "access": "rwm"}]));
     }
 }

@@ -1,14 +1,32 @@
 //! Assembles the OCI runtime spec.
 
+use crate::block_io::{DiskLimit, disk_limits};
 use crate::capabilities::Capabilities;
+use crate::inputs::{BindMount, Device, HostFacts, Namespace, SpecInputs};
 use crate::process::{self, ProcessConfig};
-use crate::{
-    BindMount, HostFacts, LaunchPlan, Namespace, SpecInputs, mounts, resources, seccomp, user,
+use crate::{mounts, resources, seccomp, user};
+use oci_spec::runtime::{
+    Linux, LinuxDevice, LinuxNamespace, LinuxNamespaceType, LinuxResources, Root, Spec,
 };
-use serde_json::{Map, Value, json};
 use skep_base::error::{Error, Result};
 use skep_control::model::HostConfig;
+use std::collections::HashMap;
 use std::path::Path;
+
+/// The version of the runtime specification that the spec follows.
+const OCI_VERSION: &str = "1.2.0";
+
+/// Everything needed to start a container's init process.
+#[derive(Clone, Debug, PartialEq)]
+pub struct LaunchPlan {
+    /// The runtime spec, `config.json`.
+    pub spec: Spec,
+    pub user: user::ResolvedUser,
+    pub capabilities: Capabilities,
+    pub seccomp: seccomp::Policy,
+    pub disks: Vec<DiskLimit>,
+    pub warnings: Vec<String>,
+}
 
 /// The parsed `--security-opt` options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,7 +58,7 @@ pub fn runtime_spec(inputs: &SpecInputs, facts: &HostFacts) -> Result<LaunchPlan
     let filter = seccomp_policy(inputs, security.seccomp, capabilities, facts, &mut warnings)?;
     // As in Docker, the init is only used if the container has its own PID namespace.
     let init = host.init == Some(true) && host.pid_mode.is_empty();
-    let (hostname, domainname) = host_names(inputs);
+    let hostname = hostname(inputs);
     let args = process::args(config, init)?;
     // runc reads the home directory after the mounts are made.
     let mounted = facts.mounted_passwd.as_ref();
@@ -67,28 +85,37 @@ pub fn runtime_spec(inputs: &SpecInputs, facts: &HostFacts) -> Result<LaunchPlan
     warnings.extend(discarded);
     warnings.extend(mounts::propagation_warnings(inputs));
     let init_file = init.then_some(facts.init.as_path());
-    let mut spec = json!({
-        "ociVersion": "1.2.0",
-        "process": process.spec(host)?,
-        "root": {"path": facts.root, "readonly": host.readonly_rootfs},
-        "mounts": mounts::mounts(inputs, facts, init_file, security.writable_cgroups)?,
-        "linux": linux(inputs, facts, limits)?,
-    });
-    if host.uts_mode != "host" {
-        spec["hostname"] = json!(hostname);
-        if !domainname.is_empty() {
-            spec["domainname"] = json!(domainname);
-        }
-    }
+    let mut spec = base_spec(inputs, &facts.root);
+    spec.set_process(Some(process.spec(host)?));
+    let mounts = mounts::mounts(inputs, facts, init_file, security.writable_cgroups)?;
+    spec.set_mounts(Some(mounts));
+    spec.set_linux(Some(linux(inputs, facts, limits)?));
     Ok(LaunchPlan {
         spec,
         user: identity,
         capabilities,
-        no_new_privileges: security.no_new_privileges,
         seccomp: filter,
-        disks: crate::disk_limits(host, &facts.devices, facts.kernel.cgroup_v2)?,
+        disks: disk_limits(host, &facts.devices, facts.kernel.cgroup_v2)?,
         warnings,
     })
+}
+
+/// Returns a spec with the version, root and host names. The caller must replace the sample values
+/// in `process`, `mounts` and `linux`.
+fn base_spec(inputs: &SpecInputs, root_path: &Path) -> Spec {
+    let (config, host) = (&inputs.create.config, &inputs.create.host);
+    let mut root = Root::default();
+    root.set_path(root_path.to_owned())
+        .set_readonly(Some(host.readonly_rootfs));
+    let has_own_uts = host.uts_mode != "host";
+    let has_domainname = has_own_uts && !config.domainname.is_empty();
+    let mut spec = Spec::default();
+    spec.set_version(OCI_VERSION.to_owned())
+        .set_root(Some(root))
+        .set_hostname(has_own_uts.then(|| hostname(inputs)))
+        .set_domainname(has_domainname.then(|| config.domainname.clone()))
+        .set_annotations(None);
+    spec
 }
 
 /// Drops CAP_MKNOD if the kernel cannot enforce device rules, unless it was requested explicitly.
@@ -114,15 +141,12 @@ fn restrict_mknod(
     chosen.without(Capabilities::MKNOD)
 }
 
-/// Returns the hostname and domain name. The hostname defaults to the short container ID.
-fn host_names(inputs: &SpecInputs) -> (String, String) {
-    let config = &inputs.create.config;
-    let hostname = if config.hostname.is_empty() {
-        inputs.id.get(..12).unwrap_or(&inputs.id).to_owned()
-    } else {
-        config.hostname.clone()
-    };
-    (hostname, config.domainname.clone())
+/// Returns the hostname, which defaults to the short container ID.
+fn hostname(inputs: &SpecInputs) -> String {
+    match inputs.create.config.hostname.as_str() {
+        "" => inputs.id.get(..12).unwrap_or(&inputs.id).to_owned(),
+        given => given.to_owned(),
+    }
 }
 
 fn seccomp_policy(
@@ -196,7 +220,7 @@ fn parse_security_options(options: &[String]) -> Result<SecurityOptions> {
     Ok(security)
 }
 
-fn linux(inputs: &SpecInputs, facts: &HostFacts, resources: Value) -> Result<Value> {
+fn linux(inputs: &SpecInputs, facts: &HostFacts, resources: LinuxResources) -> Result<Linux> {
     let host = &inputs.create.host;
     let paths = |custom: &Option<Vec<String>>, default: &[&str]| -> Vec<String> {
         match custom {
@@ -213,48 +237,56 @@ fn linux(inputs: &SpecInputs, facts: &HostFacts, resources: Value) -> Result<Val
             .filter(|bind| !bind.shadows_default_device())
     };
     let is_bound = |path: &Path| binds().any(|bind| path.starts_with(&bind.target));
-    let devices: Vec<Value> = facts
+    let devices = facts
         .devices
         .iter()
         .filter(|d| !d.permissions.is_empty() && !is_bound(&d.path))
-        .map(|d| {
-            json!({
-                "path": d.path, "type": if d.block { "b" } else { "c" },
-                "major": d.major, "minor": d.minor,
-                "fileMode": d.mode, "uid": d.uid, "gid": d.gid,
-            })
-        })
+        .map(device_node)
         .collect();
-    Ok(json!({
-        "namespaces": namespaces(inputs, facts)?,
-        "cgroupsPath": inputs.cgroup_path,
-        "resources": resources,
-        "devices": devices,
-        "sysctl": sysctls(inputs, host),
-        "rootfsPropagation": propagation(inputs),
-        "maskedPaths": paths(&host.masked_paths, &mounts::MASKED_PATHS),
-        "readonlyPaths": paths(&host.readonly_paths, &mounts::READONLY_PATHS),
-    }))
+    let mut linux = Linux::default();
+    linux
+        .set_namespaces(Some(namespaces(inputs, facts)?))
+        .set_cgroups_path(Some(inputs.cgroup_path.clone()))
+        .set_resources(Some(resources))
+        .set_devices(Some(devices))
+        .set_sysctl(Some(sysctls(inputs, host)))
+        .set_rootfs_propagation(Some(propagation(inputs).to_owned()))
+        .set_masked_paths(Some(paths(&host.masked_paths, &mounts::MASKED_PATHS)))
+        .set_readonly_paths(Some(paths(&host.readonly_paths, &mounts::READONLY_PATHS)));
+    Ok(linux)
 }
 
-fn namespaces(inputs: &SpecInputs, facts: &HostFacts) -> Result<Vec<Value>> {
+fn device_node(device: &Device) -> LinuxDevice {
+    let mut node = LinuxDevice::default();
+    node.set_path(device.path.clone())
+        .set_typ(device.kind())
+        .set_major(device.major.into())
+        .set_minor(device.minor.into())
+        .set_file_mode(Some(device.mode))
+        .set_uid(Some(device.uid))
+        .set_gid(Some(device.gid));
+    node
+}
+
+fn namespaces(inputs: &SpecInputs, facts: &HostFacts) -> Result<Vec<LinuxNamespace>> {
+    use LinuxNamespaceType::{Cgroup, Ipc, Mount, Network, Pid, Uts};
     let host = &inputs.create.host;
-    let mut list = vec![json!({"type": "mount"})];
+    let mut list = vec![namespace(Mount, None)];
     match &inputs.network {
-        Namespace::Private => list.push(json!({"type": "network"})),
-        Namespace::Path(path) => list.push(json!({"type": "network", "path": path})),
+        Namespace::Private => list.push(namespace(Network, None)),
+        Namespace::Path(path) => list.push(namespace(Network, Some(path))),
         Namespace::Host => {}
     }
     if host.uts_mode != "host" {
-        list.push(json!({"type": "uts"}));
+        list.push(namespace(Uts, None));
     }
-    list.extend(namespace_entry(
-        "pid",
+    list.extend(namespace_for_mode(
+        Pid,
         &host.pid_mode,
         inputs.pid.as_deref(),
     )?);
-    list.extend(namespace_entry(
-        "ipc",
+    list.extend(namespace_for_mode(
+        Ipc,
         &host.ipc_mode,
         inputs.ipc.as_deref(),
     )?);
@@ -265,44 +297,59 @@ fn namespaces(inputs: &SpecInputs, facts: &HostFacts) -> Result<Vec<Value>> {
         _ => facts.kernel.cgroup_v2,
     };
     if private {
-        list.push(json!({"type": "cgroup"}));
+        list.push(namespace(Cgroup, None));
     }
     Ok(list)
 }
 
-fn namespace_entry(kind: &str, mode: &str, path: Option<&Path>) -> Result<Option<Value>> {
+/// Returns an entry that joins the namespace at `path`, or creates one if there is no path.
+fn namespace(kind: LinuxNamespaceType, path: Option<&Path>) -> LinuxNamespace {
+    let mut namespace = LinuxNamespace::default();
+    namespace.set_typ(kind).set_path(path.map(Path::to_owned));
+    namespace
+}
+
+/// Returns the entry for Docker's PID or IPC `mode`, or `None` for the host's namespace.
+fn namespace_for_mode(
+    kind: LinuxNamespaceType,
+    mode: &str,
+    path: Option<&Path>,
+) -> Result<Option<LinuxNamespace>> {
     if mode == "host" {
         return Ok(None);
     }
     if !mode.starts_with("container:") {
-        return Ok(Some(json!({"type": kind})));
+        return Ok(Some(namespace(kind, None)));
     }
     let path = path.ok_or_else(|| {
         Error::conflict(format!(
             "cannot join {kind} of a non running container: {mode}"
         ))
     })?;
-    Ok(Some(json!({"type": kind, "path": path})))
+    Ok(Some(namespace(kind, Some(path))))
 }
 
 /// Returns the user's sysctls, applied over two defaults that allow binding low ports and using
 /// `ping` without capabilities.
-fn sysctls(inputs: &SpecInputs, host: &HostConfig) -> Map<String, Value> {
-    let mut all = Map::new();
+fn sysctls(inputs: &SpecInputs, host: &HostConfig) -> HashMap<String, String> {
+    let mut all = HashMap::new();
     if inputs.network != Namespace::Host && !host.network_mode.starts_with("container:") {
-        all.insert("net.ipv4.ip_unprivileged_port_start".to_owned(), json!("0"));
+        all.insert(
+            "net.ipv4.ip_unprivileged_port_start".to_owned(),
+            "0".to_owned(),
+        );
         all.insert(
             "net.ipv4.ping_group_range".to_owned(),
-            json!("0 2147483647"),
+            "0 2147483647".to_owned(),
         );
     }
     for (name, value) in &host.sysctls {
-        all.insert(name.clone(), json!(value));
+        all.insert(name.clone(), value.clone());
     }
     all
 }
 
-/// Returns the root file system's propagation. It is never `namespace_entry`, because the shim's copy of the
+/// Returns the root file system's propagation. It is never `shared`, because the shim's copy of the
 /// host mount provides the sharing. Binds in one peer group here would propagate mounts to each
 /// other, and so to the host.
 fn propagation(inputs: &SpecInputs) -> &'static str {
@@ -318,6 +365,7 @@ fn propagation(inputs: &SpecInputs) -> &'static str {
 mod tests {
     use super::*;
     use crate::KernelFeatures;
+    use serde_json::json;
     use skep_control::model::{Argv, ContainerCreate};
 
     fn inputs() -> SpecInputs {
@@ -345,40 +393,43 @@ mod tests {
         }
     }
 
-    fn namespace_types(plan: &LaunchPlan) -> Vec<&str> {
-        let list = plan.spec["linux"]["namespaces"].as_array().unwrap();
-        list.iter().map(|n| n["type"].as_str().unwrap()).collect()
+    fn namespace_types(plan: &LaunchPlan) -> Vec<String> {
+        let spec = json!(plan.spec);
+        let list = spec["linux"]["namespaces"].as_array().unwrap();
+        list.iter()
+            .map(|n| n["type"].as_str().unwrap().to_owned())
+            .collect()
     }
 
     #[test]
     fn a_plain_container_is_confined() {
         let plan = runtime_spec(&inputs(), &facts()).unwrap();
+        let spec = json!(plan.spec);
         assert_eq!(
             namespace_types(&plan),
             ["mount", "network", "uts", "pid", "ipc", "cgroup"]
         );
-        assert_eq!(plan.spec["hostname"], "0123456789ab");
-        assert_eq!(plan.spec["process"]["args"], json!(["sleep", "9"]));
+        assert_eq!(spec["hostname"], "0123456789ab");
+        assert_eq!(spec["process"]["args"], json!(["sleep", "9"]));
         assert_eq!(
-            plan.spec["process"]["env"],
+            spec["process"]["env"],
             json!([process::DEFAULT_PATH, "HOSTNAME=0123456789ab", "HOME=/"])
         );
-        assert_eq!(plan.spec["process"]["noNewPrivileges"], false);
-        let permitted = plan.spec["process"]["capabilities"]["permitted"]
+        assert_eq!(spec["process"]["noNewPrivileges"], false);
+        let permitted = spec["process"]["capabilities"]["permitted"]
             .as_array()
             .unwrap();
         assert!(
             permitted.contains(&json!("CAP_SYS_ADMIN")),
             "needed temporarily to install the filter"
         );
-        let bounding = plan.spec["process"]["capabilities"]["bounding"]
+        let bounding = spec["process"]["capabilities"]["bounding"]
             .as_array()
             .unwrap();
         assert_eq!((bounding.len(), plan.capabilities.0), (14, 0xa804_25fb));
         assert!(matches!(plan.seccomp, seccomp::Policy::Docker { .. }));
-        assert!(plan.spec["linux"]["maskedPaths"].as_array().unwrap().len() > 8);
+        assert!(spec["linux"]["maskedPaths"].as_array().unwrap().len() > 8);
         assert!(plan.warnings.is_empty());
-        serde_json::from_value::<oci_spec::runtime::Spec>(plan.spec).unwrap();
     }
 
     #[test]
@@ -403,11 +454,12 @@ mod tests {
         inputs.network = Namespace::Host;
         inputs.create.host.uts_mode = "host".to_owned();
         let plan = runtime_spec(&inputs, &facts()).unwrap();
+        let spec = json!(plan.spec);
         assert_eq!(namespace_types(&plan), ["mount", "ipc", "cgroup"]);
         assert_eq!(plan.seccomp, seccomp::Policy::Unconfined);
-        assert_eq!(plan.spec["linux"]["maskedPaths"], json!([]));
-        assert_eq!(plan.spec["linux"]["sysctl"], json!({}));
-        assert_eq!(plan.spec.get("hostname"), None);
+        assert_eq!(spec["linux"]["maskedPaths"], json!([]));
+        assert_eq!(spec["linux"]["sysctl"], json!({}));
+        assert_eq!(spec.get("hostname"), None);
     }
 
     #[test]
@@ -443,7 +495,8 @@ mod tests {
         assert!(runtime_spec(&inputs, &facts()).is_err());
         inputs.pid = Some("/proc/7/ns/pid".into());
         let plan = runtime_spec(&inputs, &facts()).unwrap();
-        let list = plan.spec["linux"]["namespaces"].as_array().unwrap();
+        let spec = json!(plan.spec);
+        let list = spec["linux"]["namespaces"].as_array().unwrap();
         assert!(list.contains(&json!({"type": "pid", "path": "/proc/7/ns/pid"})));
     }
 }

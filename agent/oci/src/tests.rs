@@ -57,8 +57,18 @@ fn assert_golden(document: &str, mounts: Vec<BindMount>, network: Namespace, fac
     };
     let plan = runtime_spec(&inputs, facts).unwrap();
     assert!(plan.warnings.is_empty(), "{:?}", plan.warnings);
-    let spec = plan.spec;
-    assert_eq!(spec, golden["spec"], "the spec is now\n{spec:#}");
+    let spec = sort_capabilities(serde_json::to_value(plan.spec).unwrap());
+    let expected = sort_capabilities(section("spec"));
+    assert_eq!(spec, expected, "the spec is now\n{spec:#}");
+}
+
+/// Sorts the capability lists, which are hash sets in the spec.
+fn sort_capabilities(mut spec: Value) -> Value {
+    let sets = spec["process"]["capabilities"].as_object_mut().unwrap();
+    for set in sets.values_mut() {
+        set.as_array_mut().unwrap().sort_by_key(Value::to_string);
+    }
+    spec
 }
 
 #[test]
@@ -85,6 +95,6 @@ fn service_with_many_options_matches_the_golden_spec() {
         ..Device::default()
     });
     let network = Namespace::Path("/netns/web".into());
-    let document = include_str!("golden/much.json");
+    let document = include_str!("golden/many_options.json");
     assert_golden(document, vec![volume], network, &facts);
 }

@@ -5,13 +5,14 @@
 //! host's disks.
 
 use crate::{cgroup, sys};
-use serde_json::Value;
+use oci_spec::runtime::{LinuxDeviceCgroup, LinuxDeviceType, Spec};
 use std::path::Path;
 
 /// Attaches the device rules of `spec` to the container's cgroup. Call this between create and
 /// start. Returns a warning if the program cannot be attached.
-pub(crate) fn apply_rules(cgroup_path: &Path, spec: &Value) -> Option<String> {
-    let rules = spec.pointer("/linux/resources/devices")?.as_array()?;
+pub(crate) fn apply_rules(cgroup_path: &Path, spec: &Spec) -> Option<String> {
+    let resources = spec.linux().as_ref()?.resources().as_ref()?;
+    let rules = resources.devices().as_ref()?;
     let dir = cgroup::unified_dir(cgroup_path)?;
     let attach = || -> std::io::Result<()> {
         let dir: std::os::fd::OwnedFd = std::fs::File::open(&dir)?.into();
@@ -57,7 +58,7 @@ fn is_jump(word: u64) -> bool {
 
 /// Compiles the rules. The last matching rule wins, as in cgroup v1, so the program checks them in
 /// reverse order.
-fn compile(rules: &[Value]) -> Vec<u64> {
+fn compile(rules: &[LinuxDeviceCgroup]) -> Vec<u64> {
     // access_type: type in the lower half, access in the upper.
     let mut code = vec![
         load(R2, 0),
@@ -80,19 +81,15 @@ fn compile(rules: &[Value]) -> Vec<u64> {
     code
 }
 
-fn compile_rule(rule: &Value) -> Vec<u64> {
-    let string = |name: &str| rule.get(name).and_then(Value::as_str).unwrap_or_default();
-    let number = |name: &str| {
-        let number = rule.get(name).and_then(Value::as_i64)?;
-        i32::try_from(number).ok().filter(|n| *n >= 0)
-    };
+fn compile_rule(rule: &LinuxDeviceCgroup) -> Vec<u64> {
+    let number = |number: Option<i64>| i32::try_from(number?).ok().filter(|n| *n >= 0);
     let mut code = Vec::new();
-    match string("type") {
-        "b" => code.push(jump_ne(R2, 1)),
-        "c" => code.push(jump_ne(R2, 2)),
+    match rule.typ() {
+        Some(LinuxDeviceType::B) => code.push(jump_ne(R2, 1)),
+        Some(LinuxDeviceType::C) => code.push(jump_ne(R2, 2)),
         _ => {}
     }
-    let access = match string("access") {
+    let access = match rule.access().as_deref().unwrap_or_default() {
         "" => "rwm",
         given => given,
     };
@@ -102,7 +99,7 @@ fn compile_rule(rule: &Value) -> Vec<u64> {
         .filter(|(c, _)| access.contains(*c))
         .map(|(_, bit)| bit)
         .sum();
-    let allow = rule.get("allow").and_then(Value::as_bool) == Some(true);
+    let allow = rule.allow();
     if mask != 7 {
         // An allow rule must cover all requested access bits; a deny rule matches on any.
         code.push(op(0xbf, R6, R3, 0, 0));
@@ -114,10 +111,10 @@ fn compile_rule(rule: &Value) -> Vec<u64> {
             code.push(op(0x15, R6, 0, 0, 0));
         }
     }
-    if let Some(major) = number("major") {
+    if let Some(major) = number(rule.major()) {
         code.push(jump_ne(R4, major));
     }
-    if let Some(minor) = number("minor") {
+    if let Some(minor) = number(rule.minor()) {
         code.push(jump_ne(R5, minor));
     }
     code.push(op(0xb7, 0, 0, 0, i32::from(allow)));
@@ -135,7 +132,11 @@ fn compile_rule(rule: &Value) -> Vec<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
+
+    fn rule(json: Value) -> LinuxDeviceCgroup {
+        serde_json::from_value(json).unwrap()
+    }
 
     /// Interprets the eBPF instructions that this module emits.
     fn interpret(code: &[u64], kind: u64, access: u64, major: u64, minor: u64) -> bool {
@@ -168,11 +169,11 @@ mod tests {
         const BLOCK: u64 = 1;
         const CHAR: u64 = 2;
         let code = compile(&[
-            json!({"allow": false, "access": "rwm"}),
-            json!({"allow": true, "type": "c", "access": "m"}),
-            json!({"allow": true, "type": "c", "major": 1, "minor": 3, "access": "rwm"}),
-            json!({"allow": true, "type": "c", "major": 136, "access": "rw"}),
-            json!({"allow": false, "type": "c", "major": 136, "minor": 9, "access": "w"}),
+            rule(json!({"allow": false, "access": "rwm"})),
+            rule(json!({"allow": true, "type": "c", "access": "m"})),
+            rule(json!({"allow": true, "type": "c", "major": 1, "minor": 3, "access": "rwm"})),
+            rule(json!({"allow": true, "type": "c", "major": 136, "access": "rw"})),
+            rule(json!({"allow": false, "type": "c", "major": 136, "minor": 9, "access": "w"})),
         ]);
         assert!(interpret(&code, CHAR, 6, 1, 3));
         assert!(interpret(&code, CHAR, 1, 8, 0));
@@ -182,7 +183,7 @@ mod tests {
         assert!(!interpret(&code, CHAR, 7, 136, 0));
         assert!(interpret(&code, CHAR, 2, 136, 9));
         assert!(!interpret(&code, CHAR, 6, 136, 9));
-        let all = compile(&[json!({"allow": true, "access": "rwm"})]);
+        let all = compile(&[rule(json!({"allow": true, "access": "rwm"}))]);
         assert!(interpret(&all, BLOCK, 7, 8, 1));
     }
 
@@ -198,8 +199,8 @@ mod tests {
         std::fs::create_dir(&dir).unwrap();
         let fd = std::fs::File::open(&dir).unwrap().into();
         let rules = [
-            json!({"allow": false, "access": "rwm"}),
-            json!({"allow": true, "type": "c", "major": 1, "minor": 3, "access": "rw"}),
+            rule(json!({"allow": false, "access": "rwm"})),
+            rule(json!({"allow": true, "type": "c", "major": 1, "minor": 3, "access": "rw"})),
         ];
         let attached = sys::attach_device_program(&fd, &compile(&rules));
         drop(fd);

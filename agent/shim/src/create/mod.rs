@@ -21,10 +21,11 @@ use error_pipe::ErrorPipeWriter;
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::syscall::linux::{MountOption, MountRecursive};
 use libcontainer::syscall::syscall::SyscallType;
+use oci_spec::runtime::{Process, Spec};
 use seccomp_executor::{SeccompExecutor, os_error_text, start_failure};
 use skep_base::error::Error;
 use skep_control::model::HostConfig;
-use skep_oci::{LaunchPlan, seccomp};
+use skep_oci::{LaunchPlan, has_temporary_capabilities, seccomp};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -103,13 +104,6 @@ impl ChildStdio {
                 let _ = rustix::fs::fchown(pipe.as_fd(), Some(owner.0), Some(owner.1));
             }
         }
-    }
-}
-
-fn spec_failure(error: &Error) -> StartFailure {
-    StartFailure {
-        exit_code: 128,
-        message: error.message.clone(),
     }
 }
 
@@ -220,13 +214,13 @@ fn create(
         shm::share(ipc, &bundle.shm()).map_err(io("/dev/shm of the other container"))?;
         facts.shm = Some(bundle.shm());
     }
-    let mut plan = skep_oci::runtime_spec(inputs, &facts).map_err(|e| spec_failure(&e))?;
+    let mut plan = skep_oci::runtime_spec(inputs, &facts)?;
     let deferred_cwd = mountpoints::prepare(&mut plan.spec, &bundle.root(), &launch.layers)
         .map_err(|error| mountpoint_failure(&error))?;
     let filter = write_plan(&bundle, &plan).map_err(io("bundle"))?;
     stdio.chown(plan.user.uid, plan.user.gid);
     let executor = SeccompExecutor {
-        has_temporary_caps: has_temporary_caps(&plan.spec),
+        has_temporary_caps: plan.spec.process().iter().any(has_temporary_capabilities),
         filter,
         capabilities: plan.capabilities.0,
         is_exec: false,
@@ -274,14 +268,10 @@ fn create_deferred_cwd(
     cwd: &Path,
 ) -> std::io::Result<()> {
     host_info::create_dir_in_root(Path::new(&format!("/proc/{pid}/root")), cwd)?;
-    plan.spec["process"]["cwd"] = cwd.to_string_lossy().into();
+    if let Some(process) = plan.spec.process_mut() {
+        process.set_cwd(mountpoints::spec_path(cwd));
+    }
     std::fs::write(bundle.spec(), serde_json::to_vec(&plan.spec)?)
-}
-
-/// Returns true if the spec temporarily permits more capabilities than the process keeps.
-fn has_temporary_caps(spec: &serde_json::Value) -> bool {
-    let set = |name: &str| spec.pointer(&format!("/process/capabilities/{name}"));
-    set("permitted") != set("bounding")
 }
 
 fn builder(
@@ -324,6 +314,10 @@ fn write_plan(bundle: &Bundle, plan: &LaunchPlan) -> std::io::Result<Vec<seccomp
     Ok(filter)
 }
 
+fn read_spec(bundle: &Bundle) -> std::io::Result<Spec> {
+    Ok(serde_json::from_slice(&std::fs::read(bundle.spec())?)?)
+}
+
 fn read_filter(bundle: &Bundle) -> std::io::Result<Vec<seccomp::Instruction>> {
     let bytes = match std::fs::read(bundle.filter()) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -360,7 +354,7 @@ impl ExecContext<'_> {
     }
 
     /// Creates the state directory and writes `process` into it. Returns that file's path.
-    fn prepare(&self, process: &serde_json::Value) -> std::io::Result<PathBuf> {
+    fn prepare(&self, process: &Process) -> std::io::Result<PathBuf> {
         const STATE: &str = "state.json";
         let (own, file) = (
             self.state().join(self.id),
@@ -371,14 +365,14 @@ impl ExecContext<'_> {
             self.bundle.state().join(self.id).join(STATE),
             own.join(STATE),
         )?;
-        std::fs::write(&file, process.to_string())?;
+        std::fs::write(&file, serde_json::to_vec(process)?)?;
         Ok(file)
     }
 
     /// Returns the child cgroup that the init process has moved to, as systemd and dockerd do.
     /// Cgroup v2 allows no processes in a cgroup that enables controllers for its children.
-    fn sub_cgroup(&self, spec: &serde_json::Value) -> Option<String> {
-        let own = spec.pointer("/linux/cgroupsPath")?.as_str()?;
+    fn sub_cgroup(&self, spec: &Spec) -> Option<String> {
+        let own = spec.linux().as_ref()?.cgroups_path().as_ref()?.to_str()?;
         let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", self.init_pid)).ok()?;
         // On cgroup v1 the file does not start with `0::`.
         let (_, below) = groups.strip_prefix("0::")?.split_once(&format!("{own}/"))?;
@@ -412,9 +406,9 @@ fn start_exec(
 ) -> Result<i32, StartFailure> {
     let bundle = context.bundle;
     let io = |e: std::io::Error| create_failure(true, &e.to_string());
-    let spec: serde_json::Value =
-        serde_json::from_slice(&std::fs::read(bundle.spec()).map_err(io)?)
-            .map_err(|e| io(e.into()))?;
+    let spec = read_spec(bundle).map_err(io)?;
+    let init = spec.process().as_ref();
+    let init = init.ok_or_else(|| Error::internal("the container's spec has no process"))?;
     let exec = context.spec;
     let root = PathBuf::from(format!("/proc/{}/root", context.init_pid));
     let exec_config = skep_oci::ExecConfig {
@@ -433,9 +427,7 @@ fn start_exec(
         let read = |path| host_info::read_in_root(&root, path);
         (read("etc/passwd"), read("etc/group"))
     };
-    let (process, user, capabilities) =
-        skep_oci::exec_process(&spec, &exec_config, &passwd, &group)
-            .map_err(|e| spec_failure(&e))?;
+    let (process, capabilities) = skep_oci::exec_process(init, &exec_config, &passwd, &group)?;
     if !exec.working_dir.is_empty() {
         let dir = &exec.working_dir;
         let describe = |e: std::io::Error| {
@@ -448,11 +440,11 @@ fn start_exec(
             .map_err(|e| create_failure(true, &describe(e)))?;
     }
     let file = context.prepare(&process).map_err(io)?;
-    stdio.chown(user.uid, user.gid);
+    stdio.chown(process.user().uid(), process.user().gid());
     let executor = SeccompExecutor {
         filter: read_filter(bundle).map_err(io)?,
         capabilities: capabilities.0,
-        has_temporary_caps: has_temporary_caps(&serde_json::json!({ "process": process })),
+        has_temporary_caps: has_temporary_capabilities(&process),
         is_exec: true,
         deferred_cwd: None,
         error_pipe: error_pipe.clone(),

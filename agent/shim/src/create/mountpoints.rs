@@ -11,8 +11,8 @@
 use super::host_info::create_dir_in_root;
 use super::rootfs::open_in_root;
 use super::seccomp_executor::os_error_text;
+use oci_spec::runtime::{self, Spec};
 use rustix::fs::{FileType, Mode, OFlags};
-use serde_json::{Value, json};
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -49,7 +49,7 @@ struct Mount {
 /// Returns the working directory if it lies in a tmpfs, where it can be created only
 /// after the mount. The spec then names the tmpfs itself.
 pub(super) fn prepare(
-    spec: &mut Value,
+    spec: &mut Spec,
     root: &Path,
     layers: &[PathBuf],
 ) -> Result<Option<PathBuf>, MountError> {
@@ -61,9 +61,9 @@ pub(super) fn prepare(
         },
         mounts: Vec::new(),
     };
-    for mount in spec["mounts"].as_array_mut().into_iter().flatten() {
-        let text = |key: &str| mount[key].as_str().unwrap_or_default().to_owned();
-        let (source, destination) = (text("source"), text("destination"));
+    for mount in spec.mounts_mut().iter_mut().flatten() {
+        let source = mount.source().clone().unwrap_or_default();
+        let destination = mount.destination().clone();
         tree.add(mount, layers).map_err(|e| MountError {
             message: format!(
                 "error mounting {source:?} to rootfs at {destination:?}: {}",
@@ -72,7 +72,10 @@ pub(super) fn prepare(
             is_mismatch: e.kind() == io::ErrorKind::NotADirectory,
         })?;
     }
-    let requested = PathBuf::from(spec["process"]["cwd"].as_str().unwrap_or("/"));
+    let Some(process) = spec.process_mut() else {
+        return Ok(None);
+    };
+    let requested = process.cwd().clone();
     let failed = |e: io::Error| MountError {
         message: format!("cannot mkdir: {requested:?}: {}", os_error_text(&e)),
         is_mismatch: false,
@@ -81,19 +84,24 @@ pub(super) fn prepare(
     let (mount, relative) = tree.locate(&cwd);
     let is_deferred = mount.source.is_none() && !relative.as_os_str().is_empty();
     mount.create(relative, true).map_err(failed)?;
-    spec["process"]["cwd"] =
-        json!(if is_deferred { &mount.target } else { &cwd }.to_string_lossy());
+    process.set_cwd(spec_path(if is_deferred { &mount.target } else { &cwd }));
     Ok(is_deferred.then_some(cwd))
 }
 
+/// Converts a resolved path for the spec. JSON holds only UTF-8, but a symlink may hold any bytes.
+pub(super) fn spec_path(path: &Path) -> PathBuf {
+    path.to_string_lossy().into_owned().into()
+}
+
 impl MountTree {
-    fn add(&mut self, mount: &mut Value, layers: &[PathBuf]) -> io::Result<()> {
-        let path = |key: &str| PathBuf::from(mount[key].as_str().unwrap_or_default());
-        let target = self.resolve(&path("destination"))?;
+    fn add(&mut self, mount: &mut runtime::Mount, layers: &[PathBuf]) -> io::Result<()> {
+        let target = self.resolve(mount.destination())?;
         if target.parent().is_none() {
             return Err(io::Error::other("the destination is a symlink to /"));
         }
-        let source = (mount["type"] == "bind").then(|| path("source"));
+        let kind = mount.typ().as_deref();
+        let (is_bind, is_tmpfs) = (kind == Some("bind"), kind == Some("tmpfs"));
+        let source = mount.source().clone().filter(|_| is_bind);
         let metadata = source.as_deref().map(std::fs::metadata).transpose()?;
         let (parent, relative) = self.locate(&target);
         // A mount point that an earlier run created has no mode worth keeping.
@@ -101,14 +109,13 @@ impl MountTree {
             || layers.iter().any(|layer| open_in(layer, relative).is_ok());
         let covered = parent.mode(relative).filter(|_| preexists);
         parent.create(relative, metadata.is_none_or(|entry| entry.is_dir()))?;
-        mount["destination"] = json!(target.to_string_lossy());
-        let is_tmpfs = mount["type"] == "tmpfs";
+        mount.set_destination(spec_path(&target));
         let mut is_read_only = false;
-        if let Some(options) = mount["options"].as_array_mut() {
-            is_read_only = options.contains(&json!("ro"));
+        if let Some(options) = mount.options_mut() {
+            is_read_only = options.iter().any(|option| option == "ro");
             // Insert first, so that the user's own `mode=` takes precedence.
             if let Some(mode) = covered.filter(|_| is_tmpfs) {
-                options.insert(0, json!(format!("mode={:o}", mode & 0o7777)));
+                options.insert(0, format!("mode={:o}", mode & 0o7777));
             }
         }
         self.mounts.push(Mount {

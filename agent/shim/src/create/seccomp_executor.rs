@@ -8,10 +8,10 @@
 use super::error_pipe::ErrorPipeWriter;
 use crate::protocol::StartFailure;
 use crate::sys;
-use libcontainer::oci_spec::runtime::Spec;
 use libcontainer::workload::{
     Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError,
 };
+use oci_spec::runtime::Spec;
 use skep_oci::seccomp::Instruction;
 use std::collections::HashMap;
 use std::ffi::CString;
