@@ -1,7 +1,7 @@
 //! A minimal init for containers started with `--init`. It forwards signals to its child, reaps
 //! orphans and exits with the child's status.
 
-use crate::create::seccomp_executor::os_error_text;
+use crate::failure::os_error_text;
 use crate::sys::{self, Fork};
 use std::ffi::{CString, OsString};
 use std::os::unix::ffi::OsStrExt;

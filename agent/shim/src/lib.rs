@@ -26,6 +26,7 @@ mod client;
 pub mod create;
 mod entry;
 mod exit_record;
+mod failure;
 mod init;
 pub mod logs;
 pub mod nofile_limit;

@@ -2,7 +2,7 @@
 //! of the start.
 
 use super::rootfs::open_in_root;
-use super::seccomp_executor::os_error_text;
+use crate::failure::os_error_text;
 use crate::{cgroup, sys};
 use rustix::fs::{Mode, OFlags};
 use skep_control::model::HostConfig;

@@ -96,9 +96,8 @@ fn strip_debug(text: &str) -> String {
     let words = flat.split(' ').map(|word| {
         let value = word.split_once('=').map_or("", |(_, value)| value);
         let named = ERRNOS.iter().find(|(name, _)| value.contains(name));
-        let text = |errno: i32| {
-            super::seccomp_executor::os_error_text(&std::io::Error::from_raw_os_error(errno))
-        };
+        let text =
+            |errno: i32| crate::failure::os_error_text(&std::io::Error::from_raw_os_error(errno));
         named.map_or_else(
             || word.to_owned(),
             |(_, errno)| format!("({})", text(*errno)),

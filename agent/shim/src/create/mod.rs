@@ -10,25 +10,25 @@ mod host_info;
 mod log_capture;
 mod mountpoints;
 pub mod rootfs;
-pub(crate) mod seccomp_executor;
+mod runtime_error;
+mod seccomp_executor;
 mod shm;
 
 use crate::cgroup::{self, device_filter};
+use crate::failure::{io_failure, os_error_text};
 use crate::protocol::{ExecSpec, LaunchSpec, StartFailure, StartInfo};
 use crate::sys;
 use bind_mounts::DeferredMount;
 use error_pipe::ErrorPipeWriter;
 use libcontainer::container::builder::ContainerBuilder;
-use libcontainer::syscall::linux::{MountOption, MountRecursive};
 use libcontainer::syscall::syscall::SyscallType;
 use oci_spec::runtime::{Process, Spec};
-use seccomp_executor::{SeccompExecutor, os_error_text, start_failure};
+use runtime_error::RuntimeError;
+use seccomp_executor::SeccompExecutor;
 use skep_base::error::Error;
-use skep_control::model::HostConfig;
 use skep_oci::{LaunchPlan, has_temporary_capabilities, seccomp};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
 /// As in runc, containers do not inherit the agent's umask.
 const UMASK: rustix::fs::Mode = rustix::fs::Mode::from_raw_mode(0o022);
@@ -107,74 +107,6 @@ impl ChildStdio {
     }
 }
 
-/// Derives Docker's exit code from the error text, as dockerd does.
-fn create_failure(is_exec: bool, reason: &str) -> StartFailure {
-    let lower = reason.to_lowercase();
-    let code = if lower.contains("no such file") || lower.contains("executable file not found") {
-        127
-    } else if lower.contains("permission denied") || lower.contains("not a directory") {
-        126
-    } else {
-        128
-    };
-    start_failure(is_exec, code, reason)
-}
-
-/// Explains a failed creation. libcontainer does not report which mount or sysctl failed, so this
-/// checks for the common mistakes.
-fn explain_create_error(inputs: &skep_oci::SpecInputs, reason: &str) -> StartFailure {
-    let host = &inputs.create.host;
-    let sysctl = host_info::unknown_sysctl(host).filter(|_| reason.contains("subpath in procfs"));
-    if let Some(file) = sysctl {
-        let reason = format!("open {}: no such file or directory", file.display());
-        return create_failure(false, &reason);
-    }
-    let unknown = unknown_tmpfs_option(host).filter(|_| reason.contains("rootfs"));
-    if let Some((target, option)) = unknown {
-        let reason = format!("invalid tmpfs option \"{option}\" for {target}");
-        return create_failure(false, &reason);
-    }
-    create_failure(false, reason)
-}
-
-fn mountpoint_failure(error: &mountpoints::MountError) -> StartFailure {
-    if !error.is_mismatch {
-        return create_failure(false, &error.message);
-    }
-    // Docker uses 127 for this case only; other "not a directory" errors give 126.
-    let mut failure = start_failure(false, 127, &error.message);
-    failure.message += ": Are you trying to mount a directory onto a file (or vice-versa)? \
-                        Check if the specified host path exists and is the expected type";
-    failure
-}
-
-/// Returns the target and the option of the first tmpfs that has an unknown mount flag.
-fn unknown_tmpfs_option(host: &HostConfig) -> Option<(&str, &str)> {
-    // The kernel's tmpfs options that take no value.
-    const KNOWN: [&str; 4] = ["", "noswap", "inode32", "inode64"];
-    let is_unknown = |option: &&str| {
-        let is_flag =
-            MountOption::from_str(option).is_ok() || MountRecursive::from_str(option).is_ok();
-        !is_flag && !option.contains('=') && !KNOWN.contains(option)
-    };
-    host.tmpfs
-        .iter()
-        .find_map(|(target, options)| Some((target.as_str(), options.split(',').find(is_unknown)?)))
-}
-
-fn error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        let more = inner.to_string();
-        if !text.contains(&more) {
-            text = format!("{text}: {more}");
-        }
-        cause = inner.source();
-    }
-    text
-}
-
 /// Creates and starts the container, reports the result to `error_pipe` and exits.
 pub(crate) fn run_create(
     launch: &LaunchSpec,
@@ -197,7 +129,7 @@ fn create(
 ) -> Result<StartInfo, StartFailure> {
     let bundle = Bundle::for_launch(launch);
     let io = |what: &'static str| {
-        move |e: std::io::Error| create_failure(false, &format!("{what}: {}", os_error_text(&e)))
+        move |e: std::io::Error| io_failure(false, &e, &format!("{what}: {}", os_error_text(&e)))
     };
     rustix::process::umask(UMASK);
     let mut inputs = launch.inputs.clone();
@@ -215,8 +147,7 @@ fn create(
         facts.shm = Some(bundle.shm());
     }
     let mut plan = skep_oci::runtime_spec(inputs, &facts)?;
-    let deferred_cwd = mountpoints::prepare(&mut plan.spec, &bundle.root(), &launch.layers)
-        .map_err(|error| mountpoint_failure(&error))?;
+    let deferred_cwd = mountpoints::prepare(&mut plan.spec, &bundle.root(), &launch.layers)?;
     let filter = write_plan(&bundle, &plan).map_err(io("bundle"))?;
     stdio.chown(plan.user.uid, plan.user.gid);
     let executor = SeccompExecutor {
@@ -234,7 +165,9 @@ fn create(
         .as_init(&bundle.0)
         .with_systemd(false)
         .build()
-        .map_err(|e| explain_create_error(inputs, &captured_log.explain(error_chain(&e))))?;
+        .map_err(|e| {
+            RuntimeError::with_log(&e, &captured_log).create_failure(&inputs.create.host)
+        })?;
     let pid = container.pid().map_or(0, |pid| pid.as_raw());
     bind_mounts::attach_deferred(deferred, pid).map_err(io("bind mounts"))?;
     if let Some(cwd) = &deferred_cwd {
@@ -251,7 +184,7 @@ fn create(
     }
     container
         .start()
-        .map_err(|e| create_failure(false, &error_chain(&e)))?;
+        .map_err(|e| RuntimeError::new(&e).failure(false))?;
     Ok(StartInfo {
         pid,
         warnings,
@@ -284,7 +217,7 @@ fn builder(
     let is_exec = executor.is_exec;
     let mut builder = ContainerBuilder::new(id.to_owned(), SyscallType::default())
         .with_root_path(state)
-        .map_err(|e| create_failure(is_exec, &error_chain(&e)))?
+        .map_err(|e| RuntimeError::new(&e).failure(is_exec))?
         .with_executor(executor)
         .with_console_socket(terminal);
     if let Some(stdin) = stdio.stdin {
@@ -405,7 +338,7 @@ fn start_exec(
     error_pipe: &ErrorPipeWriter,
 ) -> Result<i32, StartFailure> {
     let bundle = context.bundle;
-    let io = |e: std::io::Error| create_failure(true, &e.to_string());
+    let io = |e: std::io::Error| io_failure(true, &e, &e.to_string());
     let spec = read_spec(bundle).map_err(io)?;
     let init = spec.process().as_ref();
     let init = init.ok_or_else(|| Error::internal("the container's spec has no process"))?;
@@ -430,14 +363,14 @@ fn start_exec(
     let (process, capabilities) = skep_oci::exec_process(init, &exec_config, &passwd, &group)?;
     if !exec.working_dir.is_empty() {
         let dir = &exec.working_dir;
-        let describe = |e: std::io::Error| {
+        let describe = |e: &std::io::Error| {
             format!(
                 "chdir to cwd (\"{dir}\") set in config.json failed: {}",
-                os_error_text(&e)
+                os_error_text(e)
             )
         };
         host_info::check_dir_in_root(&root, Path::new(dir))
-            .map_err(|e| create_failure(true, &describe(e)))?;
+            .map_err(|e| io_failure(true, &e, &describe(&e)))?;
     }
     let file = context.prepare(&process).map_err(io)?;
     stdio.chown(process.user().uid(), process.user().gid());
@@ -458,7 +391,7 @@ fn start_exec(
         .with_detach(true)
         .build()
         .map(|pid| pid.as_raw())
-        .map_err(|e| create_failure(true, &captured_log.explain(error_chain(&e))))
+        .map_err(|e| RuntimeError::with_log(&e, &captured_log).failure(true))
 }
 
 /// Mounts the root file system. Runs in the shim itself, whose mount namespace holds the mount.
@@ -466,5 +399,11 @@ pub(crate) fn mount_root(launch: &LaunchSpec) -> Result<(), StartFailure> {
     let bundle = Bundle::for_launch(launch);
     let own = rootfs::OverlayDirs::new(&launch.task_dir);
     let mounted = rootfs::mount(&launch.layers, &own, &bundle.root(), &bundle.links());
-    mounted.map_err(|e| create_failure(false, &format!("error mounting the root file system: {e}")))
+    mounted.map_err(|e| {
+        io_failure(
+            false,
+            &e,
+            &format!("error mounting the root file system: {e}"),
+        )
+    })
 }

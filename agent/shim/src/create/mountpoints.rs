@@ -10,7 +10,8 @@
 
 use super::host_info::create_dir_in_root;
 use super::rootfs::open_in_root;
-use super::seccomp_executor::os_error_text;
+use crate::failure::{io_failure, os_error_text, start_failure};
+use crate::protocol::StartFailure;
 use oci_spec::runtime::{self, Spec};
 use rustix::fs::{FileType, Mode, OFlags};
 use std::ffi::OsString;
@@ -22,14 +23,6 @@ use std::path::{Component, Path, PathBuf};
 /// Maximum number of symlinks in one path, as in the kernel.
 const SYMLINKS_MAX: usize = 40;
 const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
-
-/// Why the container cannot start.
-#[derive(Debug)]
-pub(super) struct MountError {
-    pub(super) message: String,
-    /// A directory was to be mounted on a file, or the reverse.
-    pub(super) is_mismatch: bool,
-}
 
 /// The container's file tree as it will be after the mounts so far.
 struct MountTree {
@@ -52,7 +45,7 @@ pub(super) fn prepare(
     spec: &mut Spec,
     root: &Path,
     layers: &[PathBuf],
-) -> Result<Option<PathBuf>, MountError> {
+) -> Result<Option<PathBuf>, StartFailure> {
     let mut tree = MountTree {
         root: Mount {
             target: "/".into(),
@@ -64,21 +57,16 @@ pub(super) fn prepare(
     for mount in spec.mounts_mut().iter_mut().flatten() {
         let source = mount.source().clone().unwrap_or_default();
         let destination = mount.destination().clone();
-        tree.add(mount, layers).map_err(|e| MountError {
-            message: format!(
-                "error mounting {source:?} to rootfs at {destination:?}: {}",
-                os_error_text(&e)
-            ),
-            is_mismatch: e.kind() == io::ErrorKind::NotADirectory,
-        })?;
+        tree.add(mount, layers)
+            .map_err(|e| mount_failure(&source, &destination, &e))?;
     }
     let Some(process) = spec.process_mut() else {
         return Ok(None);
     };
     let requested = process.cwd().clone();
-    let failed = |e: io::Error| MountError {
-        message: format!("cannot mkdir: {requested:?}: {}", os_error_text(&e)),
-        is_mismatch: false,
+    let failed = |e: io::Error| {
+        let reason = format!("cannot mkdir: {requested:?}: {}", os_error_text(&e));
+        io_failure(false, &e, &reason)
     };
     let cwd = tree.resolve(&requested).map_err(failed)?;
     let (mount, relative) = tree.locate(&cwd);
@@ -86,6 +74,19 @@ pub(super) fn prepare(
     mount.create(relative, true).map_err(failed)?;
     process.set_cwd(spec_path(if is_deferred { &mount.target } else { &cwd }));
     Ok(is_deferred.then_some(cwd))
+}
+
+fn mount_failure(source: &Path, destination: &Path, error: &io::Error) -> StartFailure {
+    let cause = os_error_text(error);
+    let reason = format!("error mounting {source:?} to rootfs at {destination:?}: {cause}");
+    if error.kind() != io::ErrorKind::NotADirectory {
+        return io_failure(false, error, &reason);
+    }
+    // Docker uses 127 for this case only; other "not a directory" errors give 126.
+    let mut failure = start_failure(false, 127, &reason);
+    failure.message += ": Are you trying to mount a directory onto a file (or vice-versa)? \
+                        Check if the specified host path exists and is the expected type";
+    failure
 }
 
 /// Converts a resolved path for the spec. JSON holds only UTF-8, but a symlink may hold any bytes.

@@ -6,7 +6,7 @@
 //! library and is compiled out; it would only log a warning and start the container unconfined.
 
 use super::error_pipe::ErrorPipeWriter;
-use crate::protocol::StartFailure;
+use crate::failure::{os_error_text, start_failure};
 use crate::sys;
 use libcontainer::workload::{
     Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError,
@@ -16,21 +16,6 @@ use skep_oci::seccomp::Instruction;
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::path::PathBuf;
-
-/// The prefixes that dockerd and runc put before the reason for a failed start.
-const CREATE_PREFIX: &str = "failed to create task for container: failed to create shim task: \
-                             OCI runtime create failed: unable to start container process: ";
-const EXEC_PREFIX: &str =
-    "OCI runtime exec failed: exec failed: unable to start container process: ";
-
-/// Formats a start failure as Docker does. `is_exec` is true for an exec.
-pub(super) fn start_failure(is_exec: bool, exit_code: i32, reason: &str) -> StartFailure {
-    let prefix = if is_exec { EXEC_PREFIX } else { CREATE_PREFIX };
-    StartFailure {
-        exit_code,
-        message: format!("{prefix}{reason}: unknown"),
-    }
-}
 
 /// A libcontainer executor that starts the program under a seccomp filter.
 #[derive(Clone)]
@@ -103,13 +88,6 @@ impl Executor for SeccompExecutor {
         eprintln!("exec {}: {reason}", path.display());
         sys::exit_now(255)
     }
-}
-
-/// Returns the OS error text in lower case, without Rust's "(os error 8)" suffix.
-pub(crate) fn os_error_text(error: &std::io::Error) -> String {
-    let c_string = error.to_string();
-    let bare = c_string.split(" (os error").next().unwrap_or_default();
-    bare.to_lowercase()
 }
 
 fn args(spec: &Spec) -> Vec<String> {
