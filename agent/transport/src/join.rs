@@ -10,7 +10,8 @@ use crate::identity::Membership;
 use crate::peer::connection::{CloseCode, close};
 use crate::peer::dial;
 use crate::quic::socket;
-use crate::{Event, Shared, limits, tls};
+use crate::tls::{self, JoinRejection};
+use crate::{Event, Shared, limits};
 use quinn::{Connection, RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
@@ -21,8 +22,8 @@ use smol::channel::Sender;
 use smol::future::or;
 use std::fmt::Display;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 /// A request for a node certificate.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +52,25 @@ pub enum JoinDecision {
     },
     /// The node that requested a renewal is no longer a member.
     NotAMember,
+}
+
+/// Why a join request got no decision. Each variant holds an error that names the server.
+#[derive(Debug)]
+pub enum JoinError {
+    /// The server's certificate is from none of the expected CAs. The request was not sent.
+    WrongCa(Error),
+    /// The server is a worker. The request was not sent.
+    NotAManager(Error),
+    /// Any other failure, such as a timeout.
+    Other(Error),
+}
+
+impl From<JoinError> for Error {
+    fn from(error: JoinError) -> Self {
+        let (JoinError::WrongCa(error) | JoinError::NotAManager(error) | JoinError::Other(error)) =
+            error;
+        error
+    }
 }
 
 /// The certificate and cluster information that an admitted node receives.
@@ -99,12 +119,18 @@ pub(crate) async fn send_request(
     addr: SocketAddr,
     digests: &[String],
     request: &JoinRequest,
-) -> Result<JoinDecision> {
+) -> Result<JoinDecision, JoinError> {
     let context = |e: &dyn Display| Error::unavailable(format!("manager at {addr}: {e}"));
     let verifier = shared.tls().map(|tls_state| tls_state.verifier.clone());
-    let config = tls::join_client_config(digests, verifier, &shared.clock)?;
+    let rejected = Arc::new(OnceLock::new());
+    let config = tls::join_client_config(digests, verifier, &shared.clock, rejected.clone())
+        .map_err(JoinError::Other)?;
     let connection = dial::handshake(shared, config, addr, tls::JOIN_SERVER_NAME).await;
-    let connection = connection.map_err(|e| context(&e))?;
+    let connection = connection.map_err(|e| match rejected.get() {
+        Some(JoinRejection::WrongCa) => JoinError::WrongCa(context(&e)),
+        Some(JoinRejection::NotAManager) => JoinError::NotAManager(context(&e)),
+        None => JoinError::Other(context(&e)),
+    })?;
     let response = with_timeout(
         limits::JOIN_TIMEOUT + limits::READ_TIMEOUT,
         exchange(&connection, request),
@@ -114,8 +140,8 @@ pub(crate) async fn send_request(
     dial::close_normally(&connection);
     // The peer's close reason is more informative than the stream error.
     response.map_err(|error| match reason {
-        Some(reason) => context(&reason),
-        None => context(&error),
+        Some(reason) => JoinError::Other(context(&reason)),
+        None => JoinError::Other(context(&error)),
     })
 }
 

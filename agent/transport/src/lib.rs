@@ -37,7 +37,7 @@ mod quic;
 mod tls;
 
 pub use channel::bidi_stream::Stream;
-pub use join::{Admission, JoinDecision, JoinRequest, JoinResponder};
+pub use join::{Admission, JoinDecision, JoinError, JoinRequest, JoinResponder};
 pub use overlay_datagrams::FrameHandler;
 
 use channel::send_queue::PushResult;
@@ -336,7 +336,7 @@ impl Transport {
         addr: SocketAddr,
         digests: &[String],
         request: JoinRequest,
-    ) -> Result<JoinDecision> {
+    ) -> Result<JoinDecision, JoinError> {
         join::send_request(&self.0, addr, digests, &request).await
     }
 

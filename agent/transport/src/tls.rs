@@ -31,7 +31,7 @@ use skep_control::engine::Trust;
 use skep_control::model::{ClusterId, NodeId, NodeRole};
 use skep_control::wire::{VERSION, VERSION_MIN};
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// ALPN prefix, followed by the protocol version.
@@ -308,6 +308,13 @@ impl ClientCertVerifier for MemberVerifier {
     verify_signatures!();
 }
 
+/// A reason for rejecting a server that a joining node reports to the user.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum JoinRejection {
+    WrongCa,
+    NotAManager,
+}
+
 /// Accepts a manager whose certificate was issued by a pinned CA or, if this node is a member, by a
 /// CA that it already trusts.
 #[derive(Debug)]
@@ -317,6 +324,8 @@ struct PinnedCaVerifier {
     /// The node's own verifier, if it is a member. It may know only a retiring CA.
     verifier: Option<Arc<MemberVerifier>>,
     clock: Arc<Clock>,
+    /// Receives the reason for a rejection, because quinn reports a TLS error only as text.
+    rejected: Arc<OnceLock<JoinRejection>>,
 }
 
 impl ServerCertVerifier for PinnedCaVerifier {
@@ -337,12 +346,14 @@ impl ServerCertVerifier for PinnedCaVerifier {
         let is_pinned = self.digests.contains(&identity::digest(issuer));
         let member_verifier = self.verifier.as_ref().filter(|_| !is_pinned);
         if !is_pinned && member_verifier.is_none() {
+            let _ = self.rejected.set(JoinRejection::WrongCa);
             // Swarm's error text.
             return Err(rejection("remote CA does not match fingerprint".into()));
         }
         let certificate =
             Certificate::parse(leaf).map_err(|e| rustls::Error::General(e.message))?;
         if certificate.role != NodeRole::Manager {
+            let _ = self.rejected.set(JoinRejection::NotAManager);
             return Err(rejection(format!(
                 "node {} is not a manager",
                 certificate.node
@@ -367,16 +378,19 @@ impl ServerCertVerifier for PinnedCaVerifier {
 }
 
 /// Returns a client configuration for joining: it verifies the server by CA digest and presents no
-/// certificate. `verifier` is the node's own verifier, if it is a member.
+/// certificate. `verifier` is the node's own verifier, if it is a member. `rejected` is set if
+/// the server has another CA or is not a manager.
 pub(crate) fn join_client_config(
     digests: &[String],
     verifier: Option<Arc<MemberVerifier>>,
     clock: &Arc<Clock>,
+    rejected: Arc<OnceLock<JoinRejection>>,
 ) -> Result<quinn::ClientConfig> {
     let pinned = PinnedCaVerifier {
         digests: digests.to_vec(),
         verifier,
         clock: clock.clone(),
+        rejected,
     };
     let client = client_builder(clock)?
         .with_custom_certificate_verifier(Arc::new(pinned))

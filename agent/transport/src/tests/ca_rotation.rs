@@ -184,8 +184,7 @@ fn renewal_accepts_a_cross_signed_ca_but_a_join_token_does_not() {
             .transport
             .join(manager.addr(), &pinned, join_request(&joiner));
         let error = with_timeout(joining).await.expect_err("refused");
-        let expected = "remote CA does not match fingerprint";
-        assert!(error.message.contains(expected), "{error}");
+        assert!(matches!(error, JoinError::WrongCa(_)), "{error:?}");
         let pinned = [new.digest()];
         let joining = joiner
             .transport

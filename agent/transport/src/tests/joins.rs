@@ -63,12 +63,15 @@ fn a_joining_node_trusts_only_the_pinned_ca() {
             .transport
             .join(manager.addr(), &wrong, join_request(&joiner));
         let error = with_timeout(joining).await.expect_err("refused");
-        assert!(
-            error
-                .message
-                .contains("remote CA does not match fingerprint"),
-            "{error}"
-        );
+        assert!(matches!(error, JoinError::WrongCa(_)), "{error:?}");
+
+        let worker = Node::new(&ca, NodeRole::Worker);
+        let pinned = [ca.digest()];
+        let joining = joiner
+            .transport
+            .join(worker.addr(), &pinned, join_request(&joiner));
+        let error = with_timeout(joining).await.expect_err("refused");
+        assert!(matches!(error, JoinError::NotAManager(_)), "{error:?}");
 
         let right = [ca.digest()];
         let joining = joiner
@@ -102,8 +105,9 @@ fn a_peer_without_a_certificate_may_only_join() {
         let ca = new_ca();
         let manager = Node::new(&ca, NodeRole::Manager);
         let stranger = start(&key(), || NOW, None);
-        let config = crate::tls::join_client_config(&[ca.digest()], None, &stranger.clock)
-            .expect("configures");
+        let config =
+            crate::tls::join_client_config(&[ca.digest()], None, &stranger.clock, Arc::default())
+                .expect("configures");
         let shared = &stranger.transport.0;
         let connecting = crate::peer::dial::handshake(
             shared,

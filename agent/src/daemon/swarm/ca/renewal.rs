@@ -278,7 +278,7 @@ impl Swarm {
                 }
                 Ok(JoinDecision::NotAMember) => return Ok(RenewalResponse::NotAMember),
                 Ok(JoinDecision::Refused { reason, .. }) => last_error = Error::unavailable(reason),
-                Err(error) => last_error = error,
+                Err(error) => last_error = error.into(),
             }
         }
         Err(last_error)

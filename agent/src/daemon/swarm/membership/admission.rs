@@ -117,7 +117,9 @@ impl Swarm {
         let transport = self.transport().ok_or_else(no_leader)?;
         let member = self.membership().ok_or_else(no_leader)?;
         let digests = ca_digests(&member.ca_certs_pem)?;
-        transport.join(leader.addr, &digests, request.clone()).await
+        Ok(transport
+            .join(leader.addr, &digests, request.clone())
+            .await?)
     }
 }
 

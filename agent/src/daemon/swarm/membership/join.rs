@@ -10,7 +10,7 @@ use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::{Input, NodeMembership};
 use skep_control::model::{Availability, NodeRole};
 use skep_transport::identity::JoinToken;
-use skep_transport::{Admission, JoinDecision, Transport};
+use skep_transport::{Admission, JoinDecision, JoinError, Transport};
 use smol::Task;
 use smol::channel::{Sender, bounded};
 use smol::future::FutureExt as _;
@@ -26,10 +26,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of manager addresses in one request. Each may cost a handshake timeout.
 const REMOTES_MAX: usize = 16;
-/// Part of the TLS error when the token belongs to another swarm.
-const WRONG_CA: &str = "remote CA does not match fingerprint";
-/// Part of the TLS error when the remote node is a worker.
-const NO_MANAGER: &str = "is not a manager";
 
 /// The state of the current join attempt, or the result of the last one.
 #[derive(Default)]
@@ -253,16 +249,16 @@ impl Swarm {
             Ok(JoinDecision::NotAMember) => Err(Error::unavailable(
                 "the manager did not check the join token",
             )),
-            Err(error) if error.message.contains(WRONG_CA) => Err(Error::invalid(format!(
-                "{WRONG_CA}. Expected: {}: the token is another swarm's, or older than its root \
-                 certificate",
+            Err(JoinError::WrongCa(_)) => Err(Error::invalid(format!(
+                "remote CA does not match fingerprint. Expected: {}: the token is another \
+                 swarm's, or older than its root certificate",
                 token.digest
             ))),
             // A worker may be compromised, so it must never see a manager token.
-            Err(error) if error.message.contains(NO_MANAGER) => Err(Error::invalid(format!(
+            Err(JoinError::NotAManager(_)) => Err(Error::invalid(format!(
                 "the node at {addr} is a worker: a node joins through a manager (\"docker swarm join-token worker\" on one shows the command)",
             ))),
-            Err(error) => Err(error),
+            Err(JoinError::Other(error)) => Err(error),
         }
     }
 
