@@ -11,8 +11,7 @@
 use super::ca::{IssuedCert, parse_csr, role_ou};
 use super::certificate::{self, Certificate, parse_pem_certs};
 use super::{Clock, Membership, NodeKey, RootCa};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use pem::{EncodeConfig, LineEnding, Pem};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::crypto::ring::default_provider;
@@ -193,13 +192,10 @@ impl ExternalCaClient {
     }
 }
 
-/// Encodes DER as PEM, with 48 bytes per line (RFC 7468).
+/// Encodes DER as PEM with LF line ends. The `pem` crate's default is CRLF.
 fn encode_pem(label: &str, der: &[u8]) -> String {
-    let lines: String = der
-        .chunks(48)
-        .map(|line| STANDARD.encode(line) + "\n")
-        .collect();
-    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
+    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    pem::encode_config(&Pem::new(label, der), config)
 }
 
 fn unavailable(reason: impl Display) -> Error {
