@@ -106,10 +106,10 @@ struct Shared {
     mdns_trigger: Sender<()>,
     members: Mutex<Members>,
     /// Slots for incoming handshakes.
-    handshakes: Arc<SlotPool>,
+    handshakes: Arc<SlotPool<{ limits::HANDSHAKES_MAX }>>,
     joins: AtomicUsize,
     /// Slots for unauthenticated connections.
-    anonymous: Arc<SlotPool>,
+    anonymous: Arc<SlotPool<{ limits::ANONYMOUS_MAX }>>,
     /// Rate limit for logging about unauthenticated peers: start of the window, and lines counted
     /// in it.
     log_limit: Mutex<Option<(Instant, u32)>>,
@@ -145,9 +145,9 @@ impl Transport {
             events,
             mdns_trigger: trigger,
             members: Mutex::default(),
-            handshakes: SlotPool::new(limits::HANDSHAKES_MAX),
+            handshakes: Arc::default(),
             joins: AtomicUsize::new(0),
-            anonymous: SlotPool::new(limits::ANONYMOUS_MAX),
+            anonymous: Arc::default(),
             log_limit: Mutex::default(),
             frames: overlay_datagrams::FrameRoutes::new(settings.on_frame),
         });

@@ -5,8 +5,7 @@
 //! The agent copies them from the shim's descriptor table. That needs no request, so it works with
 //! any shim version.
 
-use super::dial;
-use crate::Shim;
+use super::{Shim, dial};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketType, getsockname, sockopt};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use std::collections::BTreeMap;
@@ -26,8 +25,8 @@ impl Shim {
     /// `pidfd_getfd`. Blocks briefly.
     pub fn stored_sockets(&self) -> Vec<OwnedFd> {
         let control = self.dial().ok();
-        let sockets = control.map(|control| shim_sockets(&control, RESOLVER_FDS_MAX, is_ipv4));
-        sockets.unwrap_or_default()
+        let sockets = control.map(|control| shim_sockets::<RESOLVER_FDS_MAX>(&control, is_ipv4));
+        sockets.into_iter().flatten().collect()
     }
 }
 
@@ -41,7 +40,7 @@ pub fn stored_listeners(run_dir: &Path) -> Vec<UnixListener> {
         let Some(Ok(control)) = id.map(|id| dial(run_dir, id)) else {
             continue;
         };
-        for socket in shim_sockets(&control, 1, is_stored_listener) {
+        for socket in shim_sockets::<1>(&control, is_stored_listener) {
             if let Ok(stat) = rustix::fs::fstat(&socket) {
                 listeners.entry(stat.st_ino).or_insert(socket);
             }
@@ -61,21 +60,23 @@ pub fn dup_via_pidfd(socket: &impl AsRawFd) -> std::io::Result<OwnedFd> {
     Ok(pidfd_getfd(own, number, PidfdGetfdFlags::empty())?)
 }
 
-/// Returns up to `max` matching sockets of the shim at the other end of `control`.
-fn shim_sockets(control: &OwnedFd, max: usize, filter: fn(&OwnedFd) -> bool) -> Vec<OwnedFd> {
+/// Returns up to `N` matching sockets of the shim at the other end of `control`.
+fn shim_sockets<const N: usize>(
+    control: &OwnedFd,
+    filter: fn(&OwnedFd) -> bool,
+) -> heapless::Vec<OwnedFd, N> {
     let shim = sockopt::socket_peercred(control).ok();
-    let sockets = shim.and_then(|shim| process_sockets(shim.pid, max, filter).ok());
+    let sockets = shim.and_then(|shim| process_sockets(shim.pid, filter).ok());
     sockets.unwrap_or_default()
 }
 
-fn process_sockets(
+fn process_sockets<const N: usize>(
     pid: Pid,
-    max: usize,
     filter: fn(&OwnedFd) -> bool,
-) -> std::io::Result<Vec<OwnedFd>> {
+) -> std::io::Result<heapless::Vec<OwnedFd, N>> {
     let process = pidfd_open(pid, PidfdFlags::empty())?;
     let dir = format!("/proc/{}/fd", pid.as_raw_nonzero());
-    let mut sockets = Vec::new();
+    let mut sockets = heapless::Vec::new();
     for entry in std::fs::read_dir(dir)?.flatten().take(DESCRIPTORS_MAX) {
         let link = std::fs::read_link(entry.path()).unwrap_or_default();
         let number = entry
@@ -87,10 +88,8 @@ fn process_sockets(
         };
         if let Ok(socket) = pidfd_getfd(&process, number, PidfdGetfdFlags::empty())
             && filter(&socket)
+            && (sockets.push(socket).is_err() || sockets.is_full())
         {
-            sockets.push(socket);
-        }
-        if sockets.len() == max {
             break;
         }
     }

@@ -23,10 +23,10 @@ use crate::protocol::{
 use crate::{cgroup, logs, sys};
 use connection::{Client, ClientState};
 use fencing::LeaseWatchdog;
+use heapless::HistoryBuf;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use skep_base::resident_pages;
-use std::collections::VecDeque;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -141,9 +141,12 @@ pub(crate) struct Monitor {
     pub(super) log: Option<logs::Writer>,
     pub(super) processes: Vec<Process>,
     pub(super) starting: Vec<PendingExec>,
+    /// At most [`CLIENTS_MAX`]. Not a `heapless::Vec`, which would take about 20 kB in every shim.
     pub(super) clients: Vec<Client>,
-    pub(super) finished: VecDeque<(String, i32)>,
-    pub(super) early_exits: VecDeque<(i32, i32)>,
+    /// ID and exit code of the latest execs, for late wait requests.
+    pub(super) finished: HistoryBuf<(String, i32), FINISHED_MAX>,
+    /// PID and exit code of the latest unknown children.
+    pub(super) early_exits: HistoryBuf<(i32, i32), EARLY_EXITS_MAX>,
     pub(super) last_id: u64,
     pub(super) error: String,
     pub(super) lease: Option<LeaseWatchdog>,
@@ -187,8 +190,8 @@ impl Monitor {
             }],
             starting: Vec::new(),
             clients: Vec::new(),
-            finished: VecDeque::new(),
-            early_exits: VecDeque::new(),
+            finished: HistoryBuf::new(),
+            early_exits: HistoryBuf::new(),
             last_id: CONTAINER,
             error,
             lease: launch.lease.clone().map(LeaseWatchdog::new),
@@ -420,12 +423,7 @@ impl Monitor {
                 // Do not record unknown PIDs here: the kernel reuses them, and a later exec could
                 // appear to have exited already.
                 None if self.starting.is_empty() => {}
-                None => {
-                    self.early_exits.push_back((pid, code));
-                    if self.early_exits.len() > EARLY_EXITS_MAX {
-                        self.early_exits.pop_front();
-                    }
-                }
+                None => self.early_exits.write((pid, code)),
             }
         }
         ended
@@ -457,15 +455,7 @@ impl Monitor {
             }
         }
         self.clients.retain(|c| !c.is_dead());
-        self.record_exec_exit(process.exec_id, code);
-    }
-
-    /// Stores an exec's exit code for late wait requests.
-    pub(super) fn record_exec_exit(&mut self, exec: String, code: i32) {
-        self.finished.push_back((exec, code));
-        if self.finished.len() > FINISHED_MAX {
-            self.finished.pop_front();
-        }
+        self.finished.write((process.exec_id, code));
     }
 
     /// Handles the container's exit: writes the exit record, cleans up, notifies clients and exits.

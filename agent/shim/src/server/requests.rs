@@ -64,7 +64,8 @@ impl Monitor {
             }
             Request::Exec(spec) => return self.start_exec(id, spec).err().map(failed),
             Request::ExecWait { exec } => {
-                if let Some((_, code)) = self.finished.iter().rev().find(|(id, _)| *id == exec) {
+                let finished = self.finished.oldest_ordered();
+                if let Some((_, code)) = finished.rev().find(|(id, _)| *id == exec) {
                     return Some(Response::ExecExited(*code));
                 }
                 let known = |p: &Process| p.exec_id == exec;
@@ -178,7 +179,10 @@ impl Monitor {
                 }
                 self.processes.push(starting.process);
                 // The process may have been reaped before its PID was known.
-                let early = self.early_exits.iter().find(|(pid, _)| *pid == started.pid);
+                let early = self
+                    .early_exits
+                    .oldest_ordered()
+                    .find(|(pid, _)| *pid == started.pid);
                 if let Some((_, code)) = early.copied() {
                     self.handle_exec_exit(number, code, &mut vec![0; BUFFER_BYTES]);
                 }
@@ -188,7 +192,7 @@ impl Monitor {
                 if let Some(client) = client {
                     client.respond(&Response::Failed(failure));
                 }
-                self.record_exec_exit(starting.spec.id, code);
+                self.finished.write((starting.spec.id, code));
             }
         }
     }

@@ -56,7 +56,11 @@ impl Shared {
     }
 }
 
-async fn handshake(shared: Arc<Shared>, incoming: Incoming, permit: SlotPermit) {
+async fn handshake(
+    shared: Arc<Shared>,
+    incoming: Incoming,
+    permit: SlotPermit<{ limits::HANDSHAKES_MAX }>,
+) {
     let from = socket::unmapped(incoming.remote_address());
     // The certificate to present is chosen when the first packet is accepted.
     let tls_state = shared.tls();

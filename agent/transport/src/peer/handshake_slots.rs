@@ -14,63 +14,64 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 
-pub(crate) struct SlotPool {
-    max: usize,
-    state: Mutex<PoolState>,
-}
-
-/// Slot holders by sequence number, oldest first.
-type Holders = BTreeMap<u64, (IpAddr, Sender<()>)>;
+/// A pool of `N` slots.
+#[derive(Default)]
+pub(crate) struct SlotPool<const N: usize>(Mutex<PoolState<N>>);
 
 #[derive(Default)]
-struct PoolState {
+struct PoolState<const N: usize> {
     /// The next sequence number.
     next: u64,
-    holders: Holders,
+    /// Oldest first.
+    holders: heapless::Vec<Holder, N>,
+}
+
+struct Holder {
+    /// The sequence number, which identifies the permit.
+    number: u64,
+    addr: IpAddr,
+    /// Dropping it notifies the holder of its eviction.
+    _eviction: Sender<()>,
 }
 
 /// A slot. Dropping it frees it.
-pub(crate) struct SlotPermit {
-    pool: Arc<SlotPool>,
+pub(crate) struct SlotPermit<const N: usize> {
+    pool: Arc<SlotPool<N>>,
     number: u64,
     evicted: Receiver<()>,
 }
 
-impl SlotPool {
-    pub(crate) fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self {
-            max,
-            state: Mutex::default(),
-        })
-    }
-
+impl<const N: usize> SlotPool<N> {
     pub(super) fn in_use(&self) -> usize {
-        lock(&self.state).holders.len()
+        lock(&self.0).holders.len()
     }
 
     /// Takes a slot. Returns `None` if the pool is full and no holder can be evicted for `from`.
-    pub(crate) fn acquire(self: &Arc<Self>, from: IpAddr) -> Option<SlotPermit> {
-        let from = from.to_canonical();
-        let mut state = lock(&self.state);
-        if state.holders.len() >= self.max {
-            let number = choose_victim(&state.holders, from)?;
-            // Dropping the sender notifies the evicted holder.
-            state.holders.remove(&number);
+    pub(crate) fn acquire(self: &Arc<Self>, from: IpAddr) -> Option<SlotPermit<N>> {
+        let addr = from.to_canonical();
+        let mut state = lock(&self.0);
+        if state.holders.is_full() {
+            let victim = choose_victim(&state.holders, addr)?;
+            state.holders.remove(victim);
         }
         let number = state.next;
         state.next += 1;
         let (sender, evicted) = smol::channel::bounded(1);
-        state.holders.insert(number, (from, sender));
-        let pool = self.clone();
+        let holder = Holder {
+            number,
+            addr,
+            _eviction: sender,
+        };
+        state.holders.push(holder).ok()?;
         Some(SlotPermit {
-            pool,
+            pool: self.clone(),
             number,
             evicted,
         })
     }
 }
 
-impl SlotPermit {
+impl<const N: usize> SlotPermit<N> {
     /// Waits until this slot is evicted.
     pub(crate) async fn evicted(&self) {
         // Nothing is ever sent.
@@ -78,16 +79,17 @@ impl SlotPermit {
     }
 }
 
-impl Drop for SlotPermit {
+impl<const N: usize> Drop for SlotPermit<N> {
     fn drop(&mut self) {
-        lock(&self.pool.state).holders.remove(&self.number);
+        let holders = &mut lock(&self.pool.0).holders;
+        holders.retain(|holder| holder.number != self.number);
     }
 }
 
-/// Chooses the slot to evict for `from`: the oldest one of the peer that holds the most.
-fn choose_victim(holders: &Holders, from: IpAddr) -> Option<u64> {
+/// Returns the index of the slot to evict for `from`: the oldest one of the peer that holds the most.
+fn choose_victim(holders: &[Holder], from: IpAddr) -> Option<usize> {
     let mut counts: BTreeMap<(IpAddr, Option<IpAddr>), usize> = BTreeMap::new();
-    for (addr, _) in holders.values() {
+    for Holder { addr, .. } in holders {
         *counts.entry((network(*addr), None)).or_default() += 1;
         *counts.entry((network(*addr), Some(*addr))).or_default() += 1;
     }
@@ -96,12 +98,12 @@ fn choose_victim(holders: &Holders, from: IpAddr) -> Option<u64> {
         let network = network(addr);
         (count((network, None)), count((network, Some(addr))))
     };
-    let all = holders.iter();
-    let most = all.max_by_key(|(number, (addr, _))| (usage(*addr), Reverse(**number)));
-    let (number, (addr, _)) = most?;
+    let all = holders.iter().enumerate();
+    let most = all.max_by_key(|(index, holder)| (usage(holder.addr), Reverse(*index)));
+    let (index, Holder { addr, .. }) = most?;
     let (own, other) = (usage(from), usage(*addr));
     let same_network = network(from) == network(*addr) && own.1 + 1 < other.1;
-    (own.0 + 1 < other.0 || same_network).then_some(*number)
+    (own.0 + 1 < other.0 || same_network).then_some(index)
 }
 
 /// Returns the /64 prefix of an IPv6 address, because one host can use many addresses in it. IPv4
@@ -127,11 +129,11 @@ mod tests {
     #[test]
     fn a_peer_that_holds_all_slots_loses_half_to_another() {
         for (greedy, other) in [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")] {
-            let pool = SlotPool::new(4);
+            let pool = Arc::new(SlotPool::<4>::default());
             let first = || pool.acquire(ip(greedy));
-            let all: Vec<SlotPermit> = (0..4).filter_map(|_| first()).collect();
+            let all: Vec<_> = (0..4).filter_map(|_| first()).collect();
             assert_eq!((all.len(), first().is_none()), (4, true));
-            let others: Vec<SlotPermit> = (0..4).filter_map(|_| pool.acquire(ip(other))).collect();
+            let others: Vec<_> = (0..4).filter_map(|_| pool.acquire(ip(other))).collect();
             assert_eq!((others.len(), pool.in_use()), (2, 4));
             let evicted: Vec<bool> = all
                 .iter()
@@ -145,9 +147,9 @@ mod tests {
 
     #[test]
     fn an_ipv6_prefix_counts_as_one_share() {
-        let pool = SlotPool::new(4);
+        let pool = Arc::new(SlotPool::<4>::default());
         let many = (1..=4).filter_map(|host| pool.acquire(ip(&format!("2001:db8::{host}"))));
-        let many: Vec<SlotPermit> = many.collect();
+        let many: Vec<_> = many.collect();
         assert_eq!(many.len(), 4);
         assert!(pool.acquire(ip("2001:db8::5")).is_none());
         assert!(pool.acquire(ip("2001:db8:1::1")).is_some());

@@ -18,7 +18,6 @@ use skep_control::model::NodeId;
 use skep_control::wire::Channel;
 use smol::channel::Sender;
 use smol::lock::Semaphore;
-use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -42,7 +41,8 @@ pub(crate) struct PeerEntry {
 
 pub(super) struct PeerState {
     queues: [Queue; CHANNELS],
-    datagrams: VecDeque<Vec<u8>>,
+    /// Datagrams that wait for a connection, oldest first.
+    datagrams: heapless::Deque<Vec<u8>, { limits::QUEUED_DATAGRAMS_MAX }>,
     pub(crate) link: Option<Arc<Link>>,
     /// Replaced connections that are still open, oldest first.
     pub(crate) lingering: Vec<Arc<Link>>,
@@ -111,7 +111,7 @@ impl PeerEntry {
             node,
             state: Mutex::new(PeerState {
                 queues: Default::default(),
-                datagrams: VecDeque::new(),
+                datagrams: heapless::Deque::new(),
                 link: None,
                 lingering: Vec::new(),
                 dial: DialState {
@@ -167,10 +167,10 @@ impl PeerEntry {
     /// Queues a datagram until there is a connection. Keeps only the newest few.
     pub(crate) fn queue_datagram(&self, bytes: Vec<u8>) {
         let mut state = self.state();
-        while state.datagrams.len() >= limits::QUEUED_DATAGRAMS_MAX {
+        if state.datagrams.is_full() {
             state.datagrams.pop_front();
         }
-        state.datagrams.push_back(bytes);
+        let _ = state.datagrams.push_back(bytes);
     }
 
     /// Decides which of two connections is used; `local_id` is this node's id.
@@ -201,7 +201,7 @@ impl PeerEntry {
             }
         };
         state.link = Some(new.clone());
-        for bytes in state.datagrams.drain(..) {
+        while let Some(bytes) = state.datagrams.pop_front() {
             let _ = new.connection.send_datagram(bytes.into());
         }
         for waiter in state.waiters.drain(..) {
