@@ -1,5 +1,12 @@
-//! What the agent's crates share: the error type, durable files, threads, TLS, name resolution, and
-//! probes of the host. Nothing here knows about containers.
+//! What the agent's crates share. Nothing here knows about containers.
+//!
+//! | Topic | Modules |
+//! |---|---|
+//! | Errors | [`error`]: a message, and a kind that maps to an HTTP status |
+//! | Disk | [`disk`]: atomic writes; [`storage`]: the engine's logs, the data directory's lock |
+//! | Process | [`threads`]: the executor and the blocking pool; [`resident_pages`]: idle memory |
+//! | Network | [`tls`]: the API over TCP, log servers; [`resolver`], [`mdns`]: host names |
+//! | Host probes | [`clock`], [`kernel`], [`mount_check`], [`wifi`] |
 
 pub mod clock;
 pub mod disk;

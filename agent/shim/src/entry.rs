@@ -1,16 +1,16 @@
 //! Entry point of the binary when it runs as a shim or as a container's init. Runs before any
 //! thread is created.
 
-use crate::client::PASSED_FDS_MAX;
 use crate::create::{self, Bundle, bind_mounts, error_pipe, rootfs};
 use crate::exit_record::ExitRecord;
 use crate::protocol::{
-    EARLY_CLIENTS_MAX, LAUNCH_BYTES_MAX, LaunchSpec, Response, StartFailure, StartInfo,
+    EARLY_CLIENTS_MAX, LAUNCH_BYTES_MAX, LaunchSpec, PASSED_FDS_MAX, Response, StartFailure,
+    StartInfo,
 };
 use crate::server::Monitor;
 use crate::server::stdio::ProcessIo;
 use crate::sys::{self, Fork};
-use crate::{cgroup, init, nofile_limit};
+use crate::{cgroup, control_socket, init, nofile_limit};
 use rustix::mount::MountPropagationFlags;
 use std::ffi::{OsStr, OsString};
 use std::io::Write;
@@ -54,7 +54,7 @@ pub fn main(args: &[OsString]) -> ! {
     let Some((launch, mut connections)) = read_launch() else {
         sys::exit_now(1);
     };
-    if crate::server::is_listening(&launch.run_dir, &launch.id) {
+    if control_socket::is_listening(&launch.run_dir, &launch.id) {
         let error = format!("container {} is already running", launch.id);
         respond(&Response::Failed(failure("shim", error)));
         sys::exit_now(0);
@@ -179,7 +179,7 @@ fn start_container(launch: &LaunchSpec) -> Result<(Monitor, StartInfo), StartFai
             mount_init(binary.as_ref(), launch, &bundle.init())?;
         }
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
-        crate::server::bind(&launch.run_dir, &launch.id)
+        control_socket::bind(&launch.run_dir, &launch.id)
     };
     let listener = prepare().map_err(|e| failure("shim", e))?;
     ExitRecord::remove(&launch.task_dir).map_err(|e| failure("exit record", e))?;

@@ -20,9 +20,21 @@
 //!  client::connect ── RUN/shim/<id>.sock ─► state, wait, signal, attach, exec
 //!                                        exit: write TASK/exit, shim exits
 //! ```
+//!
+//! | Runs in | Module | Role |
+//! |---|---|---|
+//! | agent | `client` | launches shims and sends them requests |
+//! | shim | `entry`, `server` | the start of the process, and its event loop |
+//! | helper | [`create`] | prepares the mounts and calls libcontainer |
+//! | container | `init` | PID 1 for `--init` |
+//! | agent, shim | `protocol`, `control_socket`, `exit_record` | what the two exchange, and how |
+//! | agent, shim | [`logs`], [`cgroup`] | log files and log servers; limits and statistics |
+//! | agent, shim | [`nofile_limit`], [`systemd_scope`] | settings that a shim must not inherit |
+//! | any | `failure`, `sys` | Docker's start errors; unsafe system calls |
 
 pub mod cgroup;
 mod client;
+mod control_socket;
 pub mod create;
 mod entry;
 mod exit_record;

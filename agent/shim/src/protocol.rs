@@ -9,6 +9,7 @@
 //! The agent may be upgraded while a shim runs. So every request is checked against [`PROTOCOL`],
 //! and new variants and fields are only appended.
 
+use crate::exit_record::ExitRecord;
 use crate::logs;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -31,6 +32,15 @@ pub(crate) const LAUNCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of clients attached before a start. One message can carry 253 descriptors, but a
 /// few are enough.
 pub(crate) const EARLY_CLIENTS_MAX: usize = 32;
+
+/// A container's DNS resolver has one UDP socket and one TCP socket.
+pub(crate) const RESOLVER_FDS_MAX: usize = 2;
+
+/// Maximum number of sockets that a shim holds open for the agent: those of the resolver, plus the API socket.
+pub(crate) const STORED_FDS_MAX: usize = RESOLVER_FDS_MAX + 1;
+
+/// Maximum number of file descriptors passed with a launch.
+pub(crate) const PASSED_FDS_MAX: usize = EARLY_CLIENTS_MAX + STORED_FDS_MAX;
 
 /// Tags of the output packets sent to a client.
 pub(crate) const TAG_STDOUT: u8 = 1;
@@ -178,7 +188,7 @@ pub(crate) enum Response {
     #[serde(rename = "Started")]
     StartInfo(StartInfo),
     Failed(StartFailure),
-    Exited(crate::ExitRecord),
+    Exited(ExitRecord),
     ExecExited(i32),
 }
 

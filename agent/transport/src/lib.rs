@@ -4,12 +4,21 @@
 //! ALPN `skep/1`; a node's ID is its server name. A channel is an ordered class of messages.
 //!
 //! ```text
-//!   send ──► send queue ──► writer ──┐                 ┌► stream reader ─► Heard::Received
-//!   datagram ────────────────────────┼── connection ───┼► Heard::Datagram
-//!   open ──► bidirectional stream ───┘  one per peer   └► Event::Api, File, Image, Join
+//!   send ─► send queue ─► writer ─┐                ┌► TransportEvent::Received
+//!   send_datagram ────────────────┼── connection ──┼► TransportEvent::Datagram
+//!   open_stream ──────────────────┘  one per peer  └► Event::Api, File, Image, Join
 //! ```
 //!
-//! Overlay frames use separate connections on the same port (see [`overlay_datagrams`]).
+//! | Module | Role |
+//! |---|---|
+//! | [`identity`] | the node's key and certificate, the cluster's CA, join tokens |
+//! | `quic`, `tls` | quinn's socket, timers and congestion control; certificate verification |
+//! | `channel` | message framing and send queues |
+//! | `peer` | accepts, dials and drives the connection to each member |
+//! | `join` | requests a certificate on a connection that presents none |
+//! | `overlay_datagrams` | tunnels overlay frames on separate connections to the same port |
+//! | `discovery` | finds members by mDNS |
+//! | `limits` | timeouts and size limits |
 //!
 //! **Invariants:**
 //! - The sender's identity comes from the connection, never from message contents.
@@ -21,7 +30,7 @@
 //! QUIC migration follows a peer whose address changes. If the local address disappears, the
 //! endpoint rebinds. A peer that is unreachable at all known addresses is searched by mDNS.
 //!
-//! A connection closes after [`limits::IDLE`] without use, and the next message redials. In
+//! A connection closes after [`limits::IDLE_TIMEOUT`] without use, and the next message redials. In
 //! a large cluster, only the connections to gossip neighbours stay open.
 //!
 //! The transport neither interprets messages nor decides membership.
@@ -36,9 +45,9 @@ mod peer;
 mod quic;
 mod tls;
 
-pub use channel::bidi_stream::Stream;
 pub use join::{Admission, JoinDecision, JoinError, JoinRequest, JoinResponder};
 pub use overlay_datagrams::FrameHandler;
+pub use peer::bidi_stream::Stream;
 
 use channel::send_queue::PushResult;
 use identity::{Clock, Membership, NodeKey, node_id};
@@ -52,7 +61,7 @@ use skep_control::model::NodeId;
 use skep_control::wire::{Contact, DATAGRAM_MAX, Message, Peer, StreamKind, TransportEvent};
 use smol::channel::Sender;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -252,7 +261,7 @@ impl Transport {
     /// Queues a message and dials if there is no connection. Never blocks.
     ///
     /// A message that cannot be sent is silently dropped, according to its channel's policy. Callers
-    /// must rely on the peer's response or on [`Heard::Connected`].
+    /// must rely on the peer's response or on [`TransportEvent::Connected`].
     pub fn send(&self, to: &Contact, message: &Message) {
         let Some(peer) = self.0.peer(to) else {
             return;
@@ -348,6 +357,17 @@ impl Transport {
             addrs.push(contact.addr);
         }
         addrs
+    }
+
+    /// Returns the path MTU in bytes for each peer address where it is below Ethernet's.
+    pub fn reduced_mtus(&self) -> BTreeMap<IpAddr, u32> {
+        let peers: Vec<_> = self.0.members().peers.values().cloned().collect();
+        let links = peers.iter().filter_map(|peer| peer.link());
+        let reduced = links.filter_map(|link| {
+            let mtu = lock(&link.path_mtu).reduced()?;
+            Some((link.remote().ip(), u32::from(mtu)))
+        });
+        reduced.collect()
     }
 
     /// Closes all connections and releases the port.
@@ -481,7 +501,7 @@ impl Shared {
             }
             LinkOutcome::Replaced { is_reset: false } | LinkOutcome::Superseded => {}
         }
-        // The certificate may have changed during the handshake, before [`set_membership`] could see this
+        // The certificate may have changed during the handshake, before `set_membership` could see this
         // connection.
         if link.is_current() && self.tls().is_some_and(|it| it.leaf != link.local_cert) {
             peer::dial::spawn_redial(self, &entry);

@@ -21,7 +21,7 @@ use crate::peer::connection::{CloseCode, Link, close};
 use crate::peer::{PeerEntry, dial};
 use crate::quic::socket;
 use crate::{Shared, limits, lock, tls};
-use quinn::{Connection, ConnectionId, Incoming, SendDatagramError};
+use quinn::{Connection, SendDatagramError};
 use skep_base::error::{Error, Result};
 use skep_control::model::NodeId;
 use skep_control::wire::overlay_frames::{Reader, datagrams};
@@ -37,13 +37,6 @@ use std::time::Instant;
 
 /// Callback for a received frame, with the sender and the VNI. It must not block.
 pub type FrameHandler = Arc<dyn Fn(&NodeId, u32, &[u8]) + Send + Sync>;
-
-/// Prefix of the initial destination connection ID of a frame connection. The server must choose
-/// its configuration before it can decrypt anything. This is only a hint; TLS determines the
-/// protocol.
-const CID_PREFIX: &[u8] = b"frames";
-/// Length of that connection ID in bytes. QUIC requires at least 8 unpredictable bytes.
-const INITIAL_CID_BYTES: usize = 16;
 
 /// The frame connections to every node with which frames have been exchanged.
 pub(crate) struct FrameRoutes {
@@ -124,23 +117,6 @@ impl FrameRoutes {
             }
         }
     }
-}
-
-/// Returns true if an incoming connection is a frame connection.
-pub(crate) fn is_frame_connection(incoming: &Incoming) -> bool {
-    incoming.orig_dst_cid().starts_with(CID_PREFIX)
-}
-
-/// Generates the initial destination connection ID for a frame connection.
-pub(crate) fn initial_cid() -> ConnectionId {
-    let mut bytes = [0; INITIAL_CID_BYTES];
-    // If `getrandom` fails, two connections may collide, and one is then retried.
-    let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
-    bytes
-        .iter_mut()
-        .zip(CID_PREFIX)
-        .for_each(|(to, byte)| *to = *byte);
-    ConnectionId::new(&bytes)
 }
 
 pub(crate) fn send_frame(shared: &Arc<Shared>, to: &Contact, vni: u32, frame: &[u8]) {

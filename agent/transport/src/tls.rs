@@ -11,9 +11,9 @@
 //! clock is then advanced, because a CA signed that time.
 
 use crate::identity::{self, Certificate, Clock, Membership, NodeKey};
+use crate::limits;
 use crate::quic::fixed_window::FixedWindow;
-use crate::quic::path_mtu;
-use crate::{limits, overlay_datagrams};
+use crate::quic::{frame_cid, path_mtu};
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{AckFrequencyConfig, IdleTimeout, TransportConfig, VarInt};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -143,7 +143,7 @@ impl TlsState {
             .with_single_cert(chain, key.private())
             .map_err(tls_error)?;
         let mut frames_client = client_config(client.clone(), Purpose::Frames)?;
-        frames_client.initial_dst_cid_provider(Arc::new(overlay_datagrams::initial_cid));
+        frames_client.initial_dst_cid_provider(Arc::new(frame_cid::initial_cid));
         Ok(Self {
             cluster,
             leaf: Arc::new(leaf),

@@ -5,7 +5,9 @@
 //! The agent copies them from the shim's descriptor table. That needs no request, so it works with
 //! any shim version.
 
-use super::{Shim, dial};
+use super::Shim;
+use crate::control_socket::dial;
+use crate::protocol::RESOLVER_FDS_MAX;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketType, getsockname, sockopt};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use std::collections::BTreeMap;
@@ -13,10 +15,6 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
-/// A container's DNS resolver has one UDP socket and one TCP socket.
-const RESOLVER_FDS_MAX: usize = 2;
-/// Maximum number of sockets per shim: those of the resolver, plus the API socket.
-pub(super) const STORED_FDS_MAX: usize = RESOLVER_FDS_MAX + 1;
 /// Maximum number of descriptors to scan. A shim has about ten, plus two per client.
 const DESCRIPTORS_MAX: usize = 1024;
 

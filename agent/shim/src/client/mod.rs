@@ -5,19 +5,19 @@
 
 pub(crate) mod fd_store;
 
+use crate::control_socket::dial;
 use crate::exit_record::ExitRecord;
 use crate::nofile_limit;
 use crate::protocol::{
     AttachOptions, CHUNK_BYTES_MAX, Chunk, EARLY_CLIENTS_MAX, ExecSpec, LAUNCH_BYTES_MAX,
-    LaunchSpec, PROTOCOL, REQUEST_BYTES_MAX, Request, Response, Source, StartFailure, StartInfo,
-    TAG_STDERR,
+    LaunchSpec, PASSED_FDS_MAX, PROTOCOL, REQUEST_BYTES_MAX, Request, Response, STORED_FDS_MAX,
+    Source, StartFailure, StartInfo, TAG_STDERR,
 };
-use fd_store::STORED_FDS_MAX;
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 use skep_base::error::{Error, Result};
 use smol::Async;
 use std::io::{Read, Write};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -33,9 +33,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Delay before reconnecting to a shim whose listen backlog is full.
 const BACKLOG_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// Maximum number of file descriptors passed with a launch.
-pub(crate) const PASSED_FDS_MAX: usize = EARLY_CLIENTS_MAX + STORED_FDS_MAX;
 
 /// A live shim and its container.
 #[derive(Clone, Debug)]
@@ -65,7 +62,7 @@ pub struct Exec {
 /// attached before the start, in the order of `launch.early_clients`.
 ///
 /// The shim keeps `stored_fds` (at most three sockets) open until it exits. [`Shim::stored_sockets`] and
-/// [`crate::held_listeners`] retrieve them.
+/// [`crate::stored_listeners`] retrieve them.
 ///
 /// # Errors
 /// The container did not start. Only `task_dir` remains.
@@ -370,27 +367,6 @@ impl Output {
             Some((chunk, output))
         })
     }
-}
-
-/// Connects to a shim's control socket through a descriptor of its directory, because the full path
-/// is too long for a socket address.
-///
-/// Returns `EAGAIN` if the listen backlog is full: a stuck shim must not block the agent.
-pub(crate) fn dial(run_dir: &Path, id: &str) -> rustix::io::Result<OwnedFd> {
-    let dir = rustix::fs::open(
-        run_dir,
-        rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC,
-        rustix::fs::Mode::empty(),
-    )?;
-    let address = net::SocketAddrUnix::new(format!("/proc/self/fd/{}/{id}.sock", dir.as_raw_fd()))?;
-    let socket = net::socket_with(
-        AddressFamily::UNIX,
-        SocketType::SEQPACKET,
-        SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
-        None,
-    )?;
-    net::connect(&socket, &address)?;
-    Ok(socket)
 }
 
 fn exited_error() -> Error {

@@ -1,6 +1,6 @@
 //! Encodes a log line as GELF 1.1, for Graylog and Logstash.
 
-use super::message::Line;
+use super::line::Line;
 use flate2::Compression;
 use flate2::write::{GzEncoder, ZlibEncoder};
 use serde::{Deserialize, Serialize};

@@ -1,12 +1,11 @@
 //! Formats log lines for syslog (RFC 3164, RFC 5424) and for journald's native protocol, with
 //! Docker's fields. No I/O.
 
+use super::gelf::Gelf;
+use super::line::Line;
 use serde::{Deserialize, Serialize};
 use skep_control::model::{SECOND, WallTime};
 use std::fmt::Write as _;
-
-/// The syslog severities for stderr (error) and stdout (informational).
-const SEVERITIES: [u8; 2] = [3, 6];
 
 /// The output format of a log line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,7 +13,7 @@ pub enum LogFormat {
     Syslog(Syslog),
     /// The journald protocol. Holds the name and value of the fields added to every message.
     Journal(Vec<(String, String)>),
-    Gelf(super::Gelf),
+    Gelf(Gelf),
     /// Docker's JSON lines with these attributes. They go to a file, not to a server.
     Json(skep_control::model::Labels),
 }
@@ -43,33 +42,6 @@ pub enum SyslogFormat {
     Rfc3164,
     Rfc5424,
     Rfc5424Micro,
-}
-
-/// A log line, or a fragment of a long line.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Line<'a> {
-    /// Unix time in nanoseconds.
-    pub(super) time: i64,
-    pub(super) stderr: bool,
-    /// Counts from 1.
-    pub(super) number: u64,
-    pub(super) fragment: Option<Fragment>,
-    pub(super) data: &'a [u8],
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Fragment {
-    /// The sequence number of the line's first fragment.
-    pub(super) first: u64,
-    /// Counts from 1.
-    pub(super) ordinal: u32,
-    pub(super) is_last: bool,
-}
-
-impl Line<'_> {
-    pub(super) fn severity(&self) -> u8 {
-        SEVERITIES[usize::from(!self.stderr)]
-    }
 }
 
 impl LogFormat {
@@ -203,6 +175,7 @@ fn append_field(message: &mut Vec<u8>, name: &str, value: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::logs::line::Fragment;
 
     const TIME: i64 = 1_699_135_200_123_456_789;
 

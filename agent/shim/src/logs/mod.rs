@@ -19,6 +19,7 @@ mod connection;
 mod format;
 mod gelf;
 mod json_file;
+mod line;
 mod message;
 mod reader;
 mod remote;

@@ -6,7 +6,8 @@
 //! it is back.
 
 use super::connection::Connection;
-use super::message::{Fragment, Line, LogFormat};
+use super::line::{Fragment, Line};
+use super::message::LogFormat;
 use rustix::event::PollFlags;
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};

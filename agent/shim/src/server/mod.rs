@@ -25,10 +25,10 @@ use connection::{Client, ClientState};
 use fencing::LeaseWatchdog;
 use heapless::HistoryBuf;
 use rustix::event::{PollFd, PollFlags, Timespec};
-use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
+use rustix::net::{self, SocketFlags};
 use skep_base::resident_pages;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use stdio::ProcessIo;
 
@@ -67,33 +67,6 @@ pub(crate) fn unix_nanos() -> i64 {
     now.tv_sec
         .saturating_mul(1_000_000_000)
         .saturating_add(now.tv_nsec)
-}
-
-/// Returns true if a shim listens for this container, even if its backlog is full.
-pub(crate) fn is_listening(run_dir: &Path, id: &str) -> bool {
-    match crate::client::dial(run_dir, id) {
-        Err(error) => error == rustix::io::Errno::AGAIN,
-        Ok(_) => true,
-    }
-}
-
-/// Binds the control socket and starts listening.
-pub(crate) fn bind(run_dir: &Path, id: &str) -> std::io::Result<OwnedFd> {
-    let name = format!("{id}.sock");
-    // Bind a relative name: the full path may be too long for a socket address.
-    std::env::set_current_dir(run_dir)?;
-    let _ = std::fs::remove_file(&name);
-    let socket = net::socket_with(
-        AddressFamily::UNIX,
-        SocketType::SEQPACKET,
-        SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
-        None,
-    )?;
-    net::bind(&socket, &net::SocketAddrUnix::new(name.as_str())?)?;
-    rustix::fs::chmod(&name, rustix::fs::Mode::from_raw_mode(0o600))?;
-    net::listen(&socket, 32)?;
-    std::env::set_current_dir("/")?;
-    Ok(socket)
 }
 
 /// A process whose stdio this shim holds.
@@ -234,7 +207,7 @@ impl Monitor {
                     }
                     Token::ErrorPipe(number) => self.finish_exec_start(number),
                     Token::Client(id) => self.handle_client(id, ready, &mut buffer),
-                    // Handled by `log.send()` below, together with retries.
+                    // Handled by `flush_remote` below, together with retries.
                     Token::Log => {}
                 }
             }
@@ -249,7 +222,7 @@ impl Monitor {
         self.processes.iter_mut().find(|p| p.number == number)
     }
 
-    /// Polls and returns the ready descriptors. Returns none after the timeout `timeout`, which is
+    /// Polls and returns the ready descriptors. Returns none after `timeout`, which is
     /// at most one second.
     fn poll(&self, timeout: Option<Timespec>) -> Vec<(Token, PollFlags)> {
         let mut fds = vec![

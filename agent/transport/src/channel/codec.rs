@@ -168,7 +168,7 @@ pub(crate) async fn read(
 }
 
 /// Reads the next frame's length, or returns `None` at the end of the stream.
-pub(super) async fn read_length(stream: &mut RecvStream) -> Result<Option<usize>, FrameError> {
+pub(crate) async fn read_length(stream: &mut RecvStream) -> Result<Option<usize>, FrameError> {
     let mut length = [0; LENGTH_BYTES];
     let Some(mut filled) = stream.read(&mut length).await.map_err(map_read_error)? else {
         return Ok(None);
@@ -181,7 +181,7 @@ pub(super) async fn read_length(stream: &mut RecvStream) -> Result<Option<usize>
 }
 
 /// Reads a frame's payload of `length` bytes.
-pub(super) async fn read_body(
+pub(crate) async fn read_body(
     stream: &mut RecvStream,
     length: usize,
 ) -> Result<Vec<u8>, FrameError> {

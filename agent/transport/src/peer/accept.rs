@@ -3,7 +3,7 @@
 use super::connection::{CloseCode, close};
 use super::dial;
 use super::handshake_slots::SlotPermit;
-use crate::quic::socket;
+use crate::quic::{frame_cid, socket};
 use crate::{Shared, join, limits, lock, overlay_datagrams, tls};
 use quinn::Incoming;
 use smol::Timer;
@@ -64,7 +64,7 @@ async fn handshake(
     let from = socket::unmapped(incoming.remote_address());
     // The certificate to present is chosen when the first packet is accepted.
     let tls_state = shared.tls();
-    let is_for_frames = overlay_datagrams::is_frame_connection(&incoming);
+    let is_for_frames = frame_cid::is_frame_connection(&incoming);
     let connecting = match &tls_state {
         Some(tls_state) if is_for_frames => {
             incoming.accept_with(Arc::new(tls_state.frames.server.clone()))

@@ -3,10 +3,9 @@
 //! One task drives the connection: it runs a writer for each channel and accepts incoming streams and
 //! datagrams. Each stream that the peer opens gets its own task, up to the stream limit.
 
-use super::{PeerEntry, superseded};
-use crate::channel::bidi_stream::{Stream, StreamGuard};
+use super::bidi_stream::{Stream, StreamGuard};
+use super::{PeerEntry, channels, superseded};
 use crate::channel::codec::{self, FrameError, StreamCode};
-use crate::channel::{self};
 use crate::quic::path_mtu::PathMtu;
 use crate::quic::socket;
 use crate::{Event, Shared, join, limits, overlay_datagrams, tls};
@@ -229,7 +228,7 @@ impl Link {
     /// Probes the peer. Returns true if it responds within `timeout`.
     pub(super) async fn is_alive(&self, timeout: Duration) -> bool {
         let probe = async {
-            let mut stream = channel::open_uni(self, Channel::Gossip).await?;
+            let mut stream = channels::open_uni(self, Channel::Gossip).await?;
             let _ = stream.finish();
             let acked = stream.stopped().await;
             acked.map_err(|e| FrameError::Closed(e.to_string()))
@@ -259,7 +258,7 @@ impl Link {
 
 /// Drives a connection until it closes.
 pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<PeerEntry>, link: Arc<Link>) {
-    let write = |channel| channel::write(&shared, &peer, &link, channel);
+    let write = |channel| channels::write(&shared, &peer, &link, channel);
     let writers = zip(
         zip(write(Channel::Consensus), write(Channel::Control)),
         zip(write(Channel::Gossip), write(Channel::Sync)),
@@ -312,7 +311,7 @@ async fn accept_uni_streams(shared: &Arc<Shared>, link: &Arc<Link>) {
             match codec::read_hello(&mut stream).await {
                 Ok(kind) if !kind.may_open(Some(link.role)) => link.reject_kind(kind),
                 Ok(StreamKind::Messages(channel)) => {
-                    channel::spawn_reader(&shared, &link, channel, stream)
+                    channels::spawn_reader(&shared, &link, channel, stream)
                 }
                 Ok(kind) => {
                     link.close_for_violation(&format!("{kind:?} requires a bidirectional stream"))
@@ -348,7 +347,7 @@ async fn serve(
     match codec::read_hello(&mut receive).await {
         Ok(kind) if !kind.may_open(Some(link.role)) => link.reject_kind(kind),
         Ok(StreamKind::Exchange(channel)) => {
-            channel::accept_bi(shared, &link, channel, (send, receive)).await;
+            channels::accept_bi(shared, &link, channel, (send, receive)).await;
         }
         Ok(StreamKind::Api) => {
             let stream = Stream::new(send, receive, guard);

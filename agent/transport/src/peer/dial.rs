@@ -1,8 +1,8 @@
 //! Outgoing connections: dials on demand and retries with backoff.
 
+use super::bidi_stream::{Stream, StreamGuard};
 use super::connection::{CloseCode, Link, LinkParams, close, is_expiry, is_removal};
 use super::{PeerEntry, sleep_until};
-use crate::channel::bidi_stream::{Stream, StreamGuard};
 use crate::channel::codec;
 use crate::identity::Certificate;
 use crate::{Event, Shared, limits, random_byte, tls};

@@ -6,6 +6,8 @@
 //! by address.
 
 pub(crate) mod accept;
+pub(crate) mod bidi_stream;
+mod channels;
 pub(crate) mod connection;
 pub(crate) mod dial;
 pub(crate) mod handshake_slots;
@@ -142,7 +144,7 @@ impl PeerEntry {
         &self.writer_locks[channel as usize]
     }
 
-    /// Queues a message and wakes the channel's writer. `established` is the protocol version that
+    /// Queues a message and wakes the channel's writer. `since` is the protocol version that
     /// introduced the message.
     pub(crate) fn push(&self, channel: Channel, frame: Frame, since: u16) -> PushResult {
         let pushed = self.state().queues[channel as usize].push(channel, frame, since);

@@ -8,9 +8,7 @@
 //! packets arrived, and the search has finished. A temporary fallback by QUIC to small packets is
 //! not enough.
 
-use crate::{Transport, lock};
 use quinn::MtuDiscoveryConfig;
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// The Ethernet MTU in bytes, which is the upper bound of the search.
@@ -63,18 +61,10 @@ impl PathMtu {
             self.reduced = known.or(Some(mtu));
         }
     }
-}
 
-impl Transport {
-    /// Returns the path MTU in bytes for each peer address where it is below Ethernet's.
-    pub fn reduced_mtus(&self) -> BTreeMap<IpAddr, u32> {
-        let peers: Vec<_> = self.0.members().peers.values().cloned().collect();
-        let links = peers.iter().filter_map(|peer| peer.link());
-        let reduced = links.filter_map(|link| {
-            let mtu = lock(&link.path_mtu).reduced?;
-            Some((link.remote().ip(), u32::from(mtu)))
-        });
-        reduced.collect()
+    /// Returns the confirmed reduced MTU in bytes, if there is one.
+    pub(crate) fn reduced(&self) -> Option<u16> {
+        self.reduced
     }
 }
 

@@ -1,7 +1,7 @@
 //! A bidirectional QUIC stream with `AsyncRead` and `AsyncWrite`, for HTTP.
 
-use super::codec::describe_code;
-use crate::peer::connection::Link;
+use super::connection::Link;
+use crate::channel::codec::describe_code;
 use quinn::{RecvStream, SendStream, WriteError};
 use smol::io::{AsyncRead, AsyncWrite};
 use std::io;
