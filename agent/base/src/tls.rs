@@ -115,7 +115,7 @@ impl ClientTlsOptions {
         ClientConnection::new(config, name).map_err(io::Error::other)
     }
 
-    /// Verifies the server at `resolve_address` with a handshake. Blocks; `timeout` is the timeout for the
+    /// Verifies the server at `address` with a handshake. Blocks; `timeout` is the timeout for the
     /// connect and for each read.
     pub fn check(&self, address: SocketAddr, timeout: Duration) -> io::Result<()> {
         let mut tls = self.new_connection(self.config()?)?;
@@ -193,8 +193,8 @@ impl Listener {
     }
 }
 
-/// Connects to `HOST:PORT` and returns the plaintext stream. `on_error` is called if the server later
-/// rejects this client. Certificate errors have the kind `InvalidData`.
+/// Connects to `HOST:PORT` and returns the plaintext stream. `on_error` is called if the server
+/// later rejects this client. Certificate errors have the kind `InvalidData`.
 pub fn dial(
     address: &str,
     files: &PemFiles,

@@ -65,9 +65,9 @@ pub(crate) fn env(config: &Config, hostname: &str, home: &str) -> Vec<String> {
 
 /// Returns the capability sets of the spec.
 ///
-/// Installing a seccomp filter without `no_new_privs` requires CAP_SYS_ADMIN. With `needs_sys_admin`,
-/// the process gets it in the permitted and effective sets for that call, and drops it before
-/// `exec`.
+/// Installing a seccomp filter without `no_new_privs` requires CAP_SYS_ADMIN. With
+/// `needs_sys_admin`, the process gets it in the permitted and effective sets for that call, and
+/// drops it before `exec`.
 fn capability_sets(capabilities: Capabilities, needs_sys_admin: bool) -> LinuxCapabilities {
     let permitted = if needs_sys_admin {
         capabilities.with(Capabilities::SYS_ADMIN)

@@ -142,8 +142,8 @@ fn clone_self_exe() -> std::io::Result<Option<OwnedFd>> {
     }
 }
 
-/// Bind-mounts the init binary at `target`. If `binary` is `None`, mounts a copy in the task directory,
-/// because the run directory may be `noexec`.
+/// Bind-mounts the init binary at `target`. If `binary` is `None`, mounts a copy in the task
+/// directory, because the run directory may be `noexec`.
 fn mount_init(binary: Option<&OwnedFd>, launch: &LaunchSpec, target: &Path) -> std::io::Result<()> {
     std::fs::File::create(target)?;
     let Some(binary) = binary else {

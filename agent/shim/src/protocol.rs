@@ -36,7 +36,8 @@ pub(crate) const EARLY_CLIENTS_MAX: usize = 32;
 /// A container's DNS resolver has one UDP socket and one TCP socket.
 pub(crate) const RESOLVER_FDS_MAX: usize = 2;
 
-/// Maximum number of sockets that a shim holds open for the agent: those of the resolver, plus the API socket.
+/// Maximum number of sockets that a shim holds open for the agent: those of the resolver, plus the
+/// API socket.
 pub(crate) const STORED_FDS_MAX: usize = RESOLVER_FDS_MAX + 1;
 
 /// Maximum number of file descriptors passed with a launch.

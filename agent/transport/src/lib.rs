@@ -260,8 +260,8 @@ impl Transport {
 
     /// Queues a message and dials if there is no connection. Never blocks.
     ///
-    /// A message that cannot be sent is silently dropped, according to its channel's policy. Callers
-    /// must rely on the peer's response or on [`TransportEvent::Connected`].
+    /// A message that cannot be sent is silently dropped, according to its channel's policy.
+    /// Callers must rely on the peer's response or on [`TransportEvent::Connected`].
     pub fn send(&self, to: &Contact, message: &Message) {
         let Some(peer) = self.0.peer(to) else {
             return;
@@ -501,8 +501,8 @@ impl Shared {
             }
             LinkOutcome::Replaced { is_reset: false } | LinkOutcome::Superseded => {}
         }
-        // The certificate may have changed during the handshake, before `set_membership` could see this
-        // connection.
+        // The certificate may have changed during the handshake, before `set_membership` could see
+        // this connection.
         if link.is_current() && self.tls().is_some_and(|it| it.leaf != link.local_cert) {
             peer::dial::spawn_redial(self, &entry);
         }

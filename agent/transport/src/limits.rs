@@ -6,7 +6,8 @@ use std::time::Duration;
 
 /// A connection closes after this long without traffic in either direction. Gossip probes keep the
 /// connections to a node's neighbours open: a handshake costs 50 times the bytes of a probe, and an
-/// idle connection about 16 kB of memory. Dead peers are detected by [`DEAD_PEER_TIMEOUT`], not by this.
+/// idle connection about 16 kB of memory. Dead peers are detected by [`DEAD_PEER_TIMEOUT`], not by
+/// this.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// A peer is considered dead if it sends nothing for this long after data was sent to it.
 pub(crate) const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(8);
@@ -22,8 +23,8 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// Pause after the first failed dial; doubles with each.
 pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(250);
-/// Maximum backoff. Together with [`HANDSHAKE_TIMEOUT`], it bounds the time to reconnect to a node that is
-/// back.
+/// Maximum backoff. Together with [`HANDSHAKE_TIMEOUT`], it bounds the time to reconnect to a node
+/// that is back.
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Number of failed dials after which a node is searched for with mDNS.
 pub(crate) const MDNS_AFTER_FAILURES: u32 = 2;
@@ -38,7 +39,8 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay before retrying a channel that the peer refused.
 pub(crate) const REFUSED_BACKOFF: Duration = Duration::from_secs(2);
-/// Timeout for a channel to get a bidirectional stream. If requests and terminals use them all, the channel falls back to a unidirectional stream.
+/// Timeout for a channel to get a bidirectional stream. If requests and terminals use them all, the
+/// channel falls back to a unidirectional stream.
 pub(crate) const OPEN_BI_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for a manager's decision on a join, which needs a Raft commit.
 pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -80,17 +82,17 @@ pub(crate) const SOCKET_BUFFER: libc::c_int = 1 << 20;
 
 // Count limits per connection.
 
-/// Unidirectional streams that the peer may open: for channels, for large messages, and for a channel
-/// that is switching streams.
+/// Unidirectional streams that the peer may open: for channels, for large messages, and for a
+/// channel that is switching streams.
 pub(crate) const UNI_STREAMS_MAX: u32 = 16;
 /// Bidirectional streams that the peer may open: those of the channels, plus one per request or
 /// terminal.
 pub(crate) const BI_STREAMS_MAX: u32 = BI_CHANNELS + 64;
 /// Number of channels that use bidirectional streams.
 pub(crate) const BI_CHANNELS: u32 = 2;
-/// Initial bidirectional stream limit, raised when the peer opens more than the channels need. quinn
-/// allocates state for every permitted stream (4 kB for the full limit), and most connections carry
-/// only gossip.
+/// Initial bidirectional stream limit, raised when the peer opens more than the channels need.
+/// quinn allocates state for every permitted stream (4 kB for the full limit), and most connections
+/// carry only gossip.
 pub(crate) const BI_STREAMS_INITIAL: u32 = BI_CHANNELS + 2;
 /// Priority of image transfer streams. Other streams have at least 0 and are sent first.
 pub(crate) const IMAGE_PRIORITY: i32 = -1;

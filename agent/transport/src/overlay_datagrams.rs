@@ -101,8 +101,8 @@ impl FrameRoutes {
         route.map_or(0, |route| lock(&route.state).open.len())
     }
 
-    /// Closes the connections for which `should_close` returns true, given the node and its certificate
-    /// chain.
+    /// Closes the connections for which `should_close` returns true, given the node and its
+    /// certificate chain.
     pub(crate) fn close_where(&self, should_close: impl Fn(&NodeId, &tls::PeerCertChain) -> bool) {
         let routes = lock(&self.by_node).clone();
         for (node, route) in routes {

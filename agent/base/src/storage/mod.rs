@@ -1,8 +1,8 @@
 //! Disk storage for the engine's two logs, and the lock on the data directory.
 //!
 //! `consensus/log` and `node/log` are preallocated files. The engine chooses the offsets and
-//! interprets the contents (`skep_control::wal::format`), including torn tails: after the last write, a
-//! log contains zeros or the remains of a torn write.
+//! interprets the contents (`skep_control::wal::format`), including torn tails: after the last
+//! write, a log contains zeros or the remains of a torn write.
 //!
 //! Invariants:
 //! - Data is durable before the caller is notified.

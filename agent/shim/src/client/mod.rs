@@ -61,8 +61,8 @@ pub struct Exec {
 /// Creates and starts a container in a new shim. Also returns the streams of the clients that
 /// attached before the start, in the order of `launch.early_clients`.
 ///
-/// The shim keeps `stored_fds` (at most three sockets) open until it exits. [`Shim::stored_sockets`] and
-/// [`crate::stored_listeners`] retrieve them.
+/// The shim keeps `stored_fds` (at most three sockets) open until it exits.
+/// [`Shim::stored_sockets`] and [`crate::stored_listeners`] retrieve them.
 ///
 /// # Errors
 /// The container did not start. Only `task_dir` remains.

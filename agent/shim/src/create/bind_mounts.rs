@@ -69,8 +69,8 @@ pub(crate) fn clone_deferred(inputs: &SpecInputs) -> Result<Vec<DeferredMount>> 
     Ok(all)
 }
 
-/// Attaches the deferred mounts in the mount namespace of the created, not yet started process `pid`. The caller
-/// must be single-threaded and must not use relative paths.
+/// Attaches the deferred mounts in the mount namespace of the created, not yet started process
+/// `pid`. The caller must be single-threaded and must not use relative paths.
 pub(super) fn attach_deferred(deferred: &[DeferredMount], pid: i32) -> Result<()> {
     if deferred.is_empty() {
         return Ok(());

@@ -22,8 +22,8 @@ const GZIP_MAGIC: [u8; 3] = [0x1f, 0x8b, 8];
 /// Compresses the full log files of the given tasks. Returns false if any could not be compressed.
 /// Blocks.
 ///
-/// `temp_path` is a temporary path on the same file system. It must be outside the task directories,
-/// which may be removed concurrently.
+/// `temp_path` is a temporary path on the same file system. It must be outside the task
+/// directories, which may be removed concurrently.
 pub fn compress_logs<'a>(task_dirs: impl IntoIterator<Item = &'a Path>, temp_path: &Path) -> bool {
     // Remove a leftover from a crash, even if there is nothing to compress.
     let _ = fs::remove_file(temp_path);

@@ -167,6 +167,8 @@ impl Writer {
     }
 
     fn flush(&mut self) -> std::io::Result<()> {
+        // The JSON file has no pending lines either: only the `json-file` driver has one, and that
+        // driver always stores records.
         if self.records.is_empty() {
             return Ok(());
         }

@@ -2,8 +2,8 @@
 //! input, reaps children and serves the control socket.
 //!
 //! Backpressure: if an attached client stops reading, the shim stops reading that process's output,
-//! which blocks the process, as under dockerd. After [`CLIENT_STALL_TIMEOUT`] the client is disconnected.
-//! Otherwise the container waits only while the log writer reports that it is full.
+//! which blocks the process, as under dockerd. After [`CLIENT_STALL_TIMEOUT`] the client is
+//! disconnected. Otherwise the container waits only while the log writer reports that it is full.
 //!
 //! A full or broken disk does not block the container. The output is lost, and the exit record
 //! reports the error.

@@ -208,8 +208,8 @@ async fn read_some(stream: &mut RecvStream, buffer: &mut [u8]) -> Result<usize, 
         .ok_or(FrameError::Truncated)
 }
 
-/// Runs `future` with a timeout, which yields `FrameError::Truncated`. Not an `async fn`, because that would
-/// store the future twice.
+/// Runs `future` with a timeout, which yields `FrameError::Truncated`. Not an `async fn`, because
+/// that would store the future twice.
 pub(crate) fn with_timeout<T>(
     timeout: Duration,
     future: impl Future<Output = Result<T, FrameError>>,

@@ -205,8 +205,8 @@ impl Identity {
     }
 
     /// Returns a copy of the vault, so that it can be changed without blocking readers of the
-    /// identity. Pass the result to [`Identity::set_vault`]. Only one change may be in progress at a
-    /// time.
+    /// identity. Pass the result to [`Identity::set_vault`]. Only one change may be in progress at
+    /// a time.
     pub fn vault(&self) -> Vault {
         self.vault.clone()
     }
@@ -231,8 +231,9 @@ impl Identity {
     }
 
     /// Validates a changed membership (certificate, CAs, managers or address). Returns `None` if
-    /// nothing changed. The caller writes the result and passes it to [`Identity::commit_membership`]. The
-    /// steps are separate so that a slow disk does not block readers of the identity.
+    /// nothing changed. The caller writes the result and passes it to
+    /// [`Identity::commit_membership`]. The steps are separate so that a slow disk does not block
+    /// readers of the identity.
     ///
     /// # Errors
     /// Fails if the certificate is not for this node's key and the given cluster.

@@ -4,8 +4,8 @@
 //! reports) and sync use a bidirectional stream: the first side with a message opens it, and the
 //! other replies on it. If both open one at once, each side writes on its own.
 //!
-//! **Invariant:** a node writes a channel on one stream at a time, which preserves order. It writes no
-//! message on a stream that the peer may still refuse.
+//! **Invariant:** a node writes a channel on one stream at a time, which preserves order. It writes
+//! no message on a stream that the peer may still refuse.
 
 use super::bidi_stream::StreamGuard;
 use super::connection::{Link, handle_stream_error};
@@ -19,8 +19,8 @@ use smol::Timer;
 use smol::future::or;
 use std::sync::Arc;
 
-/// Sends a channel's queued messages in order while this connection is current. Then waits for their
-/// acknowledgement before it releases the channel to the next connection.
+/// Sends a channel's queued messages in order while this connection is current. Then waits for
+/// their acknowledgement before it releases the channel to the next connection.
 pub(crate) async fn write(
     shared: &Arc<Shared>,
     peer: &PeerEntry,
@@ -178,8 +178,8 @@ async fn send_hello(
     codec::write_hello(send, link.version, StreamKind::Exchange(channel)).await
 }
 
-/// Sends a large message on its own stream if the channel does not need ordering. Returns the message
-/// if it must be sent on the channel's stream instead.
+/// Sends a large message on its own stream if the channel does not need ordering. Returns the
+/// message if it must be sent on the channel's stream instead.
 fn send_large(link: &Arc<Link>, channel: Channel, bytes: Vec<u8>) -> Option<Vec<u8>> {
     /// Lower than all channels.
     const PRIORITY: i32 = -1;

@@ -1,7 +1,7 @@
 //! One connection to an authenticated peer.
 //!
-//! One task drives the connection: it runs a writer for each channel and accepts incoming streams and
-//! datagrams. Each stream that the peer opens gets its own task, up to the stream limit.
+//! One task drives the connection: it runs a writer for each channel and accepts incoming streams
+//! and datagrams. Each stream that the peer opens gets its own task, up to the stream limit.
 
 use super::bidi_stream::{Stream, StreamGuard};
 use super::{PeerEntry, channels, superseded};
@@ -77,8 +77,8 @@ pub(super) fn is_expiry(reason: &ConnectionError) -> bool {
         if close.error_code == TransportErrorCode::crypto(CERTIFICATE_EXPIRED))
 }
 
-/// Returns the close reason for a node whose key is already in use at `first`. [`parse_duplicate_reason`]
-/// parses it.
+/// Returns the close reason for a node whose key is already in use at `first`.
+/// [`parse_duplicate_reason`] parses it.
 pub(crate) fn duplicate_reason(first: SocketAddr) -> String {
     format!("this node is at {first} already, with the same key")
 }
@@ -115,8 +115,8 @@ pub(crate) struct Link {
     /// Allows only one large frame to be read at a time.
     pub(crate) large_in: Semaphore,
     pub(crate) large_out: Arc<Semaphore>,
-    /// Send halves of the channel streams that the peer opened, kept until the channel has a message to
-    /// send.
+    /// Send halves of the channel streams that the peer opened, kept until the channel has a
+    /// message to send.
     pub(crate) reply_streams: Mutex<BTreeMap<Channel, SendStream>>,
     /// Set when another connection takes over.
     pub(super) superseded: OnceCell<()>,

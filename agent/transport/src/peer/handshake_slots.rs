@@ -86,7 +86,8 @@ impl<const N: usize> Drop for SlotPermit<N> {
     }
 }
 
-/// Returns the index of the slot to evict for `from`: the oldest one of the peer that holds the most.
+/// Returns the index of the slot to evict for `from`: the oldest one of the peer that holds the
+/// most.
 fn choose_victim(holders: &[Holder], from: IpAddr) -> Option<usize> {
     let mut counts: BTreeMap<(IpAddr, Option<IpAddr>), usize> = BTreeMap::new();
     for Holder { addr, .. } in holders {

@@ -36,8 +36,8 @@ pub(crate) struct PeerEntry {
     pub(crate) link_lock: smol::lock::Mutex<()>,
     /// Per-channel lock, held by the connection that writes the channel.
     writer_locks: [smol::lock::Mutex<()>; CHANNELS],
-    /// Wakes a channel's writer when a message is queued. A semaphore is used because a channel would
-    /// take 640 bytes.
+    /// Wakes a channel's writer when a message is queued. A semaphore is used because a channel
+    /// would take 640 bytes.
     wakeups: [Semaphore; CHANNELS],
 }
 
