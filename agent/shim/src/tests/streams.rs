@@ -110,22 +110,26 @@ async fn exec(shim: &Shim, spec: ExecSpec) -> (i32, Vec<Chunk>) {
     (shim.wait_exec(&id).await.unwrap(), chunks)
 }
 
+/// Returns an exec that runs a shell script.
+fn shell_exec(id: &str, script: &str) -> ExecSpec {
+    ExecSpec {
+        id: id.to_owned(),
+        args: ["sh", "-c", script].map(str::to_owned).to_vec(),
+        env: vec!["B=2".to_owned()],
+        attach: STDOUT_AND_STDERR,
+        ..ExecSpec::default()
+    }
+}
+
 #[test]
 fn execs_run_in_the_container_and_are_confined() {
     let mut fixture = fixture(&["sleep", "60"]);
     fixture.launch.inputs.create.config.env = vec!["A=1".to_owned()];
     smol::future::block_on(async {
         let shim = launch(fixture.launch.clone(), Vec::new()).await.unwrap().0;
-        let spec = |id: &str, script: &str| ExecSpec {
-            id: id.to_owned(),
-            args: ["sh", "-c", script].map(str::to_owned).to_vec(),
-            env: vec!["B=2".to_owned()],
-            attach: STDOUT_AND_STDERR,
-            ..ExecSpec::default()
-        };
         let (code, chunks) = exec(
             &shim,
-            spec(
+            shell_exec(
                 "one",
                 "env; cat /proc/self/status; ls /proc/self/fd; id >&2; exit 3",
             ),
@@ -149,7 +153,7 @@ fn execs_run_in_the_container_and_are_confined() {
         let user = ExecSpec {
             user: "web:staff".to_owned(),
             working_dir: "/tmp".to_owned(),
-            ..spec("two", "id; pwd")
+            ..shell_exec("two", "id; pwd")
         };
         let (code, chunks) = exec(&shim, user).await;
         assert_eq!(
@@ -159,17 +163,27 @@ fn execs_run_in_the_container_and_are_confined() {
 
         let privileged = ExecSpec {
             privileged: true,
-            ..spec("three", "grep CapEff /proc/self/status")
+            ..shell_exec("three", "grep CapEff /proc/self/status")
         };
         let (_, chunks) = exec(&shim, privileged).await;
         let all = format!("CapEff:\t{:016x}\n", crate::cgroup::bounding_set().0);
         assert_eq!(text(&chunks, Source::Stdout), all);
 
+        shim.signal(libc::SIGKILL, false).await.unwrap();
+        shim.wait().await.unwrap();
+    });
+}
+
+#[test]
+fn execs_have_their_own_stdio_and_failures() {
+    let fixture = fixture(&["sleep", "60"]);
+    smol::future::block_on(async {
+        let shim = launch(fixture.launch.clone(), Vec::new()).await.unwrap().0;
         let tty = ExecSpec {
             tty: true,
             height: 11,
             width: 22,
-            ..spec("four", "sleep 0.1; tty; stty size")
+            ..shell_exec("four", "sleep 0.1; tty; stty size")
         };
         let (_, chunks) = exec(&shim, tty).await;
         assert!(
@@ -197,7 +211,7 @@ fn execs_run_in_the_container_and_are_confined() {
                 stdin: true,
                 ..STDOUT_AND_STDERR
             },
-            ..spec("six", "cat")
+            ..shell_exec("six", "cat")
         };
         let running = shim.exec(stdin).await.unwrap();
         let mut input = running.streams.stdin.unwrap();
