@@ -10,9 +10,10 @@
 
 use super::host_info::create_dir_in_root;
 use super::rootfs::open_in_root;
-use super::seccomp_executor::os_error_text;
+use crate::failure::{io_failure, os_error_text, start_failure};
+use crate::protocol::StartFailure;
+use oci_spec::runtime::{self, Spec};
 use rustix::fs::{FileType, Mode, OFlags};
-use serde_json::{Value, json};
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -22,14 +23,6 @@ use std::path::{Component, Path, PathBuf};
 /// Maximum number of symlinks in one path, as in the kernel.
 const SYMLINKS_MAX: usize = 40;
 const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
-
-/// Why the container cannot start.
-#[derive(Debug)]
-pub(super) struct MountError {
-    pub(super) message: String,
-    /// A directory was to be mounted on a file, or the reverse.
-    pub(super) is_mismatch: bool,
-}
 
 /// The container's file tree as it will be after the mounts so far.
 struct MountTree {
@@ -49,10 +42,10 @@ struct Mount {
 /// Returns the working directory if it lies in a tmpfs, where it can be created only
 /// after the mount. The spec then names the tmpfs itself.
 pub(super) fn prepare(
-    spec: &mut Value,
+    spec: &mut Spec,
     root: &Path,
     layers: &[PathBuf],
-) -> Result<Option<PathBuf>, MountError> {
+) -> Result<Option<PathBuf>, StartFailure> {
     let mut tree = MountTree {
         root: Mount {
             target: "/".into(),
@@ -61,39 +54,55 @@ pub(super) fn prepare(
         },
         mounts: Vec::new(),
     };
-    for mount in spec["mounts"].as_array_mut().into_iter().flatten() {
-        let text = |key: &str| mount[key].as_str().unwrap_or_default().to_owned();
-        let (source, destination) = (text("source"), text("destination"));
-        tree.add(mount, layers).map_err(|e| MountError {
-            message: format!(
-                "error mounting {source:?} to rootfs at {destination:?}: {}",
-                os_error_text(&e)
-            ),
-            is_mismatch: e.kind() == io::ErrorKind::NotADirectory,
-        })?;
+    for mount in spec.mounts_mut().iter_mut().flatten() {
+        let source = mount.source().clone().unwrap_or_default();
+        let destination = mount.destination().clone();
+        tree.add(mount, layers)
+            .map_err(|e| mount_failure(&source, &destination, &e))?;
     }
-    let requested = PathBuf::from(spec["process"]["cwd"].as_str().unwrap_or("/"));
-    let failed = |e: io::Error| MountError {
-        message: format!("cannot mkdir: {requested:?}: {}", os_error_text(&e)),
-        is_mismatch: false,
+    let Some(process) = spec.process_mut() else {
+        return Ok(None);
+    };
+    let requested = process.cwd().clone();
+    let failed = |e: io::Error| {
+        let reason = format!("cannot mkdir: {requested:?}: {}", os_error_text(&e));
+        io_failure(false, &e, &reason)
     };
     let cwd = tree.resolve(&requested).map_err(failed)?;
     let (mount, relative) = tree.locate(&cwd);
     let is_deferred = mount.source.is_none() && !relative.as_os_str().is_empty();
     mount.create(relative, true).map_err(failed)?;
-    spec["process"]["cwd"] =
-        json!(if is_deferred { &mount.target } else { &cwd }.to_string_lossy());
+    process.set_cwd(spec_path(if is_deferred { &mount.target } else { &cwd }));
     Ok(is_deferred.then_some(cwd))
 }
 
+fn mount_failure(source: &Path, destination: &Path, error: &io::Error) -> StartFailure {
+    let cause = os_error_text(error);
+    let reason = format!("error mounting {source:?} to rootfs at {destination:?}: {cause}");
+    if error.kind() != io::ErrorKind::NotADirectory {
+        return io_failure(false, error, &reason);
+    }
+    // Docker uses 127 for this case only; other "not a directory" errors give 126.
+    let mut failure = start_failure(false, 127, &reason);
+    failure.message += ": Are you trying to mount a directory onto a file (or vice-versa)? \
+                        Check if the specified host path exists and is the expected type";
+    failure
+}
+
+/// Converts a resolved path for the spec. JSON holds only UTF-8, but a symlink may hold any bytes.
+pub(super) fn spec_path(path: &Path) -> PathBuf {
+    path.to_string_lossy().into_owned().into()
+}
+
 impl MountTree {
-    fn add(&mut self, mount: &mut Value, layers: &[PathBuf]) -> io::Result<()> {
-        let path = |key: &str| PathBuf::from(mount[key].as_str().unwrap_or_default());
-        let target = self.resolve(&path("destination"))?;
+    fn add(&mut self, mount: &mut runtime::Mount, layers: &[PathBuf]) -> io::Result<()> {
+        let target = self.resolve(mount.destination())?;
         if target.parent().is_none() {
             return Err(io::Error::other("the destination is a symlink to /"));
         }
-        let source = (mount["type"] == "bind").then(|| path("source"));
+        let kind = mount.typ().as_deref();
+        let (is_bind, is_tmpfs) = (kind == Some("bind"), kind == Some("tmpfs"));
+        let source = mount.source().clone().filter(|_| is_bind);
         let metadata = source.as_deref().map(std::fs::metadata).transpose()?;
         let (parent, relative) = self.locate(&target);
         // A mount point that an earlier run created has no mode worth keeping.
@@ -101,14 +110,13 @@ impl MountTree {
             || layers.iter().any(|layer| open_in(layer, relative).is_ok());
         let covered = parent.mode(relative).filter(|_| preexists);
         parent.create(relative, metadata.is_none_or(|entry| entry.is_dir()))?;
-        mount["destination"] = json!(target.to_string_lossy());
-        let is_tmpfs = mount["type"] == "tmpfs";
+        mount.set_destination(spec_path(&target));
         let mut is_read_only = false;
-        if let Some(options) = mount["options"].as_array_mut() {
-            is_read_only = options.contains(&json!("ro"));
+        if let Some(options) = mount.options_mut() {
+            is_read_only = options.iter().any(|option| option == "ro");
             // Insert first, so that the user's own `mode=` takes precedence.
             if let Some(mode) = covered.filter(|_| is_tmpfs) {
-                options.insert(0, json!(format!("mode={:o}", mode & 0o7777)));
+                options.insert(0, format!("mode={:o}", mode & 0o7777));
             }
         }
         self.mounts.push(Mount {

@@ -2,8 +2,8 @@
 //! input, reaps children and serves the control socket.
 //!
 //! Backpressure: if an attached client stops reading, the shim stops reading that process's output,
-//! which blocks the process, as under dockerd. After [`CLIENT_STALL_TIMEOUT`] the client is disconnected.
-//! Otherwise the container waits only while the log writer reports that it is full.
+//! which blocks the process, as under dockerd. After [`CLIENT_STALL_TIMEOUT`] the client is
+//! disconnected. Otherwise the container waits only while the log writer reports that it is full.
 //!
 //! A full or broken disk does not block the container. The output is lost, and the exit record
 //! reports the error.
@@ -23,12 +23,12 @@ use crate::protocol::{
 use crate::{cgroup, logs, sys};
 use connection::{Client, ClientState};
 use fencing::LeaseWatchdog;
+use heapless::HistoryBuf;
 use rustix::event::{PollFd, PollFlags, Timespec};
-use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
+use rustix::net::{self, SocketFlags};
 use skep_base::resident_pages;
-use std::collections::VecDeque;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use stdio::ProcessIo;
 
@@ -67,33 +67,6 @@ pub(crate) fn unix_nanos() -> i64 {
     now.tv_sec
         .saturating_mul(1_000_000_000)
         .saturating_add(now.tv_nsec)
-}
-
-/// Returns true if a shim listens for this container, even if its backlog is full.
-pub(crate) fn is_listening(run_dir: &Path, id: &str) -> bool {
-    match crate::client::dial(run_dir, id) {
-        Err(error) => error == rustix::io::Errno::AGAIN,
-        Ok(_) => true,
-    }
-}
-
-/// Binds the control socket and starts listening.
-pub(crate) fn bind(run_dir: &Path, id: &str) -> std::io::Result<OwnedFd> {
-    let name = format!("{id}.sock");
-    // Bind a relative name: the full path may be too long for a socket address.
-    std::env::set_current_dir(run_dir)?;
-    let _ = std::fs::remove_file(&name);
-    let socket = net::socket_with(
-        AddressFamily::UNIX,
-        SocketType::SEQPACKET,
-        SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
-        None,
-    )?;
-    net::bind(&socket, &net::SocketAddrUnix::new(name.as_str())?)?;
-    rustix::fs::chmod(&name, rustix::fs::Mode::from_raw_mode(0o600))?;
-    net::listen(&socket, 32)?;
-    std::env::set_current_dir("/")?;
-    Ok(socket)
 }
 
 /// A process whose stdio this shim holds.
@@ -141,9 +114,12 @@ pub(crate) struct Monitor {
     pub(super) log: Option<logs::Writer>,
     pub(super) processes: Vec<Process>,
     pub(super) starting: Vec<PendingExec>,
+    /// At most [`CLIENTS_MAX`]. Not a `heapless::Vec`, which would take about 20 kB in every shim.
     pub(super) clients: Vec<Client>,
-    pub(super) finished: VecDeque<(String, i32)>,
-    pub(super) early_exits: VecDeque<(i32, i32)>,
+    /// ID and exit code of the latest execs, for late wait requests.
+    pub(super) finished: HistoryBuf<(String, i32), FINISHED_MAX>,
+    /// PID and exit code of the latest unknown children.
+    pub(super) early_exits: HistoryBuf<(i32, i32), EARLY_EXITS_MAX>,
     pub(super) last_id: u64,
     pub(super) error: String,
     pub(super) lease: Option<LeaseWatchdog>,
@@ -187,8 +163,8 @@ impl Monitor {
             }],
             starting: Vec::new(),
             clients: Vec::new(),
-            finished: VecDeque::new(),
-            early_exits: VecDeque::new(),
+            finished: HistoryBuf::new(),
+            early_exits: HistoryBuf::new(),
             last_id: CONTAINER,
             error,
             lease: launch.lease.clone().map(LeaseWatchdog::new),
@@ -231,7 +207,7 @@ impl Monitor {
                     }
                     Token::ErrorPipe(number) => self.finish_exec_start(number),
                     Token::Client(id) => self.handle_client(id, ready, &mut buffer),
-                    // Handled by `log.send()` below, together with retries.
+                    // Handled by `flush_remote` below, together with retries.
                     Token::Log => {}
                 }
             }
@@ -246,7 +222,7 @@ impl Monitor {
         self.processes.iter_mut().find(|p| p.number == number)
     }
 
-    /// Polls and returns the ready descriptors. Returns none after the timeout `timeout`, which is
+    /// Polls and returns the ready descriptors. Returns none after `timeout`, which is
     /// at most one second.
     fn poll(&self, timeout: Option<Timespec>) -> Vec<(Token, PollFlags)> {
         let mut fds = vec![
@@ -420,12 +396,7 @@ impl Monitor {
                 // Do not record unknown PIDs here: the kernel reuses them, and a later exec could
                 // appear to have exited already.
                 None if self.starting.is_empty() => {}
-                None => {
-                    self.early_exits.push_back((pid, code));
-                    if self.early_exits.len() > EARLY_EXITS_MAX {
-                        self.early_exits.pop_front();
-                    }
-                }
+                None => self.early_exits.write((pid, code)),
             }
         }
         ended
@@ -457,15 +428,7 @@ impl Monitor {
             }
         }
         self.clients.retain(|c| !c.is_dead());
-        self.record_exec_exit(process.exec_id, code);
-    }
-
-    /// Stores an exec's exit code for late wait requests.
-    pub(super) fn record_exec_exit(&mut self, exec: String, code: i32) {
-        self.finished.push_back((exec, code));
-        if self.finished.len() > FINISHED_MAX {
-            self.finished.pop_front();
-        }
+        self.finished.write((process.exec_id, code));
     }
 
     /// Handles the container's exit: writes the exit record, cleans up, notifies clients and exits.
