@@ -7,7 +7,7 @@
 //! body of unknown length or a protocol upgrade, everything passes through unchanged.
 
 use super::body::copy_into;
-use super::server::HEAD_BYTES_MAX;
+use super::request::HEAD_BYTES_MAX;
 use hyper::body::Bytes;
 use smol::io::{AsyncRead, AsyncWrite};
 use std::io;

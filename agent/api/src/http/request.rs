@@ -24,6 +24,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+/// Maximum size of a request head and of the read buffer.
+pub(super) const HEAD_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of a JSON body. The largest valid one is a 1000 KiB config in base64 (1.4 MB).
 pub(crate) const JSON_BYTES_MAX: usize = 4 << 20;
 /// A larger body needs a permit: see [`RequestBody::acquire_large_permit`].

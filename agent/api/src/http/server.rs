@@ -7,7 +7,7 @@ use super::body::RequestBody;
 use super::connection_limit::{CONNECTIONS_MAX, ConnectionLimiter, Overflow, TCP_CONNECTIONS_MAX};
 use super::disconnect::wait_for_disconnect;
 use super::lenient_uri::EscapingStream;
-use super::request::{Origin, RawRequest};
+use super::request::{HEAD_BYTES_MAX, Origin, RawRequest};
 use super::response::{self, Reply};
 use super::router::Router;
 use crate::proxy::{self, RemoteExecs};
@@ -39,8 +39,6 @@ const TLS_PORT: u16 = 2376;
 /// Timeout from the start of a connection, or its last response, to the end of the next request
 /// head. Disconnects slow and idle clients. Go's clients keep idle connections for at most 90 s.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum size of a request head and of the read buffer.
-pub(super) const HEAD_BYTES_MAX: usize = 64 << 10;
 /// How long in-flight responses may take to finish at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 /// Delay after a failed accept (such as running out of descriptors), to avoid a busy loop.
