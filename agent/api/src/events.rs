@@ -7,10 +7,11 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use crate::{proxy, time};
 use hyper::body::Bytes;
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_backend::{Backend, Event, EventKind, SwarmState};
 use skep_base::error::{Error, Result};
 use skep_control::model::{SECOND, WallTime};
+use skep_types::system::{self, Actor};
 use smol::future::FutureExt as _;
 use smol::stream::{Stream, StreamExt};
 use std::collections::BTreeMap;
@@ -73,7 +74,7 @@ async fn events<B: Backend>(call: Call<B>) -> Result<Reply> {
             is_trusted || !matches!(event.kind, EventKind::Secret | EventKind::Config)
         })
         .filter(move |event| (event.swarm || !only_swarm) && matches_filters(&filters, event))
-        .map(|event| Ok(response::json_line(&event_json(&event))));
+        .map(|event| Ok(response::json_line(&event_body(event))));
     let swarm = call.node.info().await.swarm;
     let is_worker = swarm.state == SwarmState::Active && !swarm.manager;
     if only_swarm || !is_worker || !wants_swarm {
@@ -172,9 +173,10 @@ impl<B: Backend> LeaderWatch<B> {
 
     /// Returns false for a duplicate event. Advances `since` so that a reconnect resumes after it.
     fn record_line(&mut self, line: &[u8]) -> bool {
-        let event = serde_json::from_slice::<Value>(line).unwrap_or_default();
-        let time = event.get("timeNano").and_then(Value::as_i64);
-        self.since = time.map_or(self.since, |time| Some(WallTime(time + 1)));
+        let event: system::Event = serde_json::from_slice(line).unwrap_or_default();
+        if event.time_nano != 0 {
+            self.since = Some(WallTime(event.time_nano.saturating_add(1)));
+        }
         self.tracker.record(&event)
     }
 
@@ -214,17 +216,16 @@ struct NodeEventTracker(BTreeMap<(String, &'static str), String>);
 
 impl NodeEventTracker {
     /// Records an event and returns false if it repeats the last reported value.
-    fn record(&mut self, event: &Value) -> bool {
-        let text = |path: &str| event.pointer(path).and_then(Value::as_str);
-        let id = text("/Actor/ID").unwrap_or_default();
-        if text("/Action") == Some("remove") {
+    fn record(&mut self, event: &system::Event) -> bool {
+        let id = &event.actor.id;
+        if event.action == "remove" {
             self.0.retain(|(node, _), _| node != id);
         }
         // No event has both attributes.
         for attribute in ["state.new", "leader.new"] {
-            if let Some(now) = text(&format!("/Actor/Attributes/{attribute}")) {
+            if let Some(now) = event.actor.attributes.get(attribute) {
                 let before = self.0.insert((id.to_owned(), attribute), now.to_owned());
-                return before.as_deref() != Some(now);
+                return before.as_ref() != Some(now);
             }
         }
         true
@@ -274,7 +275,6 @@ fn matches_filters(filters: &Filters, event: &Event) -> bool {
             || bare(event_image) == value
             || bare(&event.id) == value
     };
-    let network = |value: &str| object(value);
     // The image filter applies to both container and image events.
     let matches_image = !filters.contains("image")
         || matches!(event.kind, EventKind::Image | EventKind::Container)
@@ -285,11 +285,11 @@ fn matches_filters(filters: &Filters, event: &Event) -> bool {
         && filters.matches_exact("scope", scope(event))
         && filters.matches_labels("label", &event.attributes)
         && matches_image
-        && matches_kind("network", &network)
         && [
             "config",
             "container",
             "daemon",
+            "network",
             "node",
             "plugin",
             "secret",
@@ -311,31 +311,31 @@ fn scope(event: &Event) -> &'static str {
     if event.swarm { "swarm" } else { "local" }
 }
 
-fn event_json(event: &Event) -> Value {
-    let mut value = json!({
-        "Type": event.kind.as_str(),
-        "Action": event.action,
-        "Actor": {"ID": event.id, "Attributes": event.attributes},
-        "scope": scope(event),
-        "time": event.time.0.div_euclid(SECOND),
-        "timeNano": event.time.0,
-    });
-    // Legacy fields, which exist only for container and image events.
-    if let Some(members) = value.as_object_mut() {
-        if matches!(event.kind, EventKind::Container | EventKind::Image) {
-            members.insert("status".into(), event.action.as_str().into());
-            members.insert("id".into(), event.id.as_str().into());
-        }
-        if let (EventKind::Container, Some(image)) = (event.kind, event.attributes.get("image")) {
-            members.insert("from".into(), image.as_str().into());
-        }
+fn event_body(event: Event) -> system::Event {
+    let has_legacy_fields = matches!(event.kind, EventKind::Container | EventKind::Image);
+    let image = event.attributes.get("image");
+    system::Event {
+        from: image
+            .filter(|_| event.kind == EventKind::Container)
+            .cloned(),
+        id: has_legacy_fields.then(|| event.id.clone()),
+        status: has_legacy_fields.then(|| event.action.clone()),
+        kind: event.kind.as_str().to_owned(),
+        scope: scope(&event).to_owned(),
+        time: event.time.seconds(),
+        time_nano: event.time.0,
+        action: event.action,
+        actor: Actor {
+            attributes: event.attributes,
+            id: event.id,
+        },
     }
-    value
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::Value;
 
     fn event() -> Event {
         let pairs = [
@@ -384,7 +384,7 @@ mod tests {
     #[test]
     fn event_json_has_current_and_legacy_fields() {
         assert_eq!(
-            event_json(&event()),
+            serde_json::to_value(event_body(event())).unwrap(),
             json!({
                 "Type": "container", "Action": "exec_start: sh", "status": "exec_start: sh",
                 "Actor": {"ID": "abc", "Attributes":
@@ -412,7 +412,8 @@ mod tests {
         let mut tracker = NodeEventTracker::default();
         let mut is_reported = |action: &str, attributes: Value| {
             let actor = json!({"ID": "n", "Attributes": attributes});
-            tracker.record(&json!({"Action": action, "Actor": actor}))
+            let event = json!({"Action": action, "Actor": actor});
+            tracker.record(&serde_json::from_value(event).unwrap())
         };
         let (down, ready) = (json!({"state.new": "down"}), json!({"state.new": "ready"}));
         assert!(is_reported("update", down.clone()));

@@ -6,11 +6,17 @@ use crate::http::router::Router;
 use crate::{API_VERSION, API_VERSION_MIN, containers, time};
 use hyper::Method;
 use hyper::header::{CACHE_CONTROL, HeaderValue, PRAGMA};
-use serde_json::{Value, json};
+use serde_json::Value;
 use skep_backend::{Backend, ContainerStatus, Controllers, NodeInfo, SwarmState};
 use skep_base::VERSION;
 use skep_base::error::{Error, Result};
+use skep_control::model::Labels;
 use skep_images::registry::Registries;
+use skep_types::system::{
+    Component, DiskUsage, IndexInfo, Info, Platform, Plugins, RegistryConfig, RemoteManager,
+    Runtime, SwarmInfo, Version,
+};
+use std::collections::BTreeMap;
 
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/_ping", ping);
@@ -53,195 +59,172 @@ fn go_arch() -> &'static str {
 }
 
 async fn version<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let info = call.node.info().await;
-    let engine = json!({
-        "ApiVersion": API_VERSION,
-        "Arch": go_arch(),
-        "BuildTime": "",
-        "Experimental": "false",
-        "GitCommit": "",
-        "GoVersion": "",
-        "KernelVersion": info.kernel_version,
-        "MinAPIVersion": API_VERSION_MIN,
-        "Os": "linux",
+    let mut version = Version {
+        api_version: API_VERSION.into(),
+        arch: go_arch().into(),
+        kernel_version: call.node.info().await.kernel_version,
+        min_api_version: API_VERSION_MIN.into(),
+        os: "linux".into(),
+        platform: Platform {
+            name: "skep".into(),
+        },
+        version: VERSION.into(),
+        ..Version::default()
+    };
+    let details = version.engine_details().into_iter();
+    let details: Labels = details
+        .chain([
+            ("Experimental", "false"),
+            ("KernelVersion", &version.kernel_version),
+        ])
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .collect();
+    version.components.push(Component {
+        details,
+        name: Component::ENGINE.into(),
+        version: VERSION.into(),
     });
-    Ok(response::json(&json!({
-        "Platform": {"Name": "skep"},
-        "Components": [{"Name": "Engine", "Version": VERSION, "Details": engine}],
-        "Version": VERSION,
-        "ApiVersion": API_VERSION,
-        "MinAPIVersion": API_VERSION_MIN,
-        "GitCommit": "",
-        "GoVersion": "",
-        "Os": "linux",
-        "Arch": go_arch(),
-        "KernelVersion": info.kernel_version,
-        "BuildTime": "",
-    })))
+    Ok(response::json(&version))
 }
 
 async fn info<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let mut info = call.node.info().await;
+    let mut node = call.node.info().await;
     let disk = call.node.disk_error().await;
-    info.warnings
+    node.warnings
         .extend(disk.map(|text| format!("{}{text}", skep_base::error::DISK_WARNING)));
-    let mut counts = Counts::default();
+    let registries = call.node.images().registries();
+    let proxies = registries.proxies().masked();
+    let mut info = Info {
+        http_proxy: proxies.http,
+        https_proxy: proxies.https,
+        no_proxy: proxies.no_proxy,
+        registry_config: registry_config(registries),
+        swarm: swarm_info(&call.node, &node).await,
+        ..host_info(&node)
+    };
     for container in call.node.containers(false).await {
-        counts.total += 1;
+        info.containers += 1;
         match container.state.status {
-            ContainerStatus::Running | ContainerStatus::Restarting => counts.running += 1,
-            ContainerStatus::Paused => counts.paused += 1,
-            _ => counts.stopped += 1,
+            ContainerStatus::Running | ContainerStatus::Restarting => info.containers_running += 1,
+            ContainerStatus::Paused => info.containers_paused += 1,
+            _ => info.containers_stopped += 1,
         }
     }
     // This can block: writers hold the image table's lock during fsync on a slow disk.
     let images = call.node.images().clone();
-    counts.images = skep_base::threads::unblock(move || images.count()).await;
-    let mut value = info_json(&info, &counts);
-    merge(&mut value, machine_json(&info));
-    merge(&mut value, registries_json(call.node.images().registries()));
-    merge(
-        &mut value,
-        json!({"Swarm": swarm_json(&call.node, &info).await}),
-    );
-    Ok(response::json(&value))
+    info.images = skep_base::threads::unblock(move || images.count()).await;
+    Ok(response::json(&info))
 }
 
-fn registries_json(registries: &Registries) -> Value {
+fn registry_config(registries: &Registries) -> RegistryConfig {
     let mirrors: Vec<String> = registries.mirrors().collect();
-    let (cidrs, hosts): (Vec<&String>, Vec<_>) = registries
-        .insecure()
-        .iter()
-        .partition(|entry| entry.contains('/'));
-    let mut indexes = json!({"docker.io": {
-        "Name": "docker.io", "Mirrors": mirrors, "Secure": true, "Official": true
-    }});
-    for host in hosts {
-        indexes[host] = json!({"Name": host, "Mirrors": [], "Secure": false, "Official": false});
+    let hub = IndexInfo {
+        mirrors: mirrors.clone(),
+        name: "docker.io".into(),
+        official: true,
+        secure: true,
+    };
+    let mut config = RegistryConfig {
+        index_configs: BTreeMap::from([(hub.name.clone(), hub)]),
+        insecure_registry_cidrs: vec!["::1/128".into(), "127.0.0.0/8".into()],
+        mirrors,
+    };
+    for entry in registries.insecure() {
+        if entry.contains('/') {
+            config.insecure_registry_cidrs.push(entry.clone());
+        } else {
+            let index = IndexInfo {
+                name: entry.clone(),
+                ..IndexInfo::default()
+            };
+            config.index_configs.insert(entry.clone(), index);
+        }
     }
-    let loopback = ["::1/128", "127.0.0.0/8"].into_iter();
-    let cidrs: Vec<&str> = loopback
-        .chain(cidrs.into_iter().map(String::as_str))
-        .collect();
-    let proxies = registries.proxies().masked();
-    json!({"HttpProxy": proxies.http, "HttpsProxy": proxies.https, "NoProxy": proxies.no_proxy,
-      "RegistryConfig": {
-        "InsecureRegistryCIDRs": cidrs,
-        "IndexConfigs": indexes,
-        "Mirrors": (!mirrors.is_empty()).then_some(mirrors),
-    }})
+    config
 }
 
-#[derive(Default)]
-struct Counts {
-    total: usize,
-    running: usize,
-    paused: usize,
-    stopped: usize,
-    images: usize,
-}
-
-fn merge(into: &mut Value, from: Value) {
-    if let (Value::Object(into), Value::Object(from)) = (into, from) {
-        into.extend(from);
-    }
-}
-
-/// Returns the mostly constant fields of `info` and the object counts.
-fn info_json(info: &NodeInfo, counts: &Counts) -> Value {
-    json!({
-        "ID": info.id,
-        "Containers": counts.total,
-        "ContainersRunning": counts.running,
-        "ContainersPaused": counts.paused,
-        "ContainersStopped": counts.stopped,
-        "Images": counts.images,
-        "Driver": "overlay2",
-        "DriverStatus": [
-            ["Backing Filesystem", info.backing_filesystem],
-            ["Supports d_type", "true"],
-            ["Using metacopy", "false"],
-            ["Native Overlay Diff", "true"],
-            ["userxattr", "false"],
-        ],
-        "Plugins": {
-            "Volume": ["local"],
-            "Network": skep_backend::NETWORK_DRIVERS,
-            "Authorization": null,
-            "Log": skep_backend::LOG_DRIVERS,
-        },
-        "Debug": log::max_level() >= log::LevelFilter::Debug,
-        "NFd": std::fs::read_dir("/proc/self/fd").map_or(-1, |fds| fds.count() as i64),
-        "NGoroutines": std::fs::read_dir("/proc/self/task").map_or(-1, |tasks| tasks.count() as i64),
-        "NEventsListener": 0,
-        "SystemTime": time::now(),
-        "LoggingDriver": "json-file",
-        "CgroupDriver": "cgroupfs",
-        "IndexServerAddress": "https://index.docker.io/v1/",
-        "GenericResources": null,
-        "ExperimentalBuild": false,
-        "ServerVersion": VERSION,
-        "Runtimes": {"runc": {"path": "skep shim"}},
-        "DefaultRuntime": "runc",
+/// Returns the members of `info` that describe the agent process and are the same on every host.
+fn agent_info() -> Info {
+    let count_entries = |dir| std::fs::read_dir(dir).map_or(-1, |entries| entries.count() as i64);
+    let runtime = Runtime {
+        path: "skep shim".into(),
+    };
+    Info {
+        cgroup_driver: "cgroupfs".into(),
+        debug: log::max_level() >= log::LevelFilter::Debug,
+        default_runtime: "runc".into(),
+        driver: "overlay2".into(),
+        file_descriptors: count_entries("/proc/self/fd"),
+        goroutines: count_entries("/proc/self/task"),
+        index_server_address: "https://index.docker.io/v1/".into(),
+        init_binary: "skep".into(),
         // Containers always outlive the agent.
-        "LiveRestoreEnabled": true,
-        "Isolation": "",
-        "InitBinary": "skep",
-        "ContainerdCommit": {"ID": ""},
-        "RuncCommit": {"ID": ""},
-        "InitCommit": {"ID": ""},
-        "SecurityOptions": security_options(info),
-        "CDISpecDirs": null,
-    })
-}
-
-fn security_options(info: &NodeInfo) -> Vec<&'static str> {
-    let mut options = vec!["name=seccomp,profile=builtin"];
-    if info.cgroup_version >= 2 {
-        options.push("name=cgroupns");
+        live_restore_enabled: true,
+        logging_driver: "json-file".into(),
+        os_type: "linux".into(),
+        plugins: Plugins {
+            authorization: Vec::new(),
+            log: skep_backend::LOG_DRIVERS.map(String::from).into(),
+            network: skep_backend::NETWORK_DRIVERS.map(String::from).into(),
+            volume: vec!["local".into()],
+        },
+        runtimes: BTreeMap::from([("runc".into(), runtime)]),
+        server_version: VERSION.into(),
+        system_time: time::now().to_string(),
+        ..Info::default()
     }
-    options
 }
 
-fn machine_json(info: &NodeInfo) -> Value {
-    let controllers = info.controllers;
-    let labels: Vec<String> = info
-        .labels
-        .iter()
-        .map(|(k, v)| format!("{k}={v}"))
-        .collect();
-    let mut warnings = info.warnings.clone();
-    warnings.extend(
-        missing_controller_warnings(controllers, info.cgroup_version)
-            .into_iter()
-            .map(str::to_owned),
-    );
-    if !info.ipv4_forwarding {
+/// Returns [`agent_info`] with the members that describe the host and its kernel.
+fn host_info(node: &NodeInfo) -> Info {
+    let controllers = node.controllers;
+    let mut warnings = node.warnings.clone();
+    let missing = missing_controller_warnings(controllers, node.cgroup_version);
+    warnings.extend(missing.into_iter().map(str::to_owned));
+    if !node.ipv4_forwarding {
         warnings.push("WARNING: IPv4 forwarding is disabled".into());
     }
-    json!({
-        "MemoryLimit": controllers.memory,
-        "SwapLimit": controllers.swap,
-        "CpuCfsPeriod": controllers.cpu_quota,
-        "CpuCfsQuota": controllers.cpu_quota,
-        "CPUShares": controllers.cpu_shares,
-        "CPUSet": controllers.cpuset,
-        "PidsLimit": controllers.pids,
-        "OomKillDisable": controllers.oom_kill_disable,
-        "IPv4Forwarding": info.ipv4_forwarding,
-        "CgroupVersion": info.cgroup_version.to_string(),
-        "KernelVersion": info.kernel_version,
-        "OperatingSystem": info.operating_system,
-        "OSVersion": info.os_version,
-        "OSType": "linux",
-        "Architecture": info.machine,
-        "NCPU": info.cpus,
-        "MemTotal": info.memory,
-        "DockerRootDir": info.data_dir,
-        "Name": info.hostname,
-        "Labels": labels,
-        "Warnings": if warnings.is_empty() { Value::Null } else { json!(warnings) },
-    })
+    let mut security_options = vec!["name=seccomp,profile=builtin".to_owned()];
+    if node.cgroup_version >= 2 {
+        security_options.push("name=cgroupns".into());
+    }
+    let driver_status = [
+        ("Backing Filesystem", node.backing_filesystem.as_str()),
+        ("Supports d_type", "true"),
+        ("Using metacopy", "false"),
+        ("Native Overlay Diff", "true"),
+        ("userxattr", "false"),
+    ];
+    Info {
+        architecture: node.machine.clone(),
+        cgroup_version: node.cgroup_version.to_string(),
+        cpu_cfs_period: controllers.cpu_quota,
+        cpu_cfs_quota: controllers.cpu_quota,
+        cpu_set: controllers.cpuset,
+        cpu_shares: controllers.cpu_shares,
+        cpus: node.cpus,
+        docker_root_dir: node.data_dir.clone(),
+        driver_status: driver_status.map(|(k, v)| (k.into(), v.into())).into(),
+        id: node.id.clone(),
+        ipv4_forwarding: node.ipv4_forwarding,
+        kernel_version: node.kernel_version.clone(),
+        labels: node
+            .labels
+            .iter()
+            .map(|(k, v)| format!("{k}={v}"))
+            .collect(),
+        mem_total: node.memory,
+        memory_limit: controllers.memory,
+        name: node.hostname.clone(),
+        oom_kill_disable: controllers.oom_kill_disable,
+        operating_system: node.operating_system.clone(),
+        os_version: node.os_version.clone(),
+        pids_limit: controllers.pids,
+        security_options,
+        swap_limit: controllers.swap,
+        warnings,
+        ..agent_info()
+    }
 }
 
 /// Returns Docker's warnings for the limits that this kernel cannot enforce.
@@ -265,28 +248,23 @@ fn missing_controller_warnings(controllers: Controllers, cgroup_version: u8) -> 
         .collect()
 }
 
-async fn swarm_json<B: Backend>(node: &B, info: &NodeInfo) -> Value {
+async fn swarm_info<B: Backend>(node: &B, info: &NodeInfo) -> SwarmInfo {
     let swarm = &info.swarm;
-    let managers: Vec<Value> = swarm
-        .managers
-        .iter()
-        .map(|(id, addr)| json!({"NodeID": id, "Addr": addr}))
-        .collect();
-    let mut value = json!({
-        "NodeID": swarm.node_id,
-        "NodeAddr": swarm.node_addr,
-        "LocalNodeState": swarm.state.as_str(),
-        "ControlAvailable": swarm.manager,
-        "Error": swarm.error,
-        "RemoteManagers": if managers.is_empty() { Value::Null } else { Value::Array(managers) },
-    });
-    if let Some((cluster, nodes, managers)) = crate::swarm::summary(node).await {
-        merge(
-            &mut value,
-            json!({"Cluster": cluster, "Nodes": nodes, "Managers": managers}),
-        );
+    let managers = swarm.managers.iter().cloned();
+    let summary = crate::swarm::summary(node).await;
+    SwarmInfo {
+        control_available: swarm.manager,
+        error: swarm.error.clone(),
+        local_node_state: swarm.state.as_str().into(),
+        node_addr: swarm.node_addr.clone(),
+        node_id: swarm.node_id.clone(),
+        remote_managers: managers
+            .map(|(node_id, addr)| RemoteManager { addr, node_id })
+            .collect(),
+        managers: summary.as_ref().map(|summary| summary.managers),
+        nodes: summary.as_ref().map(|summary| summary.nodes),
+        cluster: summary.map(|summary| summary.swarm),
     }
-    value
 }
 
 /// Reports disk usage for the types named in `type=`, or for all types.
@@ -299,34 +277,31 @@ async fn disk_usage<B: Backend>(call: Call<B>) -> Result<Reply> {
         return Err(Error::invalid(format!("unknown object type: {bad}")));
     }
     let is_requested = |name: &str| types.is_empty() || types.contains(&name);
-    let mut value = json!({});
+    let mut usage = DiskUsage::<Value, Value>::default();
     if is_requested("image") {
-        merge(
-            &mut value,
-            crate::images::disk_usage(&call.node, call.version).await?,
-        );
+        let images = crate::images::disk_usage(&call.node, call.version).await?;
+        usage = serde_json::from_value(images).map_err(|e| Error::internal(e.to_string()))?;
     }
     if is_requested("container") {
-        merge(
-            &mut value,
-            json!({"Containers": containers::usage_list(&call.node).await}),
-        );
+        usage.containers = Some(containers::usage_list(&call.node).await);
     }
     if is_requested("volume") {
-        merge(
-            &mut value,
-            json!({"Volumes": crate::volumes::usage_list(&call.node).await}),
-        );
+        usage.volumes = Some(crate::volumes::usage_list(&call.node).await);
     }
     if is_requested("build-cache") {
-        merge(&mut value, json!({"BuildCache": []}));
+        usage.build_cache = Some(Vec::new());
     }
-    Ok(response::json(&value))
+    Ok(response::json(&usage))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
+
+    fn machine_json(node: &NodeInfo) -> Value {
+        serde_json::to_value(host_info(node)).unwrap()
+    }
 
     #[test]
     fn warns_about_a_missing_memory_controller() {

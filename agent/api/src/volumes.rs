@@ -3,11 +3,9 @@
 use crate::http::request::Call;
 use crate::http::response::{self, Reply, created, no_content};
 use crate::http::router::Router;
-use serde::Deserialize;
-use serde_json::{Value, json};
 use skep_backend::{Backend, Volume, VolumeCreate};
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::Labels;
+use skep_types::volume::{self, CreateRequest, ListResponse, PruneResponse, UsageData};
 
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/volumes", list);
@@ -28,24 +26,14 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
             && dangling.is_none_or(|dangling| dangling == (volume.users == 0))
     });
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
-    let volumes: Vec<Value> = volumes.iter().map(volume_json).collect();
-    Ok(response::json(
-        &json!({"Volumes": volumes, "Warnings": null}),
-    ))
-}
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct CreateBody {
-    name: String,
-    driver: String,
-    driver_opts: Labels,
-    labels: Labels,
-    cluster_volume_spec: Option<Value>,
+    Ok(response::json(&ListResponse {
+        volumes: volumes.into_iter().map(volume_body).collect(),
+        warnings: Vec::new(),
+    }))
 }
 
 async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let body: CreateBody = call.optional_json().await?;
+    let body: CreateRequest = call.optional_json().await?;
     if body.cluster_volume_spec.is_some() {
         return Err(Error::not_implemented(
             "cluster volumes (CSI) are not supported: use a local volume",
@@ -57,14 +45,14 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         labels: body.labels,
         options: body.driver_opts,
     };
-    Ok(created(&volume_json(
-        &call.node.volume_create(volume).await?,
+    Ok(created(&volume_body(
+        call.node.volume_create(volume).await?,
     )))
 }
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
-    Ok(response::json(&volume_json(
-        &call.node.volume(call.param("name")).await?,
+    Ok(response::json(&volume_body(
+        call.node.volume(call.param("name")).await?,
     )))
 }
 
@@ -99,43 +87,43 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
             Err(error) => return Err(error),
         }
     }
-    let removed = (!removed.is_empty()).then_some(removed);
-    Ok(response::json(
-        &json!({"VolumesDeleted": removed, "SpaceReclaimed": reclaimed}),
-    ))
+    Ok(response::json(&PruneResponse {
+        space_reclaimed: reclaimed,
+        volumes_deleted: removed,
+    }))
 }
 
 /// Returns the volume list for `system df`.
-pub(crate) async fn usage_list<B: Backend>(node: &B) -> Vec<Value> {
+pub(crate) async fn usage_list<B: Backend>(node: &B) -> Vec<volume::Volume> {
     let mut volumes = node.volumes(true).await;
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
-    volumes.iter().map(volume_json).collect()
+    volumes.into_iter().map(volume_body).collect()
 }
 
-fn volume_json(volume: &Volume) -> Value {
-    let options = (!volume.options.is_empty()).then_some(&volume.options);
-    let labels = (!volume.labels.is_empty()).then_some(&volume.labels);
-    let mut value = json!({
-        "CreatedAt": volume.created,
-        "Driver": volume.driver,
-        "Labels": labels,
-        "Mountpoint": volume.mountpoint,
-        "Name": volume.name,
-        "Options": options,
-        "Scope": "local",
-    });
-    if let (Some(size), Some(members)) = (volume.size, value.as_object_mut()) {
-        members.insert(
-            "UsageData".into(),
-            json!({"RefCount": volume.users, "Size": size}),
-        );
+fn volume_body(volume: Volume) -> volume::Volume {
+    volume::Volume {
+        created_at: volume.created,
+        driver: volume.driver,
+        labels: volume.labels,
+        mountpoint: volume.mountpoint,
+        name: volume.name,
+        options: volume.options,
+        scope: "local".to_owned(),
+        usage_data: volume.size.map(|size| UsageData {
+            ref_count: volume.users as i64,
+            size,
+        }),
     }
-    value
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{Value, json};
+
+    fn volume_json(volume: &Volume) -> Value {
+        serde_json::to_value(volume_body(volume.clone())).unwrap()
+    }
 
     #[test]
     fn inspect_has_dockers_fields() {

@@ -1,6 +1,5 @@
 //! Swarm types for the API: the leader's location, peer streams and join requests.
 
-use serde::Deserialize;
 use skep_control::engine::Contact;
 use skep_control::model::{NodeId, WorkerAccess};
 use smol::io::{AsyncRead, AsyncWrite};
@@ -34,9 +33,8 @@ pub struct PeerStream {
 /// Incoming peer streams.
 pub type PeerStreams = smol::channel::Receiver<PeerStream>;
 
-/// The body of `POST /swarm/join`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+/// The parameters of `swarm join`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JoinRequest {
     /// `IP[:PORT]`. If empty, the address configured at agent startup.
     pub listen_addr: String,

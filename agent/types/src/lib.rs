@@ -7,6 +7,7 @@
 //! `#[serde(default)]` and ignores unknown fields.
 
 pub mod container;
+mod empty;
 pub mod image;
 pub mod network;
 pub mod node;

@@ -4,7 +4,7 @@
 //! Invariant: a container is created before its address is requested. Addresses of containers that
 //! do not exist on this node are eventually released.
 
-use super::{all_networks, find_network};
+use super::lookup::{all_networks, find_network};
 use crate::http::query::percent_encode;
 use crate::http::request::Call;
 use crate::http::response::{Reply, created, no_content};

@@ -2,27 +2,26 @@
 //! scope determine which kind it is.
 
 pub(crate) mod attachments;
+mod lookup;
 mod peers;
 
 use crate::http::filters::Filters;
-use crate::http::omitempty::without_empty;
 use crate::http::query::percent_encode;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply, created, empty, no_content};
 use crate::http::router::{RouteTarget, Router};
 use crate::{proxy, time};
 use hyper::{Method, StatusCode};
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use lookup::{SWARM_NETWORKS_PATH, all_networks, cached_swarm_networks, find_network};
 use skep_backend::{Backend, NetworkMember, NetworkSnapshot};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::{Request, RequestReply};
-use skep_control::model::{EndpointSettings, Network, NetworkId, NetworkSpec};
-use std::collections::BTreeMap;
+use skep_control::model::{Network, NetworkId, NetworkSpec};
+use skep_types::network::{
+    self, ConnectRequest, CreateResponse, DisconnectRequest, Endpoint, Ipam, PruneResponse,
+};
 
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
-/// Node-to-node route for swarm networks.
-const SWARM_NETWORKS_PATH: &str = "/skep/v1/networks";
 /// Networks that each node creates itself.
 const BUILTIN: &[&str] = &["bridge", "host", "none"];
 
@@ -49,80 +48,6 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
             Ok(no_content())
         });
     });
-}
-
-/// Returns all local and swarm networks visible on this node.
-pub(super) async fn all_networks<B: Backend>(node: &B) -> Vec<NetworkSnapshot> {
-    let mut networks = node.networks().await;
-    let indexes = networks.iter().enumerate();
-    let indexes: BTreeMap<NetworkId, usize> = indexes
-        .map(|(index, n)| (n.network.id.clone(), index))
-        .collect();
-    for swarm in swarm_networks(node).await {
-        // For a swarm network in use here, keep the containers from the local record.
-        match indexes
-            .get(&swarm.id)
-            .and_then(|index| networks.get_mut(*index))
-        {
-            Some(local) => local.network = swarm,
-            None => {
-                networks.push(NetworkSnapshot {
-                    network: swarm,
-                    ..NetworkSnapshot::default()
-                });
-            }
-        }
-    }
-    networks
-}
-
-/// Returns the swarm's networks from the leader, or from the last received state if the leader is
-/// unreachable.
-async fn swarm_networks<B: Backend>(node: &B) -> Vec<Network> {
-    match proxy::get_json_from_leader(node, SWARM_NETWORKS_PATH).await {
-        Ok(Some(networks)) => networks,
-        Ok(None) => cached_swarm_networks(node).await,
-        Err(error) => {
-            log::debug!("failed to get swarm networks from the leader: {error}");
-            cached_swarm_networks(node).await
-        }
-    }
-}
-
-async fn cached_swarm_networks<B: Backend>(node: &B) -> Vec<Network> {
-    node.view(|view| view.networks().into_iter().cloned().collect())
-        .await
-}
-
-/// Finds a network by full ID, then by name, then by unique ID prefix.
-pub(super) fn find_network(
-    networks: Vec<NetworkSnapshot>,
-    reference: &str,
-    scope: &str,
-) -> Result<NetworkSnapshot> {
-    let mut networks: Vec<NetworkSnapshot> = networks
-        .into_iter()
-        .filter(|n| scope.is_empty() || n.network.spec.scope == scope)
-        .collect();
-    let position = networks
-        .iter()
-        .position(|n| n.network.id.as_str() == reference)
-        .or_else(|| {
-            networks
-                .iter()
-                .position(|n| n.network.spec.name == reference)
-        });
-    if let Some(position) = position {
-        return Ok(networks.swap_remove(position));
-    }
-    networks.retain(|n| !reference.is_empty() && n.network.id.as_str().starts_with(reference));
-    match networks.len() {
-        0 => Err(Error::not_found(format!("network {reference} not found"))),
-        1 => Ok(networks.swap_remove(0)),
-        count => Err(Error::invalid(format!(
-            "network {reference} is ambiguous ({count} matches found based on ID prefix)"
-        ))),
-    }
 }
 
 /// Returns swarm-scoped copies of the predefined networks, which clients look up before attaching a
@@ -161,15 +86,8 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     networks
         .retain(|n| matches_filters(&filters, n) && dangling.is_none_or(|d| d == is_dangling(n)));
     networks.sort_by(|a, b| a.network.spec.name.cmp(&b.network.spec.name));
-    let bare = |n: NetworkSnapshot| {
-        network_json(&NetworkSnapshot {
-            containers: Default::default(),
-            ..n
-        })
-    };
-    Ok(response::json(
-        &networks.into_iter().map(bare).collect::<Vec<_>>(),
-    ))
+    let bodies: Vec<_> = networks.iter().map(|n| network_body(&n.network)).collect();
+    Ok(response::json(&bodies))
 }
 
 fn is_builtin(network: &Network) -> bool {
@@ -202,30 +120,16 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
         networks.extend(predefined_in_swarm_scope(&networks));
     }
     let found = find_network(networks, call.param("id"), scope)?;
-    let mut value = network_json(&found);
-    if !found.network.is_overlay() {
-        return Ok(response::json(&value));
+    let mut body = inspect_body(&found);
+    if found.network.is_overlay() {
+        let is_verbose = call.query.flag("verbose");
+        let details = call.node.view(move |view| {
+            let services = is_verbose.then(|| peers::services(&view, &found));
+            (peers::peers(&view, &found), services.unwrap_or_default())
+        });
+        (body.peers, body.services) = details.await;
     }
-    let is_verbose = call.query.flag("verbose");
-    let details = call.node.view(move |view| {
-        let peers = peers::peers(&view, &found);
-        (peers, is_verbose.then(|| peers::services(&view, &found)))
-    });
-    let (peers, services) = details.await;
-    if let Some(members) = value.as_object_mut() {
-        if !peers.is_empty() {
-            members.insert("Peers".into(), peers.into());
-        }
-        if let Some(services) = services.filter(|services| !services.is_empty()) {
-            members.insert("Services".into(), services.into());
-        }
-    }
-    Ok(response::json(&value))
-}
-
-/// Returns true if every node joins the network, whatever tasks it runs.
-pub(super) fn is_on_every_node(network: &Network) -> bool {
-    network.spec.ingress
+    Ok(response::json(&body))
 }
 
 async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
@@ -234,7 +138,7 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         return Err(Error::invalid("network name can't be empty"));
     }
     // Otherwise a swarm network would shadow each node's predefined network.
-    if ["bridge", "host", "none"].contains(&spec.name.as_str()) {
+    if BUILTIN.contains(&spec.name.as_str()) {
         return Err(Error::forbidden(format!(
             "operation is not permitted on predefined {} network ",
             spec.name
@@ -253,7 +157,10 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     } else {
         call.node.network_create(spec).await?
     };
-    Ok(created(&json!({"Id": id, "Warning": ""})))
+    Ok(created(&CreateResponse {
+        id,
+        warning: String::new(),
+    }))
 }
 
 /// Returns whether a new network is swarm-scoped rather than local.
@@ -313,17 +220,9 @@ async fn remove_one<B: Backend>(node: &B, network: &Network) -> Result<()> {
     }
 }
 
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct ConnectBody {
-    container: String,
-    endpoint_config: Option<EndpointSettings>,
-    force: bool,
-}
-
 async fn connect<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let body: ConnectBody = call.json().await?;
-    let endpoint = body.endpoint_config.unwrap_or_default();
+    let body: ConnectRequest = call.json().await?;
+    let endpoint = body.endpoint_config;
     match find_overlay(&call).await {
         Some(network) => {
             let container = call.node.container(&body.container, false).await?.id;
@@ -345,7 +244,7 @@ async fn find_overlay<B: Backend>(call: &Call<B>) -> Option<Network> {
 }
 
 async fn disconnect<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let body: ConnectBody = call.json().await?;
+    let body: DisconnectRequest = call.json().await?;
     let container = call.node.container(&body.container, false).await;
     call.node
         .network_disconnect(call.param("id"), &body.container, body.force)
@@ -383,67 +282,63 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
             Err(error) => return Err(error),
         }
     }
-    let removed = (!removed.is_empty()).then_some(removed);
-    Ok(response::json(&json!({"NetworksDeleted": removed})))
+    Ok(response::json(&PruneResponse {
+        networks_deleted: removed,
+    }))
 }
 
-fn network_json(snapshot: &NetworkSnapshot) -> Value {
-    let Network { id, meta, spec, .. } = &snapshot.network;
-    let configs: Vec<Value> = spec
-        .ipam
-        .config
-        .iter()
-        .map(|config| without_empty(serde_json::to_value(config).unwrap_or(Value::Null)))
-        .collect();
-    let or = |text: &str, default: &str| {
-        if text.is_empty() {
-            default.to_owned()
-        } else {
-            text.to_owned()
-        }
-    };
-    let containers: Map<String, Value> = snapshot
-        .containers
-        .iter()
-        .map(|(id, member)| (id.to_string(), member_json(member)))
-        .collect();
-    json!({
-        "Name": spec.name,
-        "Id": id,
-        "Created": meta.created_at,
-        "Scope": or(&spec.scope, "local"),
-        "Driver": spec.driver,
-        "EnableIPv4": spec.enable_ipv4.unwrap_or(true),
-        "EnableIPv6": spec.enable_ipv6.unwrap_or(false),
-        "IPAM": {
-            "Driver": or(&spec.ipam.driver, "default"),
-            "Options": (!spec.ipam.options.is_empty()).then_some(&spec.ipam.options),
-            "Config": configs,
+/// Returns a network as it is listed, without its containers.
+fn network_body(network: &Network) -> network::Network {
+    let Network { id, meta, spec, .. } = network;
+    let or = |text: &str, default: &str| if text.is_empty() { default } else { text }.to_owned();
+    network::Network {
+        attachable: spec.attachable,
+        config_from: spec.config_from.clone().unwrap_or_default(),
+        config_only: spec.config_only,
+        created: meta.created_at,
+        driver: spec.driver.clone(),
+        enable_ipv4: spec.enable_ipv4.unwrap_or(true),
+        enable_ipv6: spec.enable_ipv6.unwrap_or(false),
+        ipam: Ipam {
+            config: spec.ipam.config.iter().map(Into::into).collect(),
+            driver: or(&spec.ipam.driver, "default"),
+            options: spec.ipam.options.clone(),
         },
-        "Internal": spec.internal,
-        "Attachable": spec.attachable,
-        "Ingress": spec.ingress,
-        "ConfigFrom": {"Network": spec.settings_of().unwrap_or_default()},
-        "ConfigOnly": spec.config_only,
-        "Containers": containers,
-        "Options": snapshot.network.driver_options(),
-        "Labels": spec.labels,
-    })
+        id: id.clone(),
+        ingress: spec.ingress,
+        internal: spec.internal,
+        labels: spec.labels.clone(),
+        name: spec.name.clone(),
+        options: network.driver_options(),
+        scope: or(&spec.scope, "local"),
+        ..network::Network::default()
+    }
 }
 
-fn member_json(member: &NetworkMember) -> Value {
-    json!({
-        "Name": member.name,
-        "EndpointID": member.endpoint_id,
-        "MacAddress": member.mac_address,
-        "IPv4Address": member.ipv4_address,
-        "IPv6Address": member.ipv6_address,
-    })
+/// Returns a network with the containers of this node that are connected to it.
+fn inspect_body(snapshot: &NetworkSnapshot) -> network::Network {
+    let containers = snapshot.containers.iter();
+    let containers = containers.map(|(id, member)| (id.clone(), endpoint_body(member)));
+    network::Network {
+        containers: containers.collect(),
+        ..network_body(&snapshot.network)
+    }
+}
+
+fn endpoint_body(member: &NetworkMember) -> Endpoint {
+    Endpoint {
+        endpoint_id: member.endpoint_id.clone(),
+        ipv4_address: member.ipv4_address.clone(),
+        ipv6_address: member.ipv6_address.clone(),
+        mac_address: member.mac_address.clone(),
+        name: member.name.clone(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
     use skep_control::model::IpamConfig;
 
     fn network(id: &str, name: &str, scope: &str) -> NetworkSnapshot {
@@ -480,7 +375,7 @@ mod tests {
                 ..NetworkMember::default()
             },
         );
-        let value = network_json(&one);
+        let value = serde_json::to_value(inspect_body(&one)).unwrap();
         assert_eq!(
             value["IPAM"],
             json!({

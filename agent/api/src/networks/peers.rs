@@ -1,20 +1,16 @@
-//! The `DockerSwarm` and `Services` sections of `network inspect`, which list an overlay network's
+//! The `Peers` and `Services` sections of `network inspect`, which list an overlay network's
 //! members on all nodes.
 
-use super::is_on_every_node;
-use serde_json::{Map, Value, json};
 use skep_backend::NetworkSnapshot;
 use skep_control::discovery::{ServiceRoute, endpoint_id};
 use skep_control::engine::View;
 use skep_control::model::{Address, ContainerId, NetworkId, NodeId};
+use skep_types::network::{Peer, Service, Task, TaskInfo};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// Length of the node ID prefix in a peer's name.
-const SHORT_ID_LEN: usize = 12;
-
 /// Returns the name and address of each node that participates in the network.
-pub(super) fn peers(view: &View<'_>, snapshot: &NetworkSnapshot) -> Vec<Value> {
+pub(super) fn peers(view: &View<'_>, snapshot: &NetworkSnapshot) -> Vec<Peer> {
     let (routes, id) = (view.routes(), &snapshot.network.id);
     let endpoints = routes.endpoints.iter();
     let members = endpoints.filter(|item| item.address.network == *id);
@@ -24,40 +20,40 @@ pub(super) fn peers(view: &View<'_>, snapshot: &NetworkSnapshot) -> Vec<Value> {
         description.unwrap_or_default().hostname
     };
     let nodes = routes.nodes.iter();
+    // Every node joins the ingress network, whatever tasks it runs.
     nodes
-        .filter(|peer| members.contains(&peer.node) || is_on_every_node(&snapshot.network))
-        .map(|peer| {
-            let (name, id) = (hostname(&peer.node), peer.node.as_str());
-            let short = id.get(..SHORT_ID_LEN).unwrap_or(id);
-            json!({"Name": format!("{name}-{short}"), "IP": peer.data_path})
+        .filter(|peer| members.contains(&peer.node) || snapshot.network.spec.ingress)
+        .map(|peer| Peer {
+            ip: peer.data_path.to_string(),
+            name: format!("{}-{}", hostname(&peer.node), peer.node.short()),
         })
         .collect()
 }
 
 /// Returns the network's services and their tasks. Standalone containers are listed under the empty
 /// name, as in Docker.
-pub(super) fn services(view: &View<'_>, snapshot: &NetworkSnapshot) -> Map<String, Value> {
+pub(super) fn services(view: &View<'_>, snapshot: &NetworkSnapshot) -> BTreeMap<String, Service> {
     let (routes, id) = (view.routes(), &snapshot.network.id);
     let hosts = routes.nodes.iter();
     let hosts: BTreeMap<&NodeId, IpAddr> = hosts.map(|item| (&item.node, item.data_path)).collect();
-    let task = |name: &str, container: &ContainerId, ip: IpAddr, node: &NodeId| {
-        json!({
-            "Name": name,
-            "EndpointID": endpoint_id(id, container),
-            "EndpointIP": ip,
-            "Info": {"Host IP": hosts.get(node)},
-        })
+    let task = |name: &str, container: &ContainerId, ip: IpAddr, node: &NodeId| Task {
+        endpoint_id: endpoint_id(id, container),
+        endpoint_ip: ip.to_string(),
+        info: TaskInfo {
+            host_ip: hosts.get(node).map(IpAddr::to_string),
+        },
+        name: name.to_owned(),
     };
-    let mut services = Map::new();
+    let mut services = BTreeMap::new();
     for service in &routes.services {
         let on_network = service.backends.iter().filter_map(|item| {
             let ip = first_ip_on(&item.addresses, id)?;
             Some(task(&item.name, &item.container, ip, &item.node))
         });
-        let tasks: Vec<Value> = on_network.collect();
+        let tasks: Vec<Task> = on_network.collect();
         if !tasks.is_empty() {
             let ip = view.virtual_ip(&service.service, id);
-            let entry = service_json(ip, ports(service), tasks);
+            let entry = service_body(ip, ports(service), tasks);
             services.insert(service.name.clone(), entry);
         }
     }
@@ -90,21 +86,20 @@ pub(super) fn services(view: &View<'_>, snapshot: &NetworkSnapshot) -> Map<Strin
             .filter_map(|ip| ip.split('/').next()?.parse().ok());
         Some(task(&member.name, container, ip.next()?, view.node_id()?))
     });
-    let others: Vec<Value> = local.chain(remote).collect();
+    let others: Vec<Task> = local.chain(remote).collect();
     if !others.is_empty() {
-        services.insert(String::new(), service_json(None, Vec::new(), others));
+        services.insert(String::new(), service_body(None, Vec::new(), others));
     }
     services
 }
 
-fn service_json(ip: Option<IpAddr>, ports: Vec<String>, tasks: Vec<Value>) -> Value {
-    json!({
-        "VIP": ip.map_or_else(String::new, |ip| ip.to_string()),
-        "Ports": ports,
-        // Docker's index of a kernel load balancer, which skep does not use.
-        "LocalLBIndex": 0,
-        "Tasks": tasks,
-    })
+fn service_body(ip: Option<IpAddr>, ports: Vec<String>, tasks: Vec<Task>) -> Service {
+    Service {
+        local_lb_index: 0,
+        ports,
+        tasks,
+        vip: ip.map_or_else(String::new, |ip| ip.to_string()),
+    }
 }
 
 fn ports(service: &ServiceRoute) -> Vec<String> {

@@ -1,18 +1,16 @@
 //! The `/swarm` routes: init, join, leave, inspect, update and unlock.
 
-use super::{add_meta, read_state, to_json};
-use crate::http::omitempty::without_empty;
+use super::read_state;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply, empty};
 use crate::http::router::{RouteTarget, Router};
 use hyper::StatusCode;
-use serde::Deserialize;
-use serde_json::{Value, json};
 use skep_backend::{Backend, JoinRequest, format_unlock_key};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply};
 use skep_control::model::{Cluster, ClusterSpec, TlsDescription};
 use skep_control::request::SwarmInit;
+use skep_types::swarm::{self, JoinTokens, Swarm, UnlockKey};
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.post("/swarm/init", init);
@@ -28,17 +26,26 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     let cluster = read_state(&call.node, |view| view.managed().cloned()).await?;
-    let mut value = cluster_json(&cluster, &call.node.tls(&cluster));
-    let may_join = call.origin.is_trusted();
-    if let Some(members) = value.as_object_mut().filter(|_| may_join) {
-        let tokens = json!({"Worker": cluster.worker_token, "Manager": cluster.manager_token});
-        members.insert("JoinTokens".into(), tokens);
+    let mut swarm = swarm_body(&cluster, &call.node.tls(&cluster));
+    if call.origin.is_trusted() {
+        swarm.join_tokens = Some(JoinTokens {
+            manager: cluster.manager_token,
+            worker: cluster.worker_token,
+        });
     }
-    Ok(response::json(&value))
+    Ok(response::json(&swarm))
 }
 
-/// Returns `Swarm.Cluster` for `info`, without the join tokens, and the node and manager counts.
-pub(crate) async fn summary<B: Backend>(node: &B) -> Option<(Value, usize, usize)> {
+/// The part of `GET /info` that only a manager knows.
+pub(crate) struct Summary {
+    /// The swarm, without its join tokens.
+    pub(crate) swarm: Swarm,
+    pub(crate) nodes: usize,
+    pub(crate) managers: usize,
+}
+
+/// Returns `None` unless this node is a manager.
+pub(crate) async fn summary<B: Backend>(node: &B) -> Option<Summary> {
     let (cluster, nodes, managers) = node
         .view(|view| {
             let cluster = view.managed().ok()?.clone();
@@ -47,38 +54,29 @@ pub(crate) async fn summary<B: Backend>(node: &B) -> Option<(Value, usize, usize
             Some((cluster, view.state().nodes().count(), managers))
         })
         .await?;
-    let value = cluster_json(&cluster, &node.tls(&cluster));
-    Some((value, nodes, managers))
+    let swarm = swarm_body(&cluster, &node.tls(&cluster));
+    Some(Summary {
+        swarm,
+        nodes,
+        managers,
+    })
 }
 
-fn cluster_json(cluster: &Cluster, tls: &TlsDescription) -> Value {
-    let mut value = json!({
-        "ID": cluster.id,
-        "Spec": spec_json(&cluster.spec),
-        "TLSInfo": tls,
-        "RootRotationInProgress": cluster.is_rotating_ca(),
-        "DefaultAddrPool": cluster.default_addr_pool,
-        "SubnetSize": cluster.subnet_size,
-        "DataPathPort": cluster.data_path_port,
-    });
-    add_meta(&mut value, &cluster.meta);
-    value
-}
-
-/// Returns the spec's JSON without the CA's signing key and certificate.
-fn spec_json(spec: &ClusterSpec) -> Value {
-    let mut value = to_json(spec);
-    if let Some(ca) = value.get_mut("CAConfig") {
-        if let Some(members) = ca.as_object_mut() {
-            members.remove("SigningCAKey");
-            members.remove("SigningCACert");
-        }
-        *ca = without_empty(ca.take());
+/// Returns the swarm without its join tokens and without the CA's signing key and certificate.
+fn swarm_body(cluster: &Cluster, tls: &TlsDescription) -> Swarm {
+    Swarm {
+        created_at: cluster.meta.created_at,
+        data_path_port: cluster.data_path_port,
+        default_addr_pool: cluster.default_addr_pool.clone(),
+        id: cluster.id.clone(),
+        join_tokens: None,
+        root_rotation_in_progress: cluster.is_rotating_ca(),
+        spec: (&cluster.spec).into(),
+        subnet_size: cluster.subnet_size,
+        tls_info: tls.into(),
+        updated_at: cluster.meta.updated_at,
+        version: cluster.meta.version,
     }
-    if let Some(defaults) = value.get_mut("TaskDefaults") {
-        *defaults = without_empty(defaults.take());
-    }
-    value
 }
 
 async fn init<B: Backend>(mut call: Call<B>) -> Result<Reply> {
@@ -96,7 +94,15 @@ async fn init<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 }
 
 async fn join<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let join: JoinRequest = call.json().await?;
+    let body: swarm::JoinRequest = call.json().await?;
+    let join = JoinRequest {
+        listen_addr: body.listen_addr,
+        advertise_addr: body.advertise_addr,
+        data_path_addr: body.data_path_addr,
+        remote_addrs: body.remote_addrs,
+        join_token: body.join_token,
+        availability: body.availability,
+    };
     call.node.swarm_join(join).await?;
     Ok(empty(StatusCode::OK))
 }
@@ -128,26 +134,20 @@ async fn unlock_key<B: Backend>(call: Call<B>) -> Result<Reply> {
         Ok(view.state().lock().key.clone())
     })
     .await?;
-    let text = key.as_ref().map(format_unlock_key).unwrap_or_default();
-    Ok(response::json(&json!({"UnlockKey": text})))
+    let unlock_key = key.as_ref().map(format_unlock_key).unwrap_or_default();
+    Ok(response::json(&UnlockKey { unlock_key }))
 }
 
 async fn unlock<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let body: UnlockBody = call.json().await?;
+    let body: UnlockKey = call.json().await?;
     call.node.swarm_unlock(&body.unlock_key).await?;
     Ok(empty(StatusCode::OK))
-}
-
-/// The body of `POST /swarm/unlock`.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct UnlockBody {
-    unlock_key: String,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn cluster_json_omits_the_ca_key_and_tokens() {
@@ -160,7 +160,8 @@ mod tests {
         cluster.spec.ca_config.node_cert_expiry = 7;
         cluster.ca_key_pem = "secret".into();
         cluster.worker_token = "secret".into();
-        let value = cluster_json(&cluster, &TlsDescription::default());
+        let swarm = swarm_body(&cluster, &TlsDescription::default());
+        let value = serde_json::to_value(swarm).unwrap();
         assert!(!value.to_string().contains("secret"));
         assert_eq!(value["Spec"]["CAConfig"], json!({"NodeCertExpiry": 7}));
         assert_eq!(value["Spec"]["TaskDefaults"], json!({}));

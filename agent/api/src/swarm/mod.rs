@@ -34,7 +34,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-/// Runs `read_state` on the cluster state. Fails unless this node is a manager.
+/// Runs `read` on the cluster state. Fails unless this node is a manager.
 async fn read_state<B, T, F>(node: &B, read: F) -> Result<T>
 where
     B: Backend,

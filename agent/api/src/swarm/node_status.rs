@@ -6,11 +6,11 @@
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use serde_json::{Value, json};
 use skep_backend::Backend;
 use skep_base::error::Result;
 use skep_control::gossip::Body;
 use skep_control::model::NodeId;
+use skep_types::node::{GossipStatus, ImageInventory, Listener, Load, TaskCounts};
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/skep/v1/nodes", list);
@@ -20,43 +20,52 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     let statuses = call.node.view(|view| {
         let statuses = view.said();
         statuses
-            .map(|(node, is_up, record)| status_json(node, is_up, &record.body()))
-            .collect::<Vec<Value>>()
+            .map(|(node, is_up, record)| status_body(node, is_up, &record.body()))
+            .collect::<Vec<_>>()
     });
     Ok(response::json(&statuses.await))
 }
 
-fn status_json(node: &NodeId, is_up: bool, body: &Body) -> Value {
+fn status_body(node: &NodeId, is_up: bool, body: &Body) -> GossipStatus {
     let condition = &body.condition;
     let ids = condition.images.ids.iter();
-    let running = body.endpoints.values().filter(|endpoint| endpoint.serves);
-    let listeners = condition.listeners.iter().map(|listener| {
-        let port = format!("{}/{}", listener.port, listener.protocol);
-        json!({"Port": port, "Process": listener.process})
+    let serving = body.endpoints.values().filter(|endpoint| endpoint.serves);
+    let listeners = condition.listeners.iter().map(|listener| Listener {
+        port: format!("{}/{}", listener.port, listener.protocol),
+        process: listener.process.clone(),
     });
-    let value = json!({
-        "ID": node,
-        "Hostname": body.description.hostname,
-        "Up": is_up,
-        // Load is in sixteenths.
-        "Load": {"CPU": condition.load.cpu, "Memory": condition.load.memory},
-        "Images": {
-            "Count": condition.images.count,
-            "IDs": ids.map(|id| format!("{id:016x}")).collect::<Vec<_>>(),
+    GossipStatus {
+        data_path_addr: condition.data_path,
+        hostname: body.description.hostname.clone(),
+        id: node.clone(),
+        images: ImageInventory {
+            count: condition.images.count,
+            ids: ids.map(|id| format!("{id:016x}")).collect(),
         },
-        "DataPathAddr": condition.data_path,
-        "LinkMTU": condition.link_mtu,
-        "Listeners": listeners.collect::<Vec<_>>(),
-        "Tasks": {"Count": body.endpoints.len(), "Serving": running.count()},
-    });
-    response::omit_empty(value, &["DataPathAddr", "LinkMTU", "Listeners"])
+        link_mtu: condition.link_mtu.unwrap_or(0),
+        listeners: listeners.collect(),
+        load: Load {
+            cpu: condition.load.cpu.into(),
+            memory: condition.load.memory.into(),
+        },
+        tasks: TaskCounts {
+            count: body.endpoints.len(),
+            serving: serving.count(),
+        },
+        up: is_up,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{Value, json};
     use skep_control::gossip::{Condition, Images, Load};
     use skep_control::model::Listener;
+
+    fn status_json(node: &NodeId, is_up: bool, body: &Body) -> Value {
+        serde_json::to_value(status_body(node, is_up, body)).unwrap()
+    }
 
     #[test]
     fn node_json_includes_the_reported_status() {

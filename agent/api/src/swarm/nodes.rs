@@ -1,18 +1,17 @@
 //! `/nodes`: the members of the swarm.
 
-use super::{add_meta, read_state, to_json};
+use super::read_state;
 use crate::http::filters::Filters;
-use crate::http::omitempty::without_empty;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply, empty};
 use crate::http::router::Router;
 use hyper::StatusCode;
-use serde_json::{Value, json};
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply, View};
 use skep_control::model::{Node, NodeSpec};
 use skep_control::view::{ManagerStatus, NodeStatus};
+use skep_types::node::{self, PruneResponse, role_name};
 
 const FILTERS: &[&str] = &["id", "label", "membership", "name", "node.label", "role"];
 
@@ -59,10 +58,7 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
             .collect::<Vec<_>>())
     })
     .await?;
-    let members = members.into_iter();
-    Ok(response::json_list(
-        members.map(|member| node_json(&member)),
-    ))
+    Ok(response::json_list(members.into_iter().map(node_body)))
 }
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -74,7 +70,7 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
         ))
     })
     .await?;
-    Ok(response::json(&node_json(&member)))
+    Ok(response::json(&node_body(member)))
 }
 
 async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -89,7 +85,7 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
 /// Removes the workers that are down. This is a skep extension.
 async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     match call.node.request(Request::NodePrune).await? {
-        RequestReply::Pruned(nodes) => Ok(response::json(&json!({"NodesDeleted": nodes}))),
+        RequestReply::Pruned(nodes_deleted) => Ok(response::json(&PruneResponse { nodes_deleted })),
         other => Err(Error::internal(format!(
             "unexpected response to node prune: {other:?}"
         ))),
@@ -110,10 +106,6 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(empty(StatusCode::OK))
 }
 
-fn role(node: &Node) -> Value {
-    to_json(&node.spec.role)
-}
-
 fn matches_filters(filters: &Filters, node: &Node) -> bool {
     filters.matches_prefix("id", node.id.as_str())
         && filters.matches_any("name", |name| {
@@ -122,50 +114,41 @@ fn matches_filters(filters: &Filters, node: &Node) -> bool {
         })
         && filters.matches_labels("label", &node.description.engine.labels)
         && filters.matches_labels("node.label", &node.spec.labels)
-        && filters.matches_any("role", |value| role(node) == value.to_ascii_lowercase())
+        && filters.matches_any("role", |value| value.eq_ignore_ascii_case(role_name(node.spec.role)))
         // Nodes are never pending.
         && filters.matches_any("membership", |value| value.eq_ignore_ascii_case("accepted"))
 }
 
-fn node_json(member: &NodeWithStatus) -> Value {
-    let node = &member.node;
-    let mut spec = to_json(&node.spec);
-    if let Some(members) = spec.as_object_mut().filter(|_| node.spec.name.is_empty()) {
-        members.remove("Name");
+fn node_body(member: NodeWithStatus) -> node::Node {
+    let NodeWithStatus {
+        node,
+        status,
+        manager,
+    } = member;
+    node::Node {
+        created_at: node.meta.created_at,
+        description: (&node.description).into(),
+        id: node.id,
+        manager_status: manager.map(|manager| node::ManagerStatus {
+            addr: manager.addr,
+            leader: manager.is_leader,
+            reachability: manager.reachability.as_str().to_owned(),
+        }),
+        spec: (&node.spec).into(),
+        status: node::Status {
+            addr: status.addr,
+            message: status.message,
+            state: status.state.as_str().to_owned(),
+        },
+        updated_at: node.meta.updated_at,
+        version: node.meta.version,
     }
-    let mut description = without_empty(to_json(&node.description));
-    if let Some(members) = description.as_object_mut() {
-        // `TLSInfo` keeps all its fields, even when they are empty.
-        members.insert("TLSInfo".into(), to_json(&node.description.tls));
-    }
-    let status = &member.status;
-    let mut status_json =
-        json!({"State": status.state, "Message": status.message, "Addr": status.addr});
-    status_json = response::omit_empty(status_json, &["Message"]);
-    let mut value = json!({
-        "ID": node.id,
-        "Spec": spec,
-        "Description": description,
-        "Status": status_json,
-    });
-    add_meta(&mut value, &node.meta);
-    if let (Some(members), Some(manager)) = (value.as_object_mut(), &member.manager) {
-        let manager = json!({
-            "Leader": manager.is_leader,
-            "Reachability": manager.reachability.as_str(),
-            "Addr": manager.addr,
-        });
-        members.insert(
-            "ManagerStatus".into(),
-            response::omit_empty(manager, &["Leader"]),
-        );
-    }
-    value
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
     use skep_control::model::{NodeRole, NodeState};
     use skep_control::view::Reachability;
 
@@ -198,7 +181,14 @@ mod tests {
                 addr: "10.0.0.1:2377".into(),
             }),
         };
-        let value = node_json(&member);
+        let value = serde_json::to_value(node_body(member)).unwrap();
+        assert_eq!(
+            value["Description"],
+            json!({
+                "Engine": {}, "Hostname": "pi", "Platform": {}, "Resources": {},
+                "TLSInfo": {"CertIssuerPublicKey": "", "CertIssuerSubject": "", "TrustRoot": ""},
+            })
+        );
         assert_eq!(
             value["Spec"],
             json!({"Labels": {"disk": "ssd"}, "Role": "manager", "Availability": "active"})

@@ -1,19 +1,18 @@
 //! The `/secrets` and `/configs` routes. They are identical, except that a secret's data is never
 //! returned.
 
-use super::{add_meta, read_state};
+use super::read_state;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply, empty};
 use crate::http::router::Router;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
-use serde::Deserialize;
-use serde_json::{Value, json};
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply};
-use skep_control::model::{Driver, FileKind, FileSpec, Labels, StoredFile};
+use skep_control::model::{FileKind, FileSpec, StoredFile};
+use skep_types::secret::{CreateResponse, Secret, Spec};
 
 const FILTERS: &[&str] = &["id", "label", "name", "names"];
 
@@ -32,37 +31,23 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.post("/configs/{id}/update", |call| update(call, CONFIG));
 }
 
-/// `SecretSpec` and `ConfigSpec`.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct SpecBody {
-    name: String,
-    labels: Labels,
-    /// Base64.
-    data: String,
-    driver: Option<Driver>,
-    templating: Option<Driver>,
-}
-
-impl SpecBody {
-    fn into_spec(self, kind: FileKind) -> Result<Box<FileSpec>> {
-        let noun = kind.noun();
-        if let Some(driver) = self.driver.filter(|driver| !driver.name.is_empty()) {
-            return Err(Error::not_implemented(format!(
-                "{noun} driver {:?} is not supported: the swarm itself keeps every {noun}",
-                driver.name
-            )));
-        }
-        let data = STANDARD.decode(&self.data);
-        let data =
-            data.map_err(|e| Error::invalid(format!("{noun} Data is not valid base64: {e}")))?;
-        Ok(Box::new(FileSpec {
-            name: self.name,
-            labels: self.labels,
-            data,
-            templating: self.templating.filter(|driver| !driver.name.is_empty()),
-        }))
+/// Validates the body of a create or update request and decodes its data.
+fn file_spec(body: Spec, kind: FileKind) -> Result<Box<FileSpec>> {
+    let noun = kind.noun();
+    if let Some(driver) = body.driver.filter(|driver| !driver.name.is_empty()) {
+        return Err(Error::not_implemented(format!(
+            "{noun} driver {:?} is not supported: the swarm itself keeps every {noun}",
+            driver.name
+        )));
     }
+    let data = STANDARD.decode(body.data.unwrap_or_default());
+    let data = data.map_err(|e| Error::invalid(format!("{noun} Data is not valid base64: {e}")))?;
+    Ok(Box::new(FileSpec {
+        name: body.name,
+        labels: body.labels,
+        data,
+        templating: body.templating.filter(|driver| !driver.name.is_empty()),
+    }))
 }
 
 async fn list<B: Backend>(call: Call<B>, kind: FileKind) -> Result<Reply> {
@@ -78,25 +63,25 @@ async fn list<B: Backend>(call: Call<B>, kind: FileKind) -> Result<Reply> {
         Ok(files.cloned().collect::<Vec<_>>())
     });
     let files = files.await?.into_iter();
-    Ok(response::json_list(files.map(|file| file_json(&file))))
+    Ok(response::json_list(files.map(|file| file_body(&file))))
 }
 
 async fn inspect<B: Backend>(call: Call<B>, kind: FileKind) -> Result<Reply> {
     let id = call.param("id").to_owned();
     let file = read_state(&call.node, move |view| {
-        Ok(file_json(view.state().find_file(kind, &id)?))
+        Ok(file_body(view.state().find_file(kind, &id)?))
     });
     Ok(response::json(&file.await?))
 }
 
 async fn create<B: Backend>(mut call: Call<B>, kind: FileKind) -> Result<Reply> {
-    let spec = call.json::<SpecBody>().await?.into_spec(kind)?;
+    let spec = file_spec(call.json().await?, kind)?;
     match call
         .node
         .request(Request::FileCreate { kind, spec })
         .await?
     {
-        RequestReply::File(id) => Ok(response::created(&json!({"ID": id}))),
+        RequestReply::File(id) => Ok(response::created(&CreateResponse { id: id.0 })),
         other => Err(Error::internal(format!(
             "unexpected response to {} create: {other:?}",
             kind.noun()
@@ -106,7 +91,7 @@ async fn create<B: Backend>(mut call: Call<B>, kind: FileKind) -> Result<Reply> 
 
 async fn update<B: Backend>(mut call: Call<B>, kind: FileKind) -> Result<Reply> {
     let version = call.query.version()?;
-    let spec = call.json::<SpecBody>().await?.into_spec(kind)?;
+    let spec = file_spec(call.json().await?, kind)?;
     let file = call.param("id").to_owned();
     let request = Request::FileUpdate {
         kind,
@@ -126,15 +111,44 @@ async fn remove<B: Backend>(call: Call<B>, kind: FileKind) -> Result<Reply> {
     Ok(response::no_content())
 }
 
-fn file_json(file: &StoredFile) -> Value {
-    let mut spec = json!({"Name": file.spec.name, "Labels": file.spec.labels});
-    if file.kind == FileKind::Config {
-        spec["Data"] = STANDARD.encode(&file.spec.data).into();
+fn file_body(file: &StoredFile) -> Secret {
+    Secret {
+        created_at: file.meta.created_at,
+        id: file.id.to_string(),
+        spec: Spec {
+            data: (file.kind == FileKind::Config).then(|| STANDARD.encode(&file.spec.data)),
+            driver: None,
+            labels: file.spec.labels.clone(),
+            name: file.spec.name.clone(),
+            templating: file.spec.templating.clone(),
+        },
+        updated_at: file.meta.updated_at,
+        version: file.meta.version,
     }
-    if let Some(driver) = &file.spec.templating {
-        spec["Templating"] = super::to_json(driver);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn only_a_configs_data_is_returned() {
+        let spec_json = |kind| {
+            let mut file = StoredFile {
+                kind,
+                ..StoredFile::default()
+            };
+            file.spec.data = b"hi".to_vec();
+            serde_json::to_value(file_body(&file).spec).unwrap()
+        };
+        assert_eq!(
+            spec_json(FileKind::Secret),
+            json!({"Labels": {}, "Name": ""})
+        );
+        assert_eq!(
+            spec_json(FileKind::Config),
+            json!({"Data": "aGk=", "Labels": {}, "Name": ""})
+        );
     }
-    let mut value = json!({"ID": file.id, "Spec": spec});
-    add_meta(&mut value, &file.meta);
-    value
 }
