@@ -8,9 +8,17 @@ use crate::args::command::{Arity, Command, Invocation};
 use crate::args::flags::{self, Flag};
 use crate::args::{examples, help};
 use crate::client::host::Host;
-use crate::client::{Client, context};
+use crate::client::{Client, RequestResult, context};
 use crate::output::exit::{self, CliResult, Exit};
 use crate::{commands, opts};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use skep_control::compose::NAMESPACE_LABEL;
+use skep_control::model::Labels;
+use skep_types::network::Network;
+use skep_types::node::Node;
+use skep_types::secret::Secret;
+use skep_types::volume::ListResponse;
 
 /// The hidden command that the scripts call.
 pub(crate) const COMPLETE_COMMAND: &str = "__complete";
@@ -176,36 +184,75 @@ fn operand_kind(usage: &str, index: usize) -> &str {
     words.get(index).or(repeated).copied().unwrap_or_default()
 }
 
-/// Lists the node's objects of a kind.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ContainerNames {
+    names: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ImageTags {
+    repo_tags: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Service {
+    spec: ServiceAnnotations,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ServiceAnnotations {
+    name: String,
+    labels: Labels,
+}
+
+/// Lists the node's objects of the kind that a word of a usage line names.
 fn object_names(client: &Client, kind: &str) -> CliResult<Vec<Candidate>> {
-    const LISTS: [(&str, &str, &str); 9] = [
-        ("CONTAINER", "/containers/json?all=1", "Names"),
-        ("IMAGE", "/images/json", "RepoTags"),
-        ("SERVICE", "/services", "Spec.Name"),
-        ("NODE", "/nodes", "Description.Hostname"),
-        ("NETWORK", "/networks", "Name"),
-        ("VOLUME", "/volumes", "Name"),
-        ("SECRET", "/secrets", "Spec.Name"),
-        ("CONFIG", "/configs", "Spec.Name"),
-        ("STACK", "/services", "Spec.Labels"),
+    const NOUNS: [&str; 9] = [
+        "CONTAINER",
+        "IMAGE",
+        "SERVICE",
+        "NODE",
+        "NETWORK",
+        "VOLUME",
+        "SECRET",
+        "CONFIG",
+        "STACK",
     ];
-    let Some((noun, path, field)) = LISTS.iter().find(|(noun, ..)| kind.contains(noun)) else {
-        return Ok(Vec::new());
-    };
-    let response = client.get(path)?;
-    let objects = response.get("Volumes").unwrap_or(&response).elements();
-    let mut names = Vec::new();
-    for object in objects {
-        match *noun {
-            "CONTAINER" | "IMAGE" => names.extend(object.list(field).iter().map(|name| name.str())),
-            "STACK" => {
-                let labels = object.entries(field).iter();
-                let stack = labels.filter(|(key, _)| key == skep_control::compose::NAMESPACE_LABEL);
-                names.extend(stack.map(|(_, name)| name.str()));
-            }
-            _ => names.push(object.text(field)),
+    let noun = NOUNS.into_iter().find(|noun| kind.contains(noun));
+    let noun = noun.unwrap_or_default();
+    let names = match noun {
+        "CONTAINER" => list(client, "/containers/json?all=1", |c: ContainerNames| {
+            c.names
+        })?,
+        "IMAGE" => list(client, "/images/json", |image: ImageTags| image.repo_tags)?,
+        "SERVICE" => list(client, "/services", |service: Service| [service.spec.name])?,
+        "NODE" => list(client, "/nodes", |node: Node| [node.description.hostname])?,
+        "NETWORK" => list(client, "/networks", |network: Network| [network.name])?,
+        "VOLUME" => {
+            let volumes = client.get_as::<ListResponse>("/volumes")?.volumes;
+            volumes.into_iter().map(|volume| volume.name).collect()
         }
-    }
-    let candidate = |name: &str| (name.trim_start_matches('/').to_owned(), noun.to_lowercase());
-    Ok(names.into_iter().map(candidate).collect())
+        "SECRET" => list(client, "/secrets", |secret: Secret| [secret.spec.name])?,
+        "CONFIG" => list(client, "/configs", |config: Secret| [config.spec.name])?,
+        "STACK" => list(client, "/services", |service: Service| {
+            service.spec.labels.get(NAMESPACE_LABEL).cloned()
+        })?,
+        _ => Vec::new(),
+    };
+    let candidate = |name: &String| (name.trim_start_matches('/').to_owned(), noun.to_lowercase());
+    Ok(names.iter().map(candidate).collect())
+}
+
+/// Gets the objects at `path` and returns the names of all of them.
+fn list<T: DeserializeOwned, N: IntoIterator<Item = String>>(
+    client: &Client,
+    path: &str,
+    names: impl Fn(T) -> N,
+) -> RequestResult<Vec<String>> {
+    let objects: Vec<T> = client.get_as(path)?;
+    Ok(objects.into_iter().flat_map(names).collect())
 }

@@ -1,14 +1,12 @@
 //! `login` and `logout`.
 
-use super::swarm;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::credentials::{Config, server_key};
-use crate::json::Value;
 use crate::opts::files;
 use crate::output::exit::{self, CliResult, Exit};
-use crate::term;
-use serde_json::json;
+use crate::term::{self, prompt};
 use skep_images::registry::Login;
+use skep_types::system::AuthResponse;
 use std::io::{self, Write as _};
 
 /// Maximum size of a password read from standard input.
@@ -81,7 +79,7 @@ fn login(inv: &Invocation) -> CliResult {
         name => name.to_owned(),
     };
     let password = match password.is_empty() {
-        true => swarm::read_secret("Password: ")?,
+        true => prompt::read_secret("Password: ")?,
         false => password,
     };
     let login = Login {
@@ -111,16 +109,16 @@ fn verify_and_store(
     server: &str,
     mut login: Login,
 ) -> CliResult {
-    let body = json!({
-        "username": login.username,
-        "password": login.password,
-        "identitytoken": login.identitytoken,
-        "serveraddress": server,
-    });
-    let response: Value = inv.client.post("/auth", Some(body))?;
-    let token = response.text("IdentityToken");
-    if !token.is_empty() {
-        token.clone_into(&mut login.identitytoken);
+    let request = Login {
+        username: login.username.clone(),
+        password: login.password.clone(),
+        identitytoken: login.identitytoken.clone(),
+        serveraddress: server.to_owned(),
+        ..Login::default()
+    };
+    let response: AuthResponse = inv.client.post_as("/auth", &request)?;
+    if !response.identity_token.is_empty() {
+        login.identitytoken = response.identity_token;
         login.password.clear();
     }
     config.store(server, &login)?;
@@ -131,7 +129,7 @@ fn verify_and_store(
             config.path()
         ));
     }
-    exit::print_line(match response.text("Status") {
+    exit::print_line(match response.status.as_str() {
         "" => "Login Succeeded",
         status => status,
     })

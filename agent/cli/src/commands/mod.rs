@@ -3,6 +3,7 @@
 mod bundle;
 pub(crate) mod completion;
 mod container;
+mod document;
 mod image;
 mod inspect;
 mod login;

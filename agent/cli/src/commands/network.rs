@@ -1,11 +1,18 @@
-//! `network …`: this node's networks and the swarm's.
+//! The `network` commands, for both local and swarm networks.
 
-use serde_json::json;
+use hyper::Method;
+use serde::de::IgnoredAny;
+use skep_control::model::{
+    EndpointIpamConfig, EndpointSettings, Ipam, Labels, NetworkConfigReference, NetworkSpec,
+};
+use skep_types::network::{
+    ConnectRequest, CreateResponse, DisconnectRequest, Network, PruneResponse,
+};
 
 use super::inspect;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
-use crate::client::{Query, percent_encode};
+use crate::client::{Query, RequestBody, percent_encode};
 use crate::json::Value;
 use crate::opts::{pairs, subnets};
 use crate::output::exit::{self, CliResult, Exit};
@@ -133,70 +140,63 @@ fn create(inv: &Invocation) -> CliResult {
         flags.list("gateway"),
         &pairs::to_map(flags.list("aux-address")),
     )?;
-    let mut body = json!({
-        "Name": inv.operands[0],
-        "Driver": flags.get("driver").unwrap_or("bridge"),
-        "Scope": flags.str("scope"),
-        "Internal": flags.bool("internal"),
-        "Attachable": flags.bool("attachable"),
-        "Ingress": flags.bool("ingress"),
-        "ConfigOnly": flags.bool("config-only"),
-        "ConfigFrom": null,
-        "IPAM": {
-            "Driver": flags.get("ipam-driver").unwrap_or("default"),
-            "Options": pairs::to_map(flags.list("ipam-opt")),
-            "Config": config,
+    let optional_bool = |flag: &str| flags.changed(flag).then(|| flags.bool(flag));
+    let spec = NetworkSpec {
+        name: inv.operands[0].clone(),
+        driver: flags.get("driver").unwrap_or("bridge").into(),
+        scope: flags.str("scope").into(),
+        enable_ipv4: optional_bool("ipv4"),
+        enable_ipv6: optional_bool("ipv6"),
+        ipam: Ipam {
+            driver: flags.get("ipam-driver").unwrap_or("default").into(),
+            options: pairs::to_map(flags.list("ipam-opt")),
+            config,
         },
-        "Options": pairs::to_map(flags.list("opt")),
-        "Labels": pairs::to_map(flags.list("label")),
-    });
-    for (flag, field) in [("ipv4", "EnableIPv4"), ("ipv6", "EnableIPv6")] {
-        if flags.changed(flag) {
-            body[field] = flags.bool(flag).into();
-        }
+        internal: flags.bool("internal"),
+        attachable: flags.bool("attachable"),
+        ingress: flags.bool("ingress"),
+        config_only: flags.bool("config-only"),
+        options: pairs::to_map(flags.list("opt")),
+        labels: pairs::to_map(flags.list("label")),
+        config_from: flags.get("config-from").map(|name| NetworkConfigReference {
+            network: name.into(),
+        }),
+    };
+    let response: CreateResponse = inv.client.post_as("/networks/create", &spec)?;
+    if !response.warning.is_empty() {
+        exit::warn(&format!("WARNING: {}", response.warning));
     }
-    if flags.changed("config-from") {
-        body["ConfigFrom"] = json!({ "Network": flags.str("config-from") });
-    }
-    let response = inv.client.post("/networks/create", Some(body))?;
-    if !response.text("Warning").is_empty() {
-        exit::warn(&format!("WARNING: {}", response.text("Warning")));
-    }
-    exit::print_line(response.text("Id"))
+    exit::print_line(response.id.as_str())
 }
 
 fn list(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let query = Query::new().filters(&Filters::parse(flags.list("filter"))?);
-    let networks = inv.client.get(&query.append_to("/networks"))?;
+    let mut networks: Vec<Network> = inv.client.get_as(&query.append_to("/networks"))?;
+    networks.sort_by_cached_key(|network| natural_key(&network.name));
     let truncate = !flags.bool("no-trunc");
-    let mut rows: Vec<Value> = networks
-        .elements()
-        .iter()
-        .map(|n| {
-            let id = n.text("Id");
-            let created = Timestamp::parse(n.text("Created"));
-            Row::new()
-                .id(id, truncate)
-                .with("Name", n.text("Name"))
-                .with("Driver", n.text("Driver"))
-                .with("Scope", n.text("Scope"))
-                .with("IPv4", n.bool("EnableIPv4").to_string())
-                .with("IPv6", n.bool("EnableIPv6").to_string())
-                .with("Internal", n.bool("Internal").to_string())
-                .with(
-                    "CreatedAt",
-                    created.map(Timestamp::format_go_utc).unwrap_or_default(),
-                )
-                .labels(n.at("Labels"))
-                .build()
-        })
-        .collect();
-    rows.sort_by_cached_key(|row| natural_key(row.text("Name")));
+    let rows: Vec<Value> = networks.iter().map(|n| row(n, truncate)).collect();
     LISTING.print(
         &LISTING.resolve_format(flags.str("format"), flags.bool("quiet")),
         &rows,
     )
+}
+
+fn row(network: &Network, truncate: bool) -> Value {
+    Row::new()
+        .id(network.id.as_str(), truncate)
+        .with("Name", network.name.as_str())
+        .with("Driver", network.driver.as_str())
+        .with("Scope", network.scope.as_str())
+        .with("IPv4", network.enable_ipv4.to_string())
+        .with("IPv6", network.enable_ipv6.to_string())
+        .with("Internal", network.internal.to_string())
+        .with(
+            "CreatedAt",
+            Timestamp::from(network.created).format_go_utc(),
+        )
+        .with_labels(&network.labels)
+        .build()
 }
 
 fn remove(inv: &Invocation) -> CliResult {
@@ -206,8 +206,8 @@ fn remove(inv: &Invocation) -> CliResult {
         let path = format!("/networks/{}", percent_encode(name));
         if inv
             .client
-            .get(&path)
-            .is_ok_and(|network| network.bool("Ingress"))
+            .get_as::<Network>(&path)
+            .is_ok_and(|network| network.ingress)
             && prompt::confirm(false, INGRESS).is_err()
         {
             continue;
@@ -230,7 +230,7 @@ fn remove(inv: &Invocation) -> CliResult {
 
 fn connect(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
-    let mut options = serde_json::Map::new();
+    let mut options = Labels::new();
     for option in flags.list("driver-opt") {
         let Some((key, value)) = option
             .split_once('=')
@@ -242,33 +242,33 @@ fn connect(inv: &Invocation) -> CliResult {
         };
         options.insert(key.trim().to_owned(), value.trim().into());
     }
-    let body = json!({
-        "Container": inv.operands[1],
-        "EndpointConfig": {
-            "IPAMConfig": {
-                "IPv4Address": flags.str("ip"),
-                "IPv6Address": flags.str("ip6"),
-                "LinkLocalIPs": flags.list("link-local-ip"),
-            },
-            "Links": flags.list("link"),
-            "Aliases": flags.list("alias"),
-            "DriverOpts": options,
-            "GwPriority": flags.int("gw-priority").unwrap_or(0),
+    let request = ConnectRequest {
+        container: inv.operands[1].clone(),
+        endpoint_config: EndpointSettings {
+            ipam_config: Some(EndpointIpamConfig {
+                ipv4_address: flags.str("ip").into(),
+                ipv6_address: flags.str("ip6").into(),
+                link_local_ips: flags.list("link-local-ip").to_vec(),
+            }),
+            links: flags.list("link").to_vec(),
+            aliases: flags.list("alias").to_vec(),
+            driver_opts: options,
+            gw_priority: flags.int("gw-priority").unwrap_or(0),
+            ..EndpointSettings::default()
         },
-    });
-    inv.client.post(
-        &format!("/networks/{}/connect", percent_encode(&inv.operands[0])),
-        Some(body),
-    )?;
+    };
+    let path = format!("/networks/{}/connect", percent_encode(&inv.operands[0]));
+    inv.client.post_as::<IgnoredAny>(&path, &request)?;
     Ok(())
 }
 
 fn disconnect(inv: &Invocation) -> CliResult {
-    let body = json!({ "Container": inv.operands[1], "Force": inv.flags.bool("force") });
-    inv.client.post(
-        &format!("/networks/{}/disconnect", percent_encode(&inv.operands[0])),
-        Some(body),
-    )?;
+    let request = DisconnectRequest {
+        container: inv.operands[1].clone(),
+        force: inv.flags.bool("force"),
+    };
+    let path = format!("/networks/{}/disconnect", percent_encode(&inv.operands[0]));
+    inv.client.post_as::<IgnoredAny>(&path, &request)?;
     Ok(())
 }
 
@@ -285,11 +285,11 @@ fn prune(inv: &Invocation) -> CliResult {
 
 /// Removes unused networks and returns the report text.
 pub(super) fn prune_unused(inv: &Invocation, filters: &Filters) -> CliResult<String> {
-    let response = inv.client.post(
-        &Query::new().filters(filters).append_to("/networks/prune"),
-        None,
-    )?;
-    let deleted = response.strings("NetworksDeleted");
+    let path = Query::new().filters(filters).append_to("/networks/prune");
+    let response = inv
+        .client
+        .request(Method::POST, &path, RequestBody::Empty)?;
+    let deleted = response.decode::<PruneResponse>()?.networks_deleted;
     Ok(if deleted.is_empty() {
         String::new()
     } else {

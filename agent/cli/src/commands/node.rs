@@ -1,10 +1,11 @@
 //! The `node` commands, and `top` without arguments, which shows each node's load.
 
+use super::document::{self, Document};
 use super::inspect;
 use super::task::{self, capitalised};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
-use crate::client::{Query, RequestError, RequestResult, percent_encode};
+use crate::client::{Query, RequestBody, RequestError, RequestResult, percent_encode};
 use crate::json::Value;
 use crate::opts::pairs;
 use crate::output::exit::{self, CliResult, Exit};
@@ -12,6 +13,11 @@ use crate::output::format::{Listing, Row};
 use crate::output::time::Timestamp;
 use crate::output::units::{self, natural_key};
 use crate::term::prompt;
+use hyper::Method;
+use skep_control::model::{Labels, WallTime};
+use skep_types::node::{Description, GossipStatus, Node, Plugin, PruneResponse};
+use skep_types::system::{Info, SwarmInfo};
+use std::collections::BTreeMap;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(
@@ -129,107 +135,97 @@ const LOAD_LISTING: Listing = Listing {
 
 /// `top`: shows each node's last reported load. Works without a leader.
 pub(super) fn print_loads(inv: &Invocation) -> CliResult {
-    let nodes = inv.client.get("/skep/v1/nodes")?;
-    if nodes.elements().is_empty() {
+    let nodes: Vec<GossipStatus> = inv.client.get_as("/skep/v1/nodes")?;
+    if nodes.is_empty() {
         return Err(Exit::failure(
             "this node is in no swarm: \"stats\" shows what its containers use",
         ));
     }
-    let mut rows = load_rows(nodes.elements());
-    rows.sort_by_cached_key(|row| natural_key(row.text("Hostname")));
-    LOAD_LISTING.print(&LOAD_LISTING.resolve_format("", false), &rows)
+    LOAD_LISTING.print(&LOAD_LISTING.resolve_format("", false), &load_rows(&nodes))
 }
 
-/// Returns the load rows. Appends the node ID to duplicate hostnames, which are common when nodes
-/// are installed from one disk image.
-fn load_rows(nodes: &[Value]) -> Vec<Value> {
-    let mut hostname_counts: std::collections::BTreeMap<&str, usize> =
-        std::collections::BTreeMap::new();
+/// Returns the load rows, sorted by name. Appends the node ID to duplicate hostnames, which are
+/// common when nodes are installed from one disk image.
+fn load_rows(nodes: &[GossipStatus]) -> Vec<Value> {
+    let mut hostname_counts: BTreeMap<&str, usize> = BTreeMap::new();
     for node in nodes {
-        *hostname_counts.entry(node.text("Hostname")).or_default() += 1;
+        *hostname_counts.entry(&node.hostname).or_default() += 1;
     }
-    let row = |node: &Value| {
-        let mut row = load_row(node);
-        let name = node.text("Hostname");
-        if hostname_counts.get(name).is_some_and(|count| *count > 1) {
-            row.set("Hostname", format!("{name} ({})", node.text("ID")));
-        }
-        row
+    let name = |node: &GossipStatus| match hostname_counts.get(node.hostname.as_str()) {
+        Some(2..) => format!("{} ({})", node.hostname, node.id),
+        _ => node.hostname.clone(),
     };
-    nodes.iter().map(row).collect()
+    let mut nodes: Vec<&GossipStatus> = nodes.iter().collect();
+    nodes.sort_by_cached_key(|node| natural_key(&name(node)));
+    nodes
+        .iter()
+        .map(|node| load_row(&name(node), node))
+        .collect()
 }
 
-fn load_row(node: &Value) -> Value {
-    let is_up = node.bool("Up");
-    // Load is reported in sixteenths.
-    let percent = |path: &str| match is_up {
-        true => format!("{}%", node.int(path) * 100 / 16),
+fn load_row(name: &str, node: &GossipStatus) -> Value {
+    let percent = |sixteenths: u32| match node.up {
+        true => format!("{}%", u64::from(sixteenths) * 100 / 16),
         false => "-".to_owned(),
     };
     Row::new()
-        .with("Hostname", node.text("Hostname"))
-        .with("Status", if is_up { "Up" } else { "Down" })
-        .with("CPU", percent("Load.CPU"))
-        .with("Memory", percent("Load.Memory"))
-        .with("Tasks", node.int("Tasks.Count").to_string())
-        .with("Images", node.int("Images.Count").to_string())
+        .with("Hostname", name)
+        .with("Status", if node.up { "Up" } else { "Down" })
+        .with("CPU", percent(node.load.cpu))
+        .with("Memory", percent(node.load.memory))
+        .with("Tasks", node.tasks.count.to_string())
+        .with("Images", node.images.count.to_string())
         .build()
 }
 
 fn list(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let query = Query::new().filters(&Filters::parse(flags.list("filter"))?);
-    let nodes = inv.client.get(&query.append_to("/nodes"))?;
-    let info = if nodes.elements().is_empty() || flags.bool("quiet") {
-        Value::Null
+    let mut nodes: Vec<Node> = inv.client.get_as(&query.append_to("/nodes"))?;
+    let swarm = if nodes.is_empty() || flags.bool("quiet") {
+        SwarmInfo::default()
     } else {
-        inv.client.get("/info")?
+        inv.client.get_as::<Info>("/info")?.swarm
     };
-    let mut nodes: Vec<&Value> = nodes.elements().iter().collect();
-    nodes.sort_by_cached_key(|n| natural_key(n.text("Description.Hostname")));
-    let rows: Vec<Value> = nodes.iter().map(|node| row(node, &info)).collect();
+    nodes.sort_by_cached_key(|node| natural_key(&node.description.hostname));
+    let rows: Vec<Value> = nodes.iter().map(|node| row(node, &swarm)).collect();
     LISTING.print(
         &LISTING.resolve_format(flags.str("format"), flags.bool("quiet")),
         &rows,
     )?;
     // No column shows the problems of a ready node, such as a cloned disk, so warn about them.
     for node in nodes {
-        let message = node.text("Status.Message");
-        if node.text("Status.State") == "ready" && !message.is_empty() && !flags.bool("quiet") {
-            let name = node.text("Description.Hostname");
+        let message = &node.status.message;
+        if node.status.state == "ready" && !message.is_empty() && !flags.bool("quiet") {
+            let name = &node.description.hostname;
             exit::warn(&format!("WARNING: node {name}: {message}"));
         }
     }
     Ok(())
 }
 
-fn row(node: &Value, info: &Value) -> Value {
-    let manager = match node.bool("ManagerStatus.Leader") {
-        true => "Leader".to_owned(),
-        false => capitalised(node.text("ManagerStatus.Reachability")),
+fn row(node: &Node, swarm: &SwarmInfo) -> Value {
+    let manager = match &node.manager_status {
+        Some(status) if status.leader => "Leader".to_owned(),
+        Some(status) => capitalised(&status.reachability),
+        None => String::new(),
     };
-    let (node_tls, cluster) = (
-        node.at("Description.TLSInfo"),
-        info.at("Swarm.Cluster.TLSInfo"),
-    );
-    let tls = match () {
-        () if node_tls.text("TrustRoot").is_empty() || cluster.text("TrustRoot").is_empty() => {
-            "Unknown"
-        }
-        () if node_tls == cluster => "Ready",
-        () => "Needs Rotation",
+    let description = &node.description;
+    let actual = &description.tls_info;
+    let tls = match swarm.cluster.as_ref().map(|cluster| &cluster.tls_info) {
+        None => "Unknown",
+        Some(desired) if actual.trust_root.is_empty() || desired.trust_root.is_empty() => "Unknown",
+        Some(desired) if actual == desired => "Ready",
+        Some(_) => "Needs Rotation",
     };
     Row::new()
-        .with("ID", node.text("ID"))
-        .with("Self", node.text("ID") == info.text("Swarm.NodeID"))
-        .with("Hostname", node.text("Description.Hostname"))
-        .with("Status", capitalised(node.text("Status.State")))
-        .with("Availability", capitalised(node.text("Spec.Availability")))
+        .with("ID", node.id.as_str())
+        .with("Self", node.id.as_str() == swarm.node_id)
+        .with("Hostname", description.hostname.as_str())
+        .with("Status", capitalised(&node.status.state))
+        .with("Availability", capitalised(&node.spec.availability))
         .with("ManagerStatus", manager)
-        .with(
-            "EngineVersion",
-            node.text("Description.Engine.EngineVersion"),
-        )
+        .with("EngineVersion", description.engine.engine_version.as_str())
         .with("TLSStatus", tls)
         .build()
 }
@@ -239,18 +235,13 @@ fn resolve_self(inv: &Invocation, name: &str) -> RequestResult<String> {
     if name != "self" {
         return Ok(name.to_owned());
     }
-    let info = inv.client.get("/info")?;
-    match info.text("Swarm.NodeID") {
+    let id = inv.client.get_as::<Info>("/info")?.swarm.node_id;
+    if id.is_empty() {
         // Request `/nodes` to get the daemon's own error message.
-        "" => {
-            inv.client.get("/nodes")?;
-            Err(RequestError {
-                status: None,
-                message: "node ID not found in /info".to_owned(),
-            })
-        }
-        id => Ok(id.to_owned()),
+        inv.client.get_text("/nodes")?;
+        return Err(RequestError::local("node ID not found in /info"));
     }
+    Ok(id)
 }
 
 fn path(id: &str) -> String {
@@ -274,17 +265,16 @@ fn inspect_nodes(inv: &Invocation) -> CliResult {
     let mut page = String::new();
     for name in &inv.operands {
         let id = resolve_self(inv, name)?;
-        let node = inv.client.get(&path(&id))?;
+        let node = inv.client.get_as(&path(&id))?;
         page += &pretty_text(&node);
     }
     exit::print(&page)
 }
 
 /// Formats labels for `--pretty`, one per line. Returns an empty string if there are none.
-pub(super) fn labels_text(title: &str, labels: &Value) -> String {
+pub(super) fn labels_text(title: &str, labels: &Labels) -> String {
     let mut text = String::new();
-    for (key, value) in labels.sorted_root() {
-        let value = value.str();
+    for (key, value) in labels {
         text += &if value.is_empty() {
             format!(" - {key}\n")
         } else {
@@ -298,83 +288,85 @@ pub(super) fn labels_text(title: &str, labels: &Value) -> String {
     }
 }
 
-fn pretty_text(node: &Value) -> String {
-    let mut text = format!("ID:\t\t\t{}\n", node.text("ID"));
-    let mut line = |label: &str, value: &str| text += &format!("{label}{value}\n");
-    if !node.text("Spec.Name").is_empty() {
-        line("Name:\t\t\t", node.text("Spec.Name"));
+/// Formats a time for `--pretty`. Docker's pretty printer lowercases the time zone name.
+pub(super) fn time_text(time: WallTime) -> String {
+    Timestamp::from(time).format_go_utc().to_lowercase()
+}
+
+fn pretty_text(node: &Node) -> String {
+    let Node {
+        spec,
+        status,
+        description,
+        ..
+    } = node;
+    let mut text = format!("ID:\t\t\t{}\n", node.id);
+    if !spec.name.is_empty() {
+        text += &format!("Name:\t\t\t{}\n", spec.name);
     }
-    text += &labels_text("Labels:", node.at("Spec.Labels"));
-    // Docker's pretty printer lowercases the time zone name.
-    let joined = Timestamp::parse(node.text("CreatedAt"))
-        .map(|at| at.format_go_utc().to_lowercase())
-        .unwrap_or_default();
-    text += &format!(
-        "Hostname:              \t{}\n",
-        node.text("Description.Hostname")
-    );
-    text += &format!("Joined at:             \t{joined}\n");
-    text += &format!(
-        "Status:\n State:\t\t\t{}\n",
-        capitalised(node.text("Status.State"))
-    );
-    if !node.text("Status.Message").is_empty() {
+    text += &labels_text("Labels:", &spec.labels);
+    text += &format!("Hostname:              \t{}\n", description.hostname);
+    text += &format!("Joined at:             \t{}\n", time_text(node.created_at));
+    text += &format!("Status:\n State:\t\t\t{}\n", capitalised(&status.state));
+    if !status.message.is_empty() {
         text += &format!(
             " Message:              \t{}\n",
-            capitalised(node.text("Status.Message"))
+            capitalised(&status.message)
         );
     }
     text += &format!(
         " Availability:         \t{}\n",
-        capitalised(node.text("Spec.Availability"))
+        capitalised(&spec.availability)
     );
-    if !node.text("Status.Addr").is_empty() {
-        text += &format!(" Address:\t\t{}\n", node.text("Status.Addr"));
+    if !status.addr.is_empty() {
+        text += &format!(" Address:\t\t{}\n", status.addr);
     }
-    if !node.at("ManagerStatus").is_null() {
+    if let Some(manager) = &node.manager_status {
         text += &format!(
             "Manager Status:\n Address:\t\t{}\n Raft Status:\t\t{}\n Leader:\t\t{}\n",
-            node.text("ManagerStatus.Addr"),
-            capitalised(node.text("ManagerStatus.Reachability")),
-            if node.bool("ManagerStatus.Leader") {
-                "Yes"
-            } else {
-                "No"
-            }
+            manager.addr,
+            capitalised(&manager.reachability),
+            if manager.leader { "Yes" } else { "No" }
         );
     }
-    text += &format!(
-        "Platform:\n Operating System:\t{}\n Architecture:\t\t{}\nResources:\n CPUs:\t\t\t{}\n Memory:\t\t{}\n",
-        node.text("Description.Platform.OS"),
-        node.text("Description.Platform.Architecture"),
-        node.int("Description.Resources.NanoCPUs") / units::SECOND,
-        units::binary_size(node.float("Description.Resources.MemoryBytes"))
+    text + &description_text(description)
+}
+
+fn description_text(description: &Description) -> String {
+    let Description {
+        platform,
+        resources,
+        engine,
+        tls_info: tls,
+        ..
+    } = description;
+    let mut text = format!(
+        "Platform:\n Operating System:\t{}\n Architecture:\t\t{}\n",
+        platform.os, platform.architecture
     );
-    text += &plugins_text(node.list("Description.Engine.Plugins"));
     text += &format!(
-        "Engine Version:\t\t{}\n",
-        node.text("Description.Engine.EngineVersion")
+        "Resources:\n CPUs:\t\t\t{}\n Memory:\t\t{}\n",
+        resources.nano_cpus / units::SECOND,
+        units::binary_size(resources.memory_bytes as f64)
     );
-    text += &labels_text("Engine Labels:", node.at("Description.Engine.Labels"));
-    let tls = node.at("Description.TLSInfo");
-    if !tls.at("CertIssuerSubject").is_null() || !tls.text("TrustRoot").is_empty() {
+    text += &plugins_text(&engine.plugins);
+    text += &format!("Engine Version:\t\t{}\n", engine.engine_version);
+    text += &labels_text("Engine Labels:", &engine.labels);
+    if tls.cert_issuer_subject.is_some() || !tls.trust_root.is_empty() {
         text += &format!(
             "TLS Info:\n TrustRoot:\n{}\n Issuer Subject:\t{}\n Issuer Public Key:\t{}\n",
-            tls.text("TrustRoot"),
-            tls.text("CertIssuerSubject"),
-            tls.text("CertIssuerPublicKey")
+            tls.trust_root,
+            tls.cert_issuer_subject.as_deref().unwrap_or_default(),
+            tls.cert_issuer_public_key
         );
     }
     text
 }
 
-fn plugins_text(plugins: &[Value]) -> String {
-    let mut kinds: std::collections::BTreeMap<&str, Vec<&str>> = std::collections::BTreeMap::new();
+fn plugins_text(plugins: &[Plugin]) -> String {
+    let mut kinds: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for plugin in plugins {
-        kinds
-            .entry(plugin.text("Type"))
-            .or_default()
-            .push(plugin.text("Name"));
+        kinds.entry(&plugin.kind).or_default().push(&plugin.name);
     }
     let mut text = String::new();
     for (kind, names) in kinds {
@@ -397,11 +389,11 @@ fn ps(inv: &Invocation) -> CliResult {
     let (mut tasks, mut failures) = (Vec::new(), Vec::new());
     for name in nodes {
         let found = resolve_self(inv, name)
-            .and_then(|id| inv.client.get(&path(&id)))
+            .and_then(|id| inv.client.get_as::<Node>(&path(&id)))
             .map_err(Exit::from);
         let listed = found.and_then(|node| {
             let mut filters = Filters::parse(inv.flags.list("filter"))?;
-            filters.add("node", node.text("ID"));
+            filters.add("node", node.id.0);
             Ok(inv
                 .client
                 .get(&Query::new().filters(&filters).append_to("/tasks"))?)
@@ -417,67 +409,50 @@ fn ps(inv: &Invocation) -> CliResult {
     Exit::from_failures(failures)
 }
 
-/// Reads a node, changes its spec and writes it back.
-fn edit_spec(
-    inv: &Invocation,
-    name: &str,
-    mut edit: impl FnMut(&Value, &mut Value) -> CliResult<bool>,
-) -> CliResult<bool> {
-    let node = inv.client.get(&path(name))?;
-    let mut spec = node.at("Spec").clone();
-    if !edit(&node, &mut spec)? {
-        return Ok(false);
-    }
-    let url = Query::new().with("version", node.int("Version.Index").to_string());
-    inv.client.post_document(
-        &url.append_to(&format!("{}/update", path(node.text("ID")))),
-        &spec,
-    )?;
-    Ok(true)
+/// Replaces a node's spec. The daemon rejects this if the node has changed since it was read.
+fn submit_spec(inv: &Invocation, node: &Node, spec: &Value) -> CliResult {
+    let query = Query::new().with("version", node.version.index.to_string());
+    let url = query.append_to(&format!("{}/update", path(node.id.as_str())));
+    inv.client.post_document(&url, spec)?;
+    Ok(())
 }
 
 fn update(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let name = &inv.operands[0];
-    edit_spec(inv, name, |_, spec| {
-        if let Some(role) = flags.get("role") {
-            spec.set("Role", role);
+    let mut node = Document::<Node>::get(&inv.client, &path(name))?;
+    let spec = node.raw.at_mut("Spec");
+    if let Some(role) = flags.get("role") {
+        spec.set("Role", role);
+    }
+    if let Some(availability) = flags.get("availability") {
+        spec.set("Availability", availability);
+    }
+    let mut labels = node.typed.spec.labels.clone();
+    labels.extend(pairs::to_map(flags.list("label-add")));
+    for key in flags.list("label-rm") {
+        if labels.remove(key).is_none() {
+            return Err(Exit::failure(format!(
+                "key {key} doesn't exist in node's labels"
+            )));
         }
-        if let Some(availability) = flags.get("availability") {
-            spec.set("Availability", availability);
-        }
-        for (key, value) in pairs::to_map(flags.list("label-add")) {
-            spec.at_mut("Labels").set(&key, value);
-        }
-        for key in flags.list("label-rm") {
-            if spec.at("Labels").get(key).is_none() {
-                return Err(Exit::failure(format!(
-                    "key {key} doesn't exist in node's labels"
-                )));
-            }
-            spec.at_mut("Labels").remove(key);
-        }
-        Ok(true)
-    })?;
+    }
+    spec.set("Labels", document::to_raw(&labels)?);
+    submit_spec(inv, &node.typed, spec)?;
     exit::print_line(name)
 }
 
 fn change_role(inv: &Invocation, role: &str, message: &str) -> CliResult {
     for name in &inv.operands {
-        let mut already = String::new();
-        let changed = edit_spec(inv, name, |node, spec| {
-            if spec.text("Role") == role {
-                already = format!("Node {} is already a {role}.", node.text("ID"));
-                return Ok(false);
-            }
-            spec.set("Role", role);
-            Ok(true)
-        })?;
-        exit::print_line(&if changed {
-            message.replace("{}", name)
-        } else {
-            already
-        })?;
+        let mut node = Document::<Node>::get(&inv.client, &path(name))?;
+        if node.typed.spec.role == role {
+            exit::print_line(&format!("Node {} is already a {role}.", node.typed.id))?;
+            continue;
+        }
+        let spec = node.raw.at_mut("Spec");
+        spec.set("Role", role);
+        submit_spec(inv, &node.typed, spec)?;
+        exit::print_line(&message.replace("{}", name))?;
     }
     Ok(())
 }
@@ -498,28 +473,30 @@ fn remove(inv: &Invocation) -> CliResult {
 
 fn prune(inv: &Invocation) -> CliResult {
     if !inv.flags.bool("force") {
-        let nodes = inv.client.get("/nodes")?;
-        let Some(warning) = prune_warning(nodes.elements()) else {
+        let nodes: Vec<Node> = inv.client.get_as("/nodes")?;
+        let Some(warning) = prune_warning(&nodes) else {
             return exit::print_line("No worker is down.");
         };
         prompt::confirm(false, &warning)?;
     }
-    let pruned = inv.client.post("/skep/v1/nodes/prune", None)?;
-    match pruned.strings("NodesDeleted") {
-        nodes if nodes.is_empty() => Ok(()),
-        nodes => exit::print_line(&format!("Deleted Nodes:\n{}\n", nodes.join("\n"))),
+    let response = inv
+        .client
+        .request(Method::POST, "/skep/v1/nodes/prune", RequestBody::Empty)?;
+    let deleted = response.decode::<PruneResponse>()?.nodes_deleted;
+    if deleted.is_empty() {
+        return Ok(());
     }
+    let lines: String = deleted.iter().map(|id| format!("{id}\n")).collect();
+    exit::print_line(&format!("Deleted Nodes:\n{lines}"))
 }
 
 /// Returns a warning that lists the workers to be removed. A node that only lost its link is
 /// reported as down but may still be running.
-fn prune_warning(nodes: &[Value]) -> Option<String> {
-    let is_down =
-        |node: &&Value| node.text("Status.State") == "down" && node.text("Spec.Role") == "worker";
+fn prune_warning(nodes: &[Node]) -> Option<String> {
+    let is_down = |node: &&Node| node.status.state == "down" && node.spec.role == "worker";
     let mut listing = String::new();
     for node in nodes.iter().filter(is_down) {
-        let [id, name, addr] =
-            ["ID", "Description.Hostname", "Status.Addr"].map(|field| node.text(field));
+        let (id, name, addr) = (&node.id, &node.description.hostname, &node.status.addr);
         listing += &format!("  {id} {name} at {addr}\n");
     }
     (!listing.is_empty()).then(|| {
@@ -536,10 +513,14 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    fn decode<T: serde::de::DeserializeOwned>(body: serde_json::Value) -> T {
+        skep_types::decode(body).unwrap()
+    }
+
     #[test]
     fn the_prune_warning_lists_only_down_workers() {
         let node = |id: &str, role: &str, state: &str| {
-            Value::from(json!({
+            decode::<Node>(json!({
                 "ID": id, "Description": {"Hostname": "pi"}, "Spec": {"Role": role},
                 "Status": {"State": state, "Addr": "10.0.0.1"},
             }))
@@ -556,7 +537,7 @@ mod tests {
 
     #[test]
     fn duplicate_hostnames_get_the_node_id_appended() {
-        let node = |id: &str, name: &str| Value::from(json!({"ID": id, "Hostname": name}));
+        let node = |id: &str, name: &str| decode(json!({"ID": id, "Hostname": name}));
         let rows = load_rows(&[node("n1", "pi"), node("n2", "pi"), node("n3", "shop3")]);
         let names: Vec<&str> = rows.iter().map(|row| row.text("Hostname")).collect();
         assert_eq!(names, ["pi (n1)", "pi (n2)", "shop3"]);
@@ -564,15 +545,15 @@ mod tests {
 
     #[test]
     fn a_down_node_shows_no_load() {
-        let mut node = Value::from(json!({
+        let mut node: GossipStatus = decode(json!({
             "Hostname": "pi", "Up": true, "Load": {"CPU": 4, "Memory": 9},
             "Tasks": {"Count": 3}, "Images": {"Count": 2},
         }));
-        let row = load_row(&node);
+        let row = load_row("pi", &node);
         assert_eq!((row.text("CPU"), row.text("Memory")), ("25%", "56%"));
         assert_eq!((row.text("Tasks"), row.text("Images")), ("3", "2"));
-        node.set("Up", false);
-        let row = load_row(&node);
+        node.up = false;
+        let row = load_row("pi", &node);
         assert_eq!((row.text("CPU"), row.text("Status")), ("-", "Down"));
     }
 }

@@ -1,6 +1,7 @@
-//! Secrets and configs: the same commands for both.
+//! The `secret` and `config` commands, which share one implementation.
 
 use super::inspect;
+use super::node::{labels_text, time_text};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
 use crate::client::{Query, percent_encode};
@@ -12,7 +13,8 @@ use crate::output::time::Timestamp;
 use crate::output::units::{self, natural_key};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::json;
+use skep_control::model::{Driver, WallTime};
+use skep_types::secret::{CreateResponse, Secret, Spec};
 
 /// Maximum bytes read. This exceeds the swarm's limit, so that the swarm reports oversized data.
 const BYTES_MAX: u64 = 2 << 20;
@@ -135,25 +137,28 @@ const CONFIG_LISTING: Listing = Listing {
 
 fn create(inv: &Invocation, kind: &str) -> CliResult {
     let flags = &inv.flags;
-    let mut body = json!({
-        "Name": inv.operands[0],
-        "Labels": pairs::to_map(flags.list("label")),
-    });
+    let driver = |name: &str| Driver {
+        name: name.to_owned(),
+        ..Driver::default()
+    };
+    let mut spec = Spec {
+        name: inv.operands[0].clone(),
+        labels: pairs::to_map(flags.list("label")),
+        templating: flags.get("template-driver").map(driver),
+        ..Spec::default()
+    };
     match (flags.get("driver"), inv.operands.get(1)) {
         (Some(_), Some(_)) => {
             return Err(Exit::failure(
                 "when using secret driver secret data must be empty",
             ));
         }
-        (Some(driver), None) => body["Driver"] = json!({"Name": driver}),
+        (Some(name), None) => spec.driver = Some(driver(name)),
         (None, None) => return Err(Exit::failure("secret file is required")),
-        (None, Some(path)) => body["Data"] = STANDARD.encode(read_content(kind, path)?).into(),
+        (None, Some(path)) => spec.data = Some(STANDARD.encode(read_content(kind, path)?)),
     }
-    if let Some(language) = flags.get("template-driver") {
-        body["Templating"] = json!({"Name": language});
-    }
-    let created = inv.client.post(&format!("/{kind}s/create"), Some(body))?;
-    exit::print_line(created.text("ID"))
+    let created: CreateResponse = inv.client.post_as(&format!("/{kind}s/create"), &spec)?;
+    exit::print_line(&created.id)
 }
 
 /// Reads a file's content. Errors match those of Docker's client.
@@ -170,29 +175,32 @@ fn read_content(kind: &str, path: &str) -> CliResult<Vec<u8>> {
 fn list(inv: &Invocation, kind: &str, listing: &Listing) -> CliResult {
     let flags = &inv.flags;
     let query = Query::new().filters(&Filters::parse(flags.list("filter"))?);
-    let objects = inv.client.get(&query.append_to(&format!("/{kind}s")))?;
-    let mut rows: Vec<Value> = objects.elements().iter().map(row).collect();
-    rows.sort_by_cached_key(|row| natural_key(row.text("Name")));
+    let mut files: Vec<Secret> = inv.client.get_as(&query.append_to(&format!("/{kind}s")))?;
+    files.sort_by_cached_key(|file| natural_key(&file.spec.name));
+    let rows: Vec<Value> = files.iter().map(row).collect();
     listing.print(
         &listing.resolve_format(flags.str("format"), flags.bool("quiet")),
         &rows,
     )
 }
 
-fn row(file: &Value) -> Value {
-    let ago = |field: &str| {
-        let at = Timestamp::parse(file.text(field));
-        at.map(|at| format!("{} ago", units::human_duration(at.age_seconds())))
-            .unwrap_or_default()
+fn row(file: &Secret) -> Value {
+    let ago = |time: WallTime| {
+        let age = Timestamp::from(time).age_seconds();
+        format!("{} ago", units::human_duration(age))
     };
     Row::new()
-        .with("ID", file.text("ID"))
-        .with("Name", file.text("Spec.Name"))
-        .with("Driver", file.text("Spec.Driver.Name"))
-        .with("CreatedAt", ago("CreatedAt"))
-        .with("UpdatedAt", ago("UpdatedAt"))
-        .labels(file.at("Spec.Labels"))
+        .with("ID", file.id.as_str())
+        .with("Name", file.spec.name.as_str())
+        .with("Driver", driver_name(&file.spec))
+        .with("CreatedAt", ago(file.created_at))
+        .with("UpdatedAt", ago(file.updated_at))
+        .with_labels(&file.spec.labels)
         .build()
+}
+
+fn driver_name(spec: &Spec) -> &str {
+    spec.driver.as_ref().map_or("", |driver| &driver.name)
 }
 
 fn inspect_objects(inv: &Invocation, kind: &str) -> CliResult {
@@ -208,40 +216,29 @@ fn inspect_objects(inv: &Invocation, kind: &str) -> CliResult {
     for name in &inv.operands {
         let file = inv
             .client
-            .get(&format!("/{kind}s/{}", percent_encode(name)))?;
+            .get_as(&format!("/{kind}s/{}", percent_encode(name)))?;
         page += &pretty_text(&file, kind);
     }
     exit::print(&page)
 }
 
-fn pretty_text(file: &Value, kind: &str) -> String {
+fn pretty_text(file: &Secret, kind: &str) -> String {
+    let (id, name) = (&file.id, &file.spec.name);
     let mut text = match kind {
-        SECRET => format!(
-            "ID:              {}\nName:              {}\n",
-            file.text("ID"),
-            file.text("Spec.Name")
-        ),
-        _ => format!(
-            "ID:\t\t\t{}\nName:\t\t\t{}\n",
-            file.text("ID"),
-            file.text("Spec.Name")
-        ),
+        SECRET => format!("ID:              {id}\nName:              {name}\n"),
+        _ => format!("ID:\t\t\t{id}\nName:\t\t\t{name}\n"),
     };
-    text += &super::node::labels_text("Labels:", file.at("Spec.Labels"));
-    let timestamp = |field: &str| {
-        let at = Timestamp::parse(file.text(field));
-        at.map(|at| at.format_go_utc().to_lowercase())
-            .unwrap_or_default()
-    };
-    let (created, updated) = (timestamp("CreatedAt"), timestamp("UpdatedAt"));
+    text += &labels_text("Labels:", &file.spec.labels);
+    let (created, updated) = (time_text(file.created_at), time_text(file.updated_at));
     if kind == SECRET {
-        let driver = file.text("Spec.Driver.Name");
+        let driver = driver_name(&file.spec);
         text += &format!("Driver:            {driver}\n");
         text += &format!("Created at:        {created}\nUpdated at:        {updated}\n");
         return text;
     }
     text += &format!("Created at:            \t{created}\nUpdated at:            \t{updated}\n");
-    let data = STANDARD.decode(file.text("Spec.Data")).unwrap_or_default();
+    let encoded = file.spec.data.as_deref().unwrap_or_default();
+    let data = STANDARD.decode(encoded).unwrap_or_default();
     text + "Data:\n" + &String::from_utf8_lossy(&data) + "\n"
 }
 

@@ -1,15 +1,21 @@
 //! The `swarm` commands: init, join, leave, update, tokens, unlock keys and the CA.
 
 use super::bundle;
+use super::document::{self, Document};
 use crate::args::command::{Arity, Command, Invocation};
-use crate::client::{Query, percent_encode};
+use crate::client::{Query, RequestBody, RequestError, percent_encode};
 use crate::json::Value;
 use crate::opts::{files, parse_external_ca};
 use crate::output::exit::{self, CliResult, Exit};
-use skep_control::model::{WORKER_ACCESS_LABEL, WorkerAccess};
-use std::io::{self, BufRead, Write};
-
-use serde_json::json;
+use crate::term::prompt;
+use hyper::Method;
+use serde::de::IgnoredAny;
+use skep_control::model::{NodeRole, WORKER_ACCESS_LABEL, WorkerAccess};
+use skep_control::request::SwarmInit;
+use skep_types::node::{ManagerStatus, Node, role_name};
+use skep_types::swarm::{JoinRequest, Swarm, UnlockKey};
+use skep_types::system::Info;
+use std::io;
 
 const SPEC_FLAGS: &str = "\
 # Swarm
@@ -27,6 +33,7 @@ const NODE_FLAGS: &str = "\
 . data-path-addr string Address or interface for containers' traffic
 . listen-addr node-addr Address to listen at (default 0.0.0.0:2377)";
 
+const DEFAULT_LISTEN_ADDR: &str = "0.0.0.0:2377";
 /// Swarm label for the number of live managers to maintain.
 const AUTOPILOT_LABEL: &str = "skep.autopilot";
 /// Swarm label that lists the minisign public keys trusted to sign bundles.
@@ -138,7 +145,8 @@ fn availability(inv: &Invocation) -> CliResult<String> {
     }
 }
 
-/// Applies the flags to a swarm spec.
+/// Applies the flags to a swarm spec. The spec is raw JSON, so that an update keeps the members that
+/// this client does not know.
 fn apply_flags(inv: &Invocation, spec: &mut Value, trust_root: &str) -> CliResult {
     let flags = &inv.flags;
     if let Some(access) = flags.get("worker-access") {
@@ -169,7 +177,7 @@ fn apply_flags(inv: &Invocation, spec: &mut Value, trust_root: &str) -> CliResul
     if flags.changed("external-ca") {
         let mut all = Vec::new();
         for text in flags.list("external-ca") {
-            all.push(Value::from(parse_external_ca(text, trust_root)?));
+            all.push(document::to_raw(&parse_external_ca(text, trust_root)?)?);
         }
         spec.at_mut("CAConfig").set("ExternalCAs", Value::List(all));
     }
@@ -177,118 +185,119 @@ fn apply_flags(inv: &Invocation, spec: &mut Value, trust_root: &str) -> CliResul
 }
 
 fn init(inv: &Invocation) -> CliResult {
-    let flags = &inv.flags;
-    let mut spec = Value::Map(Vec::new());
-    for part in [
-        "Orchestration",
-        "Raft",
-        "Dispatcher",
-        "CAConfig",
-        "TaskDefaults",
-        "EncryptionConfig",
-    ] {
-        spec.set(part, Value::Map(Vec::new()));
-    }
-    spec.set("Labels", Value::Null);
-    apply_flags(inv, &mut spec, "")?;
-    let pools: Vec<&str> = flags
-        .list("default-addr-pool")
-        .iter()
-        .flat_map(|p| p.split(','))
-        .collect();
-    let mut body = Value::from(json!({
-        "ListenAddr": flags.get("listen-addr").unwrap_or("0.0.0.0:2377"),
-        "AdvertiseAddr": flags.str("advertise-addr"),
-        "DataPathAddr": flags.str("data-path-addr"),
-        "DataPathPort": flags.int("data-path-port").unwrap_or(0),
-        "ForceNewCluster": flags.bool("force-new-cluster"),
-        "AutoLockManagers": flags.bool("autolock"),
-        "Availability": availability(inv)?,
-        "DefaultAddrPool": if pools.is_empty() { serde_json::Value::Null } else { json!(pools) },
-        "SubnetSize": flags.int("default-addr-pool-mask-length").unwrap_or(24),
-    }));
-    body.set("Spec", spec);
-    let id = inv
-        .client
-        .post_document("/swarm/init", &body)
-        .map_err(|error| {
-            let ambiguous = [
-                "could not choose an IP address to advertise",
-                "could not find the system's IP address",
-            ];
-            let hint = ambiguous.iter().any(|text| error.message.contains(text));
-            Exit::failure(format!(
-                "{error}{}",
-                if hint {
-                    " - specify one with --advertise-addr"
-                } else {
-                    ""
-                }
-            ))
-        })?;
+    let response = inv.client.post_as("/swarm/init", &init_body(inv)?);
+    let id: String = response.map_err(with_advertise_hint)?;
     exit::print_line(&format!(
-        "Swarm initialized: current node ({}) is now a manager.\n",
-        id.str()
+        "Swarm initialized: current node ({id}) is now a manager.\n"
     ))?;
-    print_join_command(inv, id.str(), true, false)?;
+    print_join_command(inv, &id, NodeRole::Worker)?;
     exit::print_line(&format!(
         "To add a manager to this swarm, run '{} swarm join-token manager' and follow the instructions.",
         inv.program
     ))?;
-    if flags.bool("autolock") {
+    if inv.flags.bool("autolock") {
         print_unlock_command(inv, &fetch_unlock_key(inv)?)
     } else {
         Ok(())
     }
 }
 
-fn print_join_command(inv: &Invocation, node: &str, worker: bool, manager: bool) -> CliResult {
-    let node = inv
-        .client
-        .get(&format!("/nodes/{}", percent_encode(node)))?;
-    let swarm = inv.client.get("/swarm")?;
-    // On a worker, print the leader's address as the one to join.
-    let leader = match node.at("ManagerStatus").is_null() {
-        true => fetch_leader(inv)?,
-        false => node,
+fn init_body(inv: &Invocation) -> CliResult<Value> {
+    let flags = &inv.flags;
+    let number = |flag: &str, default: u32| match flags.int(flag) {
+        None => Ok(default),
+        Some(n) => u32::try_from(n).map_err(|_| format!("--{flag} is out of range: {n}")),
     };
-    for (enabled, role, field) in [
-        (worker, "worker", "Worker"),
-        (manager, "manager", "Manager"),
-    ] {
-        if enabled {
-            exit::print_line(&format!(
-                "To add a {role} to this swarm, run the following command:\n\n    {} swarm join --token {} {}\n",
-                inv.program,
-                swarm.text(&format!("JoinTokens.{field}")),
-                leader.text("ManagerStatus.Addr")
-            ))?;
-        }
+    let pools = flags.list("default-addr-pool").iter();
+    let request = SwarmInit {
+        listen_addr: flags
+            .get("listen-addr")
+            .unwrap_or(DEFAULT_LISTEN_ADDR)
+            .into(),
+        advertise_addr: flags.str("advertise-addr").into(),
+        data_path_addr: flags.str("data-path-addr").into(),
+        data_path_port: number("data-path-port", 0)?,
+        default_addr_pool: pools.flat_map(|p| p.split(',')).map(String::from).collect(),
+        subnet_size: number("default-addr-pool-mask-length", 24)?,
+        force_new_cluster: flags.bool("force-new-cluster"),
+        auto_lock_managers: flags.bool("autolock"),
+        availability: availability(inv)?,
+        ..SwarmInit::default()
+    };
+    let mut body = document::to_raw(&request)?;
+    // Docker's client asks for the default pool with null, which Go tells apart from an empty list.
+    if request.default_addr_pool.is_empty() {
+        body.set("DefaultAddrPool", Value::Null);
     }
-    Ok(())
+    apply_flags(inv, body.at_mut("Spec"), "")?;
+    Ok(body)
 }
 
-fn fetch_leader(inv: &Invocation) -> CliResult<Value> {
-    let nodes = inv.client.get("/nodes")?;
-    let mut nodes = nodes.elements().iter();
-    let leader = nodes.find(|node| node.bool("ManagerStatus.Leader"));
-    let leader = leader.ok_or_else(|| Exit::failure("the swarm does not have a leader"))?;
-    Ok(leader.clone())
+/// Suggests `--advertise-addr` if the daemon could not choose an address.
+///
+/// The API gives these errors no status or code of their own, so only their text identifies them.
+/// Docker's client matches the same two phrases.
+fn with_advertise_hint(error: RequestError) -> Exit {
+    const PHRASES: [&str; 2] = [
+        "could not choose an IP address to advertise",
+        "could not find the system's IP address",
+    ];
+    match PHRASES.iter().any(|text| error.message.contains(text)) {
+        true => Exit::failure(format!("{error} - specify one with --advertise-addr")),
+        false => error.into(),
+    }
+}
+
+fn fetch_join_token(inv: &Invocation, role: NodeRole) -> CliResult<String> {
+    let swarm: Swarm = inv.client.get_as("/swarm")?;
+    let tokens = swarm.join_tokens.unwrap_or_default();
+    Ok(match role {
+        NodeRole::Worker => tokens.worker,
+        NodeRole::Manager => tokens.manager,
+    })
+}
+
+fn print_join_command(inv: &Invocation, node_id: &str, role: NodeRole) -> CliResult {
+    let node: Node = inv
+        .client
+        .get_as(&format!("/nodes/{}", percent_encode(node_id)))?;
+    let token = fetch_join_token(inv, role)?;
+    // On a worker, print the leader's address as the one to join.
+    let manager = match node.manager_status {
+        Some(status) => status,
+        None => fetch_leader(inv)?,
+    };
+    exit::print_line(&format!(
+        "To add a {} to this swarm, run the following command:\n\n    {} swarm join --token {token} {}\n",
+        role_name(role),
+        inv.program,
+        manager.addr
+    ))
+}
+
+fn fetch_leader(inv: &Invocation) -> CliResult<ManagerStatus> {
+    let nodes: Vec<Node> = inv.client.get_as("/nodes")?;
+    let mut managers = nodes.into_iter().filter_map(|node| node.manager_status);
+    let leader = managers.find(|manager| manager.leader);
+    leader.ok_or_else(|| Exit::failure("the swarm does not have a leader"))
 }
 
 fn join(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
-    let body = json!({
-        "ListenAddr": flags.get("listen-addr").unwrap_or("0.0.0.0:2377"),
-        "AdvertiseAddr": flags.str("advertise-addr"),
-        "DataPathAddr": flags.str("data-path-addr"),
-        "RemoteAddrs": [inv.operands[0]],
-        "JoinToken": flags.str("token"),
-        "Availability": availability(inv)?,
-    });
-    inv.client.post("/swarm/join", Some(body))?;
-    let info = inv.client.get("/info")?;
-    let role = if info.bool("Swarm.ControlAvailable") {
+    let request = JoinRequest {
+        listen_addr: flags
+            .get("listen-addr")
+            .unwrap_or(DEFAULT_LISTEN_ADDR)
+            .into(),
+        advertise_addr: flags.str("advertise-addr").into(),
+        data_path_addr: flags.str("data-path-addr").into(),
+        remote_addrs: vec![inv.operands[0].clone()],
+        join_token: flags.str("token").into(),
+        availability: availability(inv)?,
+    };
+    inv.client.post_as::<IgnoredAny>("/swarm/join", &request)?;
+    let info: Info = inv.client.get_as("/info")?;
+    let role = if info.swarm.control_available {
         "manager"
     } else {
         "worker"
@@ -296,10 +305,9 @@ fn join(inv: &Invocation) -> CliResult {
     exit::print_line(&format!("This node joined a swarm as a {role}."))
 }
 
-/// Submits a swarm spec. `rotate` names the rotation parameter to enable, if any.
-fn submit_update(inv: &Invocation, swarm: &Value, spec: &Value, rotate: &str) -> CliResult {
-    let index = swarm.int("Version.Index").to_string();
-    let mut query = Query::new().with("version", index);
+/// Writes the raw spec of `swarm` back. `rotate` names the rotation parameter to enable, if any.
+fn submit_update(inv: &Invocation, swarm: &Document<Swarm>, rotate: &str) -> CliResult {
+    let mut query = Query::new().with("version", swarm.typed.version.index.to_string());
     for key in [
         "rotateWorkerToken",
         "rotateManagerToken",
@@ -308,54 +316,45 @@ fn submit_update(inv: &Invocation, swarm: &Value, spec: &Value, rotate: &str) ->
         query = query.with(key, if key == rotate { "true" } else { "false" });
     }
     inv.client
-        .post_document(&query.append_to("/swarm/update"), spec)?;
+        .post_document(&query.append_to("/swarm/update"), swarm.raw.at("Spec"))?;
     Ok(())
 }
 
 fn join_token(inv: &Invocation) -> CliResult {
-    let role = inv.operands[0].as_str();
-    let (field, rotate) = match role {
-        "worker" => ("Worker", "rotateWorkerToken"),
-        "manager" => ("Manager", "rotateManagerToken"),
-        _ => return Err(Exit::failure(format!("unknown role {role}"))),
+    let name = inv.operands[0].as_str();
+    let (role, rotate) = match name {
+        "worker" => (NodeRole::Worker, "rotateWorkerToken"),
+        "manager" => (NodeRole::Manager, "rotateManagerToken"),
+        _ => return Err(Exit::failure(format!("unknown role {name}"))),
     };
     let quiet = inv.flags.bool("quiet");
     if inv.flags.bool("rotate") {
-        let swarm = inv.client.get("/swarm")?;
-        submit_update(inv, &swarm, swarm.at("Spec"), rotate)?;
+        submit_update(inv, &Document::get(&inv.client, "/swarm")?, rotate)?;
         if !quiet {
-            exit::print_line(&format!("Successfully rotated {role} join token.\n"))?;
+            exit::print_line(&format!("Successfully rotated {name} join token.\n"))?;
         }
     }
+    // Request `/swarm` first in either case, so that its error is the one shown.
+    let token = fetch_join_token(inv, role)?;
     if quiet {
-        let swarm = inv.client.get("/swarm")?;
-        return exit::print_line(swarm.text(&format!("JoinTokens.{field}")));
+        return exit::print_line(&token);
     }
-    // Request `/swarm` first, so that its error is the one shown.
-    inv.client.get("/swarm")?;
-    let info = inv.client.get("/info")?;
-    print_join_command(
-        inv,
-        info.text("Swarm.NodeID"),
-        role == "worker",
-        role == "manager",
-    )
+    let info: Info = inv.client.get_as("/info")?;
+    print_join_command(inv, &info.swarm.node_id, role)
 }
 
 fn leave(inv: &Invocation) -> CliResult {
-    inv.client.post(
-        &Query::new()
-            .flag("force", inv.flags.bool("force"))
-            .append_to("/swarm/leave"),
-        None,
-    )?;
+    let query = Query::new().flag("force", inv.flags.bool("force"));
+    let path = query.append_to("/swarm/leave");
+    inv.client
+        .request(Method::POST, &path, RequestBody::Empty)?;
     exit::print_line("Node left the swarm.")
 }
 
 fn update(inv: &Invocation) -> CliResult {
-    let swarm = inv.client.get("/swarm")?;
-    let mut spec = swarm.at("Spec").clone();
-    apply_flags(inv, &mut spec, swarm.text("TLSInfo.TrustRoot"))?;
+    let mut swarm = Document::<Swarm>::get(&inv.client, "/swarm")?;
+    let spec = swarm.raw.at_mut("Spec");
+    apply_flags(inv, spec, &swarm.typed.tls_info.trust_root)?;
     match inv.flags.int("autopilot") {
         None => {}
         Some(0) => spec.at_mut("Labels").remove(AUTOPILOT_LABEL),
@@ -373,21 +372,20 @@ fn update(inv: &Invocation) -> CliResult {
             false => spec.at_mut("Labels").set(BUNDLE_KEYS_LABEL, keys.join(" ")),
         }
     }
-    submit_update(inv, &swarm, &spec, "")?;
+    submit_update(inv, &swarm, "")?;
     exit::print_line("Swarm updated.")?;
-    let path = "EncryptionConfig.AutoLockManagers";
-    if spec.bool(path) && !swarm.at("Spec").bool(path) {
+    if inv.flags.bool("autolock") && !swarm.typed.spec.encryption_config.auto_lock_managers {
         print_unlock_command(inv, &fetch_unlock_key(inv)?)?;
     }
     Ok(())
 }
 
 fn fetch_unlock_key(inv: &Invocation) -> CliResult<String> {
-    let response = inv
+    let response: UnlockKey = inv
         .client
-        .get("/swarm/unlockkey")
+        .get_as("/swarm/unlockkey")
         .map_err(|error| Exit::failure(format!("could not fetch unlock key: {error}")))?;
-    Ok(response.text("UnlockKey").to_owned())
+    Ok(response.unlock_key)
 }
 
 fn print_unlock_command(inv: &Invocation, key: &str) -> CliResult {
@@ -403,13 +401,13 @@ fn print_unlock_command(inv: &Invocation, key: &str) -> CliResult {
 fn unlock_key(inv: &Invocation) -> CliResult {
     let quiet = inv.flags.bool("quiet");
     if inv.flags.bool("rotate") {
-        let swarm = inv.client.get("/swarm")?;
-        if !swarm.bool("Spec.EncryptionConfig.AutoLockManagers") {
+        let swarm = Document::<Swarm>::get(&inv.client, "/swarm")?;
+        if !swarm.typed.spec.encryption_config.auto_lock_managers {
             return Err(Exit::failure(
                 "cannot rotate because autolock is not turned on",
             ));
         }
-        submit_update(inv, &swarm, swarm.at("Spec"), "rotateManagerUnlockKey")?;
+        submit_update(inv, &swarm, "rotateManagerUnlockKey")?;
         if !quiet {
             exit::print_line("Successfully rotated manager unlock key.")?;
         }
@@ -423,48 +421,21 @@ fn unlock_key(inv: &Invocation) -> CliResult {
 }
 
 fn unlock(inv: &Invocation) -> CliResult {
-    let info = inv.client.get("/info")?;
-    match info.text("Swarm.LocalNodeState") {
+    let info: Info = inv.client.get_as("/info")?;
+    match info.swarm.local_node_state.as_str() {
         "inactive" => return Err(Exit::failure("Error: This node is not part of a swarm")),
         "locked" => {}
         _ => return Err(Exit::failure("Error: swarm is not locked")),
     }
-    let key = read_secret("Enter unlock key: ")?;
+    let unlock_key = prompt::read_secret("Enter unlock key: ")?;
     inv.client
-        .post("/swarm/unlock", Some(json!({ "UnlockKey": key })))?;
+        .post_as::<IgnoredAny>("/swarm/unlock", &UnlockKey { unlock_key })?;
     Ok(())
-}
-
-/// Reads a line from standard input without echo and trims it.
-pub(super) fn read_secret(prompt: &str) -> CliResult<String> {
-    Ok(read_password(prompt)?.trim().to_owned())
-}
-
-/// Like `read_secret`, but keeps leading and trailing whitespace.
-pub(super) fn read_password(prompt: &str) -> CliResult<String> {
-    let stdin = io::stdin();
-    let saved = rustix::termios::tcgetattr(&stdin).ok();
-    if let Some(saved) = &saved {
-        io::stdout().write_all(prompt.as_bytes())?;
-        io::stdout().flush()?;
-        let mut silent = saved.clone();
-        silent.local_modes.remove(rustix::termios::LocalModes::ECHO);
-        rustix::termios::tcsetattr(&stdin, rustix::termios::OptionalActions::Now, &silent)
-            .map_err(io::Error::from)?;
-    }
-    let mut line = String::new();
-    let read = stdin.lock().read_line(&mut line);
-    if let Some(saved) = &saved {
-        let _ = rustix::termios::tcsetattr(&stdin, rustix::termios::OptionalActions::Now, saved);
-        exit::print_line("")?;
-    }
-    read?;
-    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 fn ca(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
-    let swarm = inv.client.get("/swarm")?;
+    let mut swarm = Document::<Swarm>::get(&inv.client, "/swarm")?;
     if !flags.bool("rotate") {
         for flag in ["ca-cert", "ca-key", "cert-expiry", "external-ca"] {
             if flags.changed(flag) {
@@ -473,7 +444,7 @@ fn ca(inv: &Invocation) -> CliResult {
                 )));
             }
         }
-        return print_trust_root(&swarm);
+        return print_trust_root(&swarm.typed);
     }
     if flags.changed("external-ca") && !flags.changed("ca-cert") {
         return Err(Exit::failure(
@@ -490,16 +461,16 @@ fn ca(inv: &Invocation) -> CliResult {
         Some(path) => io::read_to_string(files::open(path)?).map_err(Exit::from),
     };
     let (cert, key) = (pem("ca-cert")?, pem("ca-key")?);
-    let mut spec = swarm.at("Spec").clone();
-    apply_flags(inv, &mut spec, &cert)?;
-    let forced = spec.int("CAConfig.ForceRotate");
+    let spec = swarm.raw.at_mut("Spec");
+    apply_flags(inv, spec, &cert)?;
     let config = spec.at_mut("CAConfig");
     if cert.is_empty() && key.is_empty() {
-        config.set("ForceRotate", forced + 1);
+        let rotations = swarm.typed.spec.ca_config.force_rotate.wrapping_add(1);
+        config.set("ForceRotate", document::to_raw(&rotations)?);
     }
     config.set("SigningCACert", cert);
     config.set("SigningCAKey", key);
-    submit_update(inv, &swarm, &spec, "")?;
+    submit_update(inv, &swarm, "")?;
     if flags.bool("detach") {
         return Ok(());
     }
@@ -507,7 +478,7 @@ fn ca(inv: &Invocation) -> CliResult {
     if flags.bool("quiet") {
         Ok(())
     } else {
-        print_trust_root(&inv.client.get("/swarm")?)
+        print_trust_root(&inv.client.get_as("/swarm")?)
     }
 }
 
@@ -518,30 +489,24 @@ const ROTATION_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_mi
 fn wait_for_rotation(inv: &Invocation) -> CliResult {
     let mut last_line = String::new();
     loop {
-        let swarm = inv.client.get("/swarm")?;
-        let nodes = inv.client.get("/nodes")?;
-        let desired = swarm.at("TLSInfo");
-        let all = nodes.elements().len();
-        let rotated = nodes
-            .elements()
-            .iter()
-            .filter(|n| n.at("Description.TLSInfo") == desired)
-            .count();
-        let done = !swarm.bool("RootRotationInProgress");
+        let swarm: Swarm = inv.client.get_as("/swarm")?;
+        let nodes: Vec<Node> = inv.client.get_as("/nodes")?;
+        let is_rotated = |node: &&Node| node.description.tls_info == swarm.tls_info;
+        let (rotated, all) = (nodes.iter().filter(is_rotated).count(), nodes.len());
         let line = format!("rotated TLS certificates:  {rotated}/{all} nodes");
         if !inv.flags.bool("quiet") && line != last_line {
             exit::print_line(&line)?;
             last_line = line;
         }
-        if done {
+        if !swarm.root_rotation_in_progress {
             return Ok(());
         }
         std::thread::sleep(ROTATION_POLL_INTERVAL);
     }
 }
 
-fn print_trust_root(swarm: &Value) -> CliResult {
-    match swarm.text("TLSInfo.TrustRoot").trim() {
+fn print_trust_root(swarm: &Swarm) -> CliResult {
+    match swarm.tls_info.trust_root.trim() {
         "" => Err(Exit::failure("No CA information available")),
         root => exit::print_line(root),
     }

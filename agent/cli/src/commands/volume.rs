@@ -1,11 +1,12 @@
 //! The `volume` commands, which manage the volumes of the node that the client is connected to.
 
-use serde_json::json;
+use hyper::Method;
+use skep_types::volume::{CreateRequest, ListResponse, PruneResponse, Volume};
 
 use super::inspect;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
-use crate::client::{Query, percent_encode};
+use crate::client::{Query, RequestBody, percent_encode};
 use crate::json::Value;
 use crate::opts::pairs;
 use crate::output::exit::{self, CliResult, Exit};
@@ -93,22 +94,23 @@ fn create(inv: &Invocation) -> CliResult {
         (Some(name), None) => name.as_str(),
         (None, name) => name.unwrap_or(""),
     };
-    let body = json!({
-        "Name": name,
-        "Driver": flags.get("driver").unwrap_or("local"),
-        "DriverOpts": pairs::to_map(flags.list("opt")),
-        "Labels": pairs::to_map(flags.list("label")),
-    });
-    let volume = inv.client.post("/volumes/create", Some(body))?;
-    exit::print_line(volume.text("Name"))
+    let request = CreateRequest {
+        name: name.to_owned(),
+        driver: flags.get("driver").unwrap_or("local").to_owned(),
+        driver_opts: pairs::to_map(flags.list("opt")),
+        labels: pairs::to_map(flags.list("label")),
+        cluster_volume_spec: None,
+    };
+    let volume: Volume = inv.client.post_as("/volumes/create", &request)?;
+    exit::print_line(&volume.name)
 }
 
 fn list(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let query = Query::new().filters(&Filters::parse(flags.list("filter"))?);
-    let response = inv.client.get(&query.append_to("/volumes"))?;
-    let mut rows: Vec<Value> = response.list("Volumes").iter().map(row).collect();
-    rows.sort_by_cached_key(|row| natural_key(row.text("Name")));
+    let ListResponse { mut volumes, .. } = inv.client.get_as(&query.append_to("/volumes"))?;
+    volumes.sort_by_cached_key(|volume| natural_key(&volume.name));
+    let rows: Vec<Value> = volumes.iter().map(row).collect();
     LISTING.print(
         &LISTING.resolve_format(flags.str("format"), flags.bool("quiet")),
         &rows,
@@ -116,28 +118,25 @@ fn list(inv: &Invocation) -> CliResult {
 }
 
 /// Builds the listing row for a volume.
-pub(super) fn row(volume: &Value) -> Value {
-    let used = |text: String| {
-        if volume.at("UsageData").is_null() {
-            "N/A".to_owned()
-        } else {
-            text
-        }
+pub(super) fn row(volume: &Volume) -> Value {
+    let (links, size) = match &volume.usage_data {
+        Some(usage) => (
+            usage.ref_count.to_string(),
+            units::human_size(usage.size as f64),
+        ),
+        None => ("N/A".to_owned(), "N/A".to_owned()),
     };
     Row::new()
-        .with("Name", volume.text("Name"))
-        .with("Driver", volume.text("Driver"))
-        .with("Scope", volume.text("Scope"))
-        .with("Mountpoint", volume.text("Mountpoint"))
-        .with("Links", used(volume.int("UsageData.RefCount").to_string()))
-        .with(
-            "Size",
-            used(units::human_size(volume.float("UsageData.Size"))),
-        )
+        .with("Name", volume.name.as_str())
+        .with("Driver", volume.driver.as_str())
+        .with("Scope", volume.scope.as_str())
+        .with("Mountpoint", volume.mountpoint.as_str())
+        .with("Links", links)
+        .with("Size", size)
         .with("Group", "N/A")
         .with("Availability", "N/A")
         .with("Status", "N/A")
-        .labels(volume.at("Labels"))
+        .with_labels(&volume.labels)
         .build()
 }
 
@@ -185,16 +184,17 @@ fn prune(inv: &Invocation) -> CliResult {
 
 /// Removes unused volumes. Returns the text that lists them and the bytes reclaimed.
 pub(super) fn prune_unused(inv: &Invocation, filters: &Filters) -> CliResult<(String, f64)> {
-    let response = inv.client.post(
-        &Query::new().filters(filters).append_to("/volumes/prune"),
-        None,
-    )?;
-    let deleted = response.strings("VolumesDeleted");
+    let path = Query::new().filters(filters).append_to("/volumes/prune");
+    let response = inv
+        .client
+        .request(Method::POST, &path, RequestBody::Empty)?;
+    let pruned: PruneResponse = response.decode()?;
+    let deleted = pruned.volumes_deleted;
     if deleted.is_empty() {
         return Ok((String::new(), 0.0));
     }
     Ok((
         format!("Deleted Volumes:\n{}\n", deleted.join("\n")),
-        response.float("SpaceReclaimed"),
+        pruned.space_reclaimed as f64,
     ))
 }

@@ -12,12 +12,13 @@ pub(crate) mod subnets;
 
 use crate::args::go_literal::{parse_bool, parse_int, strconv_error};
 use crate::output::units;
+use skep_control::model::{ExternalCa, Labels};
 
 /// Parses `--external-ca protocol=cfssl,url=…[,cacert=FILE]`.
-pub(crate) fn parse_external_ca(text: &str, trust_root: &str) -> Result<serde_json::Value, String> {
+pub(crate) fn parse_external_ca(text: &str, trust_root: &str) -> Result<ExternalCa, String> {
     let (mut protocol, mut url) = (String::new(), String::new());
     let mut cert = trust_root.to_owned();
-    let mut options = serde_json::Map::new();
+    let mut options = Labels::new();
     for field in text.split(',') {
         let (key, value) = field
             .split_once('=')
@@ -41,7 +42,12 @@ pub(crate) fn parse_external_ca(text: &str, trust_root: &str) -> Result<serde_js
     if url.is_empty() {
         return Err("the external-ca option needs a url= parameter".to_owned());
     }
-    Ok(serde_json::json!({ "Protocol": protocol, "URL": url, "Options": options, "CACert": cert }))
+    Ok(ExternalCa {
+        protocol,
+        url,
+        options,
+        ca_cert: cert,
+    })
 }
 
 /// Checks that a certificate or key file is readable and in PEM format.

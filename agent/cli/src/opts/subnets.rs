@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use serde_json::{Value, json};
+use skep_control::model::IpamConfig;
 
 /// A CIDR prefix.
 #[derive(Clone, Copy)]
@@ -47,7 +47,7 @@ pub(crate) fn ipam_configs(
     ranges: &[String],
     gateways: &[String],
     reserved: &BTreeMap<String, String>,
-) -> Result<Vec<Value>, String> {
+) -> Result<Vec<IpamConfig>, String> {
     let split = |lists: &[String]| -> Vec<String> {
         lists
             .iter()
@@ -59,7 +59,7 @@ pub(crate) fn ipam_configs(
     if subnets.len() < ranges.len() || subnets.len() < gateways.len() {
         return Err("every ip-range or gateway must have a corresponding subnet".to_owned());
     }
-    let mut configs: Vec<(Prefix, Value)> = Vec::new();
+    let mut configs: Vec<(Prefix, IpamConfig)> = Vec::new();
     for subnet in &subnets {
         let prefix = Prefix::parse(subnet)?;
         if configs
@@ -68,13 +68,17 @@ pub(crate) fn ipam_configs(
         {
             return Err("multiple overlapping subnet configuration is not supported".to_owned());
         }
-        configs.push((prefix, json!({ "Subnet": subnet })));
+        let config = IpamConfig {
+            subnet: subnet.clone(),
+            ..IpamConfig::default()
+        };
+        configs.push((prefix, config));
     }
     for range in &ranges {
         let address = Prefix::parse(range)
             .map_err(|e| e.replacen("invalid subnet: ", "", 1))?
             .address;
-        assign_to_subnet(&mut configs, address, "IPRange", range, "ranges", "range")?;
+        assign_to_subnet(&mut configs, address, |c| &mut c.ip_range, range, "range")?;
     }
     for gateway in &gateways {
         let address = gateway
@@ -83,9 +87,8 @@ pub(crate) fn ipam_configs(
         assign_to_subnet(
             &mut configs,
             address,
-            "Gateway",
+            |c| &mut c.gateway,
             gateway,
-            "gateways",
             "gateway",
         )?;
     }
@@ -98,30 +101,30 @@ pub(crate) fn ipam_configs(
             .find(|(prefix, _)| prefix.contains(address));
         let (_, config) =
             found.ok_or_else(|| format!("no matching subnet for aux-address {text}"))?;
-        config["AuxiliaryAddresses"][name] = text.as_str().into();
+        config.aux_addresses.insert(name.clone(), text.clone());
     }
     Ok(configs.into_iter().map(|(_, config)| config).collect())
 }
 
+/// Stores `text` in `field` of the subnet that contains `address`. `noun` names the field in errors.
 fn assign_to_subnet(
-    configs: &mut [(Prefix, Value)],
+    configs: &mut [(Prefix, IpamConfig)],
     address: IpAddr,
-    field: &str,
+    field: fn(&mut IpamConfig) -> &mut String,
     text: &str,
-    plural: &str,
-    singular: &str,
+    noun: &str,
 ) -> Result<(), String> {
     let found = configs
         .iter_mut()
         .find(|(prefix, _)| prefix.contains(address));
-    let (_, config) = found.ok_or_else(|| format!("no matching subnet for {singular} {text}"))?;
-    if let Some(other) = config[field].as_str() {
-        let subnet = config["Subnet"].as_str().unwrap_or("");
+    let (_, config) = found.ok_or_else(|| format!("no matching subnet for {noun} {text}"))?;
+    let other = std::mem::replace(field(config), text.to_owned());
+    if !other.is_empty() {
+        let subnet = &config.subnet;
         return Err(format!(
-            "cannot configure multiple {plural} ({text}, {other}) on the same subnet ({subnet})"
+            "cannot configure multiple {noun}s ({text}, {other}) on the same subnet ({subnet})"
         ));
     }
-    config[field] = text.into();
     Ok(())
 }
 
@@ -133,7 +136,7 @@ mod tests {
         subnets: &[&str],
         ranges: &[&str],
         gateways: &[&str],
-    ) -> Result<Vec<Value>, String> {
+    ) -> Result<Vec<IpamConfig>, String> {
         let to_strings =
             |l: &[&str]| -> Vec<String> { l.iter().map(|s| (*s).to_owned()).collect() };
         ipam_configs(
@@ -154,16 +157,24 @@ mod tests {
         .unwrap();
         assert_eq!(
             configs[0],
-            json!({ "Subnet": "10.1.0.0/16", "Gateway": "10.1.0.1" })
+            IpamConfig {
+                subnet: "10.1.0.0/16".into(),
+                gateway: "10.1.0.1".into(),
+                ..IpamConfig::default()
+            }
         );
         assert_eq!(
             configs[1],
-            json!({ "Subnet": "10.2.0.0/16", "IPRange": "10.2.3.0/24" })
+            IpamConfig {
+                subnet: "10.2.0.0/16".into(),
+                ip_range: "10.2.3.0/24".into(),
+                ..IpamConfig::default()
+            }
         );
     }
 
     #[test]
-    fn refusals_are_dockers() {
+    fn errors_match_docker() {
         assert_eq!(
             configs_for(&[], &[], &["10.0.0.1"]).unwrap_err(),
             "every ip-range or gateway must have a corresponding subnet"

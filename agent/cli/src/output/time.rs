@@ -2,6 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use skep_control::model::WallTime;
+
 use super::units;
 
 /// A timestamp, in seconds and nanoseconds since 1970.
@@ -9,6 +11,19 @@ use super::units;
 pub(crate) struct Timestamp {
     pub(crate) seconds: i64,
     pub(crate) nanoseconds: u32,
+}
+
+impl From<WallTime> for Timestamp {
+    /// Converts "never" to Go's zero time, the start of year 1.
+    fn from(time: WallTime) -> Self {
+        Self {
+            seconds: match time.is_never() {
+                true => days_from_civil(1, 1, 1) * 86_400,
+                false => time.seconds(),
+            },
+            nanoseconds: time.0.rem_euclid(units::SECOND) as u32,
+        }
+    }
 }
 
 /// A calendar date and time of day, with the UTC offset in seconds and the zone name.

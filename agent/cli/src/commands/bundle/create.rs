@@ -4,10 +4,11 @@ use super::passphrase::{self, Secrets};
 use super::{BASE64_LABEL, KEY_BYTES_MAX, node};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::credentials;
-use crate::commands::{stack, swarm};
+use crate::commands::stack;
 use crate::opts::files;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::units;
+use crate::term::prompt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -210,7 +211,7 @@ fn registry_login(domain: &str) -> Option<Login> {
 fn read_secret_key(path: &str) -> CliResult<SecretKey> {
     let text = files::read(path, KEY_BYTES_MAX)?;
     let mut password = || {
-        let entered = swarm::read_password(&format!("Password of {path}: "));
+        let entered = prompt::read_password(&format!("Password of {path}: "));
         entered.map_err(|exit| skep_images::Error::invalid(exit.message))
     };
     let key = SecretKey::parse(&String::from_utf8_lossy(&text), &mut password);

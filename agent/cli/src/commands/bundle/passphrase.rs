@@ -1,9 +1,9 @@
 //! Encrypts a bundle's secrets with a passphrase that only the users know.
 
 use crate::args::command::Invocation;
-use crate::commands::swarm;
 use crate::opts::files;
 use crate::output::exit::{CliResult, Exit};
+use crate::term::prompt::read_secret;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -38,7 +38,7 @@ struct EncryptedSecrets {
 /// Reads the passphrase from `--passphrase-file`, or prompts for it.
 pub(super) fn read(inv: &Invocation, prompt: &str) -> CliResult<String> {
     let passphrase = match inv.flags.str("passphrase-file") {
-        "" => swarm::read_secret(prompt)?,
+        "" => read_secret(prompt)?,
         path => {
             let bytes = files::read(path, PASSPHRASE_BYTES_MAX)?;
             String::from_utf8_lossy(&bytes).trim().to_owned()

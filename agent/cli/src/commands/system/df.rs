@@ -1,11 +1,34 @@
 //! The `system df` command.
 
 use crate::args::command::Invocation;
+use crate::commands::document::Document;
 use crate::commands::{container, image, volume};
 use crate::json::Value;
 use crate::output::exit::{self, CliResult};
 use crate::output::format::{Listing, Row};
 use crate::output::units;
+use serde::Deserialize;
+use skep_types::system::{BuildCacheRecord, DiskUsage};
+use skep_types::volume::Volume;
+
+type Usage = DiskUsage<ImageUsage, ContainerUsage>;
+
+/// The members of an image summary that the totals need. A size of -1 is unknown.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ImageUsage {
+    containers: i64,
+    size: i64,
+    shared_size: i64,
+}
+
+/// The members of a container summary that the totals need.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ContainerUsage {
+    state: String,
+    size_rw: i64,
+}
 
 const SUMMARY: Listing = Listing {
     row_type: "formatter.diskUsageImagesContext",
@@ -21,21 +44,23 @@ const SUMMARY: Listing = Listing {
 };
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
-    let usage = inv.client.get("/system/df")?;
+    let usage = Document::<Usage>::get(&inv.client, "/system/df")?;
     let format = inv.flags.str("format");
     if inv.flags.bool("verbose") {
         if format == "json" || format.starts_with("{{") {
             let template = crate::output::format::document_template(format)?;
             let scope = crate::output::template::Scope::document();
-            return exit::print_line(&template.execute(&usage, scope)?);
+            return exit::print_line(&template.execute(&usage.raw, scope)?);
         }
-        return print_verbose(&usage);
+        return print_verbose(usage);
     }
+    let usage = usage.typed;
+    let layers_size = usage.layers_size.unwrap_or(0) as f64;
     let rows = [
-        images_row(&usage),
-        containers_row(&usage),
-        volumes_row(&usage),
-        cache_row(&usage),
+        images_row(&usage.images.unwrap_or_default(), layers_size),
+        containers_row(&usage.containers.unwrap_or_default()),
+        volumes_row(&usage.volumes.unwrap_or_default()),
+        cache_row(&usage.build_cache.unwrap_or_default()),
     ];
     SUMMARY.print(&SUMMARY.resolve_format(format, false), &rows)
 }
@@ -61,16 +86,13 @@ fn size_with_percent(part: f64, total: f64) -> String {
     }
 }
 
-fn images_row(usage: &Value) -> Value {
-    let images = usage.list("Images");
-    let size = usage.float("LayersSize");
+fn images_row(images: &[ImageUsage], size: f64) -> Value {
     let used: f64 = images
         .iter()
-        .filter(|i| i.int("Containers") != 0)
-        .filter(|i| i.int("Size") != -1 && i.int("SharedSize") != -1)
-        .map(|i| i.float("Size") - i.float("SharedSize"))
+        .filter(|i| i.containers != 0 && i.size != -1 && i.shared_size != -1)
+        .map(|i| i.size as f64 - i.shared_size as f64)
         .sum();
-    let active = images.iter().filter(|i| i.int("Containers") > 0).count();
+    let active = images.iter().filter(|i| i.containers > 0).count();
     summary_row(
         "Images",
         images.len(),
@@ -80,14 +102,14 @@ fn images_row(usage: &Value) -> Value {
     )
 }
 
-fn containers_row(usage: &Value) -> Value {
-    let containers = usage.list("Containers");
-    let is_active = |c: &&Value| matches!(c.text("State"), "running" | "paused" | "restarting");
-    let size: f64 = containers.iter().map(|c| c.float("SizeRw")).sum();
+fn containers_row(containers: &[ContainerUsage]) -> Value {
+    let is_active =
+        |c: &&ContainerUsage| matches!(c.state.as_str(), "running" | "paused" | "restarting");
+    let size: f64 = containers.iter().map(|c| c.size_rw as f64).sum();
     let idle: f64 = containers
         .iter()
         .filter(|c| !is_active(c))
-        .map(|c| c.float("SizeRw"))
+        .map(|c| c.size_rw as f64)
         .sum();
     summary_row(
         "Containers",
@@ -98,24 +120,13 @@ fn containers_row(usage: &Value) -> Value {
     )
 }
 
-fn volumes_row(usage: &Value) -> Value {
-    let volumes = usage.list("Volumes");
-    let sized = |v: &&Value| v.int("UsageData.Size") != -1;
-    let size: f64 = volumes
-        .iter()
-        .filter(sized)
-        .map(|v| v.float("UsageData.Size"))
-        .sum();
-    let idle: f64 = volumes
-        .iter()
-        .filter(sized)
-        .filter(|v| v.int("UsageData.RefCount") == 0)
-        .map(|v| v.float("UsageData.Size"))
-        .sum();
-    let active = volumes
-        .iter()
-        .filter(|v| v.int("UsageData.RefCount") > 0)
-        .count();
+fn volumes_row(volumes: &[Volume]) -> Value {
+    let usages = || volumes.iter().filter_map(|v| v.usage_data.as_ref());
+    let measured = || usages().filter(|usage| usage.size != -1);
+    let size: f64 = measured().map(|usage| usage.size as f64).sum();
+    let unused = measured().filter(|usage| usage.ref_count == 0);
+    let idle: f64 = unused.map(|usage| usage.size as f64).sum();
+    let active = usages().filter(|usage| usage.ref_count > 0).count();
     summary_row(
         "Local Volumes",
         volumes.len(),
@@ -125,14 +136,13 @@ fn volumes_row(usage: &Value) -> Value {
     )
 }
 
-fn cache_row(usage: &Value) -> Value {
-    let records = usage.list("BuildCache");
+fn cache_row(records: &[BuildCacheRecord]) -> Value {
     let size: f64 = records
         .iter()
-        .filter(|r| !r.bool("Shared"))
-        .map(|r| r.float("Size"))
+        .filter(|r| !r.shared)
+        .map(|r| r.size as f64)
         .sum();
-    let active = records.iter().filter(|r| r.bool("InUse")).count();
+    let active = records.iter().filter(|r| r.in_use).count();
     summary_row(
         "Build Cache",
         records.len(),
@@ -146,33 +156,35 @@ const IMAGES_FORMAT: &str = "table {{.Repository}}\\t{{.Tag}}\\t{{.ID}}\\t{{.Cre
 const CONTAINERS_FORMAT: &str = "table {{.ID}}\\t{{.Image}}\\t{{.Command}}\\t{{.LocalVolumes}}\\t{{.Size}}\\t{{.RunningFor}}\\t{{.Status}}\\t{{.Names}}";
 const VOLUMES_FORMAT: &str = "table {{.Name}}\\t{{.Links}}\\t{{.Size}}";
 
-fn print_verbose(usage: &Value) -> CliResult {
+fn print_verbose(Document { typed: usage, raw }: Document<Usage>) -> CliResult {
     // One row per image, under its first name.
-    let rows: Vec<Value> = usage
+    let rows: Vec<Value> = raw
         .list("Images")
         .iter()
         .filter_map(|i| image::rows(i, true, false, false).into_iter().next())
         .collect();
     exit::print("Images space usage:\n\n")?;
     exit::print(&image::LISTING.render(IMAGES_FORMAT, &rows)?)?;
-    let rows: Vec<Value> = usage
+    let rows: Vec<Value> = raw
         .list("Containers")
         .iter()
-        .map(|c| {
+        .zip(usage.containers.unwrap_or_default())
+        .map(|(c, usage)| {
             let mut row = container::row(c, true);
-            row.set("Size", units::short_size(c.float("SizeRw")));
+            row.set("Size", units::short_size(usage.size_rw as f64));
             row
         })
         .collect();
     exit::print("\nContainers space usage:\n\n")?;
     exit::print(&container::LISTING.render(CONTAINERS_FORMAT, &rows)?)?;
-    let rows: Vec<Value> = usage.list("Volumes").iter().map(volume::row).collect();
+    let rows: Vec<Value> = usage.volumes.iter().flatten().map(volume::row).collect();
     exit::print("\nLocal Volumes space usage:\n\n")?;
     exit::print(&volume::LISTING.render(VOLUMES_FORMAT, &rows)?)?;
     let size: f64 = usage
-        .list("BuildCache")
+        .build_cache
         .iter()
-        .map(|r| r.float("Size"))
+        .flatten()
+        .map(|r| r.size as f64)
         .sum();
     exit::print(&format!(
         "\nBuild cache usage: {}\n\nCACHE ID   CACHE TYPE   SIZE      CREATED   LAST USED   USAGE     SHARED\n",

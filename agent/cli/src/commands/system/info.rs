@@ -1,18 +1,21 @@
 //! The `info` command.
 
 use crate::args::command::Invocation;
-use crate::json::Value;
+use crate::commands::document;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::document_template;
 use crate::output::template::Scope;
 use crate::output::units;
+use serde::Serialize;
+use skep_types::swarm::Swarm;
+use skep_types::system::{Info, SwarmInfo};
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let format = inv.flags.str("format");
     if !format.is_empty() {
         let template = document_template(format)?;
         let mut info = inv.client.get("/info")?;
-        info.set("ClientInfo", client_info());
+        info.set("ClientInfo", document::to_raw(&CLIENT_INFO)?);
         let text = template
             .execute(&info, Scope::document())
             .map_err(|e| Exit::failure(format!("template parsing error: {e}")))?;
@@ -22,211 +25,190 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         "Client:\n Version:    {}\n Context:    default\n Debug Mode: false\n\nServer:\n",
         skep_base::VERSION
     ))?;
-    let info = inv.client.get("/info").map_err(|error| {
+    let info: Info = inv.client.get_as("/info").map_err(|error| {
         exit::warn(&format!("ERROR: {error}"));
         Exit::failure("errors pretty printing info")
     })?;
     exit::print(&(server_text(&info) + "\n"))?;
-    for warning in info.strings("Warnings") {
+    for warning in &info.warnings {
         exit::warn(warning);
     }
     Ok(())
 }
 
-fn client_info() -> Value {
-    let mut client = Value::Null;
-    client.set("Debug", false);
-    client.set("Version", skep_base::VERSION);
-    client.set("Context", "default");
-    client.set("Plugins", Value::List(Vec::new()));
-    client.set("Warnings", Value::Null);
-    client
+/// `.ClientInfo` in a template.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ClientInfo {
+    debug: bool,
+    version: &'static str,
+    context: &'static str,
+    plugins: &'static [&'static str],
+    warnings: Option<&'static [&'static str]>,
 }
 
+const CLIENT_INFO: ClientInfo = ClientInfo {
+    debug: false,
+    version: skep_base::VERSION,
+    context: "default",
+    plugins: &[],
+    warnings: None,
+};
+
 /// Builds the output as ` label: value` lines.
-struct InfoWriter<'i> {
-    info: &'i Value,
+#[derive(Default)]
+struct InfoWriter {
     text: String,
 }
 
-impl InfoWriter<'_> {
+impl InfoWriter {
     fn line(&mut self, label: &str, value: impl std::fmt::Display) {
         self.text += &format!("{label} {value}\n");
     }
 
-    /// Adds a line unless the value at `path` is empty or missing.
-    fn line_if_set(&mut self, label: &str, path: &str) {
-        let value = self.info.text(path);
+    /// Adds a line unless the value is empty.
+    fn line_if_set(&mut self, label: &str, value: &str) {
         if !value.is_empty() {
-            self.text += &format!("{label} {value}\n");
+            self.line(label, value);
         }
     }
 
-    fn number(&mut self, label: &str, path: &str) {
-        let value = self.info.int(path);
-        self.line(label, value);
+    fn pairs(&mut self, indent: &str, pairs: &[(String, String)]) {
+        for (key, value) in pairs {
+            self.text += &format!("{indent}{key}: {value}\n");
+        }
     }
 
-    fn boolean(&mut self, label: &str, path: &str) {
-        let value = self.info.bool(path);
-        self.line(label, value);
-    }
-
-    fn strings(&mut self, label: &str, path: &str) {
-        let value = self.info.strings(path).join(" ");
-        self.line(label, value);
-    }
-
-    fn pairs(&mut self, indent: &str, path: &str) {
-        for pair in self.info.list(path) {
-            if let [key, value] = pair.elements() {
-                self.text += &format!("{indent}{}: {}\n", key.str(), value.str());
+    /// Adds a title and one indented line per item, unless there are no items.
+    fn section(&mut self, title: &str, indent: &str, items: impl IntoIterator<Item: AsRef<str>>) {
+        for (index, item) in items.into_iter().enumerate() {
+            if index == 0 {
+                self.text += &format!("{title}\n");
             }
+            self.text += &format!("{indent}{}\n", item.as_ref());
         }
     }
 }
 
-fn server_text(info: &Value) -> String {
-    let mut out = InfoWriter {
-        info,
-        text: String::new(),
-    };
-    out.number(" Containers:", "Containers");
-    out.number("  Running:", "ContainersRunning");
-    out.number("  Paused:", "ContainersPaused");
-    out.number("  Stopped:", "ContainersStopped");
-    out.number(" Images:", "Images");
-    out.line_if_set(" Server Version:", "ServerVersion");
-    out.line_if_set(" Storage Driver:", "Driver");
-    out.pairs("  ", "DriverStatus");
-    out.pairs(" ", "SystemStatus");
-    out.line_if_set(" Logging Driver:", "LoggingDriver");
-    out.line_if_set(" Cgroup Driver:", "CgroupDriver");
-    out.line_if_set(" Cgroup Version:", "CgroupVersion");
+fn server_text(info: &Info) -> String {
+    let mut out = InfoWriter::default();
+    out.line(" Containers:", info.containers);
+    out.line("  Running:", info.containers_running);
+    out.line("  Paused:", info.containers_paused);
+    out.line("  Stopped:", info.containers_stopped);
+    out.line(" Images:", info.images);
+    out.line_if_set(" Server Version:", &info.server_version);
+    out.line_if_set(" Storage Driver:", &info.driver);
+    out.pairs("  ", &info.driver_status);
+    out.pairs(" ", &info.system_status);
+    out.line_if_set(" Logging Driver:", &info.logging_driver);
+    out.line_if_set(" Cgroup Driver:", &info.cgroup_driver);
+    out.line_if_set(" Cgroup Version:", &info.cgroup_version);
     out.text += " Plugins:\n";
-    out.strings("  Volume:", "Plugins.Volume");
-    out.strings("  Network:", "Plugins.Network");
-    if !info.list("Plugins.Authorization").is_empty() {
-        out.strings("  Authorization:", "Plugins.Authorization");
-    }
-    out.strings("  Log:", "Plugins.Log");
-    out.line(" Swarm:", info.text("Swarm.LocalNodeState"));
-    swarm_lines(&mut out);
-    runtime_lines(&mut out);
-    host_lines(&mut out);
+    out.line("  Volume:", info.plugins.volume.join(" "));
+    out.line("  Network:", info.plugins.network.join(" "));
+    out.line_if_set("  Authorization:", &info.plugins.authorization.join(" "));
+    out.line("  Log:", info.plugins.log.join(" "));
+    swarm_lines(&mut out, &info.swarm);
+    runtime_lines(&mut out, info);
+    host_lines(&mut out, info);
     out.text
 }
 
-fn swarm_lines(out: &mut InfoWriter<'_>) {
-    let info = out.info;
-    let state = info.text("Swarm.LocalNodeState");
+fn swarm_lines(out: &mut InfoWriter, swarm: &SwarmInfo) {
+    let state = swarm.local_node_state.as_str();
+    out.line(" Swarm:", state);
     if matches!(state, "" | "inactive" | "locked") {
         return;
     }
-    out.line("  NodeID:", info.text("Swarm.NodeID"));
-    out.line_if_set("  Error:", "Swarm.Error");
-    out.boolean("  Is Manager:", "Swarm.ControlAvailable");
-    let cluster = info.at("Swarm.Cluster");
-    let is_healthy = info.text("Swarm.Error").is_empty() && state != "error";
-    if !cluster.is_null() && info.bool("Swarm.ControlAvailable") && is_healthy {
+    out.line("  NodeID:", &swarm.node_id);
+    out.line_if_set("  Error:", &swarm.error);
+    out.line("  Is Manager:", swarm.control_available);
+    let is_healthy = swarm.error.is_empty() && state != "error";
+    if let Some(cluster) = &swarm.cluster
+        && swarm.control_available
+        && is_healthy
+    {
+        out.line("  ClusterID:", &cluster.id);
+        out.line("  Managers:", swarm.managers.unwrap_or(0));
+        out.line("  Nodes:", swarm.nodes.unwrap_or(0));
         cluster_lines(out, cluster);
     }
-    out.line("  Node Address:", info.text("Swarm.NodeAddr"));
-    let mut managers: Vec<&str> = info
-        .list("Swarm.RemoteManagers")
-        .iter()
-        .map(|m| m.text("Addr"))
-        .collect();
+    out.line("  Node Address:", &swarm.node_addr);
+    let mut managers: Vec<&String> = swarm.remote_managers.iter().map(|m| &m.addr).collect();
     managers.sort_unstable();
-    if !managers.is_empty() {
-        out.text += "  Manager Addresses:\n";
-        managers
-            .iter()
-            .for_each(|address| out.text += &format!("   {address}\n"));
-    }
+    out.section("  Manager Addresses:", "   ", managers);
 }
 
-fn cluster_lines(out: &mut InfoWriter<'_>, cluster: &Value) {
-    out.line("  ClusterID:", cluster.text("ID"));
-    out.number("  Managers:", "Swarm.Managers");
-    out.number("  Nodes:", "Swarm.Nodes");
-    let pools = cluster.strings("DefaultAddrPool");
+fn cluster_lines(out: &mut InfoWriter, cluster: &Swarm) {
+    let pools = &cluster.default_addr_pool;
     if !pools.is_empty() {
         out.line("  Default Address Pool:", pools.join("  ") + "  ");
-        out.line("  SubnetSize:", cluster.int("SubnetSize"));
+        out.line("  SubnetSize:", cluster.subnet_size);
     }
-    if cluster.int("DataPathPort") > 0 {
-        out.line("  Data Path Port:", cluster.int("DataPathPort"));
+    if cluster.data_path_port > 0 {
+        out.line("  Data Path Port:", cluster.data_path_port);
     }
-    let spec = cluster.at("Spec");
-    let period = |path: &str| units::human_duration(spec.int(path) / units::SECOND);
+    let spec = &cluster.spec;
+    let period = |nanoseconds: i64| units::human_duration(nanoseconds / units::SECOND);
     out.text += "  Orchestration:\n";
+    let history_limit = spec.orchestration.task_history_retention_limit;
     out.line(
         "   Task History Retention Limit:",
-        spec.int("Orchestration.TaskHistoryRetentionLimit"),
+        history_limit.unwrap_or(0),
     );
     out.text += "  Raft:\n";
-    out.line("   Snapshot Interval:", spec.int("Raft.SnapshotInterval"));
-    if !spec.at("Raft.KeepOldSnapshots").is_null() {
-        out.line(
-            "   Number of Old Snapshots to Retain:",
-            spec.int("Raft.KeepOldSnapshots"),
-        );
+    out.line("   Snapshot Interval:", spec.raft.snapshot_interval);
+    if let Some(count) = spec.raft.keep_old_snapshots {
+        out.line("   Number of Old Snapshots to Retain:", count);
     }
-    out.line("   Heartbeat Tick:", spec.int("Raft.HeartbeatTick"));
-    out.line("   Election Tick:", spec.int("Raft.ElectionTick"));
+    out.line("   Heartbeat Tick:", spec.raft.heartbeat_tick);
+    out.line("   Election Tick:", spec.raft.election_tick);
     out.text += "  Dispatcher:\n";
-    out.line("   Heartbeat Period:", period("Dispatcher.HeartbeatPeriod"));
+    out.line(
+        "   Heartbeat Period:",
+        period(spec.dispatcher.heartbeat_period),
+    );
+    let ca = &spec.ca_config;
     out.text += "  CA Configuration:\n";
-    out.line("   Expiry Duration:", period("CAConfig.NodeCertExpiry"));
-    out.line("   Force Rotate:", spec.int("CAConfig.ForceRotate"));
-    let certificate = spec.text("CAConfig.SigningCACert").trim();
+    out.line("   Expiry Duration:", period(ca.node_cert_expiry));
+    out.line("   Force Rotate:", ca.force_rotate);
+    let certificate = ca.signing_ca_cert.trim();
     if !certificate.is_empty() {
         out.text += &format!("   Signing CA Certificate: \n{certificate}\n\n");
     }
-    let external = spec.list("CAConfig.ExternalCAs");
-    if !external.is_empty() {
-        out.text += "   External CAs:\n";
-        external.iter().for_each(|ca| {
-            out.text += &format!("     {}: {}\n", ca.text("Protocol"), ca.text("URL"))
-        });
-    }
+    let external = ca.external_cas.iter();
+    let external = external.map(|ca| format!("{}: {}", ca.protocol, ca.url));
+    out.section("   External CAs:", "     ", external);
     out.line(
         "  Autolock Managers:",
-        spec.bool("EncryptionConfig.AutoLockManagers"),
+        spec.encryption_config.auto_lock_managers,
     );
     out.line(
         "  Root Rotation In Progress:",
-        cluster.bool("RootRotationInProgress"),
+        cluster.root_rotation_in_progress,
     );
 }
 
-fn runtime_lines(out: &mut InfoWriter<'_>) {
-    let info = out.info;
-    let mut runtimes: Vec<&str> = info
-        .entries("Runtimes")
-        .iter()
-        .map(|(name, _)| name.as_str())
-        .collect();
-    runtimes.sort_unstable();
+fn runtime_lines(out: &mut InfoWriter, info: &Info) {
+    let runtimes: Vec<&str> = info.runtimes.keys().map(String::as_str).collect();
     if !runtimes.is_empty() {
         out.line(" Runtimes:", runtimes.join(" "));
-        out.line(" Default Runtime:", info.text("DefaultRuntime"));
+        out.line(" Default Runtime:", &info.default_runtime);
     }
-    if info.text("OSType") != "linux" {
+    if info.os_type != "linux" {
         return;
     }
-    out.line(" Init Binary:", info.text("InitBinary"));
-    out.line(" containerd version:", info.text("ContainerdCommit.ID"));
-    out.line(" runc version:", info.text("RuncCommit.ID"));
-    out.line(" init version:", info.text("InitCommit.ID"));
-    let options = info.strings("SecurityOptions");
-    if options.is_empty() {
+    out.line(" Init Binary:", &info.init_binary);
+    out.line(" containerd version:", &info.containerd_commit.id);
+    out.line(" runc version:", &info.runc_commit.id);
+    out.line(" init version:", &info.init_commit.id);
+    if info.security_options.is_empty() {
         return;
     }
     out.text += " Security Options:\n";
-    for option in options {
-        let mut name = option;
+    for option in &info.security_options {
+        let mut name = option.as_str();
         let mut profile = "";
         for (key, value) in option.split(',').filter_map(|part| part.split_once('=')) {
             match key {
@@ -242,59 +224,37 @@ fn runtime_lines(out: &mut InfoWriter<'_>) {
     }
 }
 
-fn host_lines(out: &mut InfoWriter<'_>) {
-    let info = out.info;
-    out.line_if_set(" Kernel Version:", "KernelVersion");
-    out.line_if_set(" Operating System:", "OperatingSystem");
-    out.line_if_set(" OSType:", "OSType");
-    out.line_if_set(" Architecture:", "Architecture");
-    out.number(" CPUs:", "NCPU");
-    out.line(" Total Memory:", units::binary_size(info.float("MemTotal")));
-    out.line_if_set(" Name:", "Name");
-    out.line_if_set(" ID:", "ID");
-    out.line(" Docker Root Dir:", info.text("DockerRootDir"));
-    out.boolean(" Debug Mode:", "Debug");
-    if info.bool("Debug") {
-        out.number("  File Descriptors:", "NFd");
-        out.number("  Goroutines:", "NGoroutines");
-        out.line("  System Time:", info.text("SystemTime"));
-        out.number("  EventsListeners:", "NEventsListener");
+fn host_lines(out: &mut InfoWriter, info: &Info) {
+    out.line_if_set(" Kernel Version:", &info.kernel_version);
+    out.line_if_set(" Operating System:", &info.operating_system);
+    out.line_if_set(" OSType:", &info.os_type);
+    out.line_if_set(" Architecture:", &info.architecture);
+    out.line(" CPUs:", info.cpus);
+    out.line(" Total Memory:", units::binary_size(info.mem_total as f64));
+    out.line_if_set(" Name:", &info.name);
+    out.line_if_set(" ID:", &info.id);
+    out.line(" Docker Root Dir:", &info.docker_root_dir);
+    out.line(" Debug Mode:", info.debug);
+    if info.debug {
+        out.line("  File Descriptors:", info.file_descriptors);
+        out.line("  Goroutines:", info.goroutines);
+        out.line("  System Time:", &info.system_time);
+        out.line("  EventsListeners:", info.events_listeners);
     }
-    out.line_if_set(" HTTP Proxy:", "HttpProxy");
-    out.line_if_set(" HTTPS Proxy:", "HttpsProxy");
-    out.line_if_set(" No Proxy:", "NoProxy");
-    let labels = info.strings("Labels");
-    if !labels.is_empty() {
-        out.text += " Labels:\n";
-        labels
-            .iter()
-            .for_each(|label| out.text += &format!("  {label}\n"));
-    }
-    out.boolean(" Experimental:", "ExperimentalBuild");
-    let insecure = info.strings("RegistryConfig.InsecureRegistryCIDRs");
-    if !insecure.is_empty() {
-        out.text += " Insecure Registries:\n";
-        insecure
-            .iter()
-            .for_each(|range| out.text += &format!("  {range}\n"));
-    }
-    let mirrors = info.strings("RegistryConfig.Mirrors");
-    if !mirrors.is_empty() {
-        out.text += " Registry Mirrors:\n";
-        mirrors
-            .iter()
-            .for_each(|mirror| out.text += &format!("  {mirror}\n"));
-    }
-    out.boolean(" Live Restore Enabled:", "LiveRestoreEnabled");
-    let pools = info.list("DefaultAddressPools");
-    if !pools.is_empty() {
-        out.text += " Default Address Pools:\n";
-        pools.iter().for_each(|pool| {
-            out.text += &format!(
-                "   Base: {}, Size: {}\n",
-                pool.text("Base"),
-                pool.int("Size")
-            )
-        });
-    }
+    out.line_if_set(" HTTP Proxy:", &info.http_proxy);
+    out.line_if_set(" HTTPS Proxy:", &info.https_proxy);
+    out.line_if_set(" No Proxy:", &info.no_proxy);
+    out.section(" Labels:", "  ", &info.labels);
+    out.line(" Experimental:", info.experimental_build);
+    let registries = &info.registry_config;
+    out.section(
+        " Insecure Registries:",
+        "  ",
+        &registries.insecure_registry_cidrs,
+    );
+    out.section(" Registry Mirrors:", "  ", &registries.mirrors);
+    out.line(" Live Restore Enabled:", info.live_restore_enabled);
+    let pools = info.default_address_pools.iter();
+    let pools = pools.map(|pool| format!("Base: {}, Size: {}", pool.base, pool.size));
+    out.section(" Default Address Pools:", "   ", pools);
 }

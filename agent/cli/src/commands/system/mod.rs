@@ -9,7 +9,10 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::Shutdown;
 
 use hyper::Method;
+use serde::Serialize;
+use skep_types::system::{Actor, Component, Event, Version};
 
+use super::document::{self, Document};
 use super::{container, image, inspect, network, volume};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
@@ -142,6 +145,20 @@ Server:{{if .Platform.Name}} {{.Platform.Name}}{{end}}
 {{- end}}
 ";
 
+/// `.Client` in the template of `version`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ClientVersion {
+    version: &'static str,
+    /// The version negotiated with the server.
+    api_version: String,
+    #[serde(rename = "DefaultAPIVersion")]
+    default_api_version: String,
+    os: &'static str,
+    arch: &'static str,
+    context: &'static str,
+}
+
 fn version(inv: &Invocation) -> CliResult {
     let template = match inv.flags.str("format") {
         "" => Template::parse(VERSION_TEMPLATE).map_err(Exit::failure)?,
@@ -151,21 +168,20 @@ fn version(inv: &Invocation) -> CliResult {
     let server = inv
         .client
         .api_version()
-        .and_then(|version| Ok((version, inv.client.get("/version")?)));
-    let mut document = Value::Null;
-    let client = document.at_mut("Client");
-    client.set("Version", skep_base::VERSION);
-    client.set(
-        "ApiVersion",
-        match &server {
+        .and_then(|version| Ok((version, Document::get(&inv.client, "/version")?)));
+    let client = ClientVersion {
+        version: skep_base::VERSION,
+        api_version: match &server {
             Ok(((major, minor), _)) => format!("{major}.{minor}"),
             Err(_) => default.clone(),
         },
-    );
-    client.set("DefaultAPIVersion", default);
-    client.set("Os", "linux");
-    client.set("Arch", ARCHITECTURE);
-    client.set("Context", "default");
+        default_api_version: default,
+        os: "linux",
+        arch: ARCHITECTURE,
+        context: "default",
+    };
+    let mut document = Value::Null;
+    document.set("Client", document::to_raw(&client)?);
     let failed = match server {
         Ok((_, server)) => {
             document.set("Server", with_engine_component(server));
@@ -189,38 +205,36 @@ fn version(inv: &Invocation) -> CliResult {
 
 /// Adds the `Engine` component and the other fields that the default template needs to the server's
 /// response, if they are missing.
-fn with_engine_component(mut server: Value) -> Value {
-    let mut components: Vec<Value> = server.list("Components").to_vec();
-    if !components.iter().any(|c| c.text("Name") == "Engine") {
+fn with_engine_component(server: Document<Version>) -> Value {
+    let Document {
+        typed: version,
+        mut raw,
+    } = server;
+    let mut components = raw.list("Components").to_vec();
+    let is_engine = |component: &Component| component.name == Component::ENGINE;
+    let index = version.components.iter().position(is_engine);
+    let index = index.unwrap_or_else(|| {
         let mut engine = Value::Null;
-        engine.set("Name", "Engine");
-        engine.set("Version", server.text("Version"));
+        engine.set("Name", Component::ENGINE);
+        engine.set("Version", version.version.as_str());
         components.push(engine);
+        components.len() - 1
+    });
+    let details = components[index].at_mut("Details");
+    let reported = |key: &str| version.components.get(index)?.details.get(key);
+    for (key, default) in version
+        .engine_details()
+        .into_iter()
+        .chain([("Experimental", "")])
+    {
+        details.set(key, reported(key).map_or(default, String::as_str));
     }
-    for engine in components.iter_mut().filter(|c| c.text("Name") == "Engine") {
-        for key in [
-            "ApiVersion",
-            "MinAPIVersion",
-            "GoVersion",
-            "GitCommit",
-            "BuildTime",
-            "Os",
-            "Arch",
-            "Experimental",
-        ] {
-            if engine.at("Details").get(key).is_none() {
-                engine.at_mut("Details").set(key, server.text(key));
-            }
-        }
-        if let Some(built) = Timestamp::parse(engine.text("Details.BuildTime")) {
-            engine.at_mut("Details").set("BuildTime", built.ansi_c());
-        }
+    if let Some(built) = Timestamp::parse(reported("BuildTime").unwrap_or(&version.build_time)) {
+        details.set("BuildTime", built.ansi_c());
     }
-    server.set("Components", Value::List(components));
-    if server.at("Platform").is_null() {
-        server.at_mut("Platform").set("Name", "");
-    }
-    server
+    raw.set("Components", Value::List(components));
+    raw.at_mut("Platform").set("Name", version.platform.name);
+    raw
 }
 
 /// Maximum length of one event line, in bytes.
@@ -257,7 +271,7 @@ fn events(inv: &Invocation) -> CliResult {
         let event = Value::parse(&line)
             .map_err(|e| Exit::failure(format!("invalid event from daemon: {e}")))?;
         let text = match &template {
-            None => event_text(&event),
+            None => event_text(&Document::from_raw(event)?.typed),
             Some(template) => template.execute(&event, Scope::event())?,
         };
         exit::print_line(&text)?;
@@ -273,16 +287,16 @@ fn event_template(format: &str) -> CliResult<Template> {
         other => other,
     };
     let template = Template::parse(source).map_err(to_exit)?;
-    let empty_event = Value::from(serde_json::json!({"Actor": {"ID": "", "Attributes": {}}}));
+    let mut empty_event = Value::Null;
+    empty_event.set("Actor", document::to_raw(&Actor::default())?);
     template
         .execute(&empty_event, Scope::event())
         .map_err(to_exit)?;
     Ok(template)
 }
 
-fn event_text(event: &Value) -> String {
-    let nanoseconds = event.int("timeNano");
-    let timestamp = match (nanoseconds, event.int("time")) {
+fn event_text(event: &Event) -> String {
+    let timestamp = match (event.time_nano, event.time) {
         (0, 0) => None,
         (0, seconds) => Some(Timestamp {
             seconds,
@@ -296,16 +310,12 @@ fn event_text(event: &Value) -> String {
     let mut text = timestamp
         .map(|m| m.local_rfc3339_nanos() + " ")
         .unwrap_or_default();
-    text += &format!(
-        "{} {} {}",
-        event.text("Type"),
-        event.text("Action"),
-        event.text("Actor.ID")
-    );
+    text += &format!("{} {} {}", event.kind, event.action, event.actor.id);
     let attributes: Vec<String> = event
-        .sorted("Actor.Attributes")
+        .actor
+        .attributes
         .iter()
-        .map(|(k, v)| format!("{k}={}", v.str()))
+        .map(|(k, v)| format!("{k}={v}"))
         .collect();
     if !attributes.is_empty() {
         text += &format!(" ({})", attributes.join(", "));
@@ -391,4 +401,33 @@ fn dial_stdio(inv: &Invocation) -> CliResult {
     stdcopy::copy(&mut down, &mut io::stdout().lock())?;
     io::stdout().flush()?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn patched(response: &str) -> Value {
+        let raw = Value::parse(response.as_bytes()).unwrap();
+        with_engine_component(Document::from_raw(raw).unwrap())
+    }
+
+    #[test]
+    fn a_missing_engine_component_is_built_from_the_top_level_members() {
+        let server = patched(r#"{"Version": "17.03", "Os": "linux", "Unknown": 1}"#);
+        let engine = &server.list("Components")[0];
+        assert_eq!(engine.text("Version"), "17.03");
+        assert_eq!(engine.text("Details.Os"), "linux");
+        assert_eq!(server.int("Unknown"), 1);
+    }
+
+    #[test]
+    fn reported_engine_details_are_kept() {
+        let server = patched(
+            r#"{"Os": "linux", "Arch": "arm", "Components": [
+                {"Name": "runc"}, {"Name": "Engine", "Details": {"Os": "other"}}]}"#,
+        );
+        let details = server.list("Components")[1].at("Details");
+        assert_eq!((details.text("Os"), details.text("Arch")), ("other", "arm"));
+    }
 }

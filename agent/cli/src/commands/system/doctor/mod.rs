@@ -12,11 +12,12 @@ use std::net::{Ipv4Addr, UdpSocket};
 use crate::args::command::Invocation;
 use crate::client::RequestError;
 use crate::client::host::Host;
-use crate::json::Value;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::table;
 use crate::output::time::Timestamp;
 use skep_control::model::{CLOCK_LABEL, CLOCK_UNSET, WORKER_ACCESS_LABEL, WorkerAccess};
+use skep_types::node::{GossipStatus, Node};
+use skep_types::system::{Info, RemoteManager, SwarmInfo};
 
 /// The default port for traffic between nodes.
 const PORT: u16 = 2377;
@@ -25,6 +26,7 @@ const DEFAULT_DATA_DIR: &str = "/var/lib/skep";
 /// The start of 2025, in seconds since 1970. This predates skep, so a clock that shows an earlier
 /// time was never set.
 const EARLIEST_VALID_TIME: i64 = 1_735_689_600;
+
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Severity {
@@ -58,13 +60,13 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     let mut findings = Findings::default();
     let host = inv.client.host();
     let is_local = matches!(host, Host::Unix(_));
-    let info = inv.client.get("/info");
+    let info = inv.client.get_as::<Info>("/info");
     let mut is_disk_reported = false;
     match &info {
         Ok(info) => {
-            let version = info.text("ServerVersion");
+            let version = &info.server_version;
             findings.add(Severity::Pass, "agent", &format!("{version} at {host}"));
-            for warning in info.strings("Warnings") {
+            for warning in &info.warnings {
                 match warning.strip_prefix(skep_base::error::DISK_WARNING) {
                     Some(text) => {
                         findings.add(Severity::Problem, "disk", text);
@@ -77,24 +79,10 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
                     ),
                 }
             }
-            check_clock(&mut findings, info.text("SystemTime"));
-            check_swarm(&mut findings, info);
-            if info.text("Swarm.LocalNodeState") == "active" {
-                match inv.client.get("/nodes") {
-                    Ok(nodes) => {
-                        check_nodes(&mut findings, nodes.elements());
-                        check_node_clocks(&mut findings, nodes.elements());
-                        check_worker_access(&mut findings, info, nodes.elements());
-                    }
-                    Err(error) => {
-                        findings.add(Severity::Problem, "swarm", &error.to_string());
-                        // This endpoint works without a leader.
-                        if let Ok(peers) = inv.client.get("/skep/v1/nodes") {
-                            let managers = info.list("Swarm.RemoteManagers");
-                            check_managers(&mut findings, managers, peers.elements());
-                        }
-                    }
-                }
+            check_clock(&mut findings, &info.system_time);
+            check_swarm(&mut findings, &info.swarm);
+            if info.swarm.local_node_state == "active" {
+                check_members(&mut findings, inv, &info.swarm);
             }
         }
         Err(error) => report_unreachable_agent(&mut findings, error, is_local),
@@ -102,7 +90,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     if is_local {
         let data_dir = info
             .as_ref()
-            .map_or(DEFAULT_DATA_DIR, |info| info.text("DockerRootDir"));
+            .map_or(DEFAULT_DATA_DIR, |info| &info.docker_root_dir);
         machine::check(&mut findings, Some(data_dir).filter(|_| !is_disk_reported));
     }
     exit::print(&table::align(&findings.text, 0, 2))?;
@@ -148,9 +136,9 @@ fn check_clock(findings: &mut Findings, time: &str) {
 }
 
 /// Checks the node's swarm membership state.
-fn check_swarm(findings: &mut Findings, info: &Value) {
-    let error = info.text("Swarm.Error");
-    match info.text("Swarm.LocalNodeState") {
+fn check_swarm(findings: &mut Findings, swarm: &SwarmInfo) {
+    let error = &swarm.error;
+    match swarm.local_node_state.as_str() {
         "active" => {}
         "inactive" if error.is_empty() => findings.add(
             Severity::Pass,
@@ -163,8 +151,8 @@ fn check_swarm(findings: &mut Findings, info: &Value) {
             "locked since the agent started: run `swarm unlock` and enter the unlock key",
         ),
         "pending" => {
-            let managers = info.list("Swarm.RemoteManagers").iter();
-            let managers: Vec<&str> = managers.map(|manager| manager.text("Addr")).collect();
+            let managers = swarm.remote_managers.iter();
+            let managers: Vec<&str> = managers.map(|manager| manager.addr.as_str()).collect();
             let mut text = format!(
                 "no manager has admitted this node yet: check that one is running and \
                  reachable over UDP at {}.",
@@ -179,16 +167,36 @@ fn check_swarm(findings: &mut Findings, info: &Value) {
     }
 }
 
+/// Checks the nodes of an active swarm, or only its managers if no leader responds.
+fn check_members(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo) {
+    match inv.client.get_as::<Vec<Node>>("/nodes") {
+        Ok(nodes) => {
+            check_nodes(findings, &nodes);
+            check_node_clocks(findings, &nodes);
+            check_worker_access(findings, swarm, &nodes);
+        }
+        Err(error) => {
+            findings.add(Severity::Problem, "swarm", &error.to_string());
+            // This endpoint works without a leader.
+            if let Ok(peers) = inv.client.get_as::<Vec<GossipStatus>>("/skep/v1/nodes") {
+                check_managers(findings, &swarm.remote_managers, &peers);
+            }
+        }
+    }
+}
+
 /// Checks the state of each node, and warns about an even number of managers.
-fn check_nodes(findings: &mut Findings, nodes: &[Value]) {
+fn check_nodes(findings: &mut Findings, nodes: &[Node]) {
     let mut managers = 0;
     for node in nodes {
-        let name = node.text("Description.Hostname");
-        let addr = node.text("Status.Addr");
-        let is_manager = node.text("Spec.Role") == "manager";
+        let name = &node.description.hostname;
+        let addr = &node.status.addr;
+        let is_manager = node.spec.role == "manager";
         managers += usize::from(is_manager);
-        match node.text("Status.State") {
-            "ready" if is_manager && node.text("ManagerStatus.Reachability") == "unreachable" => {
+        let manager = node.manager_status.as_ref();
+        let is_unreachable = manager.is_some_and(|status| status.reachability == "unreachable");
+        match node.status.state.as_str() {
+            "ready" if is_manager && is_unreachable => {
                 let text = format!(
                     "{name} at {addr} is up, but unreachable as a manager: run `info` on \
                      that node for the cause"
@@ -197,7 +205,7 @@ fn check_nodes(findings: &mut Findings, nodes: &[Value]) {
             }
             "ready" => {}
             "unknown" => {
-                let text = match node.text("Status.Message") {
+                let text = match node.status.message.as_str() {
                     "" => format!("{name} at {addr} was not heard of yet"),
                     reason => format!("{name} at {addr}: {reason}"),
                 };
@@ -225,10 +233,11 @@ fn check_nodes(findings: &mut Findings, nodes: &[Value]) {
 }
 
 /// Warns about nodes whose clocks were restored from disk but never set.
-fn check_node_clocks(findings: &mut Findings, nodes: &[Value]) {
+fn check_node_clocks(findings: &mut Findings, nodes: &[Node]) {
     for node in nodes {
-        if label(node, "Description.Engine.Labels", CLOCK_LABEL) == CLOCK_UNSET {
-            let name = node.text("Description.Hostname");
+        let clock = node.description.engine.labels.get(CLOCK_LABEL);
+        if clock.is_some_and(|clock| clock == CLOCK_UNSET) {
+            let name = &node.description.hostname;
             let text = format!(
                 "{name} has the time of its last shutdown, which may be long ago: set its clock, by NTP or `date -s`"
             );
@@ -238,11 +247,13 @@ fn check_node_clocks(findings: &mut Findings, nodes: &[Value]) {
 }
 
 /// Reports the worker access level. Only managers know this setting.
-fn check_worker_access(findings: &mut Findings, info: &Value, nodes: &[Value]) {
-    if !info.bool("Swarm.ControlAvailable") {
+fn check_worker_access(findings: &mut Findings, swarm: &SwarmInfo, nodes: &[Node]) {
+    if !swarm.control_available {
         return;
     }
-    let access = label(info, "Swarm.Cluster.Spec.Labels", WORKER_ACCESS_LABEL);
+    let cluster = swarm.cluster.as_ref();
+    let access = cluster.and_then(|cluster| cluster.spec.labels.get(WORKER_ACCESS_LABEL));
+    let access = access.map_or("", String::as_str);
     if !access.is_empty() && access != WorkerAccess::Full.as_str() {
         return findings.add(
             Severity::Pass,
@@ -250,7 +261,7 @@ fn check_worker_access(findings: &mut Findings, info: &Value, nodes: &[Value]) {
             &format!("worker access is {access}"),
         );
     }
-    let has_workers = nodes.iter().any(|node| node.text("Spec.Role") == "worker");
+    let has_workers = nodes.iter().any(|node| node.spec.role == "worker");
     let severity = if has_workers {
         Severity::Warning
     } else {
@@ -260,23 +271,17 @@ fn check_worker_access(findings: &mut Findings, info: &Value, nodes: &[Value]) {
     findings.add(severity, "access", text);
 }
 
-/// Returns the label `key` from the map at `path`. Label keys contain dots, so they cannot be part
-/// of a path.
-fn label<'a>(object: &'a Value, path: &str, key: &str) -> &'a str {
-    object.at(path).get(key).map_or("", Value::str)
-}
-
 /// Reports the unreachable managers of a swarm without a leader, and how to recover.
-fn check_managers(findings: &mut Findings, managers: &[Value], peers: &[Value]) {
+fn check_managers(findings: &mut Findings, managers: &[RemoteManager], peers: &[GossipStatus]) {
     let mut lost = 0;
     for manager in managers {
-        let id = manager.text("NodeID");
-        let node = peers.iter().find(|node| node.text("ID") == id);
-        if node.is_some_and(|node| node.bool("Up")) {
+        let id = &manager.node_id;
+        let node = peers.iter().find(|node| node.id.as_str() == id);
+        if node.is_some_and(|node| node.up) {
             continue;
         }
-        let name = node.map_or(id, |node| node.text("Hostname"));
-        let addr = manager.text("Addr");
+        let name = node.map_or(id, |node| &node.hostname);
+        let addr = &manager.addr;
         let text = format!(
             "manager {name} does not answer: is it on, and does UDP get through to {addr} and back?"
         );
@@ -284,7 +289,7 @@ fn check_managers(findings: &mut Findings, managers: &[Value], peers: &[Value]) 
         lost += 1;
     }
     // If this node is only isolated, forcing a new cluster would create a second swarm.
-    if lost > 0 && peers.iter().filter(|node| node.bool("Up")).count() <= 1 {
+    if lost > 0 && peers.iter().filter(|node| node.up).count() <= 1 {
         let text = "no other node answers: look at this machine's own network first";
         findings.add(Severity::Warning, "network", text);
     }
@@ -301,10 +306,14 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    fn decode<T: serde::de::DeserializeOwned>(body: serde_json::Value) -> T {
+        skep_types::decode(body).unwrap()
+    }
+
     #[test]
     fn down_nodes_are_problems_and_unknown_nodes_are_warnings() {
         let node = |name: &str, role: &str, state: &str| {
-            Value::from(json!({
+            decode(json!({
                 "Description": {"Hostname": name},
                 "Spec": {"Role": role},
                 "Status": {"State": state, "Addr": "10.0.0.1"},
@@ -327,20 +336,17 @@ mod tests {
                 .contains("problem\tnode\tb at 10.0.0.1 is down")
         );
         assert!(findings.text.contains("warning\tswarm\t2 managers"));
-        let mut silent = node("c", "worker", "unknown");
-        silent.set(
-            "Status",
-            json!({"State": "unknown", "Addr": "10.0.0.1", "Message": "mute"}),
-        );
+        let mut silent: Node = node("c", "worker", "unknown");
+        silent.status.message = "mute".into();
         check_nodes(&mut findings, &[silent]);
         assert!(findings.text.contains("warning\tnode\tc at 10.0.0.1: mute"));
     }
 
     #[test]
     fn unreachable_managers_are_reported_with_recovery_advice() {
-        let manager = |id: &str| Value::from(json!({"NodeID": id, "Addr": "10.0.0.1:2377"}));
+        let manager = |id: &str| decode(json!({"NodeID": id, "Addr": "10.0.0.1:2377"}));
         let peers = |id: &str, is_up: bool| {
-            Value::from(json!({"ID": id, "Hostname": format!("pi-{id}"), "Up": is_up}))
+            decode(json!({"ID": id, "Hostname": format!("pi-{id}"), "Up": is_up}))
         };
         let all = [manager("a"), manager("b"), manager("c")];
         let mut findings = Findings::default();
@@ -381,7 +387,7 @@ mod tests {
     #[test]
     fn a_node_with_a_restored_clock_is_reported() {
         let node = |name: &str, labels| {
-            Value::from(json!({"Description": {"Hostname": name, "Engine": {"Labels": labels}}}))
+            decode(json!({"Description": {"Hostname": name, "Engine": {"Labels": labels}}}))
         };
         let mut findings = Findings::default();
         check_node_clocks(
