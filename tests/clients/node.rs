@@ -77,7 +77,10 @@ fn doctor_checks_the_node_and_the_swarm() {
     let report = node.skep(&["doctor"]);
     let is_fine = |line: &&str| line.starts_with("ok ") && line.contains(" agent ");
     assert!(report.lines().iter().any(is_fine), "{report}");
-    assert!(report.out.contains("`swarm init` makes one"), "{report}");
+    assert!(
+        report.out.contains("create one with `swarm init`"),
+        "{report}"
+    );
     node.docker(&["swarm", "init"]).ok();
     let report = node.skep(&["doctor"]);
     assert!(report.out.contains("nodes: 1, managers: 1"), "{report}");

@@ -21,7 +21,7 @@ pub(super) const COMMANDS: &[Command] = &[
         &["\
 p password string Password or access token
 . password-stdin bool Read the password from standard input
-u username string Name of the user"],
+u username string Username"],
         login,
     ),
     Command::new(

@@ -28,16 +28,16 @@ pub(super) const COMMANDS: &[Command] = &[
         "Create a network",
         Arity::Exactly(1),
         &["\
-. attachable bool Let standalone containers join a swarm network
-. config-from string Take the settings from this network
-. config-only bool Hold settings for other networks only
-d driver string Driver of the network (default bridge)
-. ingress bool Make the swarm's routing mesh network
+. attachable bool Allow standalone containers to attach to a swarm network
+. config-from string Network to copy the configuration from
+. config-only bool Create a configuration-only network
+d driver string Network driver (default bridge)
+. ingress bool Create the swarm's routing mesh network
 . internal bool Restrict external access to the network
 . ipv4 bool Enable IPv4 (the default)
 . ipv6 bool Enable IPv6
-. label list Label of the network
-o opt map Option for the driver
+. label list Set a label on the network
+o opt map Driver option
 . scope string Scope of the network (local, swarm)
 # Addresses
 . aux-address map Reserved address that is never allocated (name=address)
@@ -45,7 +45,7 @@ o opt map Option for the driver
 . ip-range list Range of a subnet to allocate addresses from
 . ipam-driver string IPAM driver (default default)
 . ipam-opt map IPAM driver option
-. subnet list Subnet in CIDR form"],
+. subnet list Subnet in CIDR format"],
         create,
     ),
     Command::new(
@@ -54,7 +54,7 @@ o opt map Option for the driver
         "List networks",
         Arity::Exactly(0),
         &["\
-f filter filter Show only these (driver=…, name=…, scope=…, label=…, type=…)
+f filter filter Filter the output (driver=…, name=…, scope=…, label=…, type=…)
 . format string Format output using a template, table TEMPLATE, or json
 . no-trunc bool Do not truncate output
 q quiet bool Only display IDs"],
@@ -86,8 +86,8 @@ q quiet bool Only display IDs"],
         Arity::Exactly(2),
         &["\
 . alias list Network-scoped alias of the container
-. driver-opt list Option for the driver (key=value)
-. gw-priority int The highest priority provides the default gateway
+. driver-opt list Driver option (key=value)
+. gw-priority int Gateway priority; the network with the highest provides the default gateway
 . ip string IPv4 address
 . ip6 string IPv6 address
 . link list Link to another container (name:alias)
@@ -99,7 +99,7 @@ q quiet bool Only display IDs"],
         "[OPTIONS] NETWORK CONTAINER",
         "Disconnect a container from a network",
         Arity::Exactly(2),
-        &["f force bool Disconnect even if the container is gone"],
+        &["f force bool Disconnect even if the container no longer exists"],
         disconnect,
     ),
     Command::new(
@@ -107,10 +107,9 @@ q quiet bool Only display IDs"],
         "[OPTIONS]",
         "Remove unused networks",
         Arity::Exactly(0),
-        &[
-            ". filter filter Remove only matching networks (until=…, label=…)\nf force bool \
-             Do not prompt for confirmation",
-        ],
+        &["\
+. filter filter Remove only matching networks (until=…, label=…)
+f force bool Do not prompt for confirmation"],
         prune,
     ),
 ];

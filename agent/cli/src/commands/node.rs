@@ -26,7 +26,7 @@ pub(super) const COMMANDS: &[Command] = &[
         "List the swarm's nodes",
         Arity::Exactly(0),
         &["\
-f filter filter Show only these (id=…, name=…, role=…, membership=…, label=…, node.label=…)
+f filter filter Filter the output (id=…, name=…, role=…, membership=…, label=…, node.label=…)
 . format string Format output using a template, table TEMPLATE, or json
 q quiet bool Only display IDs"],
         list,
@@ -56,10 +56,10 @@ q quiet bool Only display IDs"],
         "Update a node",
         Arity::Exactly(1),
         &["\
-. availability string active, pause or drain
+. availability string Availability of the node (active, pause, drain)
 . label-add list Add or change a label (key=value)
 . label-rm list Remove a label
-. role string worker or manager"],
+. role string Role of the node (worker, manager)"],
         update,
     ),
     Command::new(

@@ -23,7 +23,7 @@ const SECRET: &str = "secret";
 const CONFIG: &str = "config";
 
 const LIST_FLAGS: &str = "\
-f filter filter Show only these (id=…, label=…, name=…)
+f filter filter Filter the output (id=…, label=…, name=…)
 . format string Format output using a template, table TEMPLATE, or json
 q quiet bool Only display IDs";
 
@@ -34,8 +34,8 @@ pub(super) const SECRETS: &[Command] = &[
         "Create a secret from a file or standard input",
         Arity::Between(1, 2),
         &["\
-d driver string Not supported: the swarm keeps every secret itself
-l label list Label of the secret
+d driver string Secret driver (not supported: the swarm stores all secrets)
+l label list Set a label on the secret
 . template-driver string Template driver (golang)"],
         |inv| create(inv, SECRET),
     ),
@@ -75,7 +75,7 @@ pub(super) const CONFIGS: &[Command] = &[
         "Create a config from a file or standard input",
         Arity::Exactly(2),
         &["\
-l label list Label of the config
+l label list Set a label on the config
 . template-driver string Template driver (golang)"],
         |inv| create(inv, CONFIG),
     ),

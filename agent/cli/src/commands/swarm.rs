@@ -20,18 +20,18 @@ use std::io;
 const SPEC_FLAGS: &str = "\
 # Swarm
 . cert-expiry duration Validity period of node certificates (default 2160h0m0s)
-. dispatcher-heartbeat duration Above 5s, tasks of a silent node are replaced after three times this long (default 5s)
+. dispatcher-heartbeat duration Heartbeat period; above 5s, the tasks of an unresponsive node are rescheduled after three periods (default 5s)
 . external-ca external-ca External certificate authority (protocol=cfssl,url=…)
-. max-snapshots uint Older Raft logs that each manager keeps, at most 9 (default 0)
-. snapshot-interval uint Log entries between Raft snapshots (default 10000)
-. task-history-limit int Finished tasks to keep for each slot (default 5)
-. worker-access string What a worker's socket may do to the swarm: full, read or none (default full)";
+. max-snapshots uint Number of old Raft logs that each manager keeps, at most 9 (default 0)
+. snapshot-interval uint Number of log entries between Raft snapshots (default 10000)
+. task-history-limit int Number of finished tasks to keep per slot (default 5)
+. worker-access string Access to the swarm through a worker's API socket: full, read or none (default full)";
 const NODE_FLAGS: &str = "\
 # Node
-. advertise-addr string Address or interface that others reach it at [:port]
-. availability string active, pause or drain (default active)
-. data-path-addr string Address or interface for containers' traffic
-. listen-addr node-addr Address to listen at (default 0.0.0.0:2377)";
+. advertise-addr string Address or interface to advertise to other nodes (ADDRESS[:PORT])
+. availability string Availability of the node: active, pause or drain (default active)
+. data-path-addr string Address or interface for container traffic
+. listen-addr node-addr Address to listen on (default 0.0.0.0:2377)";
 
 const DEFAULT_LISTEN_ADDR: &str = "0.0.0.0:2377";
 /// Swarm label for the number of live managers to maintain.
@@ -43,16 +43,16 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["swarm init"],
         "[OPTIONS]",
-        "Start a swarm, with this node as its first manager",
+        "Initialize a swarm with this node as its first manager",
         Arity::Exactly(0),
         &[
             NODE_FLAGS,
             SPEC_FLAGS,
             "\
-. autolock bool Managers need a key to start again
-. data-path-port uint UDP port for containers' traffic (default 4789)
-. default-addr-pool ipNetSlice Addresses for networks in CIDR form
-. default-addr-pool-mask-length uint Prefix length of each network in the pool (default 24)
+. autolock bool Require an unlock key to restart a manager
+. data-path-port uint UDP port for container traffic (default 4789)
+. default-addr-pool ipNetSlice Address pool for the subnets of swarm networks, in CIDR format
+. default-addr-pool-mask-length uint Prefix length of each subnet in the pool (default 24)
 . force-new-cluster bool Create a new cluster from this manager's state",
         ],
         init,
@@ -64,16 +64,16 @@ pub(super) const COMMANDS: &[Command] = &[
         Arity::Exactly(1),
         &[
             NODE_FLAGS,
-            ". token string The swarm's token, for a worker or a manager",
+            ". token string Worker or manager join token",
         ],
         join,
     ),
     Command::new(
         &["swarm join-token"],
         "[OPTIONS] (worker|manager)",
-        "Show or change the tokens that let nodes join",
+        "Show or rotate the join tokens",
         Arity::Exactly(1),
-        &["q quiet bool Print only the token\n. rotate bool Rotate the token first"],
+        &["q quiet bool Only display the token\n. rotate bool Rotate the token first"],
         join_token,
     ),
     Command::new(
@@ -87,14 +87,14 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["swarm update"],
         "[OPTIONS]",
-        "Change the swarm's settings",
+        "Update the swarm's settings",
         Arity::Exactly(0),
         &[
             SPEC_FLAGS,
             "\
-. autolock bool Managers need a key to start again (true|false)
+. autolock bool Require an unlock key to restart a manager (true|false)
 . autopilot uint Promote and demote nodes to keep this many live managers (0 = off)
-. bundle-key list Take only bundles signed by this minisign public key or the one in this file; repeatable (\"\" = anybody's)",
+. bundle-key list Accept only bundles signed by this minisign public key or key file; repeatable (\"\" accepts any bundle)",
         ],
         update,
     )
@@ -102,24 +102,24 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["swarm ca"],
         "[OPTIONS]",
-        "Show or change the swarm's root certificate",
+        "Show or rotate the swarm's root CA",
         Arity::Exactly(0),
         &["\
-. ca-cert pem-file File of the new root certificate
-. ca-key pem-file File of its key
+. ca-cert pem-file Path to the new root CA certificate (PEM)
+. ca-key pem-file Path to the new root CA key (PEM)
 . cert-expiry duration Validity period of node certificates
-d detach bool Do not wait for the nodes' new certificates
+d detach bool Do not wait for the rotation to complete
 . external-ca external-ca External certificate authority (protocol=cfssl,url=…)
-q quiet bool Show no progress
-. rotate bool Change the root certificate"],
+q quiet bool Suppress progress output
+. rotate bool Rotate the root CA"],
         ca,
     ),
     Command::new(
         &["swarm unlock-key"],
         "[OPTIONS]",
-        "Show or change the key that unlocks managers",
+        "Show or rotate the managers' unlock key",
         Arity::Exactly(0),
-        &["q quiet bool Print only the key\n. rotate bool Rotate the key first"],
+        &["q quiet bool Only display the key\n. rotate bool Rotate the key first"],
         unlock_key,
     ),
     Command::new(
@@ -145,8 +145,8 @@ fn availability(inv: &Invocation) -> CliResult<String> {
     }
 }
 
-/// Applies the flags to a swarm spec. The spec is raw JSON, so that an update keeps the members that
-/// this client does not know.
+/// Applies the flags to a swarm spec. The spec is raw JSON, so that an update keeps the members
+/// that this client does not know.
 fn apply_flags(inv: &Invocation, spec: &mut Value, trust_root: &str) -> CliResult {
     let flags = &inv.flags;
     if let Some(access) = flags.get("worker-access") {

@@ -20,9 +20,11 @@ pub(super) const COMMANDS: &[Command] = &[
         "[OPTIONS] [VOLUME]",
         "Create a volume",
         Arity::AtMost(1),
-        &[
-            "d driver string Volume driver (default local)\n. label list Label of the volume\n. name string The same as VOLUME\no opt map Option for the driver",
-        ],
+        &["\
+d driver string Volume driver (default local)
+. label list Set a label on the volume
+. name string Volume name, as an alternative to VOLUME
+o opt map Driver option"],
         create,
     ),
     Command::new(
@@ -31,9 +33,9 @@ pub(super) const COMMANDS: &[Command] = &[
         "List volumes",
         Arity::Exactly(0),
         &["\
-f filter filter Show only these (dangling=true, driver=…, label=…, name=…)
-. format string Print by a template, table TEMPLATE, or json
-q quiet bool Only names"],
+f filter filter Filter the output (dangling=true, driver=…, label=…, name=…)
+. format string Format output using a template, table TEMPLATE, or json
+q quiet bool Only display volume names"],
         list,
     ),
     Command::new(
@@ -57,10 +59,10 @@ q quiet bool Only names"],
         "[OPTIONS]",
         "Remove unused volumes",
         Arity::Exactly(0),
-        &[
-            "a all bool Also remove named volumes\n. filter filter Remove only matching \
-             volumes (label=…)\nf force bool Do not prompt for confirmation",
-        ],
+        &["\
+a all bool Also remove named volumes
+. filter filter Remove only matching volumes (label=…)
+f force bool Do not prompt for confirmation"],
         prune,
     ),
 ];

@@ -106,7 +106,7 @@ pub(crate) fn ipam_configs(
     Ok(configs.into_iter().map(|(_, config)| config).collect())
 }
 
-/// Stores `text` in `field` of the subnet that contains `address`. `noun` names the field in errors.
+/// Stores `text` in `field` of the subnet that contains `address`. Errors call it `noun`.
 fn assign_to_subnet(
     configs: &mut [(Prefix, IpamConfig)],
     address: IpAddr,

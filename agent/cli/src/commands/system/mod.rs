@@ -29,7 +29,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["version"],
         "[OPTIONS]",
-        "Show the client's and the server's version",
+        "Show the client and server versions",
         Arity::Exactly(0),
         &[inspect::FLAGS],
         version,
@@ -37,7 +37,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["system info", "info"],
         "[OPTIONS]",
-        "Show what the node is and has",
+        "Display system-wide information",
         Arity::Exactly(0),
         &[inspect::FLAGS],
         info::run,
@@ -45,7 +45,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["doctor"],
         "",
-        "Look for what is wrong with the node, and say what to do",
+        "Diagnose problems with the node and suggest fixes",
         Arity::Exactly(0),
         &[],
         doctor::run,
@@ -56,10 +56,10 @@ pub(super) const COMMANDS: &[Command] = &[
         "Stream events in real time",
         Arity::Exactly(0),
         &["\
-f filter filter Show only these (type=…, event=…, container=…, …)
-. format string Print by a template, or json
-. since string Begin at a time or so long ago
-. until string End at a time"],
+f filter filter Filter the output (type=…, event=…, container=…, …)
+. format string Format output using a template, or json
+. since string Show events since a timestamp or a relative time (such as 10m)
+. until string Stream events until a timestamp or a relative time"],
         events,
     ),
     Command::new(
@@ -67,10 +67,9 @@ f filter filter Show only these (type=…, event=…, container=…, …)
         "[OPTIONS]",
         "Show disk usage",
         Arity::Exactly(0),
-        &[
-            ". format string Format the output: a template, table TEMPLATE, or json\nv \
-             verbose bool Show the usage of each object",
-        ],
+        &["\
+. format string Format output using a template, table TEMPLATE, or json
+v verbose bool Show the usage of each object"],
         df::run,
     ),
     Command::new(
@@ -79,10 +78,10 @@ f filter filter Show only these (type=…, event=…, container=…, …)
         "Remove unused data",
         Arity::Exactly(0),
         &["\
-a all bool All unused images, not only those without a name
-. filter filter Remove only these (label=…, until=…)
-f force bool Do not ask
-. volumes bool Unused anonymous volumes too"],
+a all bool Remove all unused images, not only dangling ones
+. filter filter Remove only matching objects (label=…, until=…)
+f force bool Do not prompt for confirmation
+. volumes bool Also remove unused anonymous volumes"],
         prune,
     ),
     Command::new(

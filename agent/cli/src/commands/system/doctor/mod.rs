@@ -113,7 +113,7 @@ fn report_unreachable_agent(findings: &mut Findings, error: &RequestError, is_lo
         .is_err_and(|e| e.kind() == ErrorKind::AddrInUse);
     if is_local && in_use {
         let text = format!(
-            "UDP port {PORT} is taken: by an agent with another socket (name it by -H), or by what `ss -ulpn` names"
+            "UDP port {PORT} is in use, by an agent with another API socket (select it with -H) or by another program (see `ss -ulpn`)"
         );
         findings.add(Severity::Warning, "port", &text);
     }
@@ -123,7 +123,7 @@ fn check_clock(findings: &mut Findings, time: &str) {
     match Timestamp::parse(time) {
         Some(timestamp) if timestamp.seconds < EARLIEST_VALID_TIME => {
             let text = format!(
-                "it is not {time}: jobs with a schedule wait until the clock is set, by NTP or `date -s`"
+                "the clock is not set ({time}): scheduled jobs wait until NTP or `date -s` sets it"
             );
             findings.add(Severity::Warning, "clock", &text);
         }
@@ -143,7 +143,7 @@ fn check_swarm(findings: &mut Findings, swarm: &SwarmInfo) {
         "inactive" if error.is_empty() => findings.add(
             Severity::Pass,
             "swarm",
-            "in none: `swarm init` makes one, `swarm join` enters one",
+            "not in a swarm: create one with `swarm init` or join one with `swarm join`",
         ),
         "locked" => findings.add(
             Severity::Problem,
@@ -206,7 +206,7 @@ fn check_nodes(findings: &mut Findings, nodes: &[Node]) {
             "ready" => {}
             "unknown" => {
                 let text = match node.status.message.as_str() {
-                    "" => format!("{name} at {addr} was not heard of yet"),
+                    "" => format!("{name} at {addr} has not reported its status yet"),
                     reason => format!("{name} at {addr}: {reason}"),
                 };
                 findings.add(Severity::Warning, "node", &text);
@@ -267,7 +267,7 @@ fn check_worker_access(findings: &mut Findings, swarm: &SwarmInfo, nodes: &[Node
     } else {
         Severity::Pass
     };
-    let text = "worker access is full: any worker, and anyone with the worker token, can run privileged containers on every node; `swarm update --worker-access read` or `none` ends that";
+    let text = "worker access is full: any worker, and anyone with the worker token, can run privileged containers on every node; `swarm update --worker-access read` or `none` prevents that";
     findings.add(severity, "access", text);
 }
 
@@ -283,20 +283,19 @@ fn check_managers(findings: &mut Findings, managers: &[RemoteManager], peers: &[
         let name = node.map_or(id, |node| &node.hostname);
         let addr = &manager.addr;
         let text = format!(
-            "manager {name} does not answer: is it on, and does UDP get through to {addr} and back?"
+            "manager {name} does not answer: check that it is running and that UDP traffic to and from {addr} is allowed"
         );
         findings.add(Severity::Problem, "node", &text);
         lost += 1;
     }
     // If this node is only isolated, forcing a new cluster would create a second swarm.
     if lost > 0 && peers.iter().filter(|node| node.up).count() <= 1 {
-        let text = "no other node answers: look at this machine's own network first";
+        let text = "no other node answers: check this machine's own network first";
         findings.add(Severity::Warning, "network", text);
     }
     // A surviving majority soon elects a leader without help.
     if lost > 0 && lost * 2 >= managers.len() {
-        let text =
-            "if they never come back: `swarm init --force-new-cluster` on one manager that is left";
+        let text = "if those managers are permanently lost, run `swarm init --force-new-cluster` on one remaining manager";
         findings.add(Severity::Warning, "swarm", text);
     }
 }
