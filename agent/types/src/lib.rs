@@ -17,6 +17,8 @@ pub mod system;
 pub mod task;
 pub mod volume;
 
+mod go_json;
+
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

@@ -7,7 +7,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
-use serde_json::json;
 use skep_backend::{ArchivePutOptions, Backend, PathStat};
 use skep_base::error::{Error, Result};
 
@@ -56,15 +55,16 @@ async fn put<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 fn with_stat(mut reply: Reply, stat: &PathStat) -> Result<Reply> {
-    let json = json!({
-        "name": stat.name,
-        "size": stat.size,
-        "mode": go_mode(stat.mode),
-        "mtime": stat.modified,
-        "linkTarget": stat.link_target,
-    });
-    let value = HeaderValue::try_from(STANDARD.encode(json.to_string()))
-        .map_err(|e| Error::internal(e.to_string()))?;
+    let stat = skep_types::container::PathStat {
+        link_target: stat.link_target.clone(),
+        mode: go_mode(stat.mode),
+        mtime: stat.modified,
+        name: stat.name.clone(),
+        size: stat.size,
+    };
+    let json = serde_json::to_vec(&stat).map_err(|e| Error::internal(e.to_string()))?;
+    let value =
+        HeaderValue::try_from(STANDARD.encode(json)).map_err(|e| Error::internal(e.to_string()))?;
     reply.headers_mut().insert(STAT_HEADER, value);
     Ok(reply)
 }

@@ -5,10 +5,11 @@ use super::validate;
 use crate::http::request::{Call, from_value};
 use crate::http::response::{self, Reply};
 use crate::networks::attachments;
-use serde_json::{Value, json};
+use serde_json::Value;
 use skep_backend::{Backend, NodeInfo};
 use skep_base::error::{Error, Result};
 use skep_control::model::{Config, ContainerCreate, HostConfig, NetworkingConfig};
+use skep_types::container::CreateResponse;
 
 /// Docker's default size of /dev/shm.
 const SHM_BYTES_DEFAULT: i64 = 64 << 20;
@@ -36,7 +37,7 @@ pub(super) async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let swarm_networks = attachments::take_swarm_networks(&call.node, &mut create).await?;
     let id = call.node.container_create(&name, create, platform).await?;
     attachments::connect_all(&call.node, &id, swarm_networks).await?;
-    Ok(response::created(&json!({"Id": id, "Warnings": warnings})))
+    Ok(response::created(&CreateResponse { id: id.0, warnings }))
 }
 
 /// Warns of existing volumes whose driver options differ from those of the mount.
@@ -262,6 +263,7 @@ fn check_process(config: &Config) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     fn node_info() -> NodeInfo {
         NodeInfo {

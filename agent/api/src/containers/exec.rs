@@ -6,11 +6,11 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply, empty};
 use crate::http::router::{RouteTarget, Router};
 use hyper::StatusCode;
-use serde::Deserialize;
-use serde_json::{Value, json};
 use skep_backend::{Backend, Exec, ExecConfig, ExecStart, TerminalSize};
 use skep_base::error::{Error, Result};
-use skep_control::model::Argv;
+use skep_types::container::{
+    ExecCreateRequest, ExecInspect, ExecProcess, ExecStartRequest, IdResponse,
+};
 
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     router.with_target(RouteTarget::ExecCreate, |router| {
@@ -23,24 +23,8 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct CreateBody {
-    user: String,
-    privileged: bool,
-    tty: bool,
-    console_size: Vec<u16>,
-    attach_stdin: bool,
-    attach_stderr: bool,
-    attach_stdout: bool,
-    detach_keys: String,
-    env: Vec<String>,
-    working_dir: String,
-    cmd: Argv,
-}
-
 async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let body: CreateBody = call.json().await?;
+    let body: ExecCreateRequest = call.json().await?;
     if body.cmd.0.is_empty() {
         return Err(Error::invalid("No exec command specified"));
     }
@@ -59,7 +43,7 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         size: parse_console_size(&body.console_size),
     };
     let id = call.node.exec_create(call.param("id"), exec).await?;
-    Ok(response::created(&json!({"Id": id})))
+    Ok(response::created(&IdResponse { id }))
 }
 
 /// Parses `[rows, columns]`. Returns `None` for any other length or a zero.
@@ -70,16 +54,8 @@ fn parse_console_size(console: &[u16]) -> Option<TerminalSize> {
     }
 }
 
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct StartBody {
-    detach: bool,
-    tty: bool,
-    console_size: Vec<u16>,
-}
-
 async fn start<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let body: StartBody = call.optional_json().await?;
+    let body: ExecStartRequest = call.optional_json().await?;
     let exec = call.node.exec(call.param("id")).await?;
     if exec.running {
         return Err(Error::conflict(format!(
@@ -126,42 +102,40 @@ async fn resize<B: Backend>(call: Call<B>) -> Result<Reply> {
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     let exec = call.node.exec(call.param("id")).await?;
-    Ok(response::json(&exec_json(&exec)))
+    Ok(response::json(&inspect_body(&exec)))
 }
 
-fn exec_json(exec: &Exec) -> Value {
+fn inspect_body(exec: &Exec) -> ExecInspect {
     let config = &exec.config;
     let (entrypoint, arguments) = match config.command.split_first() {
         Some((first, rest)) => (first.as_str(), rest),
         None => ("", &[][..]),
     };
-    let mut process = json!({
-        "tty": config.tty,
-        "entrypoint": entrypoint,
-        "arguments": arguments,
-        "privileged": config.privileged,
-    });
-    if let Some(members) = process.as_object_mut().filter(|_| !config.user.is_empty()) {
-        members.insert("user".into(), config.user.as_str().into());
+    ExecInspect {
+        can_remove: false,
+        container_id: exec.container.0.clone(),
+        detach_keys: config.detach_keys.clone(),
+        exit_code: exec.exit_code,
+        id: exec.id.clone(),
+        open_stderr: config.stderr,
+        open_stdin: config.stdin,
+        open_stdout: config.stdout,
+        pid: exec.pid.into(),
+        process_config: ExecProcess {
+            arguments: arguments.to_vec(),
+            entrypoint: entrypoint.to_owned(),
+            privileged: config.privileged,
+            tty: config.tty,
+            user: config.user.clone(),
+        },
+        running: exec.running,
     }
-    json!({
-        "ID": exec.id,
-        "Running": exec.running,
-        "ExitCode": exec.exit_code,
-        "ProcessConfig": process,
-        "OpenStdin": config.stdin,
-        "OpenStderr": config.stderr,
-        "OpenStdout": config.stdout,
-        "CanRemove": false,
-        "ContainerID": exec.container,
-        "DetachKeys": config.detach_keys,
-        "Pid": exec.pid,
-    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{Value, json};
 
     #[test]
     fn inspect_has_dockers_fields() {
@@ -172,14 +146,14 @@ mod tests {
         };
         exec.config.command = vec!["sh".into(), "-c".into(), "id".into()];
         exec.running = true;
-        let value = exec_json(&exec);
+        let value = json!(inspect_body(&exec));
         assert_eq!(value["ExitCode"], Value::Null);
         assert_eq!(
             value["ProcessConfig"],
             json!({"tty": false, "entrypoint": "sh", "arguments": ["-c", "id"], "privileged": false})
         );
         exec.exit_code = Some(127);
-        assert_eq!(exec_json(&exec)["ExitCode"], 127);
+        assert_eq!(json!(inspect_body(&exec))["ExitCode"], 127);
     }
 
     #[test]

@@ -1,271 +1,159 @@
-//! `GET /containers/{id}/json`, with the same fields and omissions as Docker.
+//! `GET /containers/{id}/json`: `docker inspect` for a container.
 
 use crate::http::request::Call;
-use crate::http::response::{self, Reply, null_empty, omit_empty};
-use serde_json::{Map, Value, json};
-use skep_backend::{Backend, Container, ContainerStatus, Health, MountPoint};
+use crate::http::response::{self, Reply};
+use skep_backend::{
+    Backend, Container, ContainerState, ContainerStatus, Health, MountPoint, NetworkState,
+};
 use skep_base::error::Result;
-use skep_control::model::{EndpointSettings, HostConfig};
+use skep_control::model::{ContainerCreate, HostConfig};
+use skep_types::container::{self as body, ContainerInspect};
+
+/// The storage driver that containers report.
+const DRIVER: &str = "overlay2";
 
 pub(super) async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     let size = call.query.flag("size");
     let container = call.node.container(call.param("id"), size).await?;
-    Ok(response::json(&container_json(&container)))
+    Ok(response::json(&inspect_body(container)))
 }
 
-fn container_json(c: &Container) -> Value {
-    let mut value = json!({
-        "Id": c.id,
-        "Created": c.created,
-        "Path": c.path,
-        "Args": c.args,
-        "State": state_json(c),
-        "Image": c.image_id,
-        "ResolvConfPath": c.files.resolv_conf,
-        "HostnamePath": c.files.hostname,
-        "HostsPath": c.files.hosts,
-        "LogPath": c.files.log,
-        "Name": format!("/{}", c.name),
-        "RestartCount": c.restart_count,
-        "Driver": "overlay2",
-        "Platform": c.platform.split('/').next().filter(|os| !os.is_empty()).unwrap_or("linux"),
-        "MountLabel": "",
-        "ProcessLabel": "",
-        "AppArmorProfile": "",
-        "ExecIDs": if c.exec_ids.is_empty() { Value::Null } else { json!(c.exec_ids) },
-        "HostConfig": host_json(&c.create.host),
-        "GraphDriver": {"Data": c.files.overlay, "Name": "overlay2"},
-        "Mounts": c.mounts.iter().map(mount_json).collect::<Vec<_>>(),
-        "Config": config_json(c),
-        "NetworkSettings": network_json(c),
+fn inspect_body(c: Container) -> ContainerInspect {
+    let os = c.platform.split('/').next().filter(|os| !os.is_empty());
+    ContainerInspect {
+        app_armor_profile: String::new(),
+        args: c.args,
+        config: body::InspectConfig {
+            mac_address: requested_mac_address(&c.create),
+            settings: c.create.config,
+        },
+        created: c.created,
+        driver: DRIVER.to_owned(),
+        exec_ids: c.exec_ids,
+        graph_driver: body::GraphDriver {
+            data: c.files.overlay,
+            name: DRIVER.to_owned(),
+        },
+        host_config: reported_host_config(c.create.host),
+        hostname_path: c.files.hostname,
+        hosts_path: c.files.hosts,
+        id: c.id.0,
+        image: c.image_id,
+        log_path: c.files.log,
+        mount_label: String::new(),
+        mounts: c.mounts.iter().map(mount_body).collect(),
+        name: format!("/{}", c.name),
+        network_settings: network_body(c.network),
+        path: c.path,
+        platform: os.unwrap_or("linux").to_owned(),
+        process_label: String::new(),
+        resolv_conf_path: c.files.resolv_conf,
+        restart_count: c.restart_count,
+        size_root_fs: c.size.map(|size| size.root),
+        size_rw: c.size.map(|size| size.writable),
+        state: state_body(c.state),
+    }
+}
+
+fn state_body(state: ContainerState) -> body::ContainerState {
+    let restarting = state.status == ContainerStatus::Restarting;
+    body::ContainerState {
+        dead: state.status == ContainerStatus::Dead,
+        error: state.error,
+        exit_code: state.exit_code,
+        finished_at: state.finished_at,
+        health: state.health.map(health_body),
+        oom_killed: state.oom_killed,
+        paused: state.status == ContainerStatus::Paused,
+        pid: state.pid.into(),
+        restarting,
+        running: state.status.is_running() || restarting,
+        started_at: state.started_at,
+        status: state.status.as_str().to_owned(),
+    }
+}
+
+fn health_body(health: Health) -> body::Health {
+    let log = health.log.into_iter().map(|probe| body::HealthProbe {
+        end: probe.end,
+        exit_code: probe.exit_code,
+        output: probe.output,
+        start: probe.start,
     });
-    if let (Some(size), Some(members)) = (c.size, value.as_object_mut()) {
-        members.insert("SizeRw".into(), size.writable.into());
-        members.insert("SizeRootFs".into(), size.root.into());
+    body::Health {
+        failing_streak: health.failing_streak,
+        log: log.collect(),
+        status: health.status.as_str().to_owned(),
     }
-    value
 }
 
-fn state_json(c: &Container) -> Value {
-    let state = &c.state;
-    let mut value = json!({
-        "Status": state.status.as_str(),
-        "Running": state.status.is_running() || state.status == ContainerStatus::Restarting,
-        "Paused": state.status == ContainerStatus::Paused,
-        "Restarting": state.status == ContainerStatus::Restarting,
-        "OOMKilled": state.oom_killed,
-        "Dead": state.status == ContainerStatus::Dead,
-        "Pid": state.pid,
-        "ExitCode": state.exit_code,
-        "Error": state.error,
-        "StartedAt": state.started_at,
-        "FinishedAt": state.finished_at,
-    });
-    if let (Some(health), Some(members)) = (&state.health, value.as_object_mut()) {
-        members.insert("Health".into(), health_json(health));
-    }
-    value
+/// Returns the MAC address requested on the container's first network, or an empty string.
+fn requested_mac_address(create: &ContainerCreate) -> String {
+    let endpoints = &create.networking.endpoints_config;
+    let endpoint = endpoints.get(&create.host.network_mode);
+    endpoint.map_or_else(String::new, |endpoint| endpoint.mac_address.clone())
 }
 
-fn health_json(health: &Health) -> Value {
-    let log: Vec<Value> = health
-        .log
-        .iter()
-        .map(|probe| {
-            json!({
-                "Start": probe.start,
-                "End": probe.end,
-                "ExitCode": probe.exit_code,
-                "Output": probe.output,
-            })
-        })
-        .collect();
-    json!({
-        "Status": health.status.as_str(),
-        "FailingStreak": health.failing_streak,
-        "Log": log,
-    })
-}
-
-/// Converts a model value to JSON. Serializing the model's types cannot fail.
-fn to_json(value: &impl serde::Serialize) -> Value {
-    serde_json::to_value(value).unwrap_or(Value::Null)
-}
-
-fn config_json(c: &Container) -> Value {
-    let mut value = omit_empty(
-        to_json(&c.create.config),
-        &[
-            "ExposedPorts",
-            "Healthcheck",
-            "NetworkDisabled",
-            "StopSignal",
-            "Shell",
-        ],
-    );
-    if let (Some(address), Some(members)) = (requested_mac_address(c), value.as_object_mut()) {
-        members.insert("MacAddress".into(), address.into());
-    }
-    let mut value = omit_null(value, &["StopTimeout"]);
-    if let Some(health) = value.get_mut("Healthcheck") {
-        let names = [
-            "Test",
-            "Interval",
-            "Timeout",
-            "StartPeriod",
-            "StartInterval",
-            "Retries",
-        ];
-        *health = omit_empty(health.take(), &names);
-    }
-    null_empty(value, &["Env", "Cmd", "Entrypoint", "Volumes", "OnBuild"])
-}
-
-/// Returns the MAC address requested on the container's first network. Clients older than API 1.44
-/// read it from `Config`, and Docker reports it there for all versions.
-fn requested_mac_address(c: &Container) -> Option<&str> {
-    let endpoints = &c.create.networking.endpoints_config;
-    let endpoint = endpoints.get(c.create.host.network_mode.as_str())?;
-    Some(endpoint.mac_address.as_str()).filter(|address| !address.is_empty())
-}
-
-/// Removes the named members if they are null. This matches Go's `omitempty` on pointers, which
-/// keeps `false` and 0.
-fn omit_null(mut object: Value, names: &[&str]) -> Value {
-    if let Value::Object(members) = &mut object {
-        members.retain(|name, value| !value.is_null() || !names.contains(&name.as_str()));
-    }
-    object
-}
-
-fn host_json(host: &HostConfig) -> Value {
+/// Returns the host configuration without the values that the response leaves out.
+fn reported_host_config(mut host: HostConfig) -> HostConfig {
     // Docker's Go client cannot decode an interface's name as `HostIp`. The interface's
     // addresses are in `NetworkSettings.Ports`.
-    let mut host = host.clone();
     for binding in host.port_bindings.values_mut().flatten() {
         if skep_control::model::interface(&binding.host_ip).is_some() {
             binding.host_ip.clear();
         }
     }
-    let value = omit_empty(
-        to_json(&host),
-        &["Annotations", "StorageOpt", "Tmpfs", "Sysctls", "Mounts"],
-    );
-    let mut value = omit_null(value, &["Init"]);
-    if let Some(Value::Array(mounts)) = value.get_mut("Mounts") {
-        for mount in mounts {
-            *mount = crate::http::omitempty::without_empty(mount.take());
+    // As in service specs, labels and driver options without a value are omitted.
+    for volume in host.mounts.iter_mut().flat_map(|m| &mut m.volume_options) {
+        volume.labels.retain(|_, value| !value.is_empty());
+        if let Some(driver) = &mut volume.driver_config {
+            driver.options.retain(|_, value| !value.is_empty());
         }
     }
-    let mut value = null_empty(
-        value,
-        &[
-            "Binds",
-            "VolumesFrom",
-            "CapAdd",
-            "CapDrop",
-            "ExtraHosts",
-            "GroupAdd",
-            "Links",
-            "SecurityOpt",
-            "DeviceCgroupRules",
-            "DeviceRequests",
-            "BlkioDeviceReadBps",
-            "BlkioDeviceWriteBps",
-            "BlkioDeviceReadIOps",
-            "BlkioDeviceWriteIOps",
-            "Ulimits",
-        ],
-    );
-    if let Some(members) = value.as_object_mut() {
-        for windows in [
-            "CpuCount",
-            "CpuPercent",
-            "IOMaximumIOps",
-            "IOMaximumBandwidth",
-        ] {
-            members.insert(windows.into(), 0.into());
-        }
+    host
+}
+
+pub(super) fn mount_body(mount: &MountPoint) -> body::MountPoint {
+    body::MountPoint {
+        destination: mount.destination.clone(),
+        driver: mount.driver.clone(),
+        mode: mount.mode.clone(),
+        name: mount.name.clone(),
+        propagation: mount.propagation.clone(),
+        writable: mount.writable,
+        source: mount.source.clone(),
+        kind: mount.kind.clone(),
     }
-    value
 }
 
-pub(super) fn mount_json(mount: &MountPoint) -> Value {
-    omit_empty(
-        json!({
-            "Type": mount.kind,
-            "Name": mount.name,
-            "Source": mount.source,
-            "Destination": mount.destination,
-            "Driver": mount.driver,
-            "Mode": mount.mode,
-            "RW": mount.writable,
-            "Propagation": mount.propagation,
-        }),
-        &["Name", "Driver"],
-    )
-}
-
-/// Returns the JSON for one of a container's network endpoints.
-pub(super) fn endpoint_json(endpoint: &EndpointSettings) -> Value {
-    let mut value = null_empty(
-        to_json(endpoint),
-        &["Links", "Aliases", "DriverOpts", "DNSNames"],
-    );
-    if let Some(ipam) = value.get_mut("IPAMConfig").filter(|ipam| ipam.is_object()) {
-        *ipam = omit_empty(ipam.take(), &["IPv4Address", "IPv6Address", "LinkLocalIPs"]);
+fn network_body(state: NetworkState) -> body::NetworkSettings {
+    let bridge = state.endpoints.get("bridge").cloned().unwrap_or_default();
+    body::NetworkSettings {
+        endpoint_id: bridge.endpoint_id,
+        gateway: bridge.gateway,
+        global_ipv6_address: bridge.global_ipv6_address,
+        global_ipv6_prefix_len: bridge.global_ipv6_prefix_len,
+        ip_address: bridge.ip_address,
+        ip_prefix_len: bridge.ip_prefix_len,
+        ipv6_gateway: bridge.ipv6_gateway,
+        mac_address: bridge.mac_address,
+        networks: state.endpoints,
+        ports: state.ports,
+        sandbox_id: state.sandbox_id,
+        sandbox_key: state.sandbox_key,
+        ..body::NetworkSettings::default()
     }
-    value
-}
-
-fn network_json(c: &Container) -> Value {
-    let state = &c.network;
-    let endpoints: Map<String, Value> = state
-        .endpoints
-        .iter()
-        .map(|(name, e)| (name.clone(), endpoint_json(e)))
-        .collect();
-    let ports: Map<String, Value> = state
-        .ports
-        .iter()
-        .map(|(port, bindings)| {
-            let bindings = if bindings.is_empty() {
-                Value::Null
-            } else {
-                to_json(bindings)
-            };
-            (port.clone(), bindings)
-        })
-        .collect();
-    // The old single-network fields describe the default bridge alone.
-    let default = EndpointSettings::default();
-    let bridge = state.endpoints.get("bridge").unwrap_or(&default);
-    json!({
-        "Bridge": "",
-        "SandboxID": state.sandbox_id,
-        "SandboxKey": state.sandbox_key,
-        "Ports": ports,
-        "HairpinMode": false,
-        "LinkLocalIPv6Address": "",
-        "LinkLocalIPv6PrefixLen": 0,
-        "SecondaryIPAddresses": null,
-        "SecondaryIPv6Addresses": null,
-        "EndpointID": bridge.endpoint_id,
-        "Gateway": bridge.gateway,
-        "GlobalIPv6Address": bridge.global_ipv6_address,
-        "GlobalIPv6PrefixLen": bridge.global_ipv6_prefix_len,
-        "IPAddress": bridge.ip_address,
-        "IPPrefixLen": bridge.ip_prefix_len,
-        "IPv6Gateway": bridge.ipv6_gateway,
-        "MacAddress": bridge.mac_address,
-        "Networks": endpoints,
-    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::model::{Argv, Mount, PortBinding, SECOND, WallTime};
+    use serde_json::{Value, json};
+    use skep_control::model::{Argv, EndpointSettings, Mount, PortBinding, SECOND, WallTime};
+
+    fn container_json(c: &Container) -> Value {
+        json!(inspect_body(c.clone()))
+    }
 
     fn container() -> Container {
         let mut c = Container {
@@ -352,6 +240,16 @@ mod tests {
         assert_eq!(value["HostConfig"]["Init"], false);
         assert_eq!(value["Config"]["StopTimeout"], 0);
         assert_eq!(value["Config"]["MacAddress"], "02:42:ac:11:00:99");
+    }
+
+    #[test]
+    fn the_client_decodes_the_response() {
+        let mut c = container();
+        c.create.config.tty = true;
+        let decoded: ContainerInspect = skep_types::decode(container_json(&c)).unwrap();
+        assert_eq!(decoded.config.settings, c.create.config);
+        assert_eq!(decoded.host_config, c.create.host);
+        assert_eq!(decoded.network_settings.networks, c.network.endpoints);
     }
 
     #[test]

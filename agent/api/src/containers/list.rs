@@ -1,14 +1,15 @@
 //! `GET /containers/json`: `docker ps`.
 
-use super::inspect::{endpoint_json, mount_json};
+use super::inspect::mount_body;
 use crate::http::filters::Filters;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::time;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use skep_backend::{Backend, Container, ContainerStatus, HealthStatus};
 use skep_base::error::{Error, Result};
 use skep_control::model::WallTime;
+use skep_types::container::{ContainerSummary, Port, SummaryHostConfig, SummaryNetworkSettings};
 use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &[
@@ -57,12 +58,18 @@ pub(super) async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
 
 /// Returns the container summaries for `system df`.
 pub(crate) async fn usage_list<B: Backend>(node: &B) -> Vec<Value> {
+    let summaries = summaries_with_sizes(node).await;
+    summaries.iter().map(|summary| json!(summary)).collect()
+}
+
+/// Returns all containers with their sizes, newest first.
+async fn summaries_with_sizes<B: Backend>(node: &B) -> Vec<ContainerSummary> {
     let mut containers = node.containers(true).await;
     containers.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
     summaries(node, &containers).await
 }
 
-async fn summaries<B: Backend>(node: &B, containers: &[Container]) -> Vec<Value> {
+async fn summaries<B: Backend>(node: &B, containers: &[Container]) -> Vec<ContainerSummary> {
     let names: BTreeSet<String> = containers
         .iter()
         .map(|c| c.create.config.image.clone())
@@ -229,35 +236,28 @@ fn port_filter_matches(filter: &str, number: &str, container_port: &str) -> bool
     (first..=last).contains(&number) && container_port.ends_with(&format!("/{protocol}"))
 }
 
-fn summary(c: &Container, image: &str, now: WallTime) -> Value {
-    let endpoints: Map<String, Value> = c
-        .network
-        .endpoints
-        .iter()
-        .map(|(name, e)| (name.clone(), endpoint_json(e)))
-        .collect();
-    let mut value = json!({
-        "Id": c.id,
-        "Names": [format!("/{}", c.name)],
-        "Image": image,
-        "ImageID": c.image_id,
-        "Command": command_line(c),
-        "Created": c.created.seconds(),
-        "Ports": ports_json(c),
-        "Labels": c.create.config.labels,
-        "State": c.state.status.as_str(),
-        "Status": status_text(c, now),
-        "HostConfig": {"NetworkMode": c.create.host.network_mode},
-        "NetworkSettings": {"Networks": endpoints},
-        "Mounts": c.mounts.iter().map(mount_json).collect::<Vec<_>>(),
-    });
-    if let (Some(size), Some(members)) = (c.size, value.as_object_mut()) {
-        if size.writable != 0 {
-            members.insert("SizeRw".into(), size.writable.into());
-        }
-        members.insert("SizeRootFs".into(), size.root.into());
+fn summary(c: &Container, image: &str, now: WallTime) -> ContainerSummary {
+    ContainerSummary {
+        command: command_line(c),
+        created: c.created.seconds(),
+        host_config: SummaryHostConfig {
+            network_mode: c.create.host.network_mode.clone(),
+        },
+        id: c.id.0.clone(),
+        image: image.to_owned(),
+        image_id: c.image_id.clone(),
+        labels: c.create.config.labels.clone(),
+        mounts: c.mounts.iter().map(mount_body).collect(),
+        names: vec![format!("/{}", c.name)],
+        network_settings: SummaryNetworkSettings {
+            networks: c.network.endpoints.clone(),
+        },
+        ports: ports(c),
+        size_root_fs: c.size.map(|size| size.root),
+        size_rw: c.size.map_or(0, |size| size.writable),
+        state: c.state.status.as_str().to_owned(),
+        status: status_text(c, now),
     }
-    value
 }
 
 fn command_line(c: &Container) -> String {
@@ -273,21 +273,22 @@ fn command_line(c: &Container) -> String {
     line
 }
 
-fn ports_json(c: &Container) -> Vec<Value> {
+fn ports(c: &Container) -> Vec<Port> {
     let mut ports = Vec::new();
     for (port, bindings) in &c.network.ports {
         let (number, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
-        let number: u16 = number.parse().unwrap_or(0);
+        let exposed = Port {
+            private_port: number.parse().unwrap_or(0),
+            protocol: protocol.to_owned(),
+            ..Port::default()
+        };
+        ports.extend(bindings.iter().map(|binding| Port {
+            ip: Some(binding.host_ip.clone()),
+            public_port: Some(binding.host_port.parse().unwrap_or(0)),
+            ..exposed.clone()
+        }));
         if bindings.is_empty() {
-            ports.push(json!({"PrivatePort": number, "Type": protocol}));
-        }
-        for binding in bindings {
-            ports.push(json!({
-                "IP": binding.host_ip,
-                "PrivatePort": number,
-                "PublicPort": binding.host_port.parse::<u16>().unwrap_or(0),
-                "Type": protocol,
-            }));
+            ports.push(exposed);
         }
     }
     ports
@@ -366,7 +367,7 @@ mod tests {
     #[test]
     fn summary_has_the_fields_of_docker_ps() {
         let now = WallTime(1_700_000_301 * SECOND);
-        let value = summary(&container(), "busybox", now);
+        let value = json!(summary(&container(), "busybox", now));
         assert_eq!(value["Names"], json!(["/web"]));
         assert_eq!(value["Command"], "sh -c 'sleep 1'");
         assert_eq!(value["Status"], "Up 5 minutes");

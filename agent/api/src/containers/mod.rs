@@ -19,12 +19,12 @@ use skep_backend::{
     Backend, Container, ContainerStatus, ContainerUpdate, RemoveOptions, WaitCondition,
 };
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::{HostConfig, HostRestartPolicy};
+use skep_types::container::{
+    FilesystemChange, PruneResponse, UpdateRequest, UpdateResponse, WaitError, WaitResponse,
+};
 pub(crate) use stdio::{log_query, terminal_size};
 use validate::validate_resources;
 
-use serde::Deserialize;
-use serde_json::json;
 use smol::stream::StreamExt;
 
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
@@ -104,34 +104,21 @@ async fn rename<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(no_content())
 }
 
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct UpdateBody {
-    restart_policy: Option<HostRestartPolicy>,
-}
-
 async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let body: serde_json::Value = call.json().await?;
-    let policy: UpdateBody = crate::http::request::from_value(body.clone())?;
-    let resources: HostConfig = crate::http::request::from_value(body)?;
-    let policy = policy
-        .restart_policy
-        .filter(|policy| !policy.name.is_empty());
+    let UpdateRequest(mut resources) = call.json().await?;
+    let policy = std::mem::take(&mut resources.restart_policy);
+    let policy = Some(policy).filter(|policy| !policy.name.is_empty());
     if let Some(policy) = &policy {
         validate::check_restart_policy(policy)?;
     }
     let info = call.node.info().await;
-    let mut resources = HostConfig {
-        restart_policy: HostRestartPolicy::default(),
-        ..resources
-    };
     let warnings = validate_resources(&mut resources, &info)?;
     let update = ContainerUpdate {
         resources,
         restart_policy: policy,
     };
     call.node.container_update(call.param("id"), update).await?;
-    Ok(response::json(&json!({"Warnings": warnings})))
+    Ok(response::json(&UpdateResponse { warnings }))
 }
 
 async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -163,28 +150,27 @@ async fn wait<B: Backend>(call: Call<B>) -> Result<Reply> {
     };
     let waiter = call.node.container_wait(call.param("id"), until).await?;
     let body = smol::stream::once_future(async move {
-        let result = match waiter.await {
-            Ok(exit) => match exit.error {
-                Some(message) => json!({"StatusCode": exit.code, "Error": {"Message": message}}),
-                None => json!({"StatusCode": exit.code}),
-            },
-            Err(error) => json!({"StatusCode": -1, "Error": {"Message": error.message}}),
+        let (status_code, error) = match waiter.await {
+            Ok(exit) => (exit.code, exit.error),
+            Err(error) => (-1, Some(error.message)),
         };
-        Ok(response::json_line(&result))
+        let error = error.map(|message| WaitError { message });
+        Ok(response::json_line(&WaitResponse { error, status_code }))
     });
     Ok(response::streaming(response::JSON, body))
 }
 
 async fn changes<B: Backend>(call: Call<B>) -> Result<Reply> {
     let changes = call.node.container_changes(call.param("id")).await?;
-    if changes.is_empty() {
-        return Ok(response::json(&serde_json::Value::Null));
-    }
-    let changes: Vec<_> = changes
-        .iter()
-        .map(|c| json!({"Path": c.path, "Kind": c.kind as u8}))
+    let changes: Vec<FilesystemChange> = changes
+        .into_iter()
+        .map(|change| FilesystemChange {
+            kind: change.kind as u8,
+            path: change.path,
+        })
         .collect();
-    Ok(response::json(&changes))
+    // Docker sends `null` if nothing has changed.
+    Ok(response::json(&(!changes.is_empty()).then_some(changes)))
 }
 
 async fn export<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -218,8 +204,7 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
             && filters.matches_labels("label", &c.create.config.labels)
             && filters.excludes_labels("label!", &c.create.config.labels)
     };
-    let mut removed = Vec::new();
-    let mut reclaimed = 0;
+    let mut report = PruneResponse::default();
     for container in call.node.containers(true).await.into_iter().filter(stopped) {
         let options = RemoveOptions::default();
         match call
@@ -228,18 +213,15 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
             .await
         {
             Ok(()) => {
-                reclaimed += container.size.map_or(0, |size| size.writable);
-                removed.push(container.id);
+                report.space_reclaimed += container.size.map_or(0, |size| size.writable);
+                report.containers_deleted.push(container.id.0);
             }
             // Skip a container that was started or removed concurrently.
             Err(error) if matches!(error.kind, Kind::NotFound | Kind::Conflict) => {}
             Err(error) => return Err(error),
         }
     }
-    let removed = (!removed.is_empty()).then_some(removed);
-    Ok(response::json(
-        &json!({"ContainersDeleted": removed, "SpaceReclaimed": reclaimed}),
-    ))
+    Ok(response::json(&report))
 }
 
 #[cfg(test)]

@@ -2,10 +2,10 @@
 
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
-use serde_json::{Map, Value, json};
-use skep_backend::{Backend, BlockStats, CpuStats, MemoryStats, Stats};
+use skep_backend::{Backend, BlockStats, CpuStats, InterfaceStats, MemoryStats, Stats};
 use skep_base::error::{Kind, Result};
-use skep_control::model::WallTime;
+use skep_control::model::{Empty, WallTime};
+use skep_types::container::{self as body, ContainerStats};
 use std::time::Duration;
 
 /// Interval between samples, as in Docker.
@@ -48,7 +48,7 @@ pub(super) async fn stats<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 impl<B: Backend> StatsSampler<B> {
-    async fn sample(&mut self) -> Result<Value> {
+    async fn sample(&mut self) -> Result<ContainerStats> {
         let stats = match self.node.container_stats(&self.id).await {
             Ok(stats) => stats,
             // The container is not running. Report zeros, which the client shows as dashes.
@@ -56,117 +56,102 @@ impl<B: Backend> StatsSampler<B> {
             Err(error) => return Err(error),
         };
         let previous = self.previous.take().unwrap_or_default();
-        let value = stats_json(&self.id, &self.name, &stats, &previous);
+        let value = sample_body(&self.id, &self.name, &stats, &previous);
         self.previous = Some(stats);
         Ok(value)
     }
 }
 
-fn stats_json(id: &str, name: &str, stats: &Stats, previous: &Stats) -> Value {
-    let mut value = json!({
-        "name": name,
-        "id": id,
-        "read": stats.read,
-        "preread": previous.read,
-        "pids_stats": pids_json(stats),
-        "num_procs": 0,
-        "storage_stats": {},
-        "blkio_stats": block_json(&stats.block),
-        "cpu_stats": cpu_json(&stats.cpu),
-        "precpu_stats": cpu_json(&previous.cpu),
-        "memory_stats": memory_json(&stats.memory, stats.read),
-    });
-    let networks: Map<String, Value> = stats
-        .networks
-        .iter()
-        .map(|(name, n)| {
-            let counters = json!({
-                "rx_bytes": n.rx_bytes, "rx_packets": n.rx_packets,
-                "rx_errors": n.rx_errors, "rx_dropped": n.rx_dropped,
-                "tx_bytes": n.tx_bytes, "tx_packets": n.tx_packets,
-                "tx_errors": n.tx_errors, "tx_dropped": n.tx_dropped,
-            });
-            (name.clone(), counters)
-        })
-        .collect();
-    if let Some(members) = value.as_object_mut().filter(|_| !networks.is_empty()) {
-        members.insert("networks".into(), networks.into());
-    }
-    value
-}
-
-fn pids_json(stats: &Stats) -> Value {
-    let value = json!({"current": stats.pids.current, "limit": stats.pids.limit});
-    response::omit_empty(value, &["current", "limit"])
-}
-
-fn cpu_json(cpu: &CpuStats) -> Value {
-    let usage = json!({
-        "total_usage": cpu.total,
-        "percpu_usage": cpu.per_cpu,
-        "usage_in_kernelmode": cpu.kernel,
-        "usage_in_usermode": cpu.user,
-    });
-    let value = json!({
-        "cpu_usage": response::omit_empty(usage, &["percpu_usage"]),
-        "system_cpu_usage": cpu.system,
-        "online_cpus": cpu.online,
-        "throttling_data": {
-            "periods": cpu.periods,
-            "throttled_periods": cpu.throttled_periods,
-            "throttled_time": cpu.throttled_time,
+fn sample_body(id: &str, name: &str, stats: &Stats, previous: &Stats) -> ContainerStats {
+    let networks = stats.networks.iter();
+    ContainerStats {
+        blkio_stats: blkio_body(&stats.block),
+        cpu_stats: cpu_body(&stats.cpu),
+        id: id.to_owned(),
+        memory_stats: memory_body(&stats.memory, stats.read),
+        name: name.to_owned(),
+        networks: networks
+            .map(|(name, counters)| (name.clone(), network_body(counters)))
+            .collect(),
+        num_procs: 0,
+        pids_stats: body::PidsStats {
+            current: stats.pids.current,
+            limit: stats.pids.limit,
         },
-    });
-    response::omit_empty(value, &["system_cpu_usage", "online_cpus"])
-}
-
-fn memory_json(memory: &MemoryStats, read: WallTime) -> Value {
-    if read.is_never() {
-        return json!({});
+        precpu_stats: cpu_body(&previous.cpu),
+        preread: previous.read,
+        read: stats.read,
+        storage_stats: Empty {},
     }
-    let value = json!({
-        "usage": memory.usage,
-        "max_usage": memory.max_usage,
-        "stats": memory.details,
-        "failcnt": memory.failures,
-        "limit": memory.limit,
-    });
-    response::omit_empty(value, &["max_usage", "stats", "failcnt", "limit", "usage"])
 }
 
-fn block_json(block: &[BlockStats]) -> Value {
-    let entries = |values: fn(&BlockStats) -> [(&'static str, u64); 2]| -> Value {
-        let all: Vec<Value> = block
-            .iter()
-            .flat_map(|device| {
-                values(device).map(|(op, value)| {
-                    json!({"major": device.major, "minor": device.minor, "op": op, "value": value})
-                })
+fn network_body(counters: &InterfaceStats) -> body::NetworkStats {
+    body::NetworkStats {
+        rx_bytes: counters.rx_bytes,
+        rx_dropped: counters.rx_dropped,
+        rx_errors: counters.rx_errors,
+        rx_packets: counters.rx_packets,
+        tx_bytes: counters.tx_bytes,
+        tx_dropped: counters.tx_dropped,
+        tx_errors: counters.tx_errors,
+        tx_packets: counters.tx_packets,
+    }
+}
+
+fn cpu_body(cpu: &CpuStats) -> body::CpuStats {
+    body::CpuStats {
+        cpu_usage: body::CpuUsage {
+            percpu_usage: cpu.per_cpu.clone(),
+            total_usage: cpu.total,
+            usage_in_kernelmode: cpu.kernel,
+            usage_in_usermode: cpu.user,
+        },
+        online_cpus: cpu.online,
+        system_cpu_usage: cpu.system,
+        throttling_data: body::ThrottlingData {
+            periods: cpu.periods,
+            throttled_periods: cpu.throttled_periods,
+            throttled_time: cpu.throttled_time,
+        },
+    }
+}
+
+fn memory_body(memory: &MemoryStats, read: WallTime) -> body::MemoryStats {
+    if read.is_never() {
+        return body::MemoryStats::default();
+    }
+    body::MemoryStats {
+        failcnt: memory.failures,
+        limit: memory.limit,
+        max_usage: memory.max_usage,
+        stats: memory.details.clone(),
+        usage: memory.usage,
+    }
+}
+
+fn blkio_body(devices: &[BlockStats]) -> body::BlkioStats {
+    let mut stats = body::BlkioStats::default();
+    for device in devices {
+        let entries = |read, write| {
+            [("read", read), ("write", write)].map(|(op, value)| body::BlkioEntry {
+                major: device.major,
+                minor: device.minor,
+                op: op.to_owned(),
+                value,
             })
-            .collect();
-        if all.is_empty() {
-            Value::Null
-        } else {
-            Value::Array(all)
-        }
-    };
-    json!({
-        "io_service_bytes_recursive": entries(|d| [("read", d.read_bytes), ("write", d.write_bytes)]),
-        "io_serviced_recursive":
-            entries(|d| [("read", d.read_operations), ("write", d.write_operations)]),
-        "io_queue_recursive": null,
-        "io_service_time_recursive": null,
-        "io_wait_time_recursive": null,
-        "io_merged_recursive": null,
-        "io_time_recursive": null,
-        "sectors_recursive": null,
-    })
+        };
+        let bytes = entries(device.read_bytes, device.write_bytes);
+        stats.io_service_bytes_recursive.extend(bytes);
+        let operations = entries(device.read_operations, device.write_operations);
+        stats.io_serviced_recursive.extend(operations);
+    }
+    stats
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_backend::InterfaceStats;
+    use serde_json::json;
 
     #[test]
     fn a_sample_includes_the_previous_sample() {
@@ -198,7 +183,7 @@ mod tests {
                 ..Default::default()
             },
         );
-        let value = stats_json("id", "/name", &stats, &before);
+        let value = json!(sample_body("id", "/name", &stats, &before));
         assert_eq!(value["cpu_stats"]["cpu_usage"]["total_usage"], 9);
         assert_eq!(value["precpu_stats"]["cpu_usage"]["total_usage"], 5);
         assert_eq!(value["memory_stats"], json!({"usage": 4096}));
@@ -211,7 +196,8 @@ mod tests {
 
     #[test]
     fn a_stopped_container_has_empty_stats() {
-        let value = stats_json("id", "/name", &Stats::default(), &Stats::default());
+        let stopped = Stats::default();
+        let value = json!(sample_body("id", "/name", &stopped, &stopped));
         assert_eq!(value["memory_stats"], json!({}));
         assert_eq!(value["pids_stats"], json!({}));
         assert!(value.get("networks").is_none());

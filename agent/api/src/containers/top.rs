@@ -6,9 +6,9 @@
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::time;
-use serde_json::json;
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
+use skep_types::container::ProcessTable;
 use std::collections::BTreeSet;
 use std::process::Command;
 
@@ -31,14 +31,7 @@ pub(super) async fn top<B: Backend>(call: Call<B>) -> Result<Reply> {
         _ => from_ps(&args, &pids),
     })
     .await?;
-    Ok(response::json(
-        &json!({"Titles": table.titles, "Processes": table.rows}),
-    ))
-}
-
-struct ProcessTable {
-    titles: Vec<String>,
-    rows: Vec<Vec<String>>,
+    Ok(response::json(&table))
 }
 
 fn from_ps(args: &str, pids: &BTreeSet<u32>) -> Result<ProcessTable> {
@@ -82,7 +75,10 @@ fn parse_ps(output: &str, pids: &BTreeSet<u32>) -> Result<ProcessTable> {
         cells.push(fields.get(last..).unwrap_or_default().join(" "));
         rows.push(cells);
     }
-    Ok(ProcessTable { titles, rows })
+    Ok(ProcessTable {
+        processes: rows,
+        titles,
+    })
 }
 
 fn from_proc(pids: &BTreeSet<u32>) -> ProcessTable {
@@ -98,7 +94,7 @@ fn from_proc(pids: &BTreeSet<u32>) -> ProcessTable {
         .filter_map(|pid| process_row(*pid, &passwd, boot_time.unwrap_or(0)));
     ProcessTable {
         titles: titles.map(str::to_owned).to_vec(),
-        rows: rows.collect(),
+        processes: rows.collect(),
     }
 }
 
@@ -184,7 +180,7 @@ mod tests {
         let output = "  PID CMD\n   12 sh -c  sleep 1\n   13 sleep 1\n";
         let table = parse_ps(output, &BTreeSet::from([12])).unwrap();
         assert_eq!(table.titles, ["PID", "CMD"]);
-        assert_eq!(table.rows, [["12", "sh -c sleep 1"]]);
+        assert_eq!(table.processes, [["12", "sh -c sleep 1"]]);
         assert!(parse_ps("USER CMD\n", &BTreeSet::new()).is_err());
     }
 
@@ -192,9 +188,9 @@ mod tests {
     fn this_process_is_found_in_proc() {
         let me = std::process::id();
         let table = from_proc(&BTreeSet::from([me, u32::MAX]));
-        assert_eq!(table.rows.len(), 1);
-        assert_eq!(table.rows[0][1], me.to_string());
-        assert_eq!(table.rows[0].len(), table.titles.len());
+        assert_eq!(table.processes.len(), 1);
+        assert_eq!(table.processes[0][1], me.to_string());
+        assert_eq!(table.processes[0].len(), table.titles.len());
     }
 
     #[test]

@@ -205,16 +205,6 @@ pub(crate) fn omit_empty(mut object: Value, names: &[&str]) -> Value {
     object
 }
 
-/// Sets the named members to null if they are empty, like Go's nil slices and maps.
-pub(crate) fn null_empty(mut object: Value, names: &[&str]) -> Value {
-    for name in names {
-        if let Some(member) = object.get_mut(*name).filter(|member| is_empty(member)) {
-            *member = Value::Null;
-        }
-    }
-    object
-}
-
 /// Returns true for values that Go's `omitempty` omits.
 pub(super) fn is_empty(value: &Value) -> bool {
     match value {

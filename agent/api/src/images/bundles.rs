@@ -12,7 +12,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use crate::proxy;
 use hyper::Method;
-use serde_json::Value;
+use serde::Deserialize;
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
 use skep_control::model::Labels;
@@ -160,27 +160,38 @@ async fn get_blob<B: Backend>(call: Call<B>) -> Result<Reply> {
     })))
 }
 
+/// The part of the leader's `/swarm` response that holds the swarm's labels.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct LabelledSwarm {
+    spec: LabelledSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct LabelledSpec {
+    labels: Option<Labels>,
+}
+
 /// Returns the keys trusted to sign bundles. An empty list means that any bundle is accepted.
 async fn trusted_keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
     let response = proxy::request_leader(node, Method::GET, "/swarm", None).await;
     let response = response
         .map_err(|e| e.context("the bundle signing keys that this swarm trusts are not known"))?;
-    let text = match response {
+    let labels: Labels = match response {
         Some(bytes) => {
-            let swarm: Value = serde_json::from_slice(&bytes).map_err(|e| {
+            let swarm: LabelledSwarm = serde_json::from_slice(&bytes).map_err(|e| {
                 Error::internal(format!("invalid response from the leader to /swarm: {e}"))
             })?;
-            let labels = swarm.pointer("/Spec/Labels");
-            let keys = labels.and_then(|labels| labels.get(KEYS_LABEL));
-            keys.and_then(Value::as_str).unwrap_or_default().to_owned()
+            swarm.spec.labels.unwrap_or_default()
         }
         // This node is the leader or is not in a swarm.
         None => {
             let labels = node.view(|view| view.managed().map(|swarm| swarm.spec.labels.clone()));
-            let labels: Labels = labels.await.unwrap_or_default();
-            labels.get(KEYS_LABEL).cloned().unwrap_or_default()
+            labels.await.unwrap_or_default()
         }
     };
+    let text = labels.get(KEYS_LABEL).map_or("", String::as_str);
     let keys = text.split_whitespace().map(str::parse);
     let keys: skep_images::Result<Vec<PublicKey>> = keys.collect();
     // Fail closed: an invalid key must not disable the signature check.

@@ -32,7 +32,7 @@ pub(super) async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
         let mut summaries = Vec::new();
         for summary in store.list()? {
             if let Some(tags) = filter.tags(&summary.image, &filters, bounds) {
-                summaries.push(summary::summary_json(
+                summaries.push(summary::summary_body(
                     &summary, &tags, shared, None, version,
                 ));
             }
@@ -156,11 +156,11 @@ pub(crate) async fn disk_usage<B: Backend>(node: &B, version: u16) -> Result<Val
     let uses = node.images_in_use().await;
     let usage = with_store(node, Store::disk_usage).await?;
     let users = |image: &Image| uses.iter().filter(|one| one.image == image.id).count();
-    let to_json = |one: &ImageSummary| {
+    let to_body = |one: &ImageSummary| {
         let (tags, users) = (&one.image.repo_tags, users(&one.image));
-        summary::summary_json(one, tags, true, Some(users), version)
+        summary::summary_body(one, tags, true, Some(users), version)
     };
-    let images: Vec<Value> = usage.images.iter().map(to_json).collect();
+    let images: Vec<_> = usage.images.iter().map(to_body).collect();
     Ok(json!({"LayersSize": usage.layers_size, "Images": images}))
 }
 

@@ -14,11 +14,11 @@ use crate::http::response::{self, Reply, empty};
 use crate::http::router::Router;
 use crate::time;
 use hyper::StatusCode;
-use serde_json::{Value, json};
 use skep_backend::{Backend, Event, EventKind};
 use skep_base::error::{Error, Result};
 use skep_control::model::Labels;
 use skep_images::{Platform, PruneReport, Removed, Store};
+use skep_types::image::PruneResponse;
 
 pub(crate) use list::disk_usage;
 
@@ -71,7 +71,7 @@ fn publish_with<B: Backend>(node: &B, action: &str, id: &str, attributes: Labels
     });
 }
 
-/// Parses the `platform_param` parameter: JSON since API 1.48, or `os/arch/variant` in pull and import.
+/// Parses the `platform` parameter: JSON since API 1.48, or `os/arch/variant` in pull and import.
 fn platform_param<B>(call: &Call<B>) -> Result<Option<Platform>> {
     let text = match call.query.all("platform").as_slice() {
         [] | [""] => return Ok(None),
@@ -98,7 +98,7 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
         Ok((image, layers))
     })
     .await?;
-    Ok(response::json(&summary::inspect_json(
+    Ok(response::json(&summary::inspect_body(
         &image,
         &layers,
         call.version,
@@ -111,7 +111,7 @@ async fn history<B: Backend>(call: Call<B>) -> Result<Reply> {
         store.history(&name, platform.as_ref())
     })
     .await?;
-    let steps: Vec<Value> = steps.iter().map(summary::history_json).collect();
+    let steps: Vec<_> = steps.into_iter().map(summary::history_entry).collect();
     Ok(response::json(&steps))
 }
 
@@ -138,7 +138,7 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
     })
     .await?;
     publish_removed(&call.node, &id.to_string(), &removed);
-    let removed: Vec<Value> = removed.iter().map(summary::removed_json).collect();
+    let removed: Vec<_> = removed.into_iter().map(summary::delete_item).collect();
     Ok(response::json(&removed))
 }
 
@@ -173,11 +173,10 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     .await?;
     let reclaimed_text = ("reclaimed".to_owned(), reclaimed.to_string());
     publish_with(&call.node, "prune", "", Labels::from([reclaimed_text]));
-    let removed: Vec<Value> = removed.iter().map(summary::removed_json).collect();
-    let removed = (!removed.is_empty()).then_some(removed);
-    Ok(response::json(
-        &json!({"ImagesDeleted": removed, "SpaceReclaimed": reclaimed}),
-    ))
+    Ok(response::json(&PruneResponse {
+        images_deleted: removed.into_iter().map(summary::delete_item).collect(),
+        space_reclaimed: reclaimed,
+    }))
 }
 
 async fn search<B: Backend>(_call: Call<B>) -> Result<Reply> {

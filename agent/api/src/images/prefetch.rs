@@ -6,13 +6,13 @@ use super::with_store;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
-use serde_json::{Value, json};
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
 use skep_control::engine::Contact;
 use skep_control::model::{self, NodeDescription, Placement};
 use skep_images::registry::Login;
 use skep_images::{Platform, Reference, Store};
+use skep_types::image::ProgressMessage;
 use smol::channel::{Sender, bounded};
 use std::collections::BTreeSet;
 
@@ -68,7 +68,7 @@ async fn prefetch<B: Backend>(call: Call<B>) -> Result<Reply> {
         ..reference
     };
     let pinned = pinned.familiar();
-    let (progress, lines) = bounded::<Result<Value>>(LINES_MAX);
+    let (progress, lines) = bounded::<Result<ProgressMessage>>(LINES_MAX);
     skep_base::threads::spawn(async move {
         let fetched = match needs_pull {
             true => pull_for_nodes(&node, &nodes, &pinned, login, &progress).await,
@@ -104,11 +104,11 @@ async fn pull_for_nodes<B: Backend>(
     nodes: &[TargetNode],
     name: &str,
     login: Option<Login>,
-    progress: &Sender<Result<Value>>,
+    progress: &Sender<Result<ProgressMessage>>,
 ) -> Result<()> {
     let status =
         format!("Pulling {name} from its registry to one node for distribution to the others");
-    let _ = progress.send(Ok(json!({"status": status}))).await;
+    let _ = progress.send(Ok(ProgressMessage::status(status))).await;
     let platforms: BTreeSet<Platform> = nodes
         .iter()
         .map(|(description, _)| node_platform(description))
@@ -156,7 +156,7 @@ async fn distribute<B: Backend>(
     node: &B,
     nodes: Vec<TargetNode>,
     name: &str,
-    progress: &Sender<Result<Value>>,
+    progress: &Sender<Result<ProgressMessage>>,
 ) -> Result<()> {
     let transfers = nodes.into_iter().map(|(description, contact)| {
         let (node, name, progress) = (node.clone(), name.to_owned(), progress.clone());
@@ -169,7 +169,7 @@ async fn distribute<B: Backend>(
                     Err(error) => (Err(()), format!("failed to fetch the image: {error}")),
                 },
             };
-            let line = json!({"id": description.hostname, "status": status});
+            let line = ProgressMessage::status_of(description.hostname, status);
             // The transfers continue even if the client has disconnected.
             let _ = progress.send(Ok(line)).await;
             sent.is_ok()

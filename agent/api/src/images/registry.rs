@@ -9,11 +9,12 @@ use super::{platform_param, publish, summary, with_store};
 use crate::http::request::{Call, JSON_BYTES_MAX};
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_backend::Backend;
 use skep_base::error::{Error, Kind, Result};
 use skep_images::registry::{Login, Pulled, Pushed, RegistryFailure, Step, Transfer};
 use skep_images::{Digest, Distribution, Platform, Reference, Store};
+use skep_types::image::{DistributionInspect, ProgressDetail, ProgressMessage, PushResult};
 use smol::channel::{Receiver, bounded};
 use smol::future::{or, pending};
 use std::cell::Cell;
@@ -125,11 +126,11 @@ async fn distribution<B: Backend>(call: Call<B>) -> Result<Reply> {
         let resolved = resolved.map_err(|(not_found, registry)| registry.unwrap_or(not_found))?;
         (resolved.image, resolved.warning)
     };
-    let mut body = json!({"Descriptor": image.descriptor, "Platforms": image.platforms});
-    if let Some(warning) = warning {
-        body["Warning"] = warning.into();
-    }
-    Ok(response::json(&body))
+    Ok(response::json(&DistributionInspect {
+        descriptor: Some(image.descriptor),
+        platforms: image.platforms,
+        warning,
+    }))
 }
 
 /// `POST /images/create?fromImage=…`
@@ -162,13 +163,12 @@ fn list_tags(
     store: &Store,
     reference: &Reference,
     login: Option<&Login>,
-    emit: &mut dyn FnMut(Value) -> bool,
+    emit: &mut dyn FnMut(ProgressMessage) -> bool,
 ) -> Result<Vec<Reference>> {
     match store.registries().tags(reference, login) {
         Err(failure) if store.resolve(&reference.to_string(), None).is_ok() => {
-            emit(
-                json!({"status": format!("Cannot list the tags, so only latest is pulled: {failure}")}),
-            );
+            let status = format!("Cannot list the tags, so only latest is pulled: {failure}");
+            emit(ProgressMessage::status(status));
             Ok(vec![reference.clone().tagged()])
         }
         listed => listed.map_err(registry_error),
@@ -180,7 +180,7 @@ fn pull_one<B: Backend>(
     reference: &Reference,
     platform: Option<&Platform>,
     login: Option<&Login>,
-    emit: &mut dyn FnMut(Value) -> bool,
+    emit: &mut dyn FnMut(ProgressMessage) -> bool,
 ) -> Result<()> {
     let (name, store) = (reference.to_string(), node.images());
     let title = pull_title(reference);
@@ -224,8 +224,8 @@ fn pull_one<B: Backend>(
     if !has_started.get() {
         emit(title);
     }
-    emit(json!({"status": format!("Digest: {target}")}));
-    emit(json!({"status": format!("Status: {status}")}));
+    emit(ProgressMessage::status(format!("Digest: {target}")));
+    emit(ProgressMessage::status(format!("Status: {status}")));
     Ok(())
 }
 
@@ -256,7 +256,7 @@ fn pull_from_peers<B: Backend>(
     })
 }
 
-/// Runs the transfer `transfer` and passes its progress to `on_progress`. Cancels it if `on_progress` fails.
+/// Runs `transfer` and passes its progress to `on_progress`. Cancels it if `on_progress` fails.
 pub(super) async fn with_progress(
     transfer: impl Future<Output = Result<()>>,
     updates: Receiver<Transfer>,
@@ -273,14 +273,14 @@ pub(super) async fn with_progress(
     or(transfer, forward).await
 }
 
-fn pull_title(reference: &Reference) -> Value {
+fn pull_title(reference: &Reference) -> ProgressMessage {
     let path = match reference.domain.as_str() {
         skep_images::DEFAULT_DOMAIN => reference.path.clone(),
         _ => reference.repository(),
     };
     let digest = reference.digest.map(|digest| digest.to_string());
     let id = digest.or_else(|| reference.tag.clone()).unwrap_or_default();
-    json!({"status": format!("Pulling from {path}"), "id": id})
+    ProgressMessage::status_of(id, format!("Pulling from {path}"))
 }
 
 async fn push<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -300,9 +300,9 @@ async fn push<B: Backend>(call: Call<B>) -> Result<Reply> {
     };
     try_stream_lines(move |emit| {
         let repository = reference.repository();
-        let mut title = Some(json!({
-            "status": format!("The push refers to repository [{repository}]")
-        }));
+        let mut title = Some(ProgressMessage::status(format!(
+            "The push refers to repository [{repository}]"
+        )));
         for name in names {
             let mut progress = ProgressThrottle::default();
             let (text, platform) = (name.to_string(), platform.as_ref());
@@ -315,7 +315,7 @@ async fn push<B: Backend>(call: Call<B>) -> Result<Reply> {
                 }
             });
             let pushed = pushed.map_err(registry_error)?;
-            report_pushed(&pushed, emit);
+            report_pushed(pushed, emit);
             let familiar = name.familiar();
             publish(&node, "push", &familiar, &name.familiar_repository());
         }
@@ -324,10 +324,16 @@ async fn push<B: Backend>(call: Call<B>) -> Result<Reply> {
     .await
 }
 
-fn report_pushed(pushed: &Pushed, emit: &mut dyn FnMut(Value) -> bool) {
+fn report_pushed(pushed: Pushed, emit: &mut dyn FnMut(ProgressMessage) -> bool) {
     let Pushed { tag, digest, size } = pushed;
-    emit(json!({"status": format!("{tag}: digest: {digest} size: {size}")}));
-    emit(json!({"progressDetail": {}, "aux": {"Tag": tag, "Digest": digest, "Size": size}}));
+    emit(ProgressMessage::status(format!(
+        "{tag}: digest: {digest} size: {size}"
+    )));
+    emit(ProgressMessage {
+        aux: Some(PushResult { digest, size, tag }),
+        progress_detail: Some(ProgressDetail::default()),
+        ..ProgressMessage::default()
+    });
 }
 
 /// Docker's status texts, in the order of [`Step`].
@@ -356,11 +362,14 @@ struct ProgressThrottle {
 }
 
 impl ProgressThrottle {
-    fn line(&mut self, texts: &StatusTexts, update: &Transfer) -> Option<Value> {
+    fn line(&mut self, texts: &StatusTexts, update: &Transfer) -> Option<ProgressMessage> {
         let status = texts.get(update.step as usize)?;
         let id = update.layer.short();
         if !matches!(update.step, Step::Move | Step::Unpack) {
-            return Some(json!({"status": status, "progressDetail": {}, "id": id}));
+            return Some(ProgressMessage {
+                progress_detail: Some(ProgressDetail::default()),
+                ..ProgressMessage::status_of(id, *status)
+            });
         }
         let is_new = self.last.is_none_or(|(layer, step, when)| {
             layer != update.layer || step != update.step || when.elapsed() >= PROGRESS_INTERVAL
@@ -389,7 +398,7 @@ mod tests {
                 current,
                 total,
             };
-            progress.line(&PULL_STATUS, &update)
+            progress.line(&PULL_STATUS, &update).map(|line| json!(line))
         };
         let id = layer.short();
         let first = json!({"status": "Pulling fs layer", "progressDetail": {}, "id": id});
@@ -423,7 +432,7 @@ mod tests {
 
     #[test]
     fn pull_title_names_the_repository_and_tag() {
-        let title = |name: &str| pull_title(&name.parse().unwrap());
+        let title = |name: &str| json!(pull_title(&name.parse().unwrap()));
         let expected = json!({"status": "Pulling from library/redis", "id": "7"});
         assert_eq!(title("redis:7"), expected);
         let expected = json!({"status": "Pulling from reg:5000/a", "id": "1"});

@@ -1,10 +1,13 @@
-//! Docker's JSON for images. No I/O.
+//! Converts the image store's records to response bodies, for the client's API version. No I/O.
 
-use crate::http::response::omit_empty;
 use crate::time::parse_timestamp;
-use serde_json::{Map, Value, json};
 use skep_control::model::WallTime;
 use skep_images::{ContainerDefaults, Image, ImageSummary, LayerStep, Removed};
+use skep_types::container::GraphDriver;
+use skep_types::image::{
+    self as body, DeleteItem, HistoryEntry, ImageDefaults, ImageInspect, NOT_COMPUTED,
+};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// From this API version on, `Config` has only the fields of an image config.
@@ -37,15 +40,14 @@ pub(super) fn join_reference(repo: &str, tag: &str) -> String {
 }
 
 /// Returns one element of `GET /images/json`. Values that were not computed are -1, as in Docker.
-pub(super) fn summary_json(
+pub(super) fn summary_body(
     summary: &ImageSummary,
     tags: &[String],
     shared: bool,
     containers: Option<usize>,
     version: u16,
-) -> Value {
+) -> body::ImageSummary {
     let image = &summary.image;
-    let labels = &image.config.config.labels;
     // The client prints a separate row for a digest whose repository has no tag. That is only
     // correct for an image that was pulled by digest alone.
     let is_shown = |digest: &&String| {
@@ -56,85 +58,80 @@ pub(super) fn summary_json(
                     .is_some_and(|(name, _)| name == repository)
             })
     };
-    let digests: Vec<&String> = image.repo_digests.iter().filter(is_shown).collect();
-    let (mut tags, mut digests) = (json!(tags), json!(digests));
-    if version < NONE_NAMES_BEFORE && image.repo_tags.is_empty() {
-        tags = json!(["<none>:<none>"]);
-        digests = json!(["<none>@<none>"]);
+    let (repo_tags, repo_digests) = if version < NONE_NAMES_BEFORE && image.repo_tags.is_empty() {
+        (vec!["<none>:<none>".into()], vec!["<none>@<none>".into()])
+    } else {
+        let digests = image.repo_digests.iter().filter(is_shown);
+        (tags.to_vec(), digests.cloned().collect())
+    };
+    let size = image.size.cast_signed();
+    body::ImageSummary {
+        containers: containers.map_or(NOT_COMPUTED, |count| count as i64),
+        created: created_at(image).seconds(),
+        descriptor: (version >= DESCRIPTOR_SINCE).then(|| image.target.clone()),
+        id: image.id.to_string(),
+        labels: image.config.config.labels.clone(),
+        parent_id: String::new(),
+        repo_digests,
+        repo_tags,
+        shared_size: match shared {
+            true => summary.shared_size.cast_signed(),
+            false => NOT_COMPUTED,
+        },
+        size,
+        virtual_size: (version < VIRTUAL_SIZE_BEFORE).then_some(size),
     }
-    let mut value = json!({
-        "Id": image.id,
-        "ParentId": "",
-        "RepoTags": tags,
-        "RepoDigests": digests,
-        "Created": created_at(image).seconds(),
-        "Size": image.size,
-        "SharedSize": if shared { json!(summary.shared_size) } else { json!(-1) },
-        "Labels": (!labels.is_empty()).then_some(labels),
-        "Containers": containers.map_or(json!(-1), |count| json!(count)),
-    });
-    if let Value::Object(members) = &mut value {
-        if version < VIRTUAL_SIZE_BEFORE {
-            members.insert("VirtualSize".into(), json!(image.size));
-        }
-        if version >= DESCRIPTOR_SINCE {
-            members.insert("Descriptor".into(), json!(image.target));
-        }
-    }
-    value
 }
 
 /// Returns the body of `GET /images/{name}/json`. `layers` are directories, lowest first.
-pub(super) fn inspect_json(image: &Image, layers: &[PathBuf], version: u16) -> Value {
-    let config = &image.config;
-    let (upper, lower) = match layers.split_last() {
-        Some((upper, lower)) => (upper.display().to_string(), lower),
-        None => (String::new(), layers),
-    };
-    let lower: Vec<String> = lower
-        .iter()
-        .rev()
-        .map(|dir| dir.display().to_string())
-        .collect();
-    let mut data = Map::new();
+pub(super) fn inspect_body(image: &Image, layers: &[PathBuf], version: u16) -> ImageInspect {
+    let config = image.config.clone();
+    let has_container = version < CONTAINER_CONFIG_BEFORE;
+    ImageInspect {
+        architecture: config.architecture,
+        author: config.author,
+        comment: comment(image).to_owned(),
+        config: defaults_body(config.config, version),
+        container: has_container.then(String::new),
+        container_config: has_container
+            .then(|| defaults_body(ContainerDefaults::default(), version)),
+        created: config
+            .created
+            .unwrap_or_else(|| WallTime::NEVER.to_string()),
+        descriptor: (version >= DESCRIPTOR_SINCE).then(|| image.target.clone()),
+        docker_version: config.docker_version,
+        graph_driver: graph_driver(layers),
+        id: image.id,
+        metadata: body::ImageMetadata {
+            last_tag_time: WallTime(image.tagged_at.saturating_mul(1_000_000_000)),
+        },
+        os: config.os,
+        os_version: config.os_version,
+        parent: config.parent,
+        repo_digests: image.repo_digests.clone(),
+        repo_tags: image.repo_tags.clone(),
+        root_fs: body::RootFs {
+            layers: config.rootfs.diff_ids,
+            kind: "layers".to_owned(),
+        },
+        size: image.size,
+        variant: config.variant,
+        virtual_size: (version < VIRTUAL_SIZE_BEFORE).then_some(image.size),
+    }
+}
+
+/// Describes `layers`, which are lowest first, as the directories of an overlay mount.
+fn graph_driver(layers: &[PathBuf]) -> GraphDriver {
+    let mut dirs = layers.iter().rev().map(|dir| dir.display().to_string());
+    let mut data = BTreeMap::from([("UpperDir".to_owned(), dirs.next().unwrap_or_default())]);
+    let lower: Vec<String> = dirs.collect();
     if !lower.is_empty() {
-        data.insert("LowerDir".into(), json!(lower.join(":")));
+        data.insert("LowerDir".to_owned(), lower.join(":"));
     }
-    data.insert("UpperDir".into(), json!(upper));
-    let tagged_at = WallTime(image.tagged_at.saturating_mul(1_000_000_000));
-    let mut value = json!({
-        "Id": image.id,
-        "RepoTags": image.repo_tags,
-        "RepoDigests": image.repo_digests,
-        "Parent": config.parent,
-        "Comment": comment(image),
-        "Created": config.created.as_deref().unwrap_or("0001-01-01T00:00:00Z"),
-        "DockerVersion": config.docker_version,
-        "Author": config.author,
-        "Config": config_json(&config.config, version),
-        "Architecture": config.architecture,
-        "Variant": config.variant,
-        "Os": config.os,
-        "OsVersion": config.os_version,
-        "Size": image.size,
-        "GraphDriver": {"Data": data, "Name": "overlay2"},
-        "RootFS": {"Type": "layers", "Layers": config.rootfs.diff_ids},
-        "Metadata": {"LastTagTime": tagged_at},
-    });
-    if let Value::Object(members) = &mut value {
-        if version < VIRTUAL_SIZE_BEFORE {
-            members.insert("VirtualSize".into(), json!(image.size));
-        }
-        if version < CONTAINER_CONFIG_BEFORE {
-            let empty = config_json(&ContainerDefaults::default(), version);
-            members.insert("Container".into(), json!(""));
-            members.insert("ContainerConfig".into(), empty);
-        }
-        if version >= DESCRIPTOR_SINCE {
-            members.insert("Descriptor".into(), json!(image.target));
-        }
+    GraphDriver {
+        data,
+        name: "overlay2".to_owned(),
     }
-    omit_empty(value, &["Variant", "OsVersion"])
 }
 
 /// Returns the config's comment, or else that of the last history entry.
@@ -149,49 +146,39 @@ fn comment(image: &Image) -> &str {
     }
 }
 
-fn config_json(config: &ContainerDefaults, version: u16) -> Value {
-    let fields = json!(config);
-    if version >= PLAIN_CONFIG_SINCE {
-        return fields;
+fn defaults_body(defaults: ContainerDefaults, version: u16) -> ImageDefaults {
+    match version >= PLAIN_CONFIG_SINCE {
+        true => ImageDefaults::Plain(defaults),
+        false => ImageDefaults::Padded(defaults),
     }
-    let mut all = json!({
-        "Hostname": "", "Domainname": "", "User": "",
-        "AttachStdin": false, "AttachStdout": false, "AttachStderr": false,
-        "Tty": false, "OpenStdin": false, "StdinOnce": false,
-        "Env": null, "Cmd": null, "Image": "", "Volumes": null, "WorkingDir": "",
-        "Entrypoint": null, "OnBuild": null, "Labels": null,
-    });
-    if let (Value::Object(all), Value::Object(fields)) = (&mut all, fields) {
-        all.extend(fields);
-    }
-    all
 }
 
-/// One element of `GET /images/{name}/history`.
-pub(super) fn history_json(step: &LayerStep) -> Value {
-    let id = step
-        .id
-        .map_or_else(|| "<missing>".to_owned(), |id| id.to_string());
-    json!({
-        "Id": id,
-        "Created": parse_time(step.created.as_deref()).seconds(),
-        "CreatedBy": step.created_by,
-        "Tags": (!step.tags.is_empty()).then_some(&step.tags),
-        "Size": step.size,
-        "Comment": step.comment,
-    })
+pub(super) fn history_entry(step: LayerStep) -> HistoryEntry {
+    HistoryEntry {
+        comment: step.comment,
+        created: parse_time(step.created.as_deref()).seconds(),
+        created_by: step.created_by,
+        id: step
+            .id
+            .map_or_else(|| "<missing>".to_owned(), |id| id.to_string()),
+        size: step.size.cast_signed(),
+        tags: step.tags,
+    }
 }
 
-pub(super) fn removed_json(removed: &Removed) -> Value {
+pub(super) fn delete_item(removed: Removed) -> DeleteItem {
+    let mut item = DeleteItem::default();
     match removed {
-        Removed::Untagged(name) => json!({"Untagged": name}),
-        Removed::Deleted(id) => json!({"Deleted": id}),
+        Removed::Untagged(name) => item.untagged = name,
+        Removed::Deleted(id) => item.deleted = id,
     }
+    item
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn joins_repo_with_a_tag_or_digest() {
@@ -206,11 +193,11 @@ mod tests {
             cmd: Some(vec!["sh".into()]),
             ..ContainerDefaults::default()
         };
-        let old = config_json(&config, 41);
+        let old = json!(defaults_body(config.clone(), 41));
         assert_eq!(
             (&old["Cmd"], &old["Tty"], &old["Env"]),
             (&json!(["sh"]), &json!(false), &json!(null))
         );
-        assert_eq!(config_json(&config, 51), json!({"Cmd": ["sh"]}));
+        assert_eq!(json!(defaults_body(config, 51)), json!({"Cmd": ["sh"]}));
     }
 }

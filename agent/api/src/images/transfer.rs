@@ -3,11 +3,12 @@
 use super::{blocking_io, platform_param, publish, registry, summary, with_store};
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
-use serde_json::{Value, json};
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
 use skep_control::model::Config;
 use skep_images::{Image, ImportOptions, LoadProgress, LoadedImage, Reference};
+use skep_types::container::IdResponse;
+use skep_types::image::{ProgressDetail, ProgressMessage};
 use smol::channel::{Receiver, bounded};
 use smol::stream::StreamExt;
 use std::io::Read;
@@ -42,7 +43,7 @@ pub(super) async fn load<B: Backend>(call: Call<B>) -> Result<Reply> {
 pub(super) fn report_loaded<B: Backend>(
     node: &B,
     loaded: &[LoadedImage],
-    emit: &mut dyn FnMut(Value) -> bool,
+    emit: &mut dyn FnMut(ProgressMessage) -> bool,
 ) {
     for image in loaded {
         let id = image.id.to_string();
@@ -54,16 +55,19 @@ pub(super) fn report_loaded<B: Backend>(
 }
 
 /// Returns Docker's output lines for a loaded image.
-fn loaded_lines(image: &LoadedImage) -> Vec<Value> {
+fn loaded_lines(image: &LoadedImage) -> Vec<ProgressMessage> {
     let Some(name) = &image.name else {
-        return vec![json!({"stream": format!("Loaded image ID: {}\n", image.id)})];
+        return vec![ProgressMessage::stream(format!(
+            "Loaded image ID: {}\n",
+            image.id
+        ))];
     };
     let renamed = image.replaced.map(|old| {
-        json!({"stream": format!(
+        ProgressMessage::stream(format!(
             "The image {name} already exists, renaming the old one with ID {old} to empty string\n"
-        )})
+        ))
     });
-    let loaded = json!({"stream": format!("Loaded image: {name}\n")});
+    let loaded = ProgressMessage::stream(format!("Loaded image: {name}\n"));
     renamed.into_iter().chain([loaded]).collect()
 }
 
@@ -74,7 +78,7 @@ pub(super) struct ProgressThrottle {
 }
 
 impl ProgressThrottle {
-    pub(super) fn line(&mut self, status: &str, update: &LoadProgress) -> Option<Value> {
+    pub(super) fn line(&mut self, status: &str, update: &LoadProgress) -> Option<ProgressMessage> {
         let is_new = self.last.is_none_or(|(layer, when)| {
             layer != update.layer
                 || when.elapsed() >= PROGRESS_INTERVAL
@@ -94,7 +98,7 @@ impl ProgressThrottle {
 }
 
 /// Returns a progress line with a Docker-style bar.
-pub(super) fn progress_bar(status: &str, id: &str, current: u64, total: u64) -> Value {
+pub(super) fn progress_bar(status: &str, id: &str, current: u64, total: u64) -> ProgressMessage {
     let divisor = total.max(1);
     let done = (current.min(divisor).saturating_mul(BAR_WIDTH) / divisor) as usize;
     let left = (BAR_WIDTH as usize).saturating_sub(done);
@@ -104,12 +108,14 @@ pub(super) fn progress_bar(status: &str, id: &str, current: u64, total: u64) -> 
         "=".repeat(done),
         " ".repeat(left.saturating_sub(1))
     );
-    json!({
-        "status": status,
-        "progressDetail": {"current": current, "total": total},
-        "progress": format!("[{bar}] {:>8}/{}", format_size(current), format_size(total)),
-        "id": id,
-    })
+    ProgressMessage {
+        progress: format!("[{bar}] {:>8}/{}", format_size(current), format_size(total)),
+        progress_detail: Some(ProgressDetail {
+            current: Some(current.cast_signed()),
+            total: Some(total.cast_signed()),
+        }),
+        ..ProgressMessage::status_of(id, status)
+    }
 }
 
 /// Formats a size like Docker, in decimal units with four digits.
@@ -136,15 +142,15 @@ fn format_size(bytes: u64) -> String {
 /// it fails. The emit callback returns false once the client has disconnected.
 pub(super) fn stream_lines<F>(work: F) -> Reply
 where
-    F: FnOnce(&mut dyn FnMut(Value) -> bool) -> Result<()> + Send + 'static,
+    F: FnOnce(&mut dyn FnMut(ProgressMessage) -> bool) -> Result<()> + Send + 'static,
 {
     response::ndjson(spawn_emitter(work))
 }
 
-/// Like `stream`, but an error before the first line sets the HTTP status.
+/// Like [`stream_lines`], but an error before the first line sets the HTTP status.
 pub(super) async fn try_stream_lines<F>(work: F) -> Result<Reply>
 where
-    F: FnOnce(&mut dyn FnMut(Value) -> bool) -> Result<()> + Send + 'static,
+    F: FnOnce(&mut dyn FnMut(ProgressMessage) -> bool) -> Result<()> + Send + 'static,
 {
     let mut rest = Box::pin(spawn_emitter(work));
     let first = match rest.next().await {
@@ -154,11 +160,11 @@ where
     Ok(response::ndjson(smol::stream::iter(first).chain(rest)))
 }
 
-fn spawn_emitter<F>(work: F) -> Receiver<Result<Value>>
+fn spawn_emitter<F>(work: F) -> Receiver<Result<ProgressMessage>>
 where
-    F: FnOnce(&mut dyn FnMut(Value) -> bool) -> Result<()> + Send + 'static,
+    F: FnOnce(&mut dyn FnMut(ProgressMessage) -> bool) -> Result<()> + Send + 'static,
 {
-    let (sender, receiver): (_, Receiver<Result<Value>>) = bounded(LINES_MAX);
+    let (sender, receiver): (_, Receiver<Result<ProgressMessage>>) = bounded(LINES_MAX);
     skep_base::threads::unblock(move || {
         // A disconnect also ends the request body, so only work that reads no body needs to check
         // the callback's result.
@@ -233,7 +239,7 @@ pub(super) async fn commit<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         .node
         .container_commit(container, config.unwrap_or_default(), pause, options)
         .await?;
-    Ok(response::created(&json!({"Id": id})))
+    Ok(response::created(&IdResponse { id }))
 }
 
 /// Parses the options shared by import and commit. `message` names the message parameter, which
@@ -270,7 +276,7 @@ async fn import<B: Backend>(call: Call<B>) -> Result<Reply> {
         let name = options.name.and_then(|name| name.parse::<Reference>().ok());
         let name = name.map_or_else(|| id.clone(), |name| name.tagged().familiar());
         publish(&node, "import", &id, &name);
-        emit(json!({"status": id}));
+        emit(ProgressMessage::status(id));
         Ok(())
     })
     .await
@@ -279,6 +285,7 @@ async fn import<B: Backend>(call: Call<B>) -> Result<Reply> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
     use skep_images::Digest;
 
     #[test]
@@ -294,19 +301,14 @@ mod tests {
             total: 100,
         };
         let half = progress.line("", &update(50)).unwrap();
-        let text = half["progress"].as_str().unwrap();
+        let text = half.progress;
         assert!(
             text.starts_with("[=========================>                        ]"),
             "{text}"
         );
         assert!(progress.line("", &update(51)).is_none());
         let whole = progress.line("", &update(100)).unwrap();
-        assert!(
-            whole["progress"]
-                .as_str()
-                .unwrap()
-                .contains(&"=".repeat(50))
-        );
+        assert!(whole.progress.contains(&"=".repeat(50)));
     }
 
     #[test]
@@ -319,15 +321,15 @@ mod tests {
         };
         let lines = loaded_lines(&named);
         assert_eq!(lines.len(), 2);
-        assert_eq!(lines[1], json!({"stream": "Loaded image: a:1\n"}));
+        assert_eq!(json!(lines[1]), json!({"stream": "Loaded image: a:1\n"}));
         let unnamed = LoadedImage {
             name: None,
             id,
             replaced: None,
         };
         assert_eq!(
-            loaded_lines(&unnamed),
-            [json!({"stream": format!("Loaded image ID: {id}\n")})]
+            json!(loaded_lines(&unnamed)),
+            json!([{"stream": format!("Loaded image ID: {id}\n")}])
         );
     }
 
@@ -336,7 +338,7 @@ mod tests {
         let early = smol::future::block_on(try_stream_lines(|_| Err(Error::invalid("no"))));
         assert_eq!(early.err().unwrap().message, "no");
         let late = smol::future::block_on(try_stream_lines(|emit| {
-            emit(json!({"a": 1}));
+            emit(ProgressMessage::status("a"));
             Err(Error::invalid("no"))
         }));
         assert!(late.is_ok());

@@ -10,11 +10,13 @@ use crate::http::query::percent_encode;
 use crate::http::request::{Call, Origin};
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 use skep_backend::{Backend, Container, Leadership};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
+use skep_control::model::NodeId;
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 
 /// Maximum remote execs to track. Clients start an exec right after creating it.
@@ -45,16 +47,33 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/skep/v1/places/{id}", get_location);
 }
 
-/// Responds with the location of a container or task: `{"Here": true}` or the node's contact.
+/// The location of a container or task: either `here`, or another node's ID and address.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct LocationResponse {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    addr: Option<SocketAddr>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    here: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node: Option<NodeId>,
+}
+
 async fn get_location<B: Backend>(call: Call<B>) -> Result<Reply> {
     let name = call.param("id");
-    match find_container(&call.node, call.origin, name).await? {
-        Location::Local => Ok(response::json(&json!({"Here": true}))),
-        Location::Remote(contact) => Ok(response::json(
-            &json!({"Node": contact.node, "Addr": contact.addr}),
-        )),
-        Location::Unknown => Err(Error::not_found(format!("No such container: {name}"))),
-    }
+    let location = match find_container(&call.node, call.origin, name).await? {
+        Location::Local => LocationResponse {
+            here: true,
+            ..LocationResponse::default()
+        },
+        Location::Remote(contact) => LocationResponse {
+            addr: Some(contact.addr),
+            here: false,
+            node: Some(contact.node),
+        },
+        Location::Unknown => return Err(Error::not_found(format!("No such container: {name}"))),
+    };
+    Ok(response::json(&location))
 }
 
 pub(super) enum Location {
@@ -105,19 +124,19 @@ async fn query_leader<B: Backend>(node: &B, name: &str) -> Option<Contact> {
         return None;
     };
     let uri = format!("/skep/v1/places/{}", percent_encode(name));
-    let response: Value = match get_json_from_leader(node, &uri).await {
+    let response: LocationResponse = match get_json_from_leader(node, &uri).await {
         Ok(response) => response?,
         Err(error) => {
             log::debug!("failed to locate container {name}: {error}");
             return None;
         }
     };
-    if response.get("Here").and_then(Value::as_bool) == Some(true) {
+    if response.here {
         return Some(leader);
     }
     let contact = Contact {
-        node: response.get("Node")?.as_str()?.into(),
-        addr: response.get("Addr")?.as_str()?.parse().ok()?,
+        node: response.node?,
+        addr: response.addr?,
     };
     let local_id = node.info().await.swarm.node_id;
     (contact.node.as_str() != local_id).then_some(contact)

@@ -1,6 +1,10 @@
 //! Parses `--mount` and `-v`.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
+use skep_control::model::{BindOptions, Driver, Empty, Mount, TmpfsOptions, VolumeOptions};
+use skep_types::container::{ImageOptions, MountRequest};
 
 use crate::args::go_literal::parse_bool;
 use crate::output::units;
@@ -43,12 +47,18 @@ const BOOL_FIELDS: &[&str] = &[
     "bind-create-src",
 ];
 
-/// Parses `type=bind,source=/a,target=/b,readonly` into the API's mount object.
+/// Returns [`parse_request`] as JSON.
 pub(crate) fn parse_mount(text: &str) -> Result<Value, String> {
+    parse_request(text).map(|mount| json!(mount))
+}
+
+/// Parses `type=bind,source=/a,target=/b,readonly` into the API's mount object.
+pub(crate) fn parse_request(text: &str) -> Result<MountRequest, String> {
     if text.trim().is_empty() {
         return Err("value is empty".to_owned());
     }
-    let mut mount = json!({ "Type": "volume" });
+    let mut request = MountRequest::default();
+    request.mount.kind = "volume".to_owned();
     for field in split_csv(text)? {
         let (key, value) = match field.split_once('=') {
             Some((key, value)) => (key.to_lowercase(), Some(value)),
@@ -57,64 +67,76 @@ pub(crate) fn parse_mount(text: &str) -> Result<Value, String> {
         if value.is_none() && !BOOL_FIELDS.contains(&key.as_str()) {
             return Err(format!("invalid field '{field}' must be a key=value pair"));
         }
-        set_field(&mut mount, &key, value, &field)?;
+        set_field(&mut request, &key, value, &field)?;
     }
-    check(&mount)?;
-    Ok(mount)
+    check(&request)?;
+    Ok(request)
+}
+
+fn bind_options(mount: &mut Mount) -> &mut BindOptions {
+    mount.bind_options.get_or_insert_default()
+}
+
+fn volume_options(mount: &mut Mount) -> &mut VolumeOptions {
+    mount.volume_options.get_or_insert_default()
+}
+
+fn volume_driver(mount: &mut Mount) -> &mut Driver {
+    volume_options(mount).driver_config.get_or_insert_default()
+}
+
+fn tmpfs_options(mount: &mut Mount) -> &mut TmpfsOptions {
+    mount.tmpfs_options.get_or_insert_default()
 }
 
 fn set_field(
-    mount: &mut Value,
+    request: &mut MountRequest,
     key: &str,
     raw_value: Option<&str>,
     field: &str,
 ) -> Result<(), String> {
     let value = raw_value.unwrap_or("true");
-    let boolean = || {
-        parse_bool(value)
-            .map(Value::from)
-            .map_err(|_| format!("invalid value for {key}: {value}"))
-    };
     let invalid = || format!("invalid value for {key}: {value}");
-    let pair = || value.split_once('=').unwrap_or((value, ""));
+    let boolean = || parse_bool(value).map_err(|_| invalid());
+    let insert_pair = |map: &mut BTreeMap<String, String>| {
+        let (name, value) = value.split_once('=').unwrap_or((value, ""));
+        map.insert(name.to_owned(), value.to_owned());
+    };
+    let mount = &mut request.mount;
     match key {
-        "type" => mount["Type"] = value.to_lowercase().into(),
-        "source" | "src" => mount["Source"] = absolute_source(value).into(),
-        "target" | "dst" | "destination" => mount["Target"] = value.into(),
-        "readonly" | "ro" => mount["ReadOnly"] = boolean()?,
-        "consistency" => mount["Consistency"] = value.to_lowercase().into(),
-        "bind-propagation" => mount["BindOptions"]["Propagation"] = value.to_lowercase().into(),
-        "bind-nonrecursive" => mount["BindOptions"]["NonRecursive"] = boolean()?,
-        "bind-create-src" => mount["BindOptions"]["CreateMountpoint"] = boolean()?,
-        "bind-recursive" => {
-            let option = match value {
-                "enabled" => return Ok(()),
-                "disabled" => "NonRecursive",
-                "writable" => "ReadOnlyNonRecursive",
-                "readonly" => "ReadOnlyForceRecursive",
-                _ => {
-                    return Err(format!(
-                        "invalid value for {key}: {value} (must be \"enabled\", \"disabled\", \"writable\", or \"readonly\")"
-                    ));
-                }
-            };
-            mount["BindOptions"][option] = true.into();
+        "type" => mount.kind = value.to_lowercase(),
+        "source" | "src" => mount.source = absolute_source(value),
+        "target" | "dst" | "destination" => mount.target = value.to_owned(),
+        "readonly" | "ro" => mount.read_only = boolean()?,
+        "consistency" => mount.consistency = value.to_lowercase(),
+        "bind-propagation" => bind_options(mount).propagation = value.to_lowercase(),
+        "bind-nonrecursive" => bind_options(mount).non_recursive = boolean()?,
+        "bind-create-src" => bind_options(mount).create_mountpoint = boolean()?,
+        "bind-recursive" => match value {
+            "enabled" => {}
+            "disabled" => bind_options(mount).non_recursive = true,
+            "writable" => bind_options(mount).read_only_non_recursive = true,
+            "readonly" => bind_options(mount).read_only_force_recursive = true,
+            _ => {
+                return Err(format!(
+                    "invalid value for {key}: {value} (must be \"enabled\", \"disabled\", \"writable\", or \"readonly\")"
+                ));
+            }
+        },
+        "volume-subpath" => volume_options(mount).subpath = value.to_owned(),
+        "volume-nocopy" => volume_options(mount).no_copy = boolean()?,
+        "volume-label" => insert_pair(&mut volume_options(mount).labels),
+        "volume-driver" => volume_driver(mount).name = value.to_owned(),
+        "volume-opt" => insert_pair(&mut volume_driver(mount).options),
+        "image-subpath" => {
+            let subpath = value.to_owned();
+            request.image_options = Some(ImageOptions { subpath });
         }
-        "volume-subpath" => mount["VolumeOptions"]["Subpath"] = value.into(),
-        "volume-nocopy" => mount["VolumeOptions"]["NoCopy"] = boolean()?,
-        "volume-label" => mount["VolumeOptions"]["Labels"][pair().0] = pair().1.into(),
-        "volume-driver" => mount["VolumeOptions"]["DriverConfig"]["Name"] = value.into(),
-        "volume-opt" => {
-            mount["VolumeOptions"]["DriverConfig"]["Options"][pair().0] = pair().1.into()
-        }
-        "image-subpath" => mount["ImageOptions"]["Subpath"] = value.into(),
         "tmpfs-size" => {
-            mount["TmpfsOptions"]["SizeBytes"] =
-                units::ram_in_bytes(value).map_err(|_| invalid())?.into();
+            tmpfs_options(mount).size_bytes = units::ram_in_bytes(value).map_err(|_| invalid())?;
         }
         "tmpfs-mode" => {
-            mount["TmpfsOptions"]["Mode"] =
-                u32::from_str_radix(value, 8).map_err(|_| invalid())?.into();
+            tmpfs_options(mount).mode = u32::from_str_radix(value, 8).map_err(|_| invalid())?;
         }
         _ => return Err(format!("unexpected key '{key}' in '{field}'")),
     }
@@ -122,34 +144,36 @@ fn set_field(
 }
 
 /// Checks the required fields and rejects options that do not fit the mount's type.
-fn check(mount: &Value) -> Result<(), String> {
-    let kind = mount["Type"].as_str().unwrap_or("");
+fn check(request: &MountRequest) -> Result<(), String> {
+    let (mount, kind) = (&request.mount, &request.mount.kind);
     if kind.is_empty() {
         return Err("type is required".to_owned());
     }
-    if mount["Target"].as_str().unwrap_or("").is_empty() {
+    if mount.target.is_empty() {
         return Err("target is required".to_owned());
     }
-    for (options, owner) in [
-        ("VolumeOptions", "volume"),
-        ("BindOptions", "bind"),
-        ("TmpfsOptions", "tmpfs"),
-        ("ImageOptions", "image"),
+    for (owner, has_options) in [
+        ("volume", mount.volume_options.is_some()),
+        ("bind", mount.bind_options.is_some()),
+        ("tmpfs", mount.tmpfs_options.is_some()),
+        ("image", request.image_options.is_some()),
     ] {
-        let prefix = options.trim_end_matches("Options").to_lowercase();
-        if mount.get(options).is_some() && kind != owner {
+        if has_options && kind != owner {
             return Err(format!(
-                "cannot mix '{prefix}-*' options with mount type '{kind}'"
+                "cannot mix '{owner}-*' options with mount type '{kind}'"
             ));
         }
     }
-    if mount["BindOptions"]["ReadOnlyNonRecursive"] == true && mount["ReadOnly"] != true {
+    let Some(bind) = &mount.bind_options else {
+        return Ok(());
+    };
+    if bind.read_only_non_recursive && !mount.read_only {
         return Err(
             "option 'bind-recursive=writable' requires 'readonly' to be specified in conjunction"
                 .to_owned(),
         );
     }
-    if mount["BindOptions"]["ReadOnlyForceRecursive"] == true && mount["ReadOnly"] != true {
+    if bind.read_only_force_recursive && !mount.read_only {
         return Err(
             "option 'bind-recursive=readonly' requires 'readonly' to be specified in conjunction"
                 .to_owned(),
@@ -180,14 +204,16 @@ fn absolute_source(path: &str) -> String {
 }
 
 /// Splits `-v` arguments into binds and anonymous volumes.
-pub(crate) fn parse_volumes(specs: &[String]) -> Result<(Vec<String>, Value), String> {
-    let (mut binds, mut anonymous) = (Vec::new(), json!({}));
+pub(crate) fn parse_volumes(
+    specs: &[String],
+) -> Result<(Vec<String>, BTreeMap<String, Empty>), String> {
+    let (mut binds, mut anonymous) = (Vec::new(), BTreeMap::new());
     for spec in specs {
         let Some((source, rest)) = spec.split_once(':') else {
             if spec.is_empty() {
                 return Err("invalid empty volume spec".to_owned());
             }
-            anonymous[spec] = json!({});
+            anonymous.insert(spec.clone(), Empty {});
             continue;
         };
         if spec.split(':').any(str::is_empty) {
@@ -222,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_dockers() {
+    fn errors_have_dockers_messages() {
         let error_for = |text| parse_mount(text).unwrap_err();
         assert_eq!(
             error_for("foo"),
@@ -244,7 +270,7 @@ mod tests {
         let specs = ["/data", "v:/v:ro", "/h:/c"].map(str::to_owned);
         let (binds, anonymous) = parse_volumes(&specs).unwrap();
         assert_eq!(binds, ["v:/v:ro", "/h:/c"]);
-        assert_eq!(anonymous, json!({ "/data": {} }));
+        assert_eq!(json!(anonymous), json!({ "/data": {} }));
         assert_eq!(
             parse_volumes(&[":/x".to_owned()]).unwrap_err(),
             "invalid spec: :/x: empty section between colons"

@@ -1,6 +1,9 @@
 //! Parses `--network` for `run`, and the other flags that configure the first network.
 
-use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value};
+use skep_control::model::{EndpointIpamConfig, EndpointSettings};
 
 use crate::args::flags::Flags;
 
@@ -85,7 +88,9 @@ pub(crate) fn parse_mac(text: &str) -> Result<String, String> {
 }
 
 /// Returns the network mode and the endpoint configurations.
-pub(crate) fn endpoints(flags: &Flags) -> Result<(String, Value), String> {
+pub(crate) fn endpoints(
+    flags: &Flags,
+) -> Result<(String, BTreeMap<String, EndpointSettings>), String> {
     let mut attachments = flags
         .list("network")
         .iter()
@@ -116,7 +121,7 @@ pub(crate) fn endpoints(flags: &Flags) -> Result<(String, Value), String> {
         .iter()
         .filter(|a| is_user_defined(&a.target))
         .count();
-    let mut endpoints = Map::new();
+    let mut endpoints = BTreeMap::new();
     let count = attachments.len();
     for attachment in attachments {
         let endpoint = endpoint(&attachment, flags)?;
@@ -127,14 +132,14 @@ pub(crate) fn endpoints(flags: &Flags) -> Result<(String, Value), String> {
             ));
         }
         // A single network without settings needs only the network mode.
-        if !(is_single && endpoint == json!({})) {
+        if !(is_single && endpoint == EndpointSettings::default()) {
             endpoints.insert(attachment.target, endpoint);
         }
     }
     if user_defined > 0 && user_defined < count {
         return Err("conflicting options: cannot attach both user-defined and non-user-defined network-modes".to_owned());
     }
-    Ok((mode, endpoints.into()))
+    Ok((mode, endpoints))
 }
 
 fn add_flags(first: &mut Attachment, flags: &Flags) -> Result<(), String> {
@@ -174,40 +179,36 @@ fn add_flags(first: &mut Attachment, flags: &Flags) -> Result<(), String> {
     Ok(())
 }
 
-fn endpoint(attachment: &Attachment, flags: &Flags) -> Result<Value, String> {
+fn endpoint(attachment: &Attachment, flags: &Flags) -> Result<EndpointSettings, String> {
     let user_defined = is_user_defined(&attachment.target);
     if !user_defined && !attachment.aliases.is_empty() {
         return Err(
             "network-scoped aliases are only supported for user-defined networks".to_owned(),
         );
     }
-    let mut endpoint = json!({});
-    if !attachment.aliases.is_empty() {
-        endpoint["Aliases"] = json!(attachment.aliases);
-    }
-    if user_defined && !flags.list("link").is_empty() {
-        endpoint["Links"] = json!(flags.list("link"));
-    }
-    if !attachment.options.is_empty() {
-        endpoint["DriverOpts"] = json!(attachment.options);
-    }
-    if !attachment.mac.is_empty() {
-        endpoint["MacAddress"] = parse_mac(&attachment.mac)?.into();
-    }
-    if attachment.priority != 0 {
-        endpoint["GwPriority"] = attachment.priority.into();
-    }
-    let Attachment {
-        ip,
-        ip6,
-        link_local,
-        ..
-    } = attachment;
-    if !ip.is_empty() || !ip6.is_empty() || !link_local.is_empty() {
-        endpoint["IPAMConfig"] =
-            json!({ "IPv4Address": ip, "IPv6Address": ip6, "LinkLocalIPs": link_local });
-    }
-    Ok(endpoint)
+    let ipam = EndpointIpamConfig {
+        ipv4_address: attachment.ip.clone(),
+        ipv6_address: attachment.ip6.clone(),
+        link_local_ips: attachment.link_local.clone(),
+    };
+    let options = attachment.options.iter();
+    let options =
+        options.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
+    Ok(EndpointSettings {
+        ipam_config: Some(ipam).filter(|ipam| *ipam != EndpointIpamConfig::default()),
+        links: match user_defined {
+            true => flags.list("link").to_vec(),
+            false => Vec::new(),
+        },
+        aliases: attachment.aliases.clone(),
+        driver_opts: options.collect(),
+        gw_priority: attachment.priority,
+        mac_address: match attachment.mac.as_str() {
+            "" => String::new(),
+            mac => parse_mac(mac)?,
+        },
+        ..EndpointSettings::default()
+    })
 }
 
 #[cfg(test)]

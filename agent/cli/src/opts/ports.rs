@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_dockers() {
+    fn errors_have_dockers_messages() {
         let error_for = |spec| parse(spec).unwrap_err();
         assert_eq!(error_for("x"), "invalid containerPort: x");
         assert_eq!(error_for("x:80"), "invalid hostPort: x");

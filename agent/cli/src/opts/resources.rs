@@ -1,12 +1,22 @@
 //! Parses flags for limits, devices, health checks, restart policies and security options.
 
 use serde_json::{Value, json};
+use skep_control::model::{
+    DeviceMapping, DeviceRequest, HealthConfig, HostRestartPolicy, ThrottleDevice, Ulimit,
+    WeightDevice,
+};
+use skep_types::container::HealthConfigRequest;
 
 use crate::args::flags::Flags;
 use crate::output::units;
 
-/// Parses a ulimit such as `nofile=1024:2048`.
+/// Returns [`ulimit`] as JSON.
 pub(crate) fn parse_ulimit(text: &str) -> Result<Value, String> {
+    ulimit(text).map(|ulimit| json!(ulimit))
+}
+
+/// Parses a ulimit such as `nofile=1024:2048`.
+pub(crate) fn ulimit(text: &str) -> Result<Ulimit, String> {
     const NAMES: &[&str] = &[
         "core",
         "cpu",
@@ -53,7 +63,11 @@ pub(crate) fn parse_ulimit(text: &str) -> Result<Value, String> {
             format!("ulimit soft limit must be less than or equal to hard limit: {soft} > {hard}")
         });
     }
-    Ok(json!({ "Name": name, "Soft": soft, "Hard": hard }))
+    Ok(Ulimit {
+        name: name.to_owned(),
+        hard,
+        soft,
+    })
 }
 
 fn is_device_mode(mode: &str) -> bool {
@@ -62,7 +76,7 @@ fn is_device_mode(mode: &str) -> bool {
 }
 
 /// Parses `/dev/a[:/dev/b][:rwm]`.
-pub(crate) fn parse_device(text: &str) -> Result<Value, String> {
+pub(crate) fn parse_device(text: &str) -> Result<DeviceMapping, String> {
     let parts: Vec<&str> = text.split(':').collect();
     let (host, container, mode) = match parts.as_slice() {
         [host] if !host.is_empty() => (*host, *host, "rwm"),
@@ -79,7 +93,11 @@ pub(crate) fn parse_device(text: &str) -> Result<Value, String> {
     if !container.starts_with('/') {
         return Err(format!("{container} is not an absolute path"));
     }
-    Ok(json!({ "PathOnHost": host, "PathInContainer": container, "CgroupPermissions": mode }))
+    Ok(DeviceMapping {
+        path_on_host: host.to_owned(),
+        path_in_container: container.to_owned(),
+        cgroup_permissions: mode.to_owned(),
+    })
 }
 
 /// Validates a device cgroup rule such as `c 1:3 rwm`.
@@ -103,7 +121,7 @@ pub(super) fn check_device_rule(text: &str) -> Result<(), String> {
 }
 
 /// Parses a device weight such as `/dev/sda:200`.
-pub(crate) fn parse_weight_device(text: &str) -> Result<Value, String> {
+pub(crate) fn parse_weight_device(text: &str) -> Result<WeightDevice, String> {
     let (path, weight) = text
         .split_once(':')
         .filter(|(p, _)| !p.is_empty())
@@ -112,13 +130,16 @@ pub(crate) fn parse_weight_device(text: &str) -> Result<Value, String> {
         return Err(format!("bad format for device path: {text}"));
     }
     match weight.parse::<u16>() {
-        Ok(n) if n == 0 || (10..=1000).contains(&n) => Ok(json!({ "Path": path, "Weight": n })),
+        Ok(n) if n == 0 || (10..=1000).contains(&n) => Ok(WeightDevice {
+            path: path.to_owned(),
+            weight: n,
+        }),
         _ => Err(format!("invalid weight for device: {text}")),
     }
 }
 
 /// Parses a device rate: `/dev/sda:1mb` if `bytes` is set, or an IOPS count such as `/dev/sda:100`.
-pub(crate) fn parse_rate_device(text: &str, bytes: bool) -> Result<Value, String> {
+pub(crate) fn parse_rate_device(text: &str, bytes: bool) -> Result<ThrottleDevice, String> {
     let (path, rate) = text
         .split_once(':')
         .filter(|(p, _)| !p.is_empty())
@@ -135,12 +156,18 @@ pub(crate) fn parse_rate_device(text: &str, bytes: bool) -> Result<Value, String
             format!("invalid rate for device: {text}. The correct format is <device-path>:<number>. Number must be a positive integer")
         })?
     };
-    Ok(json!({ "Path": path, "Rate": rate }))
+    Ok(ThrottleDevice {
+        path: path.to_owned(),
+        rate: rate.unsigned_abs(),
+    })
 }
 
 /// Parses `--gpus`: `all`, `2` or `device=0,capabilities=…`.
-pub(crate) fn parse_gpus(text: &str) -> Result<Value, String> {
-    let mut request = json!({ "Driver": "", "Count": 0, "DeviceIDs": null, "Capabilities": [["gpu"]], "Options": {} });
+pub(crate) fn parse_gpus(text: &str) -> Result<DeviceRequest, String> {
+    let mut request = DeviceRequest {
+        capabilities: vec![vec!["gpu".to_owned()]],
+        ..DeviceRequest::default()
+    };
     let count = |text: &str| match text {
         "all" => Ok(-1),
         _ => text.parse::<i64>().map_err(|_| {
@@ -151,21 +178,21 @@ pub(crate) fn parse_gpus(text: &str) -> Result<Value, String> {
     };
     for field in super::mount::split_csv(text)? {
         match field.split_once('=') {
-            None => request["Count"] = count(&field)?.into(),
-            Some(("count", value)) => request["Count"] = count(value)?.into(),
-            Some(("driver", value)) => request["Driver"] = value.into(),
+            None => request.count = count(&field)?,
+            Some(("count", value)) => request.count = count(value)?,
+            Some(("driver", value)) => request.driver = value.into(),
             Some(("device", value)) => {
-                request["Count"] = 0.into();
-                request["DeviceIDs"] = value.split(',').collect::<Vec<_>>().into();
+                request.count = 0;
+                request.device_ids = value.split(',').map(str::to_owned).collect();
             }
             Some(("capabilities", value)) => {
-                let mut all = vec!["gpu"];
-                all.extend(value.split(',').filter(|c| *c != "gpu"));
-                request["Capabilities"] = json!([all]);
+                let mut all = vec!["gpu".to_owned()];
+                all.extend(value.split(',').filter(|c| *c != "gpu").map(str::to_owned));
+                request.capabilities = vec![all];
             }
             Some(("options", value)) => {
                 for (key, value) in value.split(',').filter_map(|o| o.split_once('=')) {
-                    request["Options"][key] = value.into();
+                    request.options.insert(key.to_owned(), value.to_owned());
                 }
             }
             Some((key, _)) => return Err(format!("unexpected key '{key}' in '{field}'")),
@@ -175,9 +202,9 @@ pub(crate) fn parse_gpus(text: &str) -> Result<Value, String> {
 }
 
 /// Parses `no`, `always`, `unless-stopped` or `on-failure[:n]`. The daemon validates the name.
-pub(crate) fn parse_restart_policy(text: &str) -> Result<Value, String> {
+pub(crate) fn parse_restart_policy(text: &str) -> Result<HostRestartPolicy, String> {
     if text.is_empty() {
-        return Ok(json!({ "Name": "", "MaximumRetryCount": 0 }));
+        return Ok(HostRestartPolicy::default());
     }
     let (name, count) = text
         .split_once(':')
@@ -191,57 +218,51 @@ pub(crate) fn parse_restart_policy(text: &str) -> Result<Value, String> {
             "invalid restart policy format: maximum retry count must be an integer".to_owned()
         })?,
     };
-    Ok(json!({ "Name": name, "MaximumRetryCount": count }))
+    Ok(HostRestartPolicy {
+        name: name.to_owned(),
+        maximum_retry_count: count,
+    })
+}
+
+/// Returns [`health_check`] as JSON.
+pub(crate) fn health_config(flags: &Flags) -> Result<Option<Value>, String> {
+    Ok(health_check(flags)?.map(|health| json!(HealthConfigRequest(&health))))
 }
 
 /// Builds the health check from `--health-*` and `--no-healthcheck`.
-pub(crate) fn health_config(flags: &Flags) -> Result<Option<Value>, String> {
-    let command = flags.str("health-cmd");
-    let numbers = [
-        (
-            "health-interval",
-            "Interval",
-            flags.duration("health-interval"),
-        ),
-        (
-            "health-timeout",
-            "Timeout",
-            flags.duration("health-timeout"),
-        ),
-        ("health-retries", "Retries", flags.int("health-retries")),
-        (
-            "health-start-period",
-            "StartPeriod",
-            flags.duration("health-start-period"),
-        ),
-        (
-            "health-start-interval",
-            "StartInterval",
-            flags.duration("health-start-interval"),
-        ),
-    ];
-    let has_options = !command.is_empty() || numbers.iter().any(|(_, _, n)| n.unwrap_or(0) != 0);
+pub(crate) fn health_check(flags: &Flags) -> Result<Option<HealthConfig>, String> {
+    let duration = |flag: &str| flags.duration(flag).unwrap_or(0);
+    let mut health = HealthConfig {
+        test: match flags.str("health-cmd") {
+            "" => Vec::new(),
+            command => vec!["CMD-SHELL".to_owned(), command.to_owned()],
+        },
+        interval: duration("health-interval"),
+        timeout: duration("health-timeout"),
+        start_period: duration("health-start-period"),
+        start_interval: duration("health-start-interval"),
+        retries: flags.int("health-retries").unwrap_or(0),
+    };
+    let has_options = health != HealthConfig::default();
     if flags.bool("no-healthcheck") {
-        return match has_options {
-            true => Err("--no-healthcheck conflicts with --health-* options".to_owned()),
-            false => Ok(Some(json!({ "Test": ["NONE"] }))),
-        };
+        if has_options {
+            return Err("--no-healthcheck conflicts with --health-* options".to_owned());
+        }
+        health.test = vec!["NONE".to_owned()];
+        return Ok(Some(health));
     }
-    if !has_options {
-        return Ok(None);
-    }
-    let mut health = json!({});
-    if !command.is_empty() {
-        health["Test"] = json!(["CMD-SHELL", command]);
-    }
-    for (flag, field, number) in numbers {
-        match number {
-            Some(n) if n < 0 => return Err(format!("--{flag} cannot be negative")),
-            Some(n) if n != 0 => health[field] = n.into(),
-            _ => {}
+    for (flag, number) in [
+        ("health-interval", health.interval),
+        ("health-timeout", health.timeout),
+        ("health-retries", health.retries),
+        ("health-start-period", health.start_period),
+        ("health-start-interval", health.start_interval),
+    ] {
+        if number < 0 {
+            return Err(format!("--{flag} cannot be negative"));
         }
     }
-    Ok(Some(health))
+    Ok(has_options.then_some(health))
 }
 
 /// Returns the security options with any seccomp profile file inlined, and whether
@@ -339,25 +360,19 @@ mod tests {
             Err("ulimit soft limit must be less than or equal to hard limit: 3 > 2".into())
         );
         assert_eq!(
-            parse_device("/dev/a:/dev/b:r").unwrap(),
+            json!(parse_device("/dev/a:/dev/b:r").unwrap()),
             json!({"PathOnHost":"/dev/a","PathInContainer":"/dev/b","CgroupPermissions":"r"})
         );
-        assert_eq!(
-            parse_device("/dev/a:rw").unwrap()["CgroupPermissions"],
-            "rw"
-        );
+        assert_eq!(parse_device("/dev/a:rw").unwrap().cgroup_permissions, "rw");
         assert_eq!(parse_device("x"), Err("x is not an absolute path".into()));
         assert!(check_device_rule("c 1:* rwm").is_ok() && check_device_rule("c 1 r").is_err());
-        assert_eq!(
-            parse_rate_device("/dev/a:1mb", true).unwrap()["Rate"],
-            1 << 20
-        );
+        assert_eq!(parse_rate_device("/dev/a:1mb", true).unwrap().rate, 1 << 20);
     }
 
     #[test]
     fn restart_policies() {
         assert_eq!(
-            parse_restart_policy("on-failure:3"),
+            parse_restart_policy("on-failure:3").map(|policy| json!(policy)),
             Ok(json!({"Name":"on-failure","MaximumRetryCount":3}))
         );
         assert_eq!(

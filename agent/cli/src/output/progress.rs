@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use skep_types::image::ProgressMessage;
 
 use super::exit::{self, CliResult, Exit};
-use crate::json::Value;
 
 /// Maximum length of a progress message.
 const LINE_BYTES_MAX: u64 = 1024 * 1024;
@@ -42,10 +42,10 @@ fn show_with(from: impl Read, quiet: bool, print: impl Fn(&str) -> CliResult) ->
         if line.trim_ascii().is_empty() {
             continue;
         }
-        let message = Value::parse(&line)
+        let message = parse(&line)
             .map_err(|e| Exit::failure(format!("invalid progress from daemon: {e}")))?;
-        let error = match message.text("errorDetail.message") {
-            "" => message.text("error"),
+        let error = match message.error_detail.message.as_str() {
+            "" => message.error.as_str(),
             detail => detail,
         };
         if !error.is_empty() {
@@ -61,17 +61,22 @@ fn show_with(from: impl Read, quiet: bool, print: impl Fn(&str) -> CliResult) ->
     }
 }
 
+fn parse(line: &[u8]) -> Result<ProgressMessage, Box<dyn std::error::Error>> {
+    Ok(skep_types::decode(serde_json::from_slice(line)?)?)
+}
+
 /// Formats a message for non-terminal output. Progress bar updates yield an empty string.
-fn plain_line(message: &Value) -> String {
-    let stream = message.text("stream");
+fn plain_line(message: &ProgressMessage) -> String {
+    let stream = &message.stream;
     if !stream.is_empty() {
         return stream.to_owned();
     }
-    let status = message.text("status");
-    if status.is_empty() || message.int("progressDetail.current") > 0 {
+    let status = &message.status;
+    let current = message.progress_detail.and_then(|detail| detail.current);
+    if status.is_empty() || current.is_some_and(|bytes| bytes > 0) {
         return String::new();
     }
-    match message.text("id") {
+    match message.id.as_str() {
         "" => format!("{status}\n"),
         id => format!("{id}: {status}\n"),
     }
@@ -85,8 +90,8 @@ struct Bars {
 }
 
 impl Bars {
-    fn update(&mut self, message: &Value) -> CliResult {
-        let id = message.text("id");
+    fn update(&mut self, message: &ProgressMessage) -> CliResult {
+        let id = message.id.as_str();
         if id.is_empty() {
             let text = plain_line(message);
             self.screen.suspend(|| exit::print(&text))?;
@@ -97,8 +102,9 @@ impl Bars {
             bar.set_prefix(id.to_owned());
             bar
         });
-        let total = message.int("progressDetail.total");
-        let current = u64::try_from(message.int("progressDetail.current")).unwrap_or(0);
+        let detail = message.progress_detail.unwrap_or_default();
+        let total = detail.total.unwrap_or(0);
+        let current = u64::try_from(detail.current.unwrap_or(0)).unwrap_or(0);
         let template = if total > 0 {
             "{prefix}: {msg} [{bar:50}] {bytes}/{total_bytes}"
         } else if current > 0 {
@@ -111,7 +117,7 @@ impl Bars {
         }
         bar.set_length(u64::try_from(total).unwrap_or(0));
         bar.set_position(current);
-        bar.set_message(message.text("status").to_owned());
+        bar.set_message(message.status.clone());
         Ok(())
     }
 }
@@ -131,7 +137,7 @@ mod tests {
 
     #[test]
     fn formats_plain_lines_without_a_terminal() {
-        let line = |json: &str| plain_line(&Value::parse(json.as_bytes()).unwrap());
+        let line = |json: &str| plain_line(&parse(json.as_bytes()).unwrap());
         assert_eq!(
             line(r#"{"stream":"Loaded image: x\n"}"#),
             "Loaded image: x\n"

@@ -13,7 +13,6 @@ use crate::output::progress;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
-use serde_json::json;
 use skep_control::compose::{self, File, Specs, Stack, Surroundings};
 use skep_control::model::FileKind;
 use skep_images::Digest;
@@ -142,17 +141,10 @@ fn file_contents(
 fn upload_bundle(inv: &Invocation, bundle: &Bundle) -> CliResult {
     let layers = bundle.kept_as();
     let blobs: Vec<&Digest> = layers.values().collect();
-    let missing = inv
-        .client
-        .post("/skep/v1/blobs/missing", Some(json!(blobs)))?;
-    let missing: Vec<&str> = missing
-        .elements()
-        .iter()
-        .map(|digest| digest.str())
-        .collect();
+    let missing: Vec<Digest> = inv.client.post_as("/skep/v1/blobs/missing", &blobs)?;
     let present: BTreeSet<Digest> = layers
         .into_iter()
-        .filter(|(_, blob)| !missing.contains(&blob.to_string().as_str()))
+        .filter(|(_, blob)| !missing.contains(blob))
         .map(|(layer, _)| layer)
         .collect();
     let (rest, _) = bundle.without(&present, &upload_offsets(inv, &missing)?);
@@ -165,20 +157,13 @@ fn upload_bundle(inv: &Invocation, bundle: &Bundle) -> CliResult {
 }
 
 /// Returns the partially uploaded layers and how many bytes the node has of each.
-fn upload_offsets(inv: &Invocation, missing: &[&str]) -> CliResult<BTreeMap<Digest, u64>> {
-    let response = match inv
-        .client
-        .post("/skep/v1/blobs/begun", Some(json!(missing)))
-    {
-        Ok(response) => response,
+fn upload_offsets(inv: &Invocation, missing: &[Digest]) -> CliResult<BTreeMap<Digest, u64>> {
+    let offsets: Vec<u64> = match inv.client.post_as("/skep/v1/blobs/begun", &missing) {
+        Ok(offsets) => offsets,
         // Older nodes do not keep partial layers.
         Err(error) if error.is_not_found() => return Ok(BTreeMap::new()),
         Err(error) => return Err(error.into()),
     };
-    let response = missing.iter().zip(response.elements());
-    let offsets = response.filter_map(|(layer, bytes)| {
-        let bytes = u64::try_from(bytes.as_int()).ok()?;
-        Some((layer.parse::<Digest>().ok()?, bytes))
-    });
+    let offsets = missing.iter().copied().zip(offsets);
     Ok(offsets.filter(|(_, bytes)| *bytes > 0).collect())
 }

@@ -13,7 +13,8 @@ use crate::args::command::{Arity, Command, Invocation};
 use crate::opts::files;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::template::Scope;
-use serde_json::json;
+use serde::Serialize;
+use skep_images::Digest;
 use skep_images::bundle::{Bundle, PublicKey};
 use std::path::Path;
 
@@ -56,29 +57,50 @@ impl From<skep_images::Error> for Exit {
     }
 }
 
+/// The document that `bundle inspect` prints.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct BundleInspect {
+    /// The bundle given to `--base`.
+    base: Option<Digest>,
+    has_secrets: bool,
+    id: Digest,
+    images: Vec<BundledImage>,
+    /// The layers that the bundle omits because its base has them.
+    left_out: Vec<Digest>,
+    signed_by: Option<String>,
+    stack: String,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct BundledImage {
+    id: Digest,
+    layers: Vec<Digest>,
+    name: Option<String>,
+    platform: String,
+    size: u64,
+}
+
 fn describe(path: &str) -> Result<String, skep_images::Error> {
     let bundle = Bundle::open(Path::new(path), &[])?;
-    let images = bundle.images()?.into_iter().map(|image| {
-        let layers = image.layers.iter();
-        json!({
-            "Name": image.name,
-            "Platform": image.platform.to_string(),
-            "Id": image.id,
-            "Layers": layers.clone().map(|(digest, _)| digest).collect::<Vec<_>>(),
-            "Size": layers.map(|(_, size)| size).sum::<u64>(),
-        })
+    let images = bundle.images()?.into_iter().map(|image| BundledImage {
+        id: image.id,
+        layers: image.layers.iter().map(|(digest, _)| *digest).collect(),
+        name: image.name,
+        platform: image.platform.to_string(),
+        size: image.layers.iter().map(|(_, size)| size).sum(),
     });
-    let images: Vec<_> = images.collect();
-    let description = json!({
-        "Id": bundle.digest()?,
-        "Base": bundle.base()?,
-        "SignedBy": bundle.signer(),
-        "HasSecrets": bundle.secrets()?.is_some(),
-        "Images": images,
-        "LeftOut": bundle.left_out(),
-        "Stack": String::from_utf8_lossy(bundle.stack()?),
-    });
-    Ok(description.to_string())
+    let description = BundleInspect {
+        base: bundle.base()?,
+        has_secrets: bundle.secrets()?.is_some(),
+        id: bundle.digest()?,
+        images: images.collect(),
+        left_out: bundle.left_out(),
+        signed_by: bundle.signer(),
+        stack: String::from_utf8_lossy(bundle.stack()?).into_owned(),
+    };
+    serde_json::to_string(&description).map_err(|e| skep_images::Error::internal(e.to_string()))
 }
 
 fn verify(inv: &Invocation) -> CliResult {

@@ -7,9 +7,23 @@ use hyper::Method;
 use serde::Deserialize;
 use skep_images::bundle::{Archive, Source};
 use skep_images::{Descriptor, Digest, Error, Reference, Result};
+use skep_types::image::DistributionInspect;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::AsRawFd as _;
+
+/// The part of the `/version` response that tells skep from dockerd.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct DaemonVersion {
+    platform: DaemonPlatform,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct DaemonPlatform {
+    name: String,
+}
 
 /// Returns the daemon at the socket as an image source. dockerd cannot serve single blobs, so its
 /// copies of `images` are first saved to an unlinked file next to `output`.
@@ -18,7 +32,13 @@ pub(super) fn source<'a>(
     images: &[String],
     output: &str,
 ) -> CliResult<Box<dyn Source + 'a>> {
-    if inv.client.get("/version")?.text("Platform.Name") == "skep" {
+    if inv
+        .client
+        .get_as::<DaemonVersion>("/version")?
+        .platform
+        .name
+        == "skep"
+    {
         return Ok(Box::new(NodeSource(inv)));
     }
     let name = format!("the Docker daemon at {}", inv.client.host());
@@ -85,23 +105,18 @@ impl Source for DockerdArchive {
 
 struct NodeSource<'a>(&'a Invocation);
 
-/// The needed part of the `/distribution` response.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Distribution {
-    descriptor: Descriptor,
-}
-
 impl Source for NodeSource<'_> {
     fn find(&self, name: &Reference) -> Result<Option<Descriptor>> {
         let path = format!("/distribution/{name}/json?local=1");
-        let Some(text) = not_found_to_none(self.0.client.get_text(&path))? else {
-            return Ok(None);
+        let found = not_found_to_none(self.0.client.get_as::<DistributionInspect>(&path))?;
+        let invalid = || {
+            Error::internal(format!(
+                "invalid response from the node to {path}: no descriptor"
+            ))
         };
-        let distribution: Distribution = serde_json::from_str(&text).map_err(|e| {
-            Error::internal(format!("invalid response from the node to {path}: {e}"))
-        })?;
-        Ok(Some(distribution.descriptor))
+        found
+            .map(|image| image.descriptor.ok_or_else(invalid))
+            .transpose()
     }
 
     fn open(&self, blob: &Digest) -> Result<Option<Box<dyn Read + '_>>> {

@@ -10,12 +10,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use hyper::Method;
+use skep_types::container::{ContainerInspect, WaitResponse};
 
-use super::target::path;
+use super::target::{inspect, path};
 use crate::args::command::Invocation;
 use crate::client::host::Host;
 use crate::client::{Client, Query, RequestBody, Response, percent_encode, stdcopy};
-use crate::json::Value;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::term::signals::{self, Signals};
 use crate::term::{self, DetachReader, RawModeGuard};
@@ -200,13 +200,13 @@ pub(super) fn wait(client: &Client, id: &str, condition: &str) -> CliResult<Resp
 
 /// Reads a wait response and uses the container's exit code as this process's.
 pub(super) fn exit_with(wait_response: Response) -> CliResult {
-    let body = wait_response.json()?;
-    let message = body.text("Error.Message");
+    let body: WaitResponse = wait_response.decode()?;
+    let message = body.error.unwrap_or_default().message;
     if !message.is_empty() {
         exit::warn(&format!("Error waiting for container: {message}"));
         return Err(Exit::quiet(125));
     }
-    match body.int("StatusCode") {
+    match body.status_code {
         0 => Ok(()),
         code => Err(Exit::quiet(code.to_le_bytes()[0])),
     }
@@ -290,28 +290,18 @@ pub(super) fn check_terminal(stdin: bool, tty: bool) -> CliResult {
     Ok(())
 }
 
-fn inspect_running(inv: &Invocation, name: &str) -> CliResult<Value> {
-    let container = inv.client.get(&path(name, "/json"))?;
-    for (state, message) in [
-        (
-            "State.Paused",
-            "You cannot attach to a paused container, unpause it first",
-        ),
-        (
-            "State.Restarting",
-            "You cannot attach to a restarting container, wait until it is running",
-        ),
-    ] {
-        if container.bool(state) {
-            return Err(Exit::failure(message));
-        }
-    }
-    if !container.bool("State.Running") {
-        return Err(Exit::failure(
-            "You cannot attach to a stopped container, start it first",
-        ));
-    }
-    Ok(container)
+fn inspect_running(inv: &Invocation, name: &str) -> CliResult<ContainerInspect> {
+    let container = inspect(&inv.client, name)?;
+    let message = if container.state.paused {
+        "You cannot attach to a paused container, unpause it first"
+    } else if container.state.restarting {
+        "You cannot attach to a restarting container, wait until it is running"
+    } else if !container.state.running {
+        "You cannot attach to a stopped container, start it first"
+    } else {
+        return Ok(container);
+    };
+    Err(Exit::failure(message))
 }
 
 pub(super) fn run_attach(inv: &Invocation) -> CliResult {
@@ -319,13 +309,13 @@ pub(super) fn run_attach(inv: &Invocation) -> CliResult {
     let (flags, client) = (&inv.flags, &inv.client);
     term::parse_detach_keys(flags.str("detach-keys"))?;
     let container = inspect_running(inv, &inv.operands[0])?;
-    let id = container.text("Id").to_owned();
-    let tty = container.bool("Config.Tty");
+    let (id, config) = (container.id, container.config.settings);
+    let tty = config.tty;
     let no_stdin = flags.bool("no-stdin");
     check_terminal(!no_stdin, tty)?;
     let wait_response = wait(client, &id, "")?;
     let streams = StreamOptions {
-        stdin: !no_stdin && container.bool("Config.OpenStdin"),
+        stdin: !no_stdin && config.open_stdin,
         stdout: true,
         stderr: true,
         tty,
@@ -378,11 +368,11 @@ fn start_attached(inv: &Invocation, name: &str) -> CliResult {
     let signals = Signals::block_all()?;
     let (flags, client) = (&inv.flags, &inv.client);
     term::parse_detach_keys(flags.str("detach-keys"))?;
-    let container = client.get(&path(name, "/json"))?;
-    let id = container.text("Id").to_owned();
-    let tty = container.bool("Config.Tty");
+    let container = inspect(client, name)?;
+    let (id, config) = (container.id, container.config.settings);
+    let tty = config.tty;
     let streams = StreamOptions {
-        stdin: flags.bool("interactive") && container.bool("Config.OpenStdin"),
+        stdin: flags.bool("interactive") && config.open_stdin,
         stdout: true,
         stderr: true,
         tty,
@@ -398,7 +388,7 @@ fn start_attached(inv: &Invocation, name: &str) -> CliResult {
         },
     );
     let attached = attach(client, &id, &streams)?;
-    let auto_remove = container.bool("HostConfig.AutoRemove");
+    let auto_remove = container.host_config.auto_remove;
     let wait_response = wait(
         client,
         &id,

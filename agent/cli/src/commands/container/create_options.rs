@@ -1,6 +1,12 @@
 //! The flags of `run` and `create`, and their conversion to the API's create request.
 
-use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
+
+use skep_control::model::{
+    Argv, Config, DeviceRequest, Empty, HostConfig, HostRestartPolicy, Labels, LogConfig,
+    NetworkingConfig, PortBinding,
+};
+use skep_types::container::CreateRequest;
 
 use crate::args::flags::Flags;
 use crate::opts::{mount, networks, pairs, ports, resources};
@@ -118,23 +124,28 @@ pub(super) fn create_request(
     flags: &Flags,
     image: &str,
     command: &[String],
-) -> Result<Value, String> {
-    let host = host_config(flags)?;
-    let (mode, endpoints) = networks::endpoints(flags)?;
-    let mut request = config(flags, image, command)?;
-    request["HostConfig"] = host;
-    request["HostConfig"]["NetworkMode"] = mode.into();
-    let (bindings, exposed) = port_maps(flags)?;
-    request["HostConfig"]["PortBindings"] = bindings;
-    request["ExposedPorts"] = exposed;
-    let (binds, anonymous) = mount::parse_volumes(flags.list("volume"))?;
-    request["HostConfig"]["Binds"] = json!(binds);
-    request["Volumes"] = anonymous;
-    request["NetworkingConfig"] = json!({ "EndpointsConfig": endpoints });
-    Ok(request)
+) -> Result<CreateRequest, String> {
+    let mut host_config = host_config(flags)?;
+    let mounts = parse_each(flags, "mount", mount::parse_request)?;
+    let (network_mode, endpoints_config) = networks::endpoints(flags)?;
+    host_config.network_mode = network_mode;
+    let mut config = config(flags, image, command)?;
+    host_config.port_bindings = port_bindings(flags)?;
+    config.exposed_ports = exposed_ports(flags)?;
+    let published = host_config.port_bindings.keys();
+    config
+        .exposed_ports
+        .extend(published.map(|port| (port.clone(), Empty {})));
+    (host_config.binds, config.volumes) = mount::parse_volumes(flags.list("volume"))?;
+    Ok(CreateRequest {
+        config,
+        host_config,
+        mounts,
+        networking_config: NetworkingConfig { endpoints_config },
+    })
 }
 
-fn config(flags: &Flags, image: &str, command: &[String]) -> Result<Value, String> {
+fn config(flags: &Flags, image: &str, command: &[String]) -> Result<Config, String> {
     if let Some(mac) = flags.get("mac-address") {
         networks::parse_mac(mac)?;
     }
@@ -147,33 +158,29 @@ fn config(flags: &Flags, image: &str, command: &[String]) -> Result<Value, Strin
     let all = flags.list("attach").is_empty();
     let stdin = flags.bool("interactive");
     let attach_stdin = attaches("stdin") || stdin;
-    let mut config = json!({
-        "Hostname": flags.str("hostname"),
-        "Domainname": flags.str("domainname"),
-        "User": flags.str("user"),
-        "AttachStdin": attach_stdin,
-        "AttachStdout": attaches("stdout") || all,
-        "AttachStderr": attaches("stderr") || all,
-        "Tty": flags.bool("tty"),
-        "OpenStdin": stdin,
-        "StdinOnce": stdin && attach_stdin,
-        "Env": pairs::environment(flags.list("env-file"), flags.list("env"))?,
-        "Cmd": if command.is_empty() { Value::Null } else { json!(command) },
-        "Image": image,
-        "WorkingDir": flags.str("workdir"),
-        "Entrypoint": flags.get("entrypoint").map_or(Value::Null, |program| json!([program])),
-        "Labels": pairs::labels(flags.list("label-file"), flags.list("label"))?,
-    });
-    if let Some(signal) = flags.get("stop-signal") {
-        config["StopSignal"] = signal.into();
-    }
-    if let Some(seconds) = flags.int("stop-timeout") {
-        config["StopTimeout"] = seconds.into();
-    }
-    if let Some(health) = resources::health_config(flags)? {
-        config["Healthcheck"] = health;
-    }
-    Ok(config)
+    Ok(Config {
+        hostname: flags.str("hostname").to_owned(),
+        domainname: flags.str("domainname").to_owned(),
+        user: flags.str("user").to_owned(),
+        attach_stdin,
+        attach_stdout: attaches("stdout") || all,
+        attach_stderr: attaches("stderr") || all,
+        tty: flags.bool("tty"),
+        open_stdin: stdin,
+        stdin_once: stdin && attach_stdin,
+        env: pairs::environment(flags.list("env-file"), flags.list("env"))?,
+        cmd: (!command.is_empty()).then(|| Argv(command.to_vec())),
+        image: image.to_owned(),
+        working_dir: flags.str("workdir").to_owned(),
+        entrypoint: flags
+            .get("entrypoint")
+            .map(|program| Argv(vec![program.to_owned()])),
+        labels: pairs::labels(flags.list("label-file"), flags.list("label"))?,
+        stop_signal: flags.str("stop-signal").to_owned(),
+        stop_timeout: flags.int("stop-timeout"),
+        healthcheck: resources::health_check(flags)?,
+        ..Config::default()
+    })
 }
 
 /// Validates the namespace mode flags.
@@ -200,7 +207,7 @@ fn check_modes(flags: &Flags) -> Result<(), String> {
 
 /// Validates and returns the swappiness, restart policy and storage options. Rejects conflicting
 /// flags.
-fn parse_policies(flags: &Flags) -> Result<(i64, Value, Map<String, Value>), String> {
+fn parse_policies(flags: &Flags) -> Result<(i64, HostRestartPolicy, Labels), String> {
     let swappiness = flags.int("memory-swappiness").unwrap_or(-1);
     if !(-1..=100).contains(&swappiness) {
         return Err(format!(
@@ -208,13 +215,13 @@ fn parse_policies(flags: &Flags) -> Result<(i64, Value, Map<String, Value>), Str
         ));
     }
     let restart = resources::parse_restart_policy(flags.get("restart").unwrap_or("no"))?;
-    if flags.bool("rm") && !matches!(restart["Name"].as_str(), Some("" | "no")) {
+    if flags.bool("rm") && !matches!(restart.name.as_str(), "" | "no") {
         return Err("conflicting options: cannot specify both --restart and --rm".to_owned());
     }
     if flags.str("log-driver") == "none" && !flags.list("log-opt").is_empty() {
         return Err("invalid logging opts for driver none".to_owned());
     }
-    let mut storage = Map::new();
+    let mut storage = Labels::new();
     for option in flags.list("storage-opt") {
         let (key, value) = option.split_once('=').ok_or("invalid storage option")?;
         storage.insert(key.to_owned(), value.into());
@@ -222,175 +229,152 @@ fn parse_policies(flags: &Flags) -> Result<(i64, Value, Map<String, Value>), Str
     Ok((swappiness, restart, storage))
 }
 
-fn host_config(flags: &Flags) -> Result<Value, String> {
+/// Builds `HostConfig`, except for the network mode, the ports and the mounts.
+fn host_config(flags: &Flags) -> Result<HostConfig, String> {
     check_modes(flags)?;
-    let (swappiness, restart, storage) = parse_policies(flags)?;
-    let (security, unconfined) = resources::parse_security_opts(flags.list("security-opt"))?;
-    let tmpfs: Map<String, Value> = flags
-        .list("tmpfs")
-        .iter()
-        .map(|t| {
-            t.split_once(':')
-                .map_or((t.clone(), "".into()), |(path, o)| {
-                    (path.to_owned(), o.into())
-                })
-        })
-        .collect();
-    let (rows, columns) = term::size().unwrap_or((0, 0));
-    let dns_options: Vec<&String> = flags
-        .list("dns-option")
-        .iter()
-        .chain(flags.list("dns-opt"))
-        .collect();
-    let mut host = json!({
-        "ContainerIDFile": flags.str("cidfile"),
-        "LogConfig": { "Type": flags.str("log-driver"), "Config": pairs::to_map(flags.list("log-opt")) },
-        "RestartPolicy": restart,
-        "AutoRemove": flags.bool("rm"),
-        "VolumeDriver": flags.str("volume-driver"),
-        "VolumesFrom": list_or_null(flags, "volumes-from"),
-        "ConsoleSize": [rows, columns],
-        "Annotations": pairs::to_map(flags.list("annotation")),
-        "CapAdd": list_or_null(flags, "cap-add"),
-        "CapDrop": list_or_null(flags, "cap-drop"),
-        "CgroupnsMode": flags.str("cgroupns"),
-        "Dns": flags.list("dns"),
-        "DnsOptions": dns_options,
-        "DnsSearch": flags.list("dns-search"),
-        "ExtraHosts": parse_each(flags, "add-host", |h| resources::parse_extra_host(h).map(Value::from))?,
-        "GroupAdd": list_or_null(flags, "group-add"),
-        "IpcMode": flags.str("ipc"),
-        "Links": list_or_null(flags, "link"),
-        "OomScoreAdj": flags.int("oom-score-adj").unwrap_or(0),
-        "PidMode": flags.str("pid"),
-        "Privileged": flags.bool("privileged"),
-        "PublishAllPorts": flags.bool("publish-all"),
-        "ReadonlyRootfs": flags.bool("read-only"),
-        "SecurityOpt": if security.is_empty() { Value::Null } else { json!(security) },
-        "StorageOpt": storage,
-        "Tmpfs": tmpfs,
-        "UTSMode": flags.str("uts"),
-        "UsernsMode": flags.str("userns"),
-        "ShmSize": flags.bytes("shm-size").unwrap_or(0),
-        "Sysctls": pairs::to_map(flags.list("sysctl")),
-        "Runtime": flags.str("runtime"),
-        "Isolation": flags.str("isolation"),
-        "Mounts": parse_each(flags, "mount", mount::parse_mount)?,
-        "MemorySwappiness": swappiness,
+    let (swappiness, restart_policy, storage_opt) = parse_policies(flags)?;
+    let (security_opt, unconfined) = resources::parse_security_opts(flags.list("security-opt"))?;
+    let tmpfs = flags.list("tmpfs").iter().map(|tmpfs| {
+        let (path, options) = tmpfs.split_once(':').unwrap_or((tmpfs, ""));
+        (path.to_owned(), options.to_owned())
     });
-    if unconfined {
-        host["MaskedPaths"] = json!([]);
-        host["ReadonlyPaths"] = json!([]);
-    }
-    if flags.changed("init") {
-        host["Init"] = flags.bool("init").into();
-    }
-    add_resources(&mut host, flags)?;
-    Ok(host)
+    let (rows, columns) = term::size().unwrap_or((0, 0));
+    let text = |flag: &str| flags.str(flag).to_owned();
+    let list = |flag: &str| flags.list(flag).to_vec();
+    Ok(HostConfig {
+        container_id_file: text("cidfile"),
+        log_config: LogConfig {
+            kind: text("log-driver"),
+            config: pairs::to_map(flags.list("log-opt")),
+        },
+        restart_policy,
+        auto_remove: flags.bool("rm"),
+        volume_driver: text("volume-driver"),
+        volumes_from: list("volumes-from"),
+        console_size: vec![rows.into(), columns.into()],
+        annotations: pairs::to_map(flags.list("annotation")),
+        cap_add: list("cap-add"),
+        cap_drop: list("cap-drop"),
+        cgroupns_mode: text("cgroupns"),
+        dns: list("dns"),
+        dns_options: [flags.list("dns-option"), flags.list("dns-opt")].concat(),
+        dns_search: list("dns-search"),
+        extra_hosts: parse_each(flags, "add-host", resources::parse_extra_host)?,
+        group_add: list("group-add"),
+        ipc_mode: text("ipc"),
+        links: list("link"),
+        oom_score_adj: flags.int("oom-score-adj").unwrap_or(0),
+        pid_mode: text("pid"),
+        privileged: flags.bool("privileged"),
+        publish_all_ports: flags.bool("publish-all"),
+        readonly_rootfs: flags.bool("read-only"),
+        security_opt,
+        storage_opt,
+        tmpfs: tmpfs.collect(),
+        uts_mode: text("uts"),
+        userns_mode: text("userns"),
+        shm_size: flags.bytes("shm-size").unwrap_or(0),
+        sysctls: pairs::to_map(flags.list("sysctl")),
+        runtime: text("runtime"),
+        isolation: text("isolation"),
+        memory_swappiness: Some(swappiness),
+        masked_paths: unconfined.then(Vec::new),
+        readonly_paths: unconfined.then(Vec::new),
+        init: flags.changed("init").then(|| flags.bool("init")),
+        ..limits_and_devices(flags)?
+    })
 }
 
-/// Returns a flag's values, or null if there are none, as Docker's client does.
-fn list_or_null(flags: &Flags, name: &str) -> Value {
-    match flags.list(name) {
-        [] => Value::Null,
-        values => json!(values),
-    }
-}
-
-fn parse_each(
+fn parse_each<T>(
     flags: &Flags,
     name: &str,
-    read: impl Fn(&str) -> Result<Value, String>,
-) -> Result<Value, String> {
-    match flags.list(name) {
-        [] => Ok(Value::Null),
-        values => values.iter().map(|item| read(item)).collect(),
-    }
+    parse: impl Fn(&str) -> Result<T, String>,
+) -> Result<Vec<T>, String> {
+    flags.list(name).iter().map(|value| parse(value)).collect()
 }
 
-/// Adds the resource limits and devices to `HostConfig`.
-fn add_resources(host: &mut Value, flags: &Flags) -> Result<(), String> {
-    for (name, value) in limits(flags) {
-        host[name] = value;
-    }
-    host["CgroupParent"] = flags.str("cgroup-parent").into();
-    host["OomKillDisable"] = flags.bool("oom-kill-disable").into();
-    for (field, flag, bytes) in [
-        ("BlkioDeviceReadBps", "device-read-bps", true),
-        ("BlkioDeviceWriteBps", "device-write-bps", true),
-        ("BlkioDeviceReadIOps", "device-read-iops", false),
-        ("BlkioDeviceWriteIOps", "device-write-iops", false),
-    ] {
-        host[field] = parse_each(flags, flag, |item| {
-            resources::parse_rate_device(item, bytes)
-        })?;
-    }
-    host["BlkioWeightDevice"] =
-        parse_each(flags, "blkio-weight-device", resources::parse_weight_device)?;
-    host["Ulimits"] = parse_each(flags, "ulimit", resources::parse_ulimit)?;
-    host["DeviceCgroupRules"] = list_or_null(flags, "device-cgroup-rule");
-    let is_cdi =
-        |device: &&String| !device.starts_with('/') && device.contains('/') && device.contains('=');
-    let (cdi, plain): (Vec<&String>, Vec<&String>) = flags.list("device").iter().partition(is_cdi);
-    host["Devices"] = plain
-        .iter()
-        .map(|d| resources::parse_device(d))
-        .collect::<Result<Vec<_>, _>>()?
-        .into();
-    let mut requests = flags
-        .list("gpus")
-        .iter()
-        .map(|g| resources::parse_gpus(g))
-        .collect::<Result<Vec<_>, _>>()?;
-    if !cdi.is_empty() {
-        requests.push(json!({ "Driver": "cdi", "DeviceIDs": cdi }));
-    }
-    host["DeviceRequests"] = if requests.is_empty() {
-        Value::Null
-    } else {
-        json!(requests)
+/// Returns a `HostConfig` with only the resource limits and the devices.
+fn limits_and_devices(flags: &Flags) -> Result<HostConfig, String> {
+    let rates = |flag, bytes| {
+        parse_each(flags, flag, |rate| {
+            resources::parse_rate_device(rate, bytes)
+        })
     };
-    Ok(())
+    let is_cdi =
+        |device: &String| !device.starts_with('/') && device.contains('/') && device.contains('=');
+    let (cdi, plain): (Vec<_>, Vec<_>) = flags.list("device").iter().cloned().partition(is_cdi);
+    let devices = plain.iter().map(|device| resources::parse_device(device));
+    let mut device_requests = parse_each(flags, "gpus", resources::parse_gpus)?;
+    if !cdi.is_empty() {
+        device_requests.push(DeviceRequest {
+            driver: "cdi".to_owned(),
+            device_ids: cdi,
+            ..DeviceRequest::default()
+        });
+    }
+    Ok(HostConfig {
+        cgroup_parent: flags.str("cgroup-parent").to_owned(),
+        oom_kill_disable: Some(flags.bool("oom-kill-disable")),
+        blkio_device_read_bps: rates("device-read-bps", true)?,
+        blkio_device_write_bps: rates("device-write-bps", true)?,
+        blkio_device_read_iops: rates("device-read-iops", false)?,
+        blkio_device_write_iops: rates("device-write-iops", false)?,
+        blkio_weight_device: parse_each(
+            flags,
+            "blkio-weight-device",
+            resources::parse_weight_device,
+        )?,
+        ulimits: parse_each(flags, "ulimit", resources::ulimit)?,
+        device_cgroup_rules: flags.list("device-cgroup-rule").to_vec(),
+        devices: devices.collect::<Result<_, _>>()?,
+        device_requests,
+        ..limits(flags)?
+    })
 }
 
-/// Returns the limits that `update` can also change.
-pub(super) fn limits(flags: &Flags) -> Vec<(&'static str, Value)> {
-    let number = |flag: &str| flags.int(flag).unwrap_or(0).into();
-    let bytes = |flag: &str| flags.bytes(flag).unwrap_or(0).into();
-    vec![
-        ("CpuShares", number("cpu-shares")),
-        ("Memory", bytes("memory")),
-        ("MemoryReservation", bytes("memory-reservation")),
-        ("MemorySwap", bytes("memory-swap")),
-        ("NanoCpus", flags.nano_cpus("cpus").unwrap_or(0).into()),
-        ("CpuPeriod", number("cpu-period")),
-        ("CpuQuota", number("cpu-quota")),
-        ("CpuRealtimePeriod", number("cpu-rt-period")),
-        ("CpuRealtimeRuntime", number("cpu-rt-runtime")),
-        ("CpusetCpus", flags.str("cpuset-cpus").into()),
-        ("CpusetMems", flags.str("cpuset-mems").into()),
-        (
-            "PidsLimit",
-            flags.int("pids-limit").map_or(Value::Null, Value::from),
-        ),
-        ("BlkioWeight", number("blkio-weight")),
-    ]
+/// Returns a `HostConfig` with only the limits that `update` can also change.
+pub(super) fn limits(flags: &Flags) -> Result<HostConfig, String> {
+    let number = |flag: &str| flags.int(flag).unwrap_or(0);
+    let bytes = |flag: &str| flags.bytes(flag).unwrap_or(0);
+    let weight = number("blkio-weight");
+    let blkio_weight = u16::try_from(weight)
+        .map_err(|_| format!("invalid value: {weight}. Valid blkio weight range is 10-1000"))?;
+    Ok(HostConfig {
+        cpu_shares: number("cpu-shares"),
+        memory: bytes("memory"),
+        memory_reservation: bytes("memory-reservation"),
+        memory_swap: bytes("memory-swap"),
+        nano_cpus: flags.nano_cpus("cpus").unwrap_or(0),
+        cpu_period: number("cpu-period"),
+        cpu_quota: number("cpu-quota"),
+        cpu_realtime_period: number("cpu-rt-period"),
+        cpu_realtime_runtime: number("cpu-rt-runtime"),
+        cpuset_cpus: flags.str("cpuset-cpus").to_owned(),
+        cpuset_mems: flags.str("cpuset-mems").to_owned(),
+        pids_limit: flags.int("pids-limit"),
+        blkio_weight,
+        ..HostConfig::default()
+    })
 }
 
-/// Returns the port bindings by container port, and all exposed ports.
-fn port_maps(flags: &Flags) -> Result<(Value, Value), String> {
-    let (mut bindings, mut exposed) = (json!({}), json!({}));
+/// Returns the bindings of `--publish` by container port.
+fn port_bindings(flags: &Flags) -> Result<BTreeMap<String, Vec<PortBinding>>, String> {
+    let mut bindings = BTreeMap::<_, Vec<_>>::new();
     for item in flags.list("publish") {
         for port in ports::parse(&ports::to_short_form(item)?)? {
             let key = format!("{}/{}", port.container, port.protocol);
-            exposed[&key] = json!({});
-            let binding = json!({ "HostIp": port.ip, "HostPort": port.host });
-            match bindings[&key].as_array_mut() {
-                Some(list) => list.push(binding),
-                None => bindings[&key] = json!([binding]),
-            }
+            bindings.entry(key).or_default().push(PortBinding {
+                host_ip: port.ip,
+                host_port: port.host,
+            });
         }
     }
+    Ok(bindings)
+}
+
+/// Returns the ports of `--expose`.
+fn exposed_ports(flags: &Flags) -> Result<BTreeMap<String, Empty>, String> {
+    let mut exposed = BTreeMap::new();
     for item in flags.list("expose") {
         if item.contains(':') {
             return Err(format!("invalid port format for --expose: {item}"));
@@ -400,10 +384,10 @@ fn port_maps(flags: &Flags) -> Result<(Value, Value), String> {
             format!("invalid range format for --expose: {item}, error: strconv.ParseUint: parsing {numbers:?}: invalid syntax")
         })?;
         for port in first..=last {
-            exposed[format!("{port}/{}", protocol.to_lowercase())] = json!({});
+            exposed.insert(format!("{port}/{}", protocol.to_lowercase()), Empty {});
         }
     }
-    Ok((bindings, exposed))
+    Ok(exposed)
 }
 
 #[cfg(test)]
@@ -411,6 +395,7 @@ mod tests {
     use super::*;
     use crate::args::flags::{self, FlagOrder};
     use crate::opts;
+    use serde_json::{Value, json};
 
     fn request_from(line: &str) -> Result<Value, String> {
         let values: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
@@ -418,6 +403,7 @@ mod tests {
         let parsed =
             flags::parse(&table, &values, FlagOrder::FlagsFirst, opts::check).map_err(|w| w.0)?;
         create_request(&parsed.flags, &parsed.operands[0], &parsed.operands[1..])
+            .map(|request| json!(request))
     }
 
     #[test]
@@ -443,6 +429,30 @@ mod tests {
         assert_eq!(
             d["NetworkingConfig"]["EndpointsConfig"]["n"]["Aliases"],
             json!(["a"])
+        );
+    }
+
+    #[test]
+    fn unset_members_are_omitted_or_null() {
+        let line = "--health-retries 2 --network n --ip 10.0.0.2 \
+                    --mount type=image,src=i,dst=/i,image-subpath=s \
+                    --mount dst=/v,volume-label=bare img";
+        let d = request_from(line).unwrap();
+        assert_eq!(d["Healthcheck"], json!({"Retries": 2}));
+        assert_eq!(d.get("Cmd"), Some(&Value::Null));
+        assert_eq!(d.get("StopTimeout"), None);
+        assert_eq!(d["HostConfig"].get("CapAdd"), Some(&Value::Null));
+        assert_eq!(d["HostConfig"].get("MaskedPaths"), None);
+        assert_eq!(
+            d["HostConfig"]["Mounts"],
+            json!([
+                {"Type": "image", "Source": "i", "Target": "/i", "ImageOptions": {"Subpath": "s"}},
+                {"Type": "volume", "Target": "/v", "VolumeOptions": {"Labels": {"bare": ""}}},
+            ])
+        );
+        assert_eq!(
+            d["NetworkingConfig"]["EndpointsConfig"]["n"],
+            json!({"IPAMConfig": {"IPv4Address": "10.0.0.2", "IPv6Address": "", "LinkLocalIPs": []}})
         );
     }
 

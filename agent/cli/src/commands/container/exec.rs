@@ -1,15 +1,17 @@
-//! `exec`.
+//! `exec`: runs a command in a running container.
 
 use hyper::Method;
 use serde_json::json;
+use skep_control::model::Argv;
+use skep_types::container::{ExecCreateRequest, ExecInspect, ExecStartRequest, IdResponse};
 
 use super::attach::{
-    Attachment, SignalTargets, StreamOptions, check_terminal, handle_signals, resize_path,
-    send_initial_size,
+    AttachEnd, Attachment, SignalTargets, StreamOptions, check_terminal, handle_signals,
+    resize_path, send_initial_size,
 };
 use super::target::path;
 use crate::args::command::Invocation;
-use crate::client::{RequestBody, percent_encode};
+use crate::client::{Client, RequestBody, percent_encode};
 use crate::opts::pairs;
 use crate::output::exit::{CliResult, Exit};
 use crate::term;
@@ -28,56 +30,74 @@ w workdir string Working directory inside the container";
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let signals = Signals::block_all()?;
-    let (flags, client) = (&inv.flags, &inv.client);
-    let (tty, detach) = (flags.bool("tty"), flags.bool("detach"));
-    let stdin = flags.bool("interactive") && !detach;
-    term::parse_detach_keys(flags.str("detach-keys"))?;
-    let mut body = json!({
-        "User": flags.str("user"),
-        "Privileged": flags.bool("privileged"),
-        "Tty": tty,
-        "AttachStdin": stdin,
-        "AttachStdout": !detach,
-        "AttachStderr": !detach,
-        "Detach": detach,
-        "DetachKeys": flags.str("detach-keys"),
-        "Env": pairs::environment(flags.list("env-file"), flags.list("env"))?,
-        "WorkingDir": flags.str("workdir"),
-        "Cmd": &inv.operands[1..],
-    });
-    let name = &inv.operands[0];
-    client.get(&path(name, "/json"))?;
-    if !detach {
-        check_terminal(stdin, tty)?;
-    }
-    let mut start = json!({ "Detach": detach, "Tty": tty });
-    if tty && let Some((rows, columns)) = term::size() {
-        body["ConsoleSize"] = json!([rows, columns]);
-        start["ConsoleSize"] = json!([rows, columns]);
-    }
-    let created = client.post(&path(name, "/exec"), Some(body))?;
-    let id = created.text("Id").to_owned();
+    let (client, name) = (&inv.client, &inv.operands[0]);
+    let request = create_request(inv)?;
+    // Like Docker's client, report a missing container before a missing terminal.
+    client.get_text(&path(name, "/json"))?;
+    check_terminal(request.attach_stdin, request.tty)?;
+    let IdResponse { id } = client.post_as(&path(name, "/exec"), &request)?;
     if id.is_empty() {
         return Err(Exit::failure("exec ID empty"));
     }
-    let start_path = format!("/exec/{}/start", percent_encode(&id));
-    if detach {
+    let start = ExecStartRequest {
+        console_size: request.console_size,
+        detach: request.detach,
+        tty: request.tty,
+    };
+    if start.detach {
         client.request(
             Method::POST,
-            &start_path,
-            RequestBody::Json(start.to_string()),
+            &exec_path(&id, "/start"),
+            RequestBody::json(&start)?,
         )?;
         return Ok(());
     }
     let streams = StreamOptions {
-        stdin,
+        stdin: request.attach_stdin,
         stdout: true,
         stderr: true,
-        tty,
-        detach_keys: flags.str("detach-keys").to_owned(),
+        tty: request.tty,
+        detach_keys: request.detach_keys,
     };
-    let attached = Attachment::start(client.hijack(&start_path, Some(start))?, &streams)?;
-    let resize = (tty && term::stdin_is_terminal()).then(|| resize_path("exec", &id));
+    run_attached(client, &id, &start, &streams, signals)
+}
+
+fn create_request(inv: &Invocation) -> CliResult<ExecCreateRequest> {
+    let flags = &inv.flags;
+    let (tty, detach) = (flags.bool("tty"), flags.bool("detach"));
+    term::parse_detach_keys(flags.str("detach-keys"))?;
+    let size = tty.then(term::size).flatten();
+    Ok(ExecCreateRequest {
+        attach_stderr: !detach,
+        attach_stdin: flags.bool("interactive") && !detach,
+        attach_stdout: !detach,
+        cmd: Argv(inv.operands[1..].to_vec()),
+        console_size: size.map_or_else(Vec::new, |(rows, columns)| vec![rows, columns]),
+        detach,
+        detach_keys: flags.str("detach-keys").to_owned(),
+        env: pairs::environment(flags.list("env-file"), flags.list("env"))?,
+        privileged: flags.bool("privileged"),
+        tty,
+        user: flags.str("user").to_owned(),
+        working_dir: flags.str("workdir").to_owned(),
+    })
+}
+
+fn exec_path(id: &str, rest: &str) -> String {
+    format!("/exec/{}{rest}", percent_encode(id))
+}
+
+/// Starts the exec with the user's stdio attached, and uses its exit code as this process's.
+fn run_attached(
+    client: &Client,
+    id: &str,
+    start: &ExecStartRequest,
+    streams: &StreamOptions,
+    signals: Signals,
+) -> CliResult {
+    let connection = client.hijack(&exec_path(id, "/start"), Some(json!(start)))?;
+    let attached = Attachment::start(connection, streams)?;
+    let resize = (streams.tty && term::stdin_is_terminal()).then(|| resize_path("exec", id));
     if let Some(resize) = &resize {
         send_initial_size(client, resize);
     }
@@ -89,11 +109,11 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
             resize,
         },
     );
-    if attached.finish()? == super::attach::AttachEnd::Detached {
+    if attached.finish()? == AttachEnd::Detached {
         return Err(Exit::failure("read escape sequence"));
     }
-    let inspected = client.get(&format!("/exec/{}/json", percent_encode(&id)))?;
-    match inspected.int("ExitCode") {
+    let exec: ExecInspect = client.get_as(&exec_path(id, "/json"))?;
+    match exec.exit_code.unwrap_or(0) {
         0 => Ok(()),
         code => Err(Exit::quiet(code.to_le_bytes()[0])),
     }

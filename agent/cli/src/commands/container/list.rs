@@ -1,8 +1,10 @@
 //! `ps`: lists containers.
 
+use skep_types::container::{ContainerSummary, MountPoint, Port};
+
 use crate::args::command::Invocation;
-use crate::client::Query;
 use crate::client::filters::Filters;
+use crate::client::{self, Query};
 use crate::json::Value;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row, ellipsis, join_host_port, short_id};
@@ -65,12 +67,12 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         query = query.with("limit", limit.to_string());
     }
     let query = query.filters(&Filters::parse(flags.list("filter"))?);
-    let containers = inv.client.get(&query.append_to("/containers/json"))?;
+    let containers: Vec<ContainerSummary> =
+        inv.client.get_as(&query.append_to("/containers/json"))?;
     let truncate = !flags.bool("no-trunc");
     let rows: Vec<Value> = containers
-        .elements()
         .iter()
-        .map(|c| row(c, truncate))
+        .map(|c| summary_row(c, truncate))
         .collect();
     // Validate the template on an empty row first, so unknown fields fail even with no rows.
     LISTING
@@ -85,34 +87,31 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     LISTING.print(&format, &rows)
 }
 
-/// Returns a container's row for the listing.
+/// Like [`summary_row`], for a summary that is not decoded yet.
 pub(crate) fn row(c: &Value, truncate: bool) -> Value {
-    let id = c.text("Id");
+    summary_row(&client::decode(&c.to_json()).unwrap_or_default(), truncate)
+}
+
+/// Returns a container's row for the listing.
+fn summary_row(c: &ContainerSummary, truncate: bool) -> Value {
     let created = Timestamp {
-        seconds: c.int("Created"),
+        seconds: c.created,
         nanoseconds: 0,
     };
     let command = if truncate {
-        ellipsis(c.text("Command"), 20)
+        ellipsis(&c.command, 20)
     } else {
-        c.text("Command").to_owned()
+        c.command.clone()
     };
-    let local = c
-        .list("Mounts")
-        .iter()
-        .filter(|m| m.text("Driver") == "local")
-        .count();
-    let networks: Vec<&str> = c
-        .entries("NetworkSettings.Networks")
-        .iter()
-        .map(|(k, _)| k.as_str())
-        .collect();
-    let mut size = units::short_size(c.float("SizeRw"));
-    if c.int("SizeRootFs") > 0 {
-        size += &format!(" (virtual {})", units::short_size(c.float("SizeRootFs")));
+    let local = c.mounts.iter().filter(|m| m.driver == "local").count();
+    let networks = c.network_settings.networks.keys();
+    let networks: Vec<&str> = networks.map(String::as_str).collect();
+    let mut size = units::short_size(c.size_rw as f64);
+    if let Some(total @ 1..) = c.size_root_fs {
+        size += &format!(" (virtual {})", units::short_size(total as f64));
     }
     Row::new()
-        .id(id, truncate)
+        .id(&c.id, truncate)
         .with("Names", names(c, truncate))
         .with("Image", image(c, truncate))
         .with(
@@ -127,22 +126,22 @@ pub(crate) fn row(c: &Value, truncate: bool) -> Value {
             "RunningFor",
             format!("{} ago", units::human_duration(created.age_seconds())),
         )
-        .with("Ports", display_ports(c.list("Ports")))
-        .with("State", c.text("State"))
-        .with("Status", c.text("Status"))
+        .with("Ports", display_ports(&c.ports))
+        .with("State", c.state.as_str())
+        .with("Status", c.status.as_str())
         .with("Size", size)
         .with("Mounts", mounts(c, truncate))
         .with("LocalVolumes", local.to_string())
         .with("Networks", networks.join(","))
         .with("Platform", Value::Null)
-        .labels(c.at("Labels"))
+        .with_labels(&c.labels)
         .build()
 }
 
-fn mounts(c: &Value, truncate: bool) -> String {
-    let label = |m: &Value| {
-        let name = match m.text("Name") {
-            "" => m.text("Source"),
+fn mounts(c: &ContainerSummary, truncate: bool) -> String {
+    let label = |m: &MountPoint| {
+        let name = match m.name.as_str() {
+            "" => m.source.as_str(),
             name => name,
         };
         if truncate {
@@ -151,18 +150,11 @@ fn mounts(c: &Value, truncate: bool) -> String {
             name.to_owned()
         }
     };
-    c.list("Mounts")
-        .iter()
-        .map(label)
-        .collect::<Vec<_>>()
-        .join(",")
+    c.mounts.iter().map(label).collect::<Vec<_>>().join(",")
 }
 
-fn names(c: &Value, truncate: bool) -> String {
-    let names = c
-        .list("Names")
-        .iter()
-        .map(|n| n.str().trim_start_matches('/'));
+fn names(c: &ContainerSummary, truncate: bool) -> String {
+    let names = c.names.iter().map(|n| n.trim_start_matches('/'));
     if truncate {
         // Skip legacy link names, which have the form `container/alias`.
         return names
@@ -175,30 +167,30 @@ fn names(c: &Value, truncate: bool) -> String {
 }
 
 /// Returns the image name. When truncating, shortens an ID and drops a digest.
-fn image(c: &Value, truncate: bool) -> String {
-    let name = c.text("Image");
+fn image(c: &ContainerSummary, truncate: bool) -> String {
+    let name = &c.image;
     if name.is_empty() {
         return "<no image>".to_owned();
     }
     if !truncate {
         return name.to_owned();
     }
-    if short_id(c.text("ImageID")) == short_id(name) {
+    if short_id(&c.image_id) == short_id(name) {
         return short_id(name);
     }
     crate::opts::reference::without_digest(name)
 }
 
 /// Formats the PORTS column, merging consecutive ports into ranges.
-pub(super) fn display_ports(ports: &[Value]) -> String {
+fn display_ports(ports: &[Port]) -> String {
     let mut ports: Vec<(i64, &str, i64, &str)> = ports
         .iter()
         .map(|p| {
             (
-                p.int("PrivatePort"),
-                p.text("IP"),
-                p.int("PublicPort"),
-                p.text("Type"),
+                p.private_port.into(),
+                p.ip.as_deref().unwrap_or(""),
+                p.public_port.unwrap_or(0).into(),
+                p.protocol.as_str(),
             )
         })
         .collect();
@@ -249,7 +241,7 @@ mod tests {
     use super::*;
 
     fn format_ports(json: &str) -> String {
-        display_ports(Value::parse(json.as_bytes()).unwrap().elements())
+        display_ports(&client::decode::<Vec<Port>>(json).unwrap())
     }
 
     #[test]
@@ -274,13 +266,13 @@ mod tests {
 
     #[test]
     fn a_row_is_truncated_unless_no_trunc_is_set() {
-        let c = Value::parse(br#"{"Id":"0123456789abcdef","Names":["/other/link","/me"],"Image":"repo/i:1@sha256:00","ImageID":"sha256:ff","Command":"sh -c 'a very long command'","Created":0,"Labels":{"a":"b"}}"#).unwrap();
-        let short = row(&c, true);
+        let c = client::decode(r#"{"Id":"0123456789abcdef","Names":["/other/link","/me"],"Image":"repo/i:1@sha256:00","ImageID":"sha256:ff","Command":"sh -c 'a very long command'","Created":0,"Labels":{"a":"b"}}"#).unwrap();
+        let short = summary_row(&c, true);
         assert_eq!(short.text("ID"), "0123456789ab");
         assert_eq!(short.text("Names"), "me");
         assert_eq!(short.text("Image"), "repo/i:1");
         assert_eq!(short.text("Command"), "\"sh -c 'a very long …\"");
-        let long = row(&c, false);
+        let long = summary_row(&c, false);
         assert_eq!(long.text("Names"), "other/link,me");
         assert_eq!(long.text("Command"), "\"sh -c 'a very long command'\"");
     }

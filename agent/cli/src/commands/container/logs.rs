@@ -1,10 +1,10 @@
-//! `logs`.
+//! `logs`: prints a container's output.
 
 use std::io;
 
 use hyper::Method;
 
-use super::target::path;
+use super::target::{inspect, path};
 use crate::args::command::Invocation;
 use crate::client::{Query, RequestBody, stdcopy};
 use crate::output::exit::CliResult;
@@ -38,12 +38,11 @@ pub(crate) fn query(inv: &Invocation, details: bool) -> CliResult<Query> {
 }
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
-    let container = inv.client.get(&path(&inv.operands[0], "/json"))?;
-    let url =
-        query(inv, inv.flags.bool("details"))?.append_to(&path(container.text("Id"), "/logs"));
+    let container = inspect(&inv.client, &inv.operands[0])?;
+    let url = query(inv, inv.flags.bool("details"))?.append_to(&path(&container.id, "/logs"));
     let mut response = inv.client.request(Method::GET, &url, RequestBody::Empty)?;
     let (mut out, mut err) = (io::stdout().lock(), io::stderr().lock());
-    if container.bool("Config.Tty") {
+    if container.config.settings.tty {
         stdcopy::copy(&mut response, &mut out)?;
     } else {
         stdcopy::demultiplex(&mut response, &mut out, &mut err)?;

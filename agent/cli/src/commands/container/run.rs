@@ -3,7 +3,8 @@
 use std::fs::File;
 use std::io::Write;
 
-use serde_json::{Value, json};
+use skep_control::model::{Config, HostConfig};
+use skep_types::container::{CreateRequest, CreateResponse, UpdateRequest, UpdateResponse};
 
 use super::attach::{self, AttachEnd, SignalTargets, StreamOptions};
 use super::create_options;
@@ -41,6 +42,8 @@ c cpu-shares int CPU shares (relative weight)
 . restart string Restart policy";
 
 /// Returns a `run` failure with Docker's exit code and a pointer to `--help`.
+///
+/// The API reports why a start failed only as text, which Docker's client also matches.
 fn run_failure(inv: &Invocation, message: &str) -> Exit {
     let code = match message {
         m if m.contains("executable file not found")
@@ -76,7 +79,7 @@ fn check_pull(inv: &Invocation) -> CliResult {
     }
 }
 
-fn create_request(inv: &Invocation) -> CliResult<Value> {
+fn create_request(inv: &Invocation) -> CliResult<CreateRequest> {
     check_pull(inv)?;
     create_options::create_request(&inv.flags, &inv.operands[0], &inv.operands[1..])
         .map_err(|message| with_help(inv, 125, &message))
@@ -127,7 +130,7 @@ impl Drop for CidFile {
 }
 
 /// Creates the container, pulling the image according to `--pull`.
-fn create(inv: &Invocation, request: &Value) -> Result<String, String> {
+fn create(inv: &Invocation, request: &CreateRequest) -> Result<String, String> {
     let flags = &inv.flags;
     let image = &inv.operands[0];
     let id_file = CidFile::open(flags.str("cidfile"))?;
@@ -142,7 +145,7 @@ fn create(inv: &Invocation, request: &Value) -> Result<String, String> {
         .with_nonempty("name", flags.str("name"))
         .with_nonempty("platform", flags.str("platform"));
     let url = query.append_to("/containers/create");
-    let send_create = || inv.client.post(&url, Some(request.clone()));
+    let send_create = || inv.client.post_as::<CreateResponse>(&url, request);
     let created = match send_create() {
         Err(error) if is_missing_image(&error) && matches!(flags.str("pull"), "" | "missing") => {
             if !flags.bool("quiet") {
@@ -157,15 +160,15 @@ fn create(inv: &Invocation, request: &Value) -> Result<String, String> {
         other => other,
     };
     let created = created.map_err(|error| error.to_string())?;
-    for warning in created.strings("Warnings") {
+    for warning in &created.warnings {
         exit::warn(&format!("WARNING: {warning}"));
     }
-    let id = created.text("Id").to_owned();
-    id_file.write(&id)?;
-    Ok(id)
+    id_file.write(&created.id)?;
+    Ok(created.id)
 }
 
-/// Distinguishes a missing image from other 404s, such as a missing network or container.
+/// Distinguishes a missing image from other 404s, such as a missing network or container. The API
+/// has no error codes, so only the message tells them apart.
 fn is_missing_image(error: &RequestError) -> bool {
     error.is_not_found() && error.message.to_lowercase().contains("image")
 }
@@ -175,9 +178,8 @@ pub(super) fn run_create(inv: &Invocation) -> CliResult {
     exit::print_line(&create(inv, &request)?)
 }
 
-/// Returns the streams to attach. With `--detach` there are none, and `request` is updated to
-/// match.
-fn stream_options(inv: &Invocation, request: &mut Value) -> CliResult<StreamOptions> {
+/// Returns the streams to attach. With `--detach` there are none, and `config` is updated to match.
+fn stream_options(inv: &Invocation, config: &mut Config) -> CliResult<StreamOptions> {
     let flags = &inv.flags;
     let detach_keys = flags.str("detach-keys").to_owned();
     let tty = flags.bool("tty");
@@ -187,17 +189,18 @@ fn stream_options(inv: &Invocation, request: &mut Value) -> CliResult<StreamOpti
                 "conflicting options: cannot specify both --attach and --detach",
             ));
         }
-        for field in ["AttachStdin", "AttachStdout", "AttachStderr", "StdinOnce"] {
-            request[field] = false.into();
-        }
+        config.attach_stdin = false;
+        config.attach_stdout = false;
+        config.attach_stderr = false;
+        config.stdin_once = false;
     } else {
-        attach::check_terminal(request["AttachStdin"] == true, tty)?;
+        attach::check_terminal(config.attach_stdin, tty)?;
         term::parse_detach_keys(&detach_keys)?;
     }
     Ok(StreamOptions {
-        stdin: request["AttachStdin"] == true,
-        stdout: request["AttachStdout"] == true,
-        stderr: request["AttachStderr"] == true,
+        stdin: config.attach_stdin,
+        stdout: config.attach_stdout,
+        stderr: config.attach_stderr,
         tty,
         detach_keys,
     })
@@ -207,7 +210,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     let (flags, client) = (&inv.flags, &inv.client);
     let mut request = create_request(inv)?;
     let tty = flags.bool("tty");
-    let streams = stream_options(inv, &mut request)?;
+    let streams = stream_options(inv, &mut request.config)?;
     let attaches = streams.stdin || streams.stdout || streams.stderr;
     let signals = if attaches {
         Some(Signals::block_all()?)
@@ -246,7 +249,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         attached.abort();
         if auto_remove {
             // Wait until the container that failed to start is removed.
-            let _ = wait_response.json();
+            let _ = wait_response.text();
         }
         return Err(run_failure(inv, &error.to_string()));
     }
@@ -268,17 +271,19 @@ pub(super) fn run_update(inv: &Invocation) -> CliResult {
             "you must provide one or more flags when using this command",
         ));
     }
-    let mut body = json!({});
-    for (name, value) in create_options::limits(&inv.flags) {
-        body[name] = value;
-    }
-    body["RestartPolicy"] = resources::parse_restart_policy(inv.flags.str("restart"))?;
+    let request = UpdateRequest(HostConfig {
+        restart_policy: resources::parse_restart_policy(inv.flags.str("restart"))?,
+        ..create_options::limits(&inv.flags)?
+    });
     let (mut failures, mut warnings) = (Vec::new(), Vec::new());
     for name in &inv.operands {
-        match inv.client.post(&path(name, "/update"), Some(body.clone())) {
+        match inv
+            .client
+            .post_as::<UpdateResponse>(&path(name, "/update"), &request)
+        {
             Ok(response) => {
                 exit::print_line(name)?;
-                warnings.extend(response.strings("Warnings").into_iter().map(str::to_owned));
+                warnings.extend(response.warnings);
             }
             Err(error) => failures.push(error.to_string()),
         }

@@ -3,8 +3,12 @@
 use std::io;
 
 use hyper::Method;
+use skep_control::model::PortBinding;
+use skep_types::container::{
+    FilesystemChange, IdResponse, ProcessTable, PruneResponse, WaitResponse,
+};
 
-use super::target::{for_each_parallel, path};
+use super::target::{for_each_parallel, inspect, path, post_empty};
 use crate::args::command::Invocation;
 use crate::args::help;
 use crate::client::filters::Filters;
@@ -87,8 +91,8 @@ pub(super) fn unpause(inv: &Invocation) -> CliResult {
 pub(super) fn wait(inv: &Invocation) -> CliResult {
     let mut failures = Vec::new();
     for name in &inv.operands {
-        match inv.client.post(&path(name, "/wait"), None) {
-            Ok(response) => exit::print_line(&response.int("StatusCode").to_string())?,
+        match post_empty::<WaitResponse>(&inv.client, &path(name, "/wait")) {
+            Ok(response) => exit::print_line(&response.status_code.to_string())?,
             Err(error) => failures.push(error.to_string()),
         }
     }
@@ -111,11 +115,8 @@ pub(super) fn rename(inv: &Invocation) -> CliResult {
 
 pub(super) fn port(inv: &Invocation) -> CliResult {
     let name = &inv.operands[0];
-    let container = inv.client.get(&path(name, "/json"))?;
-    let ports = container.entries("NetworkSettings.Ports");
-    let address = |frontend: &crate::json::Value| {
-        join_host_port(frontend.text("HostIp"), frontend.text("HostPort"))
-    };
+    let ports = inspect(&inv.client, name)?.network_settings.ports;
+    let address = |binding: &PortBinding| join_host_port(&binding.host_ip, &binding.host_port);
     let mut lines = Vec::new();
     match inv.operands.get(1) {
         Some(port) => {
@@ -126,24 +127,20 @@ pub(super) fn port(inv: &Invocation) -> CliResult {
                 )));
             }
             let key = format!("{number}/{protocol}");
-            let frontends = ports
-                .iter()
-                .find(|(k, _)| *k == key)
-                .map_or(&[][..], |(_, v)| v.elements());
-            if frontends.is_empty() {
+            let bindings = ports.get(&key).map_or(&[][..], Vec::as_slice);
+            if bindings.is_empty() {
                 return Err(Exit::failure(format!(
                     "Error: No public port '{port}' published for {name}"
                 )));
             }
-            lines.extend(frontends.iter().map(address));
+            lines.extend(bindings.iter().map(address));
         }
         None => {
-            for (from, frontends) in ports {
+            for (from, bindings) in &ports {
                 lines.extend(
-                    frontends
-                        .elements()
+                    bindings
                         .iter()
-                        .map(|f| format!("{from} -> {}", address(f))),
+                        .map(|to| format!("{from} -> {}", address(to))),
                 );
             }
         }
@@ -176,29 +173,24 @@ pub(super) fn top(inv: &Invocation) -> CliResult {
     let query = Query::new()
         .with_nonempty("ps_args", &inv.operands[1..].join(" "))
         .append_to("/top");
-    let response = inv.client.get(&path(&inv.operands[0], &query))?;
-    let mut text = response.strings("Titles").join("\t") + "\n";
-    for process in response.list("Processes") {
-        text += &process
-            .elements()
-            .iter()
-            .map(|v| v.str())
-            .collect::<Vec<_>>()
-            .join("\t");
+    let response: ProcessTable = inv.client.get_as(&path(&inv.operands[0], &query))?;
+    let mut text = response.titles.join("\t") + "\n";
+    for process in &response.processes {
+        text += &process.join("\t");
         text.push('\n');
     }
     exit::print(&table::align(&text, 20, 3))
 }
 
 pub(super) fn diff(inv: &Invocation) -> CliResult {
-    let response = inv.client.get(&path(&inv.operands[0], "/changes"))?;
-    for change in response.elements() {
-        let kind = match change.int("Kind") {
+    let changes: Vec<FilesystemChange> = inv.client.get_as(&path(&inv.operands[0], "/changes"))?;
+    for change in changes {
+        let kind = match change.kind {
             0 => 'C',
             1 => 'A',
             _ => 'D',
         };
-        exit::print_line(&format!("{kind} {}", change.text("Path")))?;
+        exit::print_line(&format!("{kind} {}", change.path))?;
     }
     Ok(())
 }
@@ -215,8 +207,8 @@ pub(super) fn commit(inv: &Invocation) -> CliResult {
         .list("change")
         .iter()
         .fold(query, |query, change| query.with("changes", change));
-    let created = inv.client.post(&query.append_to("/commit"), None)?;
-    exit::print_line(created.text("Id"))
+    let created: IdResponse = post_empty(&inv.client, &query.append_to("/commit"))?;
+    exit::print_line(&created.id)
 }
 
 pub(super) fn export(inv: &Invocation) -> CliResult {
@@ -250,17 +242,15 @@ pub(super) fn prune(inv: &Invocation) -> CliResult {
 
 /// Removes stopped containers. Returns the report text and the reclaimed bytes.
 pub(crate) fn prune_stopped(inv: &Invocation, filters: &Filters) -> CliResult<(String, f64)> {
-    let response = inv.client.post(
-        &Query::new().filters(filters).append_to("/containers/prune"),
-        None,
-    )?;
-    let deleted = response.strings("ContainersDeleted");
+    let url = Query::new().filters(filters).append_to("/containers/prune");
+    let response: PruneResponse = post_empty(&inv.client, &url)?;
+    let deleted = response.containers_deleted;
     if deleted.is_empty() {
         return Ok((String::new(), 0.0));
     }
     Ok((
         format!("Deleted Containers:\n{}\n", deleted.join("\n")),
-        response.float("SpaceReclaimed"),
+        response.space_reclaimed as f64,
     ))
 }
 

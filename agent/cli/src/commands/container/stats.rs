@@ -5,10 +5,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper::Method;
+use skep_types::container::{ContainerStats, ContainerSummary};
 
 use super::target::path;
 use crate::args::command::Invocation;
-use crate::client::{Client, Query, RequestBody};
+use crate::client::{self, Client, Query, RequestBody};
 use crate::json::Value;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row, short_id};
@@ -55,7 +56,10 @@ struct WatchedContainer {
 
 #[derive(Default)]
 struct SampleState {
-    sample: Option<Value>,
+    sample: Option<ContainerStats>,
+    /// No more samples will arrive.
+    has_ended: bool,
+    /// Why the request for samples failed.
     error: Option<String>,
 }
 
@@ -96,12 +100,11 @@ fn names(inv: &Invocation) -> CliResult<Vec<String>> {
         return Ok(inv.operands.clone());
     }
     let query = Query::new().flag("all", inv.flags.bool("all"));
-    let listed = inv.client.get(&query.append_to("/containers/json"))?;
+    let listed: Vec<ContainerSummary> = inv.client.get_as(&query.append_to("/containers/json"))?;
     Ok(listed
-        .elements()
         .iter()
         .take(WATCHED_MAX)
-        .map(|c| short_id(c.text("Id")))
+        .map(|c| short_id(&c.id))
         .collect())
 }
 
@@ -128,40 +131,42 @@ fn watch(inv: &Invocation, name: String, once: bool) -> WatchedContainer {
     std::thread::spawn(move || {
         let query = Query::new().with("stream", if once { "0" } else { "1" });
         let url = path(&container.name, &query.append_to("/stats"));
-        let failed = match Client::new(host).request(Method::GET, &url, RequestBody::Empty) {
-            Err(fault) => fault.to_string(),
-            Ok(response) => {
-                let mut lines = BufReader::new(response);
-                loop {
-                    let mut line = Vec::new();
-                    match lines
-                        .by_ref()
-                        .take(SAMPLE_BYTES_MAX)
-                        .read_until(b'\n', &mut line)
-                    {
-                        Ok(0) | Err(_) => break "no more samples".to_owned(),
-                        Ok(_) => {
-                            if let Ok(sample) = Value::parse(&line) {
-                                lock(&container.latest).sample = Some(sample);
-                            }
-                        }
-                    }
-                }
-            }
-        };
+        let response = Client::new(host).request(Method::GET, &url, RequestBody::Empty);
+        let result = response.map(|samples| read_samples(samples, &container.latest));
         let mut latest = lock(&container.latest);
-        latest.error = Some(failed);
+        latest.has_ended = true;
+        latest.error = result.err().map(|error| error.to_string());
     });
     watched
 }
 
+/// Stores each sample in `latest` until the stream ends.
+fn read_samples(samples: impl Read, latest: &Mutex<SampleState>) {
+    let mut lines = BufReader::new(samples);
+    loop {
+        let mut line = Vec::new();
+        let read = lines
+            .by_ref()
+            .take(SAMPLE_BYTES_MAX)
+            .read_until(b'\n', &mut line);
+        if matches!(read, Ok(0) | Err(_)) {
+            return;
+        }
+        if let Ok(Some(sample)) = client::decode(&String::from_utf8_lossy(&line)) {
+            lock(latest).sample = Some(sample);
+        }
+    }
+}
+
+/// Returns the errors of the requests that have failed.
+fn failures(watched: &[WatchedContainer]) -> Vec<String> {
+    let errors = watched.iter().filter_map(|w| lock(&w.latest).error.clone());
+    errors.collect()
+}
+
 /// Returns the combined error once every watched container has failed.
 fn all_failed(watched: &[WatchedContainer]) -> Option<String> {
-    let failures: Vec<String> = watched
-        .iter()
-        .filter_map(|w| lock(&w.latest).error.clone())
-        .filter(|f| f != "no more samples")
-        .collect();
+    let failures = failures(watched);
     (failures.len() == watched.len() && !failures.is_empty()).then(|| failures.join("\n"))
 }
 
@@ -176,17 +181,13 @@ fn print_once(
     named: bool,
 ) -> CliResult {
     for _ in 0..ONCE_POLLS_MAX {
-        if watched.iter().all(|w| lock(&w.latest).error.is_some()) {
+        if watched.iter().all(|w| lock(&w.latest).has_ended) {
             break;
         }
         std::thread::sleep(ONCE_POLL_INTERVAL);
     }
-    let failures: Vec<String> = watched
-        .iter()
-        .filter_map(|w| lock(&w.latest).error.clone())
-        .filter(|f| named && f != "no more samples")
-        .collect();
-    if !failures.is_empty() {
+    let failures = failures(watched);
+    if named && !failures.is_empty() {
         return Exit::from_failures(failures);
     }
     let rows: Vec<Value> = watched.iter().map(|w| row(w, truncate)).collect();
@@ -198,26 +199,20 @@ fn row(watched: &WatchedContainer, truncate: bool) -> Value {
     let Some(sample) = &latest.sample else {
         return blank_row(&watched.name);
     };
-    let id = sample.text("id");
-    let (memory, limit) = (memory_used(sample), sample.float("memory_stats.limit"));
+    let (memory, limit) = (memory_used(sample), sample.memory_stats.limit as f64);
     let percent = if limit > 0.0 {
         memory / limit * 100.0
     } else {
         0.0
     };
-    let sum = |field: &str| {
-        sample
-            .entries("networks")
-            .iter()
-            .map(|(_, n)| n.float(field))
-            .sum::<f64>()
-    };
+    let received = sample.networks.values().map(|n| n.rx_bytes as f64).sum();
+    let sent = sample.networks.values().map(|n| n.tx_bytes as f64).sum();
     let pair = |a: f64, b: f64| format!("{} / {}", units::short_size(a), units::short_size(b));
     let (read, written) = block_io(sample);
     Row::new()
         .with("Container", watched.name.as_str())
-        .with("Name", sample.text("name").trim_start_matches('/'))
-        .id(id, truncate)
+        .with("Name", sample.name.trim_start_matches('/'))
+        .id(&sample.id, truncate)
         .with("CPUPerc", format!("{:.2}%", cpu_percent(sample)))
         .with(
             "MemUsage",
@@ -228,9 +223,9 @@ fn row(watched: &WatchedContainer, truncate: bool) -> Value {
             ),
         )
         .with("MemPerc", format!("{percent:.2}%"))
-        .with("NetIO", pair(sum("rx_bytes"), sum("tx_bytes")))
+        .with("NetIO", pair(received, sent))
         .with("BlockIO", pair(read, written))
-        .with("PIDs", sample.int("pids_stats.current").to_string())
+        .with("PIDs", sample.pids_stats.current.to_string())
         .build()
 }
 
@@ -250,31 +245,25 @@ fn blank_row(name: &str) -> Value {
 }
 
 /// Returns the memory usage without reclaimable page cache.
-fn memory_used(sample: &Value) -> f64 {
-    let usage = sample.float("memory_stats.usage");
-    let stats = sample.at("memory_stats.stats");
+fn memory_used(sample: &ContainerStats) -> f64 {
+    let memory = &sample.memory_stats;
     // cgroup v1 has the first, v2 the second.
-    for field in ["total_inactive_file", "inactive_file"] {
-        if !stats.at(field).is_null() && stats.float(field) < usage {
-            return usage - stats.float(field);
-        }
-    }
-    usage
+    let cache = ["total_inactive_file", "inactive_file"]
+        .into_iter()
+        .filter_map(|name| memory.stats.get(name).copied())
+        .find(|cache| *cache < memory.usage);
+    (memory.usage - cache.unwrap_or(0)) as f64
 }
 
 /// Returns the CPU usage since the previous sample, as a percentage of one CPU.
-fn cpu_percent(sample: &Value) -> f64 {
-    let difference = |field: &str| {
-        sample.float(&format!("cpu_stats.{field}")) - sample.float(&format!("precpu_stats.{field}"))
+fn cpu_percent(sample: &ContainerStats) -> f64 {
+    let (now, before) = (&sample.cpu_stats, &sample.precpu_stats);
+    let used = now.cpu_usage.total_usage as f64 - before.cpu_usage.total_usage as f64;
+    let system = now.system_cpu_usage as f64 - before.system_cpu_usage as f64;
+    let cpus = match now.online_cpus {
+        0 => now.cpu_usage.percpu_usage.len() as f64,
+        online => f64::from(online),
     };
-    let (used, system) = (
-        difference("cpu_usage.total_usage"),
-        difference("system_cpu_usage"),
-    );
-    let mut cpus = sample.float("cpu_stats.online_cpus");
-    if cpus == 0.0 {
-        cpus = sample.list("cpu_stats.cpu_usage.percpu_usage").len() as f64;
-    }
     if system > 0.0 && used > 0.0 {
         used / system * cpus * 100.0
     } else {
@@ -283,12 +272,12 @@ fn cpu_percent(sample: &Value) -> f64 {
 }
 
 /// Returns the bytes read from and written to block devices.
-fn block_io(sample: &Value) -> (f64, f64) {
+fn block_io(sample: &ContainerStats) -> (f64, f64) {
     let (mut read, mut written) = (0.0, 0.0);
-    for entry in sample.list("blkio_stats.io_service_bytes_recursive") {
-        match entry.text("op").bytes().next() {
-            Some(b'r' | b'R') => read += entry.float("value"),
-            Some(b'w' | b'W') => written += entry.float("value"),
+    for entry in &sample.blkio_stats.io_service_bytes_recursive {
+        match entry.op.bytes().next() {
+            Some(b'r' | b'R') => read += entry.value as f64,
+            Some(b'w' | b'W') => written += entry.value as f64,
             _ => {}
         }
     }
@@ -301,8 +290,8 @@ mod tests {
 
     #[test]
     fn computes_cpu_memory_and_block_io_from_a_sample() {
-        let sample = Value::parse(
-            br#"{"cpu_stats":{"cpu_usage":{"total_usage":300},"system_cpu_usage":2000,"online_cpus":2},"precpu_stats":{"cpu_usage":{"total_usage":100},"system_cpu_usage":1000},"memory_stats":{"usage":100,"stats":{"inactive_file":40}},"blkio_stats":{"io_service_bytes_recursive":[{"op":"Read","value":5},{"op":"write","value":7}]}}"#,
+        let sample: ContainerStats = client::decode(
+            r#"{"cpu_stats":{"cpu_usage":{"total_usage":300},"system_cpu_usage":2000,"online_cpus":2},"precpu_stats":{"cpu_usage":{"total_usage":100},"system_cpu_usage":1000},"memory_stats":{"usage":100,"stats":{"inactive_file":40}},"blkio_stats":{"io_service_bytes_recursive":[{"op":"Read","value":5},{"op":"write","value":7}]}}"#,
         )
         .unwrap();
         assert!((cpu_percent(&sample) - 40.0).abs() < 1e-9);

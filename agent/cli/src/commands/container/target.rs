@@ -1,14 +1,18 @@
-//! Helpers for commands that take containers as operands: API paths and parallel execution.
+//! Helpers for commands that take containers as operands: requests and parallel execution.
+
+use hyper::Method;
+use serde::de::DeserializeOwned;
+use skep_types::container::ContainerInspect;
 
 use crate::args::command::Invocation;
-use crate::client::{RequestResult, percent_encode};
+use crate::client::{Client, RequestBody, RequestResult, percent_encode};
 use crate::output::exit::{self, CliResult, Exit};
 
 /// Maximum concurrent operations. More would only queue in the daemon.
 const PARALLEL_MAX: usize = 50;
 
-/// Runs `action` on all operands in parallel. Prints, in the given order, those for which it returned
-/// true.
+/// Runs `action` on all operands in parallel. Prints, in the given order, those for which it
+/// returned true.
 pub(super) fn for_each_parallel(
     inv: &Invocation,
     action: impl Fn(&str) -> RequestResult<bool> + Sync,
@@ -40,4 +44,18 @@ pub(super) fn for_each_parallel(
 /// Returns the API path of a container's resource.
 pub(super) fn path(name: &str, rest: &str) -> String {
     format!("/containers/{}{rest}", percent_encode(name))
+}
+
+pub(super) fn inspect(client: &Client, name: &str) -> RequestResult<ContainerInspect> {
+    client.get_as(&path(name, "/json"))
+}
+
+/// Posts a request without a body and decodes the response.
+pub(super) fn post_empty<T: DeserializeOwned + Default>(
+    client: &Client,
+    path: &str,
+) -> RequestResult<T> {
+    client
+        .request(Method::POST, path, RequestBody::Empty)?
+        .decode()
 }

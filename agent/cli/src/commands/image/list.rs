@@ -1,8 +1,10 @@
-//! `images`.
+//! `images`: lists the node's images, with one row per name.
+
+use skep_types::image::{ImageSummary, NOT_COMPUTED};
 
 use crate::args::command::Invocation;
-use crate::client::Query;
 use crate::client::filters::Filters;
+use crate::client::{self, Query};
 use crate::json::Value;
 use crate::opts::reference::{familiar, split_tag};
 use crate::output::exit::CliResult;
@@ -47,7 +49,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult<usize> {
     let query = Query::new()
         .flag("all", flags.bool("all"))
         .filters(&filters);
-    let images = inv.client.get(&query.append_to("/images/json"))?;
+    let images: Vec<ImageSummary> = inv.client.get_as(&query.append_to("/images/json"))?;
     let digests = flags.bool("digests");
     let mut format = LISTING.resolve_format(flags.str("format"), flags.bool("quiet"));
     if digests && matches!(flags.str("format"), "" | "table") && !flags.bool("quiet") {
@@ -56,25 +58,34 @@ pub(super) fn run(inv: &Invocation) -> CliResult<usize> {
     let wants_digest = digests || format.contains("{{.Digest}}");
     let truncate = !flags.bool("no-trunc");
     let rows: Vec<Value> = images
-        .elements()
         .iter()
-        .flat_map(|image| rows(image, truncate, digests, wants_digest))
+        .flat_map(|image| summary_rows(image, truncate, digests, wants_digest))
         .collect();
     LISTING.print(&format, &rows)?;
     Ok(rows.len())
 }
 
-/// Returns an image's rows, one per name.
+/// Like [`summary_rows`], for a summary that is not decoded yet.
 pub(crate) fn rows(image: &Value, truncate: bool, digests: bool, wants_digest: bool) -> Vec<Value> {
-    let names_at = |path: &str| -> Vec<String> {
-        image
-            .strings(path)
-            .into_iter()
-            .filter(|n| !n.starts_with("<none>"))
-            .map(familiar)
-            .collect()
-    };
-    let (tags, repo_digests) = (names_at("RepoTags"), names_at("RepoDigests"));
+    let image = client::decode(&image.to_json()).unwrap_or_default();
+    summary_rows(&image, truncate, digests, wants_digest)
+}
+
+/// Returns the familiar form of each name, without the `<none>` placeholders of old API versions.
+fn familiar_names(names: &[String]) -> Vec<String> {
+    let names = names.iter().filter(|name| !name.starts_with("<none>"));
+    names.map(|name| familiar(name)).collect()
+}
+
+/// Returns an image's rows, one per name.
+fn summary_rows(
+    image: &ImageSummary,
+    truncate: bool,
+    digests: bool,
+    wants_digest: bool,
+) -> Vec<Value> {
+    let tags = familiar_names(&image.repo_tags);
+    let repo_digests = familiar_names(&image.repo_digests);
     if tags.is_empty() && repo_digests.is_empty() {
         return vec![row(image, truncate, "<none>", "<none>", "<none>")];
     }
@@ -128,21 +139,18 @@ pub(crate) fn rows(image: &Value, truncate: bool, digests: bool, wants_digest: b
     rows
 }
 
-fn row(image: &Value, truncate: bool, repo: &str, tag: &str, digest: &str) -> Value {
-    let id = image.text("Id");
+fn row(image: &ImageSummary, truncate: bool, repo: &str, tag: &str, digest: &str) -> Value {
     let created = Timestamp {
-        seconds: image.int("Created"),
+        seconds: image.created,
         nanoseconds: 0,
     };
-    let or_unknown = |path: &str, text: String| {
-        if image.at(path).is_null() || image.int(path) == -1 {
-            "N/A".to_owned()
-        } else {
-            text
-        }
+    let or_unknown = |number: i64, text: String| match number {
+        NOT_COMPUTED => "N/A".to_owned(),
+        _ => text,
     };
+    let (size, shared) = (image.size as f64, image.shared_size as f64);
     Row::new()
-        .id(id, truncate)
+        .id(&image.id, truncate)
         .with("Repository", repo)
         .with("Tag", tag)
         .with("Digest", digest)
@@ -151,22 +159,19 @@ fn row(image: &Value, truncate: bool, repo: &str, tag: &str, digest: &str) -> Va
             format!("{} ago", units::human_duration(created.age_seconds())),
         )
         .with("CreatedAt", created.format_go_local())
-        .with("Size", units::short_size(image.float("Size")))
-        .with("VirtualSize", units::human_size(image.float("Size")))
+        .with("Size", units::short_size(size))
+        .with("VirtualSize", units::human_size(size))
         .with(
             "Containers",
-            or_unknown("Containers", image.int("Containers").to_string()),
+            or_unknown(image.containers, image.containers.to_string()),
         )
         .with(
             "SharedSize",
-            or_unknown("SharedSize", units::human_size(image.float("SharedSize"))),
+            or_unknown(image.shared_size, units::human_size(shared)),
         )
         .with(
             "UniqueSize",
-            or_unknown(
-                "SharedSize",
-                units::human_size(image.float("Size") - image.float("SharedSize")),
-            ),
+            or_unknown(image.shared_size, units::human_size(size - shared)),
         )
         .build()
 }

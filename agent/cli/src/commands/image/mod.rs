@@ -1,4 +1,4 @@
-//! Images: `image …` and the short forms.
+//! The `image` commands and their top-level aliases, such as `pull` and `rmi`.
 
 mod list;
 
@@ -21,7 +21,8 @@ use crate::output::time::Timestamp;
 use crate::output::{progress, units};
 use crate::term::prompt;
 use hyper::Method;
-use skep_images::OciLayout;
+use skep_images::{OciLayout, Platform};
+use skep_types::image::{DeleteItem, HistoryEntry, PruneResponse};
 
 const PLATFORM_FLAG: &str = ". platform list Only these platforms (os[/arch[/variant]])";
 
@@ -177,12 +178,13 @@ fn with_platforms(inv: &Invocation, query: Query, key: &str) -> Query {
 
 fn platform_json(platform: &str) -> String {
     let mut parts = platform.splitn(3, '/');
-    let os = parts.next().unwrap_or("");
-    let mut json = serde_json::json!({ "os": os, "architecture": parts.next().unwrap_or("") });
-    if let Some(variant) = parts.next() {
-        json["variant"] = variant.into();
-    }
-    json.to_string()
+    let mut next = || parts.next().unwrap_or("").to_owned();
+    let platform = Platform {
+        os: next(),
+        architecture: next(),
+        variant: next(),
+    };
+    serde_json::json!(platform).to_string()
 }
 
 fn load(inv: &Invocation) -> CliResult {
@@ -428,14 +430,15 @@ fn remove(inv: &Invocation) -> CliResult {
     let query = with_platforms(inv, query, "platforms").append_to("");
     let (mut failures, mut fatal) = (Vec::new(), false);
     for name in &inv.operands {
-        match inv
+        let path = format!("/images/{}{query}", escape_name(name));
+        let response = inv
             .client
-            .delete(&format!("/images/{}{query}", escape_name(name)))
-        {
-            Ok(response) => {
-                for item in response.elements() {
-                    let line = match item.text("Deleted") {
-                        "" => format!("Untagged: {}", item.text("Untagged")),
+            .request(Method::DELETE, &path, RequestBody::Empty);
+        match response.and_then(Response::decode::<Vec<DeleteItem>>) {
+            Ok(items) => {
+                for item in items {
+                    let line = match item.deleted.as_str() {
+                        "" => format!("Untagged: {}", item.untagged),
                         deleted => format!("Deleted: {deleted}"),
                     };
                     exit::print_line(&line)?;
@@ -473,16 +476,15 @@ const EPOCH_SECONDS: i64 = 946_684_800;
 fn history(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let (human, truncate) = (flags.bool_or("human", true), !flags.bool("no-trunc"));
-    let layers = inv.client.get(&format!(
+    let layers: Vec<HistoryEntry> = inv.client.get_as(&format!(
         "/images/{}/history",
         escape_name(&inv.operands[0])
     ))?;
     let rows: Vec<_> = layers
-        .elements()
         .iter()
         .map(|layer| {
             let created = Timestamp {
-                seconds: layer.int("Created"),
+                seconds: layer.created,
                 nanoseconds: 0,
             };
             let at = created.local_rfc3339();
@@ -491,10 +493,10 @@ fn history(inv: &Invocation) -> CliResult {
                 () if created.seconds <= EPOCH_SECONDS => "N/A".to_owned(),
                 () => format!("{} ago", units::human_duration(created.age_seconds())),
             };
-            let by = layer.text("CreatedBy").replace('\t', " ");
-            let size = layer.int("Size");
+            let by = layer.created_by.replace('\t', " ");
+            let size = layer.size;
             Row::new()
-                .id(layer.text("Id"), truncate)
+                .id(&layer.id, truncate)
                 .with("CreatedSince", since)
                 .with("CreatedAt", at)
                 .with("CreatedBy", if truncate { ellipsis(&by, 45) } else { by })
@@ -506,7 +508,7 @@ fn history(inv: &Invocation) -> CliResult {
                         size.to_string()
                     },
                 )
-                .with("Comment", layer.text("Comment"))
+                .with("Comment", layer.comment.as_str())
                 .build()
         })
         .collect();
@@ -542,21 +544,22 @@ pub(super) fn prune_unused(
     mut filters: Filters,
 ) -> CliResult<(String, f64)> {
     filters.add("dangling", if all { "false" } else { "true" });
-    let response = inv.client.post(
-        &Query::new().filters(&filters).append_to("/images/prune"),
-        None,
-    )?;
+    let path = Query::new().filters(&filters).append_to("/images/prune");
+    let response = inv
+        .client
+        .request(Method::POST, &path, RequestBody::Empty)?;
+    let response: PruneResponse = response.decode()?;
     let mut text = String::new();
-    for item in response.list("ImagesDeleted") {
-        text += &match item.text("Untagged") {
-            "" => format!("deleted: {}\n", item.text("Deleted")),
+    for item in &response.images_deleted {
+        text += &match item.untagged.as_str() {
+            "" => format!("deleted: {}\n", item.deleted),
             untagged => format!("untagged: {untagged}\n"),
         };
     }
     if !text.is_empty() {
         text.insert_str(0, "Deleted Images:\n");
     }
-    Ok((text, response.float("SpaceReclaimed")))
+    Ok((text, response.space_reclaimed as f64))
 }
 
 #[cfg(test)]
