@@ -1,7 +1,7 @@
 //! `inspect` for all object types. Prints the daemon's JSON indented, or through a template.
 
 use crate::args::command::{Arity, Command, Invocation};
-use crate::client::{RequestError, RequestResult, percent_encode};
+use crate::client::{Query, RequestError, RequestResult, percent_encode};
 use crate::json::{self, Value};
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::document_template;
@@ -104,15 +104,11 @@ fn fetch(
     suffix: &str,
     scope: Scope,
 ) -> RequestResult<(String, Scope)> {
-    let size = if inv.flags.bool("size") && prefix == "/containers/" {
-        "?size=1"
-    } else {
-        ""
-    };
-    let verbose = if inv.flags.bool("verbose") && prefix == "/networks/" {
-        "?verbose=true"
-    } else {
-        ""
+    let query = match prefix {
+        "/containers/" => Query::new().flag("size", inv.flags.bool("size")),
+        "/images/" => super::image::with_platform(inv, Query::new()),
+        "/networks/" if inv.flags.bool("verbose") => Query::new().with("verbose", "true"),
+        _ => Query::new(),
     };
     // Slashes in an image name are part of the path.
     let name = percent_encode(name)
@@ -120,7 +116,7 @@ fn fetch(
         .replace("%3A", ":")
         .replace("%40", "@");
     inv.client
-        .get_text(&format!("{prefix}{name}{suffix}{size}{verbose}"))
+        .get_text(&query.append_to(&format!("{prefix}{name}{suffix}")))
         .map(|text| (text, scope))
 }
 

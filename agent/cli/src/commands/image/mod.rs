@@ -176,6 +176,14 @@ fn with_platforms(inv: &Invocation, query: Query, key: &str) -> Query {
         })
 }
 
+/// Adds the value of a `--platform` flag that takes a single platform to the query as JSON.
+pub(super) fn with_platform(inv: &Invocation, query: Query) -> Query {
+    match inv.flags.str("platform") {
+        "" => query,
+        platform => query.with("platform", platform_json(platform)),
+    }
+}
+
 fn platform_json(platform: &str) -> String {
     let mut parts = platform.splitn(3, '/');
     let mut next = || parts.next().unwrap_or("").to_owned();
@@ -384,13 +392,7 @@ fn push(inv: &Invocation) -> CliResult {
             "latest"
         }
     };
-    let platform = match flags.str("platform") {
-        "" => String::new(),
-        platform => platform_json(platform),
-    };
-    let query = Query::new()
-        .with_nonempty("tag", tag)
-        .with_nonempty("platform", &platform);
+    let query = with_platform(inv, Query::new().with_nonempty("tag", tag));
     let path = query.append_to(&format!("/images/{}/push", escape_name(repository)));
     let login = credentials::auth_header_for_image(repository)?;
     let client = &inv.client;
@@ -476,10 +478,9 @@ const EPOCH_SECONDS: i64 = 946_684_800;
 fn history(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let (human, truncate) = (flags.bool_or("human", true), !flags.bool("no-trunc"));
-    let layers: Vec<HistoryEntry> = inv.client.get_as(&format!(
-        "/images/{}/history",
-        escape_name(&inv.operands[0])
-    ))?;
+    let path = format!("/images/{}/history", escape_name(&inv.operands[0]));
+    let path = with_platform(inv, Query::new()).append_to(&path);
+    let layers: Vec<HistoryEntry> = inv.client.get_as(&path)?;
     let rows: Vec<_> = layers
         .iter()
         .map(|layer| {
@@ -565,6 +566,60 @@ pub(super) fn prune_unused(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::args::flags::{self, FlagOrder};
+    use crate::client::{Client, host::Host};
+    use std::io::{BufRead, BufReader, Write};
+    use std::os::unix::net::UnixListener;
+
+    /// Runs a command against a mock daemon that has no images. Returns the request line that
+    /// follows the version negotiation.
+    fn request_line(name: &str, args: &[&str]) -> String {
+        let socket = std::env::temp_dir().join(format!("skep-cli-image-{}", std::process::id()));
+        let listener = UnixListener::bind(&socket).unwrap();
+        let daemon = std::thread::spawn(move || {
+            let respond = |status: &str| {
+                let (mut stream, _) = listener.accept().unwrap();
+                let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+                let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+                let response =
+                    format!("HTTP/1.1 {status}\r\nApi-Version: 1.51\r\nContent-Length: 0\r\n\r\n");
+                stream.write_all(response.as_bytes()).unwrap();
+                head[0].clone()
+            };
+            respond("200 OK");
+            respond("404 Not Found")
+        });
+        let command = COMMANDS.iter().find(|c| c.names[0] == name).unwrap();
+        let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
+        let table = flags::table(command.flags);
+        let parsed = flags::parse(&table, &args, FlagOrder::FlagsFirst, crate::opts::check);
+        let parsed = parsed.map_err(|error| error.0).unwrap();
+        let result = (command.run)(&Invocation {
+            program: "skep".to_owned(),
+            path: name.to_owned(),
+            flags: parsed.flags,
+            operands: parsed.operands,
+            client: Client::new(Host::Unix(socket.display().to_string())),
+        });
+        std::fs::remove_file(&socket).unwrap();
+        assert!(result.is_err());
+        daemon.join().unwrap()
+    }
+
+    #[test]
+    fn history_and_inspect_send_the_platform() {
+        let platform = percent_encode(r#"{"architecture":"arm64","os":"linux"}"#);
+        for (command, route) in [("image history", "history"), ("image inspect", "json")] {
+            assert_eq!(
+                request_line(command, &["a/b:1"]),
+                format!("GET /v1.51/images/a/b:1/{route} HTTP/1.1")
+            );
+            assert_eq!(
+                request_line(command, &["--platform", "linux/arm64", "a/b:1"]),
+                format!("GET /v1.51/images/a/b:1/{route}?platform={platform} HTTP/1.1")
+            );
+        }
+    }
 
     #[test]
     fn canonical_adds_the_default_registry_and_namespace() {
