@@ -1,4 +1,4 @@
-//! Images: `image …` and the short forms.
+//! The `image` commands and their top-level aliases, such as `pull` and `rmi`.
 
 mod list;
 
@@ -21,7 +21,8 @@ use crate::output::time::Timestamp;
 use crate::output::{progress, units};
 use crate::term::prompt;
 use hyper::Method;
-use skep_images::OciLayout;
+use skep_images::{OciLayout, Platform};
+use skep_types::image::{DeleteItem, HistoryEntry, PruneResponse};
 
 const PLATFORM_FLAG: &str = ". platform list Only these platforms (os[/arch[/variant]])";
 
@@ -175,14 +176,23 @@ fn with_platforms(inv: &Invocation, query: Query, key: &str) -> Query {
         })
 }
 
+/// Adds the value of a `--platform` flag that takes a single platform to the query as JSON.
+pub(super) fn with_platform(inv: &Invocation, query: Query) -> Query {
+    match inv.flags.str("platform") {
+        "" => query,
+        platform => query.with("platform", platform_json(platform)),
+    }
+}
+
 fn platform_json(platform: &str) -> String {
     let mut parts = platform.splitn(3, '/');
-    let os = parts.next().unwrap_or("");
-    let mut json = serde_json::json!({ "os": os, "architecture": parts.next().unwrap_or("") });
-    if let Some(variant) = parts.next() {
-        json["variant"] = variant.into();
-    }
-    json.to_string()
+    let mut next = || parts.next().unwrap_or("").to_owned();
+    let platform = Platform {
+        os: next(),
+        architecture: next(),
+        variant: next(),
+    };
+    serde_json::json!(platform).to_string()
 }
 
 fn load(inv: &Invocation) -> CliResult {
@@ -382,13 +392,7 @@ fn push(inv: &Invocation) -> CliResult {
             "latest"
         }
     };
-    let platform = match flags.str("platform") {
-        "" => String::new(),
-        platform => platform_json(platform),
-    };
-    let query = Query::new()
-        .with_nonempty("tag", tag)
-        .with_nonempty("platform", &platform);
+    let query = with_platform(inv, Query::new().with_nonempty("tag", tag));
     let path = query.append_to(&format!("/images/{}/push", escape_name(repository)));
     let login = credentials::auth_header_for_image(repository)?;
     let client = &inv.client;
@@ -428,14 +432,15 @@ fn remove(inv: &Invocation) -> CliResult {
     let query = with_platforms(inv, query, "platforms").append_to("");
     let (mut failures, mut fatal) = (Vec::new(), false);
     for name in &inv.operands {
-        match inv
+        let path = format!("/images/{}{query}", escape_name(name));
+        let response = inv
             .client
-            .delete(&format!("/images/{}{query}", escape_name(name)))
-        {
-            Ok(response) => {
-                for item in response.elements() {
-                    let line = match item.text("Deleted") {
-                        "" => format!("Untagged: {}", item.text("Untagged")),
+            .request(Method::DELETE, &path, RequestBody::Empty);
+        match response.and_then(Response::decode::<Vec<DeleteItem>>) {
+            Ok(items) => {
+                for item in items {
+                    let line = match item.deleted.as_str() {
+                        "" => format!("Untagged: {}", item.untagged),
                         deleted => format!("Deleted: {deleted}"),
                     };
                     exit::print_line(&line)?;
@@ -473,16 +478,14 @@ const EPOCH_SECONDS: i64 = 946_684_800;
 fn history(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let (human, truncate) = (flags.bool_or("human", true), !flags.bool("no-trunc"));
-    let layers = inv.client.get(&format!(
-        "/images/{}/history",
-        escape_name(&inv.operands[0])
-    ))?;
+    let path = format!("/images/{}/history", escape_name(&inv.operands[0]));
+    let path = with_platform(inv, Query::new()).append_to(&path);
+    let layers: Vec<HistoryEntry> = inv.client.get_as(&path)?;
     let rows: Vec<_> = layers
-        .elements()
         .iter()
         .map(|layer| {
             let created = Timestamp {
-                seconds: layer.int("Created"),
+                seconds: layer.created,
                 nanoseconds: 0,
             };
             let at = created.local_rfc3339();
@@ -491,10 +494,10 @@ fn history(inv: &Invocation) -> CliResult {
                 () if created.seconds <= EPOCH_SECONDS => "N/A".to_owned(),
                 () => format!("{} ago", units::human_duration(created.age_seconds())),
             };
-            let by = layer.text("CreatedBy").replace('\t', " ");
-            let size = layer.int("Size");
+            let by = layer.created_by.replace('\t', " ");
+            let size = layer.size;
             Row::new()
-                .id(layer.text("Id"), truncate)
+                .id(&layer.id, truncate)
                 .with("CreatedSince", since)
                 .with("CreatedAt", at)
                 .with("CreatedBy", if truncate { ellipsis(&by, 45) } else { by })
@@ -506,7 +509,7 @@ fn history(inv: &Invocation) -> CliResult {
                         size.to_string()
                     },
                 )
-                .with("Comment", layer.text("Comment"))
+                .with("Comment", layer.comment.as_str())
                 .build()
         })
         .collect();
@@ -542,26 +545,81 @@ pub(super) fn prune_unused(
     mut filters: Filters,
 ) -> CliResult<(String, f64)> {
     filters.add("dangling", if all { "false" } else { "true" });
-    let response = inv.client.post(
-        &Query::new().filters(&filters).append_to("/images/prune"),
-        None,
-    )?;
+    let path = Query::new().filters(&filters).append_to("/images/prune");
+    let response = inv
+        .client
+        .request(Method::POST, &path, RequestBody::Empty)?;
+    let response: PruneResponse = response.decode()?;
     let mut text = String::new();
-    for item in response.list("ImagesDeleted") {
-        text += &match item.text("Untagged") {
-            "" => format!("deleted: {}\n", item.text("Deleted")),
+    for item in &response.images_deleted {
+        text += &match item.untagged.as_str() {
+            "" => format!("deleted: {}\n", item.deleted),
             untagged => format!("untagged: {untagged}\n"),
         };
     }
     if !text.is_empty() {
         text.insert_str(0, "Deleted Images:\n");
     }
-    Ok((text, response.float("SpaceReclaimed")))
+    Ok((text, response.space_reclaimed as f64))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::args::flags::{self, FlagOrder};
+    use crate::client::{Client, host::Host};
+    use std::io::{BufRead, BufReader, Write};
+    use std::os::unix::net::UnixListener;
+
+    /// Runs a command against a mock daemon that has no images. Returns the request line that
+    /// follows the version negotiation.
+    fn request_line(name: &str, args: &[&str]) -> String {
+        let socket = std::env::temp_dir().join(format!("skep-cli-image-{}", std::process::id()));
+        let listener = UnixListener::bind(&socket).unwrap();
+        let daemon = std::thread::spawn(move || {
+            let respond = |status: &str| {
+                let (mut stream, _) = listener.accept().unwrap();
+                let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+                let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+                let response =
+                    format!("HTTP/1.1 {status}\r\nApi-Version: 1.51\r\nContent-Length: 0\r\n\r\n");
+                stream.write_all(response.as_bytes()).unwrap();
+                head[0].clone()
+            };
+            respond("200 OK");
+            respond("404 Not Found")
+        });
+        let command = COMMANDS.iter().find(|c| c.names[0] == name).unwrap();
+        let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
+        let table = flags::table(command.flags);
+        let parsed = flags::parse(&table, &args, FlagOrder::FlagsFirst, crate::opts::check);
+        let parsed = parsed.map_err(|error| error.0).unwrap();
+        let result = (command.run)(&Invocation {
+            program: "skep".to_owned(),
+            path: name.to_owned(),
+            flags: parsed.flags,
+            operands: parsed.operands,
+            client: Client::new(Host::Unix(socket.display().to_string())),
+        });
+        std::fs::remove_file(&socket).unwrap();
+        assert!(result.is_err());
+        daemon.join().unwrap()
+    }
+
+    #[test]
+    fn history_and_inspect_send_the_platform() {
+        let platform = percent_encode(r#"{"architecture":"arm64","os":"linux"}"#);
+        for (command, route) in [("image history", "history"), ("image inspect", "json")] {
+            assert_eq!(
+                request_line(command, &["a/b:1"]),
+                format!("GET /v1.51/images/a/b:1/{route} HTTP/1.1")
+            );
+            assert_eq!(
+                request_line(command, &["--platform", "linux/arm64", "a/b:1"]),
+                format!("GET /v1.51/images/a/b:1/{route}?platform={platform} HTTP/1.1")
+            );
+        }
+    }
 
     #[test]
     fn canonical_adds_the_default_registry_and_namespace() {
