@@ -404,7 +404,9 @@ pub fn insert_defaults(spec: &ServiceSpec) -> ServiceSpec {
     let container = &mut spec.task_template.container_spec;
     container.stop_grace_period.get_or_insert(10 * SECOND);
     container.dns_config.get_or_insert_default();
-    spec.task_template.resources.get_or_insert_default();
+    let resources = spec.task_template.resources.get_or_insert_default();
+    resources.limits.get_or_insert_default();
+    resources.reservations.get_or_insert_default();
     let policy = spec.task_template.restart_policy.get_or_insert_default();
     policy.condition.get_or_insert(RestartCondition::Any);
     policy.delay.get_or_insert(5 * SECOND);
@@ -427,6 +429,12 @@ pub fn insert_defaults(spec: &ServiceSpec) -> ServiceSpec {
         if config.monitor == 0 {
             config.monitor = 5 * SECOND;
         }
+    }
+    if spec.mode == ServiceMode::default() {
+        spec.mode.replicated = Some(ReplicatedService::default());
+    }
+    if let Some(replicated) = &mut spec.mode.replicated {
+        replicated.replicas.get_or_insert(1);
     }
     let endpoint = spec.endpoint_spec.get_or_insert_default();
     if endpoint.mode.is_empty() {

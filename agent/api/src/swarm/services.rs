@@ -1,6 +1,6 @@
 //! The `/services` routes.
 
-use super::spec::{canonicalize, port_json, spec_json, with_defaults};
+use super::spec::{canonicalize, port_json, spec_json};
 use super::{add_meta, read_state};
 use crate::http::filters::Filters;
 use crate::http::request::Call;
@@ -12,6 +12,7 @@ use skep_backend::Backend;
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply};
 use skep_control::model::{RegistryLogin, Service, ServiceSpec, UpdateStatus};
+use skep_control::request::insert_defaults;
 use skep_control::view::ServiceCounts;
 
 const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
@@ -145,7 +146,7 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
         super::redact::service(&mut service);
     }
     if call.query.flag("insertDefaults") {
-        service.spec = with_defaults(service.spec);
+        service.spec = insert_defaults(&service.spec);
     }
     Ok(response::json(&service_json(&service)))
 }

@@ -1,18 +1,12 @@
-//! Docker's JSON and default values for a service spec.
+//! Converts a service spec between the form that the cluster stores and Docker's JSON.
 
 use super::to_json;
 use crate::http::omitempty::without_empty;
 use serde_json::{Map, Value, json};
 use skep_control::model::{
-    CredentialSpec, DnsConfig, EndpointSpec, Limits, Placement, PortConfig, ReplicatedService,
-    ResourceRequirements, Resources, RestartCondition, RestartPolicy, SECOND, ServiceMode,
-    ServiceSpec, TaskSpec, UpdateConfig,
+    CredentialSpec, DnsConfig, Limits, Placement, PortConfig, ResourceRequirements, Resources,
+    ServiceSpec, TaskSpec,
 };
-
-/// Nanoseconds between the stop signal and SIGKILL.
-const STOP_GRACE_DEFAULT: i64 = 10 * SECOND;
-const RESTART_DELAY_DEFAULT: i64 = 5 * SECOND;
-const MONITOR_DEFAULT: i64 = 5 * SECOND;
 
 /// Normalizes equivalent specs to one form. Clients send back what they read, and an unchanged spec
 /// must not restart tasks.
@@ -161,63 +155,12 @@ pub(super) fn port_json(port: &PortConfig) -> Value {
     without_empty(to_json(&port))
 }
 
-/// Fills in all of Docker's defaults (`insertDefaults`).
-pub(super) fn with_defaults(mut spec: ServiceSpec) -> ServiceSpec {
-    let task = &mut spec.task_template;
-    let container = &mut task.container_spec;
-    container
-        .stop_grace_period
-        .get_or_insert(STOP_GRACE_DEFAULT);
-    container.dns_config.get_or_insert_default();
-    let resources = task
-        .resources
-        .get_or_insert_with(ResourceRequirements::default);
-    resources.limits.get_or_insert_with(Limits::default);
-    resources
-        .reservations
-        .get_or_insert_with(Resources::default);
-    let restart = task
-        .restart_policy
-        .get_or_insert_with(RestartPolicy::default);
-    restart.condition.get_or_insert(RestartCondition::Any);
-    restart.delay.get_or_insert(RESTART_DELAY_DEFAULT);
-    restart.max_attempts.get_or_insert(0);
-    task.placement.get_or_insert_with(Placement::default);
-    fill_update_defaults(&mut spec.update_config);
-    fill_update_defaults(&mut spec.rollback_config);
-    if spec.mode == ServiceMode::default() {
-        spec.mode.replicated = Some(ReplicatedService::default());
-    }
-    if let Some(replicated) = &mut spec.mode.replicated {
-        replicated.replicas.get_or_insert(1);
-    }
-    let endpoint = spec.endpoint_spec.get_or_insert_with(EndpointSpec::default);
-    if endpoint.mode.is_empty() {
-        endpoint.mode = "vip".into();
-    }
-    spec
-}
-
-fn fill_update_defaults(config: &mut Option<UpdateConfig>) {
-    let config = config.get_or_insert_with(|| UpdateConfig {
-        parallelism: 1,
-        ..UpdateConfig::default()
-    });
-    if config.failure_action.is_empty() {
-        config.failure_action = "pause".into();
-    }
-    if config.monitor == 0 {
-        config.monitor = MONITOR_DEFAULT;
-    }
-    if config.order.is_empty() {
-        config.order = "stop-first".into();
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::http::request::parse_json;
+    use skep_control::model::ReplicatedService;
+    use skep_control::request::insert_defaults;
 
     fn spec() -> ServiceSpec {
         let mut spec = ServiceSpec {
@@ -250,7 +193,7 @@ mod tests {
 
     #[test]
     fn a_spec_is_unchanged_by_a_json_round_trip() {
-        for spec in [spec(), with_defaults(spec())] {
+        for spec in [spec(), insert_defaults(&spec())] {
             let stored = canonicalize(spec);
             let read: ServiceSpec = serde_json::from_value(spec_json(&stored)).unwrap();
             assert_eq!(canonicalize(read), stored);
@@ -295,7 +238,7 @@ mod tests {
 
     #[test]
     fn defaults_match_docker() {
-        let value = spec_json(&with_defaults(spec()));
+        let value = spec_json(&insert_defaults(&spec()));
         let task = &value["TaskTemplate"];
         assert_eq!(task["ContainerSpec"]["StopGracePeriod"], 10_000_000_000_i64);
         assert_eq!(
