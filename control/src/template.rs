@@ -11,6 +11,23 @@ use crate::format::json::Value;
 use crate::model::*;
 use std::collections::BTreeMap;
 
+/// The start of every [`expansion_error`].
+const EXPANSION_ERROR_PREFIX: &str = "expanding ";
+
+/// Returns swarmkit's message for a template in `what` that could not be expanded.
+pub fn expansion_error(what: &str, cause: &str) -> String {
+    format!("{EXPANSION_ERROR_PREFIX}{what} failed: {cause}")
+}
+
+impl TaskStatus {
+    /// Returns true if the task failed with an [`expansion_error`], which may quote the template.
+    ///
+    /// In the released wire format, a node reports a task's error only as text.
+    pub fn has_expansion_error(&self) -> bool {
+        self.err.starts_with(EXPANSION_ERROR_PREFIX)
+    }
+}
+
 /// The data available to a template.
 #[derive(Clone, Debug, Default)]
 pub struct TaskContext {
@@ -120,7 +137,7 @@ impl TaskContext {
     /// expanded.
     pub fn fill(&self, spec: &mut ContainerSpec) -> Result<(), String> {
         let within =
-            |field: &'static str| move |e: String| format!("expanding {field} failed: {e}");
+            |field: &'static str| move |e: String| expansion_error(field, &e);
         let mut expander = Expander::new(self, None);
         for variable in &mut spec.env {
             expander.expand_env(variable).map_err(within("env"))?;

@@ -22,7 +22,7 @@ pub(super) fn tasks(tasks: &mut [Task]) {
         });
         task.revision = redacted.clone();
         // This error quotes a variable's template.
-        if task.status.err.starts_with("expanding ") {
+        if task.status.has_expansion_error() {
             task.status.err = "expanding a template failed".to_owned();
         }
     }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
 use skep_control::model::{ContainerSpec, FileId, FileKind, TaskId};
-use skep_control::template::{FileContext, TaskContext};
+use skep_control::template::{FileContext, TaskContext, expansion_error};
 use skep_oci::BindMount;
 use smol::channel::{Sender, bounded};
 use std::collections::{BTreeMap, BTreeSet};
@@ -295,7 +295,7 @@ fn render_files(
     let mut rendered = Vec::new();
     for (file, target, content) in targets() {
         let (noun, name) = (file.kind.noun(), file.name);
-        let failed = |e: String| Error::invalid(format!("expanding {noun} {name} failed: {e}"));
+        let failed = |e: String| Error::invalid(expansion_error(&format!("{noun} {name}"), &e));
         let data = match content.is_template {
             false => content.data.clone(),
             true => {
