@@ -97,6 +97,15 @@ impl ApiError {
         unavailable => Unavailable;
         not_leader => NotLeader;
     }
+
+    /// Returns true if the request failed only because this node is not the leader, so that it can
+    /// be sent to the next one.
+    ///
+    /// [`Kind`] is a released, exhaustive enum without a variant for [`NO_LEADER`], which leaves
+    /// the message as the only way to recognise that error.
+    pub fn is_no_leader(&self) -> bool {
+        self.kind == Kind::NotLeader || self.message == NO_LEADER
+    }
 }
 
 impl fmt::Display for ApiError {

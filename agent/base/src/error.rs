@@ -29,6 +29,9 @@ pub enum Kind {
     /// 503: currently unavailable, because there is no swarm or no quorum, or the node is locked or
     /// not a manager.
     Unavailable,
+    /// 503: the request had no effect because this node is not the swarm's leader, and can be sent
+    /// to the next leader. Other nodes see this kind as `Unavailable`.
+    NoLeader,
 }
 
 /// An error. Its message should name the input, where it failed, and how to fix it.
@@ -107,11 +110,26 @@ impl From<skep_control::engine::ApiError> for Error {
             Why::Conflict => Kind::Conflict,
             Why::Internal => Kind::Internal,
             Why::NotImplemented => Kind::NotImplemented,
+            Why::Unavailable | Why::NotLeader if error.is_no_leader() => Kind::NoLeader,
             Why::Unavailable | Why::NotLeader => Kind::Unavailable,
         };
         Self {
             kind,
             message: error.message,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skep_control::error::{ApiError, LOCKED, NO_LEADER, NOT_THE_LEADER};
+
+    #[test]
+    fn only_a_missing_leader_becomes_no_leader() {
+        let kind = |error: ApiError| Error::from(error).kind;
+        assert_eq!(kind(ApiError::unavailable(NO_LEADER)), Kind::NoLeader);
+        assert_eq!(kind(ApiError::not_leader(NOT_THE_LEADER)), Kind::NoLeader);
+        assert_eq!(kind(ApiError::unavailable(LOCKED)), Kind::Unavailable);
     }
 }

@@ -13,9 +13,9 @@ use hyper::body::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use serde_json::Value;
 use skep_backend::{Backend, Leadership, SwarmState};
-use skep_base::error::{Error, Result};
+use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
-use skep_control::error::{LOCKED, NO_LEADER, NOT_THE_LEADER};
+use skep_control::error::{LOCKED, NO_LEADER};
 use smol::future::FutureExt as _;
 use std::time::{Duration, Instant};
 
@@ -176,7 +176,7 @@ pub(super) async fn handle<B: Backend>(
             Err(error) => break error,
         }
         match handler(request.with_body(body.clone()).into_call(node.clone())).await {
-            Err(error) if !is_no_leader_error(&error) => return Err(error),
+            Err(error) if error.kind != Kind::NoLeader => return Err(error),
             Err(error) if origin.is_node() || search.is_expired().await => break error,
             Err(_) => drop(smol::Timer::after(POLL_INTERVAL).await),
             Ok(reply) => return Ok(reply),
@@ -189,11 +189,6 @@ pub(super) async fn handle<B: Backend>(
     let headers = reply.headers_mut();
     headers.insert(NOT_LEADER_HEADER, HeaderValue::from_static("true"));
     Ok(reply)
-}
-
-/// Returns whether this node lost its leadership before a request had any effect.
-fn is_no_leader_error(error: &Error) -> bool {
-    error.message == NO_LEADER || error.message.starts_with(NOT_THE_LEADER)
 }
 
 /// Sends the request to the leader. Returns `None` if this node must handle it.
@@ -267,7 +262,8 @@ pub(crate) async fn request_leader<B: Backend>(
     }
 }
 
-/// Sends a GET to the leader without waiting for an election. Returns `None` as `request_leader` does.
+/// Sends a GET to the leader without waiting for an election. Returns `None` as `request_leader`
+/// does.
 pub(crate) async fn get_from_leader<B: Backend>(
     node: &B,
     uri: &str,

@@ -15,11 +15,10 @@ use crate::metrics::Metrics;
 use block_on::block_until;
 use log_writer::LogWriter;
 use skep_backend::{Event, EventKind, EventLog};
-use skep_base::error::{Error, Kind, Result};
+use skep_base::error::{Error, Result};
 use skep_control::discovery::Routes;
 use skep_control::engine::{Effects, Engine, Input, LogKeys, Request, RequestReply, Ticket, View};
 use skep_control::model::{Event as ModelEvent, Millis, Network};
-use skep_control::request;
 use skep_control::worker::{Observation, Step};
 use skep_executor::Executor;
 use skep_network::Underlay;
@@ -311,7 +310,7 @@ impl EngineLoop {
         self.swarm.queue_key_changes(lock, rekeyed);
         for (ticket, reply) in answers {
             if let Some(reply_tx) = self.pending.remove(&ticket) {
-                let _ = reply_tx.try_send(reply.map_err(to_agent_error));
+                let _ = reply_tx.try_send(reply.map_err(Error::from));
             }
         }
         for event in events {
@@ -424,21 +423,6 @@ pub(super) fn monotonic() -> Millis {
     let at = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     let millis = i128::from(at.tv_sec) * 1000 + i128::from(at.tv_nsec) / 1_000_000;
     Millis(u64::try_from(millis).unwrap_or(0))
-}
-
-fn to_agent_error(error: request::ApiError) -> Error {
-    let kind = match error.kind {
-        request::Kind::Invalid => Kind::Invalid,
-        request::Kind::NotFound => Kind::NotFound,
-        request::Kind::Conflict => Kind::Conflict,
-        request::Kind::Internal => Kind::Internal,
-        request::Kind::NotImplemented => Kind::NotImplemented,
-        request::Kind::Unavailable | request::Kind::NotLeader => Kind::Unavailable,
-    };
-    Error {
-        kind,
-        message: error.message,
-    }
 }
 
 fn to_api_event(event: ModelEvent) -> Event {

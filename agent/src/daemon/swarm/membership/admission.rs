@@ -29,7 +29,7 @@ impl Swarm {
         match self.process_join(from, request).await {
             Ok(response) => reply.respond(response),
             Err(error) => reply.respond(JoinDecision::Refused {
-                is_transient: error.kind == Kind::Unavailable,
+                is_transient: matches!(error.kind, Kind::Unavailable | Kind::NoLeader),
                 reason: error.message,
             }),
         }
