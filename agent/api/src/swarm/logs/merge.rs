@@ -222,81 +222,108 @@ enum ReaderExit {
     Lost(Option<WallTime>, Error),
 }
 
+/// Polls the service's sources and keeps a reader running for each, until the client leaves.
 async fn follow_loop<B: Backend>(
     node: B,
     query: LogQuery,
     listing: LogSources,
     lines: Sender<Result<LogLine>>,
 ) {
-    let read = |source: LogSource, query: LogQuery, last: Option<WallTime>| {
-        skep_base::threads::spawn(forward_log(
-            node.clone(),
-            query,
-            source,
-            last,
-            lines.clone(),
-        ))
+    let mut readers = Readers {
+        node: node.clone(),
+        query: query.clone(),
+        lines: lines.clone(),
+        active: BTreeMap::new(),
+        ended: BTreeSet::new(),
     };
     let (service, mut sources) = (listing.id, listing.sources);
-    // Each reader is stored with its source as of the reader's start.
-    let mut readers: BTreeMap<String, (LogSource, Task<ReaderExit>)> = BTreeMap::new();
-    let mut ended: BTreeSet<String> = BTreeSet::new();
-    let first = sources.iter();
-    let mut to_start: Vec<(LogSource, LogQuery, Option<WallTime>)> = first
-        .map(|source| (source.clone(), query.clone(), None))
-        .collect();
-    // Tasks that start later are read from the beginning, ignoring `tail`.
-    let from_start = LogQuery {
-        tail: None,
-        ..query.clone()
-    };
+    for source in &sources {
+        readers.start(source, query.clone(), None);
+    }
     while !lines.is_closed() {
-        for (source, query, last) in to_start.drain(..) {
-            let reader = read(source.clone(), query, last);
-            readers.insert(source.container.clone(), (source, reader));
-        }
         smol::Timer::after(POLL_INTERVAL).await;
         // Without a leader, keep the previous list.
         sources = current_sources(&node, &service).await.unwrap_or(sources);
-        let listing: BTreeSet<&String> = sources.iter().map(|source| &source.container).collect();
-        ended.retain(|container| listing.contains(container));
-        if readers.len() >= SOURCES_MAX {
-            // Free the slots of finished readers whose tasks left the history. Do this only at the
-            // limit: a new leader may not know those tasks yet, and their positions would be lost.
-            readers.retain(|container, (_, reader)| {
-                let is_finished = reader.is_finished();
-                listing.contains(container) || !is_finished
+        readers.forget_unlisted(&sources);
+        readers.reconcile(&sources).await;
+    }
+}
+
+/// The readers of a followed service. Both collections are keyed by container ID.
+struct Readers<B> {
+    node: B,
+    query: LogQuery,
+    lines: Sender<Result<LogLine>>,
+    active: BTreeMap<String, Reader>,
+    /// Containers whose log was read to its end.
+    ended: BTreeSet<String>,
+}
+
+struct Reader {
+    /// Whether the container had started before the reader did. If not, the end of its log does not
+    /// mean that it has exited.
+    had_started: bool,
+    task: Task<ReaderExit>,
+}
+
+impl<B: Backend> Readers<B> {
+    fn start(&mut self, source: &LogSource, query: LogQuery, last: Option<WallTime>) {
+        let (node, lines) = (self.node.clone(), self.lines.clone());
+        let reader = Reader {
+            had_started: source.started,
+            task: skep_base::threads::spawn(forward_log(node, query, source.clone(), last, lines)),
+        };
+        self.active.insert(source.container.clone(), reader);
+    }
+
+    /// Forgets the containers whose tasks left the history.
+    fn forget_unlisted(&mut self, sources: &[LogSource]) {
+        let listed: BTreeSet<&String> = sources.iter().map(|source| &source.container).collect();
+        self.ended.retain(|container| listed.contains(container));
+        // Drop finished readers only at the limit: a new leader may not know their tasks yet, and
+        // their positions would be lost.
+        if self.active.len() >= SOURCES_MAX {
+            self.active.retain(|container, reader| {
+                listed.contains(container) || !reader.task.is_finished()
             });
         }
-        for source in &sources {
+    }
+
+    /// Starts readers for new sources, and resumes those that ended before their container did.
+    async fn reconcile(&mut self, sources: &[LogSource]) {
+        // Tasks that start later are read from the beginning, ignoring `tail`.
+        let from_start = LogQuery {
+            tail: None,
+            ..self.query.clone()
+        };
+        let mut to_start = Vec::new();
+        for source in sources {
             let container = &source.container;
-            let state = match readers.remove(container) {
-                Some((initial, reader)) if reader.is_finished() => {
-                    Some((initial.started, reader.await))
-                }
+            match self.active.remove(container) {
+                Some(reader) if reader.task.is_finished() => match reader.task.await {
+                    ReaderExit::Eof(_) if reader.had_started => {
+                        self.ended.insert(container.clone());
+                    }
+                    ReaderExit::Eof(last) | ReaderExit::Lost(last, _) => {
+                        to_start.push((source, self.query.clone(), last));
+                    }
+                },
                 Some(reader) => {
-                    readers.insert(container.clone(), reader);
-                    continue;
+                    self.active.insert(container.clone(), reader);
                 }
-                None => None,
-            };
-            match state {
-                Some((true, ReaderExit::Eof(_))) => {
-                    ended.insert(container.clone());
-                }
-                Some((_, ReaderExit::Eof(last) | ReaderExit::Lost(last, _))) => {
-                    to_start.push((source.clone(), query.clone(), last));
-                }
-                None if !ended.contains(container) && readers.len() < SOURCES_MAX => {
-                    to_start.push((source.clone(), from_start.clone(), None));
+                None if !self.ended.contains(container) && self.active.len() < SOURCES_MAX => {
+                    to_start.push((source, from_start.clone(), None));
                 }
                 None => {}
             }
         }
+        for (source, query, last) in to_start {
+            self.start(source, query, last);
+        }
     }
 }
 
-/// Forwards one container's lines. Resumes after `partial` if an earlier reader was interrupted.
+/// Forwards one container's lines. Resumes after `last` if an earlier reader was interrupted.
 async fn forward_log<B: Backend>(
     node: B,
     query: LogQuery,

@@ -125,7 +125,7 @@ fn empty_stream() -> smol::stream::Boxed<Result<Bytes>> {
 }
 
 fn malformed_error() -> Error {
-    Error::unavailable("a log that another node sent does not read")
+    Error::unavailable("another node sent a malformed log")
 }
 
 /// Removes the first complete frame from `buffer` and returns its stream number and payload.
