@@ -136,8 +136,7 @@ impl TaskContext {
     /// Returns the failing field and the cause, in swarmkit's wording. The spec is then partly
     /// expanded.
     pub fn fill(&self, spec: &mut ContainerSpec) -> Result<(), String> {
-        let within =
-            |field: &'static str| move |e: String| expansion_error(field, &e);
+        let within = |field: &'static str| move |e: String| expansion_error(field, &e);
         let mut expander = Expander::new(self, None);
         for variable in &mut spec.env {
             expander.expand_env(variable).map_err(within("env"))?;

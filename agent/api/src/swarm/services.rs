@@ -1,19 +1,20 @@
 //! The `/services` routes.
 
-use super::spec::{canonicalize, port_json, spec_json};
-use super::{add_meta, read_state};
+use super::read_state;
+use super::spec::{canonicalize, spec_json};
 use crate::http::filters::Filters;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply, empty};
 use crate::http::router::Router;
 use hyper::StatusCode;
-use serde_json::{Value, json};
+use serde_json::Value;
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply};
 use skep_control::model::{RegistryLogin, Service, ServiceSpec, UpdateStatus};
 use skep_control::request::insert_defaults;
 use skep_control::view::ServiceCounts;
+use skep_types::service::{self as types, CreateResponse, Port, UpdateResponse};
 
 const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 
@@ -43,11 +44,10 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
         if !is_trusted {
             super::redact::service(&mut service);
         }
-        let mut value = service_json(&service);
-        if let (Some(counts), Some(members)) = (counts, value.as_object_mut()) {
-            members.insert("ServiceStatus".into(), counts_json(counts));
+        types::Service {
+            service_status: counts.map(service_status),
+            ..service_body(&service)
         }
-        value
     });
     Ok(response::json_list(services))
 }
@@ -89,11 +89,11 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     match call.node.request(request).await? {
         RequestReply::Service { id, warnings: more } => {
             warnings.extend(more);
-            let value = json!({"ID": id, "Warnings": warnings});
-            Ok(response::created(&response::omit_empty(
-                value,
-                &["Warnings"],
-            )))
+            Ok(response::created(&CreateResponse {
+                id: id.to_string(),
+                warnings,
+                ..CreateResponse::default()
+            }))
         }
         other => Err(Error::internal(format!(
             "unexpected response to service create: {other:?}"
@@ -148,7 +148,7 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     if call.query.flag("insertDefaults") {
         service.spec = insert_defaults(&service.spec);
     }
-    Ok(response::json(&service_json(&service)))
+    Ok(response::json(&service_body(&service)))
 }
 
 async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -191,7 +191,7 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         warnings.extend(more);
     }
     let warnings = (!warnings.is_empty()).then_some(warnings);
-    Ok(response::json(&json!({"Warnings": warnings})))
+    Ok(response::json(&UpdateResponse { warnings }))
 }
 
 fn matches_filters(filters: &Filters, service: &Service) -> bool {
@@ -209,84 +209,69 @@ fn matches_filters(filters: &Filters, service: &Service) -> bool {
         && filters.matches_exact("runtime", "container")
 }
 
-fn counts_json(counts: ServiceCounts) -> Value {
-    json!({
-        "RunningTasks": counts.running, "DesiredTasks": counts.desired, "CompletedTasks": counts.completed,
-    })
+fn service_status(counts: ServiceCounts) -> types::ServiceStatus {
+    types::ServiceStatus {
+        completed_tasks: counts.completed,
+        desired_tasks: counts.desired,
+        running_tasks: counts.running,
+    }
 }
 
-fn service_json(service: &Service) -> Value {
-    let mut value = json!({
-        "ID": service.id,
-        "Spec": spec_json(&service.spec),
-        "Endpoint": endpoint_json(service),
-    });
-    add_meta(&mut value, &service.meta);
-    if let Some(members) = value.as_object_mut() {
-        if let Some(previous) = &service.previous_spec {
-            members.insert("PreviousSpec".into(), spec_json(previous));
-        }
-        if let Some(job) = &service.job {
-            members.insert("JobStatus".into(), super::to_json(job));
-        }
-        if let Some(status) = &service.update_status {
-            members.insert("UpdateStatus".into(), update_json(status));
-        }
+fn service_body(service: &Service) -> types::Service<Value> {
+    types::Service {
+        created_at: service.meta.created_at,
+        endpoint: endpoint(service),
+        id: service.id.to_string(),
+        job_status: service.job,
+        previous_spec: service.previous_spec.as_ref().map(spec_json),
+        service_status: None,
+        spec: spec_json(&service.spec),
+        update_status: service.update_status.as_ref().map(update_status),
+        updated_at: service.meta.updated_at,
+        version: service.meta.version,
     }
-    value
 }
 
 fn has_networks(spec: &ServiceSpec) -> bool {
     !spec.networks.is_empty() || !spec.task_template.networks.is_empty()
 }
 
-fn endpoint_json(service: &Service) -> Value {
+fn endpoint(service: &Service) -> types::Endpoint {
     let spec = service.spec.endpoint_spec.clone().unwrap_or_default();
     // A service without ports and without a VIP has an empty endpoint spec.
-    let mut desired = match spec.mode.as_str() {
-        "" | "vip" if spec.ports.is_empty() && !has_networks(&service.spec) => json!({}),
-        "" => json!({"Mode": "vip"}),
-        mode => json!({"Mode": mode}),
+    let mode = match spec.mode.as_str() {
+        "" | "vip" if spec.ports.is_empty() && !has_networks(&service.spec) => "",
+        "" => "vip",
+        mode => mode,
     };
-    let ports = |ports: &[_]| -> Value { ports.iter().map(port_json).collect() };
-    if let Some(members) = desired.as_object_mut().filter(|_| !spec.ports.is_empty()) {
-        members.insert("Ports".into(), ports(&spec.ports));
-    }
-    let mut value = json!({"Spec": desired});
-    if let Some(members) = value.as_object_mut().filter(|_| !service.ports.is_empty()) {
-        members.insert("Ports".into(), ports(&service.ports));
-    }
-    let virtual_ips = service.virtual_ips.iter().map(|address| {
-        json!({
-            "NetworkID": address.network,
-            "Addr": format!("{}/{}", address.ip, address.prefix_len),
-        })
+    let virtual_ips = service.virtual_ips.iter().map(|address| types::VirtualIp {
+        addr: format!("{}/{}", address.ip, address.prefix_len),
+        network_id: address.network.to_string(),
     });
-    let virtual_ips: Vec<Value> = virtual_ips.collect();
-    if let Some(members) = value.as_object_mut().filter(|_| !virtual_ips.is_empty()) {
-        members.insert("VirtualIPs".into(), virtual_ips.into());
+    types::Endpoint {
+        ports: service.ports.iter().map(Port::from).collect(),
+        spec: types::EndpointSpec {
+            mode: mode.to_owned(),
+            ports: spec.ports.iter().map(Port::from).collect(),
+        },
+        virtual_ips: virtual_ips.collect(),
     }
-    value
 }
 
-fn update_json(status: &UpdateStatus) -> Value {
-    let mut value = json!({
-        "State": status.state.as_str(),
-        "StartedAt": status.started_at,
-        "Message": status.message,
-    });
-    if let Some(members) = value
-        .as_object_mut()
-        .filter(|_| !status.completed_at.is_never())
-    {
-        members.insert("CompletedAt".into(), json!(status.completed_at));
+fn update_status(status: &UpdateStatus) -> types::UpdateStatus {
+    types::UpdateStatus {
+        completed_at: Some(status.completed_at).filter(|time| !time.is_never()),
+        message: status.message.clone(),
+        started_at: Some(status.started_at),
+        state: status.state.as_str().to_owned(),
     }
-    value
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::swarm::to_json;
+    use serde_json::json;
     use skep_control::model::{EndpointSpec, PortConfig, UpdateState, WallTime};
 
     fn service() -> Service {
@@ -335,7 +320,7 @@ mod tests {
     #[test]
     fn the_endpoint_shows_requested_and_allocated_ports() {
         assert_eq!(
-            service_json(&service())["Endpoint"],
+            to_json(&service_body(&service()))["Endpoint"],
             json!({
                 "Spec": {"Mode": "vip", "Ports": [
                     {"Protocol": "tcp", "TargetPort": 80, "PublishMode": "ingress"}]},
@@ -343,6 +328,19 @@ mod tests {
                     "PublishMode": "ingress"}],
             })
         );
+    }
+
+    #[test]
+    fn members_are_sent_in_alphabetical_order() {
+        let body = types::Service {
+            job_status: Some(Default::default()),
+            previous_spec: Some(json!({})),
+            service_status: Some(Default::default()),
+            update_status: Some(Default::default()),
+            ..service_body(&service())
+        };
+        let sent = serde_json::to_string(&body).unwrap();
+        assert_eq!(sent, to_json(&body).to_string());
     }
 
     #[test]
@@ -354,10 +352,14 @@ mod tests {
             message: "update in progress".into(),
             born: 0,
         };
-        assert!(update_json(&status).get("CompletedAt").is_none());
+        assert!(
+            to_json(&update_status(&status))
+                .get("CompletedAt")
+                .is_none()
+        );
         status.completed_at = WallTime(2);
         assert_eq!(
-            update_json(&status)["CompletedAt"],
+            to_json(&update_status(&status))["CompletedAt"],
             "1970-01-01T00:00:00.000000002Z"
         );
     }

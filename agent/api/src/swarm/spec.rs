@@ -4,7 +4,7 @@ use super::to_json;
 use crate::http::omitempty::without_empty;
 use serde_json::{Map, Value, json};
 use skep_control::model::{
-    CredentialSpec, DnsConfig, Limits, Placement, PortConfig, ResourceRequirements, Resources,
+    CredentialSpec, DnsConfig, Labels, Limits, Placement, ResourceRequirements, Resources,
     ServiceSpec, TaskSpec,
 };
 
@@ -57,27 +57,26 @@ pub(super) fn canonicalize(mut spec: ServiceSpec) -> ServiceSpec {
 
 /// Returns the spec with the same omissions as Docker. `Labels` is always present.
 pub(super) fn spec_json(spec: &ServiceSpec) -> Value {
-    let mut value = without_empty(to_json(spec));
+    let mut spec = spec.clone();
+    fill_task(&mut spec.task_template);
+    fill(&mut spec.task_template.runtime, "container");
+    if let Some(endpoint) = &mut spec.endpoint_spec {
+        // Traefik routes to the VIP only if the mode is explicitly `vip`.
+        fill(&mut endpoint.mode, "vip");
+        for port in &mut endpoint.ports {
+            *port = std::mem::take(port).filled_in(&Labels::new());
+        }
+    }
+    let configs = [&mut spec.update_config, &mut spec.rollback_config];
+    for config in configs.into_iter().flatten() {
+        fill(&mut config.order, "stop-first");
+        fill(&mut config.failure_action, "pause");
+    }
+    let mut value = without_empty(to_json(&spec));
     if let Some(members) = value.as_object_mut() {
         members.insert("Labels".into(), json!(spec.labels));
-        let mut task = task_json(&spec.task_template);
-        if let Some(task) = task.as_object_mut() {
-            task.entry("Runtime").or_insert_with(|| "container".into());
-        }
-        members.insert("TaskTemplate".into(), task);
-        if let Some(endpoint) = &spec.endpoint_spec {
-            // Traefik routes to the VIP only if the mode is explicitly `vip`.
-            let mode = Some(endpoint.mode.as_str()).filter(|mode| !mode.is_empty());
-            let ports: Vec<Value> = endpoint.ports.iter().map(port_json).collect();
-            let endpoint = json!({"Mode": mode.unwrap_or("vip"), "Ports": ports});
-            members.insert("EndpointSpec".into(), without_empty(endpoint));
-        }
         for name in ["UpdateConfig", "RollbackConfig"] {
             if let Some(config) = members.get_mut(name).and_then(Value::as_object_mut) {
-                config.entry("Order").or_insert_with(|| "stop-first".into());
-                config
-                    .entry("FailureAction")
-                    .or_insert_with(|| "pause".into());
                 normalize_numbers(config);
             }
         }
@@ -98,61 +97,41 @@ fn normalize_numbers(config: &mut Map<String, Value>) {
     }
 }
 
+/// Returns a task's spec with the same omissions as Docker.
 pub(super) fn task_json(task: &TaskSpec) -> Value {
-    let mut value = without_empty(to_json(task));
-    // In Swarm these are enumerations and numbers, which always have a value. The
-    // planner takes them as equal to their absence.
-    let fill = |object: Option<&mut Value>, name: &str, default: Value| {
-        if let Some(members) = object.and_then(Value::as_object_mut) {
-            members.entry(name).or_insert(default);
-        }
-    };
-    fill(value.get_mut("RestartPolicy"), "Condition", json!("any"));
-    fill(value.get_mut("RestartPolicy"), "MaxAttempts", json!(0));
-    fill(
-        value.pointer_mut("/ContainerSpec/Privileges/Seccomp"),
-        "Mode",
-        json!("default"),
-    );
-    let mounts = value.pointer_mut("/ContainerSpec/Mounts");
-    for mount in mounts.and_then(Value::as_array_mut).into_iter().flatten() {
-        fill(
-            mount.get_mut("BindOptions"),
-            "Propagation",
-            json!("rprivate"),
-        );
-    }
-    if let Some(members) = value
-        .get_mut("ContainerSpec")
-        .and_then(Value::as_object_mut)
-    {
-        members
-            .entry("Isolation")
-            .or_insert_with(|| "default".into());
-    }
-    if let Some(members) = value.as_object_mut() {
-        let empty = || json!({"Limits": {}, "Reservations": {}});
-        let resources = members.entry("Resources").or_insert_with(empty);
-        if let Some(resources) = resources.as_object_mut() {
-            resources.entry("Limits").or_insert_with(|| json!({}));
-            resources.entry("Reservations").or_insert_with(|| json!({}));
-        }
-        members.entry("Placement").or_insert_with(|| json!({}));
-    }
-    value
+    let mut task = task.clone();
+    fill_task(&mut task);
+    without_empty(to_json(&task))
 }
 
-/// Returns a published port with the default protocol and mode filled in.
-pub(super) fn port_json(port: &PortConfig) -> Value {
-    let mut port = port.clone();
-    let fill = |field: &mut String, value: &str| {
-        if field.is_empty() {
-            *field = value.to_owned();
+/// Fills in the members that Docker always sends. In Swarm, most are enumerations and numbers,
+/// which always have a value. The planner treats these values as equal to their absence.
+fn fill_task(task: &mut TaskSpec) {
+    if let Some(policy) = &mut task.restart_policy {
+        policy.condition.get_or_insert_default();
+        policy.max_attempts.get_or_insert(0);
+    }
+    let container = &mut task.container_spec;
+    let privileges = container.privileges.as_mut();
+    if let Some(seccomp) = privileges.and_then(|privileges| privileges.seccomp.as_mut()) {
+        fill(&mut seccomp.mode, "default");
+    }
+    for mount in &mut container.mounts {
+        if let Some(options) = &mut mount.bind_options {
+            fill(&mut options.propagation, "rprivate");
         }
-    };
-    fill(&mut port.protocol, "tcp");
-    fill(&mut port.publish_mode, "ingress");
-    without_empty(to_json(&port))
+    }
+    fill(&mut container.isolation, "default");
+    let resources = task.resources.get_or_insert_default();
+    resources.limits.get_or_insert_default();
+    resources.reservations.get_or_insert_default();
+    task.placement.get_or_insert_default();
+}
+
+fn fill(field: &mut String, default: &str) {
+    if field.is_empty() {
+        default.clone_into(field);
+    }
 }
 
 #[cfg(test)]

@@ -1,18 +1,21 @@
 //! The `/tasks` routes. A task is one attempt to run a service's slot.
 
-use super::spec::{port_json, task_json};
-use super::{add_meta, read_state, to_json};
+use super::spec::task_json;
+use super::{read_state, to_json};
 use crate::http::filters::Filters;
 use crate::http::omitempty::without_empty;
 use crate::http::request::{Call, Origin};
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use serde_json::{Value, json};
+use serde_json::Value;
 use skep_backend::Backend;
 use skep_base::error::Result;
 use skep_control::engine::View;
-use skep_control::model::{Network, NetworkId, NodeId, ServiceId, Task, TaskStatus};
+use skep_control::model::{
+    Driver, Labels, Network, NetworkId, NodeId, ServiceId, Task, TaskStatus,
+};
 use skep_control::plan::RevisionComparer;
+use skep_types::task as types;
 use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &[
@@ -67,12 +70,12 @@ impl TaskList {
         Self { tasks, networks }
     }
 
-    fn into_json(mut self, origin: Origin) -> impl Iterator<Item = Value> {
+    fn into_bodies(mut self, origin: Origin) -> impl Iterator<Item = types::Task<Value>> {
         if !origin.is_trusted() {
             super::redact::tasks(&mut self.tasks);
         }
         let tasks = self.tasks.into_iter();
-        tasks.map(move |task| task_object(&task, &self.networks))
+        tasks.map(move |task| task_body(&task, &self.networks))
     }
 }
 
@@ -100,7 +103,7 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
         Ok(TaskList::new(&view, tasks))
     })
     .await?;
-    Ok(response::json_list(task_list.into_json(call.origin)))
+    Ok(response::json_list(task_list.into_bodies(call.origin)))
 }
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -109,7 +112,7 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
         Ok(TaskList::new(&view, vec![view.find_task(&id)?]))
     })
     .await?;
-    Ok(response::json(&task_list.into_json(call.origin).next()))
+    Ok(response::json(&task_list.into_bodies(call.origin).next()))
 }
 
 /// The ids of the services and nodes that the filters name.
@@ -165,34 +168,25 @@ fn matches_filters(filters: &Filters, task: &Task) -> bool {
         && filters.matches_exact("runtime", "container")
 }
 
-fn task_object(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> Value {
-    let generic_resources = without_empty(to_json(&task.generic_resources));
-    let mut value = json!({
-        "ID": task.id,
-        "Labels": {},
-        "Spec": task_json(&task.revision.task),
-        "ServiceID": task.service,
-        "Slot": slot(task),
-        "NodeID": task.node.as_ref().map_or("", NodeId::as_str),
-        "Status": status_json(&task.status),
-        "DesiredState": task.desired.as_str(),
-        "NetworksAttachments": attachments(task, networks),
-        // dockerd uses the first name, and the API documentation the second.
-        "GenericResources": generic_resources,
-        "AssignedGenericResources": generic_resources,
-    });
-    if let Some(iteration) = task.revision.job {
-        value["JobIteration"] = to_json(&iteration);
+fn task_body(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> types::Task<Value> {
+    let generic_resources: Vec<_> = task.generic_resources.iter().map(Into::into).collect();
+    types::Task {
+        assigned_generic_resources: generic_resources.clone(),
+        created_at: task.meta.created_at,
+        desired_state: task.desired.as_str().to_owned(),
+        generic_resources,
+        id: task.id.to_string(),
+        job_iteration: task.revision.job,
+        labels: Labels::new(),
+        networks_attachments: attachments(task, networks),
+        node_id: task.node.as_ref().map_or("", NodeId::as_str).to_owned(),
+        service_id: task.service.to_string(),
+        slot: slot(task),
+        spec: task_json(&task.revision.task),
+        status: status_body(&task.status),
+        updated_at: task.meta.updated_at,
+        version: task.meta.version,
     }
-    add_meta(&mut value, &task.meta);
-    let optional = [
-        "Slot",
-        "NodeID",
-        "NetworksAttachments",
-        "GenericResources",
-        "AssignedGenericResources",
-    ];
-    response::omit_empty(value, &optional)
 }
 
 /// Returns the slot as Docker numbers it. Job slots start at 0, and Docker's client uses them to
@@ -204,48 +198,55 @@ fn slot(task: &Task) -> u64 {
     }
 }
 
-fn status_json(status: &TaskStatus) -> Value {
-    let container = status.container.as_ref().map(|container| {
-        json!({
-            "ContainerID": container.container,
-            "PID": container.pid,
-            "ExitCode": container.exit_code,
-        })
-    });
-    let ports: Vec<Value> = status.ports.iter().map(port_json).collect();
-    let value = json!({
-        "Timestamp": status.timestamp,
-        "State": status.state.as_str(),
-        "Message": status.message,
-        "Err": status.err,
-        "ContainerStatus": container,
-        "PortStatus": response::omit_empty(json!({"Ports": ports}), &["Ports"]),
-    });
-    let mut value = response::omit_empty(value, &["Message", "Err", "ContainerStatus"]);
-    if let Some(members) = value.as_object_mut() {
-        members.entry("PortStatus").or_insert_with(|| json!({}));
+fn status_body(status: &TaskStatus) -> types::TaskStatus {
+    let container = status.container.as_ref();
+    types::TaskStatus {
+        container_status: container.map(|container| types::ContainerStatus {
+            container_id: container.container.to_string(),
+            exit_code: container.exit_code,
+            pid: container.pid.into(),
+        }),
+        err: status.err.clone(),
+        message: status.message.clone(),
+        port_status: types::PortStatus {
+            ports: status.ports.iter().map(Into::into).collect(),
+        },
+        state: status.state.as_str().to_owned(),
+        timestamp: status.timestamp,
     }
-    value
 }
 
-/// Returns the IPAM options in Swarm's format, which differs from that of `/networks`.
-fn ipam_json(network: &Network) -> Value {
+fn network_body(network: &Network) -> types::Network {
     let ipam = &network.spec.ipam;
-    let configs = ipam.config.iter().map(|config| {
-        without_empty(json!({
-            "Subnet": config.subnet,
-            "Range": config.ip_range,
-            "Gateway": config.gateway,
-        }))
+    let configs = ipam.config.iter().map(|config| types::IpamConfig {
+        gateway: config.gateway.clone(),
+        range: config.ip_range.clone(),
+        subnet: config.subnet.clone(),
     });
-    json!({
-        "Driver": {"Name": ipam.driver},
-        "Configs": configs.collect::<Vec<Value>>(),
-    })
+    types::Network {
+        created_at: network.meta.created_at,
+        driver_state: Driver {
+            name: network.spec.driver.clone(),
+            options: network.driver_options(),
+        },
+        id: network.id.to_string(),
+        ipam_options: types::IpamOptions {
+            configs: configs.collect(),
+            driver: types::IpamDriver {
+                name: ipam.driver.clone(),
+            },
+        },
+        spec: without_empty(to_json(&network.spec)),
+        updated_at: network.meta.updated_at,
+        version: network.meta.version,
+    }
 }
 
 /// Returns the task's attachments to swarm networks. Node-local networks are omitted.
-fn attachments(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> Vec<Value> {
+fn attachments(
+    task: &Task,
+    networks: &BTreeMap<NetworkId, Network>,
+) -> Vec<types::NetworkAttachment> {
     let mut by_network: Vec<(&Network, Vec<String>)> = Vec::new();
     for address in &task.addresses {
         let Some(network) = networks.get(&address.network) else {
@@ -260,16 +261,9 @@ fn attachments(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> Vec<Valu
             None => by_network.push((network, vec![text])),
         }
     }
-    let attachment = |(network, addresses): (&Network, Vec<String>)| {
-        let mut object = json!({"ID": network.id});
-        add_meta(&mut object, &network.meta);
-        if let Some(members) = object.as_object_mut() {
-            members.insert("Spec".into(), without_empty(to_json(&network.spec)));
-            let state = json!({"Name": network.spec.driver, "Options": network.driver_options()});
-            members.insert("DriverState".into(), state);
-            members.insert("IPAMOptions".into(), ipam_json(network));
-        }
-        json!({"Network": object, "Addresses": addresses})
+    let attachment = |(network, addresses)| types::NetworkAttachment {
+        addresses,
+        network: network_body(network),
     };
     by_network.into_iter().map(attachment).collect()
 }
@@ -277,6 +271,7 @@ fn attachments(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> Vec<Valu
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
     use skep_control::model::{
         ContainerStatus, GenericResource, Meta, NamedResource, Revision, TaskState, WallTime,
         task_name,
@@ -317,7 +312,7 @@ mod tests {
 
     #[test]
     fn status_of_a_failed_task_has_the_error_and_exit_code() {
-        let value = task_object(&task(), &BTreeMap::new());
+        let value = to_json(&task_body(&task(), &BTreeMap::new()));
         assert_eq!(
             value["Status"],
             json!({
@@ -342,10 +337,18 @@ mod tests {
             }),
             discrete_resource_spec: None,
         }];
-        let value = task_object(&task, &BTreeMap::new());
+        let value = to_json(&task_body(&task, &BTreeMap::new()));
         let expected = json!([{"NamedResourceSpec": {"Kind": "gpu", "Value": "uuid-1"}}]);
         assert_eq!(value["AssignedGenericResources"], expected);
         assert_eq!(value["GenericResources"], expected);
+    }
+
+    #[test]
+    fn members_are_sent_in_alphabetical_order() {
+        let mut body = task_body(&task(), &BTreeMap::new());
+        body.networks_attachments.push(Default::default());
+        let sent = serde_json::to_string(&body).unwrap();
+        assert_eq!(sent, to_json(&body).to_string());
     }
 
     #[test]
