@@ -1,9 +1,15 @@
-//! The task listing of `service ps` and `node ps`.
+//! The task listing of `service ps`, `stack ps` and `node ps`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use serde::de::DeserializeOwned;
+use skep_control::model::WallTime;
+use skep_types::task::Task;
+
+use super::service::related::{Node, SwarmObject};
 use crate::args::command::Invocation;
-use crate::client::percent_encode;
+use crate::client::{self, percent_encode};
 use crate::json::Value;
 use crate::opts::reference::without_digest;
 use crate::output::exit::CliResult;
@@ -55,19 +61,22 @@ impl<'i> NameResolver<'i> {
 
     /// Returns a node's name, or its ID if it has no name or no longer exists.
     pub(super) fn node(&mut self, id: &str) -> String {
-        self.lookup("nodes", id, |node| match node.text("Spec.Name") {
-            "" => node.text("Description.Hostname").to_owned(),
-            name => name.to_owned(),
+        self.lookup("nodes", id, |node: Node| match node.spec.name.is_empty() {
+            true => node.description.hostname,
+            false => node.spec.name,
         })
     }
 
     pub(super) fn service(&mut self, id: &str) -> String {
-        self.lookup("services", id, |service| {
-            service.text("Spec.Name").to_owned()
-        })
+        self.lookup("services", id, |service: SwarmObject| service.spec.name)
     }
 
-    fn lookup(&mut self, kind: &'static str, id: &str, name: impl Fn(&Value) -> String) -> String {
+    fn lookup<T: DeserializeOwned + Default>(
+        &mut self,
+        kind: &'static str,
+        id: &str,
+        name: impl FnOnce(T) -> String,
+    ) -> String {
         if !self.resolve || id.is_empty() {
             return id.to_owned();
         }
@@ -77,8 +86,8 @@ impl<'i> NameResolver<'i> {
         let found = self
             .inv
             .client
-            .get(&format!("/{kind}/{}", percent_encode(id)))
-            .map(|object| name(&object));
+            .get_as(&format!("/{kind}/{}", percent_encode(id)))
+            .map(name);
         let name = found
             .ok()
             .filter(|name| !name.is_empty())
@@ -98,27 +107,33 @@ pub(super) fn capitalised(text: &str) -> String {
         .unwrap_or_default()
 }
 
-/// Prints tasks sorted by name, newest first. In a table, a slot's older tasks are indented.
+/// Returns the seconds since `time`, or 0 if it is unset.
+pub(super) fn age_seconds(time: WallTime) -> i64 {
+    let timestamp = Timestamp::parse(&time.to_string()).filter(|_| !time.is_never());
+    timestamp.map_or(0, Timestamp::age_seconds)
+}
+
+/// Like [`print_tasks`], for tasks that are not decoded yet.
 pub(super) fn print(inv: &Invocation, tasks: Vec<Value>) -> CliResult {
+    print_tasks(inv, client::decode(&Value::List(tasks).to_json())?)
+}
+
+/// Prints tasks sorted by name, newest first. In a table, a slot's older tasks are indented.
+pub(super) fn print_tasks(inv: &Invocation, tasks: Vec<Task>) -> CliResult {
     let flags = &inv.flags;
     let mut names = NameResolver::new(inv, !flags.bool("no-resolve"));
-    let mut tasks: Vec<(String, Value)> = tasks
+    let mut tasks: Vec<(String, Task)> = tasks
         .into_iter()
         .map(|task| {
-            let service = names.service(task.text("ServiceID"));
-            let name = match task.int("Slot") {
-                0 => format!("{service}.{}", task.text("NodeID")),
+            let service = names.service(&task.service_id);
+            let name = match task.slot {
+                0 => format!("{service}.{}", task.node_id),
                 slot => format!("{service}.{slot}"),
             };
             (name, task)
         })
         .collect();
-    tasks.sort_by(|(a_name, a), (b_name, b)| {
-        let created = |task: &Value| Timestamp::parse(task.text("CreatedAt"));
-        crate::output::units::natural_key(a_name)
-            .cmp(&crate::output::units::natural_key(b_name))
-            .then_with(|| created(b).cmp(&created(a)))
-    });
+    tasks.sort_by_cached_key(|(name, task)| (units::natural_key(name), Reverse(task.created_at)));
     let format = LISTING.resolve_format(flags.str("format"), flags.bool("quiet"));
     let indent = if format.starts_with("table") {
         " \\_ "
@@ -136,41 +151,27 @@ pub(super) fn print(inv: &Invocation, tasks: Vec<Value>) -> CliResult {
             name.clone()
         };
         previous.clone_from(name);
-        rows.push(row(
-            task,
-            display_name,
-            names.node(task.text("NodeID")),
-            truncate,
-        ));
+        rows.push(row(task, display_name, names.node(&task.node_id), truncate));
     }
     LISTING.print(&format, &rows)
 }
 
-fn row(task: &Value, name: String, node: String, truncate: bool) -> Value {
-    let id = task.text("ID");
-    let image = task.text("Spec.ContainerSpec.Image");
-    let since = Timestamp::parse(task.text("Status.Timestamp")).map_or(0, Timestamp::age_seconds);
-    let mut error = task.text("Status.Err").to_owned();
+fn row(task: &Task, name: String, node: String, truncate: bool) -> Value {
+    let image = &task.spec.container_spec.image;
+    let since = age_seconds(task.status.timestamp);
+    let mut error = task.status.err.clone();
     if truncate {
         error = ellipsis(&error, ERROR_WIDTH);
     }
     if !error.is_empty() {
         error = format!("\"{error}\"");
     }
-    let ports: Vec<String> = task
-        .list("Status.PortStatus.Ports")
-        .iter()
-        .map(|p| {
-            format!(
-                "*:{}->{}/{}",
-                p.int("PublishedPort"),
-                p.int("TargetPort"),
-                p.text("Protocol")
-            )
-        })
+    let ports = task.status.port_status.ports.iter();
+    let ports: Vec<String> = ports
+        .map(|p| format!("*:{}->{}/{}", p.published_port, p.target_port, p.protocol))
         .collect();
     Row::new()
-        .id(id, truncate)
+        .id(&task.id, truncate)
         .with("Name", name)
         .with(
             "Image",
@@ -181,12 +182,12 @@ fn row(task: &Value, name: String, node: String, truncate: bool) -> Value {
             },
         )
         .with("Node", node)
-        .with("DesiredState", capitalised(task.text("DesiredState")))
+        .with("DesiredState", capitalised(&task.desired_state))
         .with(
             "CurrentState",
             format!(
                 "{} {} ago",
-                capitalised(task.text("Status.State")),
+                capitalised(&task.status.state),
                 units::human_duration(since).to_lowercase()
             ),
         )
@@ -201,7 +202,7 @@ mod tests {
 
     #[test]
     fn task_row_is_truncated_and_formatted() {
-        let task = Value::parse(br#"{"ID":"abcdefghijklmnop","Spec":{"ContainerSpec":{"Image":"i:1@sha256:0"}},"DesiredState":"running","Status":{"State":"failed","Err":"task: non-zero exit (137): and more","PortStatus":{"Ports":[{"PublishedPort":1,"TargetPort":2,"Protocol":"tcp"}]}}}"#).unwrap();
+        let task = client::decode(r#"{"ID":"abcdefghijklmnop","Spec":{"ContainerSpec":{"Image":"i:1@sha256:0"}},"DesiredState":"running","Status":{"State":"failed","Err":"task: non-zero exit (137): and more","PortStatus":{"Ports":[{"PublishedPort":1,"TargetPort":2,"Protocol":"tcp"}]}}}"#).unwrap();
         let row = row(&task, "s.1".into(), "n".into(), true);
         assert_eq!(row.text("ID"), "abcdefghijkl");
         assert_eq!(row.text("Image"), "i:1");

@@ -1,13 +1,16 @@
 //! Parses the values of service flags: ports, placement preferences, secrets, resources, command
 //! lines and capabilities.
 
-use serde_json::{Value, json};
+use skep_control::model::{
+    CredentialSpec, DiscreteResource, FileTarget, GenericResource, PlacementPreference, PortConfig,
+    SpreadOver,
+};
 
 use super::mount::split_csv;
 use super::ports;
 
 /// Parses a service's `--publish` in the long or short form.
-pub(crate) fn parse_publish(text: &str) -> Result<Vec<Value>, String> {
+pub(crate) fn parse_publish(text: &str) -> Result<Vec<PortConfig>, String> {
     if text.contains('=') {
         return parse_publish_long(text).map(|port| vec![port]);
     }
@@ -23,25 +26,26 @@ pub(crate) fn parse_publish(text: &str) -> Result<Vec<Value>, String> {
                 )
             })?
         };
-        for published in first..=last {
-            let mut config = json!({
-                "Protocol": port.protocol,
-                "TargetPort": port.container,
-                "PublishedPort": published,
-                "PublishMode": "ingress",
-            });
-            // skep extension: Docker's client rejects a host IP here.
-            if !port.ip.is_empty() && port.ip != "0.0.0.0" {
-                config["HostIP"] = port.ip.as_str().into();
-            }
-            all.push(config);
-        }
+        // skep extension: Docker's client rejects a host IP here.
+        let host_ip = if port.ip == "0.0.0.0" { "" } else { &port.ip };
+        all.extend((first..=last).map(|published| PortConfig {
+            protocol: port.protocol.clone(),
+            target_port: port.container.into(),
+            published_port: published.into(),
+            publish_mode: "ingress".to_owned(),
+            host_ip: host_ip.to_owned(),
+            ..PortConfig::default()
+        }));
     }
     Ok(all)
 }
 
-fn parse_publish_long(text: &str) -> Result<Value, String> {
-    let mut port = json!({ "Protocol": "tcp", "PublishMode": "ingress" });
+fn parse_publish_long(text: &str) -> Result<PortConfig, String> {
+    let mut port = PortConfig {
+        protocol: "tcp".to_owned(),
+        publish_mode: "ingress".to_owned(),
+        ..PortConfig::default()
+    };
     let number = |name: &str, value: &str| {
         value.parse::<u16>().map_err(|_| {
             format!("invalid {name} port ({value}): value must be an integer: invalid syntax")
@@ -53,32 +57,34 @@ fn parse_publish_long(text: &str) -> Result<Value, String> {
             .filter(|(_, v)| !v.is_empty())
             .ok_or_else(|| format!("invalid field: {field}"))?;
         match key {
-            "protocol" if matches!(value, "tcp" | "udp" | "sctp") => {
-                port["Protocol"] = value.into()
-            }
+            "protocol" if matches!(value, "tcp" | "udp" | "sctp") => port.protocol = value.into(),
             "protocol" => return Err(format!("invalid protocol value '{value}'")),
-            "mode" if matches!(value, "ingress" | "host") => port["PublishMode"] = value.into(),
+            "mode" if matches!(value, "ingress" | "host") => port.publish_mode = value.into(),
             "mode" => {
                 return Err(format!(
                     "invalid publish mode value ({value}): must be either 'ingress' or 'host'"
                 ));
             }
-            "host_ip" => port["HostIP"] = value.into(),
-            "target" => port["TargetPort"] = number("target", value)?.into(),
-            "published" => port["PublishedPort"] = number("published", value)?.into(),
+            "host_ip" => port.host_ip = value.into(),
+            "target" => port.target_port = number("target", value)?.into(),
+            "published" => port.published_port = number("published", value)?.into(),
             _ => return Err(format!("invalid field key: {key}")),
         }
     }
-    if port["TargetPort"].as_u64().unwrap_or(0) == 0 {
+    if port.target_port == 0 {
         return Err("missing mandatory field 'target'".to_owned());
     }
     Ok(port)
 }
 
 /// Parses a placement preference such as `spread=node.labels.zone`.
-pub(crate) fn parse_preference(text: &str) -> Result<Value, String> {
+pub(crate) fn parse_preference(text: &str) -> Result<PlacementPreference, String> {
     match text.split_once('=') {
-        Some(("spread", label)) => Ok(json!({ "Spread": { "SpreadDescriptor": label } })),
+        Some(("spread", label)) => Ok(PlacementPreference {
+            spread: Some(SpreadOver {
+                spread_descriptor: label.to_owned(),
+            }),
+        }),
         Some((other, _)) if !other.is_empty() => Err(format!(
             "unsupported placement preference {other} (only spread is supported)"
         )),
@@ -89,18 +95,23 @@ pub(crate) fn parse_preference(text: &str) -> Result<Value, String> {
 /// The source of a `--secret` or `--config`, and its target file's settings.
 pub(crate) struct FileReference {
     pub(crate) source: String,
-    pub(crate) file: Value,
+    pub(crate) file: FileTarget,
 }
 
 /// Parses a name, or `source=…,target=…,uid=…,gid=…,mode=…`.
 pub(crate) fn parse_file_reference(text: &str) -> Result<FileReference, String> {
     let (mut source, mut target) = (String::new(), String::new());
-    let mut file = json!({ "UID": "0", "GID": "0", "Mode": 0o444 });
+    let mut file = FileTarget {
+        name: String::new(),
+        uid: "0".to_owned(),
+        gid: "0".to_owned(),
+        mode: 0o444,
+    };
     let parts = split_csv(text)?;
     if let [name] = parts.as_slice()
         && !name.contains('=')
     {
-        file["Name"] = name.as_str().into();
+        file.name.clone_from(name);
         return Ok(FileReference {
             source: name.clone(),
             file,
@@ -113,13 +124,11 @@ pub(crate) fn parse_file_reference(text: &str) -> Result<FileReference, String> 
         match key.to_lowercase().as_str() {
             "source" | "src" => source = value.to_owned(),
             "target" => target = value.to_owned(),
-            "uid" => file["UID"] = value.into(),
-            "gid" => file["GID"] = value.into(),
+            "uid" => file.uid = value.into(),
+            "gid" => file.gid = value.into(),
             "mode" => {
-                let mode = u32::from_str_radix(value, 8);
-                file["Mode"] = mode
-                    .map_err(|_| format!("invalid mode specified: {value}"))?
-                    .into();
+                file.mode = u32::from_str_radix(value, 8)
+                    .map_err(|_| format!("invalid mode specified: {value}"))?;
             }
             other => return Err(format!("invalid field in secret request: {other}")),
         }
@@ -127,23 +136,28 @@ pub(crate) fn parse_file_reference(text: &str) -> Result<FileReference, String> 
     if source.is_empty() {
         return Err("source is required".to_owned());
     }
-    file["Name"] = if target.is_empty() {
+    file.name = if target.is_empty() {
         source.clone()
     } else {
         target
-    }
-    .into();
+    };
     Ok(FileReference { source, file })
 }
 
 /// Parses `KIND=N`. Rejects named resources.
-pub(crate) fn parse_generic_resource(text: &str) -> Result<Value, String> {
+pub(crate) fn parse_generic_resource(text: &str) -> Result<GenericResource, String> {
     let (kind, value) = text
         .split_once('=')
         .filter(|(kind, value)| !kind.is_empty() && !value.is_empty())
         .ok_or_else(|| format!("invalid generic-resource format `{text}` expected `name=value`"))?;
     match value.parse::<i64>() {
-        Ok(n) if n > 0 => Ok(json!({ "DiscreteResourceSpec": { "Kind": kind, "Value": n } })),
+        Ok(value) if value > 0 => Ok(GenericResource {
+            discrete_resource_spec: Some(DiscreteResource {
+                kind: kind.to_owned(),
+                value,
+            }),
+            named_resource_spec: None,
+        }),
         _ => Err("invalid generic-resource request, Named Generic Resources is not supported for service create or update".to_owned()),
     }
 }
@@ -188,15 +202,22 @@ pub(crate) fn normalize_capability(text: &str) -> String {
 }
 
 /// Parses `config://…`, `file://…` or `registry://…`.
-pub(crate) fn parse_credential_spec(text: &str) -> Result<Value, String> {
+pub(crate) fn parse_credential_spec(text: &str) -> Result<CredentialSpec, String> {
+    let mut spec = CredentialSpec::default();
     match text.split_once("://") {
-        _ if text.is_empty() => Ok(json!({})),
-        Some(("config", value)) => Ok(json!({ "Config": value })),
-        Some(("file", value)) => Ok(json!({ "File": value })),
-        Some(("registry", value)) => Ok(json!({ "Registry": value })),
-        _ => Err("invalid credential spec: value must be prefixed with \"config://\", \"file://\", or \"registry://\""
-            .to_owned()),
+        _ if text.is_empty() => {}
+        Some(("config", value)) => spec.config = value.to_owned(),
+        Some(("file", value)) => spec.file = value.to_owned(),
+        Some(("registry", value)) => spec.registry = value.to_owned(),
+        _ => {
+            return Err(
+                "invalid credential spec: value must be prefixed with \"config://\", \
+                \"file://\", or \"registry://\""
+                    .to_owned(),
+            );
+        }
     }
+    Ok(spec)
 }
 
 #[cfg(test)]
@@ -205,16 +226,21 @@ mod tests {
 
     #[test]
     fn parses_short_and_long_publish_syntax() {
+        let port = |published_port, target_port, protocol: &str, mode: &str| PortConfig {
+            protocol: protocol.into(),
+            target_port,
+            published_port,
+            publish_mode: mode.into(),
+            ..PortConfig::default()
+        };
         assert_eq!(
             parse_publish("8080:80").unwrap(),
-            [
-                json!({"Protocol":"tcp","TargetPort":80,"PublishedPort":8080,"PublishMode":"ingress"})
-            ]
+            [port(8080, 80, "tcp", "ingress")]
         );
-        assert_eq!(parse_publish("80").unwrap()[0]["PublishedPort"], 0);
+        assert_eq!(parse_publish("80").unwrap()[0].published_port, 0);
         assert_eq!(
             parse_publish("published=53,target=5353,protocol=udp,mode=host").unwrap(),
-            [json!({"Protocol":"udp","TargetPort":5353,"PublishedPort":53,"PublishMode":"host"})]
+            [port(53, 5353, "udp", "host")]
         );
         assert_eq!(
             parse_publish("mode=host").unwrap_err(),
@@ -223,8 +249,8 @@ mod tests {
         for text in ["1.2.3.4:80:80", "published=80,target=80,host_ip=1.2.3.4"] {
             let port = &parse_publish(text).unwrap()[0];
             assert_eq!(
-                (&port["HostIP"], &port["PublishedPort"]),
-                (&json!("1.2.3.4"), &json!(80))
+                (port.host_ip.as_str(), port.published_port),
+                ("1.2.3.4", 80)
             );
         }
     }
@@ -243,11 +269,19 @@ mod tests {
     fn secrets_resources_and_capabilities() {
         let long = parse_file_reference("source=a,target=b,mode=0400").unwrap();
         assert_eq!(
-            (long.source.as_str(), &long.file["Name"], &long.file["Mode"]),
-            ("a", &json!("b"), &json!(0o400))
+            (
+                long.source.as_str(),
+                long.file.name.as_str(),
+                long.file.mode
+            ),
+            ("a", "b", 0o400)
         );
         assert_eq!(
-            parse_generic_resource("GPU=2").unwrap()["DiscreteResourceSpec"]["Value"],
+            parse_generic_resource("GPU=2")
+                .unwrap()
+                .discrete_resource_spec
+                .unwrap()
+                .value,
             2
         );
         assert_eq!(normalize_capability("net_admin"), "CAP_NET_ADMIN");

@@ -2,25 +2,24 @@
 //! stored as labels, which any client can set.
 
 use crate::args::flags::Flags;
-use crate::json::Value;
 use crate::opts::resources;
 use crate::output::exit::CliResult;
-use skep_control::model::{DEVICES_LABEL, DeviceMapping, PRIVILEGED_LABEL};
+use skep_control::model::{DEVICES_LABEL, DeviceMapping, Labels, PRIVILEGED_LABEL};
 
 /// Applies the device and privilege flags to a service's labels.
-pub(super) fn apply_labels(flags: &Flags, labels: &mut Value) -> CliResult {
+pub(super) fn apply_labels(flags: &Flags, labels: &mut Labels) -> CliResult {
     if flags.changed("privileged") {
         match flags.bool("privileged") {
-            true => labels.set(PRIVILEGED_LABEL, "true"),
+            true => labels.insert(PRIVILEGED_LABEL.to_owned(), "true".to_owned()),
             false => labels.remove(PRIVILEGED_LABEL),
-        }
+        };
     }
     let removed = flags.list("device-rm");
     let added = [flags.list("device"), flags.list("device-add")].concat();
     if removed.is_empty() && added.is_empty() {
         return Ok(());
     }
-    let before = labels.get(DEVICES_LABEL).map_or("", Value::str).to_owned();
+    let before = labels.get(DEVICES_LABEL).cloned().unwrap_or_default();
     let mut devices: Vec<&str> = before
         .split(',')
         .filter(|entry| !entry.is_empty())
@@ -37,8 +36,8 @@ pub(super) fn apply_labels(flags: &Flags, labels: &mut Value) -> CliResult {
     }
     match devices.is_empty() {
         true => labels.remove(DEVICES_LABEL),
-        false => labels.set(DEVICES_LABEL, devices.join(",")),
-    }
+        false => labels.insert(DEVICES_LABEL.to_owned(), devices.join(",")),
+    };
     Ok(())
 }
 

@@ -8,6 +8,8 @@ use crate::opts::reference::without_digest;
 use crate::output::exit::CliResult;
 use crate::output::format::{Listing, Row, short_id};
 use crate::output::units::natural_key;
+use skep_control::model::ServiceMode;
+use skep_types::service::{Port, Service};
 
 pub(crate) const FLAGS: &str = "\
 f filter filter Show only these (id=…, name=…, label=…, mode=…)
@@ -33,82 +35,77 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     let query = Query::new()
         .with("status", "true")
         .filters(&Filters::parse(flags.list("filter"))?);
-    let services = inv.client.get(&query.append_to("/services"))?;
-    print(inv, &services)
+    print(inv, inv.client.get_as(&query.append_to("/services"))?)
 }
 
 /// Prints services and their task counts according to the format flags.
-pub(crate) fn print(inv: &Invocation, services: &Value) -> CliResult {
+pub(crate) fn print(inv: &Invocation, mut services: Vec<Service>) -> CliResult {
     let flags = &inv.flags;
-    let mut rows: Vec<Value> = services.elements().iter().map(row).collect();
-    rows.sort_by_cached_key(|row| natural_key(row.text("Name")));
+    services.sort_by_cached_key(|service| natural_key(&service.spec.name));
+    let rows: Vec<Value> = services.iter().map(row).collect();
     LISTING.print(
         &LISTING.resolve_format(flags.str("format"), flags.bool("quiet")),
         &rows,
     )
 }
 
-fn row(service: &Value) -> Value {
+fn row(service: &Service) -> Value {
+    let spec = &service.spec;
     Row::new()
-        .with("ID", short_id(service.text("ID")))
-        .with("Name", service.text("Spec.Name"))
-        .with("Mode", mode(service))
+        .with("ID", short_id(&service.id))
+        .with("Name", spec.name.as_str())
+        .with("Mode", mode_name(&spec.mode))
         .with("Replicas", replicas(service))
         .with(
             "Image",
-            without_digest(service.text("Spec.TaskTemplate.ContainerSpec.Image")),
+            without_digest(&spec.task_template.container_spec.image),
         )
-        .with("Ports", ports(service.list("Endpoint.Ports")))
+        .with("Ports", ports(&service.endpoint.ports))
         .build()
 }
 
-fn mode(service: &Value) -> &'static str {
-    let is = |name: &str| !service.at("Spec.Mode").at(name).is_null();
-    match () {
-        () if is("Global") => "global",
-        () if is("Replicated") => "replicated",
-        () if is("ReplicatedJob") => "replicated job",
-        () if is("GlobalJob") => "global job",
-        () => "",
+fn mode_name(mode: &ServiceMode) -> &'static str {
+    match mode {
+        _ if mode.global.is_some() => "global",
+        _ if mode.replicated.is_some() => "replicated",
+        _ if mode.replicated_job.is_some() => "replicated job",
+        _ if mode.global_job.is_some() => "global job",
+        _ => "",
     }
 }
 
-fn replicas(service: &Value) -> String {
-    let status = service.at("ServiceStatus");
-    let (running, desired) = (status.int("RunningTasks"), status.int("DesiredTasks"));
-    let completed = status.int("CompletedTasks");
-    match mode(service) {
-        "replicated job" => {
-            let total = service.int("Spec.Mode.ReplicatedJob.TotalCompletions");
-            format!("{running}/{desired} ({completed}/{total} completed)")
-        }
-        "global job" => format!(
-            "{running}/{desired} ({completed}/{} completed)",
-            desired + completed
-        ),
-        "replicated" if service.int("Spec.TaskTemplate.Placement.MaxReplicas") > 0 => {
-            let max = service.int("Spec.TaskTemplate.Placement.MaxReplicas");
-            format!("{running}/{desired} (max {max} per node)")
-        }
-        _ => format!("{running}/{desired}"),
+fn replicas(service: &Service) -> String {
+    let status = service.service_status.unwrap_or_default();
+    let (running, desired) = (status.running_tasks, status.desired_tasks);
+    let completed = status.completed_tasks;
+    let mode = &service.spec.mode;
+    let placement = service.spec.task_template.placement.as_ref();
+    let max = placement.map_or(0, |placement| placement.max_replicas);
+    if let Some(job) = &mode.replicated_job {
+        let total = job.total_completions.unwrap_or(0);
+        format!("{running}/{desired} ({completed}/{total} completed)")
+    } else if mode.global_job.is_some() {
+        let total = desired.saturating_add(completed);
+        format!("{running}/{desired} ({completed}/{total} completed)")
+    } else if mode.replicated.is_some() && max > 0 {
+        format!("{running}/{desired} (max {max} per node)")
+    } else {
+        format!("{running}/{desired}")
     }
 }
 
 /// Formats the ingress ports, merging consecutive ports into ranges.
-fn ports(ports: &[Value]) -> String {
+fn ports(ports: &[Port]) -> String {
     let mut ports: Vec<((&str, &str), i64, i64)> = ports
         .iter()
-        .filter(|p| p.text("PublishMode") == "ingress")
-        .map(|p| {
-            let host = match p.text("HostIP") {
+        .filter(|port| port.publish_mode == "ingress")
+        .map(|port| {
+            let host = match port.host_ip.as_str() {
                 "" => "*",
                 host => host,
             };
-            (
-                (p.text("Protocol"), host),
-                p.int("PublishedPort"),
-                p.int("TargetPort"),
-            )
+            let key = (port.protocol.as_str(), host);
+            (key, port.published_port.into(), port.target_port.into())
         })
         .collect();
     ports.sort_unstable();
@@ -152,9 +149,9 @@ mod tests {
 
     #[test]
     fn ports_and_replicas() {
-        let v = Value::parse(br#"[{"Protocol":"tcp","PublishedPort":80,"TargetPort":8080,"PublishMode":"ingress"},{"Protocol":"tcp","PublishedPort":81,"TargetPort":8081,"PublishMode":"ingress"},{"Protocol":"udp","PublishedPort":53,"TargetPort":53,"PublishMode":"ingress"},{"Protocol":"tcp","PublishedPort":9,"TargetPort":9,"PublishMode":"host"}]"#).unwrap();
-        assert_eq!(ports(v.elements()), "*:80-81->8080-8081/tcp, *:53->53/udp");
-        let s = Value::parse(br#"{"Spec":{"Mode":{"Replicated":{}},"TaskTemplate":{"Placement":{"MaxReplicas":2}}},"ServiceStatus":{"RunningTasks":1,"DesiredTasks":3}}"#).unwrap();
+        let v: Vec<Port> = crate::client::decode(r#"[{"Protocol":"tcp","PublishedPort":80,"TargetPort":8080,"PublishMode":"ingress"},{"Protocol":"tcp","PublishedPort":81,"TargetPort":8081,"PublishMode":"ingress"},{"Protocol":"udp","PublishedPort":53,"TargetPort":53,"PublishMode":"ingress"},{"Protocol":"tcp","PublishedPort":9,"TargetPort":9,"PublishMode":"host"}]"#).unwrap();
+        assert_eq!(ports(&v), "*:80-81->8080-8081/tcp, *:53->53/udp");
+        let s = crate::client::decode(r#"{"Spec":{"Mode":{"Replicated":{}},"TaskTemplate":{"Placement":{"MaxReplicas":2}}},"ServiceStatus":{"RunningTasks":1,"DesiredTasks":3}}"#).unwrap();
         assert_eq!(replicas(&s), "1/3 (max 2 per node)");
     }
 }

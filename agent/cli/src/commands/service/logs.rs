@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
 use hyper::Method;
+use skep_types::service::Service;
+use skep_types::task::Task;
 
 use super::target::path;
 use crate::args::command::Invocation;
-use crate::client::{RequestBody, Response, percent_encode, stdcopy};
+use crate::client::{RequestBody, percent_encode, stdcopy};
 use crate::commands::container::logs_query;
 use crate::commands::task::NameResolver;
 use crate::output::exit::{CliResult, Exit};
@@ -30,37 +32,11 @@ const LINE_BYTES_MAX: usize = 1024 * 1024;
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let name = &inv.operands[0];
-    let (tty, width, logs) = match inv.client.get(&path(name, "")) {
-        Ok(service) => {
-            let replicas = service.int("Spec.Mode.Replicated.Replicas");
-            let width = if service.at("Spec.Mode.Replicated").is_null() {
-                1
-            } else {
-                digits(replicas)
-            };
-            (
-                service.bool("Spec.TaskTemplate.ContainerSpec.TTY"),
-                width,
-                path(name, "/logs"),
-            )
-        }
-        Err(error) if error.is_not_found() => {
-            let task = inv
-                .client
-                .get(&format!("/tasks/{}", percent_encode(name)))
-                .map_err(|error| match error.is_not_found() {
-                    true => Exit::failure(format!("no such task or service: {name}")),
-                    false => error.into(),
-                })?;
-            let tty = task.bool("Spec.ContainerSpec.TTY");
-            (
-                tty,
-                digits(task.int("Slot")),
-                format!("/tasks/{}/logs", percent_encode(name)),
-            )
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let LogTarget {
+        path,
+        tty,
+        slot_width,
+    } = LogTarget::find(inv, name)?;
     let raw = flags.bool("raw");
     if tty && !raw {
         return Err(Exit::failure("tty service logs only supported with --raw"));
@@ -69,34 +45,78 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     let query = logs_query(inv, flags.bool("details") || !raw)?;
     let mut response =
         inv.client
-            .request(Method::GET, &query.append_to(&logs), RequestBody::Empty)?;
+            .request(Method::GET, &query.append_to(&path), RequestBody::Empty)?;
     let (mut out, mut err) = (io::stdout().lock(), io::stderr().lock());
     match (tty, raw) {
         (true, _) => stdcopy::copy(&mut response, &mut out)?,
         (false, true) => stdcopy::demultiplex(&mut response, &mut out, &mut err)?,
-        (false, false) => copy_labelled(inv, &mut response, width, &mut out, &mut err)?,
+        (false, false) => {
+            let mut labeler = LineLabeler {
+                inv,
+                names: NameResolver::new(inv, !flags.bool("no-resolve")),
+                slot_width,
+                cache: BTreeMap::new(),
+            };
+            copy_labelled(&mut response, &mut out, &mut err, |line| {
+                labeler.label_line(line)
+            })?;
+        }
     }
     Ok(())
 }
 
-fn digits(n: i64) -> usize {
+/// The service or task whose logs are shown.
+struct LogTarget {
+    /// The API path of the logs.
+    path: String,
+    tty: bool,
+    /// Digits of the highest slot number, for aligning the labels.
+    slot_width: usize,
+}
+
+impl LogTarget {
+    fn find(inv: &Invocation, name: &str) -> CliResult<Self> {
+        match inv.client.get_as::<Service>(&path(name, "")) {
+            Ok(Service { spec, .. }) => {
+                let replicas = spec.mode.replicated.and_then(|mode| mode.replicas);
+                return Ok(Self {
+                    path: path(name, "/logs"),
+                    tty: spec.task_template.container_spec.tty,
+                    slot_width: digits(replicas.unwrap_or(0)),
+                });
+            }
+            Err(error) if error.is_not_found() => {}
+            Err(error) => return Err(error.into()),
+        }
+        match inv.client.get_as::<Task>(&task_path(name)) {
+            Ok(task) => Ok(Self {
+                path: task_path(name) + "/logs",
+                tty: task.spec.container_spec.tty,
+                slot_width: digits(task.slot),
+            }),
+            Err(error) if error.is_not_found() => {
+                Err(Exit::failure(format!("no such task or service: {name}")))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn task_path(id: &str) -> String {
+    format!("/tasks/{}", percent_encode(id))
+}
+
+fn digits(n: u64) -> usize {
     n.to_string().len()
 }
 
-/// Copies log lines, prefixing each with its task's name.
+/// Copies log frames, each of which holds one line, and rewrites each line with `label`.
 fn copy_labelled(
-    inv: &Invocation,
-    response: &mut Response,
-    width: usize,
+    response: &mut impl Read,
     out: &mut impl Write,
     err: &mut impl Write,
+    mut label: impl FnMut(&[u8]) -> CliResult<Vec<u8>>,
 ) -> CliResult {
-    let mut labels = LineLabeler {
-        inv,
-        names: NameResolver::new(inv, !inv.flags.bool("no-resolve")),
-        width,
-        cache: BTreeMap::new(),
-    };
     while let Some(frame) = stdcopy::next_frame(response)? {
         let mut line = Vec::new();
         response
@@ -109,7 +129,7 @@ fn copy_labelled(
                 "error from daemon in stream: {text}"
             )));
         }
-        let labelled = labels.label_line(&line)?;
+        let labelled = label(&line)?;
         if frame.stream == 2 {
             err.write_all(&labelled)?;
             err.flush()?;
@@ -124,7 +144,7 @@ fn copy_labelled(
 struct LineLabeler<'i> {
     inv: &'i Invocation,
     names: NameResolver<'i>,
-    width: usize,
+    slot_width: usize,
     cache: BTreeMap<(String, String, String), String>,
 }
 
@@ -177,25 +197,18 @@ impl LineLabeler<'_> {
         }
         let (node, service, task) = &key;
         let flags = &self.inv.flags;
-        let task_json = self
-            .inv
-            .client
-            .get(&format!("/tasks/{}", percent_encode(task)))?;
-        let slot = task_json.int("Slot");
+        let Task { id, slot, .. } = self.inv.client.get_as::<Task>(&task_path(task))?;
         let mut label = format!("{}.{slot}", self.names.service(service));
         if !flags.bool("no-task-ids") {
-            let id = task_json.text("ID");
-            label += &format!(
-                ".{}",
-                if flags.bool("no-trunc") {
-                    id.to_owned()
-                } else {
-                    short_id(id)
-                }
-            );
+            label.push('.');
+            label += &if flags.bool("no-trunc") {
+                id
+            } else {
+                short_id(&id)
+            };
         }
         label += &format!("@{}", self.names.node(node));
-        label += &" ".repeat(self.width.saturating_sub(digits(slot)));
+        label += &" ".repeat(self.slot_width.saturating_sub(digits(slot)));
         self.cache.insert(key, label.clone());
         Ok(label)
     }

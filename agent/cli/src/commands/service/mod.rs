@@ -1,16 +1,19 @@
 //! The `service` commands and their shared code.
 //!
 //! `create` and `update` convert flags to a spec: `flags` defines them, `spec` sets the scalar
-//! fields, `lists` the list fields, and `hardware` the settings that Docker's API has no field for.
-//! `progress` then waits for the service to converge.
+//! fields, `update_lists` the list fields, and `devices` the settings that Docker's API has no
+//! field for. `document` turns the result into a request body, and `progress` then waits for the
+//! service to converge.
 
 mod create;
 mod devices;
+mod document;
 mod flags;
 mod list;
 mod logs;
 mod pretty;
 mod progress;
+pub(super) mod related;
 mod screen;
 mod spec;
 pub(super) mod target;
@@ -21,11 +24,11 @@ use super::{inspect, task};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::Query;
 use crate::client::filters::Filters;
-use crate::json::Value;
 use crate::output::exit::{self, CliResult, Exit};
 pub(super) use list::{FLAGS as LIST_FLAGS, print};
 pub(super) use progress::{Interrupt, is_terminal, wait};
 use skep_control::model::SCALED_PREFIX;
+use skep_types::service::Service;
 pub(super) use spec::pin_image;
 use target::path;
 
@@ -124,13 +127,13 @@ fn ps(inv: &Invocation) -> CliResult {
     // `self` in a node filter is this node.
     let nodes: Vec<String> = filters.get("node").to_vec();
     if nodes.iter().any(|n| n == "self") {
-        let info = inv.client.get("/info")?;
+        let info: related::Info = inv.client.get_as("/info")?;
         filters.remove("node");
         for node in nodes {
             filters.add(
                 "node",
                 if node == "self" {
-                    info.text("Swarm.NodeID").to_owned()
+                    info.swarm.node_id.clone()
                 } else {
                     node
                 },
@@ -139,8 +142,8 @@ fn ps(inv: &Invocation) -> CliResult {
     }
     let tasks = inv
         .client
-        .get(&Query::new().filters(&filters).append_to("/tasks"))?;
-    task::print(inv, tasks.elements().to_vec())?;
+        .get_as(&Query::new().filters(&filters).append_to("/tasks"))?;
+    task::print_tasks(inv, tasks)?;
     notes.iter().for_each(|note| exit::warn(note));
     Exit::from_failures(missing)
 }
@@ -148,47 +151,35 @@ fn ps(inv: &Invocation) -> CliResult {
 /// Builds the task filter for services given by ID, name or ID prefix. Also returns an error line
 /// for each unknown service and the status notes of the others.
 fn tasks_filter(inv: &Invocation) -> CliResult<(Filters, Vec<String>, Vec<String>)> {
-    let filter_by = |key: &str| -> CliResult<Value> {
+    let filter_by = |key: &str| -> CliResult<Vec<Service>> {
         let mut filters = Filters::default();
         inv.operands
             .iter()
             .for_each(|name| filters.add(key, name.as_str()));
         Ok(inv
             .client
-            .get(&Query::new().filters(&filters).append_to("/services"))?)
+            .get_as(&Query::new().filters(&filters).append_to("/services"))?)
     };
     let (by_id, by_name) = (filter_by("id")?, filter_by("name")?);
     let mut filters = Filters::parse(inv.flags.list("filter"))?;
     let (mut missing, mut notes, mut found) = (Vec::new(), Vec::new(), 0);
     for name in &inv.operands {
-        let find_exact = |path: &str, services: &Value| {
-            services
-                .elements()
-                .iter()
-                .find(|s| s.text(path) == name)
-                .map(|s| s.text("ID").to_owned())
-        };
-        let exact = find_exact("ID", &by_id).or_else(|| find_exact("Spec.Name", &by_name));
-        let mut prefixed = by_id
-            .elements()
-            .iter()
-            .filter(|s| s.text("ID").starts_with(name.as_str()));
-        let id = match (exact, prefixed.next(), prefixed.next()) {
-            (Some(id), ..) => Some(id),
+        let exact = by_id.iter().find(|service| service.id == *name);
+        let exact = exact.or_else(|| by_name.iter().find(|service| service.spec.name == *name));
+        let mut prefixed = by_id.iter().filter(|service| service.id.starts_with(name));
+        let service = match (exact, prefixed.next(), prefixed.next()) {
+            (Some(service), ..) => Some(service),
             (None, Some(_), Some(_)) => {
                 return Err(Exit::failure(
                     "multiple services found with provided prefix: ".to_owned() + name,
                 ));
             }
-            (None, Some(only), None) => Some(only.text("ID").to_owned()),
-            (None, None, _) => None,
+            (None, only, _) => only,
         };
-        match id {
-            Some(id) => {
-                let mut all = by_id.elements().iter().chain(by_name.elements());
-                let service = all.find(|service| service.text("ID") == id);
-                notes.extend(service.into_iter().flat_map(status_notes));
-                filters.add("service", id);
+        match service {
+            Some(service) => {
+                notes.extend(status_notes(service));
+                filters.add("service", service.id.as_str());
                 found += 1;
             }
             None => missing.push(format!("no such service: {name}")),
@@ -202,13 +193,15 @@ fn tasks_filter(inv: &Invocation) -> CliResult<(Filters, Vec<String>, Vec<String
 
 /// Returns notes that the task list does not show: the status of an update that has not completed
 /// normally, and the reason for the last autoscaling step.
-fn status_notes(service: &Value) -> Vec<String> {
-    let name = service.text("Spec.Name");
-    let message = service.text("UpdateStatus.Message");
+fn status_notes(service: &Service) -> Vec<String> {
+    let Some(status) = &service.update_status else {
+        return Vec::new();
+    };
+    let (name, message) = (&service.spec.name, &status.message);
     let at = message.find(SCALED_PREFIX).unwrap_or(message.len());
     let (update, scaled) = message.split_at(at);
     let mut notes = Vec::new();
-    if !matches!(service.text("UpdateStatus.State"), "" | "completed") {
+    if !matches!(status.state.as_str(), "" | "completed") {
         notes.push(format!("{name}: {}", update.trim_end_matches("; ")));
     }
     if !scaled.is_empty() {
@@ -224,13 +217,13 @@ mod tests {
     #[test]
     fn notes_report_unfinished_updates_and_autoscaling() {
         let notes = |state: &str, message: &str| {
-            let mut service = Value::Null;
-            service.at_mut("Spec").set("Name", "web");
-            service.at_mut("UpdateStatus").set("State", state);
-            service.at_mut("UpdateStatus").set("Message", message);
+            let mut service: Service = Service::default();
+            service.spec.name = "web".into();
+            let status = service.update_status.get_or_insert_default();
+            (status.state, status.message) = (state.into(), message.into());
             status_notes(&service)
         };
-        assert!(status_notes(&Value::Null).is_empty());
+        assert!(status_notes(&Service::default()).is_empty());
         assert!(notes("completed", "update completed").is_empty());
         let paused = "update paused due to failure or early termination of task t1";
         assert_eq!(notes("paused", paused), [format!("web: {paused}")]);

@@ -1,19 +1,24 @@
 //! `service inspect`, as JSON or with `--pretty`.
 
+use super::related::Network;
+use super::spec::RATIO_SCALE;
 use super::target::path;
 use crate::args::command::Invocation;
 use crate::client::{RequestError, RequestResult};
-use crate::commands::inspect;
-use crate::json::Value;
+use crate::commands::{inspect, task};
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::template::Scope;
-use crate::output::time::Timestamp;
 use crate::output::units;
+use skep_control::model::{
+    ContainerSpec, Driver, FileKind, HealthConfig, Placement, ResourceRequirements, ServiceMode,
+    UpdateConfig, WallTime,
+};
+use skep_types::service::{Port, Service, UpdateStatus};
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
     if !inv.flags.bool("pretty") {
         return inspect::print_each(inv, &inv.operands, |name| {
-            fetch_service(inv, name, |url| inv.client.get_text(url))
+            fetch_service(name, |url| inv.client.get_text(url))
                 .map(|text| (text, Scope::typed_document()))
         });
     }
@@ -25,16 +30,11 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     // Print only at the end, so that an unknown name produces no partial output.
     let mut page = String::new();
     for name in &inv.operands {
-        let service = fetch_service(inv, name, |url| inv.client.get(url))?;
-        let networks: Vec<String> = service
-            .list("Spec.TaskTemplate.Networks")
-            .iter()
-            .filter_map(|n| {
-                inv.client
-                    .get(&format!("/networks/{}", n.text("Target")))
-                    .ok()
-            })
-            .map(|network| network.text("Name").to_owned())
+        let service: Service = fetch_service(name, |url| inv.client.get_as(url))?;
+        let attachments = service.spec.task_template.networks.iter();
+        let networks: Vec<String> = attachments
+            .map(|attachment| format!("/networks/{}", attachment.target))
+            .filter_map(|url| Some(inv.client.get_as::<Network>(&url).ok()?.name))
             .collect();
         page += &render(&service, &networks);
     }
@@ -42,11 +42,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
 }
 
 /// Fetches a service with the daemon's defaults filled in.
-fn fetch_service<T>(
-    _inv: &Invocation,
-    name: &str,
-    get: impl Fn(&str) -> RequestResult<T>,
-) -> RequestResult<T> {
+fn fetch_service<T>(name: &str, get: impl Fn(&str) -> RequestResult<T>) -> RequestResult<T> {
     get(&path(name, "?insertDefaults=true")).map_err(|error| match error.is_not_found() {
         true => RequestError {
             status: None,
@@ -56,9 +52,8 @@ fn fetch_service<T>(
     })
 }
 
-fn ago(timestamp: &str) -> String {
-    let seconds = Timestamp::parse(timestamp).map_or(0, Timestamp::age_seconds);
-    format!("{} ago", units::human_duration(seconds))
+fn ago(time: WallTime) -> String {
+    format!("{} ago", units::human_duration(task::age_seconds(time)))
 }
 
 /// The `--pretty` output being built.
@@ -82,16 +77,14 @@ impl Page {
     }
 }
 
-fn render(service: &Value, networks: &[String]) -> String {
-    let spec = service.at("Spec");
+fn render(service: &Service, networks: &[String]) -> String {
+    let (spec, task) = (&service.spec, &service.spec.task_template);
     let mut page = Page("\n".to_owned());
-    page.line("ID:\t\t", service.text("ID"));
-    page.line("Name:\t\t", spec.text("Name"));
-    let labels = spec.sorted("Labels");
-    if !labels.is_empty() {
+    page.line("ID:\t\t", &service.id);
+    page.line("Name:\t\t", &spec.name);
+    if !spec.labels.is_empty() {
         page.title("Labels:");
-        for (key, value) in labels {
-            let value = value.str();
+        for (key, value) in &spec.labels {
             page.title(&if value.is_empty() {
                 format!(" {key}")
             } else {
@@ -99,248 +92,239 @@ fn render(service: &Value, networks: &[String]) -> String {
             });
         }
     }
-    write_mode(&mut page, spec.at("Mode"));
-    write_update_status(&mut page, service.at("UpdateStatus"));
-    write_placement(&mut page, spec.at("TaskTemplate.Placement"));
-    write_update_config(
-        &mut page,
-        spec.at("UpdateConfig"),
-        "UpdateConfig:",
-        "Update order:      ",
-    );
-    write_update_config(
-        &mut page,
-        spec.at("RollbackConfig"),
-        "RollbackConfig:",
-        "Rollback order:    ",
-    );
-    write_container(&mut page, spec.at("TaskTemplate.ContainerSpec"));
-    write_log_driver(&mut page, spec.at("TaskTemplate.LogDriver"));
-    write_resources(&mut page, spec.at("TaskTemplate.Resources"));
+    write_mode(&mut page, &spec.mode);
+    if let Some(status) = &service.update_status {
+        write_update_status(&mut page, status);
+    }
+    page.title("Placement:");
+    if let Some(placement) = &task.placement {
+        write_placement(&mut page, placement);
+    }
+    if let Some(config) = &spec.update_config {
+        write_update_config(&mut page, config, "UpdateConfig:", "Update order:      ");
+    }
+    if let Some(config) = &spec.rollback_config {
+        write_update_config(&mut page, config, "RollbackConfig:", "Rollback order:    ");
+    }
+    write_container(&mut page, &task.container_spec);
+    if let Some(driver) = &task.log_driver {
+        write_log_driver(&mut page, driver);
+    }
+    if let Some(resources) = &task.resources {
+        write_resources(&mut page, resources);
+    }
     if !networks.is_empty() {
         page.title(&format!("Networks: {} ", networks.join(" ")));
     }
-    let mode = match spec.text("EndpointSpec.Mode") {
-        "" => service.text("Endpoint.Spec.Mode"),
-        mode => mode,
+    let mode = match &spec.endpoint_spec {
+        Some(endpoint) if !endpoint.mode.is_empty() => &endpoint.mode,
+        _ => &service.endpoint.spec.mode,
     };
     page.line("Endpoint Mode:\t", mode);
-    write_ports(&mut page, service.list("Endpoint.Ports"));
-    write_health(&mut page, spec.at("TaskTemplate.ContainerSpec.Healthcheck"));
+    write_ports(&mut page, &service.endpoint.ports);
+    if let Some(health) = &task.container_spec.healthcheck {
+        write_health(&mut page, health);
+    }
     // Each row of a listing ends with an extra newline.
     page.0.push('\n');
     page.0
 }
 
-fn write_mode(page: &mut Page, mode: &Value) {
-    if !mode.at("Global").is_null() {
+fn write_mode(page: &mut Page, mode: &ServiceMode) {
+    if mode.global.is_some() {
         page.title("Service Mode:\tGlobal");
-    } else if !mode.at("Replicated").is_null() {
+    } else if let Some(replicated) = &mode.replicated {
         page.title("Service Mode:\tReplicated");
-        if !mode.at("Replicated.Replicas").is_null() {
-            page.line(" Replicas:\t", mode.int("Replicated.Replicas"));
+        if let Some(replicas) = replicated.replicas {
+            page.line(" Replicas:\t", replicas);
         }
     } else {
         page.title("Service Mode:");
     }
 }
 
-fn write_update_status(page: &mut Page, status: &Value) {
-    if status.text("State").is_empty() {
+fn write_update_status(page: &mut Page, status: &UpdateStatus) {
+    if status.state.is_empty() {
         return;
     }
     page.title("UpdateStatus:");
-    page.line(" State:\t\t", status.text("State"));
-    if !status.text("StartedAt").is_empty() {
-        page.line(" Started:\t", ago(status.text("StartedAt")));
+    page.line(" State:\t\t", &status.state);
+    if let Some(time) = status.started_at {
+        page.line(" Started:\t", ago(time));
     }
-    if status.text("State") == "completed" && !status.text("CompletedAt").is_empty() {
-        page.line(" Completed:\t", ago(status.text("CompletedAt")));
+    if let Some(time) = status.completed_at.filter(|_| status.state == "completed") {
+        page.line(" Completed:\t", ago(time));
     }
-    page.line(" Message:\t", status.text("Message"));
+    page.line(" Message:\t", &status.message);
 }
 
-fn write_placement(page: &mut Page, placement: &Value) {
-    page.title("Placement:");
-    let constraints = placement.strings("Constraints");
-    if !constraints.is_empty() {
-        page.line(" Constraints:\t", format!("[{}]", constraints.join(" ")));
+fn write_placement(page: &mut Page, placement: &Placement) {
+    if !placement.constraints.is_empty() {
+        page.line(
+            " Constraints:\t",
+            format!("[{}]", placement.constraints.join(" ")),
+        );
     }
     let preferences: Vec<String> = placement
-        .list("Preferences")
+        .preferences
         .iter()
-        .map(|p| format!("spread={}", p.text("Spread.SpreadDescriptor")))
+        .map(|preference| preference.spread.clone().unwrap_or_default())
+        .map(|spread| format!("spread={}", spread.spread_descriptor))
         .collect();
     if !preferences.is_empty() {
         page.line(" Preferences:   ", format!("[{}]", preferences.join(" ")));
     }
-    if placement.int("MaxReplicas") > 0 {
-        page.line(" Max Replicas Per Node:   ", placement.int("MaxReplicas"));
+    if placement.max_replicas > 0 {
+        page.line(" Max Replicas Per Node:   ", placement.max_replicas);
     }
 }
 
-fn write_update_config(page: &mut Page, config: &Value, title: &str, order: &str) {
-    if config.is_null() {
-        return;
-    }
+fn write_update_config(page: &mut Page, config: &UpdateConfig, title: &str, order: &str) {
     page.title(title);
-    page.line(" Parallelism:\t", config.int("Parallelism"));
-    if config.int("Delay") > 0 {
-        page.line(" Delay:\t\t", units::duration(config.int("Delay")));
+    page.line(" Parallelism:\t", config.parallelism);
+    if config.delay > 0 {
+        page.line(" Delay:\t\t", units::duration(config.delay));
     }
-    page.line(" On failure:\t", config.text("FailureAction"));
-    if config.int("Monitor") > 0 {
-        page.line(
-            " Monitoring Period: ",
-            units::duration(config.int("Monitor")),
-        );
+    page.line(" On failure:\t", &config.failure_action);
+    if config.monitor > 0 {
+        page.line(" Monitoring Period: ", units::duration(config.monitor));
     }
-    page.line(
-        " Max failure ratio: ",
-        units::significant(config.float("MaxFailureRatio"), 9),
-    );
-    page.line(&format!(" {order}"), config.text("Order"));
+    let ratio = f64::from(config.max_failure_ratio) / RATIO_SCALE;
+    page.line(" Max failure ratio: ", units::significant(ratio, 9));
+    page.line(&format!(" {order}"), &config.order);
 }
 
-fn write_container(page: &mut Page, container: &Value) {
+fn write_container(page: &mut Page, container: &ContainerSpec) {
     page.title("ContainerSpec:");
-    page.line(" Image:\t\t", container.text("Image"));
-    for (label, field) in [(" Args:\t\t", "Args"), (" Env:\t\t", "Env")] {
-        let values = container.strings(field);
+    page.line(" Image:\t\t", &container.image);
+    for (label, values) in [
+        (" Args:\t\t", &container.args),
+        (" Env:\t\t", &container.env),
+    ] {
         if !values.is_empty() {
             page.line(label, values.join(" ") + " ");
         }
     }
-    page.line_if_set(" Dir:\t\t", container.text("Dir"));
-    if !container.at("Init").is_null() {
-        page.line(" Init:\t\t", container.bool("Init"));
+    page.line_if_set(" Dir:\t\t", &container.dir);
+    if let Some(init) = container.init {
+        page.line(" Init:\t\t", init);
     }
-    page.line_if_set(" User: ", container.text("User"));
-    let (add, drop) = (
-        container.strings("CapabilityAdd"),
-        container.strings("CapabilityDrop"),
-    );
+    page.line_if_set(" User: ", &container.user);
+    let (add, drop) = (&container.capability_add, &container.capability_drop);
     if !add.is_empty() || !drop.is_empty() {
         page.title("Capabilities:");
         page.line_if_set(" Add: ", &add.join(", "));
         page.line_if_set(" Drop: ", &drop.join(", "));
     }
-    let sysctls = container.sorted("Sysctls");
-    if !sysctls.is_empty() {
+    if !container.sysctls.is_empty() {
         page.title("SysCtls:");
-        for (key, value) in sysctls {
-            page.line(&format!(" {key}: "), value.str());
+        for (key, value) in &container.sysctls {
+            page.line(&format!(" {key}: "), value);
         }
     }
-    let limits = container.list("Ulimits");
-    if !limits.is_empty() {
+    if !container.ulimits.is_empty() {
         page.title("Ulimits:");
-        for limit in limits {
-            let bounds = format!("{}:{}", limit.int("Soft"), limit.int("Hard"));
-            page.line(&format!(" {}: ", limit.text("Name")), bounds);
+        for limit in &container.ulimits {
+            let bounds = format!("{}:{}", limit.soft, limit.hard);
+            page.line(&format!(" {}: ", limit.name), bounds);
         }
     }
     write_mounts(page, container);
 }
 
-fn write_mounts(page: &mut Page, container: &Value) {
-    let mounts = container.list("Mounts");
-    if !mounts.is_empty() {
+fn write_mounts(page: &mut Page, container: &ContainerSpec) {
+    if !container.mounts.is_empty() {
         page.title("Mounts:");
-        for mount in mounts {
-            page.line(" Target:\t", mount.text("Target"));
-            page.line("  Source:\t", mount.text("Source"));
-            page.line("  ReadOnly:\t", mount.bool("ReadOnly"));
-            page.line("  Type:\t\t", mount.text("Type"));
+        for mount in &container.mounts {
+            page.line(" Target:\t", &mount.target);
+            page.line("  Source:\t", &mount.source);
+            page.line("  ReadOnly:\t", mount.read_only);
+            page.line("  Type:\t\t", &mount.kind);
         }
     }
-    for (title, field, name) in [
-        ("Configs:", "Configs", "ConfigName"),
-        ("Secrets:", "Secrets", "SecretName"),
+    for (title, kind) in [
+        ("Configs:", FileKind::Config),
+        ("Secrets:", FileKind::Secret),
     ] {
-        let files = container.list(field);
+        let files: Vec<_> = container.files().filter(|file| file.kind == kind).collect();
         if !files.is_empty() {
             page.title(title);
             for file in files {
-                page.line(" Target:\t", file.text("File.Name"));
-                page.line("  Source:\t", file.text(name));
+                page.line(" Target:\t", file.target.map_or("", |target| &target.name));
+                page.line("  Source:\t", file.name);
             }
         }
     }
 }
 
-fn write_log_driver(page: &mut Page, driver: &Value) {
-    if driver.is_null() {
-        return;
-    }
+fn write_log_driver(page: &mut Page, driver: &Driver) {
     page.title("Log Driver:");
-    page.line_if_set(" Name:\t\t", driver.text("Name"));
-    let options = driver.sorted("Options");
-    if !options.is_empty() {
+    page.line_if_set(" Name:\t\t", &driver.name);
+    if !driver.options.is_empty() {
         page.title(" LogOpts:");
-        for (key, value) in options {
-            page.line(&format!("  {key}:       "), value.str());
+        for (key, value) in &driver.options {
+            page.line(&format!("  {key}:       "), value);
         }
     }
     page.title("");
 }
 
-fn write_resources(page: &mut Page, resources: &Value) {
-    if resources.is_null() {
-        return;
-    }
-    let part = |page: &mut Page, title: &str, part: &Value| {
-        let (cpus, memory) = (part.float("NanoCPUs") / 1e9, part.float("MemoryBytes"));
-        if cpus <= 0.0 && memory <= 0.0 {
+fn write_resources(page: &mut Page, resources: &ResourceRequirements) {
+    let part = |page: &mut Page, title: &str, nano_cpus: i64, memory: i64| {
+        if nano_cpus <= 0 && memory <= 0 {
             return;
         }
         page.title(title);
-        if cpus > 0.0 {
-            page.line("  CPU:\t\t", cpus);
+        if nano_cpus > 0 {
+            page.line("  CPU:\t\t", nano_cpus as f64 / 1e9);
         }
-        if memory > 0.0 {
-            page.line("  Memory:\t", units::binary_size(memory));
+        if memory > 0 {
+            page.line("  Memory:\t", units::binary_size(memory as f64));
         }
     };
     page.title("Resources:");
-    part(page, " Reservations:", resources.at("Reservations"));
-    part(page, " Limits:", resources.at("Limits"));
-    if resources.int("Limits.Pids") > 0 {
-        page.line("  PIDs:\t\t", resources.int("Limits.Pids"));
+    if let Some(reserved) = &resources.reservations {
+        part(
+            page,
+            " Reservations:",
+            reserved.nano_cpus,
+            reserved.memory_bytes,
+        );
+    }
+    if let Some(limits) = &resources.limits {
+        part(page, " Limits:", limits.nano_cpus, limits.memory_bytes);
+        if limits.pids > 0 {
+            page.line("  PIDs:\t\t", limits.pids);
+        }
     }
 }
 
-fn write_ports(page: &mut Page, ports: &[Value]) {
+fn write_ports(page: &mut Page, ports: &[Port]) {
     if ports.is_empty() {
         return;
     }
     page.title("Ports:");
     for port in ports {
-        page.line(" PublishedPort = ", port.int("PublishedPort"));
-        page.line("  Protocol = ", port.text("Protocol"));
-        page.line("  TargetPort = ", port.int("TargetPort"));
-        page.line("  PublishMode = ", port.text("PublishMode"));
+        page.line(" PublishedPort = ", port.published_port);
+        page.line("  Protocol = ", &port.protocol);
+        page.line("  TargetPort = ", port.target_port);
+        page.line("  PublishMode = ", &port.publish_mode);
     }
     // Docker's output has a trailing space after the last port.
     page.0.pop();
     page.0 += " \n";
 }
 
-fn write_health(page: &mut Page, health: &Value) {
-    if health.is_null() {
-        return;
-    }
-    let duration = |field: &str| units::duration(health.int(field));
+fn write_health(page: &mut Page, health: &HealthConfig) {
     page.title(" Healthcheck:");
-    page.line("  Interval = ", duration("Interval"));
-    page.line("  Retries = ", health.int("Retries"));
-    page.line("  StartPeriod =\t", duration("StartPeriod"));
-    page.line("  Timeout =\t", duration("Timeout"));
-    let tests = health.strings("Test");
-    if !tests.is_empty() {
+    page.line("  Interval = ", units::duration(health.interval));
+    page.line("  Retries = ", health.retries);
+    page.line("  StartPeriod =\t", units::duration(health.start_period));
+    page.line("  Timeout =\t", units::duration(health.timeout));
+    if !health.test.is_empty() {
         page.title("  Tests:");
-        tests
-            .iter()
-            .for_each(|test| page.line("\t Test = ", format!("{test} ")));
+        for test in &health.test {
+            page.line("\t Test = ", format!("{test} "));
+        }
     }
 }

@@ -6,15 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use skep_types::service::{Service, UpdateStatus};
+use skep_types::task::Task;
+
+use super::related::Node;
 use super::screen::Screen;
 use super::target::path;
 use crate::args::command::Invocation;
 use crate::client::Query;
 use crate::client::filters::Filters;
-use crate::json::Value;
 use crate::output::exit::{CliResult, Exit};
 use crate::output::format::short_id;
-use crate::output::time::Timestamp;
 use crate::term::signals::Signals;
 
 /// Poll interval for the service's state.
@@ -22,10 +24,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Default monitor period, used if the service sets none.
 const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 /// Services with more tasks than this get no per-task lines.
-const BARS_MAX: i64 = 20;
+const BARS_MAX: u64 = 20;
 /// Number of steps in a task's progress bar, up to `running` (or `complete` for jobs).
-const STEPS: i64 = 9;
-const JOB_STEPS: i64 = 10;
+const STEPS: u64 = 9;
+const JOB_STEPS: u64 = 10;
 /// Width of the longest state name shown next to a bar, `preparing`.
 const STATE_WIDTH: usize = 9;
 /// The text that precedes the cause in a container start error.
@@ -33,7 +35,7 @@ const START_FAILURE: &str = "unable to start container process: ";
 
 /// Returns a state's 1-based position in the task lifecycle, or 0 if it is unknown. Terminal states
 /// come after `running`.
-fn step(state: &str) -> i64 {
+fn step(state: &str) -> u64 {
     const STATES: [&str; 15] = [
         "new",
         "allocated",
@@ -54,7 +56,7 @@ fn step(state: &str) -> i64 {
     STATES
         .iter()
         .position(|s| *s == state)
-        .and_then(|n| i64::try_from(n).ok())
+        .and_then(|n| u64::try_from(n).ok())
         .map_or(0, |n| n + 1)
 }
 
@@ -64,9 +66,9 @@ pub(crate) fn is_terminal(state: &str) -> bool {
 
 /// The convergence target for each service mode.
 enum Goal {
-    Replicated { slots: BTreeMap<i64, i64> },
+    Replicated { slots: BTreeMap<u64, u64> },
     Global,
-    Job { total: i64, concurrent: i64 },
+    Job { total: u64, concurrent: u64 },
     GlobalJob { nodes: Vec<String> },
 }
 
@@ -124,9 +126,13 @@ struct WaitState {
 }
 
 impl WaitState {
-    fn apply_status(&mut self, status: &Value, screen: &mut Screen) -> CliResult<WaitAction> {
-        let text = status.text("Message");
-        match status.text("State") {
+    fn apply_status(
+        &mut self,
+        status: &UpdateStatus,
+        screen: &mut Screen,
+    ) -> CliResult<WaitAction> {
+        let text = status.message.as_str();
+        match status.state.as_str() {
             "updating" => self.rollback = false,
             "completed" if !self.converged => return Ok(WaitAction::Finished),
             "paused" => return Err(Exit::failure(format!("service update paused: {text}"))),
@@ -170,8 +176,9 @@ pub(crate) fn wait(inv: &Invocation, name: &str, quiet: bool, interrupt: &Interr
     let mut progress: Option<Progress> = None;
     let mut watch = WaitState::default();
     loop {
-        let service = inv.client.get(&path(name, ""))?;
-        let monitor = match service.int("Spec.UpdateConfig.Monitor") {
+        let service: Service = inv.client.get_as(&path(name, ""))?;
+        let update_config = service.spec.update_config.as_ref();
+        let monitor = match update_config.map_or(0, |config| config.monitor) {
             0 => DEFAULT_MONITOR,
             n => Duration::from_nanos(u64::try_from(n).unwrap_or(0)),
         };
@@ -182,11 +189,9 @@ pub(crate) fn wait(inv: &Invocation, name: &str, quiet: bool, interrupt: &Interr
         if is_idle(&service) {
             return progress.screen.show("", "It runs when its schedule says.");
         }
-        let status = service.at("UpdateStatus");
-        if matches!(
-            watch.apply_status(status, &mut progress.screen)?,
-            WaitAction::Finished
-        ) {
+        if let Some(status) = &service.update_status
+            && let WaitAction::Finished = watch.apply_status(status, &mut progress.screen)?
+        {
             return Ok(());
         }
         if watch.converged && watch.converged_at.is_some_and(|at| at.elapsed() >= monitor) {
@@ -199,7 +204,7 @@ pub(crate) fn wait(inv: &Invocation, name: &str, quiet: bool, interrupt: &Interr
             };
         }
         watch.converged = progress.poll(inv, &service, watch.rollback)?;
-        if watch.converged && !service.at("JobStatus").is_null() {
+        if watch.converged && service.job_status.is_some() {
             return progress.screen.show("", "job complete");
         }
         watch.verify(monitor, &mut progress.screen)?;
@@ -218,28 +223,28 @@ pub(crate) fn wait(inv: &Invocation, name: &str, quiet: bool, interrupt: &Interr
 }
 
 /// Returns true for a scheduled job that has not run yet. Its first run could be weeks away.
-fn is_idle(service: &Value) -> bool {
-    let last = Timestamp::parse(service.text("JobStatus.LastExecution"));
-    let has_run = last.is_some_and(|at| at.seconds > 0);
-    !has_run && service.at("Spec.Labels").get("skep.schedule").is_some()
+fn is_idle(service: &Service) -> bool {
+    let has_run = service
+        .job_status
+        .is_some_and(|job| job.last_execution.seconds() > 0);
+    !has_run && service.spec.labels.contains_key("skep.schedule")
 }
 
 impl Progress {
-    fn new(service: &Value, quiet: bool) -> CliResult<Self> {
-        let mode = service.at("Spec.Mode");
-        let goal = if !mode.at("Replicated").is_null() {
+    fn new(service: &Service, quiet: bool) -> CliResult<Self> {
+        let mode = &service.spec.mode;
+        let goal = if mode.replicated.is_some() {
             Goal::Replicated {
                 slots: BTreeMap::new(),
             }
-        } else if !mode.at("Global").is_null() {
+        } else if mode.global.is_some() {
             Goal::Global
-        } else if !mode.at("ReplicatedJob").is_null() {
-            let job = mode.at("ReplicatedJob");
+        } else if let Some(job) = &mode.replicated_job {
             Goal::Job {
-                total: job.int("TotalCompletions"),
-                concurrent: job.int("MaxConcurrent"),
+                total: job.total_completions.unwrap_or(0),
+                concurrent: job.max_concurrent.unwrap_or(0),
             }
-        } else if !mode.at("GlobalJob").is_null() {
+        } else if mode.global_job.is_some() {
             Goal::GlobalJob { nodes: Vec::new() }
         } else {
             return Err(Exit::failure("unrecognized service mode"));
@@ -253,27 +258,17 @@ impl Progress {
     }
 
     /// Polls the tasks once and returns whether the goal is reached.
-    fn poll(&mut self, inv: &Invocation, service: &Value, rollback: bool) -> CliResult<bool> {
+    fn poll(&mut self, inv: &Invocation, service: &Service, rollback: bool) -> CliResult<bool> {
         let mut filters = Filters::default();
-        filters.add("service", service.text("ID"));
+        filters.add("service", service.id.as_str());
         filters.add("_up-to-date", "true");
-        let tasks = inv
-            .client
-            .get(&Query::new().filters(&filters).append_to("/tasks"))?;
-        let tasks: Vec<Value> = tasks
-            .elements()
-            .iter()
-            .filter(|t| step(t.text("DesiredState")) != 0 && step(t.text("Status.State")) != 0)
-            .cloned()
-            .collect();
-        let nodes = inv.client.get("/nodes")?;
-        let up_nodes: Vec<&str> = nodes
-            .elements()
-            .iter()
-            .filter(|n| n.text("Status.State") != "down")
-            .map(|n| n.text("ID"))
-            .collect();
-        let iteration = service.int("JobStatus.JobIteration.Index");
+        let url = Query::new().filters(&filters).append_to("/tasks");
+        let mut tasks: Vec<Task> = inv.client.get_as(&url)?;
+        tasks.retain(|task| step(&task.desired_state) != 0 && step(&task.status.state) != 0);
+        let nodes: Vec<Node> = inv.client.get_as("/nodes")?;
+        let up_nodes = nodes.iter().filter(|node| node.status.state != "down");
+        let up_nodes: Vec<&str> = up_nodes.map(|node| node.id.as_str()).collect();
+        let iteration = service.job_status.unwrap_or_default().job_iteration.index;
         match &mut self.goal {
             Goal::Replicated { .. } => self.update_replicated(service, &tasks, &up_nodes, rollback),
             Goal::Global => self.update_global(&tasks, &up_nodes, rollback),
@@ -285,7 +280,7 @@ impl Progress {
         }
     }
 
-    fn show_overall(&mut self, done: i64, all: i64, rollback: bool) -> CliResult {
+    fn show_overall(&mut self, done: u64, all: u64, rollback: bool) -> CliResult {
         let prefix = if rollback {
             "rolling back update: "
         } else {
@@ -299,15 +294,12 @@ impl Progress {
 
     fn update_replicated(
         &mut self,
-        service: &Value,
-        tasks: &[Value],
+        service: &Service,
+        tasks: &[Task],
         up_nodes: &[&str],
         rollback: bool,
     ) -> CliResult<bool> {
-        let desired = match service.at("Spec.Mode.Replicated.Replicas") {
-            Value::Null => 1,
-            count => count.as_int(),
-        };
+        let desired = service.spec.mode.replicas();
         if !self.started {
             self.show_overall(0, desired, rollback)?;
             if desired <= BARS_MAX {
@@ -319,20 +311,20 @@ impl Progress {
         }
         let current = current_tasks(
             tasks,
-            |t| t.int("Slot"),
-            |t| t.text("NodeID").is_empty() || up_nodes.contains(&t.text("NodeID")),
+            |t| t.slot,
+            |t| t.node_id.is_empty() || up_nodes.contains(&t.node_id.as_str()),
         );
         self.note_failures(current.values());
         let mut running = 0;
         for (slot, task) in &current {
             let row = match &mut self.goal {
                 Goal::Replicated { slots } => {
-                    let next = i64::try_from(slots.len()).unwrap_or(0) + 1;
+                    let next = u64::try_from(slots.len()).unwrap_or(0) + 1;
                     *slots.entry(*slot).or_insert(next)
                 }
                 _ => *slot,
             };
-            running += i64::from(is_running(task));
+            running += u64::from(is_running(task));
             if desired <= BARS_MAX && row <= desired {
                 self.show_task(&format!("{row}/{desired}"), task, STEPS)?;
             }
@@ -341,13 +333,13 @@ impl Progress {
     }
 
     /// Resumes progress reporting if a task is no longer running.
-    fn note_failures<'t>(&mut self, mut tasks: impl Iterator<Item = &'t &'t Value>) {
-        if self.done && tasks.any(|task| task.text("Status.State") != "running") {
+    fn note_failures<'t>(&mut self, mut tasks: impl Iterator<Item = &'t &'t Task>) {
+        if self.done && tasks.any(|task| task.status.state != "running") {
             self.done = false;
         }
     }
 
-    fn finish_poll(&mut self, running: i64, desired: i64, rollback: bool) -> CliResult<bool> {
+    fn finish_poll(&mut self, running: u64, desired: u64, rollback: bool) -> CliResult<bool> {
         if !self.done {
             self.show_overall(running, desired, rollback)?;
             self.done = running == desired;
@@ -357,12 +349,12 @@ impl Progress {
 
     fn update_global(
         &mut self,
-        tasks: &[Value],
+        tasks: &[Task],
         up_nodes: &[&str],
         rollback: bool,
     ) -> CliResult<bool> {
-        let current = current_tasks(tasks, |t| t.text("NodeID").to_owned(), |_| true);
-        let desired = i64::try_from(current.len()).unwrap_or(0);
+        let current = current_tasks(tasks, |t| t.node_id.clone(), |_| true);
+        let desired = u64::try_from(current.len()).unwrap_or(0);
         if !self.started {
             if desired == 0 {
                 self.screen
@@ -378,7 +370,7 @@ impl Progress {
             .iter()
             .filter(|(node, _)| up_nodes.contains(&node.as_str()))
         {
-            running += i64::from(is_running(task));
+            running += u64::from(is_running(task));
             if desired <= BARS_MAX {
                 self.show_task(&short_id(node), task, STEPS)?;
             }
@@ -387,11 +379,11 @@ impl Progress {
     }
 
     /// Shows a task's error or progress bar.
-    fn show_task(&mut self, id: &str, task: &Value, steps: i64) -> CliResult {
+    fn show_task(&mut self, id: &str, task: &Task, steps: u64) -> CliResult {
         if self.done {
             return Ok(());
         }
-        let (state, error) = (task.text("Status.State"), task.text("Status.Err"));
+        let (state, error) = (task.status.state.as_str(), task.status.err.as_str());
         if !error.is_empty() {
             // The cause comes last, after Docker's chain of "failed to".
             let cause = error.rsplit(START_FAILURE).next().unwrap_or(error);
@@ -399,7 +391,7 @@ impl Progress {
             let line = self.screen.truncate(id, &cause);
             return self.screen.show(id, &line);
         }
-        let terminated = is_terminal(task.text("DesiredState")) || is_terminal(state);
+        let terminated = is_terminal(&task.desired_state) || is_terminal(state);
         if terminated && steps == STEPS {
             return Ok(());
         }
@@ -409,10 +401,10 @@ impl Progress {
 
     fn update_job(
         &mut self,
-        tasks: &[Value],
-        iteration: i64,
-        total: i64,
-        concurrent: i64,
+        tasks: &[Task],
+        iteration: u64,
+        total: u64,
+        concurrent: u64,
     ) -> CliResult<bool> {
         if !self.started {
             self.show_job_progress(0, total)?;
@@ -424,28 +416,32 @@ impl Progress {
             }
             self.started = true;
         }
-        let current = current_job_tasks(tasks, iteration, |t| t.int("Slot"));
+        let current = current_job_tasks(tasks, iteration, |t| t.slot);
         let (mut active, mut complete) = (0, 0);
         for (slot, task) in &current {
             if total <= BARS_MAX {
                 self.show_task(&format!("{}/{total}", slot + 1), task, JOB_STEPS)?;
             }
-            let state = task.text("Status.State");
-            active += i64::from(step(state) < step("complete"));
-            complete += i64::from(state == "complete");
+            let state = task.status.state.as_str();
+            active += u64::from(step(state) < step("complete"));
+            complete += u64::from(state == "complete");
         }
         self.show_job_progress(complete, total)?;
-        self.show_active(active, (total - complete).min(concurrent), concurrent)?;
+        self.show_active(
+            active,
+            total.saturating_sub(complete).min(concurrent),
+            concurrent,
+        )?;
         Ok(complete == total)
     }
 
-    fn show_job_progress(&mut self, complete: i64, total: i64) -> CliResult {
+    fn show_job_progress(&mut self, complete: u64, total: u64) -> CliResult {
         let width = total.to_string().len();
         let text = format!("{complete:width$} out of {total} complete");
         self.screen.show_bar("job progress", &text, complete, total)
     }
 
-    fn show_active(&mut self, active: i64, desired: i64, concurrent: i64) -> CliResult {
+    fn show_active(&mut self, active: u64, desired: u64, concurrent: u64) -> CliResult {
         let width = concurrent.to_string().len();
         self.screen.show(
             "active tasks",
@@ -455,11 +451,11 @@ impl Progress {
 
     fn update_global_job(
         &mut self,
-        tasks: &[Value],
-        iteration: i64,
+        tasks: &[Task],
+        iteration: u64,
         up_nodes: &[&str],
     ) -> CliResult<bool> {
-        let current = current_job_tasks(tasks, iteration, |t| t.text("NodeID").to_owned());
+        let current = current_job_tasks(tasks, iteration, |t| t.node_id.clone());
         if !self.started {
             if tasks.is_empty() && !up_nodes.is_empty() {
                 self.screen.show("job progress", "waiting for tasks")?;
@@ -474,32 +470,32 @@ impl Progress {
             Goal::GlobalJob { nodes } => nodes.clone(),
             _ => Vec::new(),
         };
-        let total = i64::try_from(nodes.len()).unwrap_or(0);
+        let total = u64::try_from(nodes.len()).unwrap_or(0);
         let mut complete = 0;
         for (node, task) in current.iter().filter(|(node, _)| nodes.contains(node)) {
             if total <= BARS_MAX {
                 self.show_task(&short_id(node), task, JOB_STEPS)?;
             }
-            complete += i64::from(task.text("Status.State") == "complete");
+            complete += u64::from(task.status.state == "complete");
         }
         self.show_job_progress(complete, total)?;
         Ok(complete == total)
     }
 }
 
-fn is_running(task: &Value) -> bool {
-    !is_terminal(task.text("DesiredState")) && task.text("Status.State") == "running"
+fn is_running(task: &Task) -> bool {
+    !is_terminal(&task.desired_state) && task.status.state == "running"
 }
 
 /// Picks one task per slot or node: the one with the earliest desired state, then the earliest
 /// actual state. A replacement therefore hides the task that it replaces.
 fn current_tasks<K: Ord>(
-    tasks: &[Value],
-    key: impl Fn(&Value) -> K,
-    include: impl Fn(&Value) -> bool,
-) -> BTreeMap<K, &Value> {
-    let mut current: BTreeMap<K, &Value> = BTreeMap::new();
-    let rank = |t: &Value| (step(t.text("DesiredState")), step(t.text("Status.State")));
+    tasks: &[Task],
+    key: impl Fn(&Task) -> K,
+    include: impl Fn(&Task) -> bool,
+) -> BTreeMap<K, &Task> {
+    let mut current: BTreeMap<K, &Task> = BTreeMap::new();
+    let rank = |t: &Task| (step(&t.desired_state), step(&t.status.state));
     for task in tasks.iter().filter(|t| include(t)) {
         match current.get(&key(task)) {
             Some(old) if rank(old) <= rank(task) => {}
@@ -513,17 +509,17 @@ fn current_tasks<K: Ord>(
 
 /// Picks one task of a job iteration per slot or node: the one with the earliest state.
 fn current_job_tasks<K: Ord>(
-    tasks: &[Value],
-    iteration: i64,
-    key: impl Fn(&Value) -> K,
-) -> BTreeMap<K, &Value> {
-    let mut current: BTreeMap<K, &Value> = BTreeMap::new();
+    tasks: &[Task],
+    iteration: u64,
+    key: impl Fn(&Task) -> K,
+) -> BTreeMap<K, &Task> {
+    let mut current: BTreeMap<K, &Task> = BTreeMap::new();
     for task in tasks
         .iter()
-        .filter(|t| t.int("JobIteration.Index") == iteration)
+        .filter(|t| t.job_iteration.unwrap_or_default().index == iteration)
     {
         match current.get(&key(task)) {
-            Some(old) if step(old.text("Status.State")) <= step(task.text("Status.State")) => {}
+            Some(old) if step(&old.status.state) <= step(&task.status.state) => {}
             _ => {
                 current.insert(key(task), task);
             }
@@ -535,11 +531,11 @@ fn current_job_tasks<K: Ord>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
-    fn task(slot: i64, desired: &str, state: &str) -> Value {
-        Value::from(
-            serde_json::json!({"Slot": slot, "DesiredState": desired, "Status": {"State": state}}),
-        )
+    fn task(slot: u64, desired: &str, state: &str) -> Task {
+        let task = json!({"Slot": slot, "DesiredState": desired, "Status": {"State": state}});
+        skep_types::decode(task).unwrap()
     }
 
     #[test]
@@ -549,24 +545,22 @@ mod tests {
             task(1, "running", "starting"),
             task(2, "running", "running"),
         ];
-        let current = current_tasks(&tasks, |t| t.int("Slot"), |_| true);
-        assert_eq!(current[&1].text("Status.State"), "starting");
+        let current = current_tasks(&tasks, |t| t.slot, |_| true);
+        assert_eq!(current[&1].status.state, "starting");
         assert!(is_running(current[&2]) && !is_running(current[&1]));
     }
 
     #[test]
     fn a_scheduled_job_is_idle_until_its_first_run() {
         let job = |labels: serde_json::Value, last: &str| {
-            Value::from(serde_json::json!({
-                "Spec": {"Labels": labels},
-                "JobStatus": {"LastExecution": last},
-            }))
+            let job = json!({"Spec": {"Labels": labels}, "JobStatus": {"LastExecution": last}});
+            skep_types::decode::<Service>(job).unwrap()
         };
-        let scheduled = serde_json::json!({"skep.schedule": "0 3 * * *"});
+        let scheduled = json!({"skep.schedule": "0 3 * * *"});
         let never = "0001-01-01T00:00:00Z";
         assert!(is_idle(&job(scheduled.clone(), never)));
         assert!(!is_idle(&job(scheduled, "2026-03-01T03:00:00Z")));
-        assert!(!is_idle(&job(serde_json::json!({}), never)));
+        assert!(!is_idle(&job(json!({}), never)));
     }
 
     #[test]

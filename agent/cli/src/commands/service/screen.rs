@@ -70,7 +70,7 @@ impl Screen {
     }
 
     /// Shows a line with a progress bar. Does nothing without a terminal.
-    pub(super) fn show_bar(&mut self, id: &str, text: &str, current: i64, total: i64) -> CliResult {
+    pub(super) fn show_bar(&mut self, id: &str, text: &str, current: u64, total: u64) -> CliResult {
         if !self.terminal {
             return Ok(());
         }

@@ -1,152 +1,161 @@
-//! Code shared by `create` and `update`: applying scalar flags to a spec, resolving names through
-//! the daemon, and pinning the image digest.
+//! Code shared by `create` and `update`: applying scalar flags to a spec, parsing list items,
+//! resolving names through the daemon, and pinning the image digest.
 
+use super::document::{SpecDocument, to_json};
+use super::related::{Distribution, Network, SwarmObject};
 use crate::args::command::Invocation;
 use crate::args::flags::Flags;
 use crate::client::filters::Filters;
 use crate::client::{Query, RequestBody, Response, percent_encode};
-use crate::json::Value;
 use crate::opts::reference::{familiar, with_default_tag};
-use crate::opts::service::{FileReference, parse_credential_spec, parse_file_reference};
+use crate::opts::service::{
+    normalize_capability, parse_credential_spec, parse_file_reference, parse_publish,
+};
+use crate::opts::{self, pairs, resources};
 use crate::output::exit::{CliResult, Exit};
-use crate::output::units::SECOND;
 use hyper::Method;
+use serde::{Serialize, de::DeserializeOwned};
+use skep_control::model::{
+    ConfigReference, ContainerSpec, Driver, FileKind, FileTarget, Mount, NetworkAttachmentConfig,
+    Platform, PortConfig, ResourceRequirements, RestartPolicy, SecretReference, ServiceSpec,
+    Ulimit, UpdateConfig,
+};
+use skep_control::request::insert_defaults;
+
+/// [`UpdateConfig::max_failure_ratio`] is in millionths.
+pub(super) const RATIO_SCALE: f64 = 1e6;
 
 /// Whether any of the flags was given.
 pub(super) fn any_changed(flags: &Flags, names: &[&str]) -> bool {
     names.iter().any(|name| flags.changed(name))
 }
 
+/// Returns the value of a flag of the kind `uint`.
+pub(super) fn uint(flags: &Flags, name: &str) -> Option<u64> {
+    flags.int(name).map(i64::unsigned_abs)
+}
+
+/// Overwrites `field` if its flag was given.
+pub(super) fn set<T>(field: &mut T, value: Option<impl Into<T>>) {
+    if let Some(value) = value {
+        *field = value.into();
+    }
+}
+
 /// Applies the flags that each set a single field.
-pub(super) fn apply_scalars(flags: &Flags, spec: &mut Value) -> CliResult {
-    let task = spec.at_mut("TaskTemplate");
-    let container = task.at_mut("ContainerSpec");
-    for (flag, field) in [
-        ("workdir", "Dir"),
-        ("user", "User"),
-        ("hostname", "Hostname"),
-        ("isolation", "Isolation"),
-        ("stop-signal", "StopSignal"),
-    ] {
-        if let Some(text) = flags.get(flag) {
-            container.set(field, text);
-        }
+pub(super) fn apply_scalars(flags: &Flags, document: &mut SpecDocument) -> CliResult {
+    // A section that the flags create starts from Docker's defaults.
+    let defaults = insert_defaults(&ServiceSpec::default());
+    let spec = &mut document.spec;
+    let task = &mut spec.task_template;
+    apply_container(flags, &mut task.container_spec)?;
+    apply_limits(flags, &mut task.resources);
+    apply_restart_policy(
+        flags,
+        &mut task.restart_policy,
+        defaults.task_template.restart_policy,
+    );
+    if let Some(name) = flags.get("log-driver").filter(|name| !name.is_empty()) {
+        task.log_driver = Some(Driver {
+            name: name.to_owned(),
+            options: pairs::to_map(flags.list("log-opt")),
+        });
     }
-    for (flag, field) in [("init", "Init"), ("tty", "TTY"), ("read-only", "ReadOnly")] {
-        if flags.changed(flag) {
-            container.set(field, flags.bool(flag));
-        }
+    if let Some(max) = uint(flags, "replicas-max-per-node") {
+        task.placement.get_or_insert_default().max_replicas = max;
     }
-    if let Some(grace) = flags.duration("stop-grace-period") {
-        container.set("StopGracePeriod", grace);
-    }
-    if let Some(score) = flags.int("oom-score-adj") {
-        container.set("OomScoreAdj", score);
-    }
-    if let Some(text) = flags.get("credential-spec") {
-        container
-            .at_mut("Privileges")
-            .set("CredentialSpec", Value::from(parse_credential_spec(text)?));
-    }
-    apply_limits(flags, task);
-    apply_restart_policy(flags, task);
-    if let Some(name) = flags.get("log-driver") {
-        apply_log_driver(flags, task, name);
-    }
-    if let Some(max) = flags.int("replicas-max-per-node") {
-        task.at_mut("Placement").set("MaxReplicas", max);
-    }
-    apply_update_config(flags, spec, "update", "UpdateConfig");
-    apply_update_config(flags, spec, "rollback", "RollbackConfig");
+    apply_update_config(
+        flags,
+        "update",
+        &mut spec.update_config,
+        defaults.update_config,
+    );
+    apply_update_config(
+        flags,
+        "rollback",
+        &mut spec.rollback_config,
+        defaults.rollback_config,
+    );
     if let Some(mode) = flags.get("endpoint-mode") {
-        spec.at_mut("EndpointSpec").set("Mode", mode.to_lowercase());
+        spec.endpoint_spec.get_or_insert_default().mode = mode.to_lowercase();
+    }
+    if let Some(condition) = flags.get("restart-condition") {
+        document.set_restart_condition(condition);
     }
     Ok(())
 }
 
-fn apply_limits(flags: &Flags, task: &mut Value) {
-    for (flag, part, field, value) in [
-        (
-            "limit-cpu",
-            "Limits",
-            "NanoCPUs",
-            flags.nano_cpus("limit-cpu"),
-        ),
-        (
-            "limit-memory",
-            "Limits",
-            "MemoryBytes",
-            flags.bytes("limit-memory"),
-        ),
-        ("limit-pids", "Limits", "Pids", flags.int("limit-pids")),
-        (
-            "reserve-cpu",
-            "Reservations",
-            "NanoCPUs",
-            flags.nano_cpus("reserve-cpu"),
-        ),
-        (
-            "reserve-memory",
-            "Reservations",
-            "MemoryBytes",
-            flags.bytes("reserve-memory"),
-        ),
-    ] {
-        if let Some(value) = value.filter(|_| flags.changed(flag)) {
-            task.at_mut("Resources").at_mut(part).set(field, value);
-        }
+fn apply_container(flags: &Flags, container: &mut ContainerSpec) -> CliResult {
+    let switch = |name: &str| flags.changed(name).then(|| flags.bool(name));
+    set(&mut container.dir, flags.get("workdir"));
+    set(&mut container.user, flags.get("user"));
+    set(&mut container.hostname, flags.get("hostname"));
+    set(&mut container.isolation, flags.get("isolation"));
+    set(&mut container.stop_signal, flags.get("stop-signal"));
+    set(&mut container.init, switch("init"));
+    set(&mut container.tty, switch("tty"));
+    set(&mut container.read_only, switch("read-only"));
+    set(
+        &mut container.stop_grace_period,
+        flags.duration("stop-grace-period"),
+    );
+    set(&mut container.oom_score_adj, flags.int("oom-score-adj"));
+    if let Some(text) = flags.get("credential-spec") {
+        let privileges = container.privileges.get_or_insert_default();
+        privileges.credential_spec = Some(parse_credential_spec(text)?);
+    }
+    Ok(())
+}
+
+fn apply_limits(flags: &Flags, resources: &mut Option<ResourceRequirements>) {
+    if any_changed(flags, &["limit-cpu", "limit-memory", "limit-pids"]) {
+        let limits = resources
+            .get_or_insert_default()
+            .limits
+            .get_or_insert_default();
+        set(&mut limits.nano_cpus, flags.nano_cpus("limit-cpu"));
+        set(&mut limits.memory_bytes, flags.bytes("limit-memory"));
+        set(&mut limits.pids, flags.int("limit-pids"));
+    }
+    if any_changed(flags, &["reserve-cpu", "reserve-memory"]) {
+        let resources = resources.get_or_insert_default();
+        let reserved = resources.reservations.get_or_insert_default();
+        set(&mut reserved.nano_cpus, flags.nano_cpus("reserve-cpu"));
+        set(&mut reserved.memory_bytes, flags.bytes("reserve-memory"));
     }
 }
 
-fn apply_restart_policy(flags: &Flags, task: &mut Value) {
-    if !any_changed(
-        flags,
-        &[
-            "restart-condition",
-            "restart-delay",
-            "restart-max-attempts",
-            "restart-window",
-        ],
-    ) {
+/// Applies the `--restart-*` flags, except for the value of `--restart-condition`.
+fn apply_restart_policy(
+    flags: &Flags,
+    policy: &mut Option<RestartPolicy>,
+    default: Option<RestartPolicy>,
+) {
+    let names = [
+        "restart-condition",
+        "restart-delay",
+        "restart-max-attempts",
+        "restart-window",
+    ];
+    if !any_changed(flags, &names) {
         return;
     }
-    if task.at("RestartPolicy").is_null() {
-        let policy = task.at_mut("RestartPolicy");
-        policy.set("Condition", "any");
-        policy.set("Delay", 5 * SECOND);
-        policy.set("MaxAttempts", 0);
-    }
-    let policy = task.at_mut("RestartPolicy");
-    if let Some(condition) = flags.get("restart-condition") {
-        policy.set("Condition", condition);
-    }
-    for (field, value) in [
-        ("Delay", flags.duration("restart-delay")),
-        ("MaxAttempts", flags.int("restart-max-attempts")),
-        ("Window", flags.duration("restart-window")),
-    ] {
-        if let Some(value) = value {
-            policy.set(field, value);
-        }
-    }
-}
-
-fn apply_log_driver(flags: &Flags, task: &mut Value, name: &str) {
-    if name.is_empty() {
-        return;
-    }
-    let mut driver = Value::Null;
-    driver.set("Name", name);
-    let mut options = Value::Map(Vec::new());
-    for (key, value) in crate::opts::pairs::to_map(flags.list("log-opt")) {
-        options.set(&key, value);
-    }
-    driver.set("Options", options);
-    task.set("LogDriver", driver);
+    let policy = policy.get_or_insert(default.unwrap_or_default());
+    set(&mut policy.delay, flags.duration("restart-delay"));
+    set(
+        &mut policy.max_attempts,
+        uint(flags, "restart-max-attempts"),
+    );
+    set(&mut policy.window, flags.duration("restart-window"));
 }
 
 /// Applies the six `--update-*` or `--rollback-*` flags.
-fn apply_update_config(flags: &Flags, spec: &mut Value, prefix: &str, field: &str) {
+fn apply_update_config(
+    flags: &Flags,
+    prefix: &str,
+    config: &mut Option<UpdateConfig>,
+    default: Option<UpdateConfig>,
+) {
     let flag = |name: &str| format!("{prefix}-{name}");
     let names = [
         "parallelism",
@@ -159,36 +168,68 @@ fn apply_update_config(flags: &Flags, spec: &mut Value, prefix: &str, field: &st
     if !names.iter().any(|name| flags.changed(&flag(name))) {
         return;
     }
-    if spec.at(field).is_null() {
-        let config = spec.at_mut(field);
-        config.set("Parallelism", 1);
-        config.set("Delay", 0);
-        config.set("Monitor", 5 * SECOND);
-        config.set("FailureAction", "pause");
-        config.set("MaxFailureRatio", 0);
-        config.set("Order", "stop-first");
-    }
-    let config = spec.at_mut(field);
-    for (name, number) in [
-        ("Parallelism", flags.int(&flag("parallelism"))),
-        ("Delay", flags.duration(&flag("delay"))),
-        ("Monitor", flags.duration(&flag("monitor"))),
-    ] {
-        if let Some(number) = number {
-            config.set(name, number);
-        }
-    }
+    let config = config.get_or_insert(default.unwrap_or_default());
+    set(&mut config.parallelism, uint(flags, &flag("parallelism")));
+    set(&mut config.delay, flags.duration(&flag("delay")));
+    set(&mut config.monitor, flags.duration(&flag("monitor")));
+    set(
+        &mut config.failure_action,
+        flags.get(&flag("failure-action")),
+    );
+    set(&mut config.order, flags.get(&flag("order")));
     if let Some(ratio) = flags.float(&flag("max-failure-ratio")) {
-        config.set("MaxFailureRatio", Value::Float(ratio));
+        config.max_failure_ratio = (ratio * RATIO_SCALE).round() as i32;
     }
-    for (name, text) in [
-        ("FailureAction", flags.get(&flag("failure-action"))),
-        ("Order", flags.get(&flag("order"))),
-    ] {
-        if let Some(text) = text {
-            config.set(name, text);
-        }
-    }
+}
+
+/// Parses each argument of a repeated flag.
+pub(super) fn parse_each<T, E>(
+    args: &[String],
+    parse: impl Fn(&str) -> Result<T, E>,
+) -> Result<Vec<T>, E> {
+    args.iter().map(|arg| parse(arg)).collect()
+}
+
+/// Converts the result of a parser that the container commands share to the model's type.
+pub(super) fn to_model<T: DeserializeOwned>(parsed: impl Serialize) -> CliResult<T> {
+    skep_types::decode(to_json(&parsed)?).map_err(|e| Exit::failure(e.to_string()))
+}
+
+pub(super) fn parse_mounts(args: &[String]) -> CliResult<Vec<Mount>> {
+    to_model(parse_each(args, opts::mount::parse_mount)?)
+}
+
+pub(super) fn parse_ulimits(args: &[String]) -> CliResult<Vec<Ulimit>> {
+    to_model(parse_each(args, resources::parse_ulimit)?)
+}
+
+pub(super) fn parse_ports(args: &[String]) -> CliResult<Vec<PortConfig>> {
+    Ok(parse_each(args, parse_publish)?.concat())
+}
+
+/// Returns the normalized names, sorted and without duplicates.
+pub(super) fn parse_capabilities(args: &[String]) -> Vec<String> {
+    let mut names: Vec<String> = args.iter().map(|arg| normalize_capability(arg)).collect();
+    names.sort();
+    names.dedup();
+    names
+}
+
+/// Converts `name:ip` to a line of /etc/hosts.
+pub(super) fn to_hosts_line(arg: &str) -> Result<String, String> {
+    let host = resources::parse_extra_host(arg)?;
+    let (name, address) = host.split_once(':').unwrap_or((&host, ""));
+    Ok(format!("{address} {name}"))
+}
+
+/// Parses a network attachment and resolves the network to its ID.
+pub(super) fn parse_network(inv: &Invocation, arg: &str) -> CliResult<NetworkAttachmentConfig> {
+    let attachment = opts::networks::parse_attachment(arg)?;
+    Ok(NetworkAttachmentConfig {
+        target: network_id(inv, &attachment.target)?,
+        aliases: attachment.aliases,
+        driver_opts: to_model(attachment.options)?,
+    })
 }
 
 /// Resolves a swarm network's name to its ID.
@@ -196,68 +237,91 @@ pub(super) fn network_id(inv: &Invocation, name: &str) -> CliResult<String> {
     let url = Query::new()
         .with("scope", "swarm")
         .append_to(&format!("/networks/{}", percent_encode(name)));
-    Ok(inv.client.get(&url)?.text("Id").to_owned())
+    Ok(inv.client.get_as::<Network>(&url)?.id)
 }
 
-/// Parses secret or config references and resolves their names to IDs.
-pub(super) fn file_references(
+/// Parses `--secret` arguments and resolves their names to IDs.
+pub(super) fn secret_references(
     inv: &Invocation,
-    kind: &str,
     args: &[String],
-) -> CliResult<Vec<Value>> {
+) -> CliResult<Vec<SecretReference>> {
+    let files = resolve_files(inv, FileKind::Secret, args)?.into_iter();
+    let references = files.map(|file| SecretReference {
+        file: Some(file.target),
+        secret_id: file.id,
+        secret_name: file.name,
+    });
+    Ok(references.collect())
+}
+
+/// Parses `--config` arguments and resolves their names to IDs.
+pub(super) fn config_references(
+    inv: &Invocation,
+    args: &[String],
+) -> CliResult<Vec<ConfigReference>> {
+    let files = resolve_files(inv, FileKind::Config, args)?.into_iter();
+    let references = files.map(|file| ConfigReference {
+        file: Some(file.target),
+        runtime: None,
+        config_id: file.id,
+        config_name: file.name,
+    });
+    Ok(references.collect())
+}
+
+/// A reference to a secret or config that exists.
+struct ResolvedFile {
+    id: String,
+    name: String,
+    target: FileTarget,
+}
+
+fn resolve_files(
+    inv: &Invocation,
+    kind: FileKind,
+    args: &[String],
+) -> CliResult<Vec<ResolvedFile>> {
     if args.is_empty() {
         return Ok(Vec::new());
     }
-    let references = args
-        .iter()
-        .map(|arg| parse_file_reference(arg))
-        .collect::<Result<Vec<FileReference>, _>>()?;
+    let noun = kind.noun();
+    let references = parse_each(args, parse_file_reference)?;
     let mut filters = Filters::default();
     for reference in &references {
         filters.add("name", reference.source.as_str());
     }
-    let objects = inv.client.get(
-        &Query::new()
-            .filters(&filters)
-            .append_to(&format!("/{kind}s")),
-    )?;
-    let (title, mut all) = (crate::commands::task::capitalised(kind), Vec::new());
+    let url = Query::new()
+        .filters(&filters)
+        .append_to(&format!("/{noun}s"));
+    let objects: Vec<SwarmObject> = inv.client.get_as(&url)?;
+    let mut files: Vec<ResolvedFile> = Vec::new();
     for reference in references {
-        let target = reference.file["Name"].clone();
-        let id = objects
-            .elements()
-            .iter()
-            .find(|f| f.text("Spec.Name") == reference.source)
-            .map(|f| f.text("ID"));
-        let id =
-            id.ok_or_else(|| Exit::failure(format!("{kind} not found: {}", reference.source)))?;
-        let clashes = |other: &Value| target.as_str() == Some(other.text("File.Name"));
-        if all.iter().any(clashes) {
+        let (name, target) = (reference.source, reference.file);
+        let Some(object) = objects.iter().find(|object| object.spec.name == name) else {
+            return Err(Exit::failure(format!("{noun} not found: {name}")));
+        };
+        if files.iter().any(|file| file.target.name == target.name) {
             return Err(Exit::failure(format!(
-                "duplicate {kind} target for {} not allowed",
-                reference.source
+                "duplicate {noun} target for {name} not allowed"
             )));
         }
-        let mut value = Value::Null;
-        value.set(&format!("{title}ID"), id);
-        value.set(&format!("{title}Name"), reference.source);
-        value.set("File", Value::from(reference.file));
-        all.push(value);
+        let id = object.id.clone();
+        files.push(ResolvedFile { id, name, target });
     }
-    Ok(all)
+    Ok(files)
 }
 
 /// Adds the default tag to the image and, with `resolve`, pins its digest and platforms. Returns a
 /// warning if the lookup fails or the daemon sends one.
 pub(crate) fn pin_image(
     inv: &Invocation,
-    spec: &mut Value,
+    spec: &mut ServiceSpec,
     resolve: bool,
     auth: Option<&str>,
 ) -> Option<String> {
-    let container = spec.at_mut("TaskTemplate.ContainerSpec");
-    let image = familiar(&with_default_tag(container.text("Image")));
-    container.set("Image", image.as_str());
+    let task = &mut spec.task_template;
+    let image = familiar(&with_default_tag(&task.container_spec.image));
+    task.container_spec.image.clone_from(&image);
     if !resolve {
         return None;
     }
@@ -269,33 +333,25 @@ pub(crate) fn pin_image(
     let response = inv
         .client
         .request_with_auth(auth, Method::GET, &path, RequestBody::Empty);
-    let Ok(distribution) = response.and_then(Response::json) else {
+    let Ok(distribution) = response.and_then(Response::decode::<Distribution>) else {
         return Some(format!(
             "image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} independently,\npossibly leading to different nodes running different\nversions of the image.\n"
         ));
     };
-    let warning = Some(distribution.text("Warning").to_owned()).filter(|text| !text.is_empty());
-    let digest = distribution.text("Descriptor.digest");
+    let digest = distribution.descriptor.digest;
     if !digest.is_empty() && !image.contains('@') {
-        container.set("Image", format!("{image}@{digest}"));
+        task.container_spec.image = format!("{image}@{digest}");
     }
-    let platforms: Vec<Value> = distribution
-        .list("Platforms")
-        .iter()
-        .map(|platform| {
-            let architecture = platform.text("architecture");
-            let mut value = Value::Null;
+    if !distribution.platforms.is_empty() {
+        let platforms = distribution.platforms.into_iter().map(|platform| Platform {
             // Omit the architecture for ARM: nodes report `armv7l` but images say `arm`.
-            if architecture.to_lowercase() != "arm" && !architecture.is_empty() {
-                value.set("Architecture", architecture);
-            }
-            value.set("OS", platform.text("os"));
-            value
-        })
-        .collect();
-    if !platforms.is_empty() {
-        spec.at_mut("TaskTemplate.Placement")
-            .set("Platforms", Value::List(platforms));
+            architecture: match platform.architecture.eq_ignore_ascii_case("arm") {
+                true => String::new(),
+                false => platform.architecture,
+            },
+            os: platform.os,
+        });
+        task.placement.get_or_insert_default().platforms = platforms.collect();
     }
-    warning
+    Some(distribution.warning).filter(|text| !text.is_empty())
 }

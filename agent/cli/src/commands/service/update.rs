@@ -1,42 +1,55 @@
 //! `service update`, `scale` and `rollback`.
 
-use super::spec::{apply_scalars, pin_image};
-use super::target::{path, registry_auth};
+use super::document::SpecDocument;
+use super::spec::{any_changed, apply_scalars, pin_image, set, uint};
+use super::target::{path, post_spec, prefetch, registry_auth};
 use super::{devices, progress, update_lists};
 use crate::args::command::Invocation;
 use crate::args::flags::Flags;
-use crate::client::{Query, RequestResult};
-use crate::commands::image;
-use crate::json::Value;
-use crate::opts;
+use crate::client::Query;
+use crate::opts::service::split_command_line;
 use crate::output::exit::{self, CliResult, Exit};
+use skep_control::model::{ContainerSpec, HealthConfig, ServiceMode, Version};
+use skep_types::service::{Service, UpdateResponse};
 
-/// Submits a spec as an update of `service` and returns the daemon's warnings.
-fn submit_update(
-    inv: &Invocation,
-    service: &Value,
-    spec: &Value,
-    rollback: bool,
-    auth: Option<&str>,
-) -> RequestResult<Vec<String>> {
-    let query = Query::new()
-        .with("version", service.int("Version.Index").to_string())
-        .with("registryAuthFrom", "spec")
-        .with_nonempty("rollback", if rollback { "previous" } else { "" });
-    let path = query.append_to(&path(service.text("ID"), "/update"));
-    let response = inv.client.post_document_with_auth(auth, &path, spec)?;
-    Ok(response
-        .strings("Warnings")
-        .into_iter()
-        .map(str::to_owned)
-        .collect())
+/// A read-modify-write of a service's spec.
+struct Update {
+    id: String,
+    /// The version that was read. The daemon rejects the update if the service has changed since.
+    version: Version,
+    document: SpecDocument,
+}
+
+impl Update {
+    fn begin(inv: &Invocation, name: &str) -> CliResult<Self> {
+        let service: Service<serde_json::Value> = inv.client.get_as(&path(name, ""))?;
+        Ok(Self {
+            id: service.id,
+            version: service.version,
+            document: SpecDocument::decode(service.spec)?,
+        })
+    }
+
+    /// Sends the spec and prints the daemon's warnings.
+    fn submit(&self, inv: &Invocation, rollback: bool, auth: Option<&str>) -> CliResult {
+        let query = Query::new()
+            .with("version", self.version.index.to_string())
+            .with("registryAuthFrom", "spec")
+            .with_nonempty("rollback", if rollback { "previous" } else { "" });
+        let path = query.append_to(&path(&self.id, "/update"));
+        let response: UpdateResponse = post_spec(inv, auth, &path, &self.document.to_json()?)?;
+        for warning in response.warnings.iter().flatten() {
+            exit::warn(warning);
+        }
+        Ok(())
+    }
 }
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let interrupt = progress::Interrupt::install(flags.bool("detach"))?;
     let name = &inv.operands[0];
-    let service = inv.client.get(&path(name, ""))?;
+    let mut update = Update::begin(inv, name)?;
     let rollback = flags.bool("rollback");
     if rollback {
         let tables = [super::flags::SHARED, super::flags::UPDATE];
@@ -49,20 +62,18 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
             ));
         }
     }
-    let mut spec = service.at("Spec").clone();
-    apply_flags(inv, &mut spec)?;
-    let auth = registry_auth(inv, &spec)?;
+    apply_flags(inv, &mut update.document)?;
+    let spec = &mut update.document.spec;
+    let auth = registry_auth(inv, spec)?;
     let auth = auth.as_deref();
     let mut warning = None;
     if flags.changed("image") {
-        warning = pin_image(inv, &mut spec, !flags.bool("no-resolve-image"), auth);
+        warning = pin_image(inv, spec, !flags.bool("no-resolve-image"), auth);
     }
     if flags.bool("prefetch") {
-        image::prefetch_for(inv, &spec)?;
+        prefetch(inv, spec)?;
     }
-    for line in submit_update(inv, &service, &spec, rollback, auth)? {
-        exit::warn(&line);
-    }
+    update.submit(inv, rollback, auth)?;
     if let Some(warning) = warning {
         exit::warn(&warning);
     }
@@ -77,10 +88,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
 pub(super) fn rollback(inv: &Invocation) -> CliResult {
     let interrupt = progress::Interrupt::install(inv.flags.bool("detach"))?;
     let name = &inv.operands[0];
-    let service = inv.client.get(&path(name, ""))?;
-    for warning in submit_update(inv, &service, service.at("Spec"), true, None)? {
-        exit::warn(&warning);
-    }
+    Update::begin(inv, name)?.submit(inv, true, None)?;
     exit::print_line(name)?;
     if inv.flags.bool("detach") {
         Ok(())
@@ -90,7 +98,7 @@ pub(super) fn rollback(inv: &Invocation) -> CliResult {
 }
 
 pub(super) fn scale(inv: &Invocation) -> CliResult {
-    let mut targets: Vec<(&str, i64)> = Vec::new();
+    let mut targets: Vec<(&str, u64)> = Vec::new();
     for arg in &inv.operands {
         let (name, count) = arg.split_once('=').filter(|(name, count)| !name.is_empty() && !count.is_empty()).ok_or_else(|| {
             Exit::failure(format!(
@@ -101,7 +109,7 @@ pub(super) fn scale(inv: &Invocation) -> CliResult {
         let count = count.parse::<u32>().map_err(|_| {
             Exit::failure(format!("{name}: invalid replicas value {count}: strconv.ParseUint: parsing {count:?}: invalid syntax"))
         });
-        targets.push((name, i64::from(count?)));
+        targets.push((name, u64::from(count?)));
     }
     let interrupt = progress::Interrupt::install(inv.flags.bool("detach"))?;
     let (mut failures, mut done) = (Vec::new(), Vec::new());
@@ -121,113 +129,116 @@ pub(super) fn scale(inv: &Invocation) -> CliResult {
     Exit::from_failures(failures)
 }
 
-fn scale_one(inv: &Invocation, name: &str, count: i64) -> CliResult {
-    let service = inv.client.get(&path(name, ""))?;
-    let mut spec = service.at("Spec").clone();
-    if !spec.at("Mode.Replicated").is_null() {
-        spec.at_mut("Mode.Replicated").set("Replicas", count);
-    } else if !spec.at("Mode.ReplicatedJob").is_null() {
-        spec.at_mut("Mode.ReplicatedJob")
-            .set("TotalCompletions", count);
-    } else {
+fn scale_one(inv: &Invocation, name: &str, count: u64) -> CliResult {
+    let mut update = Update::begin(inv, name)?;
+    let Some(replicas) = replicas_mut(&mut update.document.spec.mode) else {
         return Err(Exit::failure(
             "scale can only be used with replicated or replicated-job mode",
         ));
-    }
-    for warning in submit_update(inv, &service, &spec, false, None)? {
-        exit::warn(&warning);
-    }
+    };
+    *replicas = Some(count);
+    update.submit(inv, false, None)?;
     exit::print_line(&format!("{name} scaled to {count}"))
 }
 
-/// Applies the flags to a spec.
-fn apply_flags(inv: &Invocation, spec: &mut Value) -> CliResult {
-    let flags = &inv.flags;
-    apply_replicas(flags, spec)?;
-    apply_scalars(flags, spec)?;
-    if flags.bool("force") {
-        let forced = spec.int("TaskTemplate.ForceUpdate");
-        spec.at_mut("TaskTemplate").set("ForceUpdate", forced + 1);
+/// Returns the replica count, or a job's total completions. The global modes have neither.
+fn replicas_mut(mode: &mut ServiceMode) -> Option<&mut Option<u64>> {
+    match (&mut mode.replicated, &mut mode.replicated_job) {
+        (Some(replicated), _) => Some(&mut replicated.replicas),
+        (None, Some(job)) => Some(&mut job.total_completions),
+        (None, None) => None,
     }
-    update_lists::apply_flags(inv, spec)?;
-    devices::apply_labels(flags, spec.at_mut("Labels"))?;
-    apply_container(flags, spec.at_mut("TaskTemplate.ContainerSpec"))
 }
 
-fn apply_replicas(flags: &Flags, spec: &mut Value) -> CliResult {
-    let replicated = !spec.at("Mode.Replicated").is_null();
-    let job = !spec.at("Mode.ReplicatedJob").is_null();
-    if let Some(max) = flags.int("max-concurrent") {
-        if !job {
+/// Applies the flags to a spec.
+fn apply_flags(inv: &Invocation, document: &mut SpecDocument) -> CliResult {
+    let flags = &inv.flags;
+    apply_replicas(flags, &mut document.spec.mode)?;
+    apply_scalars(flags, document)?;
+    let spec = &mut document.spec;
+    if flags.bool("force") {
+        spec.task_template.force_update = spec.task_template.force_update.wrapping_add(1);
+    }
+    update_lists::apply_flags(inv, spec)?;
+    devices::apply_labels(flags, &mut spec.labels)?;
+    apply_container(flags, &mut spec.task_template.container_spec)
+}
+
+fn apply_replicas(flags: &Flags, mode: &mut ServiceMode) -> CliResult {
+    if let Some(max) = uint(flags, "max-concurrent") {
+        let Some(job) = &mut mode.replicated_job else {
             return Err(Exit::failure(
                 "max-concurrent can only be used with replicated-job mode",
             ));
-        }
-        spec.at_mut("Mode.ReplicatedJob").set("MaxConcurrent", max);
+        };
+        job.max_concurrent = Some(max);
     }
-    if let Some(count) = flags.int("replicas") {
-        if replicated {
-            spec.at_mut("Mode.Replicated").set("Replicas", count);
-        } else if job {
-            spec.at_mut("Mode.ReplicatedJob")
-                .set("TotalCompletions", count);
-        } else {
+    if let Some(count) = uint(flags, "replicas") {
+        let Some(replicas) = replicas_mut(mode) else {
             return Err(Exit::failure(
                 "replicas can only be used with replicated mode",
             ));
-        }
+        };
+        *replicas = Some(count);
     }
     Ok(())
 }
 
-fn apply_container(flags: &Flags, container: &mut Value) -> CliResult {
-    if let Some(image) = flags.get("image") {
-        container.set("Image", image);
+fn apply_container(flags: &Flags, container: &mut ContainerSpec) -> CliResult {
+    set(&mut container.image, flags.get("image"));
+    if let Some(line) = flags.get("args") {
+        container.args = split_command_line(line)?;
     }
-    for (flag, field) in [("args", "Args"), ("entrypoint", "Command")] {
-        if let Some(line) = flags.get(flag) {
-            container.set(field, opts::service::split_command_line(line)?);
-        }
+    if let Some(line) = flags.get("entrypoint") {
+        container.command = split_command_line(line)?;
     }
-    apply_health(flags, container)
+    apply_health(flags, &mut container.healthcheck)
 }
 
-fn apply_health(flags: &Flags, container: &mut Value) -> CliResult {
-    let numbers = [
-        ("Interval", flags.duration("health-interval")),
-        ("Timeout", flags.duration("health-timeout")),
-        ("Retries", flags.int("health-retries")),
-        ("StartPeriod", flags.duration("health-start-period")),
-        ("StartInterval", flags.duration("health-start-interval")),
+fn apply_health(flags: &Flags, health: &mut Option<HealthConfig>) -> CliResult {
+    let names = [
+        "health-cmd",
+        "health-interval",
+        "health-timeout",
+        "health-retries",
+        "health-start-period",
+        "health-start-interval",
     ];
-    let given = flags.changed("health-cmd") || numbers.iter().any(|(_, n)| n.is_some());
+    let given = any_changed(flags, &names);
     if flags.bool("no-healthcheck") {
         if given {
             return Err(Exit::failure(
                 "--no-healthcheck conflicts with --health-* options",
             ));
         }
-        let mut none = Value::Null;
-        none.set("Test", vec!["NONE".to_owned()]);
-        container.set("Healthcheck", none);
+        *health = Some(HealthConfig {
+            test: vec!["NONE".to_owned()],
+            ..HealthConfig::default()
+        });
         return Ok(());
     }
     if !given {
         return Ok(());
     }
-    let health = container.at_mut("Healthcheck");
-    if health.strings("Test").first() == Some(&"NONE") {
-        health.remove("Test");
+    let health = health.get_or_insert_default();
+    if health.test.first().is_some_and(|kind| kind == "NONE") {
+        health.test.clear();
     }
     match flags.get("health-cmd") {
-        Some("") => health.remove("Test"),
-        Some(command) => health.set("Test", vec!["CMD-SHELL".to_owned(), command.to_owned()]),
+        Some("") => health.test.clear(),
+        Some(command) => health.test = vec!["CMD-SHELL".to_owned(), command.to_owned()],
         None => {}
     }
-    for (field, number) in numbers {
-        if let Some(number) = number {
-            health.set(field, number);
-        }
-    }
+    set(&mut health.interval, flags.duration("health-interval"));
+    set(&mut health.timeout, flags.duration("health-timeout"));
+    set(&mut health.retries, flags.int("health-retries"));
+    set(
+        &mut health.start_period,
+        flags.duration("health-start-period"),
+    );
+    set(
+        &mut health.start_interval,
+        flags.duration("health-start-interval"),
+    );
     Ok(())
 }

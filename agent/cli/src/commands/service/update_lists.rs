@@ -4,39 +4,42 @@
 //! removed remains. Each follows Docker's client, so that a later update from either client finds
 //! no spurious change.
 
-use super::create::{parse_network, to_hosts_line};
-use super::spec::{any_changed, file_references, network_id};
+use super::spec::{
+    any_changed, config_references, network_id, parse_capabilities, parse_each, parse_mounts,
+    parse_network, parse_ports, parse_ulimits, secret_references, to_hosts_line,
+};
 use crate::args::command::Invocation;
 use crate::args::flags::Flags;
-use crate::json::Value;
-use crate::opts::{self, pairs, resources};
+use crate::opts::service::{parse_generic_resource, parse_preference};
+use crate::opts::{self, pairs};
 use crate::output::exit::{CliResult, Exit};
+use skep_control::model::{
+    ConfigReference, ContainerSpec, Empty, GenericResource, Labels, Mount, PortConfig, ServiceSpec,
+    TaskSpec, Ulimit,
+};
+use std::collections::BTreeSet;
 
 /// The special capability name that clears a list.
 const RESET_CAPABILITIES: &str = "RESET";
 const ALL_CAPABILITIES: &str = "ALL";
 
 /// Applies the flags to all lists of a spec.
-pub(super) fn apply_flags(inv: &Invocation, spec: &mut Value) -> CliResult {
+pub(super) fn apply_flags(inv: &Invocation, spec: &mut ServiceSpec) -> CliResult {
     let flags = &inv.flags;
-    update_map(flags, "label", spec.at_mut("Labels"));
-    let container = spec.at_mut("TaskTemplate.ContainerSpec");
-    for (flag, field) in [("container-label", "Labels"), ("sysctl", "Sysctls")] {
-        if is_changed(flags, flag) {
-            update_map(flags, flag, container.at_mut(field));
-        }
-    }
-    update_env(flags, container)?;
+    update_map(flags, "label", &mut spec.labels);
+    let container = &mut spec.task_template.container_spec;
+    update_map(flags, "container-label", &mut container.labels);
+    update_map(flags, "sysctl", &mut container.sysctls);
+    update_env(flags, &mut container.env)?;
     update_groups_and_dns(flags, container);
-    update_mounts(flags, container)?;
-    update_ulimits(flags, container)?;
-    update_hosts(flags, container)?;
+    update_mounts(flags, &mut container.mounts)?;
+    update_ulimits(flags, &mut container.ulimits)?;
+    update_hosts(flags, &mut container.hosts)?;
     update_file_refs(inv, container)?;
     sync_credential_spec(inv, container)?;
     update_capabilities(flags, container);
-    let task = spec.at_mut("TaskTemplate");
-    update_placement(flags, task)?;
-    update_generic_resources(flags, task)?;
+    update_placement(flags, &mut spec.task_template)?;
+    update_generic_resources(flags, &mut spec.task_template)?;
     update_networks(inv, spec)?;
     update_ports(flags, spec)
 }
@@ -54,28 +57,13 @@ fn removed<'a>(flags: &'a Flags, flag: &str) -> &'a [String] {
     flags.list(&format!("{flag}-rm"))
 }
 
-/// Parses the values of `FLAG-add` into JSON objects.
-fn parse_added(
-    flags: &Flags,
-    flag: &str,
-    parse: fn(&str) -> Result<serde_json::Value, String>,
-) -> Result<Vec<Value>, String> {
-    let args = added(flags, flag).iter();
-    args.map(|arg| parse(arg).map(Value::from)).collect()
-}
-
-/// Edits a list. An empty result becomes null.
-fn edit(list: &mut Value, change: impl FnOnce(&mut Vec<Value>)) {
-    let mut items = list.elements().to_vec();
-    change(&mut items);
-    *list = match items.is_empty() {
-        true => Value::Null,
-        false => Value::List(items),
-    };
+/// Returns the part of `key=value` before the equals sign, or all of it if there is none.
+fn key_of(pair: &str) -> &str {
+    pair.split_once('=').map_or(pair, |(key, _)| key)
 }
 
 /// Each added item replaces the item with the same key, or is appended.
-fn upsert(items: &mut Vec<Value>, added: Vec<Value>, key: impl Fn(&Value) -> String) {
+fn upsert<T>(items: &mut Vec<T>, added: Vec<T>, key: impl Fn(&T) -> &str) {
     for item in added {
         match items.iter_mut().find(|old| key(old) == key(&item)) {
             Some(old) => *old = item,
@@ -84,372 +72,274 @@ fn upsert(items: &mut Vec<Value>, added: Vec<Value>, key: impl Fn(&Value) -> Str
     }
 }
 
-fn update_map(flags: &Flags, flag: &str, map: &mut Value) {
+fn update_map(flags: &Flags, flag: &str, map: &mut Labels) {
     for arg in removed(flags, flag) {
-        map.remove(arg.split('=').next().unwrap_or_default());
+        map.remove(key_of(arg));
     }
-    for (key, value) in pairs::to_map(added(flags, flag)) {
-        map.set(&key, value);
-    }
+    map.extend(pairs::to_map(added(flags, flag)));
 }
 
-fn update_env(flags: &Flags, container: &mut Value) -> CliResult {
-    if !is_changed(flags, "env") {
-        return Ok(());
-    }
-    let name = |item: &Value| item.str().split('=').next().unwrap_or("").to_owned();
+fn update_env(flags: &Flags, env: &mut Vec<String>) -> CliResult {
     let added = pairs::environment(&[], added(flags, "env"))?;
-    edit(container.at_mut("Env"), |items| {
-        items.retain(|item| !removed(flags, "env").contains(&name(item)));
-        upsert(items, added.into_iter().map(Value::from).collect(), name);
-    });
+    let to_remove = removed(flags, "env");
+    env.retain(|variable| !to_remove.iter().any(|name| name == key_of(variable)));
+    upsert(env, added, |variable| key_of(variable));
     Ok(())
 }
 
-/// Updates the groups and the DNS settings.
-fn update_groups_and_dns(flags: &Flags, container: &mut Value) {
+/// Updates the groups, which keep duplicates, and the DNS settings, which do not.
+fn update_groups_and_dns(flags: &Flags, container: &mut ContainerSpec) {
     if is_changed(flags, "group") {
-        update_strings(flags, "group", container.at_mut("Groups"), false);
+        update_strings(flags, "group", &mut container.groups);
     }
-    let resolver = [
-        ("dns", "Nameservers"),
-        ("dns-search", "Search"),
-        ("dns-option", "Options"),
-    ];
-    if resolver.iter().any(|(flag, _)| is_changed(flags, flag)) {
-        for (flag, field) in resolver {
-            let list = container.at_mut("DNSConfig").at_mut(field);
-            update_strings(flags, flag, list, true);
+    let dns_flags = ["dns", "dns-search", "dns-option"];
+    if dns_flags.iter().any(|flag| is_changed(flags, flag)) {
+        let dns = container.dns_config.get_or_insert_default();
+        let lists = [&mut dns.nameservers, &mut dns.search, &mut dns.options];
+        for (flag, list) in dns_flags.into_iter().zip(lists) {
+            update_strings(flags, flag, list);
+            list.dedup();
         }
     }
 }
 
-/// Updates and sorts a list of strings. Removal wins over addition. `is_set` drops duplicates.
-fn update_strings(flags: &Flags, flag: &str, list: &mut Value, is_set: bool) {
-    edit(list, |items| {
-        items.extend(
-            added(flags, flag)
-                .iter()
-                .map(|arg| Value::from(arg.as_str())),
-        );
-        items.retain(|item| !removed(flags, flag).iter().any(|arg| arg == item.str()));
-        items.sort_by(|one, other| one.str().cmp(other.str()));
-        if is_set {
-            items.dedup();
-        }
-    });
+/// Updates and sorts a list of strings. Removal wins over addition.
+fn update_strings(flags: &Flags, flag: &str, list: &mut Vec<String>) {
+    list.extend_from_slice(added(flags, flag));
+    list.retain(|item| !removed(flags, flag).contains(item));
+    list.sort();
 }
 
-fn update_mounts(flags: &Flags, container: &mut Value) -> CliResult {
+fn update_mounts(flags: &Flags, mounts: &mut Vec<Mount>) -> CliResult {
     if !is_changed(flags, "mount") {
         return Ok(());
     }
-    let target = |mount: &Value| mount.text("Target").to_owned();
-    let added = parse_added(flags, "mount", opts::mount::parse_mount)?;
-    let mut targets: Vec<String> = added.iter().map(target).collect();
-    targets.sort_unstable();
-    if targets.windows(2).any(|pair| pair[0] == pair[1]) {
+    let added = parse_mounts(added(flags, "mount"))?;
+    let targets: BTreeSet<&String> = added.iter().map(|mount| &mount.target).collect();
+    if targets.len() < added.len() {
         return Err(Exit::failure("duplicate mount target"));
     }
-    edit(container.at_mut("Mounts"), |items| {
-        upsert(items, added, target);
-        items.retain(|mount| !removed(flags, "mount").contains(&target(mount)));
-        items.sort_by_key(|mount| (mount.text("Source").to_owned(), target(mount)));
-    });
+    upsert(mounts, added, |mount| &mount.target);
+    mounts.retain(|mount| !removed(flags, "mount").contains(&mount.target));
+    mounts.sort_by(|a, b| (&a.source, &a.target).cmp(&(&b.source, &b.target)));
     Ok(())
 }
 
-fn update_ulimits(flags: &Flags, container: &mut Value) -> CliResult {
+fn update_ulimits(flags: &Flags, limits: &mut Vec<Ulimit>) -> CliResult {
     if !is_changed(flags, "ulimit") {
         return Ok(());
     }
-    let name = |limit: &Value| limit.text("Name").to_owned();
-    let added = parse_added(flags, "ulimit", resources::parse_ulimit)?;
-    edit(container.at_mut("Ulimits"), |items| {
-        let to_remove = removed(flags, "ulimit").iter();
-        let to_remove: Vec<&str> = to_remove.filter_map(|arg| arg.split('=').next()).collect();
-        items.retain(|limit| !to_remove.contains(&limit.text("Name")));
-        upsert(items, added, name);
-        items.sort_by_key(name);
-    });
+    let added = parse_ulimits(added(flags, "ulimit"))?;
+    let to_remove = removed(flags, "ulimit");
+    limits.retain(|limit| !to_remove.iter().any(|arg| key_of(arg) == limit.name));
+    upsert(limits, added, |limit| &limit.name);
+    limits.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(())
 }
 
 /// Updates the /etc/hosts lines, each an address and its names. `--host-rm NAME` or `NAME:IP`
 /// removes one name from a line.
-fn update_hosts(flags: &Flags, container: &mut Value) -> CliResult {
+fn update_hosts(flags: &Flags, hosts: &mut Vec<String>) -> CliResult {
     if !is_changed(flags, "host") {
         return Ok(());
     }
-    let added = added(flags, "host").iter().map(|arg| to_hosts_line(arg));
-    let added = added.collect::<Result<Vec<String>, _>>()?;
-    edit(container.at_mut("Hosts"), |items| {
-        let before = items.iter().filter_map(|line| {
-            let mut fields = line.str().split_whitespace();
-            let address = fields.next()?;
-            let is_removed = |name: &&str| {
-                removed(flags, "host")
-                    .iter()
-                    .any(|arg| match arg.split_once([':', '=']) {
-                        Some((host, ip)) => host == *name && ip == address,
-                        None => arg == name,
-                    })
-            };
-            let names: Vec<&str> = fields.filter(|name| !is_removed(name)).collect();
-            (!names.is_empty()).then(|| format!("{address} {}", names.join(" ")))
-        });
-        let mut lines: Vec<String> = Vec::new();
-        for line in before.chain(added) {
-            if !lines.contains(&line) {
-                lines.push(line);
-            }
-        }
-        *items = lines.into_iter().map(Value::from).collect();
+    let added = parse_each(added(flags, "host"), to_hosts_line)?;
+    let kept = std::mem::take(hosts).into_iter().filter_map(|line| {
+        let mut fields = line.split_whitespace();
+        let address = fields.next()?;
+        let is_removed = |name: &&str| {
+            removed(flags, "host")
+                .iter()
+                .any(|arg| match arg.split_once([':', '=']) {
+                    Some((host, ip)) => host == *name && ip == address,
+                    None => arg == name,
+                })
+        };
+        let names: Vec<&str> = fields.filter(|name| !is_removed(name)).collect();
+        (!names.is_empty()).then(|| format!("{address} {}", names.join(" ")))
     });
+    for line in kept.chain(added) {
+        if !hosts.contains(&line) {
+            hosts.push(line);
+        }
+    }
     Ok(())
 }
 
 /// Updates the secrets and configs.
-fn update_file_refs(inv: &Invocation, container: &mut Value) -> CliResult {
+fn update_file_refs(inv: &Invocation, container: &mut ContainerSpec) -> CliResult {
     let flags = &inv.flags;
-    for (kind, field, title) in [
-        ("secret", "Secrets", "SecretName"),
-        ("config", "Configs", "ConfigName"),
-    ] {
-        if is_changed(flags, kind) {
-            let added = file_references(inv, kind, added(flags, kind))?;
-            edit(container.at_mut(field), |items| {
-                let is_removed = |item: &Value| {
-                    let mut to_remove = removed(flags, kind).iter();
-                    to_remove.any(|name| name == item.text(title))
-                };
-                items.retain(|item| !is_removed(item));
-                items.extend(added);
-            });
-        }
-    }
+    let (secrets, configs) = (&mut container.secrets, &mut container.configs);
+    secrets.retain(|secret| !removed(flags, "secret").contains(&secret.secret_name));
+    secrets.extend(secret_references(inv, added(flags, "secret"))?);
+    configs.retain(|config| !removed(flags, "config").contains(&config.config_name));
+    configs.extend(config_references(inv, added(flags, "config"))?);
     Ok(())
 }
 
-/// Keeps the config that serves as the credential spec in `QuicConfigs`, as a `Runtime` entry without a
+/// Keeps the config that serves as the credential spec in `Configs`, as a `Runtime` entry without a
 /// file. Removes that entry when it is no longer used.
-pub(super) fn sync_credential_spec(inv: &Invocation, container: &mut Value) -> CliResult {
-    const SPEC: &str = "Privileges.CredentialSpec";
-    let config = container.at(SPEC).text("Config").to_owned();
-    let is_used =
-        |entry: &Value| [entry.text("ConfigID"), entry.text("ConfigName")].contains(&&*config);
-    if container
-        .list("Configs")
-        .iter()
-        .any(|entry| !entry.at("Runtime").is_null())
-    {
-        edit(container.at_mut("Configs"), |items| {
-            items.retain(|entry| entry.at("Runtime").is_null() || is_used(entry));
-        });
-    }
+pub(super) fn sync_credential_spec(inv: &Invocation, container: &mut ContainerSpec) -> CliResult {
+    let privileges = container.privileges.as_mut();
+    let credentials = privileges.and_then(|privileges| privileges.credential_spec.as_mut());
+    let config = credentials
+        .as_ref()
+        .map_or("", |spec| &spec.config)
+        .to_owned();
+    container.configs.retain(|entry| {
+        entry.runtime.is_none() || entry.config_id == config || entry.config_name == config
+    });
     // If this command set the credential spec, resolve the config's name to its ID.
-    if config.is_empty() || !inv.flags.changed("credential-spec") {
+    let is_new = !config.is_empty() && inv.flags.changed("credential-spec");
+    let Some(credentials) = credentials.filter(|_| is_new) else {
         return Ok(());
-    }
-    for mut reference in file_references(inv, "config", std::slice::from_ref(&config))? {
-        let id = reference.text("ConfigID").to_owned();
-        container.at_mut(SPEC).set("Config", id);
-        reference.remove("File");
-        reference.set("Runtime", Value::Map(Vec::new()));
-        edit(container.at_mut("Configs"), |items| {
-            if !items.contains(&reference) {
-                items.push(reference);
-            }
-        });
+    };
+    for reference in config_references(inv, &[config])? {
+        credentials.config.clone_from(&reference.config_id);
+        let reference = ConfigReference {
+            file: None,
+            runtime: Some(Empty {}),
+            ..reference
+        };
+        if !container.configs.contains(&reference) {
+            container.configs.push(reference);
+        }
     }
     Ok(())
 }
 
 /// Updates the capabilities. Adding a dropped capability, or dropping an added one, only removes it
 /// from the other list. One that is both added and dropped is added.
-fn update_capabilities(flags: &Flags, container: &mut Value) {
+fn update_capabilities(flags: &Flags, container: &mut ContainerSpec) {
     if !any_changed(flags, &["cap-add", "cap-drop"]) {
         return;
     }
-    let parse = |flag: &str| {
-        let args = flags.list(flag).iter();
-        let mut all: Vec<String> = args
-            .map(|arg| opts::service::normalize_capability(arg))
-            .collect();
-        all.sort();
-        all.dedup();
-        all
-    };
-    let before = |container: &Value, field: &str, args: &[String]| {
-        let is_reset = args.iter().any(|arg| arg == RESET_CAPABILITIES);
-        let kept = container.strings(field).into_iter().filter(|_| !is_reset);
-        kept.map(str::to_owned).collect::<Vec<_>>()
-    };
-    let (add, drop) = (parse("cap-add"), parse("cap-drop"));
-    let mut cap_add = before(container, "CapabilityAdd", &add);
-    let mut cap_drop = before(container, "CapabilityDrop", &drop);
-    let switch = |arg: &String, from: &mut Vec<String>, to: &mut Vec<String>| match from
-        .iter()
-        .position(|item| item == arg)
-    {
-        Some(at) => {
-            from.remove(at);
+    let cap_add = &mut container.capability_add;
+    let cap_drop = &mut container.capability_drop;
+    let parse = |flag: &str, list: &mut Vec<String>| {
+        let mut names = parse_capabilities(flags.list(flag));
+        if let Some(at) = names.iter().position(|name| name == RESET_CAPABILITIES) {
+            names.remove(at);
+            list.clear();
         }
-        None if !to.contains(arg) => to.push(arg.clone()),
-        None => {}
+        names
     };
-    let is_capability = |arg: &&String| *arg != RESET_CAPABILITIES;
-    for arg in drop
-        .iter()
-        .filter(is_capability)
-        .filter(|arg| !add.contains(arg))
-    {
-        switch(arg, &mut cap_add, &mut cap_drop);
+    let (add, drop) = (parse("cap-add", cap_add), parse("cap-drop", cap_drop));
+    for name in drop.iter().filter(|name| !add.contains(name)) {
+        cancel_or_add(name, cap_add, cap_drop);
     }
-    for arg in add.iter().filter(is_capability) {
-        switch(arg, &mut cap_drop, &mut cap_add);
+    for name in &add {
+        cancel_or_add(name, cap_drop, cap_add);
     }
-    for (field, mut all) in [("CapabilityAdd", cap_add), ("CapabilityDrop", cap_drop)] {
-        all.sort();
-        if all.iter().any(|arg| arg == ALL_CAPABILITIES) {
-            all = vec![ALL_CAPABILITIES.to_owned()];
+    for list in [cap_add, cap_drop] {
+        list.sort();
+        if list.iter().any(|name| name == ALL_CAPABILITIES) {
+            *list = vec![ALL_CAPABILITIES.to_owned()];
         }
-        edit(container.at_mut(field), |items| {
-            *items = all.into_iter().map(Value::from).collect();
-        });
     }
 }
 
-fn update_placement(flags: &Flags, task: &mut Value) -> CliResult {
+/// Removes a capability from `opposite`, or adds it to `list` if it was not there.
+fn cancel_or_add(name: &String, opposite: &mut Vec<String>, list: &mut Vec<String>) {
+    match opposite.iter().position(|item| item == name) {
+        Some(at) => {
+            opposite.remove(at);
+        }
+        None if !list.contains(name) => list.push(name.clone()),
+        None => {}
+    }
+}
+
+fn update_placement(flags: &Flags, task: &mut TaskSpec) -> CliResult {
     if is_changed(flags, "constraint") {
-        let list = task.at_mut("Placement").at_mut("Constraints");
-        update_strings(flags, "constraint", list, false);
+        let placement = task.placement.get_or_insert_default();
+        update_strings(flags, "constraint", &mut placement.constraints);
     }
     if is_changed(flags, "placement-pref") {
-        let parse = |args: &[String]| {
-            let args = args.iter();
-            let parse = args.map(|arg| opts::service::parse_preference(arg).map(Value::from));
-            parse.collect::<Result<Vec<_>, _>>()
-        };
-        let to_remove = parse(removed(flags, "placement-pref"))?;
-        let added = parse(added(flags, "placement-pref"))?;
-        edit(task.at_mut("Placement").at_mut("Preferences"), |items| {
-            items.retain(|item| !to_remove.contains(item));
-            items.extend(added);
-        });
+        let to_remove = parse_each(removed(flags, "placement-pref"), parse_preference)?;
+        let added = parse_each(added(flags, "placement-pref"), parse_preference)?;
+        let preferences = &mut task.placement.get_or_insert_default().preferences;
+        preferences.retain(|preference| !to_remove.contains(preference));
+        preferences.extend(added);
     }
     Ok(())
 }
 
-fn update_generic_resources(flags: &Flags, task: &mut Value) -> CliResult {
+fn update_generic_resources(flags: &Flags, task: &mut TaskSpec) -> CliResult {
+    fn kind(resource: &GenericResource) -> &str {
+        let discrete = resource.discrete_resource_spec.as_ref();
+        discrete.map_or("", |discrete| &discrete.kind)
+    }
     if !is_changed(flags, "generic-resource") {
         return Ok(());
     }
-    let kind = |v: &Value| v.text("DiscreteResourceSpec.Kind").to_owned();
-    let added = parse_added(
-        flags,
-        "generic-resource",
-        opts::service::parse_generic_resource,
-    )?;
-    let mut missing = None;
-    let list = task
-        .at_mut("Resources.Reservations")
-        .at_mut("GenericResources");
-    edit(list, |items| {
-        upsert(items, added, kind);
-        for to_remove in removed(flags, "generic-resource") {
-            match items.iter().position(|item| kind(item) == *to_remove) {
-                Some(at) => {
-                    items.remove(at);
-                }
-                None => missing = missing.or(Some(to_remove)),
-            }
-        }
-    });
-    match missing {
-        Some(to_remove) => Err(Exit::failure(format!(
-            "could not find generic-resource `{to_remove}` to remove it"
-        ))),
-        None => Ok(()),
+    let added = parse_each(added(flags, "generic-resource"), parse_generic_resource)?;
+    let resources = task.resources.get_or_insert_default();
+    let list = &mut resources
+        .reservations
+        .get_or_insert_default()
+        .generic_resources;
+    upsert(list, added, kind);
+    for name in removed(flags, "generic-resource") {
+        let Some(at) = list.iter().position(|resource| kind(resource) == name) else {
+            return Err(Exit::failure(format!(
+                "could not find generic-resource `{name}` to remove it"
+            )));
+        };
+        list.remove(at);
     }
+    Ok(())
 }
 
-fn update_networks(inv: &Invocation, spec: &mut Value) -> CliResult {
+fn update_networks(inv: &Invocation, spec: &mut ServiceSpec) -> CliResult {
     let flags = &inv.flags;
     if !is_changed(flags, "network") {
         return Ok(());
     }
-    let mut to_remove = Vec::new();
-    for name in removed(flags, "network") {
-        to_remove.push(network_id(inv, name)?);
-    }
+    let to_remove = parse_each(removed(flags, "network"), |name| network_id(inv, name))?;
     // Older daemons kept the networks at the top level of the spec.
-    let before = match spec.list("TaskTemplate.Networks") {
-        [] => spec.list("Networks").to_vec(),
-        networks => networks.to_vec(),
-    };
-    let mut all: Vec<Value> = before
-        .into_iter()
-        .filter(|n| !to_remove.iter().any(|g| g == n.text("Target")))
-        .collect();
+    let top_level = std::mem::take(&mut spec.networks);
+    let networks = &mut spec.task_template.networks;
+    if networks.is_empty() {
+        *networks = top_level;
+    }
+    networks.retain(|network| !to_remove.contains(&network.target));
     for arg in added(flags, "network") {
         let added = parse_network(inv, arg)?;
-        if all.iter().any(|n| n.text("Target") == added.text("Target")) {
+        if networks
+            .iter()
+            .any(|network| network.target == added.target)
+        {
             let name = opts::networks::parse_attachment(arg)?.target;
             return Err(Exit::failure(format!(
                 "service is already attached to network {name}"
             )));
         }
-        all.push(added);
+        networks.push(added);
     }
-    all.sort_by(|a, b| a.text("Target").cmp(b.text("Target")));
-    spec.remove("Networks");
-    spec.at_mut("TaskTemplate")
-        .set("Networks", Value::List(all));
+    networks.sort_by(|a, b| a.target.cmp(&b.target));
     Ok(())
 }
 
 /// Updates the published ports. An existing port is not added again, even if the same command
 /// removes it.
-fn update_ports(flags: &Flags, spec: &mut Value) -> CliResult {
+fn update_ports(flags: &Flags, spec: &mut ServiceSpec) -> CliResult {
     if !is_changed(flags, "publish") {
         return Ok(());
     }
-    let parse = |args: &[String]| {
-        let mut ports = Vec::new();
-        for arg in args {
-            ports.extend(
-                opts::service::parse_publish(arg)?
-                    .into_iter()
-                    .map(Value::from),
-            );
-        }
-        Ok::<_, String>(ports)
-    };
-    let (to_remove, added) = (
-        parse(removed(flags, "publish"))?,
-        parse(added(flags, "publish"))?,
-    );
     // A target port can be published once per protocol and mode.
-    let target_key = |port: &Value| {
-        let or = |field: &str, default: &str| match port.text(field) {
-            "" => default.to_owned(),
-            text => text.to_owned(),
-        };
-        let (protocol, mode) = (or("Protocol", "tcp"), or("PublishMode", "ingress"));
-        format!("{}/{protocol}/{mode}", port.int("TargetPort"))
+    let target_key = |port: &PortConfig| {
+        let mode = if port.is_ingress() { "ingress" } else { "host" };
+        format!("{}/{}/{mode}", port.target_port, port.protocol())
     };
-    let key = |port: &Value| format!("{}:{}", port.int("PublishedPort"), target_key(port));
-    edit(spec.at_mut("EndpointSpec").at_mut("Ports"), |items| {
-        let before: Vec<String> = items.iter().map(key).collect();
-        items.retain(|port| {
-            !to_remove
-                .iter()
-                .any(|to_remove| target_key(to_remove) == target_key(port))
-        });
-        let added = added.into_iter();
-        items.extend(added.filter(|port| !before.contains(&key(port))));
-        items.sort_by_key(key);
-    });
+    let key = |port: &PortConfig| format!("{}:{}", port.published_port, target_key(port));
+    let to_remove = parse_ports(removed(flags, "publish"))?;
+    let to_remove: Vec<String> = to_remove.iter().map(target_key).collect();
+    let added = parse_ports(added(flags, "publish"))?.into_iter();
+    let ports = &mut spec.endpoint_spec.get_or_insert_default().ports;
+    let before: Vec<String> = ports.iter().map(key).collect();
+    ports.retain(|port| !to_remove.contains(&target_key(port)));
+    ports.extend(added.filter(|port| !before.contains(&key(port))));
+    ports.sort_by_key(key);
     Ok(())
 }

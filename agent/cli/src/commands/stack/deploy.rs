@@ -7,15 +7,17 @@ use super::{FILE_FLAGS, load_from_flags, stack_query, warn_ignored};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
 use crate::client::{Query, percent_encode};
-use crate::commands::{image, service};
-use crate::json::Value;
+use crate::commands::service::related::{Network, SwarmObject};
+use crate::commands::service::{self, target};
 use crate::opts::files;
 use crate::output::exit::{self, CliResult, Exit};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::json;
+use serde::Serialize;
+use serde::de::IgnoredAny;
 use skep_control::compose::{IMAGE_LABEL, NewFile, Specs};
-use skep_control::model::{FileKind, NetworkSpec, ServiceSpec, is_prefetched};
+use skep_control::model::{Driver, FileKind, Labels, NetworkSpec, ServiceSpec, is_prefetched};
+use skep_types::service::{CreateResponse, Service, UpdateResponse};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const COMMAND: Command = Command::new(
@@ -71,7 +73,8 @@ pub(crate) fn deploy_stack(
     // Wait only with an explicit `--detach=false`, as Docker's client does.
     let waits = flags.changed("detach") && !flags.bool("detach");
     let interrupt = service::Interrupt::install(!waits)?;
-    let existing = inv.client.get(&stack_query(stack).append_to("/services"))?;
+    let services_url = stack_query(stack).append_to("/services");
+    let existing: Vec<Service> = inv.client.get_as(&services_url)?;
     if flags.bool("prune") {
         prune(inv, &existing, &specs)?;
     }
@@ -85,37 +88,40 @@ pub(crate) fn deploy_stack(
     for service in &specs.services {
         resolve_file_ids(inv, service, &mut ids)?;
     }
-    let (mut names, mut prepared) = (Vec::new(), Vec::new());
+    let mut prepared = Vec::new();
     for spec in specs.services {
-        names.push(spec.name.clone());
         prepared.push(prepare(inv, spec, &existing, &ids, resolve)?);
     }
     // Prefetch all images before updating any service, so the stack is updated together.
-    let prefetched = prepared.iter().filter(|service| service.is_prefetched);
-    for document in distinct_images(prefetched.map(|service| &service.document)) {
-        image::prefetch_for(inv, document)?;
+    let specs = prepared.iter().map(|service| &service.spec);
+    let prefetched = distinct_images(specs.filter(|spec| is_prefetched(&spec.labels)));
+    for spec in &prefetched {
+        target::prefetch(inv, spec)?;
     }
-    let refreshed = match prepared.iter().any(|service| service.is_prefetched) {
-        true => inv.client.get(&stack_query(stack).append_to("/services"))?,
-        false => Value::Null,
+    let refreshed: Vec<Service> = match prefetched.is_empty() {
+        true => Vec::new(),
+        false => inv.client.get_as(&services_url)?,
     };
     for service in &prepared {
         deploy_service(inv, service, &refreshed)?;
     }
     if waits {
-        for name in names {
-            service::wait(inv, &name, flags.bool("quiet"), &interrupt)?;
+        for PreparedService { spec, .. } in &prepared {
+            service::wait(inv, &spec.name, flags.bool("quiet"), &interrupt)?;
         }
     }
     Ok(())
 }
 
 /// Keeps one service for each distinct combination of image and constraints.
-fn distinct_images<'a>(services: impl Iterator<Item = &'a Value>) -> Vec<&'a Value> {
+fn distinct_images<'a>(specs: impl Iterator<Item = &'a ServiceSpec>) -> Vec<&'a ServiceSpec> {
     let mut seen = BTreeSet::new();
-    services
-        .filter(|&service| seen.insert(image::image_and_constraints(service)))
-        .collect()
+    let is_new = |&spec: &&'a ServiceSpec| {
+        let task = &spec.task_template;
+        let constraints = task.placement.iter().flat_map(|p| &p.constraints);
+        seen.insert((&task.container_spec.image, BTreeSet::from_iter(constraints)))
+    };
+    specs.filter(is_new).collect()
 }
 
 /// Returns the content of a secret or config.
@@ -129,13 +135,12 @@ pub(crate) fn read_content(file: &NewFile) -> CliResult<Vec<u8>> {
         .map_err(|exit| Exit::failure(format!("{noun} {name}: {}", exit.message)))
 }
 
-fn prune(inv: &Invocation, existing: &Value, specs: &Specs) -> CliResult {
-    for service in existing.elements() {
-        let name = service.text("Spec.Name");
-        if !specs.services.iter().any(|spec| spec.name == name) {
+fn prune(inv: &Invocation, existing: &[Service], specs: &Specs) -> CliResult {
+    for service in existing {
+        let name = &service.spec.name;
+        if !specs.services.iter().any(|spec| spec.name == *name) {
             exit::print_line(&format!("Removing service {name}"))?;
-            inv.client
-                .delete(&format!("/services/{}", percent_encode(service.text("ID"))))?;
+            inv.client.delete(&target::path(&service.id, ""))?;
         }
     }
     Ok(())
@@ -148,10 +153,9 @@ fn create_networks(inv: &Invocation, stack: &str, specs: &Specs) -> CliResult {
         }
         let found = inv
             .client
-            .get(&format!("/networks/{}", percent_encode(name)));
+            .get_as::<Network>(&format!("/networks/{}", percent_encode(name)));
         match found {
-            Ok(network) if network.text("Scope") != "swarm" => {
-                let scope = network.text("Scope");
+            Ok(Network { scope, .. }) if scope != "swarm" => {
                 return Err(Exit::failure(format!(
                     "network {name:?} is declared as external, but it is not in the right scope: {scope:?} instead of \"swarm\""
                 )));
@@ -165,45 +169,57 @@ fn create_networks(inv: &Invocation, stack: &str, specs: &Specs) -> CliResult {
             Err(error) => return Err(error.into()),
         }
     }
-    let existing = inv.client.get(&stack_query(stack).append_to("/networks"))?;
-    let exists = |spec: &&NetworkSpec| {
-        let mut all = existing.elements().iter();
-        all.any(|network| network.text("Name") == spec.name)
-    };
+    let existing: Vec<Network> = inv
+        .client
+        .get_as(&stack_query(stack).append_to("/networks"))?;
+    let exists = |spec: &NetworkSpec| existing.iter().any(|network| network.name == spec.name);
     for spec in specs.networks.iter().filter(|spec| !exists(spec)) {
         exit::print_line(&format!("Creating network {}", spec.name))?;
-        let mut body = to_json(spec)?;
-        body["Scope"] = "swarm".into();
+        let body = NetworkSpec {
+            scope: "swarm".to_owned(),
+            ..spec.clone()
+        };
         inv.client
-            .post("/networks/create", Some(body))
+            .post_as::<IgnoredAny>("/networks/create", &body)
             .map_err(|error| api_failure("create network", &spec.name, &error))?;
     }
     Ok(())
 }
 
+/// The request that creates or updates a secret or config.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct FileBody<'a> {
+    /// Base64-encoded.
+    data: String,
+    labels: &'a Labels,
+    name: &'a str,
+    templating: Option<&'a Driver>,
+}
+
 /// Creates a secret or config, or updates an existing one's labels.
 fn upsert_file(inv: &Invocation, file: &NewFile, content: &[u8]) -> CliResult {
     let (noun, name) = (file.kind.noun(), &file.spec.name);
-    let body = json!({
-        "Name": name,
-        "Labels": file.spec.labels,
-        "Data": STANDARD.encode(content),
-        "Templating": file.spec.templating,
-    });
+    let body = FileBody {
+        data: STANDARD.encode(content),
+        labels: &file.spec.labels,
+        name,
+        templating: file.spec.templating.as_ref(),
+    };
     let path = format!("/{noun}s/{}", percent_encode(name));
-    match inv.client.get(&path) {
+    match inv.client.get_as::<SwarmObject>(&path) {
         Ok(existing) => {
-            let version = existing.int("Version.Index").to_string();
+            let version = existing.version.index.to_string();
             let query = Query::new().with("version", version);
-            let path = format!("/{noun}s/{}/update", percent_encode(existing.text("ID")));
+            let path = format!("/{noun}s/{}/update", percent_encode(&existing.id));
             inv.client
-                .post(&query.append_to(&path), Some(body))
+                .post_as::<IgnoredAny>(&query.append_to(&path), &body)
                 .map_err(|error| api_failure(&format!("update {noun}"), name, &error))?;
         }
         Err(error) if error.is_not_found() => {
             exit::print_line(&format!("Creating {noun} {name}"))?;
             inv.client
-                .post(&format!("/{noun}s/create"), Some(body))
+                .post_as::<IgnoredAny>(&format!("/{noun}s/create"), &body)
                 .map_err(|error| api_failure(&format!("create {noun}"), name, &error))?;
         }
         Err(error) => return Err(error.into()),
@@ -222,35 +238,32 @@ fn resolve_file_ids(inv: &Invocation, spec: &ServiceSpec, ids: &mut FileIds) -> 
         }
         let mut filters = Filters::default();
         filters.add("name", file.name);
-        let found = inv.client.get(
+        let found: Vec<SwarmObject> = inv.client.get_as(
             &Query::new()
                 .filters(&filters)
                 .append_to(&format!("/{noun}s")),
         )?;
-        let mut found = found.elements().iter();
-        let Some(found) = found.find(|item| item.text("Spec.Name") == file.name) else {
+        let Some(found) = found.into_iter().find(|item| item.spec.name == file.name) else {
             return Err(Exit::failure(format!("{noun} not found: {}", file.name)));
         };
-        ids.insert(key, found.text("ID").to_owned());
+        ids.insert(key, found.id);
     }
     Ok(())
 }
 
 /// A service that is ready to be deployed.
 struct PreparedService<'a> {
-    name: String,
+    spec: ServiceSpec,
     /// The existing service with this name, if any.
-    existing: Option<&'a Value>,
-    document: Value,
+    existing: Option<&'a Service>,
     /// Credentials for the image's registry.
     auth: Option<String>,
-    is_prefetched: bool,
 }
 
 fn prepare<'a>(
     inv: &Invocation,
     mut spec: ServiceSpec,
-    existing: &'a Value,
+    existing: &'a [Service],
     ids: &FileIds,
     resolve: &str,
 ) -> CliResult<PreparedService<'a>> {
@@ -266,81 +279,70 @@ fn prepare<'a>(
     if let Some(credential_spec) = privileges.and_then(|item| item.credential_spec.as_mut()) {
         credential_spec.config = id(FileKind::Config, &credential_spec.config).unwrap_or_default();
     }
-    let name = spec.name.clone();
-    let image = container.image.clone();
-    let mut existing = existing.elements().iter();
-    let existing = existing.find(|service| service.text("Spec.Name") == name);
-    let is_same = existing.is_some_and(|service| {
-        let labels = service.at("Spec.Labels");
-        labels
-            .get(IMAGE_LABEL)
-            .is_some_and(|label| label.str() == image)
-    });
+    let existing = existing
+        .iter()
+        .find(|service| service.spec.name == spec.name);
+    let is_same = existing
+        .is_some_and(|service| service.spec.labels.get(IMAGE_LABEL) == Some(&container.image));
     if let Some(existing) = existing {
-        // Keep the `ForceUpdate` counter, so an earlier `--force` does not cause another rollout.
-        let force = existing.int("Spec.TaskTemplate.ForceUpdate");
-        spec.task_template.force_update = force.unsigned_abs();
+        let task = &existing.spec.task_template;
         if is_same && resolve != "always" {
-            let pinned = existing.text("Spec.TaskTemplate.ContainerSpec.Image");
-            pinned.clone_into(&mut spec.task_template.container_spec.image);
+            container.image.clone_from(&task.container_spec.image);
         }
+        // Keep the `ForceUpdate` counter, so an earlier `--force` does not cause another rollout.
+        spec.task_template.force_update = task.force_update;
     }
-    let mut document = Value::from(to_json(&spec)?);
     let should_resolve = resolve == "always" || resolve == "changed" && !is_same;
-    let auth = service::target::registry_auth(inv, &document)?;
-    if let Some(warning) = service::pin_image(inv, &mut document, should_resolve, auth.as_deref()) {
+    let auth = target::registry_auth(inv, &spec)?;
+    if let Some(warning) = service::pin_image(inv, &mut spec, should_resolve, auth.as_deref()) {
         exit::warn(&warning);
     }
     Ok(PreparedService {
-        name,
+        spec,
         existing,
-        document,
         auth,
-        is_prefetched: is_prefetched(&spec.labels),
     })
 }
 
 /// Creates or updates a service. `refreshed` holds the stack's services if they were fetched again.
-fn deploy_service(inv: &Invocation, service: &PreparedService<'_>, refreshed: &Value) -> CliResult {
-    let (name, document) = (&service.name, &service.document);
+fn deploy_service(
+    inv: &Invocation,
+    service: &PreparedService<'_>,
+    refreshed: &[Service],
+) -> CliResult {
+    let (name, spec) = (&service.spec.name, &service.spec);
     let auth = service.auth.as_deref();
-    let response = match service.existing {
+    let warnings = match service.existing {
         None => {
             exit::print_line(&format!("Creating service {name}"))?;
-            inv.client
-                .post_document_with_auth(auth, "/services/create", document)
-                .map_err(|error| api_failure("create service", name, &error))?
+            let response: CreateResponse =
+                target::post_spec(inv, auth, "/services/create", spec)
+                    .map_err(|error| api_failure("create service", name, &error))?;
+            response.warnings
         }
         Some(existing) => {
-            let id = existing.text("ID");
+            let id = &existing.id;
             exit::print_line(&format!("Updating service {name} (id: {id})"))?;
             let version = update_version(existing, refreshed).to_string();
             let query = Query::new().with("version", version);
-            let path = query.append_to(&format!("/services/{id}/update"));
-            inv.client
-                .post_document_with_auth(auth, &path, document)
-                .map_err(|error| api_failure("update service", name, &error))?
+            let path = query.append_to(&target::path(id, "/update"));
+            let response: UpdateResponse = target::post_spec(inv, auth, &path, spec)
+                .map_err(|error| api_failure("update service", name, &error))?;
+            response.warnings.unwrap_or_default()
         }
     };
-    for warning in response.strings("Warnings") {
-        exit::warn(warning);
+    for warning in warnings {
+        exit::warn(&warning);
     }
     Ok(())
 }
 
 /// Returns the service version to update. Prefetching can take hours, and each step of a running
 /// update increments the version. The newer version is used unless the spec has changed.
-fn update_version(existing: &Value, refreshed: &Value) -> i64 {
-    let id = existing.text("ID");
-    let mut refreshed = refreshed.elements().iter();
-    let current = refreshed.find(|service| service.text("ID") == id);
-    let current = current.filter(|current| current.at("Spec") == existing.at("Spec"));
-    current.unwrap_or(existing).int("Version.Index")
-}
-
-fn to_json(spec: &impl serde::Serialize) -> CliResult<serde_json::Value> {
-    serde_json::to_value(spec)
-        .map_err(|e| Exit::failure(format!("failed to serialize a spec: {e}")))
+fn update_version(existing: &Service, refreshed: &[Service]) -> u64 {
+    let current = refreshed.iter().find(|service| service.id == existing.id);
+    let current = current.filter(|current| current.spec == existing.spec);
+    current.unwrap_or(existing).version.index
 }
 
 fn api_failure(action: &str, name: &str, error: &crate::client::RequestError) -> Exit {
@@ -350,17 +352,19 @@ fn api_failure(action: &str, name: &str, error: &crate::client::RequestError) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn an_image_is_prefetched_once_per_set_of_constraints() {
         let service = |name: &str, image: &str, constraints: &[&str]| {
-            Value::from(json!({
+            skep_types::decode::<ServiceSpec>(json!({
                 "Name": name,
                 "TaskTemplate": {
                     "ContainerSpec": {"Image": image},
                     "Placement": {"Constraints": constraints},
                 },
             }))
+            .unwrap()
         };
         let (worker, ssd) = ("node.role==worker", "node.labels.disk==ssd");
         let all = [
@@ -372,21 +376,22 @@ mod tests {
             service("any", "app:1", &[worker]),
         ];
         let names = distinct_images(all.iter()).into_iter();
-        let names: Vec<&str> = names.map(|service| service.text("Name")).collect();
+        let names: Vec<&str> = names.map(|service| service.name.as_str()).collect();
         assert_eq!(names, ["web", "db", "near", "any"]);
     }
 
     #[test]
     fn uses_the_newer_version_only_if_the_spec_is_unchanged() {
         let service = |version: u32, image: &str| {
-            Value::from(json!({
+            skep_types::decode::<Service>(json!({
                 "ID": "web",
                 "Version": {"Index": version},
-                "Spec": {"Image": image},
+                "Spec": {"TaskTemplate": {"ContainerSpec": {"Image": image}}},
             }))
+            .unwrap()
         };
         let existing = service(1, "web:1");
-        let replaced = |refreshed: Vec<Value>| update_version(&existing, &Value::List(refreshed));
+        let replaced = |refreshed: Vec<Service>| update_version(&existing, &refreshed);
         assert_eq!(replaced(vec![service(5, "web:1")]), 5);
         assert_eq!(replaced(vec![service(5, "web:2")]), 1);
         assert_eq!(replaced(Vec::new()), 1);

@@ -4,12 +4,15 @@ use super::{check_name, stack_query};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
 use crate::client::{Query, percent_encode};
+use crate::commands::service::related::{Network, SwarmObject};
 use crate::commands::{service, task};
 use crate::json::Value;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row};
 use crate::output::units::natural_key;
 use skep_control::compose::NAMESPACE_LABEL;
+use skep_types::service::Service;
+use skep_types::task::Task;
 use std::collections::BTreeMap;
 
 pub(super) const LIST: Command = Command::new(
@@ -58,13 +61,16 @@ const LISTING: Listing = Listing {
 fn list(inv: &Invocation) -> CliResult {
     let mut filters = Filters::default();
     filters.add("label", NAMESPACE_LABEL);
-    let services = inv
+    let services: Vec<Service> = inv
         .client
-        .get(&Query::new().filters(&filters).append_to("/services"))?;
+        .get_as(&Query::new().filters(&filters).append_to("/services"))?;
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    for service in services.elements() {
-        let labels = service.at("Spec.Labels");
-        let stack = labels.get(NAMESPACE_LABEL).map_or("", Value::str);
+    for service in &services {
+        let stack = service
+            .spec
+            .labels
+            .get(NAMESPACE_LABEL)
+            .map_or("", String::as_str);
         *counts.entry(stack).or_default() += 1;
     }
     let mut stacks: Vec<(&str, usize)> = counts.into_iter().collect();
@@ -84,13 +90,13 @@ fn ps(inv: &Invocation) -> CliResult {
     let stack = &inv.operands[0];
     check_name(stack)?;
     let filters = stack_filters(inv, stack)?;
-    let tasks = inv
+    let tasks: Vec<Task> = inv
         .client
-        .get(&Query::new().filters(&filters).append_to("/tasks"))?;
-    if tasks.elements().is_empty() {
+        .get_as(&Query::new().filters(&filters).append_to("/tasks"))?;
+    if tasks.is_empty() {
         return Err(Exit::failure(format!("nothing found in stack: {stack}")));
     }
-    task::print(inv, tasks.elements().to_vec())
+    task::print_tasks(inv, tasks)
 }
 
 fn services(inv: &Invocation) -> CliResult {
@@ -98,12 +104,12 @@ fn services(inv: &Invocation) -> CliResult {
     check_name(stack)?;
     let filters = stack_filters(inv, stack)?;
     let query = Query::new().with("status", "true").filters(&filters);
-    let services = inv.client.get(&query.append_to("/services"))?;
-    if services.elements().is_empty() {
+    let services: Vec<Service> = inv.client.get_as(&query.append_to("/services"))?;
+    if services.is_empty() {
         exit::warn(&format!("Nothing found in stack: {stack}"));
         return Ok(());
     }
-    service::print(inv, &services)
+    service::print(inv, services)
 }
 
 /// Returns the user's filters plus the stack's label.
@@ -121,23 +127,12 @@ fn remove(inv: &Invocation) -> CliResult {
     for stack in &inv.operands {
         let mut is_empty = true;
         // Remove services first, so that the objects they use are no longer in use.
-        for (noun, id, name) in [
-            ("service", "ID", "Spec.Name"),
-            ("secret", "ID", "Spec.Name"),
-            ("config", "ID", "Spec.Name"),
-            ("network", "Id", "Name"),
-        ] {
-            let objects = inv
-                .client
-                .get(&stack_query(stack).append_to(&format!("/{noun}s")))?;
-            let mut objects: Vec<&Value> = objects.elements().iter().collect();
-            objects.sort_by_cached_key(|object| natural_key(object.text(name)));
-            for object in objects {
+        for noun in ["service", "secret", "config", "network"] {
+            for (name, id) in list_objects(inv, stack, noun)? {
                 is_empty = false;
-                exit::print_line(&format!("Removing {noun} {}", object.text(name)))?;
-                let path = format!("/{noun}s/{}", percent_encode(object.text(id)));
+                exit::print_line(&format!("Removing {noun} {name}"))?;
+                let path = format!("/{noun}s/{}", percent_encode(&id));
                 if let Err(error) = inv.client.delete(&path) {
-                    let name = object.text(name);
                     failures.push(format!("Failed to remove {noun} {name}: {error}"));
                 }
             }
@@ -152,13 +147,29 @@ fn remove(inv: &Invocation) -> CliResult {
     Exit::from_failures(failures)
 }
 
+/// Returns the name and ID of each of a stack's objects of one kind, sorted by name.
+fn list_objects(inv: &Invocation, stack: &str, noun: &str) -> CliResult<Vec<(String, String)>> {
+    let url = stack_query(stack).append_to(&format!("/{noun}s"));
+    let mut objects: Vec<(String, String)> = if noun == "network" {
+        let networks = inv.client.get_as::<Vec<Network>>(&url)?.into_iter();
+        networks.map(|network| (network.name, network.id)).collect()
+    } else {
+        let objects = inv.client.get_as::<Vec<SwarmObject>>(&url)?.into_iter();
+        objects
+            .map(|object| (object.spec.name, object.id))
+            .collect()
+    };
+    objects.sort_by_cached_key(|(name, _)| natural_key(name));
+    Ok(objects)
+}
+
 /// Waits until all of a stack's tasks are in a terminal state.
 fn wait_for_tasks(inv: &Invocation, stack: &str) -> CliResult {
     const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
     loop {
-        let tasks = inv.client.get(&stack_query(stack).append_to("/tasks"))?;
-        let is_terminal = |task: &Value| service::is_terminal(task.text("Status.State"));
-        if tasks.elements().iter().all(is_terminal) {
+        let tasks: Vec<Task> = inv.client.get_as(&stack_query(stack).append_to("/tasks"))?;
+        let is_terminal = |task: &Task| service::is_terminal(&task.status.state);
+        if tasks.iter().all(is_terminal) {
             return Ok(());
         }
         std::thread::sleep(POLL_INTERVAL);
