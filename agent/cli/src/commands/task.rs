@@ -18,11 +18,11 @@ use crate::output::time::Timestamp;
 use crate::output::units;
 
 pub(super) const FLAGS: &str = "\
-f filter filter Show only these (id=…, name=…, node=…, desired-state=…, label=…)
-. format string Print by a template, table TEMPLATE, or json
-. no-resolve bool Show ids, not names
-. no-trunc bool Do not shorten
-q quiet bool Only ids";
+f filter filter Filter the output (id=…, name=…, node=…, desired-state=…, label=…)
+. format string Format output using a template, table TEMPLATE, or json
+. no-resolve bool Do not map IDs to names
+. no-trunc bool Do not truncate output
+q quiet bool Only display IDs";
 
 const LISTING: Listing = Listing {
     row_type: "task.taskContext",

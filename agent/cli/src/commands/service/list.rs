@@ -12,9 +12,9 @@ use skep_control::model::ServiceMode;
 use skep_types::service::{Port, Service};
 
 pub(crate) const FLAGS: &str = "\
-f filter filter Show only these (id=…, name=…, label=…, mode=…)
-. format string Print by a template, table TEMPLATE, or json
-q quiet bool Only ids";
+f filter filter Filter the output (id=…, name=…, label=…, mode=…)
+. format string Format output using a template, table TEMPLATE, or json
+q quiet bool Only display IDs";
 
 const LISTING: Listing = Listing {
     row_type: "service.serviceContext",

@@ -16,15 +16,15 @@ use crate::output::exit::{CliResult, Exit};
 use crate::output::format::short_id;
 
 pub(super) const FLAGS: &str = "\
-. details bool Show what the log options add to lines
-f follow bool Go on as more is written
-. no-resolve bool Show ids, not names
-. no-task-ids bool Leave task ids out
-. no-trunc bool Do not shorten
-. raw bool Lines as they were written
-. since string Begin at a time (2013-01-02T13:23:37Z) or so long ago (42m)
-n tail string Show that many lines from the end
-t timestamps bool Show when each line was written";
+. details bool Show the extra attributes that the log options add
+f follow bool Follow log output
+. no-resolve bool Do not map IDs to names
+. no-task-ids bool Do not include task IDs
+. no-trunc bool Do not truncate output
+. raw bool Do not prefix lines with their task and node
+. since string Show logs since a timestamp (2013-01-02T13:23:37Z) or a relative time (42m)
+n tail string Number of lines to show from the end of each log
+t timestamps bool Show timestamps";
 
 /// Maximum length of a labelled log line. Longer lines arrive in fragments.
 const LINE_BYTES_MAX: usize = 1024 * 1024;

@@ -63,7 +63,9 @@ pub(super) const COMMANDS: &[Command] = &[
         "[OPTIONS] SERVICE",
         "Revert a service to its previous specification",
         Arity::Exactly(1),
-        &["d detach bool Do not wait for the service to converge\nq quiet bool Show no progress"],
+        &[
+            "d detach bool Do not wait for the service to converge\nq quiet bool Suppress progress output",
+        ],
         update::rollback,
     ),
     Command::new(

@@ -28,11 +28,11 @@ pub(super) const COMMAND: Command = Command::new(
     &[
         FILE_FLAGS,
         "\
-d detach bool Do not wait until the services have settled (the default)
-. prune bool Remove services that the files no longer name
-q quiet bool Print no progress
-. resolve-image string When images get their digest: always, changed, never (default always)
-. with-registry-auth bool Send the login of images' registry along",
+d detach bool Do not wait for the services to converge (the default)
+. prune bool Remove services that are no longer in the stack files
+q quiet bool Suppress progress output
+. resolve-image string When to resolve image digests: always, changed or never (default always)
+. with-registry-auth bool Send registry credentials to the nodes",
     ],
     run,
 );

@@ -47,7 +47,7 @@ pub(super) const REMOVE: Command = Command::new(
     "[OPTIONS] STACK [STACK...]",
     "Remove stacks but keep their volumes",
     Arity::AtLeast(1),
-    &["d detach bool Do not wait until their tasks are gone (the default)"],
+    &["d detach bool Do not wait for the stack's tasks to stop (the default)"],
     remove,
 );
 

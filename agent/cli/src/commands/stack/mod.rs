@@ -25,7 +25,7 @@ use std::path::Path;
 pub(super) const FILE_FLAGS: &str = "\
 c compose-file list Path to a stack file, or - for standard input; later files override earlier ones (default: compose.yaml)
 f file list Same as --compose-file
-. profile list Take in the services of this profile, too";
+. profile list Also include the services of this profile";
 
 pub(super) const COMMANDS: &[Command] = &[
     deploy::COMMAND,
