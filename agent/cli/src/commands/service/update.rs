@@ -242,3 +242,75 @@ fn apply_health(flags: &Flags, health: &mut Option<HealthConfig>) -> CliResult {
     );
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::flags::{self, FlagOrder};
+    use crate::client::{Client, host::Host};
+    use crate::commands::service::flags::{SHARED, UPDATE};
+    use serde_json::{Value, json};
+
+    /// Returns the request body for flags that need no request to the daemon.
+    fn updated(spec: Value, args: &str) -> Value {
+        let args: Vec<String> = args.split_whitespace().map(str::to_owned).collect();
+        let table = flags::table(&[SHARED, UPDATE]);
+        let parsed = flags::parse(&table, &args, FlagOrder::Mixed, crate::opts::check).unwrap();
+        let inv = Invocation {
+            program: String::new(),
+            path: String::new(),
+            flags: parsed.flags,
+            operands: parsed.operands,
+            client: Client::new(Host::Unix(String::new())),
+        };
+        let mut document = SpecDocument::decode(spec).unwrap();
+        apply_flags(&inv, &mut document).unwrap();
+        document.to_json().unwrap()
+    }
+
+    #[test]
+    fn new_sections_start_from_dockers_defaults() {
+        let spec = json!({"Mode": {"Replicated": {"Replicas": 2}}});
+        let args = "--replicas 0 --force --restart-condition none --update-max-failure-ratio 0.25";
+        assert_eq!(
+            updated(spec, args),
+            json!({
+                "Mode": {"Replicated": {"Replicas": 0}},
+                "TaskTemplate": {
+                    "ForceUpdate": 1,
+                    "RestartPolicy": {"Condition": "none", "Delay": 5_000_000_000_i64, "MaxAttempts": 0},
+                },
+                "UpdateConfig": {
+                    "Parallelism": 1, "Delay": 0, "Monitor": 5_000_000_000_i64,
+                    "FailureAction": "pause", "MaxFailureRatio": 0.25, "Order": "stop-first",
+                },
+            })
+        );
+    }
+
+    #[test]
+    fn lists_are_edited_as_dockers_client_edits_them() {
+        let spec = json!({
+            "TaskTemplate": {"ContainerSpec": {
+                "Env": ["A=1", "B=2"], "Hosts": ["10.0.0.1 db cache"],
+                "CapabilityAdd": ["CAP_KILL"], "CapabilityDrop": ["CAP_CHOWN", "CAP_MKNOD"],
+                "Ulimits": [{"Name": "nofile", "Soft": 1, "Hard": 1}],
+            }},
+            "EndpointSpec": {"Ports": [{"TargetPort": 80}, {"TargetPort": 53, "Protocol": "udp"}]},
+        });
+        let args = "--env-rm A --env-add B=3 --host-rm db --cap-add chown --cap-add reset \
+            --dns-add 10.0.0.2 --dns-add 10.0.0.2 --ulimit-add nofile=2:3 --publish-rm 80";
+        assert_eq!(
+            updated(spec, args),
+            json!({
+                "TaskTemplate": {"ContainerSpec": {
+                    "Env": ["B=3"], "Hosts": ["10.0.0.1 cache"],
+                    "CapabilityAdd": [], "CapabilityDrop": ["CAP_MKNOD"],
+                    "DNSConfig": {"Nameservers": ["10.0.0.2"]},
+                    "Ulimits": [{"Name": "nofile", "Soft": 2, "Hard": 3}],
+                }},
+                "EndpointSpec": {"Ports": [{"TargetPort": 53, "Protocol": "udp"}]},
+            })
+        );
+    }
+}
