@@ -26,7 +26,7 @@ f follow bool Follow log output
 n tail string Number of lines to show from the end of each log
 t timestamps bool Show timestamps";
 
-/// Maximum length of a labelled log line. Longer lines arrive in fragments.
+/// Maximum bytes of a frame that are buffered for labelling. The rest is copied unchanged.
 const LINE_BYTES_MAX: usize = 1024 * 1024;
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
@@ -118,10 +118,11 @@ fn copy_labelled(
     mut label: impl FnMut(&[u8]) -> CliResult<Vec<u8>>,
 ) -> CliResult {
     while let Some(frame) = stdcopy::next_frame(response)? {
+        let mut payload = response.by_ref().take(frame.length as u64);
         let mut line = Vec::new();
-        response
+        payload
             .by_ref()
-            .take(frame.length.min(LINE_BYTES_MAX) as u64)
+            .take(LINE_BYTES_MAX as u64)
             .read_to_end(&mut line)?;
         if frame.stream == 3 {
             let text = String::from_utf8_lossy(&line).trim_end().to_owned();
@@ -129,14 +130,10 @@ fn copy_labelled(
                 "error from daemon in stream: {text}"
             )));
         }
-        let labelled = label(&line)?;
-        if frame.stream == 2 {
-            err.write_all(&labelled)?;
-            err.flush()?;
-        } else {
-            out.write_all(&labelled)?;
-            out.flush()?;
-        }
+        let writer: &mut dyn Write = if frame.stream == 2 { err } else { out };
+        writer.write_all(&label(&line)?)?;
+        io::copy(&mut payload, writer)?;
+        writer.flush()?;
     }
     Ok(())
 }
@@ -252,5 +249,20 @@ mod tests {
         let details = parse_details("com.docker.swarm.node.id=a,x%2Cy=1%203");
         assert_eq!(details["com.docker.swarm.node.id"], "a");
         assert_eq!(details["x,y"], "1 3");
+    }
+
+    #[test]
+    fn a_frame_over_the_limit_is_copied_whole() {
+        let frame = |stream: u8, text: &[u8]| {
+            let length = u32::try_from(text.len()).unwrap().to_be_bytes();
+            [&[stream, 0, 0, 0], &length, text].concat()
+        };
+        let long = [&vec![b'x'; LINE_BYTES_MAX + 100][..], b"\n"].concat();
+        let frames = [frame(1, &long), frame(2, b"next\n")].concat();
+        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let label = |line: &[u8]| Ok([b"web | ", line].concat());
+        copy_labelled(&mut frames.as_slice(), &mut out, &mut err, label).unwrap();
+        assert!(out == [b"web | ", long.as_slice()].concat());
+        assert_eq!(err, b"web | next\n");
     }
 }
