@@ -12,7 +12,7 @@ mod container;
 mod leader;
 mod locate;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod tunnel;
 
 pub(crate) use leader::{get_from_leader, get_json_from_leader, request_leader};

@@ -1,6 +1,6 @@
 //! Tests request forwarding between stub nodes in one process.
 
-mod stub;
+pub(crate) mod stub;
 
 use skep_backend::{Leadership, PeerStream};
 use skep_control::model::WorkerAccess;

@@ -20,11 +20,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The simulated network: each node's listener, by node name.
-pub(super) type Lan = Arc<Mutex<BTreeMap<String, StubListener>>>;
+pub(crate) type Lan = Arc<Mutex<BTreeMap<String, StubListener>>>;
 
 /// How a node behaves when it is dialed.
 #[derive(Clone)]
-pub(super) enum StubListener {
+pub(crate) enum StubListener {
     Open(Sender<PeerStream>),
     /// Responds to the ping, then reads the request and closes the connection.
     DropAfterPing,
@@ -33,7 +33,7 @@ pub(super) enum StubListener {
 }
 
 #[derive(Clone)]
-pub(super) struct Stub(Arc<Inner>);
+pub(crate) struct Stub(Arc<Inner>);
 
 struct Inner {
     name: String,
@@ -60,7 +60,7 @@ pub(super) fn contact(name: &str) -> Contact {
 }
 
 impl Stub {
-    pub(super) fn new(lan: &Lan, name: &str, leader: Leadership) -> Self {
+    pub(crate) fn new(lan: &Lan, name: &str, leader: Leadership) -> Self {
         let state = StubState {
             leader: Some(leader),
             has_quorum: true,

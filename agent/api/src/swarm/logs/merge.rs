@@ -2,7 +2,7 @@
 
 use super::source::{open_log, resume_after, unavailable};
 use super::{LogSource, LogSources, SOURCES_MAX, current_sources};
-use skep_backend::{Backend, LogLine, LogQuery, LogStream};
+use skep_backend::{Backend, LogLine, LogQuery, LogStream, StdStream};
 use skep_base::error::{Error, Result};
 use skep_control::model::WallTime;
 use smol::Task;
@@ -226,7 +226,7 @@ enum ReaderExit {
 async fn follow_loop<B: Backend>(
     node: B,
     query: LogQuery,
-    listing: LogSources,
+    mut listing: LogSources,
     lines: Sender<Result<LogLine>>,
 ) {
     let mut readers = Readers {
@@ -236,17 +236,37 @@ async fn follow_loop<B: Backend>(
         active: BTreeMap::new(),
         ended: BTreeSet::new(),
     };
-    let (service, mut sources) = (listing.id, listing.sources);
-    for source in &sources {
+    for source in &listing.sources {
         readers.start(source, query.clone(), None);
     }
+    // A client that asked for stdout only must not get the warning mixed into it.
+    let mut should_warn = query.stderr;
     while !lines.is_closed() {
+        if should_warn && let Some(warning) = omitted_warning(&listing) {
+            should_warn = false;
+            let _ = lines.send(Ok(warning)).await;
+        }
         smol::Timer::after(POLL_INTERVAL).await;
         // Without a leader, keep the previous list.
-        sources = current_sources(&node, &service).await.unwrap_or(sources);
-        readers.forget_unlisted(&sources);
-        readers.reconcile(&sources).await;
+        listing = current_sources(&node, &listing.id).await.unwrap_or(listing);
+        readers.forget_unlisted(&listing.sources);
+        readers.reconcile(&listing.sources).await;
     }
+}
+
+/// Returns a line for stderr that reports the sources beyond the limit, if there are any.
+///
+/// Clients stop reading at an error frame, so a followed log cannot report them as an error. The
+/// line has the details of the first source, because clients reject a line that names no task.
+fn omitted_warning(listing: &LogSources) -> Option<LogLine> {
+    let mut missing = MissingLogs::default();
+    missing.record_omitted(listing.more);
+    Some(LogLine {
+        stream: StdStream::Stderr,
+        time: crate::time::now(),
+        bytes: format!("{}\n", missing.to_error()?).into_bytes(),
+        details: listing.sources.first()?.details.clone(),
+    })
 }
 
 /// The readers of a followed service. Both collections are keyed by container ID.
@@ -352,7 +372,8 @@ async fn forward_log<B: Backend>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_backend::StdStream;
+    use crate::proxy::tests::stub::{Lan, Stub};
+    use skep_backend::Leadership;
 
     fn cursor(node: &str, lines: &[(i64, &str)], end: Option<Error>) -> LogCursor {
         let lines: Vec<Result<LogLine>> = lines
@@ -418,5 +439,46 @@ mod tests {
                 ]
             );
         });
+    }
+
+    #[test]
+    fn following_reports_omitted_sources_once_and_continues() {
+        let source = LogSource {
+            container: "c1".into(),
+            node: "n2".into(),
+            started: true,
+            details: [("task".to_owned(), "t1".to_owned())].into(),
+        };
+        let listing = LogSources {
+            sources: vec![source.clone()],
+            more: 3,
+            ..LogSources::default()
+        };
+        let query = LogQuery {
+            stderr: true,
+            follow: true,
+            ..LogQuery::default()
+        };
+        let node = Stub::new(&Lan::default(), "n1", Leadership::Local);
+        let mut lines = follow_service(node, query, listing);
+        let mut next_within = |timeout| {
+            let expired = async {
+                smol::Timer::after(timeout).await;
+                None
+            };
+            smol::future::block_on(async { Some(lines.next().await) }.or(expired))
+        };
+        let warning = next_within(Duration::from_secs(10)).flatten();
+        let warning = warning.expect("a line arrives").unwrap();
+        let text = String::from_utf8(warning.bytes).unwrap();
+        assert!(text.contains("3 more tasks have logs"), "{text}");
+        assert_eq!(
+            (warning.stream, warning.details),
+            (StdStream::Stderr, source.details)
+        );
+        assert!(
+            next_within(POLL_INTERVAL * 3).is_none(),
+            "the stream stays open and silent"
+        );
     }
 }

@@ -180,19 +180,16 @@ async fn stream_logs<B: Backend>(call: Call<B>, kind: ObjectKind) -> Result<Repl
 }
 
 /// Returns the service's current log sources, or `None` if they cannot be determined now.
-async fn current_sources<B: Backend>(node: &B, service: &str) -> Option<Vec<LogSource>> {
+async fn current_sources<B: Backend>(node: &B, service: &str) -> Option<LogSources> {
     let path = ObjectKind::Service.sources_path(service);
-    let listing: LogSources = match proxy::get_json_from_leader(node, &path).await {
-        Ok(Some(listing)) => listing,
-        Ok(None) => local_sources(node, ObjectKind::Service, service)
-            .await
-            .ok()?,
+    match proxy::get_json_from_leader(node, &path).await {
+        Ok(Some(listing)) => Some(listing),
+        Ok(None) => local_sources(node, ObjectKind::Service, service).await.ok(),
         Err(error) => {
             log::debug!("failed to get the log sources of service {service}: {error}");
-            return None;
+            None
         }
-    };
-    Some(listing.sources)
+    }
 }
 
 /// Serves a container's log to another node, always framed and with timestamps and details.
