@@ -2,7 +2,7 @@
 
 use super::source::{open_log, resume_after, unavailable};
 use super::{LogSource, LogSources, SOURCES_MAX, current_sources};
-use skep_backend::{Backend, LogLine, LogQuery, LogStream};
+use skep_backend::{Backend, LogLine, LogQuery, LogStream, StdStream};
 use skep_base::error::{Error, Result};
 use skep_control::model::WallTime;
 use smol::Task;
@@ -222,81 +222,128 @@ enum ReaderExit {
     Lost(Option<WallTime>, Error),
 }
 
+/// Polls the service's sources and keeps a reader running for each, until the client leaves.
 async fn follow_loop<B: Backend>(
     node: B,
     query: LogQuery,
-    listing: LogSources,
+    mut listing: LogSources,
     lines: Sender<Result<LogLine>>,
 ) {
-    let read = |source: LogSource, query: LogQuery, last: Option<WallTime>| {
-        skep_base::threads::spawn(forward_log(
-            node.clone(),
-            query,
-            source,
-            last,
-            lines.clone(),
-        ))
+    let mut readers = Readers {
+        node: node.clone(),
+        query: query.clone(),
+        lines: lines.clone(),
+        active: BTreeMap::new(),
+        ended: BTreeSet::new(),
     };
-    let (service, mut sources) = (listing.id, listing.sources);
-    // Each reader is stored with its source as of the reader's start.
-    let mut readers: BTreeMap<String, (LogSource, Task<ReaderExit>)> = BTreeMap::new();
-    let mut ended: BTreeSet<String> = BTreeSet::new();
-    let first = sources.iter();
-    let mut to_start: Vec<(LogSource, LogQuery, Option<WallTime>)> = first
-        .map(|source| (source.clone(), query.clone(), None))
-        .collect();
-    // Tasks that start later are read from the beginning, ignoring `tail`.
-    let from_start = LogQuery {
-        tail: None,
-        ..query.clone()
-    };
+    for source in &listing.sources {
+        readers.start(source, query.clone(), None);
+    }
+    // A client that asked for stdout only must not get the warning mixed into it.
+    let mut should_warn = query.stderr;
     while !lines.is_closed() {
-        for (source, query, last) in to_start.drain(..) {
-            let reader = read(source.clone(), query, last);
-            readers.insert(source.container.clone(), (source, reader));
+        if should_warn && let Some(warning) = omitted_warning(&listing) {
+            should_warn = false;
+            let _ = lines.send(Ok(warning)).await;
         }
         smol::Timer::after(POLL_INTERVAL).await;
         // Without a leader, keep the previous list.
-        sources = current_sources(&node, &service).await.unwrap_or(sources);
-        let listing: BTreeSet<&String> = sources.iter().map(|source| &source.container).collect();
-        ended.retain(|container| listing.contains(container));
-        if readers.len() >= SOURCES_MAX {
-            // Free the slots of finished readers whose tasks left the history. Do this only at the
-            // limit: a new leader may not know those tasks yet, and their positions would be lost.
-            readers.retain(|container, (_, reader)| {
-                let is_finished = reader.is_finished();
-                listing.contains(container) || !is_finished
+        listing = current_sources(&node, &listing.id).await.unwrap_or(listing);
+        readers.forget_unlisted(&listing.sources);
+        readers.reconcile(&listing.sources).await;
+    }
+}
+
+/// Returns a line for stderr that reports the sources beyond the limit, if there are any.
+///
+/// Clients stop reading at an error frame, so a followed log cannot report them as an error. The
+/// line has the details of the first source, because clients reject a line that names no task.
+fn omitted_warning(listing: &LogSources) -> Option<LogLine> {
+    let mut missing = MissingLogs::default();
+    missing.record_omitted(listing.more);
+    Some(LogLine {
+        stream: StdStream::Stderr,
+        time: crate::time::now(),
+        bytes: format!("{}\n", missing.to_error()?).into_bytes(),
+        details: listing.sources.first()?.details.clone(),
+    })
+}
+
+/// The readers of a followed service. Both collections are keyed by container ID.
+struct Readers<B> {
+    node: B,
+    query: LogQuery,
+    lines: Sender<Result<LogLine>>,
+    active: BTreeMap<String, Reader>,
+    /// Containers whose log was read to its end.
+    ended: BTreeSet<String>,
+}
+
+struct Reader {
+    /// Whether the container had started before the reader did. If not, the end of its log does not
+    /// mean that it has exited.
+    had_started: bool,
+    task: Task<ReaderExit>,
+}
+
+impl<B: Backend> Readers<B> {
+    fn start(&mut self, source: &LogSource, query: LogQuery, last: Option<WallTime>) {
+        let (node, lines) = (self.node.clone(), self.lines.clone());
+        let reader = Reader {
+            had_started: source.started,
+            task: skep_base::threads::spawn(forward_log(node, query, source.clone(), last, lines)),
+        };
+        self.active.insert(source.container.clone(), reader);
+    }
+
+    /// Forgets the containers whose tasks left the history.
+    fn forget_unlisted(&mut self, sources: &[LogSource]) {
+        let listed: BTreeSet<&String> = sources.iter().map(|source| &source.container).collect();
+        self.ended.retain(|container| listed.contains(container));
+        // Drop finished readers only at the limit: a new leader may not know their tasks yet, and
+        // their positions would be lost.
+        if self.active.len() >= SOURCES_MAX {
+            self.active.retain(|container, reader| {
+                listed.contains(container) || !reader.task.is_finished()
             });
         }
-        for source in &sources {
+    }
+
+    /// Starts readers for new sources, and resumes those that ended before their container did.
+    async fn reconcile(&mut self, sources: &[LogSource]) {
+        // Tasks that start later are read from the beginning, ignoring `tail`.
+        let from_start = LogQuery {
+            tail: None,
+            ..self.query.clone()
+        };
+        let mut to_start = Vec::new();
+        for source in sources {
             let container = &source.container;
-            let state = match readers.remove(container) {
-                Some((initial, reader)) if reader.is_finished() => {
-                    Some((initial.started, reader.await))
-                }
+            match self.active.remove(container) {
+                Some(reader) if reader.task.is_finished() => match reader.task.await {
+                    ReaderExit::Eof(_) if reader.had_started => {
+                        self.ended.insert(container.clone());
+                    }
+                    ReaderExit::Eof(last) | ReaderExit::Lost(last, _) => {
+                        to_start.push((source, self.query.clone(), last));
+                    }
+                },
                 Some(reader) => {
-                    readers.insert(container.clone(), reader);
-                    continue;
+                    self.active.insert(container.clone(), reader);
                 }
-                None => None,
-            };
-            match state {
-                Some((true, ReaderExit::Eof(_))) => {
-                    ended.insert(container.clone());
-                }
-                Some((_, ReaderExit::Eof(last) | ReaderExit::Lost(last, _))) => {
-                    to_start.push((source.clone(), query.clone(), last));
-                }
-                None if !ended.contains(container) && readers.len() < SOURCES_MAX => {
-                    to_start.push((source.clone(), from_start.clone(), None));
+                None if !self.ended.contains(container) && self.active.len() < SOURCES_MAX => {
+                    to_start.push((source, from_start.clone(), None));
                 }
                 None => {}
             }
         }
+        for (source, query, last) in to_start {
+            self.start(source, query, last);
+        }
     }
 }
 
-/// Forwards one container's lines. Resumes after `partial` if an earlier reader was interrupted.
+/// Forwards one container's lines. Resumes after `last` if an earlier reader was interrupted.
 async fn forward_log<B: Backend>(
     node: B,
     query: LogQuery,
@@ -325,7 +372,8 @@ async fn forward_log<B: Backend>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_backend::StdStream;
+    use crate::proxy::tests::stub::{Lan, Stub};
+    use skep_backend::Leadership;
 
     fn cursor(node: &str, lines: &[(i64, &str)], end: Option<Error>) -> LogCursor {
         let lines: Vec<Result<LogLine>> = lines
@@ -391,5 +439,46 @@ mod tests {
                 ]
             );
         });
+    }
+
+    #[test]
+    fn following_reports_omitted_sources_once_and_continues() {
+        let source = LogSource {
+            container: "c1".into(),
+            node: "n2".into(),
+            started: true,
+            details: [("task".to_owned(), "t1".to_owned())].into(),
+        };
+        let listing = LogSources {
+            sources: vec![source.clone()],
+            more: 3,
+            ..LogSources::default()
+        };
+        let query = LogQuery {
+            stderr: true,
+            follow: true,
+            ..LogQuery::default()
+        };
+        let node = Stub::new(&Lan::default(), "n1", Leadership::Local);
+        let mut lines = follow_service(node, query, listing);
+        let mut next_within = |timeout| {
+            let expired = async {
+                smol::Timer::after(timeout).await;
+                None
+            };
+            smol::future::block_on(async { Some(lines.next().await) }.or(expired))
+        };
+        let warning = next_within(Duration::from_secs(10)).flatten();
+        let warning = warning.expect("a line arrives").unwrap();
+        let text = String::from_utf8(warning.bytes).unwrap();
+        assert!(text.contains("3 more tasks have logs"), "{text}");
+        assert_eq!(
+            (warning.stream, warning.details),
+            (StdStream::Stderr, source.details)
+        );
+        assert!(
+            next_within(POLL_INTERVAL * 3).is_none(),
+            "the stream stays open and silent"
+        );
     }
 }
