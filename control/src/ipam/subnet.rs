@@ -1,106 +1,83 @@
 //! IPv4 and IPv6 subnets: parsing, overlap checks and the range of host addresses.
 
+use ipnet::{IpNet, Ipv6Net};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// A subnet, stored as its base address and prefix length.
+/// A CIDR block whose host bits are zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Subnet {
-    base: u128,
-    /// Length of the prefix.
-    prefix_len: u32,
-    is_v6: bool,
-}
+pub(crate) struct Subnet(IpNet);
 
 impl Subnet {
     /// Parses `ADDRESS/BITS` and clears the host bits.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let (base, prefix_len) = text.split_once('/')?;
-        let base: IpAddr = base.parse().ok()?;
-        Self::new(base, prefix_len.parse().ok()?)
+        skep_units::parse_cidr(text).map(|block| Self(block.trunc()))
     }
 
+    /// Returns the subnet that contains `base`, or `None` if the prefix is too long.
     pub(crate) fn new(base: IpAddr, prefix_len: u32) -> Option<Self> {
-        let is_v6 = base.is_ipv6();
-        let unmasked = Self {
-            base: ip_to_bits(base),
-            prefix_len,
-            is_v6,
-        };
-        (prefix_len <= unmasked.width()).then(|| Self {
-            base: unmasked.base & unmasked.mask(),
-            ..unmasked
-        })
+        let block = IpNet::new(base, prefix_len.try_into().ok()?).ok()?;
+        Some(Self(block.trunc()))
     }
 
     /// Returns the IPv6 /64 that contains `base`.
     pub(crate) fn prefix_64(base: Ipv6Addr) -> Self {
-        Self {
-            base: base.to_bits() & !u128::from(u64::MAX),
-            prefix_len: 64,
-            is_v6: true,
-        }
+        Self(Ipv6Net::new_assert(base, 64).trunc().into())
     }
 
     pub(crate) fn is_v6(self) -> bool {
-        self.is_v6
+        self.base().is_ipv6()
     }
     pub(crate) fn prefix_len(self) -> u32 {
-        self.prefix_len
+        self.0.prefix_len().into()
     }
-    fn width(self) -> u32 {
-        if self.is_v6 { 128 } else { 32 }
-    }
-    fn mask(self) -> u128 {
-        let host = self.width() - self.prefix_len;
-        u128::MAX.checked_shl(host).unwrap_or(0)
-    }
-    fn last(self) -> u128 {
-        let host = self.width() - self.prefix_len;
-        self.base | (1u128.checked_shl(host).map_or(u128::MAX, |size| size - 1))
+    fn host_bits(self) -> u8 {
+        self.0.max_prefix_len() - self.0.prefix_len()
     }
     pub(crate) fn contains(self, ip: IpAddr) -> bool {
-        ip.is_ipv6() == self.is_v6 && ip_to_bits(ip) & self.mask() == self.base
+        self.0.contains(&ip)
     }
     pub(crate) fn contains_subnet(self, inner: Self) -> bool {
-        inner.prefix_len >= self.prefix_len && self.contains(inner.address(inner.base))
+        self.0.contains(&inner.0)
     }
     pub(crate) fn overlaps(self, other: Self) -> bool {
         self.contains_subnet(other) || other.contains_subnet(self)
     }
     /// Returns the first usable address, which Docker assigns to the gateway.
     pub(crate) fn gateway(self) -> IpAddr {
-        self.address(self.base | u128::from(self.prefix_len < self.width()))
+        self.address(ip_to_bits(self.base()) | u128::from(self.host_bits() > 0))
     }
     /// Returns the next subnet of the same size, or `None` at the end of the address space.
     pub(crate) fn next_block(self) -> Option<Self> {
-        let base = self.last().checked_add(1)?;
-        let overflows = !self.is_v6 && base > u128::from(u32::MAX);
-        (!overflows).then_some(Self { base, ..self })
+        let base: IpAddr = match self.0.broadcast() {
+            IpAddr::V4(last) => Ipv4Addr::from_bits(last.to_bits().checked_add(1)?).into(),
+            IpAddr::V6(last) => Ipv6Addr::from_bits(last.to_bits().checked_add(1)?).into(),
+        };
+        Self::new(base, self.prefix_len())
     }
-    /// Returns the first block in this subnet with prefix length `prefix_len`.
-    pub(crate) fn first_block(self, prefix_len: u32) -> Self {
-        Self { prefix_len, ..self }
+    /// Returns the block with prefix length `prefix_len` that contains this subnet's first address.
+    pub(crate) fn first_block(self, prefix_len: u32) -> Option<Self> {
+        Self::new(self.base(), prefix_len)
     }
     /// Returns the first and last host address, excluding the network and broadcast addresses.
     pub(crate) fn host_range(self) -> (u128, u128) {
-        let (first, last) = (self.base, self.last());
-        match (self.width() - self.prefix_len, self.is_v6) {
+        let (first, last) = self.bounds();
+        match (self.host_bits(), self.is_v6()) {
             (0 | 1, _) => (first, last),
             (_, true) => (first + 1, last),
             (_, false) => (first + 1, last - 1),
         }
     }
     pub(crate) fn base(self) -> IpAddr {
-        self.address(self.base)
+        self.0.addr()
     }
     /// Returns the first and last address of the subnet.
     pub(crate) fn bounds(self) -> (u128, u128) {
-        (self.base, self.last())
+        (ip_to_bits(self.base()), ip_to_bits(self.0.broadcast()))
     }
     /// Converts a number to an address of this subnet's family.
     pub(crate) fn address(self, number: u128) -> IpAddr {
-        match self.is_v6 {
+        match self.is_v6() {
             true => Ipv6Addr::from_bits(number).into(),
             // IPv4 numbers fit in 32 bits.
             false => Ipv4Addr::from_bits(number as u32).into(),
@@ -118,7 +95,7 @@ pub(crate) fn ip_to_bits(ip: IpAddr) -> u128 {
 
 impl fmt::Display for Subnet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address(self.base), self.prefix_len)
+        write!(f, "{}", self.0)
     }
 }
 

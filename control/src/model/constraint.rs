@@ -104,10 +104,10 @@ impl Constraint {
     fn accepts_address(&self, addr: &str) -> bool {
         let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
         let ip = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
-        let Some((base, bits)) = parse_cidr(&self.value) else {
+        let Some(block) = parse_block(&self.value) else {
             return false;
         };
-        let is_within = ip.is_ok_and(|ip| cidr_contains(base, bits, ip));
+        let is_within = ip.is_ok_and(|ip| block.contains(&ip));
         is_within == self.is_equal
     }
 }
@@ -226,26 +226,13 @@ impl Spread {
     }
 }
 
-/// Parses an IP address or CIDR block into its base address and prefix length.
-fn parse_cidr(text: &str) -> Option<(std::net::IpAddr, u32)> {
-    let (base, bits) = match text.split_once('/') {
-        Some((base, bits)) => (base, bits.parse::<u32>().ok()?),
-        None => (text, 128),
-    };
-    Some((base.parse().ok()?, bits))
-}
-
-fn cidr_contains(base: std::net::IpAddr, bits: u32, ip: std::net::IpAddr) -> bool {
-    let (one, other, width) = match (base, ip) {
-        (std::net::IpAddr::V4(a), std::net::IpAddr::V4(b)) => {
-            (u128::from(a.to_bits()), u128::from(b.to_bits()), 32)
-        }
-        (std::net::IpAddr::V6(a), std::net::IpAddr::V6(b)) => (a.to_bits(), b.to_bits(), 128),
-        _ => return false,
-    };
-    let ignored = width - bits.min(width);
-    let prefix = |bits: u128| bits.checked_shr(ignored).unwrap_or(0);
-    prefix(one) == prefix(other)
+/// Parses an IP address or CIDR block. A prefix that is longer than the address selects only that
+/// address.
+fn parse_block(text: &str) -> Option<ipnet::IpNet> {
+    let (base, bits) = text.split_once('/').unwrap_or((text, "128"));
+    let base: std::net::IpAddr = base.parse().ok()?;
+    let bits = u8::try_from(bits.parse::<u32>().ok()?).unwrap_or(u8::MAX);
+    Some(ipnet::IpNet::new(base, bits).unwrap_or_else(|_| base.into()))
 }
 
 /// Converts the kernel's architecture name to the one that Go and images use.

@@ -290,7 +290,7 @@ fn free_block(cluster: &Cluster, used: &[Subnet]) -> Option<Subnet> {
     used.sort_by_key(|it| (it.bounds().0, it.prefix_len()));
     for pool in pools.filter_map(|pool| Subnet::parse(pool)) {
         let mut ahead = used.iter().peekable();
-        let mut block = Some(pool.first_block(bits)).filter(|_| !pool.is_v6());
+        let mut block = pool.first_block(bits).filter(|_| !pool.is_v6());
         while let Some(candidate) = block.filter(|it| pool.contains_subnet(*it)) {
             while ahead
                 .next_if(|it| it.bounds().1 < candidate.bounds().0)
@@ -299,7 +299,7 @@ fn free_block(cluster: &Cluster, used: &[Subnet]) -> Option<Subnet> {
             match ahead.peek().filter(|other| other.overlaps(candidate)) {
                 None => return Some(candidate),
                 Some(other) if other.prefix_len() < bits => {
-                    block = other.next_block().map(|it| it.first_block(bits))
+                    block = other.next_block().and_then(|it| it.first_block(bits))
                 }
                 Some(_) => block = candidate.next_block(),
             }

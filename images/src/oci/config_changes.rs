@@ -227,38 +227,13 @@ fn parse_healthcheck(text: &str) -> Result<Healthcheck> {
     Ok(check)
 }
 
-/// Parses a Go duration (`1m30s`, `500ms`) into nanoseconds.
+/// Parses a health check's duration into nanoseconds. It must not be negative.
 fn parse_duration(text: &str) -> Result<i64> {
-    let invalid = || Error::invalid(format!("time: invalid duration {text:?}"));
-    let mut total = 0_f64;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let digits = rest
-            .find(|c: char| !c.is_ascii_digit() && c != '.')
-            .ok_or_else(invalid)?;
-        let (number, after) = rest.split_at(digits);
-        let unit_end = after
-            .find(|c: char| c.is_ascii_digit())
-            .unwrap_or(after.len());
-        let (unit, after) = after.split_at(unit_end);
-        let nanos = match unit {
-            "ns" => 1e0,
-            "us" | "µs" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 60e9,
-            "h" => 3600e9,
-            _ => return Err(invalid()),
-        };
-        total += number.parse::<f64>().map_err(|_| invalid())? * nanos;
-        rest = after;
+    // The parser saturates on overflow.
+    match skep_units::parse_duration(text).map_err(Error::invalid)? {
+        nanos @ 0..i64::MAX => Ok(nanos),
+        _ => Err(Error::invalid(format!("time: invalid duration {text:?}"))),
     }
-    if text.is_empty() || !(0.0..9e18).contains(&total) {
-        return Err(invalid());
-    }
-    #[expect(clippy::cast_possible_truncation, reason = "the range was checked")]
-    let nanos = total as i64;
-    Ok(nanos)
 }
 
 #[cfg(test)]
@@ -346,6 +321,8 @@ mod tests {
             ("ENV A", "two arguments"),
             ("HEALTHCHECK TCP x", "Unknown type"),
             ("HEALTHCHECK --interval=x CMD y", "invalid duration"),
+            ("HEALTHCHECK --interval=-1s CMD y", "invalid duration"),
+            ("HEALTHCHECK --timeout=9999999h CMD y", "invalid duration"),
         ] {
             let error = apply_lines(&[line]).expect_err(line);
             assert!(error.message.contains(part), "{line}: {error}");

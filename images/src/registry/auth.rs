@@ -15,6 +15,7 @@ use hyper::{
     header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE},
 };
 use serde::{Deserialize, Serialize};
+use skep_units::percent_encode;
 use std::fmt;
 
 /// Maximum size of an `X-Registry-Auth` header. Identity tokens are a few kilobytes.
@@ -274,16 +275,6 @@ fn form_encode(fields: &[(&str, &str)]) -> String {
         .iter()
         .map(|(key, value)| format!("{key}={}", percent_encode(value)));
     pairs.collect::<Vec<_>>().join("&")
-}
-
-fn percent_encode(text: &str) -> impl fmt::Display {
-    use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
-        .remove(b'-')
-        .remove(b'_')
-        .remove(b'.')
-        .remove(b'~');
-    utf8_percent_encode(text, RESERVED)
 }
 
 #[cfg(test)]

@@ -271,21 +271,7 @@ impl Registries {
 
 /// Returns true if the CIDR block `ADDRESS/BITS` contains `ip`.
 fn cidr_contains(block: &str, ip: IpAddr) -> bool {
-    let Some((start, bits)) = block.split_once('/') else {
-        return false;
-    };
-    let (Ok(start), Ok(bits)) = (start.parse::<IpAddr>(), bits.parse::<u32>()) else {
-        return false;
-    };
-    let (start, ip, length) = match (start, ip) {
-        (IpAddr::V4(start), IpAddr::V4(ip)) => {
-            (u128::from(start.to_bits()), u128::from(ip.to_bits()), 32)
-        }
-        (IpAddr::V6(start), IpAddr::V6(ip)) => (start.to_bits(), ip.to_bits(), 128),
-        _ => return false,
-    };
-    let host_bits = u32::saturating_sub(length, bits);
-    start.checked_shr(host_bits).unwrap_or(0) == ip.checked_shr(host_bits).unwrap_or(0)
+    skep_units::parse_cidr(block).is_some_and(|block| block.contains(&ip))
 }
 
 fn parse_mirror(text: &str) -> Result<Uri> {

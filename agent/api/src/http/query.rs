@@ -4,6 +4,8 @@ use crate::time::parse_timestamp;
 use skep_base::error::{Error, Result};
 use skep_control::model::WallTime;
 
+pub(crate) use skep_units::percent_encode;
+
 /// Maximum parameters parsed. The longest list in the API is the images to save.
 const PARAMETERS_MAX: usize = 1024;
 
@@ -93,37 +95,6 @@ impl Query {
     }
 }
 
-/// Percent-encodes a path segment or query value.
-pub(crate) fn percent_encode(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
-                escaped.push(char::from(byte));
-            }
-            other => escaped.push_str(&format!("%{other:02X}")),
-        }
-    }
-    escaped
-}
-
-pub(super) fn decode_path(segment: &str) -> String {
-    let mut bytes = Vec::with_capacity(segment.len());
-    let mut rest = segment.bytes();
-    while let Some(byte) = rest.next() {
-        let hex = |b: u8| char::from(b).to_digit(16);
-        let mut ahead = rest.clone();
-        match (byte, ahead.next().and_then(hex), ahead.next().and_then(hex)) {
-            (b'%', Some(high), Some(low)) => {
-                bytes.push((high * 16 + low) as u8);
-                rest = ahead;
-            }
-            _ => bytes.push(byte),
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -142,7 +113,6 @@ mod tests {
         let query = Query::parse(Some("name=a%20b+c&names=x&names=y%2Fz"));
         assert_eq!(query.text("name"), "a b c");
         assert_eq!(query.all("names"), ["x", "y/z"]);
-        assert_eq!(decode_path("a%2fb+%zz%4"), "a/b+%zz%4");
     }
 
     #[test]

@@ -124,7 +124,7 @@ impl<B> Router<B> {
             .split('/')
             .filter(|segment| !segment.is_empty())
             .take(SEGMENTS_MAX)
-            .map(super::query::decode_path)
+            .map(skep_units::percent_decode)
             .collect();
         self.routes
             .iter()
@@ -220,7 +220,7 @@ mod tests {
         let segments: Vec<String> = path
             .split('/')
             .filter(|s| !s.is_empty())
-            .map(crate::http::query::decode_path)
+            .map(crate::http::query::percent_decode)
             .collect();
         match_segments(&parse_pattern(pattern), &segments)
     }

@@ -24,6 +24,8 @@ use crate::json::Value;
 use crate::output::exit::Exit;
 use host::Host;
 
+pub(crate) use skep_units::percent_encode;
+
 /// The newest Engine API version that this client supports.
 const API_VERSION: (u32, u32) = (1, 51);
 /// The version used if the daemon does not report one.
@@ -159,20 +161,6 @@ impl Query {
     pub(crate) fn append_to(self, path: &str) -> String {
         format!("{path}{}", self.0)
     }
-}
-
-/// Percent-encodes everything but unreserved characters; for queries and for
-/// one segment of a path alike.
-pub(crate) fn percent_encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            out += &format!("%{byte:02X}");
-        }
-    }
-    out
 }
 
 impl Client {

@@ -60,21 +60,7 @@ fn check_pem_file(path: &str) -> Result<(), String> {
 /// Validates a comma-separated list of CIDR networks.
 fn check_address_pools(text: &str) -> Result<(), String> {
     for pool in text.split(',') {
-        let parts = pool.trim().split_once('/');
-        let is_pool = parts.is_some_and(|(ip, bits)| {
-            let max_bits = match ip.parse::<std::net::IpAddr>() {
-                Ok(ip) => {
-                    if ip.is_ipv4() {
-                        32
-                    } else {
-                        128
-                    }
-                }
-                Err(_) => return false,
-            };
-            bits.parse::<u8>().is_ok_and(|bits| bits <= max_bits)
-        });
-        if !is_pool {
+        if skep_units::parse_cidr(pool.trim()).is_none() {
             return Err(format!("invalid string being converted to CIDR: {pool}"));
         }
     }

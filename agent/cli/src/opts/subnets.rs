@@ -3,42 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use serde_json::{Value, json};
 
-/// A CIDR prefix.
-#[derive(Clone, Copy)]
-struct Prefix {
-    address: IpAddr,
-    bits: u32,
-}
-
-impl Prefix {
-    fn parse(text: &str) -> Result<Self, String> {
-        let invalid = || format!("invalid subnet: invalid CIDR address: {text}");
-        let (address, bits) = text.split_once('/').ok_or_else(invalid)?;
-        let address: IpAddr = address.parse().map_err(|_| invalid())?;
-        let bits: u32 = bits.parse().map_err(|_| invalid())?;
-        let width = if address.is_ipv4() { 32 } else { 128 };
-        if bits > width {
-            Err(invalid())
-        } else {
-            Ok(Self { address, bits })
-        }
-    }
-
-    fn contains(self, address: IpAddr) -> bool {
-        match (self.address, address) {
-            (IpAddr::V4(a), IpAddr::V4(b)) => {
-                let shift = 32 - self.bits;
-                self.bits == 0 || a.to_bits() >> shift == b.to_bits() >> shift
-            }
-            (IpAddr::V6(a), IpAddr::V6(b)) => {
-                let shift = 128 - self.bits;
-                self.bits == 0 || a.to_bits() >> shift == b.to_bits() >> shift
-            }
-            _ => false,
-        }
-    }
+fn parse_cidr(text: &str) -> Result<IpNet, String> {
+    skep_units::parse_cidr(text).ok_or_else(|| format!("invalid CIDR address: {text}"))
 }
 
 /// Assigns each range, gateway and auxiliary address to the subnet that contains it.
@@ -59,21 +28,19 @@ pub(crate) fn ipam_configs(
     if subnets.len() < ranges.len() || subnets.len() < gateways.len() {
         return Err("every ip-range or gateway must have a corresponding subnet".to_owned());
     }
-    let mut configs: Vec<(Prefix, Value)> = Vec::new();
+    let mut configs: Vec<(IpNet, Value)> = Vec::new();
     for subnet in &subnets {
-        let prefix = Prefix::parse(subnet)?;
+        let prefix = parse_cidr(subnet).map_err(|e| format!("invalid subnet: {e}"))?;
         if configs
             .iter()
-            .any(|(other, _)| other.contains(prefix.address) || prefix.contains(other.address))
+            .any(|(other, _)| other.contains(&prefix) || prefix.contains(other))
         {
             return Err("multiple overlapping subnet configuration is not supported".to_owned());
         }
         configs.push((prefix, json!({ "Subnet": subnet })));
     }
     for range in &ranges {
-        let address = Prefix::parse(range)
-            .map_err(|e| e.replacen("invalid subnet: ", "", 1))?
-            .address;
+        let address = parse_cidr(range)?.addr();
         assign_to_subnet(&mut configs, address, "IPRange", range, "ranges", "range")?;
     }
     for gateway in &gateways {
@@ -95,7 +62,7 @@ pub(crate) fn ipam_configs(
             .map_err(|_| format!("ParseAddr({text:?}): unable to parse IP"))?;
         let found = configs
             .iter_mut()
-            .find(|(prefix, _)| prefix.contains(address));
+            .find(|(prefix, _)| prefix.contains(&address));
         let (_, config) =
             found.ok_or_else(|| format!("no matching subnet for aux-address {text}"))?;
         config["AuxiliaryAddresses"][name] = text.as_str().into();
@@ -104,7 +71,7 @@ pub(crate) fn ipam_configs(
 }
 
 fn assign_to_subnet(
-    configs: &mut [(Prefix, Value)],
+    configs: &mut [(IpNet, Value)],
     address: IpAddr,
     field: &str,
     text: &str,
@@ -113,7 +80,7 @@ fn assign_to_subnet(
 ) -> Result<(), String> {
     let found = configs
         .iter_mut()
-        .find(|(prefix, _)| prefix.contains(address));
+        .find(|(prefix, _)| prefix.contains(&address));
     let (_, config) = found.ok_or_else(|| format!("no matching subnet for {singular} {text}"))?;
     if let Some(other) = config[field].as_str() {
         let subnet = config["Subnet"].as_str().unwrap_or("");

@@ -1,30 +1,11 @@
 //! Parses and formats sizes, durations and CPU amounts in Docker's units.
 
-pub(crate) use skep_control::format::units::{
-    duration, nano_cpus, natural_key, parse_duration, ram_in_bytes, significant,
+pub(crate) use skep_units::{
+    duration, human_duration, nano_cpus, natural_key, parse_duration, ram_in_bytes, significant,
 };
 
 /// Nanoseconds in a second.
 pub(crate) const SECOND: i64 = 1_000_000_000;
-
-/// Formats an approximate duration: `2 minutes`, `About an hour`.
-pub(crate) fn human_duration(seconds: i64) -> String {
-    let hours = (seconds as f64 / 3600.0).round() as i64;
-    let minutes = seconds / 60;
-    match () {
-        () if seconds < 1 => "Less than a second".to_owned(),
-        () if seconds == 1 => "1 second".to_owned(),
-        () if seconds < 60 => format!("{seconds} seconds"),
-        () if minutes == 1 => "About a minute".to_owned(),
-        () if minutes < 60 => format!("{minutes} minutes"),
-        () if hours == 1 => "About an hour".to_owned(),
-        () if hours < 48 => format!("{hours} hours"),
-        () if hours < 24 * 7 * 2 => format!("{} days", hours / 24),
-        () if hours < 24 * 30 * 2 => format!("{} weeks", hours / 24 / 7),
-        () if hours < 24 * 365 * 2 => format!("{} months", hours / 24 / 30),
-        () => format!("{} years", seconds / 3600 / 24 / 365),
-    }
-}
 
 /// Formats a size in powers of 1000: `1.24MB`.
 pub(crate) fn human_size(bytes: f64) -> String {
@@ -79,17 +60,5 @@ mod tests {
         assert_eq!(binary_size(16.0 * 1024.0 * 1024.0), "16MiB");
         assert_eq!(binary_size(15.5 * 1024.0 * 1024.0 * 1024.0), "15.5GiB");
         assert_eq!(short_size(999_900.0), "1e+03kB");
-    }
-
-    #[test]
-    fn formats_approximate_durations() {
-        assert_eq!(human_duration(0), "Less than a second");
-        assert_eq!(human_duration(59), "59 seconds");
-        assert_eq!(human_duration(60), "About a minute");
-        assert_eq!(human_duration(45 * 60), "45 minutes");
-        assert_eq!(human_duration(3600), "About an hour");
-        assert_eq!(human_duration(46 * 3600), "46 hours");
-        assert_eq!(human_duration(60 * 3600), "2 days");
-        assert_eq!(human_duration(24 * 3600 * 20), "2 weeks");
     }
 }

@@ -135,17 +135,7 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> CallResult {
 
 /// Escapes `text` for a URL query. A space becomes `+`.
 fn url_escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b' ' => out.push('+'),
-            _ if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) => {
-                out.push(char::from(byte));
-            }
-            _ => out += &format!("%{byte:02X}"),
-        }
-    }
-    out
+    skep_units::percent_encode(text).replace("%20", "+")
 }
 
 fn length(value: &Value) -> CallResult {
