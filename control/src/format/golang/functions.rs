@@ -164,9 +164,7 @@ fn index(arguments: &[Value]) -> CallResult {
             (Value::List(items), Value::Int(n)) => usize::try_from(*n)
                 .ok()
                 .and_then(|n| items.get(n))
-                .ok_or_else(|| {
-                    format!("error calling index: reflect: slice index out of range: {n}")
-                })?,
+                .ok_or_else(|| format!("reflect: slice index out of range: {n}"))?,
             (Value::Null, _) => return Err("index of nil pointer".to_owned()),
             (other, key) => {
                 return Err(format!(

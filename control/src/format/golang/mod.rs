@@ -197,4 +197,11 @@ mod tests {
         assert_eq!(result, expected);
         assert!(fill("{{json .}}").is_err(), "it is not Go's own");
     }
+
+    #[test]
+    fn an_error_names_the_failed_function_once() {
+        let result = fill("{{index .L 2}}").unwrap_err();
+        let expected = ">: error calling index: reflect: slice index out of range: 2";
+        assert!(result.ends_with(expected), "{result}");
+    }
 }
