@@ -220,7 +220,7 @@ mod tests {
         let segments: Vec<String> = path
             .split('/')
             .filter(|s| !s.is_empty())
-            .map(crate::http::query::percent_decode)
+            .map(skep_units::percent_decode)
             .collect();
         match_segments(&parse_pattern(pattern), &segments)
     }
