@@ -3,13 +3,12 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `reference`, `digest`, `platform`, `config`, `manifest` | names and documents; no I/O |
-//! | `changes` | the `-c` instructions of an import or commit; no I/O |
+//! | `oci/` | names, documents, and the `-c` instructions of an import or commit; no I/O |
 //! | `compression`, `limits` | decompression and input size limits |
-//! | `unpack/` | extracts an untrusted layer tar into a directory |
+//! | `unpack/` | extracts an untrusted tar into a directory, for a layer or for `cp` |
 //! | `archive/` | load, save, import and commit |
 //! | `bundle/` | creates, reads and loads bundles (a stack and its images in one file) |
-//! | `parts/` | transfers images between nodes, each layer in verified segments |
+//! | `chunked/` | transfers images between nodes, each layer in verified segments |
 //! | `registry/` | pull and push; the only module that uses the network |
 //! | `store/` | blobs, layers, the table of images and tags, and garbage collection |
 //!
@@ -50,6 +49,7 @@ pub use store::{
     Blob, DiskUsage, Distribution, Hold, Image, ImageSummary, ImageUse, ImportOptions, InUse,
     LayerStep, LoadProgress, LoadedImage, PruneReport, Removed, Store,
 };
+pub use unpack::extract;
 
 #[cfg(test)]
 mod tests;

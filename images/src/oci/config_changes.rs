@@ -231,7 +231,7 @@ fn parse_healthcheck(text: &str) -> Result<Healthcheck> {
 fn parse_duration(text: &str) -> Result<i64> {
     // The parser saturates on overflow.
     match skep_units::parse_duration(text).map_err(Error::invalid)? {
-        nanos @ 0..i64::MAX => Ok(nanos),
+        nanos if (0..i64::MAX).contains(&nanos) => Ok(nanos),
         _ => Err(Error::invalid(format!("time: invalid duration {text:?}"))),
     }
 }

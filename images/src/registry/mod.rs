@@ -4,11 +4,11 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `http`, `dial`, `proxy`, `url` | a single request and its connection |
-//! | `trust` | TLS: trusted CAs and client certificates |
+//! | `tls` | TLS: trusted CAs and client certificates |
 //! | `cache` | recent manifests |
-//! | `login` | credentials and authentication challenges |
-//! | `session` | manifest and blob requests to one repository |
-//! | `pull`, `push` | transfers of images between a session and the store |
+//! | `auth` | credentials and authentication challenges |
+//! | `repository` | manifest and blob requests to one repository |
+//! | `pull`, `push` | transfers of images between a repository and the store |
 //! | `source` | registries as an image source for bundles |
 
 mod auth;

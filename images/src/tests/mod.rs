@@ -6,6 +6,7 @@ mod chunked;
 mod crash;
 mod dedup;
 mod disk_usage;
+mod extract;
 mod formats;
 mod gc;
 mod hostile;

@@ -4,16 +4,17 @@
 //! would control overlayfs are never taken from an archive.
 
 use super::dedup::DedupSources;
-use super::safe_root::{PathComponents, RootDir, join_components, normalize_name, remove_tree};
+use super::entry::{Access, Overwrite, Target, node_type, timestamps};
+use super::safe_root::{PathComponents, RootDir, join_components, normalize_name};
 use super::tar_reader::EntryHeader;
 use crate::error::{Error, Kind, Result};
 use crate::limits::{COPY_BUFFER_BYTES, DEFERRED_BYTES_MAX};
 use rustix::{
-    fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags},
+    fs::{AtFlags, Dir, FileType, Mode, XattrFlags},
     io::Errno,
 };
 use std::{
-    io::{Read, Write},
+    io::{self, Read, Write},
     os::fd::{AsFd, BorrowedFd, OwnedFd},
 };
 
@@ -88,8 +89,8 @@ impl LayerWriter {
         }
         let parent = self.open_parent(&path)?;
         let result = match hidden {
-            Some(hidden) => create_whiteout(parent.as_fd(), hidden),
-            None => self.create_entry(&path, parent.as_fd(), &name, entry, body),
+            Some(hidden) => create_whiteout(layer_target(parent.as_fd(), hidden)),
+            None => self.create_entry(&path, layer_target(parent.as_fd(), &name), entry, body),
         };
         self.last_parent = Some((path, parent));
         result
@@ -126,30 +127,19 @@ impl LayerWriter {
         let mut above = self.root.open_dir(&[])?;
         for (depth, name) in path.iter().enumerate() {
             let current = path.get(..=depth).unwrap_or(path);
+            let target = layer_target(above.as_fd(), name);
             above = match self.root.open_dir(current) {
                 Ok(fd) => fd,
                 // The layer deletes the lower directory and starts a new one.
-                Err(Errno::NOTDIR) if is_whiteout(above.as_fd(), name) => {
+                Err(Errno::NOTDIR) if target.is_whiteout() => {
                     rustix::fs::unlinkat(&above, name.as_slice(), AtFlags::empty())?;
-                    let mode = Mode::from_raw_mode(IMPLIED_MODE);
-                    rustix::fs::mkdirat(&above, name.as_slice(), mode)?;
-                    let created = self
-                        .root
-                        .open_dir(current)
-                        .map_err(|e| parent_error(current, e))?;
-                    rustix::fs::fchmod(&created, mode)?;
-                    rustix::fs::fsetxattr(&created, OPAQUE_XATTR, b"y", XattrFlags::empty())?;
+                    let created = self.create_implied_dir(target, current)?;
+                    set_opaque(created.as_fd())?;
                     created
                 }
                 Err(Errno::NOTDIR) => return Err(parent_error(path, Errno::NOTDIR)),
                 Err(Errno::NOENT) => {
-                    let mode = Mode::from_raw_mode(IMPLIED_MODE);
-                    rustix::fs::mkdirat(&above, name.as_slice(), mode)
-                        .map_err(|e| parent_error(current, e))?;
-                    let created = self
-                        .root
-                        .open_dir(current)
-                        .map_err(|e| parent_error(current, e))?;
+                    let created = self.create_implied_dir(target, current)?;
                     self.copy_lower_metadata(current, &created)?;
                     created
                 }
@@ -157,6 +147,19 @@ impl LayerWriter {
             };
         }
         Ok(above)
+    }
+
+    /// Creates and opens the directory at `path`, which has no entry in the archive. Fails if the
+    /// name exists, for example as a dangling symlink.
+    fn create_implied_dir(&self, target: Target<'_>, path: &[Vec<u8>]) -> Result<OwnedFd> {
+        let mode = Mode::from_raw_mode(IMPLIED_MODE);
+        // Open it from the root, which enforces the depth limit.
+        let dir = rustix::fs::mkdirat(target.parent, target.name, mode)
+            .and_then(|()| self.root.open_dir(path))
+            .map_err(|e| parent_error(path, e))?;
+        // The umask applied to `mkdirat`.
+        rustix::fs::fchmod(&dir, mode)?;
+        Ok(dir)
     }
 
     /// Copies a directory's mode, owner and mtime from the lower layers, so that creating it
@@ -171,12 +174,11 @@ impl LayerWriter {
             return Ok(());
         };
         let stat = rustix::fs::fstat(&lower)?;
-        rustix::fs::fchown(
-            to,
-            Some(Uid::from_raw(stat.st_uid)),
-            Some(Gid::from_raw(stat.st_gid)),
-        )?;
-        rustix::fs::fchmod(to, Mode::from_raw_mode(stat.st_mode & 0o7777))?;
+        let access = Access {
+            owner: Some((stat.st_uid, stat.st_gid)),
+            mode: stat.st_mode & 0o7777,
+        };
+        access.apply(to.as_fd())?;
         #[allow(
             clippy::useless_conversion,
             reason = "its type differs between targets"
@@ -204,13 +206,7 @@ impl LayerWriter {
             self.root_is_opaque = true;
             return Ok(());
         }
-        let dir = self.open_parent(path)?;
-        Ok(rustix::fs::fsetxattr(
-            &dir,
-            OPAQUE_XATTR,
-            b"y",
-            XattrFlags::empty(),
-        )?)
+        set_opaque(self.open_parent(path)?.as_fd())
     }
 
     /// Returns true if any lower layer has `name`, even as a whiteout.
@@ -229,7 +225,7 @@ impl LayerWriter {
                 let entry = entry?;
                 match entry.file_name().to_bytes() {
                     b"." | b".." => {}
-                    name => create_whiteout(self.root.fd(), name)?,
+                    name => create_whiteout(layer_target(self.root.fd(), name))?,
                 }
             }
         }
@@ -239,83 +235,51 @@ impl LayerWriter {
     fn create_entry(
         &mut self,
         path: &[Vec<u8>],
-        parent: BorrowedFd<'_>,
-        name: &[u8],
+        target: Target<'_>,
         entry: &EntryHeader,
         body: &mut dyn Read,
     ) -> Result<()> {
         let kind = entry.kind;
         if kind.is_dir() {
-            return self.create_dir(path, parent, name, entry);
+            return self.create_dir(path, target, entry);
         }
         if kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse() {
-            return self.create_file(path, parent, name, entry, body);
+            return self.create_file(path, target, entry, body);
         }
         if kind.is_hard_link() {
-            return self.create_hard_link(parent, name, entry);
+            return self.create_hard_link(target, entry);
         }
         if kind.is_symlink() {
             if entry.link.is_empty() || entry.link.contains(&0) {
                 return Err(Error::invalid("a symbolic link without a usable target"));
             }
-            create_or_replace(parent, name, || {
-                rustix::fs::symlinkat(entry.link.as_slice(), parent, name)
-            })?;
-            set_owner(parent, name, entry)?;
+            target.create_symlink(&entry.link, access(entry).owner)?;
             // Docker counts the length of a symlink's target as its size.
             self.size += entry.link.len() as u64;
         } else {
-            let node = match kind {
-                kind if kind.is_character_special() => FileType::CharacterDevice,
-                kind if kind.is_block_special() => FileType::BlockDevice,
-                kind if kind.is_fifo() => FileType::Fifo,
-                kind => {
-                    return Err(Error::invalid(format!(
-                        "unhandled tar header type {}",
-                        kind.as_byte()
-                    )));
-                }
-            };
-            let (major, minor) = entry.device;
-            let device = rustix::fs::makedev(major, minor);
-            let mode = Mode::from_raw_mode(entry.mode);
-            create_or_replace(parent, name, || {
-                rustix::fs::mknodat(parent, name, node, mode, device)
+            let node = node_type(kind).ok_or_else(|| {
+                Error::invalid(format!("unhandled tar header type {}", kind.as_byte()))
             })?;
-            set_owner(parent, name, entry)?;
-            rustix::fs::chmodat(parent, name, mode, AtFlags::empty())?;
+            target.create_node(node, entry.device, access(entry))?;
         }
-        Ok(rustix::fs::utimensat(
-            parent,
-            name,
-            &timestamps(entry.mtime),
-            AtFlags::SYMLINK_NOFOLLOW,
-        )?)
+        Ok(target.set_mtime(entry.mtime)?)
     }
 
     fn create_dir(
         &mut self,
         path: &[Vec<u8>],
-        parent: BorrowedFd<'_>,
-        name: &[u8],
+        target: Target<'_>,
         entry: &EntryHeader,
     ) -> Result<()> {
-        let was_hidden = is_whiteout(parent, name);
-        let mkdir = || rustix::fs::mkdirat(parent, name, Mode::from_raw_mode(0o700));
-        match mkdir() {
-            // Merge with an existing directory, and replace anything else.
-            Err(Errno::EXIST) if is_dir(parent, name) => {}
-            Err(Errno::EXIST) => create_or_replace(parent, name, mkdir)?,
-            result => result?,
-        }
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let dir = rustix::fs::openat(parent, name, flags, Mode::empty())?;
+        let was_hidden = target.is_whiteout();
+        target.create_dir()?;
+        let dir = target.open_dir()?;
         set_metadata(dir.as_fd(), entry)?;
         if was_hidden {
-            rustix::fs::fsetxattr(&dir, OPAQUE_XATTR, b"y", XattrFlags::empty())?;
+            set_opaque(dir.as_fd())?;
         }
         let mut dir_path = path.to_vec();
-        dir_path.push(name.to_vec());
+        dir_path.push(target.name.to_vec());
         self.defer_mtime(dir_path, entry.mtime);
         Ok(())
     }
@@ -323,11 +287,11 @@ impl LayerWriter {
     fn create_file(
         &mut self,
         path: &[Vec<u8>],
-        parent: BorrowedFd<'_>,
-        name: &[u8],
+        target: Target<'_>,
         entry: &EntryHeader,
         body: &mut dyn Read,
     ) -> Result<()> {
+        let Target { parent, name, .. } = target;
         let mut candidate = self
             .dedup_sources
             .find_link_candidate(path, parent, name, entry);
@@ -338,10 +302,7 @@ impl LayerWriter {
             self.size += entry.size;
             return Ok(());
         }
-        let flags =
-            OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let create = || rustix::fs::openat(parent, name, flags, Mode::from_raw_mode(0o600));
-        let mut file = std::fs::File::from(create_or_replace(parent, name, create)?);
+        let mut file = target.create_file()?;
         if let Some(candidate) = candidate {
             self.size += candidate.write_consumed(&mut file)?;
         } else if let Some(source) = self.dedup_sources.find_reflink_source(path, name, entry) {
@@ -359,37 +320,27 @@ impl LayerWriter {
         Ok(rustix::fs::futimens(&file, &timestamps(entry.mtime))?)
     }
 
-    fn create_hard_link(
-        &mut self,
-        parent: BorrowedFd<'_>,
-        name: &[u8],
-        entry: &EntryHeader,
-    ) -> Result<()> {
+    fn create_hard_link(&self, target: Target<'_>, entry: &EntryHeader) -> Result<()> {
         let display = String::from_utf8_lossy(&entry.link).into_owned();
         let invalid =
             |reason: &str| Error::invalid(format!("invalid hardlink to {display:?}: {reason}"));
-        let mut target = normalize_name(&entry.link).map_err(|e| invalid(&e.message))?;
-        let Some(last) = target.pop() else {
+        let mut path = normalize_name(&entry.link).map_err(|e| invalid(&e.message))?;
+        let Some(name) = path.pop() else {
             return Err(invalid("it is the root"));
         };
-        let from = self
+        let parent = self
             .root
-            .open_dir(&target)
+            .open_dir(&path)
             .map_err(|e| invalid(&errno_message(e)))?;
-        if is_dir(from.as_fd(), &last) {
+        let source = layer_target(parent.as_fd(), &name);
+        if source.is_dir() {
             return Err(invalid("it is a directory"));
         }
-        let link = || rustix::fs::linkat(&from, last.as_slice(), parent, name, AtFlags::empty());
-        match link() {
-            Ok(()) => Ok(()),
-            Err(Errno::EXIST) if is_same_inode(from.as_fd(), &last, parent, name) => Ok(()),
-            Err(Errno::EXIST) => {
-                create_or_replace(parent, name, link).map_err(|e| invalid(&e.message))
-            }
-            Err(Errno::NOENT) => Err(invalid("no such file in this layer")),
+        target.create_hard_link(source).map_err(|e| match e.kind() {
+            io::ErrorKind::NotFound => invalid("no such file in this layer"),
             // Not caused by the archive, for example a full disk.
-            Err(other) => Err(other.into()),
-        }
+            _ => e.into(),
+        })
     }
 
     fn defer_mtime(&mut self, path: PathComponents, mtime: (i64, i64)) {
@@ -404,19 +355,30 @@ impl LayerWriter {
     }
 }
 
-/// Runs `create_entry`. If `name` already exists, removes it and runs `create_entry` again.
-fn create_or_replace<T>(
-    parent: BorrowedFd<'_>,
-    name: &[u8],
-    make: impl Fn() -> Result<T, Errno>,
-) -> Result<T> {
-    match make() {
-        Err(Errno::EXIST) => {
-            remove_tree(parent, name)?;
-            Ok(make()?)
-        }
-        result => Ok(result?),
+/// Returns a target in a layer, where a later entry replaces any earlier one.
+fn layer_target<'a>(parent: BorrowedFd<'a>, name: &'a [u8]) -> Target<'a> {
+    Target {
+        parent,
+        name,
+        overwrite: Overwrite::Anything,
     }
+}
+
+fn access(entry: &EntryHeader) -> Access {
+    Access {
+        owner: Some((entry.uid, entry.gid)),
+        mode: entry.mode,
+    }
+}
+
+/// Hides the content that the lower layers have in this directory.
+fn set_opaque(dir: BorrowedFd<'_>) -> Result<()> {
+    Ok(rustix::fs::fsetxattr(
+        dir,
+        OPAQUE_XATTR,
+        b"y",
+        XattrFlags::empty(),
+    )?)
 }
 
 fn check_whiteout_name(name: &[u8]) -> Result<()> {
@@ -426,35 +388,21 @@ fn check_whiteout_name(name: &[u8]) -> Result<()> {
     }
 }
 
-/// Hides `name` in the lower layers. An entry of that name in this layer stays, because a whiteout
-/// applies only to lower layers, regardless of entry order.
-fn create_whiteout(parent: BorrowedFd<'_>, name: &[u8]) -> Result<()> {
-    let mode = Mode::empty();
-    match rustix::fs::mknodat(parent, name, FileType::CharacterDevice, mode, 0) {
-        Err(Errno::EXIST) if is_dir(parent, name) => {
-            let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let dir = rustix::fs::openat(parent, name, flags, Mode::empty())?;
-            Ok(rustix::fs::fsetxattr(
-                &dir,
-                OPAQUE_XATTR,
-                b"y",
-                XattrFlags::empty(),
-            )?)
-        }
+/// Hides the name in the lower layers. An entry of that name in this layer stays, because a
+/// whiteout applies only to lower layers, regardless of entry order.
+fn create_whiteout(target: Target<'_>) -> Result<()> {
+    let Target { parent, name, .. } = target;
+    match rustix::fs::mknodat(parent, name, FileType::CharacterDevice, Mode::empty(), 0) {
+        Err(Errno::EXIST) if target.is_dir() => set_opaque(target.open_dir()?.as_fd()),
         Err(Errno::EXIST) => Ok(()),
         result => Ok(result?),
     }
 }
 
-/// Sets the owner, mode and xattrs of an open file or directory. The owner is set first, because
-/// changing it clears setuid, setgid and capabilities.
+/// Sets the owner, mode and xattrs of an open file or directory. The xattrs are set last, because
+/// changing the owner clears capabilities.
 fn set_metadata(fd: BorrowedFd<'_>, entry: &EntryHeader) -> Result<()> {
-    rustix::fs::fchown(
-        fd,
-        Some(Uid::from_raw(entry.uid)),
-        Some(Gid::from_raw(entry.gid)),
-    )?;
-    rustix::fs::fchmod(fd, Mode::from_raw_mode(entry.mode))?;
+    access(entry).apply(fd)?;
     for (name, value) in &entry.xattrs {
         if !is_allowed_xattr(name) {
             continue;
@@ -483,51 +431,6 @@ pub(super) fn is_allowed_xattr(name: &[u8]) -> bool {
         b"system.posix_acl_default",
     ];
     (is_user_xattr || allowed.contains(&name)) && !name.contains(&0)
-}
-
-fn set_owner(parent: BorrowedFd<'_>, name: &[u8], entry: &EntryHeader) -> Result<()> {
-    let (uid, gid) = (Uid::from_raw(entry.uid), Gid::from_raw(entry.gid));
-    Ok(rustix::fs::chownat(
-        parent,
-        name,
-        Some(uid),
-        Some(gid),
-        AtFlags::SYMLINK_NOFOLLOW,
-    )?)
-}
-
-fn is_dir(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
-    rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)
-        .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Directory)
-}
-
-fn is_whiteout(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
-    rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|stat| {
-        FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice && stat.st_rdev == 0
-    })
-}
-
-fn is_same_inode(a: BorrowedFd<'_>, a_name: &[u8], b: BorrowedFd<'_>, b_name: &[u8]) -> bool {
-    let inode = |fd, name: &[u8]| {
-        let stat = rustix::fs::statat(fd, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
-        Some((stat.st_dev, stat.st_ino))
-    };
-    matches!((inode(a, a_name), inode(b, b_name)), (Some(a), Some(b)) if a == b)
-}
-
-fn timestamps((seconds, nanos): (i64, i64)) -> Timestamps {
-    #[allow(
-        clippy::useless_conversion,
-        reason = "its type differs between targets"
-    )]
-    let time = Timespec {
-        tv_sec: seconds,
-        tv_nsec: nanos.try_into().unwrap_or(0),
-    };
-    Timestamps {
-        last_access: time,
-        last_modification: time,
-    }
 }
 
 fn errno_message(e: Errno) -> String {

@@ -1,9 +1,14 @@
 //! Unpacks an untrusted layer tar into a directory, and computes its diff ID and the size of its
 //! files. Optionally writes the tar-split metadata in the same pass. On error, the caller
 //! must delete the directory.
+//!
+//! `safe_root` confines paths to the directory, and `entry` creates the files. `apply` builds a
+//! layer from these two, and `extract` uses them for `cp`.
 
 mod apply;
 pub(crate) mod dedup;
+mod entry;
+pub mod extract;
 mod reflink;
 pub(crate) mod safe_root;
 pub(crate) mod tar_reader;

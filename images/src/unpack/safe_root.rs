@@ -1,7 +1,7 @@
 //! Confines untrusted paths to a root directory. Every name is first normalised into components.
-//! Its parent is opened with `openat2(RESOLVE_IN_ROOT)`, or with an equivalent component-wise walk
-//! on kernels without it. The last component is used only relative to that open parent and is never
-//! followed.
+//! Its parent is opened with `openat2` and `RESOLVE_IN_ROOT` or `RESOLVE_BENEATH`, or with an
+//! equivalent component-wise walk on kernels without it. The last component is used only relative
+//! to that open parent and is never followed.
 
 use crate::error::{Error, Result};
 use crate::limits::{DEPTH_MAX, NAME_BYTES_MAX};
@@ -56,19 +56,37 @@ pub(crate) fn normalize_name(name: &[u8]) -> Result<PathComponents> {
     Ok(components)
 }
 
+/// How symlinks in a path are confined to the root.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Symlinks {
+    /// They resolve as if the root were `/`, as in a container (`RESOLVE_IN_ROOT`).
+    InRoot,
+    /// One that is absolute or leaves the root is an error (`RESOLVE_BENEATH`).
+    Beneath,
+}
+
 /// An open directory that path lookups cannot escape.
 pub(crate) struct RootDir {
     fd: OwnedFd,
     /// Number of components in the root's own path, for measuring depth below it.
     depth: usize,
+    symlinks: Symlinks,
 }
 
 impl RootDir {
     pub(crate) fn open(path: &Path) -> Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let fd = rustix::fs::openat(CWD, path, flags, Mode::empty())?;
+        Ok(Self::new(fd, Symlinks::InRoot))
+    }
+
+    pub(super) fn new(fd: OwnedFd, symlinks: Symlinks) -> Self {
         let depth = real_depth(fd.as_fd()).unwrap_or(0);
-        Ok(Self { fd, depth })
+        Self {
+            fd,
+            depth,
+            symlinks,
+        }
     }
 
     pub(crate) fn fd(&self) -> BorrowedFd<'_> {
@@ -76,21 +94,33 @@ impl RootDir {
     }
 
     /// Opens the directory at `components`, resolving symlinks inside the root. `ENOENT` and `ENOTDIR`
-    /// are returned unchanged.
+    /// are returned unchanged. `EXDEV` means that [`Symlinks::Beneath`] forbids a symlink.
     pub(crate) fn open_dir(&self, components: &[Vec<u8>]) -> Result<OwnedFd, Errno> {
+        self.resolve(components, OFlags::RDONLY)
+    }
+
+    /// Like [`Self::open_dir`], but with `O_PATH`, which needs no permission to read the directory.
+    pub(super) fn open_dir_path(&self, components: &[Vec<u8>]) -> Result<OwnedFd, Errno> {
+        self.resolve(components, OFlags::PATH)
+    }
+
+    fn resolve(&self, components: &[Vec<u8>], access: OFlags) -> Result<OwnedFd, Errno> {
         if components.is_empty() {
             return rustix::io::fcntl_dupfd_cloexec(&self.fd, 0);
         }
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let flags = access | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let no_symlinks =
             ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
         match openat2(self.fd(), &join_components(components), flags, no_symlinks) {
             Err(Errno::LOOP) => {}
-            Err(Errno::NOSYS) => return self.walk_in_root(components),
+            Err(Errno::NOSYS) => return self.walk(components, access),
             result => return result,
         }
-        let in_root = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-        let fd = openat2(self.fd(), &join_components(components), flags, in_root)?;
+        let confined = match self.symlinks {
+            Symlinks::InRoot => ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
+            Symlinks::Beneath => ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS,
+        };
+        let fd = openat2(self.fd(), &join_components(components), flags, confined)?;
         // Chained symlinks could nest directories deeper than any single name allows.
         match real_depth(fd.as_fd()) {
             Ok(depth) if depth > self.depth + DEPTH_MAX => Err(Errno::NAMETOOLONG),
@@ -109,15 +139,18 @@ impl RootDir {
         Ok(fd)
     }
 
-    /// Emulates `RESOLVE_IN_ROOT` for kernels and emulators that lack it.
-    fn walk_in_root(&self, path: &[Vec<u8>]) -> Result<OwnedFd, Errno> {
+    /// Emulates `openat2` for kernels and emulators that lack it.
+    fn walk(&self, path: &[Vec<u8>], access: OFlags) -> Result<OwnedFd, Errno> {
+        let is_beneath = self.symlinks == Symlinks::Beneath;
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mut stack: Vec<OwnedFd> = Vec::new();
         let mut todo: Vec<Vec<u8>> = path.iter().rev().cloned().collect();
         let mut links = 0;
         while let Some(component) = todo.pop() {
             if component == b".." {
-                stack.pop();
+                if stack.pop().is_none() && is_beneath {
+                    return Err(Errno::XDEV);
+                }
                 continue;
             }
             let current = stack.last().unwrap_or(&self.fd);
@@ -132,6 +165,9 @@ impl RootDir {
                     }
                     let target = rustix::fs::readlinkat(&fd, c"", Vec::new())?.into_bytes();
                     if target.first() == Some(&b'/') {
+                        if is_beneath {
+                            return Err(Errno::XDEV);
+                        }
                         stack.clear();
                     }
                     let parts = target.split(|byte| *byte == b'/').rev();
@@ -141,9 +177,9 @@ impl RootDir {
                 _ => return Err(Errno::NOTDIR),
             }
         }
-        let readable = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let flags = access | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let current = stack.last().unwrap_or(&self.fd);
-        rustix::fs::openat(current, c".", readable, Mode::empty())
+        rustix::fs::openat(current, c".", flags, Mode::empty())
     }
 }
 
@@ -250,7 +286,7 @@ mod tests {
         type Opener<'a> = &'a dyn Fn(&[u8]) -> Result<OwnedFd, Errno>;
         let openers: [Opener<'_>; 2] = [
             &|name| root.open_dir(&normalize_name(name).unwrap()),
-            &|name| root.walk_in_root(&normalize_name(name).unwrap()),
+            &|name| root.walk(&normalize_name(name).unwrap(), OFlags::RDONLY),
         ];
         for open in openers {
             for (name, to) in [
@@ -266,6 +302,18 @@ mod tests {
             assert_eq!(open(b"dangling").unwrap_err(), Errno::NOENT);
             assert_eq!(open(b"file").unwrap_err(), Errno::NOTDIR);
             assert_eq!(open(b"etc/none").unwrap_err(), Errno::NOENT);
+        }
+        symlink("../etc/deep", path.join("etc/inside")).unwrap();
+        let beneath = RootDir::new(root.open_dir(&[]).unwrap(), Symlinks::Beneath);
+        let openers: [Opener<'_>; 2] = [
+            &|name| beneath.open_dir_path(&normalize_name(name).unwrap()),
+            &|name| beneath.walk(&normalize_name(name).unwrap(), OFlags::PATH),
+        ];
+        for open in openers {
+            assert!(same(open(b"etc/inside").unwrap(), "etc/deep"));
+            for name in ["abs", "up", "chain", "dangling"] {
+                assert_eq!(open(name.as_bytes()).unwrap_err(), Errno::XDEV, "{name}");
+            }
         }
         assert!(
             root.open_dir_nofollow(&normalize_name(b"abs/deep").unwrap())

@@ -15,7 +15,7 @@ use skep_base::error::{Error, Result};
 use skep_shim::create::rootfs::{UPPER, open_in_root};
 use smol::lock::MutexGuardArc;
 use std::ffi::CString;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -64,6 +64,12 @@ impl Root {
     pub(crate) fn open_dir(&self, path: &Path) -> Option<Entry> {
         let fd = self.open(path, OFlags::PATH | OFlags::DIRECTORY).ok()?;
         Some(Entry { fd })
+    }
+}
+
+impl AsFd for Root {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
     }
 }
 

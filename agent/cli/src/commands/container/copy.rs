@@ -5,10 +5,15 @@
 
 use std::fs;
 use std::io::{self, Read};
+use std::os::fd::AsFd;
 use std::path::{Component, Path, PathBuf};
 
 use base64::Engine as _;
 use hyper::Method;
+use rustix::fs::{Mode, OFlags};
+use skep_images::extract::{
+    EntryError, ExtractError, Options, Overwrite, Owner, Symlinks, extract,
+};
 
 use super::target::path as container_path;
 use crate::args::command::Invocation;
@@ -121,6 +126,15 @@ fn base_name(path: &str) -> Option<&str> {
         .filter(|name| !matches!(*name, "" | "." | ".."))
 }
 
+/// Returns the container path that the symlink at `link` points to.
+fn link_destination(link: &str, target: &str) -> String {
+    if target.starts_with('/') {
+        return target.to_owned();
+    }
+    let split = link.trim_end_matches('/').rsplit_once('/');
+    format!("{}/{target}", split.map_or("", |(parent, _)| parent))
+}
+
 /// Returns whether a path refers to a directory's contents rather than the directory itself.
 fn wants_contents(path: &str) -> bool {
     path == "." || path.ends_with("/.")
@@ -152,15 +166,7 @@ fn copy_from_container(
         && let Ok(Some(stat)) = stat(inv, container, from)
         && stat.is_link
     {
-        source = if stat.link_target.starts_with('/') {
-            stat.link_target
-        } else {
-            let parent = from
-                .trim_end_matches('/')
-                .rsplit_once('/')
-                .map_or("", |(parent, _)| parent);
-            format!("{parent}/{}", stat.link_target)
-        };
+        source = link_destination(from, &stat.link_target);
         rename_from = base_name(from);
     }
     let response = inv.client.request(
@@ -249,68 +255,48 @@ impl Destination {
 
 /// Extracts an archive into the destination.
 fn unpack(tar: &mut impl Read, destination: &Destination, keep_owner: bool) -> CliResult {
-    let mut archive = tar::Archive::new(tar);
-    archive.set_overwrite(true);
-    archive.set_preserve_ownerships(keep_owner);
-    archive.set_preserve_permissions(true);
-    let root = destination.root.canonicalize()?;
-    let read_error = |e: io::Error| Exit::failure(format!("cannot read archive: {e}"));
-    for entry in archive.entries().map_err(read_error)? {
-        let mut entry = entry.map_err(read_error)?;
-        let name = entry.path().map_err(read_error)?.into_owned();
-        let reject = |reason: &str| {
-            Exit::failure(format!(
-                "refusing archive entry {}: {reason}",
-                name.display()
-            ))
-        };
-        let relative = destination
-            .rebase(&name)
-            .ok_or_else(|| reject("its path is outside the destination"))?;
-        if relative.as_os_str().is_empty() {
-            // This entry is the destination itself, which already exists.
-            continue;
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let root =
+        rustix::fs::open(&destination.root, flags, Mode::empty()).map_err(io::Error::from)?;
+    let warn = |name: &Path| {
+        let name = name.display();
+        exit::warn(&format!(
+            "WARNING: {name} is a device or pipe and was not copied"
+        ));
+    };
+    let options = Options {
+        dir: Path::new("/"),
+        map_name: &|name| destination.rebase(name),
+        symlinks: Symlinks::Beneath,
+        overwrite: Overwrite::SameKind,
+        owner: if keep_owner {
+            Owner::Archive
+        } else {
+            Owner::Process
+        },
+        skip_nodes: Some(&warn),
+        entries_max: usize::MAX,
+    };
+    extract(root.as_fd(), tar, &options).map_err(|error| {
+        Exit::failure(match error {
+            ExtractError::Archive(e) => format!("cannot read archive: {e}"),
+            ExtractError::Entry(name, error) => entry_message(destination, &name, &error),
+        })
+    })
+}
+
+fn entry_message(destination: &Destination, name: &Path, error: &EntryError) -> String {
+    let reason = match error {
+        EntryError::NameOutside => "its path is outside the destination",
+        EntryError::SymlinkOutside => "it would leave the destination through a link",
+        EntryError::NoLinkSource => "its link target is not in the archive",
+        EntryError::Io(e) => {
+            let root = destination.root.canonicalize().unwrap_or_default();
+            let path = root.join(destination.rebase(name).unwrap_or_default());
+            return format!("{}: {e}", path.display());
         }
-        let target = root.join(&relative);
-        if let Some(parent) = target.parent() {
-            // A symlink from an earlier entry may point outside the destination. Check before
-            // creating any directory.
-            let existing = parent.ancestors().find(|dir| dir.exists());
-            if !existing.unwrap_or(&root).canonicalize()?.starts_with(&root) {
-                return Err(reject("it would leave the destination through a link"));
-            }
-            fs::create_dir_all(parent)?;
-        }
-        let kind = entry.header().entry_type();
-        if kind.is_block_special() || kind.is_character_special() || kind.is_fifo() {
-            exit::warn(&format!(
-                "WARNING: {} is a device or pipe and was not copied",
-                name.display()
-            ));
-            continue;
-        }
-        if kind.is_dir() && target.is_dir() && !target.is_symlink() {
-            continue;
-        }
-        if kind.is_hard_link() {
-            let link = entry
-                .link_name()
-                .map_err(read_error)?
-                .ok_or_else(|| reject("it is a hard link without a target"))?;
-            let to = destination
-                .rebase(&link)
-                .map(|relative| root.join(relative));
-            let to = to.filter(|to| to.canonicalize().is_ok_and(|to| to.starts_with(&root)));
-            let to = to.ok_or_else(|| reject("its link target is not in the archive"))?;
-            let _ = fs::remove_file(&target);
-            fs::hard_link(to, &target)?;
-            continue;
-        }
-        entry
-            .unpack(&target)
-            .map_err(|e| Exit::failure(format!("{}: {e}", target.display())))?;
-    }
-    Ok(())
+    };
+    format!("refusing archive entry {}: {reason}", name.display())
 }
 
 fn copy_to_container(
@@ -322,14 +308,7 @@ fn copy_to_container(
     let mut to = to.to_owned();
     let mut existing = stat(inv, container, &to).ok().flatten();
     if let Some(stat) = existing.as_ref().filter(|stat| stat.is_link) {
-        let parent = to
-            .trim_end_matches('/')
-            .rsplit_once('/')
-            .map_or("", |(parent, _)| parent);
-        to = match stat.link_target.starts_with('/') {
-            true => stat.link_target.clone(),
-            false => format!("{parent}/{}", stat.link_target),
-        };
+        to = link_destination(&to, &stat.link_target);
         existing = self::stat(inv, container, &to).ok().flatten();
     }
     if from == "-" {
@@ -351,32 +330,7 @@ fn copy_to_container(
     let metadata = metadata
         .map_err(|e| Exit::failure(format!("lstat {}: {}", source.display(), error_text(&e))))?;
     let is_dir = metadata.is_dir() || wants_contents(from) && source.is_dir();
-    let to_is_dir = existing.as_ref().is_some_and(|stat| stat.is_dir);
-    let (dir, name) = if to_is_dir {
-        let name = if wants_contents(from) {
-            "."
-        } else {
-            base_name(from).unwrap_or(".")
-        };
-        (to.clone(), name.to_owned())
-    } else {
-        if existing.is_some() && is_dir {
-            return Err(Exit::failure("cannot copy directory"));
-        }
-        if to.ends_with('/') && !is_dir {
-            return Err(Exit::failure("no such directory"));
-        }
-        let trimmed = to.trim_end_matches('/');
-        let (parent, name) = trimmed.rsplit_once('/').unwrap_or(("", trimmed));
-        (
-            if parent.is_empty() {
-                "/".to_owned()
-            } else {
-                parent.to_owned()
-            },
-            name.to_owned(),
-        )
-    };
+    let (dir, name) = upload_target(from, is_dir, &to, existing.as_ref())?;
     let (reader, writer) = io::pipe()?;
     let packing = std::thread::spawn(move || pack(writer, &source, &name, is_dir, follow));
     let sent = upload_archive(inv, container, &dir, Box::new(reader));
@@ -385,6 +339,30 @@ fn copy_to_container(
         .unwrap_or_else(|_| Err(io::Error::other("the archiving thread panicked")));
     sent?;
     Ok(Some(packed?))
+}
+
+/// Returns the container directory to extract into, and the name that `from` gets there. `existing`
+/// describes `to`, if that exists.
+fn upload_target(
+    from: &str,
+    is_dir: bool,
+    to: &str,
+    existing: Option<&Stat>,
+) -> CliResult<(String, String)> {
+    if existing.is_some_and(|stat| stat.is_dir) {
+        let name = base_name(from).filter(|_| !wants_contents(from));
+        return Ok((to.to_owned(), name.unwrap_or(".").to_owned()));
+    }
+    if existing.is_some() && is_dir {
+        return Err(Exit::failure("cannot copy directory"));
+    }
+    if to.ends_with('/') && !is_dir {
+        return Err(Exit::failure("no such directory"));
+    }
+    let trimmed = to.trim_end_matches('/');
+    let (parent, name) = trimmed.rsplit_once('/').unwrap_or(("", trimmed));
+    let parent = if parent.is_empty() { "/" } else { parent };
+    Ok((parent.to_owned(), name.to_owned()))
 }
 
 fn upload_archive(
@@ -500,6 +478,28 @@ mod tests {
         let e = unpack(&mut bytes.as_slice(), &destination, false).unwrap_err();
         assert!(e.message.contains("through a link"), "{}", e.message);
         assert!(!root.join("out/new").exists());
+        fs::remove_dir_all(&root).unwrap();
+    }
+
+    #[test]
+    fn an_existing_directory_gets_the_mode_in_the_archive() {
+        use std::os::unix::fs::PermissionsExt;
+        let root = std::env::temp_dir().join(format!("skep-cp-mode-{}", std::process::id()));
+        fs::create_dir_all(root.join("d")).unwrap();
+        let mut tar = tar::Builder::new(Vec::new());
+        let mut dir = tar::Header::new_gnu();
+        dir.set_entry_type(tar::EntryType::Directory);
+        dir.set_size(0);
+        dir.set_mode(0o710);
+        tar.append_data(&mut dir, "d", io::empty()).unwrap();
+        let bytes = tar.into_inner().unwrap();
+        let destination = Destination {
+            root: root.clone(),
+            name: "d".into(),
+        };
+        unpack(&mut bytes.as_slice(), &destination, false).unwrap();
+        let mode = fs::metadata(root.join("d")).unwrap().permissions().mode();
+        assert_eq!(mode & 0o7777, 0o710);
         fs::remove_dir_all(&root).unwrap();
     }
 }

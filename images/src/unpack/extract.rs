@@ -1,0 +1,309 @@
+//! Extracts an untrusted tar stream into an existing directory tree, for `cp` in both directions.
+//! Unlike in a layer, whiteouts have no meaning here and extended attributes are ignored.
+//!
+//! Invariant: nothing outside the root is created or changed, whatever the names and link targets
+//! in the archive, and even if another process changes the tree meanwhile. Only device nodes and
+//! changes of owner need privileges.
+
+pub use super::entry::Overwrite;
+pub use super::safe_root::Symlinks;
+
+use super::entry::{Access, Target, node_type, timestamps};
+use super::safe_root::{PathComponents, RootDir};
+use rustix::{fs::Mode, io::Errno};
+use std::{
+    io::{self, Read},
+    os::{
+        fd::{AsFd, BorrowedFd, OwnedFd},
+        unix::ffi::OsStrExt,
+    },
+    path::{Component, Path, PathBuf},
+};
+use tar::EntryType;
+
+/// Mode of a parent directory that has no entry in the archive.
+const IMPLIED_MODE: u32 = 0o755;
+/// The permissions that a directory's owner needs in order to fill it.
+const OWNER_RWX: u32 = 0o700;
+
+/// The owner of the extracted files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Owner {
+    /// The user and group in the archive.
+    Archive,
+    /// The owner of the directory that receives the entry.
+    ParentDir,
+    /// The user who extracts the archive.
+    Process,
+}
+
+/// Where and how an archive is extracted.
+pub struct Options<'a> {
+    /// The destination, as a path inside the root. It must exist, and its own metadata is not
+    /// changed.
+    pub dir: &'a Path,
+    /// Maps the name of an entry or of a hard link's source to a path relative to `dir`. `None`
+    /// rejects the archive.
+    pub map_name: &'a dyn Fn(&Path) -> Option<PathBuf>,
+    pub symlinks: Symlinks,
+    pub overwrite: Overwrite,
+    pub owner: Owner,
+    /// If set, devices and FIFOs are not created, and this receives their names.
+    pub skip_nodes: Option<&'a dyn Fn(&Path)>,
+    /// Maximum number of entries, as a guard against tar bombs.
+    pub entries_max: usize,
+}
+
+/// A failed extraction. The entries before the failure remain.
+#[derive(Debug)]
+pub enum ExtractError {
+    /// The archive is unreadable, malformed or has too many entries.
+    Archive(io::Error),
+    /// The entry with this name in the archive was not written.
+    Entry(PathBuf, EntryError),
+}
+
+/// The reason why an entry was not written.
+#[derive(Debug)]
+pub enum EntryError {
+    /// Its name is outside the destination.
+    NameOutside,
+    /// Its path has a symlink that [`Symlinks::Beneath`] forbids.
+    SymlinkOutside,
+    /// It is a hard link whose source is missing or outside the destination.
+    NoLinkSource,
+    Io(io::Error),
+}
+
+impl From<io::Error> for EntryError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+/// Extracts `archive` below the directory `root`, which may be open with `O_PATH`.
+///
+/// # Errors
+/// Stops at the first entry that cannot be read or written.
+pub fn extract(
+    root: BorrowedFd<'_>,
+    archive: &mut dyn Read,
+    options: &Options<'_>,
+) -> Result<(), ExtractError> {
+    let root = root.try_clone_to_owned().map_err(ExtractError::Archive)?;
+    let mut writer = TreeWriter {
+        root: RootDir::new(root, options.symlinks),
+        options,
+        dirs: Vec::new(),
+    };
+    let mut archive = tar::Archive::new(archive);
+    let entries = archive.entries().map_err(ExtractError::Archive)?;
+    for (count, entry) in entries.enumerate() {
+        if count >= options.entries_max {
+            let message = format!("more than {} entries", options.entries_max);
+            return Err(ExtractError::Archive(io::Error::other(message)));
+        }
+        let mut entry = entry.map_err(ExtractError::Archive)?;
+        let name = entry.path().map_err(ExtractError::Archive)?.into_owned();
+        let written = writer.write_entry(&name, &mut entry);
+        written.map_err(|error| ExtractError::Entry(name, error))?;
+    }
+    for dir in writer.dirs.iter().rev() {
+        // A later entry or another process may have replaced the directory.
+        let _ = writer.finish_dir(dir);
+    }
+    Ok(())
+}
+
+/// A path inside the root, split before its last component.
+struct EntryPath {
+    parent: PathComponents,
+    name: Vec<u8>,
+}
+
+/// A directory whose metadata is completed after the last entry. Creating entries in it changes its
+/// mtime, and its mode may forbid an unprivileged process to create them.
+struct DeferredDir {
+    path: EntryPath,
+    mode: u32,
+    mtime: (i64, i64),
+}
+
+struct TreeWriter<'a> {
+    root: RootDir,
+    options: &'a Options<'a>,
+    dirs: Vec<DeferredDir>,
+}
+
+impl TreeWriter<'_> {
+    fn write_entry(
+        &mut self,
+        name: &Path,
+        entry: &mut tar::Entry<'_, &mut dyn Read>,
+    ) -> Result<(), EntryError> {
+        let Some(path) = self.entry_path(name)? else {
+            return Ok(());
+        };
+        let header = entry.header().clone();
+        let kind = header.entry_type();
+        if let (Some(_), Some(skip)) = (node_type(kind), self.options.skip_nodes) {
+            skip(name);
+            return Ok(());
+        }
+        let parent = self.create_parent(&path.parent)?;
+        let target = self.target(&parent, &path);
+        let owner = self.owner(&header, &parent)?;
+        let access = || {
+            header.mode().map(|mode| Access {
+                owner,
+                mode: mode & 0o7777,
+            })
+        };
+        let mtime = (header.mtime().unwrap_or(0).try_into().unwrap_or(0), 0);
+        match (kind, node_type(kind)) {
+            (EntryType::Directory, _) => {
+                let access = access()?;
+                self.write_dir(target, &path, access)?;
+                let mode = access.mode;
+                self.dirs.push(DeferredDir { path, mode, mtime });
+                return Ok(());
+            }
+            (EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse, _) => {
+                let (access, size) = (access()?, entry.size());
+                let mut file = target.create_file()?;
+                if io::copy(entry, &mut file)? < size {
+                    return Err(EntryError::Io(io::ErrorKind::UnexpectedEof.into()));
+                }
+                access.apply(file.as_fd())?;
+            }
+            (EntryType::Symlink, _) => {
+                let link = entry.link_name_bytes();
+                let link = link.ok_or(EntryError::Io(io::ErrorKind::InvalidData.into()))?;
+                target.create_symlink(&link, owner)?;
+            }
+            (EntryType::Link, _) => {
+                let source = entry.link_name()?.ok_or(EntryError::NoLinkSource)?;
+                return self.write_hard_link(target, &source);
+            }
+            (_, Some(node)) => {
+                let (major, minor) = (header.device_major()?, header.device_minor()?);
+                target.create_node(node, (major.unwrap_or(0), minor.unwrap_or(0)), access()?)?;
+            }
+            // Skip other entry types, which hold other programs' metadata.
+            (_, None) => return Ok(()),
+        }
+        Ok(target.set_mtime(mtime)?)
+    }
+
+    /// Returns the path for a name in the archive, or `None` if it is the destination itself.
+    fn entry_path(&self, name: &Path) -> Result<Option<EntryPath>, EntryError> {
+        let relative = (self.options.map_name)(name).ok_or(EntryError::NameOutside)?;
+        let dir = self.options.dir;
+        let dir = dir.strip_prefix("/").unwrap_or(dir);
+        let mut parent = PathComponents::new();
+        for component in dir.components().chain(relative.components()) {
+            match component {
+                Component::Normal(name) => parent.push(name.as_bytes().to_vec()),
+                _ => return Err(EntryError::NameOutside),
+            }
+        }
+        let name = parent.pop().filter(|_| relative.file_name().is_some());
+        Ok(name.map(|name| EntryPath { parent, name }))
+    }
+
+    fn target<'t>(&self, parent: &'t OwnedFd, path: &'t EntryPath) -> Target<'t> {
+        Target {
+            parent: parent.as_fd(),
+            name: &path.name,
+            overwrite: self.options.overwrite,
+        }
+    }
+
+    fn owner(&self, header: &tar::Header, parent: &OwnedFd) -> io::Result<Option<(u32, u32)>> {
+        let id = |id: io::Result<u64>| u32::try_from(id.unwrap_or(0)).unwrap_or(0);
+        Ok(match self.options.owner {
+            Owner::Archive => Some((id(header.uid()), id(header.gid()))),
+            Owner::ParentDir => {
+                let stat = rustix::fs::fstat(parent)?;
+                Some((stat.st_uid, stat.st_gid))
+            }
+            Owner::Process => None,
+        })
+    }
+
+    /// Opens an entry's parent directory, creating it and its ancestors if needed.
+    fn create_parent(&self, path: &[Vec<u8>]) -> Result<OwnedFd, EntryError> {
+        match self.root.open_dir_path(path) {
+            Err(Errno::NOENT) => {}
+            result => return result.map_err(lookup_error),
+        }
+        let mut dir = self.root.open_dir_path(&[]).map_err(lookup_error)?;
+        for (depth, name) in path.iter().enumerate() {
+            match rustix::fs::mkdirat(&dir, name.as_slice(), Mode::from_raw_mode(IMPLIED_MODE)) {
+                Ok(()) | Err(Errno::EXIST) => {}
+                Err(e) => return Err(EntryError::Io(e.into())),
+            }
+            let current = path.get(..=depth).unwrap_or(path);
+            dir = self.root.open_dir_path(current).map_err(lookup_error)?;
+        }
+        Ok(dir)
+    }
+
+    fn write_dir(
+        &self,
+        target: Target<'_>,
+        path: &EntryPath,
+        access: Access,
+    ) -> Result<(), EntryError> {
+        let is_new = match target.create_dir() {
+            // The user's symlink to another directory of the destination is kept and used.
+            Err(error) if self.options.symlinks == Symlinks::Beneath => {
+                let full = [&path.parent, std::slice::from_ref(&path.name)].concat();
+                return match self.root.open_dir_path(&full) {
+                    Ok(_) => Ok(()),
+                    Err(Errno::XDEV) => Err(EntryError::SymlinkOutside),
+                    Err(_) => Err(error.into()),
+                };
+            }
+            result => result?,
+        };
+        let mode = access.mode | OWNER_RWX;
+        let applied =
+            (target.open_dir()).and_then(|dir| Access { mode, ..access }.apply(dir.as_fd()));
+        // A user may fill an existing directory of another owner, but cannot change its mode.
+        let is_optional = !is_new && access.owner.is_none();
+        match applied {
+            Err(e) if is_optional && e.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+            result => Ok(result?),
+        }
+    }
+
+    fn finish_dir(&self, deferred: &DeferredDir) -> io::Result<()> {
+        let parent = self.root.open_dir_path(&deferred.path.parent)?;
+        let dir = self.target(&parent, &deferred.path).open_dir()?;
+        if deferred.mode & OWNER_RWX != OWNER_RWX {
+            rustix::fs::fchmod(&dir, Mode::from_raw_mode(deferred.mode))?;
+        }
+        Ok(rustix::fs::futimens(&dir, &timestamps(deferred.mtime))?)
+    }
+
+    fn write_hard_link(&self, target: Target<'_>, source: &Path) -> Result<(), EntryError> {
+        let source = self.entry_path(source).ok().flatten();
+        let source = source.ok_or(EntryError::NoLinkSource)?;
+        let parent = match self.root.open_dir_path(&source.parent) {
+            Err(Errno::NOENT | Errno::XDEV) => return Err(EntryError::NoLinkSource),
+            result => result.map_err(lookup_error)?,
+        };
+        match target.create_hard_link(self.target(&parent, &source)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Err(EntryError::NoLinkSource),
+            result => Ok(result?),
+        }
+    }
+}
+
+fn lookup_error(errno: Errno) -> EntryError {
+    match errno {
+        Errno::XDEV => EntryError::SymlinkOutside,
+        other => EntryError::Io(other.into()),
+    }
+}
