@@ -117,12 +117,12 @@ fn run_command(
         operands: parsed.operands,
         client: Client::new(host),
     };
-    (command.run)(&invocation).map_err(|exit| add_hints(program, exit))
+    (command.run)(&invocation).map_err(|exit| add_hints(program, &invocation.client, exit))
 }
 
 /// Rewrites Docker's messages, which the API keeps, to name `skep` commands, because the node may
 /// lack `docker`. Adds a hint if the agent is unreachable.
-fn add_hints(program: &str, mut exit: Exit) -> Exit {
+fn add_hints(program: &str, client: &Client, mut exit: Exit) -> Exit {
     if program == "docker" {
         return exit;
     }
@@ -135,7 +135,7 @@ fn add_hints(program: &str, mut exit: Exit) -> Exit {
             exit.message = exit.message.replace(&theirs, &ours);
         }
     }
-    if exit.message.contains("Cannot connect to the Docker daemon") {
+    if client.is_unreachable() && !exit.message.is_empty() {
         exit.message += "\nStart it with `systemctl start skep` or `skep agent`. `skep doctor` checks why it does not run.";
     }
     exit
@@ -199,12 +199,16 @@ mod tests {
 
     #[test]
     fn an_unreachable_agent_error_suggests_skep_doctor() {
-        let message =
-            "Cannot connect to the Docker daemon at unix:///x. Is the docker daemon running?";
-        let ours = add_hints("skep", Exit::failure(message)).message;
-        assert!(ours.starts_with(message) && ours.contains("skep doctor"));
-        assert_eq!(add_hints("docker", Exit::failure(message)).message, message);
-        let other = add_hints("skep", Exit::failure("no such service: x"));
+        let socket = std::env::temp_dir().join(format!("skep-none-{}", std::process::id()));
+        let client = Client::new(Host::Unix(socket.display().to_string()));
+        let other = add_hints("skep", &client, Exit::failure("no such service: x"));
+        let message = client.api_version().unwrap_err().message;
+        assert!(message.starts_with("Cannot connect to the Docker daemon at unix:///"));
+        let hinted = |program, text: &str| add_hints(program, &client, Exit::failure(text)).message;
+        let ours = hinted("skep", &message);
+        assert!(ours.starts_with(&message) && ours.contains("skep doctor"));
+        assert_eq!(hinted("docker", &message), message);
+        assert_eq!(hinted("skep", ""), "");
         assert_eq!(other.message, "no such service: x");
     }
 

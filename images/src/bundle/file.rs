@@ -12,7 +12,7 @@ use crate::oci::config::ImageConfig;
 use crate::oci::digest::{Digest, HashingReader};
 use crate::oci::manifest::{Descriptor, Document, INDEX_ENTRIES_MAX};
 use crate::oci::platform::Platform;
-use crate::unpack::tar_reader::header_error;
+use crate::unpack::tar_reader::{BlockReader, header_error};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
@@ -74,7 +74,7 @@ impl Bundle {
         let file_size = file.metadata()?.len();
         let mut parser = BundleParser::new(keys);
         let (mut entries, mut end, mut last) = (Vec::new(), 0, String::new());
-        let mut tar = tar::Archive::new(file.as_ref());
+        let mut tar = tar::Archive::new(BlockReader::new(file.as_ref()));
         for entry in tar
             .entries_with_seek()
             .map_err(|e| header_error(&e, &last))?

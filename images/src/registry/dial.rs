@@ -94,7 +94,8 @@ async fn connect_first(addresses: Vec<SocketAddr>) -> Result<TcpStream, (SocketA
     .await
 }
 
-/// Resolves a host name and a port. It may block.
+/// Resolves a host name and a port. It may block. An error of kind `NotFound` means that the name
+/// does not exist.
 pub type Resolver = fn(&str, u16) -> io::Result<Vec<SocketAddr>>;
 
 static RESOLVER: std::sync::OnceLock<Resolver> = std::sync::OnceLock::new();
@@ -112,14 +113,24 @@ async fn lookup_host(host: &str, port: u16) -> Result<Vec<SocketAddr>> {
     if !is_local && !can_reach_nameserver() && !is_in_hosts_file(host) {
         return Err(Error::internal("network is unreachable"));
     }
-    resolve_on_thread(host.to_owned(), port).await.map_err(|e| {
-        let text = e.to_string();
-        let reason = text
-            .rsplit_once(": ")
-            .map_or(text.as_str(), |(_, reason)| reason);
-        let is_unknown = reason.contains("not known") || reason.contains("not resolve");
-        Error::internal(if is_unknown { "no such host" } else { reason })
+    let resolved = resolve_on_thread(host.to_owned(), port).await;
+    resolved.map_err(|error| match classify_lookup_error(error) {
+        error if error.kind() == io::ErrorKind::NotFound => Error::internal("no such host"),
+        error => Error::internal(error.to_string()),
     })
+}
+
+/// Gives the kind `NotFound` to the C library's error for an unknown name. The standard library
+/// discards the code of `getaddrinfo`, so only the text of `gai_strerror` identifies it.
+fn classify_lookup_error(error: io::Error) -> io::Error {
+    /// `EAI_NONAME` in glibc and in musl.
+    const UNKNOWN_NAME: [&str; 2] = ["Name or service not known", "Name does not resolve"];
+    let text = error.to_string();
+    match text.strip_prefix("failed to lookup address information: ") {
+        Some(reason) if UNKNOWN_NAME.contains(&reason) => io::ErrorKind::NotFound.into(),
+        Some(reason) => io::Error::other(reason),
+        None => error,
+    }
 }
 
 /// Returns true if `/etc/hosts` lists `name`, so that it resolves without a network.

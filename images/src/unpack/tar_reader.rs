@@ -7,11 +7,13 @@ use crate::error::{Error, Result};
 use crate::limits::{COPY_BUFFER_BYTES, HEADER_BYTES_MAX};
 use std::{
     cell::Cell,
-    io::{self, Read},
+    io::{self, Read, Seek, SeekFrom},
     rc::Rc,
 };
 use tar::{Archive, EntryType};
 
+/// A tar consists of blocks of this size.
+const BLOCK_BYTES: u64 = 512;
 /// Prefix of a PAX record that carries an extended attribute.
 const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 
@@ -61,7 +63,7 @@ pub(crate) fn for_each_entry(
     let allowance = Rc::new(Cell::new(HEADER_BYTES_MAX));
     let bytes_read = Rc::new(Cell::new(0));
     let mut archive = Archive::new(LimitedReader {
-        inner: reader,
+        inner: BlockReader::new(reader),
         allowance: Rc::clone(&allowance),
         bytes_read: Rc::clone(&bytes_read),
     });
@@ -192,7 +194,8 @@ fn parse_time(text: &str) -> Option<(i64, i64)> {
     }
 }
 
-/// Converts a header error to one that names the preceding entry.
+/// Converts a header error to one that names the preceding entry. The tar must have been read
+/// through a [`BlockReader`].
 pub(crate) fn header_error(e: &io::Error, last: &str) -> Error {
     let context = if last.is_empty() {
         "first entry".into()
@@ -202,7 +205,6 @@ pub(crate) fn header_error(e: &io::Error, last: &str) -> Error {
     let text = e.to_string();
     let reason = match e.kind() {
         io::ErrorKind::UnexpectedEof => "unexpected EOF".into(),
-        _ if text.contains("failed to read entire block") => "unexpected EOF".into(),
         io::ErrorKind::Other if last.is_empty() => {
             "archive/tar: invalid tar header: this is not a tar archive".into()
         }
@@ -214,6 +216,38 @@ pub(crate) fn header_error(e: &io::Error, last: &str) -> Error {
         _ => return Error::from(io::Error::new(e.kind(), text)).within(context),
     };
     Error::invalid(reason).within(context)
+}
+
+/// A reader that fails with `UnexpectedEof` if the tar ends inside a block. The tar crate would
+/// report that with the same error kind as a corrupt header.
+pub(crate) struct BlockReader<R> {
+    inner: R,
+    position: u64,
+}
+
+impl<R> BlockReader<R> {
+    /// `inner` must be at the start of the tar.
+    pub(crate) fn new(inner: R) -> Self {
+        Self { inner, position: 0 }
+    }
+}
+
+impl<R: Read> Read for BlockReader<R> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let n = self.inner.read(buf)?;
+        if n == 0 && !buf.is_empty() && !self.position.is_multiple_of(BLOCK_BYTES) {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        self.position += n as u64;
+        Ok(n)
+    }
+}
+
+impl<R: Seek> Seek for BlockReader<R> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.position = self.inner.seek(to)?;
+        Ok(self.position)
+    }
 }
 
 /// A reader that fails once its byte allowance is used up.

@@ -10,6 +10,7 @@ pub(crate) mod stdcopy;
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Empty, Full, StreamBody};
@@ -40,9 +41,21 @@ const ERROR_BODY_BYTES_MAX: u64 = 64 * 1024;
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 type Stream = smol::Async<UnixStream>;
 
+/// The cause of a failed request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestErrorKind {
+    /// No daemon accepted the connection, or it closed the connection without a response.
+    Unreachable,
+    /// The user may not open the daemon's socket.
+    PermissionDenied,
+    /// An error response, or any other failure.
+    Other,
+}
+
 /// A failed request.
 #[derive(Debug)]
 pub(crate) struct RequestError {
+    pub(crate) kind: RequestErrorKind,
     /// The HTTP status, if the daemon responded.
     pub(crate) status: Option<u16>,
     /// The daemon's error message, or a description of the local error.
@@ -52,6 +65,7 @@ pub(crate) struct RequestError {
 impl RequestError {
     pub(crate) fn local(message: impl Into<String>) -> Self {
         Self {
+            kind: RequestErrorKind::Other,
             status: None,
             message: message.into(),
         }
@@ -109,6 +123,8 @@ pub(super) struct Ping {
 pub(crate) struct Client {
     host: Host,
     ping: OnceLock<Ping>,
+    /// The last request failed with [`RequestErrorKind::Unreachable`].
+    is_unreachable: AtomicBool,
 }
 
 /// A request body.
@@ -168,11 +184,18 @@ impl Client {
         Self {
             host,
             ping: OnceLock::new(),
+            is_unreachable: AtomicBool::new(false),
         }
     }
 
     pub(crate) fn host(&self) -> &Host {
         &self.host
+    }
+
+    /// Returns true if the last request did not reach the daemon. Commands combine their errors
+    /// into one text, so the kind cannot be taken from a command's result.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.is_unreachable.load(Ordering::Relaxed)
     }
 
     pub(crate) fn api_version(&self) -> RequestResult<(u32, u32)> {
@@ -346,6 +369,19 @@ impl Client {
         headers: Vec<(HeaderName, String)>,
         body: Body,
     ) -> RequestResult<hyper::Response<Incoming>> {
+        let result = self.connect_and_send(method, path, headers, body).await;
+        let is_unreachable = matches!(&result, Err(e) if e.kind == RequestErrorKind::Unreachable);
+        self.is_unreachable.store(is_unreachable, Ordering::Relaxed);
+        result
+    }
+
+    async fn connect_and_send(
+        &self,
+        method: Method,
+        path: &str,
+        headers: Vec<(HeaderName, String)>,
+        body: Body,
+    ) -> RequestResult<hyper::Response<Incoming>> {
         let stream = self.host.connect().map_err(|e| self.connect_error(&e))?;
         let stream = smol::Async::new(stream).map_err(|e| self.connect_error(&e))?;
         let (mut sender, connection) =
@@ -377,24 +413,32 @@ impl Client {
 
     /// Returns Docker's error message for an unreachable daemon.
     fn connect_error(&self, e: &io::Error) -> RequestError {
-        // A certificate error does not mean that the daemon is down.
-        if e.kind() == io::ErrorKind::InvalidData {
-            return RequestError::local(format!("error during connect: {}: {e}", self.host));
-        }
-        let Host::Unix(path) = &self.host else {
-            return RequestError::local(format!(
-                "Cannot connect to the Docker daemon at {}. Is the docker daemon running?",
-                self.host
-            ));
+        let host = &self.host;
+        let (kind, message) = match (e.kind(), host) {
+            // A certificate error does not mean that the daemon is down.
+            (io::ErrorKind::InvalidData, _) => (
+                RequestErrorKind::Other,
+                format!("error during connect: {host}: {e}"),
+            ),
+            (io::ErrorKind::PermissionDenied, Host::Unix(path)) => (
+                RequestErrorKind::PermissionDenied,
+                format!(
+                    "permission denied while trying to connect to the Docker daemon socket at \
+                     {host}: dial unix {path}: connect: permission denied"
+                ),
+            ),
+            _ => (
+                RequestErrorKind::Unreachable,
+                format!(
+                    "Cannot connect to the Docker daemon at {host}. Is the docker daemon running?"
+                ),
+            ),
         };
-        if e.kind() == io::ErrorKind::PermissionDenied {
-            return RequestError::local(format!(
-                "permission denied while trying to connect to the Docker daemon socket at unix://{path}: dial unix {path}: connect: permission denied"
-            ));
+        RequestError {
+            kind,
+            status: None,
+            message,
         }
-        RequestError::local(format!(
-            "Cannot connect to the Docker daemon at unix://{path}. Is the docker daemon running?"
-        ))
     }
 }
 
@@ -520,6 +564,7 @@ impl Response {
             _ => text.trim().to_owned(),
         };
         Err(RequestError {
+            kind: RequestErrorKind::Other,
             status: Some(status.as_u16()),
             message,
         })

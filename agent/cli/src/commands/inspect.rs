@@ -154,8 +154,7 @@ fn fetch_any_type(inv: &Invocation, name: &str) -> RequestResult<(String, Scope)
             other => return other,
         }
     }
-    Err(RequestError {
-        status: None,
-        message: format!("Error: No such object: {name}"),
-    })
+    Err(RequestError::local(format!(
+        "Error: No such object: {name}"
+    )))
 }

@@ -244,10 +244,7 @@ fn resolve_self(inv: &Invocation, name: &str) -> RequestResult<String> {
         // Request `/nodes` to get the daemon's own error message.
         "" => {
             inv.client.get("/nodes")?;
-            Err(RequestError {
-                status: None,
-                message: "node ID not found in /info".to_owned(),
-            })
+            Err(RequestError::local("node ID not found in /info"))
         }
         id => Ok(id.to_owned()),
     }

@@ -17,6 +17,21 @@ pub(crate) struct Listing {
     pub(crate) headers: &'static [(&'static str, &'static str)],
 }
 
+/// A listing's template failed, with Go's message.
+#[derive(Debug)]
+pub(crate) enum TemplateError {
+    Parse(String),
+    Execute(String),
+}
+
+/// Docker's listings report both stages as parsing errors.
+impl From<TemplateError> for Exit {
+    fn from(error: TemplateError) -> Self {
+        let (TemplateError::Parse(message) | TemplateError::Execute(message)) = error;
+        Self::failure(format!("template parsing error: {message}"))
+    }
+}
+
 /// A row under construction.
 pub(crate) struct Row(Vec<(String, Value)>);
 
@@ -78,7 +93,7 @@ impl Listing {
         exit::print(&self.render(format, rows)?)
     }
 
-    pub(crate) fn render(&self, format: &str, rows: &[Value]) -> CliResult<String> {
+    pub(crate) fn render(&self, format: &str, rows: &[Value]) -> Result<String, TemplateError> {
         let (is_table, template) = match format {
             "json" => (false, "{{json .}}".to_owned()),
             _ => match format.strip_prefix("table") {
@@ -86,8 +101,7 @@ impl Listing {
                 None => (false, unescape(format)),
             },
         };
-        let template_error = |e: String| Exit::failure(format!("template parsing error: {e}"));
-        let template = Template::parse(&template).map_err(template_error)?;
+        let template = Template::parse(&template).map_err(TemplateError::Parse)?;
         let mut text = String::new();
         if is_table {
             let headers = Value::Map(
@@ -98,13 +112,13 @@ impl Listing {
             );
             text = template
                 .execute(&headers, Scope::header())
-                .map_err(template_error)?
+                .map_err(TemplateError::Execute)?
                 + "\n";
         }
         for row in rows {
             text += &template
                 .execute(row, Scope::row(self.row_type))
-                .map_err(template_error)?;
+                .map_err(TemplateError::Execute)?;
             text.push('\n');
         }
         Ok(if is_table {
@@ -202,7 +216,7 @@ mod tests {
 
     #[test]
     fn a_template_error_names_the_unknown_field() {
-        let e = LISTING.render("{{.Foo}}", &rows()).unwrap_err();
+        let e = Exit::from(LISTING.render("{{.Foo}}", &rows()).unwrap_err());
         assert_eq!(
             e.message,
             r#"template parsing error: template: :1:2: executing "" at <.Foo>: can't evaluate field Foo in type *formatter.thingContext"#

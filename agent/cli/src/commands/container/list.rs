@@ -76,11 +76,11 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     LISTING
         .render(&format, &[row(&Value::Null, true)])
         .map_err(|e| {
-            let prefix = match e.message.contains(": executing ") {
-                true => "failed to execute template",
-                false => "failed to parse template",
-            };
-            Exit::failure(e.message.replacen("template parsing error", prefix, 1))
+            use crate::output::format::TemplateError::{Execute, Parse};
+            match e {
+                Parse(message) => Exit::failure(format!("failed to parse template: {message}")),
+                Execute(message) => Exit::failure(format!("failed to execute template: {message}")),
+            }
         })?;
     LISTING.print(&format, &rows)
 }

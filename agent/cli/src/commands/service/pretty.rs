@@ -48,10 +48,7 @@ fn fetch_service<T>(
     get: impl Fn(&str) -> RequestResult<T>,
 ) -> RequestResult<T> {
     get(&path(name, "?insertDefaults=true")).map_err(|error| match error.is_not_found() {
-        true => RequestError {
-            status: None,
-            message: format!("Error: no such service: {name}"),
-        },
+        true => RequestError::local(format!("Error: no such service: {name}")),
         false => error,
     })
 }

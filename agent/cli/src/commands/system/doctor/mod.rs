@@ -114,7 +114,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
 
 /// Reports that the agent is unreachable, with the likely cause and fix.
 fn report_unreachable_agent(findings: &mut Findings, error: &RequestError, is_local: bool) {
-    let remedy = match error.message.starts_with("permission denied") {
+    let remedy = match error.kind == crate::client::RequestErrorKind::PermissionDenied {
         true => ": be root, or a member of the group docker",
         false => {
             " Start the agent with `systemctl start skep` or, as root, `skep agent`; `journalctl -u skep` shows why it exited"
