@@ -307,7 +307,7 @@ impl Client {
             inner: response,
             pending: Bytes::new(),
         };
-        response.error_for_status(head)
+        response.error_for_status(head, &self.host, &path)
     }
 
     /// Sends an upgrade request. Returns the raw stream and the bytes already read from it.
@@ -330,7 +330,7 @@ impl Client {
                     inner: response,
                     pending: Bytes::new(),
                 }
-                .error_for_status(false)?;
+                .error_for_status(false, &self.host, &path)?;
                 return Err(RequestError::local(format!(
                     "unable to upgrade to tcp, received {}",
                     status.as_u16()
@@ -447,6 +447,17 @@ pub(crate) fn newest_version() -> String {
     format!("{}.{}", API_VERSION.0, API_VERSION.1)
 }
 
+/// Returns a request's URL as Docker's client prints it.
+fn request_url(host: &Host, path: &str) -> String {
+    match host {
+        Host::Unix(socket) => format!("http://{}{path}", percent_encode(socket)),
+        Host::Tcp(address) => format!("http://{address}{path}"),
+        Host::Tls(address, _) => format!("https://{address}{path}"),
+        // Docker's placeholder for a connection through a helper program.
+        Host::Ssh { .. } => format!("http://docker.example.com{path}"),
+    }
+}
+
 /// Formats an error with its chain of causes.
 fn error_chain(e: &dyn std::error::Error) -> String {
     match e.source() {
@@ -536,7 +547,8 @@ impl Response {
         decode(&self.text()?)
     }
 
-    fn error_for_status(mut self, head: bool) -> RequestResult<Self> {
+    /// Converts an error status to an error. `host` and `path` are those of the request.
+    fn error_for_status(mut self, head: bool, host: &Host, path: &str) -> RequestResult<Self> {
         let status = self.inner.status();
         if status.is_success()
             || status == StatusCode::NOT_MODIFIED
@@ -554,13 +566,11 @@ impl Response {
         let text = String::from_utf8_lossy(&body);
         let message = match Value::parse(&body) {
             Ok(json) if !json.text("message").is_empty() => json.text("message").trim().to_owned(),
-            _ if text.trim().is_empty() => {
-                format!(
-                    "request returned {} for API route and version {}",
-                    status,
-                    self.inner.status().as_u16()
-                )
-            }
+            _ if text.trim().is_empty() => format!(
+                "request returned {status} for API route and version {}, check if the server \
+                 supports the requested API version",
+                request_url(host, path)
+            ),
             _ => text.trim().to_owned(),
         };
         Err(RequestError {
@@ -608,5 +618,28 @@ mod tests {
     fn versions_compare_by_number() {
         assert!(parse_version("1.9").unwrap() < parse_version("1.41").unwrap());
         assert_eq!(parse_version("x"), None);
+    }
+
+    #[test]
+    fn an_error_without_a_body_names_the_url() {
+        use std::io::{BufRead, Write};
+        let socket = std::env::temp_dir().join(format!("skep-client-{}", std::process::id()));
+        let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        let server = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            let mut lines = io::BufReader::new(&stream).lines().map_while(Result::ok);
+            lines.find(String::is_empty);
+            let response = b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n";
+            stream.write_all(response).unwrap();
+        });
+        let path = socket.to_str().unwrap();
+        let client = Client::new(Host::Unix(path.to_owned()));
+        client.ping.set(Ping { version: (1, 51) }).unwrap();
+        let message = client.get_text("/info").unwrap_err().message;
+        server.join().unwrap();
+        std::fs::remove_file(path).unwrap();
+        let url = format!("http://{}/v1.51/info", percent_encode(path));
+        let start = format!("request returned 502 Bad Gateway for API route and version {url}, ");
+        assert!(message.starts_with(&start), "{message}");
     }
 }
