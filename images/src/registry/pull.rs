@@ -265,15 +265,19 @@ impl Pull<'_, '_> {
             self.lease.pin(desc.digest);
         }
         let inner = &self.store.inner;
-        let missing = |desc: &&Descriptor| inner.blobs.size(&desc.digest).is_none();
-        let missing: Vec<&Descriptor> = manifest.layers.iter().filter(missing).collect();
+        // A manifest may list a layer twice, but its blob is downloaded once.
+        let mut missing_digests = std::collections::BTreeSet::new();
+        let missing: Vec<&Descriptor> = (manifest.layers.iter())
+            .filter(|desc| inner.blobs.size(&desc.digest).is_none())
+            .filter(|desc| missing_digests.insert(desc.digest))
+            .collect();
         let needed = missing
             .iter()
             .fold(0, |sum: u64, desc| sum.saturating_add(desc.size));
         let unpack_bytes = inner.estimate_unpack_bytes(&manifest.layers, &config.rootfs.diff_ids);
         inner.ensure_space(needed, unpack_bytes)?;
         for desc in &manifest.layers {
-            let step = match missing.contains(&desc) {
+            let step = match missing_digests.contains(&desc.digest) {
                 true => Step::Wait,
                 false => Step::Exists,
             };

@@ -1,7 +1,9 @@
 //! Tests of pulling from a mock registry that requires tokens, drops connections and serves corrupt
 //! data.
 
-use super::builders::{LayoutBuilder, TarBuilder, layout, load, small_limits, uncompressed_layers};
+use super::builders::{
+    LayoutBuilder, TarBuilder, image_config, layout, load, small_limits, uncompressed_layers,
+};
 use crate::registry::{Login, Registries, Step, Transfer};
 use crate::{Digest, InUse, Kind, Store};
 use serde_json::{Value, json};
@@ -251,6 +253,28 @@ fn eviction_keeps_the_layers_that_a_pull_reuses() {
     );
     let image = store.resolve(&name, None).unwrap();
     assert!(store.layers(&image.id).unwrap()[0].join("base").exists());
+}
+
+#[test]
+fn a_repeated_layer_needs_space_for_one_download() {
+    const SIZE: u64 = 1 << 50;
+    let dir = tempfile::tempdir().unwrap();
+    let mut images = LayoutBuilder::default();
+    let host = crate::Platform::host();
+    let config = images.blob(&image_config(
+        &host.to_string(),
+        vec![Digest::of(b"tar"); 2],
+    ));
+    let layer = json!({"digest": Digest::of(b"blob"), "size": SIZE});
+    let manifest = json!({"schemaVersion": 2, "config": config, "layers": [layer, layer]});
+    let mut image = images.blob(manifest.to_string().as_bytes());
+    image["platform"] = json!(host);
+    let name = format!("{}/a:1", Arc::new(registry_with(images, &[image])).serve());
+    let pulled = open(dir.path()).pull(&name, None, Some(&test_login()), &mut |_| Ok(()));
+    // The blob is downloaded once and unpacked twice.
+    let expected = format!("the layers need {} bytes", 3 * SIZE);
+    let message = pulled.unwrap_err().message;
+    assert!(message.contains(&expected), "{message}");
 }
 
 #[test]
