@@ -87,10 +87,10 @@ pub(crate) fn check(kind: &str, value: &str) -> Result<(), String> {
     match kind {
         "bool" => parse_bool(value).map(drop),
         "int" => parse_int(value).map(drop),
-        "uint" | "uint16" => value
-            .parse::<u64>()
-            .map(drop)
-            .map_err(|_| strconv_error("ParseUint", value)),
+        "uint" | "uint16" => match parse_int(value) {
+            Ok(_) if !value.starts_with('-') => Ok(()),
+            _ => Err(strconv_error("ParseUint", value)),
+        },
         "float" => value
             .parse::<f64>()
             .map(drop)
