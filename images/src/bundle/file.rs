@@ -12,7 +12,7 @@ use crate::oci::config::ImageConfig;
 use crate::oci::digest::{Digest, HashingReader};
 use crate::oci::manifest::{Descriptor, Document, INDEX_ENTRIES_MAX};
 use crate::oci::platform::Platform;
-use crate::unpack::tar_reader::{BlockReader, header_error};
+use crate::unpack::tar_reader::{BLOCK_BYTES, BlockReader, header_error};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
@@ -20,9 +20,6 @@ use std::{
     path::Path,
     sync::Arc,
 };
-
-/// The tar block size.
-const BLOCK_BYTES: u64 = 512;
 
 /// An open bundle file whose metadata has been parsed.
 pub struct Bundle {

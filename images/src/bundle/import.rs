@@ -273,8 +273,8 @@ impl BundleReceiver<'_> {
     }
 
     /// Fails early if the disk is too small for the current layer and those still missing. The
-    /// current layer has `total` bytes, of which `remaining` are yet to be received, and it also has to
-    /// be unpacked.
+    /// current layer has `total` bytes, of which `remaining` are yet to be received, and it also
+    /// has to be unpacked.
     fn check_free_space(&mut self, remaining: u64, total: u64) -> Result<()> {
         let mut missing_bytes = 0_u64;
         for desc in self.parser.omitted_layers() {

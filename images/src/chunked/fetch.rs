@@ -249,7 +249,8 @@ impl Fetch {
     }
 
     /// Returns the bytes still to download, and the additional bytes needed to unpack the layers.
-    /// `uncompressed` is the diff ID and size of a layer that is to be downloaded uncompressed instead.
+    /// `uncompressed` is the diff ID and size of a layer that is to be downloaded uncompressed
+    /// instead.
     fn space_needed(&self, uncompressed: Option<(Digest, u64)>) -> (u64, u64) {
         let blobs = &self.inner.blobs;
         let (mut download_bytes, mut descs) = (BTreeMap::new(), Vec::new());

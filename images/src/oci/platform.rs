@@ -72,8 +72,8 @@ impl Platform {
         self
     }
 
-    /// Ranks an image for `candidate` on this platform: 0 is the best match, and `None` means that it
-    /// cannot run.
+    /// Ranks an image for `candidate` on this platform: 0 is the best match, and `None` means that
+    /// it cannot run.
     #[must_use]
     pub fn rank(&self, candidate: &Self) -> Option<usize> {
         let (want, candidate) = (self.clone().normalised(), candidate.clone().normalised());

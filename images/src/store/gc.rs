@@ -39,9 +39,10 @@ pub(super) struct GcPolicy {
 }
 
 impl Store {
-    /// Enables automatic eviction when more than `threshold_percent` percent of the disk is used. Only the first
-    /// call has an effect, and without one no image is evicted. `must_keep` gets an image's target
-    /// digest and returns true if it must stay although it is unused on this node. It may block.
+    /// Enables automatic eviction when more than `threshold_percent` percent of the disk is used.
+    /// Only the first call has an effect, and without one no image is evicted. `must_keep` gets an
+    /// image's target digest and returns true if it must stay although it is unused on this node.
+    /// It may block.
     pub fn keep_below(
         &self,
         threshold_percent: u8,
@@ -141,8 +142,8 @@ const SIZE_CORRECTION_TTL: Duration = Duration::from_secs(3600);
 
 impl StoreInner {
     /// Evicts what it can, then fails if the layers still do not fit. Failing early matters because
-    /// a full disk breaks more than images. `download_bytes` is the bytes to download, and `unpack_bytes` the
-    /// additional bytes needed to unpack them.
+    /// a full disk breaks more than images. `download_bytes` is the bytes to download, and
+    /// `unpack_bytes` the additional bytes needed to unpack them.
     pub(crate) fn ensure_space(&self, download_bytes: u64, unpack_bytes: u64) -> Result<()> {
         let needed = download_bytes.saturating_add(unpack_bytes);
         if needed == 0 {

@@ -173,8 +173,8 @@ impl LayerStore {
         }
     }
 
-    /// Moves every layer not in `save` to the trash. `include_unfinished` includes unfinished layers,
-    /// and is safe only while nothing is being unpacked.
+    /// Moves every layer not in `keep` to the trash. `include_unfinished` includes unfinished
+    /// layers, and is safe only while nothing is being unpacked.
     pub(crate) fn discard_all_but(
         &self,
         keep: &BTreeSet<Digest>,

@@ -1,16 +1,16 @@
 //! Tar-split metadata, from which an uncompressed layer blob is rebuilt instead of being
 //! stored. `blobs/husks/<blob>-<chain id>` holds the data that the layer's directory lacks. If a
-//! layer is unpacked on several different parents, each directory has its own metadata, and any of them
-//! can be used. The content of a compressed layer also has metadata, under its diff ID, for nodes
-//! that have some of its chunks from an older layer and download only the rest.
+//! layer is unpacked on several different parents, each directory has its own metadata, and any of
+//! them can be used. The content of a compressed layer also has metadata, under its diff ID, for
+//! nodes that have some of its chunks from an older layer and download only the rest.
 //!
 //! The compressed blob itself is kept, although it costs about a third of its directory's size. It
 //! cannot be reproduced byte for byte, and its registry may never be reachable again. It is the
 //! smallest form to send to other nodes, it lets `push`, `save` and bundles keep the published
 //! digest, and a later bundle may refer to it.
 //!
-//! Invariant: every blob that the table needs is either stored as a file or has metadata whose layer
-//! is in the table. The file is deleted only after that table is on disk.
+//! Invariant: every blob that the table needs is either stored as a file or has metadata whose
+//! layer is in the table. The file is deleted only after that table is on disk.
 
 use super::blob::Blob;
 use super::blobs::path_error;
@@ -34,7 +34,8 @@ pub(crate) struct TarSplitStore {
     /// Directory of the blobs that are stored as files.
     blobs_dir: PathBuf,
     layers_dir: PathBuf,
-    /// Serializes replacing metadata with a blob file, and deleting a blob file in favour of its metadata.
+    /// Serializes replacing metadata with a blob file, and deleting a blob file in favour of its
+    /// metadata.
     replace_lock: Mutex<()>,
 }
 
@@ -109,8 +110,8 @@ impl TarSplitStore {
         similar.collect()
     }
 
-    /// Saves the metadata of a layer whose directory has its final name. If that fails, the blob file
-    /// is kept.
+    /// Saves the metadata of a layer whose directory has its final name. If that fails, the blob
+    /// file is kept.
     pub(super) fn save(&self, tar_split: TarSplitWriter, blob: &Digest, chain: &Digest) {
         let dir = self.layers_dir.join(chain.hex());
         if let Err(e) = tar_split.finish(&self.path(blob, chain), &dir, blob) {
@@ -121,8 +122,8 @@ impl TarSplitStore {
         }
     }
 
-    /// Stores a blob file with `put` and deletes the blob's metadata files. The file was fetched because
-    /// none of them was usable.
+    /// Stores a blob file with `put` and deletes the blob's metadata files. The file was fetched
+    /// because none of them was usable.
     pub(super) fn replace_with_file(
         &self,
         blob: &Digest,
@@ -135,8 +136,8 @@ impl TarSplitStore {
         Ok(())
     }
 
-    /// Deletes the blob files that can be rebuilt from layers. `layers_dir` must come from the table as
-    /// written to disk.
+    /// Deletes the blob files that can be rebuilt from layers. `layers_dir` must come from the
+    /// table as written to disk.
     pub(super) fn remove_redundant_blobs(&self, layers: &BTreeMap<Digest, u64>) {
         let _guard = lock(&self.replace_lock);
         for (blob, chain) in self.list() {
@@ -149,8 +150,8 @@ impl TarSplitStore {
     }
 
     /// Returns those of the table's `layers_dir` that must be kept as the only source of a blob in
-    /// `blobs`. `is_kept` identifies the layers that are kept anyway. Fails if the metadata cannot be
-    /// listed, rather than miss one.
+    /// `blobs`. `is_kept` identifies the layers that are kept anyway. Fails if the metadata cannot
+    /// be listed, rather than miss one.
     pub(super) fn required_layers(
         &self,
         layers: &BTreeMap<Digest, u64>,

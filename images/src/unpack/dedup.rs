@@ -1,8 +1,8 @@
 //! Deduplicates files across layers, so that a new version of an image needs space and writes only
 //! for what changed.
 //!
-//! On file systems with reflinks, blocks are shared (see `reflink`). Others, such as ext4, can share
-//! only entire files.
+//! On file systems with reflinks, blocks are shared (see `reflink`). Others, such as ext4, can
+//! share only entire files.
 //!
 //! A file becomes a hard link to the file at the same path in another layer if owner, mode, mtime
 //! and content are identical and neither has extended attributes. This is safe because layers are

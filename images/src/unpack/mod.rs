@@ -40,8 +40,8 @@ pub(crate) struct UnpackedLayer {
 }
 
 /// Unpacks `blob` into the empty directory `dest`. `lower_dirs` are the lower layers' directories,
-/// nearest first. `tar_split`, if given, receives the tar-split metadata. `progress` receives the number
-/// of blob bytes read.
+/// nearest first. `tar_split`, if given, receives the tar-split metadata. `progress` receives the
+/// number of blob bytes read.
 pub(crate) fn unpack(
     blob: impl Read,
     dest: &Path,
@@ -75,7 +75,8 @@ pub(crate) fn unpack(
     for_each_entry(&mut reader, &bounds, &mut |member, body| {
         progress(read.get());
         if member.kind.is_gnu_sparse() {
-            // A sparse file's content differs from its data in the tar, so that data stays in the tar-split metadata.
+            // A sparse file's content differs from its data in the tar, so that data stays in the
+            // tar-split metadata.
             return tree.unpack_entry(member, body);
         }
         let mut content = ContentReader {
@@ -119,8 +120,8 @@ impl TarSplitter {
         Ok(())
     }
 
-    /// Applies `write` to the writer. An error only discards the metadata, so that the blob file is kept
-    /// instead.
+    /// Applies `write` to the writer. An error only discards the metadata, so that the blob file is
+    /// kept instead.
     fn with_writer(&self, write: impl FnOnce(&mut TarSplitWriter) -> io::Result<()>) {
         let mut tar_split = self.tar_split.borrow_mut();
         let result = tar_split.as_mut().map(write);

@@ -93,8 +93,9 @@ impl RootDir {
         self.fd.as_fd()
     }
 
-    /// Opens the directory at `components`, resolving symlinks inside the root. `ENOENT` and `ENOTDIR`
-    /// are returned unchanged. `EXDEV` means that [`Symlinks::Beneath`] forbids a symlink.
+    /// Opens the directory at `components`, resolving symlinks inside the root. `ENOENT` and
+    /// `ENOTDIR` are returned unchanged. `EXDEV` means that [`Symlinks::Beneath`] forbids a
+    /// symlink.
     pub(crate) fn open_dir(&self, components: &[Vec<u8>]) -> Result<OwnedFd, Errno> {
         self.resolve(components, OFlags::RDONLY)
     }

@@ -13,7 +13,7 @@ use std::{
 use tar::{Archive, EntryType};
 
 /// A tar consists of blocks of this size.
-const BLOCK_BYTES: u64 = 512;
+pub(crate) const BLOCK_BYTES: u64 = 512;
 /// Prefix of a PAX record that carries an extended attribute.
 const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 

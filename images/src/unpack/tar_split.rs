@@ -48,8 +48,8 @@ const PAIR_BYTES: u64 = 16;
 const TAG_LITERAL: u8 = 0;
 const TAG_FILE: u8 = 1;
 
-/// Tar-split metadata being written while its tar is unpacked. The file is deleted on drop unless it was
-/// finished.
+/// Tar-split metadata being written while its tar is unpacked. The file is deleted on drop unless
+/// it was finished.
 pub(crate) struct TarSplitWriter {
     path: PathBuf,
     file: File,
@@ -103,8 +103,8 @@ impl TarSplitWriter {
         Ok(())
     }
 
-    /// Verifies that the metadata reproduces the tar from `dir`, then renames it to `dest`. Reads the
-    /// entire tar, because no other copy will exist once the blob file is deleted.
+    /// Verifies that the metadata reproduces the tar from `dir`, then renames it to `dest`. Reads
+    /// the entire tar, because no other copy will exist once the blob file is deleted.
     pub(crate) fn finish(mut self, dest: &Path, dir: &Path, tar: &Digest) -> Result<()> {
         self.flush_block()?;
         let end = self.file.stream_position()?;
@@ -169,8 +169,8 @@ impl Drop for TarSplitWriter {
     }
 }
 
-/// A reader that rebuilds a tar from its metadata and a layer directory. Any modification that it detects
-/// is reported as `InvalidData`.
+/// A reader that rebuilds a tar from its metadata and a layer directory. Any modification that it
+/// detects is reported as `InvalidData`.
 pub(crate) struct TarSplit {
     file: File,
     root: RootDir,

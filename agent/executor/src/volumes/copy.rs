@@ -31,8 +31,8 @@ struct PinnedPath {
 }
 
 impl PinnedPath {
-    /// Opens the parent of `relative` in the volume, without following symlinks. `relative` need not
-    /// exist.
+    /// Opens the parent of `relative` in the volume, without following symlinks. `relative` need
+    /// not exist.
     fn open(volume: &OwnedFd, relative: &Path) -> io::Result<Self> {
         let parent = Path::new(".").join(relative.parent().unwrap_or(relative));
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
