@@ -10,6 +10,7 @@ pub(crate) mod stdcopy;
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Empty, Full, StreamBody};
@@ -23,6 +24,8 @@ use smol_hyper::rt::FuturesIo;
 use crate::json::Value;
 use crate::output::exit::Exit;
 use host::Host;
+
+pub(crate) use skep_units::percent_encode;
 
 /// The newest Engine API version that this client supports.
 const API_VERSION: (u32, u32) = (1, 51);
@@ -38,9 +41,21 @@ const ERROR_BODY_BYTES_MAX: u64 = 64 * 1024;
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 type Stream = smol::Async<UnixStream>;
 
+/// The cause of a failed request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestErrorKind {
+    /// No daemon accepted the connection, or it closed the connection without a response.
+    Unreachable,
+    /// The user may not open the daemon's socket.
+    PermissionDenied,
+    /// An error response, or any other failure.
+    Other,
+}
+
 /// A failed request.
 #[derive(Debug)]
 pub(crate) struct RequestError {
+    pub(crate) kind: RequestErrorKind,
     /// The HTTP status, if the daemon responded.
     pub(crate) status: Option<u16>,
     /// The daemon's error message, or a description of the local error.
@@ -50,6 +65,7 @@ pub(crate) struct RequestError {
 impl RequestError {
     pub(crate) fn local(message: impl Into<String>) -> Self {
         Self {
+            kind: RequestErrorKind::Other,
             status: None,
             message: message.into(),
         }
@@ -107,6 +123,8 @@ pub(super) struct Ping {
 pub(crate) struct Client {
     host: Host,
     ping: OnceLock<Ping>,
+    /// The last request failed with [`RequestErrorKind::Unreachable`].
+    is_unreachable: AtomicBool,
 }
 
 /// A request body.
@@ -161,30 +179,23 @@ impl Query {
     }
 }
 
-/// Percent-encodes everything but unreserved characters; for queries and for
-/// one segment of a path alike.
-pub(crate) fn percent_encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            out += &format!("%{byte:02X}");
-        }
-    }
-    out
-}
-
 impl Client {
     pub(crate) fn new(host: Host) -> Self {
         Self {
             host,
             ping: OnceLock::new(),
+            is_unreachable: AtomicBool::new(false),
         }
     }
 
     pub(crate) fn host(&self) -> &Host {
         &self.host
+    }
+
+    /// Returns true if the last request did not reach the daemon. Commands combine their errors
+    /// into one text, so the kind cannot be taken from a command's result.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.is_unreachable.load(Ordering::Relaxed)
     }
 
     pub(crate) fn api_version(&self) -> RequestResult<(u32, u32)> {
@@ -296,7 +307,7 @@ impl Client {
             inner: response,
             pending: Bytes::new(),
         };
-        response.error_for_status(head)
+        response.error_for_status(head, &self.host, &path)
     }
 
     /// Sends an upgrade request. Returns the raw stream and the bytes already read from it.
@@ -319,7 +330,7 @@ impl Client {
                     inner: response,
                     pending: Bytes::new(),
                 }
-                .error_for_status(false)?;
+                .error_for_status(false, &self.host, &path)?;
                 return Err(RequestError::local(format!(
                     "unable to upgrade to tcp, received {}",
                     status.as_u16()
@@ -358,6 +369,19 @@ impl Client {
         headers: Vec<(HeaderName, String)>,
         body: Body,
     ) -> RequestResult<hyper::Response<Incoming>> {
+        let result = self.connect_and_send(method, path, headers, body).await;
+        let is_unreachable = matches!(&result, Err(e) if e.kind == RequestErrorKind::Unreachable);
+        self.is_unreachable.store(is_unreachable, Ordering::Relaxed);
+        result
+    }
+
+    async fn connect_and_send(
+        &self,
+        method: Method,
+        path: &str,
+        headers: Vec<(HeaderName, String)>,
+        body: Body,
+    ) -> RequestResult<hyper::Response<Incoming>> {
         let stream = self.host.connect().map_err(|e| self.connect_error(&e))?;
         let stream = smol::Async::new(stream).map_err(|e| self.connect_error(&e))?;
         let (mut sender, connection) =
@@ -389,30 +413,49 @@ impl Client {
 
     /// Returns Docker's error message for an unreachable daemon.
     fn connect_error(&self, e: &io::Error) -> RequestError {
-        // A certificate error does not mean that the daemon is down.
-        if e.kind() == io::ErrorKind::InvalidData {
-            return RequestError::local(format!("error during connect: {}: {e}", self.host));
-        }
-        let Host::Unix(path) = &self.host else {
-            return RequestError::local(format!(
-                "Cannot connect to the Docker daemon at {}. Is the docker daemon running?",
-                self.host
-            ));
+        let host = &self.host;
+        let (kind, message) = match (e.kind(), host) {
+            // A certificate error does not mean that the daemon is down.
+            (io::ErrorKind::InvalidData, _) => (
+                RequestErrorKind::Other,
+                format!("error during connect: {host}: {e}"),
+            ),
+            (io::ErrorKind::PermissionDenied, Host::Unix(path)) => (
+                RequestErrorKind::PermissionDenied,
+                format!(
+                    "permission denied while trying to connect to the Docker daemon socket at \
+                     {host}: dial unix {path}: connect: permission denied"
+                ),
+            ),
+            _ => (
+                RequestErrorKind::Unreachable,
+                format!(
+                    "Cannot connect to the Docker daemon at {host}. Is the docker daemon running?"
+                ),
+            ),
         };
-        if e.kind() == io::ErrorKind::PermissionDenied {
-            return RequestError::local(format!(
-                "permission denied while trying to connect to the Docker daemon socket at unix://{path}: dial unix {path}: connect: permission denied"
-            ));
+        RequestError {
+            kind,
+            status: None,
+            message,
         }
-        RequestError::local(format!(
-            "Cannot connect to the Docker daemon at unix://{path}. Is the docker daemon running?"
-        ))
     }
 }
 
 /// Returns [`API_VERSION`] as a string.
 pub(crate) fn newest_version() -> String {
     format!("{}.{}", API_VERSION.0, API_VERSION.1)
+}
+
+/// Returns a request's URL as Docker's client prints it.
+fn request_url(host: &Host, path: &str) -> String {
+    match host {
+        Host::Unix(socket) => format!("http://{}{path}", percent_encode(socket)),
+        Host::Tcp(address) => format!("http://{address}{path}"),
+        Host::Tls(address, _) => format!("https://{address}{path}"),
+        // Docker's placeholder for a connection through a helper program.
+        Host::Ssh { .. } => format!("http://docker.example.com{path}"),
+    }
 }
 
 /// Formats an error with its chain of causes.
@@ -504,7 +547,8 @@ impl Response {
         decode(&self.text()?)
     }
 
-    fn error_for_status(mut self, head: bool) -> RequestResult<Self> {
+    /// Converts an error status to an error. `host` and `path` are those of the request.
+    fn error_for_status(mut self, head: bool, host: &Host, path: &str) -> RequestResult<Self> {
         let status = self.inner.status();
         if status.is_success()
             || status == StatusCode::NOT_MODIFIED
@@ -522,16 +566,15 @@ impl Response {
         let text = String::from_utf8_lossy(&body);
         let message = match Value::parse(&body) {
             Ok(json) if !json.text("message").is_empty() => json.text("message").trim().to_owned(),
-            _ if text.trim().is_empty() => {
-                format!(
-                    "request returned {} for API route and version {}",
-                    status,
-                    self.inner.status().as_u16()
-                )
-            }
+            _ if text.trim().is_empty() => format!(
+                "request returned {status} for API route and version {}, check if the server \
+                 supports the requested API version",
+                request_url(host, path)
+            ),
             _ => text.trim().to_owned(),
         };
         Err(RequestError {
+            kind: RequestErrorKind::Other,
             status: Some(status.as_u16()),
             message,
         })
@@ -575,5 +618,28 @@ mod tests {
     fn versions_compare_by_number() {
         assert!(parse_version("1.9").unwrap() < parse_version("1.41").unwrap());
         assert_eq!(parse_version("x"), None);
+    }
+
+    #[test]
+    fn an_error_without_a_body_names_the_url() {
+        use std::io::{BufRead, Write};
+        let socket = std::env::temp_dir().join(format!("skep-client-{}", std::process::id()));
+        let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        let server = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            let mut lines = io::BufReader::new(&stream).lines().map_while(Result::ok);
+            lines.find(String::is_empty);
+            let response = b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n";
+            stream.write_all(response).unwrap();
+        });
+        let path = socket.to_str().unwrap();
+        let client = Client::new(Host::Unix(path.to_owned()));
+        client.ping.set(Ping { version: (1, 51) }).unwrap();
+        let message = client.get_text("/info").unwrap_err().message;
+        server.join().unwrap();
+        std::fs::remove_file(path).unwrap();
+        let url = format!("http://{}/v1.51/info", percent_encode(path));
+        let start = format!("request returned 502 Bad Gateway for API route and version {url}, ");
+        assert!(message.starts_with(&start), "{message}");
     }
 }

@@ -135,17 +135,7 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> CallResult {
 
 /// Escapes `text` for a URL query. A space becomes `+`.
 fn url_escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b' ' => out.push('+'),
-            _ if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) => {
-                out.push(char::from(byte));
-            }
-            _ => out += &format!("%{byte:02X}"),
-        }
-    }
-    out
+    skep_units::percent_encode(text).replace("%20", "+")
 }
 
 fn length(value: &Value) -> CallResult {
@@ -174,9 +164,7 @@ fn index(arguments: &[Value]) -> CallResult {
             (Value::List(items), Value::Int(n)) => usize::try_from(*n)
                 .ok()
                 .and_then(|n| items.get(n))
-                .ok_or_else(|| {
-                    format!("error calling index: reflect: slice index out of range: {n}")
-                })?,
+                .ok_or_else(|| format!("reflect: slice index out of range: {n}"))?,
             (Value::Null, _) => return Err("index of nil pointer".to_owned()),
             (other, key) => {
                 return Err(format!(
