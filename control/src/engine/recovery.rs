@@ -18,19 +18,34 @@ impl Engine {
         now: Millis,
         wall: WallTime,
         config: Config,
-        recovered: Recovered,
+        mut recovered: Recovered,
     ) -> Result<Self, Unreadable> {
         let mut random = Random::new(config.seed);
-        let recover = |keys| recover_raft_log(&recovered.consensus, keys, VERSION, &mut random);
+        let raft_log = std::mem::take(&mut recovered.consensus);
+        let recover = |keys| recover_raft_log(&raft_log, keys, VERSION, &mut random);
         let raft_recovery = config.log_keys.as_ref().map(recover).transpose()?;
-        let locked = raft_recovery.is_none().then_some(recovered.consensus);
+        let mut engine = Self::from_node_log(Moment { now, wall }, config, recovered, random)?;
+        match raft_recovery {
+            Some(raft_recovery) => engine.install_raft_state(raft_recovery),
+            None => engine.locked_log = Some(raft_log),
+        }
+        Ok(engine)
+    }
+
+    /// Creates an engine that has its tasks and the last cluster info, but no Raft state yet.
+    fn from_node_log(
+        at: Moment,
+        config: Config,
+        recovered: Recovered,
+        mut random: Random,
+    ) -> Result<Self, Unreadable> {
+        let now = at.now;
         let recovery = decode_log(Log::Node, &recovered.node, &[], config.member.is_some())?;
         let cluster_info = last_cluster_info(&recovery, config.member.as_ref());
-        let (worker, observed) =
-            recover_worker(Moment { now, wall }, recovery.records, recovered.found);
+        let (worker, observed) = recover_worker(at, recovery.records, recovered.found);
         let node = config.member.as_ref().map(|member| member.node.clone());
         let term = cluster_info.as_ref().map_or(0, |info| info.term);
-        let mut engine = Self {
+        Ok(Self {
             reporter: Reporter::new(random.next_u64()),
             now,
             random,
@@ -68,7 +83,7 @@ impl Engine {
             worker,
             observed,
             raft_log: WriteQueue::new(Journal::new(Log::Consensus), None, false),
-            locked_log: locked,
+            locked_log: None,
             last_lock: None,
             node_log: WriteQueue::new(recovery.journal, None, recovery.is_torn),
             last_write: 0,
@@ -79,11 +94,7 @@ impl Engine {
             routed_networks: BTreeSet::new(),
             stale_routes: DirtyNodes::all(),
             routes_throttled_until: Millis::default(),
-        };
-        if let Some(raft_recovery) = raft_recovery {
-            engine.install_raft_state(raft_recovery);
-        }
-        Ok(engine)
+        })
     }
 
     /// Installs the recovered Raft log and cluster state, and resumes as a manager if the log has a

@@ -16,93 +16,61 @@ const ISOLATION_MS: u64 = 2_000;
 
 /// Returns the event for a change, if it has one.
 pub(crate) fn event_for_change(before: &State, change: &Change, time: WallTime) -> Option<Event> {
-    let make = |kind, action, id: &str, attributes| {
-        Some(Event {
-            kind,
-            action,
-            id: id.to_owned(),
-            attributes,
-            time,
-        })
-    };
-    match change {
+    let (kind, action, id, attributes) = match change {
         Change::PutService(after) => {
             let old = before.service(&after.id);
-            let action = if old.is_some() { "update" } else { "create" };
-            make(
-                "service",
-                action,
-                after.id.as_str(),
-                service_attributes(old, after),
-            )
+            let attributes = service_attributes(old, after);
+            ("service", put_action(old), after.id.as_str(), attributes)
         }
         Change::RemoveService(id) => {
-            let old = before.service(id)?;
-            make(
-                "service",
-                "remove",
-                id.as_str(),
-                name_attribute(&old.spec.name),
-            )
+            let attributes = name_attribute(&before.service(id)?.spec.name);
+            ("service", "remove", id.as_str(), attributes)
         }
         Change::SetUpdateStatus { service, status } => {
-            let old = before.service(service)?;
-            let mut attributes = name_attribute(&old.spec.name);
-            let was = old.update_status.as_ref();
-            record_change(
-                &mut attributes,
-                "updatestate",
-                was.map_or("", |was| was.state.as_str()),
-                status.state.as_str(),
-            );
-            make("service", "update", service.as_str(), attributes)
+            let attributes = update_attributes(before.service(service)?, status);
+            ("service", "update", service.as_str(), attributes)
         }
         Change::PutNode(after) => {
             let old = before.node(&after.id);
-            let action = if old.is_some() { "update" } else { "create" };
-            make(
-                "node",
-                action,
-                after.id.as_str(),
-                node_attributes(old, after),
-            )
+            let attributes = node_attributes(old, after);
+            ("node", put_action(old), after.id.as_str(), attributes)
         }
         Change::RemoveNode(id) => {
-            let old = before.node(id)?;
-            make(
-                "node",
-                "remove",
-                id.as_str(),
-                name_attribute(node_name(old)),
-            )
+            let attributes = name_attribute(node_name(before.node(id)?));
+            ("node", "remove", id.as_str(), attributes)
         }
         Change::PutNetwork(after) => {
-            let mut attributes = name_attribute(&after.spec.name);
-            attributes.insert("type".into(), after.spec.driver.clone());
-            make("network", "create", after.id.as_str(), attributes)
+            let attributes = network_attributes(after);
+            ("network", "create", after.id.as_str(), attributes)
         }
         Change::RemoveNetwork(id) => {
-            let old = before.network(id)?;
-            let mut attributes = name_attribute(&old.spec.name);
-            attributes.insert("type".into(), old.spec.driver.clone());
-            make("network", "remove", id.as_str(), attributes)
+            let attributes = network_attributes(before.network(id)?);
+            ("network", "remove", id.as_str(), attributes)
         }
-        Change::PutFile(after) if after.is_login() => None,
-        Change::PutFile(after) => {
-            let action = match before.file(&after.id) {
-                Some(_) => "update",
-                None => "create",
-            };
+        Change::PutFile(after) if !after.is_login() => {
+            let action = put_action(before.file(&after.id));
             let attributes = name_attribute(&after.spec.name);
-            make(after.kind.noun(), action, after.id.as_str(), attributes)
+            (after.kind.noun(), action, after.id.as_str(), attributes)
         }
         Change::RemoveFile(id) => {
             let old = before.file(id).filter(|old| !old.is_login())?;
             let attributes = name_attribute(&old.spec.name);
-            make(old.kind.noun(), "remove", id.as_str(), attributes)
+            (old.kind.noun(), "remove", id.as_str(), attributes)
         }
-        _ => None,
-    }
+        _ => return None,
+    };
+    Some(Event {
+        kind,
+        action,
+        id: id.to_owned(),
+        attributes,
+        time,
+    })
+}
+
+/// Returns the action of a change that stores an object, given the object that it replaces.
+fn put_action<T>(old: Option<&T>) -> &'static str {
+    if old.is_some() { "update" } else { "create" }
 }
 
 /// Tracks the node states and the leader that this manager has reported as events. Every manager
@@ -141,8 +109,8 @@ impl NodeEventTracker {
         self.dirty.merge(nodes);
     }
 
-    /// Returns the new events. `state_of` gives a node's current state. Returns none without a leader,
-    /// because this manager may be the isolated one.
+    /// Returns the new events. `state_of` gives a node's current state. Returns none without a
+    /// leader, because this manager may be the isolated one.
     pub(crate) fn poll(
         &mut self,
         (now, time): (Millis, WallTime),
@@ -283,6 +251,20 @@ fn record_change(attributes: &mut Labels, key: &str, old: &str, new: &str) {
         attributes.insert(format!("{key}.old"), old.to_owned());
     }
     attributes.insert(format!("{key}.new"), new.to_owned());
+}
+
+fn network_attributes(network: &Network) -> Labels {
+    let mut attributes = name_attribute(&network.spec.name);
+    attributes.insert("type".into(), network.spec.driver.clone());
+    attributes
+}
+
+fn update_attributes(service: &Service, new: &UpdateStatus) -> Labels {
+    let mut attributes = name_attribute(&service.spec.name);
+    let old = service.update_status.as_ref();
+    let old = old.map_or("", |old| old.state.as_str());
+    record_change(&mut attributes, "updatestate", old, new.state.as_str());
+    attributes
 }
 
 fn service_attributes(old: Option<&Service>, new: &Service) -> Labels {
