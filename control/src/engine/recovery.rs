@@ -241,13 +241,24 @@ struct RecoveredLog<R> {
 fn salvage(log: Log, file: &[u8], keeps_prefix: bool) -> (Recovery<'_>, Option<Corrupt>) {
     let (mut recovery, damage) = Journal::recover_begin(log, file);
     if let Some(damage) = &damage {
-        log::error!("{damage}; the unreadable part must be restored from other managers");
+        log::error!("{damage}; {}", damage_consequence(log, keeps_prefix));
         if !keeps_prefix {
             recovery = Journal::recover_begin(log, &[]).0;
         }
         recovery.is_torn = log == Log::Node;
     }
     (recovery, damage)
+}
+
+/// Describes what `salvage` does with a damaged log.
+fn damage_consequence(log: Log, keeps_prefix: bool) -> &'static str {
+    match log {
+        Log::Consensus => "its contents must be restored from other managers",
+        Log::Node if keeps_prefix => {
+            "the records after that point are lost, and the leader resends this node's assignments"
+        }
+        Log::Node => "it is discarded, because this node is not in a swarm",
+    }
 }
 
 /// Decodes the records of one log. For a damaged log, returns those before the damage if
@@ -304,4 +315,17 @@ fn decrypt(
         }
     }
     plaintext
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_damaged_raft_log_is_said_to_come_from_other_managers() {
+        let names_managers = |log, keeps| damage_consequence(log, keeps).contains("other managers");
+        assert!(names_managers(Log::Consensus, false));
+        assert!(!names_managers(Log::Node, true));
+        assert!(!names_managers(Log::Node, false));
+    }
 }
