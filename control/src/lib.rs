@@ -26,6 +26,7 @@ pub mod gossip;
 mod ipam;
 pub mod limits;
 mod liveness;
+pub mod membership;
 pub mod model;
 mod outages;
 pub mod plan;

@@ -49,11 +49,6 @@ pub(crate) const CONTROL: &[Row] = &[
         "it only tracks which nodes are reachable",
     ),
     (
-        "distribution",
-        &["model", "random"],
-        "it schedules transfers without the cluster state",
-    ),
-    (
         "state",
         &["model", "error", "limits"],
         "it applies changes and makes no decisions",
@@ -130,6 +125,16 @@ pub(crate) const CONTROL: &[Row] = &[
             "gossip",
         ],
         "it is read-only",
+    ),
+    (
+        "distribution",
+        &["model", "random", "wire", "view"],
+        "it schedules and authorizes transfers, and only reads the cluster state",
+    ),
+    (
+        "membership",
+        &["model", "wire", "view"],
+        "it runs beside the engine, and only reads the cluster state",
     ),
     (
         "engine",

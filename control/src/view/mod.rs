@@ -245,11 +245,20 @@ impl<'a> View<'a> {
             .partition(|it| self.liveness.is_up(&it.node));
         up.into_iter().chain(down).collect()
     }
+    /// Returns the managers except this node. The leader is first, because the rest may not have
+    /// its latest assignments.
+    pub fn other_managers(&self) -> Vec<Contact> {
+        let mut managers = self.managers();
+        managers.retain(|manager| Some(&manager.node) != self.node);
+        managers.sort_by_key(|manager| Some(&manager.node) != self.leader);
+        managers
+    }
     /// Returns true if this node considers `node` reachable.
     pub fn is_up(&self, node: &NodeId) -> bool {
         self.liveness.is_up(node)
     }
-    /// Returns a node's address: the last observed one, else the one in the cluster state or the cluster info.
+    /// Returns a node's address: the last observed one, else the one in the cluster state or the
+    /// cluster info.
     pub fn contact(&self, node: &NodeId) -> Option<Contact> {
         let stored = || self.state.node(node)?.addr.parse().ok();
         let info = || {

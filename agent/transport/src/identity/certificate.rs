@@ -88,12 +88,9 @@ impl Certificate {
         self.not_before.saturating_add(BACKDATE)
     }
 
-    /// Returns the renewal time, between one half and two thirds of the validity period. Jitter
-    /// keeps nodes from renewing at the same time.
+    /// Returns the time at which the certificate is due for renewal.
     pub fn renew_at(&self) -> u64 {
-        let lifetime = self.not_after.saturating_sub(self.signed_at());
-        let jitter = (lifetime / 6).saturating_mul(u64::from(self.jitter)) / 256;
-        self.signed_at() + lifetime / 2 + jitter
+        skep_control::membership::renewal::renew_at(self.signed_at(), self.not_after, self.jitter)
     }
 }
 
