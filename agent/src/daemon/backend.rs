@@ -1,6 +1,8 @@
 //! Implements the API's `Backend` by delegating each call to the responsible subsystem.
 
-use super::engine_loop::EngineHandle;
+use super::endpoint::Endpoint;
+use super::engine_handle::EngineHandle;
+use super::image_sharing::ImageSharing;
 use super::swarm::Swarm;
 use crate::metrics::Metrics;
 use skep_backend::*;
@@ -20,13 +22,15 @@ use std::sync::Arc;
 pub(super) struct Node(pub(super) Arc<Subsystems>);
 
 pub(super) struct Subsystems {
-    pub(super) condition: super::host::load_monitor::ConditionReporter,
+    pub(super) condition: super::load_monitor::ConditionReporter,
     pub(super) executor: Executor,
     pub(super) images: skep_images::Store,
     pub(super) events: EventLog,
     pub(super) engine: EngineHandle,
     pub(super) facts: NodeInfo,
     pub(super) swarm: Swarm,
+    pub(super) endpoint: Endpoint,
+    pub(super) image_sharing: ImageSharing,
     pub(super) metrics: Metrics,
     pub(super) write_error: super::engine_loop::log_writer::WriteError,
 }
@@ -53,7 +57,7 @@ impl Backend for Node {
     }
 
     async fn resolve_image(&self, name: &str) -> Result<skep_images::Distribution> {
-        self.0.swarm.resolve_image_name(name).await
+        self.0.image_sharing.resolve_image_name(name).await
     }
 
     async fn fetch_image(
@@ -67,7 +71,7 @@ impl Backend for Node {
             let _ = progress.try_send(transfer);
         };
         self.0
-            .swarm
+            .image_sharing
             .download_image(name, platform, on_progress)
             .await
     }
@@ -82,13 +86,13 @@ impl Backend for Node {
             let _ = progress.try_send(transfer);
         };
         self.0
-            .swarm
+            .image_sharing
             .download_base_layer(layer, size, on_progress)
             .await
     }
 
     async fn send_image(&self, to: &Contact, name: &str) -> Result<()> {
-        self.0.swarm.send_image(to, name).await
+        self.0.image_sharing.send_image(to, name).await
     }
 
     async fn images_in_use(&self) -> Vec<skep_images::ImageUse> {
@@ -166,7 +170,7 @@ impl Backend for Node {
     }
 
     async fn dial(&self, to: &Contact) -> Result<Box<dyn Duplex>> {
-        self.0.swarm.dial(to).await
+        super::api_dialer::dial(&self.0.engine, &self.0.endpoint, to).await
     }
 
     async fn read_barrier(&self) -> Result<()> {

@@ -8,13 +8,22 @@
 //!                      └ steps ─► executor ──observations─────► loop
 //! ```
 
+mod api_dialer;
 mod backend;
 mod bundle_watcher;
+mod clock;
+mod cluster_requests;
 mod collect_metrics;
+mod endpoint;
+mod engine_handle;
 mod engine_loop;
 mod flags;
 mod host;
+mod image_sharing;
+mod load_monitor;
 mod logger;
+mod mutex;
+mod secrets;
 mod shutdown;
 mod swarm;
 
@@ -24,20 +33,24 @@ use crate::metrics::{self, Metrics};
 use async_signal::{Signal, Signals};
 use backend::{Node, Subsystems};
 use clap::Parser;
+use endpoint::Endpoint;
+use engine_handle::{EngineHandle, Message};
 use engine_loop::log_writer::{LogWriter, Logs};
-use engine_loop::{EngineHandle, EngineLoop, Message};
+use engine_loop::{EngineLoop, gossip_keys};
+use image_sharing::ImageSharing;
+use secrets::SecretTransfer;
 use skep_api::Server;
 use skep_backend::{EventLog, NodeInfo, PeerStream};
 use skep_base::error::{Error, Result};
 use skep_base::mount_check::{Mounts, resolve_symlinks};
 use skep_base::resident_pages;
 use skep_base::storage::{self, Log};
-use skep_control::engine::{self, Config, Engine, Input, KeySource, Recovered};
+use skep_control::engine::{self, Config, Engine, Input, Recovered};
 use skep_control::wal::format::Journal;
 use skep_executor::{ClusterRequest, Executor, Settings, StableApiSocket};
 use skep_images::registry::{Proxies, Registries};
 use skep_network::Network;
-use skep_transport::identity::{GossipKeys, Identity, NodeKey};
+use skep_transport::identity::Identity;
 use smol::channel::{Receiver, Sender};
 use smol::stream::StreamExt as _;
 use std::ffi::OsString;
@@ -155,7 +168,8 @@ async fn serve(flags: Flags) -> Result<()> {
     let log_writer = LogWriter::start(logs, handle.clone(), metrics.clone())?;
     let (peers, from_peers) = smol::channel::bounded(PEER_STREAMS_MAX);
     let description = host::info::describe(&facts);
-    let services = peer_services(peers, &executor, &images).await;
+    let services = peer_services(&flags, &handle, peers, &executor, &images).await;
+    let (endpoint, sharing) = (services.endpoint.clone(), services.image_sharing.clone());
     let swarm = Swarm::new(&flags, handle.clone(), description, identity, services);
     let write_error = log_writer.error();
     let engine_loop = EngineLoop::new(
@@ -167,18 +181,18 @@ async fn serve(flags: Flags) -> Result<()> {
         metrics.clone(),
     );
     let engine_thread = engine_loop.start(messages, observations)?;
-    handle
-        .send(Message::Input(Input::Describe(swarm.description())))
-        .await;
+    swarm.send_description().await;
     swarm.start();
     let subsystems = Arc::new(Subsystems {
-        condition: host::load_monitor::spawn(&handle, &swarm, &executor, &images, facts.cpus),
+        condition: load_monitor::spawn(&handle, &swarm, &sharing, &executor, &images, facts.cpus),
         executor,
         images,
         events,
         engine: handle,
         facts,
         swarm,
+        endpoint,
+        image_sharing: sharing,
         metrics,
         write_error,
     });
@@ -214,16 +228,21 @@ async fn shut_down(
     log::info!("stopped");
 }
 
-/// Collects the parts of this node that other nodes can access.
+/// Creates the endpoint, and the parts of this node that other nodes can access through it.
 async fn peer_services(
+    flags: &Flags,
+    engine: &EngineHandle,
     streams: Sender<PeerStream>,
     executor: &Executor,
     images: &skep_images::Store,
 ) -> swarm::PeerServices {
+    let endpoint = Endpoint::default();
     swarm::PeerServices {
         streams,
         forwarders: executor.network().forwarders().await,
-        images: images.clone(),
+        image_sharing: ImageSharing::new(flags, engine.clone(), endpoint.clone(), images.clone()),
+        secret_transfer: SecretTransfer::new(engine.clone(), endpoint.clone()),
+        endpoint,
     }
 }
 
@@ -237,10 +256,13 @@ fn spawn_background_tasks(
     let Subsystems {
         executor,
         engine: handle,
-        swarm,
+        endpoint,
+        image_sharing,
         ..
     } = &*node.0;
-    skep_base::threads::spawn(swarm.clone().serve_executor(fetch_rx)).detach();
+    let secrets = SecretTransfer::new(handle.clone(), endpoint.clone());
+    let requests = cluster_requests::serve(fetch_rx, secrets, image_sharing.clone());
+    skep_base::threads::spawn(requests).detach();
     skep_base::threads::spawn(forward_names(executor.clone(), handle.clone())).detach();
     skep_base::threads::spawn(executor.clone().compress_logs()).detach();
     skep_base::threads::spawn(executor.clone().watch_resolvers()).detach();
@@ -378,7 +400,7 @@ async fn open_engine(
         found: adopted,
         leads_on: executor.network().has_tunnel_state().await,
     };
-    let mut engine = Engine::new(engine_loop::monotonic(), skep_executor::now(), config, recovered)
+    let mut engine = Engine::new(clock::monotonic(), skep_executor::now(), config, recovered)
         .map_err(|unreadable| {
             let dir = match unreadable.log() {
                 engine::Log::Consensus => "consensus",
@@ -394,11 +416,6 @@ async fn open_engine(
         engine.gossip_with(gossip_keys(key));
     }
     Ok((engine, Logs { consensus, node }))
-}
-
-/// Returns the source of the keys that sign this node's gossip records.
-fn gossip_keys(key: Arc<NodeKey>) -> KeySource {
-    Box::new(move || Box::new(GossipKeys(key.clone())))
 }
 
 fn create_dir(dir: &Path, mode: u32) -> Result<()> {

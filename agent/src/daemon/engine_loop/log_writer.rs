@@ -4,7 +4,7 @@
 //! afterwards. A disk error is reported to the waiting requests and the write is retried. The agent
 //! keeps working meanwhile, because running containers do not depend on the write.
 
-use super::{EngineHandle, Message};
+use crate::daemon::engine_handle::{EngineHandle, Message};
 use crate::metrics::Metrics;
 use skep_base::error::{Error, Result};
 use skep_base::storage::Log;

@@ -10,20 +10,21 @@
 mod block_on;
 pub(super) mod log_writer;
 
+use super::clock::monotonic;
+use super::engine_handle::{Message, ReplySender, stopping_error};
 use super::swarm::Swarm;
 use crate::metrics::Metrics;
 use block_on::block_until;
 use log_writer::LogWriter;
 use skep_backend::{Event, EventKind, EventLog};
-use skep_base::error::{Error, Kind, Result};
+use skep_base::error::{Error, Result};
 use skep_control::discovery::Routes;
-use skep_control::engine::{Effects, Engine, Input, LogKeys, Request, RequestReply, Ticket, View};
+use skep_control::engine::{Effects, Engine, Input, KeySource, LogKeys, Ticket};
 use skep_control::model::{Event as ModelEvent, Millis, Network};
-use skep_control::request;
 use skep_control::worker::{Observation, Step};
 use skep_executor::Executor;
 use skep_network::Underlay;
-use skep_transport::identity::NodeKey;
+use skep_transport::identity::{GossipKeys, NodeKey};
 use smol::channel::{Receiver, Sender, bounded};
 use smol::future::FutureExt as _;
 use std::collections::BTreeMap;
@@ -31,9 +32,6 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Capacity of the engine's input queue. Starting 50 containers at once produces about 200 inputs.
-/// Senders wait when the queue is full.
-const INPUTS_MAX: usize = 1024;
 /// Maximum number of queued effect batches. The engine produces them much faster than they are
 /// applied.
 const BATCHES_MAX: usize = 256;
@@ -43,26 +41,6 @@ const NETWORKS_PER_PAUSE_MS: usize = 4;
 const NETWORKS_PAUSE_MS_MAX: u64 = 500;
 /// There is no pause in a swarm with at most this many networks.
 const UNBATCHED_NETWORKS: usize = 16;
-
-type ReplySender = Sender<Result<RequestReply>>;
-type ViewFn = Box<dyn FnOnce(View<'_>) + Send>;
-
-/// A message to the engine loop.
-pub(super) enum Message {
-    Input(Input),
-    Request(Request, ReplySender),
-    View(ViewFn),
-    /// Supplies the Raft log keys and the node key to an engine that does not have them yet.
-    Unlock(LogKeys, Arc<NodeKey>, Sender<Result<()>>),
-    /// A write to the engine's logs failed.
-    WriteFailed(Error),
-    Stop,
-}
-
-/// A cloneable handle to the engine loop. Messages are boxed because the bounded channel allocates
-/// its full capacity up front.
-#[derive(Clone)]
-pub(super) struct EngineHandle(Sender<Box<Message>>);
 
 /// Effects for the network and the executor, applied in field order.
 struct Batch {
@@ -81,68 +59,6 @@ impl Batch {
         self.routes = next.routes.or(self.routes.take());
         self.steps.extend(next.steps);
     }
-}
-
-impl EngineHandle {
-    pub(super) fn new() -> (Self, Receiver<Box<Message>>) {
-        let (tx, rx) = bounded(INPUTS_MAX);
-        (Self(tx), rx)
-    }
-
-    pub(super) async fn send(&self, message: Message) {
-        // The channel closes only after the loop has stopped.
-        let _ = self.0.send(Box::new(message)).await;
-    }
-
-    pub(super) fn send_blocking(&self, message: Message) {
-        let _ = self.0.send_blocking(Box::new(message));
-    }
-
-    /// Sends the message unless the queue is full. Use it only for messages that are repeated
-    /// anyway.
-    pub(super) fn try_send(&self, message: Message) {
-        let _ = self.0.try_send(Box::new(message));
-    }
-
-    /// Sends a request to the engine and waits for the response, which is sent once the result is
-    /// durable.
-    pub(super) async fn request(&self, request: Request) -> Result<RequestReply> {
-        let (reply_tx, reply) = bounded(1);
-        self.send(Message::Request(request, reply_tx)).await;
-        reply.recv().await.unwrap_or_else(|_| Err(stopping_error()))
-    }
-
-    /// Gives the engine the keys that it was started without.
-    ///
-    /// # Errors
-    /// Fails, without changing anything, if the keys do not decrypt the log.
-    pub(super) async fn unlock(&self, keys: LogKeys, node: Arc<NodeKey>) -> Result<()> {
-        let (reply_tx, reply) = bounded(1);
-        self.send(Message::Unlock(keys, node, reply_tx)).await;
-        reply.recv().await.unwrap_or_else(|_| Err(stopping_error()))
-    }
-
-    /// Runs `read` on a consistent view of the engine's state.
-    pub(super) async fn view<T, F>(&self, read: F) -> T
-    where
-        T: Send + 'static,
-        F: FnOnce(View<'_>) -> T + Send + 'static,
-    {
-        let (tx, rx) = bounded(1);
-        let view_fn: ViewFn = Box::new(move |view| {
-            let _ = tx.try_send(read(view));
-        });
-        self.send(Message::View(view_fn)).await;
-        match rx.recv().await {
-            Ok(value) => value,
-            // The agent is exiting, and the calling request ends with it.
-            Err(_) => std::future::pending().await,
-        }
-    }
-}
-
-fn stopping_error() -> Error {
-    Error::unavailable("the agent is stopping")
 }
 
 /// The state of the engine loop.
@@ -249,7 +165,7 @@ impl EngineLoop {
     fn unlock(&mut self, keys: &LogKeys, node: Arc<NodeKey>) -> Result<()> {
         let unlocked = self.engine.unlock(keys);
         unlocked.map_err(|e| Error::internal(e.to_string()))?;
-        self.engine.gossip_with(super::gossip_keys(node));
+        self.engine.gossip_with(gossip_keys(node));
         self.step(Input::Wake);
         Ok(())
     }
@@ -311,7 +227,7 @@ impl EngineLoop {
         self.swarm.queue_key_changes(lock, rekeyed);
         for (ticket, reply) in answers {
             if let Some(reply_tx) = self.pending.remove(&ticket) {
-                let _ = reply_tx.try_send(reply.map_err(to_agent_error));
+                let _ = reply_tx.try_send(reply.map_err(Error::from));
             }
         }
         for event in events {
@@ -418,27 +334,9 @@ fn describe_step(step: &Step) -> String {
     }
 }
 
-/// Returns the engine's clock in milliseconds. This is `CLOCK_BOOTTIME`, which keeps running during
-/// suspend.
-pub(super) fn monotonic() -> Millis {
-    let at = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    let millis = i128::from(at.tv_sec) * 1000 + i128::from(at.tv_nsec) / 1_000_000;
-    Millis(u64::try_from(millis).unwrap_or(0))
-}
-
-fn to_agent_error(error: request::ApiError) -> Error {
-    let kind = match error.kind {
-        request::Kind::Invalid => Kind::Invalid,
-        request::Kind::NotFound => Kind::NotFound,
-        request::Kind::Conflict => Kind::Conflict,
-        request::Kind::Internal => Kind::Internal,
-        request::Kind::NotImplemented => Kind::NotImplemented,
-        request::Kind::Unavailable | request::Kind::NotLeader => Kind::Unavailable,
-    };
-    Error {
-        kind,
-        message: error.message,
-    }
+/// Returns the source of the keys that sign this node's gossip records.
+pub(super) fn gossip_keys(key: Arc<NodeKey>) -> KeySource {
+    Box::new(move || Box::new(GossipKeys(key.clone())))
 }
 
 fn to_api_event(event: ModelEvent) -> Event {

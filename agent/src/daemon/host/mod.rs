@@ -1,7 +1,6 @@
-//! Reads the properties of the host: addresses, devices, load and kernel features.
+//! Reads the properties of the host: addresses, devices, labels and kernel features.
 
 pub(super) mod addresses;
 mod devices;
 pub(super) mod info;
 pub(super) mod labels;
-pub(super) mod load_monitor;

@@ -1,11 +1,12 @@
-//! Reports this node's swarm status, and locates the leader and the nodes of tasks.
+//! Reports this node's description and swarm status, and locates the leader and the nodes of tasks.
 
 use super::membership::join::JoinState;
-use super::{Swarm, lock};
+use super::{Swarm, lock, tls_description};
+use crate::daemon::host::labels;
 use skep_backend::{Leadership, SwarmInfo, SwarmState};
 use skep_base::error::Result;
-use skep_control::engine::{Contact, Request, View, WAS_REMOVED};
-use skep_control::model::Task;
+use skep_control::engine::{Contact, Input, Request, View, WAS_REMOVED};
+use skep_control::model::{DEVICES_LABEL, NodeDescription, Task};
 use skep_control::view::LOCKED;
 
 /// The engine's part of the swarm status.
@@ -17,6 +18,42 @@ struct EngineStatus {
 }
 
 impl Swarm {
+    /// Returns this node's current description.
+    pub(crate) fn description(&self) -> NodeDescription {
+        let mut description = self.0.description.clone();
+        for (key, value) in lock(&self.0.labels).clone() {
+            // The user's labels override measured ones, except for the devices label.
+            if key == DEVICES_LABEL || !description.engine.labels.contains_key(&key) {
+                description.engine.labels.insert(key, value);
+            }
+        }
+        if let Some(member) = lock(&self.0.identity).member() {
+            match tls_description(&member.ca_certs_pem, &member.chain_pem) {
+                Ok(tls) => description.tls = tls,
+                Err(error) => log::error!("failed to read this node's certificate: {error}"),
+            }
+        }
+        description
+    }
+
+    /// Measures the node's labels again, and reports a change.
+    pub(crate) async fn measure_labels(&self) {
+        let (run_dir, memory) = (
+            self.0.flags.run_dir.clone(),
+            self.0.description.resources.memory_bytes,
+        );
+        let current = skep_base::threads::unblock(move || labels::measure(&run_dir, memory)).await;
+        let before = std::mem::replace(&mut *lock(&self.0.labels), current.clone());
+        if before != current {
+            self.send_description().await;
+        }
+    }
+
+    /// Sends this node's current description to the engine.
+    pub(crate) async fn send_description(&self) {
+        self.send_input(Input::Describe(self.description())).await;
+    }
+
     /// Returns the swarm section of `info`.
     pub(crate) async fn facts(&self) -> SwarmInfo {
         let Some(member) = self.membership() else {

@@ -1,77 +1,69 @@
 //! Swarm membership: how this node joins a swarm, stays in it and leaves.
 //!
-//! Owns the node's identity and the swarm's single UDP port, which is open only while this
-//! node is a member or is joining. The engine defines the messages between nodes.
+//! Owns the node's identity, and opens and closes its endpoint. The engine defines the messages
+//! between nodes.
 //!
 //! Invariants:
 //! - Membership changes happen one at a time, and are durable before they are announced.
 //! - The engine loop never blocks on the network.
 //!
 //! ```text
-//!   port      opens and closes the transport, and dispatches its events
-//!   advertise_addr  listen and advertise addresses
-//!   init      `swarm init`
-//!   join      `swarm join`
-//!   admission a manager's handling of certificate requests
-//!   renewal   renewal of this node's certificate
-//!   watch     detects address changes
-//!   leave     `swarm leave`, and leadership handover on exit
-//!   dial      streams to other nodes' APIs
-//!   sign      signs certificates with the swarm's CA key or an external CA
-//!   frames    container traffic tunnelled in QUIC datagrams
-//!   rotate    root CA rotation
-//!   facts     swarm status for `info`, and task locations
-//!   removed   detects that this node was removed
-//!   files     secrets and configs for tasks
-//!   images    peer-to-peer image transfer
-//!   autolock  encryption of keys at rest, and `swarm unlock`
+//!   membership  init, join, leave, admission of other nodes, certificate renewal and removal
+//!   peer        this node's addresses, and the dispatch of the transport's events
+//!   ca          signs certificates and rotates the root CA
+//!   autolock    encryption of keys at rest, and `swarm unlock`
+//!   info        this node's description, its swarm status, and task locations
 //! ```
 
 mod autolock;
 mod ca;
-mod image_sharing;
 mod info;
 mod membership;
 mod peer;
 
-pub(super) use ca::rotation::tls_description;
+pub(super) use ca::tls_description;
 
-use super::Flags;
-use super::engine_loop::{EngineHandle, Message};
+use super::endpoint::Endpoint;
+use super::engine_handle::{EngineHandle, Message};
+use super::flags::Flags;
+use super::image_sharing::ImageSharing;
+use super::mutex::lock;
+use super::secrets::SecretTransfer;
 use skep_backend::PeerStream;
 use skep_base::error::{Error, Result};
-use skep_control::engine::{Input, Trust};
+use skep_control::engine::{Input, Request, RequestReply, Trust};
+use skep_control::membership::removal::RemovalDetector;
+use skep_control::membership::renewal::RenewalSchedule;
 use skep_control::model::{Labels, NodeDescription};
 use skep_network::Forwarders;
 use skep_transport::identity::{Identity, Membership};
 use smol::channel::{Receiver, Sender, bounded};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// A cloneable handle to this node's swarm membership state.
 #[derive(Clone)]
 pub(super) struct Swarm(Arc<Shared>);
 
-pub(super) struct Shared {
+struct Shared {
     flags: Flags,
     engine: EngineHandle,
     description: NodeDescription,
     /// The engine labels that the agent measured last.
     labels: Mutex<Labels>,
-    identity: Mutex<Identity>,
+    identity: Arc<Mutex<Identity>>,
     /// Held while changing the identity's secrets. Lock it before `identity`.
     secrets: Mutex<()>,
-    /// Open while this node is a member of a swarm or is joining one.
-    port: Mutex<Option<peer::endpoint::Port>>,
+    ca: ca::CertificateAuthority,
+    endpoint: Endpoint,
     addresses: Mutex<Option<peer::advertise_addr::NodeAddrs>>,
     /// Passes other nodes' streams to this node's API server.
     streams: Sender<PeerStream>,
     forwarders: Forwarders,
-    images: image_sharing::ImageTransfers,
+    image_sharing: ImageSharing,
+    secret_transfer: SecretTransfer,
     joining: Mutex<membership::join::JoinState>,
-    /// What this node knows about its own removal from the swarm.
-    removal: Mutex<membership::removal::RemovalState>,
-    /// Reports from managers that this node's certificate has expired.
-    expiry: Mutex<ca::renewal::ExpiryReports>,
+    removal: Mutex<RemovalDetector>,
+    renewal: Mutex<RenewalSchedule>,
     /// A user-facing description of what prevents this node from participating in its swarm.
     last_error: Mutex<Option<String>>,
     /// The engine's latest trust configuration. `None` until the engine has sent one.
@@ -86,12 +78,14 @@ pub(super) struct Shared {
     membership_lock: smol::lock::Mutex<()>,
 }
 
-/// The parts of this node that other nodes can access.
+/// The endpoint, and the parts of this node that other nodes can access through it.
 pub(super) struct PeerServices {
+    pub(super) endpoint: Endpoint,
     /// Passes their streams to this node's API server.
     pub(super) streams: Sender<PeerStream>,
     pub(super) forwarders: Forwarders,
-    pub(super) images: skep_images::Store,
+    pub(super) image_sharing: ImageSharing,
+    pub(super) secret_transfer: SecretTransfer,
 }
 
 impl Swarm {
@@ -102,24 +96,27 @@ impl Swarm {
         identity: Identity,
         services: PeerServices,
     ) -> Self {
+        let identity = Arc::new(Mutex::new(identity));
         let swarm = Self(Arc::new(Shared {
             flags: flags.clone(),
+            ca: ca::CertificateAuthority::new(engine.clone(), identity.clone()),
             engine,
             labels: Mutex::new(super::host::labels::measure(
                 &flags.run_dir,
                 description.resources.memory_bytes,
             )),
             description,
-            identity: Mutex::new(identity),
+            identity,
             secrets: Mutex::default(),
-            port: Mutex::default(),
+            endpoint: services.endpoint,
             addresses: Mutex::default(),
             streams: services.streams,
             forwarders: services.forwarders,
-            images: image_sharing::ImageTransfers::new(services.images, flags.image_rate),
+            image_sharing: services.image_sharing,
+            secret_transfer: services.secret_transfer,
             joining: Mutex::default(),
             removal: Mutex::default(),
-            expiry: Mutex::default(),
+            renewal: Mutex::default(),
             last_error: Mutex::default(),
             trust: Mutex::default(),
             renewal_wake: bounded(1),
@@ -169,6 +166,25 @@ impl Swarm {
         .detach();
     }
 
+    /// Handles `swarm update`, and starts a CA rotation if the spec requests one.
+    pub(super) async fn update_swarm(&self, mut request: Request) -> Result<RequestReply> {
+        let next = match &mut request {
+            Request::SwarmUpdate { spec, .. } => {
+                self.0.ca.requested_rotation(&mut spec.ca_config).await?
+            }
+            _ => None,
+        };
+        let answer = self.0.engine.request(request).await?;
+        if let Some(rotate) = next {
+            let request = Request::CaRotate(Box::new(rotate));
+            self.0.engine.request(request).await?;
+            log::info!("rotating the swarm's root certificate");
+            self.wake_renewal();
+        }
+        self.wait_for_keys().await?;
+        Ok(answer)
+    }
+
     fn membership(&self) -> Option<Membership> {
         lock(&self.0.identity).member().cloned()
     }
@@ -200,11 +216,6 @@ impl Swarm {
     async fn send_input(&self, input: Input) {
         self.0.engine.send(Message::Input(input)).await;
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Poisoning can be ignored, because a panic ends the agent anyway.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn already_in_swarm() -> Error {

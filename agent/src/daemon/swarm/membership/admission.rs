@@ -5,7 +5,6 @@
 
 use super::join_request::{JoinPayload, ca_digests};
 use crate::daemon::swarm::Swarm;
-use crate::daemon::swarm::ca::renewal::require_ca_state;
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::{Contact, JoinAccepted, NodeJoin, Request, RequestReply};
 use skep_transport::identity::RootCa;
@@ -100,9 +99,13 @@ impl Swarm {
         request: &JoinRequest,
         addr: SocketAddr,
     ) -> Result<Admission> {
-        let cluster = require_ca_state(&self.0.engine).await?.cluster;
+        let cluster = self.0.ca.require_state().await?.cluster;
         let (role, validity) = (joined.role, joined.cert_expiry_nanos);
-        let chain_pem = self.issue(&cluster, &request.csr, role, validity).await?;
+        let chain_pem = self
+            .0
+            .ca
+            .issue(&cluster, &request.csr, role, validity)
+            .await?;
         Ok(Admission {
             cluster: joined.cluster,
             chain_pem,

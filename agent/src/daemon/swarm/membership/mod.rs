@@ -1,8 +1,9 @@
-//! Creates, joins and leaves a swarm, and admits other nodes to it.
+//! Creates, joins and leaves a swarm, renews this node's certificate, and admits other nodes.
 
 mod admission;
 mod init;
 pub(super) mod join;
 pub(super) mod join_request;
 mod leave;
-pub(super) mod removal;
+mod removal;
+mod renewal;

@@ -1,9 +1,7 @@
-//! Connects the agent to other nodes: its UDP endpoint, its addresses, and the streams that carry
-//! API requests, secrets and overlay frames.
+//! Connects this node to its swarm: opens the UDP port at the right addresses, and dispatches the
+//! transport's events and overlay frames.
 
 mod address_watch;
 pub(super) mod advertise_addr;
-mod api_dialer;
-pub(super) mod endpoint;
+mod dispatch;
 mod overlay_frames;
-pub(super) mod secrets;

@@ -1,6 +1,7 @@
 //! Connects the userspace overlay to the QUIC transport, which tunnels containers' Ethernet frames
 //! through the swarm port.
 
+use crate::daemon::endpoint::Endpoint;
 use crate::daemon::swarm::Swarm;
 use skep_control::engine::Contact;
 use skep_network::FrameSender;
@@ -8,7 +9,7 @@ use skep_transport::FrameHandler;
 use std::sync::Arc;
 
 /// Sends frames through the transport. Drops them while the port is closed.
-struct TransportFrameSender(Swarm);
+struct TransportFrameSender(Endpoint);
 
 impl FrameSender for TransportFrameSender {
     fn send_frame(&self, to: &Contact, vni: u32, frame: &[u8]) {
@@ -20,7 +21,7 @@ impl FrameSender for TransportFrameSender {
 
 impl Swarm {
     pub(crate) fn install_frame_sender(&self) {
-        let port = Box::new(TransportFrameSender(self.clone()));
+        let port = Box::new(TransportFrameSender(self.0.endpoint.clone()));
         self.0.forwarders.set_sender(port);
     }
 

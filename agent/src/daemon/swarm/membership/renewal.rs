@@ -1,85 +1,26 @@
-//! Renews this node's certificate: well before it expires, when the desired role changes, and when
-//! the signing CA changes.
-//!
-//! The leader issues its own certificate. All other nodes request one from the managers, even if
-//! theirs expired while they were off. A manager whose certificate has expired, and that cannot get
-//! a new one from another manager, issues one from its own copy of the cluster state, because peers
-//! would otherwise reject it. A node without an RTC does not know how long it was off, so it trusts
-//! a manager that rejects its certificate as expired.
+//! Renews this node's certificate. `skep_control::membership::renewal` decides when, and who issues
+//! it. The same task stores the trusted CAs, checks for removal and advances a CA rotation.
 
-use crate::daemon::engine_loop::EngineHandle;
-use crate::daemon::swarm::membership::join_request::{JoinPayload, ca_digests};
+use super::join_request::{JoinPayload, ca_digests};
+use crate::daemon::clock::monotonic;
 use crate::daemon::swarm::{Swarm, lock};
 use skep_base::error::{Error, Result};
-use skep_control::engine::{Contact, Input};
-use skep_control::model::{Availability, Cluster, NodeId, NodeRole, TlsDescription};
+use skep_control::engine::{Contact, Input, View};
+use skep_control::membership::renewal::{self, CertificateStatus, Issuer, RenewalOutcome};
+use skep_control::membership::rotation;
+use skep_control::model::{Availability, NodeId, NodeRole};
 use skep_transport::identity::{Certificate, Clock, Membership, digest, parse_pem_certs};
 use skep_transport::{Admission, JoinDecision, JoinRequest};
 use smol::future::FutureExt as _;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-/// Maximum sleep while waiting for the renewal time, because the clock can jump.
-const SLEEP_MAX: Duration = Duration::from_secs(3600);
-/// Poll interval during a CA rotation, to check which nodes have a certificate from the new root.
-const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Initial retry delay. It doubles with each failure.
-const RETRY_MIN: Duration = Duration::from_millis(500);
-/// Maximum retry delay. Half of the managers may be down for a long time, but retries are cheap.
-const RETRY_MAX: Duration = Duration::from_secs(60);
-
-/// Minimum time between renewals triggered by a manager's expiry report. A manager whose clock is
-/// years ahead rejects every certificate.
-const EXPIRY_RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
-
-/// Tracks reports from managers that this node's certificate has expired.
-#[derive(Default)]
-pub(crate) struct ExpiryReports {
-    /// Whether a manager has reported the certificate as expired.
-    is_reported: bool,
-    /// When such a report last led to a renewal.
-    renewed_at: Option<Instant>,
-}
-
-/// A copy of the parts of a manager's cluster state that certificate handling needs.
-pub(crate) struct CaState {
-    pub(crate) cluster: Cluster,
-    pub(super) known_managers: Vec<Contact>,
-    pub(super) is_leader: bool,
-    /// The TLS information of every node.
-    pub(super) node_tls: Vec<TlsDescription>,
-}
+use std::time::Duration;
 
 /// The managers' response to a renewal request.
 enum RenewalResponse {
     Admitted(Box<Admission>),
     NotAMember,
-}
-
-/// Reads `CaState` from the cluster state. Returns `None` if this node is not a manager.
-pub(super) async fn read_ca_state(engine: &EngineHandle) -> Option<CaState> {
-    engine
-        .view(|view| {
-            Some(CaState {
-                cluster: view.managed().ok()?.clone(),
-                known_managers: view.managers(),
-                is_leader: view.is_leader(),
-                node_tls: view
-                    .state()
-                    .nodes()
-                    .map(|node| node.description.tls.clone())
-                    .collect(),
-            })
-        })
-        .await
-}
-
-/// Like `state`, but fails if this node is not a manager.
-pub(crate) async fn require_ca_state(engine: &EngineHandle) -> Result<CaState> {
-    let state = read_ca_state(engine).await;
-    state.ok_or_else(|| Error::unavailable("this node is not a swarm manager"))
 }
 
 impl Swarm {
@@ -90,43 +31,27 @@ impl Swarm {
     /// Renews the certificate when it is due and advances CA rotations. Runs for the lifetime of
     /// the agent.
     pub(crate) async fn run_renewal(self) {
-        let mut delay = RETRY_MIN;
         loop {
             if let Err(error) = self.store_trusted_cas().await {
                 log::error!("{error}");
             }
             self.verify_removal().await;
             let sleep = match self.time_to_renewal() {
-                None => SLEEP_MAX,
-                Some(Duration::ZERO) => match self.renew().await {
-                    Ok(()) => {
-                        *lock(&self.0.last_error) = None;
-                        if self.time_to_renewal() != Some(Duration::ZERO) {
-                            delay = RETRY_MIN;
-                            continue;
-                        }
-                        // The signer's clock is weeks behind ours, so a new certificate is due at
-                        // once. Back off, or we would request and store certificates in an endless
-                        // loop.
-                        delay = (delay * 2).min(SLEEP_MAX);
-                        delay
-                    }
-                    // The node has left the swarm in the meantime.
-                    Err(_) if self.membership().is_none() => SLEEP_MAX,
-                    Err(error) => {
-                        self.report_renewal_failure(&error);
-                        delay = (delay * 2).min(RETRY_MAX);
-                        delay
-                    }
-                },
-                Some(left) => left.min(SLEEP_MAX),
+                Some(Duration::ZERO) => {
+                    let outcome = self.attempt_renewal().await;
+                    lock(&self.0.renewal).on_attempt(outcome)
+                }
+                left => renewal::idle_sleep(left),
             };
-            let is_rotating = self.advance_rotation().await.unwrap_or_else(|error| {
+            if sleep.is_zero() {
+                continue;
+            }
+            let is_rotating = self.0.ca.advance_rotation().await.unwrap_or_else(|error| {
                 log::warn!("the rotation of the root certificate: {error}");
                 true
             });
             let sleep = if is_rotating {
-                sleep.min(ROTATION_POLL_INTERVAL)
+                sleep.min(rotation::POLL_INTERVAL)
             } else {
                 sleep
             };
@@ -147,13 +72,8 @@ impl Swarm {
             return;
         };
         let managers = self.known_managers(&member).await;
-        let mut expiry = lock(&self.0.expiry);
-        let is_early = expiry
-            .renewed_at
-            .is_some_and(|at| at.elapsed() < EXPIRY_RENEWAL_INTERVAL);
-        if !is_early && !expiry.is_reported && managers.iter().any(|manager| manager.node == *by) {
+        if lock(&self.0.renewal).on_expiry_report(monotonic(), by, &managers) {
             log::info!("manager {by} reports that this node's certificate has expired");
-            expiry.is_reported = true;
             self.wake_renewal();
         }
     }
@@ -186,17 +106,35 @@ impl Swarm {
         let Ok(certificate) = member.certificate() else {
             return Some(Duration::ZERO);
         };
-        let is_other_role = self.desired_role(&certificate) != certificate.role;
-        if is_other_role || !is_signed_by_current_ca(&member) || lock(&self.0.expiry).is_reported {
-            return Some(Duration::ZERO);
-        }
-        let left = certificate.renew_at().saturating_sub(self.clock().now());
-        Some(Duration::from_secs(left))
+        let status = CertificateStatus {
+            role: certificate.role,
+            renew_at: certificate.renew_at(),
+            is_from_current_ca: is_signed_by_current_ca(&member),
+        };
+        let (now, role) = (self.clock().now(), self.desired_role(&certificate));
+        Some(lock(&self.0.renewal).time_to_renewal(now, status, role))
     }
 
     fn desired_role(&self, certificate: &Certificate) -> NodeRole {
         let trust = lock(&self.0.trust);
         trust.as_ref().map_or(certificate.role, |trust| trust.role)
+    }
+
+    async fn attempt_renewal(&self) -> RenewalOutcome {
+        match self.renew().await {
+            Ok(()) => {
+                *lock(&self.0.last_error) = None;
+                match self.time_to_renewal() {
+                    Some(Duration::ZERO) => RenewalOutcome::StillDue,
+                    _ => RenewalOutcome::Renewed,
+                }
+            }
+            Err(_) if self.membership().is_none() => RenewalOutcome::LeftSwarm,
+            Err(error) => {
+                self.report_renewal_failure(&error);
+                RenewalOutcome::Failed
+            }
+        }
     }
 
     fn report_renewal_failure(&self, error: &Error) {
@@ -223,19 +161,18 @@ impl Swarm {
         let certificate = member.certificate()?;
         let role = self.desired_role(&certificate);
         let is_expired = certificate.not_after <= self.clock().now();
-        let state = read_ca_state(&self.0.engine).await;
-        if role == NodeRole::Manager && state.as_ref().is_some_and(|state| state.is_leader) {
-            return self
-                .install_renewed(self.issue_own(member.addr).await?)
-                .await;
-        }
-        match self.request_renewal(&member, role).await {
-            Err(_) if is_expired && role == NodeRole::Manager && state.is_some() => {
-                self.install_renewed(self.issue_own(member.addr).await?)
-                    .await
+        let choose = move |view: View<'_>| Issuer::choose(view, role, is_expired);
+        match self.0.engine.view(choose).await {
+            Issuer::ThisNode => {}
+            Issuer::Managers => return self.request_renewal(&member, role).await,
+            Issuer::ManagersThenThisNode => {
+                if self.request_renewal(&member, role).await.is_ok() {
+                    return Ok(());
+                }
             }
-            done => done,
         }
+        let issued = self.0.ca.issue_own(member.addr).await?;
+        self.install_renewed(issued).await
     }
 
     /// Requests a new certificate from the managers. Handles this node's removal if they reply that
@@ -318,11 +255,11 @@ impl Swarm {
 
     /// Issues the first certificate of this manager in a new cluster.
     pub(crate) async fn issue_first_certificate(&self, addr: SocketAddr) -> Result<()> {
-        let member = match (self.issue_own(addr).await, self.membership()) {
+        let member = match (self.0.ca.issue_own(addr).await, self.membership()) {
             // After `--force-new-cluster`, keep the old certificate if an external CA fails.
             (Err(error), Some(member)) => {
                 log::warn!("{error}: this node keeps its certificate");
-                let managers = require_ca_state(&self.0.engine).await?.known_managers;
+                let managers = self.0.ca.require_state().await?.known_managers;
                 Membership {
                     addr,
                     managers,
@@ -333,27 +270,6 @@ impl Swarm {
         };
         let _guard = self.0.membership_lock.lock().await;
         self.install_membership(member).await
-    }
-
-    /// Issues this manager's certificate from its own copy of the cluster state.
-    async fn issue_own(&self, addr: SocketAddr) -> Result<Membership> {
-        let state = require_ca_state(&self.0.engine).await?;
-        let (cluster, role) = (state.cluster, NodeRole::Manager);
-        let request = lock(&self.0.identity).key()?.csr()?;
-        let validity = cluster.spec.ca_config.node_cert_expiry;
-        // Sign locally if possible, so that an external CA outage cannot keep managers apart.
-        let chain_pem = match cluster.ca_key_pem.is_empty() {
-            true => self.issue(&cluster, &request, role, validity).await?,
-            false => self.issue_locally(&cluster, &request, role, validity)?,
-        };
-        Ok(Membership {
-            chain_pem,
-            ca_certs_pem: cluster.ca_certs_pem(),
-            ca_crosses_pem: cluster.ca_crosses_pem,
-            cluster: cluster.id,
-            addr,
-            managers: state.known_managers,
-        })
     }
 
     /// Installs a renewed certificate, unless this node left the swarm while it was being issued.
@@ -368,16 +284,11 @@ impl Swarm {
         self.install_membership(member).await
     }
 
-    /// Installs the membership and notifies the engine. The caller must hold the `membership_lock` lock.
+    /// Installs the membership and notifies the engine. The caller must hold `membership_lock`.
     async fn install_membership(&self, member: Membership) -> Result<()> {
         let role = member.certificate()?.role;
         self.store_membership(member).await?;
-        {
-            let mut expiry = lock(&self.0.expiry);
-            if std::mem::take(&mut expiry.is_reported) {
-                expiry.renewed_at = Some(Instant::now());
-            }
-        }
+        lock(&self.0.renewal).on_installed(monotonic());
         log::info!("this node has another certificate, as {role:?}");
         self.send_input(Input::Certified(role)).await;
         Ok(())

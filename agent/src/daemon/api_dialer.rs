@@ -5,7 +5,8 @@
 //! response has started, the stream is kept: after a stall, a former leader still reports the
 //! outcome of a write.
 
-use crate::daemon::swarm::Swarm;
+use super::endpoint::Endpoint;
+use super::engine_handle::EngineHandle;
 use skep_backend::Duplex;
 use skep_base::error::{Error, Result};
 use skep_control::engine::Contact;
@@ -26,43 +27,40 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// handed over still completes the requests that it had started.
 const CHECKS_MIN: u32 = 4;
 
-impl Swarm {
-    /// Opens a stream to another node's API.
-    pub(crate) async fn dial(&self, to: &Contact) -> Result<Box<dyn Duplex>> {
-        let transport = self.transport();
-        let transport =
-            transport.ok_or_else(|| Error::unavailable("this node is not connected to a swarm"))?;
-        let stream = transport.open_stream(to, StreamKind::Api).await?;
-        if !self.is_leader(&to.node).await {
-            return Ok(Box::new(stream));
-        }
-        let leader_change =
-            skep_base::threads::spawn(self.clone().wait_for_leader_change(to.node.clone()));
-        Ok(Box::new(LeaderStream {
-            stream,
-            leader_change: Some(leader_change),
-        }))
+/// Opens a stream to another node's API.
+pub(super) async fn dial(
+    engine: &EngineHandle,
+    endpoint: &Endpoint,
+    to: &Contact,
+) -> Result<Box<dyn Duplex>> {
+    let transport = endpoint.transport();
+    let transport =
+        transport.ok_or_else(|| Error::unavailable("this node is not connected to a swarm"))?;
+    let stream = transport.open_stream(to, StreamKind::Api).await?;
+    if !is_leader(engine, &to.node).await {
+        return Ok(Box::new(stream));
     }
+    let leader_change = wait_for_leader_change(engine.clone(), to.node.clone());
+    Ok(Box::new(LeaderStream {
+        stream,
+        leader_change: Some(skep_base::threads::spawn(leader_change)),
+    }))
+}
 
-    async fn is_leader(&self, node: &NodeId) -> bool {
-        let node = node.clone();
-        let is_node = move |leader: Contact| leader.node == node;
-        self.0
-            .engine
-            .view(move |view| view.leader().is_some_and(is_node))
-            .await
-    }
+async fn is_leader(engine: &EngineHandle, node: &NodeId) -> bool {
+    let leader = engine.view(|view| view.leader()).await;
+    leader.is_some_and(|leader| leader.node == *node)
+}
 
-    /// Resolves when this node no longer sees `node` as the leader.
-    async fn wait_for_leader_change(self, node: NodeId) {
-        let mut checks = 0;
-        while checks < CHECKS_MIN {
-            smol::Timer::after(POLL_INTERVAL).await;
-            checks = match self.is_leader(&node).await {
-                true => 0,
-                false => checks + 1,
-            };
-        }
+/// Resolves when this node no longer sees `node` as the leader.
+async fn wait_for_leader_change(engine: EngineHandle, node: NodeId) {
+    let mut checks = 0;
+    while checks < CHECKS_MIN {
+        smol::Timer::after(POLL_INTERVAL).await;
+        checks = match is_leader(&engine, &node).await {
+            true => 0,
+            false => checks + 1,
+        };
     }
 }
 

@@ -1,10 +1,9 @@
 //! Resolves image names to digests, and finds the nodes that have a digest.
 
+use super::ImageSharing;
 use super::protocol::{
     DOCUMENT_BYTES_MAX, ImageRequest, RESPONSE_TIMEOUT, read_message, with_timeout, write_message,
 };
-use crate::daemon::swarm::Swarm;
-use crate::daemon::swarm::peer::secrets::other_managers;
 use serde::de::DeserializeOwned;
 use skep_base::error::{Error, Result};
 use skep_control::distribution::scheduler::designated_holder;
@@ -27,17 +26,18 @@ pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a manager to query all nodes, one of which may have just died.
 const SEARCH_TIMEOUT: Duration = LOOKUP_TIMEOUT.saturating_mul((QUERIED_MAX / CONCURRENCY) as u32);
 
-impl Swarm {
+impl ImageSharing {
     /// Resolves an image name across the cluster. Only managers can search all nodes, so a worker
     /// queries the managers.
     ///
     /// # Errors
     /// Returns `No such image`, with a note on which other nodes were queried.
     pub(crate) async fn resolve_image_name(&self, name: &str) -> Result<Distribution> {
-        let (store, own) = (self.0.images.store.clone(), name.to_owned());
+        let (store, own) = (self.0.store.clone(), name.to_owned());
         let own = skep_base::threads::unblock(move || store.distribution(&own)).await;
         // A user-supplied image on another node takes precedence over a cached registry image here.
-        if own.as_ref().is_ok_and(|found| !found.is_cached) || self.transport().is_none() {
+        if own.as_ref().is_ok_and(|found| !found.is_cached) || self.0.endpoint.transport().is_none()
+        {
             return Ok(own?);
         }
         let (is_manager, others) = self
@@ -49,7 +49,7 @@ impl Swarm {
         let distrusts_workers = self.worker_access().await != WorkerAccess::Full;
         let targets = match is_manager && !distrusts_workers {
             true => others,
-            false => self.0.engine.view(other_managers).await,
+            false => self.0.engine.view(|view| view.other_managers()).await,
         };
         let (enough, timeout) = match is_manager {
             true => (usize::MAX, LOOKUP_TIMEOUT),
@@ -113,7 +113,7 @@ impl Swarm {
     /// roll back to it, and no other node is chosen to keep it. Assumes that it is needed if no
     /// manager responds.
     pub(crate) async fn must_keep_image(&self, image: Digest) -> bool {
-        let store = self.0.images.store.clone();
+        let store = self.0.store.clone();
         let id = skep_base::threads::unblock(move || store.id_instead(&image)).await;
         let here = self.0.engine.view(move |view| {
             let is_needed = match is_designated_holder(view, &image, id.as_ref()) {
@@ -149,10 +149,10 @@ impl Swarm {
         {
             let (tx, rx) = bounded(CONCURRENCY);
             let tasks = batch.iter().map(|node| {
-                let (swarm, node, tx) = (self.clone(), node.clone(), tx.clone());
+                let (sharing, node, tx) = (self.clone(), node.clone(), tx.clone());
                 let request = request.clone();
                 skep_base::threads::spawn(async move {
-                    let result = swarm.query_node(&node, &request, DOCUMENT_BYTES_MAX, timeout);
+                    let result = sharing.query_node(&node, &request, DOCUMENT_BYTES_MAX, timeout);
                     let result = result.await;
                     match result {
                         Ok(response) => drop(tx.send((node.node, response)).await),
@@ -183,7 +183,11 @@ impl Swarm {
         max: usize,
         timeout: Duration,
     ) -> io::Result<Option<T>> {
-        let transport = self.transport().ok_or(io::ErrorKind::NotConnected)?;
+        let transport = self
+            .0
+            .endpoint
+            .transport()
+            .ok_or(io::ErrorKind::NotConnected)?;
         let stream = transport.open_stream(node, StreamKind::Image).await;
         let mut stream = stream.map_err(io::Error::other)?;
         with_timeout(RESPONSE_TIMEOUT, write_message(&mut stream, request)).await?;
@@ -242,7 +246,7 @@ pub(super) fn is_needed_by_service(view: View<'_>, image: &Digest) -> Option<boo
 /// Returns the other managers that are up, the leader first. A manager that is down would make
 /// every query wait for its timeout.
 pub(super) fn live_managers(view: View<'_>) -> Vec<Contact> {
-    let mut live = other_managers(view);
+    let mut live = view.other_managers();
     live.retain(|manager| view.is_up(&manager.node));
     live
 }

@@ -1,6 +1,6 @@
 //! The `--image-rate` bandwidth limit for image transfers.
 
-use super::lock;
+use crate::daemon::mutex::lock;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 

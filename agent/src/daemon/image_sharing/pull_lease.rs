@@ -1,10 +1,10 @@
 //! Coordinates registry pulls of images that no node has. The leader chooses the node that pulls,
 //! using `skep_control::distribution::pull_lease`.
 
-use super::lock;
+use super::ImageSharing;
 use super::protocol::{ImageRequest, REQUEST_BYTES_MAX};
-use crate::daemon::engine_loop::monotonic;
-use crate::daemon::swarm::Swarm;
+use crate::daemon::clock::monotonic;
+use crate::daemon::mutex::lock;
 use skep_control::distribution::pull_lease::{PullDirective, PullStatus};
 use skep_control::model::NodeId;
 use smol::future::or;
@@ -13,7 +13,7 @@ use std::time::Duration;
 /// Timeout for the leader's decision. Without one, a node pulls from the registry itself.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Swarm {
+impl ImageSharing {
     /// Reports this node's pull status for an image to the leader, and returns what to do next.
     /// Returns `None` if no leader responds.
     pub(crate) async fn request_pull_lease(
@@ -54,6 +54,6 @@ impl Swarm {
             .engine
             .view(move |view| view.runs_image(&node, &name));
         let runs_image = runs_image.await;
-        lock(&self.0.images.pulls).hear(monotonic(), to, &image, status, runs_image)
+        lock(&self.0.pulls).hear(monotonic(), to, &image, status, runs_image)
     }
 }

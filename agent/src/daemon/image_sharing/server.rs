@@ -1,13 +1,14 @@
 //! Serves other nodes' requests for image metadata and layers.
 
-use super::lock;
+use super::ImageSharing;
 use super::protocol::{
     ImageRequest, PartOffer, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT, Ranges, read_message,
     with_timeout, write_message,
 };
 use super::resolve::is_needed_by_service;
-use crate::daemon::engine_loop::monotonic;
-use crate::daemon::swarm::Swarm;
+use crate::daemon::clock::monotonic;
+use crate::daemon::mutex::lock;
+use serde::Serialize;
 use skep_control::distribution::scheduler::{
     Availability, PartRequest, PartResponse, PartSet, Seeder,
 };
@@ -39,7 +40,7 @@ pub(super) struct LayerUpload {
     requested_at: Mutex<Millis>,
 }
 
-impl Swarm {
+impl ImageSharing {
     /// Serves one image request from another node.
     pub(crate) async fn serve_image(self, from: Peer, mut stream: Stream) {
         let result = async {
@@ -50,8 +51,7 @@ impl Swarm {
             .await?;
             match request.content() {
                 Some(blob) if !self.may_download(&from, blob).await => {
-                    with_timeout(RESPONSE_TIMEOUT, respond_not_found(&request, &mut stream))
-                        .await?;
+                    respond_not_found(&request, &mut stream).await?;
                 }
                 _ => {
                     self.handle_image_request(&from, request, &mut stream)
@@ -75,12 +75,12 @@ impl Swarm {
         request: ImageRequest,
         stream: &mut Stream,
     ) -> io::Result<()> {
-        let store = self.0.images.store.clone();
+        let store = self.0.store.clone();
         match request {
             ImageRequest::Resolve(name) => {
                 let resolved = self.resolve_for_peer(from, name).await;
                 let resolved = resolved.and_then(|resolved| serde_json::to_vec(&resolved).ok());
-                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &resolved)).await
+                respond(stream, &resolved).await
             }
             ImageRequest::Document(digest) => {
                 let document = skep_base::threads::unblock(move || store.document(&digest)).await;
@@ -96,11 +96,7 @@ impl Swarm {
             }
             ImageRequest::Cached { image, name } => {
                 let lookup = move || store.is_cached(&image, &name.parse().ok()?);
-                with_timeout(
-                    RESPONSE_TIMEOUT,
-                    write_message(stream, &skep_base::threads::unblock(lookup).await),
-                )
-                .await
+                respond(stream, &skep_base::threads::unblock(lookup).await).await
             }
             ImageRequest::Prefetch(_) if from.role != NodeRole::Manager => {
                 Err(io::ErrorKind::PermissionDenied.into())
@@ -108,37 +104,27 @@ impl Swarm {
             ImageRequest::Prefetch(name) => {
                 let fetched = self.prefetch_image(&name).await;
                 let failure = fetched.err().map(|error| error.message);
-                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &failure)).await
+                respond(stream, &failure).await
             }
             ImageRequest::InUse(image) => {
-                let is_needed = self
-                    .0
-                    .engine
-                    .view(move |view| is_needed_by_service(view, &image));
-                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &is_needed.await)).await
+                let engine = &self.0.engine;
+                let is_needed = engine.view(move |view| is_needed_by_service(view, &image));
+                respond(stream, &is_needed.await).await
             }
             ImageRequest::Pull { image, status } => {
                 let decision = self.decide_pull_lease(&from.node, image, status).await;
-                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &Some(decision))).await
+                respond(stream, &Some(decision)).await
             }
             ImageRequest::Authorize { node, names } => {
-                with_timeout(
-                    RESPONSE_TIMEOUT,
-                    write_message(stream, &self.authorize_locally(&node, names).await),
-                )
-                .await
+                respond(stream, &self.authorize_locally(&node, names).await).await
             }
             ImageRequest::Grant(layer) => self.serve_grant(&from.node, layer, stream).await,
             ImageRequest::ReportDocument(document) => {
                 self.record_document(&from.node, &document).await;
-                with_timeout(RESPONSE_TIMEOUT, write_message(stream, &Some(()))).await
+                respond(stream, &Some(())).await
             }
-            ImageRequest::Part {
-                layer,
-                request: part_request,
-            } => {
-                self.serve_part(&from.node, layer, &part_request, stream)
-                    .await
+            ImageRequest::Part { layer, request } => {
+                self.serve_part(&from.node, layer, &request, stream).await
             }
         }
     }
@@ -152,7 +138,7 @@ impl Swarm {
         name: String,
     ) -> Option<skep_images::Distribution> {
         if from.role == NodeRole::Manager {
-            let store = self.0.images.store.clone();
+            let store = self.0.store.clone();
             return skep_base::threads::unblock(move || store.distribution(&name).ok()).await;
         }
         match self.may_resolve(&from.node, &name).await {
@@ -163,15 +149,15 @@ impl Swarm {
 
     /// Drops expired authorizations and the state of layers that are no longer requested. Must be
     /// called periodically.
-    pub(crate) fn prune_uploads(&self) {
+    pub(crate) fn prune(&self) {
         let now = monotonic();
-        lock(&self.0.images.authorizations).prune(now);
-        let mut uploads = lock(&self.0.images.uploads);
+        self.prune_authorizations(now);
+        let mut uploads = lock(&self.0.uploads);
         uploads.retain(|_, upload| lock(&upload.requested_at).plus(IDLE_TTL_MS) > now);
     }
 
     fn upload_state(&self, layer: Digest) -> Arc<LayerUpload> {
-        let mut uploads = lock(&self.0.images.uploads);
+        let mut uploads = lock(&self.0.uploads);
         if uploads.len() >= UPLOADS_MAX && !uploads.contains_key(&layer) {
             let oldest = uploads
                 .iter()
@@ -190,7 +176,7 @@ impl Swarm {
         let upload = self.upload_state(layer);
         let mut chunks = upload.chunks.lock().await;
         if chunks.is_none() {
-            let store = self.0.images.store.clone();
+            let store = self.0.store.clone();
             store.missing(&[layer]).is_empty().then_some(())?;
             match skep_base::threads::unblock(move || store.chunks(&layer)).await {
                 Ok(list) => *chunks = Some(Arc::new(list)),
@@ -207,26 +193,16 @@ impl Swarm {
         part_request: &PartRequest,
         stream: &mut Stream,
     ) -> io::Result<()> {
-        let store = self.0.images.store.clone();
+        let store = self.0.store.clone();
         let offer = skep_base::threads::unblock(move || store.offer(&layer)).await;
         let upload = self.upload_state(layer);
-        let (answer, others) = {
+        let (answer, peers) = {
             let mut seeder = lock(&upload.seeder);
             let answer = self.choose_part(&mut seeder, to, &layer, offer.as_ref(), part_request);
             (answer, seeder.others(to))
         };
         let sent = async {
-            with_timeout(
-                RESPONSE_TIMEOUT,
-                write_message(
-                    stream,
-                    &PartOffer {
-                        answer,
-                        peers: others,
-                    },
-                ),
-            )
-            .await?;
+            respond(stream, &PartOffer { answer, peers }).await?;
             let (PartResponse::Part(part), Some(offer)) = (answer, offer) else {
                 return Ok(true);
             };
@@ -250,7 +226,7 @@ impl Swarm {
         offer: Option<&Offer>,
         part_request: &PartRequest,
     ) -> PartResponse {
-        let download = lock(&self.0.images.downloads).get(layer).cloned();
+        let download = lock(&self.0.downloads).get(layer).cloned();
         let in_flight = download
             .map(|download| download.in_flight())
             .unwrap_or_default();
@@ -301,7 +277,7 @@ impl Swarm {
                     from.read(part, at, &mut buffer).map(|()| buffer)
                 });
                 let buffer = buffer.await.map_err(io::Error::other)?;
-                self.0.images.send_limit.acquire(length).await;
+                self.0.send_limit.acquire(length).await;
                 with_timeout(RESPONSE_TIMEOUT, stream.write_all(&buffer)).await?;
                 at += length as u64;
             }
@@ -310,26 +286,24 @@ impl Swarm {
     }
 
     fn send_lock(&self, to: &NodeId) -> Arc<smol::lock::Mutex<()>> {
-        let mut locks = lock(&self.0.images.send_locks);
+        let mut locks = lock(&self.0.send_locks);
         locks.retain(|_, mutex| Arc::strong_count(mutex) > 1);
         locks.entry(to.clone()).or_default().clone()
     }
+}
+
+/// Sends a short response.
+async fn respond(stream: &mut Stream, response: &impl Serialize) -> io::Result<()> {
+    with_timeout(RESPONSE_TIMEOUT, write_message(stream, response)).await
 }
 
 /// Responds as if this node did not have the requested blob.
 async fn respond_not_found(request: &ImageRequest, stream: &mut Stream) -> io::Result<()> {
     match request {
         ImageRequest::Part { .. } => {
-            let (answer, others) = (PartResponse::Nothing, Vec::new());
-            write_message(
-                stream,
-                &PartOffer {
-                    answer,
-                    peers: others,
-                },
-            )
-            .await
+            let (answer, peers) = (PartResponse::Nothing, Vec::new());
+            respond(stream, &PartOffer { answer, peers }).await
         }
-        _ => write_message(stream, &None::<()>).await,
+        _ => respond(stream, &None::<()>).await,
     }
 }

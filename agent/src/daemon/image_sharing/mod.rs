@@ -7,17 +7,17 @@
 //!   layer_download  downloads a layer in parts, from several nodes at once
 //!   server          serves other nodes' requests
 //!   pull_lease      chooses the node that pulls from a registry if no node has the image
-//!   authorization   decides which worker may download which image
+//!   authorization   asks the managers which worker may download which image
 //!   protocol        the wire protocol, one request per stream
 //!   rate_limit      the `--image-rate` limit
 //! ```
 //!
 //! A "document" is an image's index, manifest or config.
 //!
-//! **Invariant:** a worker can resolve a name or download content only if `authorization` allows it.
+//! Invariant: a worker can resolve a name or download content only if `authorization` allows it.
 //!
-//! `skep_control::distribution::scheduler` decides which part goes to which node. `skep_images` verifies the
-//! received data.
+//! `skep_control::distribution` decides what is authorized and which part goes to which node.
+//! `skep_images` verifies the received data.
 
 mod authorization;
 mod fetch;
@@ -28,19 +28,28 @@ mod rate_limit;
 mod resolve;
 mod server;
 
-use super::lock;
+use super::endpoint::Endpoint;
+use super::engine_handle::EngineHandle;
+use super::flags::Flags;
 use rate_limit::RateLimiter;
+use skep_control::distribution::authorization::{ApprovalCache, Authorizer};
 use skep_control::distribution::pull_lease::PullCoordinator;
-use skep_control::model::NodeId;
+use skep_control::model::{NodeId, WorkerAccess};
 use skep_executor::FetchEvent;
 use skep_images::{Digest, Store};
 use smol::channel::Sender;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
-/// This node's state for peer-to-peer image transfer.
-pub(super) struct ImageTransfers {
+/// A cloneable handle to this node's peer-to-peer image transfer.
+#[derive(Clone)]
+pub(super) struct ImageSharing(Arc<Shared>);
+
+struct Shared {
+    engine: EngineHandle,
+    endpoint: Endpoint,
+    no_worker_requests: bool,
     store: Store,
     started: Instant,
     /// The callers that wait for each running fetch.
@@ -51,7 +60,11 @@ pub(super) struct ImageTransfers {
     downloads: Mutex<BTreeMap<Digest, Arc<layer_download::LayerDownload>>>,
     /// Layers that this node is serving.
     uploads: Mutex<BTreeMap<Digest, Arc<server::LayerUpload>>>,
-    authorizations: Mutex<authorization::Authorizations>,
+    /// What workers may download besides their tasks' images. Used only on a manager.
+    authorizer: Mutex<Authorizer<Digest>>,
+    approvals: Mutex<ApprovalCache>,
+    /// Images being downloaded. Their layers can be served before the store links them to an image.
+    incoming: Mutex<Vec<Weak<authorization::IncomingImage>>>,
     /// Which nodes pull from registries. Used only while this node is the leader.
     pulls: Mutex<PullCoordinator>,
     /// One lock per peer, held while a part is sent to it.
@@ -60,21 +73,34 @@ pub(super) struct ImageTransfers {
     receive_limit: RateLimiter,
 }
 
-impl ImageTransfers {
-    /// `rate` is the limit in bytes per second, for each direction.
-    pub(super) fn new(store: Store, rate: Option<u64>) -> Self {
-        Self {
+impl ImageSharing {
+    pub(super) fn new(
+        flags: &Flags,
+        engine: EngineHandle,
+        endpoint: Endpoint,
+        store: Store,
+    ) -> Self {
+        Self(Arc::new(Shared {
+            engine,
+            endpoint,
+            no_worker_requests: flags.no_worker_requests,
             store,
             started: Instant::now(),
             waiters: Mutex::default(),
             locked_layers: Mutex::default(),
             downloads: Mutex::default(),
             uploads: Mutex::default(),
-            authorizations: Mutex::default(),
+            authorizer: Mutex::default(),
+            approvals: Mutex::default(),
+            incoming: Mutex::default(),
             pulls: Mutex::default(),
             send_locks: Mutex::default(),
-            send_limit: RateLimiter::new(rate),
-            receive_limit: RateLimiter::new(rate),
-        }
+            send_limit: RateLimiter::new(flags.image_rate),
+            receive_limit: RateLimiter::new(flags.image_rate),
+        }))
+    }
+
+    async fn worker_access(&self) -> WorkerAccess {
+        self.0.engine.worker_access(self.0.no_worker_requests).await
     }
 }

@@ -1,12 +1,12 @@
 //! Downloads a layer in parts, from several nodes at once.
 
-use super::lock;
+use super::ImageSharing;
 use super::protocol::{
     ImageRequest, OFFER_BYTES_MAX, PartOffer, RESPONSE_TIMEOUT, Ranges, read_message, with_timeout,
     write_message,
 };
-use crate::daemon::engine_loop::monotonic;
-use crate::daemon::swarm::Swarm;
+use crate::daemon::clock::monotonic;
+use crate::daemon::mutex::lock;
 use skep_base::error::{Error, Result};
 use skep_control::distribution::scheduler::{
     DownloadAction, Downloader, PartRequest, PartResponse, PartSet,
@@ -60,7 +60,7 @@ impl LayerDownload {
     }
 }
 
-impl Swarm {
+impl ImageSharing {
     /// Downloads the missing parts of a layer. `sources` are nodes that may have some of them.
     ///
     /// # Errors
@@ -84,7 +84,7 @@ impl Swarm {
             error: Mutex::default(),
             wake: bounded(1),
         });
-        lock(&self.0.images.downloads).insert(layer, download.clone());
+        lock(&self.0.downloads).insert(layer, download.clone());
         let _guard = DownloadGuard(self, layer);
         self.download_parts(&download).await
     }
@@ -167,7 +167,7 @@ impl Swarm {
     ) -> Result<(), PartError> {
         let node = source.clone();
         let contact = self.0.engine.view(move |view| view.contact(&node)).await;
-        let (Some(contact), Some(transport)) = (contact, self.transport()) else {
+        let (Some(contact), Some(transport)) = (contact, self.0.endpoint.transport()) else {
             return Err(PartError::Remote("its address is unknown".into()));
         };
         let opened = transport.open_stream(&contact, StreamKind::Image).await;
@@ -231,7 +231,7 @@ impl Swarm {
             bytes.resize(start + length, 0);
             let buffer = bytes.get_mut(start..).unwrap_or_default();
             with_timeout(timeout, stream.read_exact(buffer)).await?;
-            self.0.images.receive_limit.acquire(length).await;
+            self.0.receive_limit.acquire(length).await;
             timeout = RESPONSE_TIMEOUT;
         }
         Ok(bytes)
@@ -239,10 +239,10 @@ impl Swarm {
 }
 
 /// A guard that unregisters a layer download when it is dropped.
-struct DownloadGuard<'a>(&'a Swarm, Digest);
+struct DownloadGuard<'a>(&'a ImageSharing, Digest);
 
 impl Drop for DownloadGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.0.0.images.downloads).remove(&self.1);
+        lock(&self.0.0.downloads).remove(&self.1);
     }
 }

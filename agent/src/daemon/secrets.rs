@@ -3,14 +3,14 @@
 //! Invariant: a manager sends a file only to a node that is currently assigned a task that uses it.
 //! The node is identified by its certificate.
 
-use crate::daemon::swarm::Swarm;
+use super::endpoint::Endpoint;
+use super::engine_handle::EngineHandle;
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Contact, View};
 use skep_control::model::{FileId, FileKind, ID_LEN, NodeId};
 use skep_control::wire::StreamKind;
-use skep_executor::{ClusterRequest, FileContent};
+use skep_executor::FileContent;
 use skep_transport::Stream;
-use smol::channel::Receiver;
 use smol::future::or;
 use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use std::time::Duration;
@@ -20,43 +20,24 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of a response's framing, in bytes.
 const FRAMING_BYTES_MAX: u64 = 64;
 
-impl Swarm {
-    /// Serves the executor's requests, each in its own task.
-    pub(crate) async fn serve_executor(self, requests: Receiver<ClusterRequest>) {
-        while let Ok(request) = requests.recv().await {
-            skep_base::threads::spawn(self.clone().handle_executor_request(request)).detach();
-        }
+/// Fetches secrets and configs for this node's tasks, and serves them to other nodes.
+#[derive(Clone)]
+pub(super) struct SecretTransfer {
+    engine: EngineHandle,
+    endpoint: Endpoint,
+}
+
+impl SecretTransfer {
+    pub(super) fn new(engine: EngineHandle, endpoint: Endpoint) -> Self {
+        Self { engine, endpoint }
     }
 
-    /// Handles one request. Send errors are ignored, because the caller may have given up.
-    async fn handle_executor_request(self, request: ClusterRequest) {
-        match request {
-            ClusterRequest::File { file, reply } => {
-                let _ = reply.try_send(self.fetch_file(&file).await);
-            }
-            ClusterRequest::Image {
-                name,
-                platform,
-                reply,
-            } => self.start_image_fetch(name, platform, reply),
-            ClusterRequest::MustKeep { image, reply } => {
-                let _ = reply.try_send(self.must_keep_image(image).await);
-            }
-            ClusterRequest::PullLease {
-                image,
-                status,
-                reply,
-            } => {
-                let _ = reply.try_send(self.request_pull_lease(image, status).await);
-            }
-        }
-    }
-
-    async fn fetch_file(&self, file: &FileId) -> Result<FileContent> {
+    /// Returns a file that a task on this node uses, from the local state or from a manager.
+    pub(super) async fn fetch_file(&self, file: &FileId) -> Result<FileContent> {
         let file_id = file.clone();
-        let local = self.0.engine.view(move |view| {
+        let local = self.engine.view(move |view| {
             let own = view.node_id().cloned().unwrap_or_default();
-            (content_for(view, &own, &file_id), other_managers(view))
+            (content_for(view, &own, &file_id), view.other_managers())
         });
         let (own, managers) = local.await;
         if let Some(own) = own {
@@ -88,7 +69,7 @@ impl Swarm {
         manager: &Contact,
         file: &FileId,
     ) -> Result<Option<FileContent>> {
-        let transport = self.transport();
+        let transport = self.endpoint.transport();
         let transport = transport
             .ok_or_else(|| Error::unavailable("this node is not connected to other nodes"))?;
         let to_error = |e: std::io::Error| Error::unavailable(e.to_string());
@@ -123,7 +104,6 @@ impl Swarm {
         request.read_to_string(&mut file).await?;
         let (node, file) = (to.clone(), FileId(file));
         let content = self
-            .0
             .engine
             .view(move |view| content_for(view, &node, &file));
         let bytes = postcard::to_stdvec(&content.await).unwrap_or_default();
@@ -138,18 +118,4 @@ fn content_for(view: View<'_>, node: &NodeId, file: &FileId) -> Option<FileConte
         data: file.spec.data.clone(),
         is_template: file.spec.templating.is_some(),
     })
-}
-
-/// Returns the other managers. The leader is first, because the rest may not have its latest
-/// assignments.
-pub(crate) fn other_managers(view: View<'_>) -> Vec<Contact> {
-    let leader = view.leader();
-    let mut managers = view.managers();
-    managers.sort_by_key(|manager| {
-        leader
-            .as_ref()
-            .is_none_or(|leader| leader.node != manager.node)
-    });
-    managers.retain(|manager| Some(&manager.node) != view.node_id());
-    managers
 }

@@ -3,10 +3,10 @@
 //! Concurrent requests for the same image share one fetch. The fetch is cancelled when no caller
 //! waits for it any more. Partly downloaded layers are kept for the next fetch.
 
+use super::ImageSharing;
 use super::protocol::{DOCUMENT_BYTES_MAX, ImageRequest, REQUEST_BYTES_MAX};
 use super::resolve::{LOOKUP_TIMEOUT, QUERIED_MAX, live_peers};
-use super::{ImageTransfers, lock};
-use crate::daemon::swarm::Swarm;
+use crate::daemon::mutex::lock;
 use skep_base::error::{Error, Kind, Result};
 use skep_base::threads::BackgroundDrop;
 use skep_control::engine::Contact;
@@ -85,7 +85,7 @@ impl fmt::Display for FetchTarget {
     }
 }
 
-impl Swarm {
+impl ImageSharing {
     /// Starts or joins a fetch of an image. Progress and the result are sent to `to`.
     pub(crate) fn start_image_fetch(
         &self,
@@ -99,21 +99,21 @@ impl Swarm {
     fn start_fetch(&self, target: FetchTarget, to: Sender<FetchEvent>) {
         let key = target.to_string();
         {
-            let mut waiters = lock(&self.0.images.waiters);
+            let mut waiters = lock(&self.0.waiters);
             if let Some(waiting) = waiters.get_mut(&key) {
                 waiting.push(to);
                 return;
             }
             waiters.insert(key.clone(), vec![to]);
         }
-        let swarm = self.clone();
+        let sharing = self.clone();
         let fetching = async move {
-            let fetched = swarm.fetch_with_retry(&key, &target);
-            let fetched = or(fetched, swarm.0.images.wait_until_abandoned(&key)).await;
+            let fetched = sharing.fetch_with_retry(&key, &target);
+            let fetched = or(fetched, sharing.wait_until_abandoned(&key)).await;
             if let Err(error) = &fetched {
                 log::info!("failed to fetch {key} from other nodes: {error}");
             }
-            let waiting = lock(&swarm.0.images.waiters).remove(&key);
+            let waiting = lock(&sharing.0.waiters).remove(&key);
             for to in waiting.into_iter().flatten() {
                 // The receiver may have given up.
                 let _ = to.force_send(FetchEvent::Done(fetched.clone()));
@@ -173,7 +173,7 @@ impl Swarm {
     /// # Errors
     /// Fails if the fetch or the image store fails.
     pub(super) async fn prefetch_image(&self, name: &str) -> Result<()> {
-        let (store, image_name) = (self.0.images.store.clone(), name.to_owned());
+        let (store, image_name) = (self.0.store.clone(), name.to_owned());
         let is_user_image = skep_base::threads::unblock(move || {
             let image = store.resolve(&image_name, None);
             image.is_ok_and(|image| store.was_brought(&image.target.digest))
@@ -183,7 +183,7 @@ impl Swarm {
         if is_user_image {
             return Ok(());
         }
-        let (store, image_name) = (self.0.images.store.clone(), name.to_owned());
+        let (store, image_name) = (self.0.store.clone(), name.to_owned());
         let noted = skep_base::threads::unblock(move || {
             let image = store.resolve(&image_name, None)?;
             // Eviction is least recently used first, and this image is about to be used.
@@ -208,7 +208,7 @@ impl Swarm {
         if is_here {
             return self.prefetch_image(name).await;
         }
-        let _grant = self.0.images.grant(&to.node, name);
+        let _grant = self.grant(&to.node, name);
         let request = ImageRequest::Prefetch(name.to_owned());
         let response = self.query_node::<String>(to, &request, REQUEST_BYTES_MAX, FETCH_TIMEOUT);
         match response.await {
@@ -239,7 +239,7 @@ impl Swarm {
                      {PREFETCH_LABEL}=true"
                 )));
             }
-            if self.0.images.started.elapsed() >= STARTUP_GRACE || self.is_alone().await {
+            if self.0.started.elapsed() >= STARTUP_GRACE || self.is_alone().await {
                 return fetched;
             }
             smol::Timer::after(RETRY_DELAY).await;
@@ -261,7 +261,7 @@ impl Swarm {
             Some(digest) => digest,
             None => self.resolve_image_name(name).await?.descriptor.digest,
         };
-        let store = self.0.images.store.clone();
+        let store = self.0.store.clone();
         let named = reference.tagged();
         let familiar = named.familiar();
         let tag = Some(named.clone());
@@ -272,10 +272,7 @@ impl Swarm {
         let fetch = shared;
         let sources = self.fetch_documents(&fetch, target, &familiar).await?;
         let layers = with_fetch(&fetch, Fetch::layers).await?;
-        let _incoming = self
-            .0
-            .images
-            .register_incoming(target, name, lock(&fetch).blobs());
+        let _incoming = self.register_incoming(target, name, lock(&fetch).blobs());
         let bytes: u64 = layers.iter().map(|(_, size)| size).sum();
         let status = format!(
             "fetching {familiar}: {:.1} MB in {} layers from other nodes",
@@ -283,7 +280,7 @@ impl Swarm {
             layers.len()
         );
         log::info!("{status}");
-        self.0.images.notify(key, &FetchEvent::Status(status));
+        self.notify(key, &FetchEvent::Status(status));
         for (layer, size) in layers {
             let update = self.fetch_best_form(key, &fetch, layer, size, &sources);
             let layer = update.await?;
@@ -293,12 +290,12 @@ impl Swarm {
                 current: size,
                 total: size,
             };
-            self.0.images.notify(key, &FetchEvent::Progress(transfer));
+            self.notify(key, &FetchEvent::Progress(transfer));
         }
         let is_cached = self.is_cached(&sources, target, &named).await;
         with_fetch(&fetch, |fetch| fetch.finish(&mut |_| {})).await?;
         if is_cached {
-            let store = self.0.images.store.clone();
+            let store = self.0.store.clone();
             skep_base::threads::unblock(move || store.note_registry(&target, &named)).await?;
         }
         log::info!("image {familiar} came from other nodes");
@@ -313,7 +310,7 @@ impl Swarm {
         if others.is_empty() {
             return Err(Error::not_found("no other node is reachable"));
         }
-        let store = self.0.images.store.clone();
+        let store = self.0.store.clone();
         let fetch = skep_base::threads::unblock(move || store.fetch(layer, None, None)).await;
         let shared: SharedFetch = Arc::new(Mutex::new(fetch));
         // Declared first, so that this reference is dropped last.
@@ -468,8 +465,8 @@ impl Swarm {
         sources: &[Contact],
     ) -> Result<()> {
         let layer = request.layer;
-        let _guard = self.0.images.lock_layer(layer).await;
-        if self.0.images.store.missing(&[layer]).is_empty() {
+        let _guard = self.lock_layer(layer).await;
+        if self.0.store.missing(&[layer]).is_empty() {
             return Ok(());
         }
         let mut last_error =
@@ -506,7 +503,7 @@ impl Swarm {
             let nodes = [source].into_iter().chain(others);
             let nodes: Vec<NodeId> = nodes.map(|node| node.node.clone()).collect();
             let download = self.download_layer(layer, partial.clone(), &nodes);
-            let progress = self.0.images.report_progress(key, layer, size, &partial);
+            let progress = self.report_progress(key, layer, size, &partial);
             match or(download, progress).await {
                 Ok(()) => {}
                 Err(error) if error.kind == Kind::Unavailable => {
@@ -543,12 +540,10 @@ impl Swarm {
         response
             .ok_or_else(|| Error::unavailable(format!("no intact copy of layer {layer} on {peer}")))
     }
-}
 
-impl ImageTransfers {
     /// Sends a progress message to every caller that waits for the fetch `key`.
     fn notify(&self, key: &str, update: &FetchEvent) {
-        let waiters = lock(&self.waiters);
+        let waiters = lock(&self.0.waiters);
         for to in waiters.get(key).into_iter().flatten() {
             let _ = to.try_send(update.clone());
         }
@@ -578,7 +573,7 @@ impl ImageTransfers {
     async fn wait_until_abandoned(&self, key: &str) -> Result<()> {
         loop {
             smol::Timer::after(POLL_INTERVAL).await;
-            let waiters = lock(&self.waiters);
+            let waiters = lock(&self.0.waiters);
             let mut waiting = waiters.get(key).into_iter().flatten();
             if waiting.all(Sender::is_closed) {
                 return Err(Error::unavailable("the fetch was cancelled"));
@@ -588,18 +583,18 @@ impl ImageTransfers {
 
     /// Waits until no other fetch is downloading `layer`, and locks it.
     async fn lock_layer(&self, layer: Digest) -> LayerGuard<'_> {
-        while !lock(&self.locked_layers).insert(layer) {
+        while !lock(&self.0.locked_layers).insert(layer) {
             smol::Timer::after(POLL_INTERVAL).await;
         }
         LayerGuard(self, layer)
     }
 }
 
-struct LayerGuard<'a>(&'a ImageTransfers, Digest);
+struct LayerGuard<'a>(&'a ImageSharing, Digest);
 
 impl Drop for LayerGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.0.locked_layers).remove(&self.1);
+        lock(&self.0.0.locked_layers).remove(&self.1);
     }
 }
 

@@ -21,12 +21,6 @@ const EVENTS_MAX: usize = 256;
 /// Delay between attempts to bind a port that is in use.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The open transport and the task that dispatches its events.
-pub(crate) struct Port {
-    pub(super) transport: Transport,
-    _dispatcher: Task<()>,
-}
-
 impl Swarm {
     /// Sends the engine's messages and applies its trust changes. Never blocks.
     pub(crate) fn apply_effects(
@@ -63,8 +57,7 @@ impl Swarm {
     }
 
     pub(crate) fn transport(&self) -> Option<Transport> {
-        let port = lock(&self.0.port);
-        port.as_ref().map(|port| port.transport.clone())
+        self.0.endpoint.transport()
     }
 
     /// Returns the path MTU to each node for which it is lower than usual.
@@ -83,10 +76,16 @@ impl Swarm {
         listen: SocketAddr,
         member: Option<&Membership>,
     ) -> Result<Transport> {
-        let mut port = lock(&self.0.port);
-        if let Some(port) = &*port {
-            return Ok(port.transport.clone());
-        }
+        self.0
+            .endpoint
+            .open_with(|| self.start_transport(listen, member))
+    }
+
+    fn start_transport(
+        &self,
+        listen: SocketAddr,
+        member: Option<&Membership>,
+    ) -> Result<(Transport, Task<()>)> {
         let (key, clock) = {
             let identity = lock(&self.0.identity);
             (identity.key()?, identity.clock.clone())
@@ -107,11 +106,8 @@ impl Swarm {
         if let Some(trust) = &*lock(&self.0.trust) {
             transport.set_trust(trust)?;
         }
-        *port = Some(Port {
-            transport: transport.clone(),
-            _dispatcher: skep_base::threads::spawn(dispatch_events(self.clone(), events)),
-        });
-        Ok(transport)
+        let dispatcher = skep_base::threads::spawn(dispatch_events(self.clone(), events));
+        Ok((transport, dispatcher))
     }
 
     /// Makes the transport present the current membership certificate to peers.
@@ -124,10 +120,7 @@ impl Swarm {
 
     /// Closes the connections gracefully, and then the port.
     pub(crate) async fn close(&self) {
-        let port = lock(&self.0.port).take();
-        if let Some(port) = port {
-            port.transport.stop().await;
-        }
+        self.0.endpoint.close().await;
     }
 
     /// Opens the port of an existing member, retrying for as long as it is in use. The node's
@@ -148,16 +141,6 @@ impl Swarm {
             }
         }
     }
-}
-
-impl Swarm {
-    /// Returns the access level that workers have on this node.
-    pub(crate) async fn worker_access(&self) -> WorkerAccess {
-        match self.0.flags.no_worker_requests {
-            true => WorkerAccess::None,
-            false => self.0.engine.view(|view| view.worker_access()).await,
-        }
-    }
 
     async fn role_of(&self, peer: &skep_control::engine::Peer) -> NodeRole {
         let (node, role) = (peer.node.clone(), peer.role);
@@ -176,7 +159,10 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
             Event::Api { from, stream } => {
                 let access = match swarm.role_of(&from).await {
                     NodeRole::Manager => WorkerAccess::Full,
-                    NodeRole::Worker => swarm.worker_access().await,
+                    NodeRole::Worker => {
+                        let no_worker_requests = swarm.0.flags.no_worker_requests;
+                        swarm.0.engine.worker_access(no_worker_requests).await
+                    }
                 };
                 let stream = PeerStream {
                     node: from.node.clone(),
@@ -193,11 +179,19 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
                 }
             }
             Event::File { from, stream } => {
-                skep_base::threads::spawn(swarm.clone().serve_file(from.node, stream)).detach();
+                skep_base::threads::spawn(
+                    swarm
+                        .0
+                        .secret_transfer
+                        .clone()
+                        .serve_file(from.node, stream),
+                )
+                .detach();
             }
             Event::Image { mut from, stream } => {
                 from.role = swarm.role_of(&from).await;
-                skep_base::threads::spawn(swarm.clone().serve_image(from, stream)).detach();
+                skep_base::threads::spawn(swarm.0.image_sharing.clone().serve_image(from, stream))
+                    .detach();
             }
             Event::Join {
                 from,

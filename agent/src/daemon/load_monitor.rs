@@ -3,9 +3,10 @@
 //! Invariant: an idle node sends nothing. Images are checked more often than load, because other
 //! nodes may want to download them.
 
-use super::addresses;
-use crate::daemon::engine_loop::{EngineHandle, Message};
-use crate::daemon::swarm::Swarm;
+use super::engine_handle::{EngineHandle, Message};
+use super::host::addresses;
+use super::image_sharing::ImageSharing;
+use super::swarm::Swarm;
 use skep_control::engine::{Condition, Images, Input, Load};
 use skep_control::gossip::NatMapping;
 use skep_executor::Executor;
@@ -56,6 +57,7 @@ impl ConditionReporter {
 pub(crate) fn spawn(
     engine: &EngineHandle,
     swarm: &Swarm,
+    sharing: &ImageSharing,
     executor: &Executor,
     images: &skep_images::Store,
     cpus: u32,
@@ -65,11 +67,18 @@ pub(crate) fn spawn(
         network: executor.network().clone(),
         last: Arc::default(),
     };
-    skep_base::threads::spawn(run(reporter.clone(), swarm.clone(), images.clone(), cpus)).detach();
+    let (swarm, sharing, images) = (swarm.clone(), sharing.clone(), images.clone());
+    skep_base::threads::spawn(run(reporter.clone(), swarm, sharing, images, cpus)).detach();
     reporter
 }
 
-async fn run(reporter: ConditionReporter, swarm: Swarm, images: skep_images::Store, cpus: u32) {
+async fn run(
+    reporter: ConditionReporter,
+    swarm: Swarm,
+    sharing: ImageSharing,
+    images: skep_images::Store,
+    cpus: u32,
+) {
     let ConditionReporter {
         engine, network, ..
     } = &reporter;
@@ -83,7 +92,7 @@ async fn run(reporter: ConditionReporter, swarm: Swarm, images: skep_images::Sto
         let (lacks_vxlan, link_mtu) = (network.lacks_vxlan().await, network.link_mtu().await);
         let load = (tick % POLLS_PER_LOAD == 0).then(|| measure_load(cpus));
         swarm.measure_labels().await;
-        swarm.prune_uploads();
+        sharing.prune();
         let change = |next: &mut Condition| {
             (next.images, next.data_path) = (images, swarm.data_path());
             (next.lacks_vxlan, next.link_mtu) = (lacks_vxlan, link_mtu);
