@@ -3,12 +3,12 @@
 //! | module | purpose |
 //! |---|---|
 //! | `replay` | chooses the seeds and replays a failed one |
-//! | `alone/` | one node with torn writes, agent crashes and random requests |
+//! | `single_node/` | one node with torn writes, agent crashes and random requests |
 //! | `cluster/` | several nodes, network faults and cluster invariants |
-//! | `many` | one leader with many nodes |
+//! | `scale` | one leader with many nodes |
 //! | `executor` | containers that start, fail and exit |
 //! | `disk` | loss of unsynced writes |
-//! | `chance` | the random number generator |
+//! | `rng` | the random number generator |
 //!
 //! Invariant: the seed determines everything. Nothing here sleeps or reads a real clock.
 

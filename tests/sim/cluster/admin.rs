@@ -54,7 +54,7 @@ impl Cluster {
         });
     }
 
-    fn change_swarm(
+    pub(crate) fn change_swarm(
         &mut self,
         leader: usize,
         rotate_key: bool,

@@ -115,7 +115,7 @@ impl Cluster {
     }
 
     /// Partitions the nodes into two groups. Sometimes a few paths between the groups stay open.
-    fn partition(&mut self) {
+    pub(crate) fn partition(&mut self) {
         let side: Vec<bool> = self.nodes.iter().map(|_| self.rng.percent(50)).collect();
         let cut_percent = [100, 100, 70][self.rng.below(3) as usize];
         self.log(format!(

@@ -9,30 +9,36 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `shape` | derives the parameters of a run from its seed |
+//! | `params` | derives the parameters of a run from its seed |
 //! | `node` | one simulated node |
 //! | `network` | links and datagrams between nodes |
 //! | `vault` | encryption keys on a node's disk |
 //! | `faults` | random fault injection |
-//! | `moves` | node address changes |
+//! | `address_change` | node address changes |
 //! | `operators` | API requests, and which were acknowledged |
 //! | `admin` | swarm-wide settings |
-//! | `checks` | invariants that always hold |
+//! | `safety` | invariants that always hold |
 //! | `rollouts` | invariants of service updates |
-//! | `survivor` | recovery when all managers but one are lost |
-//! | `settled` | conditions that hold after faults stop |
-//! | `newer` | messages from a future version |
-//! | `broken` | deliberate bugs that the checks must detect |
+//! | `force_new_cluster` | recovery when all managers but one are lost |
+//! | `liveness` | conditions that hold after faults stop |
+//! | `version_skew` | messages from a future version |
+//! | `checker_tests` | deliberate bugs that the checks must detect |
+//! | `agent` | the agent's loop that renews certificates and detects removal |
+//! | `membership` | scenarios of renewal, CA rotation and removal |
+//! | `image_authorization` | scenarios of workers that request images |
 //! | `wifi` | link stalls and failover times |
 //!
 //! Invariant: the seed determines everything that is sent.
 
 mod address_change;
 mod admin;
+mod agent;
 mod checker_tests;
 mod faults;
 mod force_new_cluster;
+mod image_authorization;
 mod liveness;
+mod membership;
 mod network;
 mod node;
 mod operators;

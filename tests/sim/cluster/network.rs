@@ -10,7 +10,7 @@ use super::{Cluster, Event, version_skew};
 use skep_control::engine::{Input, Message, TransportEvent, Trust};
 use skep_control::model::NodeId;
 use skep_control::wire::Channel;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Idle timeout of a link, in ms.
 const IDLE_TIMEOUT_MS: u64 = 8_000;
@@ -32,6 +32,8 @@ pub(crate) struct Network {
     links: BTreeMap<(usize, usize), Link>,
     dials: BTreeMap<(usize, usize), Dial>,
     epochs: u64,
+    /// Dials that the peer rejected because the dialer was removed, as (dialer, peer).
+    pub(crate) rejections: BTreeSet<(usize, usize)>,
 }
 
 struct Link {
@@ -63,7 +65,8 @@ enum Packet {
 pub(crate) enum NetEvent {
     /// A datagram arrives from the given node.
     Datagram(usize, Vec<u8>),
-    /// The next message of a channel arrives. The fields are the sender, the link epoch and the channel.
+    /// The next message of a channel arrives. The fields are the sender, the link epoch and the
+    /// channel.
     Arrive(usize, u64, Channel),
     /// The node tries to connect to the given node.
     Dial(usize),
@@ -292,6 +295,9 @@ impl Cluster {
             return;
         };
         let is_trusted = !one.distrusts(to) && !other.distrusts(from);
+        if other.distrusts(from) && self.can_communicate(from, to) {
+            self.network.rejections.insert((from, to));
+        }
         if !(is_linked || is_trusted && self.can_communicate(from, to)) {
             if dial.since + DIAL_TIMEOUT_MS < self.now {
                 self.network.dials.remove(&(from, to));

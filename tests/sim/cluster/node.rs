@@ -37,6 +37,8 @@ pub(crate) struct Node {
     pub(crate) vault: Vault,
     /// The membership in the node's certificate. It is as durable as the disk.
     pub(crate) member: Option<NodeMembership>,
+    /// The issuer of the node's certificate. Empty unless the scenario runs `agent`.
+    pub(crate) tls: TlsDescription,
     pub(crate) joins: u64,
     pub(crate) incarnation: u64,
     /// Next wakeup, in simulation time.
@@ -117,6 +119,7 @@ impl Node {
             executor: Executor::default(),
             vault: Vault::new(rng),
             member: None,
+            tls: TlsDescription::default(),
             joins: 0,
             incarnation: 0,
             wake_at: None,
@@ -165,6 +168,12 @@ impl Node {
             addr: self.addr(),
         })
     }
+    pub(crate) fn description(&self) -> NodeDescription {
+        NodeDescription {
+            tls: self.tls.clone(),
+            ..node_description(self.n)
+        }
+    }
     pub(crate) fn member_role(&self) -> Option<NodeRole> {
         self.member.as_ref().map(|member| member.role)
     }
@@ -178,7 +187,7 @@ impl Node {
         Some(effects)
     }
 
-    fn clock(&self, now: u64) -> Millis {
+    pub(crate) fn clock(&self, now: u64) -> Millis {
         Millis((now as i64 + self.clock_offset) as u64)
     }
     fn to_sim_time(&self, at: Millis) -> u64 {
@@ -304,7 +313,7 @@ impl Cluster {
         let is_locked = self.nodes[n].vault.is_locked();
         let how = if is_locked { ", locked" } else { "" };
         self.log(format!("{n} starts{how}"));
-        self.input(n, Input::Describe(node_description(n)));
+        self.input(n, Input::Describe(self.nodes[n].description()));
         self.schedule(address_change::ADDRESS_POLL_MS, Event::PollAddress(n));
         if is_locked {
             self.schedule_unlock(n);

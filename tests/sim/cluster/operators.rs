@@ -55,6 +55,8 @@ pub(crate) enum Subject {
     /// `None` requests removal of the node.
     Node(usize, Option<Availability>),
     Certificate(usize),
+    /// A request of a simulated agent, which collects the response from `agent_responses`.
+    Agent,
     Swarm(Box<ClusterSpec>),
     Other,
 }
@@ -78,6 +80,8 @@ pub(crate) struct Operators {
     pub(crate) swarm: Option<Expectation<ClusterSpec>>,
     /// Certificates that were issued but not yet delivered, as node and role.
     issued_certs: Vec<(usize, NodeRole)>,
+    /// Responses to `Subject::Agent` requests, by ticket.
+    pub(crate) agent_responses: BTreeMap<u64, Result<RequestReply, ApiError>>,
 }
 
 impl Operators {
@@ -99,7 +103,7 @@ impl Operators {
                 let expected = self.swarm.as_mut().expect("the swarm is initialized");
                 expected.pending.push((ticket, *desired));
             }
-            Subject::Certificate(_) | Subject::Other => {}
+            Subject::Certificate(_) | Subject::Agent | Subject::Other => {}
         }
         self.open.insert(ticket, OpenRequest { n, subject });
         ticket
@@ -129,6 +133,10 @@ impl Operators {
                 if let Ok(RequestReply::Joined(joined)) = &response {
                     self.issued_certs.push((node, joined.role));
                 }
+            }
+            Subject::Agent => {
+                self.agent_responses.insert(ticket, response);
+                return;
             }
             Subject::Swarm(_) => {
                 let expected = self.swarm.as_mut().expect("the request was registered");
@@ -344,12 +352,18 @@ impl Cluster {
         if !self.nodes[n].is_on() || !self.view_of(n).is_some_and(is_free) {
             return false;
         }
+        self.complete_join(n, *joined);
+        true
+    }
+
+    /// Stores the membership of an admitted node and notifies its engine.
+    fn complete_join(&mut self, n: usize, joined: JoinAccepted) {
         let JoinAccepted {
             cluster,
             role,
             managers,
             ..
-        } = *joined;
+        } = joined;
         let member = NodeMembership {
             cluster,
             node: id(n),
@@ -361,7 +375,6 @@ impl Cluster {
         node.joins += 1;
         node.member = Some(member.clone());
         self.input(n, Input::Joined(Box::new(member)));
-        true
     }
 
     /// Makes node `n` leave with `--force`, whatever its role.
@@ -398,12 +411,15 @@ impl Cluster {
             availability: Availability::Active,
             wants: wanted_role,
         };
-        let ticket = self.operators.register(leader, Subject::Certificate(n));
-        let input = Input::Request {
-            ticket: Ticket(ticket),
-            request: Request::NodeJoin(Box::new(join)),
-        };
-        self.input(leader, input);
+        let request = Request::NodeJoin(Box::new(join));
+        self.submit(leader, request, Subject::Certificate(n));
+    }
+
+    /// Sends a request to node `n` without waiting for the response. Returns its ticket.
+    pub(crate) fn submit(&mut self, n: usize, request: Request, subject: Subject) -> u64 {
+        let ticket = Ticket(self.operators.register(n, subject));
+        self.input(n, Input::Request { ticket, request });
+        ticket.0
     }
 
     /// Delivers issued certificates to the nodes that requested them.
