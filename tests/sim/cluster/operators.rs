@@ -289,9 +289,6 @@ impl Cluster {
         let cluster = cluster.id;
         let node = &mut self.nodes[0];
         node.joins += 1;
-        // A node discards its attempt history when it leaves, and an older assignment may still be
-        // in flight.
-        node.executor.clear_history();
         node.member = Some(NodeMembership {
             cluster,
             node: id(0),
@@ -373,6 +370,9 @@ impl Cluster {
         };
         let node = &mut self.nodes[n];
         node.joins += 1;
+        // A node discards its attempt history when it leaves, and an older assignment may still be
+        // in flight.
+        node.executor.clear_history();
         node.member = Some(member.clone());
         self.input(n, Input::Joined(Box::new(member)));
     }
