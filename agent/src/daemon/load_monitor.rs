@@ -105,8 +105,8 @@ async fn run(
     }
 }
 
-/// Detects from the addresses that peers report whether this node is behind NAT. `previous` holds the
-/// reports from the previous poll.
+/// Detects from the addresses that peers report whether this node is behind NAT. `previous` holds
+/// the reports from the previous poll.
 async fn detect_nat(engine: &EngineHandle, network: &Network, previous: &mut BTreeSet<NatMapping>) {
     let current = engine.view(|view| view.elsewhere()).await;
     if current == *previous {

@@ -156,8 +156,8 @@ mod tests {
         }
     }
 
-    /// Two nodes request an image in turn. The first then reports `status`, and the second asks again
-    /// after `later` milliseconds. Returns the three instructions.
+    /// Two nodes request an image in turn. The first then reports `status`, and the second asks
+    /// again after `later` milliseconds. Returns the three instructions.
     fn directives(status: Option<PullStatus>, later: u64) -> [PullDirective; 3] {
         let mut nodes = Nodes::default();
         let first = nodes.request(0, "a");

@@ -343,8 +343,8 @@ impl Downloader {
         })
     }
 
-    /// Records that a source granted `part`. `forced_run` is the request's flag. Returns false if the
-    /// part is no longer needed.
+    /// Records that a source granted `part`. `forced_run` is the request's flag. Returns false if
+    /// the part is no longer needed.
     pub fn granted(&mut self, now: Millis, from: &NodeId, part: u32, insisted: bool) -> bool {
         let is_wanted = self.missing.has(part) && !self.in_flight.has(part);
         if is_wanted {
@@ -453,8 +453,8 @@ mod tests {
     /// Start time of the late downloader.
     const LATE_START: Millis = Millis(60_000);
 
-    /// Simulates one seeder, `corrupt` corrupt sources and `downloaders` downloaders, of which the last
-    /// starts late if `has_late`. Returns the nodes once all downloads are complete.
+    /// Simulates one seeder, `corrupt` corrupt sources and `downloaders` downloaders, of which the
+    /// last starts late if `has_late`. Returns the nodes once all downloads are complete.
     fn simulate(seed: u8, downloaders: usize, corrupt: usize, has_late: bool) -> Vec<Node> {
         let mut random = Random::new([seed; 32]);
         let mut nodes: Vec<Node> = (0..=downloaders + corrupt)

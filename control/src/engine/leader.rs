@@ -140,8 +140,8 @@ impl LeaderState {
         self.dirty_addresses.merge(nodes);
     }
 
-    /// Updates the planner's view of node liveness. `undelivered` returns the assignments that a lost
-    /// node never received.
+    /// Updates the planner's view of node liveness. `undelivered` returns the assignments that a
+    /// lost node never received.
     pub(super) fn update_liveness(
         &mut self,
         now: Millis,

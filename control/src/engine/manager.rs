@@ -38,8 +38,8 @@ pub(super) struct QueuedRequest {
 /// The state that a node has only while it is a manager.
 pub(super) struct Manager {
     pub(super) raft: Quorum,
-    /// Number of the last ready whose records are queued. `writing_ready` is the last one in the write in
-    /// flight.
+    /// Number of the last ready whose records are queued. `writing_ready` is the last one in the
+    /// write in flight.
     pub(super) queued_ready: u64,
     writing_ready: u64,
     /// The first proposal of a new or forced new cluster.
@@ -240,8 +240,8 @@ impl Engine {
         });
     }
 
-    /// Rejects queued requests once another leader is known or they have waited `REQUEST_WAIT_MS`. Returns
-    /// true if any were rejected.
+    /// Rejects queued requests once another leader is known or they have waited `REQUEST_WAIT_MS`.
+    /// Returns true if any were rejected.
     pub(super) fn reject_queued(&mut self, now: Millis, effects: &mut Effects) -> bool {
         let Some(manager) = &mut self.manager else {
             return false;

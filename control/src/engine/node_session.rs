@@ -201,8 +201,8 @@ impl Engine {
         self.known_leader = known;
     }
 
-    /// Returns true if this node has newer cluster info from the same term. One of two connections to
-    /// the leader may lag.
+    /// Returns true if this node has newer cluster info from the same term. One of two connections
+    /// to the leader may lag.
     fn has_newer_info(&self, cluster_info: &ClusterInfo) -> bool {
         let info = self.cluster_info.as_ref();
         info.is_some_and(|info| {
@@ -219,8 +219,8 @@ impl Engine {
         }
     }
 
-    /// Applies cluster info. If `should_persist`, also persists it so that the node can start without
-    /// managers.
+    /// Applies cluster info. If `should_persist`, also persists it so that the node can start
+    /// without managers.
     pub(super) fn apply_cluster_info(
         &mut self,
         now: Millis,
@@ -300,8 +300,8 @@ impl Engine {
             &self.observed,
             &self.waiting.unpersisted_exits,
         );
-        // Cluster info versions of an earlier leader mean nothing in this leader's log. A node that has
-        // just started also reports 0, to receive the current cluster info.
+        // Cluster info versions of an earlier leader mean nothing in this leader's log. A node that
+        // has just started also reports 0, to receive the current cluster info.
         let cluster_info = self.cluster_info.as_ref();
         let cluster_info = cluster_info
             .filter(|durable| self.has_leader_update && durable.term == self.known_leader.term);

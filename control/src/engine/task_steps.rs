@@ -39,8 +39,8 @@ impl DeferredWork {
         }
     }
 
-    /// Makes a deferred cluster info write due now, because the agent is exiting. Until it reaches a
-    /// leader, the next agent knows only persisted services and would close the ports of the
+    /// Makes a deferred cluster info write due now, because the agent is exiting. Until it reaches
+    /// a leader, the next agent knows only persisted services and would close the ports of the
     /// others.
     pub(super) fn expedite(&mut self, now: Millis) {
         self.info_write_due = self.info_write_due.map(|due| due.min(now));

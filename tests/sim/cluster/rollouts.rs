@@ -72,8 +72,8 @@ impl Capacity {
         }
     }
 
-    /// Records an observation and returns whether a container exited. `is_requested` means that its node
-    /// stopped it.
+    /// Records an observation and returns whether a container exited. `is_requested` means that its
+    /// node stopped it.
     fn observe(&mut self, observation: &Observation, is_requested: bool) -> bool {
         let slot = observation
             .task()

@@ -181,8 +181,8 @@ impl Checks {
         }
     }
 
-    /// Checks that no slot exceeds its limit for longer than `OVERLAP_MAX_MS`. `slots` holds each slot's
-    /// container count on reachable nodes and its limit.
+    /// Checks that no slot exceeds its limit for longer than `OVERLAP_MAX_MS`. `slots` holds each
+    /// slot's container count on reachable nodes and its limit.
     pub(super) fn check_slots(&mut self, now: u64, slots: &BTreeMap<Slot, (usize, usize)>) {
         let is_too_many = |slot: &Slot| slots.get(slot).is_some_and(|(count, limit)| count > limit);
         self.overlaps.retain(|slot, _| is_too_many(slot));

@@ -12,8 +12,8 @@ use std::collections::VecDeque;
 
 /// Retry interval, in ms.
 const RETRY_MS: u64 = 50;
-/// Maximum time until an operator unlocks a node, in ms. Occasionally `LATE_UNLOCK_DELAY_MS` applies
-/// instead.
+/// Maximum time until an operator unlocks a node, in ms. Occasionally `LATE_UNLOCK_DELAY_MS`
+/// applies instead.
 const UNLOCK_DELAY_MS: u64 = 3_000;
 const LATE_UNLOCK_DELAY_MS: u64 = 30_000;
 

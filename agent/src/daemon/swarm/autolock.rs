@@ -108,8 +108,8 @@ impl Swarm {
         }
     }
 
-    /// Applies `update_vault` to a copy of the vault on a blocking thread, so that a slow disk does not
-    /// block readers of the node's identity.
+    /// Applies `update_vault` to a copy of the vault on a blocking thread, so that a slow disk does
+    /// not block readers of the node's identity.
     async fn update_vault<T: Send + 'static>(
         &self,
         change: impl FnOnce(&mut Vault) -> Result<T> + Send + 'static,

@@ -7,7 +7,8 @@ use crate::view::Reachability;
 const NEWER_VERSION: u16 = 3;
 
 impl SimNetwork {
-    /// Sets the newest format version that a node reads. If `announces`, the node also announces it.
+    /// Sets the newest format version that a node reads. If `announces`, the node also announces
+    /// it.
     fn set_max_version(&mut self, number: usize, version: u16, announces: bool) {
         let node = self.node(number);
         node.engine.max_log_version = version;

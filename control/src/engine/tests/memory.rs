@@ -38,8 +38,8 @@ unsafe impl GlobalAlloc for CountingAllocator {
 /// Average number of tasks per node, excluding the measured node.
 const TASKS: usize = 20;
 
-/// Returns the bytes that a worker's engine holds. With `shares_network` the worker runs one task on the
-/// network of all other tasks, otherwise none.
+/// Returns the bytes that a worker's engine holds. With `shares_network` the worker runs one task
+/// on the network of all other tasks, otherwise none.
 fn engine_bytes(others: usize, shares_network: bool) -> isize {
     let mut net = SimNetwork::cluster(1, others);
     let mut network = NetworkSpec {
