@@ -18,19 +18,34 @@ impl Engine {
         now: Millis,
         wall: WallTime,
         config: Config,
-        recovered: Recovered,
+        mut recovered: Recovered,
     ) -> Result<Self, Unreadable> {
         let mut random = Random::new(config.seed);
-        let recover = |keys| recover_raft_log(&recovered.consensus, keys, VERSION, &mut random);
+        let raft_log = std::mem::take(&mut recovered.consensus);
+        let recover = |keys| recover_raft_log(&raft_log, keys, VERSION, &mut random);
         let raft_recovery = config.log_keys.as_ref().map(recover).transpose()?;
-        let locked = raft_recovery.is_none().then_some(recovered.consensus);
+        let mut engine = Self::from_node_log(Moment { now, wall }, config, recovered, random)?;
+        match raft_recovery {
+            Some(raft_recovery) => engine.install_raft_state(raft_recovery),
+            None => engine.locked_log = Some(raft_log),
+        }
+        Ok(engine)
+    }
+
+    /// Creates an engine that has its tasks and the last cluster info, but no Raft state yet.
+    fn from_node_log(
+        at: Moment,
+        config: Config,
+        recovered: Recovered,
+        mut random: Random,
+    ) -> Result<Self, Unreadable> {
+        let now = at.now;
         let recovery = decode_log(Log::Node, &recovered.node, &[], config.member.is_some())?;
         let cluster_info = last_cluster_info(&recovery, config.member.as_ref());
-        let (worker, observed) =
-            recover_worker(Moment { now, wall }, recovery.records, recovered.found);
+        let (worker, observed) = recover_worker(at, recovery.records, recovered.found);
         let node = config.member.as_ref().map(|member| member.node.clone());
         let term = cluster_info.as_ref().map_or(0, |info| info.term);
-        let mut engine = Self {
+        Ok(Self {
             reporter: Reporter::new(random.next_u64()),
             now,
             random,
@@ -68,7 +83,7 @@ impl Engine {
             worker,
             observed,
             raft_log: WriteQueue::new(Journal::new(Log::Consensus), None, false),
-            locked_log: locked,
+            locked_log: None,
             last_lock: None,
             node_log: WriteQueue::new(recovery.journal, None, recovery.is_torn),
             last_write: 0,
@@ -79,11 +94,7 @@ impl Engine {
             routed_networks: BTreeSet::new(),
             stale_routes: DirtyNodes::all(),
             routes_throttled_until: Millis::default(),
-        };
-        if let Some(raft_recovery) = raft_recovery {
-            engine.install_raft_state(raft_recovery);
-        }
-        Ok(engine)
+        })
     }
 
     /// Installs the recovered Raft log and cluster state, and resumes as a manager if the log has a
@@ -230,13 +241,24 @@ struct RecoveredLog<R> {
 fn salvage(log: Log, file: &[u8], keeps_prefix: bool) -> (Recovery<'_>, Option<Corrupt>) {
     let (mut recovery, damage) = Journal::recover_begin(log, file);
     if let Some(damage) = &damage {
-        log::error!("{damage}; the unreadable part must be restored from other managers");
+        log::error!("{damage}; {}", damage_consequence(log, keeps_prefix));
         if !keeps_prefix {
             recovery = Journal::recover_begin(log, &[]).0;
         }
         recovery.is_torn = log == Log::Node;
     }
     (recovery, damage)
+}
+
+/// Describes what `salvage` does with a damaged log.
+fn damage_consequence(log: Log, keeps_prefix: bool) -> &'static str {
+    match log {
+        Log::Consensus => "its contents must be restored from other managers",
+        Log::Node if keeps_prefix => {
+            "the records after that point are lost, and the leader resends this node's assignments"
+        }
+        Log::Node => "it is discarded, because this node is not in a swarm",
+    }
 }
 
 /// Decodes the records of one log. For a damaged log, returns those before the damage if
@@ -293,4 +315,17 @@ fn decrypt(
         }
     }
     plaintext
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_damaged_raft_log_is_said_to_come_from_other_managers() {
+        let names_managers = |log, keeps| damage_consequence(log, keeps).contains("other managers");
+        assert!(names_managers(Log::Consensus, false));
+        assert!(!names_managers(Log::Node, true));
+        assert!(!names_managers(Log::Node, false));
+    }
 }
