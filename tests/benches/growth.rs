@@ -19,8 +19,8 @@ const TICK_MS: f64 = 10.0;
 /// A case: its name, the small size, and a function that runs a workload of a given size and cleans
 /// up.
 type Case = (&'static str, usize, fn(&Node, &ApiClient, usize));
-/// A list in a service spec: its JSON pointer, the small size, and a function that returns its nth
-/// entry.
+/// A list in a service spec: its JSON pointer, its length in the baseline run, and a function that
+/// returns its nth entry.
 type ListCase = (&'static str, usize, fn(usize) -> Value);
 
 const CASES: [Case; 6] = [

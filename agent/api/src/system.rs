@@ -13,7 +13,7 @@ use skep_base::error::{Error, Result};
 use skep_control::model::Labels;
 use skep_images::registry::Registries;
 use skep_types::system::{
-    Component, DiskUsage, IndexInfo, Info, Platform, Plugins, RegistryConfig, RemoteManager,
+    Component, DiskUsage, IndexInfo, Info, Platform, Plugins, RegistryConfig, ManagerAddress,
     Runtime, SwarmInfo, Version,
 };
 use std::collections::BTreeMap;
@@ -259,7 +259,7 @@ async fn swarm_info<B: Backend>(node: &B, info: &NodeInfo) -> SwarmInfo {
         node_addr: swarm.node_addr.clone(),
         node_id: swarm.node_id.clone(),
         remote_managers: managers
-            .map(|(node_id, addr)| RemoteManager { addr, node_id })
+            .map(|(node_id, addr)| ManagerAddress { addr, node_id })
             .collect(),
         managers: summary.as_ref().map(|summary| summary.managers),
         nodes: summary.as_ref().map(|summary| summary.nodes),

@@ -228,13 +228,13 @@ pub struct SwarmInfo {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nodes: Option<usize>,
     #[serde(serialize_with = "null_if_empty")]
-    pub remote_managers: Vec<RemoteManager>,
+    pub remote_managers: Vec<ManagerAddress>,
 }
 
 /// A manager that this node knows of.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct RemoteManager {
+pub struct ManagerAddress {
     /// `ip:port`.
     pub addr: String,
     #[serde(rename = "NodeID")]

@@ -64,7 +64,7 @@ impl CronSchedule {
             let lone = KNOWN.into_iter().find(|label| get(label).is_some());
             return match lone {
                 Some(label) => Err(format!(
-                    "label {label} says nothing without {SCHEDULE_LABEL}"
+                    "label {label} has no effect without {SCHEDULE_LABEL}"
                 )),
                 None => Ok(None),
             };
@@ -142,7 +142,7 @@ mod tests {
                 &[("", "@daily"), (".catch-up", "yes")],
                 "is a duration such as 12h",
             ),
-            (&[(".zone", "UTC")], "says nothing without skep.schedule"),
+            (&[(".zone", "UTC")], "has no effect without skep.schedule"),
         ] {
             let error = CronSchedule::from_labels(&labels(all))
                 .map(|_| ())

@@ -1,5 +1,6 @@
-//! Translates Compose keys that stack files lack. Keys with an equivalent are moved there, keys
-//! without effect are reported, and keys that cannot safely be ignored are rejected.
+//! Handles the Compose keys that `docker stack deploy` does not support. A key is translated to its
+//! stack equivalent if there is one, reported if it has no effect, and rejected if it cannot safely
+//! be ignored.
 
 use super::error::ComposeError;
 use super::section::{DroppedKeys, handle_unknown_key};

@@ -64,14 +64,14 @@ macro_rules! record {
     (
         $(#[$about:meta])*
         pub struct $name:ident {
-            $( $(#[$said:meta])* $field:ident: $kind:ty = $word:literal, )*
+            $( $(#[$attribute:meta])* $field:ident: $kind:ty = $word:literal, )*
         }
         $( ignored [$( $ignored:literal ),* $(,)?]; )?
     ) => {
         $(#[$about])*
         #[derive(Clone, Debug, Default, PartialEq)]
         pub struct $name {
-            $( $(#[$said])* pub $field: $kind, )*
+            $( $(#[$attribute])* pub $field: $kind, )*
             /// The `x-` fields, kept for other tools.
             pub extensions: $crate::compose::section::Extensions,
         }

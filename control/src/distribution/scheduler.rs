@@ -266,7 +266,7 @@ impl Downloader {
         downloader
     }
 
-    /// Adds nodes that may have parts of the file as sources.
+    /// Registers more nodes from which segments of this download may be requested.
     pub fn hear_of(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         for node in nodes {
             if self.sources.len() < SOURCES_MAX && !self.banned.contains(&node) {

@@ -1,7 +1,7 @@
-//! The worker's part of the engine: orders the worker's steps and status updates relative to writes
-//! of the node log.
+//! Holds back commands for the executor (`Step`, such as starting a container) and task status
+//! updates until the node's own write-ahead log, which is separate from Raft's, has been synced.
 //!
-//! Invariant: a step is released only after the record that it must not outlive is durable. A
+//! Invariant: the executor gets a command only after the log record behind it is durable. A
 //! task's exit is reported and used for planning only once its record is durable. Otherwise a power
 //! loss would leave other nodes knowing more than this one. A task's start is reported without
 //! waiting for the disk.

@@ -1,4 +1,5 @@
-//! Decides which nodes this node trusts when the swarm's worker access is not `full`.
+//! Decides whose messages this node accepts as a manager's, when `swarm update --worker-access`
+//! has restricted what workers may read and change.
 //!
 //! A demoted manager keeps its old certificate until it expires, so the role in a
 //! certificate is not enough: the sender must also be a manager today.

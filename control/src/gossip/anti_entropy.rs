@@ -22,7 +22,7 @@ const IDLE_INTERVAL_MS: u64 = 30_000;
 const BUSY_INTERVAL_MS: u64 = 5_000;
 /// How long a change counts as recent, in ms.
 const RECENT_MS: u64 = 20_000;
-/// Expected number of members that compare at once with a member that came up.
+/// Expected number of members that start an anti-entropy exchange as soon as a member comes up.
 const JOIN_SYNC_PEERS: usize = 6;
 /// Minimum interval between such comparisons on one node, in ms. Many members may come up at once.
 const JOIN_SYNC_GAP_MS: u64 = 250;

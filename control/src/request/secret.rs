@@ -216,9 +216,9 @@ pub(super) fn check_capacity(state: &State, added: usize) -> Result<(), ApiError
     let used = state.file_bytes();
     if used + added > TOTAL_BYTES_MAX {
         let message = format!(
-            "secrets and configs of a swarm, and its services' logins for registries, have room \
-             for {TOTAL_BYTES_MAX} bytes together, and {used} are taken: remove some that no \
-             service uses, or bring large files in images or volumes"
+            "a swarm's secrets, configs and registry credentials may hold {TOTAL_BYTES_MAX} bytes \
+             together, and {used} are taken: remove some that no service uses, or put large \
+             files in images or volumes"
         );
         return Err(ApiError::invalid(message));
     }

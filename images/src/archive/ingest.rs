@@ -87,7 +87,7 @@ pub(crate) fn from_stream(
             contents.links.insert(path, target);
         } else {
             return Err(Error::invalid(format!(
-                "an image archive has files, folders and links only, not type {}",
+                "an image archive may hold only files, directories and links, not type {}",
                 kind.as_byte()
             )));
         }

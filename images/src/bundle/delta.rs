@@ -262,7 +262,7 @@ impl<'a> DeltaReader<'a> {
         })
     }
 
-    /// Advances to the next non-empty step. Returns false at the end.
+    /// Advances to the delta's next instruction that produces bytes. Returns false at the end.
     fn advance(&mut self) -> io::Result<bool> {
         while self.step.length() == 0 {
             let mut kind = [0];

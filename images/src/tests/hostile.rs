@@ -430,7 +430,7 @@ fn bad_layouts() -> Vec<Case> {
             TarBuilder::new()
                 .device(EntryType::Char, "null", 1, 3)
                 .finish(),
-            &["entry \"null\"", "files, folders and links only"],
+            &["entry \"null\"", "only files, directories and links"],
         ),
         case(
             "a link out of the outer archive",

@@ -211,7 +211,7 @@ impl ImageSharing {
             true => lock(&download.scheduler).arrived(monotonic(), source, part),
             false => {
                 log::warn!(
-                    "node {source} sent wrong bytes of layer {}: it is not asked for it again",
+                    "node {source} sent wrong bytes of layer {}: it will not be used as a source again",
                     download.layer
                 );
                 lock(&download.scheduler).lied(source, part);

@@ -66,7 +66,7 @@ impl ImageSharing {
             let message = match is_manager {
                 true if distrusts_workers => {
                     format!(
-                        "{absent}: no manager has it, and workers are not asked while their access is restricted"
+                        "{absent}: no manager has it, and workers are not queried while their access is restricted"
                     )
                 }
                 true if targets.is_empty() => absent,

@@ -108,7 +108,7 @@ impl ExternalCaClient {
             let cert = Certificate::parse(der)?;
             if (&cert.node, cert.role, &cert.cluster) != (&node, role, cluster) {
                 return Err(unavailable(
-                    "it signed another subject than it was asked to",
+                    "it signed a different subject than the one requested",
                 ));
             }
             self.verify(der, &cert)

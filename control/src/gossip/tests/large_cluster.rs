@@ -15,7 +15,7 @@ fn a_node_contacts_only_its_neighbours_but_knows_all_members() {
     assert!(net.has_converged());
     net.nodes
         .iter_mut()
-        .for_each(|board| board.contacted.clear());
+        .for_each(|node| node.contacted.clear());
 
     // Run two full probe rounds, with a record change and a membership change.
     net.with_gossip(17, |gossip, now| gossip.set_own(now, body(4)));
@@ -31,7 +31,7 @@ fn a_node_contacts_only_its_neighbours_but_knows_all_members() {
     );
     let most = (1..NODES).map(partners).max().expect("there are some");
     assert!((NEIGHBOURS..NEIGHBOURS * 4 / 3).contains(&most), "{most}");
-    let changes = net.nodes.iter().flat_map(|board| &board.transitions);
+    let changes = net.nodes.iter().flat_map(|node| &node.transitions);
     assert!(
         changes
             .into_iter()

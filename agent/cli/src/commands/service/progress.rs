@@ -187,7 +187,7 @@ pub(crate) fn wait(inv: &Invocation, name: &str, quiet: bool, interrupt: &Interr
             none => none.insert(Progress::new(&service, quiet)?),
         };
         if is_idle(&service) {
-            return progress.screen.show("", "It runs when its schedule says.");
+            return progress.screen.show("", "It runs on its schedule.");
         }
         if let Some(status) = &service.update_status
             && let WaitAction::Finished = watch.apply_status(status, &mut progress.screen)?

@@ -251,7 +251,7 @@ fn credentials_for(registry: &str, stored: &[u8]) -> Option<Login> {
     let login: Login = serde_json::from_slice(stored).ok()?;
     if !login.is_for(registry) {
         log::info!(
-            "registry {registry} is asked without the service's login, which is for {:?}: \
+            "pulling from {registry} without the service's credentials, which are for {:?}: \
              \"service update --with-registry-auth\" brings another",
             login.serveraddress
         );

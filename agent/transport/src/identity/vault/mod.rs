@@ -44,8 +44,8 @@ const SECRETS_LOST_HINT: &str = "the encryption key of this manager's log; if th
 const KEY_FILE: &str = "key";
 /// The AEAD associated data, which binds the ciphertext to this purpose.
 const AAD: &[u8] = b"skep seal 1";
-/// Maximum number of old log keys. Each is dropped after the next log rewrite, and a disk that
-/// cannot rewrite the log cannot store another key either.
+/// Maximum number of previous encryption keys kept for the Raft log. Each is dropped once the log
+/// has been rewritten under the new key, so few ever accumulate.
 const OLD_KEYS_MAX: usize = 8;
 
 type Key = [u8; KEY_BYTES];

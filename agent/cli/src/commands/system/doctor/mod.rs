@@ -17,7 +17,7 @@ use crate::output::table;
 use crate::output::time::Timestamp;
 use skep_control::model::{CLOCK_LABEL, CLOCK_UNSET, WORKER_ACCESS_LABEL, WorkerAccess};
 use skep_types::node::{GossipStatus, Node};
-use skep_types::system::{Info, RemoteManager, SwarmInfo};
+use skep_types::system::{Info, ManagerAddress, SwarmInfo};
 
 /// The default port for traffic between nodes.
 const PORT: u16 = 2377;
@@ -272,7 +272,7 @@ fn check_worker_access(findings: &mut Findings, swarm: &SwarmInfo, nodes: &[Node
 }
 
 /// Reports the unreachable managers of a swarm without a leader, and how to recover.
-fn check_managers(findings: &mut Findings, managers: &[RemoteManager], peers: &[GossipStatus]) {
+fn check_managers(findings: &mut Findings, managers: &[ManagerAddress], peers: &[GossipStatus]) {
     let mut lost = 0;
     for manager in managers {
         let id = &manager.node_id;
