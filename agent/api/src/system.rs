@@ -6,7 +6,6 @@ use crate::http::router::Router;
 use crate::{API_VERSION, API_VERSION_MIN, containers, time};
 use hyper::Method;
 use hyper::header::{CACHE_CONTROL, HeaderValue, PRAGMA};
-use serde_json::Value;
 use skep_backend::{Backend, ContainerStatus, Controllers, NodeInfo, SwarmState};
 use skep_base::VERSION;
 use skep_base::error::{Error, Result};
@@ -277,13 +276,12 @@ async fn disk_usage<B: Backend>(call: Call<B>) -> Result<Reply> {
         return Err(Error::invalid(format!("unknown object type: {bad}")));
     }
     let is_requested = |name: &str| types.is_empty() || types.contains(&name);
-    let mut usage = DiskUsage::<Value, Value>::default();
+    let mut usage = DiskUsage::default();
     if is_requested("image") {
-        let images = crate::images::disk_usage(&call.node, call.version).await?;
-        usage = serde_json::from_value(images).map_err(|e| Error::internal(e.to_string()))?;
+        usage = crate::images::disk_usage(&call.node, call.version).await?;
     }
     if is_requested("container") {
-        usage.containers = Some(containers::usage_list(&call.node).await);
+        usage.containers = Some(containers::summaries_with_sizes(&call.node).await);
     }
     if is_requested("volume") {
         usage.volumes = Some(crate::volumes::usage_list(&call.node).await);
@@ -297,7 +295,7 @@ async fn disk_usage<B: Backend>(call: Call<B>) -> Result<Reply> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     fn machine_json(node: &NodeInfo) -> Value {
         serde_json::to_value(host_info(node)).unwrap()

@@ -4,9 +4,9 @@ use crate::http::request::Call;
 use crate::http::response;
 use crate::http::router::Router;
 use hyper::Method;
-use serde_json::json;
 use skep_backend::Backend;
 use skep_base::error::Error;
+use skep_types::system::BuildPruneResponse;
 
 const BUILDS: &str =
     "skep does not build images: build them elsewhere and load them with `docker load`";
@@ -39,11 +39,11 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     }
     // `docker system prune` calls this route and fails if it returns an error.
     router.post("/build/prune", |_| async {
-        Ok(response::json(
-            &json!({ "CachesDeleted": null, "SpaceReclaimed": 0 }),
-        ))
+        Ok(response::json(&BuildPruneResponse::default()))
     });
-    router.get("/plugins", |_| async { Ok(response::json(&json!([]))) });
+    router.get("/plugins", |_| async {
+        Ok(response::json(&Vec::<()>::new()))
+    });
     let unknown = |call: Call<B>| async move {
         let name = call.param("name");
         Err(Error::not_found(format!("plugin \"{name}\" not found")))

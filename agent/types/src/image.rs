@@ -229,6 +229,15 @@ impl ProgressMessage {
             ..Self::default()
         }
     }
+
+    /// Returns the last line of a stream that failed.
+    pub fn error(message: String) -> Self {
+        Self {
+            error: message.clone(),
+            error_detail: ErrorDetail { message },
+            ..Self::default()
+        }
+    }
 }
 
 /// The error that ends a progress stream.

@@ -7,7 +7,6 @@
 //! `#[serde(default)]` and ignores unknown fields.
 
 pub mod container;
-mod empty;
 pub mod image;
 pub mod network;
 pub mod node;
@@ -21,7 +20,15 @@ pub mod volume;
 mod go_json;
 
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+/// The body of a response with an error status.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ErrorResponse {
+    pub message: String,
+}
 
 /// Why a body could not be decoded. It displays the path of the offending field.
 pub type DecodeError = serde_path_to_error::Error<serde_json::Error>;

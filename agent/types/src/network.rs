@@ -1,7 +1,7 @@
 //! Bodies of the `/networks` routes. The body of `POST /networks/create` is
 //! [`skep_control::model::NetworkSpec`].
 
-use crate::empty::{is_empty, non_empty_entries, null_if_empty};
+use crate::go_json::{is_default, non_empty_entries, null_if_empty};
 use serde::{Deserialize, Serialize};
 use skep_control::model::{
     self, ContainerId, EndpointSettings, Labels, NetworkConfigReference, NetworkId, WallTime,
@@ -32,12 +32,12 @@ pub struct Network {
     pub name: String,
     pub options: Labels,
     /// The nodes that participate in an overlay network.
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub peers: Vec<Peer>,
     /// `local` or `swarm`.
     pub scope: String,
     /// An overlay network's services by name, with `verbose=true`.
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub services: BTreeMap<String, Service>,
 }
 
@@ -56,14 +56,14 @@ pub struct Ipam {
 #[serde(rename_all = "PascalCase", default)]
 pub struct IpamConfig {
     /// Reserved addresses by name.
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub auxiliary_addresses: Labels,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub gateway: String,
     /// The part of the subnet that addresses are allocated from.
-    #[serde(rename = "IPRange", skip_serializing_if = "is_empty")]
+    #[serde(rename = "IPRange", skip_serializing_if = "is_default")]
     pub ip_range: String,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub subnet: String,
 }
 

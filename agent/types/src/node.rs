@@ -1,6 +1,6 @@
 //! Bodies of the `/nodes` and `/skep/v1/nodes` routes.
 
-use crate::empty::{is_empty, non_empty_entries};
+use crate::go_json::{is_default, non_empty_entries};
 use serde::{Deserialize, Serialize};
 use skep_control::model::{self, Availability, Labels, NodeId, NodeRole, Version, WallTime};
 use std::net::IpAddr;
@@ -29,7 +29,7 @@ pub struct Spec {
     /// `active`, `pause` or `drain`.
     pub availability: String,
     pub labels: Labels,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub name: String,
     /// `worker` or `manager`.
     pub role: String,
@@ -65,7 +65,7 @@ impl From<&model::NodeSpec> for Spec {
 pub struct Status {
     /// The IP address, without a port.
     pub addr: String,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub message: String,
     /// `unknown`, `down`, `ready` or `disconnected`.
     pub state: String,
@@ -77,7 +77,7 @@ pub struct Status {
 pub struct ManagerStatus {
     /// `ip:port`.
     pub addr: String,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub leader: bool,
     /// `unknown`, `unreachable` or `reachable`.
     pub reachability: String,
@@ -88,7 +88,7 @@ pub struct ManagerStatus {
 #[serde(rename_all = "PascalCase", default)]
 pub struct Description {
     pub engine: Engine,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub hostname: String,
     pub platform: Platform,
     pub resources: Resources,
@@ -134,11 +134,11 @@ impl From<&model::NodeDescription> for Description {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Engine {
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub engine_version: String,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub labels: Labels,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub plugins: Vec<Plugin>,
 }
 
@@ -146,10 +146,10 @@ pub struct Engine {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Plugin {
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub name: String,
     /// `Log`, `Network` or `Volume`.
-    #[serde(rename = "Type", skip_serializing_if = "is_empty")]
+    #[serde(rename = "Type", skip_serializing_if = "is_default")]
     pub kind: String,
 }
 
@@ -157,9 +157,9 @@ pub struct Plugin {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Platform {
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub architecture: String,
-    #[serde(rename = "OS", skip_serializing_if = "is_empty")]
+    #[serde(rename = "OS", skip_serializing_if = "is_default")]
     pub os: String,
 }
 
@@ -167,11 +167,11 @@ pub struct Platform {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Resources {
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub generic_resources: Vec<GenericResource>,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub memory_bytes: i64,
-    #[serde(rename = "NanoCPUs", skip_serializing_if = "is_empty")]
+    #[serde(rename = "NanoCPUs", skip_serializing_if = "is_default")]
     pub nano_cpus: i64,
 }
 
@@ -206,9 +206,9 @@ impl From<&model::GenericResource> for GenericResource {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DiscreteResource {
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub kind: String,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub value: i64,
 }
 
@@ -216,9 +216,9 @@ pub struct DiscreteResource {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NamedResource {
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub kind: String,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub value: String,
 }
 
@@ -263,9 +263,9 @@ pub struct GossipStatus {
     pub id: NodeId,
     pub images: ImageInventory,
     /// 0 if unknown.
-    #[serde(rename = "LinkMTU", skip_serializing_if = "is_empty")]
+    #[serde(rename = "LinkMTU", skip_serializing_if = "is_default")]
     pub link_mtu: u32,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub listeners: Vec<Listener>,
     pub load: Load,
     pub tasks: TaskCounts,

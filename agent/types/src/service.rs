@@ -2,6 +2,7 @@
 //!
 //! The body of a create or update request is a [`ServiceSpec`].
 
+use crate::go_json::is_default;
 use serde::{Deserialize, Serialize};
 use skep_control::model::{JobStatus, PortConfig, ServiceSpec, Version, WallTime};
 
@@ -62,9 +63,9 @@ pub struct Port {
     pub name: String,
     pub protocol: String,
     pub publish_mode: String,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub published_port: u32,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub target_port: u32,
 }
 
@@ -135,8 +136,4 @@ pub struct CreateResponse {
 pub struct UpdateResponse {
     /// Null if there are none.
     pub warnings: Option<Vec<String>>,
-}
-
-pub(crate) fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
-    *number == T::default()
 }

@@ -1,7 +1,7 @@
 //! Bodies of the `/swarm` routes. The body of `POST /swarm/init` is
 //! [`skep_control::request::SwarmInit`].
 
-use crate::empty::{is_empty, non_empty_entries};
+use crate::go_json::{is_default, non_empty_entries};
 use crate::node::TlsInfo;
 use serde::{Deserialize, Serialize};
 use skep_control::model::{
@@ -90,16 +90,16 @@ impl From<&model::ClusterSpec> for Spec {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct CaConfig {
-    #[serde(rename = "ExternalCAs", skip_serializing_if = "is_empty")]
+    #[serde(rename = "ExternalCAs", skip_serializing_if = "is_default")]
     pub external_cas: Vec<ExternalCa>,
     /// A counter. Changing it rotates the root CA.
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub force_rotate: u64,
     /// Nanoseconds.
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub node_cert_expiry: i64,
     /// PEM. skep never reports it.
-    #[serde(rename = "SigningCACert", skip_serializing_if = "is_empty")]
+    #[serde(rename = "SigningCACert", skip_serializing_if = "is_default")]
     pub signing_ca_cert: String,
 }
 
@@ -107,13 +107,13 @@ pub struct CaConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ExternalCa {
-    #[serde(rename = "CACert", skip_serializing_if = "is_empty")]
+    #[serde(rename = "CACert", skip_serializing_if = "is_default")]
     pub ca_cert: String,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub options: Labels,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub protocol: String,
-    #[serde(rename = "URL", skip_serializing_if = "is_empty")]
+    #[serde(rename = "URL", skip_serializing_if = "is_default")]
     pub url: String,
 }
 
@@ -151,9 +151,9 @@ pub struct TaskDefaults {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct LogDriver {
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub name: String,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub options: Labels,
 }
 

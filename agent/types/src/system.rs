@@ -1,6 +1,8 @@
-//! Bodies of `/version`, `/info`, `/events`, `/auth` and `/system/df`.
+//! Bodies of `/version`, `/info`, `/events`, `/auth`, `/system/df` and `/build/prune`.
 
-use crate::empty::{is_empty, null_if_empty};
+use crate::container::ContainerSummary;
+use crate::go_json::{is_default, null_if_empty};
+use crate::image::ImageSummary;
 use crate::node::GenericResource;
 use crate::swarm::Swarm;
 use crate::volume::Volume;
@@ -84,7 +86,7 @@ pub struct Info {
     pub cpu_cfs_quota: bool,
     pub debug: bool,
     /// Sent only by dockerd.
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub default_address_pools: Vec<AddressPool>,
     pub default_runtime: String,
     pub docker_root_dir: String,
@@ -143,7 +145,7 @@ pub struct Info {
     pub swap_limit: bool,
     pub swarm: SwarmInfo,
     /// Sent only by old versions of dockerd.
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub system_status: Vec<(String, String)>,
     /// RFC 3339.
     pub system_time: String,
@@ -287,16 +289,25 @@ pub struct AuthResponse {
     pub status: String,
 }
 
+/// The response of `POST /build/prune`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BuildPruneResponse {
+    #[serde(serialize_with = "null_if_empty")]
+    pub caches_deleted: Vec<String>,
+    pub space_reclaimed: u64,
+}
+
 /// The response of `GET /system/df`. A member is `None` if its type was not requested.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct DiskUsage<Image, Container> {
+pub struct DiskUsage {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub build_cache: Option<Vec<BuildCacheRecord>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub containers: Option<Vec<Container>>,
+    pub containers: Option<Vec<ContainerSummary>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub images: Option<Vec<Image>>,
+    pub images: Option<Vec<ImageSummary>>,
     /// Bytes of all image layers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub layers_size: Option<i64>,

@@ -1,6 +1,7 @@
 //! Bodies of the `/tasks` routes.
 
-use crate::service::{Port, is_zero};
+use crate::go_json::is_default;
+use crate::service::Port;
 use serde::{Deserialize, Serialize};
 use skep_control::model::{
     self, DiscreteResource, Driver, Labels, NamedResource, TaskSpec, Version, WallTime,
@@ -34,7 +35,7 @@ pub struct Task<Spec = TaskSpec> {
     #[serde(rename = "ServiceID")]
     pub service_id: String,
     /// Counts from 1 in a replicated service and from 0 in a job. Always 0 in the global modes.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub slot: u64,
     pub spec: Spec,
     pub status: TaskStatus,

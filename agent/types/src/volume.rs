@@ -1,6 +1,6 @@
 //! Bodies of the `/volumes` routes.
 
-use crate::empty::null_if_empty;
+use crate::go_json::null_if_empty;
 use serde::{Deserialize, Serialize};
 use skep_control::model::{Labels, WallTime};
 

@@ -5,7 +5,6 @@ use crate::http::filters::Filters;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::time;
-use serde_json::{Value, json};
 use skep_backend::{Backend, Container, ContainerStatus, HealthStatus};
 use skep_base::error::{Error, Result};
 use skep_control::model::WallTime;
@@ -56,14 +55,8 @@ pub(super) async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&summaries(&call.node, &containers).await))
 }
 
-/// Returns the container summaries for `system df`.
-pub(crate) async fn usage_list<B: Backend>(node: &B) -> Vec<Value> {
-    let summaries = summaries_with_sizes(node).await;
-    summaries.iter().map(|summary| json!(summary)).collect()
-}
-
 /// Returns all containers with their sizes, newest first.
-async fn summaries_with_sizes<B: Backend>(node: &B) -> Vec<ContainerSummary> {
+pub(crate) async fn summaries_with_sizes<B: Backend>(node: &B) -> Vec<ContainerSummary> {
     let mut containers = node.containers(true).await;
     containers.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
     summaries(node, &containers).await
@@ -333,6 +326,7 @@ fn status_text(c: &Container, now: WallTime) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
     use skep_backend::Health;
     use skep_control::model::{EndpointSettings, PortBinding, SECOND};
 

@@ -14,7 +14,7 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply, no_content};
 use crate::http::router::{RouteTarget, Router};
 use crate::time;
-pub(crate) use list::usage_list;
+pub(crate) use list::summaries_with_sizes;
 use skep_backend::{
     Backend, Container, ContainerStatus, ContainerUpdate, RemoveOptions, WaitCondition,
 };

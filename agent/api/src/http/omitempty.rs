@@ -1,6 +1,5 @@
 //! Omits empty JSON members the way Go's encoder does.
 
-use super::response::is_empty;
 use serde_json::Value;
 
 /// Members that Go keeps when they are zero, because they have no `omitempty` or are pointers. An
@@ -56,6 +55,18 @@ fn is_kept(name: &str, member: &Value) -> bool {
         Value::Object(members) => !members.is_empty() || !MAP_FIELDS.contains(&name),
         Value::Null => false,
         other => !is_empty(other) || KEPT_WHEN_ZERO.contains(&name),
+    }
+}
+
+/// Returns true for values that Go's `omitempty` omits.
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(on) => !on,
+        Value::Number(number) => number.as_f64() == Some(0.0),
+        Value::String(text) => text.is_empty(),
+        Value::Array(list) => list.is_empty(),
+        Value::Object(members) => members.is_empty(),
     }
 }
 

@@ -7,8 +7,9 @@ use hyper::body::{Bytes, Frame, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};
 use serde::Serialize;
-use serde_json::{Value, json};
 use skep_base::error::{Error, Kind};
+use skep_types::ErrorResponse;
+use skep_types::image::ProgressMessage;
 use smol::stream::{Boxed, Stream, StreamExt};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -137,9 +138,7 @@ where
         JSON,
         values.map(|value| match value {
             Ok(value) => Ok(json_line(&value)),
-            Err(error) => Ok(json_line(&json!({
-                "errorDetail": {"message": error.message}, "error": error.message
-            }))),
+            Err(error) => Ok(json_line(&ProgressMessage::error(error.message))),
         }),
     )
 }
@@ -171,7 +170,8 @@ pub(crate) fn from_error(error: &Error) -> Reply {
     if status == StatusCode::NOT_MODIFIED {
         return empty(status);
     }
-    json_with_status(status, &json!({"message": error.message}))
+    let message = error.message.clone();
+    json_with_status(status, &ErrorResponse { message })
 }
 
 pub(super) fn status(kind: Kind) -> StatusCode {
@@ -191,30 +191,12 @@ pub(super) fn status(kind: Kind) -> StatusCode {
 /// Serializes a value with a trailing newline, like Go's encoder.
 pub(crate) fn json_line(value: &impl Serialize) -> Vec<u8> {
     // Serialization fails only for maps with non-string keys, and there are none.
-    let mut bytes = serde_json::to_vec(value)
-        .unwrap_or_else(|e| json!({"message": e.to_string()}).to_string().into_bytes());
+    let mut bytes = serde_json::to_vec(value).unwrap_or_else(|e| {
+        let message = e.to_string();
+        serde_json::to_vec(&ErrorResponse { message }).unwrap_or_default()
+    });
     bytes.push(b'\n');
     bytes
-}
-
-/// Removes the named members if they are empty, like Go's `omitempty`.
-pub(crate) fn omit_empty(mut object: Value, names: &[&str]) -> Value {
-    if let Value::Object(members) = &mut object {
-        members.retain(|name, value| !names.contains(&name.as_str()) || !is_empty(value));
-    }
-    object
-}
-
-/// Returns true for values that Go's `omitempty` omits.
-pub(super) fn is_empty(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(on) => !on,
-        Value::Number(number) => number.as_f64() == Some(0.0),
-        Value::String(text) => text.is_empty(),
-        Value::Array(list) => list.is_empty(),
-        Value::Object(members) => members.is_empty(),
-    }
 }
 
 fn buffered(status: StatusCode, content_type: &'static str, bytes: Vec<u8>) -> Reply {
@@ -233,6 +215,7 @@ fn with_content_type(mut reply: Reply, content_type: &'static str) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{Value, json};
 
     #[test]
     fn an_error_response_has_dockers_format() {
@@ -258,11 +241,5 @@ mod tests {
             last,
             json!({"errorDetail": {"message": "no"}, "error": "no"})
         );
-    }
-
-    #[test]
-    fn omit_empty_removes_only_the_named_members() {
-        let object = json!({"A": "", "B": 0, "C": [], "D": ""});
-        assert_eq!(omit_empty(object, &["A", "B", "C"]), json!({"D": ""}));
     }
 }

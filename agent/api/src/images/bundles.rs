@@ -12,13 +12,13 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use crate::proxy;
 use hyper::Method;
-use serde::Deserialize;
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
 use skep_control::model::Labels;
 use skep_images::bundle::{FetchLayer, PublicKey, Step};
 use skep_images::registry::Transfer;
 use skep_images::{Digest, Hold, LoadProgress, Store};
+use skep_types::swarm::Swarm;
 use smol::channel::bounded;
 use std::time::Duration;
 
@@ -160,19 +160,6 @@ async fn get_blob<B: Backend>(call: Call<B>) -> Result<Reply> {
     })))
 }
 
-/// The part of the leader's `/swarm` response that holds the swarm's labels.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct LabelledSwarm {
-    spec: LabelledSpec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct LabelledSpec {
-    labels: Option<Labels>,
-}
-
 /// Returns the keys trusted to sign bundles. An empty list means that any bundle is accepted.
 async fn trusted_keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
     let response = proxy::request_leader(node, Method::GET, "/swarm", None).await;
@@ -180,10 +167,12 @@ async fn trusted_keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
         .map_err(|e| e.context("the bundle signing keys that this swarm trusts are not known"))?;
     let labels: Labels = match response {
         Some(bytes) => {
-            let swarm: LabelledSwarm = serde_json::from_slice(&bytes).map_err(|e| {
+            let invalid = |e: &dyn std::fmt::Display| {
                 Error::internal(format!("invalid response from the leader to /swarm: {e}"))
-            })?;
-            swarm.spec.labels.unwrap_or_default()
+            };
+            let body = serde_json::from_slice(&bytes).map_err(|e| invalid(&e))?;
+            let swarm: Swarm = skep_types::decode(body).map_err(|e| invalid(&e))?;
+            swarm.spec.labels
         }
         // This node is the leader or is not in a swarm.
         None => {

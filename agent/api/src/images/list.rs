@@ -6,11 +6,11 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::time;
 use regex::Regex;
-use serde_json::{Value, json};
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
 use skep_control::model::WallTime;
 use skep_images::{Image, ImageSummary, Reference, Store};
+use skep_types::system::DiskUsage;
 
 const FILTERS: &[&str] = &[
     "before",
@@ -152,7 +152,7 @@ fn compile_glob(text: &str) -> Result<Regex> {
 }
 
 /// Returns the image fields of `system df`.
-pub(crate) async fn disk_usage<B: Backend>(node: &B, version: u16) -> Result<Value> {
+pub(crate) async fn disk_usage<B: Backend>(node: &B, version: u16) -> Result<DiskUsage> {
     let uses = node.images_in_use().await;
     let usage = with_store(node, Store::disk_usage).await?;
     let users = |image: &Image| uses.iter().filter(|one| one.image == image.id).count();
@@ -160,8 +160,11 @@ pub(crate) async fn disk_usage<B: Backend>(node: &B, version: u16) -> Result<Val
         let (tags, users) = (&one.image.repo_tags, users(&one.image));
         summary::summary_body(one, tags, true, Some(users), version)
     };
-    let images: Vec<_> = usage.images.iter().map(to_body).collect();
-    Ok(json!({"LayersSize": usage.layers_size, "Images": images}))
+    Ok(DiskUsage {
+        images: Some(usage.images.iter().map(to_body).collect()),
+        layers_size: Some(i64::try_from(usage.layers_size).unwrap_or(i64::MAX)),
+        ..DiskUsage::default()
+    })
 }
 
 #[cfg(test)]

@@ -9,12 +9,12 @@ use super::{platform_param, publish, summary, with_store};
 use crate::http::request::{Call, JSON_BYTES_MAX};
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use serde_json::json;
 use skep_backend::Backend;
 use skep_base::error::{Error, Kind, Result};
 use skep_images::registry::{Login, Pulled, Pushed, RegistryFailure, Step, Transfer};
 use skep_images::{Digest, Distribution, Platform, Reference, Store};
 use skep_types::image::{DistributionInspect, ProgressDetail, ProgressMessage, PushResult};
+use skep_types::system::AuthResponse;
 use smol::channel::{Receiver, bounded};
 use smol::future::{or, pending};
 use std::cell::Cell;
@@ -49,9 +49,10 @@ async fn login<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         serde_json::from_slice(&bytes).map_err(|e| Error::invalid(format!("invalid JSON: {e}")))?;
     login.open();
     with_store(&call.node, move |store| store.registries().check(&login)).await?;
-    Ok(response::json(
-        &json!({"Status": "Login Succeeded", "IdentityToken": ""}),
-    ))
+    Ok(response::json(&AuthResponse {
+        status: "Login Succeeded".to_owned(),
+        ..AuthResponse::default()
+    }))
 }
 
 /// What a name resolves to.
@@ -385,6 +386,7 @@ impl ProgressThrottle {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn progress_lines_match_docker() {

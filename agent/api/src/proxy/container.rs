@@ -8,10 +8,10 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Handler;
 use hyper::StatusCode;
 use hyper::body::Bytes;
-use serde_json::Value;
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
 use skep_control::engine::Contact;
+use skep_types::container::IdResponse;
 use std::time::Duration;
 
 /// Timeout for creating an exec on another node. Creation is immediate on a healthy node.
@@ -59,15 +59,14 @@ pub(super) async fn handle_exec_create<B: Backend>(
     if response.status() != StatusCode::CREATED {
         return Ok(response.into_reply(None));
     }
-    let created: Value = serde_json::from_slice(&response.into_bytes().await?).map_err(|e| {
-        Error::internal(format!(
-            "invalid create response from node {}: {e}",
-            contact.node
-        ))
-    })?;
-    if let Some(id) = created.get("Id").and_then(Value::as_str) {
-        execs.insert(id.to_owned(), contact);
-    }
+    let created: IdResponse =
+        serde_json::from_slice(&response.into_bytes().await?).map_err(|e| {
+            Error::internal(format!(
+                "invalid create response from node {}: {e}",
+                contact.node
+            ))
+        })?;
+    execs.insert(created.id.clone(), contact);
     Ok(response::created(&created))
 }
 

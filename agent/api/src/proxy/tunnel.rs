@@ -17,6 +17,7 @@ use hyper::{Method, Request, Response, StatusCode, Uri};
 use skep_backend::Backend;
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
+use skep_types::ErrorResponse;
 use smol::Task;
 use smol::future::FutureExt as _;
 use smol::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -293,8 +294,8 @@ impl PeerResponse {
 
 /// Converts another node's error response to an error with the same message and kind.
 fn error_from_response(status: StatusCode, body: &[u8]) -> Error {
-    let json = serde_json::from_slice::<serde_json::Value>(body).ok();
-    let message = json.as_ref().and_then(|json| json.get("message")?.as_str());
+    let response = serde_json::from_slice::<ErrorResponse>(body).unwrap_or_default();
+    let message = Some(response.message.as_str()).filter(|message| !message.is_empty());
     Error {
         kind: match status {
             StatusCode::BAD_REQUEST => Kind::Invalid,

@@ -14,11 +14,10 @@ mod spec;
 mod tasks;
 
 use crate::http::router::{RouteTarget, Router};
-use serde_json::{Value, json};
+use serde_json::Value;
 use skep_backend::Backend;
 use skep_base::error::Result;
 use skep_control::engine::{ApiError, View};
-use skep_control::model::Meta;
 
 pub(crate) use cluster::summary;
 
@@ -48,15 +47,6 @@ where
         })
         .await;
     Ok(result?)
-}
-
-/// Adds `Version`, `CreatedAt` and `UpdatedAt` to an object.
-fn add_meta(value: &mut Value, meta: &Meta) {
-    if let Some(members) = value.as_object_mut() {
-        members.insert("Version".into(), json!({"Index": meta.version.index}));
-        members.insert("CreatedAt".into(), json!(meta.created_at));
-        members.insert("UpdatedAt".into(), json!(meta.updated_at));
-    }
 }
 
 /// Converts a model value to JSON. Serializing the model's types cannot fail.

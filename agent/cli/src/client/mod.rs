@@ -18,6 +18,7 @@ use hyper::body::{Bytes, Frame, Incoming};
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderName, UPGRADE};
 use hyper::{Method, Request, StatusCode};
 use serde::{Serialize, de::DeserializeOwned};
+use skep_types::ErrorResponse;
 use smol::io::AsyncReadExt;
 use smol_hyper::rt::FuturesIo;
 
@@ -260,19 +261,8 @@ impl Client {
 
     /// Posts a document, typically one read from the daemon and then modified.
     pub(crate) fn post_document(&self, path: &str, document: &Value) -> RequestResult<Value> {
-        self.post_document_with_auth(None, path, document)
-    }
-
-    /// Like `post_document`, with registry credentials.
-    pub(crate) fn post_document_with_auth(
-        &self,
-        login: Option<&str>,
-        path: &str,
-        document: &Value,
-    ) -> RequestResult<Value> {
         let body = RequestBody::Json(document.to_json());
-        self.request_with_auth(login, Method::POST, path, body)?
-            .json()
+        self.request(Method::POST, path, body)?.json()
     }
 
     pub(crate) fn delete(&self, path: &str) -> RequestResult<Value> {
@@ -314,12 +304,10 @@ impl Client {
     pub(crate) fn hijack(
         &self,
         path: &str,
-        body: Option<serde_json::Value>,
+        body: RequestBody,
     ) -> RequestResult<(UnixStream, Vec<u8>)> {
         let path = self.versioned(path)?;
-        let (mut headers, body) = encode_body(body.map_or(RequestBody::Empty, |json| {
-            RequestBody::Json(json.to_string())
-        }));
+        let (mut headers, body) = encode_body(body);
         headers.push((CONNECTION, "Upgrade".to_owned()));
         headers.push((UPGRADE, "tcp".to_owned()));
         smol::block_on(async {
@@ -564,8 +552,8 @@ impl Response {
                 .read_to_end(&mut body);
         }
         let text = String::from_utf8_lossy(&body);
-        let message = match Value::parse(&body) {
-            Ok(json) if !json.text("message").is_empty() => json.text("message").trim().to_owned(),
+        let message = match serde_json::from_slice(&body) {
+            Ok(ErrorResponse { message }) if !message.is_empty() => message.trim().to_owned(),
             _ if text.trim().is_empty() => format!(
                 "request returned {status} for API route and version {}, check if the server \
                  supports the requested API version",

@@ -11,13 +11,14 @@ use crate::client::host::Host;
 use crate::client::{Client, RequestResult, context};
 use crate::output::exit::{self, CliResult, Exit};
 use crate::{commands, opts};
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use skep_control::compose::NAMESPACE_LABEL;
-use skep_control::model::Labels;
+use skep_types::container::ContainerSummary;
+use skep_types::image::ImageSummary;
 use skep_types::network::Network;
 use skep_types::node::Node;
 use skep_types::secret::Secret;
+use skep_types::service::Service;
 use skep_types::volume::ListResponse;
 
 /// The hidden command that the scripts call.
@@ -184,31 +185,6 @@ fn operand_kind(usage: &str, index: usize) -> &str {
     words.get(index).or(repeated).copied().unwrap_or_default()
 }
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ContainerNames {
-    names: Vec<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ImageTags {
-    repo_tags: Vec<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Service {
-    spec: ServiceAnnotations,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ServiceAnnotations {
-    name: String,
-    labels: Labels,
-}
-
 /// Lists the node's objects of the kind that a word of a usage line names.
 fn object_names(client: &Client, kind: &str) -> CliResult<Vec<Candidate>> {
     const NOUNS: [&str; 9] = [
@@ -225,10 +201,12 @@ fn object_names(client: &Client, kind: &str) -> CliResult<Vec<Candidate>> {
     let noun = NOUNS.into_iter().find(|noun| kind.contains(noun));
     let noun = noun.unwrap_or_default();
     let names = match noun {
-        "CONTAINER" => list(client, "/containers/json?all=1", |c: ContainerNames| {
+        "CONTAINER" => list(client, "/containers/json?all=1", |c: ContainerSummary| {
             c.names
         })?,
-        "IMAGE" => list(client, "/images/json", |image: ImageTags| image.repo_tags)?,
+        "IMAGE" => list(client, "/images/json", |image: ImageSummary| {
+            image.repo_tags
+        })?,
         "SERVICE" => list(client, "/services", |service: Service| [service.spec.name])?,
         "NODE" => list(client, "/nodes", |node: Node| [node.description.hostname])?,
         "NETWORK" => list(client, "/networks", |network: Network| [network.name])?,

@@ -17,6 +17,7 @@ use hyper::Method;
 use skep_control::model::{Labels, WallTime};
 use skep_types::node::{Description, GossipStatus, Node, Plugin, PruneResponse};
 use skep_types::system::{Info, SwarmInfo};
+use skep_types::task::Task;
 use std::collections::BTreeMap;
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -396,15 +397,15 @@ fn ps(inv: &Invocation) -> CliResult {
             filters.add("node", node.id.0);
             Ok(inv
                 .client
-                .get(&Query::new().filters(&filters).append_to("/tasks"))?)
+                .get_as::<Vec<Task>>(&Query::new().filters(&filters).append_to("/tasks"))?)
         });
         match listed {
-            Ok(listed) => tasks.extend(listed.elements().iter().cloned()),
+            Ok(listed) => tasks.extend(listed),
             Err(exit) => failures.push(exit.message),
         }
     }
     if failures.is_empty() || !tasks.is_empty() {
-        task::print(inv, tasks)?;
+        task::print_tasks(inv, tasks)?;
     }
     Exit::from_failures(failures)
 }

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 
 use serde::de::DeserializeOwned;
 use skep_control::model::WallTime;
+use skep_types::node::Node;
+use skep_types::service::Service;
 use skep_types::task::Task;
 
-use super::service::related::{Node, SwarmObject};
 use crate::args::command::Invocation;
-use crate::client::{self, percent_encode};
+use crate::client::percent_encode;
 use crate::json::Value;
 use crate::opts::reference::without_digest;
 use crate::output::exit::CliResult;
@@ -68,7 +69,7 @@ impl<'i> NameResolver<'i> {
     }
 
     pub(super) fn service(&mut self, id: &str) -> String {
-        self.lookup("services", id, |service: SwarmObject| service.spec.name)
+        self.lookup("services", id, |service: Service| service.spec.name)
     }
 
     fn lookup<T: DeserializeOwned + Default>(
@@ -111,11 +112,6 @@ pub(super) fn capitalised(text: &str) -> String {
 pub(super) fn age_seconds(time: WallTime) -> i64 {
     let timestamp = Timestamp::parse(&time.to_string()).filter(|_| !time.is_never());
     timestamp.map_or(0, Timestamp::age_seconds)
-}
-
-/// Like [`print_tasks`], for tasks that are not decoded yet.
-pub(super) fn print(inv: &Invocation, tasks: Vec<Value>) -> CliResult {
-    print_tasks(inv, client::decode(&Value::List(tasks).to_json())?)
 }
 
 /// Prints tasks sorted by name, newest first. In a table, a slot's older tasks are indented.
@@ -199,6 +195,7 @@ fn row(task: &Task, name: String, node: String, truncate: bool) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client;
 
     #[test]
     fn task_row_is_truncated_and_formatted() {

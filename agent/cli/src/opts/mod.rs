@@ -107,13 +107,13 @@ pub(crate) fn check(kind: &str, value: &str) -> Result<(), String> {
         "filter" if !value.is_empty() && !value.contains('=') => {
             Err("bad format of filter (expected name=value)".to_owned())
         }
-        "mount" => mount::parse_mount(value).map(drop),
+        "mount" => mount::parse_request(value).map(drop),
         "network" => networks::parse_attachment(value).map(drop),
         "resource" => service::parse_generic_resource(value).map(drop),
         "command" => service::split_command_line(value).map(drop),
         "pref" => service::parse_preference(value).map(drop),
         "port" => service::parse_publish(value).map(drop),
-        "ulimit" => resources::parse_ulimit(value).map(drop),
+        "ulimit" => resources::ulimit(value).map(drop),
         "env" => pairs::check_variable_name(value),
         "label" => pairs::check_label_name(value),
         "host" => resources::parse_extra_host(value).map(drop),

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
 use skep_control::model::{BindOptions, Driver, Empty, Mount, TmpfsOptions, VolumeOptions};
 use skep_types::container::{ImageOptions, MountRequest};
 
@@ -46,11 +45,6 @@ const BOOL_FIELDS: &[&str] = &[
     "bind-nonrecursive",
     "bind-create-src",
 ];
-
-/// Returns [`parse_request`] as JSON.
-pub(crate) fn parse_mount(text: &str) -> Result<Value, String> {
-    parse_request(text).map(|mount| json!(mount))
-}
 
 /// Parses `type=bind,source=/a,target=/b,readonly` into the API's mount object.
 pub(crate) fn parse_request(text: &str) -> Result<MountRequest, String> {
@@ -229,27 +223,32 @@ pub(crate) fn parse_volumes(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{Value, json};
+
+    fn mount_json(text: &str) -> Result<Value, String> {
+        parse_request(text).map(|mount| json!(mount))
+    }
 
     #[test]
     fn mounts_of_every_type() {
         assert_eq!(
-            parse_mount("type=bind,source=/a,target=/b,ro,bind-propagation=rslave").unwrap(),
+            mount_json("type=bind,source=/a,target=/b,ro,bind-propagation=rslave").unwrap(),
             json!({"Type":"bind","Source":"/a","Target":"/b","ReadOnly":true,"BindOptions":{"Propagation":"rslave"}})
         );
         assert_eq!(
-            parse_mount("src=v,dst=/d,volume-driver=local,\"volume-opt=o=a,b\",volume-nocopy")
+            mount_json("src=v,dst=/d,volume-driver=local,\"volume-opt=o=a,b\",volume-nocopy")
                 .unwrap(),
             json!({"Type":"volume","Source":"v","Target":"/d","VolumeOptions":{"NoCopy":true,"DriverConfig":{"Name":"local","Options":{"o":"a,b"}}}})
         );
         assert_eq!(
-            parse_mount("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=1777").unwrap(),
+            mount_json("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=1777").unwrap(),
             json!({"Type":"tmpfs","Target":"/t","TmpfsOptions":{"SizeBytes":1_048_576,"Mode":0o1777}})
         );
     }
 
     #[test]
     fn errors_have_dockers_messages() {
-        let error_for = |text| parse_mount(text).unwrap_err();
+        let error_for = |text| mount_json(text).unwrap_err();
         assert_eq!(
             error_for("foo"),
             "invalid field 'foo' must be a key=value pair"

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value};
-use skep_control::model::{EndpointIpamConfig, EndpointSettings};
+use skep_control::model::{EndpointIpamConfig, EndpointSettings, Labels};
 
 use crate::args::flags::Flags;
 
@@ -12,7 +11,7 @@ use crate::args::flags::Flags;
 pub(crate) struct Attachment {
     pub(crate) target: String,
     pub(crate) aliases: Vec<String>,
-    pub(crate) options: Map<String, Value>,
+    pub(crate) options: Labels,
     ip: String,
     ip6: String,
     mac: String,
@@ -191,9 +190,6 @@ fn endpoint(attachment: &Attachment, flags: &Flags) -> Result<EndpointSettings, 
         ipv6_address: attachment.ip6.clone(),
         link_local_ips: attachment.link_local.clone(),
     };
-    let options = attachment.options.iter();
-    let options =
-        options.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
     Ok(EndpointSettings {
         ipam_config: Some(ipam).filter(|ipam| *ipam != EndpointIpamConfig::default()),
         links: match user_defined {
@@ -201,7 +197,7 @@ fn endpoint(attachment: &Attachment, flags: &Flags) -> Result<EndpointSettings, 
             false => Vec::new(),
         },
         aliases: attachment.aliases.clone(),
-        driver_opts: options.collect(),
+        driver_opts: attachment.options.clone(),
         gw_priority: attachment.priority,
         mac_address: match attachment.mac.as_str() {
             "" => String::new(),

@@ -1,19 +1,12 @@
 //! Parses flags for limits, devices, health checks, restart policies and security options.
 
-use serde_json::{Value, json};
 use skep_control::model::{
     DeviceMapping, DeviceRequest, HealthConfig, HostRestartPolicy, ThrottleDevice, Ulimit,
     WeightDevice,
 };
-use skep_types::container::HealthConfigRequest;
 
 use crate::args::flags::Flags;
 use crate::output::units;
-
-/// Returns [`ulimit`] as JSON.
-pub(crate) fn parse_ulimit(text: &str) -> Result<Value, String> {
-    ulimit(text).map(|ulimit| json!(ulimit))
-}
 
 /// Parses a ulimit such as `nofile=1024:2048`.
 pub(crate) fn ulimit(text: &str) -> Result<Ulimit, String> {
@@ -224,11 +217,6 @@ pub(crate) fn parse_restart_policy(text: &str) -> Result<HostRestartPolicy, Stri
     })
 }
 
-/// Returns [`health_check`] as JSON.
-pub(crate) fn health_config(flags: &Flags) -> Result<Option<Value>, String> {
-    Ok(health_check(flags)?.map(|health| json!(HealthConfigRequest(&health))))
-}
-
 /// Builds the health check from `--health-*` and `--no-healthcheck`.
 pub(crate) fn health_check(flags: &Flags) -> Result<Option<HealthConfig>, String> {
     let duration = |flag: &str| flags.duration(flag).unwrap_or(0);
@@ -287,7 +275,7 @@ pub(crate) fn parse_security_opts(parts: &[String]) -> Result<(Vec<String>, bool
                 format!("{what} seccomp profile ({value}) failed: {e}")
             };
             let text = std::fs::read_to_string(value).map_err(|e| failed("opening", &e))?;
-            let profile: Value =
+            let profile: serde_json::Value =
                 serde_json::from_str(&text).map_err(|e| failed("compacting json for", &e))?;
             all.push(format!("seccomp={profile}"));
         } else {
@@ -339,24 +327,22 @@ pub(super) fn check_sysctl(text: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn limits_and_devices() {
         assert_eq!(
-            parse_ulimit("nofile=1:2"),
+            ulimit("nofile=1:2").map(|limit| json!(limit)),
             Ok(json!({"Name":"nofile","Soft":1,"Hard":2}))
         );
         assert_eq!(
-            parse_ulimit("core=-1"),
+            ulimit("core=-1").map(|limit| json!(limit)),
             Ok(json!({"Name":"core","Soft":-1,"Hard":-1}))
         );
-        assert_eq!(parse_ulimit("x"), Err("invalid ulimit argument: x".into()));
+        assert_eq!(ulimit("x"), Err("invalid ulimit argument: x".into()));
+        assert_eq!(ulimit("foo=1"), Err("invalid ulimit type: foo".into()));
         assert_eq!(
-            parse_ulimit("foo=1"),
-            Err("invalid ulimit type: foo".into())
-        );
-        assert_eq!(
-            parse_ulimit("nofile=3:2"),
+            ulimit("nofile=3:2"),
             Err("ulimit soft limit must be less than or equal to hard limit: 3 > 2".into())
         );
         assert_eq!(

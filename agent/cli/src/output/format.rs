@@ -54,21 +54,12 @@ impl Row {
         self.with("ID", shown)
     }
 
-    /// Adds the labels that `.Labels` prints and `.Label "x"` looks up.
-    pub(crate) fn labels(self, labels: &Value) -> Self {
-        let pairs: Vec<String> = labels
-            .sorted_root()
-            .iter()
-            .map(|(k, v)| format!("{k}={}", v.str()))
-            .collect();
-        self.with("Labels", pairs.join(","))
-            .with("\0labels", labels.clone())
-    }
-
     /// Adds the `Labels` column, and the labels that `.Label` looks up in a template.
     pub(crate) fn with_labels(self, labels: &skep_control::model::Labels) -> Self {
         let entry = |(key, value): (&String, &String)| (key.clone(), Value::String(value.clone()));
-        self.labels(&Value::Map(labels.iter().map(entry).collect()))
+        let pairs: Vec<String> = labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
+        self.with("Labels", pairs.join(","))
+            .with("\0labels", Value::Map(labels.iter().map(entry).collect()))
     }
 
     /// Finishes the row with its fields sorted by name, as in Docker's JSON.
@@ -184,12 +175,12 @@ mod tests {
     };
 
     fn rows() -> Vec<Value> {
-        let labels = Value::parse(br#"{"b":"2","a":"1"}"#).unwrap();
+        let labels = [("b".into(), "2".into()), ("a".into(), "1".into())].into();
         vec![
             Row::new()
                 .with("Name", "n")
                 .with("ID", "i")
-                .labels(&labels)
+                .with_labels(&labels)
                 .build(),
         ]
     }

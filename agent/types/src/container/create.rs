@@ -67,7 +67,7 @@ impl Serialize for CreateRequest {
 
 /// Serializes a health check without its unset members.
 #[derive(Clone, Copy, Debug)]
-pub struct HealthConfigRequest<'a>(pub &'a HealthConfig);
+pub(super) struct HealthConfigRequest<'a>(pub(super) &'a HealthConfig);
 
 impl Serialize for HealthConfigRequest<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

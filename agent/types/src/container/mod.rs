@@ -9,8 +9,7 @@ mod stats;
 mod summary;
 
 pub use create::{
-    CreateRequest, CreateResponse, HealthConfigRequest, ImageOptions, MountRequest, UpdateRequest,
-    UpdateResponse,
+    CreateRequest, CreateResponse, ImageOptions, MountRequest, UpdateRequest, UpdateResponse,
 };
 pub use exec::{ExecCreateRequest, ExecInspect, ExecProcess, ExecStartRequest};
 pub use inspect::{

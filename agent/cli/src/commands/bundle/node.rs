@@ -4,26 +4,13 @@ use crate::args::command::Invocation;
 use crate::client::{Query, RequestBody, RequestError};
 use crate::output::exit::{CliResult, Exit};
 use hyper::Method;
-use serde::Deserialize;
 use skep_images::bundle::{Archive, Source};
 use skep_images::{Descriptor, Digest, Error, Reference, Result};
 use skep_types::image::DistributionInspect;
+use skep_types::system::Version;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::AsRawFd as _;
-
-/// The part of the `/version` response that tells skep from dockerd.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct DaemonVersion {
-    platform: DaemonPlatform,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct DaemonPlatform {
-    name: String,
-}
 
 /// Returns the daemon at the socket as an image source. dockerd cannot serve single blobs, so its
 /// copies of `images` are first saved to an unlinked file next to `output`.
@@ -32,13 +19,7 @@ pub(super) fn source<'a>(
     images: &[String],
     output: &str,
 ) -> CliResult<Box<dyn Source + 'a>> {
-    if inv
-        .client
-        .get_as::<DaemonVersion>("/version")?
-        .platform
-        .name
-        == "skep"
-    {
+    if inv.client.get_as::<Version>("/version")?.platform.name == "skep" {
         return Ok(Box::new(NodeSource(inv)));
     }
     let name = format!("the Docker daemon at {}", inv.client.host());

@@ -184,7 +184,10 @@ fn copy_output(
 
 /// Attaches to a container; copying begins at once.
 pub(super) fn attach(client: &Client, id: &str, streams: &StreamOptions) -> CliResult<Attachment> {
-    let connection = client.hijack(&path(id, &streams.query().append_to("/attach")), None)?;
+    let connection = client.hijack(
+        &path(id, &streams.query().append_to("/attach")),
+        RequestBody::Empty,
+    )?;
     Attachment::start(connection, streams)
 }
 

@@ -14,11 +14,11 @@ use rustix::fs::{Mode, OFlags};
 use skep_images::extract::{
     EntryError, ExtractError, Options, Overwrite, Owner, Symlinks, extract,
 };
+use skep_types::container::PathStat;
 
 use super::target::path as container_path;
 use crate::args::command::Invocation;
 use crate::client::{Query, RequestBody, RequestResult};
-use crate::json::Value;
 use crate::opts::files::error_text;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::units;
@@ -29,8 +29,8 @@ L follow-link bool Copy what a link at SRC_PATH points to
 q quiet bool Suppress progress output";
 
 /// Go's `FileMode` bits, as used in the path stat header.
-const GO_MODE_DIR: i64 = 1 << 31;
-const GO_MODE_SYMLINK: i64 = 1 << 27;
+const GO_MODE_DIR: u32 = 1 << 31;
+const GO_MODE_SYMLINK: u32 = 1 << 27;
 
 /// The daemon's metadata for a path in a container.
 struct Stat {
@@ -100,12 +100,11 @@ fn parse_stat(header: &str) -> Option<Stat> {
     let bytes = base64::engine::general_purpose::STANDARD
         .decode(header)
         .ok()?;
-    let stat = Value::parse(&bytes).ok()?;
-    let mode = stat.int("mode");
+    let stat: PathStat = serde_json::from_slice(&bytes).ok()?;
     Some(Stat {
-        is_dir: mode & GO_MODE_DIR != 0,
-        is_link: mode & GO_MODE_SYMLINK != 0,
-        link_target: stat.text("linkTarget").to_owned(),
+        is_dir: stat.mode & GO_MODE_DIR != 0,
+        is_link: stat.mode & GO_MODE_SYMLINK != 0,
+        link_target: stat.link_target,
     })
 }
 

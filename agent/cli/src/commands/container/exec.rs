@@ -1,7 +1,6 @@
 //! `exec`: runs a command in a running container.
 
 use hyper::Method;
-use serde_json::json;
 use skep_control::model::Argv;
 use skep_types::container::{ExecCreateRequest, ExecInspect, ExecStartRequest, IdResponse};
 
@@ -95,7 +94,7 @@ fn run_attached(
     streams: &StreamOptions,
     signals: Signals,
 ) -> CliResult {
-    let connection = client.hijack(&exec_path(id, "/start"), Some(json!(start)))?;
+    let connection = client.hijack(&exec_path(id, "/start"), RequestBody::json(&start)?)?;
     let attached = Attachment::start(connection, streams)?;
     let resize = (streams.tty && term::stdin_is_terminal()).then(|| resize_path("exec", id));
     if let Some(resize) = &resize {

@@ -3,8 +3,8 @@
 use skep_types::container::{ContainerSummary, MountPoint, Port};
 
 use crate::args::command::Invocation;
+use crate::client::Query;
 use crate::client::filters::Filters;
-use crate::client::{self, Query};
 use crate::json::Value;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row, ellipsis, join_host_port, short_id};
@@ -76,7 +76,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         .collect();
     // Validate the template on an empty row first, so unknown fields fail even with no rows.
     LISTING
-        .render(&format, &[row(&Value::Null, true)])
+        .render(&format, &[summary_row(&ContainerSummary::default(), true)])
         .map_err(|e| {
             use crate::output::format::TemplateError::{Execute, Parse};
             match e {
@@ -87,13 +87,8 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     LISTING.print(&format, &rows)
 }
 
-/// Like [`summary_row`], for a summary that is not decoded yet.
-pub(crate) fn row(c: &Value, truncate: bool) -> Value {
-    summary_row(&client::decode(&c.to_json()).unwrap_or_default(), truncate)
-}
-
 /// Returns a container's row for the listing.
-fn summary_row(c: &ContainerSummary, truncate: bool) -> Value {
+pub(crate) fn summary_row(c: &ContainerSummary, truncate: bool) -> Value {
     let created = Timestamp {
         seconds: c.created,
         nanoseconds: 0,
@@ -239,6 +234,7 @@ fn format_port_range((ip, protocol, first, last): (&str, &str, i64, i64)) -> Str
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client;
 
     fn format_ports(json: &str) -> String {
         display_ports(&client::decode::<Vec<Port>>(json).unwrap())

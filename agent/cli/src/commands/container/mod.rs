@@ -14,7 +14,7 @@ mod target;
 
 use crate::args::command::{Arity, Command};
 
-pub(crate) use list::{LISTING, row};
+pub(crate) use list::{LISTING, summary_row};
 pub(crate) use logs::query as logs_query;
 pub(crate) use simple::prune_stopped;
 

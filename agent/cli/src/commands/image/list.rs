@@ -3,8 +3,8 @@
 use skep_types::image::{ImageSummary, NOT_COMPUTED};
 
 use crate::args::command::Invocation;
+use crate::client::Query;
 use crate::client::filters::Filters;
-use crate::client::{self, Query};
 use crate::json::Value;
 use crate::opts::reference::{familiar, split_tag};
 use crate::output::exit::CliResult;
@@ -65,12 +65,6 @@ pub(super) fn run(inv: &Invocation) -> CliResult<usize> {
     Ok(rows.len())
 }
 
-/// Like [`summary_rows`], for a summary that is not decoded yet.
-pub(crate) fn rows(image: &Value, truncate: bool, digests: bool, wants_digest: bool) -> Vec<Value> {
-    let image = client::decode(&image.to_json()).unwrap_or_default();
-    summary_rows(&image, truncate, digests, wants_digest)
-}
-
 /// Returns the familiar form of each name, without the `<none>` placeholders of old API versions.
 fn familiar_names(names: &[String]) -> Vec<String> {
     let names = names.iter().filter(|name| !name.starts_with("<none>"));
@@ -78,7 +72,7 @@ fn familiar_names(names: &[String]) -> Vec<String> {
 }
 
 /// Returns an image's rows, one per name.
-fn summary_rows(
+pub(crate) fn summary_rows(
     image: &ImageSummary,
     truncate: bool,
     digests: bool,

@@ -2,7 +2,7 @@
 
 mod list;
 
-pub(super) use list::{LISTING, rows};
+pub(super) use list::{LISTING, summary_rows};
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,7 +12,6 @@ use super::inspect;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
 use crate::client::{Query, RequestBody, Response, credentials, percent_encode};
-use crate::json::Value;
 use crate::opts::files::{open, write_to};
 use crate::opts::reference::{split_tag, with_default_tag};
 use crate::output::exit::{self, CliResult, Exit};
@@ -21,6 +20,7 @@ use crate::output::time::Timestamp;
 use crate::output::{progress, units};
 use crate::term::prompt;
 use hyper::Method;
+use skep_control::model::ServiceSpec;
 use skep_images::{OciLayout, Platform};
 use skep_types::image::{DeleteItem, HistoryEntry, PruneResponse};
 
@@ -301,17 +301,20 @@ fn prefetch(inv: &Invocation) -> CliResult {
 }
 
 /// Prefetches a service's image to the nodes that can run it. Progress goes to stderr.
-pub(super) fn prefetch_for(inv: &Invocation, spec: &Value) -> CliResult {
+pub(super) fn prefetch_for(inv: &Invocation, spec: &ServiceSpec) -> CliResult {
     let (image, constraints) = image_and_constraints(spec);
     let response = request_prefetch(inv, image, constraints.into_iter())?;
     progress::show_on_stderr(response, inv.flags.bool("quiet"))
 }
 
 /// Returns a service's image and its set of placement constraints.
-pub(super) fn image_and_constraints(spec: &Value) -> (&str, BTreeSet<&str>) {
-    let template = spec.at("TaskTemplate");
-    let constraints = template.strings("Placement.Constraints").into_iter();
-    (template.text("ContainerSpec.Image"), constraints.collect())
+pub(super) fn image_and_constraints(spec: &ServiceSpec) -> (&str, BTreeSet<&str>) {
+    let task = &spec.task_template;
+    let constraints = task.placement.iter().flat_map(|p| &p.constraints);
+    (
+        &task.container_spec.image,
+        constraints.map(String::as_str).collect(),
+    )
 }
 
 fn request_prefetch<'a>(

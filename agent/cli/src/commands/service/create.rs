@@ -3,7 +3,7 @@
 use super::document::SpecDocument;
 use super::spec::{
     apply_scalars, config_references, parse_capabilities, parse_each, parse_mounts, parse_network,
-    parse_ports, parse_ulimits, pin_image, secret_references, to_hosts_line, to_model, uint,
+    parse_ports, pin_image, secret_references, to_hosts_line, uint,
 };
 use super::target::{post_spec, registry_auth};
 use super::{devices, progress, update_lists};
@@ -108,7 +108,7 @@ fn container_spec(inv: &Invocation) -> CliResult<ContainerSpec> {
         labels: pairs::to_map(flags.list("container-label")),
         sysctls: pairs::to_map(flags.list("sysctl")),
         mounts: parse_mounts(flags.list("mount"))?,
-        ulimits: parse_ulimits(flags.list("ulimit"))?,
+        ulimits: parse_each(flags.list("ulimit"), resources::ulimit)?,
         secrets: secret_references(inv, flags.list("secret"))?,
         configs: config_references(inv, flags.list("config"))?,
         dns_config: Some(DnsConfig {
@@ -116,7 +116,7 @@ fn container_spec(inv: &Invocation) -> CliResult<ContainerSpec> {
             search: flags.list("dns-search").to_vec(),
             options: flags.list("dns-option").to_vec(),
         }),
-        healthcheck: to_model(resources::health_config(flags)?)?,
+        healthcheck: resources::health_check(flags)?,
         ..ContainerSpec::default()
     })
 }

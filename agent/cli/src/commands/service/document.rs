@@ -48,7 +48,7 @@ impl SpecDocument {
     }
 }
 
-pub(super) fn to_json(value: &impl serde::Serialize) -> CliResult<Value> {
+fn to_json(value: &impl serde::Serialize) -> CliResult<Value> {
     serde_json::to_value(value)
         .map_err(|e| Exit::failure(format!("failed to serialize a spec: {e}")))
 }

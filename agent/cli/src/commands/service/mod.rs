@@ -13,7 +13,6 @@ mod list;
 mod logs;
 mod pretty;
 mod progress;
-pub(super) mod related;
 mod screen;
 mod spec;
 pub(super) mod target;
@@ -29,6 +28,7 @@ pub(super) use list::{FLAGS as LIST_FLAGS, print};
 pub(super) use progress::{Interrupt, is_terminal, wait};
 use skep_control::model::SCALED_PREFIX;
 use skep_types::service::Service;
+use skep_types::system::Info;
 pub(super) use spec::pin_image;
 use target::path;
 
@@ -129,7 +129,7 @@ fn ps(inv: &Invocation) -> CliResult {
     // `self` in a node filter is this node.
     let nodes: Vec<String> = filters.get("node").to_vec();
     if nodes.iter().any(|n| n == "self") {
-        let info: related::Info = inv.client.get_as("/info")?;
+        let info: Info = inv.client.get_as("/info")?;
         filters.remove("node");
         for node in nodes {
             filters.add(

@@ -1,6 +1,5 @@
 //! `service inspect`, as JSON or with `--pretty`.
 
-use super::related::Network;
 use super::spec::RATIO_SCALE;
 use super::target::path;
 use crate::args::command::Invocation;
@@ -13,6 +12,7 @@ use skep_control::model::{
     ContainerSpec, Driver, FileKind, HealthConfig, Placement, ResourceRequirements, ServiceMode,
     UpdateConfig, WallTime,
 };
+use skep_types::network::Network;
 use skep_types::service::{Port, Service, UpdateStatus};
 
 pub(super) fn run(inv: &Invocation) -> CliResult {

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use skep_types::node::Node;
 use skep_types::service::{Service, UpdateStatus};
 use skep_types::task::Task;
 
-use super::related::Node;
 use super::screen::Screen;
 use super::target::path;
 use crate::args::command::Invocation;

@@ -1,8 +1,7 @@
 //! Code shared by `create` and `update`: applying scalar flags to a spec, parsing list items,
 //! resolving names through the daemon, and pinning the image digest.
 
-use super::document::{SpecDocument, to_json};
-use super::related::{Distribution, Network, SwarmObject};
+use super::document::SpecDocument;
 use crate::args::command::Invocation;
 use crate::args::flags::Flags;
 use crate::client::filters::Filters;
@@ -14,13 +13,15 @@ use crate::opts::service::{
 use crate::opts::{self, pairs, resources};
 use crate::output::exit::{CliResult, Exit};
 use hyper::Method;
-use serde::{Serialize, de::DeserializeOwned};
 use skep_control::model::{
     ConfigReference, ContainerSpec, Driver, FileKind, FileTarget, Mount, NetworkAttachmentConfig,
     Platform, PortConfig, ResourceRequirements, RestartPolicy, SecretReference, ServiceSpec,
-    Ulimit, UpdateConfig,
+    UpdateConfig,
 };
 use skep_control::request::insert_defaults;
+use skep_types::image::DistributionInspect;
+use skep_types::network::Network;
+use skep_types::secret::Secret;
 
 /// [`UpdateConfig::max_failure_ratio`] is in millionths.
 pub(super) const RATIO_SCALE: f64 = 1e6;
@@ -190,17 +191,9 @@ pub(super) fn parse_each<T, E>(
     args.iter().map(|arg| parse(arg)).collect()
 }
 
-/// Converts the result of a parser that the container commands share to the model's type.
-pub(super) fn to_model<T: DeserializeOwned>(parsed: impl Serialize) -> CliResult<T> {
-    skep_types::decode(to_json(&parsed)?).map_err(|e| Exit::failure(e.to_string()))
-}
-
 pub(super) fn parse_mounts(args: &[String]) -> CliResult<Vec<Mount>> {
-    to_model(parse_each(args, opts::mount::parse_mount)?)
-}
-
-pub(super) fn parse_ulimits(args: &[String]) -> CliResult<Vec<Ulimit>> {
-    to_model(parse_each(args, resources::parse_ulimit)?)
+    let requests = parse_each(args, opts::mount::parse_request)?;
+    Ok(requests.into_iter().map(|request| request.mount).collect())
 }
 
 pub(super) fn parse_ports(args: &[String]) -> CliResult<Vec<PortConfig>> {
@@ -228,7 +221,7 @@ pub(super) fn parse_network(inv: &Invocation, arg: &str) -> CliResult<NetworkAtt
     Ok(NetworkAttachmentConfig {
         target: network_id(inv, &attachment.target)?,
         aliases: attachment.aliases,
-        driver_opts: to_model(attachment.options)?,
+        driver_opts: attachment.options,
     })
 }
 
@@ -237,7 +230,7 @@ pub(super) fn network_id(inv: &Invocation, name: &str) -> CliResult<String> {
     let url = Query::new()
         .with("scope", "swarm")
         .append_to(&format!("/networks/{}", percent_encode(name)));
-    Ok(inv.client.get_as::<Network>(&url)?.id)
+    Ok(inv.client.get_as::<Network>(&url)?.id.0)
 }
 
 /// Parses `--secret` arguments and resolves their names to IDs.
@@ -293,7 +286,7 @@ fn resolve_files(
     let url = Query::new()
         .filters(&filters)
         .append_to(&format!("/{noun}s"));
-    let objects: Vec<SwarmObject> = inv.client.get_as(&url)?;
+    let objects: Vec<Secret> = inv.client.get_as(&url)?;
     let mut files: Vec<ResolvedFile> = Vec::new();
     for reference in references {
         let (name, target) = (reference.source, reference.file);
@@ -333,14 +326,13 @@ pub(crate) fn pin_image(
     let response = inv
         .client
         .request_with_auth(auth, Method::GET, &path, RequestBody::Empty);
-    let Ok(distribution) = response.and_then(Response::decode::<Distribution>) else {
+    let Ok(distribution) = response.and_then(Response::decode::<DistributionInspect>) else {
         return Some(format!(
             "image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} independently,\npossibly leading to different nodes running different\nversions of the image.\n"
         ));
     };
-    let digest = distribution.descriptor.digest;
-    if !digest.is_empty() && !image.contains('@') {
-        task.container_spec.image = format!("{image}@{digest}");
+    if let Some(descriptor) = distribution.descriptor.filter(|_| !image.contains('@')) {
+        task.container_spec.image = format!("{image}@{}", descriptor.digest);
     }
     if !distribution.platforms.is_empty() {
         let platforms = distribution.platforms.into_iter().map(|platform| Platform {
@@ -353,5 +345,5 @@ pub(crate) fn pin_image(
         });
         task.placement.get_or_insert_default().platforms = platforms.collect();
     }
-    Some(distribution.warning).filter(|text| !text.is_empty())
+    distribution.warning.filter(|text| !text.is_empty())
 }

@@ -1,9 +1,7 @@
 //! API paths, registry credentials and requests that the service and stack commands share.
 
-use super::document::to_json;
 use crate::args::command::Invocation;
 use crate::client::{RequestBody, RequestResult, credentials, percent_encode};
-use crate::commands::image;
 use crate::output::exit::CliResult;
 use hyper::Method;
 use serde::{Serialize, de::DeserializeOwned};
@@ -34,9 +32,4 @@ pub(crate) fn post_spec<T: DeserializeOwned + Default>(
         .client
         .request_with_auth(auth, Method::POST, path, body)?;
     response.decode()
-}
-
-/// Waits until the nodes that may run the service have its image.
-pub(crate) fn prefetch(inv: &Invocation, spec: &ServiceSpec) -> CliResult {
-    image::prefetch_for(inv, &to_json(spec)?.into())
 }

@@ -2,11 +2,12 @@
 
 use super::document::SpecDocument;
 use super::spec::{any_changed, apply_scalars, pin_image, set, uint};
-use super::target::{path, post_spec, prefetch, registry_auth};
+use super::target::{path, post_spec, registry_auth};
 use super::{devices, progress, update_lists};
 use crate::args::command::Invocation;
 use crate::args::flags::Flags;
 use crate::client::Query;
+use crate::commands::image;
 use crate::opts::service::split_command_line;
 use crate::output::exit::{self, CliResult, Exit};
 use skep_control::model::{ContainerSpec, HealthConfig, ServiceMode, Version};
@@ -71,7 +72,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         warning = pin_image(inv, spec, !flags.bool("no-resolve-image"), auth);
     }
     if flags.bool("prefetch") {
-        prefetch(inv, spec)?;
+        image::prefetch_for(inv, spec)?;
     }
     update.submit(inv, rollback, auth)?;
     if let Some(warning) = warning {

@@ -6,7 +6,7 @@
 
 use super::spec::{
     any_changed, config_references, network_id, parse_capabilities, parse_each, parse_mounts,
-    parse_network, parse_ports, parse_ulimits, secret_references, to_hosts_line,
+    parse_network, parse_ports, secret_references, to_hosts_line,
 };
 use crate::args::command::Invocation;
 use crate::args::flags::Flags;
@@ -129,7 +129,7 @@ fn update_ulimits(flags: &Flags, limits: &mut Vec<Ulimit>) -> CliResult {
     if !is_changed(flags, "ulimit") {
         return Ok(());
     }
-    let added = parse_ulimits(added(flags, "ulimit"))?;
+    let added = parse_each(added(flags, "ulimit"), opts::resources::ulimit)?;
     let to_remove = removed(flags, "ulimit");
     limits.retain(|limit| !to_remove.iter().any(|arg| key_of(arg) == limit.name));
     upsert(limits, added, |limit| &limit.name);

@@ -7,16 +7,17 @@ use super::{FILE_FLAGS, load_from_flags, stack_query, warn_ignored};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
 use crate::client::{Query, percent_encode};
-use crate::commands::service::related::{Network, SwarmObject};
+use crate::commands::image;
 use crate::commands::service::{self, target};
 use crate::opts::files;
 use crate::output::exit::{self, CliResult, Exit};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde::Serialize;
 use serde::de::IgnoredAny;
 use skep_control::compose::{IMAGE_LABEL, NewFile, Specs};
-use skep_control::model::{Driver, FileKind, Labels, NetworkSpec, ServiceSpec, is_prefetched};
+use skep_control::model::{FileKind, NetworkSpec, ServiceSpec, is_prefetched};
+use skep_types::network::Network;
+use skep_types::secret::{self, Secret};
 use skep_types::service::{CreateResponse, Service, UpdateResponse};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -96,7 +97,7 @@ pub(crate) fn deploy_stack(
     let specs = prepared.iter().map(|service| &service.spec);
     let prefetched = distinct_images(specs.filter(|spec| is_prefetched(&spec.labels)));
     for spec in &prefetched {
-        target::prefetch(inv, spec)?;
+        image::prefetch_for(inv, spec)?;
     }
     let refreshed: Vec<Service> = match prefetched.is_empty() {
         true => Vec::new(),
@@ -116,12 +117,9 @@ pub(crate) fn deploy_stack(
 /// Keeps one service for each distinct combination of image and constraints.
 fn distinct_images<'a>(specs: impl Iterator<Item = &'a ServiceSpec>) -> Vec<&'a ServiceSpec> {
     let mut seen = BTreeSet::new();
-    let is_new = |&spec: &&'a ServiceSpec| {
-        let task = &spec.task_template;
-        let constraints = task.placement.iter().flat_map(|p| &p.constraints);
-        seen.insert((&task.container_spec.image, BTreeSet::from_iter(constraints)))
-    };
-    specs.filter(is_new).collect()
+    specs
+        .filter(|&spec| seen.insert(image::image_and_constraints(spec)))
+        .collect()
 }
 
 /// Returns the content of a secret or config.
@@ -186,28 +184,18 @@ fn create_networks(inv: &Invocation, stack: &str, specs: &Specs) -> CliResult {
     Ok(())
 }
 
-/// The request that creates or updates a secret or config.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct FileBody<'a> {
-    /// Base64-encoded.
-    data: String,
-    labels: &'a Labels,
-    name: &'a str,
-    templating: Option<&'a Driver>,
-}
-
 /// Creates a secret or config, or updates an existing one's labels.
 fn upsert_file(inv: &Invocation, file: &NewFile, content: &[u8]) -> CliResult {
     let (noun, name) = (file.kind.noun(), &file.spec.name);
-    let body = FileBody {
-        data: STANDARD.encode(content),
-        labels: &file.spec.labels,
-        name,
-        templating: file.spec.templating.as_ref(),
+    let body = secret::Spec {
+        data: Some(STANDARD.encode(content)),
+        driver: None,
+        labels: file.spec.labels.clone(),
+        name: name.clone(),
+        templating: file.spec.templating.clone(),
     };
     let path = format!("/{noun}s/{}", percent_encode(name));
-    match inv.client.get_as::<SwarmObject>(&path) {
+    match inv.client.get_as::<Secret>(&path) {
         Ok(existing) => {
             let version = existing.version.index.to_string();
             let query = Query::new().with("version", version);
@@ -238,7 +226,7 @@ fn resolve_file_ids(inv: &Invocation, spec: &ServiceSpec, ids: &mut FileIds) -> 
         }
         let mut filters = Filters::default();
         filters.add("name", file.name);
-        let found: Vec<SwarmObject> = inv.client.get_as(
+        let found: Vec<Secret> = inv.client.get_as(
             &Query::new()
                 .filters(&filters)
                 .append_to(&format!("/{noun}s")),

@@ -4,13 +4,14 @@ use super::{check_name, stack_query};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
 use crate::client::{Query, percent_encode};
-use crate::commands::service::related::{Network, SwarmObject};
 use crate::commands::{service, task};
 use crate::json::Value;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row};
 use crate::output::units::natural_key;
 use skep_control::compose::NAMESPACE_LABEL;
+use skep_types::network::Network;
+use skep_types::secret::Secret;
 use skep_types::service::Service;
 use skep_types::task::Task;
 use std::collections::BTreeMap;
@@ -150,14 +151,20 @@ fn remove(inv: &Invocation) -> CliResult {
 /// Returns the name and ID of each of a stack's objects of one kind, sorted by name.
 fn list_objects(inv: &Invocation, stack: &str, noun: &str) -> CliResult<Vec<(String, String)>> {
     let url = stack_query(stack).append_to(&format!("/{noun}s"));
-    let mut objects: Vec<(String, String)> = if noun == "network" {
-        let networks = inv.client.get_as::<Vec<Network>>(&url)?.into_iter();
-        networks.map(|network| (network.name, network.id)).collect()
-    } else {
-        let objects = inv.client.get_as::<Vec<SwarmObject>>(&url)?.into_iter();
-        objects
-            .map(|object| (object.spec.name, object.id))
-            .collect()
+    let client = &inv.client;
+    let mut objects: Vec<(String, String)> = match noun {
+        "network" => {
+            let networks = client.get_as::<Vec<Network>>(&url)?.into_iter();
+            networks.map(|n| (n.name, n.id.0)).collect()
+        }
+        "service" => {
+            let services = client.get_as::<Vec<Service>>(&url)?.into_iter();
+            services.map(|s| (s.spec.name, s.id)).collect()
+        }
+        _ => {
+            let files = client.get_as::<Vec<Secret>>(&url)?.into_iter();
+            files.map(|f| (f.spec.name, f.id)).collect()
+        }
     };
     objects.sort_by_cached_key(|(name, _)| natural_key(name));
     Ok(objects)

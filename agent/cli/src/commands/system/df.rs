@@ -7,28 +7,10 @@ use crate::json::Value;
 use crate::output::exit::{self, CliResult};
 use crate::output::format::{Listing, Row};
 use crate::output::units;
-use serde::Deserialize;
+use skep_types::container::ContainerSummary;
+use skep_types::image::{ImageSummary, NOT_COMPUTED};
 use skep_types::system::{BuildCacheRecord, DiskUsage};
 use skep_types::volume::Volume;
-
-type Usage = DiskUsage<ImageUsage, ContainerUsage>;
-
-/// The members of an image summary that the totals need. A size of -1 is unknown.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ImageUsage {
-    containers: i64,
-    size: i64,
-    shared_size: i64,
-}
-
-/// The members of a container summary that the totals need.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ContainerUsage {
-    state: String,
-    size_rw: i64,
-}
 
 const SUMMARY: Listing = Listing {
     row_type: "formatter.diskUsageImagesContext",
@@ -44,7 +26,7 @@ const SUMMARY: Listing = Listing {
 };
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
-    let usage = Document::<Usage>::get(&inv.client, "/system/df")?;
+    let usage = Document::<DiskUsage>::get(&inv.client, "/system/df")?;
     let format = inv.flags.str("format");
     if inv.flags.bool("verbose") {
         if format == "json" || format.starts_with("{{") {
@@ -52,7 +34,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
             let scope = crate::output::template::Scope::document();
             return exit::print_line(&template.execute(&usage.raw, scope)?);
         }
-        return print_verbose(usage);
+        return print_verbose(usage.typed);
     }
     let usage = usage.typed;
     let layers_size = usage.layers_size.unwrap_or(0) as f64;
@@ -86,10 +68,10 @@ fn size_with_percent(part: f64, total: f64) -> String {
     }
 }
 
-fn images_row(images: &[ImageUsage], size: f64) -> Value {
+fn images_row(images: &[ImageSummary], size: f64) -> Value {
     let used: f64 = images
         .iter()
-        .filter(|i| i.containers != 0 && i.size != -1 && i.shared_size != -1)
+        .filter(|i| i.containers != 0 && i.size != NOT_COMPUTED && i.shared_size != NOT_COMPUTED)
         .map(|i| i.size as f64 - i.shared_size as f64)
         .sum();
     let active = images.iter().filter(|i| i.containers > 0).count();
@@ -102,9 +84,9 @@ fn images_row(images: &[ImageUsage], size: f64) -> Value {
     )
 }
 
-fn containers_row(containers: &[ContainerUsage]) -> Value {
+fn containers_row(containers: &[ContainerSummary]) -> Value {
     let is_active =
-        |c: &&ContainerUsage| matches!(c.state.as_str(), "running" | "paused" | "restarting");
+        |c: &&ContainerSummary| matches!(c.state.as_str(), "running" | "paused" | "restarting");
     let size: f64 = containers.iter().map(|c| c.size_rw as f64).sum();
     let idle: f64 = containers
         .iter()
@@ -156,22 +138,27 @@ const IMAGES_FORMAT: &str = "table {{.Repository}}\\t{{.Tag}}\\t{{.ID}}\\t{{.Cre
 const CONTAINERS_FORMAT: &str = "table {{.ID}}\\t{{.Image}}\\t{{.Command}}\\t{{.LocalVolumes}}\\t{{.Size}}\\t{{.RunningFor}}\\t{{.Status}}\\t{{.Names}}";
 const VOLUMES_FORMAT: &str = "table {{.Name}}\\t{{.Links}}\\t{{.Size}}";
 
-fn print_verbose(Document { typed: usage, raw }: Document<Usage>) -> CliResult {
+fn print_verbose(usage: DiskUsage) -> CliResult {
     // One row per image, under its first name.
-    let rows: Vec<Value> = raw
-        .list("Images")
+    let rows: Vec<Value> = usage
+        .images
         .iter()
-        .filter_map(|i| image::rows(i, true, false, false).into_iter().next())
+        .flatten()
+        .filter_map(|i| {
+            image::summary_rows(i, true, false, false)
+                .into_iter()
+                .next()
+        })
         .collect();
     exit::print("Images space usage:\n\n")?;
     exit::print(&image::LISTING.render(IMAGES_FORMAT, &rows)?)?;
-    let rows: Vec<Value> = raw
-        .list("Containers")
+    let rows: Vec<Value> = usage
+        .containers
         .iter()
-        .zip(usage.containers.unwrap_or_default())
-        .map(|(c, usage)| {
-            let mut row = container::row(c, true);
-            row.set("Size", units::short_size(usage.size_rw as f64));
+        .flatten()
+        .map(|c| {
+            let mut row = container::summary_row(c, true);
+            row.set("Size", units::short_size(c.size_rw as f64));
             row
         })
         .collect();
