@@ -6,7 +6,6 @@
 
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
-use skep_control::model::Labels;
 
 /// For `skip_serializing_if`: Go's `omitempty`.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -20,13 +19,6 @@ where
     S: Serializer,
 {
     (!is_default(value)).then_some(value).serialize(serializer)
-}
-
-/// Returns the entries whose value is not empty.
-pub(crate) fn non_empty_entries(map: &Labels) -> Labels {
-    let mut map = map.clone();
-    map.retain(|_, value| !value.is_empty());
-    map
 }
 
 /// For `serialize_with`: sorts the members of a type from another crate by name.

@@ -1,7 +1,7 @@
 //! Bodies of the `/networks` routes. The body of `POST /networks/create` is
 //! [`skep_control::model::NetworkSpec`].
 
-use crate::go_json::{is_default, non_empty_entries, null_if_empty};
+use crate::go_json::{is_default, null_if_empty};
 use serde::{Deserialize, Serialize};
 use skep_control::model::{
     self, ContainerId, EndpointSettings, Labels, NetworkConfigReference, NetworkId, WallTime,
@@ -70,7 +70,7 @@ pub struct IpamConfig {
 impl From<&model::IpamConfig> for IpamConfig {
     fn from(config: &model::IpamConfig) -> Self {
         Self {
-            auxiliary_addresses: non_empty_entries(&config.aux_addresses),
+            auxiliary_addresses: config.aux_addresses.clone(),
             gateway: config.gateway.clone(),
             ip_range: config.ip_range.clone(),
             subnet: config.subnet.clone(),
@@ -166,4 +166,17 @@ pub struct DisconnectRequest {
 pub struct PruneResponse {
     #[serde(serialize_with = "null_if_empty")]
     pub networks_deleted: Vec<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_auxiliary_address_without_a_value_is_reported() {
+        let mut config = model::IpamConfig::default();
+        config.aux_addresses.insert("a".into(), String::new());
+        let reported = IpamConfig::from(&config);
+        assert_eq!(reported.auxiliary_addresses, config.aux_addresses);
+    }
 }

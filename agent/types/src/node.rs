@@ -1,6 +1,6 @@
 //! Bodies of the `/nodes` and `/skep/v1/nodes` routes.
 
-use crate::go_json::{is_default, non_empty_entries};
+use crate::go_json::is_default;
 use serde::{Deserialize, Serialize};
 use skep_control::model::{self, Availability, Labels, NodeId, NodeRole, Version, WallTime};
 use std::net::IpAddr;
@@ -112,7 +112,7 @@ impl From<&model::NodeDescription> for Description {
         Self {
             engine: Engine {
                 engine_version: engine.engine_version.clone(),
-                labels: non_empty_entries(&engine.labels),
+                labels: engine.labels.clone(),
                 plugins: plugins.collect(),
             },
             hostname: hostname.clone(),
@@ -308,4 +308,17 @@ pub struct TaskCounts {
     pub count: usize,
     /// Tasks that accept traffic.
     pub serving: usize,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_engine_label_without_a_value_is_reported() {
+        let mut description = model::NodeDescription::default();
+        description.engine.labels.insert("a".into(), String::new());
+        let reported = Description::from(&description);
+        assert_eq!(reported.engine.labels, description.engine.labels);
+    }
 }

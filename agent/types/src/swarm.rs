@@ -1,7 +1,7 @@
 //! Bodies of the `/swarm` routes. The body of `POST /swarm/init` is
 //! [`skep_control::request::SwarmInit`].
 
-use crate::go_json::{is_default, non_empty_entries};
+use crate::go_json::is_default;
 use crate::node::TlsInfo;
 use serde::{Deserialize, Serialize};
 use skep_control::model::{
@@ -79,7 +79,7 @@ impl From<&model::ClusterSpec> for Spec {
             task_defaults: TaskDefaults {
                 log_driver: log_driver.map(|driver| LogDriver {
                     name: driver.name.clone(),
-                    options: non_empty_entries(&driver.options),
+                    options: driver.options.clone(),
                 }),
             },
         }
@@ -121,7 +121,7 @@ impl From<&model::ExternalCa> for ExternalCa {
     fn from(ca: &model::ExternalCa) -> Self {
         Self {
             ca_cert: ca.ca_cert.clone(),
-            options: non_empty_entries(&ca.options),
+            options: ca.options.clone(),
             protocol: ca.protocol.clone(),
             url: ca.url.clone(),
         }
@@ -176,4 +176,26 @@ pub struct JoinRequest {
 pub struct UnlockKey {
     /// Empty if autolock is off.
     pub unlock_key: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_without_a_value_are_reported() {
+        let options = Labels::from([("a".into(), String::new())]);
+        let mut spec = model::ClusterSpec::default();
+        spec.task_defaults
+            .log_driver
+            .get_or_insert_default()
+            .options = options.clone();
+        spec.ca_config.external_cas.push(model::ExternalCa {
+            options: options.clone(),
+            ..Default::default()
+        });
+        let spec = Spec::from(&spec);
+        assert_eq!(spec.task_defaults.log_driver.unwrap().options, options);
+        assert_eq!(spec.ca_config.external_cas[0].options, options);
+    }
 }

@@ -103,13 +103,6 @@ fn reported_host_config(mut host: HostConfig) -> HostConfig {
             binding.host_ip.clear();
         }
     }
-    // As in service specs, labels and driver options without a value are omitted.
-    for volume in host.mounts.iter_mut().flat_map(|m| &mut m.volume_options) {
-        volume.labels.retain(|_, value| !value.is_empty());
-        if let Some(driver) = &mut volume.driver_config {
-            driver.options.retain(|_, value| !value.is_empty());
-        }
-    }
     host
 }
 
@@ -263,5 +256,14 @@ mod tests {
             settings["Ports"],
             json!({"80/tcp": null, "81/tcp": [{"HostIp": "0.0.0.0", "HostPort": "81"}]})
         );
+    }
+
+    #[test]
+    fn volume_labels_and_options_without_a_value_are_reported() {
+        let options = json!({"Labels": {"a": ""}, "DriverConfig": {"Options": {"b": ""}}});
+        let mut c = container();
+        c.create.host.mounts[0].volume_options = skep_types::decode(options.clone()).unwrap();
+        let mounts = &container_json(&c)["HostConfig"]["Mounts"];
+        assert_eq!(mounts[0]["VolumeOptions"], options);
     }
 }

@@ -35,13 +35,17 @@ const MAP_FIELDS: &[&str] = &[
     "Annotations",
 ];
 
-/// Recursively removes empty members, as Go's `omitempty` does in specs.
+/// Recursively removes empty members, as Go's `omitempty` does in specs. The entries of a map
+/// are data, not members, so they are all kept.
 pub(crate) fn without_empty(value: Value) -> Value {
     match value {
         Value::Object(members) => Value::Object(
             members
                 .into_iter()
-                .map(|(name, member)| (name, without_empty(member)))
+                .map(|(name, member)| match is_map(&name, &member) {
+                    true => (name, member),
+                    false => (name, without_empty(member)),
+                })
                 .filter(|(name, member)| is_kept(name, member))
                 .collect(),
         ),
@@ -50,9 +54,14 @@ pub(crate) fn without_empty(value: Value) -> Value {
     }
 }
 
+/// The name alone does not tell: `Options` is a list in `DNSConfig`.
+fn is_map(name: &str, member: &Value) -> bool {
+    member.is_object() && MAP_FIELDS.contains(&name)
+}
+
 fn is_kept(name: &str, member: &Value) -> bool {
     match member {
-        Value::Object(members) => !members.is_empty() || !MAP_FIELDS.contains(&name),
+        Value::Object(members) => !members.is_empty() || !is_map(name, member),
         Value::Null => false,
         other => !is_empty(other) || KEPT_WHEN_ZERO.contains(&name),
     }
@@ -91,5 +100,13 @@ mod tests {
                 "EndpointSpec": {},
             })
         );
+    }
+
+    #[test]
+    fn map_entries_with_an_empty_value_are_kept() {
+        for name in MAP_FIELDS {
+            let spec = json!({"Outer": [{*name: {"a": ""}}]});
+            assert_eq!(without_empty(spec.clone()), spec);
+        }
     }
 }

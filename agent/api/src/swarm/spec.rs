@@ -233,4 +233,17 @@ mod tests {
         );
         assert_eq!(value["EndpointSpec"], json!({"Mode": "vip"}));
     }
+
+    #[test]
+    fn a_container_label_without_a_value_is_reported() {
+        let mut spec = spec();
+        spec.task_template
+            .container_spec
+            .labels
+            .insert("a".into(), String::new());
+        let reported = &spec_json(&spec)["TaskTemplate"];
+        assert_eq!(reported["ContainerSpec"]["Labels"], json!({"a": ""}));
+        let task = task_json(&spec.task_template);
+        assert_eq!(task["ContainerSpec"]["Labels"], json!({"a": ""}));
+    }
 }
