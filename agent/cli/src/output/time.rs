@@ -96,7 +96,8 @@ impl Timestamp {
     /// # Errors
     /// Returns Docker's error message if the value is none of these.
     pub(crate) fn api_parameter(text: &str) -> Result<String, String> {
-        if let Ok(ago) = units::parse_duration(text) {
+        // "0" is also a valid duration, but Docker reads it as a timestamp.
+        if let Some(ago) = units::parse_duration(text).ok().filter(|_| text != "0") {
             let now = now();
             let total = i128::from(now.seconds) * 1_000_000_000 + i128::from(now.nanoseconds)
                 - i128::from(ago);
@@ -216,5 +217,13 @@ mod tests {
         assert_eq!(zero.ansi_c(), "Mon Jan  1 00:00:00 0001");
         assert_eq!(zero.format_go_utc(), "0001-01-01 00:00:00 +0000 UTC");
         assert_eq!(Timestamp::parse(&m.local_rfc3339_nanos()), Some(m));
+    }
+
+    #[test]
+    fn zero_is_a_timestamp_unless_it_has_a_unit() {
+        assert_eq!(Timestamp::api_parameter("0").unwrap(), "0");
+        let before = now().seconds as f64;
+        let seconds: f64 = Timestamp::api_parameter("0s").unwrap().parse().unwrap();
+        assert!(seconds >= before);
     }
 }
