@@ -13,7 +13,7 @@ use crate::output::units;
 
 pub(super) const FLAGS: &str = "\
 a all bool Show stopped containers too
-f filter filter Show only these (status=…, name=…, label=…, ancestor=…, …)
+f filter filter Filter the output (status=…, name=…, label=…, ancestor=…, …)
 . format string Format output using a template, table TEMPLATE, or json
 n last int Show the last N created, in any state
 l latest bool Show the last created, in any state

@@ -15,7 +15,7 @@ use crate::output::units;
 pub(super) const FLAGS: &str = "\
 a all bool Show intermediate images too
 . digests bool Show digests
-f filter filter Show only these (dangling=true, label=…, reference=…, before=…, since=…)
+f filter filter Filter the output (dangling=true, label=…, reference=…, before=…, since=…)
 . format string Format output using a template, table TEMPLATE, or json
 . no-trunc bool Do not truncate output
 q quiet bool Only display IDs";
