@@ -3,8 +3,8 @@
 use skep_types::container::{ContainerSummary, MountPoint, Port};
 
 use crate::args::command::Invocation;
+use crate::client::Query;
 use crate::client::filters::Filters;
-use crate::client::{self, Query};
 use crate::json::Value;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row, ellipsis, join_host_port, short_id};
@@ -13,7 +13,7 @@ use crate::output::units;
 
 pub(super) const FLAGS: &str = "\
 a all bool Show stopped containers too
-f filter filter Show only these (status=…, name=…, label=…, ancestor=…, …)
+f filter filter Filter the output (status=…, name=…, label=…, ancestor=…, …)
 . format string Format output using a template, table TEMPLATE, or json
 n last int Show the last N created, in any state
 l latest bool Show the last created, in any state
@@ -76,7 +76,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         .collect();
     // Validate the template on an empty row first, so unknown fields fail even with no rows.
     LISTING
-        .render(&format, &[row(&Value::Null, true)])
+        .render(&format, &[summary_row(&ContainerSummary::default(), true)])
         .map_err(|e| {
             use crate::output::format::TemplateError::{Execute, Parse};
             match e {
@@ -87,13 +87,8 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     LISTING.print(&format, &rows)
 }
 
-/// Like [`summary_row`], for a summary that is not decoded yet.
-pub(crate) fn row(c: &Value, truncate: bool) -> Value {
-    summary_row(&client::decode(&c.to_json()).unwrap_or_default(), truncate)
-}
-
 /// Returns a container's row for the listing.
-fn summary_row(c: &ContainerSummary, truncate: bool) -> Value {
+pub(crate) fn summary_row(c: &ContainerSummary, truncate: bool) -> Value {
     let created = Timestamp {
         seconds: c.created,
         nanoseconds: 0,
@@ -239,6 +234,7 @@ fn format_port_range((ip, protocol, first, last): (&str, &str, i64, i64)) -> Str
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client;
 
     fn format_ports(json: &str) -> String {
         display_ports(&client::decode::<Vec<Port>>(json).unwrap())
