@@ -235,7 +235,7 @@ fn node_with_a_cloned_key_is_reported_and_rejected() {
     assert_eq!(cluster.id_of(1), id);
     // The clone started the tasks recorded on its disk. It must stop them, because the original
     // node runs them.
-    let message = "It stops what it runs";
+    let message = "possibly from a cloned disk, and stops its tasks";
     within(REDISCOVERY_TIMEOUT, "the clone stops its tasks", || {
         cluster[2].log().contains(message).then_some(())
     });

@@ -393,7 +393,7 @@ fn image_for_another_platform_is_reported() {
     let run = node.docker(&["run", "--rm", "busybox", "true"]);
     assert!(run.err.contains("platform (linux/arm64"), "{run}");
     node.skep(&["image", "prefetch", "busybox"])
-        .fails_with("the image is for linux/arm64, and no node");
+        .fails_with("the image is for linux/arm64, but no node");
     node.docker(&["service", "rm", "x"]).ok();
     wait_until_clean(&node);
 }
