@@ -12,7 +12,7 @@ use skep_base::error::{Error, Result};
 use skep_control::model::Labels;
 use skep_images::registry::Registries;
 use skep_types::system::{
-    Component, DiskUsage, IndexInfo, Info, Platform, Plugins, RegistryConfig, ManagerAddress,
+    Component, DiskUsage, IndexInfo, Info, ManagerAddress, Platform, Plugins, RegistryConfig,
     Runtime, SwarmInfo, Version,
 };
 use std::collections::BTreeMap;

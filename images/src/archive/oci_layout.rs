@@ -27,7 +27,9 @@ impl OciLayout {
     pub fn open(dir: &Path) -> Result<Self> {
         let not_layout = |what: &str, e: io::Error| {
             let dir = dir.display();
-            Error::invalid(format!("the directory {dir} is not an OCI layout: {what}: {e}"))
+            Error::invalid(format!(
+                "the directory {dir} is not an OCI layout: {what}: {e}"
+            ))
         };
         let mut text = Vec::new();
         File::open(dir.join(INDEX))

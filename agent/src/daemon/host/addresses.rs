@@ -91,25 +91,34 @@ fn is_link_local(ip: IpAddr) -> bool {
 }
 
 /// Returns the source address of the default route, or else an address on a network without a
-/// gateway, where other nodes may still be. That fallback skips container networks, which are all
-/// that an unplugged node has. Prefers IPv6 if `is_v6` is set, and IPv4 otherwise.
+/// gateway, where other nodes may still be. Prefers IPv6 if `is_v6` is set, and IPv4 otherwise.
 pub(crate) fn default_source(is_v6: bool) -> Option<IpAddr> {
-    let is_other_family = |ip: &IpAddr| ip.is_ipv6() != is_v6;
-    let mut probes = PROBE_ADDRS;
-    probes.sort_by_key(is_other_family);
-    let routed = probes.into_iter().find_map(|ip| source_for((ip, 9).into()));
-    routed.or_else(|| {
-        let all = interface_addrs().into_iter();
-        let usable = all.filter(|(name, ip)| !is_container_interface(name) && !ip.is_loopback());
-        usable.map(|(_, ip)| ip).min_by_key(is_other_family)
-    })
+    let routed = PROBE_ADDRS.map(|ip| source_for((ip, 9).into()));
+    let routed: Vec<IpAddr> = routed.into_iter().flatten().collect();
+    choose_source(&routed, &interface_addrs(), is_v6)
+}
+
+/// Chooses among the default routes' source addresses and all addresses of the host.
+///
+/// Skips container networks, which are all that an unplugged node has. The kernel also picks one of
+/// their IPv6 addresses as the default route's source while the uplink has none.
+fn choose_source(routed: &[IpAddr], all: &[(String, IpAddr)], is_v6: bool) -> Option<IpAddr> {
+    // An agent that itself runs in a network namespace may have a veth as its uplink.
+    let is_uplink = |name: &str, ip| name.starts_with("veth") && routed.contains(ip);
+    let usable = all.iter().filter(|(name, ip)| {
+        !ip.is_loopback() && (!is_container_interface(name) || is_uplink(name, ip))
+    });
+    let usable = usable.map(|(_, ip)| *ip);
+    usable.min_by_key(|ip| (!routed.contains(ip), ip.is_ipv6() != is_v6))
 }
 
 /// Returns whether `interface` is named like a container bridge or veth of Docker or skep.
 fn is_container_interface(interface: &str) -> bool {
-    ["skep", "docker", "br-", "veth"]
-        .iter()
-        .any(|own| interface.starts_with(own))
+    let is_network_id = |id: &str| id.len() == 12;
+    interface.strip_prefix("br-").is_some_and(is_network_id)
+        || ["skep", "docker", "veth"]
+            .iter()
+            .any(|own| interface.starts_with(own))
 }
 
 /// Returns the result of `default_source`, preferring IPv4, or else the loopback address.
@@ -179,8 +188,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_container_bridge_is_never_the_source() {
+        let [bridge, uplink]: [IpAddr; 2] = ["fd64::2", "fd78::3"].map(|ip| ip.parse().unwrap());
+        let all = [("skep0".into(), bridge), ("br-lan".into(), uplink)];
+        assert_eq!(choose_source(&[bridge], &all[..1], true), None);
+        assert_eq!(choose_source(&[bridge], &all, true), Some(uplink));
+    }
+
+    #[test]
     fn recognizes_container_interfaces_by_name() {
-        assert!(["skep0", "docker0", "br-3f2a", "veth12"].map(is_container_interface) == [true; 4]);
+        assert!(
+            ["skep0", "docker0", "br-3f2a0c9d41z7", "veth12"].map(is_container_interface)
+                == [true; 4]
+        );
         assert!(["eth0", "wlan0", "end0", "br0"].map(is_container_interface) == [false; 4]);
     }
 

@@ -13,9 +13,7 @@ fn a_node_contacts_only_its_neighbours_but_knows_all_members() {
     net.with_gossip(0, |gossip, now| gossip.set_own(now, hidden));
     net.run(30_000);
     assert!(net.has_converged());
-    net.nodes
-        .iter_mut()
-        .for_each(|node| node.contacted.clear());
+    net.nodes.iter_mut().for_each(|node| node.contacted.clear());
 
     // Run two full probe rounds, with a record change and a membership change.
     net.with_gossip(17, |gossip, now| gossip.set_own(now, body(4)));
