@@ -2,6 +2,7 @@
 //!
 //! Run these with `tests/run guest`, which builds the disk first.
 
+mod cards;
 mod shutdown;
 mod system;
 

@@ -21,55 +21,91 @@ use std::time::Duration;
 /// on a busy machine.
 pub const GUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
-const MAC: &str = "52:54:00:00:00:01";
-const ADDRESS: &str = "10.77.0.100";
 /// The FAT partition, in the notation of mtools.
 const BOOT_PARTITION: &str = "@@8192S";
 
-/// A guest with its own disk and LAN.
+/// A guest with its own disk.
 pub struct Guest {
     name: ResourceName,
+    /// Its place among the guests of its LAN, from 0.
+    number: u8,
     qemu: Option<Background>,
-    _dhcp: Background,
+    _dhcp: Arc<Background>,
     lan: Arc<Lan>,
 }
 
 impl Guest {
-    /// Boots a fresh copy of the disk and waits for ssh.
+    /// Boots a fresh copy of the disk on a LAN of its own, and waits for ssh.
     ///
     /// # Panics
     /// When the image is missing or the guest does not boot.
     pub fn start() -> Self {
-        let image = artifact("disk.img");
-        let (name, lan) = (cleanup::claim("guest"), Arc::new(Lan::new()));
+        let [mut guest] = Self::without_disks();
         let mut copy = Command::new("cp");
-        copy.arg("--sparse=always").arg(image).arg(name.dir());
+        copy.arg("--sparse=always")
+            .args([Self::image(), guest.disk()]);
         run_with_timeout(GUEST_TIMEOUT, &mut copy).ok();
-        write_ssh_wrapper(&name.dir());
-        let tap = "ip tuntap add tap0 mode tap && ip link set tap0 master br0 up";
-        lan.run(&["sh", "-c", tap]).ok();
-
-        let mut dnsmasq = lan.command(&["dnsmasq", "--no-daemon", "--conf-file=/dev/null"]);
-        dnsmasq.args(["--no-resolv", "--no-hosts", "--interface=br0"]);
-        dnsmasq.arg(format!("--dhcp-range={ADDRESS},static"));
-        dnsmasq.arg(format!("--dhcp-host={MAC},{ADDRESS}"));
-        let leases = name.dir().join("leases");
-        dnsmasq.arg(format!("--dhcp-leasefile={}", leases.display()));
-        let mut guest = Self {
-            name,
-            qemu: None,
-            _dhcp: Background::start(&mut dnsmasq),
-            lan,
-        };
         guest.boot();
         guest
     }
 
+    /// Connects guests to one new LAN. Write each one's [`Self::disk`], then power it on.
+    ///
+    /// # Panics
+    /// When the LAN cannot be set up.
+    pub fn without_disks<const N: usize>() -> [Self; N] {
+        let names: [_; N] = std::array::from_fn(|_| cleanup::claim("guest"));
+        let lan = Arc::new(Lan::new());
+        let mut dnsmasq = lan.command(&["dnsmasq", "--no-daemon", "--conf-file=/dev/null"]);
+        dnsmasq.args(["--no-resolv", "--no-hosts", "--interface=br0"]);
+        dnsmasq.arg(format!("--dhcp-range={},static", address(0)));
+        let leases = names[0].dir().join("leases");
+        dnsmasq.arg(format!("--dhcp-leasefile={}", leases.display()));
+        for (number, name) in (0..).zip(&names) {
+            write_ssh_wrapper(&name.dir(), &address(number));
+            let tap = "ip tuntap add $0 mode tap && ip link set $0 master br0 up";
+            lan.run(&["sh", "-c", tap, &format!("tap{number}")]).ok();
+            dnsmasq.arg(format!("--dhcp-host={},{}", mac(number), address(number)));
+        }
+        let dhcp = Arc::new(Background::start(&mut dnsmasq));
+        let mut count = 0;
+        names.map(|name| {
+            count += 1;
+            Self {
+                name,
+                number: count - 1,
+                qemu: None,
+                _dhcp: Arc::clone(&dhcp),
+                lan: Arc::clone(&lan),
+            }
+        })
+    }
+
+    /// Returns the disk image that `tests/guest/image` built.
+    pub fn image() -> PathBuf {
+        artifact("disk.img")
+    }
+
+    /// Returns the guest's own disk. Its directory is removed with the guest.
+    pub fn disk(&self) -> PathBuf {
+        self.name.dir().join("disk.img")
+    }
+
+    /// Returns the argument of mtools' `-i` for the disk's FAT partition.
+    pub fn boot_partition(&self) -> String {
+        format!("{}{BOOT_PARTITION}", self.disk().display())
+    }
+
+    fn boot(&mut self) {
+        self.power_on();
+        self.wait_for_ssh();
+    }
+
     /// Starts QEMU as the Pi's firmware starts Linux: with the kernel command
     /// line from the FAT partition.
-    fn boot(&mut self) {
-        let disk = self.name.dir().join("disk.img").display().to_string();
-        let partition = format!("{disk}{BOOT_PARTITION}");
+    pub fn power_on(&mut self) {
+        let (disk, partition) = (self.disk().display().to_string(), self.boot_partition());
+        let (number, mac) = (self.number, mac(self.number));
         let cmdline = run(Command::new("mtype").args(["-i", &partition, "::cmdline.txt"]));
         let mut qemu = self.lan.command(&[]);
         qemu.arg(artifact("qemu"))
@@ -85,15 +121,25 @@ impl Guest {
                 "-drive",
                 &format!("file={disk},format=raw,if=virtio,cache=unsafe"),
             ])
-            .args(["-netdev", "tap,id=lan,ifname=tap0,script=no,downscript=no"])
+            .args([
+                "-netdev",
+                &format!("tap,id=lan,ifname=tap{number},script=no,downscript=no"),
+            ])
             .args([
                 "-device",
-                &format!("virtio-net-pci,netdev=lan,mac={MAC},romfile="),
+                &format!("virtio-net-pci,netdev=lan,mac={mac},romfile="),
             ])
             .args(["-device", "virtio-rng-pci"]);
         qemu.arg("-kernel").arg(artifact("vmlinuz"));
         qemu.arg("-initrd").arg(artifact("initrd"));
         self.qemu = Some(Background::start(&mut qemu));
+    }
+
+    /// Waits until the guest accepts ssh.
+    ///
+    /// # Panics
+    /// When it does not, or QEMU exits.
+    pub fn wait_for_ssh(&mut self) {
         within(GUEST_TIMEOUT, "the guest accepts ssh", || {
             assert!(!self.is_off(), "QEMU exited during the boot");
             (self.ssh("true").code == 0).then_some(())
@@ -128,6 +174,14 @@ impl Guest {
     fn restart_by(&mut self, verb: &str) {
         // The connection may close before ssh receives the exit status.
         self.ssh(&format!("sudo systemctl {verb}"));
+        self.follow_reboot();
+    }
+
+    /// Waits for the guest to shut down by itself, boots it again and waits for ssh.
+    ///
+    /// # Panics
+    /// When the guest does not shut down or boot.
+    pub fn follow_reboot(&mut self) {
         within(GUEST_TIMEOUT, "the guest shuts down", || {
             self.is_off().then_some(())
         });
@@ -159,7 +213,8 @@ impl Guest {
     /// Requests `/` from a port of the guest.
     #[track_caller]
     pub fn http_get(&self, port: u16) -> CmdOutput {
-        self.lan.get(&format!("http://{ADDRESS}:{port}/"))
+        let address = address(self.number);
+        self.lan.get(&format!("http://{address}:{port}/"))
     }
 
     /// A command on the LAN for which `ssh guest` logs in to the guest.
@@ -184,6 +239,14 @@ impl Drop for Guest {
     }
 }
 
+fn mac(number: u8) -> String {
+    format!("52:54:00:00:00:{:02x}", 1 + number)
+}
+
+fn address(number: u8) -> String {
+    format!("10.77.0.{}", 100 + number)
+}
+
 fn artifact(name: &str) -> PathBuf {
     let path = target().join("guest").join(name);
     let shown = path.display();
@@ -192,9 +255,9 @@ fn artifact(name: &str) -> PathBuf {
 }
 
 /// Writes an `ssh` into `directory` that ignores the user's own configuration.
-fn write_ssh_wrapper(directory: &Path) {
+fn write_ssh_wrapper(directory: &Path, address: &str) {
     let script = format!(
-        "#!/bin/sh\nexec /usr/bin/ssh -F none -i '{}' -oHostName={ADDRESS} -oUser=pi \
+        "#!/bin/sh\nexec /usr/bin/ssh -F none -i '{}' -oHostName={address} -oUser=pi \
          -oBatchMode=yes -oIdentitiesOnly=yes -oStrictHostKeyChecking=no \
          -oUserKnownHostsFile=/dev/null -oLogLevel=ERROR -oConnectTimeout=120 \
          -oServerAliveInterval=10 \"$@\"\n",

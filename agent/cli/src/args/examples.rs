@@ -18,6 +18,7 @@ skep pull --platform linux/arm64 nginx:1.27
 skep push registry.lan/team/web:2
 skep login -u ann registry.lan
 skep image prefetch web:3
+skep card --from raspios-lite.img.xz --provision fleet/member -o member.img
 skep network create -d overlay --attachable front
 skep volume create -o type=nfs -o o=addr=nas.local -o device=:/export/data data
 skep swarm init --advertise-addr 192.168.1.20

@@ -1,6 +1,7 @@
 //! The list of all CLI commands and command groups.
 
 mod bundle;
+mod card;
 pub(crate) mod completion;
 mod container;
 mod document;
@@ -96,6 +97,7 @@ const TABLES: &[&[Command]] = &[
     container::COMMANDS,
     image::COMMANDS,
     login::COMMANDS,
+    &[card::COMMAND],
     network::COMMANDS,
     volume::COMMANDS,
     system::COMMANDS,

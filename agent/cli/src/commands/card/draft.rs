@@ -1,0 +1,64 @@
+//! An output file that gets its name only when it is complete.
+
+use rustix::fs::{AtFlags, CWD, Mode, OFlags};
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+/// The file has no name while it is written, so that even `kill -9` leaves nothing behind. Where
+/// the file system cannot do that, it has a temporary name, which dropping the draft removes.
+pub(super) struct Draft {
+    pub(super) file: Rc<File>,
+    path: PathBuf,
+    temporary: PathBuf,
+    has_name: bool,
+}
+
+impl Draft {
+    pub(super) fn create(path: &Path, mode: u32) -> io::Result<Self> {
+        let temporary = path.with_added_extension(format!("{}.partial", std::process::id()));
+        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+        let unnamed = rustix::fs::open(parent(path), flags, Mode::from_raw_mode(mode));
+        let has_name = unnamed.is_err();
+        let file = unnamed.map(File::from).or_else(|_| {
+            let mut options = File::options();
+            options.read(true).write(true).create_new(true).mode(mode);
+            options.open(&temporary)
+        })?;
+        Ok(Self {
+            file: Rc::new(file),
+            path: path.to_owned(),
+            temporary,
+            has_name,
+        })
+    }
+
+    /// Makes the file durable under its name, replacing what was there.
+    pub(super) fn publish(mut self) -> io::Result<()> {
+        self.file.sync_all()?;
+        if !self.has_name {
+            let file = format!("/proc/self/fd/{}", self.file.as_raw_fd());
+            rustix::fs::linkat(CWD, file, CWD, &self.temporary, AtFlags::SYMLINK_FOLLOW)?;
+            self.has_name = true;
+        }
+        fs::rename(&self.temporary, &self.path)?;
+        self.has_name = false;
+        skep_base::disk::sync_dir(parent(&self.path))
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        if self.has_name {
+            let _ = fs::remove_file(&self.temporary);
+        }
+    }
+}
+
+fn parent(path: &Path) -> &Path {
+    let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    parent.unwrap_or(Path::new("."))
+}

@@ -1,0 +1,118 @@
+#!/bin/sh
+# Installs skep at a board's first boot. `skep card` wrote this file.
+#
+# It works in two steps, and each can be repeated after a power cut:
+#
+#   first-boot           cmdline.txt starts this. It moves the hook from there to
+#                        skep-card.service, because Raspberry Pi Imager's script
+#                        and Debian both rewrite cmdline.txt during this boot.
+#   first-boot install   skep-card.service starts this, at every boot until it has
+#                        succeeded. It then removes the unit and this directory.
+#
+# A failure is reported in the journal, and in error.txt beside this file.
+# DESTDIR names another root than /.
+set -eu
+
+root=${DESTDIR-}
+card=/boot/firmware/skep-card
+archive=$root$card/release.tar.gz
+unit=$root/etc/systemd/system/skep-card.service
+link=$root/etc/systemd/system/multi-user.target.wants/skep-card.service
+work=$root/var/lib/skep-card
+log=$root/run/skep-card.log
+hook='@HOOK@'
+
+report() {
+    status=$?
+    cat "$log" >&4
+    if [ "$status" -ne 0 ]; then
+        { echo "skep was not installed (exit status $status):" && cat "$log"; } >"$root$card/error.txt"
+        sync
+    fi
+}
+
+add_unit() {
+    cat >"$unit.new" <<END
+[Unit]
+Description=Install skep from the card
+RequiresMountsFor=$card
+# cloud-init sets the host's name and creates the users.
+After=cloud-config.target
+After=kernel-command-line.service
+StartLimitIntervalSec=infinity
+StartLimitBurst=5
+
+[Service]
+Type=exec
+ExecStart=/bin/sh $card/first-boot install
+Restart=on-failure
+RestartSec=30
+END
+    sync
+    mv -f "$unit.new" "$unit"
+    mkdir -p "${link%/*}"
+    ln -sf ../skep-card.service "$link"
+    sync
+}
+
+# Overwrites the hook with spaces. FAT has no atomic rename, and a board does not
+# boot without this file, so its size and its place on the card stay as they are.
+blank_hook() {
+    # One descriptor for reading and writing, in case another program replaces the file.
+    exec 3<"$root/boot/firmware/cmdline.txt"
+    line=$(cat /dev/fd/3)
+    case $line in *" ${hook%% *}"*) ;; *) return 0 ;; esac
+    for word in $hook; do
+        case $line in *" $word"*)
+            line=${line%%" $word"*}$(printf " %${#word}s" '')${line#*" $word"}
+            ;;
+        esac
+    done
+    printf %s "$line" | dd of=/dev/fd/3 bs=4096 iflag=fullblock conv=notrunc,fsync status=none
+}
+
+install_release() {
+    rm -rf "$work"
+    mkdir -p "$work"
+    tar -xzf "$archive" -C "$work" --strip-components=1 --no-same-owner
+    sh "$work/install" --no-start ${root:+--root "$root"}
+    # The group grants root, so only users who have that by sudo join it.
+    if grep -q ^docker: "$root/etc/group"; then
+        for user in $(sed -n 's/^sudo:.*://p' "$root/etc/group" | tr , ' '); do
+            usermod --append --groups docker ${root:+--prefix "$root"} "$user" ||
+                echo "$user did not join the group docker"
+        done
+    fi
+    rm -rf "$work"
+    sync
+    # Its absence records that the installation is on the disk.
+    rm "$archive"
+}
+
+exec 4>&1 >"$log" 2>&1
+trap report EXIT
+
+if [ "${1-}" != install ]; then
+    add_unit
+    blank_hook
+    # If Imager's script runs next, it names the host and the user, and then reboots.
+    grep -qF systemd.unit=kernel-command-line.target "$root/proc/cmdline" ||
+        systemctl start --no-block skep-card.service
+    exit
+fi
+
+if [ -e "$archive" ]; then
+    install_release
+elif [ ! -x "$root/usr/local/bin/skep" ]; then
+    echo "$archive is missing: write the card again"
+    exit 1
+fi
+systemctl daemon-reload
+systemctl restart --no-block skep.service
+blank_hook
+sync
+rm -f "$link" "$unit"
+sync
+rm -rf "$root$card"
+sync
+echo "skep is installed"

@@ -1,0 +1,125 @@
+//! The manifest without which Raspberry Pi Imager 2 offers no user, ssh or Wi-Fi settings for a
+//! local image. Its format is `doc/json-schema/os-list-schema.json` in Imager's source.
+
+use super::arch::Arch;
+use super::system::System;
+use chrono::Datelike;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+use serde::Serialize;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+const EXTENSION: &str = "rpi-imager-manifest";
+const ESCAPED_IN_URL: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'/')
+    .remove(b'.')
+    .remove(b'-')
+    .remove(b'_');
+
+/// How a system takes Imager's settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum InitFormat {
+    None,
+    /// `firstrun.sh`.
+    Systemd,
+    Cloudinit,
+    CloudinitRpi,
+    RpiPreseed,
+}
+
+#[derive(Serialize)]
+struct Manifest<'a> {
+    imager: Imager,
+    os_list: [Os<'a>; 1],
+}
+
+/// Imager's first page cannot be left without choosing a device.
+#[derive(Serialize)]
+struct Imager {
+    devices: [Device; 1],
+}
+
+#[derive(Serialize)]
+struct Device {
+    name: &'static str,
+    description: &'static str,
+    tags: &'static [&'static str],
+    matching_type: &'static str,
+    default: bool,
+}
+
+#[derive(Serialize)]
+struct Os<'a> {
+    name: String,
+    description: String,
+    icon: &'static str,
+    url: String,
+    release_date: String,
+    extract_size: u64,
+    extract_sha256: &'a str,
+    image_download_size: u64,
+    image_download_sha256: &'a str,
+    init_format: InitFormat,
+    devices: &'static [&'static str],
+}
+
+/// Returns where the manifest of `image` goes.
+pub(super) fn manifest_path(image: &Path) -> PathBuf {
+    match image.extension().is_some_and(|ending| ending == "img") {
+        true => image.with_extension(EXTENSION),
+        false => image.with_added_extension(EXTENSION),
+    }
+}
+
+/// Describes an uncompressed image, whose download and extracted content are the same bytes.
+pub(super) fn manifest(
+    image: &Path,
+    size: u64,
+    sha256: &str,
+    system: &System,
+) -> io::Result<Vec<u8>> {
+    let (boards, tags): (_, &[_]) = match system.arch {
+        Arch::Arm64 => (
+            "Raspberry Pi 3, Zero 2 W and later",
+            &["pi3-64bit", "pi4-64bit", "pi5-64bit"],
+        ),
+        Arch::Armhf => (
+            "Raspberry Pi 2, Zero 2 W and later",
+            &["pi2-32bit", "pi3-32bit", "pi4-32bit", "pi5-32bit"],
+        ),
+        Arch::Amd64 => ("x86-64 machine", &["amd64"]),
+    };
+    let path = std::path::absolute(image)?;
+    let url = percent_encode(path.as_os_str().as_bytes(), ESCAPED_IN_URL);
+    let today = super::now();
+    let (year, month, day) = (today.year(), today.month(), today.day());
+    let manifest = Manifest {
+        imager: Imager {
+            devices: [Device {
+                name: boards,
+                description: "The boards that this image is for",
+                tags,
+                matching_type: "inclusive",
+                default: true,
+            }],
+        },
+        os_list: [Os {
+            name: path.file_name().unwrap_or_default().display().to_string(),
+            description: format!("Installs skep ({}) at its first boot", system.arch),
+            icon: "",
+            url: format!("file://{url}"),
+            release_date: format!("{year:04}-{month:02}-{day:02}"),
+            extract_size: size,
+            extract_sha256: sha256,
+            image_download_size: size,
+            image_download_sha256: sha256,
+            init_format: system.init_format,
+            devices: tags,
+        }],
+    };
+    let mut json = serde_json::to_vec_pretty(&manifest)?;
+    json.push(b'\n');
+    Ok(json)
+}

@@ -1,0 +1,145 @@
+//! Chooses the release archive that a card installs, or makes one from this program.
+
+use super::WithPath;
+use super::arch::{Arch, ELF_HEAD_BYTES};
+use crate::output::exit::{CliResult, Exit};
+use flate2::Compression;
+use flate2::read::MultiGzDecoder;
+use flate2::write::GzEncoder;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+/// Limit for an archive, packed or unpacked, and for a binary. A debug build fits.
+const BYTES_MAX: u64 = 1 << 30;
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+macro_rules! from_cross {
+    ($directory:literal, $source:literal, $name:literal) => {
+        (
+            concat!($directory, $name),
+            include_bytes!(concat!("../../../../../cross/", $source, $name)),
+        )
+    };
+}
+
+/// What a release archive has besides the binary, the man pages and the completions.
+const SUPPORT_FILES: &[(&str, &[u8])] = &[
+    from_cross!("", "packaging/", "install"),
+    from_cross!("", "packaging/", "common.sh"),
+    from_cross!("lib/systemd/system/", "", "skep.service"),
+    from_cross!("lib/systemd/system/", "", "skep-containers.service"),
+    from_cross!("lib/systemd/system/", "", "skep-stick@.service"),
+    from_cross!("lib/udev/rules.d/", "", "90-skep-stick.rules"),
+];
+
+/// A checked release archive.
+pub(super) struct Release {
+    /// The archive's file, or the binary that it was made from.
+    pub(super) source: PathBuf,
+    pub(super) archive: Vec<u8>,
+    arch: Arch,
+}
+
+impl Release {
+    pub(super) fn open(path: &Path) -> CliResult<Self> {
+        let archive = read(path)?;
+        let arch = check_archive(&archive).map_err(|e| {
+            format!("this is not an intact release archive (skep_VERSION_ARCH.tar.gz): {e}")
+        });
+        Ok(Self {
+            source: path.to_owned(),
+            arch: arch.with_path(path)?,
+            archive,
+        })
+    }
+
+    /// Takes this version's archive for `arch` from the first of `dirs` that has it, or else packs
+    /// `binary`.
+    pub(super) fn find(arch: Arch, dirs: &[PathBuf], binary: &Path) -> CliResult<Self> {
+        let top = format!("skep_{VERSION}_{arch}");
+        let name = format!("{top}.tar.gz");
+        let mut paths = dirs.iter().map(|dir| dir.join(&name));
+        if let Some(path) = paths.find(|path| path.exists()) {
+            return Self::open(&path);
+        }
+        let program = read(binary)?;
+        if Arch::of_elf(&program) != Some(arch) {
+            return Err(Exit::failure(format!(
+                "the image's programs are for {arch}, and this skep is not: put {name} into the \
+                 current directory, or name it with --release"
+            )));
+        }
+        Ok(Self {
+            source: binary.to_owned(),
+            archive: pack(&top, &program)?,
+            arch,
+        })
+    }
+
+    pub(super) fn check_arch(&self, arch: Arch) -> CliResult {
+        if self.arch == arch {
+            return Ok(());
+        }
+        Err(format!(
+            "its skep is for {}, but the image's programs are for {arch}: use the {arch} archive",
+            self.arch
+        ))
+        .with_path(&self.source)
+    }
+}
+
+fn read(path: &Path) -> CliResult<Vec<u8>> {
+    let file = File::open(path).with_path(path)?;
+    let metadata = file.metadata().with_path(path)?;
+    if !metadata.is_file() || metadata.len() > BYTES_MAX {
+        return Err(Exit::failure("this is not a release of skep")).with_path(path);
+    }
+    let mut bytes = Vec::new();
+    let read = file.take(BYTES_MAX).read_to_end(&mut bytes);
+    read.with_path(path)?;
+    Ok(bytes)
+}
+
+/// Reads all of an archive, as the board will. Returns its binary's architecture.
+fn check_archive(archive: &[u8]) -> io::Result<Arch> {
+    let mut tar = tar::Archive::new(MultiGzDecoder::new(archive).take(BYTES_MAX));
+    let (mut head, mut has_installer) = (Vec::new(), false);
+    for entry in tar.entries()? {
+        let entry = entry?;
+        let path = entry.path_bytes();
+        // The board strips the first component.
+        match path.splitn(2, |byte| *byte == b'/').nth(1) {
+            Some(b"install") => has_installer = true,
+            Some(b"bin/skep") => {
+                head.clear();
+                entry.take(ELF_HEAD_BYTES).read_to_end(&mut head)?;
+            }
+            _ => {}
+        }
+    }
+    // gzip's checksum follows the end of the tar.
+    io::copy(&mut tar.into_inner(), &mut io::sink())?;
+    if !has_installer {
+        return Err(io::Error::other("it has no install script"));
+    }
+    Arch::of_elf(&head)
+        .ok_or_else(|| io::Error::other("it has no bin/skep for arm64, armhf or amd64"))
+}
+
+fn pack(top: &str, program: &[u8]) -> io::Result<Vec<u8>> {
+    let mut tar = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
+    let support = SUPPORT_FILES
+        .iter()
+        .map(|(name, data)| (*name, *data, 0o644));
+    for (name, data, mode) in support.chain([("bin/skep", program, 0o755)]) {
+        let mut header = tar::Header::new_ustar();
+        header.set_size(data.len() as u64);
+        header.set_mode(mode);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_mtime(0);
+        tar.append_data(&mut header, format!("{top}/{name}"), data)?;
+    }
+    tar.into_inner()?.finish()
+}
