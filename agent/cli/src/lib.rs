@@ -13,7 +13,10 @@ mod client;
 mod commands;
 mod opts;
 mod output;
+mod swarm_query;
 mod term;
+
+pub use swarm_query::{SwarmSummary, query_swarm};
 
 use std::ffi::OsString;
 use std::process::ExitCode;

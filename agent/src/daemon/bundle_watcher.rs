@@ -1,5 +1,5 @@
 //! Watches the bundle directory, for example on a USB stick, and deploys each bundle once by
-//! running skep's own client.
+//! running skep's own client. `usb_stick` shares the client and the result files.
 //!
 //! Invariants:
 //! - A file is not deployed until it has stopped changing.
@@ -13,6 +13,7 @@
 use super::backend::Node;
 use super::flags::Flags;
 use rustix::fs::{Access, access};
+use serde::{Deserialize, Serialize};
 use skep_backend::{Backend as _, Event, EventKind, Leadership};
 use skep_control::format::units::natural_key;
 use skep_control::model::{ClusterId, Labels};
@@ -53,8 +54,8 @@ type FileVersion = (u64, Option<SystemTime>);
 struct ScanState(BTreeMap<PathBuf, (FileVersion, bool)>);
 
 /// A bundle file found by a scan.
-struct BundleFile {
-    path: PathBuf,
+pub(super) struct BundleFile {
+    pub(super) path: PathBuf,
     version: FileVersion,
 }
 
@@ -98,15 +99,17 @@ pub(super) fn watch(flags: &Flags, node: &Node) {
     let Some(dir) = flags.bundle_dir.clone() else {
         return;
     };
-    let hosts = flags.api_hosts();
-    let Some(host) = hosts.into_iter().find(|host| host.starts_with("unix://")) else {
+    let Some(client) = Client::new(flags) else {
         log::error!("--bundle-dir needs an API at a unix:// address: add one with --host");
         return;
     };
-    let client = Client {
-        host,
-        passphrase_file: flags.bundle_passphrase_file.clone(),
-    };
+    if !dir.is_dir() {
+        log::warn!(
+            "--bundle-dir {} is not a directory: skep waits for it, but mounts nothing there; \
+             for USB sticks, see --usb-bundles",
+            dir.display()
+        );
+    }
     let fallback_dir = flags.data_dir.join(FALLBACK_DIR);
     skep_base::threads::spawn(poll(dir, fallback_dir, client, node.clone())).detach();
 }
@@ -138,7 +141,7 @@ async fn poll(dir: PathBuf, fallback_dir: PathBuf, client: Client, node: Node) {
             let has_result = |bundle: &Path| match recorded.has_result(bundle) {
                 true => Some(true),
                 false => match recorded.marker(bundle, &recorded.heading(bundle)) {
-                    Some(marker) => querier.has_marker(&marker),
+                    Some(marker) => querier.has_marker(&marker).ok(),
                     None => Some(false),
                 },
             };
@@ -167,7 +170,7 @@ async fn poll(dir: PathBuf, fallback_dir: PathBuf, client: Client, node: Node) {
 
 /// Lists the bundles in `dir` in natural name order, so that a stack's older bundles come first.
 /// Returns an empty list if the directory does not exist.
-fn list_bundles(dir: &Path) -> Vec<BundleFile> {
+pub(super) fn list_bundles(dir: &Path) -> Vec<BundleFile> {
     let Ok(entries) = fs::read_dir(dir) else {
         return Vec::new();
     };
@@ -193,36 +196,52 @@ fn list_bundles(dir: &Path) -> Vec<BundleFile> {
 }
 
 /// Settings for running skep's client as a subprocess.
-#[derive(Clone)]
-struct Client {
-    host: String,
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Client {
+    pub(super) host: String,
     passphrase_file: Option<PathBuf>,
 }
 
 impl Client {
+    /// Returns `None` if the agent serves no Unix socket.
+    pub(super) fn new(flags: &Flags) -> Option<Self> {
+        let mut hosts = flags.api_hosts().into_iter();
+        Some(Self {
+            host: hosts.find(|host| host.starts_with("unix://"))?,
+            passphrase_file: flags.bundle_passphrase_file.clone(),
+        })
+    }
+
     /// Runs `bundle deploy`. Returns its output, or its error text.
     fn deploy(&self, bundle: &Path) -> Result<String, String> {
+        self.deploy_signed(bundle, &[])
+    }
+
+    /// Like `deploy`. If there are `keys`, the client reads only a bundle that one of them signed.
+    pub(super) fn deploy_signed(&self, bundle: &Path, keys: &[String]) -> Result<String, String> {
         log::info!("deploying the bundle {}", bundle.display());
         let mut args = vec![OsStr::new("bundle"), OsStr::new("deploy")];
         if let Some(file) = &self.passphrase_file {
             args.extend([OsStr::new("--passphrase-file"), file.as_os_str()]);
         }
+        for key in keys {
+            args.extend(["--key", key].map(OsStr::new));
+        }
         args.push(bundle.as_os_str());
         self.run(&args, "")
     }
 
-    /// Returns whether the swarm has a config for the deployment marker `marker`, or `None` if the query fails. A failure
+    /// Returns whether the swarm has a config for the deployment marker `marker`. A failed query
     /// must not cause a long superseded stack to be redeployed.
-    fn has_marker(&self, marker: &str) -> Option<bool> {
+    pub(super) fn has_marker(&self, marker: &str) -> Result<bool, String> {
         let filter = format!("name={}", marker_name(marker));
         let args = ["config", "ls", "--quiet", "--filter", &filter].map(OsStr::new);
-        let found = self.run(&args, "").ok()?;
-        Some(!found.trim().is_empty())
+        Ok(!self.run(&args, "")?.trim().is_empty())
     }
 
     /// Stores `marker` permanently as a swarm config. A marker is one line, because many may
     /// accumulate.
-    fn create_marker(&self, marker: &str) {
+    pub(super) fn create_marker(&self, marker: &str) {
         let name = marker_name(marker);
         let args = ["config", "create", &name, "-"].map(OsStr::new);
         if let Err(error) = self.run(&args, marker) {
@@ -274,18 +293,8 @@ impl ResultFiles {
         })
     }
 
-    /// Returns the heading line for a result file: the bundle's digest and the cluster ID.
     fn heading(&self, bundle: &Path) -> String {
-        let digest = Bundle::open(bundle, &[]).and_then(|bundle| bundle.digest());
-        let id = match digest {
-            Ok(digest) => digest.to_string(),
-            // Identify an unreadable bundle by its size: a truncated one may be completed later.
-            Err(_) => {
-                let size = fs::metadata(bundle).map_or(0, |id| id.len());
-                format!("{size} bytes")
-            }
-        };
-        format!("{id}{IN_SWARM}{}", self.swarm)
+        heading_for(bundle, &self.swarm)
     }
 
     fn record(&self, bundle: &Path, heading: &str, outcome: &Result<String, String>) {
@@ -312,9 +321,7 @@ impl ResultFiles {
         if access(bundle.parent()?, Access::WRITE_OK).is_ok() {
             return None;
         }
-        // The same content under another file name is a different stack.
-        let name = bundle.file_name()?.to_string_lossy();
-        Some(format!("{name} {heading}"))
+        Some(marker_for(bundle, heading))
     }
 
     /// Returns the base paths for result files: the bundle's path, and its name in the fallback
@@ -325,6 +332,33 @@ impl ResultFiles {
             .join(bundle.file_name().unwrap_or_default());
         [bundle.to_owned(), fallback_dir]
     }
+}
+
+/// Returns the heading line for a result file: the bundle's digest and the cluster ID.
+pub(super) fn heading_for(bundle: &Path, swarm: &ClusterId) -> String {
+    let digest = Bundle::open(bundle, &[]).and_then(|bundle| bundle.digest());
+    let id = match digest {
+        Ok(digest) => digest.to_string(),
+        // Identify an unreadable bundle by its size: a truncated one may be completed later.
+        Err(_) => {
+            let size = fs::metadata(bundle).map_or(0, |id| id.len());
+            format!("{size} bytes")
+        }
+    };
+    format!("{id}{IN_SWARM}{swarm}")
+}
+
+/// Returns the line that records a bundle's deployment in the swarm.
+pub(super) fn marker_for(bundle: &Path, heading: &str) -> String {
+    // The same content under another file name is a different stack.
+    let name = bundle.file_name().unwrap_or_default().to_string_lossy();
+    format!("{name} {heading}")
+}
+
+/// Returns whether a `.done` file beside the bundle has this heading.
+pub(super) fn has_done_file(bundle: &Path, heading: &str) -> bool {
+    let done = with_suffix(bundle, DONE);
+    result_files(bundle).contains(&done) && read_headings(&done).iter().any(|line| line == heading)
 }
 
 /// Returns the name of the config that stores `marker`.
@@ -345,7 +379,7 @@ fn result_files(base: &Path) -> Vec<PathBuf> {
 
 /// Writes a result file that replaces any previous one. Keeps the old headings for which `retain`
 /// returns true.
-fn write_result(
+pub(super) fn write_result(
     base: &Path,
     heading: &str,
     outcome: &Result<String, String>,
@@ -366,7 +400,9 @@ fn write_result(
         Err(text) => (FAILED, text),
     };
     let text = format!("{}\n\n{text}", all.join("\n"));
-    fs::File::create_new(with_suffix(base, extension))?.write_all(text.as_bytes())
+    let mut file = fs::File::create_new(with_suffix(base, extension))?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()
 }
 
 /// Reads the leading lines of a result file, one per bundle and swarm that it applies to.

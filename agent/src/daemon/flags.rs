@@ -1,7 +1,8 @@
 //! The agent's command-line flags. Users' systemd units and scripts depend on them, so
 //! names and defaults must not change.
 
-use clap::Parser;
+use clap::{Parser, ValueEnum};
+use serde::{Deserialize, Serialize};
 use skep_base::tls::PemFiles;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -74,6 +75,17 @@ pub(crate) struct Flags {
     /// Deploy every bundle (NAME.skep) that appears here, once
     #[arg(long, value_name = "DIR")]
     pub(crate) bundle_dir: Option<PathBuf>,
+    /// Deploy the bundles on USB sticks: auto (if the swarm has a bundle key), on or off
+    #[arg(
+        long,
+        value_name = "WHEN",
+        default_value = "auto",
+        hide_possible_values = true
+    )]
+    pub(crate) usb_bundles: UsbBundles,
+    /// Only deploy this partition's bundles through the agent of --run-dir, and exit; for udev
+    #[arg(long, value_name = "DEVICE")]
+    pub(crate) deploy_stick: Option<PathBuf>,
     /// Decrypt the secrets of those bundles with the passphrase in this file
     #[arg(long, value_name = "FILE")]
     pub(crate) bundle_passphrase_file: Option<PathBuf>,
@@ -106,6 +118,14 @@ pub(crate) struct Flags {
     /// machine's shutdown
     #[arg(long)]
     pub(crate) stop_containers: bool,
+}
+
+/// When a node deploys the bundles on a USB stick.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+pub(crate) enum UsbBundles {
+    Auto,
+    On,
+    Off,
 }
 
 impl Flags {

@@ -26,6 +26,7 @@ mod mutex;
 mod secrets;
 mod shutdown;
 mod swarm;
+mod usb_stick;
 
 pub(crate) use flags::Flags;
 
@@ -114,6 +115,9 @@ pub(crate) fn main(args: &[OsString]) -> ExitCode {
 async fn run(flags: Flags) -> Result<()> {
     if flags.stop_containers {
         return shutdown::stop_containers(&flags).await;
+    }
+    if let Some(device) = &flags.deploy_stick {
+        return usb_stick::deploy(&flags, device);
     }
     wait_for_disk(&flags.data_dir).await;
     skep_shim::systemd_scope::configure(&flags.cgroup_parent);
@@ -266,6 +270,7 @@ fn spawn_background_tasks(
     skep_base::threads::spawn(forward_names(executor.clone(), handle.clone())).detach();
     skep_base::threads::spawn(executor.stdio().clone().compress_logs()).detach();
     skep_base::threads::spawn(executor.networks().clone().watch_resolvers()).detach();
+    usb_stick::publish_settings(flags);
     collect_metrics::serve(metrics_server, node);
     bundle_watcher::watch(flags, node);
     skep_base::threads::spawn(release_stale_attachments(node.clone())).detach();

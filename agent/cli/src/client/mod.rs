@@ -236,6 +236,18 @@ impl Client {
             .decode()
     }
 
+    /// Like `get_as`, without an API version in the path, as agents ask each other.
+    pub(crate) fn get_unversioned<T: DeserializeOwned + Default>(
+        &self,
+        path: &str,
+    ) -> RequestResult<T> {
+        let response = Response {
+            inner: smol::block_on(self.send(Method::GET, path, Vec::new(), empty_body()))?,
+            pending: Bytes::new(),
+        };
+        response.error_for_status(false, &self.host, path)?.decode()
+    }
+
     /// Posts `body` and decodes the response.
     pub(crate) fn post_as<T: DeserializeOwned + Default>(
         &self,

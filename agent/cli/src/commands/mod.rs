@@ -13,7 +13,7 @@ mod node;
 mod secret;
 mod service;
 mod stack;
-mod swarm;
+pub(crate) mod swarm;
 pub(crate) mod system;
 mod task;
 mod volume;

@@ -37,7 +37,7 @@ const DEFAULT_LISTEN_ADDR: &str = "0.0.0.0:2377";
 /// Swarm label for the number of live managers to maintain.
 const AUTOPILOT_LABEL: &str = "skep.autopilot";
 /// Swarm label that lists the minisign public keys trusted to sign bundles.
-const BUNDLE_KEYS_LABEL: &str = "skep.bundle.keys";
+pub(crate) const BUNDLE_KEYS_LABEL: &str = "skep.bundle.keys";
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(
