@@ -7,6 +7,7 @@ mod apps;
 mod compat;
 mod failover;
 mod harness;
+mod install;
 mod link_faults;
 mod membership;
 mod metrics;

@@ -2,6 +2,7 @@
 //!
 //! Run these with `tests/run guest`, which builds the disk first.
 
+mod package;
 mod shutdown;
 mod system;
 
@@ -24,6 +25,10 @@ fn check_service(guest: &Guest) {
 /// Installs skep, and starts a swarm with one published service.
 fn install_service(guest: &Guest) {
     guest.install(&["--limit-memory"]).ok();
+    create_service(guest);
+}
+
+fn create_service(guest: &Guest) {
     guest.ssh("skep swarm init").ok();
     let image = sample("web1");
     guest.skep(&["load", "-i", image.to_str().unwrap()]).ok();

@@ -156,6 +156,21 @@ impl Guest {
         run_with_timeout(GUEST_TIMEOUT, &mut install)
     }
 
+    /// Returns a directory on the host that is deleted with the guest.
+    pub fn files(&self) -> PathBuf {
+        let dir = self.name.dir().join("files");
+        fs::create_dir_all(&dir).expect("a directory can be created");
+        dir
+    }
+
+    /// Copies a file of the host to the guest, as the user `pi`.
+    #[track_caller]
+    pub fn put_file(&self, file: &Path, to: &str) {
+        let mut copy = self.on_lan("sh");
+        copy.args(["-c", r#"ssh guest "cat >$1" <"$0""#]);
+        run_with_timeout(GUEST_TIMEOUT, copy.arg(file).arg(to)).ok();
+    }
+
     /// Requests `/` from a port of the guest.
     #[track_caller]
     pub fn http_get(&self, port: u16) -> CmdOutput {

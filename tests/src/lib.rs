@@ -29,6 +29,7 @@ pub mod generated;
 mod guest;
 mod lan;
 mod node;
+mod packages;
 mod paths;
 mod program;
 mod records;
@@ -55,6 +56,7 @@ pub use fake_cluster::FakeCluster;
 pub use guest::{GUEST_TIMEOUT, Guest};
 pub use lan::Lan;
 pub use node::{Client, Node, Reply};
+pub use packages::Packages;
 pub use paths::{
     count_modified_since, dist, docker, quick_build, root, sample, sample_for, skep, skep_next,
     skep_released, target,

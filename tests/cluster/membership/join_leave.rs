@@ -1,27 +1,10 @@
 //! Tests swarm membership: join tokens, roles, leaving and rejoining.
 
-use skep_tests::{Background, Client, Cluster, Node, root, run, skep, until};
-use std::fs::{self, Permissions};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use skep_tests::{Background, Client, Cluster, root, run, skep, until};
+use std::fs;
 use std::process::Command;
 
 const ALREADY_IN_SWARM: &str = "This node is already part of a swarm";
-/// Stub programs that simulate a node reached over ssh, whose root file system is the directory
-/// `$CARD`. The first `sync` writes the inode numbers of its files to `$SAFE`.
-const STUB_PROGRAMS: [(&str, &str); 4] = [
-    (
-        "ssh",
-        r#"while [ "${1#-}" != "$1" ]; do shift; done
-        shift
-        exec sh -c "$(printf %s "$*" | sed "s|/usr/local|$CARD&|g; s|/etc/systemd|$CARD&|g; s|/run/systemd|$CARD&|g; s|/boot|$CARD&|g")""#,
-    ),
-    (
-        "sync",
-        r#"[ -e "$SAFE" ] || find "$CARD" -printf '%i\n' >"$SAFE""#,
-    ),
-    ("systemctl", r#"echo "$*" >>"$CARD/told""#),
-    ("groupadd", ""),
-];
 
 #[test]
 fn two_nodes_join_and_share_a_service() {
@@ -207,57 +190,6 @@ fn join_waits_for_its_manager_and_works_through_any_manager() {
     assert_eq!(cluster.node_ls().expect("told").len(), 4);
 }
 
-/// An interrupted upgrade must leave a unit that starts the agent.
-#[test]
-fn install_syncs_files_before_moving_them_into_place() {
-    let node = Node::start("pi1");
-    let [rootfs, synced, programs] = ["card", "safe", "programs"].map(|item| node.dir().join(item));
-    let dirs = [
-        "usr/local/bin",
-        "etc/systemd/system",
-        "run/systemd/system",
-        "boot/firmware",
-    ];
-    for dir in dirs.map(|item| rootfs.join(item)).iter().chain([&programs]) {
-        fs::create_dir_all(dir).expect("makes");
-    }
-    for (name, script) in STUB_PROGRAMS {
-        let program = programs.join(name);
-        fs::write(&program, format!("#!/bin/sh\n{script}\n")).expect("writes");
-        fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("it runs");
-    }
-    let others = std::env::var("PATH").unwrap_or_default();
-    let mut install = Command::new(root().join("cross/install"));
-    let line = rootfs.join("boot/firmware/cmdline.txt");
-    fs::write(&line, "console=tty1 rootwait\n").expect("writes");
-    install.args(["--limit-memory", "pi@pi1"]);
-    install.env("SKEP_BIN", skep());
-    install.env("SKEP_HOST", node.host());
-    install.env("PATH", format!("{}:{others}", programs.display()));
-    install.env("CARD", &rootfs).env("SAFE", &synced);
-    let output = run(&mut install);
-    assert!(output.ok().contains("skep version "), "{output}");
-    let line = fs::read_to_string(line).expect("it is there");
-    assert_eq!(line, "console=tty1 rootwait cgroup_enable=memory\n");
-    let synced = fs::read_to_string(synced).expect("it synced");
-    for path in [
-        "usr/local/bin/skep",
-        "etc/systemd/system/skep.service",
-        "etc/systemd/system/skep-containers.service",
-    ] {
-        let file = fs::metadata(rootfs.join(path))
-            .expect(path)
-            .ino()
-            .to_string();
-        assert!(synced.lines().any(|item| item == file), "{path} came later");
-    }
-    let calls = fs::read_to_string(rootfs.join("told")).expect("systemctl was called");
-    assert!(
-        calls.contains("enable --quiet skep skep-containers\nrestart skep\n"),
-        "{calls}"
-    );
-}
-
 /// A directory stands in for the SD card, and a shell for the node's systemd.
 #[test]
 fn node_with_a_prepared_sd_card_joins_automatically() {
@@ -297,9 +229,9 @@ fn node_with_a_prepared_sd_card_joins_automatically() {
     assert_eq!(read("etc/group").matches("\ndocker:").count(), 1);
     assert!(read("etc/hosts").ends_with("127.0.1.1 pi2\n"));
     let wants_dir = rootfs.join("etc/systemd/system/multi-user.target.wants");
-    for unit in ["skep.service", "skep-join.service"] {
-        assert!(wants_dir.join(unit).exists(), "{unit}");
-    }
+    assert!(wants_dir.join("skep-join.service").exists());
+    let unit = fs::read_link(wants_dir.join("skep.service")).expect("it is enabled");
+    assert!(read(&unit.to_string_lossy()[1..]).contains("ExecStart="));
 
     let programs = rootfs.join("usr/local/bin");
     let path = format!("PATH={}:/usr/bin:/bin", programs.display());

@@ -1,0 +1,6 @@
+//! Tests of the ways in which skep reaches a board, and a bundle reaches skep.
+
+mod board;
+mod package;
+mod scripts;
+mod stick;

@@ -1,0 +1,94 @@
+//! Tests `cross/install` and `cross/card`.
+
+use super::board::{Board, TIMEOUT, WANTS, write_armv7_header, write_script};
+use skep_tests::{CmdOutput, root, run_with_timeout, skep};
+use std::fs;
+
+/// Runs a shell command on this machine, with `$0` as the directory `cross`.
+fn on_host(board: &Board, script: &str) -> CmdOutput {
+    let mut shell = board.with_ssh("sh");
+    shell.args(["-ec", script]).arg(root().join("cross"));
+    shell.env("SKEP_BIN", skep()).current_dir(board.dir());
+    run_with_timeout(TIMEOUT, &mut shell)
+}
+
+#[test]
+fn install_lets_sudo_ask_for_a_password_and_syncs_before_it_renames() {
+    let board = Board::new();
+    board.install_as_released("/usr/bin/true".as_ref());
+    on_host(&board, "$0/install pi@board").fails_with("in a terminal to type the password");
+    assert_eq!(board.take_calls(), [""; 0]);
+
+    let typed = "echo raspberry | script -qec \"$0/install --limit-memory pi@board\" /dev/null";
+    let output = on_host(&board, typed);
+    assert!(output.ok().contains("skep version "), "{output}");
+    assert!(board.take_calls().contains(&"restart skep".to_owned()));
+    let line = board.sh("cat /boot/firmware/cmdline.txt");
+    assert_eq!(line.out, "console=tty1 rootwait cgroup_enable=memory\n");
+    assert!(board.sh("getent group docker").ok().ends_with(":pi"));
+    assert_eq!(board.sh("ls /tmp").ok(), "");
+    assert_eq!(board.sh("ls /etc/systemd/system").lines().len(), 1);
+
+    let synced = fs::read_to_string(board.path("synced")).unwrap();
+    let list = format!("find -L /usr/local/bin/skep {WANTS} -type f -printf '%i .%f.new\\n'");
+    let files = board.sh(&list);
+    assert_eq!(files.lines().len(), 3, "{files}");
+    for file in files.lines() {
+        assert!(synced.lines().any(|line| line == file), "{file} came later");
+    }
+}
+
+/// 32-bit Raspberry Pi OS has a 64-bit kernel.
+#[test]
+fn install_chooses_the_binary_by_the_board_and_not_by_its_kernel() {
+    let board = Board::new();
+    let dir = board.dir();
+    write_script(&dir.join("upper/sbin/uname"), "echo aarch64");
+    on_host(&board, "cp -r $0 cross").ok();
+    write_script(&dir.join("cross/build"), "echo \"building $1\" >&2; exit 1");
+    let install = || on_host(&board, "SKEP_BIN= cross/install root@board");
+
+    write_armv7_header(&dir.join("upper/bin/env"));
+    install().fails_with("building armv7");
+    // What is installed decides, so that the node keeps the architecture of its volumes.
+    fs::copy("/usr/bin/true", dir.join("local/bin/skep")).unwrap();
+    install().fails_with(&format!("building {}", std::env::consts::ARCH));
+    write_script(&dir.join("upper/sbin/uname"), "echo armv6l");
+    install().fails_with("is an armv6l");
+}
+
+#[test]
+fn a_binary_that_does_not_run_replaces_nothing() {
+    let board = Board::new();
+    write_armv7_header(&board.dir().join("armv7"));
+    on_host(&board, "SKEP_BIN=armv7 $0/install root@board").fails_with("does not run");
+    assert_eq!(board.sh("find /usr/local /tmp ! -type d").ok(), "");
+    assert_eq!(board.take_calls(), [""; 0]);
+}
+
+#[test]
+fn a_card_gets_its_own_name_despite_imagers_settings() {
+    let board = Board::new();
+    let files = "touch /etc/os-release /etc/rpi-issue
+                 echo 127.0.1.1 raspberrypi >/etc/hosts
+                 echo 0123456789abcdef >/etc/machine-id";
+    board.sh(files).ok();
+    let card = "SKEP_BIN=/usr/bin/true $0/card --name 'pi-{serial}' root";
+    let stock = on_host(&board, card);
+    assert!(stock.err.contains("has no user"), "{stock}");
+
+    let user_data = board.path("boot/firmware/user-data");
+    fs::write(&user_data, "hostname: imager\nusers:\n- name: pi\n").unwrap();
+    assert_eq!(on_host(&board, card).exits(0).err, "");
+    let edited = fs::read_to_string(user_data).unwrap();
+    assert_eq!(edited, "# hostname: imager\nusers:\n- name: pi\n");
+    let first_boot = format!(
+        "$(sed -n s/^ExecStart=//p {WANTS}/skep-hostname.service)
+         hostname; cat /etc/hostname /etc/hosts; ls /etc/skep"
+    );
+    let names = ["pi-abcdef", "pi-abcdef", "127.0.1.1 pi-abcdef"];
+    assert_eq!(board.sh(&first_boot).lines(), names);
+
+    on_host(&board, "touch os.img.xz; $0/card os.img.xz").fails_with("is compressed");
+    on_host(&board, "$0/card --name 'pi-{mac}' root").fails_with("letters, digits");
+}
