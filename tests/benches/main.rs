@@ -7,6 +7,7 @@
 mod api;
 mod cluster;
 mod disk_writes;
+mod fleet;
 mod full_size;
 mod gossip;
 mod growth;
@@ -25,7 +26,7 @@ use report::Report;
 /// A named group of measurements that share their setup.
 type Group = (&'static str, fn(&mut Report));
 
-const GROUPS: [Group; 13] = [
+const GROUPS: [Group; 14] = [
     ("sizes", sizes::measure),
     ("start", start::measure),
     ("service", service::measure),
@@ -35,6 +36,7 @@ const GROUPS: [Group; 13] = [
     ("scale", scale::measure),
     ("gossip", gossip::measure),
     ("cluster", cluster::measure),
+    ("fleet", fleet::measure),
     ("network", network::measure),
     ("images", images::measure),
     ("crowds", full_size::measure),

@@ -6,6 +6,7 @@
 mod apps;
 mod compat;
 mod failover;
+mod fleet;
 mod harness;
 mod link_faults;
 mod membership;

@@ -160,10 +160,11 @@ impl Node {
         let cgroup = self.cgroup();
         // Each command in this chain execs the next, so the child's PID is the agent's.
         let mut command = netns_command(&self.port.netns, &["unshare", "--uts"]);
-        if !self.mounts.is_empty() {
+        let mounts = crate::fleet::hide_machines_card() + &self.mounts;
+        if !mounts.is_empty() {
             command.arg("--mount");
         }
-        let setup = format!("hostname \"$0\" && {}exec \"$@\"", self.mounts);
+        let setup = format!("hostname \"$0\" && {mounts}exec \"$@\"");
         command.args(["sh", "-c", &setup, &self.hostname]);
         command.arg(&self.binary).arg("agent");
         command

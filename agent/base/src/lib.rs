@@ -14,6 +14,7 @@ pub mod error;
 pub mod kernel;
 pub mod mdns;
 pub mod mount_check;
+pub mod provision;
 pub mod resident_pages;
 pub mod resolver;
 pub mod storage;

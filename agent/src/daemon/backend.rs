@@ -33,6 +33,7 @@ pub(super) struct Subsystems {
     pub(super) image_sharing: ImageSharing,
     pub(super) metrics: Metrics,
     pub(super) write_error: super::engine_loop::log_writer::WriteError,
+    pub(super) provision: Option<super::Provision>,
 }
 
 impl Node {
@@ -47,6 +48,7 @@ impl Backend for Node {
         facts
             .warnings
             .extend(self.executor().network().warnings().await);
+        facts.warnings.extend(super::provision::warnings(self));
         facts.ipv4_forwarding = super::host::info::is_forwarding_enabled();
         facts.swarm = self.0.swarm.facts().await;
         facts
@@ -124,7 +126,7 @@ impl Backend for Node {
         }
         match request {
             Request::SwarmInit(init) => subsystems.swarm.init(init).await,
-            Request::SwarmLeave { force } => subsystems.swarm.leave(force).await,
+            Request::SwarmLeave { force } => super::provision::leave(self, force).await,
             request @ Request::SwarmUpdate { .. } => subsystems.swarm.update_swarm(request).await,
             request => subsystems.engine.request(request).await,
         }

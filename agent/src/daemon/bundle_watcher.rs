@@ -425,6 +425,29 @@ fn with_suffix(bundle: &Path, extension: &str) -> PathBuf {
     name.into()
 }
 
+/// Returns the paths of the bundles in `dir`, in the order of deployment.
+pub(super) fn bundles_in(dir: &Path) -> Vec<PathBuf> {
+    let found = list_bundles(dir).into_iter();
+    found.map(|file| file.path).collect()
+}
+
+/// Deploys one bundle through the API at `host`, and reports the outcome. Writes no result file.
+pub(super) async fn deploy_now(
+    node: &Node,
+    host: String,
+    bundle: &Path,
+    passphrase_file: Option<PathBuf>,
+) -> Result<String, String> {
+    let client = Client {
+        host,
+        passphrase_file,
+    };
+    let path = bundle.to_owned();
+    let outcome = skep_base::threads::unblock(move || client.deploy(&path)).await;
+    report(node, bundle, outcome.clone());
+    outcome
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -77,6 +77,13 @@ pub(crate) struct Flags {
     /// Decrypt the secrets of those bundles with the passphrase in this file
     #[arg(long, value_name = "FILE")]
     pub(crate) bundle_passphrase_file: Option<PathBuf>,
+    /// Take settings from DIR/skep.toml, and found or join the fleet that DIR belongs to; the
+    /// default is /boot/firmware/skep if it exists
+    #[arg(long, value_name = "DIR")]
+    pub(crate) provision: Option<PathBuf>,
+    /// The name that provisioning gave this node. It replaces the host's.
+    #[arg(skip)]
+    pub(crate) node_name: Option<String>,
     /// Try this mirror before docker.io; repeatable
     #[arg(long = "registry-mirror", value_name = "URL")]
     pub(crate) registry_mirrors: Vec<String>,

@@ -23,11 +23,13 @@ mod image_sharing;
 mod load_monitor;
 mod logger;
 mod mutex;
+mod provision;
 mod secrets;
 mod shutdown;
 mod swarm;
 
 pub(crate) use flags::Flags;
+pub(crate) use provision::create_fleet_keys;
 
 use crate::metrics::{self, Metrics};
 use async_signal::{Signal, Signals};
@@ -38,6 +40,7 @@ use engine_handle::{EngineHandle, Message};
 use engine_loop::log_writer::{LogWriter, Logs};
 use engine_loop::{EngineLoop, gossip_keys};
 use image_sharing::ImageSharing;
+use provision::Provision;
 use secrets::SecretTransfer;
 use skep_api::Server;
 use skep_backend::{EventLog, NodeInfo, PeerStream};
@@ -102,7 +105,7 @@ pub(crate) fn main(args: &[OsString]) -> ExitCode {
     skep_shim::nofile_limit::raise();
     skep_base::threads::spawn(release_code_pages()).detach();
     // Not `smol::block_on`, which would make this thread take turns running the reactor.
-    match smol::future::block_on(run(flags)) {
+    match smol::future::block_on(run(flags, args)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             log::error!("{error}");
@@ -111,13 +114,17 @@ pub(crate) fn main(args: &[OsString]) -> ExitCode {
     }
 }
 
-async fn run(flags: Flags) -> Result<()> {
+async fn run(mut flags: Flags, args: &[OsString]) -> Result<()> {
     if flags.stop_containers {
         return shutdown::stop_containers(&flags).await;
     }
     wait_for_disk(&flags.data_dir).await;
     skep_shim::systemd_scope::configure(&flags.cgroup_parent);
-    serve(flags).await
+    create_dir(&flags.data_dir, DATA_MODE)?;
+    create_dir(&flags.run_dir, RUN_MODE)?;
+    let _lock = storage::lock(&flags.data_dir)?;
+    let provision = Provision::load(&mut flags, args).await;
+    serve(flags, provision).await
 }
 
 /// Waits until the data directory's disk is mounted. With an empty mount point, the agent would
@@ -135,10 +142,7 @@ async fn wait_for_disk(data_dir: &Path) {
     }
 }
 
-async fn serve(flags: Flags) -> Result<()> {
-    create_dir(&flags.data_dir, DATA_MODE)?;
-    create_dir(&flags.run_dir, RUN_MODE)?;
-    let _lock = storage::lock(&flags.data_dir)?;
+async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let signals = Signals::new([Signal::Term, Signal::Int])?;
     // Bind first, so that a second agent on the same socket fails here.
     let mut server = Server::bind(&flags.api_hosts(), flags.tls_files().as_ref())?;
@@ -195,6 +199,7 @@ async fn serve(flags: Flags) -> Result<()> {
         image_sharing: sharing,
         metrics,
         write_error,
+        provision,
     });
     let node = Node(subsystems.clone());
     spawn_background_tasks(&flags, metrics_server, fetch_rx, &node);
@@ -268,6 +273,7 @@ fn spawn_background_tasks(
     skep_base::threads::spawn(executor.networks().clone().watch_resolvers()).detach();
     collect_metrics::serve(metrics_server, node);
     bundle_watcher::watch(flags, node);
+    provision::start(flags, node);
     skep_base::threads::spawn(release_stale_attachments(node.clone())).detach();
 }
 

@@ -6,6 +6,9 @@
 //! is link-local and cannot be shared with other nodes, so the response lists global
 //! addresses. Nothing is sent while all members are reachable.
 //!
+//! Managers also respond when CLUSTER is the digest of their CA, which is all that a node with a
+//! join token knows of its swarm. `manager_search` sends those queries.
+//!
 //! ```text
 //!   PTR  CLUSTER._sub._skep._udp.local → NODE._skep._udp.local
 //!   SRV  NODE._skep._udp.local         → port
@@ -20,7 +23,7 @@ use crate::{Shared, limits, random_byte};
 use simple_dns::rdata::{AAAA, PTR, RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, ResourceRecord, TYPE};
 use skep_base::mdns::{PACKET_MAX, PORT, join_groups, open, parse, send};
-use skep_control::model::{ClusterId, NodeId};
+use skep_control::model::NodeId;
 use smol::Timer;
 use smol::channel::Receiver;
 use smol::future::or;
@@ -81,7 +84,9 @@ async fn serve(
     // A random query ID lets this node ignore its own queries.
     let id = u16::from_le_bytes([random_byte(), random_byte()]);
     let mut packet = [0; PACKET_MAX];
-    let (mut last_query, mut last_response) = (None, None);
+    let mut last_query = None;
+    // One for each name, so that queries for one cannot suppress the responses for the other.
+    let mut last_responses = [None; 2];
     join_groups(socket, &interfaces());
     loop {
         let received = async {
@@ -98,31 +103,36 @@ async fn serve(
         };
         let next = or(received, triggered).await;
         let shared = shared.upgrade()?;
-        let Some(cluster) = shared.tls().map(|it| it.cluster.clone()) else {
+        let Some(tls_state) = shared.tls() else {
             continue;
         };
+        let cluster = tls_state.cluster.as_str();
         match next {
             MdnsEvent::Ended => return None,
             MdnsEvent::Failed(error) => return Some(error),
             MdnsEvent::Triggered if is_due(&mut last_query, QUERY_INTERVAL) => {
                 log::debug!("sending an mDNS query for cluster members");
-                let question = build_query(&cluster, id);
+                let question = build_query(cluster, id);
                 send(socket, &interfaces(), |_| question.clone()).await;
             }
             MdnsEvent::Triggered => {}
             MdnsEvent::Received(length, from) => {
                 let bytes = packet.get(..length).unwrap_or_default();
-                for (node, addr) in parse_response(bytes, &cluster, from.ip().to_canonical()) {
+                for (node, addr) in parse_response(bytes, cluster, from.ip().to_canonical()) {
                     shared.set_mdns_addr(&node, addr);
                 }
-                if is_peer_query(bytes, &cluster, id)
-                    && is_due(&mut last_response, RESPONSE_INTERVAL)
-                {
-                    let port = shared.endpoint.local_addr().map_or(0, |addr| addr.port());
-                    let response = |index| {
-                        build_response(&cluster, &shared.node, port, &global_addresses(index))
-                    };
-                    send(socket, &interfaces(), response).await;
+                let names = [Some(cluster), tls_state.join_digest.as_deref()];
+                for (name, last) in names.into_iter().zip(&mut last_responses) {
+                    if let Some(name) = name
+                        && is_peer_query(bytes, name, id)
+                        && is_due(last, RESPONSE_INTERVAL)
+                    {
+                        let port = shared.endpoint.local_addr().map_or(0, |addr| addr.port());
+                        let response = |index| {
+                            build_response(name, &shared.node, port, &global_addresses(index))
+                        };
+                        send(socket, &interfaces(), response).await;
+                    }
                 }
             }
         }
@@ -161,12 +171,12 @@ fn parse_if_inet6(text: &str, index: u32) -> Vec<Ipv6Addr> {
         .collect()
 }
 
-fn service_name(cluster: &ClusterId) -> String {
+fn service_name(cluster: &str) -> String {
     format!("{cluster}._sub.{SERVICE}")
 }
 const SERVICE: &str = "_skep._udp.local";
 
-fn build_query(cluster: &ClusterId, id: u16) -> Option<Vec<u8>> {
+pub(crate) fn build_query(cluster: &str, id: u16) -> Option<Vec<u8>> {
     let name = service_name(cluster);
     let (kind, class) = (QTYPE::TYPE(TYPE::PTR), QCLASS::CLASS(CLASS::IN));
     let mut packet = Packet::new_query(id);
@@ -176,7 +186,7 @@ fn build_query(cluster: &ClusterId, id: u16) -> Option<Vec<u8>> {
 }
 
 fn build_response(
-    cluster: &ClusterId,
+    cluster: &str,
     node: &NodeId,
     port: u16,
     addresses: &[Ipv6Addr],
@@ -207,7 +217,7 @@ fn build_response(
 }
 
 /// Returns true if the packet is another node's query for this cluster.
-fn is_peer_query(bytes: &[u8], cluster: &ClusterId, own_id: u16) -> bool {
+fn is_peer_query(bytes: &[u8], cluster: &str, own_id: u16) -> bool {
     let Some(packet) = parse(bytes) else {
         return false;
     };
@@ -219,7 +229,11 @@ fn is_peer_query(bytes: &[u8], cluster: &ClusterId, own_id: u16) -> bool {
 }
 
 /// Returns the node IDs and unverified addresses in a response for this cluster.
-fn parse_response(bytes: &[u8], cluster: &ClusterId, from: IpAddr) -> Vec<(NodeId, SocketAddr)> {
+pub(crate) fn parse_response(
+    bytes: &[u8],
+    cluster: &str,
+    from: IpAddr,
+) -> Vec<(NodeId, SocketAddr)> {
     let Some(packet) = parse(bytes) else {
         return Vec::new();
     };
@@ -286,36 +300,36 @@ mod tests {
 
     #[test]
     fn queries_and_responses_match_only_their_own_cluster() {
-        let (ours, theirs) = (ClusterId::from("c1"), ClusterId::from("c2"));
-        let query = build_query(&ours, 7).expect("builds");
-        assert!(is_peer_query(&query, &ours, 8));
-        assert!(!is_peer_query(&query, &ours, 7), "its own");
-        assert!(!is_peer_query(&query, &theirs, 8));
+        let (ours, theirs) = ("c1", "c2");
+        let query = build_query(ours, 7).expect("builds");
+        assert!(is_peer_query(&query, ours, 8));
+        assert!(!is_peer_query(&query, ours, 7), "its own");
+        assert!(!is_peer_query(&query, theirs, 8));
         let (v4, v6) = (IpAddr::from([192, 0, 2, 7]), "fe80::7".parse().unwrap());
-        assert!(parse_response(&query, &ours, v4).is_empty());
+        assert!(parse_response(&query, ours, v4).is_empty());
         let (node, addrs) = (NodeId::from("n0de"), ["fd00::7".parse().unwrap()]);
-        let response = build_response(&ours, &node, 2377, &addrs).expect("builds");
+        let response = build_response(ours, &node, 2377, &addrs).expect("builds");
         for (from, at) in [(v4, "192.0.2.7:2377"), (v6, "[fd00::7]:2377")] {
             let at = (node.clone(), at.parse().unwrap());
-            assert_eq!(parse_response(&response, &ours, from), [at]);
+            assert_eq!(parse_response(&response, ours, from), [at]);
         }
-        let without = build_response(&ours, &node, 2377, &[]).expect("builds");
+        let without = build_response(ours, &node, 2377, &[]).expect("builds");
         assert!(
-            parse_response(&without, &ours, v6).is_empty(),
+            parse_response(&without, ours, v6).is_empty(),
             "the response lists no address"
         );
-        assert!(parse_response(&response, &theirs, v4).is_empty());
-        assert!(!is_peer_query(&response, &ours, 8));
+        assert!(parse_response(&response, theirs, v4).is_empty());
+        assert!(!is_peer_query(&response, ours, 8));
         for cut in 0..response.len() {
-            parse_response(&response[..cut], &ours, v6);
-            is_peer_query(&response[..cut], &ours, 8);
+            parse_response(&response[..cut], ours, v6);
+            is_peer_query(&response[..cut], ours, 8);
         }
     }
 
     #[test]
     fn headers_with_inflated_record_counts_are_rejected() {
-        let (ours, node) = (ClusterId::from("c1"), NodeId::from("n0de"));
-        let good = build_response(&ours, &node, 2377, &[]).expect("builds");
+        let (ours, node) = ("c1", NodeId::from("n0de"));
+        let good = build_response(ours, &node, 2377, &[]).expect("builds");
         assert!(parse(&good).is_some());
         for at in [4, 6, 8, 10] {
             let mut header = [0; 12];
@@ -326,9 +340,9 @@ mod tests {
 
     #[test]
     fn corrupted_packets_do_not_cause_a_panic() {
-        let (ours, from) = (ClusterId::from("c1"), IpAddr::from([192, 0, 2, 7]));
+        let (ours, from) = ("c1", IpAddr::from([192, 0, 2, 7]));
         let (node, addrs) = (NodeId::from("n0de"), ["fd00::7".parse().unwrap()]);
-        let good = build_response(&ours, &node, 2377, &addrs).expect("builds");
+        let good = build_response(ours, &node, 2377, &addrs).expect("builds");
         let mut seed = 0x9e37_79b9_7f4a_7c15u64;
         let mut random = move || {
             seed ^= seed << 13;
@@ -343,8 +357,8 @@ mod tests {
                 bytes[at] = random() as u8;
             }
             bytes.truncate(random() % (2 * good.len()));
-            parse_response(&bytes, &ours, from);
-            is_peer_query(&bytes, &ours, 8);
+            parse_response(&bytes, ours, from);
+            is_peer_query(&bytes, ours, 8);
         }
     }
 

@@ -40,12 +40,14 @@ mod discovery;
 pub mod identity;
 mod join;
 mod limits;
+mod manager_search;
 mod overlay_datagrams;
 mod peer;
 mod quic;
 mod tls;
 
 pub use join::{Admission, JoinDecision, JoinError, JoinRequest, JoinResponder};
+pub use manager_search::{ManagerSearch, VerifiedAddr, verify_managers};
 pub use overlay_datagrams::FrameHandler;
 pub use peer::bidi_stream::Stream;
 

@@ -59,6 +59,8 @@ pub(crate) struct TlsState {
     pub(crate) cluster: ClusterId,
     /// The leaf certificate that this node presents.
     pub(crate) leaf: Arc<CertificateDer<'static>>,
+    /// On a manager, the CA digest of the join tokens that can verify it.
+    pub(crate) join_digest: Option<String>,
     chain_pem: String,
     ca_certs_pem: Vec<String>,
     ca_crosses_pem: Vec<String>,
@@ -130,6 +132,8 @@ impl TlsState {
         }
         let leaf = chain.first().cloned();
         let leaf = leaf.ok_or_else(|| Error::internal("no certificate in the chain"))?;
+        let is_manager = Certificate::parse(&leaf).is_ok_and(|it| it.role == NodeRole::Manager);
+        let join_digest = chain.get(1).filter(|_| is_manager).map(identity::digest);
         let verifier = MemberVerifier::new(&ca_certs_pem, cluster.clone(), removed, clock)?;
         let verifier = Arc::new(verifier);
         let client = client_builder(clock)?
@@ -147,6 +151,7 @@ impl TlsState {
         Ok(Self {
             cluster,
             leaf: Arc::new(leaf),
+            join_digest,
             chain_pem,
             ca_certs_pem,
             ca_crosses_pem,

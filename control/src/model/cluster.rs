@@ -4,6 +4,9 @@ use super::*;
 
 /// Docker's default interval between a node's heartbeats: 5 s.
 pub const HEARTBEAT_NANOS: i64 = 5 * SECOND;
+/// The label of a `swarm init` request that presets the worker token, for cards that were written
+/// before the swarm existed. The swarm does not keep the label.
+pub const PRESET_TOKEN_LABEL: &str = "skep.join.worker.token";
 /// Heartbeats that a node may miss, as in Docker.
 const HEARTBEATS_MISSED: u64 = 3;
 

@@ -131,6 +131,7 @@ pub(crate) fn new_cluster(
     };
     cluster.worker_token = new_token(&digest, random);
     cluster.manager_token = new_token(&digest, random);
+    take_preset_token(&mut cluster, &digest)?;
     let node = Node {
         id: node.clone(),
         spec: NodeSpec {
@@ -153,6 +154,21 @@ pub(crate) fn new_cluster(
     ];
     changes.extend(lock);
     Ok(changes)
+}
+
+/// Moves a preset worker token out of the labels, which workers can read.
+fn take_preset_token(cluster: &mut Cluster, digest: &str) -> Result<(), ApiError> {
+    let Some(token) = cluster.spec.labels.remove(PRESET_TOKEN_LABEL) else {
+        return Ok(());
+    };
+    let secret = token.strip_prefix(&format!("SWMTKN-1-{digest}-"));
+    let is_digit = |b: u8| b.is_ascii_digit() || b.is_ascii_lowercase();
+    if !secret.is_some_and(|it| it.len() == TOKEN_SECRET_LEN && it.bytes().all(is_digit)) {
+        let message = format!("{PRESET_TOKEN_LABEL} is not a join token of this swarm's CA");
+        return Err(ApiError::invalid(message));
+    }
+    cluster.worker_token = token;
+    Ok(())
 }
 
 /// Applies the settings of `init --force-new-cluster` to the existing cluster. Settings that the
@@ -424,4 +440,26 @@ fn check(spec: &ClusterSpec) -> Result<(), ApiError> {
 
 fn new_token(digest: &str, random: &mut Random) -> String {
     format!("SWMTKN-1-{digest}-{}", random.digits(TOKEN_SECRET_LEN))
+}
+
+#[cfg(test)]
+mod preset_tests {
+    use super::*;
+
+    #[test]
+    fn a_preset_token_must_be_of_the_ca_and_leaves_the_labels() {
+        let take = |token: &str| {
+            let mut cluster = Cluster::default();
+            let labels = &mut cluster.spec.labels;
+            labels.insert(PRESET_TOKEN_LABEL.to_owned(), token.to_owned());
+            take_preset_token(&mut cluster, "ca").map(|()| cluster)
+        };
+        let token = format!("SWMTKN-1-ca-{}", "7".repeat(TOKEN_SECRET_LEN));
+        let cluster = take(&token).unwrap();
+        assert_eq!(cluster.worker_token, token);
+        assert!(cluster.spec.labels.is_empty());
+        for bad in ["", "SWMTKN-1-ca-7", &token.replace("ca", "other")] {
+            assert!(take(bad).is_err(), "{bad}");
+        }
+    }
 }

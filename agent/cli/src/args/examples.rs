@@ -42,6 +42,7 @@ skep stack deploy -c stack.yml shop
 skep stack config -c stack.yml -c production.yml
 skep bundle create stack.yml -o shop.skep --platform linux/arm64
 skep bundle deploy shop.skep
+skep fleet init shop --managers 3 --bundle shop.skep
 skep completion bash > /etc/bash_completion.d/skep
 skep completion zsh > /usr/local/share/zsh/site-functions/_skep
 skep completion fish > ~/.config/fish/completions/skep.fish

@@ -4,6 +4,7 @@ mod bundle;
 pub(crate) mod completion;
 mod container;
 mod document;
+pub(crate) mod fleet;
 mod image;
 mod inspect;
 mod login;
@@ -42,6 +43,11 @@ pub(crate) const GROUPS: &[Group] = &[
     Group {
         name: "container",
         about: "Work with containers",
+        needs_swarm: false,
+    },
+    Group {
+        name: "fleet",
+        about: "Prepare boards that form a swarm by themselves",
         needs_swarm: false,
     },
     Group {
@@ -105,6 +111,7 @@ const TABLES: &[&[Command]] = &[
     secret::CONFIGS,
     stack::COMMANDS,
     bundle::COMMANDS,
+    fleet::COMMANDS,
     node::COMMANDS,
     &[completion::COMMAND, man::COMMAND],
 ];

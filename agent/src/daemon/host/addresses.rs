@@ -106,7 +106,7 @@ pub(crate) fn default_source(is_v6: bool) -> Option<IpAddr> {
 }
 
 /// Returns whether `interface` is named like a container bridge or veth of Docker or skep.
-fn is_container_interface(interface: &str) -> bool {
+pub(crate) fn is_container_interface(interface: &str) -> bool {
     ["skep", "docker", "br-", "veth"]
         .iter()
         .any(|own| interface.starts_with(own))

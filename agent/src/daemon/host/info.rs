@@ -18,7 +18,7 @@ const NANOS_PER_CPU: i64 = 1_000_000_000;
 /// have an unused file at the old location.
 const CMDLINE_PATHS: [&str; 2] = ["/boot/firmware/cmdline.txt", "/boot/cmdline.txt"];
 /// Docker's name for overlayfs, which cannot back a container's root file system.
-const OVERLAY: &str = "overlayfs";
+pub(crate) const OVERLAY: &str = "overlayfs";
 
 /// Collects all facts. Fails if the node ID cannot be stored, or if a label or generic resource
 /// flag is invalid.
@@ -31,7 +31,7 @@ pub(crate) fn read(flags: &Flags) -> Result<NodeInfo> {
     let filesystem = filesystem_type(&flags.data_dir);
     Ok(NodeInfo {
         id: load_or_create_id(&flags.data_dir.join("node"))?,
-        hostname: text(kernel.nodename()),
+        hostname: (flags.node_name.clone()).unwrap_or_else(|| text(kernel.nodename())),
         data_dir: flags.data_dir.to_string_lossy().into_owned(),
         kernel_version: text(kernel.release()),
         operating_system: os_release_value(&release, "PRETTY_NAME")
@@ -106,7 +106,7 @@ fn load_or_create_id(dir: &Path) -> Result<String> {
 }
 
 /// Parses generic resources. `slot=3` is a discrete resource, and `gpu=uuid-1` is a named one.
-fn parse_generic_resources(pairs: &[String]) -> Result<Vec<GenericResource>> {
+pub(crate) fn parse_generic_resources(pairs: &[String]) -> Result<Vec<GenericResource>> {
     let parsed = pairs.iter().map(|pair| {
         let found = pair.split_once('=');
         let Some((kind, value)) =
@@ -129,7 +129,7 @@ fn parse_generic_resources(pairs: &[String]) -> Result<Vec<GenericResource>> {
     parsed.collect()
 }
 
-fn parse_labels(pairs: &[String]) -> Result<Labels> {
+pub(crate) fn parse_labels(pairs: &[String]) -> Result<Labels> {
     let mut labels = Labels::new();
     for pair in pairs {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -202,7 +202,7 @@ fn setup_warnings(controllers: Controllers, filesystem: &str) -> Vec<String> {
 }
 
 /// Returns Docker's name for the type of the file system that holds `dir`.
-fn filesystem_type(dir: &Path) -> String {
+pub(crate) fn filesystem_type(dir: &Path) -> String {
     let Ok(stat) = rustix::fs::statfs(dir) else {
         return "unknown".into();
     };

@@ -22,6 +22,7 @@ mod membership;
 mod peer;
 
 pub(super) use ca::tls_description;
+pub(super) use membership::unattended::Enrolment;
 
 use super::endpoint::Endpoint;
 use super::engine_handle::{EngineHandle, Message};

@@ -1,6 +1,7 @@
 //! Join tokens: `SWMTKN-1-<CA digest>-<secret>`.
 
-use super::base36::DIGEST_DIGITS;
+use super::RootCa;
+use super::base36::{self, DIGEST_DIGITS};
 use skep_base::error::{Error, Result};
 use skep_control::model::ID_LEN;
 use std::str::FromStr;
@@ -12,6 +13,18 @@ pub struct JoinToken {
     pub digest: String,
     /// The full token, which the managers compare.
     pub text: String,
+}
+
+impl JoinToken {
+    /// Creates a token with a random secret, for a swarm that will have `ca` as its CA.
+    pub fn create(ca: &RootCa) -> Result<Self> {
+        let mut bytes = [0; 32];
+        rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
+            .map_err(|e| Error::internal(format!("no randomness: {e}")))?;
+        // The least significant digits are evenly distributed.
+        let secret = base36::encode(bytes).split_off(DIGEST_DIGITS - ID_LEN);
+        format!("SWMTKN-1-{}-{secret}", ca.digest()).parse()
+    }
 }
 
 impl FromStr for JoinToken {

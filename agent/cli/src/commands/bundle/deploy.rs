@@ -55,7 +55,7 @@ fn run(inv: &Invocation) -> CliResult {
     stack::deploy_stack(inv, name, specs, contents, "always")
 }
 
-fn load_stack(bundle: &Bundle, name: &str) -> CliResult<(Stack, Specs)> {
+pub(super) fn load_stack(bundle: &Bundle, name: &str) -> CliResult<(Stack, Specs)> {
     let file = File {
         name: "the bundle's stack".to_owned(),
         text: String::from_utf8_lossy(bundle.stack()?).into_owned(),

@@ -7,6 +7,7 @@ mod create;
 mod deploy;
 mod node;
 mod passphrase;
+pub(super) mod preflight;
 
 use super::inspect;
 use crate::args::command::{Arity, Command, Invocation};

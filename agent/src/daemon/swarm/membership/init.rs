@@ -89,7 +89,9 @@ impl Swarm {
         if !is_manager || self.membership().is_some() {
             return Ok(());
         }
-        let addrs = NodeAddrs::resolve("", "", &self.0.flags, None)?;
+        // Prefer stored addresses: this early in a boot, the host may have none.
+        let stored = lock(&self.0.addresses).clone();
+        let addrs = stored.map_or_else(|| NodeAddrs::resolve("", "", &self.0.flags, None), Ok)?;
         self.open(addrs.listen, None)?;
         self.complete_init(addrs).await?;
         log::info!("finished an interrupted swarm init: this node now has its certificate");

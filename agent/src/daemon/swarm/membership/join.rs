@@ -293,7 +293,7 @@ impl Swarm {
 }
 
 /// Resolves `HOST[:PORT]` to socket addresses.
-async fn resolve(remote: &str, port: u16) -> Result<Vec<SocketAddr>> {
+pub(super) async fn resolve(remote: &str, port: u16) -> Result<Vec<SocketAddr>> {
     let has_port = remote.parse::<SocketAddr>().is_ok()
         || (remote.rsplit_once(':'))
             .is_some_and(|(host, port)| !host.contains(':') && port.parse::<u16>().is_ok());

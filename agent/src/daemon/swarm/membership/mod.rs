@@ -7,3 +7,4 @@ pub(super) mod join_request;
 mod leave;
 mod removal;
 mod renewal;
+pub(super) mod unattended;

@@ -1,0 +1,34 @@
+//! The files of a provisioning directory, which `fleet init` writes and the agent reads.
+
+use std::ops::RangeInclusive;
+
+/// The settings. They hold no secret.
+pub const SETTINGS_FILE: &str = "skep.toml";
+/// The worker token.
+pub const TOKEN_FILE: &str = "join-token";
+/// The CA's certificate followed by its key. The node that has this file founds the swarm.
+pub const FOUNDER_FILE: &str = "founder.pem";
+/// The passphrase of the bundles' secrets.
+pub const PASSPHRASE_FILE: &str = "bundle-passphrase";
+
+/// The number of managers that a fleet has unless its settings name another.
+pub const MANAGERS_DEFAULT: i64 = 3;
+/// The allowed numbers of managers. More than seven slow every write and add little safety.
+pub const MANAGERS: RangeInclusive<i64> = 1..=7;
+
+/// The key material of a new fleet.
+pub struct FleetKeys {
+    /// The content of [`FOUNDER_FILE`].
+    pub founder_pem: String,
+    pub worker_token: String,
+}
+
+/// Checks the lifetime of a join token, which is a duration such as `720h`.
+pub fn check_token_lifetime(text: &str) -> Result<(), String> {
+    match skep_control::format::units::parse_duration(text) {
+        Ok(skep_control::model::SECOND..) => Ok(()),
+        _ => Err(format!(
+            "{text:?} is not a duration of at least a second, such as \"720h\" or \"90m\""
+        )),
+    }
+}

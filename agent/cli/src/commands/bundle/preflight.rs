@@ -1,0 +1,37 @@
+//! Checks that a bundle can be deployed to a new swarm, where nobody will be there to see it fail.
+
+use super::{deploy, passphrase};
+use crate::commands::stack;
+use crate::output::exit::{CliResult, Exit};
+use skep_control::model::FileKind;
+use skep_images::bundle::Bundle;
+
+/// Checks the bundle's content, its stack and its secrets. `name` is the stack's name.
+pub(crate) fn check(bundle: &Bundle, name: &str, passphrase: Option<&str>) -> CliResult {
+    stack::check_name(name)?;
+    if bundle.base()?.is_some() {
+        return Err(Exit::failure(
+            "it is a delta, and a new swarm lacks its base: create it without --base",
+        ));
+    }
+    let (_, specs) = deploy::load_stack(bundle, name)?;
+    if let Some(secret) = specs.files.iter().find(|it| it.kind != FileKind::Config) {
+        match (bundle.secrets()?, passphrase) {
+            (Some(encrypted), Some(passphrase)) => {
+                passphrase::decrypt(encrypted, passphrase)?;
+            }
+            (Some(_), None) => {
+                return Err(Exit::failure(
+                    "its secrets are encrypted: give their passphrase with --passphrase-file",
+                ));
+            }
+            (None, _) => {
+                return Err(Exit::failure(format!(
+                    "it lacks the secret {}: create it with --with-secrets",
+                    secret.spec.name
+                )));
+            }
+        }
+    }
+    Ok(bundle.verify(&mut |_| {})?)
+}

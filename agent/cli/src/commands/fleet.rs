@@ -1,0 +1,250 @@
+//! `fleet init`: writes the provisioning directories of a new fleet. It needs no agent.
+//!
+//! Invariant: the command checks all its input before it writes, and never replaces the keys of an
+//! existing fleet.
+
+use super::bundle;
+use crate::args::command::{Arity, Command, Invocation};
+use crate::opts::files;
+use crate::output::exit::{self, CliResult, Exit};
+use skep_base::disk::{self, Durability, io_error};
+use skep_base::error::Result;
+use skep_base::provision::{self, FleetKeys, MANAGERS, MANAGERS_DEFAULT};
+use skep_images::bundle::{Bundle, PublicKey};
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+/// Generates a CA and a token. The code belongs to the transport, which this crate cannot import.
+pub(crate) static CREATE_KEYS: OnceLock<fn() -> Result<FleetKeys>> = OnceLock::new();
+
+/// Only the user may enter the directories, because they hold keys.
+const DIR_MODE: u32 = 0o700;
+const PASSPHRASE_BYTES_MAX: u64 = 4 << 10;
+const ROLES: [&str; 2] = ["founder", "member"];
+
+pub(super) const COMMANDS: &[Command] = &[Command::new(
+    &["fleet init"],
+    "[OPTIONS] DIR",
+    "Write the provisioning directories DIR/founder and DIR/member of a new fleet",
+    Arity::Exactly(1),
+    &["\
+. bundle list The founder deploys this bundle; repeatable
+. bundle-key list The swarm takes only bundles signed by this minisign public key or the one in this file; repeatable
+. managers uint Number of managers that autopilot keeps (default 3)
+. passphrase-file string Read the passphrase of the bundles' secrets from here
+. token-expires duration The members' token expires this long after the swarm is founded
+. token-uses uint The members' token admits this many nodes"],
+    init,
+)];
+
+/// The part of `skep.toml` that every node has.
+const NODE_SETTINGS: &str = r#"# The settings of one skep node. The agent reads them each time it starts.
+# It lists any mistakes in skep-errors.txt, beside this file.
+# To use an example, remove the # before it.
+
+# The board's name. {serial} is the end of its serial number, and {mac} the end
+# of its MAC address. Without this line, the board keeps the name that it has.
+hostname = "skep-{serial}"
+
+# Where to look for managers besides the local network, as HOST or HOST:PORT.
+#manager-addresses = ["192.168.1.20", "gateway.local:2377"]
+
+# Labels of this node, for constraints such as engine.labels.room==kitchen.
+[labels]
+#room = "kitchen"
+
+# Flags of "skep agent", without the leading dashes. See "skep agent --help".
+[agent]
+#image-rate = "2m"
+#json-logs = true
+#insecure-registry = ["registry.lan:5000"]
+"#;
+
+/// The checked arguments.
+struct Fleet {
+    /// The `[swarm]` table of the founder's `skep.toml`.
+    swarm_settings: String,
+    /// The bundles, by their file names in the founder's directory.
+    bundles: BTreeMap<String, PathBuf>,
+    passphrase: Option<String>,
+}
+
+fn init(inv: &Invocation) -> CliResult {
+    let dir = Path::new(&inv.operands[0]);
+    let [founder, member] = ROLES.map(|role| dir.join(role));
+    if let Some(path) = [&founder, &member].iter().find(|path| path.exists()) {
+        return Err(Exit::failure(format!(
+            "{} exists and may hold a fleet's keys: remove it or choose another directory",
+            path.display()
+        )));
+    }
+    let keys = bundle::parse_keys(inv.flags.list("bundle-key"))?;
+    let passphrase = read_passphrase(inv)?;
+    let fleet = Fleet {
+        swarm_settings: swarm_settings(inv, &keys)?,
+        bundles: check_bundles(inv, &keys, passphrase.as_deref())?,
+        passphrase,
+    };
+    write(dir, &fleet).map_err(|error| Exit::failure(error.message))?;
+    exit::print_line(&format!(
+        "Wrote {}, for exactly one board, and {}, for all others.\n\
+         Both hold keys of the fleet: keep them private. Their settings are in {}.",
+        founder.display(),
+        member.display(),
+        provision::SETTINGS_FILE
+    ))
+}
+
+fn read_passphrase(inv: &Invocation) -> CliResult<Option<String>> {
+    let Some(path) = inv.flags.get("passphrase-file") else {
+        return Ok(None);
+    };
+    let bytes = files::read(path, PASSPHRASE_BYTES_MAX)?;
+    Ok(Some(String::from_utf8_lossy(&bytes).trim().to_owned()))
+}
+
+fn swarm_settings(inv: &Invocation, keys: &[PublicKey]) -> CliResult<String> {
+    let number = |flag: &str| {
+        inv.flags
+            .changed(flag)
+            .then(|| inv.flags.int(flag).unwrap_or(0))
+    };
+    let managers = number("managers").unwrap_or(MANAGERS_DEFAULT);
+    if !MANAGERS.contains(&managers) {
+        let (min, max) = MANAGERS.into_inner();
+        let message = format!("--managers must be from {min} to {max}");
+        return Err(Exit::failure(message));
+    }
+    let expires = match inv.flags.get("token-expires") {
+        Some(text) => {
+            provision::check_token_lifetime(text).map_err(|e| format!("--token-expires: {e}"))?;
+            format!("token-expires = \"{text}\"")
+        }
+        None => "#token-expires = \"720h\"".to_owned(),
+    };
+    let uses = match number("token-uses") {
+        Some(uses @ 1..) => format!("token-uses = {uses}"),
+        Some(_) => return Err(Exit::failure("--token-uses must be at least 1")),
+        None => "#token-uses = 20".to_owned(),
+    };
+    let keys: Vec<String> = keys.iter().map(|key| format!("\"{key}\"")).collect();
+    Ok(format!(
+        "
+# The swarm that this board founds. These settings apply once.
+[swarm]
+# Autopilot promotes members until the swarm has this many managers.
+managers = {managers}
+# Minisign public keys. If there are any, the swarm takes only bundles that one of them signed.
+bundle-keys = [{}]
+# How long the members' token is valid after the founding, and how many nodes it admits.
+{expires}
+{uses}
+",
+        keys.join(", ")
+    ))
+}
+
+fn check_bundles(
+    inv: &Invocation,
+    keys: &[PublicKey],
+    passphrase: Option<&str>,
+) -> CliResult<BTreeMap<String, PathBuf>> {
+    let mut bundles = BTreeMap::<String, PathBuf>::new();
+    for path in inv.flags.list("bundle") {
+        let opened = Bundle::open(Path::new(path), keys)?;
+        let with_path = |message: String| Exit::failure(format!("{path}: {message}"));
+        let stack = stack_name(path).map_err(with_path)?;
+        let name = format!("{stack}.skep");
+        // FAT ignores case.
+        if bundles.keys().any(|it| it.eq_ignore_ascii_case(&name)) {
+            let message = format!("another bundle has the stack name {stack}: rename one");
+            return Err(with_path(message));
+        }
+        bundle::preflight::check(&opened, stack, passphrase).map_err(|e| with_path(e.message))?;
+        bundles.insert(name, path.into());
+    }
+    Ok(bundles)
+}
+
+/// Returns the file's name up to its first dot, which `bundle deploy` takes as the stack's name.
+fn stack_name(path: &str) -> Result<&str, String> {
+    let file_name = path.rsplit('/').next().unwrap_or_default();
+    let name = file_name.split('.').next().unwrap_or_default();
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    match name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(is_plain) {
+        true => Ok(name),
+        false => Err(format!(
+            "{name:?} cannot name a stack: rename the file, using letters, digits, - and _"
+        )),
+    }
+}
+
+/// Writes both directories under temporary names first, so that a failure leaves neither.
+fn write(dir: &Path, fleet: &Fleet) -> Result<()> {
+    let missing = || skep_base::error::Error::internal("this program cannot generate keys");
+    let keys = CREATE_KEYS.get().ok_or_else(missing)?()?;
+    fs::create_dir_all(dir).map_err(|e| io_error("mkdir", dir, &e))?;
+    let partial = ROLES.map(|role| dir.join(format!("{role}.{}.partial", std::process::id())));
+    let written = fill(&partial, fleet, &keys).and_then(|()| {
+        for (from, role) in partial.iter().zip(ROLES) {
+            fs::rename(from, dir.join(role)).map_err(|e| io_error("rename", from, &e))?;
+        }
+        disk::sync_dir(dir).map_err(|e| io_error("sync", dir, &e))
+    });
+    if written.is_err() {
+        for path in &partial {
+            let _ = fs::remove_dir_all(path);
+        }
+    }
+    written
+}
+
+fn fill([founder, member]: &[PathBuf; 2], fleet: &Fleet, keys: &FleetKeys) -> Result<()> {
+    let put = |dir: &Path, name: &str, text: &str| {
+        disk::write(&dir.join(name), text.as_bytes(), Durability::Synced)
+    };
+    for (dir, more) in [(founder, fleet.swarm_settings.as_str()), (member, "")] {
+        let created = DirBuilder::new().mode(DIR_MODE).create(dir);
+        created.map_err(|e| io_error("mkdir", dir, &e))?;
+        put(
+            dir,
+            provision::SETTINGS_FILE,
+            &[NODE_SETTINGS, more].concat(),
+        )?;
+        put(
+            dir,
+            provision::TOKEN_FILE,
+            &format!("{}\n", keys.worker_token),
+        )?;
+    }
+    for (name, from) in &fleet.bundles {
+        let to = founder.join(name);
+        let copied = File::create_new(&to).and_then(|mut file| {
+            io::copy(&mut File::open(from)?, &mut file)?;
+            file.sync_all()
+        });
+        copied.map_err(|e| io_error("write", &to, &e))?;
+    }
+    if let Some(passphrase) = &fleet.passphrase {
+        put(founder, provision::PASSPHRASE_FILE, passphrase)?;
+    }
+    put(founder, provision::FOUNDER_FILE, &keys.founder_pem)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stack_is_named_by_its_file_up_to_the_first_dot() {
+        assert_eq!(stack_name("../out.d/shop.v2.skep"), Ok("shop"));
+        assert_eq!(stack_name("my_shop-2"), Ok("my_shop-2"));
+        for bad in [".skep", "a b.skep", "-a.skep", "a:b.skep", "dir/"] {
+            assert!(stack_name(bad).is_err(), "{bad}");
+        }
+    }
+}

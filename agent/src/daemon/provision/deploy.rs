@@ -1,0 +1,157 @@
+//! Deploys the founder's bundles, each once, to the swarm that it founded.
+//!
+//! Invariant: a bundle that failed is not tried again at a later start. By then the user may have
+//! deployed a newer version.
+
+use super::Shared;
+use super::problems::Topic;
+use super::record::{Founded, Record, Stage};
+use super::second_founder::is_in;
+use crate::daemon::backend::Node;
+use crate::daemon::bundle_watcher;
+use crate::daemon::flags::Flags;
+use skep_backend::Leadership;
+use skep_base::disk::{self, Durability};
+use skep_base::error::{Error, Result};
+use skep_base::provision::PASSPHRASE_FILE;
+use skep_base::threads::unblock;
+use smol::Timer;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// The deployment starts when no node has joined for this long. Running tasks do not move, so
+/// without the wait all would stay on the founder.
+const QUIET_TIME: Duration = Duration::from_secs(3);
+/// The deployment starts after this long even if nodes keep joining.
+const QUIET_WAIT_MAX: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Attempts for one bundle. A change of leader fails one.
+const ATTEMPTS_MAX: u32 = 4;
+/// The pause after the first failed attempt. It doubles.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+
+/// Deploys the bundles that are left, and reports those that fail.
+pub(super) async fn run(shared: &Shared, flags: &Flags, node: &Node) {
+    let mut failures = Vec::new();
+    if let Err(error) = deploy_all(shared, flags, node, &mut failures).await {
+        failures.push(format!("failed to deploy the fleet's bundles: {error}"));
+    }
+    shared.problems.set_all(Topic::Deploy, failures).await;
+}
+
+async fn deploy_all(
+    shared: &Shared,
+    flags: &Flags,
+    node: &Node,
+    failures: &mut Vec<String>,
+) -> Result<()> {
+    let record = shared.progress.get();
+    let (
+        Stage::Deploy {
+            passphrase,
+            handled,
+        },
+        Some(founded),
+    ) = (record.stage, record.founded)
+    else {
+        return Ok(());
+    };
+    let dir = shared.dir.clone();
+    // A directory that is not there now must not count as one without bundles.
+    std::fs::metadata(&dir).map_err(|e| disk::io_error("read", &dir, &e))?;
+    let mut bundles = unblock(move || bundle_watcher::bundles_in(&dir)).await;
+    bundles.retain(|path| !handled.contains(&file_name(path)));
+    if !bundles.is_empty() {
+        wait_for_members(node).await;
+    }
+    for bundle in bundles {
+        if let Err(error) = deploy(flags, node, &founded, &bundle, passphrase.as_deref()).await {
+            failures.push(format!(
+                "{} is not deployed: {error}; deploy it on a manager with \"skep bundle deploy\"",
+                bundle.display()
+            ));
+            shared
+                .problems
+                .set_all(Topic::Deploy, failures.clone())
+                .await;
+        }
+        let mark = |record: &mut Record| {
+            if let Stage::Deploy { handled, .. } = &mut record.stage {
+                handled.push(file_name(&bundle));
+            }
+        };
+        shared.progress.update(mark).await?;
+    }
+    shared.progress.update(|it| it.stage = Stage::Done).await
+}
+
+fn file_name(path: &Path) -> String {
+    let name = path.file_name().unwrap_or_default();
+    name.to_string_lossy().into_owned()
+}
+
+async fn wait_for_members(node: &Node) {
+    let started = Instant::now();
+    let (mut nodes, mut changed) = (0, started);
+    while changed.elapsed() < QUIET_TIME && started.elapsed() < QUIET_WAIT_MAX {
+        let count = node.0.engine.view(|view| view.state().nodes().count());
+        let count = count.await;
+        if count != nodes {
+            (nodes, changed) = (count, Instant::now());
+        }
+        Timer::after(POLL_INTERVAL).await;
+    }
+}
+
+/// Deploys one bundle. Does nothing if this node has left the swarm.
+async fn deploy(
+    flags: &Flags,
+    node: &Node,
+    founded: &Founded,
+    bundle: &Path,
+    passphrase: Option<&str>,
+) -> Result<()> {
+    let mut failed = 0;
+    while is_in(node, founded) {
+        if !matches!(
+            node.0.swarm.leader().await,
+            Leadership::Local | Leadership::Remote(_)
+        ) {
+            Timer::after(PAUSE_MIN).await;
+            continue;
+        }
+        let outcome = attempt(flags, node, bundle, passphrase).await;
+        if outcome.is_ok() || failed + 1 == ATTEMPTS_MAX {
+            return outcome;
+        }
+        Timer::after(PAUSE_MIN * (1 << failed)).await;
+        failed += 1;
+    }
+    Ok(())
+}
+
+async fn attempt(
+    flags: &Flags,
+    node: &Node,
+    bundle: &Path,
+    passphrase: Option<&str>,
+) -> Result<()> {
+    let mut hosts = flags.api_hosts().into_iter();
+    let host = hosts.find(|host| host.starts_with("unix://"));
+    let host = host.ok_or_else(|| Error::invalid("the agent has no unix:// address in --host"))?;
+    // The run directory is in memory, and only root can read the file.
+    let file = flags.run_dir.join(PASSPHRASE_FILE);
+    if let Some(passphrase) = passphrase {
+        disk::write(&file, passphrase.as_bytes(), Durability::Cached)?;
+    }
+    let passphrase_file = match passphrase {
+        Some(_) => Some(file.clone()),
+        None => flags.bundle_passphrase_file.clone(),
+    };
+    let outcome = bundle_watcher::deploy_now(node, host, bundle, passphrase_file).await;
+    let _ = std::fs::remove_file(file);
+    let one_line = |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    outcome
+        .map(drop)
+        .map_err(|text| Error::internal(one_line(text)))
+}

@@ -1,0 +1,225 @@
+//! Founds the fleet's swarm, or finds and joins it. Tries until that succeeds or the user runs
+//! `swarm init`, `swarm join` or `swarm leave`.
+
+use super::Shared;
+use super::keys::{CaPem, Keys};
+use super::problems::Topic;
+use super::record::{Founded, Record, Stage};
+use super::settings::Settings;
+use crate::daemon::flags::Flags;
+use crate::daemon::host::addresses;
+use crate::daemon::swarm::{Enrolment, Swarm};
+use skep_base::error::{Error, Result};
+use skep_control::engine::SwarmInit;
+use skep_control::model::{PRESET_TOKEN_LABEL, WORKER_ACCESS_LABEL, WorkerAccess};
+use skep_transport::identity::JoinToken;
+use skep_transport::{ManagerSearch, VerifiedAddr};
+use smol::Timer;
+use std::time::{Duration, Instant};
+
+/// The first wait for a response, and the first pause after a failure. Both double.
+const WAIT_MIN: Duration = Duration::from_secs(1);
+/// The longest wait for a response. A new founder announces itself, which ends the wait.
+const PATIENCE_MAX: Duration = Duration::from_secs(16);
+/// The longest pause after a failure, such as a refused token.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// How long a node looks for its swarm or waits for an address before it reports that. The boards
+/// of one fleet rarely boot further apart.
+const REPORT_AFTER: Duration = Duration::from_secs(60);
+/// Number of unanswered queries after which the founder takes itself for the first.
+const FOUNDER_QUERIES: usize = 3;
+/// How long a founder with an IPv6 address waits for DHCP. A node keeps its address family.
+const IPV4_WAIT: Duration = Duration::from_secs(15);
+
+/// The state of the attempts since the agent started.
+struct Attempts<'a> {
+    shared: &'a Shared,
+    flags: &'a Flags,
+    swarm: &'a Swarm,
+    started: Instant,
+    search: Option<ManagerSearch>,
+    patience: Duration,
+    /// Counts the joins, so that the managers take turns.
+    joins: usize,
+}
+
+/// Returns when this node is enrolled, or will not be before the next start.
+pub(super) async fn run(shared: &Shared, flags: &Flags, swarm: &Swarm) {
+    let mut attempts = Attempts {
+        shared,
+        flags,
+        swarm,
+        started: Instant::now(),
+        search: None,
+        patience: WAIT_MIN,
+        joins: 0,
+    };
+    let mut pause = WAIT_MIN;
+    while let Stage::Enrol(keys) = shared.progress.get().stage {
+        if swarm.enrolment().is_none() && shared.settings.is_none() {
+            return;
+        }
+        if let Err(error) = attempts.next(&keys).await {
+            shared.problems.set(Topic::Enrol, error.message).await;
+            Timer::after(pause).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+    shared.problems.clear(Topic::Enrol).await;
+}
+
+impl Attempts<'_> {
+    async fn next(&mut self, keys: &Keys) -> Result<()> {
+        let token: JoinToken = keys.token.parse()?;
+        let (None, Some(settings)) = (self.swarm.enrolment(), &self.shared.settings) else {
+            return self.commit(&token, async { Ok(()) }).await;
+        };
+        match &keys.ca {
+            Some(ca) => self.found(settings, &token, ca).await,
+            None => self.join(settings, &token).await,
+        }
+    }
+
+    /// Runs `change` unless the user has come first, and records the membership.
+    async fn commit(
+        &self,
+        token: &JoinToken,
+        change: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        let _guard = self.shared.enrolling.lock().await;
+        let Stage::Enrol(keys) = self.shared.progress.get().stage else {
+            return Ok(());
+        };
+        if self.swarm.enrolment().is_none() {
+            change.await?;
+        }
+        let enrolment = self.swarm.enrolment();
+        let enrolment = enrolment.ok_or_else(|| Error::internal("this node is in no swarm yet"))?;
+        let advance = |record: &mut Record| advance(record, keys, &token.digest, enrolment);
+        self.shared.progress.update(advance).await
+    }
+
+    /// Founds the swarm. If a copy of this card has done so, makes this node a member instead.
+    async fn found(&mut self, settings: &Settings, token: &JoinToken, ca: &CaPem) -> Result<()> {
+        if !self.has_address() {
+            let message = "this node waits for a network address before it founds the swarm";
+            self.report_if_late(message).await;
+            Timer::after(WAIT_MIN).await;
+            return Ok(());
+        }
+        for _ in 0..FOUNDER_QUERIES {
+            if let Some(first) = self.find(settings, token, WAIT_MIN).await?.first() {
+                return self.become_member(first).await;
+            }
+        }
+        let mut init = SwarmInit::default();
+        init.spec.ca_config.signing_ca_cert = ca.certificate.clone();
+        init.spec.ca_config.signing_ca_key = ca.key.clone();
+        init.spec.labels = settings.swarm_labels.clone();
+        init.spec.labels.extend([
+            (PRESET_TOKEN_LABEL.into(), token.text.clone()),
+            (
+                WORKER_ACCESS_LABEL.into(),
+                WorkerAccess::None.as_str().into(),
+            ),
+        ]);
+        let founded = self.commit(token, self.swarm.found(init)).await;
+        founded.map_err(|e| e.context("failed to found the fleet's swarm"))
+    }
+
+    /// Returns whether the host has an address to advertise, and so can hear another founder.
+    fn has_address(&self) -> bool {
+        let source = addresses::default_source(false);
+        source.is_some_and(|ip| {
+            let is_chosen = self.flags.advertise_addr.is_some();
+            ip.is_ipv4() || is_chosen || self.started.elapsed() >= IPV4_WAIT
+        })
+    }
+
+    async fn become_member(&self, first: &VerifiedAddr) -> Result<()> {
+        let message = format!(
+            "this is a second copy of the founder's card: the fleet's swarm {} already has a \
+             manager at {}, so this node joins it as a member and deploys nothing",
+            first.cluster, first.addr
+        );
+        self.shared
+            .problems
+            .set(Topic::SecondFounder, message)
+            .await;
+        let forget = |record: &mut Record| {
+            if let Stage::Enrol(keys) = &mut record.stage {
+                (keys.ca, keys.passphrase) = (None, None);
+            }
+        };
+        self.shared.progress.update(forget).await
+    }
+
+    async fn join(&mut self, settings: &Settings, token: &JoinToken) -> Result<()> {
+        let mut managers = self.find(settings, token, self.patience).await?;
+        self.patience = (self.patience * 2).min(PATIENCE_MAX);
+        let Some(first) = managers.first().cloned() else {
+            let message = "no manager of this fleet answers, and this node keeps looking: check \
+                 that the founder runs on this network, or set manager-addresses in skep.toml";
+            self.report_if_late(message).await;
+            return Ok(());
+        };
+        managers.retain(|it| it.cluster == first.cluster);
+        let addr = managers[self.joins % managers.len()].addr;
+        self.joins += 1;
+        let joined = self.commit(token, self.swarm.join_once(addr, token)).await;
+        joined.map_err(|e| e.context("failed to join the fleet's swarm, trying again"))
+    }
+
+    /// Returns the fleet's managers that answer, IPv4 first. If two founders made two swarms, all
+    /// members that hear both get the same one first.
+    async fn find(
+        &mut self,
+        settings: &Settings,
+        token: &JoinToken,
+        patience: Duration,
+    ) -> Result<Vec<VerifiedAddr>> {
+        let mut addrs = self
+            .swarm
+            .resolve_managers(&settings.manager_addresses)
+            .await;
+        if self.search.is_none() {
+            let opened = ManagerSearch::open(&token.digest);
+            // The configured addresses may be enough.
+            self.search = opened.inspect_err(|error| log::warn!("{error}")).ok();
+        }
+        match &mut self.search {
+            Some(search) => addrs.extend(search.round(patience).await.iter().map(|it| it.addr)),
+            None => drop(Timer::after(patience).await),
+        }
+        addrs.sort();
+        addrs.dedup();
+        let mut managers = self.swarm.verify_managers(&addrs, &token.digest).await?;
+        managers.sort_by_key(|it| (it.cluster.clone(), it.addr));
+        Ok(managers)
+    }
+
+    async fn report_if_late(&self, message: &str) {
+        if self.started.elapsed() >= REPORT_AFTER {
+            self.shared.problems.set(Topic::Enrol, message).await;
+        }
+    }
+}
+
+/// Moves the record on for a node that is in a swarm. Only the founder has more to do. The user
+/// may also have made or joined another swarm, and the bundles are not for that one.
+fn advance(record: &mut Record, keys: Keys, ca_digest: &str, enrolment: Enrolment) {
+    let has_fleets_ca = enrolment.ca_digests.iter().any(|it| it == ca_digest);
+    if !(keys.ca.is_some() && enrolment.is_manager && has_fleets_ca) {
+        record.stage = Stage::Done;
+        return;
+    }
+    log::info!("this node founded the fleet's swarm {}", enrolment.cluster);
+    record.founded = Some(Founded {
+        cluster: enrolment.cluster,
+        ca_digest: ca_digest.to_owned(),
+    });
+    record.stage = Stage::Deploy {
+        passphrase: keys.passphrase,
+        handled: Vec::new(),
+    };
+}

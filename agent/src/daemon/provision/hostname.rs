@@ -1,0 +1,260 @@
+//! Names the board from a pattern and its serial number or MAC address.
+//!
+//! Invariant: an agent that runs in namespaces of its own, as one of several on a machine, changes
+//! nothing that it shares with that machine.
+
+use crate::daemon::host::addresses::is_container_interface;
+use serde::{Deserialize, Serialize};
+use std::ffi::CStr;
+use std::fs;
+use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+const SERIAL_FILE: &str = "/sys/firmware/devicetree/base/serial-number";
+/// Characters of `{serial}`. On a Raspberry Pi up to model 4, only the last eight differ.
+const SERIAL_CHARS: usize = 8;
+/// Characters of `{mac}`. The first six digits of an address name its vendor.
+const MAC_CHARS: usize = 6;
+/// Maximum length of a DNS label.
+const NAME_CHARS_MAX: usize = 63;
+/// Maximum number of interface addresses that are searched for a MAC address.
+const ADDRESSES_MAX: usize = 4096;
+/// The address under which Debian lists the host's own name in /etc/hosts.
+const OWN_ADDRESS: &str = "127.0.1.1";
+
+/// A valid host name in which `{serial}` and `{mac}` may stand for the board's own.
+#[derive(Debug)]
+pub(super) struct Pattern(String);
+
+impl Pattern {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let pattern = Self(text.to_owned());
+        let name = pattern.fill(&BoardId::new(None, "0123456789ab"));
+        let is_valid = (1..=NAME_CHARS_MAX).contains(&name.len())
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+            && name.trim_matches('-') == name;
+        is_valid.then_some(pattern).ok_or_else(|| {
+            format!(
+                "{text:?} gives no valid name: use {{serial}}, {{mac}}, letters, digits and inner \
+                 hyphens, for at most {NAME_CHARS_MAX} characters"
+            )
+        })
+    }
+
+    pub(super) fn fill(&self, board: &BoardId) -> String {
+        let name = self.0.replace("{serial}", &board.serial);
+        name.replace("{mac}", &board.mac)
+    }
+}
+
+/// The values of a pattern's placeholders.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct BoardId {
+    serial: String,
+    mac: String,
+}
+
+impl BoardId {
+    /// Reads the hardware's identifiers. A board without a MAC address gets a random one here.
+    pub(super) fn read() -> Self {
+        let mac = mac_address().unwrap_or_else(|| {
+            let mut bytes = [0; 6];
+            let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
+            bytes
+        });
+        let mac = mac.map(|byte| format!("{byte:02x}")).concat();
+        Self::new(fs::read_to_string(SERIAL_FILE).ok(), &mac)
+    }
+
+    /// The MAC address stands in for a serial number that is missing or all zeros.
+    fn new(serial: Option<String>, mac: &str) -> Self {
+        let end = |text: &str, count: usize| {
+            let mut text = text.to_ascii_lowercase();
+            text.retain(|c| c.is_ascii_alphanumeric());
+            text.split_off(text.len().saturating_sub(count))
+        };
+        let serial = serial.map(|serial| end(&serial, SERIAL_CHARS));
+        let serial = serial.filter(|serial| serial.contains(|c| c != '0'));
+        Self {
+            serial: serial.unwrap_or_else(|| end(mac, SERIAL_CHARS)),
+            mac: end(mac, MAC_CHARS),
+        }
+    }
+}
+
+/// Returns the MAC address of the first interface by name, which puts Ethernet before Wi-Fi. sysfs
+/// may show the interfaces of another network namespace, so this asks the kernel.
+fn mac_address() -> Option<[u8; 6]> {
+    let mut found = Vec::new();
+    let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
+    // SAFETY: the list is read only after `getifaddrs` has succeeded and before it is freed. Each
+    // entry has a name, and an address of the family AF_PACKET is a `sockaddr_ll`.
+    unsafe {
+        if libc::getifaddrs(&raw mut list) != 0 {
+            return None;
+        }
+        let entries = std::iter::successors(list.as_ref(), |entry| entry.ifa_next.as_ref());
+        for entry in entries.take(ADDRESSES_MAX) {
+            let addr = entry.ifa_addr;
+            if addr.is_null() || i32::from((*addr).sa_family) != libc::AF_PACKET {
+                continue;
+            }
+            let link = addr.cast::<libc::sockaddr_ll>().read_unaligned();
+            let name = CStr::from_ptr(entry.ifa_name).to_string_lossy();
+            let [mac @ .., _, _] = link.sll_addr;
+            if link.sll_hatype == libc::ARPHRD_ETHER
+                && mac != [0; 6]
+                && !is_container_interface(&name)
+            {
+                found.push((!name.starts_with(['e', 'w']), name.into_owned(), mac));
+            }
+        }
+        libc::freeifaddrs(list);
+    }
+    found.into_iter().min().map(|(_, _, mac)| mac)
+}
+
+/// What this process shares with the machine's init process.
+#[derive(Clone, Copy)]
+struct Sharing {
+    network: bool,
+    hostname: bool,
+    etc: bool,
+}
+
+impl Sharing {
+    fn read() -> Self {
+        let is_shared = |path: &str| {
+            let id = |process: &str| {
+                let metadata = fs::metadata(format!("/proc/{process}/{path}")).ok()?;
+                Some((metadata.dev(), metadata.ino()))
+            };
+            Some(id("self")? == id("1")?)
+        };
+        // What is unknown counts in the way that changes least.
+        Self {
+            network: is_shared("ns/net").unwrap_or(false),
+            hostname: is_shared("ns/uts").unwrap_or(true),
+            etc: is_shared("root/etc").unwrap_or(true),
+        }
+    }
+
+    /// Returns whether the agent may set the kernel's host name, and whether it may edit /etc.
+    fn permissions(self) -> (bool, bool) {
+        let is_the_machine = self.network && self.hostname;
+        (
+            is_the_machine || !self.hostname,
+            is_the_machine || !self.etc,
+        )
+    }
+}
+
+/// Gives the machine this name, now and for its next boots. Writes nothing if it has the name.
+pub(super) fn apply(name: &str) -> io::Result<()> {
+    let (may_set_name, may_edit_etc) = Sharing::read().permissions();
+    if may_set_name && rustix::system::uname().nodename().to_bytes() != name.as_bytes() {
+        rustix::system::sethostname(name.as_bytes())?;
+        log::info!("this machine is now called {name}");
+    }
+    if may_edit_etc {
+        edit(Path::new("/etc/hosts"), |text| with_own_name(text, name))?;
+        edit(Path::new("/etc/hostname"), |_| format!("{name}\n"))?;
+    }
+    Ok(())
+}
+
+/// Replaces a file atomically and keeps its mode. A system without the file does not need it.
+fn edit(path: &Path, change: impl FnOnce(&str) -> String) -> io::Result<()> {
+    let Ok(path) = fs::canonicalize(path) else {
+        return Ok(());
+    };
+    let temp_path = path.with_extension("skep-new");
+    let replace = || {
+        let old = fs::read_to_string(&path)?;
+        let new = change(&old);
+        if new == old {
+            return Ok(());
+        }
+        let mut file = fs::File::create(&temp_path)?;
+        file.set_permissions(fs::metadata(&path)?.permissions())?;
+        file.write_all(new.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&temp_path, &path)?;
+        path.parent().map_or(Ok(()), skep_base::disk::sync_dir)
+    };
+    replace().map_err(|error| {
+        let _ = fs::remove_file(&temp_path);
+        io::Error::other(format!("{}: {error}", path.display()))
+    })
+}
+
+/// Returns the text of /etc/hosts with an entry for `name`, without which `sudo` complains. The
+/// old name stays, because the user may rely on it.
+fn with_own_name(hosts: &str, name: &str) -> String {
+    let has_name = |line: &str| {
+        let entry = line.split('#').next().unwrap_or_default();
+        entry.split_whitespace().skip(1).any(|it| it == name)
+    };
+    match (
+        hosts.lines().any(has_name),
+        hosts.is_empty() || hosts.ends_with('\n'),
+    ) {
+        (true, _) => hosts.to_owned(),
+        (false, true) => format!("{hosts}{OWN_ADDRESS}\t{name}\n"),
+        (false, false) => format!("{hosts}\n{OWN_ADDRESS}\t{name}\n"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pattern_is_filled_from_the_serial_number_or_else_the_mac_address() {
+        let pattern = Pattern::parse("pi-{serial}-{mac}").unwrap();
+        let name = |serial: Option<&str>| {
+            pattern.fill(&BoardId::new(serial.map(str::to_owned), "dca632112233"))
+        };
+        assert_eq!(name(Some("10000000ABCDEF12\0")), "pi-abcdef12-112233");
+        for missing in [None, Some("0000000000000000\0"), Some("")] {
+            assert_eq!(name(missing), "pi-32112233-112233");
+        }
+        for bad in [
+            "",
+            "a b",
+            "-a",
+            "a-",
+            "a.b",
+            "{id}",
+            "a\n",
+            &"{serial}".repeat(8),
+        ] {
+            assert!(Pattern::parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_node_in_namespaces_changes_only_what_is_its_own() {
+        let permissions = |network, hostname, etc| {
+            Sharing {
+                network,
+                hostname,
+                etc,
+            }
+            .permissions()
+        };
+        assert_eq!(permissions(true, true, true), (true, true));
+        assert_eq!(permissions(false, true, true), (false, false));
+        assert_eq!(permissions(false, false, true), (true, false));
+        assert_eq!(permissions(true, false, true), (true, false));
+        assert_eq!(permissions(false, false, false), (true, true));
+    }
+
+    #[test]
+    fn the_name_is_added_to_the_hosts_file_once() {
+        let hosts = with_own_name("127.0.1.1 raspberrypi # pi", "pi");
+        assert_eq!(hosts, "127.0.1.1 raspberrypi # pi\n127.0.1.1\tpi\n");
+        assert_eq!(with_own_name(&hosts, "pi"), hosts);
+    }
+}

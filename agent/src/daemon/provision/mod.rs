@@ -1,0 +1,195 @@
+//! Provisioning: configures this node from a directory that `fleet init` wrote, usually on the
+//! card's FAT partition.
+//!
+//! ```text
+//!   at each start   settings, agent_flags, hostname   skep.toml
+//!   once            keys, enrol, deploy               take the keys, found or join, deploy
+//!   on the founder  second_founder                    look for a swarm from a copy of its card
+//! ```
+//!
+//! Invariants:
+//! - Nothing in the directory can keep the agent from starting. `problems` reports what is wrong.
+//! - `record` holds the progress. Every step can be repeated after a power cut, and no step is
+//!   repeated once it is recorded.
+
+mod agent_flags;
+mod deploy;
+mod enrol;
+mod hostname;
+mod keys;
+mod problems;
+mod record;
+mod second_founder;
+mod settings;
+
+pub(crate) use keys::create_fleet_keys;
+
+use super::backend::Node;
+use super::flags::Flags;
+use problems::{Problems, Topic};
+use record::{Progress, Stage};
+use settings::Settings;
+use skep_base::error::Result;
+use skep_base::provision::SETTINGS_FILE;
+use skep_control::engine::RequestReply;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+const DEFAULT_DIR: &str = "/boot/firmware/skep";
+/// Maximum size of a settings or key file. Real ones have about 1 kB.
+const FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// A cloneable handle to this node's provisioning.
+#[derive(Clone)]
+pub(super) struct Provision(Arc<Shared>);
+
+struct Shared {
+    dir: PathBuf,
+    /// `None` while `skep.toml` has a mistake. Founding and joining cannot be undone, so they wait.
+    settings: Option<Settings>,
+    progress: Progress,
+    problems: Problems,
+    /// Held while founding or joining, so that `swarm leave` comes before or after that.
+    enrolling: smol::lock::Mutex<()>,
+}
+
+impl Provision {
+    /// Reads the provisioning directory, if there is one, names the host and adds the settings to
+    /// `flags`, which were parsed from `args`. Blocks on the disk.
+    pub(super) async fn load(flags: &mut Flags, args: &[OsString]) -> Option<Self> {
+        let default = || Some(PathBuf::from(DEFAULT_DIR)).filter(|dir| dir.is_dir());
+        let dir = flags.provision.clone().or_else(default)?;
+        let problems = Problems::new(&dir);
+        let progress = match Progress::open(&flags.data_dir) {
+            Ok(progress) => progress,
+            Err(error) => {
+                log::error!("{} is ignored: {error}", dir.display());
+                return None;
+            }
+        };
+        let (applied, is_current) = match check_settings(&dir, args) {
+            Ok((text, settings)) => {
+                if let Err(error) = progress.update(|it| it.settings = text).await {
+                    log::warn!("no copy of {SETTINGS_FILE} is kept: {error}");
+                }
+                (settings, true)
+            }
+            Err(mut mistakes) => {
+                mistakes.push(format!(
+                    "correct {SETTINGS_FILE} and restart the agent; until then this node uses its \
+                     last correct settings, if any, and founds or joins no swarm"
+                ));
+                problems.set_all(Topic::Settings, mistakes).await;
+                (settings::parse(&progress.get().settings).0, false)
+            }
+        };
+        if let (Some(merged), _) = agent_flags::merge(args, &applied.flags) {
+            *flags = merged;
+            log::set_max_level(flags.log_level);
+        }
+        if let Some(pattern) = &applied.hostname {
+            let name = pattern.fill(&board_id(&progress).await);
+            if let Err(error) = hostname::apply(&name) {
+                let message = format!("failed to name this machine {name}: {error}");
+                problems.set(Topic::Hostname, message).await;
+            }
+            flags.node_name = Some(name);
+        }
+        Some(Self(Arc::new(Shared {
+            dir,
+            settings: is_current.then_some(applied),
+            progress,
+            problems,
+            enrolling: smol::lock::Mutex::new(()),
+        })))
+    }
+}
+
+/// Returns the text of `skep.toml` and its settings, or a line for each mistake.
+fn check_settings(dir: &Path, args: &[OsString]) -> Result<(String, Settings), Vec<String>> {
+    let path = dir.join(SETTINGS_FILE);
+    let text = read_text(&path).map_err(|e| vec![format!("{}: {e}", path.display())])?;
+    let (settings, mut mistakes) = settings::parse(&text);
+    mistakes.extend(agent_flags::merge(args, &settings.flags).1);
+    if mistakes.is_empty() {
+        return Ok((text, settings));
+    }
+    mistakes.sort_by_key(|mistake| mistake.line);
+    let lines = mistakes.iter().take(settings::MISTAKES_MAX);
+    let lines = lines.map(|it| format!("{}, line {}: {}", path.display(), it.line, it.message));
+    Err(lines.collect())
+}
+
+/// Reads a small text file that any editor may have saved.
+fn read_text(path: &Path) -> io::Result<String> {
+    // Opening a FIFO would block.
+    let metadata = std::fs::metadata(path)?;
+    if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
+        let message = format!("not a text file of at most {FILE_BYTES_MAX} bytes");
+        return Err(io::Error::other(message));
+    }
+    let mut bytes = Vec::new();
+    File::open(path)?
+        .take(FILE_BYTES_MAX)
+        .read_to_end(&mut bytes)?;
+    Ok(settings::decode(&bytes))
+}
+
+/// Returns the board's identifiers as they were at the first start, so that its name never changes.
+async fn board_id(progress: &Progress) -> hostname::BoardId {
+    let board = progress.get().board;
+    let board = board.unwrap_or_else(hostname::BoardId::read);
+    if let Err(error) = progress.update(|it| it.board = Some(board.clone())).await {
+        log::warn!("this node's name may change at its next start: {error}");
+    }
+    board
+}
+
+/// Starts the steps that are not done yet.
+pub(super) fn start(flags: &Flags, node: &Node) {
+    let Some(provision) = node.0.provision.clone() else {
+        return;
+    };
+    let (flags, node) = (flags.clone(), node.clone());
+    skep_base::threads::spawn(async move {
+        let shared = &*provision.0;
+        keys::import(shared, &flags, &node.0.swarm).await;
+        shared.problems.publish().await;
+        enrol::run(shared, &flags, &node.0.swarm).await;
+        let deploying = deploy::run(shared, &flags, &node);
+        smol::future::zip(deploying, second_founder::watch(shared, &node)).await;
+    })
+    .detach();
+}
+
+/// Returns the current problems, as warnings for `info`.
+pub(super) fn warnings(node: &Node) -> Vec<String> {
+    let provision = node.0.provision.iter();
+    let lines = provision.flat_map(|it| it.0.problems.lines());
+    lines.map(|line| format!("WARNING: {line}")).collect()
+}
+
+/// Handles `swarm leave`, which also ends a founding or a search for the swarm for good.
+pub(super) async fn leave(node: &Node, force: bool) -> Result<RequestReply> {
+    let swarm = &node.0.swarm;
+    let Some(Provision(shared)) = &node.0.provision else {
+        return swarm.leave(force).await;
+    };
+    let _guard = shared.enrolling.lock().await;
+    let was_enrolling = matches!(shared.progress.get().stage, Stage::Enrol(_));
+    if was_enrolling {
+        shared.progress.update(|it| it.stage = Stage::Done).await?;
+        shared.problems.clear(Topic::Enrol).await;
+    }
+    match swarm.leave(force).await {
+        Err(_) if was_enrolling && swarm.enrolment().is_none() => Ok(RequestReply::Done),
+        Ok(reply) => {
+            shared.problems.clear(Topic::SecondFounder).await;
+            Ok(reply)
+        }
+        failed => failed,
+    }
+}

@@ -1,0 +1,87 @@
+//! `DATA/provision`: how far this node's provisioning has come.
+
+use super::hostname::BoardId;
+use super::keys::Keys;
+use crate::daemon::mutex::lock;
+use serde::{Deserialize, Serialize};
+use skep_base::disk::{self, Durability};
+use skep_base::error::Result;
+use skep_control::model::ClusterId;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+const FILE: &str = "provision";
+/// The remedy that is logged if the record is corrupt.
+const LOST_HINT: &str = "if this node is in no swarm, put its keys on its card again";
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Record {
+    /// The last `skep.toml` that had no mistake.
+    pub(super) settings: String,
+    pub(super) board: Option<BoardId>,
+    /// The hash of the last token that was taken from the card. A token is used once.
+    pub(super) token_hash: String,
+    pub(super) stage: Stage,
+    /// The swarm that this node founded.
+    pub(super) founded: Option<Founded>,
+}
+
+/// The next step. Secrets are kept only for as long as a step needs them.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) enum Stage {
+    /// Found the swarm or join it.
+    Enrol(Keys),
+    /// Deploy the bundles, except those with the file names in `handled`.
+    Deploy {
+        passphrase: Option<String>,
+        handled: Vec<String>,
+    },
+    #[default]
+    Done,
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Founded {
+    pub(super) cluster: ClusterId,
+    /// The digest of the CA on the card.
+    pub(super) ca_digest: String,
+}
+
+/// The record, in memory and on disk.
+pub(super) struct Progress {
+    path: PathBuf,
+    record: Mutex<Record>,
+    writing: smol::lock::Mutex<()>,
+}
+
+impl Progress {
+    pub(super) fn open(data_dir: &Path) -> Result<Self> {
+        let path = data_dir.join(FILE);
+        let record = disk::read_or_quarantine(&path, LOST_HINT)?;
+        Ok(Self {
+            path,
+            record: Mutex::new(record.unwrap_or_default()),
+            writing: smol::lock::Mutex::new(()),
+        })
+    }
+
+    pub(super) fn get(&self) -> Record {
+        lock(&self.record).clone()
+    }
+
+    /// Changes the record durably. Writes nothing if nothing changes.
+    pub(super) async fn update(&self, change: impl FnOnce(&mut Record)) -> Result<()> {
+        let _guard = self.writing.lock().await;
+        let mut record = self.get();
+        change(&mut record);
+        if record == self.get() {
+            return Ok(());
+        }
+        let (path, stored) = (self.path.clone(), record.clone());
+        let write = move || disk::write_record(&path, &stored, Durability::Synced);
+        skep_base::threads::unblock(write).await?;
+        *lock(&self.record) = record;
+        Ok(())
+    }
+}

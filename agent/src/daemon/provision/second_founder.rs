@@ -1,0 +1,77 @@
+//! Looks for a second swarm with the fleet's CA. One arises when two copies of the founder's card
+//! do not hear each other at their first boot.
+//!
+//! Both swarms may have members and data by the time they meet, so the user decides which stays.
+
+use super::Shared;
+use super::problems::Topic;
+use super::record::Founded;
+use crate::daemon::backend::Node;
+use skep_base::error::Result;
+use skep_transport::{ManagerSearch, VerifiedAddr};
+use std::time::Duration;
+
+/// The first interval between two searches. It doubles.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The longest interval. A search costs a few packets, and a handshake with each stranger.
+const INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// Queries in one search. A manager ignores a query that closely follows another.
+const QUERIES: usize = 2;
+/// How long a query waits for a response.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// Searches for as long as this node is in the swarm that it founded. This node responds to its
+/// own first query, which also announces the new swarm to the members that wait for it.
+pub(super) async fn watch(shared: &Shared, node: &Node) {
+    let Some(founded) = shared.progress.get().founded else {
+        return;
+    };
+    let mut interval = INTERVAL_MIN;
+    while is_in(node, &founded) {
+        match search(shared, node, &founded).await {
+            Ok(Some(other)) if is_in(node, &founded) => {
+                let message = format!(
+                    "a second copy of the founder's card has founded the swarm {}, with a manager \
+                     at {}, beside this swarm {}: keep one, and flash the boards of the other \
+                     with the member's image",
+                    other.cluster,
+                    other.addr.ip(),
+                    founded.cluster
+                );
+                shared.problems.set(Topic::SecondFounder, message).await;
+            }
+            Ok(_) => shared.problems.clear(Topic::SecondFounder).await,
+            Err(error) => log::debug!("the search for a second founder failed: {error}"),
+        }
+        smol::Timer::after(interval).await;
+        interval = (interval * 2).min(INTERVAL_MAX);
+    }
+}
+
+/// Returns whether the node is still in the swarm that it founded.
+pub(super) fn is_in(node: &Node, founded: &Founded) -> bool {
+    let enrolment = node.0.swarm.enrolment();
+    enrolment.is_some_and(|it| it.cluster == founded.cluster)
+}
+
+async fn search(shared: &Shared, node: &Node, founded: &Founded) -> Result<Option<VerifiedAddr>> {
+    let mut search = ManagerSearch::open(&founded.ca_digest)?;
+    let mut heard = Vec::new();
+    for _ in 0..QUERIES {
+        heard.extend(search.round(PATIENCE).await);
+    }
+    let own = node.0.engine.view(|view| view.managers()).await;
+    let configured = shared.settings.as_ref();
+    let configured = configured.map_or(&[][..], |it| &it.manager_addresses);
+    let swarm = &node.0.swarm;
+    let mut addrs = swarm.resolve_managers(configured).await;
+    heard.retain(|it| !own.iter().any(|own| own.node == it.node));
+    addrs.extend(heard.iter().map(|it| it.addr));
+    addrs.retain(|addr| !own.iter().any(|own| own.addr == *addr));
+    addrs.sort();
+    addrs.dedup();
+    let managers = swarm.verify_managers(&addrs, &founded.ca_digest).await?;
+    Ok(managers
+        .into_iter()
+        .find(|it| it.cluster != founded.cluster))
+}
