@@ -125,16 +125,19 @@ struct Sharing {
 
 impl Sharing {
     fn read() -> Self {
-        let is_shared = |path: &str| {
+        let shares = |process: &str, path: &str| {
             let id = |process: &str| {
                 let metadata = fs::metadata(format!("/proc/{process}/{path}")).ok()?;
                 Some((metadata.dev(), metadata.ino()))
             };
-            Some(id("self")? == id("1")?)
+            Some(id("self")? == id(process)?)
         };
-        // What is unknown counts in the way that changes least.
+        // A sandbox may hide init. What the parent does not share is then still this process's
+        // own. Anything unknown counts in the way that changes least.
+        let parent = std::os::unix::process::parent_id().to_string();
+        let is_shared = |path| shares("1", path).or_else(|| shares(&parent, path));
         Self {
-            network: is_shared("ns/net").unwrap_or(false),
+            network: shares("1", "ns/net").unwrap_or(false),
             hostname: is_shared("ns/uts").unwrap_or(true),
             etc: is_shared("root/etc").unwrap_or(true),
         }
@@ -153,7 +156,9 @@ impl Sharing {
 /// Gives the machine this name, now and for its next boots. Writes nothing if it has the name.
 pub(super) fn apply(name: &str) -> io::Result<()> {
     let (may_set_name, may_edit_etc) = Sharing::read().permissions();
-    if may_set_name && rustix::system::uname().nodename().to_bytes() != name.as_bytes() {
+    if !may_set_name {
+        log::info!("only this node is called {name}: the host name may belong to others too");
+    } else if rustix::system::uname().nodename().to_bytes() != name.as_bytes() {
         rustix::system::sethostname(name.as_bytes())?;
         log::info!("this machine is now called {name}");
     }
