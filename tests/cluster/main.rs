@@ -6,6 +6,7 @@
 mod apps;
 mod compat;
 mod failover;
+mod fleet;
 mod harness;
 mod install;
 mod link_faults;

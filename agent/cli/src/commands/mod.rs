@@ -5,6 +5,7 @@ mod card;
 pub(crate) mod completion;
 mod container;
 mod document;
+pub(crate) mod fleet;
 mod image;
 mod inspect;
 mod login;
@@ -43,6 +44,11 @@ pub(crate) const GROUPS: &[Group] = &[
     Group {
         name: "container",
         about: "Work with containers",
+        needs_swarm: false,
+    },
+    Group {
+        name: "fleet",
+        about: "Prepare boards that form a swarm by themselves",
         needs_swarm: false,
     },
     Group {
@@ -107,6 +113,7 @@ const TABLES: &[&[Command]] = &[
     secret::CONFIGS,
     stack::COMMANDS,
     bundle::COMMANDS,
+    fleet::COMMANDS,
     node::COMMANDS,
     &[completion::COMMAND, man::COMMAND],
 ];

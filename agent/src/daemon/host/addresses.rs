@@ -113,7 +113,7 @@ fn choose_source(routed: &[IpAddr], all: &[(String, IpAddr)], is_v6: bool) -> Op
 }
 
 /// Returns whether `interface` is named like a container bridge or veth of Docker or skep.
-fn is_container_interface(interface: &str) -> bool {
+pub(crate) fn is_container_interface(interface: &str) -> bool {
     let is_network_id = |id: &str| id.len() == 12;
     interface.strip_prefix("br-").is_some_and(is_network_id)
         || ["skep", "docker", "veth"]
