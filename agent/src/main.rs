@@ -36,7 +36,10 @@ fn main() -> ExitCode {
     match select_role(args.first().map(OsString::as_os_str), first) {
         Role::Agent => daemon::main(args.get(1..).unwrap_or_default()),
         Role::Shim => skep_shim::main(&args),
-        Role::Client => skep_cli::main(args, <daemon::Flags as clap::CommandFactory>::command),
+        Role::Client => {
+            daemon::run_upgraded_client();
+            skep_cli::main(args, <daemon::Flags as clap::CommandFactory>::command)
+        }
     }
 }
 

@@ -35,6 +35,7 @@ pub mod request;
 mod stalls;
 pub mod state;
 pub mod template;
+pub mod upgrade;
 pub mod view;
 pub mod wal;
 pub mod wire;

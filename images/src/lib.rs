@@ -10,6 +10,7 @@
 //! | `bundle/` | creates, reads and loads bundles (a stack and its images in one file) |
 //! | `chunked/` | transfers images between nodes, each layer in verified segments |
 //! | `registry/` | pull and push; the only module that uses the network |
+//! | `release` | reads and verifies skep's own release archives |
 //! | `store/` | blobs, layers, the table of images and tags, and garbage collection |
 //!
 //! Invariants: a blob's content matches the digest that names it. Every tag in the table
@@ -28,6 +29,7 @@ mod error;
 mod limits;
 mod oci;
 pub mod registry;
+pub mod release;
 mod store;
 mod unpack;
 
@@ -47,7 +49,7 @@ pub use oci::platform::Platform;
 pub use oci::reference::{DEFAULT_DOMAIN, DEFAULT_TAG, Reference};
 pub use store::{
     Blob, DiskUsage, Distribution, Hold, Image, ImageSummary, ImageUse, ImportOptions, InUse,
-    LayerStep, LoadProgress, LoadedImage, PruneReport, Removed, Store,
+    LayerStep, LoadProgress, LoadedImage, PinnedBlob, PruneReport, Removed, Store,
 };
 pub use unpack::extract;
 

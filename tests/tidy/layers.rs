@@ -137,6 +137,11 @@ pub(crate) const CONTROL: &[Row] = &[
         "it runs beside the engine, and only reads the cluster state",
     ),
     (
+        "upgrade",
+        &["model", "view"],
+        "it decides whose turn it is, and only reads the cluster state",
+    ),
+    (
         "engine",
         &[
             "access",

@@ -24,6 +24,7 @@ use http::router::{RouteTarget, Router};
 pub use http::server::Server;
 pub use networks::attachments::release_orphaned_addresses;
 use skep_backend::Backend;
+pub use swarm::upgrade::{send_upgrade_order, verify_release};
 
 /// The newest supported API version.
 pub(crate) const API_VERSION: &str = "1.51";
@@ -38,6 +39,7 @@ fn router<B: Backend>() -> Router<B> {
     containers::routes(&mut router);
     containers::exec::routes(&mut router);
     swarm::routes(&mut router);
+    swarm::upgrade::routes(&mut router);
     images::routes(&mut router);
     networks::routes(&mut router);
     networks::attachments::routes(&mut router);

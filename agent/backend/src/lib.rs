@@ -36,7 +36,7 @@ use skep_base::error::Result;
 use skep_control::engine::{Contact, Request, RequestReply, View};
 use skep_control::model::{
     Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, HostRestartPolicy, NetworkId,
-    NetworkSpec, TlsDescription, WallTime,
+    NetworkSpec, TlsDescription, UpgradeOrder, UpgradeReport, WallTime,
 };
 #[allow(unused_imports, reason = "its users come with the resources")]
 use std::collections::BTreeMap;
@@ -126,6 +126,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn swarm_join(&self, join: JoinRequest) -> later!(Result<()>);
     /// Unlocks a locked node's state with the unlock key (`SWMKEY-1-…`).
     fn swarm_unlock(&self, key: &str) -> later!(Result<()>);
+    /// Takes the next step of the leader's order to upgrade this agent, and returns how far it is.
+    fn upgrade_agent(&self, order: UpgradeOrder) -> later!(Result<UpgradeReport>);
 
     // ---- containers
 

@@ -29,6 +29,14 @@ pub fn raise() {
     }
 }
 
+/// Undoes [`raise`], for an agent that starts another. Safe between `fork` and `exec`.
+pub fn lower() {
+    if let Some(original) = ORIGINAL_LIMIT.get() {
+        // On failure the higher limit stays, which is harmless.
+        let _ = set_soft_limit(Some(*original));
+    }
+}
+
 /// Returns the environment variable for a new shim, if the limit was raised.
 pub(crate) fn env_var() -> Option<(&'static str, String)> {
     let original = ORIGINAL_LIMIT.get()?;

@@ -10,7 +10,7 @@ use skep_base::error::Result;
 use skep_control::engine::{Contact, Request, RequestReply, View};
 use skep_control::model::{
     Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, NetworkId, NetworkSpec,
-    TlsDescription, WallTime,
+    TlsDescription, UpgradeOrder, UpgradeReport, WallTime,
 };
 use skep_executor::Executor;
 use skep_images::registry::Transfer;
@@ -33,6 +33,7 @@ pub(super) struct Subsystems {
     pub(super) image_sharing: ImageSharing,
     pub(super) metrics: Metrics,
     pub(super) write_error: super::engine_loop::log_writer::WriteError,
+    pub(super) installer: super::upgrade::Installer,
 }
 
 impl Node {
@@ -187,6 +188,15 @@ impl Backend for Node {
 
     async fn swarm_unlock(&self, key: &str) -> Result<()> {
         self.0.swarm.unlock(key).await
+    }
+
+    async fn upgrade_agent(&self, order: UpgradeOrder) -> Result<UpgradeReport> {
+        // A task of its own, so that a lost connection cannot interrupt it halfway.
+        let (node, (sender, report)) = (self.clone(), smol::channel::bounded(1));
+        let obey = async move { sender.try_send(node.0.installer.obey(&node, order).await) };
+        skep_base::threads::spawn(obey).detach();
+        let report = report.recv().await;
+        report.map_err(|_| super::engine_handle::stopping_error())
     }
 
     async fn containers(&self, sizes: bool) -> Vec<Container> {

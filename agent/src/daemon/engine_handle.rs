@@ -14,12 +14,15 @@ const INPUTS_MAX: usize = 1024;
 
 pub(super) type ReplySender = Sender<Result<RequestReply>>;
 type ViewFn = Box<dyn FnOnce(View<'_>) + Send>;
+/// Runs after each step of the engine, until it returns true.
+pub(super) type Watcher = Box<dyn FnMut(View<'_>) -> bool + Send>;
 
 /// A message to the engine loop.
 pub(super) enum Message {
     Input(Input),
     Request(Request, ReplySender),
     View(ViewFn),
+    Watch(Watcher),
     /// Supplies the Raft log keys and the node key to an engine that does not have them yet.
     Unlock(LogKeys, Arc<NodeKey>, Sender<Result<()>>),
     /// A write to the engine's logs failed.
@@ -76,6 +79,25 @@ impl EngineHandle {
         match no_worker_requests {
             true => WorkerAccess::None,
             false => self.view(|view| view.worker_access()).await,
+        }
+    }
+
+    /// Waits, without a timer, until `read` returns a value. `read` runs after every step of the
+    /// engine, so it must be cheap until then.
+    pub(super) async fn wait_for<T, F>(&self, read: F) -> T
+    where
+        T: Send + 'static,
+        F: Fn(View<'_>) -> Option<T> + Send + 'static,
+    {
+        let (tx, rx) = bounded(1);
+        let watcher: Watcher = Box::new(move |view| {
+            tx.is_closed() || read(view).map(|value| tx.try_send(value)).is_some()
+        });
+        self.send(Message::Watch(watcher)).await;
+        match rx.recv().await {
+            Ok(value) => value,
+            // The agent is exiting.
+            Err(_) => std::future::pending().await,
         }
     }
 

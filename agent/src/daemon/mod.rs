@@ -26,8 +26,10 @@ mod mutex;
 mod secrets;
 mod shutdown;
 mod swarm;
+mod upgrade;
 
 pub(crate) use flags::Flags;
+pub(crate) use upgrade::run_upgraded_client;
 
 use crate::metrics::{self, Metrics};
 use async_signal::{Signal, Signals};
@@ -91,6 +93,7 @@ pub(crate) fn main(args: &[OsString]) -> ExitCode {
     let flags = match Flags::try_parse_from(args) {
         Ok(flags) => flags,
         Err(error) => {
+            upgrade::launch_with_unknown_flags(args);
             let _ = error.print();
             return match error.use_stderr() {
                 true => ExitCode::from(USAGE_EXIT_CODE),
@@ -113,9 +116,11 @@ pub(crate) fn main(args: &[OsString]) -> ExitCode {
 
 async fn run(flags: Flags) -> Result<()> {
     if flags.stop_containers {
+        upgrade::launch(&flags.data_dir)?;
         return shutdown::stop_containers(&flags).await;
     }
     wait_for_disk(&flags.data_dir).await;
+    upgrade::launch(&flags.data_dir)?;
     skep_shim::systemd_scope::configure(&flags.cgroup_parent);
     serve(flags).await
 }
@@ -164,7 +169,8 @@ async fn serve(flags: Flags) -> Result<()> {
     executor.start_image_gc(flags.image_gc_high_threshold);
     let (handle, messages) = EngineHandle::new();
     let identity = Identity::open(&flags.data_dir)?;
-    let (engine, logs) = open_engine(&flags, &identity, &executor, adopted).await?;
+    let (mut engine, logs) = open_engine(&flags, &identity, &executor, adopted).await?;
+    let installer = upgrade::Installer::open(&flags, &mut engine);
     let log_writer = LogWriter::start(logs, handle.clone(), metrics.clone())?;
     let (peers, from_peers) = smol::channel::bounded(PEER_STREAMS_MAX);
     let description = host::info::describe(&facts);
@@ -195,26 +201,27 @@ async fn serve(flags: Flags) -> Result<()> {
         image_sharing: sharing,
         metrics,
         write_error,
+        installer,
     });
     let node = Node(subsystems.clone());
     spawn_background_tasks(&flags, metrics_server, fetch_rx, &node);
     let (stop, stopped) = smol::channel::bounded::<()>(1);
     let serving = skep_base::threads::spawn(server.run(node, from_peers, stopped));
     log::info!("serving {}", flags.api_hosts().join(", "));
-    wait_for_signal(signals).await;
-    shut_down(&flags, &subsystems, (stop, serving), engine_thread).await;
-    Ok(())
+    shut_down(&flags, signals, &subsystems, (stop, serving), engine_thread).await
 }
 
-/// Stops the API, the transport and the engine. Also stops the containers if `--drain-on-exit` is
-/// set or the host is shutting down.
+/// Waits for a signal or an upgrade, and stops the API, the transport and the engine. After a
+/// signal, also stops the containers if `--drain-on-exit` is set or the host is shutting down.
 async fn shut_down(
     flags: &Flags,
+    signals: Signals,
     subsystems: &Subsystems,
     (stop, serving): (smol::channel::Sender<()>, impl Future),
     engine_thread: std::thread::JoinHandle<()>,
-) {
-    let drains = flags.drain_on_exit || shutdown::is_host_stopping().await;
+) -> Result<()> {
+    let is_upgrade = wait_for_exit(signals, &subsystems.installer).await;
+    let drains = !is_upgrade && (flags.drain_on_exit || shutdown::is_host_stopping().await);
     log::info!("stopping; containers {}", shutdown_text(drains));
     drop(stop);
     smol::future::zip(serving, subsystems.swarm.prepare_exit(!drains)).await;
@@ -226,6 +233,10 @@ async fn shut_down(
         subsystems.executor.stop_all().await;
     }
     log::info!("stopped");
+    match is_upgrade {
+        true => upgrade::Installer::hand_over(),
+        false => Ok(()),
+    }
 }
 
 /// Creates the endpoint, and the parts of this node that other nodes can access through it.
@@ -268,6 +279,7 @@ fn spawn_background_tasks(
     skep_base::threads::spawn(executor.networks().clone().watch_resolvers()).detach();
     collect_metrics::serve(metrics_server, node);
     bundle_watcher::watch(flags, node);
+    upgrade::start(node);
     skep_base::threads::spawn(release_stale_attachments(node.clone())).detach();
 }
 
@@ -428,11 +440,20 @@ fn create_dir(dir: &Path, mode: u32) -> Result<()> {
     Ok(())
 }
 
-/// Waits for the first signal. A second signal exits the process immediately.
-async fn wait_for_signal(mut signals: Signals) {
-    if let Some(Ok(signal)) = signals.next().await {
-        log::info!("{signal:?} received");
-    }
+/// Waits for the first signal, or for an upgrade to end this agent, and returns true for the
+/// latter. A signal after that exits the process immediately.
+async fn wait_for_exit(mut signals: Signals, installer: &upgrade::Installer) -> bool {
+    let signalled = async {
+        if let Some(Ok(signal)) = signals.next().await {
+            log::info!("{signal:?} received");
+        }
+        false
+    };
+    let upgraded = async {
+        installer.exit_requested().await;
+        true
+    };
+    let is_upgrade = smol::future::or(signalled, upgraded).await;
     let again = async move {
         if let Some(Ok(signal)) = signals.next().await {
             log::warn!(
@@ -443,4 +464,5 @@ async fn wait_for_signal(mut signals: Signals) {
         }
     };
     skep_base::threads::spawn(again).detach();
+    is_upgrade
 }

@@ -16,6 +16,7 @@ pub mod service;
 pub mod swarm;
 pub mod system;
 pub mod task;
+pub mod upgrade;
 pub mod volume;
 
 mod go_json;

@@ -279,7 +279,7 @@ impl Engine {
             endpoints: endpoints.collect(),
             addresses: self.own_addresses().to_vec(),
             names: self.names.clone(),
-            reads: match self.max_log_version {
+            reads: match self.announced_log_version() {
                 ..=FIRST_VERSION => 0,
                 later => later,
             },

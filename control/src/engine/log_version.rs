@@ -37,6 +37,18 @@ pub(super) fn decode_snapshot(bytes: &[u8], max_version: u16) -> Result<State, u
 }
 
 impl Engine {
+    /// Keeps the log readable for the binary that this node may fall back to, which reads up to
+    /// version `fallback`. Call it before the first step. It lasts until the agent restarts.
+    pub fn begin_trial(&mut self, fallback: u16) {
+        self.fallback_log_version = Some(fallback);
+    }
+
+    /// Returns the newest version that may be written as far as this node is concerned.
+    pub(super) fn announced_log_version(&self) -> u16 {
+        let fallback = self.fallback_log_version.unwrap_or(u16::MAX);
+        self.max_log_version.min(fallback)
+    }
+
     /// Stops acting as a manager because committed data requires format version `required`.
     pub(super) fn suspend_for_upgrade(&mut self, required: u16) {
         log::error!("{}", upgrade_message(required));
@@ -56,14 +68,15 @@ impl Engine {
         if version <= self.state.required_version() {
             return Vec::new();
         }
-        let others = self.state.nodes_managing();
-        let others = others.filter(|node| self.node.as_ref() != Some(&node.id));
-        let max_version = |node: &Node| {
-            self.gossip
-                .as_ref()
-                .map_or(0, |gossip| gossip.reads(&node.id))
+        let max_version = |node: &Node| match &self.gossip {
+            _ if self.node.as_ref() == Some(&node.id) => {
+                self.fallback_log_version.unwrap_or(u16::MAX)
+            }
+            Some(gossip) => gossip.reads(&node.id),
+            None => 0,
         };
-        let outdated = others.filter(|node| max_version(node) < version);
+        let managers = self.state.nodes_managing();
+        let outdated = managers.filter(|node| max_version(node) < version);
         let names = outdated.map(|node| match node.description.hostname.as_str() {
             "" => node.id.to_string(),
             hostname => hostname.to_owned(),

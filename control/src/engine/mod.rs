@@ -232,6 +232,8 @@ pub struct Engine {
     leader_contact_at: Millis,
     /// The newest Raft log format version that this node can read.
     max_log_version: u16,
+    /// While this binary is on trial: the newest version that the previous binary reads.
+    fallback_log_version: Option<u16>,
     /// The log format version that this node lacks and needs in order to act as a manager.
     required_log_version: Option<u16>,
     /// The damage found in the Raft log at startup.
@@ -366,6 +368,7 @@ impl Engine {
             corruption: self.damage.as_deref().filter(|_| is_lost),
             voters: manager.map(|manager| manager.raft.voters()),
             is_leader: self.is_leader(),
+            has_leader_update: self.has_leader_update,
             leader: self.leader(),
         }
     }

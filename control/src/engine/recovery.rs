@@ -71,6 +71,7 @@ impl Engine {
             known_leader: KnownLeader { term, node: None },
             leader_contact_at: now,
             max_log_version: VERSION,
+            fallback_log_version: None,
             required_log_version: None,
             damage: None,
             is_stopping: false,

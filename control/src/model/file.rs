@@ -12,6 +12,8 @@ pub const VERSION_LABEL: &str = "skep.version-of";
 /// Name prefix of registry logins. It cannot collide with user-created files, whose names begin
 /// with a letter or digit.
 const LOGIN_PREFIX: &str = ".login.";
+/// The id of the hidden secret that holds the swarm's upgrade. No service has such an id.
+pub(crate) const UPGRADE_FILE: &str = "upgrade";
 
 /// Returns true if a secret or config with these labels can be rotated.
 pub fn is_rotatable(labels: &Labels) -> bool {
@@ -106,6 +108,12 @@ impl StoredFile {
                 ..FileSpec::default()
             },
         }
+    }
+
+    /// Creates the secret that holds the swarm's upgrade. It is named like a login, which managers
+    /// of every version hide.
+    pub(crate) fn upgrade(json: Vec<u8>) -> Self {
+        Self::login(&UPGRADE_FILE.into(), RegistryLogin(json))
     }
 
     /// Returns true for registry credentials, which users can neither list nor reference.

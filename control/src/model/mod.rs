@@ -31,6 +31,7 @@ pub(crate) mod serde_bytes;
 mod service;
 mod task;
 mod time;
+mod upgrade;
 mod volume;
 
 #[doc(hidden)]
@@ -55,6 +56,7 @@ pub use observed::*;
 pub use service::*;
 pub use task::*;
 pub use time::*;
+pub use upgrade::*;
 pub use volume::*;
 
 use serde::{Deserialize, Serialize};

@@ -16,6 +16,7 @@ mod registry_auth;
 mod secret;
 mod service;
 mod swarm;
+mod upgrade;
 mod validate;
 
 #[doc(hidden)]
@@ -30,6 +31,7 @@ pub(crate) use swarm::{
     ManagerCounts, already_in_swarm, check_leave, force_new_changes, locked_leave_error,
     new_cluster,
 };
+pub use upgrade::UpgradeRequest;
 
 pub use crate::error::{ApiError, Kind};
 
@@ -112,6 +114,8 @@ pub enum Request {
         kind: FileKind,
         file: String,
     },
+    /// Changes the upgrade of the swarm's agents.
+    Upgrade(Box<UpgradeRequest>),
     /// Attaches a node's standalone container to a network.
     Attach(Box<AttachRequest>),
     /// Detaches a container from a network, or from all networks if none is given.
@@ -253,6 +257,7 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
             spec,
         } => secret::update(context, kind, &file, version, *spec),
         Request::FileRemove { kind, file } => secret::remove(context, kind, &file),
+        Request::Upgrade(request) => upgrade::evaluate(context, *request),
         Request::Attach(attach) => attach::attach(context, &attach),
         Request::Detach { container, network } => {
             attach::detach(context, &container, network.as_deref())

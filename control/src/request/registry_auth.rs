@@ -20,7 +20,7 @@ pub(super) fn evaluate(
 
 /// Returns the change that stores `login`, or `None` if it is unchanged. A replacement needs space
 /// only for its growth.
-fn store(state: &State, login: StoredFile) -> Result<Option<Change>, ApiError> {
+pub(super) fn store(state: &State, login: StoredFile) -> Result<Option<Change>, ApiError> {
     let before = state.file(&login.id);
     let before = before.map_or(&[][..], |stored| stored.spec.data.as_slice());
     if before == login.spec.data {

@@ -140,6 +140,15 @@ impl State {
         let all = self.files.values().map(Arc::as_ref);
         all.filter(move |file| file.kind == kind && !file.is_login())
     }
+    /// Returns the latest upgrade of the agents, if there is one that this version can read.
+    pub fn upgrade(&self) -> Option<Upgrade> {
+        serde_json::from_slice(&self.file(&UPGRADE_FILE.into())?.spec.data).ok()
+    }
+    /// Returns a number that changes whenever [`Self::upgrade`] does, or 0 if there is none.
+    pub fn upgrade_version(&self) -> u64 {
+        let file = self.file(&UPGRADE_FILE.into());
+        file.map_or(0, |file| file.meta.version.index)
+    }
     pub fn revision(&self, service: &ServiceId, number: u64) -> Option<&Arc<Revision>> {
         self.revisions.get(&(service.clone(), number))
     }

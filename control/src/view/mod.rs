@@ -91,6 +91,8 @@ pub struct View<'a> {
     /// The Raft ids of the voters. `None` if this node is not a Raft member.
     pub(crate) voters: Option<&'a [u64]>,
     pub(crate) is_leader: bool,
+    /// A leader has sent this node an update since startup.
+    pub(crate) has_leader_update: bool,
     /// The leader, as far as this node knows.
     pub(crate) leader: Option<&'a NodeId>,
 }
@@ -218,6 +220,12 @@ impl<'a> View<'a> {
     /// Returns true if this node is the leader. A sole manager always is.
     pub fn is_leader(&self) -> bool {
         self.is_leader
+    }
+    /// Returns true if this node takes part in its swarm: it is the leader, or has heard from one
+    /// since it started and still reaches one.
+    pub fn is_connected(&self) -> bool {
+        let follows = self.has_leader_update && self.leader.is_some_and(|it| self.is_up(it));
+        (self.is_leader || follows) && self.required_version.is_none() && self.corruption.is_none()
     }
     /// Returns the last known leader, to which managers and workers forward requests. If that node
     /// is no longer the leader, it responds with `NotLeader`, and its own view names the leader

@@ -34,6 +34,7 @@ pub use crate::deprecated::bundle::*;
 pub use create::{BundleOptions, create};
 pub use file::{Bundle, BundleImage};
 pub use import::{FetchLayer, Received, Step};
+pub(crate) use sign::Signature;
 pub use sign::{PublicKey, SecretKey};
 pub use source::{Archive, Source};
 

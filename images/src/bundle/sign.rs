@@ -125,7 +125,7 @@ impl SecretKey {
 
 /// A parsed but unverified `.minisig` file.
 #[derive(Clone, Debug)]
-pub(super) struct Signature {
+pub(crate) struct Signature {
     id: [u8; 8],
     is_hashed: bool,
     signature: [u8; 64],
@@ -171,7 +171,7 @@ impl Signature {
     }
 
     /// Verifies the signature of `bytes` with the key in `keys` that has the signature's key ID.
-    pub(super) fn verify(&self, bytes: &[u8], keys: &[PublicKey]) -> Result<()> {
+    pub(crate) fn verify(&self, bytes: &[u8], keys: &[PublicKey]) -> Result<()> {
         let Some(key) = keys.iter().find(|key| key.id == self.id) else {
             let key_ids: Vec<String> = keys.iter().map(PublicKey::id).collect();
             return Err(Error::invalid(format!(

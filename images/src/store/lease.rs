@@ -51,6 +51,12 @@ impl Lease {
         }
     }
 
+    /// Pins a blob, and removes it in the end unless something else needs it.
+    pub(crate) fn own(&mut self, digest: Digest) {
+        self.pin(digest);
+        self.new_blobs.insert(digest);
+    }
+
     /// Takes ownership of the blobs that earlier operations kept for a retry.
     pub(crate) fn adopt_retry_blobs(&mut self) {
         let arrived = lock(&self.inner.state).table.retry_blobs.clone();

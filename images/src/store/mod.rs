@@ -16,6 +16,7 @@ mod layers;
 mod lease;
 mod lru;
 mod metadata;
+mod pinned_blob;
 mod query;
 mod recovery;
 mod remove;
@@ -44,6 +45,7 @@ pub use gc::InUse;
 pub(crate) use layers::{LayerRef, chain_ids};
 pub(crate) use lease::Lease;
 pub(crate) use metadata::{ImageRecord, ImageTable, Variant};
+pub use pinned_blob::PinnedBlob;
 pub(crate) use query::{find_by_id, image_id, select_variant};
 pub use types::{
     DiskUsage, Distribution, Image, ImageSummary, ImageUse, ImportOptions, LayerStep, LoadProgress,

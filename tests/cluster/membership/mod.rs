@@ -4,5 +4,6 @@ pub(crate) mod address_change;
 mod join_leave;
 mod limits;
 mod removal;
+mod self_upgrade;
 mod upgrade;
 mod version_skew;

@@ -29,7 +29,7 @@ impl Read for BodyReader {
 
 /// Like `BodyReader`, with an idle timeout. The client uploads a file without pauses, so silence
 /// means a lost connection. Partial data is kept for its retry.
-pub(super) struct TimeoutReader(pub(super) Reader);
+pub(crate) struct TimeoutReader(pub(crate) Reader);
 
 impl Read for TimeoutReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {

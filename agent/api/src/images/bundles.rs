@@ -174,7 +174,7 @@ struct LabelledSpec {
 }
 
 /// Returns the keys trusted to sign bundles. An empty list means that any bundle is accepted.
-async fn trusted_keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
+pub(crate) async fn trusted_keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
     let response = proxy::request_leader(node, Method::GET, "/swarm", None).await;
     let response = response
         .map_err(|e| e.context("the bundle signing keys that this swarm trusts are not known"))?;

@@ -1,8 +1,8 @@
 //! The `/images` and `/distribution` routes. They expose the image store in Docker's format, along
 //! with images on other nodes and in registries (`registry`).
 
-mod blocking_io;
-mod bundles;
+pub(crate) mod blocking_io;
+pub(crate) mod bundles;
 mod list;
 mod prefetch;
 mod registry;

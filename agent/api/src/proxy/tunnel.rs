@@ -212,6 +212,20 @@ pub(crate) async fn get<B: Backend>(
     Ok(send(node, from, &head, &Bytes::new(), timeout).await?)
 }
 
+/// Posts `body` to another node, and returns the body of a successful response.
+pub(crate) async fn post_json<B: Backend>(
+    node: &B,
+    to: &Contact,
+    uri: &str,
+    body: &(impl serde::Serialize + Sync),
+    timeout: Duration,
+) -> Result<Vec<u8>> {
+    let head = RequestHead::new(Method::POST, uri)?;
+    let body = Bytes::from(response::json_line(body));
+    let response = send(node, to, &head, &body, timeout).await?;
+    response.into_bytes().await
+}
+
 impl PeerResponse {
     pub(super) fn status(&self) -> StatusCode {
         self.response.status()

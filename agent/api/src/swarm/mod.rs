@@ -12,6 +12,7 @@ mod secrets;
 mod services;
 mod spec;
 mod tasks;
+pub(crate) mod upgrade;
 
 use crate::http::router::{RouteTarget, Router};
 use serde_json::{Value, json};

@@ -24,6 +24,7 @@ skep swarm init --advertise-addr 192.168.1.20
 skep swarm join-token worker
 skep swarm join --token SWMTKN-1-... 192.168.1.20:2377
 skep swarm update --autopilot 3
+skep swarm upgrade skep_1.1.0_arm64.tar.gz skep_1.1.0_armhf.tar.gz
 skep node ls
 skep node update --availability drain board2
 skep node promote board2 board3

@@ -16,6 +16,7 @@ mod stack;
 mod swarm;
 pub(crate) mod system;
 mod task;
+mod upgrade;
 mod volume;
 
 use crate::args::command::Command;
@@ -100,6 +101,7 @@ const TABLES: &[&[Command]] = &[
     volume::COMMANDS,
     system::COMMANDS,
     swarm::COMMANDS,
+    &[upgrade::COMMAND],
     service::COMMANDS,
     secret::SECRETS,
     secret::CONFIGS,

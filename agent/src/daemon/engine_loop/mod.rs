@@ -72,6 +72,7 @@ pub(super) struct EngineLoop {
     executor: Executor,
     pending: BTreeMap<Ticket, ReplySender>,
     last_ticket: u64,
+    watchers: Vec<super::engine_handle::Watcher>,
     wake_at: Option<Millis>,
     /// The node ID and data path port last sent to the network module.
     underlay: Option<Underlay>,
@@ -106,6 +107,7 @@ impl EngineLoop {
             executor,
             pending: BTreeMap::new(),
             last_ticket: 0,
+            watchers: Vec::new(),
             wake_at: None,
             underlay: None,
             networks: Vec::new(),
@@ -151,6 +153,7 @@ impl EngineLoop {
                     self.step(Input::Request { ticket, request });
                 }
                 Message::View(read) => read(self.engine.view()),
+                Message::Watch(watcher) => self.watchers.push(watcher),
                 Message::Unlock(keys, node, reply_tx) => {
                     let unlocked = self.unlock(&keys, node);
                     let _ = reply_tx.try_send(unlocked);
@@ -158,6 +161,8 @@ impl EngineLoop {
                 Message::WriteFailed(error) => self.fail_pending(&error),
                 Message::Stop => break,
             }
+            let view = self.engine.view();
+            self.watchers.retain_mut(|watcher| !watcher(view));
         }
         self.fail_pending(&stopping_error());
     }

@@ -46,7 +46,7 @@ impl ImageSharing {
     }
 
     /// Allows `node` to download `name`, which is an image reference or a blob digest.
-    pub(super) fn grant(&self, node: &NodeId, name: &str) -> Grant {
+    pub(crate) fn grant(&self, node: &NodeId, name: &str) -> Grant {
         lock(&self.0.authorizer).grant(node, authorization_name(name))
     }
 

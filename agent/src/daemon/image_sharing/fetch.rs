@@ -150,6 +150,23 @@ impl ImageSharing {
             .await
     }
 
+    /// Fetches a blob that the managers have and that belongs to no image. The caller must have
+    /// pinned it. On a worker, it needs a grant from a manager.
+    ///
+    /// # Errors
+    /// Fails if no manager has the blob or the transfer fails.
+    pub(crate) async fn download_from_managers(&self, blob: Digest, size: u64) -> Result<()> {
+        let managers = self.0.engine.view(super::resolve::live_managers).await;
+        let store = self.0.store.clone();
+        let fetch = skep_base::threads::unblock(move || store.fetch(blob, None, None)).await;
+        let shared: SharedFetch = Arc::new(Mutex::new(fetch));
+        // Declared first, so that this reference is dropped last.
+        let _last = BackgroundDrop::new(shared.clone());
+        let (fetch, request) = (shared, LayerRequest::new(blob, Some(size)));
+        self.fetch_layer(&blob.to_string(), &fetch, &request, &managers)
+            .await
+    }
+
     async fn fetch_and_wait(
         &self,
         target: FetchTarget,

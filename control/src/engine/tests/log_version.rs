@@ -151,3 +151,16 @@ impl SimNetwork {
         assert_eq!(status.reachability, Reachability::Unreachable);
     }
 }
+
+#[test]
+fn a_manager_on_trial_holds_back_a_format_that_its_previous_binary_cannot_read() {
+    for on_trial in 1..=3 {
+        let mut net = SimNetwork::cluster(3, 1);
+        net.node(on_trial).engine.begin_trial(NEWER_VERSION - 1);
+        for number in 1..=3 {
+            net.set_max_version(number, NEWER_VERSION, true);
+        }
+        let error = net.request_versioned_change(NEWER_VERSION, 4).unwrap_err();
+        assert!(error.message.contains("needs version 3"), "{error}");
+    }
+}

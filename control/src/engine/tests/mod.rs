@@ -15,6 +15,7 @@ mod requests;
 mod roles;
 mod secrets;
 mod tasks;
+mod upgrade;
 
 use super::*;
 use crate::wal::format::SEGMENT_BYTES;

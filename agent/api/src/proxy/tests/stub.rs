@@ -301,6 +301,12 @@ impl Backend for Stub {
     async fn swarm_unlock(&self, _key: &str) -> Result<()> {
         unsupported()
     }
+    async fn upgrade_agent(
+        &self,
+        _order: skep_control::model::UpgradeOrder,
+    ) -> Result<skep_control::model::UpgradeReport> {
+        unsupported()
+    }
     async fn containers(&self, _sizes: bool) -> Vec<Container> {
         Default::default()
     }

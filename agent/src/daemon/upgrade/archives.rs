@@ -1,0 +1,111 @@
+//! Keeps the archives of an unfinished upgrade on every manager, and fetches them from there.
+//!
+//! An archive travels as a blob of the image store, in verified parts that the nodes of a batch
+//! also pass to each other. The store drops such blobs when it opens, so managers keep a file too.
+
+use super::binaries::{create_dirs, publish, remove_except};
+use crate::daemon::backend::Node;
+use skep_base::disk::io_error;
+use skep_base::error::Result;
+use skep_base::threads::unblock;
+use skep_control::engine::View;
+use skep_control::model::ReleaseArchive;
+use skep_images::{Digest, PinnedBlob};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::Path;
+use std::time::Duration;
+
+/// Delay before a manager tries again to get an archive. It doubles up to the maximum.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+
+/// Returns the version of the stored upgrade, once this node's state can be trusted to be recent.
+fn settled_version(view: View<'_>) -> Option<u64> {
+    view.is_connected().then(|| view.state().upgrade_version())
+}
+
+/// Keeps exactly the archives that the stored upgrade needs. Never returns.
+pub(super) async fn keep(node: Node) {
+    let (engine, dir) = (&node.0.engine, node.0.installer.binaries.archives());
+    let mut kept: BTreeMap<Digest, PinnedBlob> = BTreeMap::new();
+    let (mut handled, mut delay) = (None, RETRY_DELAY_MIN);
+    loop {
+        let changed = engine.wait_for(move |view| {
+            let version = settled_version(view).filter(|it| Some(*it) != handled)?;
+            Some((version, view.state().upgrade()))
+        });
+        let (version, upgrade) = changed.await;
+        let needed = upgrade.filter(|it| !it.is_over());
+        let needed = needed.map_or_else(Vec::new, |it| it.spec.archives);
+        let digests = needed.iter().filter_map(|it| it.digest.parse().ok());
+        let digests: Vec<Digest> = digests.collect();
+        let unused: Vec<_> = kept.extract_if(.., |it, _| !digests.contains(it)).collect();
+        if !unused.is_empty() || dir.exists() {
+            let (dir, digests) = (dir.clone(), digests.clone());
+            unblock(move || {
+                drop(unused);
+                remove_except(&dir, &digests);
+            })
+            .await;
+        }
+        for archive in &needed {
+            if let Err(error) = add(&node, &dir, archive, &mut kept).await {
+                log::warn!("this manager has no copy of {}: {error}", archive.name);
+            }
+        }
+        if digests.iter().all(|digest| kept.contains_key(digest)) {
+            (handled, delay) = (Some(version), RETRY_DELAY_MIN);
+        } else {
+            smol::Timer::after(delay).await;
+            delay = RETRY_DELAY_MAX.min(delay * 2);
+        }
+    }
+}
+
+/// Makes sure that an archive is both in `dir` and pinned in the image store.
+async fn add(
+    node: &Node,
+    dir: &Path,
+    archive: &ReleaseArchive,
+    kept: &mut BTreeMap<Digest, PinnedBlob>,
+) -> Result<()> {
+    let digest: Digest = archive.digest.parse()?;
+    if kept.contains_key(&digest) {
+        return Ok(());
+    }
+    let (store, path) = (node.0.images.clone(), dir.join(digest.hex()));
+    let file = path.clone();
+    let restored = unblock(move || {
+        let mut blob = store.pin_blob(digest);
+        blob.write(&mut File::open(file).ok()?).ok()?;
+        Some(blob)
+    });
+    let blob = match restored.await {
+        Some(blob) => blob,
+        None => {
+            let (blob, dir) = (fetch(node, archive).await?, dir.to_owned());
+            unblock(move || save(&blob, &dir, &path).map(|()| blob)).await?
+        }
+    };
+    kept.insert(digest, blob);
+    Ok(())
+}
+
+fn save(blob: &PinnedBlob, dir: &Path, path: &Path) -> Result<()> {
+    create_dirs(dir)?;
+    let (temp, mut source) = (dir.join("new"), blob.open()?);
+    let copied = File::create(&temp)
+        .and_then(|mut file| std::io::copy(&mut source, &mut file).map(|_| file));
+    let file = copied.map_err(|e| io_error("write", &temp, &e))?;
+    publish(&file, &temp, path)
+}
+
+/// Returns an archive in the image store. Fetches it from the managers unless it is there.
+pub(super) async fn fetch(node: &Node, archive: &ReleaseArchive) -> Result<PinnedBlob> {
+    let (store, digest) = (node.0.images.clone(), archive.digest.parse()?);
+    let blob = unblock(move || store.pin_blob(digest)).await;
+    let sharing = &node.0.image_sharing;
+    let fetched = sharing.download_from_managers(digest, archive.size).await;
+    unblock(move || fetched.map(|()| blob)).await
+}

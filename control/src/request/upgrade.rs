@@ -1,0 +1,140 @@
+//! Starts, resumes and cancels an upgrade of the agents, and stores its progress. The upgrade is a
+//! hidden secret, which managers of every version can replicate.
+
+use super::*;
+use std::ops::RangeInclusive;
+
+/// Maximum number of archives. There are three architectures.
+const ARCHIVES_MAX: usize = 8;
+/// Maximum size of a spec as JSON, in bytes. A release's checksums take about 600.
+const SPEC_BYTES_MAX: usize = 32 << 10;
+/// The allowed timeouts and monitoring periods of a trial, in seconds.
+const TRIAL_SECONDS: RangeInclusive<u32> = 1..=3600;
+
+/// A change to the swarm's upgrade.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum UpgradeRequest {
+    /// Replaces the previous upgrade with one of all current nodes.
+    Start(UpgradeSpec),
+    /// Resumes a halted upgrade. The failed nodes try again, or are left out.
+    Resume { skips_failed: bool },
+    /// Lets trials that have begun end, and begins no more.
+    Cancel,
+    /// Stores the leader's decision, unless the upgrade has changed since `version`.
+    Advance { version: u64, nodes: UpgradeNodes },
+}
+
+pub(super) fn evaluate(context: &mut Context<'_>, request: UpgradeRequest) -> Outcome {
+    let stored = context.state.upgrade();
+    let existing = || ApiError::conflict("this swarm has no upgrade: start one with an archive");
+    let upgrade = match request {
+        UpgradeRequest::Start(spec) => start(context, stored, spec)?,
+        UpgradeRequest::Resume { skips_failed } => {
+            resume(context, stored.ok_or_else(existing)?, skips_failed)?
+        }
+        UpgradeRequest::Cancel => {
+            let mut upgrade = stored.ok_or_else(existing)?;
+            upgrade.is_cancelled |= !upgrade.is_over();
+            upgrade
+        }
+        UpgradeRequest::Advance { version, nodes } => {
+            let index = context.state.upgrade_version();
+            check_version(version, Version { index })?;
+            let stored = stored.ok_or_else(existing)?;
+            Upgrade { nodes, ..stored }
+        }
+    };
+    let data = serde_json::to_vec(&upgrade).map_err(|e| ApiError::internal(e.to_string()))?;
+    let change = registry_auth::store(context.state, StoredFile::upgrade(data))?;
+    Ok(Accepted {
+        changes: change.into_iter().collect(),
+        reply: RequestReply::Done,
+    })
+}
+
+fn start(
+    context: &mut Context<'_>,
+    previous: Option<Upgrade>,
+    spec: UpgradeSpec,
+) -> Result<Upgrade, ApiError> {
+    check(&spec)?;
+    if previous.is_some_and(|previous| previous.is_active()) {
+        return Err(ApiError::conflict(
+            "an upgrade is in progress: follow it with \"skep swarm upgrade\", or end it with \
+             \"skep swarm upgrade --cancel\"",
+        ));
+    }
+    let cluster = context.state.cluster();
+    if cluster.is_some_and(|it| it.spec.encryption_config.auto_lock_managers) {
+        return Err(ApiError::conflict(
+            "a manager with autolock cannot rejoin by itself after a restart: run \"skep swarm \
+             update --autolock=false\" first, and turn it on again after the upgrade",
+        ));
+    }
+    let nodes = context.state.nodes();
+    let nodes = nodes.map(|node| (node.id.clone(), UpgradeProgress::Waiting));
+    Ok(Upgrade {
+        id: context.random.id(),
+        spec,
+        nodes: nodes.collect(),
+        is_cancelled: false,
+    })
+}
+
+fn resume(
+    context: &mut Context<'_>,
+    mut upgrade: Upgrade,
+    skips_failed: bool,
+) -> Result<Upgrade, ApiError> {
+    if upgrade.is_cancelled {
+        return Err(ApiError::conflict(
+            "the upgrade was cancelled: start another with an archive",
+        ));
+    }
+    if !upgrade.is_halted() {
+        return Err(ApiError::conflict("the upgrade is not halted"));
+    }
+    if upgrade.is_active() {
+        return Err(ApiError::conflict(
+            "some nodes are still in their trials: wait for them with \"skep swarm upgrade\"",
+        ));
+    }
+    for progress in upgrade.nodes.values_mut() {
+        if let UpgradeProgress::Failed(reason) = progress {
+            *progress = match skips_failed {
+                true => UpgradeProgress::Skipped(std::mem::take(reason)),
+                false => UpgradeProgress::Waiting,
+            };
+        }
+    }
+    upgrade.id = context.random.id();
+    Ok(upgrade)
+}
+
+fn check(spec: &UpgradeSpec) -> Result<(), ApiError> {
+    let bytes = serde_json::to_vec(spec).map_or(usize::MAX, |json| json.len());
+    if !(1..=ARCHIVES_MAX).contains(&spec.archives.len()) || bytes > SPEC_BYTES_MAX {
+        return Err(ApiError::invalid(format!(
+            "an upgrade takes 1 to {ARCHIVES_MAX} archives, and at most {SPEC_BYTES_MAX} bytes \
+             of names, checksums and signature"
+        )));
+    }
+    let mut seen = BTreeMap::new();
+    for archive in &spec.archives {
+        if let Some(other) = seen.insert(&archive.architecture, &archive.name) {
+            return Err(ApiError::invalid(format!(
+                "{other} and {} are both for {}: give one archive for each architecture",
+                archive.name, archive.architecture
+            )));
+        }
+    }
+    let periods = [spec.timeout_seconds, spec.monitor_seconds];
+    match periods.iter().all(|it| TRIAL_SECONDS.contains(it)) {
+        true => Ok(()),
+        false => Err(ApiError::invalid(format!(
+            "a trial's timeout and monitoring period must each be between {}s and {}s",
+            TRIAL_SECONDS.start(),
+            TRIAL_SECONDS.end()
+        ))),
+    }
+}

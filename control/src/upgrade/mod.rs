@@ -1,0 +1,10 @@
+//! Decides how an upgrade of the agents proceeds: `rollout` whose turn it is, and `trial` whether
+//! a node keeps its new binary.
+
+mod rollout;
+#[cfg(test)]
+mod tests;
+mod trial;
+
+pub use rollout::{Answer, Member, Phase, Rollout};
+pub use trial::{BEAT_INTERVAL_MS, Trial, Verdict};

@@ -1,0 +1,215 @@
+//! Reads skep's own release archives, and checks them against `SHA256SUMS` and its signature.
+
+use crate::bundle::{PublicKey, Signature};
+use crate::compression::decompress;
+use crate::error::{Error, Result};
+use crate::oci::digest::{Digest, HashingReader};
+use std::io::{self, Read, Write};
+use std::path::Path;
+
+/// Maximum size of an archive, packed or unpacked, in bytes. It leaves room for a debug build.
+pub const ARCHIVE_BYTES_MAX: u64 = 512 << 20;
+/// The binary's path below the archive's top directory.
+const BINARY_PATH: &str = "bin/skep";
+/// Length of an ELF header up to and including `e_machine`.
+const ELF_HEAD_BYTES: usize = 20;
+
+/// The architecture of this binary, as release archives name it.
+pub const OWN_ARCHITECTURE: &str = match () {
+    () if cfg!(target_arch = "aarch64") => "arm64",
+    () if cfg!(target_arch = "arm") => "armhf",
+    () if cfg!(target_arch = "x86_64") => "amd64",
+    () => std::env::consts::ARCH,
+};
+
+/// What [`extract_binary`] found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Contents {
+    /// The digest of the whole archive.
+    pub archive: Digest,
+    /// The size of the whole archive, in bytes.
+    pub size: u64,
+    pub binary: Digest,
+    /// From the binary's ELF header.
+    pub architecture: &'static str,
+}
+
+/// Copies the binary of a release archive to `to`.
+///
+/// # Errors
+/// Fails if this is no release archive, or on an I/O error.
+pub fn extract_binary(archive: impl Read, to: &mut dyn Write) -> Result<Contents> {
+    let invalid = |e: io::Error| Error::invalid(format!("not a release archive of skep: {e}"));
+    let mut packed = HashingReader::new(archive.take(ARCHIVE_BYTES_MAX));
+    let mut found = None;
+    {
+        let unpacked = decompress(&mut packed).map_err(invalid)?;
+        let mut tar = tar::Archive::new(unpacked.take(ARCHIVE_BYTES_MAX));
+        for entry in tar.entries().map_err(invalid)? {
+            let entry = entry.map_err(invalid)?;
+            let path = entry.path().map_err(invalid)?;
+            let is_binary = path.iter().skip(1).eq(Path::new(BINARY_PATH));
+            if is_binary && found.is_none() && entry.header().entry_type().is_file() {
+                found = Some(copy_binary(entry, to)?);
+            }
+        }
+        // Reach the end, where the decoder verifies its checksum.
+        io::copy(&mut tar.into_inner(), &mut io::sink()).map_err(invalid)?;
+    }
+    let missing = || invalid(io::Error::other(format!("it has no */{BINARY_PATH}")));
+    let (binary, architecture) = found.ok_or_else(missing)?;
+    io::copy(&mut packed, &mut io::sink())?;
+    let (archive, size) = packed.finish();
+    Ok(Contents {
+        archive,
+        size,
+        binary,
+        architecture,
+    })
+}
+
+fn copy_binary(binary: impl Read, to: &mut dyn Write) -> Result<(Digest, &'static str)> {
+    let mut binary = HashingReader::new(binary);
+    let mut head = [0; ELF_HEAD_BYTES];
+    let is_read = binary.read_exact(&mut head).is_ok();
+    let architecture = elf_architecture(&head).filter(|_| is_read).ok_or_else(|| {
+        Error::invalid(format!(
+            "its {BINARY_PATH} is not a Linux program for arm64, armhf or amd64"
+        ))
+    })?;
+    io::copy(&mut head.chain(&mut binary), to)?;
+    Ok((binary.finish().0, architecture))
+}
+
+fn elf_architecture(head: &[u8; ELF_HEAD_BYTES]) -> Option<&'static str> {
+    // The class (1 is 32 bits, 2 is 64), little-endian, and `e_machine`.
+    match head.strip_prefix(b"\x7fELF")? {
+        [2, 1, .., 183, 0] => Some("arm64"),
+        [1, 1, .., 40, 0] => Some("armhf"),
+        [2, 1, .., 62, 0] => Some("amd64"),
+        _ => None,
+    }
+}
+
+/// Computes the digest of a stream, such as a binary.
+///
+/// # Errors
+/// Fails if it cannot be read.
+pub fn digest_of(reader: impl Read) -> io::Result<Digest> {
+    let mut reader = HashingReader::new(reader);
+    io::copy(&mut reader, &mut io::sink())?;
+    Ok(reader.finish().0)
+}
+
+/// Checks that `checksums` lists `archive`, and that one of `keys` has signed `checksums`. Without
+/// keys, the signature is ignored and `checksums` may be empty.
+///
+/// # Errors
+/// Says which check failed.
+pub fn verify(
+    archive: &Digest,
+    checksums: &str,
+    signature: &str,
+    keys: &[PublicKey],
+) -> Result<()> {
+    if keys.is_empty() && checksums.is_empty() {
+        return Ok(());
+    }
+    if !keys.is_empty() {
+        if signature.is_empty() {
+            return Err(Error::invalid(
+                "it is not signed, and this swarm has a bundle key: put SHA256SUMS and \
+                 SHA256SUMS.minisig beside it",
+            ));
+        }
+        let signature: Signature = signature.parse()?;
+        signature.verify(checksums.as_bytes(), keys)?;
+    }
+    let hex = archive.hex();
+    let mut listed = checksums.lines().filter_map(|line| line.split(' ').next());
+    match listed.any(|listed| listed == hex) {
+        true => Ok(()),
+        false => Err(Error::invalid(
+            "SHA256SUMS does not list its checksum: it is damaged, or of another release",
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bundle::SecretKey;
+
+    const SECRET_KEY: &str = "RWQAAEIyAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA1f43sQniOKIBCALWAtk55q+cDpjjBLcy38eoZcloywS+4LYSs+/PxTyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTrAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
+
+    fn elf(class: u8, machine: u8) -> Vec<u8> {
+        let head = [0x7f, b'E', b'L', b'F', class, 1];
+        [&head[..], &[0; 12], &[machine, 0], b"code"].concat()
+    }
+
+    fn archive(path: &str, binary: &[u8]) -> Vec<u8> {
+        let gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        let mut tar = tar::Builder::new(gzip);
+        let mut header = tar::Header::new_gnu();
+        header.set_size(binary.len() as u64);
+        tar.append_data(&mut header, path, binary).unwrap();
+        tar.into_inner().unwrap().finish().unwrap()
+    }
+
+    #[test]
+    fn the_architecture_comes_from_the_binary_and_not_from_its_name() {
+        for (class, machine, architecture) in
+            [(2, 183, "arm64"), (1, 40, "armhf"), (2, 62, "amd64")]
+        {
+            let binary = elf(class, machine);
+            let (archive, mut copy) = (archive("skep_1_amd64/bin/skep", &binary), Vec::new());
+            let expected = Contents {
+                archive: Digest::of(&archive),
+                size: archive.len() as u64,
+                binary: Digest::of(&binary),
+                architecture,
+            };
+            assert_eq!(extract_binary(&archive[..], &mut copy).unwrap(), expected);
+            assert_eq!(copy, binary);
+        }
+    }
+
+    #[test]
+    fn other_files_are_refused() {
+        let whole = archive("skep/bin/skep", &elf(2, 62));
+        for (bytes, reason) in [
+            (archive("skep/bin/other", &elf(2, 62)), "has no */bin/skep"),
+            (
+                archive("skep/bin/skep", b"#!/bin/sh"),
+                "not a Linux program",
+            ),
+            (
+                archive("skep/bin/skep", &elf(2, 243)),
+                "not a Linux program",
+            ),
+            (whole[..whole.len() - 4].to_vec(), "not a release archive"),
+            (b"!<arch>\ndebian-binary".to_vec(), "not a release archive"),
+        ] {
+            let error = extract_binary(&bytes[..], &mut io::sink()).unwrap_err();
+            assert!(error.to_string().contains(reason), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_key_demands_signed_checksums_that_list_the_archive() {
+        let key = SecretKey::parse(SECRET_KEY, &mut || unreachable!()).unwrap();
+        let (ours, other, keys) = (Digest::of(b"a"), Digest::of(b"b"), [key.public()]);
+        let sums = |digest: Digest| format!("{}  skep.tar.gz\n", digest.hex());
+        let signature = key.sign(sums(ours).as_bytes(), "release");
+        verify(&ours, "", "", &[]).unwrap();
+        verify(&ours, &sums(ours), &signature, &keys).unwrap();
+        for (result, reason) in [
+            (verify(&other, &sums(ours), "", &[]), "does not list"),
+            (verify(&ours, "", "", &keys), "not signed"),
+            (verify(&other, &sums(ours), &signature, &keys), "not list"),
+            (verify(&other, &sums(other), &signature, &keys), "invalid"),
+        ] {
+            assert!(result.unwrap_err().to_string().contains(reason), "{reason}");
+        }
+    }
+}
