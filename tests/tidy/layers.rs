@@ -138,7 +138,7 @@ pub(crate) const CONTROL: &[Row] = &[
     ),
     (
         "upgrade",
-        &["model", "view"],
+        &["model", "random", "view"],
         "it decides whose turn it is, and only reads the cluster state",
     ),
     (
