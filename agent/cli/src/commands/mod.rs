@@ -18,6 +18,7 @@ mod stack;
 pub(crate) mod swarm;
 pub(crate) mod system;
 mod task;
+mod upgrade;
 mod volume;
 
 use crate::args::command::Command;
@@ -108,6 +109,7 @@ const TABLES: &[&[Command]] = &[
     volume::COMMANDS,
     system::COMMANDS,
     swarm::COMMANDS,
+    &[upgrade::COMMAND],
     service::COMMANDS,
     secret::SECRETS,
     secret::CONFIGS,
