@@ -33,8 +33,8 @@ pub(crate) fn upgrade_message(version: u16) -> String {
 pub(crate) fn corrupt_log_message(damage: &impl fmt::Display) -> String {
     format!(
         "the {damage}: this node will fetch the state again from the other managers; if \
-         there are none, restore a backup, or truncate the log at that byte (see \"Back \
-         up\" in skep's docs/operations.md)"
+         there are none, restore a backup, or truncate the log at that byte (see \"A corrupt \
+         Raft log\" in skep's docs/backup.md)"
     )
 }
 

@@ -235,6 +235,13 @@ impl Liveness {
         before.is_none()
     }
 
+    /// Keeps `nodes` `Unknown` until they are up, or until `until`.
+    pub(crate) fn wait_for(&mut self, nodes: Vec<NodeId>, until: Millis) {
+        self.dirty = DirtyNodes::all();
+        let deadlines = nodes.into_iter().map(|node| (node, until));
+        self.stalled.extend(deadlines);
+    }
+
     /// Returns whether a node was up and is not any more.
     pub(crate) fn is_gone(&self, node: &NodeId) -> bool {
         self.gone.contains(node)

@@ -127,6 +127,7 @@ impl Backend for Node {
         }
         match request {
             Request::SwarmInit(init) => subsystems.swarm.init(init).await,
+            Request::SwarmRestore(restore) => subsystems.swarm.restore(restore, self).await,
             Request::SwarmLeave { force } => super::provision::leave(self, force).await,
             request @ Request::SwarmUpdate { .. } => subsystems.swarm.update_swarm(request).await,
             request => subsystems.engine.request(request).await,

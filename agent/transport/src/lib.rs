@@ -101,6 +101,8 @@ pub enum Event {
     RejectedAsRemoved(NodeId),
     /// That member rejected this node's certificate as expired, according to its own clock.
     RejectedAsExpired(NodeId),
+    /// A host that dialed this node from that address did the same. It is not authenticated.
+    ExpiredForCaller(SocketAddr),
 }
 
 /// Handle to the endpoint. Clones share it.

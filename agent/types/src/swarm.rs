@@ -38,6 +38,16 @@ pub struct JoinTokens {
     pub worker: String,
 }
 
+/// The response of `GET /skep/v1/swarm/join-tokens/{role}`: what is left of a token's limits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct JoinAllowance {
+    /// The time until it expires, rounded up. `None` if it never does.
+    pub seconds: Option<u64>,
+    /// The number of nodes that it still admits. `None` if that is unlimited.
+    pub uses: Option<u64>,
+}
+
 /// The swarm's settings as the API reports them. The CA's signing key is never included.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

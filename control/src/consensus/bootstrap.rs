@@ -1,4 +1,5 @@
-//! Starts a Raft member: by bootstrap, by joining, from its log, or as a forced new cluster.
+//! Starts a Raft member: by bootstrap, by joining, from its log or a backup, or as a forced new
+//! cluster.
 //!
 //! Invariant: a member starts unverified unless it is the only voter.
 
@@ -76,6 +77,39 @@ impl Consensus {
         let consensus =
             Self::start(node, raft_id, epoch, store, None).map_err(|e| e.to_string())?;
         Ok(Some((consensus, snapshot)))
+    }
+
+    /// Creates a cluster with this node as its only member, whose log starts with `state` at
+    /// `index`. `term` is the last known term of the cluster that it replaces. The returned records
+    /// must be the first in the log.
+    pub(crate) fn restore(
+        node: NodeId,
+        raft_id: u64,
+        epoch: u64,
+        (term, index): (u64, u64),
+        state: Vec<u8>,
+    ) -> Result<(Self, Vec<Record>), raft::Error> {
+        let term = super::handshake::restored_term(term, epoch as u32);
+        let voters = vec![raft_id];
+        let mut store = Store::new(voters.clone());
+        store.restore(index, term, store.members().clone());
+        store.force_alone(raft_id, term);
+        let records = vec![
+            Record::Identity {
+                node: node.clone(),
+                raft_id,
+                voters: voters.clone(),
+            },
+            Record::Snapshot {
+                index,
+                term,
+                voters,
+                state,
+            },
+            store.members_record(),
+            store.hard_record(),
+        ];
+        Ok((Self::start(node, raft_id, epoch, store, None)?, records))
     }
 
     /// Implements `init --force-new-cluster`: makes this member the only one and keeps its entire

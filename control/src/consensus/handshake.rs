@@ -39,6 +39,12 @@ pub(super) fn forced_term(term: u64, entropy: u32) -> u64 {
     jump_term(term.saturating_add(256 * TERM_JUMP), entropy)
 }
 
+/// Returns the first term after a restore. It exceeds a dozen uses of `forced_term`, which the lost
+/// cluster may have made after the backup.
+pub(super) fn restored_term(term: u64, entropy: u32) -> u64 {
+    forced_term(term.saturating_add(4096 * TERM_JUMP), entropy)
+}
+
 /// A message between Raft members.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Envelope {

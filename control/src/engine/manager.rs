@@ -6,7 +6,7 @@ use super::unresolved::UnresolvedProposal;
 use super::*;
 use crate::error::{LOCKED, NO_LEADER, NOT_THE_LEADER};
 use crate::plan::PlanInput;
-use crate::request::{self, Context, ManagerCounts};
+use crate::request::{self, Context, LeaderTime, ManagerCounts};
 use crate::state::Change;
 use crate::view::NOT_A_MANAGER;
 use crate::view::events::NodeEventTracker;
@@ -159,6 +159,11 @@ impl Manager {
         is_ready.then(|| self.raft.term())
     }
 
+    fn leader_time(&self, now: Millis) -> LeaderTime {
+        let term = self.raft.term();
+        LeaderTime { term, now }
+    }
+
     /// Abandons the pending proposal and reads, and returns an error for each.
     pub(super) fn abort_pending(&mut self) -> Vec<(Ticket, ApiError)> {
         let proposed = self.proposal.take().and_then(|(_, reply)| reply);
@@ -214,6 +219,7 @@ impl Engine {
         let Some(manager) = &mut self.manager else {
             let error = match request {
                 Request::SwarmInit(init) => self.init_cluster(ticket, &init).err(),
+                Request::SwarmRestore(restore) => self.restore_cluster(at, ticket, *restore).err(),
                 _ => Some(self.not_leader_error()),
             };
             effects.answers.extend(error.map(reject));
@@ -353,12 +359,14 @@ impl Engine {
             now: at.now,
             wall: at.wall,
         };
-        let plan = leader_state.planner.plan(world, &mut self.random);
+        let mut plan = leader_state.planner.plan(world, &mut self.random);
+        let (ledgers, ledgers_due) = request::age_tokens(&self.state, manager.leader_time(at.now));
+        plan.changes.extend(ledgers);
         manager.is_plan_stale = false;
         if let Some(pending) = plan.pending {
             manager.unplaced = pending;
         }
-        manager.plan_due = plan.wake_at;
+        manager.plan_due = plan.wake_at.into_iter().chain(ledgers_due).min();
         manager.prefers_requests = plan.changes.len() >= LARGE_PLAN;
         if !plan.changes.is_empty() {
             self.propose(at, plan.changes, None, effects);
@@ -405,6 +413,7 @@ impl Engine {
             data_paths: &data_paths,
             listeners: &listeners,
             is_lease_expired: &has_lapsed,
+            time: manager.leader_time(at.now),
             wall: at.wall,
             random: &mut self.random,
         };

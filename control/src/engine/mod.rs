@@ -14,6 +14,7 @@ mod outage;
 mod raft_membership;
 mod recovery;
 mod replication;
+mod restore;
 mod routes;
 mod task_steps;
 mod unresolved;

@@ -27,6 +27,11 @@ pub(super) struct KnownLeader {
 impl Engine {
     /// Handles this node's admission to a cluster.
     pub(super) fn on_joined(&mut self, member: NodeMembership) {
+        if self.member.is_none() && self.node.as_ref() == Some(&member.node) {
+            // This manager started with its state, and only now has a certificate.
+            self.member = Some(member);
+            return;
+        }
         if self.node.is_some() || self.pending_erases.is_some() {
             log::error!("cannot join: this node is already in a cluster");
             return;
@@ -64,6 +69,9 @@ impl Engine {
         });
         self.reporter.on_connected(&peer.node);
         let is_known = self.state.node(&peer.node).is_some();
+        if !is_known {
+            self.note_unknown_peer(&peer.node);
+        }
         if let Some(leader) = self.leader_state_mut().filter(|_| is_known) {
             leader.dispatcher.on_connected(&peer.node);
             if let Some(role) = leader.cert_roles.get_mut(&peer.node) {

@@ -29,19 +29,25 @@ pub(super) struct PendingLeave {
 }
 
 impl Engine {
+    /// Fails unless this node is free to start a cluster.
+    pub(super) fn check_in_no_cluster(&self) -> Result<(), ApiError> {
+        if self.pending_erases.is_some() {
+            let message = "the node is still leaving its swarm: try again";
+            return Err(ApiError::unavailable(message));
+        }
+        match self.node {
+            Some(_) => Err(request::already_in_swarm()),
+            None => Ok(()),
+        }
+    }
+
     /// Creates a cluster with this node as its only member.
     pub(super) fn init_cluster(
         &mut self,
         ticket: Ticket,
         init: &SwarmInit,
     ) -> Result<(), ApiError> {
-        if self.pending_erases.is_some() {
-            let message = "the node is still leaving its swarm: try again";
-            return Err(ApiError::unavailable(message));
-        }
-        if self.node.is_some() {
-            return Err(request::already_in_swarm());
-        }
+        self.check_in_no_cluster()?;
         let node = match init.founding.node.as_str() {
             "" => NodeId::from(self.random.id()),
             _ => init.founding.node.clone(),
@@ -237,20 +243,9 @@ impl Engine {
             }
         };
         self.raft_log.push(records);
-        let others = self.state.nodes().filter(|node| node.id != own);
-        let managers =
-            others.filter(|node| node.raft_id.is_some() || node.spec.role == NodeRole::Manager);
-        let changes = managers.map(|node| {
-            let mut node = node.clone();
-            node.raft_id = None;
-            node.spec.role = NodeRole::Worker;
-            Change::PutNode(Box::new(node))
-        });
-        let first = (
-            ticket,
-            changes.chain(settings).collect(),
-            RequestReply::Node(own),
-        );
+        let mut changes = request::demote_other_managers(&self.state, &own);
+        changes.extend(settings);
+        let first = (ticket, changes, RequestReply::Node(own));
         let mut manager = Manager::new(raft, Some(first));
         manager.requests = waiting;
         self.manager = Some(manager);

@@ -111,7 +111,9 @@ impl Engine {
         let Some(manager) = &mut self.manager else {
             return false;
         };
-        if std::mem::take(&mut manager.is_membership_stale) && self.reconcile_members(at, effects) {
+        if std::mem::take(&mut manager.is_membership_stale)
+            && (self.readmit_members(at, effects) || self.reconcile_members(at, effects))
+        {
             return true;
         }
         self.process_next_request(at, effects)

@@ -7,6 +7,7 @@
 use crate::model::{Millis, NodeId, NodeRole};
 use crate::view::View;
 use crate::wire::Contact;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Maximum sleep while waiting for the renewal time, because the wall clock can jump.
@@ -18,6 +19,8 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 /// Minimum time between renewals triggered by a manager's expiry report, in ms. A manager whose
 /// clock is years ahead rejects every certificate.
 const EXPIRY_RENEWAL_INTERVAL_MS: u64 = 3_600_000;
+/// Maximum number of addresses that wait to be tried for a renewal.
+const CALLERS_MAX: usize = 8;
 
 /// Returns a certificate's renewal time, between one half and two thirds of its validity period.
 /// `jitter` is random, and keeps nodes from renewing together. Times are in seconds since 1970.
@@ -87,6 +90,8 @@ pub struct RenewalSchedule {
     is_reported_expired: bool,
     /// When such a report last led to a renewal.
     report_handled_at: Option<Millis>,
+    /// The addresses of unidentified callers that rejected the certificate as expired.
+    callers: Vec<SocketAddr>,
 }
 
 impl Default for RenewalSchedule {
@@ -95,6 +100,7 @@ impl Default for RenewalSchedule {
             retry_delay: RETRY_MIN,
             is_reported_expired: false,
             report_handled_at: None,
+            callers: Vec::new(),
         }
     }
 }
@@ -134,13 +140,37 @@ impl RenewalSchedule {
     /// Records that the peer `by` rejected the certificate as expired. Returns true if that makes a
     /// renewal due, which only one of the `managers` can cause.
     pub fn on_expiry_report(&mut self, now: Millis, by: &NodeId, managers: &[Contact]) -> bool {
-        let is_early = self
-            .report_handled_at
-            .is_some_and(|at| now.since(at) < EXPIRY_RENEWAL_INTERVAL_MS);
+        let is_early = self.is_early(now);
         let is_manager = managers.iter().any(|manager| manager.node == *by);
         let is_accepted = is_manager && !is_early && !self.is_reported_expired;
         self.is_reported_expired |= is_accepted;
         is_accepted
+    }
+
+    /// Records that a caller at `from` rejected the certificate as expired, before it identified
+    /// itself. It may be a manager that was restored at a new address, and a node with an expired
+    /// certificate has no other way to learn of that. Returns true if the node should ask it.
+    pub fn on_caller_report(&mut self, now: Millis, from: SocketAddr, has_leader: bool) -> bool {
+        let has_room = self.callers.len() < CALLERS_MAX && !self.callers.contains(&from);
+        let is_accepted = has_room && !has_leader && !self.is_early(now);
+        self.callers.extend(is_accepted.then_some(from));
+        is_accepted
+    }
+
+    /// Returns the addresses to ask for a certificate, each of them once.
+    pub fn take_callers(&mut self) -> Vec<SocketAddr> {
+        std::mem::take(&mut self.callers)
+    }
+
+    /// Records that one of the callers has issued a certificate.
+    pub fn on_issued_by_caller(&mut self, now: Millis) {
+        self.callers.clear();
+        self.report_handled_at = Some(now);
+    }
+
+    fn is_early(&self, now: Millis) -> bool {
+        let handled_at = self.report_handled_at;
+        handled_at.is_some_and(|at| now.since(at) < EXPIRY_RENEWAL_INTERVAL_MS)
     }
 
     /// Records that the node has stored a new certificate.
@@ -211,5 +241,21 @@ mod tests {
         assert!(!schedule.on_expiry_report(Millis(3_600_000), &manager, &managers));
         assert!(!schedule.time_to_renewal(0, VALID, Worker).is_zero());
         assert!(schedule.on_expiry_report(Millis(3_600_001), &manager, &managers));
+    }
+
+    #[test]
+    fn callers_are_asked_only_without_a_leader_and_within_limits() {
+        let mut schedule = RenewalSchedule::default();
+        let addr = |port| SocketAddr::from(([192, 0, 2, 1], port));
+        assert!(!schedule.on_caller_report(Millis(1), addr(1), true));
+        for port in [1, 1].into_iter().chain(2..100) {
+            schedule.on_caller_report(Millis(1), addr(port), false);
+        }
+        let first: Vec<_> = (1..).take(CALLERS_MAX).map(addr).collect();
+        assert_eq!(schedule.take_callers(), first);
+        schedule.on_issued_by_caller(Millis(0));
+        assert!(!schedule.on_caller_report(Millis(1), addr(1), false));
+        let later = Millis(EXPIRY_RENEWAL_INTERVAL_MS);
+        assert!(schedule.on_caller_report(later, addr(1), false));
     }
 }

@@ -139,6 +139,7 @@ mod tests {
                 data_paths: &Vec::<IpAddr>::new,
                 listeners: &BTreeMap::<NodeId, Vec<Listener>>::new,
                 is_lease_expired: &|_| false,
+                time: LeaderTime::default(),
                 wall: WallTime(1),
                 random: &mut Random::new([0; 32]),
             };

@@ -49,6 +49,11 @@ pub(super) fn evaluate(context: &mut Context<'_>, join: NodeJoin) -> Outcome {
             check_unique_key(context, &join)?;
             let node = admitted_node(existing, &join, role);
             let mut changes = vec![Change::PutNode(Box::new(node))];
+            // A member that gains no role, as when it retries, could as well renew without a token.
+            let is_member = |it: &Node| role == NodeRole::Worker || it.spec.role == role;
+            if !existing.is_some_and(is_member) {
+                changes.extend(join_limits::use_token(context, role)?);
+            }
             changes.extend(stop_global_tasks(context.state, &join.node));
             (role, changes)
         }

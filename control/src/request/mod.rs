@@ -7,12 +7,14 @@
 mod attach;
 mod ipam;
 mod join;
+mod join_limits;
 mod limits;
 mod names;
 mod network;
 mod node;
 mod ports;
 mod registry_auth;
+mod restore;
 mod secret;
 mod service;
 mod swarm;
@@ -24,7 +26,11 @@ pub use crate::deprecated::request::*;
 pub use attach::AttachRequest;
 pub use ipam::{check_ipam, check_reserved};
 pub use join::{JoinAccepted, NodeJoin};
+pub use join_limits::{JOIN_RESTART_LABEL, JoinAllowance, JoinLabels};
+pub(crate) use join_limits::{LeaderTime, age_tokens};
 pub use network::check_mtu;
+pub use restore::SwarmRestore;
+pub(crate) use restore::demote_other_managers;
 pub use service::insert_defaults;
 pub use swarm::{BootstrapCa, CaRotate, SwarmInit};
 pub(crate) use swarm::{
@@ -123,6 +129,10 @@ pub enum Request {
         container: ContainerId,
         network: Option<String>,
     },
+    /// Revives a swarm from a backup, on a node that is in no swarm.
+    SwarmRestore(Box<SwarmRestore>),
+    /// Asks what is left of the limits of a role's join token.
+    JoinAllowance(NodeRole),
 }
 
 impl Request {
@@ -144,7 +154,7 @@ impl Request {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestReply {
     Done,
-    /// For `SwarmInit`: this node's new id.
+    /// For `SwarmInit` and `SwarmRestore`: this node's new id.
     Node(NodeId),
     /// For `ServiceCreate` and `ServiceUpdate`.
     Service {
@@ -164,6 +174,8 @@ pub enum RequestReply {
     /// For `NodeJoin` without a token: the node is no longer in the cluster. This is a response and
     /// not an error, because the node acts on it, so the quorum must confirm it.
     NotAMember,
+    /// For `JoinAllowance`.
+    JoinAllowance(JoinAllowance),
 }
 
 /// The state that a request is validated against.
@@ -178,6 +190,7 @@ pub(crate) struct Context<'a> {
     pub(crate) listeners: &'a dyn Fn() -> BTreeMap<NodeId, Vec<Listener>>,
     /// Returns true if a node has been down long enough to have stopped its fenced tasks.
     pub(crate) is_lease_expired: &'a dyn Fn(&NodeId) -> bool,
+    pub(crate) time: LeaderTime,
     pub(crate) wall: WallTime,
     pub(crate) random: &'a mut Random,
 }
@@ -206,7 +219,8 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
             changes: force_new_changes(context.state, &init, context.random)?,
             reply: RequestReply::Node(context.node.clone()),
         }),
-        Request::SwarmInit(_) => Err(swarm::already_in_swarm()),
+        Request::SwarmInit(_) | Request::SwarmRestore(_) => Err(swarm::already_in_swarm()),
+        Request::JoinAllowance(role) => join_limits::allowance(context, role),
         Request::Barrier => Ok(Accepted {
             changes: Vec::new(),
             reply: RequestReply::Done,

@@ -127,7 +127,7 @@ fn fenced_service_on<'a>(context: &Context<'a>, id: &NodeId) -> Option<(&'a str,
 }
 
 /// Returns true if the node's desired role is manager or it is still a Raft member.
-fn is_manager(node: &Node) -> bool {
+pub(super) fn is_manager(node: &Node) -> bool {
     node.spec.role == NodeRole::Manager || node.raft_id.is_some()
 }
 

@@ -93,16 +93,7 @@ pub(crate) fn new_cluster(
 ) -> Result<Vec<Change>, ApiError> {
     let spec = with_defaults(init.spec.clone());
     check(&spec)?;
-    let availability = match init.availability.as_str() {
-        "" | "active" => Availability::Active,
-        "pause" => Availability::Pause,
-        "drain" => Availability::Drain,
-        other => {
-            return Err(ApiError::invalid(format!(
-                "invalid Availability: {other:?}"
-            )));
-        }
-    };
+    let availability = availability(init)?;
     let data_path_port = match init.data_path_port {
         0 => DATA_PATH_PORT,
         port @ 1024..=49151 => port,
@@ -171,6 +162,18 @@ fn take_preset_token(cluster: &mut Cluster, digest: &str) -> Result<(), ApiError
     Ok(())
 }
 
+/// Returns the availability that the first manager asks for.
+pub(super) fn availability(init: &SwarmInit) -> Result<Availability, ApiError> {
+    match init.availability.as_str() {
+        "" | "active" => Ok(Availability::Active),
+        "pause" => Ok(Availability::Pause),
+        "drain" => Ok(Availability::Drain),
+        other => Err(ApiError::invalid(format!(
+            "invalid Availability: {other:?}"
+        ))),
+    }
+}
+
 /// Applies the settings of `init --force-new-cluster` to the existing cluster. Settings that the
 /// request leaves at their default are unchanged.
 ///
@@ -184,11 +187,10 @@ pub(crate) fn force_new_changes(
     let Some(before) = state.cluster() else {
         return Ok(Vec::new());
     };
-    let spec = merge_spec(before.spec.clone(), with_defaults(init.spec.clone()));
+    let spec = merged_spec(before, init)?;
     if spec == before.spec {
         return Ok(Vec::new());
     }
-    check(&spec)?;
     let lock = unlock_key_change(
         state.lock(),
         spec.encryption_config.auto_lock_managers,
@@ -200,6 +202,15 @@ pub(crate) fn force_new_changes(
         ..before.clone()
     }));
     Ok(std::iter::once(cluster).chain(lock).collect())
+}
+
+/// Returns the spec of `cluster` with the settings of `init`, and validates it if they change it.
+pub(super) fn merged_spec(cluster: &Cluster, init: &SwarmInit) -> Result<ClusterSpec, ApiError> {
+    let spec = merge_spec(cluster.spec.clone(), with_defaults(init.spec.clone()));
+    if spec != cluster.spec {
+        check(&spec)?;
+    }
+    Ok(spec)
 }
 
 /// Returns `spec` with the settings of `asked` that differ from the defaults.
@@ -281,6 +292,7 @@ pub(super) fn update(
         let label = spec.labels.entry(WORKER_ACCESS_LABEL.to_owned());
         label.or_insert_with(|| access.clone());
     }
+    let ledgers = join_limits::update(context.state, &cluster.spec.labels, &mut spec.labels);
     let spec = with_defaults(spec);
     check(&spec)?;
     let mut cluster = cluster.clone();
@@ -298,7 +310,7 @@ pub(super) fn update(
     let lock = unlock_key_change(current, autolock, rotates, context.random);
     let cluster = Change::PutCluster(Box::new(cluster));
     Ok(Accepted {
-        changes: std::iter::once(cluster).chain(lock).collect(),
+        changes: [cluster].into_iter().chain(lock).chain(ledgers).collect(),
         reply: RequestReply::Done,
     })
 }
@@ -431,6 +443,7 @@ fn check(spec: &ClusterSpec) -> Result<(), ApiError> {
     if let Some(access) = spec.labels.get(WORKER_ACCESS_LABEL) {
         access.parse::<WorkerAccess>().map_err(ApiError::invalid)?;
     }
+    join_limits::check(&spec.labels)?;
     if spec.dispatcher.heartbeat_period < 0 {
         let message = "heartbeat time period cannot be a negative duration";
         return Err(ApiError::invalid(message));

@@ -6,6 +6,7 @@
 //! the log index of its last change.
 
 mod allocated;
+mod backup;
 mod change;
 mod lookup;
 mod revise;
@@ -15,6 +16,8 @@ mod version;
 
 #[doc(hidden)]
 pub use crate::deprecated::state::*;
+pub(crate) use backup::RESTORE_INDEX_JUMP;
+pub use backup::{BACKUP_BYTES_MAX, Backup, LogPosition};
 pub use change::Change;
 pub(crate) use lookup::not_found;
 pub use version::{FIRST_VERSION, VERSION};

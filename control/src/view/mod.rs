@@ -11,7 +11,7 @@ use crate::gossip::{Gossip, NatMapping, Record};
 use crate::liveness::Liveness;
 use crate::model::constraint::{Constraint, Eligibility};
 use crate::model::*;
-use crate::state::State;
+use crate::state::{LogPosition, State};
 use crate::wire::{ClusterInfo, Contact};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -216,6 +216,14 @@ impl<'a> View<'a> {
     /// may lag on followers.
     pub fn state(&self) -> &'a State {
         self.state
+    }
+    /// Returns the term of the last leader that this node heard from, and the index of its cluster
+    /// state or, on a worker, of its cluster info.
+    pub fn log_position(&self) -> LogPosition {
+        let info = self.cluster_info;
+        let (term, index) = info.map_or((0, 0), |info| (info.term, info.version));
+        let index = self.cluster().map_or(index, |_| self.state.version());
+        LogPosition { term, index }
     }
     /// Returns true if this node is the leader. A sole manager always is.
     pub fn is_leader(&self) -> bool {

@@ -51,7 +51,7 @@ impl Worker {
                 self.generation = self.generation.max(generation);
                 match self.runs.get_mut(&assigned.id) {
                     Some(run) => {
-                        run.set_desired(assigned.desired);
+                        run.follow(at.now, assigned.desired);
                     }
                     None => self.insert(Run::new(*assigned)),
                 }

@@ -3,6 +3,7 @@
 //! To record a missing fixture, run these tests with `SKEP_BIN` set to the
 //! released binary and `SKEP_RECORD_FIXTURES=1`.
 
+mod backup;
 mod bundles;
 mod node;
 

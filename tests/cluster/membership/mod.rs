@@ -1,7 +1,9 @@
 //! Tests of nodes that join, leave, change address or change version.
 
 pub(crate) mod address_change;
+pub(crate) mod backup;
 mod join_leave;
+mod join_limits;
 mod limits;
 mod removal;
 mod self_upgrade;

@@ -1,6 +1,7 @@
 //! Tests external CAs. A real CFSSL server signs for the swarm, and no node has the CA key.
 
 use super::ca_rotation::wait_for_new_root;
+use crate::membership::backup::{backup, restore};
 use skep_tests::{Background, Cluster, Node, root, run_with_timeout, until};
 use std::fs;
 use std::process::Command;
@@ -31,6 +32,10 @@ fn install_cfssl(ca_host: &Node, swarm_root: &str) {
 }
 
 fn start_cfssl(ca_host: &Node, port: u16, usages: &[&str]) -> Background {
+    start_cfssl_with(ca_host, port, usages, "-mutual-tls-ca clients.pem")
+}
+
+fn start_cfssl_with(ca_host: &Node, port: u16, usages: &[&str], flags: &str) -> Background {
     let config = serde_json::json!({"signing": {
         "default": {"expiry": "720h", "usages": usages},
         "profiles": {"CA": {"expiry": "8760h", "usages": ["cert sign"], "ca_constraint": {"is_ca": true}}},
@@ -39,7 +44,7 @@ fn start_cfssl(ca_host: &Node, port: u16, usages: &[&str]) -> Background {
     fs::write(dir.join(format!("{port}.json")), config.to_string()).expect("it can be written");
     let script = format!(
         "cd {} && exec usr/bin/cfssl serve -address 0.0.0.0 -port {port} -config {port}.json \
-         -ca ca.pem -ca-key ca.key -tls-cert tls.pem -tls-key tls.key -mutual-tls-ca clients.pem",
+         -ca ca.pem -ca-key ca.key -tls-cert tls.pem -tls-key tls.key {flags}",
         dir.display()
     );
     let server = ca_host.spawn(&["sh", "-c", &script]);
@@ -127,4 +132,25 @@ fn swarm_drops_its_ca_key_and_recovers_from_losing_the_external_ca() {
     drop(server);
     manager.docker(&["swarm", "ca", "--rotate", "-q"]).ok();
     wait_for_new_root(&cluster, &[0, 1]);
+}
+
+#[test]
+fn a_backup_without_the_ca_key_is_restored_through_the_external_ca() {
+    let mut cluster = Cluster::unjoined(2);
+    cluster.init();
+    let ca_host = Node::prepare(cluster[0].lan(), "office");
+    install_cfssl(&ca_host, cluster[0].docker(&["swarm", "ca"]).ok());
+    let _strict = start_cfssl(&ca_host, PORTS[0], &USAGES);
+    let _open = start_cfssl_with(&ca_host, PORTS[1], &USAGES, "");
+    let [strict, open, _] = PORTS.map(|port| external_ca_flag(&ca_host, port));
+    let certificate = ca_host.dir().join("ca.pem").display().to_string();
+    let rotate = ["swarm", "ca", "--rotate", "-q", "--ca-cert", &certificate];
+    cluster[0].docker(&[&rotate[..], &[&strict]].concat()).ok();
+    let file = backup(&cluster[0]);
+    cluster[0].power_off();
+
+    restore(&cluster[1], &file, "").fails_with("the swarm's CA did not certify this node");
+    assert_eq!(cluster[1].info("{{.Swarm.LocalNodeState}}"), "inactive");
+    restore(&cluster[1], &file, &open).ok();
+    cluster[1].skep(&["swarm", "update", &strict]).ok();
 }

@@ -74,6 +74,10 @@ pub(crate) fn text(text: impl Into<String>) -> Reply {
     buffered(StatusCode::OK, TEXT, text.into().into_bytes())
 }
 
+pub(crate) fn binary(bytes: Vec<u8>) -> Reply {
+    buffered(StatusCode::OK, "application/octet-stream", bytes)
+}
+
 /// Returns 200 with a JSON body.
 pub(crate) fn json(value: &impl Serialize) -> Reply {
     json_with_status(StatusCode::OK, value)

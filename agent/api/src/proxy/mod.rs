@@ -25,6 +25,7 @@ use crate::http::router::{RouteMatch, RouteTarget};
 use hyper::Method;
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
+use skep_types::backup::POSITION_PATH;
 
 /// Routes that a worker with `read` access may GET.
 const READ_ONLY_ROUTES: [&str; 9] = [
@@ -85,10 +86,11 @@ fn check_access(request: &RawRequest, pattern: &str) -> Result<()> {
 }
 
 /// Returns true for requests that a worker needs for its own containers: swarm networks, addresses
-/// on them, and the bundle signing keys (`/swarm` without its tokens).
+/// on them, and the bundle signing keys (`/swarm` without its tokens). A node that is about
+/// to restore the swarm also needs the log position, and no node knows it as a manager yet.
 fn is_always_allowed(request: &RawRequest) -> bool {
     let path = request.head.uri.path();
     let is_read = request.head.method == Method::GET;
-    let is_public = matches!(path, "/skep/v1/networks" | "/swarm");
+    let is_public = matches!(path, "/skep/v1/networks" | "/swarm" | POSITION_PATH);
     path.starts_with("/skep/v1/attachments") || is_read && is_public
 }

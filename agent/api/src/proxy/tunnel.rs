@@ -280,7 +280,7 @@ impl PeerResponse {
     }
 
     /// Returns the body of a successful response, or else the other node's error.
-    pub(super) async fn into_bytes(self) -> Result<Vec<u8>> {
+    pub(crate) async fn into_bytes(self) -> Result<Vec<u8>> {
         let status = self.status();
         let mut body = RequestBody::new(self.response.into_body());
         let bytes = request::read_body(&mut body, JSON_BYTES_MAX).await?;

@@ -8,7 +8,7 @@ use hyper::StatusCode;
 use skep_backend::{Backend, JoinRequest, format_unlock_key};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply};
-use skep_control::model::{Cluster, ClusterSpec, TlsDescription};
+use skep_control::model::{Cluster, ClusterSpec, NodeRole, TlsDescription};
 use skep_control::request::SwarmInit;
 use skep_types::swarm::{self, JoinTokens, Swarm, UnlockKey};
 
@@ -21,6 +21,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
         router.get("/swarm", inspect);
         router.post("/swarm/update", update);
         router.get("/swarm/unlockkey", unlock_key);
+        router.get("/skep/v1/swarm/join-tokens/{role}", join_allowance);
     });
 }
 
@@ -126,6 +127,23 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         })
         .await?;
     Ok(empty(StatusCode::OK))
+}
+
+async fn join_allowance<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let role = match call.param("role") {
+        "worker" => NodeRole::Worker,
+        "manager" => NodeRole::Manager,
+        other => return Err(Error::invalid(format!("unknown role {other}"))),
+    };
+    match call.node.request(Request::JoinAllowance(role)).await? {
+        RequestReply::JoinAllowance(left) => Ok(response::json(&swarm::JoinAllowance {
+            seconds: left.millis.map(|millis| millis.div_ceil(1_000)),
+            uses: left.uses,
+        })),
+        other => Err(Error::internal(format!(
+            "unexpected response about a join token: {other:?}"
+        ))),
+    }
 }
 
 async fn unlock_key<B: Backend>(call: Call<B>) -> Result<Reply> {

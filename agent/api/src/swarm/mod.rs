@@ -3,6 +3,7 @@
 //! Reads copy data from the engine's cluster state and serialize it outside the engine. The engine
 //! validates all changes.
 
+mod backup;
 mod cluster;
 mod logs;
 mod node_status;
@@ -20,9 +21,11 @@ use skep_backend::Backend;
 use skep_base::error::Result;
 use skep_control::engine::{ApiError, View};
 
+pub use backup::position_of;
 pub(crate) use cluster::summary;
 
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+    backup::routes(router);
     cluster::routes(router);
     logs::routes(router);
     node_status::routes(router);

@@ -22,7 +22,10 @@ skep card --from raspios-lite.img.xz --provision fleet/member -o member.img
 skep network create -d overlay --attachable front
 skep volume create -o type=nfs -o o=addr=nas.local -o device=:/export/data data
 skep swarm init --advertise-addr 192.168.1.20
+skep swarm init --restore swarm.backup
+skep swarm backup -o swarm.backup
 skep swarm join-token worker
+skep swarm join-token --expires 48h --uses 10 worker
 skep swarm join --token SWMTKN-1-... 192.168.1.20:2377
 skep swarm update --autopilot 3
 skep swarm upgrade skep_1.1.0_arm64.tar.gz skep_1.1.0_armhf.tar.gz

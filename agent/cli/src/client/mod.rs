@@ -132,6 +132,7 @@ pub(crate) struct Client {
 pub(crate) enum RequestBody {
     Empty,
     Json(String),
+    Binary(Vec<u8>),
     Tar(Box<dyn Read + Send + 'static>),
 }
 
@@ -475,16 +476,17 @@ fn empty_body() -> Body {
     Empty::new().map_err(|never| match never {}).boxed_unsync()
 }
 
+fn whole_body(content_type: &str, bytes: Bytes) -> (Vec<(HeaderName, String)>, Body) {
+    let body = Full::new(bytes).map_err(|never| match never {});
+    let headers = vec![(CONTENT_TYPE, content_type.to_owned())];
+    (headers, body.boxed_unsync())
+}
+
 fn encode_body(body: RequestBody) -> (Vec<(HeaderName, String)>, Body) {
     match body {
         RequestBody::Empty => (Vec::new(), empty_body()),
-        RequestBody::Json(value) => {
-            let bytes = Bytes::from(value);
-            let body = Full::new(bytes)
-                .map_err(|never| match never {})
-                .boxed_unsync();
-            (vec![(CONTENT_TYPE, "application/json".to_owned())], body)
-        }
+        RequestBody::Json(text) => whole_body("application/json", text.into()),
+        RequestBody::Binary(bytes) => whole_body("application/octet-stream", bytes.into()),
         RequestBody::Tar(reader) => {
             let reader = smol::Unblock::with_capacity(UPLOAD_CHUNK_BYTES, reader);
             let frames = smol::stream::unfold(reader, |mut reader| async {

@@ -1,5 +1,7 @@
 //! The list of all CLI commands and command groups.
 
+mod backup;
+mod backup_file;
 mod bundle;
 mod card;
 pub(crate) mod completion;
@@ -8,6 +10,7 @@ mod document;
 pub(crate) mod fleet;
 mod image;
 mod inspect;
+mod join_limits;
 mod login;
 mod man;
 mod network;
@@ -110,6 +113,7 @@ const TABLES: &[&[Command]] = &[
     system::COMMANDS,
     swarm::COMMANDS,
     &[upgrade::COMMAND],
+    &[backup::COMMAND],
     service::COMMANDS,
     secret::SECRETS,
     secret::CONFIGS,

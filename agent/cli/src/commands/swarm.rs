@@ -1,7 +1,7 @@
 //! The `swarm` commands: init, join, leave, update, tokens, unlock keys and the CA.
 
-use super::bundle;
 use super::document::{self, Document};
+use super::{backup, bundle, join_limits};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestBody, RequestError, percent_encode};
 use crate::json::Value;
@@ -54,6 +54,7 @@ pub(super) const COMMANDS: &[Command] = &[
 . default-addr-pool ipNetSlice Address pool for the subnets of swarm networks, in CIDR format
 . default-addr-pool-mask-length uint Prefix length of each subnet in the pool (default 24)
 . force-new-cluster bool Create a new cluster from this manager's state",
+            backup::RESTORE_FLAGS,
         ],
         init,
     ),
@@ -71,9 +72,9 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["swarm join-token"],
         "[OPTIONS] (worker|manager)",
-        "Show or rotate the join tokens",
+        "Show, rotate or limit the join tokens",
         Arity::Exactly(1),
-        &["q quiet bool Only display the token\n. rotate bool Rotate the token first"],
+        &["q quiet bool Only display the token\n. rotate bool Rotate the token first", join_limits::FLAGS],
         join_token,
     ),
     Command::new(
@@ -185,6 +186,17 @@ fn apply_flags(inv: &Invocation, spec: &mut Value, trust_root: &str) -> CliResul
 }
 
 fn init(inv: &Invocation) -> CliResult {
+    if inv.flags.changed("restore") {
+        let id = backup::restore(inv, &init_body(inv)?)?;
+        exit::print_line(&format!(
+            "Swarm restored: current node ({id}) is now its only manager.\n\nThe workers return by themselves. Remove the lost managers with '{} node rm'.",
+            inv.program
+        ))?;
+        return print_unlock_command(inv, &fetch_unlock_key(inv)?);
+    }
+    if inv.flags.changed("passphrase-file") {
+        return Err(Exit::failure("--passphrase-file needs --restore"));
+    }
     let response = inv.client.post_as("/swarm/init", &init_body(inv)?);
     let id: String = response.map_err(with_advertise_hint)?;
     exit::print_line(&format!(
@@ -248,20 +260,19 @@ fn with_advertise_hint(error: RequestError) -> Exit {
     }
 }
 
-fn fetch_join_token(inv: &Invocation, role: NodeRole) -> CliResult<String> {
-    let swarm: Swarm = inv.client.get_as("/swarm")?;
+fn join_token_of(swarm: Swarm, role: NodeRole) -> String {
     let tokens = swarm.join_tokens.unwrap_or_default();
-    Ok(match role {
+    match role {
         NodeRole::Worker => tokens.worker,
         NodeRole::Manager => tokens.manager,
-    })
+    }
 }
 
 fn print_join_command(inv: &Invocation, node_id: &str, role: NodeRole) -> CliResult {
     let node: Node = inv
         .client
         .get_as(&format!("/nodes/{}", percent_encode(node_id)))?;
-    let token = fetch_join_token(inv, role)?;
+    let token = join_token_of(inv.client.get_as("/swarm")?, role);
     // On a worker, print the leader's address as the one to join.
     let manager = match node.manager_status {
         Some(status) => status,
@@ -328,19 +339,22 @@ fn join_token(inv: &Invocation) -> CliResult {
         _ => return Err(Exit::failure(format!("unknown role {name}"))),
     };
     let quiet = inv.flags.bool("quiet");
-    if inv.flags.bool("rotate") {
-        submit_update(inv, &Document::get(&inv.client, "/swarm")?, rotate)?;
-        if !quiet {
-            exit::print_line(&format!("Successfully rotated {name} join token.\n"))?;
-        }
+    let rotates = inv.flags.bool("rotate");
+    // Request `/swarm` first in every case, so that its error is the one shown.
+    let mut swarm = Document::<Swarm>::get(&inv.client, "/swarm")?;
+    if join_limits::apply(inv, role, swarm.raw.at_mut("Spec"))? || rotates {
+        submit_update(inv, &swarm, if rotates { rotate } else { "" })?;
+        swarm = Document::get(&inv.client, "/swarm")?;
     }
-    // Request `/swarm` first in either case, so that its error is the one shown.
-    let token = fetch_join_token(inv, role)?;
     if quiet {
-        return exit::print_line(&token);
+        return exit::print_line(&join_token_of(swarm.typed, role));
+    }
+    if rotates {
+        exit::print_line(&format!("Successfully rotated {name} join token.\n"))?;
     }
     let info: Info = inv.client.get_as("/info")?;
-    print_join_command(inv, &info.swarm.node_id, role)
+    print_join_command(inv, &info.swarm.node_id, role)?;
+    join_limits::print(inv, role, &swarm.typed.spec.labels)
 }
 
 fn leave(inv: &Invocation) -> CliResult {

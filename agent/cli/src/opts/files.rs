@@ -4,6 +4,8 @@ use crate::client::stdcopy;
 use crate::output::exit::{CliResult, Exit};
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
 
 /// Opens a file for reading.
 pub(crate) fn open(path: &str) -> CliResult<File> {
@@ -45,6 +47,21 @@ pub(crate) fn write_to(from: &mut impl io::Read, output: &str) -> CliResult {
 /// Writes a file atomically through a temporary file and a rename. An existing path must be a
 /// regular file, because the rename would otherwise replace a device such as `/dev/null`.
 pub(crate) fn write_atomic(output: &str, write: impl FnOnce(&mut File) -> CliResult) -> CliResult {
+    write_with_mode(output, 0o666, write)
+}
+
+/// Like `write_atomic`, for a file that only its owner may read and that must survive a power cut.
+pub(crate) fn write_private(output: &str, write: impl FnOnce(&mut File) -> CliResult) -> CliResult {
+    write_with_mode(output, 0o600, write)?;
+    let dir = Path::new(".").join(output).with_file_name(".");
+    skep_base::disk::sync_dir(&dir).map_err(|e| Exit::failure(format!("{output}: {e}")))
+}
+
+fn write_with_mode(
+    output: &str,
+    mode: u32,
+    write: impl FnOnce(&mut File) -> CliResult,
+) -> CliResult {
     if std::fs::metadata(output).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(Exit::failure(format!(
             "invalid output path: {output:?} must be a regular file: redirect standard output to anything else"
@@ -52,7 +69,9 @@ pub(crate) fn write_atomic(output: &str, write: impl FnOnce(&mut File) -> CliRes
     }
     let partial = format!("{output}.{}.partial", std::process::id());
     let with_path = |e: io::Error| Exit::failure(format!("{output}: {e}"));
-    let mut file = File::create_new(&partial).map_err(with_path)?;
+    let mut options = File::options();
+    options.read(true).write(true).create_new(true).mode(mode);
+    let mut file = options.open(&partial).map_err(with_path)?;
     let written = write(&mut file).and_then(|()| {
         file.sync_all()?;
         Ok(std::fs::rename(&partial, output)?)

@@ -8,7 +8,7 @@
 //! - The engine loop never blocks on the network.
 //!
 //! ```text
-//!   membership  init, join, leave, admission of other nodes, certificate renewal and removal
+//!   membership  init, restore, join, leave, admission of other nodes, renewal and removal
 //!   peer        this node's addresses, and the dispatch of the transport's events
 //!   ca          signs certificates and rotates the root CA
 //!   autolock    encryption of keys at rest, and `swarm unlock`

@@ -1,10 +1,10 @@
 //! Accepts incoming QUIC connections.
 
-use super::connection::{CloseCode, close};
+use super::connection::{CloseCode, close, is_expiry};
 use super::dial;
 use super::handshake_slots::SlotPermit;
 use crate::quic::{frame_cid, socket};
-use crate::{Shared, join, limits, lock, overlay_datagrams, tls};
+use crate::{Event, Shared, join, limits, lock, overlay_datagrams, tls};
 use quinn::Incoming;
 use smol::Timer;
 use smol::future::or;
@@ -73,7 +73,13 @@ async fn handshake(
     };
     let connected = async {
         let connecting = connecting.map_err(|e| e.to_string())?;
-        connecting.await.map_err(|e| e.to_string())
+        connecting.await.map_err(|error| {
+            if is_expiry(&error) {
+                // If the queue is full, the caller's next attempt sends the event again.
+                let _ = shared.events.try_send(Event::ExpiredForCaller(from));
+            }
+            error.to_string()
+        })
     };
     let timeout = async {
         Timer::after(limits::HANDSHAKE_TIMEOUT).await;

@@ -252,6 +252,7 @@ fn describe(event: &Event) -> String {
         Event::Join { .. } => "Join".into(),
         Event::RejectedAsRemoved(node) => format!("Unwelcome({node})"),
         Event::RejectedAsExpired(node) => format!("Expired({node})"),
+        Event::ExpiredForCaller(from) => format!("ExpiredFor({from})"),
     }
 }
 

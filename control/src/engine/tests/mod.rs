@@ -4,6 +4,7 @@
 mod access;
 mod autolock;
 mod failures;
+mod join_limits;
 mod log;
 mod log_version;
 mod memory;
@@ -12,6 +13,7 @@ mod net;
 mod networks;
 mod reports;
 mod requests;
+mod restore;
 mod roles;
 mod secrets;
 mod tasks;

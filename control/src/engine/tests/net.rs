@@ -216,6 +216,25 @@ impl SimNetwork {
         Ok(*joined)
     }
 
+    /// Restores a swarm on the blank node `number`.
+    pub(super) fn restore(&mut self, number: usize, restore: crate::request::SwarmRestore) {
+        self.boot(number, false);
+        self.host(number).member = Some(NodeMembership {
+            cluster: restore.cluster().unwrap().id,
+            node: id(number),
+            role: NodeRole::Manager,
+            addr: addr(&id(number)),
+            managers: Vec::new(),
+        });
+        let reply = self.request_at(number, Request::SwarmRestore(Box::new(restore)));
+        assert_eq!(reply, Ok(RequestReply::Node(id(number))));
+    }
+
+    /// Returns the tasks that run on one node.
+    pub(super) fn running_on(&mut self, number: usize) -> BTreeSet<TaskId> {
+        self.host(number).running.clone()
+    }
+
     /// Requests a certificate renewal for a node.
     pub(super) fn renew(&mut self, number: usize) -> Result<RequestReply, ApiError> {
         self.request(Request::NodeJoin(Box::new(NodeJoin {

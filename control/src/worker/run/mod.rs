@@ -141,6 +141,28 @@ impl Run {
         true
     }
 
+    /// Applies the desired state that the leader lists. Returns true if it changed.
+    ///
+    /// A leader that was restored from a backup may want a task that has been stopped since. It
+    /// would wait for that task forever, so the task gets another attempt.
+    pub(super) fn follow(&mut self, now: Millis, desired: TaskState) -> bool {
+        let is_stopped = matches!(
+            self.assigned.desired,
+            TaskState::Shutdown | TaskState::Remove
+        );
+        if !is_stopped || desired > TaskState::Running {
+            return self.set_desired(desired);
+        }
+        self.assigned.desired = desired;
+        self.is_retired = false;
+        self.stop_at = None;
+        self.observed.is_gone = false;
+        self.observed.is_exhausted &= !self.observed.attempts.is_empty();
+        self.skip_delay(now);
+        self.mark_dirty();
+        true
+    }
+
     /// Marks the run for removal. Returns true if the desired state changed.
     pub(super) fn retire(&mut self) -> bool {
         self.is_retired = true;

@@ -6,7 +6,7 @@
 mod create;
 mod deploy;
 mod node;
-mod passphrase;
+pub(super) mod passphrase;
 pub(super) mod preflight;
 
 use super::inspect;

@@ -1,4 +1,5 @@
-//! Encrypts a bundle's secrets with a passphrase that only the users know.
+//! Encrypts a bundle's secrets with a passphrase that only the users know. Backups use the same
+//! key derivation and cipher.
 
 use crate::args::command::Invocation;
 use crate::opts::files;
@@ -16,10 +17,10 @@ use std::num::NonZeroU32;
 pub(super) const FLAGS: &str = ". passphrase-file string Read the passphrase of the secrets from here, not from standard input";
 
 /// OWASP's recommendation for PBKDF2 with SHA-256. Takes half a second on a small node.
-const ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).unwrap();
+pub(crate) const ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).unwrap();
 /// Upper limit, so that a malicious bundle cannot tie up the CPU.
-const ROUNDS_MAX: u32 = 10_000_000;
-const SALT_BYTES: usize = 16;
+pub(crate) const ROUNDS_MAX: u32 = 10_000_000;
+pub(crate) const SALT_BYTES: usize = 16;
 const PASSPHRASE_BYTES_MAX: u64 = 4 << 10;
 
 /// Secret contents, keyed by their names in the stack file.
@@ -36,7 +37,7 @@ struct EncryptedSecrets {
 }
 
 /// Reads the passphrase from `--passphrase-file`, or prompts for it.
-pub(super) fn read(inv: &Invocation, prompt: &str) -> CliResult<String> {
+pub(crate) fn read(inv: &Invocation, prompt: &str) -> CliResult<String> {
     let passphrase = match inv.flags.str("passphrase-file") {
         "" => read_secret(prompt)?,
         path => {
@@ -45,15 +46,20 @@ pub(super) fn read(inv: &Invocation, prompt: &str) -> CliResult<String> {
         }
     };
     match passphrase.is_empty() {
-        true => Err(Exit::failure("the passphrase of the secrets is empty")),
+        true => Err(Exit::failure("the passphrase is empty")),
         false => Ok(passphrase),
     }
 }
 
-pub(super) fn encrypt(secrets: &Secrets, passphrase: &str) -> CliResult<Vec<u8>> {
+pub(crate) fn random_salt() -> CliResult<[u8; SALT_BYTES]> {
     let mut salt = [0; SALT_BYTES];
     let rng_error = |_| Exit::failure("failed to get random bytes from the kernel");
     SystemRandom::new().fill(&mut salt).map_err(rng_error)?;
+    Ok(salt)
+}
+
+pub(super) fn encrypt(secrets: &Secrets, passphrase: &str) -> CliResult<Vec<u8>> {
+    let salt = random_salt()?;
     let encoded: BTreeMap<&String, String> = secrets
         .iter()
         .map(|(name, content)| (name, STANDARD.encode(content)))
@@ -95,7 +101,11 @@ fn to_json(value: &impl Serialize) -> CliResult<Vec<u8>> {
     serde_json::to_vec(value).map_err(|e| Exit::failure(e.to_string()))
 }
 
-fn derive_key(passphrase: &str, salt: &[u8], rounds: NonZeroU32) -> CliResult<LessSafeKey> {
+pub(crate) fn derive_key(
+    passphrase: &str,
+    salt: &[u8],
+    rounds: NonZeroU32,
+) -> CliResult<LessSafeKey> {
     let mut key = [0; 32];
     let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
     pbkdf2::derive(algorithm, rounds, salt, passphrase.as_bytes(), &mut key);
@@ -104,8 +114,8 @@ fn derive_key(passphrase: &str, salt: &[u8], rounds: NonZeroU32) -> CliResult<Le
         .map_err(|_| Exit::failure("failed to derive a key from the passphrase"))
 }
 
-/// Returns a fixed nonce. This is safe because every bundle has its own salt and thus its own key.
-fn nonce() -> Nonce {
+/// Returns a fixed nonce. This is safe because every file has its own salt and thus its own key.
+pub(crate) fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
 

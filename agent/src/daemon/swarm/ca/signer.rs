@@ -40,7 +40,19 @@ impl CertificateAuthority {
     /// Issues this manager's certificate from its own copy of the cluster state.
     pub(crate) async fn issue_own(&self, addr: SocketAddr) -> Result<Membership> {
         let state = self.require_state().await?;
-        let (cluster, role) = (state.cluster, NodeRole::Manager);
+        Ok(Membership {
+            managers: state.known_managers,
+            ..self.issue_own_in(state.cluster, addr).await?
+        })
+    }
+
+    /// Issues this node's certificate as the only manager of `cluster`.
+    pub(crate) async fn issue_own_in(
+        &self,
+        cluster: Cluster,
+        addr: SocketAddr,
+    ) -> Result<Membership> {
+        let role = NodeRole::Manager;
         let request = self.own_csr()?;
         let validity = cluster.spec.ca_config.node_cert_expiry;
         // Sign locally if possible, so that an external CA outage cannot keep managers apart.
@@ -54,7 +66,7 @@ impl CertificateAuthority {
             ca_crosses_pem: cluster.ca_crosses_pem,
             cluster: cluster.id,
             addr,
-            managers: state.known_managers,
+            managers: Vec::new(),
         })
     }
 

@@ -14,6 +14,7 @@ use skep_transport::identity::RootCa;
 impl Swarm {
     /// Creates a swarm or, with `--force-new-cluster`, recovers one from this manager's state.
     pub(crate) async fn init(&self, mut init: Box<SwarmInit>) -> Result<RequestReply> {
+        self.wait_for_restore().await;
         if lock(&self.0.joining).is_pending() {
             return Err(already_in_swarm());
         }
@@ -82,8 +83,8 @@ impl Swarm {
         Ok(())
     }
 
-    /// Completes a `swarm init` that crashed after writing the cluster state but before the
-    /// certificate.
+    /// Completes a `swarm init` or a restore that crashed after writing the cluster state but before
+    /// the certificate.
     pub(crate) async fn resume_init(&self) -> Result<()> {
         let is_manager = self.0.engine.view(|view| view.is_manager()).await;
         if !is_manager || self.membership().is_some() {
@@ -94,6 +95,10 @@ impl Swarm {
         let addrs = stored.map_or_else(|| NodeAddrs::resolve("", "", &self.0.flags, None), Ok)?;
         self.open(addrs.listen, None)?;
         self.complete_init(addrs).await?;
+        let member = lock(&self.0.identity).engine_member()?;
+        if let Some(member) = member {
+            self.send_input(Input::Joined(Box::new(member))).await;
+        }
         log::info!("finished an interrupted swarm init: this node now has its certificate");
         Ok(())
     }

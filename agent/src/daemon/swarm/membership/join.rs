@@ -93,6 +93,7 @@ impl JoinParams {
 impl Swarm {
     /// Starts a join, and waits until this node is admitted or rejected, or `JOIN_TIMEOUT` elapses.
     pub(crate) async fn join(&self, request: JoinRequest) -> Result<()> {
+        self.wait_for_restore().await;
         if self.membership().is_some() {
             return Err(already_in_swarm());
         }

@@ -7,4 +7,5 @@ pub(super) mod join_request;
 mod leave;
 mod removal;
 mod renewal;
+mod restore;
 pub(super) mod unattended;

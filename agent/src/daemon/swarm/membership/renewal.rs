@@ -36,6 +36,7 @@ impl Swarm {
                 log::error!("{error}");
             }
             self.verify_removal().await;
+            self.renew_at_callers().await;
             let sleep = match self.time_to_renewal() {
                 Some(Duration::ZERO) => {
                     let outcome = self.attempt_renewal().await;
@@ -75,6 +76,49 @@ impl Swarm {
         if lock(&self.0.renewal).on_expiry_report(monotonic(), by, &managers) {
             log::info!("manager {by} reports that this node's certificate has expired");
             self.wake_renewal();
+        } else if self.time_to_renewal() == Some(Duration::ZERO)
+            && self.0.engine.view(|view| view.is_leader()).await
+        {
+            // That node's certificate has advanced the clock, which a restored manager may lack.
+            self.wake_renewal();
+        }
+    }
+
+    /// Handles a rejection of this node's certificate as expired by an unidentified caller.
+    pub(crate) async fn handle_caller_report(&self, from: SocketAddr) {
+        let has_leader = self.0.engine.view(|view| view.leader().is_some()).await;
+        if lock(&self.0.renewal).on_caller_report(monotonic(), from, has_leader) {
+            self.wake_renewal();
+        }
+    }
+
+    /// Asks those callers for a certificate. The handshake fails unless one is a manager.
+    async fn renew_at_callers(&self) {
+        let callers = lock(&self.0.renewal).take_callers();
+        for addr in callers {
+            match self.renew_at(addr).await {
+                Ok(()) => {
+                    *lock(&self.0.last_error) = None;
+                    return lock(&self.0.renewal).on_issued_by_caller(monotonic());
+                }
+                Err(error) => log::debug!("no certificate from {addr}: {error}"),
+            }
+        }
+    }
+
+    async fn renew_at(&self, addr: SocketAddr) -> Result<()> {
+        let (Some(transport), Some(member)) = (self.transport(), self.membership()) else {
+            return Err(Error::unavailable("the port is not open"));
+        };
+        let role = self.desired_role(&member.certificate()?);
+        let request = self.build_join_request(None, member.addr, role, Availability::Active)?;
+        let digests = ca_digests(&member.ca_certs_pem)?;
+        match transport.join(addr, &digests, request).await? {
+            JoinDecision::Admitted(it) => {
+                self.install_renewed(it.into_membership(member.addr)).await
+            }
+            JoinDecision::Refused { reason, .. } => Err(Error::unavailable(reason)),
+            JoinDecision::NotAMember => Err(Error::unavailable("it does not know this node")),
         }
     }
 
@@ -285,7 +329,7 @@ impl Swarm {
     }
 
     /// Installs the membership and notifies the engine. The caller must hold `membership_lock`.
-    async fn install_membership(&self, member: Membership) -> Result<()> {
+    pub(super) async fn install_membership(&self, member: Membership) -> Result<()> {
         let role = member.certificate()?.role;
         self.store_membership(member).await?;
         lock(&self.0.renewal).on_installed(monotonic());

@@ -202,6 +202,7 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
             }
             Event::RejectedAsRemoved(by) => swarm.record_rejection(by),
             Event::RejectedAsExpired(by) => swarm.handle_expiry_report(&by).await,
+            Event::ExpiredForCaller(from) => swarm.handle_caller_report(from).await,
         }
     }
 }

@@ -1,0 +1,137 @@
+//! The routes that back up and restore the swarm's state.
+//!
+//! Invariant: a backup has every secret and key of the swarm, so no node serves it to another one.
+
+use super::read_state;
+use crate::http::request::{Call, parse_json};
+use crate::http::response::{self, Reply};
+use crate::http::router::{RouteTarget, Router};
+use crate::proxy;
+use hyper::header::HeaderValue;
+use skep_backend::{Backend, SwarmState};
+use skep_base::error::{Error, Result};
+use skep_control::engine::{Contact, Request, RequestReply, View};
+use skep_control::error::LOCKED;
+use skep_control::request::SwarmRestore;
+use skep_control::state::{BACKUP_BYTES_MAX, Backup};
+use skep_types::backup::{BACKUP_PATH, POSITION_PATH, Position, RESTORE_PATH, UNCONFIRMED_HEADER};
+use smol::future::FutureExt as _;
+use std::time::{Duration, Instant};
+
+/// The leader's position, which it reports only once a quorum has confirmed its leadership.
+const LEADER_POSITION_PATH: &str = "/skep/v1/swarm/position/leader";
+/// Timeout for another node's position, including the connection.
+const POSITION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a backup waits for this manager to apply what the leader has.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.with_target(RouteTarget::Local, |router| {
+        router.get(BACKUP_PATH, backup);
+        router.post(RESTORE_PATH, restore);
+    });
+    router.with_target(RouteTarget::AnyNode, |router| {
+        router.get(POSITION_PATH, position);
+    });
+    router.with_target(RouteTarget::Leader, |router| {
+        router.get(LEADER_POSITION_PATH, position);
+    });
+}
+
+async fn backup<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let node = &call.node;
+    if !node.view(|view| view.is_manager()).await {
+        return Err(Error::unavailable(match node.info().await.swarm.state {
+            SwarmState::Locked => LOCKED,
+            _ => {
+                "this node is not a swarm manager: only a manager's own clients can back up the swarm"
+            }
+        }));
+    }
+    let is_confirmed = catch_up(node).await;
+    let encode = |view: View<'_>| Ok(Backup::encode(view.state(), view.log_position().term));
+    let bytes = read_state(node, encode).await?;
+    if bytes.len() > BACKUP_BYTES_MAX {
+        return Err(Error::internal(format!(
+            "the limit \"size of a backup\" is {} MiB: remove services, configs or task history",
+            BACKUP_BYTES_MAX >> 20
+        )));
+    }
+    let mut reply = response::binary(bytes);
+    if !is_confirmed {
+        let headers = reply.headers_mut();
+        headers.insert(UNCONFIRMED_HEADER, HeaderValue::from_static("true"));
+    }
+    Ok(reply)
+}
+
+/// Waits until this manager has every change that was acknowledged so far. Returns false if that
+/// cannot be established. A backup is still worth having then: the swarm may be about to be lost.
+async fn catch_up<B: Backend>(node: &B) -> bool {
+    let index = match proxy::get_json_from_leader(node, LEADER_POSITION_PATH).await {
+        Ok(Some(Position { index, .. })) => index,
+        Ok(None) => return true,
+        Err(_) => return false,
+    };
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    while node.view(|view| view.state().version()).await < index {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        smol::Timer::after(POLL_INTERVAL).await;
+    }
+    true
+}
+
+async fn restore<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    let init = match call.query.text("init") {
+        "" => Default::default(),
+        json => parse_json(json.as_bytes())?,
+    };
+    let backup = Backup::decode(&call.bytes(BACKUP_BYTES_MAX).await?)?;
+    let request = Request::SwarmRestore(Box::new(SwarmRestore {
+        init,
+        backup,
+        witnessed: Vec::new(),
+    }));
+    // A client that disconnects must not stop the restore halfway.
+    let (reply_tx, reply) = smol::channel::bounded(1);
+    let node = call.node;
+    skep_base::threads::spawn(async move { drop(reply_tx.try_send(node.request(request).await)) })
+        .detach();
+    match reply.recv().await {
+        Ok(Ok(RequestReply::Node(id))) => Ok(response::json(&id)),
+        Ok(Err(error)) => Err(error),
+        other => Err(Error::internal(format!(
+            "unexpected response to a restore: {other:?}"
+        ))),
+    }
+}
+
+async fn position<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let position = call.node.view(|view| Position {
+        term: view.log_position().term,
+        index: view.log_position().index,
+        is_manager: view.is_manager(),
+        leader: view.leader(),
+    });
+    Ok(response::json(&position.await))
+}
+
+/// Asks another node how far it has followed the swarm.
+///
+/// # Errors
+/// The node does not respond in time, or its version lacks the route.
+pub async fn position_of<B: Backend>(node: &B, other: &Contact) -> Result<Position> {
+    let asked = async {
+        let response = proxy::get(node, other, POSITION_PATH, POSITION_TIMEOUT).await?;
+        serde_json::from_slice(&response.into_bytes().await?)
+            .map_err(|e| Error::internal(format!("invalid position: {e}")))
+    };
+    let timeout = async {
+        smol::Timer::after(POSITION_TIMEOUT).await;
+        Err(Error::unavailable("no answer"))
+    };
+    asked.or(timeout).await
+}

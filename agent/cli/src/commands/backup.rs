@@ -1,0 +1,113 @@
+//! `swarm backup` and `swarm init --restore`. The passphrase never leaves the client.
+
+use super::backup_file::{self, Sealed};
+use super::bundle::passphrase;
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::{Query, RequestBody, RequestError};
+use crate::json::Value;
+use crate::opts::files;
+use crate::output::exit::{self, CliResult, Exit};
+use crate::term::prompt;
+use hyper::Method;
+use skep_types::backup::{BACKUP_PATH, RESTORE_PATH, UNCONFIRMED_HEADER};
+use skep_types::system::Info;
+use std::io::{self, IsTerminal as _, Read as _, Write as _};
+
+pub(super) const COMMAND: Command = Command::new(
+    &["swarm backup"],
+    "[OPTIONS] -o FILE",
+    "Write the swarm's state to an encrypted file",
+    Arity::Exactly(0),
+    &["\
+o output string File to write
+. passphrase-file string Read the passphrase from this file, not from standard input"],
+    backup,
+);
+
+/// The flags that `swarm init` has for a restore.
+pub(super) const RESTORE_FLAGS: &str = "\
+# Restore
+. restore string Revive the swarm from this file of \"swarm backup\"
+. passphrase-file string Read the backup's passphrase from this file, not from standard input";
+
+/// The flags of `swarm init` that a restore cannot honor.
+const NOT_WITH_RESTORE: [&str; 4] = [
+    "data-path-port",
+    "default-addr-pool",
+    "default-addr-pool-mask-length",
+    "force-new-cluster",
+];
+
+fn backup(inv: &Invocation) -> CliResult {
+    let output = inv.flags.str("output");
+    if matches!(output, "" | "-") {
+        return Err(Exit::failure("name the backup's file with -o FILE"));
+    }
+    let response = inv
+        .client
+        .request(Method::GET, BACKUP_PATH, RequestBody::Empty);
+    let response = response.map_err(explain_missing_route)?;
+    let is_confirmed = response.header(UNCONFIRMED_HEADER).is_empty();
+    let mut state = Vec::new();
+    let mut body = response.take(backup_file::BYTES_MAX);
+    body.read_to_end(&mut state)?;
+    if body.limit() == 0 {
+        return Err(Exit::failure("the daemon's backup is too large to restore"));
+    }
+    let file = backup_file::seal(state, &new_passphrase(inv)?)?;
+    files::write_private(output, |to| Ok(to.write_all(&file)?))?;
+    if !is_confirmed {
+        let warning = "WARNING: no leader confirmed that this manager has the latest changes";
+        writeln!(io::stderr(), "{warning}")?;
+    }
+    exit::print_line(&format!(
+        "Swarm backed up to {output}. Volumes and images are not included."
+    ))
+}
+
+/// Reads the passphrase. A person types it twice, because a typo would make the backup useless.
+fn new_passphrase(inv: &Invocation) -> CliResult<String> {
+    let passphrase = passphrase::read(inv, "Passphrase for the backup: ")?;
+    let is_typed = inv.flags.str("passphrase-file").is_empty() && io::stdin().is_terminal();
+    if is_typed && prompt::read_secret("Repeat the passphrase: ")? != passphrase {
+        return Err(Exit::failure("the passphrases differ: nothing was written"));
+    }
+    Ok(passphrase)
+}
+
+/// Restores the swarm with the settings in `init`, a body for `POST /swarm/init`. Returns this
+/// node's ID.
+pub(super) fn restore(inv: &Invocation, init: &Value) -> CliResult<String> {
+    if let Some(flag) = NOT_WITH_RESTORE.iter().find(|it| inv.flags.changed(it)) {
+        return Err(Exit::failure(format!(
+            "--{flag} cannot be used with --restore"
+        )));
+    }
+    let path = inv.flags.str("restore");
+    let file = files::read(path, backup_file::BYTES_MAX)?;
+    let sealed = Sealed::parse(&file).map_err(|why| Exit::failure(format!("{path} {why}")))?;
+    // The daemon checks this too, but only after the user has typed the passphrase.
+    let info: Info = inv.client.get_as("/info")?;
+    if !info.swarm.node_id.is_empty() {
+        return Err(Exit::failure(format!(
+            "this node is already part of a swarm: restore on another node, or run \"{} swarm leave\" first, which stops its tasks",
+            inv.program
+        )));
+    }
+    let state = sealed.open(&passphrase::read(inv, "Passphrase of the backup: ")?)?;
+    drop(file);
+    let uri = Query::new()
+        .with("init", init.to_json())
+        .append_to(RESTORE_PATH);
+    let response = inv
+        .client
+        .request(Method::POST, &uri, RequestBody::Binary(state));
+    Ok(response.map_err(explain_missing_route)?.decode()?)
+}
+
+fn explain_missing_route(error: RequestError) -> Exit {
+    match error.is_not_found() {
+        true => Exit::failure("the daemon does not support backups: it must be a newer skep"),
+        false => error.into(),
+    }
+}

@@ -1,0 +1,136 @@
+//! The content of a backup: the cluster state, and the Raft term in which it was taken.
+//!
+//! The encoding is the term, as eight little-endian bytes, followed by a Raft snapshot. A snapshot
+//! states its own format version. The client encrypts these bytes and adds the file's header.
+
+use super::*;
+use crate::error::ApiError;
+
+/// Maximum size of an encoded backup: twice the largest snapshot that managers can exchange.
+pub const BACKUP_BYTES_MAX: usize = 128 << 20;
+
+/// How far a restore advances the log index. No swarm commits this many entries, so object versions
+/// and fencing tokens keep growing although the entries after the backup are lost.
+pub(crate) const RESTORE_INDEX_JUMP: u64 = 1 << 40;
+
+/// Maximum term and index of a backup. It leaves room for the jumps of a restore.
+const POSITION_MAX: u64 = 1 << 61;
+
+/// How far a node has followed its swarm's Raft log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogPosition {
+    pub term: u64,
+    pub index: u64,
+}
+
+/// A decoded backup.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Backup {
+    term: u64,
+    /// Always has a cluster.
+    state: State,
+}
+
+/// Omits the state, which has the swarm's keys.
+impl std::fmt::Debug for Backup {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Backup at {:?}", self.position())
+    }
+}
+
+impl Backup {
+    /// Encodes a manager's `state`. `term` is that of the last leader that the manager knows.
+    pub fn encode(state: &State, term: u64) -> Vec<u8> {
+        [&term.to_le_bytes()[..], &state.to_snapshot()].concat()
+    }
+
+    /// Decodes the result of [`Backup::encode`].
+    ///
+    /// # Errors
+    /// The bytes are not a backup, or need a newer version of skep.
+    pub fn decode(bytes: &[u8]) -> Result<Self, ApiError> {
+        let invalid = || ApiError::invalid("the backup does not hold the state of a swarm");
+        let (term, snapshot) = bytes.split_first_chunk().ok_or_else(invalid)?;
+        let (version, _) = split_marker(snapshot);
+        if version > VERSION {
+            return Err(ApiError::invalid(format!(
+                "the backup's state has version {version}, and this node's skep reads up to {VERSION}: upgrade this node first"
+            )));
+        }
+        let term = u64::from_le_bytes(*term);
+        let state = State::from_snapshot(snapshot).map_err(|_| invalid())?;
+        match state.cluster.is_some() && term.max(state.version) <= POSITION_MAX {
+            true => Ok(Self { term, state }),
+            false => Err(invalid()),
+        }
+    }
+
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    pub(crate) fn into_state(self) -> State {
+        self.state
+    }
+
+    pub(crate) fn position(&self) -> LogPosition {
+        LogPosition {
+            term: self.term,
+            index: self.state.version,
+        }
+    }
+}
+
+impl State {
+    /// Returns true if a node with a valid certificate and no record must have joined between a
+    /// backup and its restore. Once removals are forgotten, it may be a removed node instead.
+    pub(crate) fn may_lack_members(&self) -> bool {
+        self.version >= RESTORE_INDEX_JUMP && self.removed.len() < REMOVED_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn state() -> State {
+        let mut state = State::default();
+        state.apply(7, WallTime(1), vec![Change::PutCluster(Box::default())]);
+        state
+    }
+
+    #[test]
+    fn a_backup_keeps_the_state_and_its_position() {
+        let backup = Backup::decode(&Backup::encode(&state(), 3)).unwrap();
+        assert_eq!(backup.position(), LogPosition { term: 3, index: 7 });
+        assert_eq!(backup.into_state(), state());
+    }
+
+    #[test]
+    fn truncated_empty_and_newer_backups_are_rejected() {
+        let whole = Backup::encode(&state(), 3);
+        let mut newer = state();
+        newer.apply(8, WallTime(1), vec![Change::Next(VERSION + 1)]);
+        for (bytes, expected) in [
+            (Vec::new(), "does not hold"),
+            (whole[..whole.len() / 2].to_vec(), "does not hold"),
+            (Backup::encode(&State::default(), 3), "does not hold"),
+            (Backup::encode(&state(), u64::MAX), "does not hold"),
+            (Backup::encode(&newer, 3), "upgrade this node"),
+        ] {
+            let error = Backup::decode(&bytes).unwrap_err();
+            assert!(error.message.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_a_restored_state_that_remembers_all_removals_lacks_members() {
+        let mut state = state();
+        assert!(!state.may_lack_members());
+        state.apply(RESTORE_INDEX_JUMP, WallTime(1), Vec::new());
+        assert!(state.may_lack_members());
+        let removals = (0..=REMOVED_MAX).map(|n| Change::RemoveNode(n.to_string().into()));
+        state.apply(RESTORE_INDEX_JUMP + 1, WallTime(1), removals.collect());
+        assert!(!state.may_lack_members());
+    }
+}

@@ -1,0 +1,64 @@
+//! Restores a backup of format 1. Its swarm has one node, which advertised the loopback address.
+
+use super::{BUSYBOX, import_image, skep, wait_for_file};
+use skep_tests::{Client, Node};
+use std::fs;
+
+const FIXTURE: &str = "format1/swarm.backup";
+const PASSPHRASE: &str = "open sesame";
+
+fn record() {
+    let node = Node::start("lost");
+    skep(
+        &node,
+        "swarm init --advertise-addr 127.0.0.1 --worker-access read",
+    )
+    .ok();
+    skep(&node, "swarm join-token --uses 7 worker").ok();
+    skep(
+        &node,
+        "network create -d overlay --subnet 10.9.8.0/24 front",
+    )
+    .ok();
+    for (kind, content) in [("secret", "hunter2"), ("config", "a page")] {
+        let args = [kind, "create", kind, "-"];
+        node.client_with_input(Client::Skep, &args, content.as_bytes())
+            .ok();
+    }
+    let create = format!(
+        "service create -d --name app --no-resolve-image --secret secret --config config \
+         --mount type=bind,src={BUSYBOX},dst={BUSYBOX},ro app:1 {BUSYBOX} sleep 1d"
+    );
+    skep(&node, &create).ok();
+    let file = node.dir().join("backup");
+    let args = ["swarm", "backup", "-o", file.to_str().unwrap()];
+    node.client_with_input(Client::Skep, &args, PASSPHRASE.as_bytes())
+        .ok();
+    fs::write(skep_compat::path(FIXTURE), fs::read(file).unwrap()).unwrap();
+}
+
+#[test]
+fn a_backup_of_format_1_restores() {
+    if skep_compat::should_record(FIXTURE) {
+        record();
+    }
+    let node = Node::start("blank");
+    import_image(&node, 1);
+    let file = skep_compat::path(FIXTURE);
+    let args = ["swarm", "init", "--restore", file.to_str().unwrap()];
+    node.client_with_input(Client::Skep, &args, PASSPHRASE.as_bytes())
+        .ok();
+    wait_for_file(&node, "app", "/run/secrets/secret", "hunter2");
+    wait_for_file(&node, "app", "/config", "a page");
+    assert!(
+        skep(&node, "network inspect front")
+            .ok()
+            .contains("10.9.8.0/24")
+    );
+    assert!(
+        skep(&node, "swarm join-token worker")
+            .ok()
+            .contains("7 more nodes")
+    );
+    assert!(skep(&node, "doctor").out.contains("worker access is read"));
+}
