@@ -5,8 +5,8 @@
 //! that worker.
 //!
 //! [`ClusterInfo`] cannot gain a field, because format 1 stores it in the middle of a batch of
-//! records. The restrictions are sent as one entry of [`ClusterInfo::measured`], with a prefix that no
-//! service ID has. Older versions store and ignore that entry.
+//! records. The restrictions are sent as one entry of [`ClusterInfo::measured`], with a prefix that
+//! no service ID has. Older versions store and ignore that entry.
 
 use crate::discovery::NodeRouteInfo;
 use crate::model::*;
@@ -49,7 +49,8 @@ impl Restrictions {
         }
     }
 
-    /// Encodes the restrictions as an entry of the cluster info. Returns `None` if workers have full access.
+    /// Encodes the restrictions as an entry of the cluster info. Returns `None` if workers have
+    /// full access.
     pub(crate) fn encode(state: &State) -> Option<ServiceId> {
         let access = state.cluster()?.worker_access();
         let mut restrictions = (access != WorkerAccess::Full).then(|| Self::new(access))?;

@@ -29,8 +29,8 @@ impl Skew {
     }
 
     /// Measures the skew from an attempt that has just started or ended, because that event has
-    /// both a monotonic and a wall time. The monotonic times in `observed` are already on the leader's
-    /// clock.
+    /// both a monotonic and a wall time. The monotonic times in `observed` are already on the
+    /// leader's clock.
     fn measure(
         &mut self,
         now: Millis,

@@ -35,8 +35,8 @@ trait BenchNode {
     fn written_since(&self, since: SystemTime) -> usize;
 }
 
-/// Implements `BenchNode`. The two node types differ only in how their processes are listed, killed and
-/// started.
+/// Implements `BenchNode`. The two node types differ only in how their processes are listed, killed
+/// and started.
 macro_rules! node {
     ($make:ty, $pids:expr, $kill:ident, $start:ident) => {
         impl BenchNode for $make {

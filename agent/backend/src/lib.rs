@@ -62,9 +62,9 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn images(&self) -> &skep_images::Store;
     /// Resolves an image name on this node or, on a manager, on any node.
     fn resolve_image(&self, name: &str) -> later!(Result<skep_images::Distribution>);
-    /// Fetches an image from another node into the store and reports layer progress to the given channel.
-    /// Returns `NotFound` if no node has it. Only managers can resolve a name without a digest.
-    /// Dropping the future cancels the transfer unless other callers need the image too.
+    /// Fetches an image from another node into the store and reports layer progress to the given
+    /// channel. Returns `NotFound` if no node has it. Only managers can resolve a name without a
+    /// digest. Dropping the future cancels the transfer unless other callers need the image too.
     fn fetch_image(
         &self,
         name: &str,

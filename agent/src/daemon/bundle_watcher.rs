@@ -61,8 +61,8 @@ pub(super) struct BundleFile {
 
 impl ScanState {
     /// Returns the bundles to deploy: those unchanged since the last scan and not yet handled.
-    /// `has_result` returns whether a bundle has a recorded result, or `None` if that is unknown and
-    /// must be checked again in the next scan.
+    /// `has_result` returns whether a bundle has a recorded result, or `None` if that is unknown
+    /// and must be checked again in the next scan.
     fn take_due(
         &mut self,
         found: Vec<BundleFile>,

@@ -35,8 +35,8 @@ pub fn with_included(
     Ok(all)
 }
 
-/// Appends the files that `file` references, then `file` itself. `ancestors` is the chain of including
-/// files.
+/// Appends the files that `file` references, then `file` itself. `ancestors` is the chain of
+/// including files.
 fn add_with_references(
     file: File,
     context: &Surroundings,

@@ -1,4 +1,5 @@
-//! Derives from the cluster state what the leader sends to nodes: each node's assignments, and the cluster info that all nodes get.
+//! Derives from the cluster state what the leader sends to nodes: each node's assignments, and the
+//! cluster info that all nodes get.
 //!
 //! The leader's per-task decisions reach the container as environment variables: generic resources
 //! as Docker's `DOCKER_RESOURCE_<KIND>`, and the fencing token as `SKEP_FENCE`. A service without a

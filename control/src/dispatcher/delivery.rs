@@ -1,6 +1,6 @@
-//! Tracks which assignment set and cluster info the leader has sent to each node, and which the node
-//! has acknowledged. Updates are sent immediately and retried with exponential backoff. The caller
-//! builds the messages.
+//! Tracks which assignment set and cluster info the leader has sent to each node, and which the
+//! node has acknowledged. Updates are sent immediately and retried with exponential backoff. The
+//! caller builds the messages.
 //!
 //! Invariant: a node is sent only what changed for it, and nothing more once it has acknowledged
 //! that. Unaffected nodes cost nothing.

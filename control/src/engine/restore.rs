@@ -52,7 +52,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Makes the leader of a restored swarm look at a newly connected node that it has no record of.
+    /// Makes the leader of a restored swarm look at a newly connected node that it has no record
+    /// of.
     pub(super) fn note_unknown_peer(&mut self, node: &NodeId) {
         let manager = self.manager.as_mut();
         if let Some(manager) = manager.filter(|_| self.state.may_lack_members())

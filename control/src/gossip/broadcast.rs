@@ -1,8 +1,8 @@
 //! Disseminates record changes: publishes this node's own and forwards those of other nodes.
 //!
-//! Invariants: a change is published at once, and further changes within [`PUBLISH_INTERVAL_MS`] are
-//! batched. Each node forwards a change for a bounded number of rounds, and never to a peer that is
-//! known to have it.
+//! Invariants: a change is published at once, and further changes within [`PUBLISH_INTERVAL_MS`]
+//! are batched. Each node forwards a change for a bounded number of rounds, and never to a peer
+//! that is known to have it.
 
 use super::drop_counters::DropReason;
 use super::message::{GossipMessage, MESSAGE_TARGET_BYTES};

@@ -7,9 +7,9 @@
 //!
 //! The newer node yields. A node that ran for [`SETTLED_MS`] before it first saw the other is the
 //! older one and continues. A node that sees the other sooner has just started and yields. If both
-//! were settled, because of a partition, neither yields at first. After [`YIELD_TIMEOUT_MS`] the one with
-//! the lower boot ID does, which both can determine. A node never yields to its own earlier
-//! run.
+//! were settled, because of a partition, neither yields at first. After [`YIELD_TIMEOUT_MS`] the
+//! one with the lower boot ID does, which both can determine. A node never yields to its own
+//! earlier run.
 
 use super::identity::Identity;
 use crate::model::Millis;
@@ -66,8 +66,8 @@ impl DuplicateDetector {
         }
     }
 
-    /// Handles a claim to this node's ID, and returns a detected clone. `started_at` is when this run
-    /// started.
+    /// Handles a claim to this node's ID, and returns a detected clone. `started_at` is when this
+    /// run started.
     pub(super) fn handle_claim(
         &mut self,
         now: Millis,

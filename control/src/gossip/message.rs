@@ -1,5 +1,5 @@
-//! Gossip messages and their encoding. [`GossipMessage::Records`] through [`GossipMessage::Down`] are sync messages,
-//! which `wire` recognizes by their variant numbers.
+//! Gossip messages and their encoding. [`GossipMessage::Records`] through [`GossipMessage::Down`]
+//! are sync messages, which `wire` recognizes by their variant numbers.
 //!
 //! Invariant: variants and fields are only appended. An undecodable message is dropped entirely.
 

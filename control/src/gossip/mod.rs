@@ -2,8 +2,8 @@
 //!
 //! Members probe each other with datagrams (`swim`). Each node publishes one record (`record`).
 //! Changes go at once to a few random members, which forward them for a few rounds (`broadcast`).
-//! Periodic digest comparisons with a random member repair missed updates (`anti_entropy`). In a large
-//! cluster, each node does all this with a fixed subset of the members (`neighbours`).
+//! Periodic digest comparisons with a random member repair missed updates (`anti_entropy`). In a
+//! large cluster, each node does all this with a fixed subset of the members (`neighbours`).
 //!
 //! Invariants: a record is accepted only if its owner signed it, and a datagram only if its source
 //! matches the sender that the transport authenticated. Idle traffic does not grow with the

@@ -264,8 +264,8 @@ pub struct Record {
 /// A borrowed view of the [`Parts`] in a record.
 type PartsView<'a> = Vec<((u8, &'a str), &'a [u8])>;
 
-/// An update to a record. Applying it to any version from `base_version` on yields the same record, which
-/// the signature confirms.
+/// An update to a record. Applying it to any version from `base_version` on yields the same record,
+/// which the signature confirms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Delta {
     pub node: NodeId,

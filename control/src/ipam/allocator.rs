@@ -165,8 +165,8 @@ impl<'a> Allocator<'a> {
         }
     }
 
-    /// Returns one address per IP family on each of `networks`. Reuses those in `existing` and honours
-    /// the requests in `requests`.
+    /// Returns one address per IP family on each of `networks`. Reuses those in `existing` and
+    /// honours the requests in `requests`.
     ///
     /// # Errors
     /// A network is exhausted, or a requested address is taken. Nothing is allocated then.

@@ -138,7 +138,8 @@ fn pick_promotion<'a>(pass: &mut PlanPass<'a>) -> Option<&'a Node> {
     best.map(|(_, _, node)| node)
 }
 
-/// Returns the manager to demote: a dead one, or the least stable one if more than `desired` are up.
+/// Returns the manager to demote: a dead one, or the least stable one if more than `desired` are
+/// up.
 fn pick_demotion<'a>(
     input: PlanInput<'a>,
     quorum: &Managers<'a>,

@@ -1,7 +1,7 @@
 //! The leader's view of node liveness: current state, time of the last change and recent outages.
 //!
-//! Invariant: none of this is replicated. A new leader starts with [`NodeLiveness::Unknown`] for every
-//! node.
+//! Invariant: none of this is replicated. A new leader starts with [`NodeLiveness::Unknown`] for
+//! every node.
 
 use crate::model::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

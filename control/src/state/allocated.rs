@@ -59,7 +59,8 @@ impl State {
         }
     }
 
-    /// Updates the index and the cursors when an object's addresses change from `before` to `after`.
+    /// Updates the index and the cursors when an object's addresses change from `before` to
+    /// `after`.
     pub(super) fn reindex_addresses(&mut self, before: &[Address], after: &[Address]) {
         for address in before.iter().filter(|address| !after.contains(address)) {
             if let Some(used) = self.used_addresses.0.get_mut(&address.network) {

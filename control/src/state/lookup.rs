@@ -94,8 +94,8 @@ impl State {
     }
 }
 
-/// Returns the only entry whose id starts with `prefix`. `candidates` must yield ids in order, starting
-/// at `prefix`.
+/// Returns the only entry whose id starts with `prefix`. `candidates` must yield ids in order,
+/// starting at `prefix`.
 fn unique_by_prefix<'a, T>(
     noun: &str,
     prefix: &str,

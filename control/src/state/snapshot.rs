@@ -17,8 +17,8 @@ struct BaseSection {
     time: WallTime,
 }
 
-/// The second snapshot section, appended after `BaseSection`, where older readers ignore it. Absent in
-/// older snapshots.
+/// The second snapshot section, appended after `BaseSection`, where older readers ignore it. Absent
+/// in older snapshots.
 #[derive(Default, Serialize, Deserialize)]
 struct LockSection {
     lock: Lock,

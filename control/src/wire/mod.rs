@@ -100,9 +100,9 @@ pub enum StreamKind {
     Frames,
     /// Bidirectional: an image request and its response. Has the lowest priority.
     Image,
-    /// Bidirectional: messages of a channel that [has responses](Lane::has_answers). The peer accepts
-    /// with the same [`Hello`] and sends its own messages of that channel on its half. Peers that do
-    /// not know this kind get [`Channel::one_way`] instead.
+    /// Bidirectional: messages of a channel that [has responses](Lane::has_answers). The peer
+    /// accepts with the same [`Hello`] and sends its own messages of that channel on its half.
+    /// Peers that do not know this kind get [`Channel::one_way`] instead.
     Exchange(Channel),
 }
 
@@ -160,8 +160,8 @@ impl Channel {
         })
     }
 
-    /// Returns true if `message` is allowed on this channel. `Gossip` and `Sync` are interchangeable,
-    /// because versions classify them differently.
+    /// Returns true if `message` is allowed on this channel. `Gossip` and `Sync` are
+    /// interchangeable, because versions classify them differently.
     pub fn carries(self, message: &Message) -> bool {
         message.lane().one_way() == self.one_way()
     }

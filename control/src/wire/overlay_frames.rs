@@ -49,8 +49,8 @@ pub struct Frame<'a> {
 pub struct Malformed;
 
 /// Encodes a frame as datagrams of at most `max_size` bytes, usually one. `number` distinguishes it
-/// from the connection's recent frames. Yields nothing if the frame exceeds [`FRAME_MAX`] or `max_size`
-/// is too small for it.
+/// from the connection's recent frames. Yields nothing if the frame exceeds [`FRAME_MAX`] or
+/// `max_size` is too small for it.
 pub fn datagrams(
     vni: u32,
     frame: &[u8],

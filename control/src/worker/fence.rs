@@ -60,8 +60,8 @@ impl Worker {
         until.filter(|_| has_fenced)
     }
 
-    /// Gives already running tasks only `FIRST_RESPONSE_MS` at startup, because the agent's downtime
-    /// is unknown.
+    /// Gives already running tasks only `FIRST_RESPONSE_MS` at startup, because the agent's
+    /// downtime is unknown.
     pub(super) fn init_fence(&mut self, at: Moment) {
         self.fence.expires_at = Some(at.now.plus(FIRST_RESPONSE_MS));
         self.fence.is_start_blocked = true;

@@ -47,7 +47,8 @@ fn validity(node: &Node) -> (u64, u64) {
         .expect("the script prints two times")
 }
 
-/// Replaces a node's certificate with one that is valid for [`CERT_LIFETIME_SECS`], signed by the CA in `ca_dir`.
+/// Replaces a node's certificate with one that is valid for [`CERT_LIFETIME_SECS`], signed by the
+/// CA in `ca_dir`.
 fn shorten_certificate(node: &mut Node, ca_dir: &Path) {
     node.stop_agent();
     let key = ca_dir.join("ca.key").display().to_string();

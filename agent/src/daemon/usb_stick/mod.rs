@@ -1,4 +1,5 @@
-//! `skep agent --deploy-stick DEVICE`: deploys the bundles on a USB stick through the running agent.
+//! `skep agent --deploy-stick DEVICE`: deploys the bundles on a USB stick through the running
+//! agent.
 //!
 //! udev starts this process for each partition, so the agent needs no timer for sticks, and a stick
 //! that hangs cannot block it.

@@ -65,8 +65,8 @@ fn is_single_task(deploy: &Deploy) -> bool {
         && !matches!(&deploy.update_config, Some(update) if update.order == "start-first")
 }
 
-/// Returns the largest block of a subnet that contains none of `requested`. Of equal blocks, returns
-/// the last.
+/// Returns the largest block of a subnet that contains none of `requested`. Of equal blocks,
+/// returns the last.
 fn largest_free_block(subnet: Subnet, requested: &[IpAddr]) -> Option<Subnet> {
     (1..=EXTRA_PREFIX_BITS_MAX).find_map(|extra_bits| {
         let first = Subnet::new(subnet.base(), subnet.prefix_len() + extra_bits)?;

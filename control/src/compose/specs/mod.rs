@@ -148,8 +148,8 @@ fn add_hardware_labels(service: &Service, labels: &mut Labels) -> Result<(), Com
 }
 
 impl SpecBuilder<'_> {
-    /// Returns an object's name in the cluster: `explicit` if set, otherwise `name` with the stack's
-    /// prefix.
+    /// Returns an object's name in the cluster: `explicit` if set, otherwise `name` with the
+    /// stack's prefix.
     fn scoped_name(&self, name: &str, explicit: &str) -> String {
         match explicit {
             "" => format!("{}_{name}", self.name),

@@ -1,5 +1,5 @@
-//! Tests that messages that would make `raft` panic are rejected: each row of the table in `message_filter`,
-//! and random input.
+//! Tests that messages that would make `raft` panic are rejected: each row of the table in
+//! `message_filter`, and random input.
 
 use super::simulation::Simulation;
 use crate::consensus::*;

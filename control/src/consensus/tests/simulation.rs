@@ -36,7 +36,8 @@ pub(super) struct Simulation {
     in_flight: Vec<(usize, u64, u64, Vec<u8>)>,
     /// Blocked links, as (sender, recipient).
     pub(super) blocked_links: BTreeSet<(u64, u64)>,
-    /// Exclusive upper bound for latency, in ticks. `loss` and `duplication` are percentages of messages.
+    /// Exclusive upper bound for latency, in ticks. `loss` and `duplication` are percentages of
+    /// messages.
     pub(super) delay: usize,
     pub(super) loss: usize,
     pub(super) duplication: usize,

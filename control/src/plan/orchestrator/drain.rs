@@ -86,8 +86,8 @@ fn drain(
     }
 }
 
-/// Stops tasks on drained nodes whose replacements have been unschedulable for `EVICTION_TIMEOUT_MS`. The
-/// replacements stay pending.
+/// Stops tasks on drained nodes whose replacements have been unschedulable for
+/// `EVICTION_TIMEOUT_MS`. The replacements stay pending.
 fn evict(pass: &mut PlanPass<'_>, service: &Service, slots: &Slots<'_>) {
     let input = pass.input;
     let mut newest = slots.values().filter_map(|slot| slot.live.last());

@@ -192,9 +192,9 @@ fn stop_predecessors(
     has_stopped
 }
 
-/// Binds an assignment to the node at index `node_index` and allocates its addresses. `first` is any
-/// assignment of the same service and revision. If `node_index` is an error or allocation fails, records
-/// the pending reason and returns false.
+/// Binds an assignment to the node at index `node_index` and allocates its addresses. `first` is
+/// any assignment of the same service and revision. If `node_index` is an error or allocation
+/// fails, records the pending reason and returns false.
 pub(super) fn assign(
     pass: &mut PlanPass<'_>,
     loads: &mut NodeLoads<'_>,

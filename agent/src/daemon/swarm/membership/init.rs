@@ -83,8 +83,8 @@ impl Swarm {
         Ok(())
     }
 
-    /// Completes a `swarm init` or a restore that crashed after writing the cluster state but before
-    /// the certificate.
+    /// Completes a `swarm init` or a restore that crashed after writing the cluster state but
+    /// before the certificate.
     pub(crate) async fn resume_init(&self) -> Result<()> {
         let is_manager = self.0.engine.view(|view| view.is_manager()).await;
         if !is_manager || self.membership().is_some() {
