@@ -129,9 +129,7 @@ pub(crate) fn new_cluster(
         "" => random.digits(TOKEN_DIGEST_LEN),
         digest => digest.to_owned(),
     };
-    cluster.worker_token = new_token(&digest, random);
-    cluster.manager_token = new_token(&digest, random);
-    take_preset_token(&mut cluster, &digest)?;
+    set_first_tokens(&mut cluster, &digest, random)?;
     let node = Node {
         id: node.clone(),
         spec: NodeSpec {
@@ -156,8 +154,14 @@ pub(crate) fn new_cluster(
     Ok(changes)
 }
 
-/// Moves a preset worker token out of the labels, which workers can read.
-fn take_preset_token(cluster: &mut Cluster, digest: &str) -> Result<(), ApiError> {
+/// Generates the join tokens. A preset worker token is moved out of the labels, which are public.
+fn set_first_tokens(
+    cluster: &mut Cluster,
+    digest: &str,
+    random: &mut Random,
+) -> Result<(), ApiError> {
+    cluster.worker_token = new_token(digest, random);
+    cluster.manager_token = new_token(digest, random);
     let Some(token) = cluster.spec.labels.remove(PRESET_TOKEN_LABEL) else {
         return Ok(());
     };
@@ -452,7 +456,7 @@ mod preset_tests {
             let mut cluster = Cluster::default();
             let labels = &mut cluster.spec.labels;
             labels.insert(PRESET_TOKEN_LABEL.to_owned(), token.to_owned());
-            take_preset_token(&mut cluster, "ca").map(|()| cluster)
+            set_first_tokens(&mut cluster, "ca", &mut Random::new([0; 32])).map(|()| cluster)
         };
         let token = format!("SWMTKN-1-ca-{}", "7".repeat(TOKEN_SECRET_LEN));
         let cluster = take(&token).unwrap();
