@@ -116,6 +116,7 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "view",
         &[
+            "request",
             "model",
             "error",
             "wire",

@@ -33,7 +33,7 @@ pub use unlock::*;
 pub use volume::*;
 
 use skep_base::error::Result;
-use skep_control::engine::{Contact, Request, RequestReply, View};
+use skep_control::engine::{Contact, Operation, RequestReply, View};
 use skep_control::model::{
     Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, HostRestartPolicy, NetworkId,
     NetworkSpec, TlsDescription, UpgradeOrder, UpgradeReport, WallTime,
@@ -93,7 +93,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     // ---- the swarm
 
     /// Sends a request to the engine. Resolves when the result is durable.
-    fn request(&self, request: Request) -> later!(Result<RequestReply>);
+    fn request(&self, request: impl Into<Operation> + Send) -> later!(Result<RequestReply>);
     /// Reads a consistent view of the cluster state. `read` runs on the engine's loop, so it should
     /// copy what it needs and return.
     fn view<T, F>(&self, read: F) -> later!(T)

@@ -7,6 +7,7 @@ use super::swarm::Swarm;
 use crate::metrics::Metrics;
 use skep_backend::*;
 use skep_base::error::Result;
+use skep_control::engine::Operation;
 use skep_control::engine::{Contact, Request, RequestReply, View};
 use skep_control::model::{
     Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, NetworkId, NetworkSpec,
@@ -38,6 +39,31 @@ pub(super) struct Subsystems {
 }
 
 impl Node {
+    /// Performs an operation, with the local work that some need besides the engine's.
+    async fn perform(&self, operation: Operation) -> Result<RequestReply> {
+        let subsystems = &self.0;
+        let request = match operation {
+            Operation::Request(request) => request,
+            Operation::Restore(restore) => return subsystems.swarm.restore(restore, self).await,
+            operation => return subsystems.engine.request(operation).await,
+        };
+        if request.publishes() {
+            subsystems.condition.refresh_ports().await;
+        }
+        if let Request::NetworkCreate(spec) = &request {
+            let network = self.executor().network();
+            network
+                .check_no_overlap((**spec).clone(), &subsystems.facts.hostname)
+                .await?;
+        }
+        match request {
+            Request::SwarmInit(init) => subsystems.swarm.init(init).await,
+            Request::SwarmLeave { force } => super::provision::leave(self, force).await,
+            request @ Request::SwarmUpdate { .. } => subsystems.swarm.update_swarm(request).await,
+            request => subsystems.engine.request(request).await,
+        }
+    }
+
     fn executor(&self) -> &Executor {
         &self.0.executor
     }
@@ -114,24 +140,8 @@ impl Backend for Node {
         self.0.events.publish(event);
     }
 
-    async fn request(&self, request: Request) -> Result<RequestReply> {
-        let subsystems = &self.0;
-        if request.publishes() {
-            subsystems.condition.refresh_ports().await;
-        }
-        if let Request::NetworkCreate(spec) = &request {
-            let network = self.executor().network();
-            network
-                .check_no_overlap((**spec).clone(), &subsystems.facts.hostname)
-                .await?;
-        }
-        match request {
-            Request::SwarmInit(init) => subsystems.swarm.init(init).await,
-            Request::SwarmRestore(restore) => subsystems.swarm.restore(restore, self).await,
-            Request::SwarmLeave { force } => super::provision::leave(self, force).await,
-            request @ Request::SwarmUpdate { .. } => subsystems.swarm.update_swarm(request).await,
-            request => subsystems.engine.request(request).await,
-        }
+    async fn request(&self, request: impl Into<Operation> + Send) -> Result<RequestReply> {
+        self.perform(request.into()).await
     }
 
     async fn view<T, F>(&self, read: F) -> T

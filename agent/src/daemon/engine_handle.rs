@@ -2,7 +2,7 @@
 //! reads the engine's state.
 
 use skep_base::error::{Error, Result};
-use skep_control::engine::{Input, LogKeys, Request, RequestReply, View};
+use skep_control::engine::{Input, LogKeys, Operation, RequestReply, View};
 use skep_control::model::WorkerAccess;
 use skep_transport::identity::NodeKey;
 use smol::channel::{Receiver, Sender, bounded};
@@ -20,7 +20,7 @@ pub(super) type Watcher = Box<dyn FnMut(View<'_>) -> bool + Send>;
 /// A message to the engine loop.
 pub(super) enum Message {
     Input(Input),
-    Request(Request, ReplySender),
+    Request(Operation, ReplySender),
     View(ViewFn),
     Watch(Watcher),
     /// Supplies the Raft log keys and the node key to an engine that does not have them yet.
@@ -58,9 +58,9 @@ impl EngineHandle {
 
     /// Sends a request to the engine and waits for the response, which is sent once the result is
     /// durable.
-    pub(super) async fn request(&self, request: Request) -> Result<RequestReply> {
+    pub(super) async fn request(&self, request: impl Into<Operation>) -> Result<RequestReply> {
         let (reply_tx, reply) = bounded(1);
-        self.send(Message::Request(request, reply_tx)).await;
+        self.send(Message::Request(request.into(), reply_tx)).await;
         reply.recv().await.unwrap_or_else(|_| Err(stopping_error()))
     }
 

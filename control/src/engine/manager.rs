@@ -31,7 +31,7 @@ pub(super) type Reply = Option<(Ticket, RequestReply)>;
 /// A queued request.
 pub(super) struct QueuedRequest {
     ticket: Ticket,
-    request: Request,
+    request: Operation,
     queued_at: Millis,
 }
 
@@ -159,7 +159,7 @@ impl Manager {
         is_ready.then(|| self.raft.term())
     }
 
-    fn leader_time(&self, now: Millis) -> LeaderTime {
+    pub(super) fn leader_time(&self, now: Millis) -> LeaderTime {
         let term = self.raft.term();
         LeaderTime { term, now }
     }
@@ -205,11 +205,11 @@ impl Engine {
         &mut self,
         at: Moment,
         ticket: Ticket,
-        request: Request,
+        request: Operation,
         effects: &mut Effects,
     ) {
         let reject = |error| (ticket, Err(error));
-        if let Request::SwarmLeave { force } = request {
+        if let Operation::Request(Request::SwarmLeave { force }) = request {
             return self.handle_leave_request(at, ticket, force, effects);
         }
         if let Some(error) = self.eviction_error() {
@@ -218,8 +218,10 @@ impl Engine {
         }
         let Some(manager) = &mut self.manager else {
             let error = match request {
-                Request::SwarmInit(init) => self.init_cluster(ticket, &init).err(),
-                Request::SwarmRestore(restore) => self.restore_cluster(at, ticket, *restore).err(),
+                Operation::Request(Request::SwarmInit(init)) => {
+                    self.init_cluster(ticket, &init).err()
+                }
+                Operation::Restore(restore) => self.restore_cluster(at, ticket, *restore).err(),
                 _ => Some(self.not_leader_error()),
             };
             effects.answers.extend(error.map(reject));
@@ -230,7 +232,7 @@ impl Engine {
             effects.answers.push(reject(ApiError::unavailable(message)));
             return;
         }
-        if let Request::SwarmInit(init) = &request
+        if let Operation::Request(Request::SwarmInit(init)) = &request
             && init.force_new_cluster
             && !manager.is_alone()
         {

@@ -27,7 +27,8 @@ pub use crate::error::WAS_REMOVED;
 pub use crate::gossip::{Condition, Images, Keys, Load};
 pub use crate::model::{Event, Millis, NodeDescription, WallTime};
 pub use crate::request::{
-    ApiError, BootstrapCa, CaRotate, JoinAccepted, Kind, NodeJoin, Request, RequestReply, SwarmInit,
+    ApiError, BootstrapCa, CaRotate, JoinAccepted, Kind, NodeJoin, Operation, Request,
+    RequestReply, SwarmInit,
 };
 pub use crate::view::View;
 pub use crate::wal::encryption::{KEY_BYTES, LogKey, LogKeys};
@@ -299,7 +300,7 @@ impl Engine {
         self.tick_raft(now);
         match input {
             Input::Request { ticket, request } => {
-                self.handle_request(at, ticket, request, &mut effects)
+                self.handle_request(at, ticket, request.into(), &mut effects)
             }
             Input::Observed(observation) => self.worker.observe(at, observation),
             Input::Stored(number) => self.on_stored(number, &mut effects),
@@ -339,6 +340,23 @@ impl Engine {
         effects
     }
 
+    /// Like [`Self::step`] with [`Input::Request`], for any operation.
+    pub fn submit(
+        &mut self,
+        now: Millis,
+        wall: WallTime,
+        ticket: Ticket,
+        operation: Operation,
+    ) -> Effects {
+        let at = Moment { now, wall };
+        let mut effects = Effects::default();
+        self.now = now;
+        self.tick_raft(now);
+        self.handle_request(at, ticket, operation, &mut effects);
+        self.settle(at, &mut effects);
+        effects
+    }
+
     /// Returns when the lease of this node's fenced tasks expires. `None` if there are none or no
     /// leader has responded yet. The caller must enforce the deadline outside the engine, which may
     /// no longer be running by then.
@@ -369,6 +387,7 @@ impl Engine {
             corruption: self.damage.as_deref().filter(|_| is_lost),
             voters: manager.map(|manager| manager.raft.voters()),
             is_leader: self.is_leader(),
+            leader_time: manager.map(|manager| manager.leader_time(self.now)),
             has_leader_update: self.has_leader_update,
             leader: self.leader(),
         }

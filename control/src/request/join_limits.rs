@@ -248,13 +248,14 @@ pub(super) fn use_token(context: &Context<'_>, role: NodeRole) -> Result<Option<
     Ok(ledger.store(context.state, role))
 }
 
-/// Handles [`Request::JoinAllowance`].
-pub(super) fn allowance(context: &Context<'_>, role: NodeRole) -> Outcome {
-    let ledger = Ledger::current(context.state, swarm::current_cluster(context)?, role)?;
-    Ok(Accepted {
-        changes: Vec::new(),
-        reply: RequestReply::JoinAllowance(ledger.allowance(context.time)),
-    })
+/// Returns what is left of the limits of a role's join token.
+pub(crate) fn join_allowance(
+    state: &State,
+    cluster: &Cluster,
+    role: NodeRole,
+    time: LeaderTime,
+) -> Result<JoinAllowance, ApiError> {
+    Ok(Ledger::current(state, cluster, role)?.allowance(time))
 }
 
 /// Returns the changes that bring the ledgers up to date, and when the leader must call this again.

@@ -27,7 +27,7 @@ pub use attach::AttachRequest;
 pub use ipam::{check_ipam, check_reserved};
 pub use join::{JoinAccepted, NodeJoin};
 pub use join_limits::{JOIN_RESTART_LABEL, JoinAllowance, JoinLabels};
-pub(crate) use join_limits::{LeaderTime, age_tokens};
+pub(crate) use join_limits::{LeaderTime, age_tokens, join_allowance};
 pub use network::check_mtu;
 pub use restore::SwarmRestore;
 pub(crate) use restore::demote_other_managers;
@@ -120,8 +120,6 @@ pub enum Request {
         kind: FileKind,
         file: String,
     },
-    /// Changes the upgrade of the swarm's agents.
-    Upgrade(Box<UpgradeRequest>),
     /// Attaches a node's standalone container to a network.
     Attach(Box<AttachRequest>),
     /// Detaches a container from a network, or from all networks if none is given.
@@ -129,10 +127,24 @@ pub enum Request {
         container: ContainerId,
         network: Option<String>,
     },
+}
+
+/// Anything that a client can ask of the engine. New kinds are added here: programs may match on
+/// all variants of [`Request`], so that enum cannot grow.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Operation {
+    Request(Request),
     /// Revives a swarm from a backup, on a node that is in no swarm.
-    SwarmRestore(Box<SwarmRestore>),
-    /// Asks what is left of the limits of a role's join token.
-    JoinAllowance(NodeRole),
+    Restore(Box<SwarmRestore>),
+    /// Changes the upgrade of the swarm's agents.
+    Upgrade(Box<UpgradeRequest>),
+}
+
+impl From<Request> for Operation {
+    fn from(request: Request) -> Self {
+        Self::Request(request)
+    }
 }
 
 impl Request {
@@ -154,7 +166,7 @@ impl Request {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestReply {
     Done,
-    /// For `SwarmInit` and `SwarmRestore`: this node's new id.
+    /// For `SwarmInit` and a restore: this node's new id.
     Node(NodeId),
     /// For `ServiceCreate` and `ServiceUpdate`.
     Service {
@@ -174,8 +186,6 @@ pub enum RequestReply {
     /// For `NodeJoin` without a token: the node is no longer in the cluster. This is a response and
     /// not an error, because the node acts on it, so the quorum must confirm it.
     NotAMember,
-    /// For `JoinAllowance`.
-    JoinAllowance(JoinAllowance),
 }
 
 /// The state that a request is validated against.
@@ -206,8 +216,12 @@ type Outcome = Result<Accepted, ApiError>;
 
 /// Validates a request and computes its changes. Creating and leaving a cluster are handled
 /// elsewhere.
-pub(crate) fn evaluate(context: &mut Context<'_>, request: Request) -> Outcome {
-    let accepted = dispatch(context, request)?;
+pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outcome {
+    let accepted = match operation {
+        Operation::Request(request) => dispatch(context, request)?,
+        Operation::Restore(_) => return Err(swarm::already_in_swarm()),
+        Operation::Upgrade(request) => upgrade::evaluate(context, *request)?,
+    };
     limits::check(context.state, &accepted.changes)?;
     Ok(accepted)
 }
@@ -219,8 +233,7 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
             changes: force_new_changes(context.state, &init, context.random)?,
             reply: RequestReply::Node(context.node.clone()),
         }),
-        Request::SwarmInit(_) | Request::SwarmRestore(_) => Err(swarm::already_in_swarm()),
-        Request::JoinAllowance(role) => join_limits::allowance(context, role),
+        Request::SwarmInit(_) => Err(swarm::already_in_swarm()),
         Request::Barrier => Ok(Accepted {
             changes: Vec::new(),
             reply: RequestReply::Done,
@@ -271,7 +284,6 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
             spec,
         } => secret::update(context, kind, &file, version, *spec),
         Request::FileRemove { kind, file } => secret::remove(context, kind, &file),
-        Request::Upgrade(request) => upgrade::evaluate(context, *request),
         Request::Attach(attach) => attach::attach(context, &attach),
         Request::Detach { container, network } => {
             attach::detach(context, &container, network.as_deref())

@@ -10,7 +10,7 @@ pub(super) fn evaluate(
     login: RegistryLogin,
     request: Request,
 ) -> Outcome {
-    let mut accepted = super::evaluate(context, request)?;
+    let mut accepted = super::evaluate(context, request.into())?;
     if let RequestReply::Service { id, .. } = &accepted.reply {
         let change = store(context.state, StoredFile::login(id, login))?;
         accepted.changes.extend(change);

@@ -11,6 +11,7 @@ use crate::gossip::{Gossip, NatMapping, Record};
 use crate::liveness::Liveness;
 use crate::model::constraint::{Constraint, Eligibility};
 use crate::model::*;
+use crate::request::{self, JoinAllowance, LeaderTime};
 use crate::state::{LogPosition, State};
 use crate::wire::{ClusterInfo, Contact};
 use std::cmp::Reverse;
@@ -91,6 +92,8 @@ pub struct View<'a> {
     /// The Raft ids of the voters. `None` if this node is not a Raft member.
     pub(crate) voters: Option<&'a [u64]>,
     pub(crate) is_leader: bool,
+    /// The Raft term and this node's clock. `None` if this node is not a Raft member.
+    pub(crate) leader_time: Option<LeaderTime>,
     /// A leader has sent this node an update since startup.
     pub(crate) has_leader_update: bool,
     /// The leader, as far as this node knows.
@@ -119,6 +122,16 @@ impl<'a> View<'a> {
     pub fn managed(&self) -> Result<&'a Cluster, ApiError> {
         let cluster = self.cluster().filter(|_| self.voters.is_some());
         cluster.ok_or_else(|| ApiError::unavailable(NOT_A_MANAGER))
+    }
+    /// Returns what is left of the limits of a role's join token.
+    ///
+    /// # Errors
+    /// Fails unless this node is the leader, on whose clock a token ages.
+    pub fn join_allowance(&self, role: NodeRole) -> Result<JoinAllowance, ApiError> {
+        let cluster = self.managed()?;
+        let time = self.leader_time.filter(|_| self.is_leader);
+        let time = time.ok_or_else(|| ApiError::unavailable(crate::error::NOT_THE_LEADER))?;
+        request::join_allowance(self.state, cluster, role, time)
     }
     /// Returns a secret, config or registry login, but only if a live task on `node` uses it.
     pub fn file_for(&self, node: &NodeId, file: &FileId) -> Option<&'a StoredFile> {

@@ -10,7 +10,7 @@ use crate::proxy;
 use hyper::header::HeaderValue;
 use skep_backend::{Backend, SwarmState};
 use skep_base::error::{Error, Result};
-use skep_control::engine::{Contact, Request, RequestReply, View};
+use skep_control::engine::{Contact, Operation, RequestReply, View};
 use skep_control::error::LOCKED;
 use skep_control::request::SwarmRestore;
 use skep_control::state::{BACKUP_BYTES_MAX, Backup};
@@ -90,7 +90,7 @@ async fn restore<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         json => parse_json(json.as_bytes())?,
     };
     let backup = Backup::decode(&call.bytes(BACKUP_BYTES_MAX).await?)?;
-    let request = Request::SwarmRestore(Box::new(SwarmRestore {
+    let request = Operation::Restore(Box::new(SwarmRestore {
         init,
         backup,
         witnessed: Vec::new(),

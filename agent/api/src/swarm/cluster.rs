@@ -135,15 +135,15 @@ async fn join_allowance<B: Backend>(call: Call<B>) -> Result<Reply> {
         "manager" => NodeRole::Manager,
         other => return Err(Error::invalid(format!("unknown role {other}"))),
     };
-    match call.node.request(Request::JoinAllowance(role)).await? {
-        RequestReply::JoinAllowance(left) => Ok(response::json(&swarm::JoinAllowance {
-            seconds: left.millis.map(|millis| millis.div_ceil(1_000)),
-            uses: left.uses,
-        })),
-        other => Err(Error::internal(format!(
-            "unexpected response about a join token: {other:?}"
-        ))),
-    }
+    call.node.request(Request::Barrier).await?;
+    let left = call
+        .node
+        .view(move |view| view.join_allowance(role))
+        .await?;
+    Ok(response::json(&swarm::JoinAllowance {
+        seconds: left.millis.map(|millis| millis.div_ceil(1_000)),
+        uses: left.uses,
+    }))
 }
 
 async fn unlock_key<B: Backend>(call: Call<B>) -> Result<Reply> {

@@ -20,6 +20,7 @@ use skep_backend::{Event, EventKind, EventLog};
 use skep_base::error::{Error, Result};
 use skep_control::discovery::Routes;
 use skep_control::engine::{Effects, Engine, Input, KeySource, LogKeys, Ticket};
+use skep_control::model::WallTime;
 use skep_control::model::{Event as ModelEvent, Millis, Network};
 use skep_control::worker::{Observation, Step};
 use skep_executor::Executor;
@@ -150,7 +151,7 @@ impl EngineLoop {
                     self.last_ticket += 1;
                     let ticket = Ticket(self.last_ticket);
                     self.pending.insert(ticket, reply_tx);
-                    self.step(Input::Request { ticket, request });
+                    self.advance(|engine, now, wall| engine.submit(now, wall, ticket, request));
                 }
                 Message::View(read) => read(self.engine.view()),
                 Message::Watch(watcher) => self.watchers.push(watcher),
@@ -188,8 +189,13 @@ impl EngineLoop {
     }
 
     fn step(&mut self, input: Input) {
+        self.advance(|engine, now, wall| engine.step(now, wall, input));
+    }
+
+    /// Runs one step of the engine at the current time, and applies its effects.
+    fn advance(&mut self, step: impl FnOnce(&mut Engine, Millis, WallTime) -> Effects) {
         let started = Instant::now();
-        let effects = self.engine.step(monotonic(), skep_executor::now(), input);
+        let effects = step(&mut self.engine, monotonic(), skep_executor::now());
         self.metrics.record_step(started.elapsed());
         self.sync_lease();
         let Effects {

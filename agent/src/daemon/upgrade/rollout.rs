@@ -5,7 +5,7 @@ use crate::daemon::backend::Node;
 use crate::daemon::clock::monotonic;
 use skep_base::threads::spawn;
 use skep_control::distribution::authorization::Grant;
-use skep_control::engine::{Request, View};
+use skep_control::engine::{Operation, View};
 use skep_control::model::{Millis, NodeId, UpgradeOrder, UpgradeReport};
 use skep_control::request::UpgradeRequest;
 use skep_control::upgrade::{Answer, Rollout};
@@ -59,7 +59,7 @@ async fn drive(node: &Node) -> Option<u64> {
         }
         if let Some(nodes) = current.advance(&answers) {
             let request = Box::new(UpgradeRequest::Advance { version, nodes });
-            match node.0.engine.request(Request::Upgrade(request)).await {
+            match node.0.engine.request(Operation::Upgrade(request)).await {
                 Ok(_) => continue,
                 Err(error) => log::warn!("the upgrade's progress is not stored: {error}"),
             }

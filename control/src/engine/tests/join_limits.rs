@@ -63,10 +63,8 @@ impl TestNode {
     }
 
     fn allowance(&mut self) -> JoinAllowance {
-        match self.request(Request::JoinAllowance(NodeRole::Worker)) {
-            Ok(RequestReply::JoinAllowance(left)) => left,
-            other => panic!("{other:?}"),
-        }
+        self.request(Request::Barrier).unwrap();
+        self.engine.view().join_allowance(NodeRole::Worker).unwrap()
     }
 
     fn pass(&mut self, millis: u64) {

@@ -114,9 +114,18 @@ impl TestNode {
     }
 
     fn input(&mut self, input: Input) {
-        let mut next = Some(input);
-        while let Some(input) = next.take() {
-            let effects = self.engine.step(self.now, WallTime(1), input);
+        let effects = self.engine.step(self.now, WallTime(1), input);
+        self.apply_effects(effects);
+    }
+
+    fn submit_operation(&mut self, ticket: Ticket, operation: Operation) {
+        let effects = self.engine.submit(self.now, WallTime(1), ticket, operation);
+        self.apply_effects(effects);
+    }
+
+    fn apply_effects(&mut self, effects: Effects) {
+        let mut next = Some(effects);
+        while let Some(effects) = next.take() {
             if let Some(routes) = effects.routes {
                 self.routes = routes;
             }
@@ -136,12 +145,11 @@ impl TestNode {
             if self.is_disk_full {
                 continue;
             }
-            if !effects.writes.is_empty() {
-                next = Some(Input::Stored(effects.stored));
-            }
+            let stored = (!effects.writes.is_empty()).then_some(Input::Stored(effects.stored));
             for write in effects.writes {
                 self.apply_write(write);
             }
+            next = stored.map(|input| self.engine.step(self.now, WallTime(1), input));
         }
     }
 
@@ -173,10 +181,10 @@ impl TestNode {
         }
     }
 
-    fn request(&mut self, request: Request) -> Result<RequestReply, ApiError> {
+    fn request(&mut self, request: impl Into<Operation>) -> Result<RequestReply, ApiError> {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
-        self.input(Input::Request { ticket, request });
+        self.submit_operation(ticket, request.into());
         let (replied_to, response) = self.responses.pop().expect("a response");
         assert_eq!(replied_to, ticket);
         response

@@ -226,7 +226,7 @@ impl SimNetwork {
             addr: addr(&id(number)),
             managers: Vec::new(),
         });
-        let reply = self.request_at(number, Request::SwarmRestore(Box::new(restore)));
+        let reply = self.request_at(number, Operation::Restore(Box::new(restore)));
         assert_eq!(reply, Ok(RequestReply::Node(id(number))));
     }
 
@@ -376,19 +376,22 @@ impl SimNetwork {
     }
 
     /// Sends a request to the leader and waits for the response.
-    pub(super) fn request(&mut self, request: Request) -> Result<RequestReply, ApiError> {
+    pub(super) fn request(
+        &mut self,
+        request: impl Into<Operation>,
+    ) -> Result<RequestReply, ApiError> {
         let leader = self.leader();
         self.request_at(leader, request)
     }
     pub(super) fn request_at(
         &mut self,
         number: usize,
-        request: Request,
+        request: impl Into<Operation>,
     ) -> Result<RequestReply, ApiError> {
         let node = self.node(number);
         node.last_ticket += 1;
         let ticket = Ticket(node.last_ticket);
-        node.input(Input::Request { ticket, request });
+        node.submit_operation(ticket, request.into());
         for _ in 0..1000 {
             let node = self.node(number);
             if let Some(at) = node.responses.iter().position(|(it, _)| *it == ticket) {

@@ -18,7 +18,7 @@ fn spec(architectures: &[&str]) -> UpgradeSpec {
 impl SimNetwork {
     /// Returns the error message, or an empty string.
     fn change_upgrade(&mut self, request: UpgradeRequest) -> String {
-        let result = self.request(Request::Upgrade(Box::new(request)));
+        let result = self.request(Operation::Upgrade(Box::new(request)));
         result.err().map(|it| it.message).unwrap_or_default()
     }
 

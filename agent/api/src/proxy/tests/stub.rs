@@ -4,6 +4,7 @@
 use crate::Server;
 use skep_backend::*;
 use skep_base::error::{Error, Result};
+use skep_control::engine::Operation;
 use skep_control::engine::{
     Config, Contact, Engine, LogKey, Recovered, Request, RequestReply, View,
 };
@@ -126,7 +127,10 @@ impl Backend for Stub {
     }
     fn publish(&self, _event: Event) {}
     fn record_response(&self, _status: u16) {}
-    async fn request(&self, request: Request) -> Result<RequestReply> {
+    async fn request(&self, request: impl Into<Operation> + Send) -> Result<RequestReply> {
+        let Operation::Request(request) = request.into() else {
+            return unsupported();
+        };
         self.record(format!("{request:?}"));
         match request {
             Request::NodePrune => Ok(RequestReply::Pruned(vec![self.0.name.as_str().into()])),

@@ -8,7 +8,7 @@ use crate::daemon::swarm::peer::advertise_addr::NodeAddrs;
 use crate::daemon::swarm::{Swarm, already_in_swarm, lock};
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
-use skep_control::engine::{Contact, Request, RequestReply};
+use skep_control::engine::{Contact, Operation, RequestReply};
 use skep_control::request::SwarmRestore;
 use skep_control::state::LogPosition;
 use std::collections::BTreeSet;
@@ -73,7 +73,7 @@ impl Swarm {
         // Without a certificate, the port stays silent until the state is durable.
         self.open(addrs.listen, None)?;
         self.store_addrs(addrs).await?;
-        self.0.engine.request(Request::SwarmRestore(restore)).await
+        self.0.engine.request(Operation::Restore(restore)).await
     }
 }
 
