@@ -91,7 +91,9 @@ pub(crate) fn new_cluster(
     description: &NodeDescription,
     random: &mut Random,
 ) -> Result<Vec<Change>, ApiError> {
-    let spec = with_defaults(init.spec.clone());
+    let mut spec = with_defaults(init.spec.clone());
+    // The labels are public, so the token must not stay in them.
+    let preset_token = spec.labels.remove(PRESET_TOKEN_LABEL);
     check(&spec)?;
     let availability = availability(init)?;
     let data_path_port = match init.data_path_port {
@@ -120,7 +122,7 @@ pub(crate) fn new_cluster(
         "" => random.digits(TOKEN_DIGEST_LEN),
         digest => digest.to_owned(),
     };
-    set_first_tokens(&mut cluster, &digest, random)?;
+    set_first_tokens(&mut cluster, &digest, preset_token, random)?;
     let node = Node {
         id: node.clone(),
         spec: NodeSpec {
@@ -145,15 +147,16 @@ pub(crate) fn new_cluster(
     Ok(changes)
 }
 
-/// Generates the join tokens. A preset worker token is moved out of the labels, which are public.
+/// Generates the join tokens. A preset token replaces the generated worker token.
 fn set_first_tokens(
     cluster: &mut Cluster,
     digest: &str,
+    preset: Option<String>,
     random: &mut Random,
 ) -> Result<(), ApiError> {
     cluster.worker_token = new_token(digest, random);
     cluster.manager_token = new_token(digest, random);
-    let Some(token) = cluster.spec.labels.remove(PRESET_TOKEN_LABEL) else {
+    let Some(token) = preset else {
         return Ok(());
     };
     let secret = token.strip_prefix(&format!("SWMTKN-1-{digest}-"));
@@ -466,10 +469,16 @@ mod preset_tests {
     #[test]
     fn a_preset_token_must_be_of_the_ca_and_leaves_the_labels() {
         let take = |token: &str| {
-            let mut cluster = Cluster::default();
-            let labels = &mut cluster.spec.labels;
+            let mut init = SwarmInit::default();
+            init.founding.ca_digest = "ca".to_owned();
+            let labels = &mut init.spec.labels;
             labels.insert(PRESET_TOKEN_LABEL.to_owned(), token.to_owned());
-            set_first_tokens(&mut cluster, "ca", &mut Random::new([0; 32])).map(|()| cluster)
+            let (node, random) = (NodeId::from("n"), &mut Random::new([0; 32]));
+            let changes = new_cluster(&init, &node, 1, &NodeDescription::default(), random);
+            changes.map(|mut changes| match changes.remove(0) {
+                Change::PutCluster(cluster) => cluster,
+                other => panic!("{other:?}"),
+            })
         };
         let token = format!("SWMTKN-1-ca-{}", "7".repeat(TOKEN_SECRET_LEN));
         let cluster = take(&token).unwrap();
