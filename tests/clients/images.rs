@@ -83,7 +83,7 @@ fn every_archive_format_loads_as_the_same_image() {
     let dir = fixture.node.skep(&["load", "-i", &fixture.path("L")]);
     assert_eq!(dir.ok(), "Loaded image: l:web");
     let other = fixture.node.skep(&["load", "-i", &fixture.path("L/blobs")]);
-    other.fails_with("is no OCI layout: index.json");
+    other.fails_with("is not an OCI layout: index.json");
     let ids = fixture.docker(&["images", "-q", "--no-trunc", "form/*"]);
     let mut ids = ids.lines();
     assert_eq!(ids.len(), 3, "three names: {ids:?}");

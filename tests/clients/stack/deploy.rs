@@ -161,7 +161,7 @@ fn labels_enable_autoscaling_schedules_and_dependencies() {
     let args = "service create --name leap --mode replicated-job --label";
     let args: Vec<&str> = args.split(' ').chain([schedule, "web:1", "true"]).collect();
     let created = node.skep(&args);
-    assert!(created.ok().contains("when its schedule says"), "{created}");
+    assert!(created.ok().contains("runs on its schedule"), "{created}");
     // `service update --force` from the docker client runs the job outside its schedule.
     let force = ["service", "update", "--detach", "--force", "shop_nightly"];
     node.docker(&force).ok();
