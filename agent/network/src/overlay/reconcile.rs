@@ -267,7 +267,10 @@ impl Overlay {
         let entries = self.tunnels.tap_entries(&tunnel.network, quic_scope);
         set_entries(links, name, &entries)?;
         let table = self.tunnels.forwarding_table(&tunnel.network, quic_scope);
-        self.forwarders.open(config.vni, name, is_new, table)
+        if self.forwarders.open(config.vni, name, is_new, table)? {
+            links.await_carrier(name)?;
+        }
+        Ok(())
     }
 
     /// Closes the TAP devices that are no longer needed.

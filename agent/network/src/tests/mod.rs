@@ -36,6 +36,8 @@ use std::time::Duration;
 
 /// The timeout for socket operations in tests.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than TCP's first retransmission timeout of one second, which a busy machine may need.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// A test node in its own namespace, which the calling thread has entered.
 struct TestNode {
@@ -237,7 +239,7 @@ fn serve(netns: &Path, name: &'static str, port: u16) {
 }
 
 fn fetch_local(server: SocketAddr) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&server, Duration::from_secs(1))?;
+    let mut stream = TcpStream::connect_timeout(&server, CONNECT_TIMEOUT)?;
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;

@@ -63,14 +63,14 @@ impl Forwarders {
     }
 
     /// Opens a network's TAP device if necessary, and updates its forwarding table. `is_new` means
-    /// that the device was recreated and must be reopened.
+    /// that the device was recreated and must be reopened. Returns whether it opened the device.
     pub(super) fn open(
         &self,
         vni: u32,
         device: &str,
         is_new: bool,
         table: ForwardingTable,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let mut open = write(&self.open);
         if let Some(RunningForwarder { forwarder, reader }) = open.get(&vni)
             && !is_new
@@ -79,7 +79,7 @@ impl Forwarders {
             if *forwarder.table() != table {
                 *write(&forwarder.table) = Arc::new(table);
             }
-            return Ok(());
+            return Ok(false);
         }
         open.remove(&vni);
         let forwarder = Arc::new(Forwarder {
@@ -92,7 +92,7 @@ impl Forwarders {
             Arc::clone(&forwarder),
         ));
         open.insert(vni, RunningForwarder { forwarder, reader });
-        Ok(())
+        Ok(true)
     }
 
     /// Closes the devices of all networks that are not in `vnis`.
