@@ -21,7 +21,7 @@ fn marked(mark: &str) -> Vec<u8> {
 
 /// Returns the head of an ELF file for an architecture other than this machine's.
 fn foreign() -> Vec<u8> {
-    [&b"\x7fELF\x01\x01"[..], &[0; 12], &[40, 0]].concat()
+    [&b"\x7fELF\x01\x01"[..], &[0; 12], &[40, 0], &[4; 20]].concat()
 }
 
 /// Compiles a C program with this body.

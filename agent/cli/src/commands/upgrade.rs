@@ -119,7 +119,7 @@ fn read_spec(inv: &Invocation) -> CliResult<UpgradeSpec> {
             .map_err(|e| format!("{path}: {e}"))?;
         spec.archives.push(ReleaseArchive {
             name: path.rsplit('/').next().unwrap_or(path).to_owned(),
-            architecture: contents.architecture.to_owned(),
+            architecture: contents.architecture.to_string(),
             digest: contents.archive.to_string(),
             size: contents.size,
         });

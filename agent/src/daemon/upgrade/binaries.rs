@@ -121,7 +121,7 @@ impl Binaries {
                 "the archive was damaged on this node's disk",
             ));
         }
-        if contents.architecture != OWN_ARCHITECTURE {
+        if contents.architecture.name() != OWN_ARCHITECTURE {
             return Err(Error::invalid(format!(
                 "the archive's binary is for {}, and this node is {OWN_ARCHITECTURE}",
                 contents.architecture

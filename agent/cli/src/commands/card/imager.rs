@@ -1,11 +1,11 @@
 //! The manifest without which Raspberry Pi Imager 2 offers no user, ssh or Wi-Fi settings for a
 //! local image. Its format is `doc/json-schema/os-list-schema.json` in Imager's source.
 
-use super::arch::Arch;
 use super::system::System;
 use chrono::Datelike;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
+use skep_images::release::Arch;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};

@@ -3,7 +3,6 @@
 //!
 //! Invariant: the input is only read, and the output differs from it only inside the FAT partition.
 
-mod arch;
 mod copy;
 mod draft;
 mod fat;
@@ -19,7 +18,6 @@ mod tests;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::units::human_size;
-use arch::Arch;
 use draft::Draft;
 use fat::Fat;
 use imager::InitFormat;
@@ -27,6 +25,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use partitions::Partition;
 use provision::Provision;
 use release::Release;
+use skep_images::release::Arch;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;

@@ -1,17 +1,15 @@
 //! Chooses the release archive that a card installs, or makes one from this program.
 
 use super::WithPath;
-use super::arch::{Arch, ELF_HEAD_BYTES};
 use crate::output::exit::{CliResult, Exit};
 use flate2::Compression;
-use flate2::read::MultiGzDecoder;
 use flate2::write::GzEncoder;
+use skep_images::release::{ARCHIVE_BYTES_MAX, Arch, extract_binary};
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-/// Limit for an archive, packed or unpacked, and for a binary. A debug build fits.
-const BYTES_MAX: u64 = 1 << 30;
+const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 macro_rules! from_cross {
@@ -44,9 +42,8 @@ pub(super) struct Release {
 impl Release {
     pub(super) fn open(path: &Path) -> CliResult<Self> {
         let archive = read(path)?;
-        let arch = check_archive(&archive).map_err(|e| {
-            format!("this is not an intact release archive (skep_VERSION_ARCH.tar.gz): {e}")
-        });
+        let arch = check_archive(&archive)
+            .map_err(|e| format!("{e}; use an intact skep_VERSION_ARCH.tar.gz"));
         Ok(Self {
             source: path.to_owned(),
             arch: arch.with_path(path)?,
@@ -92,39 +89,25 @@ impl Release {
 fn read(path: &Path) -> CliResult<Vec<u8>> {
     let file = File::open(path).with_path(path)?;
     let metadata = file.metadata().with_path(path)?;
-    if !metadata.is_file() || metadata.len() > BYTES_MAX {
+    if !metadata.is_file() || metadata.len() > ARCHIVE_BYTES_MAX {
         return Err(Exit::failure("this is not a release of skep")).with_path(path);
     }
     let mut bytes = Vec::new();
-    let read = file.take(BYTES_MAX).read_to_end(&mut bytes);
+    let read = file.take(ARCHIVE_BYTES_MAX).read_to_end(&mut bytes);
     read.with_path(path)?;
     Ok(bytes)
 }
 
-/// Reads all of an archive, as the board will. Returns its binary's architecture.
-fn check_archive(archive: &[u8]) -> io::Result<Arch> {
-    let mut tar = tar::Archive::new(MultiGzDecoder::new(archive).take(BYTES_MAX));
-    let (mut head, mut has_installer) = (Vec::new(), false);
-    for entry in tar.entries()? {
-        let entry = entry?;
-        let path = entry.path_bytes();
-        // The board strips the first component.
-        match path.splitn(2, |byte| *byte == b'/').nth(1) {
-            Some(b"install") => has_installer = true,
-            Some(b"bin/skep") => {
-                head.clear();
-                entry.take(ELF_HEAD_BYTES).read_to_end(&mut head)?;
-            }
-            _ => {}
-        }
+/// Checks that a board can unpack and install an archive. Returns its binary's architecture.
+fn check_archive(archive: &[u8]) -> Result<Arch, String> {
+    let contents = extract_binary(archive, &mut io::sink()).map_err(|e| e.to_string())?;
+    if !archive.starts_with(GZIP_MAGIC) {
+        return Err("it is not compressed with gzip".into());
     }
-    // gzip's checksum follows the end of the tar.
-    io::copy(&mut tar.into_inner(), &mut io::sink())?;
-    if !has_installer {
-        return Err(io::Error::other("it has no install script"));
+    if !contents.has_installer {
+        return Err("it has no install script".into());
     }
-    Arch::of_elf(&head)
-        .ok_or_else(|| io::Error::other("it has no bin/skep for arm64, armhf or amd64"))
+    Ok(contents.architecture)
 }
 
 fn pack(top: &str, program: &[u8]) -> io::Result<Vec<u8>> {

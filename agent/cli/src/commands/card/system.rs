@@ -1,10 +1,10 @@
 //! Reads an image's root file system to learn what it runs, and whether a card can be made from it.
 
-use super::arch::{Arch, ELF_HEAD_BYTES};
 use super::imager::InitFormat;
 use super::partitions::Partition;
 use crate::output::exit::{CliResult, Exit};
 use ext4_view::{Ext4, Ext4Read};
+use skep_images::release::{Arch, ELF_HEAD_BYTES};
 use std::error::Error;
 use std::io::Read;
 

@@ -73,10 +73,10 @@ fn wrong_and_damaged_releases_are_refused() {
         o.release = None
     });
     for (script, expected) in [
-        ("cp bin/skep bad", "not an intact release"),
-        ("head -c -4 release.tar.gz >bad", "not an intact release"),
+        ("cp bin/skep bad", "not a release archive"),
+        ("head -c -4 release.tar.gz >bad", "not a release archive"),
         ("tar -czf bad -C tree skep_x/bin", "no install script"),
-        ("tar -czf bad -C tree skep_x/install", "no bin/skep"),
+        ("tar -czf bad -C tree skep_x/install", "no */bin/skep"),
     ] {
         shop.sh(script);
         refuses(&shop, expected, |o| o.release = Some(shop.path("bad")));

@@ -1,5 +1,9 @@
 //! Reads skep's own release archives, and checks them against `SHA256SUMS` and its signature.
 
+mod arch;
+
+pub use arch::{Arch, ELF_HEAD_BYTES};
+
 use crate::bundle::{PublicKey, Signature};
 use crate::compression::decompress;
 use crate::error::{Error, Result};
@@ -11,8 +15,8 @@ use std::path::Path;
 pub const ARCHIVE_BYTES_MAX: u64 = 512 << 20;
 /// The binary's path below the archive's top directory.
 const BINARY_PATH: &str = "bin/skep";
-/// Length of an ELF header up to and including `e_machine`.
-const ELF_HEAD_BYTES: usize = 20;
+/// The install script's path below it.
+const INSTALLER_PATH: &str = "install";
 
 /// The architecture of this binary, as release archives name it.
 pub const OWN_ARCHITECTURE: &str = match () {
@@ -31,7 +35,8 @@ pub struct Contents {
     pub size: u64,
     pub binary: Digest,
     /// From the binary's ELF header.
-    pub architecture: &'static str,
+    pub architecture: Arch,
+    pub has_installer: bool,
 }
 
 /// Copies the binary of a release archive to `to`.
@@ -41,15 +46,16 @@ pub struct Contents {
 pub fn extract_binary(archive: impl Read, to: &mut dyn Write) -> Result<Contents> {
     let invalid = |e: io::Error| Error::invalid(format!("not a release archive of skep: {e}"));
     let mut packed = HashingReader::new(archive.take(ARCHIVE_BYTES_MAX));
-    let mut found = None;
+    let (mut found, mut has_installer) = (None, false);
     {
         let unpacked = decompress(&mut packed).map_err(invalid)?;
         let mut tar = tar::Archive::new(unpacked.take(ARCHIVE_BYTES_MAX));
         for entry in tar.entries().map_err(invalid)? {
             let entry = entry.map_err(invalid)?;
             let path = entry.path().map_err(invalid)?;
-            let is_binary = path.iter().skip(1).eq(Path::new(BINARY_PATH));
-            if is_binary && found.is_none() && entry.header().entry_type().is_file() {
+            let is = |wanted: &str| path.iter().skip(1).eq(Path::new(wanted));
+            has_installer |= is(INSTALLER_PATH);
+            if is(BINARY_PATH) && found.is_none() && entry.header().entry_type().is_file() {
                 found = Some(copy_binary(entry, to)?);
             }
         }
@@ -65,30 +71,21 @@ pub fn extract_binary(archive: impl Read, to: &mut dyn Write) -> Result<Contents
         size,
         binary,
         architecture,
+        has_installer,
     })
 }
 
-fn copy_binary(binary: impl Read, to: &mut dyn Write) -> Result<(Digest, &'static str)> {
+fn copy_binary(binary: impl Read, to: &mut dyn Write) -> Result<(Digest, Arch)> {
     let mut binary = HashingReader::new(binary);
-    let mut head = [0; ELF_HEAD_BYTES];
+    let mut head = [0; ELF_HEAD_BYTES as usize];
     let is_read = binary.read_exact(&mut head).is_ok();
-    let architecture = elf_architecture(&head).filter(|_| is_read).ok_or_else(|| {
+    let architecture = Arch::of_elf(&head).filter(|_| is_read).ok_or_else(|| {
         Error::invalid(format!(
             "its {BINARY_PATH} is not a Linux program for arm64, armhf or amd64"
         ))
     })?;
     io::copy(&mut head.chain(&mut binary), to)?;
     Ok((binary.finish().0, architecture))
-}
-
-fn elf_architecture(head: &[u8; ELF_HEAD_BYTES]) -> Option<&'static str> {
-    // The class (1 is 32 bits, 2 is 64), little-endian, and `e_machine`.
-    match head.strip_prefix(b"\x7fELF")? {
-        [2, 1, .., 183, 0] => Some("arm64"),
-        [1, 1, .., 40, 0] => Some("armhf"),
-        [2, 1, .., 62, 0] => Some("amd64"),
-        _ => None,
-    }
 }
 
 /// Computes the digest of a stream, such as a binary.
@@ -144,7 +141,7 @@ mod tests {
 
     fn elf(class: u8, machine: u8) -> Vec<u8> {
         let head = [0x7f, b'E', b'L', b'F', class, 1];
-        [&head[..], &[0; 12], &[machine, 0], b"code"].concat()
+        [&head[..], &[0; 12], &[machine, 0], &[4; 20]].concat()
     }
 
     fn archive(path: &str, binary: &[u8]) -> Vec<u8> {
@@ -158,9 +155,11 @@ mod tests {
 
     #[test]
     fn the_architecture_comes_from_the_binary_and_not_from_its_name() {
-        for (class, machine, architecture) in
-            [(2, 183, "arm64"), (1, 40, "armhf"), (2, 62, "amd64")]
-        {
+        for (class, machine, architecture) in [
+            (2, 183, Arch::Arm64),
+            (1, 40, Arch::Armhf),
+            (2, 62, Arch::Amd64),
+        ] {
             let binary = elf(class, machine);
             let (archive, mut copy) = (archive("skep_1_amd64/bin/skep", &binary), Vec::new());
             let expected = Contents {
@@ -168,6 +167,7 @@ mod tests {
                 size: archive.len() as u64,
                 binary: Digest::of(&binary),
                 architecture,
+                has_installer: false,
             };
             assert_eq!(extract_binary(&archive[..], &mut copy).unwrap(), expected);
             assert_eq!(copy, binary);

@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// Bytes of an ELF header that [`Arch::of_elf`] needs.
-pub(super) const ELF_HEAD_BYTES: u64 = 40;
+pub const ELF_HEAD_BYTES: u64 = 40;
 
 const EM_ARM: u16 = 40;
 const EM_X86_64: u16 = 62;
@@ -12,7 +12,7 @@ const EF_ARM_ABI_FLOAT_HARD: u16 = 0x400;
 
 /// An architecture, displayed under Debian's name for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Arch {
+pub enum Arch {
     Arm64,
     Armhf,
     Amd64,
@@ -20,7 +20,7 @@ pub(super) enum Arch {
 
 impl Arch {
     /// Returns `None` for other architectures, such as Debian's `armel`, and for other files.
-    pub(super) fn of_elf(head: &[u8]) -> Option<Self> {
+    pub fn of_elf(head: &[u8]) -> Option<Self> {
         let [0x7f, b'E', b'L', b'F', class, 1, ..] = *head else {
             return None;
         };
@@ -32,14 +32,19 @@ impl Arch {
             _ => None,
         }
     }
+
+    /// Returns the name that release archives use.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Arm64 => "arm64",
+            Self::Armhf => "armhf",
+            Self::Amd64 => "amd64",
+        }
+    }
 }
 
 impl fmt::Display for Arch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Arm64 => "arm64",
-            Self::Armhf => "armhf",
-            Self::Amd64 => "amd64",
-        })
+        f.write_str(self.name())
     }
 }
