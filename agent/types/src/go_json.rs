@@ -95,7 +95,8 @@ impl Object {
     }
 }
 
-fn is_empty(value: &Value) -> bool {
+/// Returns true for values that Go's `omitempty` omits.
+pub fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(on) => !on,

@@ -21,6 +21,8 @@ pub mod volume;
 
 mod go_json;
 
+pub use go_json::is_empty;
+
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -1,6 +1,7 @@
 //! Omits empty JSON members the way Go's encoder does.
 
 use serde_json::Value;
+use skep_types::is_empty;
 
 /// Members that Go keeps when they are zero, because they have no `omitempty` or are pointers. An
 /// unset pointer is null here.
@@ -64,18 +65,6 @@ fn is_kept(name: &str, member: &Value) -> bool {
         Value::Object(members) => !members.is_empty() || !is_map(name, member),
         Value::Null => false,
         other => !is_empty(other) || KEPT_WHEN_ZERO.contains(&name),
-    }
-}
-
-/// Returns true for values that Go's `omitempty` omits.
-fn is_empty(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(on) => !on,
-        Value::Number(number) => number.as_f64() == Some(0.0),
-        Value::String(text) => text.is_empty(),
-        Value::Array(list) => list.is_empty(),
-        Value::Object(members) => members.is_empty(),
     }
 }
 

@@ -119,7 +119,7 @@ async fn position<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&position.await))
 }
 
-/// Asks another node how far it has followed the swarm.
+/// Asks another node for the Raft position of the newest state that it has received.
 ///
 /// # Errors
 /// The node does not respond in time, or its version lacks the route.
