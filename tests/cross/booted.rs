@@ -1,9 +1,9 @@
-//! Boots a real ARM kernel that runs skep.
+//! Boots a real ARM kernel that runs skep from its Debian package.
 //!
 //! The guest runs the script `guest/story`. This test checks each expected result line in its
 //! console output.
 
-use skep_tests::{dist, root, run_with_timeout, sample_for, skep, target};
+use skep_tests::{Packages, dist, root, run_with_timeout, sample_for, skep, target};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,6 +26,7 @@ echo "services: {web: {image: 'web:1'}}" >"$2/web.yml"
 
 /// The exact names of the checks that the guest script must report as ok.
 const CHECKS: &[&str] = &[
+    "the package is for this machine",
     "the agent is for this machine",
     "the node sees cgroup v2",
     "of two variants it takes its own",
@@ -117,7 +118,7 @@ fn build_initrd(arm: &Path) -> PathBuf {
     fs::create_dir_all(&guest).expect("create the guest directory");
     let copies = [
         (root().join("tests/cross/guest/story"), "story"),
-        (dist("aarch64"), "skep"),
+        (Packages::of(&dist("aarch64"), arm).deb, "skep.deb"),
         (create_bundle(arm), "web.skep"),
     ];
     for (from, name) in copies {

@@ -44,7 +44,7 @@ fn check_serves(guest: &Guest) {
 }
 
 #[test]
-fn two_cards_form_a_swarm_and_serve_a_bundle() {
+fn two_cards_form_a_swarm_serve_a_bundle_and_upgrade() {
     let [mut founder, mut member] = Guest::without_disks();
     let mut make = Command::new("sh");
     make.args(["-c", MAKE_CARDS]);
@@ -84,4 +84,5 @@ fn two_cards_form_a_swarm_and_serve_a_bundle() {
         founder.ssh("grep -c systemd.run /proc/cmdline").out.trim(),
         "0"
     );
+    crate::upgrade::check_fallback_and_upgrade(&founder, &member);
 }

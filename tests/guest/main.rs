@@ -6,6 +6,7 @@ mod cards;
 mod package;
 mod shutdown;
 mod system;
+mod upgrade;
 
 use skep_tests::{GUEST_TIMEOUT, Guest, sample, within};
 

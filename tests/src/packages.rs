@@ -23,8 +23,16 @@ impl Packages {
     /// # Panics
     /// If `cross/package` fails.
     pub fn build(dir: &Path) -> Self {
+        Self::of(&skep(), dir)
+    }
+
+    /// Packs another binary into `dir/dist`.
+    ///
+    /// # Panics
+    /// If `cross/package` fails.
+    pub fn of(binary: &Path, dir: &Path) -> Self {
         let mut package = Command::new(root().join("cross/package"));
-        package.env("SKEP_BIN", skep()).env("CARGO_TARGET_DIR", dir);
+        package.env("SKEP_BIN", binary).env("CARGO_TARGET_DIR", dir);
         let output = run_with_timeout(TIMEOUT, &mut package);
         let find = |suffix: &str| {
             let path = output.ok().lines().find(|line| line.ends_with(suffix));
