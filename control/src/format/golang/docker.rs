@@ -76,7 +76,8 @@ fn join(value: &Value, separator: &str) -> CallResult {
     Ok(items.join(separator).into())
 }
 
-fn title(text: &str) -> String {
+/// Makes the first letter of each word a capital.
+pub(crate) fn title(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut starts = true;
     for c in text.chars() {

@@ -1,14 +1,15 @@
 //! Evaluates a parsed template.
 
 use super::functions::{self, is_truthy, kind};
-use super::tree::{Node, Pipe, Term, TermKind};
+use super::parse::DEPTH_MAX;
+use super::tree::{Node, Pipe, Term, TermKind, Tree};
 use super::{Context, ExecError, Missing};
 use crate::format::json::Value;
 
 /// Work budget of one execution, in bytes. Each step costs [`STEP_BYTES`]. Without it, a short loop
 /// could exhaust memory or never end.
 pub(super) const BYTES_MAX: usize = 32 << 20;
-const STEP_BYTES: usize = 64;
+pub(crate) const STEP_BYTES: usize = 64;
 
 /// Why a list of nodes stopped early.
 enum Flow {
@@ -18,28 +19,36 @@ enum Flow {
 }
 
 struct Evaluation<'d> {
+    tree: &'d Tree,
     root: &'d Value,
     context: &'d dyn Context,
     variables: Vec<(String, Value)>,
     out: String,
     /// The remaining budget, in bytes.
     budget: usize,
+    /// The number of open blocks and parentheses, including those of calling templates.
+    depth: usize,
+    /// The line of the last command, for errors that have no term.
+    line: usize,
 }
 
 pub(super) fn execute(
-    body: &[Node],
+    tree: &Tree,
     data: &Value,
     context: &dyn Context,
     budget: &mut usize,
 ) -> Result<String, ExecError> {
     let mut evaluation = Evaluation {
+        tree,
         root: data,
         context,
         variables: Vec::new(),
         out: String::new(),
         budget: *budget,
+        depth: 0,
+        line: 1,
     };
-    evaluation.eval_nodes(body, data)?;
+    evaluation.eval_nodes(&tree.body, data)?;
     *budget = evaluation.budget;
     Ok(evaluation.out)
 }
@@ -47,32 +56,62 @@ pub(super) fn execute(
 impl Evaluation<'_> {
     fn eval_nodes(&mut self, nodes: &[Node], dot: &Value) -> Result<Flow, ExecError> {
         let outer = self.variables.len();
+        let mut flow = Flow::Normal;
+        self.depth += 1;
         for node in nodes {
-            match self.eval_node(node, dot)? {
-                Flow::Normal => {}
-                flow => {
-                    self.variables.truncate(outer);
-                    return Ok(flow);
-                }
+            flow = self.eval_node(node, dot)?;
+            if !matches!(flow, Flow::Normal) {
+                break;
             }
         }
+        self.depth -= 1;
         self.variables.truncate(outer);
-        Ok(Flow::Normal)
+        Ok(flow)
+    }
+
+    fn write(&mut self, text: &str) -> Result<(), ExecError> {
+        self.spend(text.len())?;
+        if self.out.len() + text.len() > self.context.output_max() {
+            return Err(self.error_at(None, "it becomes too long (limit \"template output\")"));
+        }
+        self.out += text;
+        Ok(())
+    }
+
+    /// Returns the output of a named template.
+    fn include(&mut self, name: &str, data: &Value) -> Result<String, ExecError> {
+        self.spend(name.len())?;
+        let Some(body) = self.tree.defined.get(name) else {
+            return Err(self.error_at(None, "no template has that name"));
+        };
+        if self.depth > DEPTH_MAX / 2 {
+            return Err(self.error_at(None, "exceeded maximum template depth"));
+        }
+        let mut inner = Evaluation {
+            root: data,
+            variables: Vec::new(),
+            out: String::new(),
+            ..*self
+        };
+        inner.eval_nodes(body, data)?;
+        self.budget = inner.budget;
+        Ok(inner.out)
     }
 
     fn eval_node(&mut self, node: &Node, dot: &Value) -> Result<Flow, ExecError> {
         self.spend(STEP_BYTES)?;
         match node {
-            Node::Text(text) => {
-                self.spend(text.len())?;
-                self.out += text;
+            Node::Text(text) => self.write(text)?,
+            Node::Include { name, data } => {
+                let data = data.as_ref().map(|pipe| self.eval_pipe(pipe, dot));
+                let text = self.include(name, &data.transpose()?.unwrap_or_default())?;
+                self.write(&text)?;
             }
             Node::Action(pipe) => {
                 let value = self.eval_pipe(pipe, dot)?;
                 if pipe.variables.is_empty() {
                     let text = self.context.shown(last_field(pipe), &value);
-                    self.spend(text.len())?;
-                    self.out += &text;
+                    self.write(&text)?;
                 } else {
                     self.bind(pipe, &pipe.variables[0], value);
                 }
@@ -150,6 +189,8 @@ impl Evaluation<'_> {
                 .map(|(k, v)| (k.into(), v.clone()))
                 .collect(),
             Value::Null => Vec::new(),
+            // `index` returns this for a missing key, where Go returns an empty list.
+            Value::String(text) if text.is_empty() => Vec::new(),
             Value::Int(n) => {
                 let bytes = usize::try_from(n).unwrap_or(0).saturating_mul(STEP_BYTES);
                 self.spend(bytes)?;
@@ -186,9 +227,11 @@ impl Evaluation<'_> {
 
     fn eval_pipe(&mut self, pipe: &Pipe, dot: &Value) -> Result<Value, ExecError> {
         let mut piped: Option<Value> = None;
+        self.depth += 1;
         for command in &pipe.commands {
             piped = Some(self.eval_command(command, piped, dot)?);
         }
+        self.depth -= 1;
         Ok(piped.unwrap_or_default())
     }
 
@@ -203,7 +246,15 @@ impl Evaluation<'_> {
         let Some((first, rest)) = terms.split_first() else {
             return Ok(Value::Null);
         };
-        if let TermKind::Function(name) = &first.kind {
+        self.line = first.line;
+        if let TermKind::Function(name) = &first.kind
+            && first.fields.is_empty()
+        {
+            if piped.is_none()
+                && let Some(value) = self.look_into(first, name, rest, dot)?
+            {
+                return Ok(value);
+            }
             let mut arguments = Vec::with_capacity(rest.len() + 1);
             for term in rest {
                 let argument = self.eval_term(term, dot)?;
@@ -228,9 +279,69 @@ impl Evaluation<'_> {
             }
         }
         if !rest.is_empty() || piped.is_some() {
-            return Err(self.error_at(Some(first), "can't give argument to non-function"));
+            let mut arguments = self.eval_terms(rest, dot)?;
+            arguments.extend(piped);
+            return self.call_method(first, &arguments, dot);
         }
         self.eval_term(first, dot)
+    }
+
+    fn eval_terms(&mut self, terms: &[Term], dot: &Value) -> Result<Vec<Value>, ExecError> {
+        terms.iter().map(|term| self.eval_term(term, dot)).collect()
+    }
+
+    /// Evaluates `len` or `index` of a variable without copying it, so that a loop that looks into
+    /// a large value takes linear time. Returns `None` for any other call.
+    fn look_into(
+        &mut self,
+        function: &Term,
+        name: &str,
+        terms: &[Term],
+        dot: &Value,
+    ) -> Result<Option<Value>, ExecError> {
+        let ("len" | "index", [of, keys @ ..]) = (name, terms) else {
+            return Ok(None);
+        };
+        let TermKind::Variable(variable) = &of.kind else {
+            return Ok(None);
+        };
+        if variable.is_empty() || !of.fields.is_empty() || (name == "len" && !keys.is_empty()) {
+            return Ok(None);
+        }
+        let keys = self.eval_terms(keys, dot)?;
+        let of = self.variable(of, variable)?;
+        let (result, searched) = match name {
+            "len" => (functions::length(of), 0),
+            _ => (functions::index(of, &keys), search_cost(of, &keys)),
+        };
+        let value = result.map_err(|message| self.call_error(function, name, &message))?;
+        self.spend(searched + value_size(&value))?;
+        Ok(Some(value))
+    }
+
+    /// Calls the last field of a term as a method of what precedes it.
+    fn call_method(
+        &mut self,
+        term: &Term,
+        arguments: &[Value],
+        dot: &Value,
+    ) -> Result<Value, ExecError> {
+        if let Some((name, fields)) = term.fields.split_last() {
+            let of = self.term_value(term, fields, dot)?;
+            self.spend(value_size(&of))?;
+            if let Some(result) = self.context.method(&of, name, arguments) {
+                let value = result.map_err(|message| self.call_error(term, name, &message))?;
+                self.spend(value_size(&value))?;
+                return Ok(value);
+            }
+        }
+        Err(self.error_at(Some(term), "can't give argument to non-function"))
+    }
+
+    fn call_error(&self, term: &Term, name: &str, message: &str) -> ExecError {
+        let mut error = self.error_at(Some(term), message);
+        error.location += &format!("error calling {name}: ");
+        error
     }
 
     /// Calls the function that a term names.
@@ -239,67 +350,68 @@ impl Evaluation<'_> {
         if functions::padding_max(name, arguments) > self.budget {
             return Err(self.budget_error());
         }
+        // Only a caller that names this function to the parser gets it.
+        if let ("executeTemplate", [Value::String(name), data @ ..]) = (name, arguments) {
+            let text = self.include(name, data.first().unwrap_or(&Value::Null))?;
+            return Ok(text.into());
+        }
         let custom = self.context.call(name, arguments);
         let result = custom.unwrap_or_else(|| functions::call(name, arguments));
-        let value = result.map_err(|message| {
-            let mut error = self.error_at(Some(term), &message);
-            error.location += &format!("error calling {name}: ");
-            error
-        })?;
-        self.spend(value_size(&value))?;
-        self.select_fields(term, value)
-    }
-
-    fn eval_term(&mut self, term: &Term, dot: &Value) -> Result<Value, ExecError> {
-        let value = self.term_value(term, dot)?;
+        let value = result.map_err(|message| self.call_error(term, name, &message))?;
         self.spend(value_size(&value))?;
         Ok(value)
     }
 
-    fn term_value(&mut self, term: &Term, dot: &Value) -> Result<Value, ExecError> {
-        match &term.kind {
-            TermKind::Dot => self.walk(term, dot),
-            TermKind::Variable(name) if name.is_empty() => self.walk(term, self.root),
-            TermKind::Variable(name) => {
-                let value = self
-                    .variables
-                    .iter()
-                    .rev()
-                    .find(|(n, _)| n == name)
-                    .map(|(_, v)| v);
-                match value {
-                    Some(value) => self.walk(term, value),
-                    None => {
-                        Err(self.error_at(Some(term), &format!("undefined variable \"${name}\"")))
-                    }
-                }
-            }
-            TermKind::Literal(value) => Ok(value.clone()),
+    fn eval_term(&mut self, term: &Term, dot: &Value) -> Result<Value, ExecError> {
+        let value = self.term_value(term, &term.fields, dot)?;
+        self.spend(value_size(&value))?;
+        Ok(value)
+    }
+
+    /// Evaluates a term, reading `fields` in place of its own.
+    fn term_value(
+        &mut self,
+        term: &Term,
+        fields: &[String],
+        dot: &Value,
+    ) -> Result<Value, ExecError> {
+        let mut searched = 0;
+        let computed;
+        let mut value = match &term.kind {
+            TermKind::Dot => dot,
+            TermKind::Variable(name) if name.is_empty() => self.root,
+            TermKind::Variable(name) => self.variable(term, name)?,
+            TermKind::Literal(value) => return Ok(value.clone()),
             TermKind::Paren(pipe) => {
-                let value = self.eval_pipe(pipe, dot)?;
-                self.select_fields(term, value)
+                computed = self.eval_pipe(pipe, dot)?;
+                &computed
             }
-            TermKind::Function(name) => self.call(term, name, &[]),
-        }
-    }
-
-    fn select_fields(&self, term: &Term, value: Value) -> Result<Value, ExecError> {
-        if term.fields.is_empty() {
-            Ok(value)
-        } else {
-            self.walk(term, &value)
-        }
-    }
-
-    fn walk(&self, term: &Term, from: &Value) -> Result<Value, ExecError> {
-        let mut value = from;
-        for name in &term.fields {
-            value = match self.context.field(value, name) {
-                Some(field) => field,
-                None => return self.missing_field(term, name, value),
+            TermKind::Function(name) => {
+                computed = self.call(term, name, &[])?;
+                &computed
+            }
+        };
+        let absent;
+        for name in fields {
+            if let Value::Map(entries) = value {
+                searched += entries.len();
+            }
+            let Some(field) = self.context.field(value, name) else {
+                absent = self.missing_field(term, name, value)?;
+                value = &absent;
+                break;
             };
+            value = field;
         }
-        Ok(value.clone())
+        let value = value.clone();
+        self.spend(searched)?;
+        Ok(value)
+    }
+
+    fn variable(&self, term: &Term, name: &str) -> Result<&Value, ExecError> {
+        let found = self.variables.iter().rev().find(|(n, _)| n == name);
+        let undefined = || self.error_at(Some(term), &format!("undefined variable \"${name}\""));
+        found.map(|(_, value)| value).ok_or_else(undefined)
     }
 
     fn missing_field(&self, term: &Term, name: &str, value: &Value) -> Result<Value, ExecError> {
@@ -336,7 +448,7 @@ impl Evaluation<'_> {
                 t.column,
                 t.source()
             ),
-            None => "template: :1: executing \"\": ".to_owned(),
+            None => format!("template: :{}: executing \"\": ", self.line),
         };
         ExecError {
             location,
@@ -362,8 +474,26 @@ fn term_cost(term: &Term) -> usize {
     STEP_BYTES + fields.sum::<usize>()
 }
 
+/// Counts the entries that a search for `keys` in nested maps may pass.
+fn search_cost(of: &Value, keys: &[Value]) -> usize {
+    let (mut value, mut cost) = (Some(of), 0);
+    for key in keys {
+        value = match value {
+            Some(map @ Value::Map(entries)) => {
+                cost += entries.len() * (1 + key.str().len() / STEP_BYTES);
+                map.get(key.str())
+            }
+            Some(Value::List(items)) => usize::try_from(key.as_int())
+                .ok()
+                .and_then(|n| items.get(n)),
+            _ => None,
+        };
+    }
+    cost
+}
+
 /// Estimates the size of a copy of `value`, in bytes.
-fn value_size(value: &Value) -> usize {
+pub(crate) fn value_size(value: &Value) -> usize {
     match value {
         Value::String(text) => text.len(),
         Value::List(items) => items.iter().map(|item| STEP_BYTES + value_size(item)).sum(),

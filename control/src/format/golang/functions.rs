@@ -104,7 +104,10 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> CallResult {
             Ok(arg(at).clone())
         }
         "len" => length(arg(0)),
-        "index" => index(arguments),
+        "index" => match arguments.split_first() {
+            Some((first, keys)) => index(first, keys),
+            None => Err("index of untyped nil".to_owned()),
+        },
         "slice" => slice(arguments),
         "print" => Ok(print(arguments).into()),
         "println" => {
@@ -138,7 +141,7 @@ fn url_escape(text: &str) -> String {
     skep_units::percent_encode(text).replace("%20", "+")
 }
 
-fn length(value: &Value) -> CallResult {
+pub(super) fn length(value: &Value) -> CallResult {
     let n = match value {
         Value::String(s) => s.len(),
         Value::List(items) => items.len(),
@@ -149,10 +152,7 @@ fn length(value: &Value) -> CallResult {
     Ok(i64::try_from(n).unwrap_or(i64::MAX).into())
 }
 
-fn index(arguments: &[Value]) -> CallResult {
-    let Some((first, keys)) = arguments.split_first() else {
-        return Err("index of untyped nil".to_owned());
-    };
+pub(super) fn index(first: &Value, keys: &[Value]) -> CallResult {
     let mut value = first;
     for key in keys {
         value = match (value, key) {

@@ -1,6 +1,6 @@
-//! Go's template language: fields, pipelines, variables, `if`, `with`, `range`, Go's built-in
-//! functions and those that Docker adds. The published Rust implementation is not used because its
-//! maps are unordered, and `{{json .}}` must keep the daemon's order.
+//! Go's template language: fields, pipelines, variables, `if`, `with`, `range`, `define`, Go's
+//! built-in functions and those that Docker adds. The published Rust implementation is not used
+//! because its maps are unordered, and `{{json .}}` must keep the daemon's order.
 //!
 //! The size and work of an execution are limited. The caller's [`Context`] decides how missing
 //! fields are handled and which extra functions exist.
@@ -18,15 +18,17 @@ use super::json::Value;
 #[doc(hidden)]
 pub use crate::deprecated::format_golang::*;
 use std::fmt;
-use tree::Node;
+use tree::Tree;
 
 pub use docker::Docker;
+pub(crate) use docker::title;
+pub(crate) use eval::{STEP_BYTES, value_size};
 pub use functions::{check_arity, go_text, kind};
 
 /// A parsed template.
 #[derive(Debug)]
 pub struct Template {
-    body: Vec<Node>,
+    tree: Tree,
 }
 
 /// A template execution error, displayed in Go's format.
@@ -74,6 +76,17 @@ pub trait Context {
         None
     }
 
+    /// Calls the method `name` of a value, as in `.Tags.Contains "a"`. Returns `None` if the value
+    /// has no such method.
+    fn method(&self, _of: &Value, _name: &str, _with: &[Value]) -> Option<Result<Value, String>> {
+        None
+    }
+
+    /// Returns the maximum size of the output, in bytes.
+    fn output_max(&self) -> usize {
+        usize::MAX
+    }
+
     /// Evaluates `.Label "KEY"`, if the data has such a method.
     fn label(&self, _data: &Value, _key: &str) -> Option<Value> {
         None
@@ -97,7 +110,7 @@ impl Template {
     pub fn parse(source: &str, functions: &[&str]) -> Result<Self, String> {
         let tokens = lex::lex(source)?;
         Ok(Self {
-            body: parse::Parser::new(tokens, functions).template()?,
+            tree: parse::Parser::new(tokens, functions).template()?,
         })
     }
 
@@ -117,7 +130,7 @@ impl Template {
         context: &dyn Context,
         budget: &mut usize,
     ) -> Result<String, ExecError> {
-        eval::execute(&self.body, data, context, budget)
+        eval::execute(&self.tree, data, context, budget)
     }
 }
 
@@ -164,6 +177,31 @@ mod tests {
             let result = fill(&format!("{{{{\"{wrong}\"}}}}"));
             let expected = "template: :1: invalid syntax".to_owned();
             assert_eq!(result, Err(expected), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_named_template_has_its_own_variables_and_limited_depth() {
+        let named = r#"{{define "a"}}<{{.}}{{$}}>{{end}}{{range .L}}{{template "a" .}}{{end}}"#;
+        assert_eq!(fill(named).as_deref(), Ok("<aa><bb>"));
+        assert_eq!(fill(r#"{{block "a" .M}}{{.x}}{{end}}"#).as_deref(), Ok("1"));
+        for (wrong, expected) in [
+            (r#"{{template "a"}}"#, r#"template "a" not defined"#),
+            (
+                r#"{{$x := 1}}{{block "a" 0}}{{$x}}{{end}}"#,
+                "undefined variable",
+            ),
+            (
+                r#"{{block "a" 0}}{{template "a"}}{{end}}"#,
+                "maximum template depth",
+            ),
+            (
+                r#"{{if 1}}{{define "a"}}{{end}}{{end}}"#,
+                "unexpected {{define}}",
+            ),
+        ] {
+            let result = fill(wrong).unwrap_err();
+            assert!(result.contains(expected), "{result}");
         }
     }
 

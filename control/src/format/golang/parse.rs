@@ -2,10 +2,12 @@
 
 use super::functions;
 use super::lex::{PositionedToken, Token};
-use super::tree::{Node, Pipe, Term, TermKind};
+use super::tree::{Node, Pipe, Term, TermKind, Tree};
+use crate::format::json::Value;
+use std::collections::BTreeMap;
 
 /// Maximum nesting of parentheses and blocks. Templates are untrusted, and each level uses stack.
-const DEPTH_MAX: usize = 100;
+pub(super) const DEPTH_MAX: usize = 100;
 
 pub(super) struct Parser<'a> {
     tokens: Vec<PositionedToken>,
@@ -16,6 +18,9 @@ pub(super) struct Parser<'a> {
     depth: usize,
     /// Number of open `range` blocks.
     ranges: usize,
+    defined: BTreeMap<String, Vec<Node>>,
+    /// The name and line of each `{{template}}`.
+    included: Vec<(String, usize)>,
 }
 
 /// What ended a block.
@@ -37,16 +42,26 @@ impl<'a> Parser<'a> {
             line: 1,
             depth: 0,
             ranges: 0,
+            defined: BTreeMap::new(),
+            included: Vec::new(),
         }
     }
 
-    pub(super) fn template(mut self) -> Result<Vec<Node>, String> {
-        let (nodes, ending) = self.block()?;
+    pub(super) fn template(mut self) -> Result<Tree, String> {
+        let (body, ending) = self.block()?;
         match ending {
-            BlockEnd::Eof => Ok(nodes),
-            BlockEnd::End => self.fail("unexpected {{end}}"),
-            _ => self.fail("unexpected {{else}}"),
+            BlockEnd::Eof => {}
+            BlockEnd::End => return self.fail("unexpected {{end}}"),
+            _ => return self.fail("unexpected {{else}}"),
         }
+        for (name, line) in &self.included {
+            if !self.defined.contains_key(name) {
+                self.line = *line;
+                return self.fail(&format!("template {name:?} not defined"));
+            }
+        }
+        let defined = self.defined;
+        Ok(Tree { body, defined })
     }
 
     fn fail<T>(&self, message: &str) -> Result<T, String> {
@@ -94,6 +109,12 @@ impl<'a> Parser<'a> {
             let ending = match keyword.as_str() {
                 "end" => BlockEnd::End,
                 "else" => BlockEnd::Else,
+                "define" if self.depth == 1 => {
+                    let name = self.template_name()?;
+                    self.close()?;
+                    self.define(name)?;
+                    continue;
+                }
                 _ => {
                     nodes.push(self.action(&keyword)?);
                     continue;
@@ -136,12 +157,52 @@ impl<'a> Parser<'a> {
                     Node::Continue
                 })
             }
-            "template" | "block" | "define" => self.fail(&format!("unexpected {{{{{keyword}}}}}")),
+            "template" | "block" => {
+                let name = self.template_name()?;
+                self.included.push((name.clone(), self.line));
+                let data = match self.peek() {
+                    Some(Token::Close) => None,
+                    _ => Some(self.pipe(keyword)?),
+                };
+                self.close()?;
+                if keyword == "block" {
+                    self.define(name.clone())?;
+                }
+                Ok(Node::Include { name, data })
+            }
+            "define" => self.fail("unexpected {{define}}"),
             _ => {
                 let pipe = self.pipe("command")?;
                 self.close()?;
                 Ok(Node::Action(pipe))
             }
+        }
+    }
+
+    /// Skips a keyword, and returns the quoted name after it.
+    fn template_name(&mut self) -> Result<String, String> {
+        self.next_token();
+        match self.next_token().map(|p| p.token) {
+            Some(Token::Literal(Value::String(name))) => Ok(name),
+            _ => self.fail("missing quoted name in template clause"),
+        }
+    }
+
+    /// Parses the body of a named template, up to its `{{end}}`.
+    fn define(&mut self, name: String) -> Result<(), String> {
+        let ranges = std::mem::take(&mut self.ranges);
+        let (body, ending) = self.block()?;
+        self.ranges = ranges;
+        match ending {
+            BlockEnd::End if self.defined.contains_key(&name) => {
+                self.fail(&format!("multiple definition of template {name:?}"))
+            }
+            BlockEnd::End => {
+                self.defined.insert(name, body);
+                Ok(())
+            }
+            BlockEnd::Eof => self.fail("unexpected EOF"),
+            _ => self.fail("unexpected {{else}}"),
         }
     }
 

@@ -2,6 +2,14 @@
 
 use super::functions;
 use crate::format::json::Value;
+use std::collections::BTreeMap;
+
+/// A template's body, and the templates that it defines.
+#[derive(Debug)]
+pub(super) struct Tree {
+    pub(super) body: Vec<Node>,
+    pub(super) defined: BTreeMap<String, Vec<Node>>,
+}
 
 #[derive(Debug)]
 pub(super) enum Node {
@@ -21,6 +29,11 @@ pub(super) enum Node {
         over: Pipe,
         body: Vec<Self>,
         otherwise: Vec<Self>,
+    },
+    /// `{{template "name" data}}`.
+    Include {
+        name: String,
+        data: Option<Pipe>,
     },
     Break,
     Continue,
