@@ -29,7 +29,7 @@ impl TaskStatus {
 }
 
 /// The data available to a template.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct TaskContext {
     pub service: ServiceId,
     pub service_name: String,
@@ -151,7 +151,7 @@ impl TaskContext {
     }
 
     /// Builds the template data, with swarmkit's field names.
-    fn data(&self, labels: &Value) -> Value {
+    pub(crate) fn data(&self, labels: &Value) -> Value {
         let slot = match self.slot {
             0 => self.node.to_string(),
             slot => slot.to_string(),

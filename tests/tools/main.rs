@@ -1,6 +1,8 @@
-//! Unmodified Traefik, Compose 5 and docker 29 against a node.
+//! Unmodified Traefik, Compose 5 and docker 29 against a node, and Nomad as an oracle.
 //!
 //! Run these with `tests/run tools`, which installs the programs from conda-forge.
+
+mod nomad;
 
 use serde_json::{Value, json};
 use skep_tests::{Client, CmdOutput, Lan, Node, generated, run, until};

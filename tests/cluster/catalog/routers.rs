@@ -1,0 +1,103 @@
+//! The example stacks of `docs/examples`, with Debian's HAProxy, nginx and Caddy in place of the
+//! official images.
+
+use skep_tests::{Node, root, within};
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Returns the status and the body of the router's answer.
+fn get(node: &Node, host: &str, path: &str) -> String {
+    let (host, url) = (
+        format!("Host: {host}"),
+        format!("http://{}{path}", node.address()),
+    );
+    let answer = node.run(&["curl", "-sm10", "-w", " %{http_code}", "-H", &host, &url]);
+    answer.out.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+#[track_caller]
+fn wait_for(node: &Node, host: &str, path: &str, expected: &str) {
+    within(TIMEOUT, &format!("{host}{path} answers {expected}"), || {
+        get(node, host, path).ends_with(expected).then_some(())
+    });
+}
+
+/// Creates a service that answers with its name, at each path that the test asks for.
+fn create_site(node: &Node, name: &str, route: &str, replicas: usize) {
+    let script = format!(
+        "cd /www; mkdir api; for f in index.html api/index.html api/a apix; do echo {name} >$f; done; \
+         exec httpd -f -p 8000"
+    );
+    let create = format!(
+        "service create -d --name {name} --network edge --replicas {replicas} -l skep.route={route} \
+         web:1 sh -c"
+    );
+    let mut args: Vec<_> = create.split(' ').collect();
+    args.push(&script);
+    node.skep(&args).ok();
+}
+
+fn routes_by_host_and_path(proxy: &str, image: &str) {
+    let node = Node::start("one");
+    node.load("web1");
+    node.load(proxy);
+    node.skep(&["tag", &format!("{proxy}:sample"), image]).ok();
+    node.skep(&["swarm", "init"]).ok();
+    node.skep(&["node", "update", "--label-add", "edge=true", "one"])
+        .ok();
+    let stack = root().join(format!("docs/examples/{proxy}/stack.yml"));
+    node.skep(&["stack", "deploy", "-c", stack.to_str().unwrap(), "edge"])
+        .ok();
+    wait_for(&node, "shop.lan", "/", "404");
+    let router = node
+        .skep(&["ps", "-qf", "name=edge_router"])
+        .ok()
+        .to_owned();
+
+    create_site(&node, "shop", "shop.lan,*.shop.lan", 1);
+    create_site(&node, "api", "shop.lan/api:8000,/api/a", 1);
+    create_site(&node, "idle", "idle.lan", 0);
+    let expected = [
+        ("shop.lan", "/", "shop 200"),
+        ("shop.lan", "/api/", "api 200"),
+        ("idle.lan", "/", "503"),
+        ("Shop.LAN:80", "/api/a?b=/", "api 200"),
+        ("shop.lan", "/apix", "shop 200"),
+        ("www.shop.lan", "/api/a", "shop 200"),
+        ("a.b.shop.lan", "/", "404"),
+        ("shopxlan", "/", "404"),
+        ("other.lan", "/api/a", "api 200"),
+        ("other.lan", "/api/", "404"),
+    ];
+    for (host, path, answer) in expected {
+        wait_for(&node, host, path, answer);
+    }
+
+    let hostile = "skep.route=a.lan;\n}return 200 \"$x\"#";
+    node.skep(&["service", "update", "-d", "--label-add", hostile, "api"])
+        .fails_with("invalid label \"skep.route\"");
+    node.skep(&["service", "scale", "-d", "api=0", "idle=1"])
+        .ok();
+    wait_for(&node, "idle.lan", "/", "idle 200");
+    wait_for(&node, "shop.lan", "/api/", "503");
+    node.skep(&["service", "rm", "api"]).ok();
+    wait_for(&node, "shop.lan", "/api/", "shop 200");
+    let now = node.skep(&["ps", "-qf", "name=edge_router"]);
+    assert_eq!(now.ok(), router, "the router reloads without a restart");
+}
+
+#[test]
+fn haproxy_routes_by_host_and_path() {
+    routes_by_host_and_path("haproxy", "haproxy:lts-alpine");
+}
+
+#[test]
+fn nginx_routes_by_host_and_path() {
+    routes_by_host_and_path("nginx", "nginx:stable-alpine");
+}
+
+#[test]
+fn caddy_routes_by_host_and_path() {
+    routes_by_host_and_path("caddy", "caddy:2-alpine");
+}
