@@ -90,15 +90,10 @@ impl Restrictions {
             *claims = NodeRouteInfo::default();
             return;
         };
-        // On other networks, such as macvlan, nodes choose addresses themselves.
-        let is_granted = |item: &Address| {
-            let granted = grant.addresses.get(&item.network);
-            !self.overlays.contains(&item.network)
-                || granted.is_some_and(|ips| ips.contains(&item.ip))
-        };
-        claims.running.retain(|task| {
-            grant.services.contains(&task.service) && task.addresses.iter().all(is_granted)
-        });
+        let is_granted = |item: &Address| self.grants_address(grant, item);
+        claims
+            .running
+            .retain(|task| self.grants(node, &task.service, &task.addresses));
         claims
             .addresses
             .retain(|addresses| addresses.iter().all(is_granted));
@@ -108,6 +103,21 @@ impl Restrictions {
         for container in &mut claims.names {
             container.names.retain(|name| !self.is_service_name(name));
         }
+    }
+
+    /// Returns whether the leader has given a worker a task of `service` and these addresses.
+    pub(crate) fn grants(&self, node: &NodeId, service: &ServiceId, addresses: &[Address]) -> bool {
+        self.grants.get(node).is_some_and(|grant| {
+            grant.services.contains(service)
+                && addresses.iter().all(|it| self.grants_address(grant, it))
+        })
+    }
+
+    fn grants_address(&self, grant: &Grant, address: &Address) -> bool {
+        let granted = grant.addresses.get(&address.network);
+        // On other networks, such as macvlan, nodes choose addresses themselves.
+        !self.overlays.contains(&address.network)
+            || granted.is_some_and(|ips| ips.contains(&address.ip))
     }
 
     /// Returns whether a DNS name belongs to a service or its tasks.

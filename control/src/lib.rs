@@ -12,6 +12,7 @@
 
 mod access;
 mod calendar;
+pub mod catalog;
 mod clock_skew;
 pub mod compose;
 pub mod consensus;

@@ -5,6 +5,7 @@
 //! cores are too noisy. Judge the results by their ratios.
 
 mod api;
+mod catalog;
 mod cluster;
 mod disk_writes;
 mod fleet;
@@ -26,7 +27,7 @@ use report::Report;
 /// A named group of measurements that share their setup.
 type Group = (&'static str, fn(&mut Report));
 
-const GROUPS: [Group; 14] = [
+const GROUPS: [Group; 15] = [
     ("sizes", sizes::measure),
     ("start", start::measure),
     ("service", service::measure),
@@ -36,6 +37,7 @@ const GROUPS: [Group; 14] = [
     ("scale", scale::measure),
     ("gossip", gossip::measure),
     ("cluster", cluster::measure),
+    ("catalog", catalog::measure),
     ("fleet", fleet::measure),
     ("network", network::measure),
     ("images", images::measure),

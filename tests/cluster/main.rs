@@ -4,6 +4,7 @@
 //! node.
 
 mod apps;
+mod catalog;
 mod compat;
 mod failover;
 mod fleet;

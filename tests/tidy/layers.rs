@@ -74,6 +74,11 @@ pub(crate) const CONTROL: &[Row] = &[
         "it must work without managers or the cluster state",
     ),
     (
+        "catalog",
+        &["model", "format", "template", "state", "gossip"],
+        "it only reads the cluster state and gossip, and renders them",
+    ),
+    (
         "outages",
         &["model", "gossip", "stalls"],
         "it decides from gossip alone",
@@ -91,31 +96,32 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "request",
         &[
-            "model", "error", "random", "calendar", "template", "wire", "liveness", "state",
-            "ipam", "format", "limits",
+            "catalog", "model", "error", "random", "calendar", "template", "wire", "liveness",
+            "state", "ipam", "format", "limits",
         ],
         "it validates requests against the cluster state",
     ),
     (
         "plan",
         &[
-            "model", "random", "calendar", "state", "ipam", "format", "limits",
+            "catalog", "model", "random", "calendar", "state", "ipam", "format", "limits",
         ],
         "it is a function from desired and observed state to changes",
     ),
     (
         "dispatcher",
-        &["model", "wire", "state", "access", "limits"],
+        &["catalog", "model", "wire", "state", "access", "limits"],
         "it only derives assignments from the cluster state",
     ),
     (
         "worker",
-        &["model", "random", "format", "wire", "limits"],
+        &["catalog", "model", "random", "format", "wire", "limits"],
         "it must work without managers or the cluster state",
     ),
     (
         "view",
         &[
+            "catalog",
             "request",
             "model",
             "error",
@@ -145,6 +151,7 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "engine",
         &[
+            "catalog",
             "access",
             "limits",
             "outages",

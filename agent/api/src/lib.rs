@@ -24,6 +24,7 @@ use http::router::{RouteTarget, Router};
 pub use http::server::Server;
 pub use networks::attachments::release_orphaned_addresses;
 use skep_backend::Backend;
+pub use swarm::catalog::fetch_listing;
 pub use swarm::position_of;
 pub use swarm::upgrade::{send_upgrade_order, verify_release};
 

@@ -1,10 +1,11 @@
-//! Detects whether the wall clock can be trusted.
+//! Reads the monotonic clock, and detects whether the wall clock can be trusted.
 //!
 //! A Raspberry Pi without an RTC boots with the time of its last shutdown, which looks plausible
 //! and may be weeks behind.
 
 use crate::disk::{self, Durability};
 use rustix::time::{ClockId, clock_gettime};
+use skep_control::model::Millis;
 use std::path::Path;
 
 /// Files from which fake-hwclock and systemd-timesyncd restore the time at boot.
@@ -14,6 +15,14 @@ const RTC_HCTOSYS: &str = "/sys/class/rtc/rtc0/hctosys";
 /// A jump of more than this many seconds relative to the boot-time clock means that the time was
 /// set.
 const STEP_SECONDS: i64 = 2;
+
+/// Returns the engine's clock in milliseconds. This is `CLOCK_BOOTTIME`, which keeps running during
+/// suspend.
+pub fn monotonic() -> Millis {
+    let at = clock_gettime(ClockId::Boottime);
+    let millis = i128::from(at.tv_sec) * 1000 + i128::from(at.tv_nsec) / 1_000_000;
+    Millis(u64::try_from(millis).unwrap_or(0))
+}
 
 /// Returns whether the kernel's clock is synchronized by NTP.
 pub(crate) fn is_synchronized() -> bool {

@@ -2,18 +2,32 @@
 
 use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
+use skep_control::catalog::Catalog;
+use skep_control::catalog::reload::{Reload, RenderStatus};
 use skep_control::distribution::pull_lease::{PullDirective, PullStatus};
-use skep_control::model::FileId;
+use skep_control::model::{FileId, FileSpec, TaskId};
 use skep_images::registry::Transfer;
 use skep_images::{Digest, Platform};
 use smol::channel::{Receiver, Sender, bounded};
+use std::sync::Arc;
 
 /// A request and the channel for its response.
 pub enum ClusterRequest {
     /// Fetches a secret or config from a manager.
     File {
         file: FileId,
-        reply: Sender<Result<FileContent>>,
+        reply: Sender<Result<FetchedFile>>,
+    },
+    /// Follows a task's service catalogue, until the receiver of `updates` is dropped.
+    Catalog {
+        task: TaskId,
+        updates: Sender<CatalogUpdate>,
+    },
+    /// Reports the state of a task's catalogue configs. The reply keeps the reports in order.
+    Rendered {
+        task: TaskId,
+        status: RenderStatus,
+        reply: Sender<()>,
     },
     /// Fetches a missing image from any node that has it.
     Image {
@@ -34,12 +48,52 @@ pub enum ClusterRequest {
     },
 }
 
-/// A secret or config as received from a manager.
+/// What a task may see of the services, and how it learns of a changed file.
+#[derive(Clone, PartialEq, Eq)]
+pub struct CatalogUpdate {
+    pub catalog: Arc<Catalog>,
+    pub reload: Reload,
+}
+
+/// A secret or config as received from a manager. Encoded with postcard, it is format 1's
+/// [`FileContent`] and then the driver, which format 1 ignores.
+#[derive(Clone, Serialize)]
+pub struct FetchedFile {
+    pub(crate) content: FileContent,
+    /// The template driver. Empty if there is none, or if a format 1 agent sent or stored the file.
+    pub(crate) driver: String,
+}
+
 #[derive(Clone, Serialize, Deserialize)]
-pub struct FileContent {
-    pub data: Vec<u8>,
+pub(crate) struct FileContent {
+    pub(crate) data: Vec<u8>,
     /// Whether the data is a template that is expanded for each task.
-    pub is_template: bool,
+    pub(crate) is_template: bool,
+}
+
+impl FetchedFile {
+    /// Decodes the file, with or without its driver.
+    pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
+        let (content, rest) = postcard::take_from_bytes(bytes)?;
+        let driver = match rest {
+            [] => String::new(),
+            rest => postcard::from_bytes(rest)?,
+        };
+        Ok(Self { content, driver })
+    }
+}
+
+impl From<&FileSpec> for FetchedFile {
+    fn from(spec: &FileSpec) -> Self {
+        let driver = spec.templating.as_ref();
+        Self {
+            content: FileContent {
+                data: spec.data.clone(),
+                is_template: driver.is_some(),
+            },
+            driver: driver.map(|it| it.name.clone()).unwrap_or_default(),
+        }
+    }
 }
 
 /// A progress update or the result of an image fetch.
@@ -65,7 +119,7 @@ impl ClusterClient {
     }
 
     /// Requests a file from the managers once, without caching it.
-    pub(crate) async fn fetch_file(&self, file: &FileId) -> Result<FileContent> {
+    pub(crate) async fn fetch_file(&self, file: &FileId) -> Result<FetchedFile> {
         let (reply, reply_rx) = bounded(1);
         let file = file.clone();
         let is_sent = self
@@ -78,6 +132,30 @@ impl ClusterClient {
             false => None,
         };
         response.unwrap_or_else(|| Err(agent_stopping()))
+    }
+
+    /// Returns a channel that holds the task's latest catalogue whenever that has changed. It is
+    /// closed if the agent is stopping.
+    pub(crate) async fn follow_catalog(&self, task: &TaskId) -> Receiver<CatalogUpdate> {
+        let ((updates, received), task) = (bounded(1), task.clone());
+        let _ = self
+            .requests
+            .send(ClusterRequest::Catalog { task, updates })
+            .await;
+        received
+    }
+
+    /// Reports the state of a task's catalogue configs.
+    pub(crate) async fn report_render(&self, task: &TaskId, status: RenderStatus) {
+        let ((reply, done), task) = (bounded(1), task.clone());
+        let request = ClusterRequest::Rendered {
+            task,
+            status,
+            reply,
+        };
+        if self.requests.send(request).await.is_ok() {
+            let _ = done.recv().await;
+        }
     }
 
     /// Starts to fetch an image from other nodes, and returns the fetch's events.

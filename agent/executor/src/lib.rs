@@ -33,6 +33,7 @@
 //! | `volumes` | `Volumes`, [`VolumeService`] | named volumes on disk, and their API |
 //! | `fs` | [`ContainerFs`] | a container's files: `cp`, `export` and `diff` |
 //! | `image` | `Images`, `Puller`, `ImageGc` | image lookup, registry pulls, garbage collection |
+//! | `live_configs` | `LiveConfigs` | renders catalogue configs again, and signals their tasks |
 //! | `secrets` | `SecretStore` | the secrets and configs of tasks, on a tmpfs |
 //! | `step_queues` | `StepQueues` | the order and cancellation of each task's steps |
 //! | `cluster_requests` | `ClusterClient`, [`ClusterRequest`] | requests to other nodes |
@@ -51,6 +52,7 @@ mod id;
 mod image;
 mod io;
 mod lifecycle;
+mod live_configs;
 mod mounts;
 mod network;
 mod observations;
@@ -61,7 +63,7 @@ mod step_queues;
 mod time;
 mod volumes;
 
-pub use cluster_requests::{ClusterRequest, FetchEvent, FileContent};
+pub use cluster_requests::{CatalogUpdate, ClusterRequest, FetchEvent, FetchedFile};
 pub use fs::ContainerFs;
 pub use id::random_id;
 pub use io::exec::ExecSessions;

@@ -4,39 +4,120 @@
 //! RUN/files/kept/FILE            as received from a manager; kept while a task
 //!                                assigned to this node uses it
 //! RUN/files/of/CONTAINER/NUMBER  as mounted in that container; kept until it exits
+//! RUN/files/of/CONTAINER/...     its catalogue configs: see `LivePaths`
+//! RUN/files/catalog/             the service catalogue, for the next agent
 //! ```
 //!
 //! **Invariant:** all files are on a dedicated tmpfs. They survive an agent restart, so the
 //! next agent can restart tasks without a manager. They do not survive a power failure.
 
-use crate::cluster_requests::{ClusterClient, FileContent};
+use crate::cluster_requests::{ClusterClient, FetchedFile};
 use crate::container::Container;
 use crate::step_queues::StepQueues;
 use rustix::mount::MountFlags;
+use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
+use skep_control::catalog;
 use skep_control::model::{ContainerSpec, FileId, FileKind, TaskId};
 use skep_control::template::{FileContext, TaskContext, expansion_error};
 use skep_oci::BindMount;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, Permissions};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// Base directory for secrets with a relative target. Configs are relative to the root.
 const SECRETS_DIR: &str = "/run/secrets";
+/// Where a container has the directory with its catalogue configs.
+const LIVE_DIR: &str = "/.skep-configs";
 /// Delay between attempts to fetch a file that no manager could provide.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// An expanded secret or config, ready to be written for a container.
 pub(crate) struct RenderedFile {
     target: PathBuf,
+    pub(crate) permissions: Permissions,
+    /// Empty for a catalogue config.
+    data: Vec<u8>,
+    /// The name and the text of a catalogue config, which `live_configs` renders.
+    pub(crate) catalog_template: Option<(String, String)>,
+}
+
+/// The owner and mode of a secret or config.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Permissions {
     uid: u32,
     gid: u32,
     mode: u32,
-    data: Vec<u8>,
+}
+
+impl Permissions {
+    /// Writes a file that has these permissions.
+    pub(crate) fn write(self, path: &Path, data: &[u8]) -> std::io::Result<()> {
+        fs::write(path, data)?;
+        chown(path, Some(self.uid), Some(self.gid))?;
+        fs::set_permissions(path, fs::Permissions::from_mode(self.mode))
+    }
+}
+
+/// The files of a container's catalogue configs.
+///
+/// A bind mount of a file would hide its replacement. So the container gets their directory at
+/// [`LIVE_DIR`], and each target is a symlink into it. The symlink is a mount too, on top of the
+/// config's empty numbered file, so it alters no image, volume or bind.
+pub(crate) struct LivePaths(PathBuf);
+
+impl LivePaths {
+    fn dir(&self) -> PathBuf {
+        self.0.join("live")
+    }
+    pub(crate) fn file(&self, number: usize) -> PathBuf {
+        self.dir().join(number.to_string())
+    }
+    fn link(&self, number: usize) -> PathBuf {
+        self.0.join(format!("{number}.link"))
+    }
+    /// A file that is being written, out of the container's sight.
+    pub(crate) fn staged(&self) -> PathBuf {
+        self.0.join("staged")
+    }
+    /// Exists once every file has been rendered.
+    pub(crate) fn manifest(&self) -> PathBuf {
+        self.0.join("manifest")
+    }
+    /// Exists while the task has not been told of a change.
+    pub(crate) fn reload_mark(&self) -> PathBuf {
+        self.0.join("reload")
+    }
+
+    fn create_link(&self, number: usize) -> std::io::Result<()> {
+        fs::create_dir_all(self.dir())?;
+        fs::set_permissions(self.dir(), fs::Permissions::from_mode(0o755))?;
+        match self.link(number).is_symlink() {
+            true => Ok(()),
+            false => symlink(format!("{LIVE_DIR}/{number}"), self.link(number)),
+        }
+    }
+
+    /// Returns the mounts to add to those of the numbered files.
+    fn mounts(&self, targets: &[PathBuf]) -> Vec<BindMount> {
+        let links = targets.iter().enumerate();
+        let links =
+            links.map(|(number, target)| BindMount::symlink(self.link(number), target.clone()));
+        let mut mounts: Vec<BindMount> = links.filter(|it| it.source.is_symlink()).collect();
+        if !mounts.is_empty() {
+            mounts.push(BindMount {
+                source: self.dir(),
+                target: LIVE_DIR.into(),
+                read_only: true,
+                ..BindMount::default()
+            });
+        }
+        mounts
+    }
 }
 
 /// The secrets and configs of this node's tasks. Cheap to clone.
@@ -68,6 +149,18 @@ impl SecretStore {
         self.dir.join("of").join(container)
     }
 
+    pub(crate) fn live_paths(&self, container: &str) -> LivePaths {
+        LivePaths(self.container_dir(container))
+    }
+
+    /// Creates and returns the directory for the service catalogue.
+    pub(crate) fn catalog_dir(&self) -> Result<PathBuf> {
+        self.ensure_mounted()?;
+        let dir = self.dir.join("catalog");
+        fs::create_dir_all(&dir).map_err(|e| disk::io_error("mkdir", &dir, &e))?;
+        Ok(dir)
+    }
+
     /// Creates the directory and mounts the tmpfs, if that is not done yet.
     fn ensure_mounted(&self) -> Result<()> {
         let _guard = self
@@ -89,7 +182,7 @@ impl SecretStore {
                 ))
             })?;
         }
-        fs::set_permissions(dir, Permissions::from_mode(0o700)).map_err(failed)?;
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o700)).map_err(failed)?;
         for subdir in ["kept", "of"] {
             fs::create_dir_all(dir.join(subdir)).map_err(failed)?;
         }
@@ -98,12 +191,12 @@ impl SecretStore {
 
     /// Reads a cached file. Returns `None` if it is missing or corrupt, so that it is fetched
     /// again.
-    fn read_cached(&self, file: &FileId) -> Option<FileContent> {
+    fn read_cached(&self, file: &FileId) -> Option<FetchedFile> {
         let bytes = fs::read(self.cache_path(file)).ok()?;
-        postcard::from_bytes(&bytes).ok()
+        FetchedFile::decode(&bytes).ok()
     }
 
-    fn cache(&self, file: &FileId, content: &FileContent) -> Result<()> {
+    fn cache(&self, file: &FileId, content: &FetchedFile) -> Result<()> {
         self.ensure_mounted()?;
         let bytes = postcard::to_stdvec(content);
         let bytes = bytes.map_err(|e| Error::internal(format!("file {file}: {e}")))?;
@@ -126,9 +219,10 @@ impl SecretStore {
         let mut targets = Vec::new();
         for (number, file) in files.into_iter().enumerate() {
             let path = dir.join(number.to_string());
-            let written = fs::write(&path, &file.data)
-                .and_then(|()| chown(&path, Some(file.uid), Some(file.gid)))
-                .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(file.mode)));
+            let mut written = file.permissions.write(&path, &file.data);
+            if file.catalog_template.is_some() {
+                written = written.and_then(|()| self.live_paths(container).create_link(number));
+            }
             written.map_err(|e| disk::io_error("write", &path, &e))?;
             targets.push(file.target);
         }
@@ -144,6 +238,7 @@ impl SecretStore {
                  task: run `service update --force` to create a new task"
             )));
         }
+        let live = self.live_paths(container).mounts(targets);
         let targets = targets.iter().enumerate();
         let mounts = targets.map(|(number, target)| BindMount {
             source: dir.join(number.to_string()),
@@ -151,13 +246,15 @@ impl SecretStore {
             read_only: true,
             ..BindMount::default()
         });
-        Ok(mounts.collect())
+        Ok(mounts.chain(live).collect())
     }
 
     /// Returns whether the files for `targets` are gone, after a power failure or the container's
-    /// exit.
+    /// exit, or were never rendered.
     fn is_lost(&self, container: &str, targets: &[PathBuf]) -> bool {
-        !targets.is_empty() && !self.container_dir(container).exists()
+        let live = self.live_paths(container);
+        let is_unrendered = || live.dir().exists() && !live.manifest().exists();
+        !targets.is_empty() && (!self.container_dir(container).exists() || is_unrendered())
     }
 
     /// Deletes a container's files.
@@ -166,8 +263,11 @@ impl SecretStore {
         let _ = fs::remove_dir_all(self.container_dir(container));
     }
 
-    /// Deletes all cached files except `files`.
+    /// Deletes all cached files except `files`. The catalogue goes with the last of them.
     pub(crate) fn retain(&self, files: &BTreeSet<FileId>) {
+        if files.is_empty() {
+            let _ = fs::remove_dir_all(self.dir.join("catalog"));
+        }
         let cached = fs::read_dir(self.dir.join("kept"));
         for entry in cached.into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -193,7 +293,14 @@ impl SecretStore {
                 content.map_err(|e| e.context(format!("{} {}", file.kind.noun(), file.name)))?;
             contents.insert(id, content);
         }
-        render_files(spec, &contents, subject)
+        render_files(spec, &contents, subject).inspect_err(|_| {
+            // A format 1 agent passes a catalogue config off as `golang`. Ask again next time.
+            for (id, file) in &contents {
+                if file.content.is_template && file.driver.is_empty() {
+                    let _ = fs::remove_file(self.cache_path(id));
+                }
+            }
+        })
     }
 
     /// Returns whether a container's in-memory secrets and configs have been lost.
@@ -216,7 +323,7 @@ impl SecretStore {
         .await
     }
 
-    async fn fetch_task_file(&self, task: &TaskId, file: &FileId) -> Result<FileContent> {
+    async fn fetch_task_file(&self, task: &TaskId, file: &FileId) -> Result<FetchedFile> {
         let (store, id) = (self.clone(), file.clone());
         if let Some(cached) = skep_base::threads::unblock(move || store.read_cached(&id)).await {
             return Ok(cached);
@@ -245,7 +352,7 @@ impl SecretStore {
 /// Expands templates and resolves the target path, owner and mode of each file.
 fn render_files(
     spec: &ContainerSpec,
-    contents: &BTreeMap<FileId, FileContent>,
+    contents: &BTreeMap<FileId, FetchedFile>,
     subject: &TaskContext,
 ) -> Result<Vec<RenderedFile>> {
     let mut context = FileContext {
@@ -258,26 +365,25 @@ fn render_files(
             Some((file, file.target?, content))
         })
     };
-    for (file, target, content) in targets() {
+    for (file, target, FetchedFile { content, .. }) in targets() {
         if let Ok(text) = std::str::from_utf8(&content.data) {
             let key = (file.kind, target.name.clone());
             context.files.insert(key, text.to_owned());
         }
     }
     let mut rendered = Vec::new();
-    for (file, target, content) in targets() {
+    for (file, target, FetchedFile { content, driver }) in targets() {
         let (noun, name) = (file.kind.noun(), file.name);
         let failed = |e: String| Error::invalid(expansion_error(&format!("{noun} {name}"), &e));
-        let data = match content.is_template {
-            false => content.data.clone(),
-            true => {
-                let text = std::str::from_utf8(&content.data);
-                let text = text.map_err(|_| failed("not valid UTF-8".to_owned()))?;
-                subject
-                    .fill_file(text, &context)
-                    .map_err(failed)?
-                    .into_bytes()
-            }
+        let text =
+            || std::str::from_utf8(&content.data).map_err(|_| failed("not valid UTF-8".to_owned()));
+        let (data, catalog_template) = match content.is_template {
+            false => (content.data.clone(), None),
+            true if driver == catalog::DRIVER => (Vec::new(), Some((name.into(), text()?.into()))),
+            true => (
+                subject.fill_file(text()?, &context).map_err(failed)?.into(),
+                None,
+            ),
         };
         let owner = |what: &str, text: &str| match text {
             "" => Ok(0),
@@ -292,10 +398,13 @@ fn render_files(
         };
         rendered.push(RenderedFile {
             target: Path::new(root).join(&target.name),
-            uid: owner("UID", &target.uid)?,
-            gid: owner("GID", &target.gid)?,
-            mode: target.mode & 0o7777,
+            permissions: Permissions {
+                uid: owner("UID", &target.uid)?,
+                gid: owner("GID", &target.gid)?,
+                mode: target.mode & 0o7777,
+            },
             data,
+            catalog_template,
         });
     }
     Ok(rendered)
@@ -333,10 +442,10 @@ mod tests {
         }
     }
 
-    fn contents(config: &str) -> BTreeMap<FileId, FileContent> {
-        let content = |text: &str, is_template| FileContent {
-            data: text.into(),
-            is_template,
+    fn contents(config: &str) -> BTreeMap<FileId, FetchedFile> {
+        // Format 1's encoding, which has no driver.
+        let content = |text: &str, is_template: bool| {
+            FetchedFile::decode(&postcard::to_stdvec(&(text, is_template)).unwrap()).unwrap()
         };
         let secret = ("s1".into(), content("{{s3}}", false));
         [secret, ("c1".into(), content(config, true))].into()
@@ -350,7 +459,8 @@ mod tests {
             panic!("two files")
         };
         assert_eq!(secret.target, Path::new("/run/secrets/pass"));
-        assert_eq!((secret.uid, secret.gid, secret.mode), (7, 5, 0o440));
+        let Permissions { uid, gid, mode } = secret.permissions;
+        assert_eq!((uid, gid, mode), (7, 5, 0o440));
         assert_eq!(secret.data, b"{{s3}}", "no template");
         assert_eq!(config.target, Path::new("/etc/app.conf"));
         assert_eq!(config.data, b"app:{{s3}}");
@@ -375,7 +485,7 @@ mod tests {
 
 #[cfg(test)]
 mod compat {
-    use super::*;
+    use crate::cluster_requests::FileContent;
 
     #[test]
     fn reads_format_1() {

@@ -49,7 +49,26 @@ impl SpecInputs {
     }
 }
 
+/// The [`BindMount::propagation`] of a [`BindMount::symlink`]. Requests cannot name it, and the
+/// shim's protocol has no other field for it.
+const SYMLINK: &str = "symlink";
+
 impl BindMount {
+    /// Mounts the symlink `source` itself over the file at `target`. Such a mount is left out of
+    /// the spec, and the shim mounts it afterwards.
+    pub fn symlink(source: PathBuf, target: PathBuf) -> Self {
+        Self {
+            source,
+            target,
+            propagation: SYMLINK.to_owned(),
+            ..Self::default()
+        }
+    }
+
+    pub fn is_symlink(&self) -> bool {
+        self.propagation == SYMLINK
+    }
+
     /// Returns whether the target is `/dev` or a default device. The runtime creates those itself
     /// and fails if they exist. Such a mount is therefore left out of the spec, and the shim mounts
     /// it afterwards.

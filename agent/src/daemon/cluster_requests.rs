@@ -1,26 +1,44 @@
-//! Serves the executor's requests for what only other nodes have: secrets, configs and images.
+//! Serves the executor's requests for what only the swarm has: secrets, configs, images and the
+//! service catalogue.
 
-use super::image_sharing::ImageSharing;
+use super::backend::Node;
+use super::catalog::{self, Subscription};
+use super::engine_handle::Message;
 use super::secrets::SecretTransfer;
+use skep_base::threads::spawn;
 use skep_executor::ClusterRequest;
-use smol::channel::Receiver;
+use smol::channel::{Receiver, Sender, bounded};
+
+/// Maximum number of queued subscriptions to the catalogue. Further ones wait.
+const SUBSCRIPTIONS_MAX: usize = 8;
 
 /// Serves the executor's requests, each in its own task.
-pub(super) async fn serve(
-    requests: Receiver<ClusterRequest>,
-    secrets: SecretTransfer,
-    images: ImageSharing,
-) {
+pub(super) async fn serve(requests: Receiver<ClusterRequest>, node: Node) {
+    let (subscribe, subscriptions) = bounded(SUBSCRIPTIONS_MAX);
+    spawn(catalog::run(node.clone(), subscriptions)).detach();
     while let Ok(request) = requests.recv().await {
-        skep_base::threads::spawn(handle(request, secrets.clone(), images.clone())).detach();
+        spawn(handle(request, node.clone(), subscribe.clone())).detach();
     }
 }
 
 /// Handles one request. Send errors are ignored, because the caller may have given up.
-async fn handle(request: ClusterRequest, secrets: SecretTransfer, images: ImageSharing) {
+async fn handle(request: ClusterRequest, node: Node, subscribe: Sender<Subscription>) {
+    let (engine, images) = (&node.0.engine, &node.0.image_sharing);
     match request {
         ClusterRequest::File { file, reply } => {
+            let secrets = SecretTransfer::new(engine.clone(), node.0.endpoint.clone());
             let _ = reply.try_send(secrets.fetch_file(&file).await);
+        }
+        ClusterRequest::Catalog { task, updates } => {
+            let _ = subscribe.send(Subscription { task, updates }).await;
+        }
+        ClusterRequest::Rendered {
+            task,
+            status,
+            reply,
+        } => {
+            engine.send(Message::Rendered(task, status)).await;
+            let _ = reply.try_send(());
         }
         ClusterRequest::Image {
             name,

@@ -2,8 +2,9 @@
 //! reads the engine's state.
 
 use skep_base::error::{Error, Result};
+use skep_control::catalog::reload::RenderStatus;
 use skep_control::engine::{Input, LogKeys, Operation, RequestReply, View};
-use skep_control::model::WorkerAccess;
+use skep_control::model::{TaskId, WorkerAccess};
 use skep_transport::identity::NodeKey;
 use smol::channel::{Receiver, Sender, bounded};
 use std::sync::Arc;
@@ -21,6 +22,8 @@ pub(super) type Watcher = Box<dyn FnMut(View<'_>) -> bool + Send>;
 pub(super) enum Message {
     Input(Input),
     Request(Operation, ReplySender),
+    /// The state of a task's catalogue configs has changed.
+    Rendered(TaskId, RenderStatus),
     View(ViewFn),
     Watch(Watcher),
     /// Supplies the Raft log keys and the node key to an engine that does not have them yet.

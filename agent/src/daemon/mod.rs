@@ -11,7 +11,7 @@
 mod api_dialer;
 mod backend;
 mod bundle_watcher;
-mod clock;
+mod catalog;
 mod cluster_requests;
 mod collect_metrics;
 mod endpoint;
@@ -47,6 +47,7 @@ use provision::Provision;
 use secrets::SecretTransfer;
 use skep_api::Server;
 use skep_backend::{EventLog, NodeInfo, PeerStream};
+use skep_base::clock;
 use skep_base::error::{Error, Result};
 use skep_base::mount_check::{Mounts, resolve_symlinks};
 use skep_base::resident_pages;
@@ -277,13 +278,9 @@ fn spawn_background_tasks(
     let Subsystems {
         executor,
         engine: handle,
-        endpoint,
-        image_sharing,
         ..
     } = &*node.0;
-    let secrets = SecretTransfer::new(handle.clone(), endpoint.clone());
-    let requests = cluster_requests::serve(fetch_rx, secrets, image_sharing.clone());
-    skep_base::threads::spawn(requests).detach();
+    skep_base::threads::spawn(cluster_requests::serve(fetch_rx, node.clone())).detach();
     skep_base::threads::spawn(forward_names(executor.clone(), handle.clone())).detach();
     skep_base::threads::spawn(executor.stdio().clone().compress_logs()).detach();
     skep_base::threads::spawn(executor.networks().clone().watch_resolvers()).detach();
@@ -418,6 +415,7 @@ async fn open_engine(
         member: identity.engine_member()?,
         log_keys: identity.log_keys(),
     };
+    let tasks: Vec<_> = adopted.iter().filter_map(|it| it.task().cloned()).collect();
     let recovered = Recovered {
         consensus: consensus_bytes,
         node: node_bytes,
@@ -436,6 +434,9 @@ async fn open_engine(
                 file.display()
             ))
         })?;
+    for task in &tasks {
+        engine.set_exposed_ports(task, executor.exposed_ports(task));
+    }
     if let Ok(key) = identity.key() {
         engine.gossip_with(gossip_keys(key));
     }

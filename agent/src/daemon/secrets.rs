@@ -9,7 +9,7 @@ use skep_base::error::{Error, Result};
 use skep_control::engine::{Contact, View};
 use skep_control::model::{FileId, FileKind, ID_LEN, NodeId};
 use skep_control::wire::StreamKind;
-use skep_executor::FileContent;
+use skep_executor::FetchedFile;
 use skep_transport::Stream;
 use smol::future::or;
 use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -33,7 +33,7 @@ impl SecretTransfer {
     }
 
     /// Returns a file that a task on this node uses, from the local state or from a manager.
-    pub(super) async fn fetch_file(&self, file: &FileId) -> Result<FileContent> {
+    pub(super) async fn fetch_file(&self, file: &FileId) -> Result<FetchedFile> {
         let file_id = file.clone();
         let local = self.engine.view(move |view| {
             let own = view.node_id().cloned().unwrap_or_default();
@@ -68,7 +68,7 @@ impl SecretTransfer {
         &self,
         manager: &Contact,
         file: &FileId,
-    ) -> Result<Option<FileContent>> {
+    ) -> Result<Option<FetchedFile>> {
         let transport = self.endpoint.transport();
         let transport = transport
             .ok_or_else(|| Error::unavailable("this node is not connected to other nodes"))?;
@@ -83,8 +83,11 @@ impl SecretTransfer {
         let mut bytes = Vec::new();
         let mut reply = stream.take(max);
         reply.read_to_end(&mut bytes).await.map_err(to_error)?;
-        postcard::from_bytes(&bytes)
-            .map_err(|e| Error::unavailable(format!("invalid response: {e}")))
+        let invalid = |e| Error::unavailable(format!("invalid response: {e}"));
+        match postcard::take_from_bytes(&bytes).map_err(invalid)? {
+            (true, file) => FetchedFile::decode(file).map(Some).map_err(invalid),
+            (false, _) => Ok(None),
+        }
     }
 
     /// Serves another node's request for a file.
@@ -112,10 +115,7 @@ impl SecretTransfer {
     }
 }
 
-fn content_for(view: View<'_>, node: &NodeId, file: &FileId) -> Option<FileContent> {
+fn content_for(view: View<'_>, node: &NodeId, file: &FileId) -> Option<FetchedFile> {
     let file = view.file_for(node, file)?;
-    Some(FileContent {
-        data: file.spec.data.clone(),
-        is_template: file.spec.templating.is_some(),
-    })
+    Some(FetchedFile::from(&file.spec))
 }

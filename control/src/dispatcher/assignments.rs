@@ -7,6 +7,7 @@
 //! have.
 
 use crate::access::Restrictions;
+use crate::catalog::listing;
 use crate::limits::{NODE_SPEC_BYTES_MAX, estimated_size};
 use crate::model::dirty_nodes::DirtyNodes;
 use crate::model::*;
@@ -195,6 +196,8 @@ pub(crate) struct AffectedNodes {
     pub(crate) cluster_info: bool,
     /// The cluster info's services or networks may have changed. This update can be delayed.
     pub(crate) directory: bool,
+    /// The listing of the service catalogue may have changed.
+    pub(crate) listing: bool,
     /// The nodes whose records changed.
     pub(crate) node_records: DirtyNodes,
 }
@@ -207,12 +210,14 @@ impl AffectedNodes {
             all: true,
             cluster_info: true,
             directory: true,
+            listing: true,
             node_records: DirtyNodes::all(),
         }
     }
 
     /// Adds the effects of `change`. `state` is the state before it is applied.
     pub(crate) fn add_change(&mut self, state: &State, change: &Change) {
+        self.listing = self.listing || listing::is_affected_by(state, change);
         // Under restricted access, the cluster info also lists each node's tasks.
         self.directory |= state
             .cluster()

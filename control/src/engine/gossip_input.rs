@@ -7,7 +7,7 @@
 use super::*;
 use crate::discovery::{NodeRoute, NodeRouteInfo};
 use crate::dispatcher::assignments::UNSPECIFIED_ADDR;
-use crate::gossip::{Body, DuplicateNode, Endpoint, Gossip, GossipOutput, Keys};
+use crate::gossip::{Addenda, Body, DuplicateNode, Endpoint, Gossip, GossipOutput, Keys};
 use crate::state::FIRST_VERSION;
 use std::net::SocketAddr;
 
@@ -49,7 +49,7 @@ impl Engine {
     }
 
     /// Returns this node's ID and advertised address.
-    fn own_contact(&self) -> Option<Contact> {
+    pub(super) fn own_contact(&self) -> Option<Contact> {
         let node = self.node.as_ref()?;
         let advertised = self.member.as_ref().map(|member| member.addr);
         let from_state = || self.state.node(node)?.addr.parse().ok();
@@ -152,9 +152,9 @@ impl Engine {
             self.start_gossip(at.now);
         }
         if self.gossip.is_some() && std::mem::take(&mut self.is_record_stale) {
-            let (own, managers) = (self.own_record_body(), self.vouched_managers());
+            let (own, addenda) = (self.own_record_body(), self.own_addenda());
             if let Some(gossip) = &mut self.gossip {
-                gossip.vouch_for(at.now, managers);
+                gossip.set_addenda(at.now, addenda);
                 gossip.set_own(at.now, own);
             }
         }
@@ -243,7 +243,15 @@ impl Engine {
         true
     }
 
-    fn own_record_body(&self) -> Body {
+    fn own_addenda(&self) -> Addenda {
+        Addenda {
+            managers: self.vouched_managers(),
+            exposed_ports: self.worker.exposed_ports(),
+            listing_stamp: self.own_listing_stamp(),
+        }
+    }
+
+    pub(super) fn own_record_body(&self) -> Body {
         let assigned = self.worker.assigned();
         let endpoints = assigned.filter_map(|it| {
             let observed = self.worker.seen(&it.id)?;

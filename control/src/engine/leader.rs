@@ -5,6 +5,7 @@
 //! is rebuilt for each leadership, so nothing from an earlier one is trusted.
 
 use super::*;
+use crate::catalog::listing;
 use crate::clock_skew::Skew;
 use crate::dispatcher::assignments::{AffectedNodes, assignments, cluster_info};
 use crate::dispatcher::delivery::{Dispatcher, PendingUpdates};
@@ -51,6 +52,8 @@ pub(super) struct LeaderState {
     is_directory_stale: bool,
     /// Such changes alone do not trigger a rebuild of the directory before this time.
     directory_throttled_until: Millis,
+    /// The log index of the last change to the catalogue's listing. `None` if it is not in use.
+    pub(super) listing_stamp: Option<u64>,
 }
 
 /// Number of services and networks per 1 ms of pause after a directory rebuild. Rebuilding the
@@ -314,6 +317,13 @@ impl Engine {
         }
         if affected.all {
             leader.dispatcher.queue_all(version, true);
+        }
+        if affected.listing {
+            let stamp = listing::is_in_use(&self.state).then_some(version);
+            if std::mem::replace(&mut leader.listing_stamp, stamp) != stamp {
+                self.is_record_stale = true;
+                self.stale_routes.nodes.insert(own.clone());
+            }
         }
         leader.is_directory_stale |= affected.directory;
         // A node must know a service and its networks before it gets a task.

@@ -5,6 +5,7 @@
 //! only after the record that it must not outlive.
 
 mod autolock;
+mod catalog;
 mod gossip_input;
 mod leader;
 mod log_version;
@@ -288,6 +289,8 @@ pub struct Engine {
     /// Nodes whose routing information may have changed.
     stale_routes: DirtyNodes,
     routes_throttled_until: Millis,
+    /// Increases whenever the service catalogue may have changed.
+    catalog_version: u64,
 }
 
 impl Engine {
@@ -375,6 +378,7 @@ impl Engine {
             pending: manager.map_or(&NONE, Manager::unplaced),
             liveness: &self.liveness,
             all_routes: self,
+            catalog: self,
             gossip: self.gossip.as_ref(),
             node: self.node.as_ref().filter(|_| self.is_in_cluster()),
             cluster_info: self.cluster_info.as_deref(),

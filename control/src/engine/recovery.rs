@@ -95,6 +95,7 @@ impl Engine {
             routed_networks: BTreeSet::new(),
             stale_routes: DirtyNodes::all(),
             routes_throttled_until: Millis::default(),
+            catalog_version: 0,
         })
     }
 

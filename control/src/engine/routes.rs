@@ -24,6 +24,7 @@ impl Engine {
             return;
         }
         let stale = std::mem::take(&mut self.stale_routes);
+        self.touch_catalog();
         let relevant = self.relevant_networks();
         let has_changed = if stale.all || relevant != self.routed_networks {
             let routing = self.build_routing(&relevant);

@@ -6,7 +6,7 @@
 
 use super::drop_counters::DropReason;
 use super::message::{GossipMessage, MESSAGE_TARGET_BYTES};
-use super::record::{Body, Delta, MergeOutcome, PartKey, Record, Stamp, changed_keys};
+use super::record::{Addenda, Body, Delta, MergeOutcome, PartKey, Record, Stamp, changed_keys};
 use super::{Gossip, NODES_MAX};
 use crate::model::{Millis, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -39,8 +39,7 @@ pub(super) struct Broadcaster {
     epoch: u64,
     /// The published body of this node's record.
     published: Body,
-    /// The managers that this node vouches for.
-    managers: Vec<NodeId>,
+    addenda: Addenda,
     /// The body to publish next.
     staged: Option<Body>,
     publish_at: Option<Millis>,
@@ -59,7 +58,7 @@ impl Broadcaster {
         Self {
             epoch: u64::from(epoch) << 32 | u64::from(boot_id),
             published: Body::default(),
-            managers: Vec::new(),
+            addenda: Addenda::default(),
             staged: None,
             publish_at: None,
             published_at: None,
@@ -102,10 +101,10 @@ impl Gossip {
         self.process_swim_output(now);
     }
 
-    /// Names the swarm's managers in this node's record, for workers that were away.
-    pub(crate) fn vouch_for(&mut self, now: Millis, managers: Vec<NodeId>) {
-        if self.broadcaster.managers != managers && !self.has_left {
-            self.broadcaster.managers = managers;
+    /// Sets the rest of this node's record. Call it before [`Gossip::set_own`], which may publish.
+    pub(crate) fn set_addenda(&mut self, now: Millis, addenda: Addenda) {
+        if self.broadcaster.addenda != addenda && !self.has_left {
+            self.broadcaster.addenda = addenda;
             self.schedule_publish(now);
         }
     }
@@ -297,7 +296,7 @@ impl Gossip {
             &self.me,
             Stamp { epoch, version },
             body,
-            &self.broadcaster.managers,
+            &self.broadcaster.addenda,
         );
         let keys = match local {
             Some(local) => changed_keys(&local.parts(), &record.parts()),

@@ -124,6 +124,37 @@ pub struct Body {
     pub is_back_soon: bool,
 }
 
+/// The contents of a record that the released [`Body`] has no field for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Addenda {
+    /// The managers that the node vouches for, for workers that were away.
+    pub(crate) managers: Vec<NodeId>,
+    /// The ports that tasks' images expose. They follow the [`Endpoint`] in its part, where
+    /// format 1 ignores them, and so cost a task three bytes.
+    pub(crate) exposed_ports: BTreeMap<AssignmentId, Vec<u16>>,
+    /// The leader's stamp of the catalogue's listing, if the swarm has a catalogue config.
+    pub(crate) listing_stamp: Option<u64>,
+}
+
+impl Addenda {
+    fn add_to(&self, parts: &mut Parts) {
+        let mut put = |kind, bytes: Result<Vec<u8>, postcard::Error>| {
+            parts.insert(PartKey(kind, String::new()), bytes.unwrap_or_default());
+        };
+        if !self.managers.is_empty() {
+            put(MANAGERS, postcard::to_allocvec(&self.managers));
+        }
+        if let Some(stamp) = self.listing_stamp {
+            put(LISTING_STAMP, postcard::to_allocvec(&stamp));
+        }
+        for (id, ports) in &self.exposed_ports {
+            if let Some(part) = parts.get_mut(&PartKey(ENDPOINT, id.to_string())) {
+                part.extend(postcard::to_allocvec(ports).unwrap_or_default());
+            }
+        }
+    }
+}
+
 /// Identifies a part by its kind and by an ID within that kind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct PartKey(u8, String);
@@ -143,6 +174,7 @@ pub(super) const RESTARTING: u8 = 12;
 const LINK_MTU: u8 = 13;
 const LISTENERS: u8 = 14;
 const MANAGERS: u8 = 15;
+const LISTING_STAMP: u8 = 16;
 #[cfg(feature = "next")]
 const NEXT: u8 = 200;
 
@@ -298,15 +330,10 @@ impl Record {
         node: &NodeId,
         stamp: Stamp,
         body: &Body,
-        managers: &[NodeId],
+        addenda: &Addenda,
     ) -> Self {
         let mut parts = body.parts();
-        if !managers.is_empty() {
-            parts.insert(
-                PartKey(MANAGERS, String::new()),
-                postcard::to_allocvec(managers).unwrap_or_default(),
-            );
-        }
+        addenda.add_to(&mut parts);
         let parts = encode_parts(&parts);
         Self {
             stamp,
@@ -345,6 +372,22 @@ impl Record {
         self.part(MANAGERS)
             .and_then(decode_part)
             .unwrap_or_default()
+    }
+
+    /// Returns [`Addenda::listing_stamp`].
+    pub(crate) fn listing_stamp(&self) -> Option<u64> {
+        self.part(LISTING_STAMP).and_then(decode_part)
+    }
+
+    /// Returns [`Addenda::exposed_ports`].
+    pub(crate) fn exposed_ports(&self) -> BTreeMap<AssignmentId, Vec<u16>> {
+        let view = self.parts_view().into_iter();
+        let tasks = view.filter(|((kind, _), _)| *kind == ENDPOINT);
+        let ports = tasks.filter_map(|((_, id), part)| {
+            let (_, ports) = decode_part::<(Endpoint, _)>(part)?;
+            Some((id.into(), ports))
+        });
+        ports.collect()
     }
 
     /// Returns true if the record lists an image with this digest prefix.
@@ -486,6 +529,32 @@ fn signing_bytes(node: &NodeId, stamp: Stamp, parts: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn addenda_leave_the_body_as_format_1_reads_it() {
+        let body = Body {
+            endpoints: ["a1", "a2"]
+                .map(|id| (id.into(), Endpoint::default()))
+                .into(),
+            ..Body::default()
+        };
+        let addenda = Addenda {
+            exposed_ports: [("a1".into(), vec![80, 443])].into(),
+            listing_stamp: Some(7),
+            ..Addenda::default()
+        };
+        let mut parts = body.parts();
+        addenda.add_to(&mut parts);
+        let record = Record {
+            stamp: Stamp::default(),
+            parts: encode_parts(&parts),
+            public_key: Box::default(),
+            signature: Box::default(),
+        };
+        assert_eq!(record.body(), body);
+        assert_eq!(record.exposed_ports(), addenda.exposed_ports);
+        assert_eq!(record.listing_stamp(), Some(7));
+    }
 
     #[test]
     fn tasks_include_endpoints_that_cannot_be_decoded() {

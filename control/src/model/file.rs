@@ -59,7 +59,8 @@ pub struct FileSpec {
     pub labels: Labels,
     #[serde(with = "super::serde_bytes")]
     pub data: Vec<u8>,
-    /// `golang`: the content is a template that is rendered for each task.
+    /// `golang`: the content is a template that is rendered for each task. `catalog`: it is
+    /// also rendered whenever the service catalogue changes.
     pub templating: Option<Driver>,
 }
 

@@ -2,6 +2,9 @@
 
 use super::*;
 
+/// The node-local networks that a service may use.
+pub(crate) const PREDEFINED_NETWORKS: [&str; 3] = ["host", "bridge", "none"];
+
 /// Overlay option that holds the VXLAN network identifier (VNI).
 pub const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 

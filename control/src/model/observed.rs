@@ -13,6 +13,10 @@ pub const NODE_DOWN_ERROR: &str = "task: the node went down while it ran";
 /// Prefix of the error of a task whose container never started.
 pub const START_FAILED_PREFIX: &str = "starting container failed";
 
+/// Message of a running task that its node asks to have replaced, because a catalogue config has
+/// changed. In the released wire format, a node can say this only as text.
+pub(crate) const OUTDATED_MESSAGE: &str = "waiting to be replaced: a config has changed";
+
 /// One attempt to run an assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {

@@ -1,6 +1,7 @@
 //! Creates, updates and removes secrets and configs, and validates services' references to them.
 
 use super::*;
+use crate::catalog::{self, CatalogTemplate};
 
 /// Maximum name length, as in Swarm.
 const NAME_LEN_MAX: usize = 64;
@@ -8,7 +9,7 @@ const NAME_LEN_MAX: usize = 64;
 /// them in memory and in its log. A snapshot is sent in one frame of at most 64 MiB, and beyond
 /// that a new or lagging manager could not catch up.
 pub(super) const TOTAL_BYTES_MAX: usize = 32 << 20;
-/// The only supported template driver.
+/// Docker's template driver.
 const GOLANG: &str = "golang";
 
 pub(super) fn create(context: &mut Context<'_>, kind: FileKind, spec: FileSpec) -> Outcome {
@@ -202,12 +203,29 @@ fn check(kind: FileKind, spec: &FileSpec) -> Result<(), ApiError> {
         let message = format!("{noun} data must be larger than 0 and less than {max} bytes");
         return Err(ApiError::invalid(message));
     }
-    match &spec.templating {
-        Some(driver) if driver.name != GOLANG => Err(ApiError::invalid(format!(
-            "template driver {:?} is not known: use {GOLANG}, or none",
-            driver.name
-        ))),
-        _ => Ok(()),
+    check_template(kind, spec).map_err(ApiError::invalid)
+}
+
+fn check_template(kind: FileKind, spec: &FileSpec) -> Result<(), String> {
+    let (name, driver) = (&spec.name, spec.templating.as_ref());
+    match (driver.map(|driver| driver.name.as_str()), kind) {
+        (None | Some(GOLANG), _) => Ok(()),
+        (Some(catalog::DRIVER), FileKind::Config) => {
+            let text = std::str::from_utf8(&spec.data).map_err(|_| "not valid UTF-8".to_owned());
+            let parsed = text.and_then(CatalogTemplate::parse).map(drop);
+            parsed.map_err(|cause| format!("config {name} is not a valid template: {cause}"))
+        }
+        // A template's errors quote it, and anyone who may list tasks can read them.
+        (Some(catalog::DRIVER), FileKind::Secret) => Err(format!(
+            "secret {name}: template driver catalog is for configs: put the template in a \
+             config, and let it name the secret's file"
+        )),
+        (Some(other), FileKind::Config) => Err(format!(
+            "template driver {other:?} is not known: use {GOLANG}, catalog, or none"
+        )),
+        (Some(other), FileKind::Secret) => Err(format!(
+            "template driver {other:?} is not known: use {GOLANG}, or none"
+        )),
     }
 }
 

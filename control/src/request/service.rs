@@ -9,9 +9,6 @@ use crate::state::not_found;
 /// Maximum number of nodes named in the warnings about a port that host processes use.
 const LISTED_NODES_MAX: usize = 3;
 
-/// Node-local networks that a service may use.
-const PREDEFINED: [&str; 3] = ["host", "bridge", "none"];
-
 pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcome {
     if spec.name.is_empty() {
         spec.name = super::names::generate(context.random);
@@ -192,7 +189,7 @@ fn prepare(
     super::validate::service(&spec, before)?;
     super::secret::check_references(state, &spec.task_template.container_spec)?;
     for attachment in &mut spec.task_template.networks {
-        if PREDEFINED.contains(&attachment.target.as_str()) {
+        if PREDEFINED_NETWORKS.contains(&attachment.target.as_str()) {
             continue;
         }
         let Ok(network) = state.find_network(&attachment.target) else {

@@ -2,6 +2,8 @@
 
 use super::ApiError;
 use crate::calendar::CronSchedule;
+use crate::catalog;
+use crate::catalog::reload::{RELOAD_LABEL, Reload};
 use crate::format::units;
 use crate::limits::PORTS_MAX;
 use crate::model::constraint::Constraint;
@@ -79,7 +81,23 @@ pub(super) fn service(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Resul
     endpoint(spec.endpoint_spec.as_ref(), &spec.labels)?;
     label_values(&spec.labels)?;
     mode(&spec.mode)?;
+    catalog_labels(spec, before).map_err(ApiError::invalid)?;
     label_modes(spec)
+}
+
+/// Validates those labels of the service catalogue that differ from `before`.
+fn catalog_labels(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), String> {
+    let (labels, before) = (&spec.labels, before.map(|before| &before.labels));
+    if before.map(catalog::used_labels) != Some(catalog::used_labels(labels)) {
+        catalog::check_labels(labels)?;
+    }
+    let is_new = before.is_none_or(|before| before.get(RELOAD_LABEL) != labels.get(RELOAD_LABEL));
+    if is_new && Reload::from_labels(labels)? == Reload::Restart && spec.mode.is_job() {
+        return Err(format!(
+            "label {RELOAD_LABEL}: a job's tasks are not replaced: name a signal instead"
+        ));
+    }
+    Ok(())
 }
 
 /// Validates the labels that apply only to some service modes or networks.
@@ -107,7 +125,7 @@ fn label_modes(spec: &ServiceSpec) -> Result<(), ApiError> {
 }
 
 /// The known service labels. `KNOWN_PREFIXES` lists the known label prefixes.
-const KNOWN_LABELS: [&str; 12] = [
+const KNOWN_LABELS: [&str; 13] = [
     DEPENDS_LABEL,
     DEVICES_LABEL,
     FENCE_LABEL,
@@ -115,6 +133,7 @@ const KNOWN_LABELS: [&str; 12] = [
     PID_LABEL,
     PREFETCH_LABEL,
     PRIVILEGED_LABEL,
+    RELOAD_LABEL,
     RESCHEDULE_LABEL,
     START_TIMEOUT_LABEL,
     STICKY_LABEL,
@@ -125,8 +144,10 @@ const KNOWN_PREFIXES: [&str; 3] = [AUTOSCALE_PREFIX, PUBLISH_LABEL, "skep.schedu
 
 /// Returns warnings for unknown `skep.` labels, which are stored but would silently have no effect.
 pub(super) fn unknown_label_warnings(labels: &Labels) -> impl Iterator<Item = String> {
-    let unknown = labels.keys().filter(|label| {
+    let catalogued = catalog::used_labels(labels);
+    let unknown = labels.keys().filter(move |label| {
         label.starts_with("skep.")
+            && !catalogued.contains_key(*label)
             && !KNOWN_LABELS.contains(&label.as_str())
             && !KNOWN_PREFIXES
                 .iter()

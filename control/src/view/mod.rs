@@ -4,6 +4,8 @@
 pub(crate) mod events;
 mod tasks;
 
+use crate::catalog::feed::Feed;
+use crate::catalog::listing::{Listing, Scope};
 use crate::discovery::Routes;
 use crate::error::{ApiError, upgrade_message};
 pub use crate::error::{LOCKED, NOT_A_MANAGER};
@@ -69,6 +71,19 @@ pub(crate) trait ClusterRoutes {
     fn routes(&self) -> Routes;
 }
 
+/// Provides the service catalogue with what this node knows.
+pub trait CatalogSource {
+    /// Returns a number that changes whenever the result of another method may have.
+    fn version(&self) -> u64;
+    /// Returns the leader's stamp of the listing. `None` if no leader is up, or the swarm has no
+    /// catalogue config.
+    fn listing_stamp(&self) -> Option<u64>;
+    /// Returns what a task on this node may see.
+    fn scope(&self, task: &TaskId) -> Option<Scope>;
+    /// Brings `feed` up to date for the networks of `listing`. Returns true if it changed.
+    fn update(&self, now: Millis, feed: &mut Feed, listing: &Listing) -> bool;
+}
+
 /// A consistent read-only view of this node's knowledge of the cluster.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
@@ -78,6 +93,7 @@ pub struct View<'a> {
     pub(crate) pending: &'a BTreeMap<ServiceId, Unplaced>,
     pub(crate) liveness: &'a Liveness,
     pub(crate) all_routes: &'a dyn ClusterRoutes,
+    pub(crate) catalog: &'a dyn CatalogSource,
     pub(crate) gossip: Option<&'a Gossip>,
     pub(crate) node: Option<&'a NodeId>,
     /// The last cluster info that this node received.
@@ -334,6 +350,10 @@ impl<'a> View<'a> {
     /// from every node's record.
     pub fn routes(&self) -> Routes {
         self.all_routes.routes()
+    }
+    /// Returns the source of the service catalogue. Also works on workers.
+    pub fn catalog(&self) -> &'a dyn CatalogSource {
+        self.catalog
     }
     /// Returns a service's VIP on a network. Also works on workers.
     pub fn virtual_ip(&self, service: &ServiceId, network: &NetworkId) -> Option<IpAddr> {

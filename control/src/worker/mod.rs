@@ -6,6 +6,7 @@
 //! used twice.
 
 mod admission;
+mod catalog;
 mod fence;
 mod record;
 pub(crate) mod reporter;
@@ -207,6 +208,8 @@ pub struct Worker {
     usage: UsageTracker,
     /// The node's capacity. `None` if not known yet.
     limits: Option<crate::limits::NodeLimits>,
+    /// The swarm has a catalogue config.
+    is_catalog_in_use: bool,
     out: WorkerOutput,
 }
 
@@ -445,6 +448,7 @@ impl Worker {
             return;
         };
         let before = run.observed().attempts.len();
+        run.may_be_in_files = self.is_catalog_in_use;
         run.drive(at, &self.node, &mut self.out.steps);
         for attempt in &run.observed().attempts[before.min(run.observed().attempts.len())..] {
             let task = attempt.task.clone();

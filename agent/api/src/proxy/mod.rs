@@ -22,6 +22,7 @@ pub(crate) use tunnel::{get, post_json};
 use crate::http::request::{Origin, RawRequest};
 use crate::http::response::Reply;
 use crate::http::router::{RouteMatch, RouteTarget};
+use crate::swarm::catalog::LISTING_PATH;
 use hyper::Method;
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
@@ -86,11 +87,15 @@ fn check_access(request: &RawRequest, pattern: &str) -> Result<()> {
 }
 
 /// Returns true for requests that a worker needs for its own containers: swarm networks, addresses
-/// on them, and the bundle signing keys (`/swarm` without its tokens). A node that is about
-/// to restore the swarm also needs the log position, and no node knows it as a manager yet.
+/// on them, its tasks' catalogue, and the bundle signing keys (`/swarm` without its tokens). A node
+/// that is about to restore the swarm also needs the log position, and no node knows it as a
+/// manager yet.
 fn is_always_allowed(request: &RawRequest) -> bool {
     let path = request.head.uri.path();
     let is_read = request.head.method == Method::GET;
-    let is_public = matches!(path, "/skep/v1/networks" | "/swarm" | POSITION_PATH);
+    let is_public = matches!(
+        path,
+        "/skep/v1/networks" | "/swarm" | LISTING_PATH | POSITION_PATH
+    );
     path.starts_with("/skep/v1/attachments") || is_read && is_public
 }

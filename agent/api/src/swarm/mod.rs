@@ -4,6 +4,7 @@
 //! validates all changes.
 
 mod backup;
+pub(crate) mod catalog;
 mod cluster;
 mod logs;
 mod node_status;
@@ -26,6 +27,7 @@ pub(crate) use cluster::summary;
 
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     backup::routes(router);
+    catalog::routes(router);
     cluster::routes(router);
     logs::routes(router);
     node_status::routes(router);

@@ -54,7 +54,7 @@ skep completion fish > ~/.config/fish/completions/skep.fish
 skep man /usr/local/share/man/man1";
 
 /// Each label as `LABEL=EXAMPLE`, with its description.
-const LABELS: [(&str, &str); 16] = [
+const LABELS: [(&str, &str); 19] = [
     (
         "skep.devices=/dev/ttyUSB0",
         "Give devices to the tasks, and place them on nodes that have these",
@@ -105,6 +105,18 @@ const LABELS: [(&str, &str); 16] = [
     (
         "skep.prefetch=true",
         "Download the image to all nodes before a stack or bundle is deployed",
+    ),
+    (
+        "skep.reload=HUP",
+        "Send this signal when a catalog config changes, or with restart replace the task",
+    ),
+    (
+        "skep.route=shop.lan/api:8080",
+        "Tell catalog configs which requests to send here",
+    ),
+    (
+        "skep.port=8080",
+        "The port in catalog configs, which also read skep.tags and skep.meta.KEY",
     ),
     (
         "skep.rotate=true",

@@ -76,7 +76,7 @@ pub(super) const CONFIGS: &[Command] = &[
         Arity::Exactly(2),
         &["\
 l label list Set a label on the config
-. template-driver string Template driver (golang)"],
+. template-driver string Template driver (golang, or catalog to follow the services)"],
         |inv| create(inv, CONFIG),
     ),
     Command::new(

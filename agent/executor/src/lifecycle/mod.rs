@@ -26,6 +26,7 @@ use crate::image::pull::Puller;
 use crate::io::exec::ExecSessions;
 use crate::io::stats::StatsReader;
 use crate::io::stdio::ContainerStdio;
+use crate::live_configs::LiveConfigs;
 use crate::mounts::ContainerMounts;
 use crate::mounts::api_socket::StableApiSocket;
 use crate::network::NetworkService;
@@ -68,6 +69,7 @@ struct Inner {
     puller: Puller,
     image_gc: ImageGc,
     secrets: SecretStore,
+    live_configs: LiveConfigs,
     volumes: VolumeService,
     mounts: ContainerMounts,
     network: Network,
@@ -97,9 +99,16 @@ impl Executor {
         let cluster = ClusterClient::new(requests);
         let images = Images::new(store, cluster.clone(), steps.clone(), observer.clone());
         let puller = Puller::new(images.clone());
+        let secrets = SecretStore::new(paths.run_dir(), cluster.clone(), steps.clone());
         Ok(Self(Arc::new(Inner {
             image_gc: ImageGc::new(puller.clone(), images.clone(), containers.clone()),
-            secrets: SecretStore::new(paths.run_dir(), cluster, steps.clone()),
+            live_configs: LiveConfigs::new(
+                secrets.clone(),
+                cluster,
+                steps.clone(),
+                events.clone(),
+                observer.clone(),
+            ),
             volumes: VolumeService::new(volumes.clone(), events.clone()),
             mounts: ContainerMounts::new(
                 volumes,
@@ -135,6 +144,7 @@ impl Executor {
             observer,
             images,
             puller,
+            secrets,
             network,
         })))
     }
@@ -167,6 +177,12 @@ impl Executor {
 
     pub fn stats(&self) -> &StatsReader {
         &self.0.stats
+    }
+
+    /// Creates and returns a directory in memory, in which the service catalogue outlasts this
+    /// agent. Blocks.
+    pub fn catalog_dir(&self) -> Result<std::path::PathBuf> {
+        self.0.secrets.catalog_dir()
     }
 
     /// Starts image garbage collection, with the disk usage `threshold` in percent. Call it once,

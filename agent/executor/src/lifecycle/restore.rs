@@ -92,6 +92,9 @@ impl Executor {
             self.0.health.start(&container, &shim);
             self.watch_exit(container, shim);
         }
+        for container in self.0.containers.all() {
+            self.0.live_configs.resume(container);
+        }
         Ok(self.startup_observations(&lost))
     }
 

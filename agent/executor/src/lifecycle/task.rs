@@ -4,17 +4,19 @@
 use super::Executor;
 use super::create::CreateRequest;
 use super::stop::StopOptions;
-use crate::container::Initiator;
+use crate::container::{Container, Initiator};
+use crate::live_configs::Manifest;
 use crate::observations::{exit_observation, running_observation};
 use crate::secrets::RenderedFile;
 use skep_backend::RemoveOptions;
-use skep_base::error::Kind;
+use skep_base::error::{Error, Kind, Result};
 use skep_control::model::{
     ContainerCreate, ContainerId, EndpointSpec, Platform, PortConfig, ServiceSpec, TaskId,
 };
 use skep_control::template::TaskContext;
 use skep_control::worker::{Observation, Step, TaskRun};
 use skep_oci::task::{self, TaskIdentity};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Initial delay before retrying a failed container removal. It doubles on each attempt.
@@ -60,7 +62,7 @@ impl Executor {
         }
     }
 
-    async fn prepare(&self, mut run: TaskRun) -> Observation {
+    async fn prepare(&self, run: TaskRun) -> Observation {
         let task = run.task.clone();
         let existing = self.0.containers.by_task(&task);
         if let Some(existing) = &existing
@@ -71,18 +73,7 @@ impl Executor {
                 container: existing.id.clone(),
             };
         }
-        let context = template_context(&run);
-        if let Err(message) = context.fill(&mut run.spec.container_spec) {
-            return Observation::Rejected { task, message };
-        }
-        let spec = &run.spec.container_spec;
-        let files = self.0.secrets.fetch_task_files(&task, spec, &context).await;
-        let created = match (files, existing) {
-            (Ok(files), Some(existing)) => self.0.secrets.rewrite_files(existing, files).await,
-            (Ok(files), None) => self.create_container(to_create_request(run, files)).await,
-            (Err(error), _) => Err(error),
-        };
-        match created {
+        match self.create_with_files(run, existing).await {
             Ok(container) => Observation::Prepared {
                 task,
                 container: container.id.clone(),
@@ -92,6 +83,45 @@ impl Executor {
                 message: error.message,
             },
         }
+    }
+
+    /// Creates a task's container, unless it is `existing`, and writes its secrets and configs.
+    async fn create_with_files(
+        &self,
+        mut run: TaskRun,
+        existing: Option<Arc<Container>>,
+    ) -> Result<Arc<Container>> {
+        let (secrets, context) = (&self.0.secrets, template_context(&run));
+        let spec = &mut run.spec.container_spec;
+        context.fill(spec).map_err(Error::invalid)?;
+        let files = secrets.fetch_task_files(&run.task, spec, &context).await?;
+        let manifest = Manifest::new(&context, &spec.env, &files);
+        let container = match existing {
+            Some(existing) => secrets.rewrite_files(existing, files).await?,
+            None => self.create_container(to_create_request(run, files)).await?,
+        };
+        if let Some(manifest) = manifest {
+            let started = self.0.live_configs.start(&container, manifest).await;
+            started.inspect_err(|_| secrets.remove_files(container.id.as_str()))?;
+        }
+        Ok(container)
+    }
+
+    /// Returns the TCP ports that a task's container exposes, or else its other ports, sorted.
+    pub fn exposed_ports(&self, task: &TaskId) -> Vec<u16> {
+        let Some(container) = self.0.containers.by_task(task) else {
+            return Vec::new();
+        };
+        let (mut tcp, mut others) = (Vec::new(), Vec::new());
+        for key in container.lock().record.create.config.exposed_ports.keys() {
+            match key.split_once('/').unwrap_or((key, "tcp")) {
+                (port, "tcp") => tcp.extend(port.parse::<u16>()),
+                (port, _) => others.extend(port.parse::<u16>()),
+            }
+        }
+        let mut ports = if tcp.is_empty() { others } else { tcp };
+        ports.sort_unstable();
+        ports
     }
 
     async fn start_task(&self, task: TaskId) -> Option<Observation> {

@@ -5,6 +5,7 @@
 //! | volume subpath | a user of the volume could swap in a symlink | pin it first |
 //! | `/dev`, a default device | libcontainer creates its own | mount over those |
 //! | `shared` | the shim's mounts are slaves | mount a clone of the host's on top |
+//! | symlink to a catalogue config | libcontainer follows it | mount it on top |
 //! | dangling symlink in `/etc` | there is no mount point | remove the symlink |
 //!
 //! Invariant: these mounts never appear in the shim's own mount namespace, where the
@@ -35,7 +36,8 @@ pub(crate) struct DeferredMount {
     tree: OwnedFd,
     target: PathBuf,
     read_only: bool,
-    is_shared: bool,
+    /// Whether mounts below it must be kept from propagating to the host.
+    is_slave: bool,
     /// Mount points below `target`. They are mounted on top again if the path exists in the host's
     /// tree.
     submounts: Vec<PathBuf>,
@@ -51,7 +53,7 @@ pub(crate) fn clone_deferred(inputs: &SpecInputs) -> Result<Vec<DeferredMount>> 
     for bind in inputs
         .mounts
         .iter()
-        .filter(|it| it.shadows_default_device() || can_share(it))
+        .filter(|it| it.shadows_default_device() || can_share(it) || it.is_symlink())
     {
         let tree = clone_source(bind)?;
         if inputs.is_recursive_read_only(bind) {
@@ -61,7 +63,7 @@ pub(crate) fn clone_deferred(inputs: &SpecInputs) -> Result<Vec<DeferredMount>> 
             tree,
             target: bind.target.clone(),
             read_only: bind.read_only,
-            is_shared: !bind.shadows_default_device(),
+            is_slave: bind.shadows_default_device(),
             submounts: inputs.nested_targets(bind).map(Path::to_owned).collect(),
         });
     }
@@ -95,7 +97,7 @@ impl DeferredMount {
         let preserved = preserved.map(|(from, to)| Ok((open_tree(CWD, from, recursive)?, to)));
         let preserved: Vec<(OwnedFd, &Path)> = preserved.collect::<Result<_>>()?;
         attach(&self.tree, &self.target)?;
-        if !self.is_shared {
+        if self.is_slave {
             // A clone is a peer of the host's mount, so submounts would propagate to the host.
             let slave = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
             rustix::mount::mount_change(&self.target, slave)?;
@@ -166,7 +168,9 @@ pub(super) fn remove_dangling_symlinks(root: &Path) -> Result<()> {
 
 /// Clones the source of a bind as a detached mount.
 fn clone_source(bind: &BindMount) -> Result<OwnedFd> {
-    let mut source = rustix::fs::open(&bind.source, PATH_ONLY, Mode::empty())?;
+    let mut open_flags = PATH_ONLY;
+    open_flags.set(OFlags::NOFOLLOW, bind.is_symlink());
+    let mut source = rustix::fs::open(&bind.source, open_flags, Mode::empty())?;
     if !bind.subpath.as_os_str().is_empty() {
         source = open_in_root(&source, &bind.subpath, PATH_ONLY, Mode::empty())?;
     }

@@ -133,6 +133,7 @@ fn create(
     };
     rustix::process::umask(UMASK);
     let mut inputs = launch.inputs.clone();
+    inputs.mounts.retain(|bind| !bind.is_symlink());
     bind_mounts::pin_subpaths(&mut inputs.mounts, &bundle.0)
         .map_err(io("cannot access subpath"))?;
     bind_mounts::remove_dangling_symlinks(&bundle.root()).map_err(io("the root file system"))?;

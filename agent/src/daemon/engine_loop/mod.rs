@@ -153,6 +153,11 @@ impl EngineLoop {
                     self.pending.insert(ticket, reply_tx);
                     self.advance(|engine, now, wall| engine.submit(now, wall, ticket, request));
                 }
+                Message::Rendered(task, status) => {
+                    self.advance(|engine, now, wall| {
+                        engine.report_render(now, wall, &task, status)
+                    });
+                }
                 Message::View(read) => read(self.engine.view()),
                 Message::Watch(watcher) => self.watchers.push(watcher),
                 Message::Unlock(keys, node, reply_tx) => {
@@ -189,6 +194,11 @@ impl EngineLoop {
     }
 
     fn step(&mut self, input: Input) {
+        // The released observation has no field for them.
+        if let Input::Observed(Observation::Prepared { task, .. }) = &input {
+            let ports = self.executor.exposed_ports(task);
+            self.engine.set_exposed_ports(task, ports);
+        }
         self.advance(|engine, now, wall| engine.step(now, wall, input));
     }
 

@@ -8,6 +8,7 @@ mod failover;
 mod jobs;
 pub(super) mod reaper;
 pub(super) mod rebalance;
+mod reload;
 pub(super) mod shed;
 pub(super) mod spec_diff;
 mod update;
@@ -322,9 +323,10 @@ fn hand_over(pass: &mut PlanPass<'_>, slot: &Slot<'_>, is_kept: bool) {
     }
     let is_unneeded = newest.by_update
         && newest.node.is_none()
-        && older
-            .last()
-            .is_some_and(|old| old.revision == newest.revision && !input.is_draining(old));
+        && older.last().is_some_and(|old| {
+            let must_go = input.is_draining(old) || input.wants_replacement(old);
+            old.revision == newest.revision && !must_go
+        });
     if is_unneeded {
         // The node is no longer drained, so the replacement is not needed.
         pass.end(newest, TaskState::Remove);

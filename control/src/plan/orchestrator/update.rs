@@ -22,7 +22,7 @@ pub(super) fn plan(pass: &mut PlanPass<'_>, service: &Service, slots: &Slots<'_>
     let dirty = dirty_slots(pass, service, slots);
     let active = status.filter(|status| status.state.is_active());
     if dirty.is_empty() && active.is_none() {
-        return;
+        return super::reload::plan(pass, service, slots);
     }
     let is_rollback = active.is_some_and(|status| status.state.is_rollback());
     let policy = UpdatePolicy::for_service(service, is_rollback);
@@ -71,7 +71,7 @@ pub(super) fn plan(pass: &mut PlanPass<'_>, service: &Service, slots: &Slots<'_>
 
 /// Returns true if a global service keeps its old task on a node that is still eligible, because
 /// the new task would not fit there. The update then stays incomplete and reports the reason.
-fn keeps_old_task(
+pub(super) fn keeps_old_task(
     pass: &mut PlanPass<'_>,
     service: &Service,
     key: &SlotKey,
@@ -149,6 +149,19 @@ impl UpdatePolicy {
             // be restarted.
             runs_once: condition == Some(RestartCondition::None),
         }
+    }
+
+    /// Returns when a new task will have outlasted the delay and, unless failures are ignored, the
+    /// monitoring period. `None` while it is not running.
+    pub(super) fn proven_at(&self, observed: &Observed) -> Option<Millis> {
+        if self.action == FailureAction::Continue {
+            let mut attempts = observed.attempts.iter();
+            let settled = attempts.find_map(|it| it.running_since.or(it.ended))?;
+            return Some(settled.plus_nanos(self.delay_nanos));
+        }
+        let latest = observed.latest().filter(|_| observed.is_running())?;
+        let wait_nanos = self.delay_nanos.max(self.monitor_nanos);
+        Some(latest.running_since?.plus_nanos(wait_nanos))
     }
 }
 
@@ -306,13 +319,8 @@ pub(super) fn fallback_slot<'a>(
 /// because they would block the others. Paused nodes are skipped until they are active again.
 fn dirty_slots(pass: &PlanPass<'_>, service: &Service, slots: &Slots<'_>) -> Vec<SlotKey> {
     let mut up_to_date = RevisionComparer::default();
-    let is_paused = |key: &SlotKey| {
-        let SlotKey::Node(id) = key else { return false };
-        let node = pass.input.state.node(id);
-        node.is_some_and(|node| node.spec.availability == Availability::Pause)
-    };
     let dirty = slots.iter().filter(|(key, slot)| {
-        let Some(newest) = slot.live.last().filter(|_| !is_paused(key)) else {
+        let Some(newest) = slot.live.last().filter(|_| !is_paused(pass.input, key)) else {
             return false;
         };
         let node = newest.node.as_ref();
@@ -332,6 +340,13 @@ fn dirty_slots(pass: &PlanPass<'_>, service: &Service, slots: &Slots<'_>) -> Vec
     let mut dirty: Vec<(bool, bool, SlotKey)> = dirty.collect();
     dirty.sort();
     dirty.into_iter().map(|(.., key)| key).collect()
+}
+
+/// Returns true for a global service's slot on a paused node, which takes no new task.
+pub(super) fn is_paused(input: PlanInput<'_>, key: &SlotKey) -> bool {
+    let SlotKey::Node(id) = key else { return false };
+    let node = input.state.node(id);
+    node.is_some_and(|node| node.spec.availability == Availability::Pause)
 }
 
 /// Returns an older running task of the slot that matches the spec again after a rollback. Its
@@ -355,7 +370,7 @@ fn reusable_task<'a>(
 
 /// Creates the slot's new task, unless an older one matches the spec. Also stops unfinished
 /// replacements from a superseded update.
-fn replace(
+pub(super) fn replace(
     pass: &mut PlanPass<'_>,
     service: &Service,
     key: &SlotKey,

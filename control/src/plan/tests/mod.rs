@@ -8,6 +8,7 @@ mod failover;
 mod jobs;
 mod node_availability;
 mod properties;
+mod reload;
 mod rollout;
 mod schedule;
 mod slots;

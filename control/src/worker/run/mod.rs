@@ -11,6 +11,7 @@ mod stop;
 
 use super::start_timeout::{START_TIMEOUT_ERROR, StartTimer};
 use super::{NodeRecord, Observation, Step, TaskRun, restart};
+use crate::catalog::reload::RenderStatus;
 use crate::model::*;
 use std::collections::BTreeSet;
 use stop::StopState;
@@ -19,6 +20,12 @@ use stop::StopState;
 /// routes elsewhere: gossip updates leave within 200 ms and reach a few hundred nodes in four
 /// rounds of 100 ms, and a busy node needs a moment to update its load balancer.
 const DRAIN_DELAY_MS: u64 = 1_000;
+/// The same delay in a swarm with a catalogue config: a second to leave the rendered files, and
+/// another for the proxies to load them.
+const CATALOG_DRAIN_DELAY_MS: u64 = 2_000;
+
+/// Message of a running task.
+const STARTED_MESSAGE: &str = "started";
 
 /// Error text for a fenced task that its own node stopped.
 const ISOLATED_ERROR: &str = "the leader is out of reach, and the service is fenced";
@@ -50,8 +57,14 @@ pub(super) struct Run {
     stop_reason: Option<&'static str>,
     is_stopping: bool,
     stop_state: StopState,
-    /// When to send the stop, once the task is no longer desired.
+    /// When to send the stop, once the task is no longer a backend.
     stop_at: Option<Millis>,
+    /// Other tasks may have it in their catalogue configs.
+    pub(super) may_be_in_files: bool,
+    /// The ports that its image exposes.
+    pub(super) exposed_ports: Vec<u16>,
+    /// A catalogue config of the latest attempt has changed, and its service wants it replaced.
+    wants_replacement: bool,
     /// Attempts whose `Remove` is under way.
     removing: BTreeSet<u32>,
     /// Its service is fenced.
@@ -223,6 +236,8 @@ impl Run {
             {
                 if self.is_isolated {
                     self.stop_reason = Some(ISOLATED_ERROR);
+                } else if self.may_be_in_files && !self.is_drained(at.now) {
+                    return;
                 }
                 steps.push(self.stop(at.now, task));
             }
@@ -258,18 +273,48 @@ impl Run {
             if self.removing.insert(number) {
                 steps.push(Step::Remove { task });
             }
-        } else if !self.is_stopping {
-            // A task without an address on a cluster network receives no load-balanced traffic.
-            let is_backend = state == TaskState::Running && !self.assigned.addresses.is_empty();
-            let delay_ms = if is_backend { DRAIN_DELAY_MS } else { 0 };
-            let stop_at = *self.stop_at.get_or_insert_with(|| {
-                // Notify other nodes now, not only when the task has ended.
-                self.is_changed = true;
-                at.now.plus(delay_ms)
-            });
-            if stop_at <= at.now {
-                steps.push(self.stop(at.now, task));
-            }
+        } else if !self.is_stopping && self.is_drained(at.now) {
+            steps.push(self.stop(at.now, task));
+        }
+    }
+
+    /// Returns true once other nodes have had time to stop sending requests to the latest attempt.
+    /// The first call starts that time.
+    fn is_drained(&mut self, now: Millis) -> bool {
+        // A task without an address on a cluster network receives no load-balanced traffic.
+        let is_backend = self.observed.is_running() && !self.assigned.addresses.is_empty();
+        let delay_ms = match (is_backend, self.may_be_in_files) {
+            (false, _) => 0,
+            (true, false) => DRAIN_DELAY_MS,
+            (true, true) => CATALOG_DRAIN_DELAY_MS,
+        };
+        let stop_at = *self.stop_at.get_or_insert_with(|| {
+            // Notify other nodes now, not only when the task has ended.
+            self.is_changed = true;
+            now.plus(delay_ms)
+        });
+        stop_at <= now
+    }
+
+    /// Shows the state of the latest attempt's catalogue configs in its status.
+    pub(super) fn set_render_status(&mut self, status: RenderStatus) {
+        self.wants_replacement = status.wants_replacement;
+        let message = self.running_message();
+        let Some(last) = self.observed.attempts.last_mut() else {
+            return;
+        };
+        let before = last.status.clone();
+        last.status.err = status.error;
+        if last.status.state == TaskState::Running {
+            message.clone_into(&mut last.status.message);
+        }
+        self.is_changed |= last.status != before;
+    }
+
+    fn running_message(&self) -> &'static str {
+        match self.wants_replacement {
+            true => OUTDATED_MESSAGE,
+            false => STARTED_MESSAGE,
         }
     }
 
@@ -357,7 +402,7 @@ impl Run {
                 let err = NODE_DOWN_ERROR.to_owned();
                 // The task did not cause this, so it does not count against the restart policy.
                 let counted = std::mem::take(&mut self.restarts);
-                self.end_attempt(at, TaskState::Failed, "started", err);
+                self.end_attempt(at, TaskState::Failed, STARTED_MESSAGE, err);
                 self.restarts = counted;
                 self.skip_delay(at.now);
             }
@@ -369,6 +414,10 @@ impl Run {
         let Some(last) = self.observed.attempts.last_mut() else {
             return;
         };
+        // An unhealthy task is about to be stopped, and must not become a backend again.
+        if last.health == Health::Unhealthy && self.stop_reason.is_some() {
+            return;
+        }
         last.health = health;
         self.is_changed = true;
         match health {
@@ -377,7 +426,7 @@ impl Run {
                 last.running_since.get_or_insert(at.now);
                 self.unstarted = 0;
                 if is_new {
-                    self.advance_state(at, TaskState::Running, "started");
+                    self.advance_state(at, TaskState::Running, self.running_message());
                 }
             }
             Health::Starting => {}
@@ -444,7 +493,8 @@ impl Run {
             } else {
                 TaskState::Shutdown
             };
-            self.end_attempt(at, state, "started", format!("No such container: {id}"));
+            let err = format!("No such container: {id}");
+            self.end_attempt(at, state, STARTED_MESSAGE, err);
         }
     }
 
@@ -453,6 +503,8 @@ impl Run {
         self.attempts += 1;
         self.next_at = None;
         self.stop_reason = None;
+        self.stop_at = None;
+        self.wants_replacement = false;
         self.is_stopping = false;
         self.stop_state = StopState::default();
         self.start_timer.reset();
@@ -573,6 +625,7 @@ impl Run {
         let waits = last.status.state == TaskState::Ready && self.may_start();
         waits
             .then_some(self.start_at)
+            .or(self.stop_at)
             .or(self.start_timer.deadline())
     }
 
@@ -663,6 +716,33 @@ mod tests {
         };
         let later = Millis(10_000 + DRAIN_DELAY_MS);
         assert_eq!(stopped_at(vec![address]), Some(later));
+    }
+
+    #[test]
+    fn an_unhealthy_task_leaves_rendered_files_before_it_is_stopped() {
+        let at = |now| Moment {
+            now: Millis(now),
+            wall: WallTime(1),
+        };
+        let mut run = Run::new(NodeAssignment {
+            desired: TaskState::Running,
+            addresses: vec![Address {
+                network: "front".into(),
+                ip: [10, 0, 1, 2].into(),
+                prefix_len: 24,
+            }],
+            ..NodeAssignment::default()
+        });
+        run.may_be_in_files = true;
+        let (node, mut steps) = ("n".into(), Vec::new());
+        run.drive(at(0), &node, &mut Vec::new());
+        run.on_health(at(0), Health::Healthy);
+        run.on_health(at(0), Health::Unhealthy);
+        run.drive(at(0), &node, &mut steps);
+        assert_eq!(steps, []);
+        assert_eq!(run.due(), Some(Millis(CATALOG_DRAIN_DELAY_MS)));
+        run.drive(at(CATALOG_DRAIN_DELAY_MS), &node, &mut steps);
+        assert!(matches!(steps[..], [Step::Stop { .. }]), "{steps:?}");
     }
 
     #[test]

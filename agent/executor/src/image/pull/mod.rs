@@ -236,7 +236,7 @@ impl Puller {
     /// Fetches the service's credentials for `registry` from the managers, if it has any.
     async fn fetch_credentials(&self, service: &str, registry: &str) -> Option<Login> {
         match self.images.cluster.fetch_file(&FileId::from(service)).await {
-            Ok(content) => credentials_for(registry, &content.data),
+            Ok(file) => credentials_for(registry, &file.content.data),
             Err(error) => {
                 log::debug!("no registry credentials for service {service}: {error}");
                 None
