@@ -144,6 +144,10 @@ fn links_in_the_docs_resolve_and_the_readme_lists_every_page() {
     let (mut pages, mut violations) = (vec![root.join("README.md")], Vec::new());
     for entry in fs::read_dir(root.join("docs")).expect("docs can be read") {
         let entry = entry.expect("an entry can be read");
+        // `docs/examples` holds files that pages link to.
+        if entry.path().is_dir() {
+            continue;
+        }
         let name = entry.file_name().to_string_lossy().into_owned();
         if !readme.contains(&format!("](docs/{name}) |")) {
             violations.push(format!("docs/{name}: add it to the README's table"));

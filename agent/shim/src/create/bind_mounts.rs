@@ -71,6 +71,13 @@ pub(crate) fn clone_deferred(inputs: &SpecInputs) -> Result<Vec<DeferredMount>> 
     Ok(all)
 }
 
+/// Returns the inputs without the symlinks, which only [`attach_deferred`] mounts.
+pub(super) fn without_symlinks(inputs: &SpecInputs) -> SpecInputs {
+    let mut inputs = inputs.clone();
+    inputs.mounts.retain(|bind| !bind.is_symlink());
+    inputs
+}
+
 /// Attaches the deferred mounts in the mount namespace of the created, not yet started process
 /// `pid`. The caller must be single-threaded and must not use relative paths.
 pub(super) fn attach_deferred(deferred: &[DeferredMount], pid: i32) -> Result<()> {

@@ -132,8 +132,7 @@ fn create(
         move |e: std::io::Error| io_failure(false, &e, &format!("{what}: {}", os_error_text(&e)))
     };
     rustix::process::umask(UMASK);
-    let mut inputs = launch.inputs.clone();
-    inputs.mounts.retain(|bind| !bind.is_symlink());
+    let mut inputs = bind_mounts::without_symlinks(&launch.inputs);
     bind_mounts::pin_subpaths(&mut inputs.mounts, &bundle.0)
         .map_err(io("cannot access subpath"))?;
     bind_mounts::remove_dangling_symlinks(&bundle.root()).map_err(io("the root file system"))?;
