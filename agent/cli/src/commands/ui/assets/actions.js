@@ -1,0 +1,103 @@
+// The buttons that change a service or a node, with the questions that they ask first.
+
+import { post } from "./connection.js";
+import { ask } from "./dialog.js";
+import { count, errorText } from "./format.js";
+import { isWritable } from "./model.js";
+import { notify } from "./notices.js";
+import { actionButton } from "./widgets.js";
+
+/** @import { Node, Scale, Service } from "./api.js" */
+
+/**
+ * @param {"services" | "nodes"} kind
+ * @param {Service | Node} object
+ * @param {string} action The last part of the route.
+ * @param {{verb: string, done: string, body?: Scale}} request
+ */
+async function perform(kind, { id, name }, action, { verb, done, body }) {
+  const show = notify({ tone: "busy", title: `Asking the swarm to ${verb} ${name}` });
+  try {
+    await post(`api/${kind}/${encodeURIComponent(id)}/${action}`, body);
+    show({ tone: "ok", title: done });
+  } catch (error) {
+    show({ tone: "problem", title: `Could not ${verb} ${name}`, text: errorText(error) });
+  }
+}
+
+/**
+ * Asks about a destructive action.
+ * @param {string} title
+ * @param {string} text
+ * @param {string} confirm
+ */
+async function agrees(title, text, confirm) {
+  return (await ask({ title, text, confirm, isDestructive: true })) !== null;
+}
+
+/** @param {Service} service */
+async function scale(service) {
+  const { name } = service;
+  const now = service.replicas ?? 0;
+  const answer = await ask({
+    title: `Scale ${name}`,
+    text: `The service has ${count(now, "replica")}.`,
+    confirm: "Scale",
+    field: { label: "Replicas", input: { type: "number", inputmode: "numeric", min: 0, step: 1, value: now } },
+  });
+  if (answer === null) return;
+  const replicas = Number(answer);
+  const text = replicas === 0
+    ? "All its tasks will stop, and the service will not answer until you scale it up."
+    : `${count(now - replicas, "task")} of ${now} will stop.`;
+  if (replicas < now && !(await agrees(`Scale ${name} down to ${replicas}?`, text, "Scale down"))) return;
+  const done = `Scaling ${name} to ${count(replicas, "replica")}`;
+  await perform("services", service, "scale", { verb: "scale", done, body: { replicas } });
+}
+
+/** @param {Service} service */
+async function restart(service) {
+  const text = "The swarm will replace every task, at the pace of the service's update policy.";
+  if (!(await agrees(`Restart ${service.name}?`, text, "Restart"))) return;
+  await perform("services", service, "restart", { verb: "restart", done: `Restarting ${service.name}` });
+}
+
+/** @param {Service} service */
+async function rollBack(service) {
+  const text = "The service will return to its definition before the last change, which may have been a scaling.";
+  if (!(await agrees(`Roll back ${service.name}?`, text, "Roll back"))) return;
+  await perform("services", service, "rollback", { verb: "roll back", done: `Rolling back ${service.name}` });
+}
+
+/** @param {Node} node */
+async function drain(node) {
+  const text = "Its tasks will stop, and start on other nodes where they can. It gets no tasks until you activate it.";
+  if (!(await agrees(`Drain ${node.name}?`, text, "Drain"))) return;
+  await perform("nodes", node, "drain", { verb: "drain", done: `Draining ${node.name}` });
+}
+
+/** @param {Node} node */
+function activate(node) {
+  return perform("nodes", node, "activate", { verb: "activate", done: `${node.name} accepts tasks again` });
+}
+
+/** @param {Service} service */
+export function serviceActions(service) {
+  return isWritable() && [
+    service.replicas !== null && actionButton("scale", "Scale", () => scale(service)),
+    actionButton("restart", "Restart", () => restart(service)),
+    actionButton("undo", "Roll back", () => rollBack(service),
+      service.canRollBack ? "" : "The service has no earlier definition."),
+  ];
+}
+
+/** @param {Node} node */
+export function nodeActions(node) {
+  // Drain and its undo are one element, which keeps the focus when it changes.
+  return isWritable() && [
+    node.availability === "pause" && actionButton("play", "Activate", () => activate(node)),
+    node.availability === "drain"
+      ? actionButton("play", "Activate", () => activate(node))
+      : actionButton("drain", "Drain", () => drain(node)),
+  ];
+}

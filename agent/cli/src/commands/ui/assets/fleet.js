@@ -1,0 +1,97 @@
+// The Fleet view: the swarm in four figures, and a tile for each node, trouble first.
+
+import { h, memo } from "./dom.js";
+import { UNKNOWN, byName, celsius, count, number } from "./format.js";
+import { icon } from "./icons.js";
+import { groupBy, model } from "./model.js";
+import { RANK, isCurrent, isTrouble, nodeStatus, nodeTroubles, roleName, serviceStatus } from "./status.js";
+import {
+  badge, createFilter, emptyState, heading, lastContact, meters, noServices, statusLine, urlOf,
+} from "./widgets.js";
+
+/** @import { Node, Task } from "./api.js" */
+/** @import { View } from "./widgets.js" */
+/** @typedef {ReturnType<typeof describe>} Entry */
+
+/** How many services a tile names. The line is cut off before that. */
+const NAMES_MAX = 6;
+
+/** @returns {View} */
+export function fleetView() {
+  const filter = createFilter("Filter nodes");
+  const render = () => {
+    const active = [...model.tasks.values()].filter((task) => isCurrent(task) && task.state !== "complete");
+    const tasks = groupBy(active, (task) => task.node);
+    const entries = Array.from(model.nodes.values(), (node) => describe(node, tasks.get(node.id) ?? []));
+    const shown = entries.filter((entry) => filter.matches(() => searchTerms(entry)));
+    shown.sort((a, b) => a.rank - b.rank || byName(a.node, b.node));
+    return [
+      heading("Fleet", { tools: filter.field }),
+      summary(entries),
+      h("ul.tiles", { "aria-label": "Nodes" }, shown.map(tile)),
+      shown.length === 0 && emptyState("search", "h2", "No node matches",
+        h("p", {}, "The filter searches names, addresses, roles, states, versions, labels and services.")),
+      model.services.size === 0 && noServices(),
+    ];
+  };
+  return { title: () => "Fleet", render };
+}
+
+/**
+ * @param {Node} node
+ * @param {Task[]} tasks
+ */
+function describe(node, tasks) {
+  const troubles = nodeTroubles(node);
+  const { tone } = troubles[0] ?? nodeStatus(node);
+  const services = [...new Set(tasks.flatMap((task) => model.services.get(task.service)?.name ?? []))].sort();
+  return { node, troubles, tone, rank: node.state === "down" ? -1 : RANK[tone], tasks: tasks.length, services };
+}
+
+/** @param {Entry} entry */
+function searchTerms({ node, troubles, services }) {
+  const labels = Object.entries(node.labels).map(([name, value]) => `${name}=${value}`);
+  const states = [nodeStatus(node), ...troubles].map((status) => status.text);
+  return [node.name, node.address, node.role, roleName(node), node.version, ...states, ...labels, ...services];
+}
+
+/** @param {Entry[]} entries */
+function summary(entries) {
+  const services = [...model.services.values()];
+  const tasks = groupBy(model.tasks.values(), (task) => task.service);
+  const failing = services.filter((service) => isTrouble(serviceStatus(service, tasks.get(service.id) ?? []).tone));
+  const sum = (/** @type {"running" | "desired"} */ field) => services.reduce((all, one) => all + one[field], 0);
+  const ready = entries.filter(({ node }) => node.state === "ready");
+  const troubled = entries.filter(({ tone }) => isTrouble(tone));
+  /** @type {(label: string, value: number, total: number, isBad?: boolean) => ReturnType<typeof h>} */
+  const figure = (label, value, total, isBad) =>
+    h("div", {},
+      h("dt", {}, label),
+      h("dd", {}, h("b", {}, number(value)), ` of ${number(total)}`,
+        isBad && h("span", { "data-tone": "warning" }, icon("warning"))));
+  return h("dl.summary", {},
+    figure("Nodes ready", ready.length, entries.length),
+    figure("Tasks running", sum("running"), sum("desired")),
+    figure("Nodes in trouble", troubled.length, entries.length, troubled.length > 0),
+    figure("Services in trouble", failing.length, services.length, failing.length > 0));
+}
+
+/** @param {Entry} entry */
+function tile({ node, troubles, tone, tasks, services }) {
+  const names = services.slice(0, NAMES_MAX).join(", ");
+  const contact = lastContact(node);
+  const isReady = node.state === "ready";
+  return memo(node.id, [node, tasks, names, contact], () =>
+    h("li", {},
+      h("a.tile", { href: urlOf("nodes", node.id), "data-tone": tone },
+        h("div.tile-head", {}, h("h2", { title: node.name }, node.name), badge(nodeStatus(node))),
+        h("p.line", {}, [roleName(node), node.address, node.version && `v${node.version}`].filter(Boolean).join(" · ")),
+        troubles.length > 0 && h("p.troubles", {}, troubles.map(statusLine)),
+        meters(node),
+        h("p.line", {}, h("b", {}, tasks > 0 ? count(tasks, "task") : "No tasks"), names && ` · ${names}`),
+        h("p.tile-foot", {},
+          isReady && node.temperature !== null && h("span", {}, icon("temperature"), celsius(node.temperature)),
+          isReady && node.undervoltage !== null &&
+            h("span", {}, icon("power"), node.undervoltage ? "Power low" : "Power OK"),
+          h("span.contact", {}, contact === UNKNOWN ? "No contact" : `Last contact ${contact}`)))));
+}

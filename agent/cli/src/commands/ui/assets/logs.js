@@ -1,0 +1,117 @@
+// A service's merged logs, which follow new lines until the user scrolls up or selects text.
+
+import { follow } from "./connection.js";
+import { h, memo } from "./dom.js";
+import { clock, count } from "./format.js";
+import { icon } from "./icons.js";
+import { redraw } from "./model.js";
+import { card } from "./widgets.js";
+
+/** @import { LogLine, LogMessage } from "./api.js" */
+/** @typedef {LogLine & {serial: number}} Line */
+
+/** The lines that the page keeps, and the characters of each. */
+const LINES_MAX = 1000;
+const LINE_CHARS_MAX = 4000;
+/** This close to the end counts as at the end: scroll positions are fractional. Pixels. */
+const END_SLACK_PX = 8;
+/** How long a stream's error is shown. A retry that fails too renews it. Milliseconds. */
+const FAILURE_MS = 5000;
+
+/** The recent lines of one service. */
+class LogBuffer {
+  /** @type {Line[]} */
+  lines = [];
+  received = 0;
+  #failure = { text: "", at: 0 };
+  /** For each task, the time up to which a reopened stream repeats lines. @type {Map<string, number>} */
+  #known = new Map();
+
+  /** Why no lines arrive. May be empty. */
+  get note() {
+    return performance.now() - this.#failure.at < FAILURE_MS ? this.#failure.text : "";
+  }
+
+  onStart = () => {
+    this.#known = new Map(this.lines.map((line) => [`${line.task} ${line.node}`, line.time]));
+  };
+
+  onMessage = (/** @type {LogMessage} */ message) => {
+    if ("end" in message) return this.onEnd(message.end);
+    const source = `${message.task} ${message.node}`;
+    redraw();
+    if (message.time <= (this.#known.get(source) ?? -Infinity)) return;
+    this.#known.delete(source);
+    const whole = message.text.replace(/\r?\n?$/, "");
+    const text = whole.length > LINE_CHARS_MAX ? `${whole.slice(0, LINE_CHARS_MAX)}…` : whole;
+    this.lines.push({ ...message, text, serial: ++this.received });
+    if (this.lines.length > LINES_MAX) this.lines.shift();
+  };
+
+  onEnd = (/** @type {string} */ error) => {
+    if (error) this.#failure = { text: error, at: performance.now() };
+    redraw();
+  };
+}
+
+/** @param {string} service The service's ID. */
+export function createLogs(service) {
+  const buffer = new LogBuffer();
+  /** @type {(() => void) | null} */
+  let stop = null;
+  /** The lines on the screen, which stay as they are while the user reads them. @type {Line[]} */
+  let shown = [];
+  /** Where following last left the scroll position. */
+  let followedTo = 0;
+  let isFollowing = true;
+  const pane = () => document.getElementById("log");
+
+  const isReading = () => {
+    const element = pane();
+    if (!element) return false;
+    const selection = getSelection();
+    if (selection?.type === "Range" && element.contains(selection.anchorNode)) return true;
+    const isAtEnd = element.scrollHeight - element.scrollTop - element.clientHeight <= END_SLACK_PX;
+    return !isAtEnd && (!isFollowing || element.scrollTop < followedTo);
+  };
+  const resume = () => {
+    getSelection()?.removeAllRanges();
+    pane()?.scrollTo({ top: pane()?.scrollHeight ?? 0 });
+    pane()?.focus({ preventScroll: true });
+    redraw();
+  };
+  const render = () => {
+    isFollowing = !isReading();
+    if (isFollowing) shown = [...buffer.lines];
+    const unseen = buffer.received - (shown.at(-1)?.serial ?? 0);
+    const paused = h("button.plain", { onclick: resume }, icon("down"),
+      unseen > 0 ? `Follow (${count(unseen, "new line")})` : "Follow");
+    return card("Logs", isFollowing ? !buffer.note && "Following" : paused,
+      h("div.log", { id: "log", role: "log", "aria-live": "off", "aria-label": "Log lines", tabindex: 0, onscroll: redraw },
+        shown.map(logLine),
+        shown.length === 0 && h("p.note", {}, "No task has written a line yet.")),
+      buffer.note && h("p.note", {}, buffer.note));
+  };
+  const rendered = () => {
+    stop ??= follow(`api/services/${encodeURIComponent(service)}/logs`, buffer);
+    const element = pane();
+    if (!element || !isFollowing) return;
+    element.scrollTop = element.scrollHeight;
+    followedTo = element.scrollTop;
+  };
+  const close = () => {
+    stop?.();
+    stop = null;
+  };
+  return { render, rendered, close };
+}
+
+/** @param {Line} line */
+function logLine(line) {
+  const source = line.node ? `${line.task}@${line.node}` : line.task;
+  return memo(String(line.serial), [line], () =>
+    h("div.log-line", {},
+      h("time", {}, clock(line.time)), " ",
+      h("span.source", { title: source }, source), " ",
+      h("span.text", { "data-stream": line.stream, title: line.stream === "stderr" && "Standard error" }, line.text)));
+}

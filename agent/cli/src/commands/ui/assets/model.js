@@ -1,0 +1,105 @@
+// What the page knows about the swarm, and the request to draw it again.
+
+/** @import { Node, NodeDetail, Service, Swarm, Task, Update } from "./api.js" */
+
+export const model = {
+  /** The state of the stream from `skep ui`. @type {"connecting" | "open" | "lost" | "ended"} */
+  link: "connecting",
+  /** @type {Swarm} */
+  swarm: { state: "connecting", message: "", host: "", readOnly: null },
+  /** When the objects stopped being current, if this page saw it. @type {number | null} */
+  staleSince: null,
+  /** An object is replaced and never changed, so `===` detects a change. @type {Map<string, Node>} */
+  nodes: new Map(),
+  /** @type {Map<string, Service>} */
+  services: new Map(),
+  /** @type {Map<string, Task>} */
+  tasks: new Map(),
+  /** @type {NodeDetail | null} */
+  detail: null,
+};
+
+let draw = () => {};
+let isDrawDue = false;
+
+/** @param {() => void} listener */
+export function onRedraw(listener) {
+  draw = listener;
+}
+
+/** Draws the page in the next animation frame, once for any number of calls. */
+export function redraw() {
+  if (isDrawDue) return;
+  isDrawDue = true;
+  requestAnimationFrame(() => {
+    isDrawDue = false;
+    draw();
+  });
+}
+
+/** Whether the objects are the swarm's present ones. */
+export function isLive() {
+  return model.link === "open" && model.swarm.state === "ok";
+}
+
+/** Whether the page offers actions. */
+export function isWritable() {
+  return model.swarm.readOnly === null && model.link !== "ended" && model.nodes.size > 0;
+}
+
+/** @param {Update} update */
+export function apply(update) {
+  const wasLive = isLive();
+  if (update.reset) {
+    for (const objects of [model.nodes, model.services, model.tasks]) objects.clear();
+  }
+  merge(model.nodes, update.nodes, update.removedNodes);
+  merge(model.services, update.services, update.removedServices);
+  merge(model.tasks, update.tasks, update.removedTasks);
+  model.swarm = update.swarm ?? model.swarm;
+  model.detail = update.detail ?? model.detail;
+  model.link = "open";
+  changed(wasLive);
+}
+
+/** @param {"lost" | "ended"} link */
+export function disconnect(link) {
+  const wasLive = isLive();
+  model.link = link;
+  changed(wasLive);
+}
+
+/** @param {boolean} wasLive */
+function changed(wasLive) {
+  if (isLive()) model.staleSince = null;
+  else if (wasLive) model.staleSince = Date.now();
+  redraw();
+}
+
+/**
+ * @template {{id: string}} T
+ * @param {Map<string, T>} objects
+ * @param {T[]} changes
+ * @param {string[]} removed
+ */
+function merge(objects, changes = [], removed = []) {
+  for (const id of removed) objects.delete(id);
+  for (const object of changes) objects.set(object.id, object);
+}
+
+/**
+ * @template T
+ * @param {Iterable<T>} items
+ * @param {(item: T) => string} keyOf
+ */
+export function groupBy(items, keyOf) {
+  /** @type {Map<string, T[]>} */
+  const groups = new Map();
+  for (const item of items) {
+    const key = keyOf(item);
+    const group = groups.get(key);
+    if (group) group.push(item);
+    else groups.set(key, [item]);
+  }
+  return groups;
+}

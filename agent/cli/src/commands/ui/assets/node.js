@@ -1,0 +1,87 @@
+// The view of one node: its health, graphs, tasks and events, and drain.
+
+import { nodeActions } from "./actions.js";
+import { h } from "./dom.js";
+import { bytes, capitalized, celsius, clock, count } from "./format.js";
+import { graph } from "./graph.js";
+import { icon } from "./icons.js";
+import { model } from "./model.js";
+import { RANK, isCurrent, nodeStatus, nodeTroubles, roleName } from "./status.js";
+import { createTaskTable } from "./tasks.js";
+import { backLink, card, emptyState, facts, heading, lastContact, meters, statusLine } from "./widgets.js";
+
+/** @import { Node, NodeDetail } from "./api.js" */
+/** @import { View } from "./widgets.js" */
+
+/**
+ * @param {string} id
+ * @returns {View}
+ */
+export function nodeView(id) {
+  const taskTable = createTaskTable("node");
+  const render = () => {
+    const node = model.nodes.get(id);
+    if (!node) {
+      return emptyState("search", "h1", "This node is not in the swarm",
+        h("p", {}, "It may have been removed."), h("a.button", { href: "#/" }, "Show the fleet"));
+    }
+    const detail = model.detail?.id === id ? model.detail : null;
+    const tasks = [...model.tasks.values()].filter((task) => task.node === id);
+    const samples = detail?.samples ?? [];
+    return [
+      heading(node.name, { back: backLink("#/", "Fleet"), status: nodeStatus(node), tools: nodeActions(node) }),
+      overview(node),
+      h("div.pair", {}, graph("CPU", samples, "cpu"), graph("Memory", samples, "memory")),
+      h("div.pair", {}, findings(detail), events(detail)),
+      taskTable(tasks, count(tasks.filter(isCurrent).length, "task")),
+    ];
+  };
+  return { title: () => model.nodes.get(id)?.name ?? "Node", render };
+}
+
+/** @param {Node} node */
+function overview(node) {
+  const troubles = nodeTroubles(node);
+  const labels = Object.entries(node.labels).map(([name, value]) => h("li", {}, value ? `${name}=${value}` : name));
+  const isReady = node.state === "ready";
+  return h("div.card.overview", {},
+    troubles.length > 0 && h("p.troubles", {}, troubles.map(statusLine)),
+    meters(node),
+    facts([
+      ["Role", roleName(node)],
+      ["Address", node.address],
+      ["Version", node.version],
+      ["Platform", node.platform],
+      ["Last contact", capitalized(lastContact(node))],
+      ["Processor", count(node.cpus, "core")],
+      ["Memory", bytes(node.memoryTotal)],
+      ["Disk", node.diskTotal !== null && bytes(node.diskTotal)],
+      ["Temperature", isReady && celsius(node.temperature)],
+      ["Power", isReady && node.undervoltage !== null && (node.undervoltage ? "Undervoltage" : "OK")],
+    ]),
+    labels.length > 0 && h("ul.labels", { "aria-label": "Labels" }, labels));
+}
+
+/** @param {NodeDetail | null} detail */
+function findings(detail) {
+  const all = (detail?.findings ?? []).toSorted((a, b) => RANK[a.severity] - RANK[b.severity]);
+  const passed = all.filter((finding) => finding.severity === "ok").length;
+  const rows = all.map(({ severity, subject, text }) =>
+    h("li", { "data-tone": severity },
+      h("span", { role: "img", "aria-label": severity }, icon(severity)),
+      h("p", {}, h("b", {}, capitalized(subject)), " ", text)));
+  const note = detail?.note || (all.length === 0 && (detail ? "No findings." : "Examining the node…"));
+  return card("Doctor", all.length > 0 && `${passed} of ${count(all.length, "check")} passed`,
+    note && h("p.note", {}, note),
+    rows.length > 0 && h("ul.entries", { tabindex: 0, "aria-label": "Findings" }, rows));
+}
+
+/** @param {NodeDetail | null} detail */
+function events(detail) {
+  const rows = (detail?.events ?? []).toReversed().map(({ time, text }) =>
+    h("li", { key: `${time} ${text}` }, h("time", {}, clock(time)), h("p", {}, text)));
+  return card("Recent events", null,
+    rows.length > 0
+      ? h("ul.entries", { tabindex: 0, "aria-label": "Events" }, rows)
+      : h("p.note", {}, "No recent events."));
+}

@@ -1,0 +1,99 @@
+// What surrounds every view: the navigation, and the state of the swarm and of the connection.
+
+import { deployButton, dropTarget } from "./bundle.js";
+import { h } from "./dom.js";
+import { ago } from "./format.js";
+import { icon } from "./icons.js";
+import { isLive, model } from "./model.js";
+import { notices } from "./notices.js";
+import { command, emptyState, statusLine } from "./widgets.js";
+
+/** @import { Swarm } from "./api.js" */
+/** @import { IconName } from "./icons.js" */
+/** @import { Tone } from "./status.js" */
+/** @import { View } from "./widgets.js" */
+/** @typedef {{tone: Tone, text: string, title: string, advice?: string, next?: string}} Condition */
+
+/** @type {Record<Swarm["state"] | "lost" | "ended", Condition>} */
+const CONDITIONS = {
+  ok: { tone: "ok", text: "Live", title: "The swarm has no nodes" },
+  connecting: { tone: "busy", text: "Connecting", title: "Connecting to the swarm" },
+  unreachable: { tone: "problem", text: "Out of reach", title: "The swarm is out of reach" },
+  "no-leader": { tone: "warning", text: "No leader", title: "The swarm has no leader" },
+  "no-swarm": { tone: "idle", text: "No swarm", title: "This node is not in a swarm", next: "skep swarm init" },
+  locked: { tone: "warning", text: "Locked", title: "The swarm is locked", next: "skep swarm unlock" },
+  forbidden: { tone: "warning", text: "No access", title: "This node may not read the swarm" },
+  lost: {
+    tone: "problem",
+    text: "Disconnected",
+    title: "skep ui is out of reach",
+    advice: "The page keeps trying. If you have started skep ui again, open the new link that it printed.",
+  },
+  ended: {
+    tone: "idle",
+    text: "Signed out",
+    title: "This session has ended",
+    advice: "Open the latest link that skep ui printed, or start it again:",
+    next: "skep ui",
+  },
+};
+
+/** Whether there are objects for a view to show, current or not. */
+export function hasObjects() {
+  return model.nodes.size > 0 && model.link !== "ended";
+}
+
+/**
+ * @param {View} view
+ * @param {"fleet" | "services"} section
+ * @param {string} key Differs between views, so that they share no elements.
+ */
+export function shell(view, section, key) {
+  const condition = CONDITIONS[model.link === "open" ? model.swarm.state : model.link];
+  const advice = condition.advice ?? model.swarm.message;
+  const { readOnly } = model.swarm;
+  return [
+    topBar(section, condition),
+    h("div.banners", { role: "status" },
+      hasObjects() && !isLive() && banner(condition.tone, condition.tone, condition.title, advice),
+      hasObjects() && readOnly !== null && banner("idle", "lock", "Read-only", readOnly)),
+    hasObjects() && !isLive() && h("p.stale", {}, "This is the last known state",
+      model.staleSince === null ? "." : `. It was current ${ago(model.staleSince)}.`),
+    h("main", { key, "data-stale": hasObjects() && !isLive() },
+      hasObjects()
+        ? view.render()
+        : emptyState(condition.tone, "h1", condition.title,
+          h("p", {}, advice), condition.next && command(condition.next))),
+    notices(),
+    dropTarget(),
+  ];
+}
+
+/**
+ * @param {"fleet" | "services"} section
+ * @param {Condition} condition
+ */
+function topBar(section, condition) {
+  /** @type {(href: string, symbol: IconName, label: string, isCurrent: boolean) => ReturnType<typeof h>} */
+  const tab = (href, symbol, label, isCurrent) =>
+    h("a", { href, "aria-current": isCurrent && "page" }, icon(symbol), label);
+  return h("header.top", {},
+    h("div", {},
+      h("span.brand", {}, h("img", { src: "icon.svg", alt: "", width: 26, height: 26 }), "skep"),
+      h("nav", { "aria-label": "Views" },
+        tab("#/", "fleet", "Fleet", section === "fleet"),
+        tab("#/services", "stack", "Services", section === "services")),
+      h("span.host", { title: model.swarm.host }, model.swarm.host),
+      statusLine(condition),
+      deployButton()));
+}
+
+/**
+ * @param {Tone} tone
+ * @param {IconName} symbol
+ * @param {string} title
+ * @param {string} text
+ */
+function banner(tone, symbol, title, text) {
+  return h("div.banner", { "data-tone": tone }, icon(symbol), h("p", {}, h("strong", {}, `${title}.`), " ", text));
+}

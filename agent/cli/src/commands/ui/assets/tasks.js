@@ -1,0 +1,74 @@
+// The table of a service's or a node's tasks, which says why each one waits or failed.
+
+import { h } from "./dom.js";
+import { UNKNOWN, ago, capitalized, count, imageName, number } from "./format.js";
+import { model, redraw } from "./model.js";
+import { RANK, explainer, isCurrent, taskStatus } from "./status.js";
+import { card, statusLine, urlOf } from "./widgets.js";
+
+/** @import { Task } from "./api.js" */
+/** @import { Content } from "./dom.js" */
+
+/** The rows shown at first. The logs are below them, so they are few. */
+const ROWS_FIRST = 12;
+/** The rows that each click on "Show more" adds. */
+const ROWS_MORE = 100;
+
+/**
+ * @param {"service" | "node"} owner What all the tasks have in common.
+ * @returns {(tasks: Task[], summary: string) => Content}
+ */
+export function createTaskTable(owner) {
+  let limit = ROWS_FIRST;
+  let showsHistory = false;
+  const showMore = () => {
+    limit += ROWS_MORE;
+    redraw();
+  };
+  const toggleHistory = () => {
+    showsHistory = !showsHistory;
+    if (showsHistory) limit = Math.max(limit, ROWS_MORE);
+    redraw();
+  };
+  return (tasks, summary) => {
+    const current = tasks.filter(isCurrent).map((task) => ({ task, rank: RANK[taskStatus(task).tone] }));
+    current.sort((a, b) => a.rank - b.rank || a.task.slot - b.task.slot || (a.task.id < b.task.id ? -1 : 1));
+    const history = tasks.filter((task) => !isCurrent(task)).sort((a, b) => b.since - a.since);
+    const listed = [...current.map(({ task }) => task), ...(showsHistory ? history : [])];
+    const explain = explainer(tasks);
+    const columns = ["Task", "State", owner === "service" ? "Node" : "Image", "Since", "Details"];
+    return card("Tasks", summary,
+      listed.length === 0
+        ? h("p.note", {}, `This ${owner} has no current tasks.`)
+        : h("table.tasks", {},
+          h("thead", {}, h("tr", {}, columns.map((name) => h("th", { scope: "col" }, name)))),
+          h("tbody", {}, listed.slice(0, limit).map((task) => row(task, owner, explain(task))))),
+      h("footer", {},
+        listed.length > limit &&
+          h("button.plain", { onclick: showMore }, `Show more (${number(listed.length - limit)} left)`),
+        history.length > 0 &&
+          h("button.plain", { onclick: toggleHistory },
+            `${showsHistory ? "Hide" : "Show"} ${count(history.length, "earlier task")}`)));
+  };
+}
+
+/**
+ * @param {Task} task
+ * @param {"service" | "node"} owner
+ * @param {string} reason
+ */
+function row(task, owner, reason) {
+  const service = model.services.get(task.service);
+  const node = model.nodes.get(task.node);
+  const name = `${service?.name ?? task.service}${task.slot ? `.${task.slot}` : ""}`;
+  const status = taskStatus(task);
+  const outdated = isCurrent(task) && !task.upToDate ? `Earlier definition (${imageName(task.image)})` : "";
+  const details = reason || (status.tone === "busy" ? task.message : outdated);
+  const nodeLink = node ? h("a", { href: urlOf("nodes", node.id) }, node.name) : task.node || UNKNOWN;
+  return h("tr", { key: task.id, "data-history": !isCurrent(task) },
+    h("th", { scope: "row" }, owner === "node" ? h("a", { href: urlOf("services", task.service) }, name) : name),
+    h("td", {}, statusLine(status)),
+    h("td", {}, owner === "service" ? nodeLink : imageName(task.image)),
+    h("td", {}, ago(task.since)),
+    h("td", { "data-reason": reason !== "" }, capitalized(details)));
+}

@@ -1,0 +1,166 @@
+// The small parts that several views share.
+
+import { h } from "./dom.js";
+import { UNKNOWN, ago, percent } from "./format.js";
+import { icon } from "./icons.js";
+import { isLive, redraw } from "./model.js";
+import { diskPart, level } from "./status.js";
+
+/** @import { Node } from "./api.js" */
+/** @import { Content } from "./dom.js" */
+/** @import { IconName } from "./icons.js" */
+/** @import { Status, Tone } from "./status.js" */
+/**
+ * What one URL shows.
+ * @typedef {object} View
+ * @property {() => string} title
+ * @property {() => Content} render
+ * @property {() => void} [rendered] Called when the document has been changed.
+ * @property {() => void} [close]
+ */
+
+export const NOT_LIVE = "The swarm cannot accept changes now.";
+
+/**
+ * @param {"nodes" | "services"} kind
+ * @param {string} id
+ */
+export function urlOf(kind, id) {
+  return `#/${kind}/${encodeURIComponent(id)}`;
+}
+
+/** @param {Status} status */
+export function badge({ tone, text }) {
+  return h("span.badge", { "data-tone": tone }, icon(tone), text);
+}
+
+/** @param {Status} status */
+export function statusLine({ tone, text }) {
+  return h("span.status", { "data-tone": tone }, icon(tone), h("span", {}, text));
+}
+
+/**
+ * A bar beside a text that gives its value.
+ * @param {number} part
+ * @param {Tone} tone
+ */
+export function bar(part, tone) {
+  return h("span.bar", { "data-tone": tone, "--part": Math.min(Math.max(part, 0), 1).toFixed(2) });
+}
+
+/**
+ * A node's load, memory and disk. Those of a node that is not in contact are unknown.
+ * @param {Node} node
+ */
+export function meters(node) {
+  /** @type {(label: string, measure: "load" | "memory" | "disk", value: number | null) => Content} */
+  const meter = (label, measure, value) => {
+    const part = node.state === "ready" ? value : null;
+    return h("div.meter", {}, h("span", {}, label), " ", h("b", {}, percent(part)), bar(part ?? 0, level(measure, part)));
+  };
+  return h("div.meters", {},
+    meter("Load", "load", node.load), meter("Memory", "memory", node.memory), meter("Disk", "disk", diskPart(node)));
+}
+
+/** @param {Node} node */
+export function lastContact(node) {
+  if (node.state !== "ready") return ago(node.lastContact);
+  return isLive() ? "now" : UNKNOWN;
+}
+
+/**
+ * A button that changes the swarm. It can keep the focus while it is unavailable.
+ * @param {IconName} symbol
+ * @param {string} label
+ * @param {() => unknown} act
+ * @param {string} obstacle Why it is unavailable, or empty.
+ */
+export function actionButton(symbol, label, act, obstacle = "") {
+  const why = isLive() ? obstacle : NOT_LIVE;
+  const props = why ? { "aria-disabled": "true", title: why } : { onclick: act };
+  return h("button.button", props, icon(symbol), h("span", {}, label));
+}
+
+/**
+ * The top of a view. Navigation moves the focus to its heading.
+ * @param {string} title
+ * @param {{back?: Content, status?: Status, tools?: Content}} parts
+ */
+export function heading(title, { back, status, tools }) {
+  return h("div.heading", {},
+    back,
+    h("div.title", {}, h("h1", { tabindex: -1 }, title), status && badge(status)),
+    h("div.tools", {}, tools));
+}
+
+/**
+ * @param {string} href
+ * @param {string} label
+ */
+export function backLink(href, label) {
+  return h("div.back", {}, h("a", { href }, icon("back"), label));
+}
+
+/**
+ * @param {string} title
+ * @param {Content} aside
+ * @param {...Content} body
+ */
+export function card(title, aside, ...body) {
+  return h("section.card", { "aria-label": title },
+    h("header", {}, h("h2", {}, title), h("span.aside", {}, aside)), body);
+}
+
+/** @param {[string, Content][]} pairs */
+export function facts(pairs) {
+  return h("dl.facts", {},
+    pairs.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value || UNKNOWN))));
+}
+
+/** @param {string} text */
+export function command(text) {
+  return h("code.command", {}, text);
+}
+
+/**
+ * Says why there is nothing to show, and what to do.
+ * @param {IconName} symbol
+ * @param {"h1" | "h2"} rank `h1` if it stands for the whole view.
+ * @param {string} title
+ * @param {...Content} advice
+ */
+export function emptyState(symbol, rank, title, ...advice) {
+  return h("div.empty", {}, icon(symbol), h(rank, { tabindex: -1 }, title), advice);
+}
+
+/** The advice for a swarm that runs nothing. */
+export function noServices() {
+  return emptyState("stack", "h2", "No services yet",
+    h("p", {}, "Deploy a bundle, or create a service:"),
+    command("skep service create --name web -p 8080:80 nginx"));
+}
+
+/**
+ * A search field whose text is kept in the URL, so that Back and a reload restore it.
+ * @param {string} label
+ */
+export function createFilter(label) {
+  const [path = "", query] = location.hash.split("?");
+  const initial = new URLSearchParams(query).get("q") ?? "";
+  const split = (/** @type {string} */ text) => text.toLowerCase().split(/\s+/).filter(Boolean);
+  let words = split(initial);
+  const oninput = (/** @type {{target: HTMLInputElement}} */ { target: { value } }) => {
+    words = split(value);
+    redraw();
+    history.replaceState(history.state, "", (path || "#/") + (value && `?q=${encodeURIComponent(value)}`));
+  };
+  const input = { type: "search", value: initial, placeholder: label, "aria-label": label, oninput };
+  return {
+    field: h("label.filter", {}, icon("search"), h("input", { ...input, autocapitalize: "none", spellcheck: "false" })),
+    /** Whether every typed word occurs in one of the terms. */
+    matches(/** @type {() => string[]} */ terms) {
+      const text = words.length > 0 ? terms().join(" ").toLowerCase() : "";
+      return words.every((word) => text.includes(word));
+    },
+  };
+}
