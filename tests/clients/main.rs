@@ -16,4 +16,5 @@ mod smoke;
 mod stack;
 mod swarm;
 mod terminal;
+mod ui;
 mod volumes;

@@ -311,7 +311,7 @@ fn scope(event: &Event) -> &'static str {
     if event.swarm { "swarm" } else { "local" }
 }
 
-fn event_body(event: Event) -> system::Event {
+pub(crate) fn event_body(event: Event) -> system::Event {
     let has_legacy_fields = matches!(event.kind, EventKind::Container | EventKind::Image);
     let image = event.attributes.get("image");
     system::Event {

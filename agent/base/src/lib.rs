@@ -6,12 +6,13 @@
 //! | Disk | [`disk`]: atomic writes; [`storage`]: the engine's logs, the data directory's lock |
 //! | Process | [`threads`]: the executor and the blocking pool; [`resident_pages`]: idle memory |
 //! | Network | [`tls`]: the API over TCP, log servers; [`resolver`], [`mdns`]: host names |
-//! | Host probes | [`clock`], [`kernel`], [`mount_check`], [`wifi`] |
+//! | Host probes | [`clock`], [`kernel`], [`machine`], [`mount_check`], [`wifi`] |
 
 pub mod clock;
 pub mod disk;
 pub mod error;
 pub mod kernel;
+pub mod machine;
 pub mod mdns;
 pub mod mount_check;
 pub mod provision;

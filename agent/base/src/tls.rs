@@ -150,6 +150,40 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
+/// The certificate of a server that asks for no client certificate.
+pub struct ServerIdentity {
+    pub config: Arc<ServerConfig>,
+    certificate: CertificateDer<'static>,
+}
+
+impl ServerIdentity {
+    /// Reads a certificate chain and its key from PEM files.
+    pub fn load(cert: &Path, key: &Path) -> io::Result<Self> {
+        let (certificates, secret) = load_cert_and_key(cert, key)?;
+        // `load_certificates` returns at least one.
+        let certificate = certificates[0].clone();
+        let config = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?
+            .with_no_client_auth()
+            .with_single_cert(certificates, secret)
+            .map_err(|e| file_error(key, e))?;
+        Ok(Self {
+            config: Arc::new(config),
+            certificate,
+        })
+    }
+
+    /// Returns whether the certificate is valid for a host name.
+    pub fn has_name(&self, name: &str) -> bool {
+        let parsed = rustls::server::ParsedCertificate::try_from(&self.certificate);
+        match (parsed, ServerName::try_from(name)) {
+            (Ok(parsed), Ok(name)) => rustls::client::verify_server_name(&parsed, &name).is_ok(),
+            _ => false,
+        }
+    }
+}
+
 /// A TCP listener that requires a valid client certificate.
 pub struct Listener {
     socket: Async<TcpListener>,

@@ -7,13 +7,13 @@ use super::engine_handle::{EngineHandle, Message};
 use super::host::addresses;
 use super::image_sharing::ImageSharing;
 use super::swarm::Swarm;
+use skep_base::machine;
 use skep_control::engine::{Condition, Images, Input, Load};
 use skep_control::gossip::NatMapping;
 use skep_executor::Executor;
 use skep_network::Network;
 use smol::lock::Mutex;
 use std::collections::BTreeSet;
-use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -127,28 +127,11 @@ fn local_images(store: &skep_images::Store) -> Images {
 }
 
 fn measure_load(cpus: u32) -> Load {
-    let loadavg = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let (used, total) = machine::memory();
     Load {
-        cpu: scaled_ratio(parse_loadavg(&loadavg), f64::from(cpus)),
-        memory: scaled_ratio(used_kilobytes(&memory), kilobytes(&memory, "MemTotal:")),
+        cpu: scaled_ratio(machine::load_average(), f64::from(cpus)),
+        memory: scaled_ratio(used as f64, total as f64),
     }
-}
-
-/// Returns the one-minute load average from the text of `/proc/loadavg`.
-fn parse_loadavg(loadavg: &str) -> f64 {
-    let first = loadavg.split_ascii_whitespace().next();
-    first.and_then(|item| item.parse().ok()).unwrap_or(0.0)
-}
-
-fn used_kilobytes(meminfo: &str) -> f64 {
-    kilobytes(meminfo, "MemTotal:") - kilobytes(meminfo, "MemAvailable:")
-}
-
-fn kilobytes(meminfo: &str, name: &str) -> f64 {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix(name));
-    let number = line.and_then(|rest| rest.split_ascii_whitespace().next());
-    number.and_then(|item| item.parse().ok()).unwrap_or(0.0)
 }
 
 /// Returns `some / whole` in sixteenths, rounded and capped at `u8::MAX`.
@@ -166,17 +149,9 @@ mod tests {
 
     #[test]
     fn load_is_measured_in_sixteenths_and_small_changes_are_ignored() {
-        assert_eq!(
-            scaled_ratio(parse_loadavg("1.50 0.7 0.5 2/300 999\n"), 4.0),
-            6
-        );
-        assert_eq!(scaled_ratio(parse_loadavg("900.0 1 1"), 1.0), u8::MAX);
-        assert_eq!(scaled_ratio(parse_loadavg(""), 0.0), 0);
-        let memory = "MemTotal:    1000 kB\nMemFree: 10 kB\nMemAvailable:  250 kB\n";
-        assert_eq!(
-            scaled_ratio(used_kilobytes(memory), kilobytes(memory, "MemTotal:")),
-            12
-        );
+        assert_eq!(scaled_ratio(1.5, 4.0), 6);
+        assert_eq!(scaled_ratio(900.0, 1.0), u8::MAX);
+        assert_eq!(scaled_ratio(0.0, 0.0), 0);
         let reporter = Load { cpu: 4, memory: 8 };
         assert!(!reporter.is_news(Load { cpu: 5, memory: 7 }));
         assert!(reporter.is_news(Load { cpu: 4, memory: 10 }));

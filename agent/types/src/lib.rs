@@ -9,8 +9,10 @@
 pub mod backup;
 pub mod container;
 pub mod image;
+pub mod machine;
 pub mod network;
 pub mod node;
+pub mod overview;
 pub mod secret;
 pub mod service;
 pub mod swarm;

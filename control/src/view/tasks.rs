@@ -1,6 +1,7 @@
 //! Builds Docker's tasks and their counts from assignments and their attempts.
 
 use super::*;
+use std::hash::{Hash, Hasher};
 
 impl View<'_> {
     /// Returns all tasks, with the newest attempt of each slot first.
@@ -14,6 +15,25 @@ impl View<'_> {
         let mut tasks = self.newest_first(self.state.assignments_of(service));
         tasks.extend(self.unplaced_tasks(service));
         tasks
+    }
+    /// Hashes what the states and messages of a service's tasks depend on, except the status of
+    /// their nodes. It allocates nothing, so a watcher can afford it where `tasks_of` costs too much.
+    pub fn hash_tasks_of(&self, service: &ServiceId, hasher: &mut impl Hasher) {
+        for assignment in self.state.assignments_of(service) {
+            (assignment.id.as_str(), assignment.revision).hash(hasher);
+            (assignment.desired as u16, assignment.node.is_some()).hash(hasher);
+            let observed = self.observed.get(&assignment.id);
+            for attempt in observed.iter().flat_map(|it| &it.attempts) {
+                let status = &attempt.status;
+                (attempt.number, status.state as u16, &status.err).hash(hasher);
+            }
+        }
+        if let Some(unplaced) = self.pending.get(service) {
+            unplaced.assignments.values().for_each(|it| it.hash(hasher));
+            for (node, reason) in &unplaced.nodes {
+                (node.as_str(), reason).hash(hasher);
+            }
+        }
     }
     /// Finds a task by full id or unique id prefix. Tasks cannot be looked up by name.
     ///

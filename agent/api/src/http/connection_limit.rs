@@ -17,10 +17,11 @@ pub(super) const TCP_CONNECTIONS_MAX: usize = 64;
 /// Connections beyond the limit. More wait in the kernel's listen backlog.
 const OVERFLOW_MAX: usize = 32;
 /// Suffixes of the route patterns whose responses can stream indefinitely.
-const STREAMING_ROUTES: [&str; 6] = [
+const STREAMING_ROUTES: [&str; 7] = [
     "/attach",
     "/events",
     "/logs",
+    "/overview",
     "/stats",
     "/wait",
     "/exec/{id}/start",

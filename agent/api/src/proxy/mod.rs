@@ -28,13 +28,15 @@ use skep_base::error::{Error, Result};
 use skep_types::backup::POSITION_PATH;
 
 /// Routes that a worker with `read` access may GET.
-const READ_ONLY_ROUTES: [&str; 9] = [
+const READ_ONLY_ROUTES: [&str; 11] = [
     "/events",
     "/nodes",
     "/nodes/{id}",
     "/services",
     "/services/{id}",
     "/skep/v1/networks",
+    "/skep/v1/overview",
+    "/skep/v1/vitals",
     "/swarm",
     "/tasks",
     "/tasks/{id}",

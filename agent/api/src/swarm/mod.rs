@@ -6,8 +6,10 @@
 mod backup;
 mod cluster;
 mod logs;
+mod machines;
 mod node_status;
 mod nodes;
+mod overview;
 mod redact;
 mod secrets;
 mod services;
@@ -29,8 +31,10 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     cluster::routes(router);
     logs::routes(router);
     node_status::routes(router);
+    router.with_target(RouteTarget::AnyNode, machines::routes);
     router.with_target(RouteTarget::Leader, |router| {
         nodes::routes(router);
+        overview::routes(router);
         services::routes(router);
         tasks::routes(router);
         secrets::routes(router);

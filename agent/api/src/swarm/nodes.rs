@@ -24,14 +24,14 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 /// A node with its observed status.
-struct NodeWithStatus {
+pub(super) struct NodeWithStatus {
     node: Node,
     status: NodeStatus,
     manager: Option<ManagerStatus>,
 }
 
 impl NodeWithStatus {
-    fn new(view: &View<'_>, node: &Node) -> Self {
+    pub(super) fn new(view: &View<'_>, node: &Node) -> Self {
         Self {
             status: view.node_status(node),
             manager: view.manager_status(node),
@@ -119,7 +119,7 @@ fn matches_filters(filters: &Filters, node: &Node) -> bool {
         && filters.matches_any("membership", |value| value.eq_ignore_ascii_case("accepted"))
 }
 
-fn node_body(member: NodeWithStatus) -> node::Node {
+pub(super) fn node_body(member: NodeWithStatus) -> node::Node {
     let NodeWithStatus {
         node,
         status,

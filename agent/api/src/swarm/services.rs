@@ -209,7 +209,7 @@ fn matches_filters(filters: &Filters, service: &Service) -> bool {
         && filters.matches_exact("runtime", "container")
 }
 
-fn service_status(counts: ServiceCounts) -> types::ServiceStatus {
+pub(super) fn service_status(counts: ServiceCounts) -> types::ServiceStatus {
     types::ServiceStatus {
         completed_tasks: counts.completed,
         desired_tasks: counts.desired,
@@ -217,7 +217,7 @@ fn service_status(counts: ServiceCounts) -> types::ServiceStatus {
     }
 }
 
-fn service_body(service: &Service) -> types::Service<Value> {
+pub(super) fn service_body(service: &Service) -> types::Service<Value> {
     types::Service {
         created_at: service.meta.created_at,
         endpoint: endpoint(service),

@@ -191,7 +191,7 @@ fn task_body(task: &Task, networks: &BTreeMap<NetworkId, Network>) -> types::Tas
 
 /// Returns the slot as Docker numbers it. Job slots start at 0, and Docker's client uses them to
 /// track progress.
-fn slot(task: &Task) -> u64 {
+pub(super) fn slot(task: &Task) -> u64 {
     match task.revision.job {
         Some(_) => task.slot.saturating_sub(1),
         None => task.slot,

@@ -29,6 +29,8 @@ skep swarm join-token --expires 48h --uses 10 worker
 skep swarm join --token SWMTKN-1-... 192.168.1.20:2377
 skep swarm update --autopilot 3
 skep swarm upgrade skep_1.1.0_arm64.tar.gz skep_1.1.0_armhf.tar.gz
+skep ui
+skep ui --listen 0.0.0.0:8443 --tls-cert desk.pem --tls-key desk.key
 skep node ls
 skep node update --availability drain board2
 skep node promote board2 board3

@@ -140,6 +140,35 @@ impl Host {
         }
     }
 
+    /// Makes `command`, another run of this program, select the same host.
+    pub(crate) fn pass_to(&self, command: &mut Command) {
+        for name in ["DOCKER_CONTEXT", "DOCKER_TLS", "DOCKER_TLS_VERIFY"] {
+            command.env_remove(name);
+        }
+        let url = match self {
+            Self::Ssh {
+                user,
+                host,
+                port,
+                socket,
+            } => {
+                let user = user.as_ref().map_or(String::new(), |it| format!("{it}@"));
+                let port = port.as_ref().map_or(String::new(), |it| format!(":{it}"));
+                format!(
+                    "ssh://{user}{host}{port}{}",
+                    socket.as_deref().unwrap_or("")
+                )
+            }
+            _ => self.to_string(),
+        };
+        command.args(["-H", &url]);
+        if let Self::Tls(_, files) = self {
+            command.args(["--tlsverify", "--tlscacert"]).arg(&files.ca);
+            command.arg("--tlscert").arg(&files.cert);
+            command.arg("--tlskey").arg(&files.key);
+        }
+    }
+
     /// Connects to the host. TCP and ssh connections are also returned as a `UnixStream`, because
     /// reads, writes and shutdown work the same on all of them.
     pub(crate) fn connect(&self) -> std::io::Result<UnixStream> {
@@ -177,7 +206,9 @@ impl Host {
                 ssh.args(["system", "dial-stdio"]);
                 ssh.stdin(Stdio::from(OwnedFd::from(theirs.try_clone()?)));
                 ssh.stdout(Stdio::from(OwnedFd::from(theirs)));
-                ssh.spawn()?;
+                let mut child = ssh.spawn()?;
+                // A command that runs for days must not collect zombies.
+                std::thread::Builder::new().spawn(move || child.wait())?;
                 Ok(ours)
             }
         }

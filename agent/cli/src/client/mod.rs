@@ -1,10 +1,12 @@
-//! The CLI's HTTP/1.1 client. It uses one connection per request, negotiates the API version with
-//! `/_ping`, reads bodies as blocking streams, and hijacks connections for attach and exec.
+//! The CLI's HTTP/1.1 client. It uses one connection per request unless it is persistent,
+//! negotiates the API version with `/_ping`, reads bodies as blocking streams, and hijacks
+//! connections for attach and exec.
 
 pub(crate) mod context;
 pub(crate) mod credentials;
 pub(crate) mod filters;
 pub(crate) mod host;
+mod persistent;
 pub(crate) mod stdcopy;
 
 use std::io::{self, Read};
@@ -15,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Empty, Full, StreamBody};
 use hyper::body::{Bytes, Frame, Incoming};
+use hyper::client::conn::http1::SendRequest;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderName, UPGRADE};
 use hyper::{Method, Request, StatusCode};
 use serde::{Serialize, de::DeserializeOwned};
@@ -25,6 +28,7 @@ use smol_hyper::rt::FuturesIo;
 use crate::json::Value;
 use crate::output::exit::Exit;
 use host::Host;
+pub(crate) use persistent::Download;
 
 pub(crate) use skep_units::percent_encode;
 
@@ -126,6 +130,8 @@ pub(crate) struct Client {
     ping: OnceLock<Ping>,
     /// The last request failed with [`RequestErrorKind::Unreachable`].
     is_unreachable: AtomicBool,
+    /// `None` unless the client is persistent.
+    pool: Option<persistent::Pool>,
 }
 
 /// A request body.
@@ -187,6 +193,7 @@ impl Client {
             host,
             ping: OnceLock::new(),
             is_unreachable: AtomicBool::new(false),
+            pool: None,
         }
     }
 
@@ -376,6 +383,27 @@ impl Client {
         result
     }
 
+    async fn connect(&self) -> RequestResult<SendRequest<Body>> {
+        let stream = match &self.pool {
+            None => self.host.connect(),
+            Some(_) => {
+                let host = self.host.clone();
+                smol::unblock(move || host.connect()).await
+            }
+        };
+        let stream = stream.map_err(|e| self.connect_error(&e))?;
+        let stream = smol::Async::new(stream).map_err(|e| self.connect_error(&e))?;
+        let (sender, connection) = hyper::client::conn::http1::handshake(FuturesIo::new(stream))
+            .await
+            .map_err(|e| RequestError::local(e.to_string()))?;
+        smol::spawn(async move {
+            // Connection errors are reported through the pending request.
+            let _ = connection.with_upgrades().await;
+        })
+        .detach();
+        Ok(sender)
+    }
+
     async fn connect_and_send(
         &self,
         method: Method,
@@ -383,17 +411,10 @@ impl Client {
         headers: Vec<(HeaderName, String)>,
         body: Body,
     ) -> RequestResult<hyper::Response<Incoming>> {
-        let stream = self.host.connect().map_err(|e| self.connect_error(&e))?;
-        let stream = smol::Async::new(stream).map_err(|e| self.connect_error(&e))?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(FuturesIo::new(stream))
-                .await
-                .map_err(|e| RequestError::local(e.to_string()))?;
-        smol::spawn(async move {
-            // Connection errors are reported through the pending request.
-            let _ = connection.with_upgrades().await;
-        })
-        .detach();
+        let mut sender = match self.idle_connection().await {
+            Some(sender) => sender,
+            None => self.connect().await?,
+        };
         let mut request = Request::builder()
             .method(method)
             .uri(path)
@@ -404,11 +425,11 @@ impl Client {
         let request = request
             .body(body)
             .map_err(|e| RequestError::local(format!("invalid request: {e}")))?;
-        sender.send_request(request).await.map_err(|e| {
-            match e.is_canceled() || e.is_incomplete_message() {
-                true => self.connect_error(&io::Error::from(io::ErrorKind::UnexpectedEof)),
-                false => RequestError::local(format!("error during connect: {}", error_chain(&e))),
-            }
+        let response = sender.send_request(request).await;
+        self.keep_connection(sender);
+        response.map_err(|e| match e.is_canceled() || e.is_incomplete_message() {
+            true => self.connect_error(&io::Error::from(io::ErrorKind::UnexpectedEof)),
+            false => RequestError::local(format!("error during connect: {}", error_chain(&e))),
         })
     }
 
@@ -565,21 +586,26 @@ impl Response {
                 .take(ERROR_BODY_BYTES_MAX)
                 .read_to_end(&mut body);
         }
-        let text = String::from_utf8_lossy(&body);
-        let message = match serde_json::from_slice(&body) {
-            Ok(ErrorResponse { message }) if !message.is_empty() => message.trim().to_owned(),
-            _ if text.trim().is_empty() => format!(
-                "request returned {status} for API route and version {}, check if the server \
+        Err(response_error(status, &body, host, path))
+    }
+}
+
+/// Converts an error response. `host` and `path` are those of the request.
+fn response_error(status: StatusCode, body: &[u8], host: &Host, path: &str) -> RequestError {
+    let text = String::from_utf8_lossy(body);
+    let message = match serde_json::from_slice(body) {
+        Ok(ErrorResponse { message }) if !message.is_empty() => message.trim().to_owned(),
+        _ if text.trim().is_empty() => format!(
+            "request returned {status} for API route and version {}, check if the server \
                  supports the requested API version",
-                request_url(host, path)
-            ),
-            _ => text.trim().to_owned(),
-        };
-        Err(RequestError {
-            kind: RequestErrorKind::Other,
-            status: Some(status.as_u16()),
-            message,
-        })
+            request_url(host, path)
+        ),
+        _ => text.trim().to_owned(),
+    };
+    RequestError {
+        kind: RequestErrorKind::Other,
+        status: Some(status.as_u16()),
+        message,
     }
 }
 

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 
 /// A frame's header: stream number, three zero bytes, length.
-const HEADER_BYTES: usize = 8;
+pub(crate) const HEADER_BYTES: usize = 8;
 /// Copy buffer size. Memory use does not depend on a frame's declared length.
 const COPY_BYTES: usize = 32 * 1024;
 

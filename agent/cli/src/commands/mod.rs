@@ -21,6 +21,7 @@ mod stack;
 pub(crate) mod swarm;
 pub(crate) mod system;
 mod task;
+mod ui;
 mod upgrade;
 mod volume;
 
@@ -121,6 +122,7 @@ const TABLES: &[&[Command]] = &[
     bundle::COMMANDS,
     fleet::COMMANDS,
     node::COMMANDS,
+    &[ui::COMMAND],
     &[completion::COMMAND, man::COMMAND],
 ];
 

@@ -443,6 +443,15 @@ fn update(inv: &Invocation) -> CliResult {
     exit::print_line(name)
 }
 
+/// Sets a node's availability and keeps the rest of its spec.
+pub(super) fn set_availability(inv: &Invocation, name: &str, availability: &str) -> CliResult {
+    let mut node = Document::<Node>::get(&inv.client, &path(name))?;
+    let spec = node.raw.at_mut("Spec");
+    spec.set("Availability", availability);
+    submit_spec(inv, &node.typed, spec)?;
+    Ok(())
+}
+
 fn change_role(inv: &Invocation, role: &str, message: &str) -> CliResult {
     for name in &inv.operands {
         let mut node = Document::<Node>::get(&inv.client, &path(name))?;

@@ -212,7 +212,7 @@ impl LineLabeler<'_> {
 }
 
 /// Parses `k=v,k=v` with percent-encoded keys and values.
-fn parse_details(text: &str) -> BTreeMap<String, String> {
+pub(crate) fn parse_details(text: &str) -> BTreeMap<String, String> {
     text.split(',')
         .filter_map(|pair| pair.split_once('='))
         .map(|(k, v)| (unescape(k), unescape(v)))

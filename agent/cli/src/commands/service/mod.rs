@@ -25,12 +25,14 @@ use crate::client::Query;
 use crate::client::filters::Filters;
 use crate::output::exit::{self, CliResult, Exit};
 pub(super) use list::{FLAGS as LIST_FLAGS, print};
+pub(super) use logs::parse_details;
 pub(super) use progress::{Interrupt, is_terminal, wait};
 use skep_control::model::SCALED_PREFIX;
 use skep_types::service::Service;
 use skep_types::system::Info;
 pub(super) use spec::pin_image;
 use target::path;
+pub(super) use update::{restart_one, roll_back_one, scale_one};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(

@@ -89,7 +89,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
 pub(super) fn rollback(inv: &Invocation) -> CliResult {
     let interrupt = progress::Interrupt::install(inv.flags.bool("detach"))?;
     let name = &inv.operands[0];
-    Update::begin(inv, name)?.submit(inv, true, None)?;
+    roll_back_one(inv, name)?;
     exit::print_line(name)?;
     if inv.flags.bool("detach") {
         Ok(())
@@ -115,7 +115,8 @@ pub(super) fn scale(inv: &Invocation) -> CliResult {
     let interrupt = progress::Interrupt::install(inv.flags.bool("detach"))?;
     let (mut failures, mut done) = (Vec::new(), Vec::new());
     for (name, count) in targets {
-        match scale_one(inv, name, count) {
+        let scaled = scale_one(inv, name, count);
+        match scaled.and_then(|()| exit::print_line(&format!("{name} scaled to {count}"))) {
             Ok(()) => done.push(name),
             Err(exit) => failures.push(format!("{name}: {}", exit.message)),
         }
@@ -130,7 +131,7 @@ pub(super) fn scale(inv: &Invocation) -> CliResult {
     Exit::from_failures(failures)
 }
 
-fn scale_one(inv: &Invocation, name: &str, count: u64) -> CliResult {
+pub(crate) fn scale_one(inv: &Invocation, name: &str, count: u64) -> CliResult {
     let mut update = Update::begin(inv, name)?;
     let Some(replicas) = replicas_mut(&mut update.document.spec.mode) else {
         return Err(Exit::failure(
@@ -138,8 +139,19 @@ fn scale_one(inv: &Invocation, name: &str, count: u64) -> CliResult {
         ));
     };
     *replicas = Some(count);
-    update.submit(inv, false, None)?;
-    exit::print_line(&format!("{name} scaled to {count}"))
+    update.submit(inv, false, None)
+}
+
+/// Replaces all tasks of a service, as `service update --force` does.
+pub(crate) fn restart_one(inv: &Invocation, name: &str) -> CliResult {
+    let mut update = Update::begin(inv, name)?;
+    let task = &mut update.document.spec.task_template;
+    task.force_update = task.force_update.wrapping_add(1);
+    update.submit(inv, false, None)
+}
+
+pub(crate) fn roll_back_one(inv: &Invocation, name: &str) -> CliResult {
+    Update::begin(inv, name)?.submit(inv, true, None)
 }
 
 /// Returns the replica count, or a job's total completions. The global modes have neither.

@@ -2,7 +2,7 @@
 //! `system dial-stdio`, the proxy that runs on `ssh://` hosts.
 
 mod df;
-mod doctor;
+pub(super) mod doctor;
 mod info;
 
 use std::io::{self, BufRead, BufReader, Read, Write};

@@ -16,6 +16,7 @@ use crate::output::exit::{self, CliResult, Exit};
 use crate::output::table;
 use crate::output::time::Timestamp;
 use skep_control::model::{CLOCK_LABEL, CLOCK_UNSET, WORKER_ACCESS_LABEL, WorkerAccess};
+use skep_types::machine::NodeReport;
 use skep_types::node::{GossipStatus, Node};
 use skep_types::system::{Info, ManagerAddress, SwarmInfo};
 
@@ -66,19 +67,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         Ok(info) => {
             let version = &info.server_version;
             findings.add(Severity::Pass, "agent", &format!("{version} at {host}"));
-            for warning in &info.warnings {
-                match warning.strip_prefix(skep_base::error::DISK_WARNING) {
-                    Some(text) => {
-                        findings.add(Severity::Problem, "disk", text);
-                        is_disk_reported = true;
-                    }
-                    None => findings.add(
-                        Severity::Warning,
-                        "agent",
-                        warning.trim_start_matches("WARNING: "),
-                    ),
-                }
-            }
+            is_disk_reported = check_warnings(&mut findings, &info.warnings);
             check_clock(&mut findings, &info.system_time);
             check_swarm(&mut findings, &info.swarm);
             if info.swarm.local_node_state == "active" {
@@ -91,13 +80,48 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         let data_dir = info
             .as_ref()
             .map_or(DEFAULT_DATA_DIR, |info| &info.docker_root_dir);
-        machine::check(&mut findings, Some(data_dir).filter(|_| !is_disk_reported));
+        let facts = skep_base::machine::inspect(data_dir);
+        machine::check(&mut findings, &facts, is_disk_reported);
     }
     exit::print(&table::align(&findings.text, 0, 2))?;
     match findings.has_problem {
         true => Err(Exit::quiet(1)),
         false => Ok(()),
     }
+}
+
+/// Returns the findings about one member of a swarm, as lines of severity, subject and text that
+/// tabs separate. `report` is `None` if the node has sent none.
+pub(crate) fn examine(node: &Node, report: Option<&NodeReport>) -> String {
+    let mut findings = Findings::default();
+    check_node(&mut findings, node);
+    check_node_clocks(&mut findings, std::slice::from_ref(node));
+    if let Some(report) = report {
+        let version = &node.description.engine.engine_version;
+        findings.add(Severity::Pass, "agent", version);
+        let is_disk_reported = check_warnings(&mut findings, &report.warnings);
+        check_clock(&mut findings, &report.system_time.to_string());
+        machine::check(&mut findings, &report.machine, is_disk_reported);
+    }
+    findings.text
+}
+
+/// Reports the agent's warnings. Returns whether one is about the disk.
+fn check_warnings(findings: &mut Findings, warnings: &[String]) -> bool {
+    let mut is_disk_reported = false;
+    for warning in warnings {
+        match warning.strip_prefix(skep_base::error::DISK_WARNING) {
+            Some(text) => {
+                findings.add(Severity::Problem, "disk", text);
+                is_disk_reported = true;
+            }
+            None => {
+                let text = warning.trim_start_matches("WARNING: ");
+                findings.add(Severity::Warning, "agent", text);
+            }
+        }
+    }
+    is_disk_reported
 }
 
 /// Reports that the agent is unreachable, with the likely cause and fix.
@@ -189,36 +213,8 @@ fn check_members(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo) {
 fn check_nodes(findings: &mut Findings, nodes: &[Node]) {
     let mut managers = 0;
     for node in nodes {
-        let name = &node.description.hostname;
-        let addr = &node.status.addr;
-        let is_manager = node.spec.role == "manager";
-        managers += usize::from(is_manager);
-        let manager = node.manager_status.as_ref();
-        let is_unreachable = manager.is_some_and(|status| status.reachability == "unreachable");
-        match node.status.state.as_str() {
-            "ready" if is_manager && is_unreachable => {
-                let text = format!(
-                    "{name} at {addr} is up, but unreachable as a manager: run `info` on \
-                     that node for the cause"
-                );
-                findings.add(Severity::Problem, "node", &text);
-            }
-            "ready" => {}
-            "unknown" => {
-                let text = match node.status.message.as_str() {
-                    "" => format!("{name} at {addr} has not reported its status yet"),
-                    reason => format!("{name} at {addr}: {reason}"),
-                };
-                findings.add(Severity::Warning, "node", &text);
-            }
-            state => {
-                let text = format!(
-                    "{name} at {addr} is {state}: check that it is running and that UDP \
-                     traffic to and from its port {PORT} is allowed"
-                );
-                findings.add(Severity::Problem, "node", &text);
-            }
-        }
+        managers += usize::from(node.spec.role == "manager");
+        check_node(findings, node);
     }
     let text = format!("nodes: {}, managers: {managers}", nodes.len());
     findings.add(Severity::Pass, "swarm", &text);
@@ -229,6 +225,38 @@ fn check_nodes(findings: &mut Findings, nodes: &[Node]) {
             managers - 1
         );
         findings.add(Severity::Warning, "swarm", &text);
+    }
+}
+
+fn check_node(findings: &mut Findings, node: &Node) {
+    let name = &node.description.hostname;
+    let addr = &node.status.addr;
+    let is_manager = node.spec.role == "manager";
+    let manager = node.manager_status.as_ref();
+    let is_unreachable = manager.is_some_and(|status| status.reachability == "unreachable");
+    match node.status.state.as_str() {
+        "ready" if is_manager && is_unreachable => {
+            let text = format!(
+                "{name} at {addr} is up, but unreachable as a manager: run `info` on \
+                     that node for the cause"
+            );
+            findings.add(Severity::Problem, "node", &text);
+        }
+        "ready" => {}
+        "unknown" => {
+            let text = match node.status.message.as_str() {
+                "" => format!("{name} at {addr} has not reported its status yet"),
+                reason => format!("{name} at {addr}: {reason}"),
+            };
+            findings.add(Severity::Warning, "node", &text);
+        }
+        state => {
+            let text = format!(
+                "{name} at {addr} is {state}: check that it is running and that UDP \
+                     traffic to and from its port {PORT} is allowed"
+            );
+            findings.add(Severity::Problem, "node", &text);
+        }
     }
 }
 

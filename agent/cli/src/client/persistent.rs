@@ -1,0 +1,129 @@
+//! A client for a command that runs for long. It reuses connections, because each new one may cost
+//! an ssh login, and its requests are futures that a caller can time out or drop.
+
+use super::host::Host;
+use super::{
+    API_VERSION, Body, Client, ERROR_BODY_BYTES_MAX, RequestError, RequestResult, decode,
+    empty_body, error_chain, response_error,
+};
+use http_body_util::BodyExt as _;
+use hyper::Method;
+use hyper::body::Incoming;
+use hyper::client::conn::http1::SendRequest;
+use serde::de::DeserializeOwned;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// Connections that are kept, streams included.
+const CONNECTIONS_MAX: usize = 16;
+/// How long a connection may take to become ready after its last response was read.
+const READY_DELAY: Duration = Duration::from_millis(5);
+/// The largest body or line: a list of 25,000 tasks with their specs.
+const BODY_BYTES_MAX: usize = 128 << 20;
+
+pub(super) type Pool = Mutex<Vec<SendRequest<Body>>>;
+
+impl Client {
+    pub(crate) fn persistent(host: Host) -> Self {
+        Self {
+            pool: Some(Pool::default()),
+            ..Self::new(host)
+        }
+    }
+
+    fn connections(&self) -> Option<MutexGuard<'_, Vec<SendRequest<Body>>>> {
+        let pool = self.pool.as_ref()?;
+        Some(pool.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(super) async fn idle_connection(&self) -> Option<SendRequest<Body>> {
+        let take = || {
+            let mut all = self.connections()?;
+            all.retain(|sender| !sender.is_closed());
+            let index = all.iter().position(SendRequest::is_ready)?;
+            Some(all.remove(index))
+        };
+        self.pool.as_ref()?;
+        if let Some(sender) = take() {
+            return Some(sender);
+        }
+        smol::Timer::after(READY_DELAY).await;
+        take()
+    }
+
+    pub(super) fn keep_connection(&self, sender: SendRequest<Body>) {
+        if let Some(mut all) = self.connections().filter(|all| all.len() < CONNECTIONS_MAX) {
+            all.push(sender);
+        }
+    }
+
+    /// Closes every connection as soon as its response has ended.
+    pub(crate) fn close_connections(&self) {
+        if let Some(mut all) = self.connections() {
+            all.clear();
+        }
+    }
+
+    /// Sends a GET with the newest API version. An error status is returned as an error.
+    pub(crate) async fn open(&self, path: &str) -> RequestResult<Download> {
+        let path = format!("/v{}.{}{path}", API_VERSION.0, API_VERSION.1);
+        let response = self.send(Method::GET, &path, Vec::new(), empty_body());
+        let (head, body) = response.await?.into_parts();
+        let mut download = Download {
+            body,
+            buffer: Vec::new(),
+        };
+        if head.status.is_success() {
+            return Ok(download);
+        }
+        let body = download.take(ERROR_BODY_BYTES_MAX as usize).await?;
+        Err(response_error(head.status, &body, &self.host, &path))
+    }
+
+    /// Gets `path` and decodes the response.
+    pub(crate) async fn fetch<T: DeserializeOwned + Default>(
+        &self,
+        path: &str,
+    ) -> RequestResult<T> {
+        let body = self.open(path).await?.take(BODY_BYTES_MAX).await?;
+        decode(&String::from_utf8_lossy(&body))
+    }
+}
+
+/// The body of a successful response. Dropping it before its end closes the connection.
+pub(crate) struct Download {
+    body: Incoming,
+    buffer: Vec<u8>,
+}
+
+impl Download {
+    /// Receives more bytes. Returns false at the end of the body.
+    async fn fill(&mut self) -> RequestResult<bool> {
+        let Some(frame) = self.body.frame().await else {
+            return Ok(false);
+        };
+        let frame = frame.map_err(|e| RequestError::local(error_chain(&e)))?;
+        self.buffer.extend(frame.into_data().unwrap_or_default());
+        Ok(true)
+    }
+
+    /// Returns the next `count` bytes, or fewer at the end of the body.
+    pub(crate) async fn take(&mut self, count: usize) -> RequestResult<Vec<u8>> {
+        while self.buffer.len() < count && self.fill().await? {}
+        Ok(self.buffer.drain(..count.min(self.buffer.len())).collect())
+    }
+
+    /// Returns the next line with its newline, or nothing at the end of the body.
+    pub(crate) async fn line(&mut self) -> RequestResult<Vec<u8>> {
+        let mut searched = 0;
+        loop {
+            if let Some(at) = self.buffer[searched..].iter().position(|it| *it == b'\n') {
+                return self.take(searched + at + 1).await;
+            }
+            searched = self.buffer.len();
+            if searched >= BODY_BYTES_MAX || !self.fill().await? {
+                return Ok(std::mem::take(&mut self.buffer));
+            }
+        }
+    }
+}

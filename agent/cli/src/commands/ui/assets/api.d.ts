@@ -1,0 +1,184 @@
+// The contract between `skep ui` and its page. The Rust side is ../model.rs and ../routes.rs.
+//
+// The page lives under a random directory, so every URL is relative. A cookie carries the session.
+//
+//   GET  api/events[?node=ID]          server-sent events, each an `Update`
+//   GET  api/services/ID/logs          server-sent events, each a `LogMessage`
+//   POST api/services/ID/scale         body: `Scale`
+//   POST api/services/ID/restart
+//   POST api/services/ID/rollback
+//   POST api/nodes/ID/drain
+//   POST api/nodes/ID/activate
+//   POST api/bundles?stack=NAME        body: the file; response: one `DeployMessage` per line
+//
+// Events have no name, so `onmessage` gets them all. An action answers 204. An error has a status
+// of 400 or more and a `Failure`; 401 means that the session has ended.
+// Times are milliseconds since 1970, and sizes are bytes. `null` means unknown or none.
+
+export interface Failure {
+  message: string;
+}
+
+export interface Scale {
+  replicas: number;
+}
+
+/** A stream starts with a `reset`. After that, a member is present only if it has changed. */
+export interface Update {
+  /** Forget all nodes, services and tasks before applying this update. */
+  reset?: true;
+  swarm?: Swarm;
+  /** New and changed objects, each one whole. */
+  nodes?: Node[];
+  services?: Service[];
+  tasks?: Task[];
+  removedNodes?: string[];
+  removedServices?: string[];
+  removedTasks?: string[];
+  /** Only with `?node=ID`, which also makes the server measure that node every two seconds. */
+  detail?: NodeDetail;
+}
+
+export interface Swarm {
+  /**
+   * With `unreachable` the objects are the last known ones, and the server keeps trying.
+   * With `no-leader` they are what the node at `host` still knows. `forbidden` is a worker that
+   * may not read the swarm. An empty swarm is `ok` and has no services.
+   */
+  state: "connecting" | "ok" | "unreachable" | "no-swarm" | "locked" | "no-leader" | "forbidden";
+  /** The cause and the remedy, as sentences. Empty for `ok`. */
+  message: string;
+  /** What `-H` names, such as `ssh://pi1`. */
+  host: string;
+  /** Why the server refuses every POST, or null if it accepts them. */
+  readOnly: string | null;
+}
+
+export interface Node {
+  id: string;
+  name: string;
+  address: string;
+  role: "manager" | "worker" | "unknown";
+  leader: boolean;
+  state: "ready" | "down" | "unknown" | "disconnected";
+  /** Why it is in that state. May be empty. */
+  message: string;
+  availability: "active" | "pause" | "drain" | "unknown";
+  version: string;
+  /** Such as `linux/aarch64`. */
+  platform: string;
+  cpus: number;
+  memoryTotal: number;
+  labels: Record<string, string>;
+  /** The load average per CPU: 1 is fully busy. */
+  load: number | null;
+  /** The part of the memory that is in use, from 0 to 1. */
+  memory: number | null;
+  /** Of the data directory's file system. */
+  diskUsed: number | null;
+  diskTotal: number | null;
+  /** Degrees Celsius. */
+  temperature: number | null;
+  undervoltage: boolean | null;
+  /** For a node that is not ready: when it was last heard, if known. A ready one is in contact. */
+  lastContact: number | null;
+}
+
+export interface Service {
+  id: string;
+  name: string;
+  /** Empty outside a stack. */
+  stack: string;
+  image: string;
+  mode: "replicated" | "global" | "replicated-job" | "global-job";
+  /** Null unless the service can be scaled. */
+  replicas: number | null;
+  running: number;
+  desired: number;
+  /** Completed tasks of a job's current run. */
+  completed: number;
+  /** Such as `8080:80/tcp`. */
+  ports: string[];
+  canRollBack: boolean;
+  /** The latest update or rollback. */
+  rollout: Rollout | null;
+}
+
+export interface Rollout {
+  state:
+    | "updating"
+    | "paused"
+    | "completed"
+    | "rollback_started"
+    | "rollback_paused"
+    | "rollback_completed";
+  message: string;
+  /** Running tasks that have the current spec, out of the service's `desired`. */
+  done: number;
+}
+
+export interface Task {
+  id: string;
+  /** IDs. `node` is empty until the task is scheduled. */
+  service: string;
+  node: string;
+  /** 0 in the global modes. */
+  slot: number;
+  image: string;
+  /** Docker's task states, such as `pending`, `running` and `failed`. */
+  state: string;
+  /** A task is history unless this is `running`, `ready` or, in a job, `complete`. */
+  desired: string;
+  message: string;
+  /** Why it waits or failed. May be empty. */
+  error: string;
+  /** Whether it has the service's current spec. */
+  upToDate: boolean;
+  /** When it entered `state`. */
+  since: number;
+}
+
+/** Replaces the previous one. */
+export interface NodeDetail {
+  id: string;
+  findings: Finding[];
+  /** Why the node's own findings and measurements are missing. May be empty. */
+  note: string;
+  /** Oldest first. */
+  events: NodeEvent[];
+  /** Oldest first, unevenly spaced: the server measures only while a page is open. */
+  samples: Sample[];
+}
+
+export interface Finding {
+  severity: "ok" | "warning" | "problem";
+  subject: string;
+  text: string;
+}
+
+export interface NodeEvent {
+  time: number;
+  text: string;
+}
+
+/** `cpu` and `memory` are the parts in use, from 0 to 1. */
+export interface Sample {
+  time: number;
+  cpu: number;
+  memory: number;
+}
+
+/** The stream starts with recent lines. After `end`, close it: it would start again. */
+export type LogMessage = LogLine | { end: string };
+
+export interface LogLine {
+  time: number;
+  /** Names, such as `shop_web.2` and `pi7`. */
+  task: string;
+  node: string;
+  stream: "stdout" | "stderr";
+  text: string;
+}
+
+/** The last one is `done` or `error`. The rollout itself then shows in the services. */
+export type DeployMessage = { progress: string } | { done: string } | { error: string };

@@ -1,0 +1,156 @@
+//! Turns a service's merged logs into events that name each line's task and node.
+
+use super::hub::Hub;
+use super::reply::{self, Reply};
+use super::{REQUEST_TIMEOUT, milliseconds, within};
+use crate::client::{Download, RequestError, RequestResult, stdcopy};
+use crate::commands::service::{parse_details, target};
+use crate::output::format::short_id;
+use crate::output::time::Timestamp;
+use serde::Serialize;
+use skep_types::service::Service;
+use smol::lock::SemaphoreGuardArc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Past lines to show, shared among the replicas.
+const PAST_LINES: u64 = 200;
+/// Past lines of each task of a large or global service.
+const PAST_LINES_MIN: u64 = 5;
+/// The rest of a longer line is dropped.
+const LINE_BYTES_MAX: usize = 16 << 10;
+/// A task's first line may arrive before the news of the task. It waits this long for its name.
+const NAME_TIMEOUT: Duration = Duration::from_millis(1500);
+const NAME_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Message {
+    Line {
+        time: i64,
+        task: String,
+        node: String,
+        stream: &'static str,
+        text: String,
+    },
+    End {
+        end: String,
+    },
+}
+
+pub(super) fn follow(hub: Arc<Hub>, service: &str, permit: SemaphoreGuardArc) -> Reply {
+    let reader = Reader {
+        hub,
+        service: skep_units::percent_decode(service),
+        download: None,
+        is_tty: false,
+        next_wait: Instant::now(),
+        _permit: permit,
+    };
+    let events = smol::stream::unfold(Some(reader), |reader| async {
+        let mut reader = reader?;
+        Some(match reader.next().await {
+            Ok(line) => (reply::event(&line), Some(reader)),
+            Err(error) => (reply::event(&Message::End { end: error.message }), None),
+        })
+    });
+    reply::stream(reply::EVENT_STREAM, events)
+}
+
+struct Reader {
+    hub: Arc<Hub>,
+    service: String,
+    download: Option<Download>,
+    /// The logs of a service with a terminal have no frames.
+    is_tty: bool,
+    /// No line waits for a name before this, so that a task that is gone cannot stall the stream.
+    next_wait: Instant,
+    _permit: SemaphoreGuardArc,
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.hub.release_connections();
+    }
+}
+
+impl Reader {
+    async fn open(&mut self) -> RequestResult<Download> {
+        let client = self.hub.client();
+        let Service { spec, .. } = client
+            .fetch::<Service>(&target::path(&self.service, ""))
+            .await?;
+        self.is_tty = spec.task_template.container_spec.tty;
+        let replicas = spec.mode.replicated.and_then(|mode| mode.replicas);
+        let tail = (PAST_LINES / replicas.unwrap_or(10).max(1)).max(PAST_LINES_MIN);
+        let query = format!("/logs?follow=1&stdout=1&stderr=1&timestamps=1&details=1&tail={tail}");
+        client.open(&target::path(&self.service, &query)).await
+    }
+
+    async fn next(&mut self) -> RequestResult<Message> {
+        let mut download = match self.download.take() {
+            Some(download) => download,
+            None => within(REQUEST_TIMEOUT, self.open()).await?,
+        };
+        let (stream, line) = match self.is_tty {
+            true => (1, download.line().await?),
+            false => read_frame(&mut download).await?,
+        };
+        self.download = Some(download);
+        let line = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES_MAX)]);
+        let line = line.trim_end_matches(['\r', '\n']);
+        let mut parts = line.splitn(3, ' ');
+        let Some(time) = parts
+            .next()
+            .and_then(Timestamp::parse)
+            .filter(|_| stream != 3)
+        else {
+            // Anything else is the node's own error.
+            return Err(RequestError::local(match line {
+                "" => "The logs have ended.",
+                error => error,
+            }));
+        };
+        let details = parse_details(parts.next().unwrap_or_default());
+        let id = details.get("com.docker.swarm.task.id");
+        let (task, node) = self.names(id.map_or("", String::as_str)).await;
+        Ok(Message::Line {
+            time: milliseconds(time),
+            task,
+            node,
+            stream: if stream == 2 { "stderr" } else { "stdout" },
+            text: parts.next().unwrap_or_default().to_owned(),
+        })
+    }
+
+    /// Returns the names of a task and its node.
+    async fn names(&mut self, task: &str) -> (String, String) {
+        let started = Instant::now();
+        loop {
+            if let Some(names) = self.hub.state().task_names(task) {
+                return names;
+            }
+            if started < self.next_wait {
+                return (short_id(task), String::new());
+            }
+            if started.elapsed() > NAME_TIMEOUT {
+                self.next_wait = Instant::now() + NAME_TIMEOUT * 10;
+            }
+            smol::Timer::after(NAME_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns a frame's stream number and the start of its payload, which is empty at the end.
+async fn read_frame(download: &mut Download) -> RequestResult<(u8, Vec<u8>)> {
+    let header = download.take(stdcopy::HEADER_BYTES).await?;
+    let Ok(Some(frame)) = stdcopy::next_frame(&mut &header[..]) else {
+        return Ok((0, Vec::new()));
+    };
+    let line = download.take(frame.length.min(LINE_BYTES_MAX)).await?;
+    for start in (LINE_BYTES_MAX..frame.length).step_by(LINE_BYTES_MAX) {
+        let count = (frame.length - start).min(LINE_BYTES_MAX);
+        download.take(count).await?;
+    }
+    Ok((frame.stream, line))
+}

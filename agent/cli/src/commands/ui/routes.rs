@@ -1,0 +1,140 @@
+//! The dashboard's routes. `assets/api.d.ts` describes them for the page.
+
+use super::access::{Access, Admission};
+use super::hub::Hub;
+use super::reply::{self, Refusal, Reply};
+use super::{REQUEST_TIMEOUT, assets, bundle, logs, within};
+use crate::args::command::Invocation;
+use crate::client::RequestError;
+use crate::commands::{node, service};
+use crate::output::exit::CliResult;
+use http_body_util::{BodyExt as _, Limited};
+use hyper::body::Incoming;
+use hyper::http::request::Parts;
+use hyper::{Method, Request, StatusCode};
+use serde::Deserialize;
+use smol::lock::{Semaphore, SemaphoreGuardArc};
+use std::sync::Arc;
+
+/// The body of an action is one number.
+const ACTION_BYTES_MAX: usize = 1024;
+/// Each log stream holds a connection to the node, and one from there to each task's node.
+const LOG_STREAMS_MAX: usize = 8;
+/// Each action holds a thread and a connection to the node.
+const ACTIONS_MAX: usize = 8;
+/// Each bundle is stored whole on this machine's disk.
+const DEPLOYMENTS_MAX: usize = 1;
+
+pub(super) struct App {
+    pub(super) access: Access,
+    hub: Arc<Hub>,
+    log_streams: Arc<Semaphore>,
+    actions: Arc<Semaphore>,
+    deployments: Arc<Semaphore>,
+}
+
+impl App {
+    pub(super) fn new(access: Access, hub: Arc<Hub>) -> Self {
+        Self {
+            access,
+            hub,
+            log_streams: Arc::new(Semaphore::new(LOG_STREAMS_MAX)),
+            actions: Arc::new(Semaphore::new(ACTIONS_MAX)),
+            deployments: Arc::new(Semaphore::new(DEPLOYMENTS_MAX)),
+        }
+    }
+
+    pub(super) async fn respond(&self, request: Request<Incoming>) -> Reply {
+        let (head, body) = request.into_parts();
+        let result = match self.access.admit(&head) {
+            Ok(Admission::Path(path)) => self.route(&head, path, body).await,
+            Ok(Admission::Redirect(reply)) => Ok(*reply),
+            Err(refusal) => Err(refusal),
+        };
+        result.unwrap_or_else(|refusal| refusal.into_reply(head.uri.path().contains("/api/")))
+    }
+
+    async fn route(&self, head: &Parts, path: &str, body: Incoming) -> Result<Reply, Refusal> {
+        let not_found = || Refusal::new(StatusCode::NOT_FOUND, "There is no such page.");
+        let segments: Vec<&str> = path.splitn(5, '/').collect();
+        match (&head.method, &segments[..]) {
+            (&Method::GET | &Method::HEAD, [name]) => assets::get(name).ok_or_else(not_found),
+            (&Method::GET, ["api", "events"]) => {
+                let updates = self.hub.subscribe(reply::parameter(head, "node"));
+                Ok(reply::stream(reply::EVENT_STREAM, updates))
+            }
+            (&Method::GET, ["api", "services", id, "logs"]) => {
+                let permit = permit(&self.log_streams, "Too many pages are showing logs.")?;
+                Ok(logs::follow(self.hub.clone(), id, permit))
+            }
+            (&Method::POST, ["api", "services", id, "scale"]) => {
+                let count = read_replicas(body).await?;
+                let scale = move |inv: &Invocation, id: &str| service::scale_one(inv, id, count);
+                self.act(id, Box::new(scale)).await
+            }
+            (&Method::POST, ["api", "services", id, "restart"]) => {
+                self.act(id, Box::new(service::restart_one)).await
+            }
+            (&Method::POST, ["api", "services", id, "rollback"]) => {
+                self.act(id, Box::new(service::roll_back_one)).await
+            }
+            (&Method::POST, ["api", "nodes", id, verb @ ("drain" | "activate")]) => {
+                let to = if *verb == "drain" { "drain" } else { "active" };
+                let set = move |inv: &Invocation, id: &str| node::set_availability(inv, id, to);
+                self.act(id, Box::new(set)).await
+            }
+            (&Method::POST, ["api", "bundles"]) => {
+                let permit = permit(&self.deployments, "Another bundle is being deployed.")?;
+                let stack = reply::parameter(head, "stack").unwrap_or_default();
+                bundle::deploy(self.hub.client().host(), &stack, body, permit).await
+            }
+            _ => Err(not_found()),
+        }
+    }
+
+    /// Runs the blocking code of one of the CLI's commands on the object `id`.
+    async fn act(&self, id: &str, action: Action) -> Result<Reply, Refusal> {
+        let permit = permit(&self.actions, "Too many changes are waiting for the swarm.")?;
+        let (hub, id) = (self.hub.clone(), skep_units::percent_decode(id));
+        let done = smol::unblock(move || {
+            let result = action(&hub.upstream, &id);
+            hub.release_connections();
+            drop(permit);
+            result.map_err(|exit| RequestError::local(hub.state().hide_values(&id, &exit.message)))
+        });
+        match within(REQUEST_TIMEOUT, done).await {
+            Ok(()) => Ok(reply::empty(StatusCode::NO_CONTENT)),
+            Err(error) => {
+                let message = error
+                    .message
+                    .trim_start_matches("Error response from daemon: ");
+                Err(Refusal::new(StatusCode::CONFLICT, message))
+            }
+        }
+    }
+}
+
+type Action = Box<dyn FnOnce(&Invocation, &str) -> CliResult + Send>;
+
+fn permit(permits: &Arc<Semaphore>, reason: &str) -> Result<SemaphoreGuardArc, Refusal> {
+    let busy = || {
+        Refusal::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            format!("{reason} Try later."),
+        )
+    };
+    permits.try_acquire_arc().ok_or_else(busy)
+}
+
+async fn read_replicas(body: Incoming) -> Result<u64, Refusal> {
+    #[derive(Deserialize)]
+    struct Scale {
+        replicas: u32,
+    }
+    let read = async { Ok(Limited::new(body, ACTION_BYTES_MAX).collect().await.ok()) };
+    let body = within(REQUEST_TIMEOUT, read).await.ok().flatten();
+    let scale = body.and_then(|body| serde_json::from_slice::<Scale>(&body.to_bytes()).ok());
+    let text = "The number of replicas must be a whole number, 0 or more.";
+    let scale = scale.ok_or_else(|| Refusal::new(StatusCode::BAD_REQUEST, text))?;
+    Ok(scale.replicas.into())
+}

@@ -1,0 +1,187 @@
+//! Follows the swarm's nodes, services and tasks, and finds out why when it cannot.
+
+use super::hub::Hub;
+use super::model::SwarmState;
+use super::{REQUEST_TIMEOUT, now, within};
+use crate::client::{Download, RequestError, RequestResult, decode};
+use skep_types::node::GossipStatus;
+use skep_types::overview::{Changes, TaskSummary, public_error};
+use skep_types::service::Service;
+use skep_types::system::{Info, SwarmInfo};
+use skep_types::task::Task;
+use smol::Timer;
+use smol::future::FutureExt as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The leader sends a line at least every second. After this silence, the watch starts again.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A node that has not answered for this long is shown as out of reach. The request goes on.
+const SLOW_ANSWER: Duration = Duration::from_secs(4);
+/// An election takes less than this.
+const SLOW_ELECTION: Duration = Duration::from_secs(2);
+/// Pause before the node is asked again. It doubles while the node is out of reach.
+const RETRY_MIN: Duration = Duration::from_millis(500);
+const RETRY_MAX: Duration = Duration::from_secs(8);
+/// Pause between two listings of a leader that has no stream of changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Each listed task lengthens that pause: 5,000 tasks are listed every 12 seconds.
+const POLL_INTERVAL_PER_TASK: Duration = Duration::from_millis(2);
+
+const NO_SWARM: &str = "This node is not in a swarm. Create one with `skep swarm init`, or join one with `skep swarm join`.";
+const LOCKED: &str = "This manager is locked. Run `skep swarm unlock` and enter the unlock key.";
+const PENDING: &str = "This node is joining a swarm, and no manager has admitted it yet.";
+const NO_LEADER: &str = "The swarm has no leader that this node can reach. Tasks keep running, but nothing can be changed until more than half of the managers are up. `skep doctor` says more.";
+const FORBIDDEN: &str =
+    "This node is a worker that may not read the swarm. Name a manager with -H.";
+
+pub(super) async fn run(hub: Arc<Hub>) {
+    let mut pause = RETRY_MIN;
+    loop {
+        let set = |state, message: &str| hub.change(|it| it.set_condition(state, message));
+        let slow = async {
+            Timer::after(SLOW_ANSWER).await;
+            set(SwarmState::Unreachable, "The node does not answer.");
+            std::future::pending().await
+        };
+        let info = within(REQUEST_TIMEOUT, hub.client().fetch::<Info>("/info"));
+        match info.or(slow).await {
+            Ok(Info { swarm, .. }) => {
+                pause = RETRY_MIN;
+                match swarm.local_node_state.as_str() {
+                    "active" => follow_member(&hub, &swarm).await,
+                    "locked" => set(SwarmState::Locked, LOCKED),
+                    "pending" => set(SwarmState::NoSwarm, PENDING),
+                    _ if swarm.error.is_empty() => set(SwarmState::NoSwarm, NO_SWARM),
+                    _ => set(SwarmState::NoSwarm, &swarm.error),
+                }
+            }
+            Err(error) => {
+                hub.client().close_connections();
+                set(SwarmState::Unreachable, &error.message);
+                pause = (pause * 2).min(RETRY_MAX);
+            }
+        }
+        Timer::after(pause).await;
+    }
+}
+
+/// Follows the swarm of an active node until that fails.
+async fn follow_member(hub: &Hub, swarm: &SwarmInfo) {
+    let client = hub.client();
+    let mut opening = std::pin::pin!(within(REQUEST_TIMEOUT, client.open("/skep/v1/overview")));
+    // The node waits for an election before it refuses, and gossip has news in the meantime.
+    let slow = async {
+        loop {
+            Timer::after(SLOW_ELECTION).await;
+            show_gossip(hub, swarm).await;
+        }
+    };
+    let result = match opening.as_mut().or(slow).await {
+        Ok(download) => follow(hub, download).await,
+        Err(error) if error.is_not_found() => poll(hub).await,
+        Err(error) => Err(error),
+    };
+    match result.map_err(|error| (error.status, error.message)) {
+        Err((Some(403), _)) => hub.change(|it| it.set_condition(SwarmState::Forbidden, FORBIDDEN)),
+        Err((Some(503), _)) => show_gossip(hub, swarm).await,
+        Err((Some(_), text)) => hub.change(|it| it.set_condition(SwarmState::Unreachable, &text)),
+        // The next request shows whether the node or only the leader is gone.
+        Ok(()) | Err((None, _)) => {}
+    }
+}
+
+async fn show_gossip(hub: &Hub, swarm: &SwarmInfo) {
+    let statuses = hub.client().fetch::<Vec<GossipStatus>>("/skep/v1/nodes");
+    if let Ok(statuses) = within(SLOW_ANSWER, statuses).await {
+        hub.change(|state| {
+            state.set_leaderless(&statuses, &swarm.remote_managers, now());
+            state.set_condition(SwarmState::NoLeader, NO_LEADER);
+        });
+    }
+}
+
+async fn next_changes(download: &mut Download, timeout: Duration) -> RequestResult<Changes> {
+    let line = within(timeout, download.line()).await?;
+    if line.is_empty() {
+        return Err(RequestError::local("the leader has stepped down"));
+    }
+    decode(&String::from_utf8_lossy(&line))
+}
+
+async fn follow(hub: &Hub, mut download: Download) -> RequestResult<()> {
+    let mut all = Changes::default();
+    loop {
+        let part = next_changes(&mut download, REQUEST_TIMEOUT).await?;
+        all.nodes.extend(part.nodes);
+        all.services.extend(part.services);
+        all.tasks.extend(part.tasks);
+        all.removed.extend(part.removed);
+        all.events.extend(part.events);
+        if !part.more {
+            break;
+        }
+    }
+    show_listing(hub, all);
+    loop {
+        let changes = next_changes(&mut download, SILENCE_TIMEOUT).await?;
+        if changes != Changes::default() {
+            hub.change(|state| state.apply(changes, now()));
+        }
+    }
+}
+
+fn show_listing(hub: &Hub, all: Changes) {
+    hub.change(|state| {
+        state.replace(all, now());
+        state.set_condition(SwarmState::Ok, "");
+    });
+}
+
+/// Lists everything once, for a leader of the released version.
+async fn poll(hub: &Hub) -> RequestResult<()> {
+    let client = hub.client();
+    let listing = async {
+        let nodes = client.fetch("/nodes").await?;
+        let services: Vec<Service> = client.fetch("/services?status=true").await?;
+        let tasks: Vec<Task> = client.fetch("/tasks").await?;
+        let tasks = tasks.into_iter().map(|it| summarize(it, &services));
+        Ok(Changes {
+            nodes,
+            tasks: tasks.collect(),
+            services,
+            ..Changes::default()
+        })
+    };
+    let all = within(REQUEST_TIMEOUT, listing).await?;
+    let count = u32::try_from(all.tasks.len()).unwrap_or(u32::MAX);
+    show_listing(hub, all);
+    Timer::after(POLL_INTERVAL + POLL_INTERVAL_PER_TASK * count).await;
+    Ok(())
+}
+
+fn summarize(task: Task, services: &[Service]) -> TaskSummary {
+    let service = services.iter().find(|it| it.id == task.service_id);
+    let current = service.map(|it| &it.spec.task_template);
+    let status = skep_control::model::TaskStatus {
+        state: serde_json::from_value(task.status.state.as_str().into()).unwrap_or_default(),
+        err: task.status.err,
+        ..Default::default()
+    };
+    TaskSummary {
+        err: public_error(&status, &task.spec),
+        up_to_date: current.is_some_and(|spec| {
+            spec.force_update == task.spec.force_update
+                && spec.container_spec == task.spec.container_spec
+        }),
+        id: task.id,
+        service_id: task.service_id,
+        node_id: task.node_id,
+        slot: task.slot,
+        image: task.spec.container_spec.image,
+        state: task.status.state,
+        desired_state: task.desired_state,
+        message: task.status.message,
+        time_nano: task.status.timestamp.0,
+    }
+}

@@ -1,0 +1,109 @@
+//! The lines of `GET /skep/v1/overview`, a stream of the swarm's nodes, services and tasks.
+
+use crate::go_json::is_default;
+use crate::node::Node;
+use crate::service::Service;
+use crate::system::Event;
+use serde::{Deserialize, Serialize};
+use skep_control::model::{ServiceSpec, TaskSpec, TaskState, TaskStatus};
+
+/// A shorter value is more likely a word of the message than a password.
+const HIDDEN_BYTES_MIN: usize = 4;
+
+/// The objects that have changed since the previous line. The stream starts with all objects, and
+/// has at least one line a second unless the leader is overloaded.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[serde(bound(deserialize = "Spec: Deserialize<'de> + Default"))]
+pub struct Changes<Spec = ServiceSpec> {
+    /// The initial listing continues on the next line.
+    #[serde(skip_serializing_if = "is_default")]
+    pub more: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<Node>,
+    /// With their `ServiceStatus`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<Service<Spec>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tasks: Vec<TaskSummary>,
+    /// IDs of nodes, services and tasks.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<String>,
+    /// Events of the type `node`, past ones included.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub events: Vec<Event>,
+}
+
+/// A task without its spec and its networks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct TaskSummary {
+    #[serde(rename = "ID")]
+    pub id: String,
+    #[serde(rename = "ServiceID")]
+    pub service_id: String,
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    pub slot: u64,
+    pub image: String,
+    pub state: String,
+    pub desired_state: String,
+    pub message: String,
+    /// See [`public_error`].
+    pub err: String,
+    /// Whether the task has its service's current spec.
+    pub up_to_date: bool,
+    /// When it entered its state, in nanoseconds since 1970.
+    pub time_nano: i64,
+}
+
+/// Returns a task's error without the environment values and arguments that it may quote.
+pub fn public_error(status: &TaskStatus, spec: &TaskSpec) -> String {
+    if status.has_expansion_error() {
+        return "expanding a template failed".to_owned();
+    }
+    match status.state {
+        // The scheduler quotes neither.
+        TaskState::Pending => status.err.clone(),
+        _ => hide_values(&status.err, spec),
+    }
+}
+
+/// Replaces the environment values and arguments of `spec` that occur in `text`.
+pub fn hide_values(text: &str, spec: &TaskSpec) -> String {
+    if text.is_empty() {
+        return String::new();
+    }
+    let container = &spec.container_spec;
+    let values = container.env.iter().filter_map(|it| it.split_once('='));
+    // The program's name stays: without it, "not found" explains nothing.
+    let arguments = container.command.iter().chain(&container.args).skip(1);
+    let mut values: Vec<&str> = values
+        .map(|(_, value)| value)
+        .chain(arguments.map(String::as_str))
+        .filter(|value| value.len() >= HIDDEN_BYTES_MIN)
+        .collect();
+    // A value may contain a shorter one.
+    values.sort_by_key(|value| std::cmp::Reverse(value.len()));
+    values.into_iter().fold(text.to_owned(), |text, value| {
+        let quoted = format!("{value:?}");
+        let escaped = &quoted[1..quoted.len() - 1];
+        text.replace(value, "***").replace(escaped, "***")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_loses_the_values_that_it_quotes() {
+        let mut spec = TaskSpec::default();
+        spec.container_spec.env = vec!["A=pass".into(), "B=pass\"word".into(), "C=1".into()];
+        spec.container_spec.args = vec!["serve".into(), "--key=k3y".into()];
+        assert_eq!(
+            hide_values(r#"serve --key=k3y: bad "B=pass\"word", exit 1"#, &spec),
+            r#"serve ***: bad "B=***", exit 1"#
+        );
+    }
+}
