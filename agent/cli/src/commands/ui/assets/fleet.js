@@ -4,7 +4,7 @@ import { h, memo } from "./dom.js";
 import { UNKNOWN, byName, celsius, count, number } from "./format.js";
 import { icon } from "./icons.js";
 import { groupBy, model } from "./model.js";
-import { RANK, isCurrent, isTrouble, nodeStatus, nodeTroubles, roleName, serviceStatus } from "./status.js";
+import { RANK, isCurrent, isJob, isTrouble, nodeStatus, nodeTroubles, roleName, serviceStatus } from "./status.js";
 import {
   badge, createFilter, emptyState, heading, lastContact, meters, noServices, statusLine, urlOf,
 } from "./widgets.js";
@@ -60,7 +60,8 @@ function summary(entries) {
   const services = [...model.services.values()];
   const tasks = groupBy(model.tasks.values(), (task) => task.service);
   const failing = services.filter((service) => isTrouble(serviceStatus(service, tasks.get(service.id) ?? []).tone));
-  const sum = (/** @type {"running" | "desired"} */ field) => services.reduce((all, one) => all + one[field], 0);
+  const lasting = services.filter((service) => !isJob(service));
+  const sum = (/** @type {"running" | "desired"} */ field) => lasting.reduce((all, one) => all + one[field], 0);
   const ready = entries.filter(({ node }) => node.state === "ready");
   const troubled = entries.filter(({ tone }) => isTrouble(tone));
   /** @type {(label: string, value: number, total: number, isBad?: boolean) => ReturnType<typeof h>} */
@@ -90,7 +91,7 @@ function tile({ node, troubles, tone, tasks, services }) {
         meters(node),
         h("p.line", {}, h("b", {}, tasks > 0 ? count(tasks, "task") : "No tasks"), names && ` · ${names}`),
         h("p.tile-foot", {},
-          isReady && node.temperature !== null && h("span", {}, icon("temperature"), celsius(node.temperature)),
+          isReady && h("span", {}, icon("temperature"), node.temperature === null ? "Unknown" : celsius(node.temperature)),
           isReady && node.undervoltage !== null &&
             h("span", {}, icon("power"), node.undervoltage ? "Power low" : "Power OK"),
           h("span.contact", {}, contact === UNKNOWN ? "No contact" : `Last contact ${contact}`)))));

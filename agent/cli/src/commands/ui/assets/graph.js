@@ -15,8 +15,9 @@ const GAP_MS = 90_000;
  * @param {string} title
  * @param {Sample[]} samples
  * @param {"cpu" | "memory"} measure
+ * @param {boolean} isCurrent Whether the last sample is the present value.
  */
-export function graph(title, samples, measure) {
+export function graph(title, samples, measure, isCurrent) {
   const last = samples.at(-1);
   const end = last?.time ?? Date.now();
   const start = Math.min(samples[0]?.time ?? end, end - SPAN_MIN_MS);
@@ -30,8 +31,9 @@ export function graph(title, samples, measure) {
   const line = runs.map((run) => `M${run.join(" ")}h0`).join("");
   const area = runs.map((run) => `M${run.join(" ")}V100H${run[0]?.split(",")[0]}z`).join("");
   const peak = samples.reduce((most, sample) => Math.max(most, sample[measure]), 0);
-  const label = last ? `${title}: ${percent(last[measure])} now, ${percent(peak)} at most` : `${title}: no measurements`;
-  return card(title, last && h("b.reading", {}, percent(last[measure])),
+  const now = last && isCurrent && percent(last[measure]);
+  const label = `${title}: ${now ? `${now} now, ` : ""}${last ? `${percent(peak)} at most` : "no measurements"}`;
+  return card(title, now && h("b.reading", {}, now),
     h("div.graph", { role: "img", "aria-label": label },
       h("div.scale", {}, ["100%", "50%", "0%"].map((text) => h("span", {}, text))),
       h("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none" },

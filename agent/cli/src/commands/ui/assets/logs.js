@@ -17,12 +17,19 @@ const LINE_CHARS_MAX = 4000;
 const END_SLACK_PX = 8;
 /** How long a stream's error is shown. A retry that fails too renews it. Milliseconds. */
 const FAILURE_MS = 5000;
+/**
+ * A stream starts with each task's past lines, one task after another. For this long, lines are
+ * sorted by time. Later ones are appended, so that a wrong clock cannot hide them. Milliseconds.
+ */
+const BACKLOG_MS = 5000;
 
 /** The recent lines of one service. */
 class LogBuffer {
   /** @type {Line[]} */
   lines = [];
   received = 0;
+  /** When the stream's first line arrived. @type {number | null} */
+  #firstAt = null;
   #failure = { text: "", at: 0 };
   /** For each task, the time up to which a reopened stream repeats lines. @type {Map<string, number>} */
   #known = new Map();
@@ -33,19 +40,23 @@ class LogBuffer {
   }
 
   onStart = () => {
+    this.#firstAt = null;
     this.#known = new Map(this.lines.map((line) => [`${line.task} ${line.node}`, line.time]));
   };
 
   onMessage = (/** @type {LogMessage} */ message) => {
     if ("end" in message) return this.onEnd(message.end);
     const source = `${message.task} ${message.node}`;
-    redraw();
+    this.#firstAt ??= performance.now();
     if (message.time <= (this.#known.get(source) ?? -Infinity)) return;
     this.#known.delete(source);
     const whole = message.text.replace(/\r?\n?$/, "");
     const text = whole.length > LINE_CHARS_MAX ? `${whole.slice(0, LINE_CHARS_MAX)}…` : whole;
-    this.lines.push({ ...message, text, serial: ++this.received });
+    const isBacklog = performance.now() - this.#firstAt < BACKLOG_MS;
+    const before = this.lines.findLastIndex((line) => !isBacklog || line.time <= message.time);
+    this.lines.splice(before + 1, 0, { ...message, text, serial: ++this.received });
     if (this.lines.length > LINES_MAX) this.lines.shift();
+    redraw();
   };
 
   onEnd = (/** @type {string} */ error) => {
@@ -61,6 +72,7 @@ export function createLogs(service) {
   let stop = null;
   /** The lines on the screen, which stay as they are while the user reads them. @type {Line[]} */
   let shown = [];
+  let seen = 0;
   /** Where following last left the scroll position. */
   let followedTo = 0;
   let isFollowing = true;
@@ -82,8 +94,8 @@ export function createLogs(service) {
   };
   const render = () => {
     isFollowing = !isReading();
-    if (isFollowing) shown = [...buffer.lines];
-    const unseen = buffer.received - (shown.at(-1)?.serial ?? 0);
+    if (isFollowing) [shown, seen] = [[...buffer.lines], buffer.received];
+    const unseen = buffer.received - seen;
     const paused = h("button.plain", { onclick: resume }, icon("down"),
       unseen > 0 ? `Follow (${count(unseen, "new line")})` : "Follow");
     return card("Logs", isFollowing ? !buffer.note && "Following" : paused,

@@ -8,10 +8,13 @@ import { icon } from "./icons.js";
 import { model } from "./model.js";
 import { RANK, isCurrent, nodeStatus, nodeTroubles, roleName } from "./status.js";
 import { createTaskTable } from "./tasks.js";
-import { backLink, card, emptyState, facts, heading, lastContact, meters, statusLine } from "./widgets.js";
+import { backLink, card, emptyState, facts, heading, lastContact, meters, prose, statusLine } from "./widgets.js";
 
 /** @import { Node, NodeDetail } from "./api.js" */
 /** @import { View } from "./widgets.js" */
+
+/** The IDs in the name of a task's container, which would fill the line. */
+const IDS = /\.[a-z\d]{25}\b/g;
 
 /**
  * @param {string} id
@@ -27,11 +30,12 @@ export function nodeView(id) {
     }
     const detail = model.detail?.id === id ? model.detail : null;
     const tasks = [...model.tasks.values()].filter((task) => task.node === id);
+    const isReady = node.state === "ready";
     const samples = detail?.samples ?? [];
     return [
       heading(node.name, { back: backLink("#/", "Fleet"), status: nodeStatus(node), tools: nodeActions(node) }),
       overview(node),
-      h("div.pair", {}, graph("CPU", samples, "cpu"), graph("Memory", samples, "memory")),
+      h("div.pair", {}, graph("CPU", samples, "cpu", isReady), graph("Memory", samples, "memory", isReady)),
       h("div.pair", {}, findings(detail), events(detail)),
       taskTable(tasks, count(tasks.filter(isCurrent).length, "task")),
     ];
@@ -69,17 +73,17 @@ function findings(detail) {
   const rows = all.map(({ severity, subject, text }) =>
     h("li", { "data-tone": severity },
       h("span", { role: "img", "aria-label": severity }, icon(severity)),
-      h("p", {}, h("b", {}, capitalized(subject)), " ", text)));
+      h("p", {}, h("b", {}, capitalized(subject)), " ", prose(text))));
   const note = detail?.note || (all.length === 0 && (detail ? "No findings." : "Examining the node…"));
   return card("Doctor", all.length > 0 && `${passed} of ${count(all.length, "check")} passed`,
-    note && h("p.note", {}, note),
+    note && h("p.note", {}, prose(note)),
     rows.length > 0 && h("ul.entries", { tabindex: 0, "aria-label": "Findings" }, rows));
 }
 
 /** @param {NodeDetail | null} detail */
 function events(detail) {
   const rows = (detail?.events ?? []).toReversed().map(({ time, text }) =>
-    h("li", { key: `${time} ${text}` }, h("time", {}, clock(time)), h("p", {}, text)));
+    h("li", { key: `${time} ${text}` }, h("time", {}, clock(time)), h("p", { title: text }, text.replace(IDS, ""))));
   return card("Recent events", null,
     rows.length > 0
       ? h("ul.entries", { tabindex: 0, "aria-label": "Events" }, rows)

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { icon } from "./icons.js";
 import { redraw } from "./model.js";
-import { bar } from "./widgets.js";
+import { bar, prose } from "./widgets.js";
 
 /** @typedef {{tone: "busy" | "ok" | "problem", title: string, text?: string, part?: number}} Notice */
 
@@ -43,7 +43,7 @@ export function notices() {
   const cards = Array.from(shown, ([id, { tone, title, text, part }]) =>
     h("div.notice", { key: id, "data-tone": tone, role: tone === "problem" && "alert" },
       icon(tone),
-      h("div", {}, h("strong", {}, title), text && h("p", {}, text), part !== undefined && bar(part, "busy")),
+      h("div", {}, h("strong", {}, title), text && h("p", {}, prose(text)), part !== undefined && bar(part, "busy")),
       tone !== "busy" && h("button.plain", { "aria-label": "Dismiss", onclick: () => dismiss(id) }, icon("close"))));
   return h("div.notices", { "aria-live": "polite" }, cards);
 }

@@ -6,7 +6,7 @@ import { ago } from "./format.js";
 import { icon } from "./icons.js";
 import { isLive, model } from "./model.js";
 import { notices } from "./notices.js";
-import { command, emptyState, statusLine } from "./widgets.js";
+import { command, emptyState, prose, statusLine } from "./widgets.js";
 
 /** @import { Swarm } from "./api.js" */
 /** @import { IconName } from "./icons.js" */
@@ -51,6 +51,8 @@ export function hasObjects() {
 export function shell(view, section, key) {
   const condition = CONDITIONS[model.link === "open" ? model.swarm.state : model.link];
   const advice = condition.advice ?? model.swarm.message;
+  // A node that is still joining is in no swarm either, and must not be told to create one.
+  const next = condition.next && advice.includes(condition.next) && condition.next;
   const { readOnly } = model.swarm;
   return [
     topBar(section, condition),
@@ -63,7 +65,7 @@ export function shell(view, section, key) {
       hasObjects()
         ? view.render()
         : emptyState(condition.tone, "h1", condition.title,
-          h("p", {}, advice), condition.next && command(condition.next))),
+          h("p", {}, prose(advice.replace(`${condition.title}. `, ""))), next && command(next))),
     notices(),
     dropTarget(),
   ];
@@ -77,13 +79,14 @@ function topBar(section, condition) {
   /** @type {(href: string, symbol: IconName, label: string, isCurrent: boolean) => ReturnType<typeof h>} */
   const tab = (href, symbol, label, isCurrent) =>
     h("a", { href, "aria-current": isCurrent && "page" }, icon(symbol), label);
+  const { host } = model.swarm;
   return h("header.top", {},
     h("div", {},
       h("span.brand", {}, h("img", { src: "icon.svg", alt: "", width: 26, height: 26 }), "skep"),
       h("nav", { "aria-label": "Views" },
         tab("#/", "fleet", "Fleet", section === "fleet"),
         tab("#/services", "stack", "Services", section === "services")),
-      h("span.host", { title: model.swarm.host }, model.swarm.host),
+      h("span.host", { title: host }, host.startsWith("unix:") ? "Local socket" : host),
       statusLine(condition),
       deployButton()));
 }
@@ -95,5 +98,6 @@ function topBar(section, condition) {
  * @param {string} text
  */
 function banner(tone, symbol, title, text) {
-  return h("div.banner", { "data-tone": tone }, icon(symbol), h("p", {}, h("strong", {}, `${title}.`), " ", text));
+  const rest = text.startsWith(title) ? text.slice(title.length) : `. ${text}`;
+  return h("div.banner", { "data-tone": tone }, icon(symbol), h("p", {}, h("strong", {}, title), prose(rest)));
 }

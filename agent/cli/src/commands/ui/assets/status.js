@@ -161,7 +161,6 @@ export function serviceStatus(service, tasks) {
     return service.completed > 0 ? status("ok", "Completed") : status("idle", "Idle");
   }
   if (service.desired === 0) return status("idle", service.replicas === 0 ? "Stopped" : "No tasks");
-  if (service.running >= service.desired) return status(reason ? "warning" : "ok", "Running");
-  if (!reason) return status("busy", "Starting");
+  if (!reason) return service.running >= service.desired ? status("ok", "Running") : status("busy", "Starting");
   return service.running > 0 ? status("warning", "Degraded") : status("problem", "Not running");
 }

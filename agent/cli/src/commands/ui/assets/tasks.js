@@ -63,7 +63,7 @@ function row(task, owner, reason) {
   const name = `${service?.name ?? task.service}${task.slot ? `.${task.slot}` : ""}`;
   const status = taskStatus(task);
   const outdated = isCurrent(task) && !task.upToDate ? `Earlier definition (${imageName(task.image)})` : "";
-  const details = reason || (status.tone === "busy" ? task.message : outdated);
+  const details = reason || (status.tone === "busy" && task.message !== task.state ? task.message : outdated);
   const nodeLink = node ? h("a", { href: urlOf("nodes", node.id) }, node.name) : task.node || UNKNOWN;
   return h("tr", { key: task.id, "data-history": !isCurrent(task) },
     h("th", { scope: "row" }, owner === "node" ? h("a", { href: urlOf("services", task.service) }, name) : name),

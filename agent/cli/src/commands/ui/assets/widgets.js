@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { UNKNOWN, ago, percent } from "./format.js";
 import { icon } from "./icons.js";
-import { isLive, redraw } from "./model.js";
+import { isLive, model, redraw } from "./model.js";
 import { diskPart, level } from "./status.js";
 
 /** @import { Node } from "./api.js" */
@@ -65,7 +65,8 @@ export function meters(node) {
 /** @param {Node} node */
 export function lastContact(node) {
   if (node.state !== "ready") return ago(node.lastContact);
-  return isLive() ? "now" : UNKNOWN;
+  // Without a leader, gossip still tells which nodes are alive.
+  return isLive() || (model.link === "open" && model.swarm.state === "no-leader") ? "now" : UNKNOWN;
 }
 
 /**
@@ -115,6 +116,14 @@ export function card(title, aside, ...body) {
 export function facts(pairs) {
   return h("dl.facts", {},
     pairs.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value || UNKNOWN))));
+}
+
+/**
+ * A message from the server, with its `commands` set as code.
+ * @param {string} text
+ */
+export function prose(text) {
+  return text.split(/`([^`]+)`/).map((part, at) => (at % 2 === 1 ? h("code", {}, part) : part));
 }
 
 /** @param {string} text */
