@@ -145,6 +145,9 @@ fn links_in_the_docs_resolve_and_the_readme_lists_every_page() {
     for entry in fs::read_dir(root.join("docs")).expect("docs can be read") {
         let entry = entry.expect("an entry can be read");
         let name = entry.file_name().to_string_lossy().into_owned();
+        if name.ends_with(".png") {
+            continue;
+        }
         if !readme.contains(&format!("](docs/{name}) |")) {
             violations.push(format!("docs/{name}: add it to the README's table"));
         }
@@ -158,7 +161,8 @@ fn links_in_the_docs_resolve_and_the_readme_lists_every_page() {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
             let target = match file {
                 "" => Ok(text.clone()),
-                file => fs::read_to_string(page.with_file_name(file)),
+                file => fs::read(page.with_file_name(file))
+                    .map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
             };
             if !target.is_ok_and(|target| anchor.is_empty() || has_anchor(&target, anchor)) {
                 violations.push(format!("{}: broken link {link}", page.display()));

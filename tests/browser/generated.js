@@ -1,0 +1,134 @@
+// Uses the page with 500 generated nodes and 5,000 tasks, and in states that are hard to bring about.
+
+import assert from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
+import { MARKUP, assertFitsPhone, assertMarkupIsText, button, drive, frames, see, tile } from "./browser.js";
+import { generate, serve } from "./stand-in.js";
+
+/** The changes to the document that one changed node may cause. Its tile has about 50 parts. */
+const MUTATIONS_MAX = 50;
+
+const swarm = generate(500, 20, 250);
+const line = (at) => ({ time: 1e12 + at, task: "web.1", node: "pi1", stream: "stdout", text: `line ${at}.` });
+const lines = (from, to) => Array.from({ length: to - from }, (_, at) => line(from + at));
+const first = { events: [swarm], logs: [...lines(50, 100), ...lines(0, 50)] };
+const server = await serve(first);
+
+/** Sends an update, waits for `shown`, and returns the number of changes to the document. */
+async function mutationsOf(page, update, shown) {
+  await page.evaluate(() => {
+    window.mutations = 0;
+    window.observer?.disconnect();
+    window.observer = new MutationObserver((records) => (window.mutations += records.length));
+    window.observer.observe(document.body, { subtree: true, childList: true, attributes: true, characterData: true });
+  });
+  server.send("events", update);
+  await shown.waitFor();
+  await frames(page);
+  return page.evaluate(() => window.mutations);
+}
+
+async function oneChangeTouchesOneTile(page) {
+  await page.locator(".tile").nth(499).waitFor();
+  const node = swarm.nodes[400];
+  const down = await mutationsOf(page, { nodes: [{ ...node, state: "down" }] }, page.locator("li:first-child > [href$=node400]"));
+  const back = await mutationsOf(page, { nodes: [node] }, page.locator("li:nth-child(401) > [href$=node400]"));
+  const task = await mutationsOf(page, { removedTasks: ["task7"] }, page.locator("[href$=node7]", { hasText: "9 tasks" }));
+  const reset = await mutationsOf(page, swarm, page.locator("[href$=node7]", { hasText: "10 tasks" }));
+  for (const count of [down, back, task, reset]) assert.ok(count > 0 && count <= MUTATIONS_MAX, `${count} mutations`);
+}
+
+async function updatesKeepFocusAndTypedText(page) {
+  await page.focus("[href$=node42]");
+  server.send("events", { nodes: [{ ...swarm.nodes[42], undervoltage: true }] });
+  await see(page, "li:first-child > .tile:focus", "Undervoltage");
+  await page.fill("[type=search]", "pi49 work");
+  server.send("events", { nodes: [{ ...swarm.nodes[499], temperature: 83 }] });
+  await see(page, "li:first-child > .tile", "Hot: 83");
+  assert.equal(await page.inputValue("input:focus"), "pi49 work");
+  assert.equal(await page.locator(".tile").count(), 11);
+  await tile(page, "pi490").click();
+  await see(page, "h1:focus", "pi490");
+  await page.goBack();
+  await see(page, "h1", "Fleet");
+  assert.equal(await page.inputValue("[type=search]"), "pi49 work");
+}
+
+async function logsAreBoundedAndWaitForTheReader(page) {
+  const atEnd = () => page.$eval("#log", (log) => log.scrollHeight - log.scrollTop - log.clientHeight < 2);
+  await page.goto(`${server.url}#/services/service0`);
+  await see(page, ".log-line:first-child", "line 0.");
+  await see(page, ".log-line:nth-child(100)", "line 99.");
+  assert.ok((await page.locator(".tasks tr").count()) < 50);
+  // A stream that starts again repeats its lines.
+  first.logs = lines(0, 101);
+  server.cut("logs");
+  await see(page, ".log-line", "line 100.");
+  assert.equal(await page.locator(".log-line").count(), 101);
+  assert.ok(await atEnd());
+  await page.$eval("#log", (log) => log.scrollTo(0, 200));
+  server.send("logs", ...lines(101, 3101));
+  await see(page, "button", "3,000 new lines");
+  assert.equal(await page.$eval("#log", (log) => log.scrollTop), 200);
+  await page.locator("button", { hasText: "Follow" }).click();
+  await see(page, ".log-line", "line 3100.");
+  assert.equal(await page.locator(".log-line").count(), 1000);
+  assert.ok(await atEnd());
+}
+
+async function aHiddenTabClosesItsStreams(page) {
+  const hide = async (value, streams) => {
+    await page.evaluate((value) => {
+      Object.defineProperty(document, "hidden", { value, configurable: true });
+      document.dispatchEvent(new Event("visibilitychange"));
+    }, value);
+    // main.rs ends a script that waits for too long.
+    while (server.streams.events.size + server.streams.logs.size !== streams) await sleep(50);
+  };
+  await hide(true, 0);
+  await hide(false, 2);
+}
+
+async function aFailedActionShowsItsError(page) {
+  await button(page, "Restart").click();
+  await button(page.getByRole("dialog"), "Restart").click();
+  await see(page, "[role=alert]", "The stand-in refuses.");
+}
+
+async function aHostileNameStaysText(page) {
+  const name = `${MARKUP}\u202e\x1b[2J\0${"w".repeat(300)}`;
+  server.send("events", { nodes: [{ ...swarm.nodes[0], name }], services: [{ ...swarm.services[0], name }] });
+  await assertMarkupIsText(page, "h1");
+  await assertFitsPhone(page);
+}
+
+async function eachStateIsExplained(page) {
+  const enter = (change, rest) => server.send("events", { swarm: { ...swarm.swarm, ...change }, ...rest });
+  enter({ state: "no-leader", message: "Start a manager." });
+  await see(page, ".banner", "The swarm has no leader. Start a manager.");
+  await see(page, "main[data-stale] [aria-disabled]", "Restart");
+  enter({ readOnly: "It has no TLS." });
+  await see(page, ".banner", "Read-only. It has no TLS.");
+  assert.equal(await page.locator(".button").count(), 0);
+  enter({ state: "no-swarm", message: "Run `skep swarm init`." }, { reset: true });
+  await see(page, ".command", "skep swarm init");
+  server.refusal = 503;
+  server.cut("events");
+  await see(page, "h1", "skep ui is out of reach");
+  server.refusal = null;
+  await see(page, "h1", "stack0_web0");
+  server.refusal = 401;
+  server.cut("events");
+  await see(page, "h1", "This session has ended");
+}
+
+const steps = [
+  oneChangeTouchesOneTile,
+  updatesKeepFocusAndTypedText,
+  logsAreBoundedAndWaitForTheReader,
+  aHiddenTabClosesItsStreams,
+  aFailedActionShowsItsError,
+  aHostileNameStaysText,
+  eachStateIsExplained,
+];
+await drive(server.url, steps, /status of (401|503)/);

@@ -1,0 +1,92 @@
+//! The dashboard in headless Chromium, which the scripts in this directory drive.
+//!
+//! Invariant: the browser and its server run in a test node's network namespace.
+
+use skep_tests::{
+    Background, Cluster, Fleet, Lan, Node, root, run, run_with_timeout, skep, until, within,
+};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Timeout for installing the packages, and for a script. Each step has its own, shorter one.
+const RUN_TIMEOUT: Duration = Duration::from_secs(400);
+
+/// A running script.
+struct Script(Background);
+
+impl Script {
+    /// Starts a script of this directory on `node`. Each setting is `NAME=VALUE`.
+    fn start(node: &Node, name: &str, settings: &[&str]) -> Self {
+        let dir = root().join("tests/browser");
+        let tools = run_with_timeout(RUN_TIMEOUT, &mut Command::new(dir.join("install")));
+        let find = "command -v chromium || { echo 'install chromium' >&2; exit 1; }";
+        let chromium = run(Command::new("sh").args(["-c", find]));
+        let rest = [
+            format!("SKEP_PAGE_TOOLS={}", tools.ok()),
+            format!("SKEP_CHROMIUM={}", chromium.ok()),
+            // The browser's profile is removed with the node.
+            format!("HOME={}", node.dir().display()),
+            format!("TMPDIR={}", node.dir().display()),
+            format!("{}/node", tools.ok()),
+            dir.join(name).display().to_string(),
+        ];
+        let rest = rest.each_ref().map(String::as_str);
+        Self(node.spawn(&[&["env"], settings, &rest].concat()))
+    }
+
+    /// Waits until the script prints `line`. Fails with its output if it ends first.
+    fn wait_for(&mut self, line: &str) {
+        within(RUN_TIMEOUT, line, || {
+            (self.0.has_exited() || self.0.output().contains(line)).then_some(())
+        });
+        // The output may arrive after the exit.
+        until(line, || self.0.output().contains(line).then_some(()));
+    }
+
+    fn finish(mut self) {
+        self.wait_for("all steps passed");
+        until("the browser closes", || self.0.has_exited().then_some(()));
+    }
+}
+
+impl Drop for Script {
+    fn drop(&mut self) {
+        eprintln!("{}", self.0.output());
+    }
+}
+
+#[test]
+fn the_page_shows_and_changes_a_real_swarm() {
+    let mut cluster = Cluster::start(1, 2);
+    cluster[0].load("busybox");
+    let files = Fleet::prepare();
+    files.create_bundle("services: {web: {image: 'web:1', stop_signal: KILL}}", &[]);
+    let (binary, host) = (skep().display().to_string(), cluster[0].host());
+    let ui = cluster[0].spawn(&[&binary, "-H", &host, "ui"]);
+    let link = until("skep ui prints its link", || {
+        let output = ui.output();
+        let mut lines = output.split_inclusive('\n');
+        let link = lines.find(|line| line.starts_with("http://"))?;
+        link.strip_suffix('\n').map(str::to_owned)
+    });
+    let settings = [
+        format!("SKEP_LINK={link}"),
+        format!("SKEP_BIN={binary}"),
+        format!("SKEP_HOST={host}"),
+        format!("SKEP_BUNDLE={}", files.path("shop.skep").display()),
+    ];
+    let settings = settings.each_ref().map(String::as_str);
+    let mut script = Script::start(&cluster[0], "cluster.js", &settings);
+    script.wait_for("request: power off n2");
+    cluster[2].power_off();
+    script.wait_for("request: kill n0");
+    cluster[0].kill_agent();
+    script.finish();
+}
+
+#[test]
+fn the_page_copes_with_a_large_generated_swarm() {
+    let desk = Node::prepare(&Arc::new(Lan::new()), "desk");
+    Script::start(&desk, "generated.js", &[]).finish();
+}
