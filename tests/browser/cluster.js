@@ -25,7 +25,8 @@ async function anEmptySwarmNamesTheNextCommand(page) {
 }
 
 async function aFileThatIsNoBundleIsRefused(page) {
-  await drop(page, "notes.txt", Buffer.from("not a bundle"));
+  const [chooser] = await Promise.all([page.waitForEvent("filechooser"), button(page, "Deploy bundle").click()]);
+  await chooser.setFiles({ name: "notes.txt", mimeType: "text/plain", buffer: Buffer.from("not a bundle") });
   await button(page.getByRole("dialog"), "Deploy").click();
   await see(page, "[role=alert]", "Could not deploy notes.txt");
   await button(page, "Dismiss").click();
