@@ -7,8 +7,10 @@ mod backup;
 pub(crate) mod catalog;
 mod cluster;
 mod logs;
+mod machines;
 mod node_status;
 mod nodes;
+mod overview;
 mod redact;
 mod secrets;
 mod services;
@@ -31,8 +33,10 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     cluster::routes(router);
     logs::routes(router);
     node_status::routes(router);
+    router.with_target(RouteTarget::AnyNode, machines::routes);
     router.with_target(RouteTarget::Leader, |router| {
         nodes::routes(router);
+        overview::routes(router);
         services::routes(router);
         tasks::routes(router);
         secrets::routes(router);
