@@ -70,3 +70,27 @@ fn containers_start_as_under_runc_on_cgroup_v2() {
     guest.skep(&["load", "-i", image.to_str().unwrap()]).ok();
     skep_tests::check_runtime(&|script| guest.ssh(script), "/var/tmp");
 }
+
+/// The file is a mounted symlink, which the guest's older kernel must allow too.
+#[test]
+fn a_catalogue_config_is_updated_and_signalled_through_an_init() {
+    let guest = Guest::start();
+    guest.install(&[]).ok();
+    guest.ssh("skep swarm init").ok();
+    let image = sample("busybox");
+    guest.skep(&["load", "-i", image.to_str().unwrap()]).ok();
+    let template = r#"{{range nodes}}rack {{index .Meta "rack"}}{{end}}"#;
+    let create = "skep config create --template-driver catalog racks -";
+    guest.ssh(&format!("echo '{template}' | {create}")).ok();
+    let script = r#"trap "cat /racks" HUP; while :; do sleep 1; done"#;
+    let create = "skep service create -q --name reader --init --config racks -l skep.reload=HUP";
+    guest
+        .ssh(&format!("{create} busybox sh -c '{script}'"))
+        .ok();
+    let label = "skep node update --label-add rack=7 $(skep node ls -q)";
+    guest.ssh(label).ok();
+    within(GUEST_TIMEOUT, "the task prints the new file", || {
+        let logs = guest.ssh("skep service logs reader");
+        logs.out.contains("rack 7").then_some(())
+    });
+}
