@@ -184,7 +184,7 @@ pub(super) fn random_text() -> CliResult<String> {
     Ok(URL_SAFE_NO_PAD.encode(bytes))
 }
 
-/// Compares digests, so that the time taken says nothing about the secret.
+/// Compares digests, so that timing does not leak the secret.
 fn is_same(offered: impl AsRef<[u8]>, secret: &str) -> bool {
     digest(&SHA256, offered.as_ref()).as_ref() == digest(&SHA256, secret.as_bytes()).as_ref()
 }

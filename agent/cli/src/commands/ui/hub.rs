@@ -128,7 +128,7 @@ impl Hub {
         nodes.collect()
     }
 
-    /// Changes the state, and tells the pages.
+    /// Changes the state, and sends the update to every open page.
     pub(super) fn change(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state();
         change(&mut state);

@@ -1,4 +1,4 @@
-//! Asks the nodes for their vitals while a page is open: all in turn, and those in view more often.
+//! Polls the nodes' vitals while a page is open: round-robin, and displayed nodes more often.
 
 use super::hub::Hub;
 use super::model::SwarmState;
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause after a request for the fleet. A round of 500 nodes takes a little over half a minute.
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// No node of a small fleet is asked more often than this.
+/// Minimum interval between two polls of a node that is not displayed.
 const FLEET_INTERVAL: Duration = Duration::from_secs(5);
 const VIEW_INTERVAL: Duration = Duration::from_secs(2);
 /// A report reads files and may run `iw`.
@@ -27,7 +27,7 @@ const TOO_OLD: &str = "This node, or the one that -H names, has a version of ske
 const FORBIDDEN: &str =
     "A restricted worker may not ask other nodes for their findings. Name a manager with -H.";
 
-/// When each node was last asked.
+/// The time of each node's last poll.
 #[derive(Default)]
 struct Turns(BTreeMap<String, Instant>);
 
