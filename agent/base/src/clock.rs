@@ -1,4 +1,4 @@
-//! Reads the monotonic clock, and detects whether the wall clock can be trusted.
+//! Reads the monotonic clock, times futures out, and detects whether the wall clock can be trusted.
 //!
 //! A Raspberry Pi without an RTC boots with the time of its last shutdown, which looks plausible
 //! and may be weeks behind.
@@ -7,6 +7,7 @@ use crate::disk::{self, Durability};
 use rustix::time::{ClockId, clock_gettime};
 use skep_control::model::Millis;
 use std::path::Path;
+use std::time::Duration;
 
 /// Files from which fake-hwclock and systemd-timesyncd restore the time at boot.
 const SAVED_TIME_FILES: [&str; 2] = ["/etc/fake-hwclock.data", "/var/lib/systemd/timesync/clock"];
@@ -55,6 +56,16 @@ fn was_set(record: &Path, boot_time: i64, is_synchronized: bool) -> bool {
         log::warn!("{error}");
     }
     unset.is_none()
+}
+
+/// Runs `future` with a timeout. Returns `None` if the timeout expires first.
+pub async fn with_timeout<T>(timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
+    let value = async { Some(future.await) };
+    let expired = async {
+        smol::Timer::after(timeout).await;
+        None
+    };
+    smol::future::or(value, expired).await
 }
 
 #[cfg(test)]

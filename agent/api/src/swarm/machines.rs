@@ -8,11 +8,11 @@ use crate::http::router::Router;
 use crate::{proxy, time};
 use serde::de::DeserializeOwned;
 use skep_backend::Backend;
+use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_base::{machine, threads};
 use skep_control::model::{NodeId, WallTime};
 use skep_types::machine::{NodeReport, VITALS_NODES_MAX, Vitals};
-use smol::future::FutureExt as _;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -94,13 +94,9 @@ async fn ask<B: Backend, T: DeserializeOwned>(
         let response = proxy::get(node, &contact, uri, TIMEOUT).await?;
         response.into_bytes().await
     };
-    let expired = async {
-        smol::Timer::after(TIMEOUT).await;
-        Err(Error::unavailable(format!(
-            "node {id} did not respond within {TIMEOUT:?}"
-        )))
-    };
-    serde_json::from_slice(&answer.or(expired).await?)
+    let expired = || Error::unavailable(format!("node {id} did not respond within {TIMEOUT:?}"));
+    let body = with_timeout(TIMEOUT, answer).await.ok_or_else(expired)??;
+    serde_json::from_slice(&body)
         .map(Some)
         .map_err(|e| Error::internal(format!("invalid response from node {id}: {e}")))
 }

@@ -4,7 +4,7 @@ use super::Executor;
 use super::signal::{self, KILL, TERM};
 use crate::container::record::Status;
 use crate::container::{Container, Initiator};
-use crate::time::with_timeout;
+use skep_base::clock::with_timeout;
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::worker::Observation;

@@ -5,10 +5,10 @@
 use super::store;
 use crate::daemon::backend::Node;
 use serde::{Deserialize, Serialize};
+use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_base::threads::spawn;
 use skep_control::catalog::listing::Listing;
-use smol::future::FutureExt as _;
 use smol::{Task, Timer};
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,11 +119,9 @@ async fn ask_managers(node: &Node) -> Result<Stamped> {
     }
     let mut last_error = Error::unavailable("no manager is up");
     for manager in managers {
-        let timeout = async {
-            Timer::after(FETCH_TIMEOUT).await;
-            Err(Error::unavailable("no response in time"))
-        };
-        let error = match skep_api::fetch_listing(node, &manager).or(timeout).await {
+        let fetched = with_timeout(FETCH_TIMEOUT, skep_api::fetch_listing(node, &manager)).await;
+        let error = match fetched.unwrap_or_else(|| Err(Error::unavailable("no response in time")))
+        {
             Ok(listing) if listing.includes(stamp) => return Ok(stamped(listing)),
             Ok(_) => Error::unavailable("it lags behind the leader"),
             Err(error) => error,

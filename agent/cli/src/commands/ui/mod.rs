@@ -23,8 +23,8 @@ use crate::client::{Client, RequestError, RequestResult};
 use crate::output::exit::{self, CliResult, Exit};
 use access::Access;
 use hub::Hub;
+use skep_base::clock::with_timeout;
 use skep_base::tls::ServerIdentity;
-use smol::future::FutureExt as _;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
@@ -89,13 +89,8 @@ async fn within<T>(
     timeout: Duration,
     request: impl Future<Output = RequestResult<T>>,
 ) -> RequestResult<T> {
-    let expired = async {
-        smol::Timer::after(timeout).await;
-        Err(RequestError::local(format!(
-            "The node has not answered for {timeout:?}."
-        )))
-    };
-    request.or(expired).await
+    let expired = || RequestError::local(format!("The node has not answered for {timeout:?}."));
+    with_timeout(timeout, request).await.ok_or_else(expired)?
 }
 
 /// Returns this machine's time in milliseconds since 1970. It is only shown.
