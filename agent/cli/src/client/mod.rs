@@ -143,7 +143,7 @@ pub(crate) enum RequestBody {
 }
 
 /// A query string builder.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Query(String);
 
 impl Query {

@@ -1,11 +1,15 @@
 //! API paths, registry credentials and requests that the service and stack commands share.
 
 use crate::args::command::Invocation;
-use crate::client::{RequestBody, RequestResult, credentials, percent_encode};
+use crate::client::{Query, RequestBody, RequestResult, credentials, percent_encode};
 use crate::output::exit::CliResult;
 use hyper::Method;
 use serde::{Serialize, de::DeserializeOwned};
 use skep_control::model::ServiceSpec;
+use skep_types::service::{Service, UpdateResponse};
+
+/// How often an update is retried because a running rollout changed the service's version.
+const UPDATE_RETRIES_MAX: u32 = 5;
 
 /// Returns the API path of a service's resource.
 pub(crate) fn path(name: &str, rest: &str) -> String {
@@ -32,4 +36,127 @@ pub(crate) fn post_spec<T: DeserializeOwned + Default>(
         .client
         .request_with_auth(auth, Method::POST, path, body)?;
     response.decode()
+}
+
+/// Replaces the spec of the service that the caller `read`. `query` has the other parameters.
+pub(crate) fn update_spec<S: DeserializeOwned + Default + PartialEq>(
+    inv: &Invocation,
+    auth: Option<&str>,
+    read: &Service<S>,
+    query: &Query,
+    spec: &impl Serialize,
+) -> RequestResult<UpdateResponse> {
+    let submit = |version: u64| {
+        let query = query.clone().with("version", version.to_string());
+        post_spec(
+            inv,
+            auth,
+            &query.append_to(&path(&read.id, "/update")),
+            spec,
+        )
+    };
+    retry_while_unchanged(read, submit, || inv.client.get_as(&path(&read.id, "")))
+}
+
+/// Calls `submit` with the version that was `read`, and again with a newer version of the same spec.
+///
+/// The daemon refuses a stale version with status 500, and every step of a rollout makes a version
+/// stale. The retry overwrites nobody's change, because the spec is still the one that was read.
+fn retry_while_unchanged<S: PartialEq, T>(
+    read: &Service<S>,
+    mut submit: impl FnMut(u64) -> RequestResult<T>,
+    mut inspect: impl FnMut() -> RequestResult<Service<S>>,
+) -> RequestResult<T> {
+    let mut version = read.version.index;
+    for _ in 0..UPDATE_RETRIES_MAX {
+        let error = match submit(version) {
+            Err(error) if error.status == Some(500) => error,
+            result => return result,
+        };
+        match inspect() {
+            Ok(current)
+                if current.version.index > version
+                    && current.spec == read.spec
+                    && current.previous_spec == read.previous_spec
+                    && current.job_status == read.job_status =>
+            {
+                version = current.version.index;
+            }
+            _ => return Err(error),
+        }
+    }
+    submit(version)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::RequestError;
+    use skep_control::model::{JobStatus, Version};
+
+    fn service(index: u64, spec: &'static str) -> Service<&'static str> {
+        Service {
+            version: Version { index },
+            spec,
+            ..Service::default()
+        }
+    }
+
+    /// Updates version 1 of the spec "a" on a daemon that accepts only the version `accepted`.
+    /// Returns whether that succeeded, and the versions that were sent.
+    fn update(
+        accepted: u64,
+        status: u16,
+        mut inspect: impl FnMut() -> Service<&'static str>,
+    ) -> (bool, Vec<u64>) {
+        let mut sent = Vec::new();
+        let submit = |version| {
+            sent.push(version);
+            match version == accepted {
+                true => Ok(()),
+                false => Err(RequestError {
+                    status: Some(status),
+                    ..RequestError::local("refused")
+                }),
+            }
+        };
+        let result = retry_while_unchanged(&service(1, "a"), submit, || Ok(inspect()));
+        (result.is_ok(), sent)
+    }
+
+    #[test]
+    fn an_update_is_retried_after_a_step_of_a_rollout() {
+        assert_eq!(update(5, 500, || service(5, "a")), (true, vec![1, 5]));
+    }
+
+    #[test]
+    fn an_update_is_not_retried_after_another_update() {
+        let changed_back = Service {
+            previous_spec: Some("b"),
+            ..service(5, "a")
+        };
+        let run_again = Service {
+            job_status: Some(JobStatus::default()),
+            ..service(5, "a")
+        };
+        for current in [service(5, "b"), changed_back, run_again] {
+            assert_eq!(update(5, 500, || current.clone()), (false, vec![1]));
+        }
+    }
+
+    #[test]
+    fn other_errors_are_not_retried() {
+        assert_eq!(update(5, 400, || service(5, "a")), (false, vec![1]));
+        assert_eq!(update(5, 500, || service(1, "a")), (false, vec![1]));
+    }
+
+    #[test]
+    fn retries_are_bounded() {
+        let mut index = 1;
+        let advance = || {
+            index += 1;
+            service(index, "a")
+        };
+        assert_eq!(update(0, 500, advance), (false, vec![1, 2, 3, 4, 5, 6]));
+    }
 }

@@ -2,7 +2,7 @@
 
 use super::document::SpecDocument;
 use super::spec::{any_changed, apply_scalars, pin_image, set, uint};
-use super::target::{path, post_spec, registry_auth};
+use super::target::{path, registry_auth, update_spec};
 use super::{devices, progress, update_lists};
 use crate::args::command::Invocation;
 use crate::args::flags::Flags;
@@ -10,35 +10,29 @@ use crate::client::Query;
 use crate::commands::image;
 use crate::opts::service::split_command_line;
 use crate::output::exit::{self, CliResult, Exit};
-use skep_control::model::{ContainerSpec, HealthConfig, ServiceMode, Version};
-use skep_types::service::{Service, UpdateResponse};
+use skep_control::model::{ContainerSpec, HealthConfig, ServiceMode};
+use skep_types::service::Service;
 
 /// A read-modify-write of a service's spec.
 struct Update {
-    id: String,
-    /// The version that was read. The daemon rejects the update if the service has changed since.
-    version: Version,
+    /// The service as it was read. The update fails if its spec has changed since.
+    read: Service<serde_json::Value>,
     document: SpecDocument,
 }
 
 impl Update {
     fn begin(inv: &Invocation, name: &str) -> CliResult<Self> {
-        let service: Service<serde_json::Value> = inv.client.get_as(&path(name, ""))?;
-        Ok(Self {
-            id: service.id,
-            version: service.version,
-            document: SpecDocument::decode(service.spec)?,
-        })
+        let read: Service<serde_json::Value> = inv.client.get_as(&path(name, ""))?;
+        let document = SpecDocument::decode(read.spec.clone())?;
+        Ok(Self { read, document })
     }
 
     /// Sends the spec and prints the daemon's warnings.
     fn submit(&self, inv: &Invocation, rollback: bool, auth: Option<&str>) -> CliResult {
         let query = Query::new()
-            .with("version", self.version.index.to_string())
             .with("registryAuthFrom", "spec")
             .with_nonempty("rollback", if rollback { "previous" } else { "" });
-        let path = query.append_to(&path(&self.id, "/update"));
-        let response: UpdateResponse = post_spec(inv, auth, &path, &self.document.to_json()?)?;
+        let response = update_spec(inv, auth, &self.read, &query, &self.document.to_json()?)?;
         for warning in response.warnings.iter().flatten() {
             exit::warn(warning);
         }

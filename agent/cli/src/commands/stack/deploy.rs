@@ -18,7 +18,7 @@ use skep_control::compose::{IMAGE_LABEL, NewFile, Specs};
 use skep_control::model::{FileKind, NetworkSpec, ServiceSpec, is_prefetched};
 use skep_types::network::Network;
 use skep_types::secret::{self, Secret};
-use skep_types::service::{CreateResponse, Service, UpdateResponse};
+use skep_types::service::{CreateResponse, Service};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const COMMAND: Command = Command::new(
@@ -99,12 +99,8 @@ pub(crate) fn deploy_stack(
     for spec in &prefetched {
         image::prefetch_for(inv, spec)?;
     }
-    let refreshed: Vec<Service> = match prefetched.is_empty() {
-        true => Vec::new(),
-        false => inv.client.get_as(&services_url)?,
-    };
     for service in &prepared {
-        deploy_service(inv, service, &refreshed)?;
+        deploy_service(inv, service)?;
     }
     if waits {
         for PreparedService { spec, .. } in &prepared {
@@ -292,12 +288,8 @@ fn prepare<'a>(
     })
 }
 
-/// Creates or updates a service. `refreshed` holds the stack's services if they were fetched again.
-fn deploy_service(
-    inv: &Invocation,
-    service: &PreparedService<'_>,
-    refreshed: &[Service],
-) -> CliResult {
+/// Creates or updates a service.
+fn deploy_service(inv: &Invocation, service: &PreparedService<'_>) -> CliResult {
     let (name, spec) = (&service.spec.name, &service.spec);
     let auth = service.auth.as_deref();
     let warnings = match service.existing {
@@ -311,10 +303,7 @@ fn deploy_service(
         Some(existing) => {
             let id = &existing.id;
             exit::print_line(&format!("Updating service {name} (id: {id})"))?;
-            let version = update_version(existing, refreshed).to_string();
-            let query = Query::new().with("version", version);
-            let path = query.append_to(&target::path(id, "/update"));
-            let response: UpdateResponse = target::post_spec(inv, auth, &path, spec)
+            let response = target::update_spec(inv, auth, existing, &Query::new(), spec)
                 .map_err(|error| api_failure("update service", name, &error))?;
             response.warnings.unwrap_or_default()
         }
@@ -323,14 +312,6 @@ fn deploy_service(
         exit::warn(&warning);
     }
     Ok(())
-}
-
-/// Returns the service version to update. Prefetching can take hours, and each step of a running
-/// update increments the version. The newer version is used unless the spec has changed.
-fn update_version(existing: &Service, refreshed: &[Service]) -> u64 {
-    let current = refreshed.iter().find(|service| service.id == existing.id);
-    let current = current.filter(|current| current.spec == existing.spec);
-    current.unwrap_or(existing).version.index
 }
 
 fn api_failure(action: &str, name: &str, error: &crate::client::RequestError) -> Exit {
@@ -366,22 +347,5 @@ mod tests {
         let names = distinct_images(all.iter()).into_iter();
         let names: Vec<&str> = names.map(|service| service.name.as_str()).collect();
         assert_eq!(names, ["web", "db", "near", "any"]);
-    }
-
-    #[test]
-    fn uses_the_newer_version_only_if_the_spec_is_unchanged() {
-        let service = |version: u32, image: &str| {
-            skep_types::decode::<Service>(json!({
-                "ID": "web",
-                "Version": {"Index": version},
-                "Spec": {"TaskTemplate": {"ContainerSpec": {"Image": image}}},
-            }))
-            .unwrap()
-        };
-        let existing = service(1, "web:1");
-        let replaced = |refreshed: Vec<Service>| update_version(&existing, &refreshed);
-        assert_eq!(replaced(vec![service(5, "web:1")]), 5);
-        assert_eq!(replaced(vec![service(5, "web:2")]), 1);
-        assert_eq!(replaced(Vec::new()), 1);
     }
 }
