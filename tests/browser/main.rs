@@ -1,6 +1,6 @@
 //! The dashboard in headless Chromium, which the scripts in this directory drive.
 //!
-//! Invariant: the browser and its server run in a test node's network namespace.
+//! Invariant: the browser and its server run in a network namespace of their own.
 
 use skep_tests::{
     Background, Cluster, Fleet, Lan, Node, root, run, run_with_timeout, skep, until, within,
@@ -56,6 +56,14 @@ impl Drop for Script {
     }
 }
 
+/// Creates the machine that runs the browser. It has only a loopback interface, because Chromium
+/// aborts its requests whenever an interface or an address changes.
+fn desk() -> Node {
+    let desk = Node::prepare(&Arc::new(Lan::new()), "desk");
+    desk.run(&["ip", "link", "delete", "eth0"]).ok();
+    desk
+}
+
 #[test]
 fn the_page_shows_and_changes_a_real_swarm() {
     let mut cluster = Cluster::start(1, 2);
@@ -63,7 +71,8 @@ fn the_page_shows_and_changes_a_real_swarm() {
     let files = Fleet::prepare();
     files.create_bundle("services: {web: {image: 'web:1', stop_signal: KILL}}", &[]);
     let (binary, host) = (skep().display().to_string(), cluster[0].host());
-    let ui = cluster[0].spawn(&[&binary, "-H", &host, "ui"]);
+    let desk = desk();
+    let ui = desk.spawn(&[&binary, "-H", &host, "ui"]);
     let link = until("skep ui prints its link", || {
         let output = ui.output();
         let mut lines = output.split_inclusive('\n');
@@ -77,7 +86,7 @@ fn the_page_shows_and_changes_a_real_swarm() {
         format!("SKEP_BUNDLE={}", files.path("shop.skep").display()),
     ];
     let settings = settings.each_ref().map(String::as_str);
-    let mut script = Script::start(&cluster[0], "cluster.js", &settings);
+    let mut script = Script::start(&desk, "cluster.js", &settings);
     script.wait_for("request: power off n2");
     cluster[2].power_off();
     script.wait_for("request: kill n0");
@@ -87,6 +96,6 @@ fn the_page_shows_and_changes_a_real_swarm() {
 
 #[test]
 fn the_page_copes_with_a_large_generated_swarm() {
-    let desk = Node::prepare(&Arc::new(Lan::new()), "desk");
+    let desk = desk();
     Script::start(&desk, "generated.js", &[]).finish();
 }
