@@ -16,6 +16,7 @@ use rustls::{
     ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig, ServerConnection,
 };
 use serde::{Deserialize, Serialize};
+use skep_images::registry::CipherPreference;
 use smol::Async;
 use std::fmt::Display;
 use std::io::{self, ErrorKind, Read, Write};
@@ -146,8 +147,9 @@ fn file_error(path: &Path, reason: impl Display) -> io::Error {
     )
 }
 
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+/// Returns the cryptography for a TLS or QUIC connection, with this CPU's fastest cipher first.
+pub fn provider() -> Arc<CryptoProvider> {
+    CipherPreference::detect().provider()
 }
 
 /// The certificate of a server that asks for no client certificate.
@@ -162,12 +164,13 @@ impl ServerIdentity {
         let (certificates, secret) = load_cert_and_key(cert, key)?;
         // `load_certificates` returns at least one.
         let certificate = certificates[0].clone();
-        let config = ServerConfig::builder_with_provider(provider())
+        let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(io::Error::other)?
             .with_no_client_auth()
             .with_single_cert(certificates, secret)
             .map_err(|e| file_error(key, e))?;
+        CipherPreference::detect().apply_to(&mut config);
         Ok(Self {
             config: Arc::new(config),
             certificate,
@@ -200,12 +203,13 @@ impl Listener {
         let roots = Arc::new(files.roots()?);
         let clients = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
         let (certificates, key) = files.cert_and_key()?;
-        let config = ServerConfig::builder_with_provider(provider())
+        let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(io::Error::other)?
             .with_client_cert_verifier(clients.map_err(io::Error::other)?)
             .with_single_cert(certificates, key)
             .map_err(|e| file_error(&files.key, e))?;
+        CipherPreference::detect().apply_to(&mut config);
         let socket = Async::<TcpListener>::bind(address)?;
         // Accepted sockets inherit these options.
         sockopt::set_socket_keepalive(&socket, true)?;
@@ -454,6 +458,61 @@ mod tests {
         let listener = Listener::bind(([127, 0, 0, 1], 0).into(), &files).unwrap();
         let address = listener.local_addr().unwrap();
         (listener, address.to_string(), files)
+    }
+
+    /// Returns the cipher suite that the server chooses over TCP and, with TLS 1.3, over QUIC.
+    fn negotiate(
+        pem: &SelfSigned,
+        [client, server]: [CipherPreference; 2],
+        version: &'static rustls::SupportedProtocolVersion,
+    ) -> rustls::CipherSuite {
+        let (certificates, key) = load_cert_and_key(&pem.cert(), &pem.key()).unwrap();
+        let builder = ServerConfig::builder_with_provider(server.provider());
+        let builder = builder.with_safe_default_protocol_versions().unwrap();
+        let builder = builder.with_no_client_auth();
+        let mut config = builder.with_single_cert(certificates, key).unwrap();
+        server.apply_to(&mut config);
+        let server = Arc::new(config);
+        let builder = ClientConfig::builder_with_provider(client.provider());
+        let builder = builder.with_protocol_versions(&[version]).unwrap();
+        let builder = builder.with_root_certificates(RootCertStore::empty());
+        let client = Arc::new(builder.with_no_client_auth());
+        let name = ServerName::try_from("localhost").unwrap();
+
+        let mut hello = Vec::new();
+        let mut dialer = ClientConnection::new(client.clone(), name.clone()).unwrap();
+        dialer.write_tls(&mut hello).unwrap();
+        let mut listener = ServerConnection::new(server.clone()).unwrap();
+        listener.read_tls(&mut &hello[..]).unwrap();
+        listener.process_new_packets().unwrap();
+        let suite = listener.negotiated_cipher_suite().unwrap();
+        if suite.tls13().is_some() {
+            use rustls::quic::{ClientConnection, ServerConnection, Version::V1};
+            let mut hello = Vec::new();
+            let mut dialer = ClientConnection::new(client, V1, name, vec![0]).unwrap();
+            dialer.write_hs(&mut hello);
+            let mut listener = ServerConnection::new(server, V1, vec![0]).unwrap();
+            listener.read_hs(&hello).unwrap();
+            assert_eq!(listener.negotiated_cipher_suite(), Some(suite));
+        }
+        suite.suite()
+    }
+
+    #[test]
+    fn a_connection_uses_aes_only_if_both_ends_prefer_it() {
+        use CipherPreference::{AesGcm, ChaCha20};
+        let pem = SelfSigned::generate();
+        for version in rustls::ALL_VERSIONS {
+            for (ends, expected) in [
+                ([AesGcm, AesGcm], "_GCM_"),
+                ([AesGcm, ChaCha20], "_CHACHA20_"),
+                ([ChaCha20, AesGcm], "_CHACHA20_"),
+                ([ChaCha20, ChaCha20], "_CHACHA20_"),
+            ] {
+                let suite = format!("{:?}", negotiate(&pem, ends, version));
+                assert!(suite.contains(expected), "{ends:?}: {suite}");
+            }
+        }
     }
 
     #[test]

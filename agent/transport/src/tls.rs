@@ -18,18 +18,20 @@ use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{AckFrequencyConfig, IdleTimeout, TransportConfig, VarInt};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls13_signature};
+use rustls::crypto::verify_tls13_signature;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, CipherSuite, DigitallySignedStruct, DistinguishedName, PeerIncompatible,
-    RootCertStore, SignatureScheme, SupportedCipherSuite,
+    CertificateError, DigitallySignedStruct, DistinguishedName, PeerIncompatible, RootCertStore,
+    SignatureScheme,
 };
 use skep_base::error::{Error, Result};
+use skep_base::tls::provider;
 use skep_control::engine::Trust;
 use skep_control::model::{ClusterId, NodeId, NodeRole};
 use skep_control::wire::{VERSION, VERSION_MIN};
+use skep_images::registry::CipherPreference;
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -40,9 +42,6 @@ const ALPN: &str = "skep/";
 const ALPN_FRAMES: &[u8] = b"skep-frames/1";
 /// The server name that a joining node uses, since it does not know the manager's ID yet.
 pub(crate) const JOIN_SERVER_NAME: &str = "manager.skep";
-
-/// The preferred cipher on CPUs without AES instructions.
-const NO_AES_CIPHER: CipherSuite = CipherSuite::TLS13_CHACHA20_POLY1305_SHA256;
 
 /// Maximum certificates after the leaf: its issuer, plus a cross-signed certificate for each CA
 /// that may be retiring.
@@ -474,8 +473,7 @@ fn server_config(mut tls: rustls::ServerConfig, purpose: Purpose) -> Result<quin
     tls.alpn_protocols = alpn_protocols(purpose);
     tls.session_storage = Arc::new(NoServerSessionStorage {});
     tls.send_tls13_tickets = 0;
-    // Follow the client's cipher preference, unless this node is slow at AES.
-    tls.ignore_client_order = !has_aes();
+    CipherPreference::detect().apply_to(&mut tls);
     let tls = QuicServerConfig::try_from(tls).map_err(|e| Error::internal(e.to_string()))?;
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls));
     config
@@ -533,30 +531,6 @@ fn transport_config(purpose: Purpose) -> Result<TransportConfig> {
     Ok(config)
 }
 
-fn provider() -> Arc<CryptoProvider> {
-    provider_for(has_aes())
-}
-
-fn provider_for(has_aes: bool) -> Arc<CryptoProvider> {
-    let mut provider = rustls::crypto::ring::default_provider();
-    if !has_aes {
-        let is_slow = |suite: &SupportedCipherSuite| suite.suite() != NO_AES_CIPHER;
-        provider.cipher_suites.sort_by_key(is_slow);
-    }
-    Arc::new(provider)
-}
-
-/// Returns true if the CPU has AES instructions. Raspberry Pis before model 5 lack them, and run
-/// AES several times slower than ChaCha20.
-fn has_aes() -> bool {
-    #[cfg(target_arch = "x86_64")]
-    return std::arch::is_x86_feature_detected!("aes");
-    #[cfg(target_arch = "aarch64")]
-    return std::arch::is_aarch64_feature_detected!("aes");
-    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-    return false;
-}
-
 fn rejection(reason: String) -> rustls::Error {
     // Debug level only: the handshake's caller reports the failure.
     log::debug!("rejected a certificate: {reason}");
@@ -569,21 +543,4 @@ fn tls_error(error: rustls::Error) -> Error {
 
 fn no_ca_error(error: rustls::server::VerifierBuilderError) -> Error {
     Error::internal(format!("no trusted cluster CA: {error}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_cpu_without_aes_instructions_prefers_chacha20() {
-        for has_aes in [true, false] {
-            let suites = &provider_for(has_aes).cipher_suites;
-            let first = suites.first().map(SupportedCipherSuite::suite);
-            assert_eq!(first == Some(NO_AES_CIPHER), !has_aes, "{first:?}");
-            // QUIC Initial packets always use this cipher.
-            let initial = CipherSuite::TLS13_AES_128_GCM_SHA256;
-            assert!(suites.iter().any(|suite| suite.suite() == initial));
-        }
-    }
 }

@@ -13,6 +13,7 @@
 
 mod auth;
 mod cache;
+mod ciphers;
 mod dial;
 mod http;
 mod proxy;
@@ -26,6 +27,7 @@ mod url;
 #[doc(hidden)]
 pub use crate::deprecated::registry::*;
 pub use auth::Login;
+pub use ciphers::CipherPreference;
 pub use dial::{Resolver, is_in_hosts_file, set_resolver};
 pub use http::post_json;
 pub use proxy::Proxies;

@@ -1,7 +1,7 @@
 //! TLS trust for registries: the host's CAs, plus each registry's own CAs from Docker's `certs.d`.
 //! No CA list is built in, because it would go stale along with the binary.
 
-use super::url;
+use super::{CipherPreference, url};
 use crate::error::{Error, Result};
 use crate::oci::digest::Digest;
 use hyper::Uri;
@@ -69,7 +69,7 @@ impl TlsConfigs {
     }
 
     fn build_config(&self, authority: &str) -> Result<ClientConfig> {
-        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let builder = ClientConfig::builder_with_provider(CipherPreference::detect().provider());
         let builder = builder
             .with_safe_default_protocol_versions()
             .map_err(|e| Error::internal(format!("tls: {e}")))?;

@@ -14,12 +14,12 @@ use super::{Clock, Membership, NodeKey, RootCa};
 use pem::{EncodeConfig, LineEnding, Pem};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier as _;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::{Value, json};
 use skep_base::error::{Error, Result};
+use skep_base::tls::provider;
 use skep_control::model::{ClusterId, ExternalCa, NodeRole};
 use std::fmt::Display;
 use std::sync::Arc;
@@ -67,7 +67,7 @@ impl ExternalCaClient {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(parse_pem_certs(&root_pem)?);
         let roots = Arc::new(roots);
-        let tls = ClientConfig::builder_with_details(default_provider().into(), clock.clone())
+        let tls = ClientConfig::builder_with_details(provider(), clock.clone())
             .with_safe_default_protocol_versions()
             .map_err(unavailable)?
             .with_root_certificates(roots.clone());
