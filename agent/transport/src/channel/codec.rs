@@ -6,8 +6,8 @@ use crate::limits::{HELLO_MAX, READ_BUFFER_INITIAL, READ_TIMEOUT};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skep_base::clock::with_timeout_or_else;
 use skep_control::wire::{DecodeError, FRAME_MAX, Hello, StreamKind, VERSION};
-use smol::future::or;
 use std::fmt;
 use std::time::Duration;
 
@@ -208,16 +208,12 @@ async fn read_some(stream: &mut RecvStream, buffer: &mut [u8]) -> Result<usize, 
         .ok_or(FrameError::Truncated)
 }
 
-/// Runs `future` with a timeout, which yields `FrameError::Truncated`. Not an `async fn`, because
-/// that would store the future twice.
+/// Runs `future` with a timeout, which yields `FrameError::Truncated`.
 pub(crate) fn with_timeout<T>(
     timeout: Duration,
     future: impl Future<Output = Result<T, FrameError>>,
 ) -> impl Future<Output = Result<T, FrameError>> {
-    or(future, async move {
-        smol::Timer::after(timeout).await;
-        Err(FrameError::Truncated)
-    })
+    with_timeout_or_else(timeout, future, || Err(FrameError::Truncated))
 }
 
 fn map_read_error(error: ReadError) -> FrameError {
