@@ -1,6 +1,7 @@
 //! Fuzzes overlay frames. Datagrams from a peer must be rejected or yield a valid frame, and a
 //! fragmented frame must reassemble in any order. An ARP or NDP request from a container must yield
-//! a reply that is not itself a request.
+//! a reply that is not itself a request. A packet from a TAP device must be refused, or split into
+//! frames that merge and split again.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -8,6 +9,7 @@ use skep_control::wire::overlay_frames::{FRAME_MAX, Reader, datagrams};
 
 fuzz_target!(|bytes: &[u8]| {
     skep_network::fuzz::neighbor_request(bytes);
+    skep_network::fuzz::tap_packet(bytes);
     let mut reader = Reader::default();
     // Each datagram has a one-byte length prefix, so that one input can hold several fragments.
     let mut rest = bytes;

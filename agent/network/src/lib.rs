@@ -385,6 +385,11 @@ pub mod fuzz {
     pub use crate::dns::fuzz::dns_query;
     use crate::overlay::userspace::neighbor_proxy::{NeighborPacket, parse};
 
+    /// Checks that a packet from a TAP device is refused, or splits into frames that merge again.
+    pub fn tap_packet(packet: &[u8]) {
+        crate::overlay::userspace::offload::check_round_trip(packet);
+    }
+
     /// Checks that the reply to an ARP or NDP request is not itself a request.
     pub fn neighbor_request(frame: &[u8]) {
         if let Some(NeighborPacket::Request(request)) = parse(frame) {

@@ -325,10 +325,10 @@ impl Transport {
         }
     }
 
-    /// Sends an overlay frame to a node. Frames use a separate connection, so they do not delay
-    /// heartbeats. Never blocks; drops the frame if it cannot be sent.
-    pub fn send_frame(&self, to: &Contact, vni: u32, frame: &[u8]) {
-        overlay_datagrams::send_frame(&self.0, to, vni, frame);
+    /// Sends overlay frames to a node, each given in two parts. Frames use a separate connection,
+    /// so they do not delay heartbeats. Never blocks; drops the frames that cannot be sent.
+    pub fn send_frames(&self, to: &Contact, vni: u32, frames: &[[&[u8]; 2]]) {
+        overlay_datagrams::send_frames(&self.0, to, vni, frames);
     }
 
     /// Opens a bidirectional stream to a node.

@@ -51,6 +51,8 @@ pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Idle timeout of a frame connection. NAT routers drop their mapping after 30 s.
 pub(crate) const FRAMES_IDLE_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long the socket's receive buffer keeps its memory after the last burst of packets.
+pub(crate) const RECEIVE_BUFFER_LINGER: Duration = Duration::from_secs(1);
 
 // Byte limits per connection. Only unread or unacknowledged data uses memory, so these bound the
 // cost of a slow or hostile peer.
@@ -76,9 +78,12 @@ pub(crate) const FRAMES_RECV_BUFFER: usize = 1 << 20;
 pub(crate) const FRAMES_SEND_BUFFER: usize = 256 << 10;
 /// Frames sent and not yet acknowledged: 1 Gbit/s at a round trip of 16 ms.
 pub(crate) const FRAMES_WINDOW: u64 = 2 << 20;
-/// UDP socket buffer: an 8 ms burst of frames at 1 Gbit/s. The kernel allocates memory only for
-/// queued packets.
-pub(crate) const SOCKET_BUFFER: libc::c_int = 1 << 20;
+/// UDP send buffer: an 8 ms burst of frames at 1 Gbit/s. The kernel allocates memory only for queued
+/// packets.
+pub(crate) const SOCKET_SEND_BUFFER: libc::c_int = 1 << 20;
+/// UDP receive buffer. The kernel doubles it, so that it holds one peer's [`FRAMES_WINDOW`] in
+/// coalesced packets and still has room for heartbeats.
+pub(crate) const SOCKET_RECV_BUFFER: libc::c_int = 1280 << 10;
 
 // Count limits per connection.
 
@@ -109,6 +114,11 @@ pub(crate) const QUEUED_DATAGRAMS_MAX: usize = 4;
 /// Frames queued while a frame connection is made. These are first packets, which would be
 /// retransmitted only after a second.
 pub(crate) const QUEUED_FRAMES_MAX: usize = 64;
+/// Received frames that are delivered together, if that many are waiting: two TCP packets of 64 kB.
+pub(crate) const FRAMES_BATCH_MAX: usize = 100;
+/// Outgoing frames that share an allocation. It stays below 32 kB, above which the allocator makes
+/// two system calls for each block.
+pub(crate) const FRAMES_PER_ALLOCATION: usize = 20;
 /// Frame datagrams covered by one ACK at high rates. Each ACK costs both sides a packet.
 pub(crate) const FRAMES_ACK_THRESHOLD: u32 = 10;
 /// Frame connections per peer: two after a simultaneous dial, and one more after the peer restarts.

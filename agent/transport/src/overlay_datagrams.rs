@@ -21,22 +21,23 @@ use crate::peer::connection::{CloseCode, Link, close};
 use crate::peer::{PeerEntry, dial};
 use crate::quic::socket;
 use crate::{Shared, limits, lock, tls};
+use bytes::Bytes;
 use quinn::{Connection, SendDatagramError};
+use skep_base::clock::with_timeout_or_else;
 use skep_base::error::{Error, Result};
 use skep_control::model::NodeId;
-use skep_control::wire::overlay_frames::{Reader, datagrams};
+use skep_control::wire::overlay_frames::{Frame, HEADER, Reader, datagrams, whole_header};
 use skep_control::wire::{Contact, StreamKind};
-use smol::Timer;
 use smol::channel::{Receiver, Sender, bounded};
-use smol::future::or;
+use smol::future::poll_once;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-/// Callback for a received frame, with the sender and the VNI. It must not block.
-pub type FrameHandler = Arc<dyn Fn(&NodeId, u32, &[u8]) + Send + Sync>;
+/// Callback for frames that arrived together, with their sender. It must not block.
+pub type FrameHandler = Arc<dyn Fn(&NodeId, &[Frame<'_>]) + Send + Sync>;
 
 /// The frame connections to every node with which frames have been exchanged.
 pub(crate) struct FrameRoutes {
@@ -119,19 +120,19 @@ impl FrameRoutes {
     }
 }
 
-pub(crate) fn send_frame(shared: &Arc<Shared>, to: &Contact, vni: u32, frame: &[u8]) {
+pub(crate) fn send_frames(shared: &Arc<Shared>, to: &Contact, vni: u32, frames: &[[&[u8]; 2]]) {
     let route = shared.frames.route(&to.node);
     let mut state = lock(&route.state);
     let mut open = state.open.iter().rev();
-    if open.any(|open| route.send(&open.connection, vni, frame)) {
+    if open.any(|open| route.send(&open.connection, vni, frames)) {
         return;
     }
     if state.not_before > Instant::now() {
         return;
     }
-    if state.queued.len() < limits::QUEUED_FRAMES_MAX {
-        state.queued.push_back((vni, frame.to_vec()));
-    }
+    let room = limits::QUEUED_FRAMES_MAX.saturating_sub(state.queued.len());
+    let queued = frames.iter().take(room).map(|parts| (vni, parts.concat()));
+    state.queued.extend(queued);
     if !state.is_connecting {
         state.is_connecting = true;
         drop(state);
@@ -140,28 +141,53 @@ pub(crate) fn send_frame(shared: &Arc<Shared>, to: &Contact, vni: u32, frame: &[
 }
 
 impl FrameRoute {
-    /// Sends a frame. Returns false if the connection is closed.
-    fn send(&self, connection: &Connection, vni: u32, frame: &[u8]) -> bool {
-        let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
+    /// Sends frames. Returns false if the connection is closed.
+    fn send(&self, connection: &Connection, vni: u32, frames: &[[&[u8]; 2]]) -> bool {
         let Some(max_size) = connection.max_datagram_size() else {
             return connection.close_reason().is_none();
         };
-        for datagram in datagrams(vni, frame, sequence, max_size) {
-            match connection.send_datagram(datagram.into()) {
-                Ok(()) => {}
-                Err(SendDatagramError::ConnectionLost(_)) => return false,
-                // The path MTU has just shrunk. The container will retransmit.
-                Err(e) => log::debug!("dropped a frame on network {vni}: {e}"),
+        let send = |datagram: Bytes| match connection.send_datagram(datagram) {
+            Ok(()) => true,
+            Err(SendDatagramError::ConnectionLost(_)) => false,
+            // The path MTU has just shrunk. The container will retransmit.
+            Err(e) => {
+                log::debug!("dropped a frame on network {vni}: {e}");
+                true
             }
+        };
+        if frames.iter().all(|parts| whole_size(parts) <= max_size) {
+            let mut groups = frames.chunks(limits::FRAMES_PER_ALLOCATION);
+            return groups.all(|group| whole_datagrams(vni, group).all(send));
         }
-        true
+        frames.iter().all(|parts| {
+            let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
+            datagrams(vni, &parts.concat(), sequence, max_size).all(|it| send(it.into()))
+        })
     }
+}
+
+/// Returns the size of the datagram that holds a whole frame.
+fn whole_size([headers, payload]: &[&[u8]; 2]) -> usize {
+    HEADER + headers.len() + payload.len()
+}
+
+/// Encodes each frame as one datagram. The datagrams share one allocation.
+fn whole_datagrams(vni: u32, frames: &[[&[u8]; 2]]) -> impl Iterator<Item = Bytes> {
+    let header = whole_header(vni);
+    let mut all = Vec::with_capacity(frames.iter().map(whole_size).sum());
+    for [headers, payload] in frames {
+        all.extend_from_slice(&header);
+        all.extend_from_slice(headers);
+        all.extend_from_slice(payload);
+    }
+    let mut all = Bytes::from(all);
+    frames.iter().map(move |it| all.split_to(whole_size(it)))
 }
 
 /// Establishes a frame connection to a node. On failure, drops the queued frames and backs off.
 async fn establish(shared: Arc<Shared>, route: Arc<FrameRoute>, to: Contact) {
-    let result = or(connect(&shared, &route, &to), async {
-        Timer::after(limits::CONNECT_TIMEOUT).await;
+    let connecting = connect(&shared, &route, &to);
+    let result = with_timeout_or_else(limits::CONNECT_TIMEOUT, connecting, || {
         Err(Error::unavailable("no answer"))
     });
     let result = result.await;
@@ -254,7 +280,7 @@ pub(crate) fn register(shared: &Arc<Shared>, connection: Connection) {
     }
     log::debug!("node {node}: established a connection for frames with {from}");
     for (vni, frame) in std::mem::take(&mut state.queued) {
-        route.send(&connection, vni, &frame);
+        route.send(&connection, vni, &[[&frame[..], &[]]]);
     }
     state.open.push(FrameConnection {
         connection: connection.clone(),
@@ -265,6 +291,18 @@ pub(crate) fn register(shared: &Arc<Shared>, connection: Connection) {
     skep_base::threads::spawn(receive_frames(shared.clone(), route, node, connection)).detach();
 }
 
+/// Waits for a datagram, and returns it with those that have already arrived behind it. Returns
+/// `None` once the connection is closed.
+async fn next_batch(connection: &Connection) -> Option<Vec<Bytes>> {
+    let mut batch = vec![connection.read_datagram().await.ok()?];
+    while batch.len() < limits::FRAMES_BATCH_MAX
+        && let Some(Ok(datagram)) = poll_once(connection.read_datagram()).await
+    {
+        batch.push(datagram);
+    }
+    Some(batch)
+}
+
 /// Delivers received frames until the connection closes.
 async fn receive_frames(
     shared: Arc<Shared>,
@@ -273,15 +311,18 @@ async fn receive_frames(
     connection: Connection,
 ) {
     let mut reader = Reader::default();
-    while let Ok(datagram) = connection.read_datagram().await {
-        match reader.read(&datagram) {
-            Ok(Some(frame)) => (shared.frames.on_frame)(&node, frame.vni, &frame.bytes),
-            Ok(None) => {}
-            Err(fault) => {
-                log::warn!("node {node}: {fault}; connection closed");
-                close(&connection, CloseCode::Violation, &fault.to_string());
+    while let Some(batch) = next_batch(&connection).await {
+        let mut frames = Vec::with_capacity(batch.len());
+        for datagram in &batch {
+            match reader.read(datagram) {
+                Ok(frame) => frames.extend(frame),
+                Err(fault) => {
+                    log::warn!("node {node}: {fault}; connection closed");
+                    close(&connection, CloseCode::Violation, &fault.to_string());
+                }
             }
         }
+        (shared.frames.on_frame)(&node, &frames);
     }
     let path = connection.stats().path;
     let (sent, lost) = (path.sent_packets, path.lost_packets);

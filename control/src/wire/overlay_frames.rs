@@ -48,6 +48,12 @@ pub struct Frame<'a> {
 #[error("datagram does not contain a valid frame")]
 pub struct Malformed;
 
+/// Returns the header of a datagram that holds one whole frame.
+pub fn whole_header(vni: u32) -> [u8; HEADER] {
+    let [_, a, b, c] = vni.to_be_bytes();
+    [KIND_FRAME, a, b, c]
+}
+
 /// Encodes a frame as datagrams of at most `max_size` bytes, usually one. `number` distinguishes it
 /// from the connection's recent frames. Yields nothing if the frame exceeds [`FRAME_MAX`] or
 /// `max_size` is too small for it.
@@ -65,15 +71,14 @@ pub fn datagrams(
     let fragments = frame.chunks(size.max(1));
     let count = fragments.len();
     let is_possible = frame.len() <= FRAME_MAX && (fits || count <= FRAGMENTS_MAX);
-    let [_, network @ ..] = vni.to_be_bytes();
     fragments
         .filter(move |_| is_possible)
         .enumerate()
         .map(move |(index, fragment)| {
             let mut datagram = Vec::with_capacity(FRAGMENT_HEADER + fragment.len());
-            datagram.push(if fits { KIND_FRAME } else { KIND_FRAGMENT });
-            datagram.extend(network);
+            datagram.extend(whole_header(vni));
             if !fits {
+                datagram[0] = KIND_FRAGMENT;
                 datagram.extend(number.to_be_bytes());
                 // Both are below `FRAGMENTS_MAX`, so they fit in a byte.
                 datagram.extend([index as u8, (count - 1) as u8]);
@@ -177,7 +182,10 @@ impl Reader {
         }
         let complete = self.partial.remove(at);
         let fragments = complete.into_iter().flat_map(|complete| complete.fragments);
-        let bytes: Vec<u8> = fragments.flatten().flatten().collect();
+        let mut bytes = Vec::with_capacity(buffered);
+        for fragment in fragments.flatten() {
+            bytes.extend_from_slice(&fragment);
+        }
         Ok(Some(Frame {
             vni,
             bytes: Cow::Owned(bytes),

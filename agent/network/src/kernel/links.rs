@@ -268,7 +268,9 @@ impl Links {
             } => self.add(vxlan_message(name, vxlan, *mtu), name, alias),
             LinkOp::AddTap { name, alias, mtu } => {
                 super::tap::create(name)?;
-                self.set(LinkUnspec::new_with_name(name).mtu(*mtu).up())?;
+                let queue = LinkAttribute::TxQueueLen(super::tap::QUEUE_PACKETS);
+                let link = LinkUnspec::new_with_name(name).append_extra_attribute(queue);
+                self.set(link.mtu(*mtu).up())?;
                 self.send(&[set_alias(name, alias)])
             }
             LinkOp::SetMac { name, mac } => {

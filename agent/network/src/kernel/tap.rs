@@ -2,6 +2,10 @@
 //!
 //! Invariant: a device outlives the agent that created it, and has no carrier while it is not open.
 //! A restarted agent therefore finds the network's links unchanged.
+//!
+//! A device also keeps its offloads, and an agent that does not know them would forward broken
+//! frames. Such agents name their devices `qx-ID`, and devices with offloads are named `qo-ID`. Each
+//! kind of agent removes the other's devices as stale and creates its own, even after a crash.
 
 use skep_base::error::{Error, Kind, Result};
 use std::fs::{File, OpenOptions};
@@ -18,6 +22,13 @@ const BUSY_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The size of an interface name, including the NUL.
 const NAME_BYTES: usize = 16;
 
+/// The work that the kernel leaves to the reader: checksums, and TCP segmentation.
+const OFFLOADS: libc::c_uint = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6;
+
+/// The packets that a device holds for the agent, about as many as a UDP socket holds. The kernel's
+/// default of 1000 could take 64 MB.
+pub(super) const QUEUE_PACKETS: u32 = 256;
+
 /// The kernel's `struct ifreq`, with only the fields used here.
 #[repr(C)]
 struct IfReq {
@@ -28,7 +39,7 @@ struct IfReq {
 
 /// Creates a persistent TAP device if it does not exist.
 pub(super) fn create(name: &str) -> Result<()> {
-    let file = open(name)?;
+    let file = attach(name)?;
     // SAFETY: a number is passed by value, to an open descriptor.
     let status = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETPERSIST as _, 1) };
     match status {
@@ -37,8 +48,21 @@ pub(super) fn create(name: &str) -> Result<()> {
     }
 }
 
-/// Opens a TAP device in non-blocking mode. Each read or write transfers one frame.
+/// Opens a TAP device in non-blocking mode, with offloads. Each read or write transfers one packet,
+/// which starts with a virtio-net header.
 pub(crate) fn open(name: &str) -> Result<File> {
+    let file = attach(name)?;
+    let offloads = libc::c_ulong::from(OFFLOADS);
+    // SAFETY: a number is passed by value, to an open descriptor.
+    if unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD as _, offloads) } != 0 {
+        // The kernel then hands over complete frames, which is only slower.
+        let error = io::Error::last_os_error();
+        log::info!("network: TAP device {name} has no offloads: {error}");
+    }
+    Ok(file)
+}
+
+fn attach(name: &str) -> Result<File> {
     let file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -47,7 +71,7 @@ pub(crate) fn open(name: &str) -> Result<File> {
         .map_err(|e| tap_error(name, &e))?;
     let mut request = IfReq {
         name: [0; NAME_BYTES],
-        flags: (libc::IFF_TAP | libc::IFF_NO_PI) as libc::c_short,
+        flags: (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short,
         rest: [0; 22],
     };
     let name_bytes = request.name.iter_mut().take(NAME_BYTES - 1);

@@ -90,7 +90,7 @@ impl NetworkConfig {
 
     /// Returns the name of the TAP device for frames sent over QUIC.
     pub(crate) fn tap_name(&self) -> String {
-        format!("qx-{}", self.short_id())
+        format!("qo-{}", self.short_id())
     }
 
     fn short_id(&self) -> String {
@@ -264,7 +264,7 @@ mod tests {
         let config = network_config(&record);
         assert_eq!(format_mac(config.mac), "02:3c:dd:3e:e8:e7");
         assert_eq!(config.vxlan_name(), "vx-1ab06cf407");
-        assert_eq!(config.tap_name(), "qx-1ab06cf407");
+        assert_eq!(config.tap_name(), "qo-1ab06cf407");
     }
 
     #[test]

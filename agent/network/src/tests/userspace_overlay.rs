@@ -6,6 +6,8 @@ use crate::overlay::userspace::{Forwarders, FrameSender};
 use rtnetlink::packet_route::link::InfoKind;
 use skep_control::model::NodeId;
 use skep_control::wire::Contact;
+use skep_control::wire::overlay_frames::Frame;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// The VNI and content of every frame sent between nodes.
@@ -16,6 +18,8 @@ type FrameLog = Arc<Mutex<Vec<(u32, Vec<u8>)>>>;
 struct FakeLan {
     nodes: Arc<Mutex<BTreeMap<NodeId, Forwarders>>>,
     frames: FrameLog,
+    /// The most frames that were sent in one call.
+    largest_batch: Arc<AtomicUsize>,
 }
 
 /// Delivers frames directly to the destination node.
@@ -25,11 +29,19 @@ struct DirectSender {
 }
 
 impl FrameSender for DirectSender {
-    fn send_frame(&self, to: &Contact, vni: u32, frame: &[u8]) {
-        self.lan.frames.lock().unwrap().push((vni, frame.to_vec()));
+    fn send_frames(&self, to: &Contact, vni: u32, frames: &[[&[u8]; 2]]) {
+        let frames = frames.iter().map(|parts| Frame {
+            vni,
+            bytes: parts.concat().into(),
+        });
+        let frames: Vec<_> = frames.collect();
+        let logged = frames.iter().map(|frame| (vni, frame.bytes.to_vec()));
+        self.lan.frames.lock().unwrap().extend(logged);
+        let batch = &self.lan.largest_batch;
+        batch.fetch_max(frames.len(), Ordering::Relaxed);
         let other = self.lan.nodes.lock().unwrap().get(&to.node).cloned();
         if let Some(other) = other {
-            other.deliver(&self.from, vni, frame);
+            other.deliver(&self.from, &frames);
         }
     }
 }
@@ -63,7 +75,7 @@ fn encrypted_overlay_uses_only_quic_datagrams() {
         let (live, a_ns) = start_server(one, "a", &[("secret", "10.0.4.5")]);
         let (_, b_ns) = start_server(two, "b", &[("secret", "10.0.4.6")]);
         let names = link_names(one);
-        assert!(names.contains(&"qx-secret012345".to_owned()), "{names:?}");
+        assert!(names.contains(&"qo-secret012345".to_owned()), "{names:?}");
         assert!(
             !names.iter().any(|name| name.starts_with("vx-")),
             "{names:?}"
@@ -89,14 +101,80 @@ fn encrypted_overlay_uses_only_quic_datagrams() {
         });
         lan.join(one, "one", "one");
         assert_eq!(request().as_deref(), Some("b 10.0.4.5"));
-        // A deleted TAP device is recreated.
+        // A deleted TAP device is recreated, and that of a version without offloads is removed.
         one.run(|test_node| {
-            let name = "qx-secret012345".into();
+            let name = "qo-secret012345".into();
             let remove = LinkOp::Remove { name };
-            Links::open().unwrap().apply(&[remove]).unwrap();
+            let released = LinkOp::AddTap {
+                name: "qx-secret012345".into(),
+                alias: crate::plan::bridge_alias("secret"),
+                mtu: 1398,
+            };
+            Links::open().unwrap().apply(&[remove, released]).unwrap();
             test_node.controller().repair().unwrap();
         });
+        assert_eq!(link_names(one), names);
         assert_eq!(request().as_deref(), Some("b 10.0.4.5"));
+    });
+}
+
+/// Sends a megabyte over TCP and then a UDP datagram, and checks that both arrive unchanged.
+fn assert_data_arrives(from: &Path, to: &Path, address: IpAddr) {
+    let address = SocketAddr::from((address, 81));
+    let bind = || Ok((TcpListener::bind(address)?, UdpSocket::bind(address)?));
+    let (listener, socket) = run_in_netns(to, bind).unwrap();
+    let mut client = run_in_netns(from, || Ok(TcpStream::connect(address)?)).unwrap();
+    let (mut server, peer) = listener.accept().unwrap();
+    let sent: Vec<u8> = (0..1_000_003_u32).map(|at| (at % 251) as u8).collect();
+    let mut received = vec![0; sent.len()];
+    server.set_read_timeout(Some(IO_TIMEOUT * 6)).unwrap();
+    client.set_write_timeout(Some(IO_TIMEOUT * 6)).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| client.write_all(&sent).unwrap());
+        server.read_exact(&mut received).unwrap();
+    });
+    assert!(received == sent, "the stream to {address} changed");
+    let send = || Ok(UdpSocket::bind((peer.ip(), 0))?.send_to(b"odd", address)?);
+    run_in_netns(from, send).unwrap();
+    socket.set_read_timeout(Some(IO_TIMEOUT * 6)).unwrap();
+    let length = socket.recv(&mut received).unwrap();
+    assert_eq!(&received[..length], b"odd");
+}
+
+#[test]
+fn bulk_data_travels_in_batches_of_ordinary_frames() {
+    two_nodes(1500, |one, two| {
+        let topology = routes(
+            V4,
+            &[
+                address_on("front", "10.0.1.5"),
+                address_on("six", "fd00:6::5"),
+            ],
+            &[
+                address_on("front", "10.0.1.6"),
+                address_on("six", "fd00:6::6"),
+            ],
+        );
+        let lan = FakeLan::default();
+        for (node, name) in [(one, "one"), (two, "two")] {
+            node.run(|test_node| {
+                let overlay = test_node.controller().overlay_mut();
+                overlay.set_no_vxlan(Some("so a test says"));
+            });
+            configure_node(node, name, topology.clone());
+            lan.join(node, name, name);
+        }
+        let (_, a_ns) = start_server(one, "a", &[("front", "10.0.1.5")]);
+        let (_, b_ns) = start_server(two, "b", &[("front", "10.0.1.6")]);
+        let (_, c_ns) = start_server(one, "c", &[("six", "fd00:6::5")]);
+        let (_, d_ns) = start_server(two, "d", &[("six", "fd00:6::6")]);
+        for (from, to, address) in [(&a_ns, &b_ns, "10.0.1.6"), (&c_ns, &d_ns, "fd00:6::6")] {
+            assert_data_arrives(from, to, ip(address));
+            assert!(lan.largest_batch.swap(0, Ordering::Relaxed) > 1);
+        }
+        // The MTU and the Ethernet header: a node without offloads accepts these.
+        let frames = lan.frames.lock().unwrap();
+        assert!(frames.iter().all(|(_, frame)| frame.len() <= 1450 + 14));
     });
 }
 
@@ -139,8 +217,8 @@ fn a_node_without_vxlan_shares_networks_with_others() {
             assert_eq!(fetch(netns, (ip(server), 80)).as_deref(), Some(expected));
         }
         let has = |node, name: &str| link_names(node).contains(&name.to_owned());
-        assert!(has(one, "vx-front0123456") && has(one, "qx-front0123456"));
-        assert!(!has(two, "vx-front0123456") && has(two, "qx-front0123456"));
+        assert!(has(one, "vx-front0123456") && has(one, "qo-front0123456"));
+        assert!(!has(two, "vx-front0123456") && has(two, "qo-front0123456"));
         let warnings = two.run(|test_node| test_node.controller().warnings());
         assert!(
             warnings
@@ -157,7 +235,7 @@ fn a_node_without_vxlan_shares_networks_with_others() {
         );
         configure_node(one, "one", topology.clone());
         configure_node(two, "two", topology);
-        assert!(!has(one, "qx-front0123456") && has(two, "vx-front0123456"));
+        assert!(!has(one, "qo-front0123456") && has(two, "vx-front0123456"));
         let response = fetch(&a_ns, (ip("10.0.1.6"), 80));
         assert_eq!(response.as_deref(), Some("b 10.0.1.5"));
     });
@@ -180,9 +258,9 @@ fn node_behind_nat_uses_quic_datagrams() {
             "the NAT address is not the tunnel endpoint"
         );
         two.run(|test_node| test_node.controller().set_nat_address(V4[1].parse().ok()));
-        assert!(has("qx-front0123456") && !has("vx-front0123456"));
+        assert!(has("qo-front0123456") && !has("vx-front0123456"));
         two.run(move |test_node| test_node.restart(&[live]));
-        assert!(has("qx-front0123456") && !has("vx-front0123456"));
+        assert!(has("qo-front0123456") && !has("vx-front0123456"));
         two.run(|test_node| test_node.controller().set_nat_address(None));
         assert!(has("vx-front0123456"));
     });

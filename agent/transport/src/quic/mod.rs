@@ -4,6 +4,8 @@
 pub(crate) mod fixed_window;
 pub(crate) mod frame_cid;
 pub(crate) mod min_window;
+mod pages;
 pub(crate) mod path_mtu;
+mod receive_buffer;
 mod runtime;
 pub(crate) mod socket;

@@ -7,12 +7,13 @@
 //! single-family to a dual-stack socket. All other code reads addresses through [`unmapped`] or
 //! [`remote`].
 //!
-//! UDP receive offload (GRO) is off. With it, quinn allocates 3 MB of buffers, over a third of the
-//! agent's memory budget; without it, 47 kB.
+//! The kernel segments and coalesces packets (GSO and GRO), so that a transfer needs few system
+//! calls. If a driver refuses GSO, the socket sends packets one by one from then on.
 
+use super::receive_buffer::ReceiveBuffer;
 use super::runtime::TimerRuntime;
 use crate::identity::NodeKey;
-use crate::limits;
+use crate::{limits, lock};
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{
     AsyncUdpSocket, Connection, ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig,
@@ -27,8 +28,8 @@ use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -100,7 +101,7 @@ pub(crate) fn wildcard(addr: SocketAddr) -> SocketAddr {
     (ip, addr.port()).into()
 }
 
-fn bind(addr: SocketAddr) -> io::Result<NoGroSocket> {
+fn bind(addr: SocketAddr) -> io::Result<Socket> {
     let socket = match addr.ip().is_unspecified() {
         true => bind_dual_stack(addr.port())?,
         false => UdpSocket::bind(addr)?,
@@ -109,19 +110,21 @@ fn bind(addr: SocketAddr) -> io::Result<NoGroSocket> {
     let reader = Async::new(socket.try_clone()?)?;
     let recv_state = UdpSocketState::new((&reader).into())?;
     let inner = SmolRuntime.wrap_udp_socket(socket)?;
-    // quinn has just enabled GRO.
-    disable_gro(&reader)?;
-    for buffer in [libc::SO_RCVBUFFORCE, libc::SO_SNDBUFFORCE] {
-        if let Err(e) = set_option(&reader, libc::SOL_SOCKET, buffer, limits::SOCKET_BUFFER) {
+    for (buffer, size) in [
+        (libc::SO_RCVBUFFORCE, limits::SOCKET_RECV_BUFFER),
+        (libc::SO_SNDBUFFORCE, limits::SOCKET_SEND_BUFFER),
+    ] {
+        if let Err(e) = set_option(&reader, libc::SOL_SOCKET, buffer, size) {
             log::debug!("failed to increase the socket buffer size: {e}");
         }
     }
-    Ok(NoGroSocket {
+    Ok(Socket {
         inner,
         is_v4,
         is_full: AtomicBool::new(false),
         reader,
         recv_state,
+        received: Mutex::new(ReceiveBuffer::new()?),
     })
 }
 
@@ -138,14 +141,6 @@ fn bind_dual_stack(port: u16) -> io::Result<UdpSocket> {
             rustix::net::bind(&socket, &all)?;
             Ok(socket.into())
         }
-    }
-}
-
-fn disable_gro(socket: &impl AsRawFd) -> io::Result<()> {
-    match set_option(socket, libc::SOL_UDP, libc::UDP_GRO, 0) {
-        // Kernels before 5.0 have no such option, and it is off.
-        Err(e) if e.raw_os_error() == Some(libc::ENOPROTOOPT) => Ok(()),
-        result => result,
     }
 }
 
@@ -191,10 +186,10 @@ impl ConnectionIdGenerator for RandomCidGenerator {
     }
 }
 
-/// A UDP socket without receive offload that is assumed writable until a send would block. quinn
-/// polls before every packet, which would otherwise cost a round trip through the reactor.
+/// A UDP socket that is assumed writable until a send would block. quinn polls before every packet,
+/// which would otherwise cost a round trip through the reactor.
 #[derive(Debug)]
-struct NoGroSocket {
+struct Socket {
     inner: Arc<dyn AsyncUdpSocket>,
     /// The socket is IPv4-only and rejects IPv6 addresses, even mapped ones.
     is_v4: bool,
@@ -202,12 +197,13 @@ struct NoGroSocket {
     /// A duplicate of the socket, used for reading.
     reader: Async<UdpSocket>,
     recv_state: UdpSocketState,
+    received: Mutex<ReceiveBuffer>,
 }
 
 /// Waits for writability only after a send would have blocked.
 #[derive(Debug)]
 struct WritePoller {
-    socket: Arc<NoGroSocket>,
+    socket: Arc<Socket>,
     inner: Pin<Box<dyn UdpPoller>>,
 }
 
@@ -222,7 +218,7 @@ impl UdpPoller for WritePoller {
     }
 }
 
-impl AsyncUdpSocket for NoGroSocket {
+impl AsyncUdpSocket for Socket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         let inner = self.inner.clone().create_io_poller();
         Box::pin(WritePoller {
@@ -255,9 +251,12 @@ impl AsyncUdpSocket for NoGroSocket {
     ) -> Poll<io::Result<usize>> {
         // Read before polling. While another thread runs the reactor, it treats new readiness as
         // stale, so polling first would wake this task repeatedly.
+        let mut received = lock(&self.received);
         loop {
-            let socket = (&self.reader).into();
-            if let Ok(count) = self.recv_state.recv(socket, buffers, meta) {
+            let read = received.read(buffers, meta, |slots, messages| {
+                self.recv_state.recv((&self.reader).into(), slots, messages)
+            });
+            if let Ok(count) = read {
                 for meta in meta.iter_mut().take(count) {
                     meta.addr = mapped(meta.addr);
                 }

@@ -21,8 +21,7 @@ fn frames_of_any_size_arrive_intact_with_their_senders_id() {
         let (_ca, one, two) = connected_pair([NodeRole::Manager, NodeRole::Worker]).await;
         for length in [1, 60, 1412, 1464, 9014] {
             // These are queued while the connection is made.
-            one.transport
-                .send_frame(&two.contact(), 4097, &frame(length));
+            one.send_frame(&two.contact(), 4097, &frame(length));
         }
         let mut lengths = Vec::new();
         for _ in 0..5 {
@@ -34,12 +33,33 @@ fn frames_of_any_size_arrive_intact_with_their_senders_id() {
         lengths.sort_unstable();
         assert_eq!(lengths, [1, 60, 1412, 1464, 9014]);
         // The reply uses the same connection.
-        two.transport.send_frame(&one.contact(), 5, &frame(7));
+        two.send_frame(&one.contact(), 5, &frame(7));
         assert_eq!(next_frame(&one).await, (two.node.clone(), 5, frame(7)));
         assert_eq!(
             (connection_count(&one, &two), connection_count(&two, &one)),
             (1, 1)
         );
+    });
+}
+
+#[test]
+fn every_frame_of_a_batch_arrives() {
+    smol::future::block_on(async {
+        let (_ca, one, two) = connected_pair([NodeRole::Manager, NodeRole::Worker]).await;
+        one.send_frame(&two.contact(), 3, &frame(10));
+        next_frame(&two).await;
+        // The first batch needs several allocations, and the second one fragments.
+        for (count, length) in [(45, 1000), (3, 3000)] {
+            let frames: Vec<_> = (0..count).map(|at: u8| vec![at; length]).collect();
+            let parts: Vec<_> = frames.iter().map(|it| [&it[..66], &it[66..]]).collect();
+            one.transport.send_frames(&two.contact(), 3, &parts);
+            let mut received = Vec::new();
+            for _ in &frames {
+                received.push(next_frame(&two).await.2);
+            }
+            received.sort();
+            assert_eq!(received, frames);
+        }
     });
 }
 
@@ -52,7 +72,7 @@ fn an_unreachable_node_is_asked_to_dial_back() {
             node: one.node.clone(),
             addr: "127.0.0.1:1".parse().expect("an address"),
         };
-        two.transport.send_frame(&unreachable, 9, &frame(100));
+        two.send_frame(&unreachable, 9, &frame(100));
         assert_eq!(next_frame(&one).await, (two.node.clone(), 9, frame(100)));
         assert_eq!(connection_count(&two, &one), 1);
     });
@@ -62,13 +82,13 @@ fn an_unreachable_node_is_asked_to_dial_back() {
 fn frames_follow_a_node_to_its_new_address() {
     smol::future::block_on(async {
         let (_ca, mover, peer) = connected_pair([NodeRole::Worker, NodeRole::Manager]).await;
-        peer.transport.send_frame(&mover.contact(), 1, &frame(10));
+        peer.send_frame(&mover.contact(), 1, &frame(10));
         next_frame(&mover).await;
         let any = "127.0.0.1:0".parse().expect("an address");
         crate::quic::socket::rebind(&mover.transport.0.endpoint, any).expect("rebinds");
         mover.transport.send(&peer.contact(), &report(2));
         wait_until(|| connection_count(&peer, &mover) == 0).await;
-        peer.transport.send_frame(&mover.contact(), 1, &frame(11));
+        peer.send_frame(&mover.contact(), 1, &frame(11));
         assert_eq!(next_frame(&mover).await, (peer.node.clone(), 1, frame(11)));
     });
 }
@@ -77,7 +97,7 @@ fn frames_follow_a_node_to_its_new_address() {
 fn frames_from_a_removed_node_are_not_delivered() {
     smol::future::block_on(async {
         let (_ca, one, two) = connected_pair([NodeRole::Manager, NodeRole::Worker]).await;
-        one.transport.send_frame(&two.contact(), 1, &frame(10));
+        one.send_frame(&two.contact(), 1, &frame(10));
         next_frame(&two).await;
         let trust = Trust {
             removed: [one.node.clone()].into(),
@@ -85,7 +105,7 @@ fn frames_from_a_removed_node_are_not_delivered() {
         };
         two.transport.set_trust(&trust).expect("trusts");
         wait_until(|| connection_count(&one, &two) == 0 && connection_count(&two, &one) == 0).await;
-        one.transport.send_frame(&two.contact(), 1, &frame(10));
+        one.send_frame(&two.contact(), 1, &frame(10));
         Timer::after(Duration::from_millis(300)).await;
         assert!(two.frames.is_empty());
         assert_eq!(connection_count(&two, &one), 0);

@@ -87,8 +87,10 @@ fn start_at(
         listen,
         key: key.clone(),
         clock: clock.clone(),
-        on_frame: Arc::new(move |from, vni, frame| {
-            let _ = frame_sender.try_send((from.clone(), vni, frame.to_vec()));
+        on_frame: Arc::new(move |from, frames| {
+            for frame in frames {
+                let _ = frame_sender.try_send((from.clone(), frame.vni, frame.bytes.to_vec()));
+            }
         }),
     };
     let (sender, events) = smol::channel::bounded(64);
@@ -136,6 +138,10 @@ impl Node {
             node: self.node.clone(),
             addr: self.addr(),
         }
+    }
+
+    fn send_frame(&self, to: &Contact, vni: u32, frame: &[u8]) {
+        self.transport.send_frames(to, vni, &[[frame, &[]]]);
     }
 
     async fn next_event(&self) -> Event {

@@ -1,9 +1,9 @@
 //! Userspace overlay forwarder between this node's bridges and QUIC datagrams.
 //!
 //! ```text
-//!   bridge ─ TAP device ► decide ┬─► FrameSender ─► another node
-//!      ▲          ▲              └─► an ARP or NDP reply, back to the device
-//!      └──────────┴────────────────── deliver ◄── another node
+//!   bridge ─ TAP device ► split ► decide ┬─► FrameSender ─► another node
+//!                 ▲                      └─► an ARP or NDP reply, back to the device
+//!                 └────── merge ◄── deliver ◄── another node
 //! ```
 //!
 //! Holds one open TAP device per network. QUIC connections are the `FrameSender`'s concern.
@@ -11,29 +11,33 @@
 //! Invariants: forwarding never blocks, so a frame that cannot be accepted immediately is
 //! dropped. Forwarding never takes the network controller's lock.
 
+mod backlog;
+mod checksum;
 pub(super) mod forwarding_table;
 pub(crate) mod neighbor_proxy;
+pub(crate) mod offload;
 
 use crate::kernel::tap;
+use backlog::Backlog;
 use forwarding_table::{ForwardDecision, ForwardingTable};
 use skep_base::error::Result;
 use skep_control::model::NodeId;
 use skep_control::wire::Contact;
-use skep_control::wire::overlay_frames::FRAME_MAX;
+use skep_control::wire::overlay_frames::{FRAME_MAX, Frame};
 use smol::{Async, Task};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, Read, Write};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::io::{self, IoSlice, Read, Write};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
-/// Frames that one network sends before yielding. QUIC sends 20 datagrams per turn, and a frame may
-/// need two. With a larger batch, the excess would be dropped before the link is saturated.
-const BATCH_SIZE: usize = 10;
+/// A network yields once for this many frames. QUIC sends 20 datagrams per turn, and a frame may
+/// need two. If the network read faster, the excess would be dropped before the link is saturated.
+const FRAMES_PER_TURN: usize = 10;
 
 /// Sends frames to other nodes.
 pub trait FrameSender: Send + Sync {
-    /// Sends the frame or drops it. Never blocks.
-    fn send_frame(&self, to: &Contact, vni: u32, frame: &[u8]);
+    /// Sends the frames or drops them. Each is given in two parts. Never blocks.
+    fn send_frames(&self, to: &Contact, vni: u32, frames: &[[&[u8]; 2]]);
 }
 
 /// The forwarders of all networks that use QUIC datagrams. Clones share the same state.
@@ -54,6 +58,8 @@ struct Forwarder {
     vni: u32,
     device: Async<File>,
     table: RwLock<Arc<ForwardingTable>>,
+    /// The buffer for one packet. All open networks share it.
+    buffer: Arc<Mutex<Vec<u8>>>,
 }
 
 impl Forwarders {
@@ -82,10 +88,15 @@ impl Forwarders {
             return Ok(false);
         }
         open.remove(&vni);
+        let buffer = match open.values().next() {
+            Some(other) => Arc::clone(&other.forwarder.buffer),
+            None => Arc::new(Mutex::new(vec![0; offload::HEADER_BYTES + FRAME_MAX])),
+        };
         let forwarder = Arc::new(Forwarder {
             vni,
             device: Async::new_nonblocking(tap::open(device)?)?,
             table: RwLock::new(Arc::new(table)),
+            buffer,
         });
         let reader = skep_base::threads::spawn(forward_outbound(
             Arc::clone(&self.sender),
@@ -100,21 +111,17 @@ impl Forwarders {
         write(&self.open).retain(|vni, _| vnis.contains(vni));
     }
 
-    /// Delivers a frame received from another node. Drops it if the network is not open here or the
-    /// sender may not send it.
-    pub fn deliver(&self, from: &NodeId, vni: u32, frame: &[u8]) {
-        let forwarder = read(&self.open)
-            .get(&vni)
-            .map(|open| open.forwarder.clone());
-        let Some(forwarder) = forwarder else {
-            return;
-        };
-        if forwarder.table().is_allowed_from(from, frame) {
-            forwarder.write_frame(frame);
-        } else {
-            log::debug!(
-                "node {from}: dropped a frame that it is not allowed to send on network {vni}"
-            );
+    /// Delivers frames received from another node. Drops a frame if its network is not open here or
+    /// the sender may not send it.
+    pub fn deliver(&self, from: &NodeId, frames: &[Frame<'_>]) {
+        for frames in frames.chunk_by(|one, next| one.vni == next.vni) {
+            let forwarder = read(&self.open)
+                .get(&frames[0].vni)
+                .map(|open| open.forwarder.clone());
+            if let Some(forwarder) = forwarder {
+                let frames: Vec<&[u8]> = frames.iter().map(|frame| &*frame.bytes).collect();
+                forwarder.deliver(from, &frames);
+            }
         }
     }
 }
@@ -124,45 +131,89 @@ impl Forwarder {
         read(&self.table).clone()
     }
 
-    /// Reads and forwards one batch of frames.
-    fn forward_batch(&self, sender: Option<&dyn FrameSender>, buffer: &mut [u8]) -> io::Result<()> {
-        let table = self.table();
-        let mut device = self.device.get_ref();
-        for _ in 0..BATCH_SIZE {
-            let length = device.read(buffer)?;
-            let frame = buffer.get(..length).unwrap_or_default();
-            match table.decide(frame) {
-                ForwardDecision::Forward(node) => {
-                    if let Some(sender) = sender {
-                        sender.send_frame(node, self.vni, frame);
-                    }
-                }
-                ForwardDecision::Reply(reply) => self.write_frame(&reply),
-                ForwardDecision::Discard => {}
+    fn deliver(&self, from: &NodeId, frames: &[&[u8]]) {
+        let (table, vni) = (self.table(), self.vni);
+        offload::merge(frames, |first, packet| {
+            if table.is_allowed_from(from, first) {
+                self.write_packet(packet);
+            } else {
+                log::debug!(
+                    "node {from}: dropped a frame that it is not allowed to send on network {vni}"
+                );
             }
-        }
-        Ok(())
+        });
     }
 
-    /// Writes a frame to the TAP device, and so to the bridge.
-    fn write_frame(&self, frame: &[u8]) {
-        if let Err(e) = self.device.get_ref().write(frame) {
-            log::debug!("network {}: dropped a frame: {e}", self.vni);
+    /// Reads and forwards one batch of packets. Returns the number of their frames.
+    fn forward_batch(
+        &self,
+        sender: Option<&dyn FrameSender>,
+        backlog: &mut Backlog,
+    ) -> io::Result<usize> {
+        let table = self.table();
+        let mut buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut count = 0;
+        while count < FRAMES_PER_TURN {
+            let length = self.device.get_ref().read(&mut buffer)?;
+            let packet = buffer.get_mut(..length).unwrap_or_default();
+            let forwarded = offload::split(packet, |frames| {
+                self.forward(&table, sender, backlog.admit(frames));
+                frames.len()
+            });
+            count += forwarded.unwrap_or_else(|| {
+                log::debug!("network {}: dropped a malformed packet", self.vni);
+                1
+            });
+        }
+        Ok(count)
+    }
+
+    /// Forwards the frames of one packet, which all have the same destination.
+    fn forward(
+        &self,
+        table: &ForwardingTable,
+        sender: Option<&dyn FrameSender>,
+        frames: &[[&[u8]; 2]],
+    ) {
+        let Some([first, _]) = frames.first() else {
+            return;
+        };
+        match table.decide(first) {
+            ForwardDecision::Forward(node) => {
+                if let Some(sender) = sender {
+                    sender.send_frames(node, self.vni, frames);
+                }
+            }
+            ForwardDecision::Reply(reply) => {
+                self.write_packet(&[IoSlice::new(&offload::PLAIN_HEADER), IoSlice::new(&reply)]);
+            }
+            ForwardDecision::Discard => {}
+        }
+    }
+
+    /// Writes a packet to the TAP device, and so to the bridge.
+    fn write_packet(&self, parts: &[IoSlice<'_>]) {
+        if let Err(e) = self.device.get_ref().write_vectored(parts) {
+            log::debug!("network {}: dropped a packet: {e}", self.vni);
         }
     }
 }
 
 /// Forwards frames from the bridge to other nodes for as long as the device exists.
 async fn forward_outbound(sender: Arc<OnceLock<Box<dyn FrameSender>>>, forwarder: Arc<Forwarder>) {
-    let mut buffer = vec![0; FRAME_MAX];
+    let mut backlog = Backlog::default();
     loop {
-        let batch = forwarder.forward_batch(sender.get().map(Box::as_ref), &mut buffer);
-        let result = match batch {
-            Ok(()) => {
-                smol::future::yield_now().await;
+        let result = match forwarder.forward_batch(sender.get().map(Box::as_ref), &mut backlog) {
+            Ok(frames) => {
+                for _ in 0..frames / FRAMES_PER_TURN {
+                    smol::future::yield_now().await;
+                }
                 Ok(())
             }
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock => forwarder.device.readable().await,
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
+                backlog.clear();
+                forwarder.device.readable().await
+            }
             Err(e) => Err(e),
         };
         if let Err(e) = result {

@@ -4,6 +4,7 @@
 //! Invariant: ARP and NDP packets never leave the node and are never accepted from another node.
 //! Only the cluster's routes determine which MAC address an IP address has.
 
+use super::checksum::Checksum;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The Ethernet header size: two MAC addresses and the EtherType.
@@ -146,22 +147,14 @@ fn advertisement(target: Ipv6Addr, to: Ipv6Addr, mac: [u8; 6]) -> Vec<u8> {
     message.extend(TARGET_LLADDR_OPTION);
     message.extend(mac);
     // The checksum covers the pseudo-header: both addresses, length and next header.
-    let covered = packet.iter().skip(8).chain(&message);
-    let sum = sum_words(covered.copied()) + ADVERTISEMENT_BYTES as u32 + u32::from(IPPROTO_ICMPV6);
-    let sum = (sum & 0xffff) + (sum >> 16);
-    let sum = !((sum & 0xffff) + (sum >> 16)) as u16;
+    let sum = Checksum::of(&packet[8..])
+        .with_field(ADVERTISEMENT_BYTES as u16)
+        .with_field(IPPROTO_ICMPV6.into())
+        .with(&message)
+        .finish();
     message.splice(2..4, sum.to_be_bytes());
     packet.extend(message);
     packet
-}
-
-/// Sums big-endian 16-bit words. One packet cannot overflow the result.
-fn sum_words(bytes: impl Iterator<Item = u8>) -> u32 {
-    let shifted = bytes.enumerate().map(|(at, byte)| match at % 2 {
-        0 => u32::from(byte) << 8,
-        _ => u32::from(byte),
-    });
-    shifted.sum()
 }
 
 fn v4(bytes: &[u8]) -> Option<IpAddr> {
@@ -237,9 +230,8 @@ mod tests {
         );
         assert_eq!(parse(&reply), Some(NeighborPacket::Other));
         // With a correct checksum, the one's complement sum is all ones.
-        let full = sum_words(reply[ETH_HEADER_BYTES + 8..].iter().copied()) + 32 + 58;
-        let full = (full & 0xffff) + (full >> 16);
-        assert_eq!((full & 0xffff) + (full >> 16), 0xffff);
+        let full = Checksum::of(&reply[ETH_HEADER_BYTES + 8..]).with_field(32 + 58);
+        assert_eq!(full.partial(), 0xffff);
         let mut dad_probe = solicitation_frame();
         dad_probe[ETH_HEADER_BYTES + 8..ETH_HEADER_BYTES + 24].fill(0);
         assert_eq!(

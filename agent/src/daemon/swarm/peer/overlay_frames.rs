@@ -12,9 +12,9 @@ use std::sync::Arc;
 struct TransportFrameSender(Endpoint);
 
 impl FrameSender for TransportFrameSender {
-    fn send_frame(&self, to: &Contact, vni: u32, frame: &[u8]) {
+    fn send_frames(&self, to: &Contact, vni: u32, frames: &[[&[u8]; 2]]) {
         if let Some(transport) = self.0.transport() {
-            transport.send_frame(to, vni, frame);
+            transport.send_frames(to, vni, frames);
         }
     }
 }
@@ -28,6 +28,6 @@ impl Swarm {
     /// Returns the callback that delivers frames received from other nodes.
     pub(super) fn frame_handler(&self) -> FrameHandler {
         let forwarders = self.0.forwarders.clone();
-        Arc::new(move |from, vni, frame| forwarders.deliver(from, vni, frame))
+        Arc::new(move |from, frames| forwarders.deliver(from, frames))
     }
 }
