@@ -13,9 +13,11 @@ use ruzstd::decoding::{
     errors::{FrameDecoderError, ReadFrameHeaderError},
 };
 use std::{
-    cell::Cell,
     io::{self, BufRead, BufReader, Chain, Cursor, Read},
-    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 /// Maximum zstd window size in bytes. The entire window is kept in memory. Image tools use 8 MiB,
@@ -141,7 +143,7 @@ type Source<R> = BufReader<Chain<Cursor<Vec<u8>>, CountingReader<R>>>;
 /// A reader that decompresses a stream.
 pub(crate) struct Decoder<R: Read> {
     inner: Inner<R>,
-    bytes_read: Rc<Cell<u64>>,
+    bytes_read: ReadCount,
     bytes_written: u64,
     limits: Limits,
 }
@@ -166,10 +168,10 @@ impl<R: Read> Decoder<R> {
     }
 
     fn open(reader: R, limits: Limits, is_archive: bool) -> io::Result<Self> {
-        let read = Rc::new(Cell::new(0));
+        let read = ReadCount::default();
         let mut reader = CountingReader {
             reader,
-            count: Rc::clone(&read),
+            count: read.clone(),
         };
         let head = read_head(&mut reader)?;
         if is_archive {
@@ -201,8 +203,13 @@ impl<R: Read> Decoder<R> {
 
     /// Returns a shared counter of the compressed bytes read. It can be read while the decoder is
     /// borrowed.
-    pub(crate) fn read_count(&self) -> Rc<Cell<u64>> {
-        Rc::clone(&self.bytes_read)
+    pub(crate) fn read_count(&self) -> ReadCount {
+        self.bytes_read.clone()
+    }
+
+    /// Returns false if the decoder only copies the stream.
+    pub(crate) fn is_compressed(&self) -> bool {
+        !matches!(self.inner, Inner::Plain(_))
     }
 }
 
@@ -237,15 +244,25 @@ impl<R: Read> Read for Decoder<R> {
     }
 }
 
+/// The number of bytes that a decoder has read from its source.
+#[derive(Clone, Default)]
+pub(crate) struct ReadCount(Arc<AtomicU64>);
+
+impl ReadCount {
+    pub(crate) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
 struct CountingReader<R> {
     reader: R,
-    count: Rc<Cell<u64>>,
+    count: ReadCount,
 }
 
 impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let n = self.reader.read(buf)?;
-        self.count.set(self.count.get() + n as u64);
+        self.count.0.fetch_add(n as u64, Ordering::Relaxed);
         Ok(n)
     }
 }

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `oci/` | names, documents, and the `-c` instructions of an import or commit; no I/O |
 //! | `compression`, `limits` | decompression and input size limits |
+//! | `pipeline` | reads a stream on one thread and consumes it on another |
 //! | `unpack/` | extracts an untrusted tar into a directory, for a layer or for `cp` |
 //! | `archive/` | load, save, import and commit |
 //! | `bundle/` | creates, reads and loads bundles (a stack and its images in one file) |
@@ -28,6 +29,7 @@ mod deprecated;
 mod error;
 mod limits;
 mod oci;
+mod pipeline;
 pub mod registry;
 pub mod release;
 mod store;

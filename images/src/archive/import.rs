@@ -13,11 +13,7 @@ use crate::oci::reference::Reference;
 use crate::store::{
     ImportOptions, LayerRef, Lease, StoreInner, chain_ids, find_by_id, lock, now, record_layers,
 };
-use std::{
-    io::{self, Read},
-    sync::Arc,
-    time::SystemTime,
-};
+use std::{io::Read, sync::Arc, time::SystemTime};
 
 /// Docker's default comment for an import.
 const DEFAULT_COMMENT: &str = "Imported from -";
@@ -194,9 +190,8 @@ fn uncompressed_digest(inner: &StoreInner, blob: &Digest) -> Result<Digest> {
     if inner.blobs.compression(blob)? == Compression::Plain {
         return Ok(*blob);
     }
-    let mut bytes = HashingReader::new(Decoder::new(inner.blobs.reader(blob)?, inner.limits)?);
-    io::copy(&mut bytes, &mut io::sink())?;
-    Ok(bytes.finish().0)
+    let bytes = HashingReader::new(Decoder::new(inner.blobs.reader(blob)?, inner.limits)?);
+    Ok(bytes.read_to_digest()?.0)
 }
 
 /// Returns the current time in RFC 3339 with nanoseconds, as Docker writes it.

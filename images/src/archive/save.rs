@@ -3,13 +3,14 @@
 
 use crate::compression::{Compression, Decoder};
 use crate::error::{Error, Result};
-use crate::oci::digest::{Digest, HashingReader};
+use crate::oci::digest::{Digest, Hasher};
 use crate::oci::manifest::{
     Descriptor, Document, Index, NAME_ANNOTATION, OCI_INDEX, OCI_MANIFEST, REF_NAME_ANNOTATION,
 };
 use crate::oci::platform::Platform;
 use crate::oci::reference::Reference;
-use crate::store::{BlobStore, Image, Lease, Store, StoreInner, lock};
+use crate::store::{Blob, BlobStore, Image, Lease, Store, StoreInner, lock};
+use crate::unpack::tar_reader::BLOCK_BYTES;
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,6 +22,8 @@ use tar::{Builder, EntryType, Header};
 /// Mode of the regular files in the archive.
 const FILE_MODE: u32 = 0o644;
 const DIR_MODE: u32 = 0o755;
+/// Bytes of a blob that are read and written at a time.
+const WRITE_BYTES: usize = 64 << 10;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -59,19 +62,7 @@ pub(crate) fn save(
         append(&mut tar, dir, EntryType::Directory, 0, &mut io::empty())?;
     }
     for digest in &plan.blobs {
-        let file = inner.blobs.reader(digest)?;
-        let size = file.size();
-        let mut bytes = HashingReader::new(file);
-        append(
-            &mut tar,
-            &BlobStore::layout_path(digest),
-            EntryType::Regular,
-            size,
-            &mut bytes,
-        )?;
-        // Abort on a digest mismatch: a truncated archive is obviously invalid, but a corrupt one
-        // may go unnoticed.
-        BlobStore::verify_stored(digest, bytes.finish().0)?;
+        append_blob(&mut tar, digest, inner.blobs.reader(digest)?)?;
     }
     for (diff_id, blob) in plan
         .decompressed
@@ -268,6 +259,34 @@ pub(crate) fn variant_blobs(inner: &StoreInner, image: &Image) -> Result<BTreeSe
         Document::Index(_) => {}
     }
     Ok(blobs)
+}
+
+/// Appends a blob. Fails if it does not match its digest: a truncated archive is obviously invalid,
+/// but a corrupt one may go unnoticed.
+fn append_blob(tar: &mut Builder<&mut dyn Write>, digest: &Digest, mut blob: Blob) -> Result<()> {
+    let (path, size) = (BlobStore::layout_path(digest), blob.size());
+    // The builder writes only the header, because it would copy the body 8 kB at a time.
+    append(tar, &path, EntryType::Regular, size, &mut io::empty())?;
+    let writer = tar.get_mut();
+    let mut hasher = (!blob.verifies_itself()).then(Hasher::new);
+    let mut buffer = vec![0; WRITE_BYTES];
+    loop {
+        let count = blob.read(&mut buffer)?;
+        let bytes = buffer.get(..count).unwrap_or_default();
+        if bytes.is_empty() {
+            break;
+        }
+        if let Some(hasher) = &mut hasher {
+            hasher.update(bytes);
+        }
+        writer.write_all(bytes)?;
+    }
+    if let Some(hasher) = hasher {
+        BlobStore::verify_stored(digest, hasher.finish())?;
+    }
+    let padding = size.next_multiple_of(BLOCK_BYTES) - size;
+    io::copy(&mut io::repeat(0).take(padding), writer)?;
+    Ok(())
 }
 
 fn append_json(

@@ -12,7 +12,7 @@
 //!
 //! Numbers are big-endian. The caller must verify the rebuilt layer against its digest.
 
-use crate::chunked::split_chunks;
+use crate::chunked::for_each_chunk;
 use crate::compression::Decoder;
 use crate::error::{Error, Result};
 use crate::limits::Limits;
@@ -64,7 +64,7 @@ impl ChunkIndex {
     }
 
     /// Indexes a layer's chunks. Layers beyond `LAYERS_MAX` are ignored.
-    pub(super) fn add_layer(&mut self, digest: Digest, layer: impl Read) -> Result<()> {
+    pub(super) fn add_layer(&mut self, digest: Digest, mut layer: impl Read) -> Result<()> {
         let Some(number) = u16::try_from(self.layers.len())
             .ok()
             .filter(|_| self.layers.len() < LAYERS_MAX)
@@ -72,14 +72,11 @@ impl ChunkIndex {
             return Ok(());
         };
         self.layers.push(digest);
-        for chunk in split_chunks(layer) {
-            let chunk = chunk.map_err(io::Error::from)?;
-            let location = (number, chunk.offset);
-            self.locations
-                .entry(Digest::of(&chunk.data))
-                .or_insert(location);
-        }
-        Ok(())
+        for_each_chunk(&mut layer, &mut |offset, chunk| {
+            let location = (number, offset);
+            self.locations.entry(Digest::of(chunk)).or_insert(location);
+            Ok(())
+        })
     }
 
     /// Computes the delta of `layer` against the indexed layers, and verifies its content against
@@ -87,10 +84,9 @@ impl ChunkIndex {
     pub(super) fn diff(&self, digest: &Digest, layer: impl Read) -> Result<Delta> {
         let mut bytes = HashingReader::new(layer);
         let mut steps: Vec<Step> = Vec::new();
-        for chunk in split_chunks(&mut bytes) {
-            let chunk = chunk.map_err(io::Error::from)?;
-            let length = u32::try_from(chunk.length).unwrap_or(u32::MAX);
-            let next = match self.locations.get(&Digest::of(&chunk.data)) {
+        for_each_chunk(&mut bytes, &mut |_, chunk| {
+            let length = u32::try_from(chunk.len()).unwrap_or(u32::MAX);
+            let next = match self.locations.get(&Digest::of(chunk)) {
                 None => Step::Literal { length },
                 Some((layer, offset)) => Step::Copy {
                     layer: *layer,
@@ -103,7 +99,8 @@ impl ChunkIndex {
                 (Some(last), Some(merged)) => *last = merged,
                 _ => steps.push(next),
             }
-        }
+            Ok(())
+        })?;
         let (actual, size) = bytes.finish();
         if actual != *digest {
             return Err(Error::invalid(format!(

@@ -3,10 +3,13 @@
 
 use super::sample::Sample;
 use crate::error::{Error, Result};
+use crate::limits::COPY_BUFFER_BYTES;
 use crate::oci::digest::{Digest, HashingReader};
-use fastcdc::v2020::StreamCDC;
+use crate::pipeline::for_each_block;
+use crate::store::Blob;
+use fastcdc::v2020::FastCDC;
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io::Read;
 use std::ops::Range;
 
 /// Maximum chunk size.
@@ -23,10 +26,33 @@ const HASH_BYTES: usize = 16;
 /// Size of a chunk list entry: the hash and the length.
 const ENTRY_BYTES: usize = HASH_BYTES + 4;
 
-/// Splits a stream into chunks.
-pub(crate) fn split_chunks<R: Read>(reader: R) -> StreamCDC<R> {
+/// Receives a chunk's byte offset and its content.
+type ChunkVisitor<'a> = dyn FnMut(u64, &[u8]) -> Result<()> + Send + 'a;
+
+/// Splits a stream into chunks, and passes them to `visit` in order.
+///
+/// The crate's `StreamCDC` finds the same chunks, but it allocates each one, and then moves the
+/// rest of its 64 kB buffer.
+pub(crate) fn for_each_chunk(reader: &mut dyn Read, visit: &mut ChunkVisitor<'_>) -> Result<()> {
     let [min, avg, max] = CHUNK_BYTES;
-    StreamCDC::new(reader, min, avg, max)
+    let mut pending: Vec<u8> = Vec::with_capacity(COPY_BUFFER_BYTES + max);
+    let mut offset = 0_u64;
+    // Appends `block`, and cuts off chunks while at least `lookahead` bytes remain.
+    let mut cut = |block: &[u8], lookahead: usize| -> Result<()> {
+        pending.extend_from_slice(block);
+        let mut start = 0;
+        while pending.len() - start >= lookahead {
+            let (_, end) = FastCDC::new(&pending, min, avg, max).cut(start, pending.len() - start);
+            let chunk = pending.get(start..end).unwrap_or_default();
+            visit(offset + start as u64, chunk)?;
+            start = end;
+        }
+        pending.drain(..start);
+        offset += start as u64;
+        Ok(())
+    };
+    for_each_block(reader, &mut |block| cut(block, max))?;
+    cut(&[], 1)
 }
 
 /// Returns the number of parts in a blob of `size` bytes.
@@ -66,6 +92,19 @@ pub(super) fn chunk_hash(bytes: &[u8]) -> ChunkHash {
     hash
 }
 
+/// Returns how many of `chunks`, from the first on, are found one after the other in `bytes`.
+pub(super) fn count_matching(chunks: impl Iterator<Item = Chunk>, mut bytes: &[u8]) -> usize {
+    let mut count = 0;
+    for chunk in chunks {
+        match bytes.split_at_checked(chunk.length as usize) {
+            Some((data, rest)) if chunk_hash(data) == chunk.hash => bytes = rest,
+            _ => break,
+        }
+        count += 1;
+    }
+    count
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Chunk {
     pub(super) hash: ChunkHash,
@@ -79,24 +118,43 @@ pub(super) struct Chunk {
 pub(crate) struct ChunkList(Vec<Chunk>);
 
 impl ChunkList {
-    /// Computes a blob's digest and chunk list.
-    pub(crate) fn compute(blob: impl Read) -> io::Result<(Digest, Self)> {
+    /// Computes a blob's digest and chunk list. A chunk that `known` has at the same place is not
+    /// hashed again, so the result holds only if the digest is that of the blob that `known` lists.
+    pub(crate) fn compute(blob: impl Read, known: Option<&Self>) -> Result<(Digest, Self)> {
         let mut bytes = HashingReader::new(blob);
         let mut chunks = Vec::new();
-        for chunk in split_chunks(&mut bytes) {
-            let chunk = chunk.map_err(io::Error::from)?;
+        for_each_chunk(&mut bytes, &mut |offset, data| {
+            let length = u32::try_from(data.len()).unwrap_or(u32::MAX);
+            let same = known.and_then(|known| known.0.get(chunks.len()));
+            let same = same.filter(|same| (same.offset, same.length) == (offset, length));
             chunks.push(Chunk {
-                hash: chunk_hash(&chunk.data),
-                offset: chunk.offset,
-                length: u32::try_from(chunk.length).unwrap_or(u32::MAX),
+                hash: same.map_or_else(|| chunk_hash(data), |same| same.hash),
+                offset,
+                length,
             });
-        }
+            Ok(())
+        })?;
         Ok((bytes.finish().0, Self(chunks)))
+    }
+
+    /// Returns true if `blob` has each chunk at its offset.
+    pub(super) fn matches(&self, blob: &Blob) -> Result<bool> {
+        let block = |chunk: &Chunk| chunk.offset / COPY_BUFFER_BYTES as u64;
+        let (mut bytes, mut offset) = (Vec::new(), 0);
+        for run in self.0.chunk_by(|one, next| block(one) == block(next)) {
+            bytes.resize(run.iter().map(|chunk| chunk.length as usize).sum(), 0);
+            blob.read_exact_at(&mut bytes, offset)?;
+            if count_matching(run.iter().copied(), &bytes) < run.len() {
+                return Ok(false);
+            }
+            offset += bytes.len() as u64;
+        }
+        Ok(true)
     }
 
     /// Computes a blob's chunk list and verifies the blob against `digest`.
     pub(super) fn compute_verified(digest: &Digest, blob: impl Read) -> Result<Self> {
-        match Self::compute(blob)? {
+        match Self::compute(blob, None)? {
             (actual, chunks) if actual == *digest => Ok(chunks),
             (actual, _) => Err(Error::internal(format!(
                 "blob {digest} is damaged on disk, its content has the digest {actual}: load its \
@@ -184,4 +242,43 @@ impl ChunkList {
 
 fn invalid_list_error() -> Error {
     Error::invalid("received a list of chunks that is malformed or does not match the blob's size")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fastcdc::v2020::StreamCDC;
+
+    /// Stored chunk lists and older nodes have the chunks of `StreamCDC`.
+    #[test]
+    fn cuts_the_same_chunks_as_the_released_version() {
+        let noise = (0_u32..20_000).flat_map(|n| *Digest::of(&n.to_be_bytes()).bytes());
+        let mut bytes: Vec<u8> = noise.collect();
+        // Zeros give chunks of the maximum size.
+        bytes[200_000..400_000].fill(0);
+        let [min, avg, max] = CHUNK_BYTES;
+        for length in [0, 1, min, max, COPY_BUFFER_BYTES, 300_001, bytes.len()] {
+            let bytes = &bytes[..length];
+            let expected = StreamCDC::new(bytes, min, avg, max).map(|chunk| {
+                let chunk = chunk.unwrap();
+                Chunk {
+                    hash: chunk_hash(&chunk.data),
+                    offset: chunk.offset,
+                    length: u32::try_from(chunk.length).unwrap(),
+                }
+            });
+            let expected = (Digest::of(bytes), ChunkList(expected.collect()));
+            assert_eq!(ChunkList::compute(bytes, None).unwrap(), expected);
+            let known = Some(&expected.1);
+            assert_eq!(ChunkList::compute(bytes, known).unwrap(), expected);
+        }
+        // Another node may cut elsewhere.
+        let fixed = bytes.chunks(avg).flat_map(|chunk| {
+            let length = u32::try_from(chunk.len()).unwrap().to_be_bytes();
+            chunk_hash(chunk).into_iter().chain(length)
+        });
+        let fixed = ChunkList::parse(&fixed.collect::<Vec<u8>>(), bytes.len() as u64).unwrap();
+        let compute = |known| ChunkList::compute(bytes.as_slice(), known).unwrap();
+        assert_eq!(compute(Some(&fixed)), compute(None));
+    }
 }

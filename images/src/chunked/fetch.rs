@@ -41,8 +41,6 @@ pub struct Fetch {
     document_chain: Vec<Digest>,
     /// The image's layers, each with its diff ID.
     layers: Vec<(Descriptor, Digest)>,
-    /// The layers downloaded so far, each with its chunk list.
-    downloaded: Vec<(Digest, ChunkList)>,
 }
 
 impl Store {
@@ -66,7 +64,6 @@ impl Store {
             platform: platform.unwrap_or_else(Platform::host),
             document_chain: Vec::new(),
             layers: Vec::new(),
-            downloaded: Vec::new(),
         }
     }
 
@@ -82,11 +79,17 @@ impl Store {
         self.inner.blobs.read_document(digest).ok()
     }
 
-    /// Computes a layer's chunk list, for [`Fetch::open`] on another node. Reads the entire layer.
+    /// Returns a layer's chunk list, for [`Fetch::open`] on another node. Reads the entire layer.
     pub fn chunks(&self, blob: &Digest) -> Result<Vec<u8>> {
         let mut lease = Lease::new(&self.inner);
         lease.pin(*blob);
-        Ok(ChunkList::compute_verified(blob, self.inner.blobs.reader(blob)?)?.to_bytes())
+        let reader = self.inner.blobs.reader(blob)?;
+        // The stored list comes from verified data, so one hash of each chunk proves both intact.
+        let chunks = match reader.stored_chunks() {
+            Some(chunks) if chunks.matches(&reader)? => chunks,
+            _ => ChunkList::compute_verified(blob, reader)?,
+        };
+        Ok(chunks.to_bytes())
     }
 
     /// Returns the chunk sample of an unpacked layer, for [`Fetch::content`] on another node. The
@@ -359,7 +362,7 @@ impl Fetch {
         for (other, chunks) in blobs
             .tar_splits
             .chunk_lists()
-            .chain(self.downloaded.iter().cloned())
+            .chain(self.lease.downloaded.iter().cloned())
         {
             warn(
                 &other,
@@ -415,7 +418,7 @@ impl Fetch {
         self.inner
             .commit(|table, _| table.retry_blobs.insert(digest))?;
         let _ = std::fs::remove_file(chunk_list_path(layer.path()));
-        self.downloaded.push((digest, layer.chunks().clone()));
+        self.lease.downloaded.push((digest, layer.chunks().clone()));
         Ok(true)
     }
 
@@ -535,7 +538,7 @@ impl Fetch {
     /// it. This image's own layers count too, because a `chmod` copies files into a new layer.
     fn layers_sharing_chunks(&self, sample: &mut Sample) -> Vec<Digest> {
         let mut others = self.inner.blobs.tar_splits.similar_blobs(sample);
-        let downloaded = self.downloaded.iter();
+        let downloaded = self.lease.downloaded.iter();
         others.extend(downloaded.map(|(blob, chunks)| (*blob, chunks.sample())));
         // Leave one slot for layers that older agents unpacked. They have no sample, but may
         // contain all the chunks.

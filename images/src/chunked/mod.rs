@@ -19,7 +19,7 @@ mod partial;
 mod sample;
 
 pub use chunks::{CHUNK_BYTES_MAX, PART_BYTES, chunks_bytes_max, listed_bytes};
-pub(crate) use chunks::{ChunkList, split_chunks};
+pub(crate) use chunks::{ChunkList, for_each_chunk};
 pub use fetch::{Fetch, UNCOMPRESSED_RATIO_MAX, named_in, unpacked};
 pub(crate) use partial::PartialRegistry;
 pub use partial::{Offer, Partial};

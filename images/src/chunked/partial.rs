@@ -8,7 +8,7 @@
 //! ```
 
 use super::chunks::{
-    Chunk, ChunkHash, ChunkList, PART_BYTES, chunk_hash, part_count, split_chunks,
+    Chunk, ChunkHash, ChunkList, PART_BYTES, chunk_hash, count_matching, for_each_chunk, part_count,
 };
 use crate::error::{Error, Result};
 use crate::oci::digest::{Digest, HashingReader};
@@ -159,17 +159,38 @@ impl Partial {
     /// Verifies and stores the missing bytes of `part`. Returns `false` if the data is wrong;
     /// chunks from the first bad one onward are not stored.
     pub fn keep(&self, part: u32, mut bytes: &[u8]) -> Result<bool> {
-        for (index, chunk) in self.missing_in_part(part) {
-            let Some((data, rest)) = bytes.split_at_checked(chunk.length as usize) else {
+        let mut chunks = self.missing_in_part(part);
+        let valid = count_matching(chunks.iter().map(|(_, chunk)| *chunk), bytes);
+        let is_all_valid = valid == chunks.len();
+        chunks.truncate(valid);
+        let is_unique = |index: &usize| !self.duplicates.contains_key(index);
+        let runs = chunks
+            .chunk_by(|(one, _), (next, _)| one + 1 == *next && is_unique(one) && is_unique(next));
+        for run in runs {
+            let length = run.iter().map(|(_, chunk)| chunk.length as usize).sum();
+            let Some((data, rest)) = bytes.split_at_checked(length) else {
                 return Ok(false);
             };
-            if chunk_hash(data) != chunk.hash {
-                return Ok(false);
-            }
-            self.write_chunk(index, data)?;
+            self.write_run(run, data)?;
             bytes = rest;
         }
-        Ok(bytes.is_empty())
+        Ok(is_all_valid && bytes.is_empty())
+    }
+
+    /// Writes either one chunk, or adjacent chunks without duplicates in one system call.
+    fn write_run(&self, run: &[(usize, Chunk)], bytes: &[u8]) -> Result<()> {
+        match run {
+            [] => Ok(()),
+            [(index, _)] => self.write_chunk(*index, bytes),
+            [(first, chunk), .., (last, _)] => {
+                let written = self.file.write_all_at(bytes, chunk.offset);
+                written.map_err(|e| Error::from(e).within(self.path.display()))?;
+                if let Some(present) = lock(&self.present).get_mut(*first..=*last) {
+                    present.fill(true);
+                }
+                Ok(())
+            }
+        }
     }
 
     pub(super) fn chunks(&self) -> &ChunkList {
@@ -226,15 +247,17 @@ impl Partial {
             && chunks.is_some_and(|chunks| chunks.iter().all(|present| *present))
     }
 
-    /// Returns true if the file matches the blob's digest and size. If not, the chunk list was
-    /// wrong and none of the data can be trusted.
+    /// Returns true if the file has all chunks, and matches the blob's digest and size. If not, the
+    /// chunk list was wrong and none of the data can be trusted.
     pub(super) fn verify(&self) -> Result<bool> {
-        let mut bytes = HashingReader::new(OffsetReader {
+        if self.kept_bytes() != self.size {
+            return Ok(false);
+        }
+        let bytes = HashingReader::new(OffsetReader {
             file: &self.file,
             offset: 0,
         });
-        io::copy(&mut bytes, &mut io::sink())?;
-        Ok(bytes.finish() == (self.digest, self.size))
+        Ok(bytes.read_to_digest()? == (self.digest, self.size))
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -280,9 +303,8 @@ impl MissingChunks<'_> {
     }
 
     /// Copies missing chunks from a blob without a chunk list, reading all of it.
-    pub(super) fn copy_from_stream(&mut self, blob: impl Read) -> Result<()> {
-        split_chunks(blob)
-            .try_for_each(|chunk| self.store_if_missing(&chunk.map_err(io::Error::from)?.data))
+    pub(super) fn copy_from_stream(&mut self, mut blob: impl Read) -> Result<()> {
+        for_each_chunk(&mut blob, &mut |_, chunk| self.store_if_missing(chunk))
     }
 
     /// Stores `bytes` if they are a missing chunk. Hashes them again instead of trusting a list,

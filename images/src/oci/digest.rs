@@ -2,6 +2,7 @@
 //! formed because it was either parsed or computed, so its text is safe to use as a file name.
 
 use crate::error::{Error, Result};
+use crate::limits::COPY_BUFFER_BYTES;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::{
     fmt,
@@ -155,6 +156,13 @@ impl<R: Read> HashingReader<R> {
     pub(crate) fn finish(self) -> (Digest, u64) {
         (self.hasher.finish(), self.count)
     }
+
+    /// Reads the rest of the stream, and returns its digest and size.
+    pub(crate) fn read_to_digest(mut self) -> io::Result<(Digest, u64)> {
+        let mut buffer = vec![0; COPY_BUFFER_BYTES];
+        while self.read(&mut buffer)? > 0 {}
+        Ok(self.finish())
+    }
 }
 
 impl<R: Read> Read for HashingReader<R> {
@@ -178,9 +186,8 @@ mod tests {
         assert_eq!(digest, Digest::of(b""));
         assert_eq!(digest.to_string(), EMPTY);
         assert_eq!(digest.short(), "e3b0c44298fc");
-        let mut reader = HashingReader::new(&b"abc"[..]);
-        io::copy(&mut reader, &mut io::sink()).unwrap();
-        assert_eq!(reader.finish(), (Digest::of(b"abc"), 3));
+        let reader = HashingReader::new(&b"abc"[..]);
+        assert_eq!(reader.read_to_digest().unwrap(), (Digest::of(b"abc"), 3));
     }
 
     #[test]

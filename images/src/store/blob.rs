@@ -2,6 +2,7 @@
 //! tar-split metadata (`TarSplit`). Readers see no difference.
 
 use super::blobs::{BlobStore, corruption_message};
+use crate::chunked::ChunkList;
 use crate::oci::digest::{Digest, Hasher};
 use crate::unpack::tar_split::TarSplit;
 use std::{
@@ -62,6 +63,19 @@ impl Blob {
     /// Returns the size in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.size
+    }
+
+    /// Returns true if reading the blob to its end fails unless it matches its digest.
+    pub(crate) fn verifies_itself(&self) -> bool {
+        matches!(self.backing, Backing::Reassembled(_))
+    }
+
+    /// Returns the chunk list in the blob's tar-split metadata, if there is one.
+    pub(crate) fn stored_chunks(&self) -> Option<ChunkList> {
+        match &self.backing {
+            Backing::File(_) => None,
+            Backing::Reassembled(reassembled) => reassembled.tar_split.chunks(),
+        }
     }
 
     /// Resets the read position to the start.

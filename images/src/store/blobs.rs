@@ -1,16 +1,18 @@
 //! The content-addressed blob store, `blobs/sha256/<hex>`. A blob is written to a temporary file
 //! and renamed once its digest is computed and matches the expected one, if any. Every file name is
-//! therefore the digest of its content. Uncompressed layers are deleted once unpacked, and are
-//! rebuilt from their directories when read.
+//! therefore the digest of its content, except for placeholders (see `tar_split`). Uncompressed
+//! layers are deleted once unpacked, and are rebuilt from their directories when read.
 
 use super::blob::Blob;
-use super::tar_split::{TAR_BYTES_MIN, TarSplitStore};
+use super::tar_split::{TAR_BYTES_MIN, TarSplitStore, is_placeholder};
 use crate::compression::Compression;
 use crate::error::{Error, Result};
 use crate::limits::COPY_BUFFER_BYTES;
 use crate::oci::digest::{Digest, Hasher, HashingReader};
 use crate::oci::manifest::DOCUMENT_BYTES_MAX;
+use crate::pipeline::for_each_block;
 use crate::unpack::tar_split;
+use rustix::fs::{CWD, RenameFlags};
 use std::{
     collections::BTreeSet,
     fs::{self, File},
@@ -113,11 +115,30 @@ impl BlobStore {
         renamed.map_err(|e| path_error(&path, e))
     }
 
+    /// Moves a verified file into the store without fsync, and returns true, unless the store has
+    /// the blob in some form. The table must not refer to the blob yet. The store syncs before it
+    /// does, and deletes the blob at startup otherwise.
+    fn adopt_unsynced(&self, file: &Path, digest: &Digest) -> bool {
+        let path = self.path(digest);
+        self.tar_splits.layers_of(digest).is_empty()
+            && rustix::fs::renameat_with(CWD, file, CWD, &path, RenameFlags::NOREPLACE).is_ok()
+    }
+
+    /// Replaces a blob's file with a placeholder if the layer `chain` rebuilds the blob, and returns
+    /// true if it did. Readers that have the file open keep its content.
+    pub(super) fn put_placeholder(&self, digest: &Digest, chain: &Digest) -> bool {
+        let temp = TempFile(self.temp_path());
+        self.tar_splits.replace_if_rebuildable(digest, chain, || {
+            File::create_new(&temp.0)?;
+            fs::rename(&temp.0, self.path(digest))
+        })
+    }
+
     /// Returns the size in bytes of a stored or rebuildable blob, or `None` if it is missing.
     pub(crate) fn size(&self, digest: &Digest) -> Option<u64> {
         match fs::metadata(self.path(digest)) {
-            Ok(metadata) => Some(metadata.len()),
-            Err(_) => self.tar_splits.open(digest).map(|blob| blob.size()),
+            Ok(metadata) if !is_placeholder(digest, metadata.len()) => Some(metadata.len()),
+            _ => self.tar_splits.open(digest).map(|blob| blob.size()),
         }
     }
 
@@ -129,15 +150,13 @@ impl BlobStore {
     /// Opens a stored or rebuildable blob. A missing blob gives Docker's error message.
     pub(crate) fn reader(&self, digest: &Digest) -> Result<Blob> {
         let add_context = |e: io::Error| Error::from(e).within(Self::layout_path(digest));
-        match File::open(self.path(digest)) {
-            Ok(file) => Blob::from_file(file).map_err(add_context),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                self.tar_splits.open(digest).ok_or_else(|| {
-                    let name = Self::layout_path(digest);
-                    Error::invalid(format!("open {name}: no such file or directory"))
-                })
-            }
-            Err(e) => Err(add_context(e)),
+        match File::open(self.path(digest)).and_then(Blob::from_file) {
+            Ok(blob) if !is_placeholder(digest, blob.size()) => Ok(blob),
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(add_context(e)),
+            _ => self.tar_splits.open(digest).ok_or_else(|| {
+                let name = Self::layout_path(digest);
+                Error::invalid(format!("open {name}: no such file or directory"))
+            }),
         }
     }
 
@@ -192,12 +211,14 @@ impl BlobStore {
     }
 
     /// Stores a stream as a blob, and also returns whether it is new. Calls `pin` with the digest
-    /// before the blob becomes visible, so that a concurrent GC cannot delete it.
+    /// before the blob becomes visible, so that a concurrent GC cannot delete it. `is_recorded`
+    /// returns whether the table refers to a blob.
     pub(crate) fn write(
         &self,
         reader: &mut dyn Read,
         expected: Option<Digest>,
         pin: &mut dyn FnMut(Digest),
+        is_recorded: &dyn Fn(&Digest) -> bool,
     ) -> Result<(StoredBlob, bool)> {
         if let Some(digest) = expected {
             pin(digest);
@@ -214,10 +235,10 @@ impl BlobStore {
                 // decides.
                 let prefix = existing.rewound().take(matched);
                 let mut stream = prefix.chain(next.as_slice()).chain(reader);
-                return self.write_new(&mut stream, expected, pin);
+                return self.write_new(&mut stream, expected, pin, is_recorded);
             }
         }
-        self.write_new(reader, expected, pin)
+        self.write_new(reader, expected, pin, is_recorded)
     }
 
     /// Stores a stream through a temporary file, without first comparing it to an existing copy.
@@ -226,6 +247,7 @@ impl BlobStore {
         reader: &mut dyn Read,
         expected: Option<Digest>,
         pin: &mut dyn FnMut(Digest),
+        is_recorded: &dyn Fn(&Digest) -> bool,
     ) -> Result<(StoredBlob, bool)> {
         let temp = TempFile(self.temp_path());
         let (digest, size) = temp.fill(reader)?;
@@ -239,15 +261,17 @@ impl BlobStore {
             // power failure.
             return Ok((StoredBlob { digest, size }, false));
         }
-        self.adopt(&temp.0, &digest)?;
+        if is_recorded(&digest) || !self.adopt_unsynced(&temp.0, &digest) {
+            self.adopt(&temp.0, &digest)?;
+        }
         Ok((StoredBlob { digest, size }, is_new))
     }
 
     /// Returns true if the blob is stored or rebuildable and matches its digest.
     fn is_intact(&self, digest: &Digest) -> bool {
         self.reader(digest).is_ok_and(|blob| {
-            let mut bytes = HashingReader::new(blob);
-            io::copy(&mut bytes, &mut io::sink()).is_ok() && bytes.finish().0 == *digest
+            let read = HashingReader::new(blob).read_to_digest();
+            read.is_ok_and(|(actual, _)| actual == *digest)
         })
     }
 
@@ -303,18 +327,13 @@ impl TempFile {
     fn fill(&self, reader: &mut dyn Read) -> Result<(Digest, u64)> {
         let mut file = File::create_new(&self.0).map_err(|e| path_error(&self.0, e))?;
         let mut hasher = Hasher::new();
-        let mut buffer = vec![0; COPY_BUFFER_BYTES];
-        let mut size = 0;
-        loop {
-            let n = reader.read(&mut buffer)?;
-            if n == 0 {
-                return Ok((hasher.finish(), size));
-            }
-            let bytes = buffer.get(..n).unwrap_or_default();
-            hasher.update(bytes);
-            file.write_all(bytes)?;
-            size += n as u64;
-        }
+        let mut size = 0_u64;
+        for_each_block(reader, &mut |block| {
+            hasher.update(block);
+            size += block.len() as u64;
+            Ok(file.write_all(block)?)
+        })?;
+        Ok((hasher.finish(), size))
     }
 }
 

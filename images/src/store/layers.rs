@@ -2,17 +2,21 @@
 //! is unpacked under a temporary name and renamed once its tar matches the diff ID in the image's
 //! config. Concurrent requests for the same layer unpack it only once.
 
-use super::blobs::{BlobStore, create_private_dir, path_error};
+use super::blobs::{BlobStore, corruption_message, create_private_dir, path_error};
 use super::digest_lock::DigestLocks;
+use crate::chunked::ChunkList;
 use crate::compression::Decoder;
 use crate::error::{Error, Result};
-use crate::limits::Limits;
+use crate::limits::{COPY_BUFFER_BYTES, Limits};
 use crate::oci::digest::{Digest, HashingReader};
+use crate::pipeline::read_ahead;
 use crate::unpack::dedup::DedupSources;
 use crate::unpack::{UnpackedLayer, unpack};
+use flate2::CrcReader;
 use std::{
     collections::BTreeSet,
-    fs, io,
+    fs,
+    io::{self, Read},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -41,6 +45,16 @@ pub(crate) struct LayerRef<'a> {
 }
 
 impl LayerRef<'_> {
+    /// Reads the blob and verifies its content against the diff ID. Returns the content's CRC.
+    fn verify_blob(&self, blobs: &BlobStore, limits: Limits) -> Result<u32> {
+        let add_context = |e: io::Error| Error::from(e).within(format_args!("layer {}", self.blob));
+        let decoder = Decoder::new(blobs.reader(&self.blob)?, limits).map_err(add_context)?;
+        let mut tar = CrcReader::new(decoder);
+        let read = HashingReader::new(&mut tar).read_to_digest();
+        self.verify_diff_id(read.map_err(add_context)?.0)?;
+        Ok(tar.crc().sum())
+    }
+
     fn verify_diff_id(&self, actual: Digest) -> Result<()> {
         if actual == self.diff_id {
             return Ok(());
@@ -81,15 +95,17 @@ impl LayerStore {
     }
 
     /// Unpacks the layer unless it exists. Returns its size in bytes if this call unpacked it. The
-    /// directory is then complete but not yet synced to disk.
+    /// directory is then complete but not yet synced to disk. `known` is a verified chunk list of
+    /// the layer's uncompressed tar.
     pub(crate) fn ensure_unpacked(
         &self,
         blobs: &BlobStore,
         layer: LayerRef<'_>,
+        known: Option<&ChunkList>,
         limits: Limits,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Option<u64>> {
-        let Some((chain_id, below)) = layer.chain.split_last() else {
+        let Some(chain_id) = layer.chain.last() else {
             return Ok(None);
         };
         let _guard = self.locks.acquire(*chain_id);
@@ -98,24 +114,8 @@ impl LayerStore {
         }
         let temp = TempLayerDir(self.unique_path(TEMP_PREFIX));
         create_private_dir(&temp.0)?;
-        let parents: Vec<PathBuf> = below.iter().rev().map(|chain| self.path(chain)).collect();
-        let blob = blobs.reader(&layer.blob)?;
-        let tar_split = blobs.start_tar_split(&blob);
-        let UnpackedLayer {
-            diff_id,
-            size,
-            tar_split,
-        } = unpack(
-            blob,
-            &temp.0,
-            &parents,
-            self.dedup_sources(below),
-            limits,
-            tar_split,
-            progress,
-        )
-        .map_err(|e| e.within(format_args!("layer {}", layer.blob)))?;
-        layer.verify_diff_id(diff_id)?;
+        let UnpackedLayer { size, tar_split } =
+            self.unpack_verified(blobs, layer, &temp.0, known, limits, progress)?;
         let path = self.path(chain_id);
         fs::rename(&temp.0, &path).map_err(|e| path_error(&path, e))?;
         if let Some(tar_split) = tar_split {
@@ -124,6 +124,62 @@ impl LayerStore {
             blobs.tar_splits.save(tar_split, &layer.diff_id, chain_id);
         }
         Ok(Some(size))
+    }
+
+    /// Unpacks the layer into `dest`, and verifies it against its diff ID.
+    fn unpack_verified(
+        &self,
+        blobs: &BlobStore,
+        layer: LayerRef<'_>,
+        dest: &Path,
+        known: Option<&ChunkList>,
+        limits: Limits,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<UnpackedLayer> {
+        let below = layer.chain.split_last().map(|(_, below)| below);
+        let below = below.unwrap_or_default();
+        let parents: Vec<PathBuf> = below.iter().rev().map(|chain| self.path(chain)).collect();
+        let sources = self.dedup_sources(below);
+        let blob = blobs.reader(&layer.blob)?;
+        let tar_split = blobs.start_tar_split(&blob);
+        let is_large = blob.size() > COPY_BUFFER_BYTES as u64;
+        let add_context = |e: Error| e.within(format_args!("layer {}", layer.blob));
+        let mut decoder = Decoder::new(blob, limits).map_err(|e| add_context(e.into()))?;
+        // An uncompressed blob matched the diff ID when it was stored. Only the disk can have
+        // changed it since, and hashing the rebuilt tar detects that too.
+        let is_hash_deferred =
+            layer.blob == layer.diff_id && !decoder.is_compressed() && tar_split.is_some();
+        let read = decoder.read_count();
+        let unpack_from = |tar: &mut dyn Read| {
+            let mut report = || progress(read.get());
+            let unpacked = unpack(tar, dest, &parents, sources, limits, tar_split, &mut report);
+            unpacked.map_err(add_context)
+        };
+        if !is_hash_deferred {
+            let unpack_and_hash = |tar: &mut dyn Read| -> Result<UnpackedLayer> {
+                let mut tar = HashingReader::new(tar);
+                let unpacked = unpack_from(&mut tar)?;
+                layer.verify_diff_id(tar.finish().0)?;
+                Ok(unpacked)
+            };
+            let mut unpacked = match is_large && decoder.is_compressed() {
+                true => read_ahead(&mut decoder, unpack_and_hash)?,
+                false => unpack_and_hash(&mut decoder)?,
+            };
+            // A zstd window may take many megabytes.
+            drop(decoder);
+            unpacked.finish_tar_split(dest, &layer.diff_id, known);
+            return Ok(unpacked);
+        }
+        let mut tar = CrcReader::new(decoder);
+        let mut unpacked = unpack_from(&mut tar)?;
+        unpacked.finish_tar_split(dest, &layer.diff_id, known);
+        // If the tar cannot be rebuilt, hash the blob after all. The CRC shows that the disk
+        // returned the same bytes both times.
+        if unpacked.tar_split.is_none() && layer.verify_blob(blobs, limits)? != tar.crc().sum() {
+            return Err(Error::internal(corruption_message(&layer.blob)));
+        }
+        Ok(unpacked)
     }
 
     /// Returns the layers to deduplicate files against: all except `below`, newest first.
@@ -155,12 +211,7 @@ impl LayerStore {
         if layer.blob == layer.diff_id {
             return Ok(());
         }
-        let add_context =
-            |e: io::Error| Error::from(e).within(format_args!("layer {}", layer.blob));
-        let decoder = Decoder::new(blobs.reader(&layer.blob)?, limits).map_err(add_context)?;
-        let mut bytes = HashingReader::new(decoder);
-        io::copy(&mut bytes, &mut io::sink()).map_err(add_context)?;
-        layer.verify_diff_id(bytes.finish().0)
+        layer.verify_blob(blobs, limits).map(drop)
     }
 
     /// Renames a layer to a trash directory, which the caller deletes later.

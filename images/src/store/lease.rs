@@ -6,6 +6,7 @@ use super::blobs::StoredBlob;
 use super::download::{OnProgress, OpenAt};
 use super::layers::{LayerRef, empty_trash};
 use super::{StoreInner, lock};
+use crate::chunked::ChunkList;
 use crate::error::Result;
 use crate::oci::digest::Digest;
 use crate::oci::manifest::Descriptor;
@@ -32,6 +33,8 @@ pub(crate) struct Lease {
     new_layers: BTreeSet<Digest>,
     /// The new uncompressed layers whose blob files still exist, and their total size in bytes.
     duplicated: (Vec<Digest>, u64),
+    /// The blobs downloaded from other nodes so far, each with its verified chunk list.
+    pub(crate) downloaded: Vec<(Digest, ChunkList)>,
 }
 
 impl Lease {
@@ -42,12 +45,23 @@ impl Lease {
             new_blobs: BTreeSet::new(),
             new_layers: BTreeSet::new(),
             duplicated: (Vec::new(), 0),
+            downloaded: Vec::new(),
         }
     }
 
     pub(crate) fn pin(&mut self, digest: Digest) {
-        if self.pinned.insert(digest) {
-            *lock(&self.inner.state).pins.entry(digest).or_insert(0) += 1;
+        if !self.pinned.insert(digest) {
+            return;
+        }
+        let mut state = lock(&self.inner.state);
+        *state.pins.entry(digest).or_insert(0) += 1;
+        if let Some(chain) = state.stand_ins.get(&digest).copied() {
+            // The lease that ends last removes both, unless the table has them by then.
+            self.new_blobs.insert(digest);
+            self.new_layers.insert(chain);
+            if self.pinned.insert(chain) {
+                *state.pins.entry(chain).or_insert(0) += 1;
+            }
         }
     }
 
@@ -71,9 +85,13 @@ impl Lease {
         expected: Option<Digest>,
     ) -> Result<StoredBlob> {
         let inner = Arc::clone(&self.inner);
-        let (stored, is_new) = inner
-            .blobs
-            .write(reader, expected, &mut |digest| self.pin(digest))?;
+        let is_recorded = |blob: &Digest| lock(&inner.state).table.blobs_to_keep().contains(blob);
+        let (stored, is_new) = inner.blobs.write(
+            reader,
+            expected,
+            &mut |digest| self.pin(digest),
+            &is_recorded,
+        )?;
         if is_new {
             self.new_blobs.insert(stored.digest);
         }
@@ -143,15 +161,24 @@ impl Lease {
         if self.duplicated.1 >= DUPLICATED_BYTES_MAX && !is_unpacked {
             inner.commit_layers_early(&std::mem::take(&mut self.duplicated).0)?;
         }
-        let unpacked = inner
-            .layers
-            .ensure_unpacked(&inner.blobs, layer, inner.limits, progress)?;
+        let known = self
+            .downloaded
+            .iter()
+            .find(|(blob, _)| *blob == layer.diff_id);
+        let known = known.map(|(_, chunks)| chunks);
+        let unpacked =
+            inner
+                .layers
+                .ensure_unpacked(&inner.blobs, layer, known, inner.limits, progress)?;
         if let (Some(size), Some(chain_id)) = (unpacked, chain_id) {
             self.new_layers.insert(*chain_id);
             lock(&self.inner.state).unpacked.insert(*chain_id, size);
             // Count only uncompressed blobs stored as files. Compressed blobs are kept, and a blob
             // rebuilt from another directory has no file.
-            if layer.blob == layer.diff_id && inner.blobs.tar_splits.has_blob_file(&layer.blob) {
+            if layer.blob == layer.diff_id
+                && inner.blobs.tar_splits.has_blob_file(&layer.blob)
+                && !self.replace_with_layer(layer.blob, *chain_id)
+            {
                 self.duplicated.0.push(*chain_id);
                 self.duplicated.1 += size;
             }
@@ -166,6 +193,23 @@ impl Lease {
             return Ok(());
         }
         inner.layers.verify(&inner.blobs, layer, inner.limits)
+    }
+
+    /// Replaces the file of a blob that only this lease needs with a placeholder, if the new layer
+    /// `chain` rebuilds it. What the kernel has not flushed of the file then never reaches the
+    /// disk. Returns true if it replaced the file.
+    fn replace_with_layer(&self, blob: Digest, chain: Digest) -> bool {
+        // Freeing a large file takes a while, so close it only after the state is unlocked.
+        let _file = self.inner.blobs.reader(&blob);
+        let mut state = lock(&self.inner.state);
+        let is_private = self.pinned.contains(&blob)
+            && state.pins.get(&blob) == Some(&1)
+            && !state.table.blobs_to_keep().contains(&blob);
+        let is_replaced = is_private && self.inner.blobs.put_placeholder(&blob, &chain);
+        if is_replaced {
+            state.stand_ins.insert(blob, chain);
+        }
+        is_replaced
     }
 }
 
@@ -191,6 +235,7 @@ impl Drop for Lease {
             for chain in &self.new_layers {
                 if !state.table.layers.contains_key(chain) && !state.pins.contains_key(chain) {
                     state.unpacked.remove(chain);
+                    state.stand_ins.retain(|_, layer| *layer != *chain);
                     self.inner
                         .blobs
                         .tar_splits

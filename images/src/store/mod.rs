@@ -98,6 +98,9 @@ pub(crate) struct State {
     /// Layers unpacked since the store was opened, with their sizes in bytes. They are durable only
     /// once they are also in the table.
     pub(crate) unpacked: BTreeMap<Digest, u64>,
+    /// Blobs whose only copy is a layer that is not in the table yet, each with that layer's chain
+    /// ID. A lease that pins such a blob also keeps the layer, and the table gets both at once.
+    stand_ins: BTreeMap<Digest, Digest>,
 }
 
 /// The result of a sweep.
@@ -259,6 +262,21 @@ impl Store {
 }
 
 impl State {
+    /// Adds the layers to `table` that stand in for blobs that it needs.
+    fn record_stand_ins(&self, table: &mut ImageTable) {
+        if self.stand_ins.is_empty() {
+            return;
+        }
+        let needed = table.blobs_to_keep();
+        for (blob, chain) in &self.stand_ins {
+            if needed.contains(blob)
+                && let Some(size) = self.unpacked.get(chain)
+            {
+                table.layers.insert(*chain, *size);
+            }
+        }
+    }
+
     /// Returns true if the record is marked as removed and no container or hold uses it any more.
     fn is_collectable(&self, record: &ImageRecord, used: &BTreeSet<Digest>) -> bool {
         let is_used = |v: &Variant| used.contains(&v.id) || self.pins.contains_key(&v.id);
@@ -282,8 +300,12 @@ impl StoreInner {
         let mut state = lock(&self.state);
         let mut table = state.table.clone();
         let result = change(&mut table, &state.unpacked);
+        state.record_stand_ins(&mut table);
         if table != state.table {
             table.write(&self.dir)?;
+            state
+                .stand_ins
+                .retain(|_, chain| !table.layers.contains_key(chain));
             let has_unpacked = table.layers != state.table.layers;
             state.table = table;
             if has_unpacked {

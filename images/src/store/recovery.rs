@@ -13,10 +13,10 @@ use std::{collections::BTreeSet, fs, path::Path};
 
 /// Updates the previous copy of the table to match the blobs and layers on disk.
 pub(super) fn rebuild_table(table: &mut ImageTable, blobs: &BlobStore, layers: &LayerStore) {
-    // If the blob file still exists, its unpacked directory may not have been synced to disk.
+    // If the blob file or its placeholder still exists, the layer may not have been synced to disk.
     blobs
         .tar_splits
-        .remove(|blob, _| blobs.tar_splits.has_blob_file(blob));
+        .remove(|blob, _| blobs.tar_splits.has_file_or_placeholder(blob));
     let is_stored = |digest: &Digest| blobs.size(digest).is_some();
     table
         .records

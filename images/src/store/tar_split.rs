@@ -11,6 +11,10 @@
 //!
 //! Invariant: every blob that the table needs is either stored as a file or has metadata whose
 //! layer is in the table. The file is deleted only after that table is on disk.
+//!
+//! The file of a blob that the table does not need yet is replaced earlier with a placeholder,
+//! which is an empty file: see `State::stand_ins`. Like the file, the placeholder tells the recovery
+//! of a lost table that the layer may not have been synced.
 
 use super::blob::Blob;
 use super::blobs::path_error;
@@ -21,7 +25,8 @@ use crate::oci::digest::Digest;
 use crate::unpack::tar_split::{TarSplit, TarSplitWriter};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
+    fs::{self, File},
+    io,
     path::{Path, PathBuf},
     sync::Mutex,
 };
@@ -110,11 +115,10 @@ impl TarSplitStore {
         similar.collect()
     }
 
-    /// Saves the metadata of a layer whose directory has its final name. If that fails, the blob
-    /// file is kept.
+    /// Saves the verified metadata of a layer whose directory has its final name. If that fails,
+    /// the blob file is kept.
     pub(super) fn save(&self, tar_split: TarSplitWriter, blob: &Digest, chain: &Digest) {
-        let dir = self.layers_dir.join(chain.hex());
-        if let Err(e) = tar_split.finish(&self.path(blob, chain), &dir, blob) {
+        if let Err(e) = tar_split.save(&self.path(blob, chain)) {
             log::info!(
                 "failed to save the tar-split metadata of layer {blob}, keeping its blob \
                  file: {e}"
@@ -140,13 +144,31 @@ impl TarSplitStore {
     /// table as written to disk.
     pub(super) fn remove_redundant_blobs(&self, layers: &BTreeMap<Digest, u64>) {
         let _guard = lock(&self.replace_lock);
+        let mut has_removed_placeholder = false;
         for (blob, chain) in self.list() {
             // Usually the blob file was deleted long ago.
-            let is_redundant = layers.contains_key(&chain) && self.has_blob_file(&blob);
+            let is_redundant = layers.contains_key(&chain) && self.has_file_or_placeholder(&blob);
             if is_redundant && self.open_from_layer(&blob, &chain).is_some() {
+                has_removed_placeholder |= !self.has_blob_file(&blob);
                 let _ = fs::remove_file(self.blobs_dir.join(blob.hex()));
             }
         }
+        if has_removed_placeholder {
+            // If a power failure brought it back, the layer would be lost along with the table.
+            let _ = File::open(&self.blobs_dir).and_then(|dir| dir.sync_all());
+        }
+    }
+
+    /// Calls `replace`, which replaces a blob's file, if the layer `chain` rebuilds the blob.
+    /// Returns true if that succeeded.
+    pub(super) fn replace_if_rebuildable(
+        &self,
+        blob: &Digest,
+        chain: &Digest,
+        replace: impl FnOnce() -> io::Result<()>,
+    ) -> bool {
+        let _guard = lock(&self.replace_lock);
+        self.open_from_layer(blob, chain).is_some() && replace().is_ok()
     }
 
     /// Returns those of the table's `layers_dir` that must be kept as the only source of a blob in
@@ -178,6 +200,11 @@ impl TarSplitStore {
     }
 
     pub(super) fn has_blob_file(&self, blob: &Digest) -> bool {
+        let metadata = fs::metadata(self.blobs_dir.join(blob.hex()));
+        metadata.is_ok_and(|metadata| !is_placeholder(blob, metadata.len()))
+    }
+
+    pub(super) fn has_file_or_placeholder(&self, blob: &Digest) -> bool {
         self.blobs_dir.join(blob.hex()).exists()
     }
 
@@ -204,4 +231,9 @@ impl TarSplitStore {
         let name = format!("{}-{}", blob.hex(), chain.hex());
         self.dir.join(name)
     }
+}
+
+/// Returns true if a file of `size` bytes under the name of `blob` is a placeholder.
+pub(super) fn is_placeholder(blob: &Digest, size: u64) -> bool {
+    size == 0 && *blob != Digest::of(b"")
 }

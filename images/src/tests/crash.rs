@@ -112,6 +112,80 @@ fn a_crash_while_loading_leaves_all_or_nothing() {
     assert!(assert_consistent(&outer.path().join("after"), old, new));
 }
 
+/// Fills the files under `dir` with zeros, except those in `synced`. A file system may keep the
+/// name and the size of a file whose content never reached the disk.
+fn lose_unsynced(data: &Path, dir: &str, synced: &[String]) {
+    for name in list_paths(data) {
+        let path = data.join(&name);
+        if name.starts_with(dir) && !synced.contains(&name) && path.is_file() {
+            let size = fs::metadata(&path).unwrap().len();
+            fs::write(&path, vec![0; size as usize]).unwrap();
+        }
+    }
+}
+
+/// A load syncs nothing before its end, and by then it has dropped the tars of its layers.
+#[test]
+fn a_power_failure_while_loading_leaves_no_torn_layer() {
+    let outer = tempfile::tempdir().unwrap();
+    let data = outer.path().join("data");
+    let store = Store::open_with(&data, small_limits()).unwrap();
+    let old = load(&store, &layout("old:1", &[hello_layer()]).tar()).unwrap()[0].id;
+    store.tag("old:1", "old:2").unwrap();
+    let synced = list_paths(&data);
+    let contents = [vec![1; 70_000], vec![2; 70_000], vec![3; 10]];
+    let layers = contents.each_ref();
+    let layers = layers.map(|content| TarBuilder::new().file("file", content).finish());
+    let archive = layout("new:1", &layers).tar();
+    // What loses its content, and whether the table is damaged too.
+    let faults = [(&["layers", "blobs"][..], false), (&["layers"][..], true)];
+    let mut cuts = Vec::new();
+    let loaded = store.load(archive.as_slice(), &mut |_| {
+        for (lost, is_table_damaged) in faults {
+            let cut = outer.path().join(format!("cut{}", cuts.len()));
+            copy_dir(&data, &cut);
+            lost.iter()
+                .for_each(|dir| lose_unsynced(&cut, dir, &synced));
+            if is_table_damaged {
+                fs::write(cut.join("images/table.json"), "{").unwrap();
+            }
+            cuts.push(cut);
+        }
+    });
+    let new = loaded.unwrap()[0].id;
+    for tar in &layers[..2] {
+        let name = Path::new("blobs/sha256").join(Digest::of(tar).hex());
+        let placeholder = fs::metadata(cuts.last().unwrap().join(&name));
+        assert_eq!(placeholder.unwrap().len(), 0);
+        assert!(!data.join(name).exists());
+    }
+    for cut in cuts {
+        let store = Store::open_with(&cut, small_limits()).unwrap();
+        if store.resolve(&new.to_string(), None).is_err() {
+            assert_eq!(
+                list_paths(&cut.join("layers")),
+                list_under(&synced, "layers/")
+            );
+            assert_eq!(
+                list_paths(&cut.join("blobs")),
+                list_under(&synced, "blobs/")
+            );
+            load(&store, &archive).unwrap();
+        }
+        for (dir, content) in store.layers(&new).unwrap().iter().zip(&contents) {
+            assert!(fs::read(dir.join("file")).unwrap() == *content);
+        }
+        drop(store);
+        assert!(assert_consistent(&cut, old, new));
+    }
+}
+
+/// Returns the paths that start with `prefix`, without it.
+fn list_under<'a>(paths: &'a [String], prefix: &str) -> Vec<&'a str> {
+    let paths = paths.iter().filter_map(|path| path.strip_prefix(prefix));
+    paths.collect()
+}
+
 #[test]
 fn open_removes_files_that_the_table_does_not_reference() {
     let temp_dir = tempfile::tempdir().unwrap();

@@ -143,10 +143,11 @@ fn snapshot_mid_load(dir: &Path, is_bundle: bool) -> PathBuf {
             copy_dir(&data, &snapshot);
         }
     });
-    let compressed = snapshot
+    let blob = snapshot
         .join("blobs/sha256")
         .join(Digest::of(&layers[0]).hex());
-    assert!(!compressed.exists(), "the first layer is stored twice");
+    let size = fs::metadata(blob).map_or(0, |metadata| metadata.len());
+    assert_eq!(size, 0, "the first layer is stored twice");
     snapshot
 }
 

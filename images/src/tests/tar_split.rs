@@ -1,7 +1,8 @@
 //! Tests that layers stored only in unpacked form are rebuilt as identical blobs.
 
 use super::builders::*;
-use crate::store::{Lease, lock};
+use crate::chunked::ChunkList;
+use crate::store::{LayerRef, Lease, chain_ids, lock};
 use crate::{Digest, Platform, Store};
 use serde_json::json;
 use std::{
@@ -442,5 +443,109 @@ fn a_crash_leaves_either_the_blob_file_or_a_way_to_rebuild_it() {
         }
     }
     local.1.prune(true, &[], &|_| false).unwrap();
+    local.assert_clean();
+}
+
+#[test]
+fn a_blob_that_was_damaged_before_it_is_unpacked_is_rejected() {
+    let (local, layer) = (node(), large_layer("file"));
+    let blob = Digest::of(&layer);
+    let mut lease = Lease::new(&local.1.inner);
+    lease.write(&mut layer.as_slice(), Some(blob)).unwrap();
+    let position = LayerRef {
+        chain: &[blob],
+        diff_id: blob,
+        blob,
+    };
+    // In a file's content, and in the padding after the last entry.
+    for offset in [77_777, layer.len() - 1] {
+        let mut damaged = layer.clone();
+        damaged[offset] ^= 1;
+        fs::write(local.blob_path(&blob), damaged).unwrap();
+        lease.ensure_unpacked(position, &mut |_| {}).unwrap_err();
+        assert!(list_paths(&local.path("layers")).is_empty());
+        assert_eq!(local.tar_split_count(), 0);
+    }
+}
+
+#[test]
+fn the_stored_chunk_list_is_served_only_while_the_layer_matches_it() {
+    let (local, layer) = (node(), large_layer("file"));
+    let blob = Digest::of(&layer);
+    let archive = layout("x:1", std::slice::from_ref(&layer)).tar();
+    let id = load(&local.1, &archive).unwrap()[0].id;
+    let (_, expected) = ChunkList::compute(layer.as_slice(), None).unwrap();
+    assert_eq!(local.1.chunks(&blob).unwrap(), expected.to_bytes());
+
+    fs::write(
+        local.1.layers(&id).unwrap()[0].join("file"),
+        vec![0; 150_000],
+    )
+    .unwrap();
+    let error = local.1.chunks(&blob).unwrap_err();
+    assert!(error.message.contains("damaged on disk"), "{error}");
+    assert_eq!(local.1.missing(&[blob]), [blob]);
+}
+
+#[test]
+fn a_layer_that_stands_in_for_a_blob_outlives_its_failed_load() {
+    for is_needed in [false, true] {
+        let (local, layer) = (node(), large_layer("file"));
+        let blob = Digest::of(&layer);
+        let (mut failing, mut other) = (Lease::new(&local.1.inner), Lease::new(&local.1.inner));
+        let hello = Digest::of(&hello_layer());
+        let chain = chain_ids(&[hello, blob]);
+        for (depth, tar) in [hello_layer(), layer.clone()].iter().enumerate() {
+            let stored = failing.write(&mut tar.as_slice(), None).unwrap();
+            let position = LayerRef {
+                chain: &chain[..=depth],
+                diff_id: stored.digest,
+                blob: stored.digest,
+            };
+            failing.ensure_unpacked(position, &mut |_| {}).unwrap();
+        }
+        assert_eq!(fs::metadata(local.blob_path(&blob)).unwrap().len(), 0);
+        other.pin(blob);
+        drop(failing);
+        assert!(local.read(&blob).unwrap() == layer);
+        if !is_needed {
+            drop(other);
+            local.assert_clean();
+            continue;
+        }
+        // This image needs the blob, and does not unpack it.
+        load(&local.1, &two_platform_archive(&layer)).unwrap();
+        drop(other);
+        let local = local.restart();
+        assert!(local.read(&blob).unwrap() == layer);
+        local.save("both:1").unwrap();
+    }
+}
+
+#[test]
+fn a_reader_that_opened_a_blob_file_outlives_its_replacement() {
+    let (local, layer) = (node(), large_layer("file"));
+    let blob = Digest::of(&layer);
+    let mut reader = None;
+    let archive = layout("x:1", std::slice::from_ref(&layer)).tar();
+    let loaded = local.1.load(archive.as_slice(), &mut |_| {
+        reader = local.1.inner.blobs.reader(&blob).ok();
+    });
+    loaded.unwrap();
+    let mut bytes = Vec::new();
+    reader.unwrap().read_to_end(&mut bytes).unwrap();
+    assert!(bytes == layer && !local.blob_path(&blob).exists());
+}
+
+#[test]
+fn a_layer_that_occurs_twice_in_an_image_is_unpacked_twice() {
+    let (local, layer) = (node(), large_layer("file"));
+    let blob = Digest::of(&layer);
+    let archive = layout("x:1", &[layer.clone(), hello_layer(), layer.clone()]).tar();
+    load(&local.1, &archive).unwrap();
+    assert!(!local.blob_path(&blob).exists() && local.tar_split_count() == 2);
+    let local = local.restart();
+    assert!(local.read(&blob).unwrap() == layer);
+    local.1.remove("x:1", false, &[]).unwrap();
     local.assert_clean();
 }

@@ -1,6 +1,6 @@
-//! Unpacks an untrusted layer tar into a directory, and computes its diff ID and the size of its
-//! files. Optionally writes the tar-split metadata in the same pass. On error, the caller
-//! must delete the directory.
+//! Unpacks an untrusted layer tar into a directory, and computes the size of its files. Optionally
+//! writes the tar-split metadata in the same pass. The caller must verify the tar's digest, and
+//! delete the directory on error.
 //!
 //! `safe_root` confines paths to the directory, and `entry` creates the files. `apply` builds a
 //! layer from these two, and `extract` uses them for `cp`.
@@ -14,10 +14,10 @@ pub(crate) mod safe_root;
 pub(crate) mod tar_reader;
 pub(crate) mod tar_split;
 
-use crate::compression::Decoder;
+use crate::chunked::ChunkList;
 use crate::error::Result;
 use crate::limits::Limits;
-use crate::oci::digest::{Digest, HashingReader};
+use crate::oci::digest::Digest;
 use apply::LayerWriter;
 use dedup::DedupSources;
 use safe_root::{RootDir, join_components, normalize_name};
@@ -31,34 +31,48 @@ use tar_split::TarSplitWriter;
 
 /// The result of unpacking a layer.
 pub(crate) struct UnpackedLayer {
-    /// Digest of the uncompressed tar.
-    pub(crate) diff_id: Digest,
     /// Total size of its files in bytes.
     pub(crate) size: u64,
     /// The tar-split metadata, or `None` if it was not requested or could not be written.
     pub(crate) tar_split: Option<TarSplitWriter>,
 }
 
-/// Unpacks `blob` into the empty directory `dest`. `lower_dirs` are the lower layers' directories,
-/// nearest first. `tar_split`, if given, receives the tar-split metadata. `progress` receives the
-/// number of blob bytes read.
+impl UnpackedLayer {
+    /// Rebuilds the tar from the layer's directory and finishes the tar-split metadata. Drops the
+    /// metadata unless the rebuilt tar has the digest `diff_id`. `known` is a verified chunk list
+    /// of that tar.
+    pub(crate) fn finish_tar_split(
+        &mut self,
+        dir: &Path,
+        diff_id: &Digest,
+        known: Option<&ChunkList>,
+    ) {
+        if let Some(tar_split) = &mut self.tar_split
+            && let Err(error) = tar_split.finish(dir, diff_id, known)
+        {
+            log::info!("failed to rebuild layer {diff_id}, keeping its blob file: {error}");
+            self.tar_split = None;
+        }
+    }
+}
+
+/// Reads the uncompressed `tar` to its end and unpacks it into the empty directory `dest`.
+/// `lower_dirs` are the lower layers' directories, nearest first. `tar_split`, if given, receives
+/// the tar-split metadata. `progress` is called before each entry and at the end.
 pub(crate) fn unpack(
-    blob: impl Read,
+    tar: &mut dyn Read,
     dest: &Path,
     lower_dirs: &[PathBuf],
     dedup_sources: DedupSources,
     limits: Limits,
     tar_split: Option<TarSplitWriter>,
-    progress: &mut dyn FnMut(u64),
+    progress: &mut dyn FnMut(),
 ) -> Result<UnpackedLayer> {
     let parents = lower_dirs
         .iter()
         .map(|path| RootDir::open(path))
         .collect::<Result<Vec<_>>>()?;
     let mut tree = LayerWriter::new(RootDir::open(dest)?, parents, dedup_sources)?;
-    let decoder = Decoder::new(blob, limits)?;
-    let read = decoder.read_count();
-    let mut bytes = HashingReader::new(decoder);
     let bounds = TarLimits {
         entries_max: limits.layer_entries_max,
         bytes_max: limits.layer_bytes_max,
@@ -69,11 +83,11 @@ pub(crate) fn unpack(
         is_content: Cell::new(false),
     };
     let mut reader = SplitReader {
-        inner: &mut bytes,
+        inner: tar,
         splitter: &splitter,
     };
     for_each_entry(&mut reader, &bounds, &mut |member, body| {
-        progress(read.get());
+        progress();
         if member.kind.is_gnu_sparse() {
             // A sparse file's content differs from its data in the tar, so that data stays in the
             // tar-split metadata.
@@ -88,10 +102,8 @@ pub(crate) fn unpack(
         splitter.record_file(&member.name, content.count)
     })?;
     drain(&mut reader)?;
-    progress(read.get());
-    let (diff_id, _) = bytes.finish();
+    progress();
     Ok(UnpackedLayer {
-        diff_id,
         tar_split: splitter.tar_split.into_inner(),
         size: tree.finish()?,
     })

@@ -49,7 +49,7 @@ const TAG_LITERAL: u8 = 0;
 const TAG_FILE: u8 = 1;
 
 /// Tar-split metadata being written while its tar is unpacked. The file is deleted on drop unless
-/// it was finished.
+/// it was saved.
 pub(crate) struct TarSplitWriter {
     path: PathBuf,
     file: File,
@@ -103,17 +103,24 @@ impl TarSplitWriter {
         Ok(())
     }
 
-    /// Verifies that the metadata reproduces the tar from `dir`, then renames it to `dest`. Reads
-    /// the entire tar, because no other copy will exist once the blob file is deleted.
-    pub(crate) fn finish(mut self, dest: &Path, dir: &Path, tar: &Digest) -> Result<()> {
+    /// Completes the metadata, and verifies that it reproduces the tar from `dir`. Reads the entire
+    /// tar, because no other copy will exist once the blob file is deleted.
+    /// `known` is a verified chunk list of that tar.
+    pub(super) fn finish(
+        &mut self,
+        dir: &Path,
+        tar: &Digest,
+        known: Option<&ChunkList>,
+    ) -> Result<()> {
         self.flush_block()?;
         let end = self.file.stream_position()?;
         self.write_index()?;
         let tar_split = &TarSplit::open(&self.path, dir)?;
-        let (digest, chunks) = ChunkList::compute(TarReader {
+        let rebuilt = TarReader {
             tar_split,
             offset: 0,
-        })?;
+        };
+        let (digest, chunks) = ChunkList::compute(rebuilt, known)?;
         if digest != *tar {
             return Err(mismatch_error().into());
         }
@@ -123,8 +130,12 @@ impl TarSplitWriter {
             self.blocks.push((self.size, self.file.stream_position()?));
             self.file.write_all(&bytes)?;
         }
-        self.write_index()?;
-        Ok(fs::rename(&self.path, dest)?)
+        Ok(self.write_index()?)
+    }
+
+    /// Renames the finished metadata to `dest`.
+    pub(crate) fn save(self, dest: &Path) -> io::Result<()> {
+        fs::rename(&self.path, dest)
     }
 
     /// Writes the block index, which ends the file.
@@ -164,7 +175,7 @@ impl TarSplitWriter {
 
 impl Drop for TarSplitWriter {
     fn drop(&mut self) {
-        // The file is gone if `finish` renamed it.
+        // The file is gone if `save` renamed it.
         let _ = fs::remove_file(&self.path);
     }
 }
