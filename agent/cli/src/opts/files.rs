@@ -2,10 +2,16 @@
 
 use crate::client::stdcopy;
 use crate::output::exit::{CliResult, Exit};
+use rustix::fs::{Advice, fadvise};
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Seek as _};
+use std::num::NonZeroU64;
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+
+/// Bytes of a download after which the kernel is told to start writing them to disk.
+const WRITEBACK_BYTES: u64 = 4 << 20;
 
 /// Opens a file for reading.
 pub(crate) fn open(path: &str) -> CliResult<File> {
@@ -35,12 +41,20 @@ pub(crate) fn error_text(e: &io::Error) -> String {
 /// atomically.
 pub(crate) fn write_to(from: &mut impl io::Read, output: &str) -> CliResult {
     if output.is_empty() {
-        stdcopy::copy(from, &mut io::stdout().lock())?;
-        return Ok(());
+        // Not through `Stdout`, which splits each write at its last newline.
+        let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        return Ok(stdcopy::copy(from, &mut stdout)?);
     }
     write_atomic(output, |file| {
-        io::copy(from, file)?;
-        Ok(())
+        loop {
+            let start = file.stream_position()?;
+            stdcopy::copy(&mut from.by_ref().take(WRITEBACK_BYTES), file)?;
+            let Some(length) = NonZeroU64::new(file.stream_position()? - start) else {
+                return Ok(());
+            };
+            // This starts the writes without waiting, so that little is left for the final fsync.
+            let _ = fadvise(&*file, start, Some(length), Advice::DontNeed);
+        }
     })
 }
 
@@ -85,6 +99,17 @@ fn write_with_mode(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn writes_a_download_of_any_length() {
+        let path = std::env::temp_dir().join(format!("skep-download-{}", std::process::id()));
+        let bytes = b"1234567".repeat(WRITEBACK_BYTES as usize / 3);
+        for length in [0, WRITEBACK_BYTES as usize, bytes.len()] {
+            assert!(write_to(&mut &bytes[..length], path.to_str().unwrap()).is_ok());
+            assert!(std::fs::read(&path).unwrap() == bytes[..length]);
+        }
+        std::fs::remove_file(path).unwrap();
+    }
 
     #[test]
     fn rejects_devices_and_directories_as_output() {

@@ -13,7 +13,7 @@ use skep_control::distribution::scheduler::{
 };
 use skep_control::model::NodeId;
 use skep_control::wire::StreamKind;
-use skep_images::{Digest, Partial};
+use skep_images::{CHUNK_BYTES_MAX, Digest, PART_BYTES, Partial};
 use skep_transport::Stream;
 use smol::Timer;
 use smol::channel::{Receiver, Sender, bounded};
@@ -35,6 +35,8 @@ pub(super) struct LayerDownload {
     scheduler: Mutex<Downloader>,
     /// A local error that aborts the download.
     error: Mutex<Option<Error>>,
+    /// The buffer of the last part that was stored, for the next one.
+    spare_buffer: Mutex<Vec<u8>>,
     /// Wakes the download loop when a part request completes or fails.
     wake: (Sender<()>, Receiver<()>),
 }
@@ -82,6 +84,7 @@ impl ImageSharing {
             partial,
             scheduler: Mutex::new(scheduler),
             error: Mutex::default(),
+            spare_buffer: Mutex::default(),
             wake: bounded(1),
         });
         lock(&self.0.downloads).insert(layer, download.clone());
@@ -204,10 +207,10 @@ impl ImageSharing {
         *claimed = Some(part);
         let ranges = download.partial.wanted(part);
         with_timeout(RESPONSE_TIMEOUT, write_message(&mut stream, &ranges)).await?;
-        let bytes = self.read_part(&mut stream, &ranges).await?;
-        let partial = download.partial.clone();
-        let stored = skep_base::threads::unblock(move || partial.keep(part, &bytes)).await;
-        match stored.map_err(|e| PartError::Local(e.into()))? {
+        match self
+            .receive_part(download, &mut stream, part, &ranges)
+            .await?
+        {
             true => lock(&download.scheduler).arrived(monotonic(), source, part),
             false => {
                 log::warn!(
@@ -220,21 +223,36 @@ impl ImageSharing {
         Ok(())
     }
 
-    /// Reads exactly the bytes of the requested ranges.
-    async fn read_part(&self, stream: &mut Stream, ranges: &Ranges) -> io::Result<Vec<u8>> {
+    /// Reads exactly the bytes of the requested ranges and stores them. Returns false if they are
+    /// wrong.
+    async fn receive_part(
+        &self,
+        download: &LayerDownload,
+        stream: &mut Stream,
+        part: u32,
+        ranges: &Ranges,
+    ) -> Result<bool, PartError> {
         let total: usize = ranges.iter().map(|(_, length)| *length as usize).sum();
-        let mut bytes = Vec::with_capacity(total);
+        let mut buffer = std::mem::take(&mut *lock(&download.spare_buffer));
+        // Enough for any part. Only the bytes that arrive take memory.
+        buffer.reserve_exact((PART_BYTES as usize + CHUNK_BYTES_MAX).saturating_sub(buffer.len()));
         let mut timeout = FIRST_BYTE_TIMEOUT;
-        while bytes.len() < total {
-            let start = bytes.len();
-            let length = BUFFER_BYTES.min(total - start);
-            bytes.resize(start + length, 0);
-            let buffer = bytes.get_mut(start..).unwrap_or_default();
-            with_timeout(timeout, stream.read_exact(buffer)).await?;
-            self.0.receive_limit.acquire(length).await;
+        for start in (0..total).step_by(BUFFER_BYTES) {
+            let end = total.min(start + BUFFER_BYTES);
+            buffer.resize(buffer.len().max(end), 0);
+            let bytes = buffer.get_mut(start..end).unwrap_or_default();
+            with_timeout(timeout, stream.read_exact(bytes)).await?;
+            self.0.receive_limit.acquire(end - start).await;
             timeout = RESPONSE_TIMEOUT;
         }
-        Ok(bytes)
+        let partial = download.partial.clone();
+        let stored = skep_base::threads::unblock(move || {
+            let stored = partial.keep(part, buffer.get(..total).unwrap_or_default());
+            (stored, buffer)
+        });
+        let (stored, buffer) = stored.await;
+        *lock(&download.spare_buffer) = buffer;
+        stored.map_err(|e| PartError::Local(e.into()))
     }
 }
 

@@ -7,7 +7,6 @@ use skep_control::distribution::pull_lease::PullStatus;
 use skep_control::distribution::scheduler::{PartRequest, PartResponse};
 use skep_control::model::NodeId;
 use skep_images::Digest;
-use smol::future::or;
 use smol::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use std::io;
 use std::time::Duration;
@@ -133,19 +132,14 @@ pub(super) async fn read_message<T: DeserializeOwned>(
     postcard::from_bytes(&bytes).map_err(|_| invalid_data("the message cannot be read"))
 }
 
-/// Runs `future` with a timeout.
+/// Runs `future` with a timeout, whose expiry is an I/O error like any other.
 pub(super) async fn with_timeout<T>(
     timeout: Duration,
     future: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    or(future, async {
-        smol::Timer::after(timeout).await;
-        Err(io::Error::new(
-            io::ErrorKind::TimedOut,
-            "no response in time",
-        ))
-    })
-    .await
+    let expired = || io::Error::new(io::ErrorKind::TimedOut, "no response in time");
+    let result = skep_base::clock::with_timeout(timeout, future).await;
+    result.ok_or_else(expired)?
 }
 
 fn invalid_data(message: &str) -> io::Error {

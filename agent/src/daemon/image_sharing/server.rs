@@ -26,8 +26,10 @@ use std::time::Duration;
 const UPLOADS_MAX: usize = 32;
 /// A layer's chunk list is dropped after this many milliseconds without a request.
 const IDLE_TTL_MS: u64 = 180_000;
-/// Bytes read and sent at a time, so that the node's other traffic can interleave.
-const BUFFER_BYTES: usize = 32 << 10;
+/// Bytes read from disk at a time. Each read costs two switches between threads.
+const READ_BYTES: usize = 96 << 10;
+/// Bytes sent at a time, so that the node's other traffic can interleave.
+const SEND_BYTES: usize = 32 << 10;
 /// Timeout for sending a chunk list or document to a node on a slow link.
 const SEND_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -264,21 +266,24 @@ impl ImageSharing {
         }
         let send_lock = self.send_lock(to);
         let _guard = send_lock.lock().await;
+        let mut buffer = vec![0; READ_BYTES];
         for (at, length) in ranges {
             let end = at.saturating_add(u64::from(*length));
             let mut at = *at;
             while at < end {
                 let length = usize::try_from(end - at)
-                    .unwrap_or(BUFFER_BYTES)
-                    .min(BUFFER_BYTES);
+                    .unwrap_or(READ_BYTES)
+                    .min(READ_BYTES);
                 let from = offer.clone();
-                let buffer = skep_base::threads::unblock(move || {
-                    let mut buffer = vec![0; length];
-                    from.read(part, at, &mut buffer).map(|()| buffer)
+                let read = skep_base::threads::unblock(move || {
+                    let bytes = buffer.get_mut(..length).unwrap_or_default();
+                    from.read(part, at, bytes).map(|()| buffer)
                 });
-                let buffer = buffer.await.map_err(io::Error::other)?;
-                self.0.send_limit.acquire(length).await;
-                with_timeout(RESPONSE_TIMEOUT, stream.write_all(&buffer)).await?;
+                buffer = read.await.map_err(io::Error::other)?;
+                for bytes in buffer.get(..length).unwrap_or_default().chunks(SEND_BYTES) {
+                    self.0.send_limit.acquire(bytes.len()).await;
+                    with_timeout(RESPONSE_TIMEOUT, stream.write_all(bytes)).await?;
+                }
                 at += length as u64;
             }
         }
