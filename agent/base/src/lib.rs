@@ -4,7 +4,7 @@
 //! |---|---|
 //! | Errors | [`error`]: a message, and a kind that maps to an HTTP status |
 //! | Disk | [`disk`]: atomic writes; [`storage`]: the engine's logs, the data directory's lock |
-//! | Process | [`threads`]: the executor and the blocking pool; [`resident_pages`]: idle memory |
+//! | Process | [`threads`]: the executor and the blocking pool; [`reactor`]: its timers and sockets |
 //! | Network | [`tls`]: the API over TCP, log servers; [`resolver`], [`mdns`]: host names |
 //! | Host probes | [`clock`], [`kernel`], [`machine`], [`mount_check`], [`wifi`] |
 
@@ -16,7 +16,7 @@ pub mod machine;
 pub mod mdns;
 pub mod mount_check;
 pub mod provision;
-pub mod resident_pages;
+pub mod reactor;
 pub mod resolver;
 pub mod storage;
 pub mod threads;

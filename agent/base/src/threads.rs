@@ -1,15 +1,16 @@
 //! The executor thread for the agent's futures, and a thread pool for blocking work.
 //!
 //! Invariants:
-//! - The executor thread never polls for I/O itself; smol's reactor thread does, and wakes it. If
-//!   the two took turns, the reactor thread would poll up to ten more times after each event, which
-//!   is 40% of an idle node's wakeups.
+//! - The executor thread waits only for the timers and sockets of [`reactor`]. smol's reactor thread
+//!   waits for all others, and wakes it. If the two took turns at smol's reactor, that thread would
+//!   poll up to ten more times after each event.
 //! - The executor thread never waits for the OS to create a thread; the work stays queued instead.
 //!   smol's own pool would retry in a busy loop, blocking all futures, and then lower its thread
 //!   limit permanently.
 
+use crate::reactor;
 use smol::{Executor, Task};
-use std::future::{Future, pending};
+use std::future::Future;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Condvar, Mutex, MutexGuard, Once, PoisonError};
@@ -38,6 +39,11 @@ static MORE_WORK: Condvar = Condvar::new();
 /// # Panics
 /// If the first call cannot create the executor thread.
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> Task<T> {
+    start_executor();
+    EXECUTOR.spawn(future)
+}
+
+pub(crate) fn start_executor() {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
         let thread = thread::Builder::new().name("futures".into());
@@ -45,14 +51,12 @@ pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static
             .spawn(run_executor)
             .expect("failed to start the executor thread");
     });
-    EXECUTOR.spawn(future)
 }
 
 fn run_executor() {
     loop {
         // In tests, a panicking future must not stop the others.
-        let all = || smol::future::block_on(EXECUTOR.run(pending::<()>()));
-        let _ = catch_unwind(AssertUnwindSafe(all));
+        let _ = catch_unwind(AssertUnwindSafe(|| reactor::run(&EXECUTOR)));
     }
 }
 

@@ -65,7 +65,7 @@ use std::time::{Duration, Instant};
 /// seconds.
 const REPAIR_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// With many containers, repair scans run less often, up to an interval of `REPAIR_INTERVAL_MAX`.
-/// They use at most 1/`REPAIR_IDLE_FACTOR` of the time, which is half of an idle agent's budget.
+/// They use at most 1/`REPAIR_IDLE_FACTOR` of the time.
 const REPAIR_IDLE_FACTOR: u32 = 1000;
 const REPAIR_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
@@ -309,6 +309,13 @@ impl Network {
             .await
     }
 
+    /// Returns a channel that gets a message when [`Self::link_mtu`] changes, as it does when this
+    /// node joins a swarm. Only one task may read it.
+    pub async fn link_changes(&self) -> smol::channel::Receiver<()> {
+        self.with_controller(|controller| controller.overlay().link_changes())
+            .await
+    }
+
     /// Returns the ports used by host processes, followed by those of standalone containers.
     pub async fn listeners(&self) -> Vec<Listener> {
         self.with_controller(NetworkController::listeners).await
@@ -353,9 +360,14 @@ impl Network {
 /// Periodically reverts external changes to the kernel's state, until the `Network` is dropped.
 async fn repair_loop(controller: Weak<Mutex<NetworkController>>) {
     let mut last_error = String::new();
-    let mut interval = REPAIR_INTERVAL_MIN;
+    let (mut interval, mut waited) = (REPAIR_INTERVAL_MIN, Duration::ZERO);
     loop {
-        smol::Timer::after(interval).await;
+        skep_base::reactor::Timer::next_tick(REPAIR_INTERVAL_MIN).await;
+        waited += REPAIR_INTERVAL_MIN;
+        if waited < interval {
+            continue;
+        }
+        waited = Duration::ZERO;
         let Some(network) = controller.upgrade().map(Network) else {
             return;
         };

@@ -1,13 +1,14 @@
 //! Periodically measures the node's condition and sends changes to the engine.
 //!
 //! Invariant: an idle node sends nothing. Images are checked more often than load, because other
-//! nodes may want to download them.
+//! nodes may want to download them. A node that joins a swarm reports its link at once.
 
 use super::engine_handle::{EngineHandle, Message};
 use super::host::addresses;
 use super::image_sharing::ImageSharing;
 use super::swarm::Swarm;
 use skep_base::machine;
+use skep_base::reactor::Timer;
 use skep_control::engine::{Condition, Images, Input, Load};
 use skep_control::gossip::NatMapping;
 use skep_executor::Executor;
@@ -83,6 +84,7 @@ async fn run(
         engine, network, ..
     } = &reporter;
     let mut nat_reports = BTreeSet::new();
+    let link_changes = network.link_changes().await;
     for tick in 0_u32.. {
         detect_nat(engine, network, &mut nat_reports).await;
         network.set_path_mtus(swarm.reduced_path_mtus()).await;
@@ -101,7 +103,9 @@ async fn run(
             }
         };
         reporter.update(change).await;
-        smol::Timer::after(POLL_INTERVAL).await;
+        // The network holds the sender, so the channel stays open.
+        let link_changed = async { link_changes.recv().await.unwrap_or(()) };
+        smol::future::or(Timer::next_tick(POLL_INTERVAL), link_changed).await;
     }
 }
 

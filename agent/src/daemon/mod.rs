@@ -50,7 +50,7 @@ use skep_backend::{EventLog, NodeInfo, PeerStream};
 use skep_base::clock;
 use skep_base::error::{Error, Result};
 use skep_base::mount_check::{Mounts, resolve_symlinks};
-use skep_base::resident_pages;
+use skep_base::reactor::Timer;
 use skep_base::storage::{self, Log};
 use skep_control::engine::{self, Config, Engine, Input, Recovered};
 use skep_control::wal::format::Journal;
@@ -82,9 +82,6 @@ const DATA_MODE: u32 = 0o700;
 /// Other users may traverse the run directory but not list it, so that the API socket's group can
 /// reach the socket.
 const RUN_MODE: u32 = 0o711;
-/// Interval at which the executable's code pages are unmapped, to release code that ran only during
-/// startup or a deployment. Faulting pages back in takes less than a millisecond.
-const CODE_RELEASE_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between checks for containers that left swarm networks. The check reads an in-memory
 /// table that is empty on most nodes.
 const ATTACHMENT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -108,7 +105,6 @@ pub(crate) fn main(args: &[OsString]) -> ExitCode {
     };
     logger::install(flags.log_level);
     skep_shim::nofile_limit::raise();
-    skep_base::threads::spawn(release_code_pages()).detach();
     // Not `smol::block_on`, which would make this thread take turns running the reactor.
     match smol::future::block_on(run(flags, args)) {
         Ok(()) => ExitCode::SUCCESS,
@@ -295,7 +291,7 @@ fn spawn_background_tasks(
 /// Periodically notifies the leader of containers that have left swarm networks.
 async fn release_stale_attachments(node: Node) {
     loop {
-        smol::Timer::after(ATTACHMENT_CHECK_INTERVAL).await;
+        Timer::next_tick(ATTACHMENT_CHECK_INTERVAL).await;
         skep_api::release_orphaned_addresses(&node).await;
     }
 }
@@ -305,13 +301,6 @@ async fn forward_names(executor: Executor, handle: EngineHandle) {
     let names = executor.network().subscribe_names().await;
     while let Ok(names) = names.recv().await {
         handle.send(Message::Input(Input::Named(names))).await;
-    }
-}
-
-async fn release_code_pages() {
-    loop {
-        smol::Timer::after(CODE_RELEASE_INTERVAL).await;
-        resident_pages::release_pages();
     }
 }
 

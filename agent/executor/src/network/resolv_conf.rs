@@ -8,6 +8,7 @@ use super::{NetworkService, attach_request};
 use crate::container::Container;
 use skep_base::disk::{self, Durability};
 use skep_base::error::Result;
+use skep_base::reactor::Timer;
 use skep_network::{LiveContainer, Network};
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
@@ -26,7 +27,7 @@ impl NetworkService {
         // during a change is not in it, and is handled in the next round.
         let (mut seen, mut done) = (Vec::new(), BTreeSet::new());
         loop {
-            smol::Timer::after(POLL_INTERVAL).await;
+            Timer::next_tick(POLL_INTERVAL).await;
             let mut running = self.containers.all();
             running.retain(|container| container.lock().state.is_running());
             if running.is_empty() {

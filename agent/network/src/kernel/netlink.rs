@@ -10,6 +10,7 @@
 
 use rtnetlink::sys::{Socket, SocketAddr};
 use skep_base::error::{Error, Result};
+use std::cell::RefCell;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 /// Bytes of a message header.
@@ -227,15 +228,21 @@ impl NetlinkSocket {
 
     /// Returns the next queued datagram, if any.
     fn receive(&self) -> Result<Option<Vec<u8>>> {
-        let mut bytes: Vec<u8> = Vec::with_capacity(RECEIVE_BYTES);
-        loop {
-            match self.socket.recv(&mut bytes, libc::MSG_DONTWAIT) {
-                Ok(_) => return Ok(Some(bytes)),
-                Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
-                Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => return Ok(None),
-                Err(e) => return Err(io_error("receive a reply", &e)),
-            }
+        thread_local! {
+            /// Reused, because the allocator maps and unmaps each block of this size.
+            static BUFFER: RefCell<Vec<u8>> = RefCell::new(Vec::with_capacity(RECEIVE_BYTES));
         }
+        BUFFER.with_borrow_mut(|bytes| {
+            loop {
+                bytes.clear();
+                match self.socket.recv(bytes, libc::MSG_DONTWAIT) {
+                    Ok(_) => return Ok(Some(bytes.clone())),
+                    Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
+                    Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => return Ok(None),
+                    Err(e) => return Err(io_error("receive a reply", &e)),
+                }
+            }
+        })
     }
 }
 

@@ -10,6 +10,7 @@ use crate::state_dir::StateDir;
 use crate::store::config::NetworkConfig;
 use rtnetlink::packet_route::link::InfoKind;
 use skep_base::error::Result;
+use smol::channel::{Receiver, Sender, bounded};
 use std::net::IpAddr;
 use std::time::Instant;
 
@@ -22,6 +23,8 @@ pub(super) struct Datapath {
     /// The largest packet in bytes that reaches all other nodes, as of the last link scan. `None`
     /// if unknown.
     link_mtu: Option<u32>,
+    /// Holds a message after `link_mtu` has changed.
+    link_changes: (Sender<()>, Receiver<()>),
     /// The smallest path MTU to any other node. `None` if no path is known to be below the link
     /// MTU.
     path_mtu: Option<u32>,
@@ -53,6 +56,7 @@ impl Datapath {
         };
         Ok(Self {
             link_mtu: None,
+            link_changes: bounded(1),
             path_mtu: state_dir.load(PATH_MTU_RECORD).flatten(),
             min_mtu: MinWithHysteresis::default(),
             is_v4: MinWithHysteresis::default(),
@@ -94,6 +98,10 @@ impl Datapath {
         self.link_mtu
     }
 
+    pub(super) fn link_changes(&self) -> Receiver<()> {
+        self.link_changes.1.clone()
+    }
+
     pub(super) fn update_mtu(&mut self, now: Instant, tunnels: &Tunnels, links: &LinkSnapshot) {
         let vtep = tunnels.local_vtep.as_ref().map(|local| local.data_path);
         self.is_behind_nat = vtep.is_some() && vtep == self.nat_address;
@@ -103,7 +111,11 @@ impl Datapath {
             self.min_mtu = MinWithHysteresis::default();
             self.is_v4 = MinWithHysteresis::default();
         }
-        self.link_mtu = effective_mtu(tunnels.link_mtu(links), self.path_mtu);
+        let link_mtu = effective_mtu(tunnels.link_mtu(links), self.path_mtu);
+        if std::mem::replace(&mut self.link_mtu, link_mtu) != link_mtu {
+            // One pending message is enough.
+            let _ = self.link_changes.0.try_send(());
+        }
         let observed = tunnels.min_link_mtu(self.link_mtu);
         self.min_mtu.update(now, observed);
         self.is_v4.update(now, Some(tunnels.is_v4()));

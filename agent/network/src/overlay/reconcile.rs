@@ -120,6 +120,10 @@ impl Overlay {
         self.datapath.lacks_vxlan()
     }
 
+    pub(crate) fn link_changes(&self) -> smol::channel::Receiver<()> {
+        self.datapath.link_changes()
+    }
+
     pub(crate) fn link_mtu(&self) -> Option<u32> {
         self.datapath.link_mtu()
     }

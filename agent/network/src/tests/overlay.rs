@@ -424,6 +424,21 @@ fn warns_while_the_vxlan_port_is_in_use() {
     });
 }
 
+#[test]
+fn joining_signals_the_link_mtu_once() {
+    two_nodes(1400, |one, _| {
+        let changes = one.run(|test_node| test_node.controller().overlay().link_changes());
+        assert!(changes.is_empty());
+        configure_node(one, "one", front_and_back(V4));
+        assert_eq!(changes.try_recv(), Ok(()));
+        let mtu = one.run(|test_node| {
+            test_node.controller().repair().unwrap();
+            test_node.controller().overlay().link_mtu()
+        });
+        assert_eq!((mtu, changes.is_empty()), (Some(1400), true));
+    });
+}
+
 /// The containers' MTU follows changes of the link and path MTU.
 #[test]
 fn smaller_path_mtu_is_applied_inside_the_container() {

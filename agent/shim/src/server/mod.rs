@@ -26,7 +26,6 @@ use fencing::LeaseWatchdog;
 use heapless::HistoryBuf;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::net::{self, SocketFlags};
-use skep_base::resident_pages;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -184,8 +183,6 @@ impl Monitor {
 
     pub(crate) fn run(mut self) -> ! {
         rootfs::unmount_namespace_files();
-        // Release code pages: from here on the shim is mostly idle.
-        resident_pages::release_pages();
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
             let timeout = self.enforce_lease();

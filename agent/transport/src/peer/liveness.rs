@@ -11,7 +11,7 @@
 use super::connection::{CloseCode, Link, Liveness, close};
 use crate::quic::{path_mtu, socket};
 use crate::{Shared, limits, lock};
-use smol::Timer;
+use skep_base::reactor::Timer;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -21,7 +21,7 @@ use std::time::Instant;
 pub(crate) async fn run(shared: Weak<Shared>, listen: SocketAddr) {
     let mut bound = listen;
     loop {
-        Timer::after(limits::CHECK_INTERVAL).await;
+        Timer::next_tick(limits::CHECK_INTERVAL).await;
         let Some(shared) = shared.upgrade() else {
             return;
         };

@@ -23,7 +23,7 @@ use ring::hmac;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrV6, SocketFlags, SocketType, sockopt};
 use skep_base::error::{Error, Result};
-use smol::Async;
+use skep_base::reactor::Source;
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
@@ -107,7 +107,8 @@ fn bind(addr: SocketAddr) -> io::Result<Socket> {
         false => UdpSocket::bind(addr)?,
     };
     let is_v4 = socket.local_addr()?.is_ipv4();
-    let reader = Async::new(socket.try_clone()?)?;
+    let reader = socket.try_clone()?;
+    reader.set_nonblocking(true)?;
     let recv_state = UdpSocketState::new((&reader).into())?;
     let inner = SmolRuntime.wrap_udp_socket(socket)?;
     for (buffer, size) in [
@@ -122,7 +123,7 @@ fn bind(addr: SocketAddr) -> io::Result<Socket> {
         inner,
         is_v4,
         is_full: AtomicBool::new(false),
-        reader,
+        reader: Source::new(reader)?,
         recv_state,
         received: Mutex::new(ReceiveBuffer::new()?),
     })
@@ -195,7 +196,7 @@ struct Socket {
     is_v4: bool,
     is_full: AtomicBool,
     /// A duplicate of the socket, used for reading.
-    reader: Async<UdpSocket>,
+    reader: Source<UdpSocket>,
     recv_state: UdpSocketState,
     received: Mutex<ReceiveBuffer>,
 }
@@ -249,21 +250,16 @@ impl AsyncUdpSocket for Socket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        // Read before polling. While another thread runs the reactor, it treats new readiness as
-        // stale, so polling first would wake this task repeatedly.
         let mut received = lock(&self.received);
-        loop {
-            let read = received.read(buffers, meta, |slots, messages| {
-                self.recv_state.recv((&self.reader).into(), slots, messages)
-            });
-            if let Ok(count) = read {
-                for meta in meta.iter_mut().take(count) {
-                    meta.addr = mapped(meta.addr);
-                }
-                return Poll::Ready(Ok(count));
-            }
-            ready!(self.reader.poll_readable(context))?;
+        let count = ready!(self.reader.poll_read(context, |socket| {
+            received.read(buffers, meta, |slots, messages| {
+                self.recv_state.recv(socket.into(), slots, messages)
+            })
+        }));
+        for meta in meta.iter_mut().take(count) {
+            meta.addr = mapped(meta.addr);
         }
+        Poll::Ready(Ok(count))
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {

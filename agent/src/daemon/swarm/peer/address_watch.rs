@@ -3,6 +3,7 @@
 use super::advertise_addr::NodeAddrs;
 use crate::daemon::swarm::{Swarm, lock};
 use skep_base::error::Result;
+use skep_base::reactor::Timer;
 use skep_control::engine::Input;
 use skep_transport::identity::Membership;
 use std::time::Duration;
@@ -14,7 +15,7 @@ impl Swarm {
     /// Polls for address changes for the lifetime of the agent.
     pub(crate) async fn watch_address(self) {
         loop {
-            smol::Timer::after(POLL_INTERVAL).await;
+            Timer::next_tick(POLL_INTERVAL).await;
             let addrs = lock(&self.0.addresses).clone();
             let Some(moved) = addrs.and_then(|addrs| addrs.refreshed()) else {
                 continue;
