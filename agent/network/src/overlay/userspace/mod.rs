@@ -21,10 +21,12 @@ use crate::kernel::tap;
 use backlog::Backlog;
 use forwarding_table::{ForwardDecision, ForwardingTable};
 use skep_base::error::Result;
+use skep_base::reactor::Source;
 use skep_control::model::NodeId;
 use skep_control::wire::Contact;
 use skep_control::wire::overlay_frames::{FRAME_MAX, Frame};
-use smol::{Async, Task};
+use smol::Task;
+use smol::future::{poll_fn, yield_now};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, IoSlice, Read, Write};
@@ -56,7 +58,7 @@ struct RunningForwarder {
 
 struct Forwarder {
     vni: u32,
-    device: Async<File>,
+    device: Source<File>,
     table: RwLock<Arc<ForwardingTable>>,
     /// The buffer for one packet. All open networks share it.
     buffer: Arc<Mutex<Vec<u8>>>,
@@ -94,7 +96,7 @@ impl Forwarders {
         };
         let forwarder = Arc::new(Forwarder {
             vni,
-            device: Async::new_nonblocking(tap::open(device)?)?,
+            device: Source::new(tap::open(device)?)?,
             table: RwLock::new(Arc::new(table)),
             buffer,
         });
@@ -203,25 +205,27 @@ impl Forwarder {
 async fn forward_outbound(sender: Arc<OnceLock<Box<dyn FrameSender>>>, forwarder: Arc<Forwarder>) {
     let mut backlog = Backlog::default();
     loop {
-        let result = match forwarder.forward_batch(sender.get().map(Box::as_ref), &mut backlog) {
+        let mut forward = |_: &File| {
+            match forwarder.forward_batch(sender.get().map(Box::as_ref), &mut backlog) {
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
+                    backlog.clear();
+                    Err(e)
+                }
+                // Any other error must end the loop, and the source would only try again.
+                batch => Ok(batch),
+            }
+        };
+        match poll_fn(|context| forwarder.device.poll_read(context, &mut forward)).await {
             Ok(frames) => {
                 for _ in 0..frames / FRAMES_PER_TURN {
-                    smol::future::yield_now().await;
+                    yield_now().await;
                 }
-                Ok(())
             }
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                backlog.clear();
-                forwarder.device.readable().await
-            }
-            Err(e) => Err(e),
-        };
-        if let Err(e) = result {
             // The device was deleted. The next link scan recreates it.
-            return log::debug!(
-                "network {}: cannot read from its TAP device: {e}",
-                forwarder.vni
-            );
+            Err(e) => {
+                let vni = forwarder.vni;
+                return log::debug!("network {vni}: cannot read from its TAP device: {e}");
+            }
         }
     }
 }
