@@ -2,7 +2,7 @@
 //! is unpacked under a temporary name and renamed once its tar matches the diff ID in the image's
 //! config. Concurrent requests for the same layer unpack it only once.
 
-use super::blobs::{BlobStore, corruption_message, create_private_dir, path_error};
+use super::blobs::{BlobStore, create_private_dir, path_error};
 use super::digest_lock::DigestLocks;
 use crate::chunked::ChunkList;
 use crate::compression::Decoder;
@@ -12,7 +12,6 @@ use crate::oci::digest::{Digest, HashingReader};
 use crate::pipeline::read_ahead;
 use crate::unpack::dedup::DedupSources;
 use crate::unpack::{UnpackedLayer, unpack};
-use flate2::CrcReader;
 use std::{
     collections::BTreeSet,
     fs,
@@ -45,16 +44,6 @@ pub(crate) struct LayerRef<'a> {
 }
 
 impl LayerRef<'_> {
-    /// Reads the blob and verifies its content against the diff ID. Returns the content's CRC.
-    fn verify_blob(&self, blobs: &BlobStore, limits: Limits) -> Result<u32> {
-        let add_context = |e: io::Error| Error::from(e).within(format_args!("layer {}", self.blob));
-        let decoder = Decoder::new(blobs.reader(&self.blob)?, limits).map_err(add_context)?;
-        let mut tar = CrcReader::new(decoder);
-        let read = HashingReader::new(&mut tar).read_to_digest();
-        self.verify_diff_id(read.map_err(add_context)?.0)?;
-        Ok(tar.crc().sum())
-    }
-
     fn verify_diff_id(&self, actual: Digest) -> Result<()> {
         if actual == self.diff_id {
             return Ok(());
@@ -112,10 +101,8 @@ impl LayerStore {
         if self.path(chain_id).exists() {
             return Ok(None);
         }
-        let temp = TempLayerDir(self.unique_path(TEMP_PREFIX));
-        create_private_dir(&temp.0)?;
-        let UnpackedLayer { size, tar_split } =
-            self.unpack_verified(blobs, layer, &temp.0, known, limits, progress)?;
+        let (temp, UnpackedLayer { size, tar_split }) =
+            self.unpack_verified(blobs, layer, known, limits, true, progress)?;
         let path = self.path(chain_id);
         fs::rename(&temp.0, &path).map_err(|e| path_error(&path, e))?;
         if let Some(tar_split) = tar_split {
@@ -126,22 +113,27 @@ impl LayerStore {
         Ok(Some(size))
     }
 
-    /// Unpacks the layer into `dest`, and verifies it against its diff ID.
+    /// Unpacks the layer into a temporary directory, and verifies it against its diff ID.
     fn unpack_verified(
         &self,
         blobs: &BlobStore,
         layer: LayerRef<'_>,
-        dest: &Path,
         known: Option<&ChunkList>,
         limits: Limits,
+        wants_tar_split: bool,
         progress: &mut dyn FnMut(u64),
-    ) -> Result<UnpackedLayer> {
+    ) -> Result<(TempLayerDir, UnpackedLayer)> {
+        let temp = TempLayerDir(self.unique_path(TEMP_PREFIX));
+        let dest = temp.0.as_path();
+        create_private_dir(dest)?;
         let below = layer.chain.split_last().map(|(_, below)| below);
         let below = below.unwrap_or_default();
         let parents: Vec<PathBuf> = below.iter().rev().map(|chain| self.path(chain)).collect();
         let sources = self.dedup_sources(below);
         let blob = blobs.reader(&layer.blob)?;
-        let tar_split = blobs.start_tar_split(&blob);
+        let tar_split = wants_tar_split
+            .then(|| blobs.start_tar_split(&blob))
+            .flatten();
         let is_large = blob.size() > COPY_BUFFER_BYTES as u64;
         let add_context = |e: Error| e.within(format_args!("layer {}", layer.blob));
         let mut decoder = Decoder::new(blob, limits).map_err(|e| add_context(e.into()))?;
@@ -150,36 +142,33 @@ impl LayerStore {
         let is_hash_deferred =
             layer.blob == layer.diff_id && !decoder.is_compressed() && tar_split.is_some();
         let read = decoder.read_count();
-        let unpack_from = |tar: &mut dyn Read| {
+        let unpack_from = |tar: &mut dyn Read| -> Result<UnpackedLayer> {
             let mut report = || progress(read.get());
-            let unpacked = unpack(tar, dest, &parents, sources, limits, tar_split, &mut report);
-            unpacked.map_err(add_context)
+            let write_files = |tar: &mut dyn Read| {
+                let unpacked = unpack(tar, dest, &parents, sources, limits, tar_split, &mut report);
+                unpacked.map_err(add_context)
+            };
+            if is_hash_deferred {
+                return write_files(tar);
+            }
+            let mut tar = HashingReader::new(tar);
+            let unpacked = write_files(&mut tar)?;
+            layer.verify_diff_id(tar.finish().0)?;
+            Ok(unpacked)
         };
-        if !is_hash_deferred {
-            let unpack_and_hash = |tar: &mut dyn Read| -> Result<UnpackedLayer> {
-                let mut tar = HashingReader::new(tar);
-                let unpacked = unpack_from(&mut tar)?;
-                layer.verify_diff_id(tar.finish().0)?;
-                Ok(unpacked)
-            };
-            let mut unpacked = match is_large && decoder.is_compressed() {
-                true => read_ahead(&mut decoder, unpack_and_hash)?,
-                false => unpack_and_hash(&mut decoder)?,
-            };
-            // A zstd window may take many megabytes.
-            drop(decoder);
-            unpacked.finish_tar_split(dest, &layer.diff_id, known);
-            return Ok(unpacked);
-        }
-        let mut tar = CrcReader::new(decoder);
-        let mut unpacked = unpack_from(&mut tar)?;
+        let mut unpacked = match is_large && decoder.is_compressed() {
+            true => read_ahead(&mut decoder, unpack_from)?,
+            false => unpack_from(&mut decoder)?,
+        };
+        // A zstd window may take many megabytes.
+        drop(decoder);
         unpacked.finish_tar_split(dest, &layer.diff_id, known);
-        // If the tar cannot be rebuilt, hash the blob after all. The CRC shows that the disk
-        // returned the same bytes both times.
-        if unpacked.tar_split.is_none() && layer.verify_blob(blobs, limits)? != tar.crc().sum() {
-            return Err(Error::internal(corruption_message(&layer.blob)));
+        if is_hash_deferred && unpacked.tar_split.is_none() {
+            // Either the blob is damaged, or it is one of the rare tars that cannot be rebuilt.
+            drop(temp);
+            return self.unpack_verified(blobs, layer, known, limits, false, progress);
         }
-        Ok(unpacked)
+        Ok((temp, unpacked))
     }
 
     /// Returns the layers to deduplicate files against: all except `below`, newest first.
@@ -211,7 +200,11 @@ impl LayerStore {
         if layer.blob == layer.diff_id {
             return Ok(());
         }
-        layer.verify_blob(blobs, limits).map(drop)
+        let add_context =
+            |e: io::Error| Error::from(e).within(format_args!("layer {}", layer.blob));
+        let decoder = Decoder::new(blobs.reader(&layer.blob)?, limits).map_err(add_context)?;
+        let read = HashingReader::new(decoder).read_to_digest();
+        layer.verify_diff_id(read.map_err(add_context)?.0)
     }
 
     /// Renames a layer to a trash directory, which the caller deletes later.

@@ -241,8 +241,13 @@ fn a_layer_with_a_duplicate_path_keeps_its_blob_file() {
     layer.0.extend(second.0);
     let layer = layer.finish();
     load(&local.1, &layout("x:1", std::slice::from_ref(&layer)).tar()).unwrap();
-    assert!(local.blob_path(&Digest::of(&layer)).exists());
+    assert!(local.read(&Digest::of(&layer)).unwrap() == layer);
     assert_eq!(local.tar_split_count(), 0);
+    let dir = Digest::of(&layer).hex();
+    let paths = list_paths(&local.path("layers"));
+    assert_eq!(paths, [dir.clone(), format!("{dir}/a")]);
+    let content = fs::read(local.path("layers").join(dir).join("a")).unwrap();
+    assert!(content == random_bytes(70_001));
 }
 
 #[test]
