@@ -131,6 +131,7 @@ pub(crate) fn log_query(query: &Query) -> Result<(LogQuery, LogStyle)> {
     let style = LogStyle {
         tty: false,
         timestamps: query.flag("timestamps"),
+        is_batched: !query.flag("follow"),
         details: query.flag("details"),
         prefix_fragments: false,
     };

@@ -5,11 +5,15 @@ use skep_backend::{Chunk, LogLine, StdStream};
 use skep_base::error::Error;
 use skep_control::model::Labels;
 use smol::stream::{Stream, StreamExt};
+use std::task::Poll;
 
 /// Stream type of an error frame. The client stops reading at it.
 const SYSTEM_ERROR: u8 = 3;
 /// Longest line that service logs keep in one frame, in bytes. Readers accept up to 1 MiB.
 const JOINED_BYTES_MAX: usize = 512 << 10;
+/// A chunk of a batched log ends with the line that reaches this many bytes.
+const CHUNK_BYTES: usize = 16 << 10;
+const HEADER_BYTES: usize = 8;
 /// From this API version on, the content type indicates multiplexed framing.
 const MULTIPLEXED_SINCE: u16 = 42;
 
@@ -27,12 +31,15 @@ pub(super) fn error_frame(error: &Error) -> Vec<u8> {
 }
 
 fn frame_with_type(stream: u8, bytes: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-    let mut frame = Vec::with_capacity(8 + bytes.len());
-    frame.extend_from_slice(&[stream, 0, 0, 0]);
-    frame.extend_from_slice(&length.to_be_bytes());
+    let mut frame = Vec::with_capacity(HEADER_BYTES + bytes.len());
+    frame.extend_from_slice(&header(stream, bytes.len()));
     frame.extend_from_slice(bytes);
     frame
+}
+
+fn header(stream: u8, length: usize) -> [u8; HEADER_BYTES] {
+    let [a, b, c, d] = u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes();
+    [stream, 0, 0, 0, a, b, c, d]
 }
 
 /// Encodes an output chunk: raw for a TTY, framed otherwise.
@@ -60,25 +67,36 @@ pub(crate) struct LogStyle {
     pub(crate) details: bool,
     /// Repeats the prefix on each fragment of a long line, for readers that parse frame by frame.
     pub(crate) prefix_fragments: bool,
+    /// An HTTP chunk holds many lines. Not for a followed log: Docker sends each line in a chunk of
+    /// its own, and scripts that follow a log often rely on that.
+    pub(crate) is_batched: bool,
 }
 
-/// Formats one line as `[time ][details ]text`.
-pub(crate) fn log_line(line: &LogLine, style: LogStyle) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(line.bytes.len() + 64);
+/// Appends one line as `[time ][details ]text`.
+fn push_line(out: &mut Vec<u8>, line: &LogLine, style: LogStyle) {
+    let mut prefix = String::new();
     if style.timestamps {
-        bytes.extend_from_slice(line.time.to_string().as_bytes());
-        bytes.push(b' ');
+        prefix = format!("{} ", line.time);
     }
     if style.details {
-        bytes.extend_from_slice(format_details(&line.details).as_bytes());
-        bytes.push(b' ');
+        prefix += &format_details(&line.details);
+        prefix.push(' ');
     }
-    bytes.extend_from_slice(&line.bytes);
-    if style.tty {
-        bytes
-    } else {
-        frame(line.stream, &bytes)
+    let length = prefix.len() + line.bytes.len();
+    out.reserve(HEADER_BYTES + length);
+    if !style.tty {
+        out.extend_from_slice(&header(line.stream as u8, length));
     }
+    out.extend_from_slice(prefix.as_bytes());
+    out.extend_from_slice(&line.bytes);
+}
+
+/// Returns one line as a response carries it.
+#[cfg(test)]
+pub(crate) fn log_line(line: &LogLine, style: LogStyle) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    push_line(&mut bytes, line, style);
+    bytes
 }
 
 /// Formats details as sorted `k=v,k=v`, with query-string escaping.
@@ -127,24 +145,66 @@ pub(crate) fn log_reply<S>(lines: S, style: LogStyle, version: u16) -> Reply
 where
     S: Stream<Item = Result<LogLine, Error>> + Send + 'static,
 {
-    // For stdout and stderr: whether the previous fragment ended without a newline.
-    let mut continues = [false; 2];
-    let fragments = lines.map(move |line| match line {
-        Ok(line) => {
-            let continues = &mut continues[usize::from(line.stream == StdStream::Stderr)];
-            let is_continuation = std::mem::replace(continues, !line.bytes.ends_with(b"\n"));
-            let has_prefix = !is_continuation || style.prefix_fragments;
-            let style = LogStyle {
-                timestamps: style.timestamps && has_prefix,
-                details: style.details && has_prefix,
-                ..style
-            };
-            Ok(log_line(&line, style))
+    let chunk_bytes = if style.is_batched { CHUNK_BYTES } else { 1 };
+    let chunks = chunks(lines, style, chunk_bytes);
+    response::streaming(content_type(style.tty, version), chunks)
+}
+
+/// Encodes lines. A chunk ends when it has `chunk_bytes`, or when no further line is ready.
+fn chunks<S>(
+    lines: S,
+    style: LogStyle,
+    chunk_bytes: usize,
+) -> impl Stream<Item = Result<Vec<u8>, Error>> + Send
+where
+    S: Stream<Item = Result<LogLine, Error>> + Send,
+{
+    let mut lines = Box::pin(lines.fuse());
+    let mut encoder = LogEncoder {
+        style,
+        continues: [false; 2],
+    };
+    smol::stream::poll_fn(move |context| {
+        let mut chunk = Vec::new();
+        while chunk.len() < chunk_bytes {
+            match lines.as_mut().poll_next(context) {
+                Poll::Ready(Some(line)) => encoder.push(&mut chunk, line),
+                Poll::Ready(None) if chunk.is_empty() => return Poll::Ready(None),
+                Poll::Pending if chunk.is_empty() => return Poll::Pending,
+                Poll::Ready(None) | Poll::Pending => break,
+            }
         }
-        Err(error) if style.tty => Ok(format!("Error grabbing logs: {error}\n").into_bytes()),
-        Err(error) => Ok(error_frame(&error)),
-    });
-    response::streaming(content_type(style.tty, version), fragments)
+        Poll::Ready(Some(Ok(chunk)))
+    })
+}
+
+struct LogEncoder {
+    style: LogStyle,
+    /// For stdout and stderr: whether the previous fragment ended without a newline.
+    continues: [bool; 2],
+}
+
+impl LogEncoder {
+    fn push(&mut self, out: &mut Vec<u8>, line: Result<LogLine, Error>) {
+        let style = self.style;
+        match line {
+            Ok(line) => {
+                let continues = &mut self.continues[usize::from(line.stream == StdStream::Stderr)];
+                let is_continuation = std::mem::replace(continues, !line.bytes.ends_with(b"\n"));
+                let has_prefix = !is_continuation || style.prefix_fragments;
+                let style = LogStyle {
+                    timestamps: style.timestamps && has_prefix,
+                    details: style.details && has_prefix,
+                    ..style
+                };
+                push_line(out, &line, style);
+            }
+            Err(error) if style.tty => {
+                out.extend(format!("Error grabbing logs: {error}\n").bytes())
+            }
+            Err(error) => out.extend(error_frame(&error)),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -167,6 +227,25 @@ mod tests {
     }
 
     #[test]
+    fn a_chunk_ends_when_it_is_full_or_no_line_is_ready() {
+        let line = LogLine {
+            stream: StdStream::Stdout,
+            time: WallTime(0),
+            bytes: b"a\n".to_vec(),
+            details: Labels::new(),
+        };
+        let frame = frame(StdStream::Stdout, b"a\n");
+        for (chunk_bytes, counts) in [(1, &[1; 5][..]), (25, &[3, 2]), (CHUNK_BYTES, &[5])] {
+            let lines = smol::stream::repeat(line.clone()).take(5).map(Ok);
+            let lines = lines.chain(smol::stream::pending());
+            let chunks = chunks(lines, LogStyle::default(), chunk_bytes).take(counts.len());
+            let chunks: Vec<_> = smol::future::block_on(chunks.map(Result::unwrap).collect());
+            let expected: Vec<_> = counts.iter().map(|count| frame.repeat(*count)).collect();
+            assert_eq!(chunks, expected);
+        }
+    }
+
+    #[test]
     fn log_lines() {
         let line = LogLine {
             stream: StdStream::Stdout,
@@ -177,6 +256,7 @@ mod tests {
                 .into(),
         };
         let tty = LogStyle {
+            is_batched: false,
             tty: true,
             timestamps: true,
             details: true,

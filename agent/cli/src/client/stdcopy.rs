@@ -1,6 +1,6 @@
 //! Copies container output and demultiplexes Docker's stdout and stderr frames.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 
 /// A frame's header: stream number, three zero bytes, length.
 pub(crate) const HEADER_BYTES: usize = 8;
@@ -30,48 +30,89 @@ pub(crate) fn next_frame(reader: &mut impl Read) -> io::Result<Option<Frame>> {
     Ok(Some(Frame { stream, length }))
 }
 
-/// Splits a framed stream into stdout and stderr, flushing after each frame.
+/// Splits a framed stream into stdout and stderr. Consecutive frames of one stream that have already
+/// arrived are written at once. Nothing is held back while waiting for more.
 pub(crate) fn demultiplex(
     reader: &mut impl Read,
     out: &mut impl Write,
     err: &mut impl Write,
 ) -> io::Result<()> {
-    while let Some(frame) = next_frame(reader)? {
-        match frame.stream {
-            0 | 1 => copy_payload(reader, out, frame.length)?,
-            2 => copy_payload(reader, err, frame.length)?,
-            3 => {
-                let mut message = Vec::new();
-                copy_payload(reader, &mut message, frame.length.min(COPY_BYTES))?;
-                let message = String::from_utf8_lossy(&message);
-                return Err(io::Error::other(format!(
-                    "error from daemon in stream: {}",
-                    message.trim_end()
-                )));
+    let mut reader = BufReader::with_capacity(COPY_BYTES, reader);
+    let mut output = Output {
+        writers: [out, err],
+        index: 0,
+        pending: Vec::new(),
+    };
+    loop {
+        if reader.buffer().len() < HEADER_BYTES {
+            output.flush()?;
+        }
+        let Some(frame) = next_frame(&mut reader)? else {
+            return Ok(());
+        };
+        if frame.stream > 2 {
+            output.flush()?;
+            return Err(stream_error(&mut reader, &frame));
+        }
+        output.select(usize::from(frame.stream == 2))?;
+        let mut remaining = frame.length;
+        while remaining > 0 {
+            if reader.buffer().is_empty() {
+                output.flush()?;
             }
-            other => {
-                return Err(io::Error::other(format!(
-                    "unrecognized input header: {other}"
-                )));
+            let arrived = reader.fill_buf()?;
+            let count = remaining.min(arrived.len());
+            if count == 0 {
+                return Ok(());
             }
+            output.pending.extend_from_slice(&arrived[..count]);
+            reader.consume(count);
+            remaining -= count;
         }
     }
-    Ok(())
 }
 
-fn copy_payload(reader: &mut impl Read, writer: &mut impl Write, length: usize) -> io::Result<()> {
-    let mut remaining = length;
-    let mut buffer = vec![0; COPY_BYTES.min(length)];
-    while remaining > 0 {
-        let want = remaining.min(buffer.len());
-        let n = reader.read(&mut buffer[..want])?;
-        if n == 0 {
-            break;
+/// stdout and stderr, with the bytes that are not written yet.
+struct Output<'a> {
+    writers: [&'a mut dyn Write; 2],
+    /// The writer that `pending` is for.
+    index: usize,
+    /// At most [`COPY_BYTES`], because it is written before each read.
+    pending: Vec<u8>,
+}
+
+impl Output<'_> {
+    fn select(&mut self, index: usize) -> io::Result<()> {
+        if index != self.index {
+            self.flush()?;
+            self.index = index;
         }
-        writer.write_all(&buffer[..n])?;
-        remaining -= n;
+        Ok(())
     }
-    writer.flush()
+
+    fn flush(&mut self) -> io::Result<()> {
+        let writer = &mut self.writers[self.index];
+        writer.write_all(&self.pending)?;
+        self.pending.clear();
+        writer.flush()
+    }
+}
+
+/// Returns the error for a frame that is neither stdout nor stderr.
+fn stream_error(reader: &mut impl Read, frame: &Frame) -> io::Error {
+    if frame.stream != 3 {
+        return io::Error::other(format!("unrecognized input header: {}", frame.stream));
+    }
+    let mut message = Vec::new();
+    let mut payload = reader.take(frame.length.min(COPY_BYTES) as u64);
+    if let Err(error) = payload.read_to_end(&mut message) {
+        return error;
+    }
+    let message = String::from_utf8_lossy(&message);
+    io::Error::other(format!(
+        "error from daemon in stream: {}",
+        message.trim_end()
+    ))
 }
 
 /// Copies bytes, flushing after each read.
@@ -104,6 +145,44 @@ mod tests {
             (out.as_slice(), err.as_slice()),
             (&b"out!"[..], &b"err"[..])
         );
+    }
+
+    #[test]
+    fn output_keeps_its_order_and_is_written_before_each_read() {
+        use std::cell::RefCell;
+        /// Notes each read and write.
+        struct Probe<'a>(&'a RefCell<Vec<String>>, &'a str);
+        impl Write for Probe<'_> {
+            fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+                let text = String::from_utf8_lossy(bytes);
+                self.0.borrow_mut().push(format!("{} {text}", self.1));
+                Ok(bytes.len())
+            }
+            fn flush(&mut self) -> io::Result<()> {
+                Ok(())
+            }
+        }
+        impl Read for Probe<'_> {
+            fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+                self.0.borrow_mut().push(self.1.to_owned());
+                Ok(0)
+            }
+        }
+        let bytes = b"\x01\0\0\0\0\0\0\x01a\x01\0\0\0\0\0\0\x01b\x02\0\0\0\0\0\0\x02cd";
+        for (cut, expected) in [
+            (18, &["out ab", "read"][..]),
+            (21, &["out ab", "read"]),
+            (27, &["out ab", "err c", "read"]),
+        ] {
+            let notes = RefCell::default();
+            let (first, second) = bytes.split_at(cut);
+            let mut reader = first.chain(Probe(&notes, "read")).chain(second);
+            let (mut out, mut err) = (Probe(&notes, "out"), Probe(&notes, "err"));
+            demultiplex(&mut reader, &mut out, &mut err).unwrap();
+            let notes = notes.into_inner();
+            assert_eq!(notes[..notes.len() - 1], *expected, "cut at {cut}");
+            assert!(notes[notes.len() - 1].ends_with('d'));
+        }
     }
 
     #[test]

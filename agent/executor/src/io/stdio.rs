@@ -21,8 +21,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-/// Log lines read ahead of a slow client.
-const LINES_AHEAD: usize = 64;
 /// Interval between scans for rotated log files to compress.
 const COMPRESS_INTERVAL: Duration = Duration::from_secs(300);
 /// The interval after a compression failure. Each attempt may write most of a file, and a failing
@@ -145,8 +143,7 @@ impl ContainerStdio {
             return Ok(Box::pin(lines));
         }
         let reader = skep_base::threads::unblock(move || logs::read(&dir, &select)).await?;
-        // The reader blocks on the disk, so it reads ahead on a blocking thread.
-        let lines = blocking_iterator(reader).map(move |entry| Ok(line(entry)));
+        let lines = logs::stream(reader).map(move |entry| Ok(line(entry)));
         Ok(Box::pin(lines))
     }
 
@@ -185,21 +182,6 @@ impl ContainerStdio {
         })?;
         shim.resize(size.rows, size.columns).await
     }
-}
-
-fn blocking_iterator<T: Send + 'static>(
-    items: impl Iterator<Item = T> + Send + 'static,
-) -> impl stream::Stream<Item = T> + Send {
-    let (tx, rx) = smol::channel::bounded(LINES_AHEAD);
-    skep_base::threads::unblock(move || {
-        for item in items {
-            if tx.send_blocking(item).is_err() {
-                return;
-            }
-        }
-    })
-    .detach();
-    rx
 }
 
 fn to_log_line(entry: Entry, details: &Labels) -> LogLine {

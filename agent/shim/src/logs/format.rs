@@ -30,10 +30,13 @@ pub(super) fn record_size(data: usize) -> usize {
 
 /// Computes the FNV-1a checksum that detects a torn or stale tail.
 fn checksum(time: [u8; 8], flags: u8, data: &[u8]) -> u32 {
-    let all = time.iter().chain(std::iter::once(&flags)).chain(data);
-    all.fold(0x811c_9dc5, |sum, byte| {
-        (sum ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
-    })
+    let mut sum: u32 = 0x811c_9dc5;
+    for part in [&time[..], &[flags], data] {
+        for byte in part {
+            sum = (sum ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
+        }
+    }
+    sum
 }
 
 /// Appends a record.
@@ -58,7 +61,7 @@ pub(super) fn data_length(field: &[u8]) -> Option<usize> {
 
 /// Decodes the record at the start of `bytes`, and returns it with its size. Returns `None` if it
 /// is truncated or corrupt.
-pub(super) fn decode(bytes: &[u8]) -> Option<(Entry, usize)> {
+pub(super) fn decode(bytes: &[u8]) -> Option<(Entry<&[u8]>, usize)> {
     let data = data_length(bytes)?;
     let sum = u32::from_le_bytes(bytes.get(4..8)?.try_into().ok()?);
     let time: [u8; 8] = bytes.get(8..16)?.try_into().ok()?;
@@ -72,7 +75,7 @@ pub(super) fn decode(bytes: &[u8]) -> Option<(Entry, usize)> {
         time: i64::from_le_bytes(time),
         stderr: flags & FLAG_STDERR != 0,
         partial: flags & FLAG_PARTIAL != 0,
-        data: payload.to_vec(),
+        data: payload,
     };
     Some((entry, record_size(data)))
 }

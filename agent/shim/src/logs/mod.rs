@@ -29,7 +29,7 @@ mod writer;
 pub use compression::compress_logs;
 pub use gelf::{Gelf, GelfFraming};
 pub use message::{LogFormat, Syslog, SyslogFormat};
-pub use reader::{LogFilter, follow, read};
+pub use reader::{LogFilter, follow, read, stream};
 pub use remote::{LogAddress, LogForwarding};
 pub(crate) use writer::Writer;
 
@@ -65,16 +65,27 @@ impl Default for Options {
     }
 }
 
-/// One log record.
+/// One log record. While the reader searches, its data is borrowed from the read buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct Entry<Data = Vec<u8>> {
     /// The time at which the shim read the output, as Unix time in nanoseconds.
     pub time: i64,
     pub stderr: bool,
     /// The line continues in the next record of the same stream.
     pub partial: bool,
     /// Without the newline.
-    pub data: Vec<u8>,
+    pub data: Data,
+}
+
+impl<Data> Entry<Data> {
+    fn with_data<New>(&self, data: New) -> Entry<New> {
+        Entry {
+            time: self.time,
+            stderr: self.stderr,
+            partial: self.partial,
+            data,
+        }
+    }
 }
 
 /// Returns the numbers of the log files in a directory, oldest first.

@@ -2,10 +2,11 @@
 
 use super::compression::{LogFile, is_compressed};
 use super::format::{LINE_BYTES_MAX, decode, record_size};
-use super::tail::{record_before, valid_length};
+use super::tail::{Backwards, valid_length};
 use super::{Entry, LOG_DIR, file_name, file_numbers};
 use rustix::fs::inotify;
 use skep_base::error::Result;
+use smol::stream::{Stream, StreamExt as _};
 use std::collections::VecDeque;
 use std::fs::File;
 use std::os::fd::OwnedFd;
@@ -14,8 +15,8 @@ use std::path::{Path, PathBuf};
 /// Bytes per read: a few hundred lines, and always enough for one record.
 const READ_BYTES: usize = 64 * 1024;
 
-/// Entries handed over between threads at once.
-const BATCH_ENTRIES: usize = 256;
+/// Memory of the entries that are handed over between threads at once, in bytes.
+const BATCH_BYTES: usize = 32 * 1024;
 
 /// How many bytes to search backwards for the start of a fragmented line.
 const LINE_SEARCH_BYTES: u64 = 1 << 20;
@@ -34,7 +35,7 @@ pub struct LogFilter {
 }
 
 impl LogFilter {
-    fn matches(&self, entry: &Entry) -> bool {
+    fn matches<Data>(&self, entry: &Entry<Data>) -> bool {
         let stream = if entry.stderr {
             self.stderr
         } else {
@@ -77,6 +78,16 @@ pub fn read(task_dir: &Path, filter: &LogFilter) -> Result<Reader> {
     Ok(reader)
 }
 
+/// Streams the records of `reader` until it first reaches the end of the log. A slow consumer holds
+/// one batch and no thread.
+pub fn stream(reader: Reader) -> impl Stream<Item = Entry> + Send {
+    let batches = smol::stream::unfold(Some(reader), async |reader| {
+        let (reader, batch, is_end) = reader?.next_batch().await;
+        Some((batch, (!is_end).then_some(reader)))
+    });
+    batches.flat_map(smol::stream::iter)
+}
+
 impl Iterator for Reader {
     type Item = Entry;
 
@@ -96,13 +107,31 @@ impl Iterator for Reader {
 }
 
 impl Reader {
+    /// Reads up to [`BATCH_BYTES`] on a blocking thread. Also returns whether the log ended there.
+    async fn next_batch(mut self) -> (Self, VecDeque<Entry>, bool) {
+        skep_base::threads::unblock(move || {
+            let (mut batch, mut bytes) = (VecDeque::new(), 0);
+            while bytes < BATCH_BYTES
+                && let Some(entry) = self.next()
+            {
+                bytes += size_of::<Entry>() + entry.data.len();
+                batch.push_back(entry);
+            }
+            (self, batch, bytes < BATCH_BYTES)
+        })
+        .await
+    }
+
     /// Returns the next record of the current file and its offset.
     fn next_record(&mut self) -> Option<(Entry, u64)> {
         loop {
             let left = self.buffer.len() - self.cursor;
             if let Some((entry, length)) = self.buffer.get(self.cursor..).and_then(decode) {
                 self.cursor += length;
-                return Some((entry, self.offset - left as u64));
+                // Leave room for the newline that consumers append.
+                let mut data = Vec::with_capacity(entry.data.len() + 1);
+                data.extend_from_slice(entry.data);
+                return Some((entry.with_data(data), self.offset - left as u64));
             }
             if left >= record_size(LINE_BYTES_MAX) {
                 // There are enough bytes for any record, but none decodes: a power failure left a
@@ -185,20 +214,20 @@ impl Reader {
                 self.seek(number, 0);
                 continue;
             }
-            let mut end = valid_length(&file);
+            let end = valid_length(&file);
             self.seek(number, end);
+            let mut records = Backwards::new(&file, end);
             while remaining > 0
-                && let Some((entry, start)) = record_before(&file, end)
+                && let Some((entry, start)) = records.next()
             {
                 // A fragmented line is counted once, at its last fragment.
                 if self.filter.matches(&entry) && !entry.partial {
                     remaining -= 1;
                     if remaining == 0 {
-                        self.seek(number, self.line_start(&file, start, entry.stderr));
+                        self.seek(number, line_start(records, start, entry.stderr));
                         return;
                     }
                 }
-                end = start;
             }
             if remaining == 0 {
                 return;
@@ -230,24 +259,23 @@ impl Reader {
         }
         Err(lines)
     }
+}
 
-    /// Returns the offset of the line whose last fragment is at `start`.
-    fn line_start(&self, file: &File, start: u64, stderr: bool) -> u64 {
-        let (mut at, mut line) = (start, start);
-        while let Some((entry, begin)) = record_before(file, at) {
-            if entry.stderr == stderr {
-                if !entry.partial {
-                    break;
-                }
-                line = begin;
-            }
-            at = begin;
-            if start - at > LINE_SEARCH_BYTES {
+/// Returns the offset of the line whose last fragment is at `start`, after the records `earlier`.
+fn line_start(earlier: Backwards<'_>, start: u64, stderr: bool) -> u64 {
+    let mut line = start;
+    for (entry, begin) in earlier {
+        if entry.stderr == stderr {
+            if !entry.partial {
                 break;
             }
+            line = begin;
         }
-        line
+        if start - begin > LINE_SEARCH_BYTES {
+            break;
+        }
     }
+    line
 }
 
 /// Follows a ring; see [`follow`].
@@ -263,10 +291,7 @@ struct Follower {
 
 /// Streams existing and new log records. Ends once the container has exited (its exit record
 /// exists) and all records are read, or once `until` has passed.
-pub fn follow(
-    task_dir: PathBuf,
-    filter: LogFilter,
-) -> impl smol::stream::Stream<Item = Result<Entry>> + Send {
+pub fn follow(task_dir: PathBuf, filter: LogFilter) -> impl Stream<Item = Result<Entry>> + Send {
     let follower = Follower {
         until: filter.until,
         task_dir: task_dir.clone(),
@@ -303,14 +328,10 @@ impl Follower {
             let ended = self.task_dir.join("exit").exists()
                 || !self.task_dir.exists()
                 || self.is_past_until();
-            let Some(mut reader) = self.reader.take() else {
+            let Some(reader) = self.reader.take() else {
                 return Ok(None);
             };
-            let (reader, batch) = skep_base::threads::unblock(move || {
-                let batch: VecDeque<Entry> = reader.by_ref().take(BATCH_ENTRIES).collect();
-                (reader, batch)
-            })
-            .await;
+            let (reader, batch, _) = reader.next_batch().await;
             self.reader = Some(reader);
             self.ready = batch;
             if !self.ready.is_empty() {
@@ -499,6 +520,26 @@ mod tests {
     }
 
     #[test]
+    fn a_streamed_tail_spans_reads_batches_and_files() {
+        let temp = temp_log("stream");
+        let mut log = writer(&temp, 200_000, 9);
+        let line = |n: usize| match n % 500 {
+            0 => "x".repeat(LINE_BYTES_MAX),
+            _ => "y".repeat(n % 90),
+        };
+        let written: Vec<String> = (0..8000).map(line).collect();
+        for line in &written {
+            log.write(false, 1, format!("{line}\n").as_bytes()).unwrap();
+        }
+        for tail in [0, 1, 500, 501, 7000, 8000] {
+            let reader = read(&temp.0, &tail_filter(Some(tail as u64))).unwrap();
+            let lines = stream(reader).map(|entry| String::from_utf8(entry.data).unwrap());
+            let lines: Vec<String> = smol::future::block_on(lines.collect());
+            assert!(lines == written[8000 - tail..], "tail {tail}");
+        }
+    }
+
+    #[test]
     fn a_torn_tail_is_skipped_and_written_over() {
         let temp = temp_log("torn");
         let mut log = writer(&temp, 1 << 20, 2);
@@ -563,7 +604,6 @@ mod tests {
 
     #[test]
     fn follow_ends_when_the_container_is_removed() {
-        use smol::stream::StreamExt;
         let temp = temp_log("removed");
         writer(&temp, 1000, 2).write(false, 1, b"a\n").unwrap();
         let mut lines = std::pin::pin!(follow(temp.0.clone(), tail_filter(None)));

@@ -6,19 +6,62 @@ use super::format::{TRAILER_BYTES, data_length, decode, record_size};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-/// The chunk size in bytes when searching for the end of a record.
+/// Bytes per read when searching backwards.
 const SEARCH_CHUNK_BYTES: u64 = 16 * 1024;
 
-/// Returns the record that ends at `end`, and its start offset.
-pub(super) fn record_before(file: &File, end: u64) -> Option<(Entry, u64)> {
-    let mut field = [0; TRAILER_BYTES];
-    file.read_exact_at(&mut field, end.checked_sub(TRAILER_BYTES as u64)?)
-        .ok()?;
-    let length = record_size(data_length(&field)?);
-    let start = end.checked_sub(length as u64)?;
-    let mut bytes = vec![0; length];
-    file.read_exact_at(&mut bytes, start).ok()?;
-    decode(&bytes).map(|(entry, _)| (entry, start))
+/// Iterates over records and their start offsets, newest first. Ends at the first invalid record.
+pub(super) struct Backwards<'a> {
+    file: &'a File,
+    /// The end offset of the next record.
+    end: u64,
+    /// The bytes that precede `end`.
+    buffer: Vec<u8>,
+    /// The smallest read, in bytes.
+    read_bytes: u64,
+}
+
+impl<'a> Backwards<'a> {
+    /// Starts with the record that ends at `end`.
+    pub(super) fn new(file: &'a File, end: u64) -> Self {
+        Self {
+            file,
+            end,
+            buffer: Vec::new(),
+            read_bytes: SEARCH_CHUNK_BYTES,
+        }
+    }
+
+    /// Returns the `length` bytes that precede `end`.
+    fn last_bytes(&mut self, length: usize) -> Option<&[u8]> {
+        if self.buffer.len() < length {
+            let start = self.end.saturating_sub(self.read_bytes.max(length as u64));
+            let mut bytes = vec![0; (self.end - start) as usize];
+            self.file.read_exact_at(&mut bytes, start).ok()?;
+            self.buffer = bytes;
+        }
+        self.buffer.get(self.buffer.len().checked_sub(length)?..)
+    }
+}
+
+impl Iterator for Backwards<'_> {
+    type Item = (Entry<()>, u64);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let length = record_size(data_length(self.last_bytes(TRAILER_BYTES)?)?);
+        let entry = decode(self.last_bytes(length)?)?.0.with_data(());
+        self.buffer.truncate(self.buffer.len() - length);
+        self.end -= length as u64;
+        Some((entry, self.end))
+    }
+}
+
+/// Returns whether a complete record ends at `end`. Reads only that record.
+fn is_record_end(file: &File, end: u64) -> bool {
+    let mut records = Backwards {
+        read_bytes: 0,
+        ..Backwards::new(file, end)
+    };
+    records.next().is_some()
 }
 
 /// Returns the end offset of the last complete record. This is the file size unless a crash or a
@@ -26,7 +69,7 @@ pub(super) fn record_before(file: &File, end: u64) -> Option<(Entry, u64)> {
 /// have left a hole earlier in the file.
 pub(super) fn valid_length(file: &File) -> u64 {
     let mut end = file.metadata().map_or(0, |m| m.len());
-    if record_before(file, end).is_some() {
+    if is_record_end(file, end) {
         return end;
     }
     let mut bytes = Vec::new();
@@ -42,7 +85,7 @@ pub(super) fn valid_length(file: &File) -> u64 {
         let found = fields.find_map(|(at, field)| {
             data_length(field)?;
             let end = start + (at + TRAILER_BYTES) as u64;
-            record_before(file, end).map(|_| end)
+            is_record_end(file, end).then_some(end)
         });
         if let Some(end) = found {
             return end;

@@ -200,6 +200,7 @@ async fn container_logs<B: Backend>(call: Call<B>) -> Result<Reply> {
         timestamps: true,
         details: true,
         prefix_fragments: true,
+        is_batched: !query.follow,
     };
     let lines =
         crate::http::stdcopy::join_fragments(call.node.logs(call.param("id"), query).await?);

@@ -228,6 +228,7 @@ mod tests {
             timestamps: true,
             prefix_fragments: true,
             details: true,
+            is_batched: false,
         };
         let bytes: Vec<u8> = sample_lines()
             .iter()
