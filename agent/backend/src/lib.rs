@@ -131,7 +131,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
 
     // ---- containers
 
-    /// Returns all containers, unordered. Sizes are computed only if `sizes` is set.
+    /// Returns all containers, unordered. Sizes are computed only if `sizes` is set. What only
+    /// inspect shows is left out: host files, execs, default paths and the names of links.
     fn containers(&self, sizes: bool) -> later!(Vec<Container>);
     /// Returns one container.
     fn container(&self, container: &str, size: bool) -> later!(Result<Container>);

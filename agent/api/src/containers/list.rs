@@ -9,6 +9,7 @@ use skep_backend::{Backend, Container, ContainerStatus, HealthStatus};
 use skep_base::error::{Error, Result};
 use skep_control::model::WallTime;
 use skep_types::container::{ContainerSummary, Port, SummaryHostConfig, SummaryNetworkSettings};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &[
@@ -47,8 +48,8 @@ pub(super) async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     let filter =
         ContainerFilter::new(&call.node, filters, call.query.flag("all") || limit > 0).await?;
     let mut containers = call.node.containers(call.query.flag("size")).await;
-    containers.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
     containers.retain(|container| filter.matches(container));
+    sort_newest_first(&mut containers);
     if let Ok(limit @ 1..) = usize::try_from(limit) {
         containers.truncate(limit);
     }
@@ -58,8 +59,13 @@ pub(super) async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
 /// Returns all containers with their sizes, newest first.
 pub(crate) async fn summaries_with_sizes<B: Backend>(node: &B) -> Vec<ContainerSummary> {
     let mut containers = node.containers(true).await;
-    containers.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
+    sort_newest_first(&mut containers);
     summaries(node, &containers).await
+}
+
+/// Sorts by key, because a container is too large to move often.
+fn sort_newest_first(containers: &mut [Container]) {
+    containers.sort_by_cached_key(|container| (Reverse(container.created), container.id.clone()));
 }
 
 async fn summaries<B: Backend>(node: &B, containers: &[Container]) -> Vec<ContainerSummary> {
@@ -89,6 +95,9 @@ async fn summaries<B: Backend>(node: &B, containers: &[Container]) -> Vec<Contai
 
 /// Resolves each image name to its current image ID.
 async fn image_ids<B: Backend>(node: &B, names: BTreeSet<String>) -> BTreeMap<String, String> {
+    if names.is_empty() {
+        return BTreeMap::new();
+    }
     let store = node.images().clone();
     let resolve = move || {
         let found = |name: String| Some((store.resolve(&name, None).ok()?.id.to_string(), name));

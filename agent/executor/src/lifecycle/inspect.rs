@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Fills in the default masked and read-only paths for inspect, unless the user set them.
-fn with_default_paths(mut create: ContainerCreate) -> ContainerCreate {
+fn add_default_paths(create: &mut ContainerCreate) {
     let host = &mut create.host;
     if !host.privileged {
         let all = |paths: &[&str]| paths.iter().map(|path| (*path).to_owned()).collect();
@@ -23,7 +23,6 @@ fn with_default_paths(mut create: ContainerCreate) -> ContainerCreate {
         host.readonly_paths
             .get_or_insert_with(|| all(&skep_oci::READONLY_PATHS));
     }
-    create
 }
 
 impl Executor {
@@ -37,9 +36,11 @@ impl Executor {
         self.0.containers.image_uses()
     }
 
+    /// Returns all containers, without what only inspect shows.
     pub async fn containers(&self, sizes: bool) -> Vec<skep_backend::Container> {
-        let mut all = Vec::new();
-        for container in self.0.containers.all() {
+        let containers = self.0.containers.all();
+        let mut all = Vec::with_capacity(containers.len());
+        for container in containers {
             all.push(self.snapshot(&container, sizes).await);
         }
         all
@@ -47,7 +48,12 @@ impl Executor {
 
     pub async fn container(&self, name_or_id: &str, size: bool) -> Result<skep_backend::Container> {
         let container = self.0.containers.find(name_or_id)?;
-        Ok(self.snapshot(&container, size).await)
+        let mut snapshot = self.snapshot(&container, size).await;
+        add_default_paths(&mut snapshot.create);
+        snapshot.exec_ids = self.0.execs.running_in(&container.id);
+        snapshot.files = self.host_files(&container, &container.lock());
+        self.0.networks.format_links(&mut snapshot);
+        Ok(snapshot)
     }
 
     async fn snapshot(&self, container: &Arc<Container>, size: bool) -> skep_backend::Container {
@@ -55,28 +61,20 @@ impl Executor {
         if size {
             let _ = self.0.images.load_layers(container).await;
         }
-        let mut snapshot = {
-            let inner = container.lock();
-            self.build_snapshot(container, &inner)
-        };
-        self.0.networks.format_links(&mut snapshot);
+        let mut snapshot = Self::build_snapshot(&container.lock());
         if size {
             snapshot.size = Some(self.measure_size(container).await);
         }
         snapshot
     }
 
-    fn build_snapshot(
-        &self,
-        container: &Container,
-        inner: &ContainerInner,
-    ) -> skep_backend::Container {
+    fn build_snapshot(inner: &ContainerInner) -> skep_backend::Container {
         let (record, state) = (&inner.record, &inner.state);
         skep_backend::Container {
             id: record.id.clone(),
             name: record.name.clone(),
             created: record.created,
-            create: with_default_paths(record.create.clone()),
+            create: record.create.clone(),
             image_id: record.image_id.clone(),
             path: record.path.clone(),
             args: record.args.clone(),
@@ -94,9 +92,7 @@ impl Executor {
             restart_count: state.restart_count,
             mounts: record.mounts.iter().map(MountRecord::snapshot).collect(),
             network: network_state(inner),
-            exec_ids: self.0.execs.running_in(&record.id),
-            files: self.host_files(container, inner),
-            size: None,
+            ..Default::default()
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::create::{HealthConfigRequest, NIL_LISTS, mount_object};
 use crate::go_json::{Object, is_default, null_if_empty};
+use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Serialize, Serializer};
 use skep_control::model::{Config, EndpointSettings, HostConfig, PortBinding, WallTime};
 use std::collections::BTreeMap;
@@ -222,16 +223,40 @@ pub(super) fn serialize_endpoints<S: Serializer>(
     endpoints: &BTreeMap<String, EndpointSettings>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    serializer.collect_map(endpoints.iter().map(|(network, endpoint)| {
+    let endpoints = endpoints.iter();
+    serializer.collect_map(endpoints.map(|(network, endpoint)| (network, GoEndpoint(endpoint))))
+}
+
+/// Serializes an endpoint as Docker does. It does not use [`Object`], which would be a fifth of the
+/// cost of listing containers.
+struct GoEndpoint<'a>(&'a EndpointSettings);
+
+impl Serialize for GoEndpoint<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        fn or_null<T: Default + PartialEq>(value: &T) -> Option<&T> {
+            (!is_default(value)).then_some(value)
+        }
+        let endpoint = self.0;
         let ipam = endpoint.ipam_config.as_ref();
-        let object = Object::of(endpoint)
-            .with(
-                "IPAMConfig",
-                ipam.map(|ipam| Object::of(ipam).omit_all_empty()),
-            )
-            .null_empty(&["Aliases", "DNSNames", "DriverOpts", "Links"]);
-        (network, object)
-    }))
+        let ipam = ipam.map(|ipam| Object::of(ipam).omit_all_empty());
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("Aliases", &or_null(&endpoint.aliases))?;
+        map.serialize_entry("DNSNames", &or_null(&endpoint.dns_names))?;
+        map.serialize_entry("DriverOpts", &or_null(&endpoint.driver_opts))?;
+        map.serialize_entry("EndpointID", &endpoint.endpoint_id)?;
+        map.serialize_entry("Gateway", &endpoint.gateway)?;
+        map.serialize_entry("GlobalIPv6Address", &endpoint.global_ipv6_address)?;
+        map.serialize_entry("GlobalIPv6PrefixLen", &endpoint.global_ipv6_prefix_len)?;
+        map.serialize_entry("GwPriority", &endpoint.gw_priority)?;
+        map.serialize_entry("IPAMConfig", &ipam)?;
+        map.serialize_entry("IPAddress", &endpoint.ip_address)?;
+        map.serialize_entry("IPPrefixLen", &endpoint.ip_prefix_len)?;
+        map.serialize_entry("IPv6Gateway", &endpoint.ipv6_gateway)?;
+        map.serialize_entry("Links", &or_null(&endpoint.links))?;
+        map.serialize_entry("MacAddress", &endpoint.mac_address)?;
+        map.serialize_entry("NetworkID", &endpoint.network_id)?;
+        map.end()
+    }
 }
 
 /// Writes `null` for a port that is exposed but not published.
@@ -241,4 +266,38 @@ fn serialize_ports<S: Serializer>(
 ) -> Result<S::Ok, S::Error> {
     let ports = ports.iter();
     serializer.collect_map(ports.map(|(port, to)| (port, (!to.is_empty()).then_some(to))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_endpoint_has_all_its_members_in_order() {
+        let text = |name: &str| name.to_owned();
+        let full = EndpointSettings {
+            ipam_config: None,
+            links: vec![text("a")],
+            aliases: vec![text("b")],
+            driver_opts: [(text("c"), text("d"))].into(),
+            gw_priority: 1,
+            network_id: text("e"),
+            endpoint_id: text("f"),
+            gateway: text("g"),
+            ip_address: text("h"),
+            ip_prefix_len: 2,
+            ipv6_gateway: text("i"),
+            global_ipv6_address: text("j"),
+            global_ipv6_prefix_len: 3,
+            mac_address: text("k"),
+            dns_names: vec![text("l")],
+        };
+        for endpoint in [full, EndpointSettings::default()] {
+            let lists = ["Aliases", "DNSNames", "DriverOpts", "Links"];
+            assert_eq!(
+                serde_json::to_string(&GoEndpoint(&endpoint)).unwrap(),
+                serde_json::to_string(&Object::of(&endpoint).null_empty(&lists)).unwrap()
+            );
+        }
+    }
 }
