@@ -274,8 +274,23 @@ impl Network {
     /// Replaces all service names, published ports and live backends. Once it returns, no new
     /// connection goes to a backend that is not listed.
     pub async fn set_routes(&self, routes: Routes) -> Result<()> {
-        self.with_controller(move |controller| controller.set_routes(&routes))
-            .await
+        let apply = move |controller: &mut NetworkController| {
+            (controller.set_routes(&routes), controller.start_pause())
+        };
+        let (result, pause) = self.with_controller(apply).await;
+        if let Some(pause) = pause {
+            skep_base::threads::spawn(self.clone().end_pauses(pause)).detach();
+        }
+        result
+    }
+
+    /// Ends the load balancer's pause after `first`, and likewise each pause that follows it.
+    async fn end_pauses(self, first: Duration) {
+        let mut next = Some(first);
+        while let Some(pause) = next {
+            smol::Timer::after(pause).await;
+            next = self.with_controller(NetworkController::end_pause).await;
+        }
     }
 
     /// Returns the userspace forwarders that exchange overlay frames with other nodes.

@@ -8,6 +8,7 @@ use skep_control::discovery::Routes;
 use skep_control::model::Network as NetworkRecord;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 impl NetworkController {
     /// Replaces all swarm networks.
@@ -55,6 +56,19 @@ impl NetworkController {
         let result = self.set_services(Services::from_routes(routes, self.catalog.ingress(), &own));
         self.balancer.flush_departed(routes);
         result
+    }
+
+    /// Starts a pause of the load balancer if one is due, and returns its length. The caller must
+    /// then call [`Self::end_pause`].
+    pub(crate) fn start_pause(&mut self) -> Option<Duration> {
+        self.balancer.start_pause()
+    }
+
+    /// Ends the pause. If that starts another, returns its length.
+    pub(crate) fn end_pause(&mut self) -> Option<Duration> {
+        let applied = self.balancer.end_pause(&self.containers);
+        warn_on_error("virtual addresses", applied);
+        self.start_pause()
     }
 
     /// Clears the restored services if no update has arrived since the agent started.

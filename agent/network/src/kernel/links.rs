@@ -5,7 +5,7 @@
 //! later agent can distinguish its own links from Docker's or the operator's.
 
 use super::bridge_port::BridgePortKind;
-use super::netlink::{Message, NetlinkSocket, flag};
+use super::netlink::{Attributes, Message, NetlinkSocket, attribute, flag};
 use ipnet::IpNet;
 use rtnetlink::packet_core::{NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
 use rtnetlink::packet_route::RouteNetlinkMessage;
@@ -187,15 +187,13 @@ impl Links {
         // Skip the statistics, which make up most of a link's dump.
         let brief = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
         request.attributes.push(brief);
-        let request = RouteNetlinkMessage::GetLink(request);
-        let replies = self.dump(request)?;
-        Ok(replies
-            .into_iter()
-            .filter_map(|reply| match reply {
+        let request = encode_message(&RouteNetlinkMessage::GetLink(request), 0);
+        self.0.dump_filtered(&request, |kind, payload, _| {
+            match decode_message(kind, &used_part(payload)?)? {
                 RouteNetlinkMessage::NewLink(link) => Some(parse_link(link)),
                 _ => None,
-            })
-            .collect())
+            }
+        })
     }
 
     fn addresses(&mut self) -> Result<Vec<(u32, IpNet)>> {
@@ -501,6 +499,29 @@ fn route_on_link(index: u32, prefix: IpNet) -> RouteMessage {
             .output_interface(index)
             .build(),
     }
+}
+
+/// Returns a link message with only the attributes that [`parse_link`] reads. Decoding the other
+/// forty would more than double the work for each link.
+fn used_part(payload: &[u8]) -> Option<Vec<u8>> {
+    /// The size of `struct ifinfomsg`.
+    const HEADER_BYTES: usize = 16;
+    const USED: [u16; 6] = [
+        libc::IFLA_IFNAME,
+        libc::IFLA_IFALIAS,
+        libc::IFLA_MASTER,
+        libc::IFLA_MTU,
+        libc::IFLA_ADDRESS,
+        libc::IFLA_LINKINFO,
+    ];
+    let (header, all) = payload.split_at_checked(HEADER_BYTES)?;
+    let mut used = Attributes::default();
+    for kind in USED {
+        if let Some(value) = attribute(all, kind) {
+            used = used.bytes(kind, value);
+        }
+    }
+    Some([header, &used.into_bytes()].concat())
 }
 
 fn parse_link(message: LinkMessage) -> Link {

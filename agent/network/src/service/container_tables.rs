@@ -34,6 +34,8 @@ pub(crate) struct ContainerTables {
     vip_tables: VipTables,
     /// Set when the tables change, to notify a conntrack cleanup that is still pending or running.
     is_outdated: Arc<AtomicBool>,
+    /// The last change of the tables failed, so no cleanup followed it.
+    has_failed: bool,
 }
 
 impl ContainerTables {
@@ -46,6 +48,7 @@ impl ContainerTables {
             resolver: None,
             vip_tables: BTreeMap::new(),
             is_outdated: Arc::default(),
+            has_failed: false,
         })
     }
 
@@ -55,7 +58,8 @@ impl ContainerTables {
         self.reconcile()
     }
 
-    /// Installs the VIP tables of exactly these networks. Returns whether they changed.
+    /// Installs the VIP tables of exactly these networks. Returns whether a conntrack cleanup must
+    /// follow. Further backends make no flow stale, and need none.
     pub(super) fn set_vip_tables(&mut self, desired: VipTables) -> Result<bool> {
         let is_same = |(network, (_, table)): (&String, &VipTable)| {
             let current = self.vip_tables.get(network);
@@ -64,9 +68,17 @@ impl ContainerTables {
         if desired.len() == self.vip_tables.len() && desired.iter().all(is_same) {
             return Ok(false);
         }
-        std::mem::take(&mut self.is_outdated).store(true, Ordering::SeqCst);
+        let is_addition = self.vip_tables.keys().eq(desired.keys())
+            && std::iter::zip(self.vip_tables.values(), desired.values())
+                .all(|((old, _), (new, _))| vip::only_adds_backends(old, new));
+        let is_outdated = std::mem::take(&mut self.is_outdated);
+        // An unfinished cleanup holds the flag too. It stops now, so another must replace it.
+        let was_clean = Arc::strong_count(&is_outdated) == 1 && !self.has_failed;
+        is_outdated.store(true, Ordering::SeqCst);
         self.vip_tables = desired;
-        self.reconcile().map(|()| true)
+        let result = self.reconcile();
+        self.has_failed = result.is_err();
+        result.map(|()| !(is_addition && was_clean))
     }
 
     pub(super) fn has_vips(&self) -> bool {

@@ -3,6 +3,10 @@
 //!
 //! Invariant: a task that exits on this node gets no new connection, even before the cluster state
 //! says so.
+//!
+//! A change of backends rewrites a table in every container on the network. A node with many
+//! containers therefore pauses after a rewrite, and collects the further backends of VIPs that
+//! already have some. Every other change is applied at once.
 
 use super::container_tables::{ContainerTables, VipTables};
 use super::{Services, vip};
@@ -19,9 +23,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The name of the record in the state directory.
 const SERVICES_RECORD: &str = "services";
+
+/// A node with fewer containers never pauses, because its rewrites are cheap.
+const PAUSE_CONTAINERS_MIN: usize = 32;
+/// About thirty times the time of one container's rewrite on a PC.
+const PAUSE_PER_CONTAINER: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 pub(crate) struct LoadBalancer {
     services: Services,
@@ -35,6 +46,9 @@ pub(crate) struct LoadBalancer {
     /// The tables in each container's namespace, by container ID. Only containers with a resolver
     /// have them, since only there do names resolve to VIPs.
     containers: BTreeMap<String, ContainerTables>,
+    /// A VIP table has changed since the last pause started.
+    has_rewritten: bool,
+    is_paused: bool,
     flusher: ConntrackFlusher,
     state_dir: StateDir,
 }
@@ -48,6 +62,8 @@ impl LoadBalancer {
             cluster_addresses: BTreeSet::new(),
             networks: VipTables::new(),
             containers: BTreeMap::new(),
+            has_rewritten: false,
+            is_paused: false,
             flusher: ConntrackFlusher::default(),
             state_dir,
         }
@@ -158,10 +174,11 @@ impl LoadBalancer {
             vip::backends_by_network(&self.services.attachments, &self.exited_backends, &local);
         let mut before = std::mem::take(&mut self.networks);
         for (network, vips) in vips {
-            let existing = before
-                .remove(&network)
-                .filter(|(existing, _)| **existing == vips);
+            let existing = before.remove(&network).filter(|(existing, _)| {
+                **existing == vips || self.is_paused && vip::only_adds_backends(existing, &vips)
+            });
             let entry = existing.unwrap_or_else(|| {
+                self.has_rewritten = true;
                 let table = PreparedTable::new(&vip::table_name(&network), &vip::table(&vips));
                 (Arc::new(vips), Arc::new(table))
             });
@@ -192,6 +209,23 @@ impl LoadBalancer {
             }
         }
         result
+    }
+
+    /// Starts a pause if one is due, and returns its length. The caller must then call
+    /// [`Self::end_pause`].
+    pub(crate) fn start_pause(&mut self) -> Option<Duration> {
+        let count = self.containers.len();
+        if self.is_paused || !self.has_rewritten || count < PAUSE_CONTAINERS_MIN {
+            return None;
+        }
+        (self.is_paused, self.has_rewritten) = (true, false);
+        Some((PAUSE_PER_CONTAINER * count as u32).min(PAUSE_MAX))
+    }
+
+    /// Installs the backends that the pause has held back.
+    pub(crate) fn end_pause(&mut self, containers: &Containers) -> Result<()> {
+        self.is_paused = false;
+        self.apply_vips(containers)
     }
 
     /// Reverts external changes to the tables inside containers.

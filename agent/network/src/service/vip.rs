@@ -53,6 +53,16 @@ pub(crate) fn backends_by_network(
     networks
 }
 
+/// Returns whether `new` only adds backends to VIPs that have some. Every flow that is valid under
+/// `old` then stays valid. A changed order counts as another change.
+pub(super) fn only_adds_backends(old: &VipBackends, new: &VipBackends) -> bool {
+    let keeps = |(old, new): (&Vec<IpAddr>, &Vec<IpAddr>)| {
+        let mut rest = new.iter();
+        old.is_empty() == new.is_empty() && old.iter().all(|old| rest.any(|new| new == old))
+    };
+    old.keys().eq(new.keys()) && old.values().zip(new.values()).all(keeps)
+}
+
 pub(crate) fn table_name(network: &str) -> String {
     let id = network.get(..ID_LENGTH).unwrap_or(network);
     format!("{TABLE}-{TABLE_PREFIX}{id}")
@@ -147,6 +157,25 @@ mod tests {
             3,
             "no backend is local"
         );
+    }
+
+    #[test]
+    fn only_further_backends_of_a_served_vip_are_additions() {
+        let address = |last: &u8| IpAddr::from([10, 0, 0, *last]);
+        let vip = |last: u8, backends: &[u8]| {
+            VipBackends::from([(address(&last), backends.iter().map(address).collect())])
+        };
+        for (old, new, expected) in [
+            (vip(2, &[5, 7]), vip(2, &[4, 5, 6, 7]), true),
+            (vip(2, &[]), vip(2, &[]), true),
+            (vip(2, &[]), vip(2, &[5]), false),
+            (vip(2, &[5, 7]), vip(2, &[5, 6, 8]), false),
+            (vip(2, &[5]), vip(2, &[]), false),
+            (vip(2, &[5]), vip(3, &[5]), false),
+            (VipBackends::new(), vip(2, &[5]), false),
+        ] {
+            assert_eq!(only_adds_backends(&old, &new), expected, "{old:?} {new:?}");
+        }
     }
 
     #[test]

@@ -285,6 +285,38 @@ fn tcp_flows_survive_draining_and_are_reset_when_the_backend_is_gone() {
 }
 
 #[test]
+fn a_crowded_node_collects_further_backends_and_removes_backends_at_once() {
+    with_node(|node| {
+        let id = create_front(node);
+        let [a, b, c] = ["a", "b", "c"].map(|name| node.attach(name, "front").0);
+        // Returns the number of the VIP's backends.
+        let count = |node: &mut TestNode| {
+            let backends = node.controller().balancer().vip_backends(&id);
+            backends[&ip(VIP)].len()
+        };
+        let set = |node: &mut TestNode, tasks: &[&LiveContainer]| {
+            let routes = routes(&id, tasks, &[&a, &b, &c], false);
+            node.controller().set_routes(&routes).unwrap();
+            count(node)
+        };
+        assert_eq!(set(node, &[]), 0);
+        assert_eq!(node.controller().start_pause(), None, "few containers");
+        for number in 0..29 {
+            node.attach(&format!("client{number}"), "front");
+        }
+        assert!(node.controller().start_pause().is_some());
+        assert_eq!(set(node, &[&a]), 1, "the first backend does not wait");
+        assert_eq!(node.controller().start_pause(), None, "paused already");
+        assert_eq!(set(node, &[&a, &b]), 1);
+        assert_eq!(set(node, &[&b, &c]), 2, "a removal does not wait");
+        assert_eq!(set(node, &[&a, &b, &c]), 2);
+        assert!(node.controller().end_pause().is_some());
+        assert_eq!(count(node), 3);
+        assert_eq!(node.controller().end_pause(), None, "nothing has changed");
+    });
+}
+
+#[test]
 fn published_udp_flow_moves_to_another_task_when_its_backend_drains() {
     with_node(|node| {
         let external = node.external_host();
