@@ -2,11 +2,11 @@
 //! recovery times after failures, and resource use while idle.
 
 use crate::api::ApiClient;
-use crate::memory::{bytes_written, cpu_ticks, pss};
+use crate::process::{anonymous, bytes_written, cpu_time, pss};
 use crate::report::{Budget, Report, median};
 use serde_json::{Value, json};
 use skep_tests::{Cluster, DockerSwarm, Dockerd, Node};
-use std::ops::IndexMut;
+use std::ops::{IndexMut, Range};
 use std::time::{Duration, Instant, SystemTime};
 
 const MANAGERS: usize = 3;
@@ -18,8 +18,8 @@ const FAILOVERS: usize = 3;
 /// Timeout for one write attempt, after which the next manager is tried.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(400);
 const REPLICAS: u64 = 50;
-/// Kernel clock ticks per second, the unit of /proc/PID/stat.
-const TICKS_PER_SECOND: f64 = 100.0;
+/// Time to wait after a change before the nodes count as idle.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// A skep or Docker node.
 trait BenchNode {
@@ -76,117 +76,73 @@ node!(Dockerd, Dockerd::pids, kill, restart);
 trait BenchCluster: IndexMut<usize, Output: BenchNode> {}
 impl<T: IndexMut<usize, Output: BenchNode>> BenchCluster for T {}
 
-/// The measurements of one cluster.
-#[derive(Default)]
-struct Measurements {
-    sent_bytes: f64,
-    cpu: f64,
-    written_bytes: f64,
-    files: f64,
-    manager_pss: f64,
-    worker_pss: f64,
-    failover: Duration,
-    scale_time: Duration,
-    replace_time: Duration,
-}
+/// The rows of [`idle_figures`]: label, unit and budget.
+const IDLE_ROWS: [(&str, &str, Budget); 8] = [
+    ("idle manager of five", "MiB anonymous", Budget::AtMost(2.5)),
+    ("idle worker of five", "MiB anonymous", Budget::AtMost(2.0)),
+    ("idle manager of five", "MiB PSS", Budget::None),
+    ("idle worker of five", "MiB PSS", Budget::None),
+    ("sent while idle, each node", "B/s", Budget::AtMost(400.0)),
+    ("idle CPU, each node", "% of a core", Budget::AtMost(0.1)),
+    ("written while idle, each node", "B/s", Budget::AtMost(0.0)),
+    ("files written while idle", "files", Budget::AtMost(0.0)),
+];
 
-pub(crate) fn measure(report: &mut Report) {
-    let mut cluster = Cluster::start(MANAGERS, WORKERS);
-    cluster.load("busybox");
-    let ours = measure_cluster(&mut cluster);
-    drop(cluster);
-    let mut peers = DockerSwarm::start(MANAGERS, WORKERS);
-    peers.load("busybox");
-    let theirs = measure_cluster(&mut peers);
-    drop(peers);
-    report_idle(report, &ours, &theirs);
-    let ms = |time: Duration| time.as_secs_f64() * 1e3;
-    let rows = [
-        (
-            "leader killed -> writes served",
-            ours.failover,
-            theirs.failover,
-            Budget::AtMost(1500.0),
-        ),
-        (
-            "1 -> 50 replicas over five nodes",
-            ours.scale_time,
-            theirs.scale_time,
-            Budget::None,
-        ),
-        (
-            "node lost -> its tasks elsewhere",
-            ours.replace_time,
-            theirs.replace_time,
-            Budget::AtMost(6000.0),
-        ),
-    ];
-    for (what, ours, theirs, budget) in rows {
-        report.add_row(what, "ms", ms(ours), Some(ms(theirs)), budget);
+/// The rows of [`recovery_times`]: label and budget.
+const RECOVERY_ROWS: [(&str, Budget); 3] = [
+    ("leader killed -> writes served", Budget::AtMost(1500.0)),
+    ("1 -> 50 replicas over five nodes", Budget::None),
+    ("node lost -> its tasks elsewhere", Budget::AtMost(6000.0)),
+];
+
+pub(crate) fn measure_idle(report: &mut Report) {
+    let ours = idle_figures(&start_skep());
+    let theirs = idle_figures(&start_swarm());
+    for (index, (what, unit, budget)) in IDLE_ROWS.into_iter().enumerate() {
+        report.add_row(what, unit, ours[index], Some(theirs[index]), budget);
     }
 }
 
-/// Reports the resource use while idle.
-fn report_idle(report: &mut Report, ours: &Measurements, theirs: &Measurements) {
-    let mut row = |what: &str, unit: &str, item: fn(&Measurements) -> f64, budget| {
-        report.add_row(what, unit, item(ours), Some(item(theirs)), budget);
-    };
-    row(
-        "sent while idle, each node",
-        "B/s",
-        |item| item.sent_bytes,
-        Budget::AtMost(1000.0),
-    );
-    row(
-        "idle CPU, each node",
-        "% of a core",
-        |item| item.cpu,
-        Budget::AtMost(0.2),
-    );
-    row(
-        "written while idle, each node",
-        "B/s",
-        |item| item.written_bytes,
-        Budget::AtMost(0.0),
-    );
-    row(
-        "files written in 30 idle seconds",
-        "files",
-        |item| item.files,
-        Budget::AtMost(0.0),
-    );
-    row(
-        "manager of five, idle",
-        "MiB PSS",
-        |item| item.manager_pss,
-        Budget::AtMost(8.0),
-    );
-    row(
-        "worker of five, idle",
-        "MiB PSS",
-        |item| item.worker_pss,
-        Budget::AtMost(5.0),
-    );
+pub(crate) fn measure_recovery(report: &mut Report) {
+    let ours = recovery_times(&mut start_skep());
+    let theirs = recovery_times(&mut start_swarm());
+    for (index, (what, budget)) in RECOVERY_ROWS.into_iter().enumerate() {
+        report.add_time(what, ours[index], Some(theirs[index]), budget);
+    }
 }
 
-fn measure_cluster(cluster: &mut impl BenchCluster) -> Measurements {
-    let mut results = Measurements::default();
-    let api = cluster[0].api();
+fn start_skep() -> Cluster {
+    let cluster = Cluster::start(MANAGERS, WORKERS);
+    cluster.load("busybox");
+    cluster
+}
+
+fn start_swarm() -> DockerSwarm {
+    let swarm = DockerSwarm::start(MANAGERS, WORKERS);
+    swarm.load("busybox");
+    swarm
+}
+
+/// Starts five tasks of the service `x` and lets the nodes settle.
+fn start_service(api: &ApiClient) {
     api.create_service("x", 5);
     api.wait_until("five run", |api| api.running_containers("x").len() == 5);
-    std::thread::sleep(Duration::from_secs(5));
-    measure_idle(cluster, &mut results);
+    std::thread::sleep(SETTLE_TIME);
+}
 
+fn recovery_times(cluster: &mut impl BenchCluster) -> [Duration; 3] {
+    let api = cluster[0].api();
+    start_service(&api);
     let start = Instant::now();
     api.scale("x", REPLICAS);
     api.wait_until("all run", |api| {
         api.running_containers("x").len() as u64 == REPLICAS
     });
-    results.scale_time = start.elapsed();
+    let scale_time = start.elapsed();
     api.scale("x", 10);
     api.wait_until("ten run", |api| api.running_containers("x").len() == 10);
 
-    results.failover = measure_failover(cluster);
+    let failover = measure_failover(cluster);
 
     let lost = MANAGERS + WORKERS - 1;
     let id = node_id(&cluster[lost].api());
@@ -196,35 +152,47 @@ fn measure_cluster(cluster: &mut impl BenchCluster) -> Measurements {
     let start = Instant::now();
     cluster[lost].power_off();
     survivor.wait_until("ten run elsewhere", |api| running_elsewhere(api, &id) == 10);
-    results.replace_time = start.elapsed();
-    results
+    [failover, scale_time, start.elapsed()]
 }
 
-fn measure_idle(cluster: &impl BenchCluster, results: &mut Measurements) {
+/// Measures memory before any task runs, because a task's shim shares the agent's pages and would
+/// lower its PSS. Measures the rest with one task on each node.
+fn idle_figures(cluster: &impl BenchCluster) -> [f64; 8] {
     let all = 0..MANAGERS + WORKERS;
-    let total_sent = || {
-        all.clone()
-            .map(|number| cluster[number].sent_bytes())
-            .sum::<u64>() as f64
+    let mean = |nodes: Range<usize>, figure: fn(u32) -> f64| {
+        let pids = nodes.clone().flat_map(|number| cluster[number].pids());
+        pids.map(figure).sum::<f64>() / nodes.len() as f64
     };
-    let sum_over_pids = |figure: fn(u32) -> f64| {
-        let pids = all.clone().flat_map(|number| cluster[number].pids());
-        pids.map(figure).sum::<f64>()
+    std::thread::sleep(SETTLE_TIME);
+    let memory = [anonymous, pss]
+        .map(|figure| [0..MANAGERS, MANAGERS..all.end].map(|nodes| mean(nodes, figure)));
+
+    start_service(&cluster[0].api());
+    let counters = || {
+        let sent = all.clone().map(|number| cluster[number].sent_bytes());
+        [
+            sent.sum::<u64>() as f64 / all.len() as f64,
+            mean(all.clone(), |pid| cpu_time(pid).as_secs_f64() * 100.0),
+            mean(all.clone(), bytes_written),
+        ]
     };
-    let (wire_before, since) = (total_sent(), SystemTime::now());
-    let (used_before, written_before) = (sum_over_pids(cpu_ticks), sum_over_pids(bytes_written));
+    let (since, start, before) = (SystemTime::now(), Instant::now(), counters());
     std::thread::sleep(IDLE_DURATION);
-    let each = IDLE_DURATION.as_secs_f64() * all.len() as f64;
-    results.sent_bytes = (total_sent() - wire_before) / each;
-    results.cpu = (sum_over_pids(cpu_ticks) - used_before) / TICKS_PER_SECOND / each * 100.0;
-    results.written_bytes = (sum_over_pids(bytes_written) - written_before) / each;
-    let files = all
-        .clone()
-        .map(|number| cluster[number].written_since(since));
-    results.files = files.sum::<usize>() as f64;
-    let memory = |number: usize| cluster[number].pids().into_iter().map(pss).sum::<f64>();
-    results.manager_pss = (0..MANAGERS).map(memory).sum::<f64>() / MANAGERS as f64;
-    results.worker_pss = (MANAGERS..all.end).map(memory).sum::<f64>() / WORKERS as f64;
+    let (seconds, after) = (start.elapsed().as_secs_f64(), counters());
+    let rate = |index: usize| (after[index] - before[index]) / seconds;
+    let files = all.map(|number| cluster[number].written_since(since));
+    let files = files.sum::<usize>() as f64;
+    let [[manager, worker], [manager_pss, worker_pss]] = memory;
+    [
+        manager,
+        worker,
+        manager_pss,
+        worker_pss,
+        rate(0),
+        rate(1),
+        rate(2),
+        files,
+    ]
 }
 
 /// Returns the median time from killing the leader's process until another manager accepts a write.

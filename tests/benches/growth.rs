@@ -4,17 +4,16 @@
 //! whose names contain the word.
 
 use crate::api::ApiClient;
-use crate::memory::cpu_ticks;
-use crate::report::{Budget, Report};
+use crate::process::cpu_time_when_idle;
+use crate::report::{Budget, Report, median};
 use serde_json::{Value, json};
 use skep_tests::{Node, run_with_timeout};
 use std::process::Command;
 use std::time::Duration;
 
 const GROWTH_MAX: f64 = 15.0;
-/// Number of runs of the small input to average, because the kernel counts CPU time in 10 ms ticks.
-const SMALL_RUNS: u32 = 3;
-const TICK_MS: f64 = 10.0;
+/// Number of runs of the small input, whose cost varies most.
+const SMALL_RUNS: usize = 3;
 
 /// A case: its name, the small size, and a function that runs a workload of a given size and cleans
 /// up.
@@ -101,13 +100,12 @@ pub(crate) fn measure(report: &mut Report) {
         let cost = |n| {
             let before = wait_for_idle(&node);
             work(&node, &api, n);
-            (wait_for_idle(&node) - before) * TICK_MS
+            wait_for_idle(&node) - before
         };
-        let base = (0..SMALL_RUNS).map(|_| cost(small)).sum::<f64>() / f64::from(SMALL_RUNS);
+        let base = median((0..SMALL_RUNS).map(|_| cost(small)).collect());
         let what = format!("CPU of {} against {small}: {name}", 10 * small);
-        report.add_row(
+        report.add_time(
             &what,
-            "ms",
             cost(10 * small),
             Some(base),
             Budget::AtMostTimesPeer(GROWTH_MAX),
@@ -123,16 +121,9 @@ pub(crate) fn measure(report: &mut Report) {
     }
 }
 
-/// Waits until the agent is idle, and returns its CPU time, in ticks.
-fn wait_for_idle(node: &Node) -> f64 {
-    loop {
-        let before = cpu_ticks(node.agent_pid());
-        std::thread::sleep(Duration::from_millis(700));
-        let after = cpu_ticks(node.agent_pid());
-        if after - before <= 2.0 {
-            return after;
-        }
-    }
+/// Waits until the agent is idle, and returns its CPU time.
+fn wait_for_idle(node: &Node) -> Duration {
+    cpu_time_when_idle(&[node.agent_pid()])
 }
 
 fn spec(name: &str, replicas: usize, constraints: &[&str]) -> Value {

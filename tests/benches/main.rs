@@ -5,7 +5,9 @@
 //! cores are too noisy. Judge the results by their ratios.
 
 mod api;
+mod bundle;
 mod catalog;
+mod client;
 mod cluster;
 mod disk_writes;
 mod fleet;
@@ -13,33 +15,44 @@ mod full_size;
 mod gossip;
 mod growth;
 mod images;
+mod load;
 mod memory;
 mod network;
 mod plan;
+mod process;
 mod report;
+mod requests;
 mod scale;
 mod service;
 mod sizes;
 mod start;
+mod working_set;
 
 use report::Report;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// A named group of measurements that share their setup.
 type Group = (&'static str, fn(&mut Report));
 
-const GROUPS: [Group; 15] = [
+const GROUPS: [Group; 21] = [
     ("sizes", sizes::measure),
     ("start", start::measure),
     ("service", service::measure),
     ("memory", memory::measure),
+    ("cgroup", working_set::measure),
     ("flash", disk_writes::measure),
     ("plan", plan::measure),
     ("scale", scale::measure),
     ("gossip", gossip::measure),
-    ("cluster", cluster::measure),
+    ("idle", cluster::measure_idle),
+    ("cluster", cluster::measure_recovery),
     ("catalog", catalog::measure),
     ("fleet", fleet::measure),
+    ("bundle", bundle::measure),
     ("network", network::measure),
+    ("endpoints", network::measure_endpoints),
+    ("load", load::measure),
+    ("requests", requests::measure),
     ("images", images::measure),
     ("crowds", full_size::measure),
     ("growth", growth::measure),
@@ -57,12 +70,22 @@ fn main() {
         eprintln!("tests/bench: unknown group '{unknown}': use one of {names}");
         std::process::exit(2);
     }
-    let mut report = Report::default();
+    skep_tests::separate_nodes();
+    let (mut report, mut failed) = (Report::default(), Vec::new());
     for (name, measure) in GROUPS {
         if requested.is_empty() || requested.iter().any(|one| one == name) {
             eprintln!("== {name}");
-            measure(&mut report);
+            let start = std::time::Instant::now();
+            // A failed group must not cost the results of the others.
+            if catch_unwind(AssertUnwindSafe(|| measure(&mut report))).is_err() {
+                failed.push(name);
+            }
+            eprintln!("== {name} took {} s", start.elapsed().as_secs());
         }
     }
     report.print();
+    if !failed.is_empty() {
+        eprintln!("tests/bench: failed groups: {}", failed.join(" "));
+        std::process::exit(1);
+    }
 }

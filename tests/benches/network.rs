@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Number of measurements per path. The paths alternate, so that all see the same machine load.
-const ROUNDS: usize = 5;
+const ROUNDS: usize = 3;
 /// Duration of one measurement, in seconds.
 const SECONDS: &str = "2";
 /// The container addresses at both ends of the manual tunnel.
@@ -57,7 +57,6 @@ pub(crate) fn measure(report: &mut Report) {
     create_manual_tunnel(&cluster, &plain);
     measure_throughput(report, &cluster, &plain, &secure);
     measure_dns(report, &cluster, &plain[0]);
-    measure_endpoints(report);
 }
 
 /// Creates an overlay network and two single-task services on it, one per node. `services` gives
@@ -159,7 +158,7 @@ fn measure_throughput(
     };
     row("overlay, to a vxlan by hand", direct, manual, Some(0.9));
     row("virtual address, to direct", balanced, direct, Some(0.95));
-    row("encrypted overlay, to a plain one", encrypted, direct, None);
+    row("encrypted overlay, to VXLAN", encrypted, direct, Some(0.3));
     row("published port, to the board's own", published, host, None);
     row(
         "published port of another node, to the same",
@@ -218,9 +217,16 @@ fn measure_dns(report: &mut Report, cluster: &Cluster, client: &Task) {
 
 /// Takes the timings from the agent's own tests, because this machine cannot run a thousand
 /// containers.
-fn measure_endpoints(report: &mut Report) {
+pub(crate) fn measure_endpoints(report: &mut Report) {
     let mut command = Command::new("cargo");
-    let args = ["test", "--locked", "-p", "skep", "--", "--nocapture"];
+    let args = [
+        "test",
+        "--locked",
+        "--workspace",
+        "--lib",
+        "--",
+        "--nocapture",
+    ];
     command
         .current_dir(root())
         .args(args)

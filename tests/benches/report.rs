@@ -21,6 +21,13 @@ pub(crate) enum Budget {
     None,
 }
 
+impl Budget {
+    /// Returns the limit for a time that should be `times` shorter than the peer's.
+    pub(crate) fn faster(times: f64) -> Self {
+        Self::AtMostTimesPeer(times.recip())
+    }
+}
+
 impl Report {
     /// Adds a result in `unit`, with the peer's result if there is one.
     pub(crate) fn add_row(
@@ -94,4 +101,13 @@ impl Report {
 pub(crate) fn median(mut times: Vec<Duration>) -> Duration {
     times.sort();
     times.get(times.len() / 2).copied().unwrap_or_default()
+}
+
+/// Runs `round` that many times, and returns the median of each of its results.
+pub(crate) fn medians<const N: usize>(
+    rounds: usize,
+    mut round: impl FnMut() -> [Duration; N],
+) -> [Duration; N] {
+    let results: Vec<[Duration; N]> = (0..rounds).map(|_| round()).collect();
+    std::array::from_fn(|index| median(results.iter().map(|times| times[index]).collect()))
 }

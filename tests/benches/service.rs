@@ -32,13 +32,13 @@ pub(crate) fn measure(report: &mut Report) {
         "service create -> running",
         ours.created,
         Some(theirs.created),
-        Budget::AtMost(100.0),
+        Budget::faster(12.0),
     );
     report.add_time(
         "killed -> replaced, delay 0",
         ours.replaced,
         Some(theirs.replaced),
-        Budget::AtMost(100.0),
+        Budget::faster(12.0),
     );
     report.add_time(
         "container create -> running",

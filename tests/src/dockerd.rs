@@ -1,24 +1,30 @@
 //! Runs Debian's dockerd in its own network namespace and directories, for comparison with skep in
 //! the same test run. skep itself never depends on it.
 
+use crate::background::Background;
 use crate::cleanup::{self, ResourceName};
 use crate::lan::{BridgePort, Lan, netns_command};
 use crate::program::{CmdOutput, run, run_with_timeout};
+use crate::separation;
 use crate::wait::until;
 use std::fs::{self, File};
-use std::net::IpAddr;
-use std::path::PathBuf;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Timeout for loading an image.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(180);
+/// The programs of an idle node, as Debian installs them.
+const PROGRAMS: [&str; 2] = ["/usr/sbin/dockerd", "/usr/bin/containerd"];
 
 /// A running dockerd, which is stopped and cleaned up on drop.
 pub struct Dockerd {
     name: ResourceName,
     daemon: Option<Child>,
+    /// The process that holds its mount namespace, if it has one.
+    mounts: Option<Background>,
     port: BridgePort,
     lan: Arc<Lan>,
 }
@@ -44,24 +50,39 @@ impl Dockerd {
         let route = ["-n", &port.netns, "route", "add", "unreachable", "default"];
         run(Command::new("ip").args(["-n", &port.netns, "route", "del", "default"])).ok();
         run(Command::new("ip").args(route)).ok();
+        for program in PROGRAMS {
+            separation::own_copy(Path::new(program), &name.dir().join("bin"));
+        }
         let mut dockerd = Self {
+            mounts: separation::hold_docker_mounts(&port.netns, &name.dir()),
             port,
             name,
             daemon: None,
             lan: lan.clone(),
         };
-        dockerd.spawn();
+        dockerd.restart();
         dockerd
     }
 
-    fn spawn(&mut self) {
+    /// Starts dockerd without waiting.
+    ///
+    /// # Panics
+    /// If the process cannot be spawned.
+    pub fn spawn(&mut self) {
         let dir = self.name.dir();
+        drop(fs::remove_file(dir.join("pid")));
+        let path = std::env::var("PATH").unwrap_or_default();
         let log = File::options()
             .create(true)
             .append(true)
             .open(dir.join("log"));
-        let mut command = netns_command(&self.port.netns, &["dockerd"]);
+        let mut command = netns_command(&self.port.netns, &[]);
+        if let Some(holder) = &self.mounts {
+            command.arg(format!("--mount=/proc/{}/ns/mnt", holder.pid()));
+        }
         command
+            .arg("dockerd")
+            .env("PATH", format!("{}:{path}", dir.join("bin").display()))
             .arg("--host")
             .arg(self.host())
             .arg("--data-root")
@@ -76,9 +97,6 @@ impl Dockerd {
             .stdout(Stdio::null())
             .stderr(log.expect("a log"));
         self.daemon = Some(command.spawn().expect("dockerd starts"));
-        until("dockerd answers", || {
-            (self.docker(&["version"]).code == 0).then_some(())
-        });
     }
 
     /// Kills dockerd with SIGKILL. Its containerd and containers keep running.
@@ -89,13 +107,30 @@ impl Dockerd {
         }
     }
 
+    /// Sends SIGTERM to dockerd, and kills it if it has not ended after five seconds.
+    pub fn stop(&mut self) {
+        if let Some(mut daemon) = self.daemon.take() {
+            drop(run(Command::new("kill").arg(daemon.id().to_string())));
+            for _ in 0..500 {
+                if matches!(daemon.try_wait(), Ok(Some(_)) | Err(_)) {
+                    break;
+                }
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            drop(daemon.kill());
+            drop(daemon.wait());
+        }
+    }
+
     /// Starts dockerd again.
     ///
     /// # Panics
     /// If dockerd does not respond.
     pub fn restart(&mut self) {
-        drop(fs::remove_file(self.name.dir().join("pid")));
         self.spawn();
+        until("dockerd answers", || {
+            (self.docker(&["version"]).code == 0).then_some(())
+        });
     }
 
     /// Simulates a power cut: disconnects the node and kills all its processes.
@@ -119,6 +154,12 @@ impl Dockerd {
     /// Returns its address on the LAN.
     pub fn address(&self) -> IpAddr {
         self.port.address
+    }
+
+    /// Requests `/` from one of its published ports, from outside it.
+    pub fn http_get(&self, port: u16) -> CmdOutput {
+        let address = SocketAddr::new(self.port.address, port);
+        self.lan.get(&format!("http://{address}/"))
     }
 
     /// Returns the number of bytes that it has sent on the LAN.
@@ -165,17 +206,7 @@ impl Dockerd {
 
 impl Drop for Dockerd {
     fn drop(&mut self) {
-        if let Some(mut daemon) = self.daemon.take() {
-            drop(run(Command::new("kill").arg(daemon.id().to_string())));
-            for _ in 0..500 {
-                if matches!(daemon.try_wait(), Ok(Some(_)) | Err(_)) {
-                    break;
-                }
-                std::thread::sleep(Duration::from_millis(10));
-            }
-            drop(daemon.kill());
-            drop(daemon.wait());
-        }
+        self.stop();
         self.name.tear_down();
         cleanup::remove_netns(&self.port.netns);
         drop(fs::remove_dir_all(self.name.dir()));

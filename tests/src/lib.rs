@@ -35,6 +35,7 @@ mod paths;
 mod program;
 mod records;
 mod runtime;
+mod separation;
 mod task;
 mod wait;
 
@@ -65,5 +66,6 @@ pub use paths::{
 };
 pub use program::{CmdOutput, dir_contains, run, run_with_input, run_with_timeout};
 pub use runtime::check_runtime;
+pub use separation::separate_nodes;
 pub use task::{DnsResponse, Task, resolve, try_resolve};
 pub use wait::{until, within};

@@ -8,7 +8,7 @@ use crate::cleanup::{self, ResourceName};
 use crate::lan::{BridgePort, Lan, netns_command};
 use crate::program::{CmdOutput, run, run_with_input, run_with_timeout};
 use crate::wait::until;
-use crate::{docker, sample, skep};
+use crate::{docker, sample, separation, skep};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::fs::{self, File, OpenOptions};
@@ -98,7 +98,7 @@ impl Node {
             hostname: hostname.to_owned(),
             lan: Arc::clone(lan),
             port,
-            binary: skep(),
+            binary: separation::own_copy(&skep(), &name.dir().join("bin")),
             flags: Vec::new(),
             mounts: String::new(),
             agent: None,
@@ -112,7 +112,12 @@ impl Node {
 
     /// Sets the binary for skep's client and for the agent's next start.
     pub fn use_binary(&mut self, binary: &Path) {
-        self.binary = binary.to_path_buf();
+        self.binary = separation::own_copy(binary, &self.dir().join("bin"));
+    }
+
+    /// Returns the binary that the node runs.
+    pub fn binary(&self) -> &Path {
+        &self.binary
     }
 
     /// Replaces the agent's extra flags, effective at its next start.
@@ -214,7 +219,7 @@ impl Node {
     /// If the new agent does not respond.
     pub fn upgrade(&mut self, binary: &Path) {
         self.stop_agent();
-        self.binary = binary.to_path_buf();
+        self.use_binary(binary);
         self.start_agent();
     }
 

@@ -1,0 +1,51 @@
+//! Separates a benchmark's nodes as boards are separate. Boards share no pages, so each node runs
+//! its own copy of every program. Each dockerd also gets its own system directories.
+
+use crate::background::Background;
+use crate::lan::netns_command;
+use crate::program::run;
+use crate::wait::until;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The directories that dockerd and containerd use whatever their flags say. They would read the
+/// machine's `daemon.json` there, and connect to its containerd.
+const DOCKER_DIRS: &str = "/etc/docker /opt/containerd /run/containerd /run/docker";
+
+static IS_ENABLED: AtomicBool = AtomicBool::new(false);
+
+/// Separates every node and dockerd that this process creates from now on.
+pub fn separate_nodes() {
+    IS_ENABLED.store(true, Ordering::Relaxed);
+}
+
+/// Returns the program that a node runs: `program` itself, or a copy of it in `dir`.
+pub(crate) fn own_copy(program: &Path, dir: &Path) -> PathBuf {
+    if !IS_ENABLED.load(Ordering::Relaxed) {
+        return program.to_path_buf();
+    }
+    // Another process copies. A descriptor open for writing in this one could leak into a child
+    // of another thread, and the kernel would refuse to run the copy.
+    run(Command::new("install").arg("-Dt").arg(dir).arg(program)).ok();
+    dir.join(program.file_name().expect("a program has a name"))
+}
+
+/// Starts a process that holds a mount namespace in which [`DOCKER_DIRS`] are below `dir`. The
+/// namespace must outlive dockerd, because a restarted one shares mounts with its old containerd.
+pub(crate) fn hold_docker_mounts(netns: &str, dir: &Path) -> Option<Background> {
+    if !IS_ENABLED.load(Ordering::Relaxed) {
+        return None;
+    }
+    let script = format!(
+        "for d in {DOCKER_DIRS}; do mkdir -p $d \"$0$d\"; mount --bind \"$0$d\" $d; done; \
+         echo mounted; exec sleep infinity"
+    );
+    let mut command = netns_command(netns, &["unshare", "--mount", "sh", "-ec", &script]);
+    let mut holder = Background::start(command.arg(dir));
+    until("dockerd's directories are mounted", || {
+        assert!(!holder.has_exited(), "{}", holder.output());
+        holder.output().contains("mounted\n").then_some(())
+    });
+    Some(holder)
+}
