@@ -281,8 +281,5 @@ where
     let Some(response) = get_from_leader(node, uri).await? else {
         return Ok(None);
     };
-    let bytes = response.into_bytes().await?;
-    let value = serde_json::from_slice(&bytes)
-        .map_err(|e| Error::internal(format!("invalid response from the leader to {uri}: {e}")))?;
-    Ok(Some(value))
+    response.into_json("the leader").await.map(Some)
 }

@@ -17,7 +17,7 @@ mod tunnel;
 
 pub(crate) use leader::{get_from_leader, get_json_from_leader, request_leader};
 pub(crate) use locate::{RemoteExecs, routes};
-pub(crate) use tunnel::{get, post_json};
+pub(crate) use tunnel::{get, get_json, post_json};
 
 use crate::http::request::{Origin, RawRequest};
 use crate::http::response::Reply;

@@ -14,7 +14,9 @@ use hyper::header::{
 };
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, Response, StatusCode, Uri};
+use serde::de::DeserializeOwned;
 use skep_backend::Backend;
+use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
 use skep_types::ErrorResponse;
@@ -213,6 +215,24 @@ pub(crate) async fn get<B: Backend>(
     Ok(send(node, from, &head, &Bytes::new(), timeout).await?)
 }
 
+/// Gets a JSON document from another node. `timeout` covers the connection and the whole response.
+pub(crate) async fn get_json<B: Backend, T: DeserializeOwned>(
+    node: &B,
+    from: &Contact,
+    uri: &str,
+    timeout: Duration,
+) -> Result<T> {
+    let sender = format!("node {}", from.node);
+    let fetch = async {
+        get(node, from, uri, timeout)
+            .await?
+            .into_json(&sender)
+            .await
+    };
+    let expired = || Error::unavailable(format!("{sender} did not respond within {timeout:?}"));
+    with_timeout(timeout, fetch).await.ok_or_else(expired)?
+}
+
 /// Posts `body` to another node, and returns the body of a successful response.
 pub(crate) async fn post_json<B: Backend>(
     node: &B,
@@ -230,6 +250,12 @@ pub(crate) async fn post_json<B: Backend>(
 impl PeerResponse {
     pub(super) fn status(&self) -> StatusCode {
         self.response.status()
+    }
+
+    /// Like [`Self::into_bytes`], and decodes the body as JSON. `sender` names the node in errors.
+    pub(crate) async fn into_json<T: DeserializeOwned>(self, sender: &str) -> Result<T> {
+        serde_json::from_slice(&self.into_bytes().await?)
+            .map_err(|e| Error::internal(format!("invalid response from {sender}: {e}")))
     }
 
     pub(super) fn has_header(&self, name: &str) -> bool {

@@ -15,7 +15,6 @@ use skep_control::error::LOCKED;
 use skep_control::request::SwarmRestore;
 use skep_control::state::{BACKUP_BYTES_MAX, Backup};
 use skep_types::backup::{BACKUP_PATH, POSITION_PATH, Position, RESTORE_PATH, UNCONFIRMED_HEADER};
-use smol::future::FutureExt as _;
 use std::time::{Duration, Instant};
 
 /// The leader's position, which it reports only once a quorum has confirmed its leadership.
@@ -124,14 +123,5 @@ async fn position<B: Backend>(call: Call<B>) -> Result<Reply> {
 /// # Errors
 /// The node does not respond in time, or its version lacks the route.
 pub async fn position_of<B: Backend>(node: &B, other: &Contact) -> Result<Position> {
-    let asked = async {
-        let response = proxy::get(node, other, POSITION_PATH, POSITION_TIMEOUT).await?;
-        serde_json::from_slice(&response.into_bytes().await?)
-            .map_err(|e| Error::internal(format!("invalid position: {e}")))
-    };
-    let timeout = async {
-        smol::Timer::after(POSITION_TIMEOUT).await;
-        Err(Error::unavailable("no answer"))
-    };
-    asked.or(timeout).await
+    proxy::get_json(node, other, POSITION_PATH, POSITION_TIMEOUT).await
 }

@@ -42,6 +42,5 @@ async fn listing<B: Backend>(call: Call<B>) -> Result<Reply> {
 /// The manager does not respond, or is too old to have the route.
 pub async fn fetch_listing<B: Backend>(node: &B, manager: &Contact) -> Result<Listing> {
     let response = proxy::get(node, manager, LISTING_PATH, RESPONSE_TIMEOUT).await?;
-    serde_json::from_slice(&response.into_bytes().await?)
-        .map_err(|e| Error::internal(format!("invalid listing: {e}")))
+    response.into_json("the manager").await
 }

@@ -8,7 +8,6 @@ use crate::http::router::Router;
 use crate::{proxy, time};
 use serde::de::DeserializeOwned;
 use skep_backend::Backend;
-use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_base::{machine, threads};
 use skep_control::model::{NodeId, WallTime};
@@ -90,13 +89,7 @@ async fn ask<B: Backend, T: DeserializeOwned>(
         (false, Some(contact)) if may_forward => contact,
         (false, _) => return Err(Error::not_found(format!("node {id} not found"))),
     };
-    let answer = async {
-        let response = proxy::get(node, &contact, uri, TIMEOUT).await?;
-        response.into_bytes().await
-    };
-    let expired = || Error::unavailable(format!("node {id} did not respond within {TIMEOUT:?}"));
-    let body = with_timeout(TIMEOUT, answer).await.ok_or_else(expired)??;
-    serde_json::from_slice(&body)
+    proxy::get_json(node, &contact, uri, TIMEOUT)
+        .await
         .map(Some)
-        .map_err(|e| Error::internal(format!("invalid response from node {id}: {e}")))
 }
