@@ -10,7 +10,7 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// Bytes of a download after which the kernel is told to start writing them to disk.
+/// Bytes of a download after which the client starts their writeback.
 const WRITEBACK_BYTES: u64 = 4 << 20;
 
 /// Opens a file for reading.

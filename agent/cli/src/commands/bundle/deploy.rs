@@ -122,7 +122,13 @@ fn file_contents(
         // Do not prompt for the passphrase if the secret already exists.
         let should_decrypt = !exists || inv.flags.changed("passphrase-file");
         if let (true, None, Some(encrypted)) = (should_decrypt, &secrets, bundle.secrets()?) {
-            let passphrase = passphrase::read(inv, "Passphrase of the secrets: ")?;
+            let passphrase = passphrase::read_if_given(inv, "Passphrase of the secrets: ")?;
+            let passphrase = passphrase.ok_or_else(|| {
+                Exit::failure(
+                    "the bundle's secrets are encrypted and the passphrase is empty: run \
+                     \"skep bundle deploy\" in a terminal, or with --passphrase-file",
+                )
+            })?;
             secrets = Some(passphrase::decrypt(encrypted, &passphrase)?);
         }
         let content = secrets.as_mut().and_then(|secrets| secrets.remove(name));

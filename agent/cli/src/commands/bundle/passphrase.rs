@@ -38,6 +38,11 @@ struct EncryptedSecrets {
 
 /// Reads the passphrase from `--passphrase-file`, or prompts for it.
 pub(crate) fn read(inv: &Invocation, prompt: &str) -> CliResult<String> {
+    read_if_given(inv, prompt)?.ok_or_else(|| Exit::failure("the passphrase is empty"))
+}
+
+/// Like [`read`], but returns `None` for an empty passphrase.
+pub(super) fn read_if_given(inv: &Invocation, prompt: &str) -> CliResult<Option<String>> {
     let passphrase = match inv.flags.str("passphrase-file") {
         "" => read_secret(prompt)?,
         path => {
@@ -45,10 +50,7 @@ pub(crate) fn read(inv: &Invocation, prompt: &str) -> CliResult<String> {
             String::from_utf8_lossy(&bytes).trim().to_owned()
         }
     };
-    match passphrase.is_empty() {
-        true => Err(Exit::failure("the passphrase is empty")),
-        false => Ok(passphrase),
-    }
+    Ok(Some(passphrase).filter(|passphrase| !passphrase.is_empty()))
 }
 
 pub(crate) fn random_salt() -> CliResult<[u8; SALT_BYTES]> {

@@ -61,7 +61,7 @@ pub(crate) fn update_spec<S: DeserializeOwned + Default + PartialEq>(
 /// Calls `submit` with the version that was `read`, and again with a newer version of the same spec.
 ///
 /// The daemon refuses a stale version with status 500, and every step of a rollout makes a version
-/// stale. The retry overwrites nobody's change, because the spec is still the one that was read.
+/// stale. The retry overwrites no other update, because the spec is still the one that was read.
 fn retry_while_unchanged<S: PartialEq, T>(
     read: &Service<S>,
     mut submit: impl FnMut(u64) -> RequestResult<T>,

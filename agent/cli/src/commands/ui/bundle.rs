@@ -130,11 +130,6 @@ fn run(host: &Host, bundle: &File, name: &str, progress: &Sender<Message>) -> io
             Message::Done(text.trim_end().to_owned())
         }
         "" => Message::Error(format!("`bundle deploy` ended with {status}.")),
-        "the passphrase is empty" => Message::Error(
-            "The bundle's secrets are encrypted. Deploy it once with `skep bundle deploy`, which \
-             asks for their passphrase."
-                .to_owned(),
-        ),
         errors => Message::Error(errors.to_owned()),
     })
 }
