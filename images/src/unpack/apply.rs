@@ -15,7 +15,7 @@ use rustix::{
 };
 use std::{
     io::{self, Read, Write},
-    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd},
 };
 
 const WHITEOUT_PREFIX: &[u8] = b".wh.";
@@ -25,6 +25,9 @@ const AUFS_META_PREFIX: &[u8] = b".wh..wh.";
 const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 /// Mode of a directory that has no entry in any layer, as in Docker.
 const IMPLIED_MODE: u32 = 0o755;
+/// Writeback of a large file starts in pieces of this size, so that the disk works while the layer
+/// is unpacked and verified, and not only in the final sync.
+const WRITEBACK_BYTES: u64 = 1 << 20;
 
 /// A layer directory being populated.
 pub(crate) struct LayerWriter {
@@ -303,6 +306,7 @@ impl LayerWriter {
             return Ok(());
         }
         let mut file = target.create_file()?;
+        let (size_before, mut flushed) = (self.size, 0);
         if let Some(candidate) = candidate {
             self.size += candidate.write_consumed(&mut file)?;
         } else if let Some(source) = self.dedup_sources.find_reflink_source(path, name, entry) {
@@ -315,6 +319,10 @@ impl LayerWriter {
             }
             file.write_all(self.buffer.get(..n).unwrap_or_default())?;
             self.size += n as u64;
+            while self.size - size_before >= flushed + WRITEBACK_BYTES {
+                start_writeback(file.as_fd(), flushed);
+                flushed += WRITEBACK_BYTES;
+            }
         }
         set_metadata(file.as_fd(), entry)?;
         Ok(rustix::fs::futimens(&file, &timestamps(entry.mtime))?)
@@ -353,6 +361,15 @@ impl LayerWriter {
             self.deferred.push((path, mtime));
         }
     }
+}
+
+/// Starts writing `WRITEBACK_BYTES` of a file from `offset` to disk, without waiting. The final
+/// sync reports any failure.
+fn start_writeback(file: BorrowedFd<'_>, offset: u64) {
+    let (offset, length) = (offset.cast_signed(), WRITEBACK_BYTES.cast_signed());
+    let flags = libc::SYNC_FILE_RANGE_WRITE;
+    // SAFETY: the call takes no pointers, and the descriptor is open.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), offset, length, flags) };
 }
 
 /// Returns a target in a layer, where a later entry replaces any earlier one.
