@@ -1,7 +1,7 @@
 //! Fuzzes overlay frames. Datagrams from a peer must be rejected or yield a valid frame, and a
 //! fragmented frame must reassemble in any order. An ARP or NDP request from a container must yield
 //! a reply that is not itself a request. A packet from a TAP device must be refused, or split into
-//! frames that merge and split again.
+//! TCP segments that can be coalesced (GRO) and segmented again.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -126,7 +126,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn swarm_join(&self, join: JoinRequest) -> later!(Result<()>);
     /// Unlocks a locked node's state with the unlock key (`SWMKEY-1-…`).
     fn swarm_unlock(&self, key: &str) -> later!(Result<()>);
-    /// Takes the next step of the leader's order to upgrade this agent, and returns how far it is.
+    /// Continues the agent upgrade that the leader has requested, and returns its progress.
     fn upgrade_agent(&self, order: UpgradeOrder) -> later!(Result<UpgradeReport>);
 
     // ---- containers

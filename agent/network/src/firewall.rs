@@ -290,8 +290,8 @@ fn postrouting_rules(bridges: &[&NetworkConfig]) -> Vec<Vec<Expression>> {
 }
 
 /// Returns rules that masquerade local containers' traffic to a published port over the ingress
-/// network. On the task's node, their addresses are unroutable, or belong to another container or
-/// the task itself.
+/// network. The task could not reply otherwise: on its node, the client's address is unroutable or
+/// belongs to a container there.
 fn ingress_snat_rules(bridges: &[&NetworkConfig]) -> Vec<Vec<Expression>> {
     let Some(ingress) = bridges.iter().find(|config| config.is_ingress) else {
         return Vec::new();

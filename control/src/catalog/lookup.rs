@@ -350,7 +350,7 @@ impl<'a> Index<'a> {
         Ok(Value::List(list))
     }
 
-    /// Returns the path and value of each key of one service, or of all.
+    /// Returns the entries of the `services/` key-value tree, for one service or for all.
     fn keys(&self, only: Option<&str>, work: &Work) -> Result<Vec<(String, Value)>, String> {
         let services: Vec<_> = match only {
             Some(name) => self.services.get(name).into_iter().collect(),

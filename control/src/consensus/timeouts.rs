@@ -77,8 +77,8 @@ impl Timeouts {
         self.own_reads.remove(&read)
     }
 
-    /// Spends a tick of the extension that the links to `peers` allow. Returns
-    /// false if it is used up.
+    /// Extends the current timeout by a tick. Returns false once the extension
+    /// exceeds the limit, which grows with recent stalls of the links to `peers`.
     fn extend(&mut self, peers: &[u64]) -> bool {
         let links = peers.iter().filter_map(|peer| self.links.get(peer));
         let longest = links.filter_map(|it| it.stalls.longest_ms(self.now)).max();

@@ -85,8 +85,8 @@ impl Engine {
         }
     }
 
-    /// On the leader, announces this node to the nodes in `dirty` that gossip does not report as
-    /// up.
+    /// On the leader, sends a SWIM announcement to each changed node (`dirty`) that gossip does not
+    /// report as up.
     pub(super) fn announce_to_nodes(&mut self, now: Millis, dirty: &DirtyNodes) {
         let Some(gossip) = &mut self.gossip else {
             return;

@@ -157,7 +157,7 @@ pub struct Assignment {
 }
 
 impl Assignment {
-    /// Returns true if it should run, now or after being held in `Ready`.
+    /// Returns true if the assigned task should run, now or after it has waited in `Ready`.
     pub fn is_live(&self) -> bool {
         self.desired <= TaskState::Running
     }

@@ -1,8 +1,9 @@
 //! Decides whose turn it is to upgrade: one worker of each architecture, then the managers singly
 //! with the leader last, then the other workers in batches.
 //!
-//! Every decision follows from the stored [`Upgrade`], the members and their latest answers, so a
-//! new leader carries on.
+//! Every decision follows from the stored [`Upgrade`], the members and the progress that they last
+//! reported, so a new leader carries on. A trial is a node's first run of the new binary, from which
+//! it can still fall back.
 //!
 //! Invariants: a node restarts only while the stored upgrade lists it as `Trying`. A manager
 //! restarts only while all other managers are healthy. No trial begins after a failure is known.

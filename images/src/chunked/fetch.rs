@@ -280,11 +280,11 @@ impl Fetch {
     }
 
     /// Returns the diff ID under which a compressed layer from [`Fetch::layers`] can be downloaded
-    /// uncompressed instead, and the byte count below which doing so transfers less.
+    /// uncompressed instead, and a limit: that is worthwhile if no more bytes of it are missing here.
     ///
-    /// The count is 0 if local layers share too little with it, or if the disk lacks space to hold
-    /// it twice for a while. `sample` comes from another [`Store`] and may be empty. It is used to
-    /// find shared chunks in layers of images with other names.
+    /// The limit is 0 if local layers share too little with it, or if the disk lacks space to hold
+    /// it twice for a while. `sample` has some of the layer's chunk hashes, from the sending node,
+    /// and may be empty. It finds shared chunks in layers of images with other names.
     #[must_use]
     pub fn content(&self, layer: &Digest, sample: &[u8]) -> Option<(Digest, u64)> {
         let mut compressed = self

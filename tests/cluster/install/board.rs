@@ -14,7 +14,8 @@ use std::time::Duration;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) const WANTS: &str = "/etc/systemd/system/multi-user.target.wants";
 
-/// Creates the board's files in the current directory. Character devices hide files of `/usr`.
+/// Creates the simulated board's files in the current directory. Overlayfs whiteouts hide some of
+/// the host's programs.
 const CREATE: &str = r#"set -eu
 mkdir -p local/bin upper/bin upper/sbin work host root
 for program in docker skep systemctl udevadm journalctl sudo sync; do mknod upper/bin/$program c 0 0; done

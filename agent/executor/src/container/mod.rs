@@ -162,8 +162,8 @@ impl Container {
         Ok(())
     }
 
-    /// Saves the running state. Skips the write for a first run that needs no fsync, because after
-    /// a crash the root file system shows that it ran. See
+    /// Saves the running state. On the container's first start, skips the write unless
+    /// `durability` asks for an fsync: after a crash the root file system shows that it ran. See
     /// [`skep_shim::create::rootfs::last_mounted`].
     pub(crate) fn save_started(&self, durability: Durability) -> Result<()> {
         let is_first = self.lock().saved == State::default();

@@ -42,8 +42,8 @@ impl BindSources {
         }
     }
 
-    /// Resolves a bind source. A Docker path that is not in use maps to skep's equivalent, if that
-    /// exists.
+    /// Resolves a bind source. One of dockerd's paths, such as its socket, maps to skep's equivalent
+    /// if that exists and no dockerd uses the path.
     pub(super) fn resolve_source(&self, requested: &str) -> String {
         map_docker_path(requested, &self.paths)
             .filter(|mapped| !is_in_use(Path::new(requested)) && Path::new(mapped).exists())

@@ -1,10 +1,11 @@
-//! Provisioning: configures this node from a directory that `fleet init` wrote, usually on the
+//! Provisioning: configures this node from a directory that `fleet init` wrote, usually on the SD
 //! card's FAT partition.
 //!
 //! ```text
-//!   at each start   settings, agent_flags, hostname   skep.toml
-//!   once            keys, enrol, deploy               take the keys, found or join, deploy
-//!   on the founder  second_founder                    look for a swarm from a copy of its card
+//!   when            modules                           what they do
+//!   at each start   settings, agent_flags, hostname   apply skep.toml
+//!   once            keys, enrol, deploy               import keys, create or join the swarm, deploy
+//!   on the founder  second_founder                    detect a copy of the founder's card
 //! ```
 //!
 //! Invariants:

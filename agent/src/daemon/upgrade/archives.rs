@@ -1,7 +1,8 @@
 //! Keeps the archives of an unfinished upgrade on every manager, and fetches them from there.
 //!
-//! An archive travels as a blob of the image store, in verified parts that the nodes of a batch
-//! also pass to each other. The store drops such blobs when it opens, so managers keep a file too.
+//! An archive travels as a blob of the image store, in verified parts that upgrading nodes also pass
+//! to each other. The store deletes such blobs when the agent starts, so each manager also keeps the
+//! archive as a file.
 
 use super::binaries::{create_dirs, publish, remove_except};
 use crate::daemon::backend::Node;
