@@ -163,8 +163,8 @@ impl Container {
     }
 
     /// Saves the running state. On the container's first start, skips the write unless
-    /// `durability` asks for an fsync: after a crash the root file system shows that it ran. See
-    /// [`skep_shim::create::rootfs::last_mounted`].
+    /// `durability` asks for an fsync. After a crash, the agent detects that start from the
+    /// rootfs mount instead: see [`skep_shim::create::rootfs::last_mounted`].
     pub(crate) fn save_started(&self, durability: Durability) -> Result<()> {
         let is_first = self.lock().saved == State::default();
         match is_first && durability == Durability::Cached {

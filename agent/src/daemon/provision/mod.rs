@@ -5,7 +5,7 @@
 //!   when            modules                           what they do
 //!   at each start   settings, agent_flags, hostname   apply skep.toml
 //!   once            keys, enrol, deploy               import keys, create or join the swarm, deploy
-//!   on the founder  second_founder                    detect a copy of the founder's card
+//!   on the founder  second_founder                    detect a duplicate founder node
 //! ```
 //!
 //! Invariants:
