@@ -9,7 +9,7 @@ use crate::http::router::Handler;
 use hyper::StatusCode;
 use hyper::body::Bytes;
 use skep_backend::Backend;
-use skep_base::error::{Error, Result};
+use skep_base::error::Result;
 use skep_control::engine::Contact;
 use skep_types::container::IdResponse;
 use std::time::Duration;
@@ -59,13 +59,8 @@ pub(super) async fn handle_exec_create<B: Backend>(
     if response.status() != StatusCode::CREATED {
         return Ok(response.into_reply(None));
     }
-    let created: IdResponse =
-        serde_json::from_slice(&response.into_bytes().await?).map_err(|e| {
-            Error::internal(format!(
-                "invalid create response from node {}: {e}",
-                contact.node
-            ))
-        })?;
+    let sender = format!("node {} to an exec create", contact.node);
+    let created: IdResponse = response.into_json(&sender).await?;
     execs.insert(created.id.clone(), contact);
     Ok(response::created(&created))
 }

@@ -281,5 +281,6 @@ where
     let Some(response) = get_from_leader(node, uri).await? else {
         return Ok(None);
     };
-    response.into_json("the leader").await.map(Some)
+    let sender = format!("the leader to {uri}");
+    response.into_json(&sender).await.map(Some)
 }
