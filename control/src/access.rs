@@ -3,22 +3,14 @@
 //! Routes are built from what each node gossips about itself. The leader therefore sends all nodes
 //! the services and addresses that it assigned to each worker, and they drop any other claims of
 //! that worker.
-//!
-//! [`ClusterInfo`] cannot gain a field, because format 1 stores it in the middle of a batch of
-//! records. The restrictions are sent as one entry of [`ClusterInfo::measured`], with a prefix that
-//! no service ID has. Older versions store and ignore that entry.
 
 use crate::discovery::NodeRouteInfo;
 use crate::model::*;
 use crate::state::State;
 use crate::wire::ClusterInfo;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-
-const PREFIX: &str = "restrictions:";
 
 /// The services and addresses that the leader assigned to one worker.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -49,9 +41,9 @@ impl Restrictions {
         }
     }
 
-    /// Encodes the restrictions as an entry of the cluster info. Returns `None` if workers have
+    /// Encodes the restrictions for the cluster info. Returns `None` if workers have
     /// full access.
-    pub(crate) fn encode(state: &State) -> Option<ServiceId> {
+    pub(crate) fn encode(state: &State) -> Option<Vec<u8>> {
         let access = state.cluster()?.worker_access();
         let mut restrictions = (access != WorkerAccess::Full).then(|| Self::new(access))?;
         for node in state.nodes() {
@@ -66,14 +58,12 @@ impl Restrictions {
                 ips.or_default().insert(address.ip);
             }
         }
-        let bytes = crate::wal::writer::encode(&restrictions);
-        Some(ServiceId(format!("{PREFIX}{}", STANDARD.encode(bytes))))
+        Some(crate::wal::writer::encode(&restrictions))
     }
 
     /// Decodes the restrictions in the cluster info. An invalid entry grants nothing.
     pub(crate) fn decode(info: &ClusterInfo) -> Option<Self> {
-        let text = info.measured.last()?.as_str().strip_prefix(PREFIX)?;
-        let bytes = STANDARD.decode(text).unwrap_or_default();
+        let bytes = info.restrictions()?;
         let mut restrictions =
             postcard::from_bytes(&bytes).unwrap_or(Self::new(WorkerAccess::None));
         let overlays = info.networks.iter().filter(|item| item.is_overlay());

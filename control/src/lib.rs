@@ -6,6 +6,8 @@
 //! source other than a generator seeded at construction, and nothing iterates over a hash map. The
 //! crate's `clippy.toml` bans those APIs, and `tests/tidy` checks the imports.
 //!
+//! Items marked `#[doc(hidden)]` are internal to skep and may change, except the deprecated aliases.
+//!
 //! Start with [`engine`], which dispatches every input: API requests to [`request`], Raft messages
 //! to [`consensus`], and node liveness and records to [`gossip`]. The leader schedules tasks in
 //! [`plan`], and each node runs its own in [`worker`].
@@ -25,6 +27,8 @@ pub mod error;
 pub mod format;
 pub mod gossip;
 mod ipam;
+#[doc(hidden)]
+pub mod labels;
 pub mod limits;
 mod liveness;
 pub mod membership;

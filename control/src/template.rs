@@ -11,21 +11,9 @@ use crate::format::json::Value;
 use crate::model::*;
 use std::collections::BTreeMap;
 
-/// The start of every [`expansion_error`].
-const EXPANSION_ERROR_PREFIX: &str = "expanding ";
-
 /// Returns swarmkit's message for a template in `what` that could not be expanded.
 pub fn expansion_error(what: &str, cause: &str) -> String {
     format!("{EXPANSION_ERROR_PREFIX}{what} failed: {cause}")
-}
-
-impl TaskStatus {
-    /// Returns true if the task failed with an [`expansion_error`], which may quote the template.
-    ///
-    /// In the released wire format, a node reports a task's error only as text.
-    pub fn has_expansion_error(&self) -> bool {
-        self.err.starts_with(EXPANSION_ERROR_PREFIX)
-    }
 }
 
 /// The data available to a template.

@@ -3,6 +3,7 @@
 mod both_clients;
 mod containers;
 mod images;
+mod labels;
 mod libraries;
 mod log_shipping;
 mod logging;

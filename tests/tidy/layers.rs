@@ -19,7 +19,7 @@ pub(crate) const CONTROL: &[Row] = &[
     ),
     (
         "calendar",
-        &["model", "format"],
+        &["labels", "model", "format"],
         "it only computes schedules",
     ),
     (
@@ -31,6 +31,11 @@ pub(crate) const CONTROL: &[Row] = &[
         "limits",
         &["model", "format"],
         "it only computes capacities",
+    ),
+    (
+        "labels",
+        &["model", "format", "limits"],
+        "it only describes and checks labels",
     ),
     (
         "stalls",
@@ -60,7 +65,7 @@ pub(crate) const CONTROL: &[Row] = &[
     ),
     (
         "compose",
-        &["model", "ipam", "format"],
+        &["labels", "model", "ipam", "format"],
         "it converts stack files without a cluster",
     ),
     (
@@ -75,7 +80,7 @@ pub(crate) const CONTROL: &[Row] = &[
     ),
     (
         "catalog",
-        &["model", "format", "template", "state", "gossip"],
+        &["labels", "model", "format", "template", "state", "gossip"],
         "it only reads the cluster state and gossip, and renders them",
     ),
     (
@@ -96,21 +101,23 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "request",
         &[
-            "catalog", "model", "error", "random", "calendar", "template", "wire", "liveness",
-            "state", "ipam", "format", "limits",
+            "labels", "catalog", "model", "error", "random", "calendar", "template", "wire",
+            "liveness", "state", "ipam", "format", "limits",
         ],
         "it validates requests against the cluster state",
     ),
     (
         "plan",
         &[
-            "catalog", "model", "random", "calendar", "state", "ipam", "format", "limits",
+            "labels", "catalog", "model", "random", "calendar", "state", "ipam", "format", "limits",
         ],
         "it is a function from desired and observed state to changes",
     ),
     (
         "dispatcher",
-        &["catalog", "model", "wire", "state", "access", "limits"],
+        &[
+            "labels", "catalog", "model", "wire", "state", "access", "limits",
+        ],
         "it only derives assignments from the cluster state",
     ),
     (

@@ -26,6 +26,8 @@ pub enum EventKind {
     Config,
     /// skep extension.
     Bundle,
+    /// skep extension: a kind of record in the cluster state.
+    Record(&'static str),
 }
 
 impl EventKind {
@@ -40,6 +42,7 @@ impl EventKind {
             Self::Secret => "secret",
             Self::Config => "config",
             Self::Bundle => "bundle",
+            Self::Record(kind) => kind,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::client::host::Host;
 use crate::client::{Client, RequestResult};
-use crate::commands::swarm::BUNDLE_KEYS_LABEL;
+use skep_control::labels::BUNDLE_KEYS_LABEL;
 use skep_control::model::ClusterId;
 use skep_types::swarm::Swarm;
 use skep_types::system::Info;

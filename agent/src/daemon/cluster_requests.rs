@@ -6,6 +6,7 @@ use super::catalog::{self, Subscription};
 use super::engine_handle::Message;
 use super::secrets::SecretTransfer;
 use skep_base::threads::spawn;
+use skep_control::engine::AnyInput;
 use skep_executor::ClusterRequest;
 use smol::channel::{Receiver, Sender, bounded};
 
@@ -37,7 +38,8 @@ async fn handle(request: ClusterRequest, node: Node, subscribe: Sender<Subscript
             status,
             reply,
         } => {
-            engine.send(Message::Rendered(task, status)).await;
+            let input = AnyInput::Rendered(task, status);
+            engine.send(Message::Input(input)).await;
             let _ = reply.try_send(());
         }
         ClusterRequest::Image {

@@ -2,9 +2,8 @@
 //! reads the engine's state.
 
 use skep_base::error::{Error, Result};
-use skep_control::catalog::reload::RenderStatus;
-use skep_control::engine::{Input, LogKeys, Operation, RequestReply, View};
-use skep_control::model::{TaskId, WorkerAccess};
+use skep_control::engine::{AnyInput, AnyReply, LogKeys, Operation, RequestReply, View};
+use skep_control::model::WorkerAccess;
 use skep_transport::identity::NodeKey;
 use smol::channel::{Receiver, Sender, bounded};
 use std::sync::Arc;
@@ -13,17 +12,15 @@ use std::sync::Arc;
 /// Senders wait when the queue is full.
 const INPUTS_MAX: usize = 1024;
 
-pub(super) type ReplySender = Sender<Result<RequestReply>>;
+pub(super) type ReplySender = Sender<Result<AnyReply>>;
 type ViewFn = Box<dyn FnOnce(View<'_>) + Send>;
 /// Runs after each step of the engine, until it returns true.
 pub(super) type Watcher = Box<dyn FnMut(View<'_>) -> bool + Send>;
 
 /// A message to the engine loop.
 pub(super) enum Message {
-    Input(Input),
+    Input(AnyInput),
     Request(Operation, ReplySender),
-    /// The state of a task's catalogue configs has changed.
-    Rendered(TaskId, RenderStatus),
     View(ViewFn),
     Watch(Watcher),
     /// Supplies the Raft log keys and the node key to an engine that does not have them yet.
@@ -31,6 +28,12 @@ pub(super) enum Message {
     /// A write to the engine's logs failed.
     WriteFailed(Error),
     Stop,
+}
+
+impl Message {
+    pub(super) fn input(input: impl Into<AnyInput>) -> Self {
+        Self::Input(input.into())
+    }
 }
 
 /// A cloneable handle to the engine loop. Messages are boxed because the bounded channel allocates
@@ -64,7 +67,8 @@ impl EngineHandle {
     pub(super) async fn request(&self, request: impl Into<Operation>) -> Result<RequestReply> {
         let (reply_tx, reply) = bounded(1);
         self.send(Message::Request(request.into(), reply_tx)).await;
-        reply.recv().await.unwrap_or_else(|_| Err(stopping_error()))
+        let reply = reply.recv().await.map_err(|_| stopping_error())?;
+        reply.map(AnyReply::into_released)
     }
 
     /// Gives the engine the keys that it was started without.

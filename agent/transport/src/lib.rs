@@ -4,7 +4,7 @@
 //! ALPN `skep/1`; a node's ID is its server name. A channel is an ordered class of messages.
 //!
 //! ```text
-//!   send ─► send queue ─► writer ─┐                ┌► TransportEvent::Received
+//!   send ─► send queue ─► writer ─┐                ┌► Event::Received
 //!   send_datagram ────────────────┼── connection ──┼► TransportEvent::Datagram
 //!   open_stream ──────────────────┘  one per peer  └► Event::Api, File, Image, Join
 //! ```
@@ -60,7 +60,7 @@ use quinn::{ConnectionError, Endpoint};
 use skep_base::error::Result;
 use skep_control::engine::Trust;
 use skep_control::model::NodeId;
-use skep_control::wire::{Contact, DATAGRAM_MAX, Message, Peer, StreamKind, TransportEvent};
+use skep_control::wire::{AnyMessage, AnyStream, Contact, DATAGRAM_MAX, Peer, TransportEvent};
 use smol::channel::Sender;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -83,6 +83,8 @@ pub struct Settings {
 pub enum Event {
     /// Input for the engine.
     Engine(TransportEvent),
+    /// A message for the engine.
+    Received { from: Peer, message: AnyMessage },
     /// A node opened an HTTP stream to this node's API.
     Api { from: Peer, stream: Stream },
     /// A node requests a secret or config for one of its tasks.
@@ -266,18 +268,19 @@ impl Transport {
     ///
     /// A message that cannot be sent is silently dropped, according to its channel's policy.
     /// Callers must rely on the peer's response or on [`TransportEvent::Connected`].
-    pub fn send(&self, to: &Contact, message: &Message) {
+    pub fn send(&self, to: &Contact, message: impl Into<AnyMessage>) {
+        let message = message.into();
         let Some(peer) = self.0.peer(to) else {
             return;
         };
-        let Some(frame) = channel::codec::encode(message) else {
+        let Some(frame) = channel::codec::encode(&message) else {
             log::error!(
                 "node {}: dropped a message larger than the maximum frame size",
                 to.node
             );
             return;
         };
-        let channel = message.lane();
+        let channel = message.channel();
         match peer.push(channel, frame, message.since()) {
             PushResult::Queued => {}
             PushResult::Dropped => log::debug!(
@@ -335,7 +338,7 @@ impl Transport {
     ///
     /// # Errors
     /// The node cannot be reached in time.
-    pub async fn open_stream(&self, to: &Contact, kind: StreamKind) -> Result<Stream> {
+    pub async fn open_stream(&self, to: &Contact, kind: AnyStream) -> Result<Stream> {
         peer::dial::open(&self.0, to, kind).await
     }
 

@@ -6,18 +6,10 @@
 mod cron;
 
 use crate::format::units;
+use crate::labels::{CATCH_UP_LABEL, OVERLAP_LABEL, SCHEDULE_LABEL, ZONE_LABEL};
 use crate::model::{Labels, SECOND};
 use cron::CronExpression;
 
-/// Label that makes a job scheduled. Its value is the five fields of a crontab.
-const SCHEDULE_LABEL: &str = "skep.schedule";
-/// Label for the schedule's time zone. The default is UTC.
-const ZONE_LABEL: &str = "skep.schedule.zone";
-/// Label for overlapping runs. `replace` stops the previous run. `wait` starts the new run after
-/// the previous one, if it is still within the catch-up time.
-const OVERLAP_LABEL: &str = "skep.schedule.overlap";
-/// Label for the maximum delay with which a missed run may still start.
-const CATCH_UP_LABEL: &str = "skep.schedule.catch-up";
 /// Minimum catch-up time, because a leader may have to be elected first.
 const CATCH_UP_SECONDS_MIN: i64 = 60;
 

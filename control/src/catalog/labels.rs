@@ -4,12 +4,8 @@
 //! arrive, from a manager of an earlier version or from a hostile node.
 
 use super::route::Route;
+use crate::labels::{META_PREFIX, PORT_LABEL, ROUTE_LABEL, TAGS_LABEL};
 use crate::model::Labels;
-
-const PORT: &str = "skep.port";
-const TAGS: &str = "skep.tags";
-const ROUTE: &str = "skep.route";
-const META_PREFIX: &str = "skep.meta.";
 
 /// Maximum size of a service's catalogue labels together, in bytes. Nodes pass them to each other.
 const BYTES_MAX: usize = 4096;
@@ -18,7 +14,7 @@ const BYTES_MAX: usize = 4096;
 const ROUTES_MAX: usize = 16;
 
 fn is_used(name: &str) -> bool {
-    [PORT, TAGS, ROUTE].contains(&name) || name.starts_with(META_PREFIX)
+    [PORT_LABEL, TAGS_LABEL, ROUTE_LABEL].contains(&name) || name.starts_with(META_PREFIX)
 }
 
 /// Returns those of a service's labels that the catalogue reads.
@@ -44,16 +40,16 @@ pub fn check_labels(labels: &Labels) -> Result<(), String> {
         bytes += name.len() + value.len();
         if bytes > BYTES_MAX {
             return Err(format!(
-                "the labels {PORT}, {TAGS}, {ROUTE} and {META_PREFIX}* have more than {BYTES_MAX} \
-                 bytes together: shorten them"
+                "the labels {PORT_LABEL}, {TAGS_LABEL}, {ROUTE_LABEL} and {META_PREFIX}* have more \
+                 than {BYTES_MAX} bytes together: shorten them"
             ));
         }
         let checked = match name.as_str() {
-            PORT => parse_port(value).map(drop),
-            ROUTE if items(value).count() > ROUTES_MAX => Err(format!(
+            PORT_LABEL => parse_port(value).map(drop),
+            ROUTE_LABEL if items(value).count() > ROUTES_MAX => Err(format!(
                 "a service has at most {ROUTES_MAX} routes: use a wildcard host or a shorter path"
             )),
-            ROUTE => items(value).try_for_each(|route| Route::parse(route).map(drop)),
+            ROUTE_LABEL => items(value).try_for_each(|route| Route::parse(route).map(drop)),
             META_PREFIX => Err(format!("write {META_PREFIX}KEY")),
             _ if is_one_line(name) && is_one_line(value) => Ok(()),
             _ => Err("remove the line break or other control character".to_owned()),
@@ -83,16 +79,16 @@ fn items_of<'a>(labels: &'a Labels, name: &str) -> impl Iterator<Item = &'a str>
 }
 
 pub(super) fn port(labels: &Labels) -> Option<u16> {
-    parse_port(labels.get(PORT)?).ok()
+    parse_port(labels.get(PORT_LABEL)?).ok()
 }
 
 /// Returns the tags of a service or a node.
 pub(super) fn tags(labels: &Labels) -> impl Iterator<Item = &str> {
-    items_of(labels, TAGS).filter(|tag| is_one_line(tag))
+    items_of(labels, TAGS_LABEL).filter(|tag| is_one_line(tag))
 }
 
 pub(super) fn routes(labels: &Labels) -> impl Iterator<Item = Route> {
-    items_of(labels, ROUTE)
+    items_of(labels, ROUTE_LABEL)
         .take(ROUTES_MAX)
         .filter_map(|route| Route::parse(route).ok())
 }

@@ -4,11 +4,9 @@
 //! Otherwise each replacement would cause the next.
 
 use super::{Catalog, CatalogTemplate, Reader, Service};
+pub use crate::labels::RELOAD_LABEL;
 use crate::model::{Labels, Millis, parse_signal};
 use serde::{Deserialize, Serialize};
-
-/// The service label that names a signal, or `restart`.
-pub const RELOAD_LABEL: &str = "skep.reload";
 
 /// `KILL` and `STOP`, which no process can catch.
 const UNCATCHABLE: [i32; 2] = [9, 19];

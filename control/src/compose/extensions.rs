@@ -7,6 +7,7 @@ use super::model::Service;
 use super::section::{DroppedKeys, handle_unknown_key};
 use super::value::Dependency;
 use super::yaml::node::{Entry, MergeMode, Node, Value};
+use crate::labels::{CATCH_UP_LABEL, OVERLAP_LABEL, SCHEDULE_LABEL, ZONE_LABEL};
 use crate::model::{DEPENDS_LABEL, PREFETCH_LABEL};
 use std::collections::BTreeSet;
 
@@ -25,12 +26,12 @@ const CONDITIONS: &[(&str, &str)] = &[
     ("service_completed_successfully", "completed"),
 ];
 
-/// The keys under `deploy.translate_schedule`, and their labels.
+/// The keys under `deploy.schedule`, and their labels.
 const SCHEDULE_KEYS: &[(&str, &str)] = &[
-    ("cron", "skep.schedule"),
-    ("zone", "skep.schedule.zone"),
-    ("overlap", "skep.schedule.overlap"),
-    ("catch_up", "skep.schedule.catch-up"),
+    ("cron", SCHEDULE_LABEL),
+    ("zone", ZONE_LABEL),
+    ("overlap", OVERLAP_LABEL),
+    ("catch_up", CATCH_UP_LABEL),
 ];
 
 /// File-level defaults, which a service can override.

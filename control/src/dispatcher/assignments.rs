@@ -8,6 +8,7 @@
 
 use crate::access::Restrictions;
 use crate::catalog::listing;
+use crate::labels::{self, BALANCE_LABEL};
 use crate::limits::{NODE_SPEC_BYTES_MAX, estimated_size};
 use crate::model::dirty_nodes::DirtyNodes;
 use crate::model::*;
@@ -30,7 +31,7 @@ pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
                 id: assignment.id.clone(),
                 service: assignment.service.clone(),
                 service_name: revision.service_name.clone(),
-                service_labels: revision.service_labels.clone(),
+                service_labels: labels::for_nodes(&revision.service_labels),
                 slot: assignment.slot,
                 born: assignment.born,
                 desired: assignment.desired,
@@ -121,7 +122,7 @@ pub(crate) fn cluster_info(state: &State) -> ClusterInfo {
     let services = state.services();
     let measured = services.filter(|service| service.spec.autoscale().is_some());
     let measured = measured.map(|service| service.id.clone());
-    ClusterInfo {
+    let info = ClusterInfo {
         term: 0,
         version: state.version(),
         cluster: cluster.id.clone(),
@@ -135,8 +136,9 @@ pub(crate) fn cluster_info(state: &State) -> ClusterInfo {
         attachments: Arc::new(state.attachments().cloned().collect()),
         data_path_port: cluster.data_path_port,
         ca_crosses_pem: cluster.ca_crosses_pem.clone(),
-        measured: Arc::new(measured.chain(Restrictions::encode(state)).collect()),
-    }
+        measured: Arc::default(),
+    };
+    info.with_measured(measured, Restrictions::encode(state))
 }
 
 /// Returns the Raft members, ordered by node.
@@ -177,13 +179,9 @@ fn directory_entry(service: &Service) -> DirectoryEntry {
             .spec
             .labels
             .get(BALANCE_LABEL)
-            .is_some_and(|policy| policy == "local"),
+            .is_some_and(|policy| policy.eq_ignore_ascii_case("local")),
     }
 }
-
-/// Service label that selects the load balancing policy. `local` prefers tasks on the client's
-/// node.
-const BALANCE_LABEL: &str = "skep.balance";
 
 /// The nodes and data that a Raft log entry affects.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -222,6 +220,8 @@ impl AffectedNodes {
         self.directory |= state
             .cluster()
             .is_some_and(|item| item.worker_access() != WorkerAccess::Full);
+        let record = state.record_change(change);
+        self.cluster_info |= record.is_some_and(|record| record.kind.is_sent_to_nodes);
         match change {
             Change::PutAssignment(assignment) => {
                 self.add_node_of(state, &assignment.id);

@@ -7,26 +7,13 @@
 use super::*;
 use crate::catalog::feed::{Feed, LiveNode, NodeReport, ReportedTask, Version, health_of};
 use crate::catalog::listing::{Listing, Scope, networks_of};
-use crate::catalog::reload::RenderStatus;
 use crate::view::CatalogSource;
 
 impl Engine {
-    /// Records the ports that a task's image exposes. Call it before the step with the task's
-    /// `Prepared`, and for recovered tasks before the first step.
+    /// Records the ports that a recovered task's image exposes. Call it before the first step.
+    /// [`AnyInput::Prepared`] carries those of later tasks.
     pub fn set_exposed_ports(&mut self, task: &TaskId, ports: Vec<u16>) {
         self.worker.set_exposed_ports(task, ports);
-    }
-
-    /// Like [`Self::step`], for the state of a task's catalogue configs.
-    pub fn report_render(
-        &mut self,
-        now: Millis,
-        wall: WallTime,
-        task: &TaskId,
-        status: RenderStatus,
-    ) -> Effects {
-        self.worker.set_render_status(task, status);
-        self.step(now, wall, Input::Wake)
     }
 
     /// Notes that a node's tasks or record, or the cluster info, may have changed.

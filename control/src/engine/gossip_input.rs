@@ -128,10 +128,7 @@ impl Engine {
                 self.on_rejected_as_duplicate(at, &by, first)
             }
             TransportEvent::Received { from, message } => {
-                if from.role == NodeRole::Manager {
-                    self.duplicate_since = None;
-                }
-                self.on_message(at, from, message);
+                self.on_received(at, from, message.into())
             }
             TransportEvent::Datagram { from, bytes } => {
                 if let Some(gossip) = &mut self.gossip {
@@ -145,9 +142,16 @@ impl Engine {
         }
     }
 
+    pub(super) fn on_received(&mut self, at: Moment, from: Peer, message: AnyMessage) {
+        if from.role == NodeRole::Manager {
+            self.duplicate_since = None;
+        }
+        self.on_message(at, from, message);
+    }
+
     /// Publishes changes to this node's record and processes the output of gossip. Returns true if
     /// anything changed locally.
-    pub(super) fn process_gossip(&mut self, at: Moment, effects: &mut Effects) -> bool {
+    pub(super) fn process_gossip(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
         if self.gossip.is_none() {
             self.start_gossip(at.now);
         }
@@ -169,12 +173,9 @@ impl Engine {
         effects
             .datagrams
             .extend(datagrams.map(|(to, bytes)| Datagram { to, bytes }));
-        effects
-            .sends
-            .extend(out.messages.into_iter().map(|(to, bytes)| OutgoingMessage {
-                to,
-                message: Message::Gossip(bytes),
-            }));
+        let messages = out.messages.into_iter();
+        let messages = messages.map(|(to, bytes)| (to, Message::Gossip(bytes).into()));
+        effects.sends.extend(messages);
         let mut has_changed = false;
         for node in &out.changed {
             let is_back_soon = gossip.is_back_soon(node);

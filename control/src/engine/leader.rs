@@ -47,6 +47,8 @@ pub(super) struct LeaderState {
     /// The cluster info that all nodes share, without the term. `node_info` holds every node's
     /// own role and addresses.
     shared_info: ClusterInfo,
+    /// The records that are sent with `shared_info`.
+    shared_records: Option<NodeRecords>,
     node_info: BTreeMap<NodeId, (NodeRole, Vec<Address>)>,
     /// The directory in `shared_info` lacks changes of services or networks.
     is_directory_stale: bool,
@@ -124,10 +126,23 @@ impl LeaderState {
         self.directory_throttled_until = now.plus(pause_ms.min(DIRECTORY_PAUSE_MS_MAX));
         self.is_directory_stale = false;
         shared.version = self.shared_info.version;
-        if shared != self.shared_info {
+        let records = state.records_for_nodes().map(NodeRecords::new);
+        if shared != self.shared_info || records != self.shared_records {
+            self.shared_records = records;
             shared.version = state.version();
             self.dispatcher.queue_all(shared.version, false);
             self.shared_info = shared;
+        }
+    }
+
+    /// Returns the cluster info with the role and addresses of `node`.
+    fn info_for(&self, node: &NodeId) -> ClusterInfo {
+        let (role, addresses) = self.node_info.get(node).cloned().unwrap_or_default();
+        ClusterInfo {
+            term: self.term,
+            role,
+            addresses,
+            ..self.shared_info.clone()
         }
     }
 
@@ -283,7 +298,7 @@ impl Engine {
     }
 
     /// Drops the leader state after this node has lost leadership.
-    pub(super) fn step_down(&mut self, now: Millis, effects: &mut Effects) {
+    pub(super) fn step_down(&mut self, now: Millis, effects: &mut AnyEffects) {
         if let Some(manager) = &mut self.manager {
             if let Some(leader) = manager.leader_state.take() {
                 log::info!(
@@ -395,13 +410,8 @@ impl Engine {
             leader.shared_info.version = version;
         }
         if rebuilds || dirty.nodes.contains(own) {
-            let (role, addresses) = leader.node_info.get(own).cloned().unwrap_or_default();
-            let own_info = ClusterInfo {
-                term: leader.term,
-                role,
-                addresses,
-                ..leader.shared_info.clone()
-            };
+            let own_info = leader.info_for(own);
+            self.node_records = leader.shared_records.clone().unwrap_or_default();
             // A single node restarts from the cluster state. Persist cluster info when there are
             // other nodes, so that the node log shows this if the cluster state is damaged.
             let has_peers = |info: &ClusterInfo| info.managers.len() > 1;
@@ -413,7 +423,7 @@ impl Engine {
     }
 
     /// Sends pending updates to the nodes.
-    pub(super) fn send_updates(&mut self, now: Millis, effects: &mut Effects) {
+    pub(super) fn send_updates(&mut self, now: Millis, effects: &mut AnyEffects) {
         let Some(leader) = self.leader_state_mut() else {
             return;
         };
@@ -422,7 +432,7 @@ impl Engine {
         }
     }
 
-    fn send_update(&self, pending: &PendingUpdates, effects: &mut Effects) {
+    fn send_update(&self, pending: &PendingUpdates, effects: &mut AnyEffects) {
         let Some(leader) = self.leader_state() else {
             return;
         };
@@ -438,7 +448,11 @@ impl Engine {
                 addresses: node.addresses.clone(),
                 ..leader.shared_info.clone()
             };
-            self.send(&node.id, Message::Bulletin(Box::new(info)), effects);
+            let message = match leader.shared_records.clone() {
+                Some(records) => AnyMessage::ClusterInfo(Box::new(info), records),
+                None => Message::Bulletin(Box::new(info)).into(),
+            };
+            self.send(&node.id, message, effects);
         }
         if pending.assignment {
             let assign = Assign {
@@ -541,7 +555,7 @@ impl Engine {
             addr: from.addr,
         };
         let message = Message::Reported(reported);
-        self.replies.push(OutgoingMessage { to, message });
+        self.replies.push((to, message.into()));
     }
 
     /// Handles a node's announcement that it is leaving.

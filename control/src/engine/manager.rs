@@ -26,7 +26,7 @@ const LARGE_PLAN: usize = 1_000;
 const SKIPPED_TICKS_MAX: usize = *crate::consensus::ELECTION_TICKS.end();
 
 /// The response to send when a proposal commits.
-pub(super) type Reply = Option<(Ticket, RequestReply)>;
+pub(super) type Reply = Option<(Ticket, AnyReply)>;
 
 /// A queued request.
 pub(super) struct QueuedRequest {
@@ -43,15 +43,15 @@ pub(super) struct Manager {
     pub(super) queued_ready: u64,
     writing_ready: u64,
     /// The first proposal of a new or forced new cluster.
-    pub(super) initial_proposal: Option<(Ticket, Vec<Change>, RequestReply)>,
+    pub(super) initial_proposal: Option<(Ticket, Vec<Change>, AnyReply)>,
     pub(super) requests: VecDeque<QueuedRequest>,
     /// The single proposal in flight.
     pub(super) proposal: Option<(u64, Reply)>,
     pub(super) unresolved: Vec<UnresolvedProposal>,
     /// Responses that wait for a quorum to confirm leadership, by read number. They then move to
     /// `confirmed_reads` until their index is applied.
-    pub(super) reads: BTreeMap<u64, (Ticket, RequestReply)>,
-    pub(super) confirmed_reads: Vec<(u64, Ticket, RequestReply)>,
+    pub(super) reads: BTreeMap<u64, (Ticket, AnyReply)>,
+    pub(super) confirmed_reads: Vec<(u64, Ticket, AnyReply)>,
     pub(super) is_plan_stale: bool,
     /// The last proposal was a large plan, so a waiting request goes next.
     pub(super) prefers_requests: bool,
@@ -69,7 +69,7 @@ pub(super) struct Manager {
 impl Manager {
     pub(super) fn new(
         raft: Quorum,
-        initial_proposal: Option<(Ticket, Vec<Change>, RequestReply)>,
+        initial_proposal: Option<(Ticket, Vec<Change>, AnyReply)>,
     ) -> Self {
         Self {
             raft,
@@ -206,7 +206,7 @@ impl Engine {
         at: Moment,
         ticket: Ticket,
         request: Operation,
-        effects: &mut Effects,
+        effects: &mut AnyEffects,
     ) {
         let reject = |error| (ticket, Err(error));
         if let Operation::Request(Request::SwarmLeave { force }) = request {
@@ -250,7 +250,7 @@ impl Engine {
 
     /// Rejects queued requests once another leader is known or they have waited `REQUEST_WAIT_MS`.
     /// Returns true if any were rejected.
-    pub(super) fn reject_queued(&mut self, now: Millis, effects: &mut Effects) -> bool {
+    pub(super) fn reject_queued(&mut self, now: Millis, effects: &mut AnyEffects) -> bool {
         let Some(manager) = &mut self.manager else {
             return false;
         };
@@ -277,7 +277,7 @@ impl Engine {
         at: Moment,
         ticket: Ticket,
         force: bool,
-        effects: &mut Effects,
+        effects: &mut AnyEffects,
     ) {
         let allowed = match &self.manager {
             _ if self.node.is_none() => {
@@ -333,7 +333,7 @@ impl Engine {
         }
     }
 
-    pub(super) fn plan(&mut self, at: Moment, effects: &mut Effects) {
+    pub(super) fn plan(&mut self, at: Moment, effects: &mut AnyEffects) {
         let (Some(manager), Some(own)) = (&mut self.manager, &self.node) else {
             return;
         };
@@ -376,7 +376,7 @@ impl Engine {
     }
 
     /// Processes the next queued request. Returns false if there is none.
-    pub(super) fn process_next_request(&mut self, at: Moment, effects: &mut Effects) -> bool {
+    pub(super) fn process_next_request(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
         let (Some(node), Some(manager)) = (&self.node, &mut self.manager) else {
             return false;
         };
@@ -434,7 +434,7 @@ impl Engine {
     }
 
     /// Responds once a quorum has confirmed that this node is the leader.
-    fn confirm_by_read(&mut self, ticket: Ticket, response: RequestReply, effects: &mut Effects) {
+    fn confirm_by_read(&mut self, ticket: Ticket, response: AnyReply, effects: &mut AnyEffects) {
         let Some(manager) = &mut self.manager else {
             return;
         };

@@ -7,6 +7,7 @@
 mod autolock;
 mod catalog;
 mod gossip_input;
+mod io;
 mod leader;
 mod log_version;
 mod manager;
@@ -28,15 +29,16 @@ pub use crate::error::WAS_REMOVED;
 pub use crate::gossip::{Condition, Images, Keys, Load};
 pub use crate::model::{Event, Millis, NodeDescription, WallTime};
 pub use crate::request::{
-    ApiError, BootstrapCa, CaRotate, JoinAccepted, Kind, NodeJoin, Operation, Request,
+    AnyReply, ApiError, BootstrapCa, CaRotate, JoinAccepted, Kind, NodeJoin, Operation, Request,
     RequestReply, SwarmInit,
 };
 pub use crate::view::View;
 pub use crate::wal::encryption::{KEY_BYTES, LogKey, LogKeys};
 pub use crate::wal::format::{Corrupt, Log, OldLogPolicy, Unreadable, Write};
-pub use crate::wire::{Contact, Message, Peer, TransportEvent};
+pub use crate::wire::{AnyMessage, Contact, Message, Peer, TransportEvent};
 pub use crate::worker::{Observation, Step};
 pub use gossip_input::KeySource;
+pub use io::{AnyEffects, AnyInput};
 
 use crate::access::Restrictions;
 use crate::consensus::{Consensus as Quorum, Record};
@@ -50,7 +52,7 @@ use crate::outages::Outages;
 use crate::random::Random;
 use crate::state::State;
 use crate::wal::writer::WriteQueue;
-use crate::wire::ClusterInfo;
+use crate::wire::{ClusterInfo, NodeRecords};
 use crate::worker::reporter::Reporter;
 use crate::worker::{Moment, NodeRecord, Worker};
 use manager::Manager;
@@ -109,7 +111,7 @@ pub struct Recovered {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// An input event for the engine.
+/// A released input of the engine. New kinds are added to [`AnyInput`].
 #[derive(Clone, Debug)]
 pub enum Input {
     Request {
@@ -226,6 +228,8 @@ pub struct Engine {
     cluster_info: Option<Box<ClusterInfo>>,
     /// Decoded from the cluster information; `None`: workers have full access.
     restrictions: Option<Restrictions>,
+    /// The records that a leader has sent since this node started.
+    node_records: NodeRecords,
     /// Since when this node has received messages only from managers that it does not know.
     orphaned_since: Option<Millis>,
     /// A leader has sent this node an update since startup.
@@ -261,8 +265,8 @@ pub struct Engine {
     /// message.
     duplicate_since: Option<Millis>,
     /// Responses to other nodes, queued for the next effects.
-    replies: Vec<OutgoingMessage>,
-    immediate_responses: Vec<(Ticket, Result<RequestReply, ApiError>)>,
+    replies: Vec<(Contact, AnyMessage)>,
+    immediate_responses: Vec<(Ticket, Result<AnyReply, ApiError>)>,
     last_trust: Option<Trust>,
     is_trust_stale: bool,
     manager: Option<Manager>,
@@ -282,7 +286,7 @@ pub struct Engine {
     /// leave. Otherwise a crash in between would leave the node running its old assignments.
     pending_erases: Option<Vec<Ticket>>,
     /// Responses that wait for `Stored`.
-    pending_responses: VecDeque<(u64, Ticket, RequestReply)>,
+    pending_responses: VecDeque<(u64, Ticket, AnyReply)>,
     routing: RouteBuilder,
     /// The networks that the routes cover.
     routed_networks: BTreeSet<NetworkId>,
@@ -296,17 +300,40 @@ pub struct Engine {
 impl Engine {
     /// Processes one input and returns its effects. `now` must be monotonic, but `wall` may go
     /// backwards.
-    pub fn step(&mut self, now: Millis, wall: WallTime, input: Input) -> Effects {
+    pub fn handle(&mut self, now: Millis, wall: WallTime, input: AnyInput) -> AnyEffects {
         let at = Moment { now, wall };
-        let mut effects = Effects::default();
+        let mut effects = AnyEffects::default();
         self.now = now;
         self.tick_raft(now);
         match input {
+            AnyInput::Released(input) => self.handle_released(at, input, &mut effects),
+            AnyInput::Operation(ticket, operation) => {
+                self.handle_request(at, ticket, operation, &mut effects);
+            }
+            AnyInput::Received(from, message) => self.on_received(at, from, message),
+            AnyInput::Prepared(observation, ports) => {
+                if let Observation::Prepared { task, .. } = &observation {
+                    self.worker.set_exposed_ports(task, ports);
+                }
+                self.worker.observe(at, observation);
+            }
+            AnyInput::Rendered(task, status) => {
+                self.worker.set_render_status(&task, status);
+                self.wake(at);
+            }
+        }
+        self.settle(at, &mut effects);
+        effects
+    }
+
+    fn handle_released(&mut self, at: Moment, input: Input, effects: &mut AnyEffects) {
+        let now = at.now;
+        match input {
             Input::Request { ticket, request } => {
-                self.handle_request(at, ticket, request.into(), &mut effects)
+                self.handle_request(at, ticket, request.into(), effects)
             }
             Input::Observed(observation) => self.worker.observe(at, observation),
-            Input::Stored(number) => self.on_stored(number, &mut effects),
+            Input::Stored(number) => self.on_stored(number, effects),
             Input::Wake => self.wake(at),
             Input::Describe(description) => self.set_description(description),
             Input::Joined(member) => self.on_joined(*member),
@@ -339,25 +366,6 @@ impl Engine {
             }
             Input::Heard(event) => self.on_transport_event(at, event),
         }
-        self.settle(at, &mut effects);
-        effects
-    }
-
-    /// Like [`Self::step`] with [`Input::Request`], for any operation.
-    pub fn submit(
-        &mut self,
-        now: Millis,
-        wall: WallTime,
-        ticket: Ticket,
-        operation: Operation,
-    ) -> Effects {
-        let at = Moment { now, wall };
-        let mut effects = Effects::default();
-        self.now = now;
-        self.tick_raft(now);
-        self.handle_request(at, ticket, operation, &mut effects);
-        self.settle(at, &mut effects);
-        effects
     }
 
     /// Returns when the lease of this node's fenced tasks expires. `None` if there are none or no
@@ -382,6 +390,7 @@ impl Engine {
             gossip: self.gossip.as_ref(),
             node: self.node.as_ref().filter(|_| self.is_in_cluster()),
             cluster_info: self.cluster_info.as_deref(),
+            node_records: &self.node_records,
             access: self
                 .restrictions
                 .as_ref()
@@ -460,7 +469,7 @@ impl Engine {
         }
     }
 
-    fn on_stored(&mut self, number: u64, effects: &mut Effects) {
+    fn on_stored(&mut self, number: u64, effects: &mut AnyEffects) {
         if self.raft_log.acknowledge(number)
             && let Some(manager) = &mut self.manager
         {
@@ -478,7 +487,7 @@ impl Engine {
     }
 
     /// Runs all subsystems until none makes progress, then collects their effects.
-    fn settle(&mut self, at: Moment, effects: &mut Effects) {
+    fn settle(&mut self, at: Moment, effects: &mut AnyEffects) {
         if self
             .leader_state()
             .and_then(leader::LeaderState::directory_due)
@@ -555,14 +564,14 @@ impl Engine {
         }
     }
 
-    fn flush_logs(&mut self, effects: &mut Effects) {
+    fn flush_logs(&mut self, effects: &mut AnyEffects) {
         let number = self.last_write + 1;
         if self.node_log.is_idle()
             && let Some(tickets) = self.pending_erases.take()
         {
             effects.writes.push(self.raft_log.erase(number));
             let responses = tickets.into_iter();
-            let responses = responses.map(|ticket| (number, ticket, RequestReply::Done));
+            let responses = responses.map(|ticket| (number, ticket, RequestReply::Done.into()));
             self.pending_responses.extend(responses);
         }
         if self.raft_log.is_ready()

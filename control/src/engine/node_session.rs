@@ -60,13 +60,13 @@ impl Engine {
             return;
         }
         #[cfg(feature = "next")]
-        self.replies.push(OutgoingMessage {
-            to: Contact {
+        self.replies.push((
+            Contact {
                 node: peer.node.clone(),
                 addr: peer.addr,
             },
-            message: Message::Next("something of the next version".into()),
-        });
+            Message::Next("something of the next version".into()).into(),
+        ));
         self.reporter.on_connected(&peer.node);
         let is_known = self.state.node(&peer.node).is_some();
         if !is_known {
@@ -86,7 +86,7 @@ impl Engine {
             });
             let (node, addr) = (peer.node.clone(), peer.addr);
             let to = Contact { node, addr };
-            self.replies.push(OutgoingMessage { to, message });
+            self.replies.push((to, message.into()));
         }
         if let Some(gossip) = &mut self.gossip {
             let (node, addr) = (peer.node.clone(), peer.addr);
@@ -120,7 +120,7 @@ impl Engine {
     }
 
     /// Handles a message from another node.
-    pub(super) fn on_message(&mut self, at: Moment, from: Peer, message: Message) {
+    pub(super) fn on_message(&mut self, at: Moment, from: Peer, message: AnyMessage) {
         let is_inactive = self.node.is_none() || self.eviction.is_some();
         if is_inactive || self.is_removed(&from.node) {
             return;
@@ -132,6 +132,10 @@ impl Engine {
             );
             return;
         }
+        let (message, records) = match message {
+            AnyMessage::Released(message) => (message, None),
+            AnyMessage::ClusterInfo(info, records) => (Message::Bulletin(info), Some(records)),
+        };
         let is_from_leader = matches!(
             message,
             Message::Assign(_) | Message::Bulletin(_) | Message::Reported(_)
@@ -155,6 +159,10 @@ impl Engine {
                 let is_accepted = self.accept_leader(at.now, cluster_info.term, &from.node);
                 if is_accepted && !self.has_newer_info(&cluster_info) {
                     self.has_leader_update = true;
+                    // A leader of a released version sends none, which removes none.
+                    if let Some(records) = records {
+                        self.node_records = records;
+                    }
                     self.apply_cluster_info(at.now, *cluster_info, true);
                 }
             }
@@ -248,7 +256,7 @@ impl Engine {
             // The gossip record includes the addresses that the cluster info assigns.
             self.is_record_stale = true;
         }
-        self.worker.measure(&cluster_info.measured);
+        self.worker.measure(cluster_info.measured_services());
         let cluster_info = Box::new(cluster_info);
         if !is_same && should_persist {
             let due = match before.is_some_and(|before| before.differs_in_services(&cluster_info)) {
@@ -293,7 +301,7 @@ impl Engine {
     }
 
     /// Sends pending changes to the leader, or tries the next manager if no leader is known.
-    pub(super) fn send_report(&mut self, now: Millis, effects: &mut Effects) {
+    pub(super) fn send_report(&mut self, now: Millis, effects: &mut AnyEffects) {
         let is_inactive = self.is_leader() || self.eviction.is_some();
         let Some(node) = self.node.clone().filter(|_| !is_inactive) else {
             return;
@@ -367,18 +375,23 @@ impl Engine {
     }
 
     /// Sends a message to a node. Drops it if the node's address is unknown.
-    pub(super) fn send(&self, to: &NodeId, message: Message, effects: &mut Effects) {
+    pub(super) fn send(
+        &self,
+        to: &NodeId,
+        message: impl Into<AnyMessage>,
+        effects: &mut AnyEffects,
+    ) {
         let joined = || {
             let mut managers = self.member.as_ref()?.managers.iter();
             managers.find(|contact| contact.node == *to).cloned()
         };
         if let Some(to) = self.view().contact(to).or_else(joined) {
-            effects.sends.push(OutgoingMessage { to, message });
+            effects.sends.push((to, message.into()));
         }
     }
 
     /// Emits the trust configuration if it has changed.
-    pub(super) fn emit_trust(&mut self, effects: &mut Effects) {
+    pub(super) fn emit_trust(&mut self, effects: &mut AnyEffects) {
         if !std::mem::take(&mut self.is_trust_stale) {
             return;
         }

@@ -70,7 +70,7 @@ impl Engine {
             addr: init.advertise_addr.parse().unwrap_or(UNSPECIFIED_ADDR),
             managers: Vec::new(),
         });
-        let first = (ticket, changes, RequestReply::Node(node));
+        let first = (ticket, changes, RequestReply::Node(node).into());
         self.manager = Some(Manager::new(raft, Some(first)));
         Ok(())
     }
@@ -80,7 +80,7 @@ impl Engine {
         &mut self,
         at: Moment,
         tickets: impl IntoIterator<Item = Ticket>,
-        effects: &mut Effects,
+        effects: &mut AnyEffects,
     ) {
         if let Some(leader) = self.leader().filter(|_| !self.is_leader()).cloned() {
             self.send(&leader, Message::Leaving, effects);
@@ -110,6 +110,7 @@ impl Engine {
         self.node = None;
         self.member = None;
         self.cluster_info = None;
+        self.node_records = NodeRecords::default();
         self.restrictions = None;
         self.last_trust = None;
         self.known_leader = KnownLeader::default();
@@ -125,7 +126,7 @@ impl Engine {
 
     /// Starts leaving. One of several managers first waits to be removed from Raft, so that the
     /// quorum does not count on its vote.
-    pub(super) fn start_leave(&mut self, at: Moment, ticket: Ticket, effects: &mut Effects) {
+    pub(super) fn start_leave(&mut self, at: Moment, ticket: Ticket, effects: &mut AnyEffects) {
         let managers = self.manager_counts();
         let is_needed = self.manager.is_some()
             && managers.total > 1
@@ -162,6 +163,7 @@ impl Engine {
         }
         self.worker.leave(at);
         self.cluster_info = None;
+        self.node_records = NodeRecords::default();
         self.restrictions = None;
         self.has_leader_update = false;
         self.known_leader = KnownLeader::default();
@@ -182,7 +184,7 @@ impl Engine {
     }
 
     /// Advances a pending leave. Returns true if the node has left.
-    pub(super) fn advance_leave(&mut self, at: Moment, effects: &mut Effects) -> bool {
+    pub(super) fn advance_leave(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
         let Some(leaving) = &mut self.leaving else {
             return false;
         };
@@ -222,7 +224,7 @@ impl Engine {
         &mut self,
         ticket: Ticket,
         settings: Vec<Change>,
-        effects: &mut Effects,
+        effects: &mut AnyEffects,
     ) {
         let (Some(mut manager), Some(own)) = (self.manager.take(), self.node.clone()) else {
             return;
@@ -245,7 +247,7 @@ impl Engine {
         self.raft_log.push(records);
         let mut changes = request::demote_other_managers(&self.state, &own);
         changes.extend(settings);
-        let first = (ticket, changes, RequestReply::Node(own));
+        let first = (ticket, changes, RequestReply::Node(own).into());
         let mut manager = Manager::new(raft, Some(first));
         manager.requests = waiting;
         self.manager = Some(manager);
@@ -337,7 +339,7 @@ impl Engine {
 
     /// On the leader, makes one change to align the Raft membership and node addresses with the
     /// desired state. Returns true if it did.
-    pub(super) fn reconcile_members(&mut self, at: Moment, effects: &mut Effects) -> bool {
+    pub(super) fn reconcile_members(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
         let (Some(manager), Some(own)) = (&mut self.manager, &self.node) else {
             return false;
         };

@@ -22,7 +22,7 @@ pub(super) type Proposal = (WallTime, Vec<Change>);
 
 impl Engine {
     /// Advances Raft, pending requests and planning. Returns true if the worker may have new work.
-    pub(super) fn run_manager(&mut self, at: Moment, effects: &mut Effects) -> bool {
+    pub(super) fn run_manager(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
         let mut has_progressed = false;
         let dirty = self.liveness.take_dirty();
         if let Some(manager) = self.manager.as_mut().filter(|_| !dirty.is_empty()) {
@@ -54,7 +54,7 @@ impl Engine {
     }
 
     /// Emits events for nodes that went down or came back, and for leader changes.
-    fn emit_node_events(&mut self, at: Moment, effects: &mut Effects) {
+    fn emit_node_events(&mut self, at: Moment, effects: &mut AnyEffects) {
         let leader = self.manager.as_ref().and_then(|_| self.leader()).cloned();
         let Some(manager) = &mut self.manager else {
             return;
@@ -68,7 +68,7 @@ impl Engine {
     }
 
     /// Performs the next piece of manager work. Returns false if nothing can be done now.
-    fn advance(&mut self, at: Moment, effects: &mut Effects) -> bool {
+    fn advance(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
         let Some(manager) = &mut self.manager else {
             return false;
         };
@@ -119,7 +119,7 @@ impl Engine {
         self.process_next_request(at, effects)
     }
 
-    fn handle_ready(&mut self, at: Moment, ready: Ready, effects: &mut Effects) {
+    fn handle_ready(&mut self, at: Moment, ready: Ready, effects: &mut AnyEffects) {
         let Some(manager) = &mut self.manager else {
             return;
         };
@@ -147,7 +147,7 @@ impl Engine {
         if let Some(manager) = &mut self.manager {
             manager.node_events.mark_dirty(&affected.node_records);
             let applied = manager.raft.applied();
-            let is_applied = |(index, ..): &mut (u64, Ticket, RequestReply)| *index <= applied;
+            let is_applied = |(index, ..): &mut (u64, Ticket, AnyReply)| *index <= applied;
             for (_, ticket, response) in manager.confirmed_reads.extract_if(.., is_applied) {
                 effects.answers.push((ticket, Ok(response)));
             }
@@ -256,7 +256,7 @@ impl Engine {
         &mut self,
         committed: CommittedEntry,
         affected: &mut AffectedNodes,
-        effects: &mut Effects,
+        effects: &mut AnyEffects,
     ) {
         let (own, index) = (committed.proposal, committed.index);
         if self.required_log_version.is_some() {
@@ -321,7 +321,7 @@ impl Engine {
         at: Moment,
         changes: Vec<Change>,
         reply: Reply,
-        effects: &mut Effects,
+        effects: &mut AnyEffects,
     ) {
         let required = crate::state::required_version(&changes);
         let outdated = self.outdated_managers(required);

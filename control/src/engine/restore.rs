@@ -47,7 +47,7 @@ impl Engine {
             .wait_for(workers, at.now.plus(WORKER_RETURN_MS));
         self.state = state;
         // An empty proposal commits once the state is durable.
-        let first = (ticket, Vec::new(), RequestReply::Node(own.id));
+        let first = (ticket, Vec::new(), RequestReply::Node(own.id).into());
         self.manager = Some(Manager::new(raft, Some(first)));
         Ok(())
     }
@@ -67,7 +67,7 @@ impl Engine {
     /// On the leader, adds the nodes that joined after the backup as workers. They would otherwise
     /// run tasks that no manager knows, with addresses that it gives to others. Returns true if it
     /// proposed a change.
-    pub(super) fn readmit_members(&mut self, at: Moment, effects: &mut Effects) -> bool {
+    pub(super) fn readmit_members(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
         let leader = self
             .leader_state()
             .filter(|_| self.state.may_lack_members());
@@ -95,7 +95,7 @@ impl Engine {
                     wants_whole: false,
                 });
                 let to = contact.clone();
-                effects.sends.push(OutgoingMessage { to, message });
+                effects.sends.push((to, message.into()));
             }
         }
         let has_changes = !changes.is_empty();

@@ -17,7 +17,7 @@ const ROUTE_ENTRIES_PER_MS: usize = 400;
 const THROTTLE_MS_MAX: u64 = 500;
 
 impl Engine {
-    pub(super) fn update_routes(&mut self, now: Millis, effects: &mut Effects) {
+    pub(super) fn update_routes(&mut self, now: Millis, effects: &mut AnyEffects) {
         let is_throttled = now < self.routes_throttled_until && !self.has_releasable_steps();
         let has_waited = self.waiting.peer_wait_until.is_some();
         if self.stale_routes.is_empty() || is_throttled || self.should_wait_for_peers(now) {

@@ -154,7 +154,7 @@ impl Engine {
     }
 
     /// Moves the steps whose records are durable into `effects`.
-    pub(super) fn release_steps(&mut self, effects: &mut Effects) {
+    pub(super) fn release_steps(&mut self, effects: &mut AnyEffects) {
         let done = self.waiting.completed_writes;
         while let Some((_, step)) = self.waiting.steps.pop_front_if(|(write, _)| *write <= done) {
             effects.steps.push(step);

@@ -54,27 +54,6 @@ pub struct UpdateStatus {
     pub born: u64,
 }
 
-/// Prefix of the autoscaling reason, which follows the update's result in the status message.
-pub const SCALED_PREFIX: &str = "scaled from ";
-
-impl UpdateStatus {
-    /// Returns the reason for the current replica count if the autoscaler set it.
-    pub fn scaled(&self) -> Option<&str> {
-        let start = self.message.find(SCALED_PREFIX)?;
-        Some(&self.message[start..])
-    }
-
-    /// Records in the status message that the replica count changed because of `why`.
-    pub fn set_scaled(&mut self, before: u64, after: u64, why: &str) {
-        let outcome = self.message.split(SCALED_PREFIX).next().unwrap_or_default();
-        let reason = format!("{SCALED_PREFIX}{before} to {after}: {why}");
-        self.message = match outcome.trim_end_matches("; ") {
-            "" => reason,
-            outcome => format!("{outcome}; {reason}"),
-        };
-    }
-}
-
 /// A service as stored in the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {

@@ -102,9 +102,7 @@ pub const IPC_LABEL: &str = "skep.ipc";
 
 /// Whether a service with these labels has privileged tasks.
 pub fn is_privileged(labels: &Labels) -> bool {
-    labels
-        .get(PRIVILEGED_LABEL)
-        .is_some_and(|value| value == "true")
+    label_bool(labels, PRIVILEGED_LABEL) == Some(true)
 }
 
 /// Returns true if nodes advertise the device with this name under `/dev`.

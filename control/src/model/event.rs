@@ -5,7 +5,7 @@ use super::*;
 /// A cluster change as `docker events` shows it. The API layer only serializes it to JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// `service`, `node`, `network`, `secret`, `config`: Docker's `Type`.
+    /// `service`, `node`, `network`, `secret`, `config`, or a record's kind: Docker's `Type`.
     pub kind: &'static str,
     /// `create`, `update`, `remove`.
     pub action: &'static str,

@@ -26,5 +26,5 @@ pub const FENCE_MARGIN_MS: u64 = 4_000;
 
 /// Whether a service with these labels is fenced.
 pub fn is_fenced(labels: &Labels) -> bool {
-    labels.get(FENCE_LABEL).is_some_and(|value| value == "true")
+    label_bool(labels, FENCE_LABEL) == Some(true)
 }

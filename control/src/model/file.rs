@@ -9,17 +9,13 @@ pub const ROTATE_LABEL: &str = "skep.rotate";
 /// Label on a superseded version. Its value is the original name.
 pub const VERSION_LABEL: &str = "skep.version-of";
 
-/// Name prefix of registry logins. It cannot collide with user-created files, whose names begin
-/// with a letter or digit.
-const LOGIN_PREFIX: &str = ".login.";
-/// The id of the hidden secret that holds the swarm's upgrade. No service has such an id.
-pub(crate) const UPGRADE_FILE: &str = "upgrade";
+/// Name prefix of the hidden secrets: registry logins and records. It cannot collide with
+/// user-created files, whose names begin with a letter or digit.
+const HIDDEN_PREFIX: &str = ".login.";
 
 /// Returns true if a secret or config with these labels can be rotated.
 pub fn is_rotatable(labels: &Labels) -> bool {
-    labels
-        .get(ROTATE_LABEL)
-        .is_some_and(|value| value == "true")
+    label_bool(labels, ROTATE_LABEL) == Some(true)
 }
 
 /// Secret or config. The two differ in whether the API returns their content.
@@ -99,27 +95,28 @@ impl StoredFile {
     /// Creates the secret that holds a service's registry credentials. It has the service's id and
     /// a name that users cannot choose.
     pub fn login(service: &ServiceId, login: RegistryLogin) -> Self {
+        Self::hidden(service.as_str().into(), login.0)
+    }
+
+    /// Creates a secret that managers of every version hide from their clients.
+    pub(crate) fn hidden(id: FileId, data: Vec<u8>) -> Self {
+        let spec = FileSpec {
+            name: format!("{HIDDEN_PREFIX}{id}"),
+            data,
+            ..FileSpec::default()
+        };
         Self {
-            id: FileId::from(service.as_str()),
+            id,
             meta: Meta::default(),
             kind: FileKind::Secret,
-            spec: FileSpec {
-                name: format!("{LOGIN_PREFIX}{service}"),
-                data: login.0,
-                ..FileSpec::default()
-            },
+            spec,
         }
     }
 
-    /// Creates the secret that holds the swarm's upgrade. It is named like a login, which managers
-    /// of every version hide.
-    pub(crate) fn upgrade(json: Vec<u8>) -> Self {
-        Self::login(&UPGRADE_FILE.into(), RegistryLogin(json))
-    }
-
-    /// Returns true for registry credentials, which users can neither list nor reference.
+    /// Returns true for registry credentials and records, which users can neither list nor
+    /// reference.
     pub fn is_login(&self) -> bool {
-        self.spec.name.starts_with(LOGIN_PREFIX)
+        self.spec.name.starts_with(HIDDEN_PREFIX)
     }
 }
 

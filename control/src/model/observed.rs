@@ -7,16 +7,6 @@ use super::*;
 /// bounded.
 pub const ATTEMPTS_MAX: usize = 100;
 
-/// Error of a task that ended because its node went down.
-pub const NODE_DOWN_ERROR: &str = "task: the node went down while it ran";
-
-/// Prefix of the error of a task whose container never started.
-pub const START_FAILED_PREFIX: &str = "starting container failed";
-
-/// Message of a running task that its node asks to have replaced, because a catalogue config has
-/// changed. In the released wire format, a node can say this only as text.
-pub(crate) const OUTDATED_MESSAGE: &str = "waiting to be replaced: a config has changed";
-
 /// One attempt to run an assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
@@ -46,7 +36,7 @@ impl Attempt {
         self.has_run()
             || match self.status.state {
                 TaskState::Complete => true,
-                TaskState::Failed => !self.status.err.starts_with(START_FAILED_PREFIX),
+                TaskState::Failed => self.status.error() != Some(TaskError::StartFailed),
                 _ => false,
             }
     }
@@ -54,7 +44,7 @@ impl Attempt {
     /// or by its node going down.
     pub fn has_failed(&self) -> bool {
         matches!(self.status.state, TaskState::Failed | TaskState::Rejected)
-            && self.status.err != NODE_DOWN_ERROR
+            && self.status.error() != Some(TaskError::NodeDown)
     }
 }
 

@@ -461,9 +461,7 @@ pub const PREFETCH_LABEL: &str = "skep.prefetch";
 
 /// Returns true if these service or node labels enable `PREFETCH_LABEL`.
 pub fn is_prefetched(labels: &Labels) -> bool {
-    labels
-        .get(PREFETCH_LABEL)
-        .is_some_and(|value| value == "true")
+    label_bool(labels, PREFETCH_LABEL) == Some(true)
 }
 
 /// The desired state of a service.

@@ -9,7 +9,5 @@ pub const STICKY_LABEL: &str = "skep.sticky";
 /// Returns true if a service with these labels is sticky: a replacement task goes to the same node
 /// as its predecessor, or waits for that node.
 pub fn is_sticky(labels: &Labels) -> bool {
-    labels
-        .get(STICKY_LABEL)
-        .is_some_and(|value| value == "true")
+    label_bool(labels, STICKY_LABEL) == Some(true)
 }

@@ -7,9 +7,7 @@
 //! - The leader and nodes labelled `skep.autopilot=false` keep their role.
 
 use super::*;
-
-/// On the cluster: the desired number of managers. On a node, `false` exempts it.
-const LABEL: &str = "skep.autopilot";
+use crate::labels::AUTOPILOT_LABEL;
 
 /// A manager is replaced after being down for this many milliseconds, which is longer than a
 /// reboot.
@@ -26,7 +24,7 @@ pub(super) fn plan(pass: &mut PlanPass<'_>) {
     let label = input
         .state
         .cluster()
-        .and_then(|cluster| cluster.spec.labels.get(LABEL));
+        .and_then(|cluster| cluster.spec.labels.get(AUTOPILOT_LABEL));
     let desired = label.and_then(|label| label.parse::<usize>().ok());
     let Some(desired) = desired.filter(|desired| *desired > 0) else {
         return;
@@ -107,10 +105,7 @@ impl<'a> Managers<'a> {
 }
 
 fn is_managed(node: &Node) -> bool {
-    node.spec
-        .labels
-        .get(LABEL)
-        .is_none_or(|value| value != "false")
+    label_bool(&node.spec.labels, AUTOPILOT_LABEL) != Some(false)
 }
 
 /// Returns the most stable worker that is eligible for promotion.

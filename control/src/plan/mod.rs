@@ -242,8 +242,7 @@ impl PlanInput<'_> {
     /// Returns true if the task runs, and its node reports that a catalogue config has changed.
     fn wants_replacement(&self, assignment: &Assignment) -> bool {
         let latest = self.observed(assignment).and_then(Observed::latest);
-        self.is_running(assignment)
-            && latest.is_some_and(|it| it.status.message == OUTDATED_MESSAGE)
+        self.is_running(assignment) && latest.is_some_and(|it| it.status.wants_replacement())
     }
 
     /// Returns true if no attempt has run or ended yet and the node is not down.

@@ -55,6 +55,10 @@ impl Planner {
     /// Marks what is affected by a change that is about to be applied to `state`.
     pub fn note(&mut self, state: &State, change: &Change) {
         self.stale_nodes.on_change(state, change);
+        let record = state.record_change(change);
+        if record.is_some_and(|record| record.kind.affects_plans) {
+            self.settled.clear();
+        }
         match change {
             Change::PutCluster(_) => self.settled.clear(),
             Change::PutNode(node) => self.invalidate_node(state, &node.id),
@@ -237,5 +241,29 @@ fn service_of<'a>(state: &'a State, change: &'a Change) -> Option<&'a ServiceId>
         | Change::RemoveFile(_) => None,
         #[cfg(any(test, feature = "next"))]
         Change::Next(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::records::tests::Note;
+
+    #[test]
+    fn only_a_record_that_affects_plans_unsettles_services() {
+        let state = State::default();
+        let mut planner = Planner::default();
+        let settled = Settled {
+            due: None,
+            is_blocked: false,
+            depends_on_all_nodes: false,
+        };
+        planner.settled.insert("s1".into(), settled);
+        let upgrade = state.put_record("", &Upgrade::default());
+        planner.note(&state, &upgrade.unwrap().unwrap());
+        assert_eq!(planner.settled.len(), 1);
+        let note = state.put_record("a", &Note(String::new()));
+        planner.note(&state, &note.unwrap().unwrap());
+        assert_eq!(planner.settled.len(), 0);
     }
 }

@@ -1,7 +1,7 @@
 //! Limits on how many nodes a join token admits, and for how long.
 //!
 //! The limits are labels of the swarm. What a token has used of them is in a ledger, which is a
-//! hidden secret. A ledger names its token and limits, so a new token or limit starts afresh.
+//! record. A ledger names its token and limits, so a new token or limit starts afresh.
 //!
 //! A token's lifetime is counted on the leaders' monotonic clocks, never on a wall clock. A leader
 //! cannot read the clock of its predecessor, so each one deducts a step of the lifetime from the
@@ -12,12 +12,13 @@
 
 use super::*;
 use crate::format::units;
+use crate::labels::JOIN_PREFIX;
+use crate::state::records::{JOIN_LEDGER, Record, RecordKind};
 
 /// The value of an `expires-after` label that removes the limit.
 const NEVER: &str = "never";
 /// The value of a `uses` label that removes the limit.
 const UNLIMITED: &str = "unlimited";
-const PREFIX: &str = "skep.join.";
 
 /// A label that is never stored. In an update, it lists the limit labels that count from now on
 /// even if their values are unchanged, separated by spaces.
@@ -88,6 +89,19 @@ struct Ledger {
     expiry: Option<LeaderTime>,
 }
 
+impl Record for Ledger {
+    const KIND: &'static RecordKind = &JOIN_LEDGER;
+
+    // 0.2.0 stores it as postcard.
+    fn to_bytes(&self) -> Option<Vec<u8>> {
+        postcard::to_allocvec(self).ok()
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        postcard::from_bytes(bytes).ok()
+    }
+}
+
 impl Ledger {
     /// Returns the ledger of the current token and limits of `role`.
     fn current(state: &State, cluster: &Cluster, role: NodeRole) -> Result<Self, ApiError> {
@@ -113,22 +127,15 @@ impl Ledger {
     }
 
     fn stored(state: &State, role: NodeRole) -> Option<Self> {
-        let file = state.file(&file_id(role).into())?;
-        postcard::from_bytes(&file.spec.data).ok()
+        state.record(role_name(role))
     }
 
     /// Returns the change that stores this ledger, unless it is stored already.
-    fn store(&self, state: &State, role: NodeRole) -> Option<Change> {
-        if *self == Self::stored(state, role).unwrap_or_default() {
-            return None;
+    fn store(&self, state: &State, role: NodeRole) -> Result<Option<Change>, ApiError> {
+        match *self == Self::default() {
+            true => Ok(state.remove_record::<Self>(role_name(role))),
+            false => state.put_record(role_name(role), self),
         }
-        if *self == Self::default() {
-            return Some(Change::RemoveFile(file_id(role).into()));
-        }
-        // Every version hides registry logins from clients, and no service has this id.
-        let data = RegistryLogin(postcard::to_allocvec(self).ok()?);
-        let file = StoredFile::login(&file_id(role).into(), data);
-        Some(Change::PutFile(Box::new(file)))
     }
 
     fn allowance(&self, at: LeaderTime) -> JoinAllowance {
@@ -155,10 +162,10 @@ impl Ledger {
     }
 }
 
-fn file_id(role: NodeRole) -> &'static str {
+fn role_name(role: NodeRole) -> &'static str {
     match role {
-        NodeRole::Worker => "join-token.worker",
-        NodeRole::Manager => "join-token.manager",
+        NodeRole::Worker => "worker",
+        NodeRole::Manager => "manager",
     }
 }
 
@@ -186,7 +193,7 @@ fn parse(labels: &Labels, role: NodeRole) -> Result<(Option<u64>, Option<u64>), 
 
 /// Validates a swarm's labels. A misspelled one is an error, because it would limit nothing.
 pub(super) fn check(labels: &Labels) -> Result<(), ApiError> {
-    let mut names = labels.keys().filter(|name| name.starts_with(PREFIX));
+    let mut names = labels.keys().filter(|name| name.starts_with(JOIN_PREFIX));
     if let Some(name) = names.find(|name| JoinLabels::all().all(|known| known != *name)) {
         let known: Vec<&str> = JoinLabels::all().collect();
         let message = format!("unknown label {name}: use {}", known.join(", "));
@@ -199,7 +206,11 @@ pub(super) fn check(labels: &Labels) -> Result<(), ApiError> {
 
 /// Completes the `labels` of an update of the swarm, and returns the changes that restart limits.
 /// A limit that the update omits stays, so that a client that drops labels does not lift it.
-pub(super) fn update(state: &State, before: &Labels, labels: &mut Labels) -> Vec<Change> {
+pub(super) fn update(
+    state: &State,
+    before: &Labels,
+    labels: &mut Labels,
+) -> Result<Vec<Change>, ApiError> {
     let restarted = labels.remove(JOIN_RESTART_LABEL).unwrap_or_default();
     let is_restarted = |name: &str| restarted.split(' ').any(|listed| listed == name);
     let mut changes = Vec::new();
@@ -216,9 +227,9 @@ pub(super) fn update(state: &State, before: &Labels, labels: &mut Labels) -> Vec
         ledger.uses_max.take_if(|_| is_restarted(names.uses));
         let lifetime = &mut ledger.lifetime_ms;
         lifetime.take_if(|_| is_restarted(names.expires_after));
-        changes.extend(ledger.store(state, role));
+        changes.extend(ledger.store(state, role)?);
     }
-    changes
+    Ok(changes)
 }
 
 /// Returns the change that counts one use of the token of `role`, if it has limits.
@@ -230,10 +241,7 @@ pub(super) fn use_token(context: &Context<'_>, role: NodeRole) -> Result<Option<
     let mut ledger = Ledger::current(context.state, cluster, role)?;
     let left = ledger.allowance(context.time);
     let refused = |problem: &str, flag: &str| {
-        let role = match role {
-            NodeRole::Worker => "worker",
-            NodeRole::Manager => "manager",
-        };
+        let role = role_name(role);
         ApiError::invalid(format!(
             "the {role} join token {problem}: on a manager, extend it with \"skep swarm join-token {flag} {role}\", or replace it with --rotate"
         ))
@@ -245,7 +253,7 @@ pub(super) fn use_token(context: &Context<'_>, role: NodeRole) -> Result<Option<
         return Err(refused("is used up", "--uses N"));
     }
     ledger.used += u64::from(left.uses.is_some());
-    Ok(ledger.store(context.state, role))
+    ledger.store(context.state, role)
 }
 
 /// Returns what is left of the limits of a role's join token.
@@ -266,7 +274,10 @@ pub(crate) fn age_tokens(state: &State, at: LeaderTime) -> (Vec<Change>, Option<
         // Only an older leader stores an invalid label. The token then admits no node.
         if let Some(Ok(mut ledger)) = state.cluster().map(|it| Ledger::current(state, it, role)) {
             due.extend(ledger.deduct(at));
-            changes.extend(ledger.store(state, role));
+            match ledger.store(state, role) {
+                Ok(change) => changes.extend(change),
+                Err(error) => log::error!("cannot count a join token's lifetime: {error}"),
+            }
         }
     }
     (changes, due.into_iter().min())

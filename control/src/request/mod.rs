@@ -188,6 +188,32 @@ pub enum RequestReply {
     NotAMember,
 }
 
+/// The response to any accepted [`Operation`]. New kinds are added here: programs may match on all
+/// variants of [`RequestReply`], so that enum cannot grow.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AnyReply {
+    Released(RequestReply),
+    /// The ID of the object that the operation stored in a record.
+    Stored(String),
+}
+
+impl From<RequestReply> for AnyReply {
+    fn from(reply: RequestReply) -> Self {
+        Self::Released(reply)
+    }
+}
+
+impl AnyReply {
+    /// Returns the released form, which is `Done` for a reply that has no other.
+    pub fn into_released(self) -> RequestReply {
+        match self {
+            Self::Released(reply) => reply,
+            Self::Stored(_) => RequestReply::Done,
+        }
+    }
+}
+
 /// The state that a request is validated against.
 pub(crate) struct Context<'a> {
     pub(crate) state: &'a State,
@@ -207,18 +233,22 @@ pub(crate) struct Context<'a> {
 
 /// A valid request's changes, and the response to send once they are committed.
 #[derive(Debug)]
-pub(crate) struct Accepted {
+pub(crate) struct Accepted<Reply = RequestReply> {
     pub(crate) changes: Vec<Change>,
-    pub(crate) reply: RequestReply,
+    pub(crate) reply: Reply,
 }
 
-type Outcome = Result<Accepted, ApiError>;
+type Outcome<Reply = RequestReply> = Result<Accepted<Reply>, ApiError>;
 
 /// Validates a request and computes its changes. Creating and leaving a cluster are handled
 /// elsewhere.
-pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outcome {
+pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outcome<AnyReply> {
     let accepted = match operation {
-        Operation::Request(request) => dispatch(context, request)?,
+        Operation::Request(request) => {
+            let Accepted { changes, reply } = dispatch(context, request)?;
+            let reply = reply.into();
+            Accepted { changes, reply }
+        }
         Operation::Restore(_) => return Err(swarm::already_in_swarm()),
         Operation::Upgrade(request) => upgrade::evaluate(context, *request)?,
     };

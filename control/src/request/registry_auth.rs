@@ -10,7 +10,7 @@ pub(super) fn evaluate(
     login: RegistryLogin,
     request: Request,
 ) -> Outcome {
-    let mut accepted = super::evaluate(context, request.into())?;
+    let mut accepted = dispatch(context, request)?;
     if let RequestReply::Service { id, .. } = &accepted.reply {
         let change = store(context.state, StoredFile::login(id, login))?;
         accepted.changes.extend(change);
@@ -20,7 +20,7 @@ pub(super) fn evaluate(
 
 /// Returns the change that stores `login`, or `None` if it is unchanged. A replacement needs space
 /// only for its growth.
-pub(super) fn store(state: &State, login: StoredFile) -> Result<Option<Change>, ApiError> {
+fn store(state: &State, login: StoredFile) -> Result<Option<Change>, ApiError> {
     let before = state.file(&login.id);
     let before = before.map_or(&[][..], |stored| stored.spec.data.as_slice());
     if before == login.spec.data {

@@ -4,6 +4,7 @@ use super::ports::{FreePorts, OtherPorts};
 use super::*;
 use crate::calendar::is_scheduled;
 use crate::ipam::allocator::{self, Allocator};
+use crate::labels::{self, Scope};
 use crate::state::not_found;
 
 /// Maximum number of nodes named in the warnings about a port that host processes use.
@@ -40,9 +41,9 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
 }
 
 fn accept_revision(state: &State, mut service: Service, mut warnings: Vec<String>) -> Accepted {
-    warnings.extend(super::validate::unknown_label_warnings(
-        &service.spec.labels,
-    ));
+    let container = &service.spec.task_template.container_spec;
+    warnings.extend(labels::warnings(Scope::Service, &service.spec.labels));
+    warnings.extend(labels::warnings(Scope::Container, &container.labels));
     warnings.extend(super::ports::unreachable_warning(state, &service));
     let id = service.id.clone();
     // If a pool is exhausted, the planner allocates the VIP later.

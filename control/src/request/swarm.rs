@@ -299,7 +299,7 @@ pub(super) fn update(
         let label = spec.labels.entry(WORKER_ACCESS_LABEL.to_owned());
         label.or_insert_with(|| access.clone());
     }
-    let ledgers = join_limits::update(context.state, &cluster.spec.labels, &mut spec.labels);
+    let ledgers = join_limits::update(context.state, &cluster.spec.labels, &mut spec.labels)?;
     let spec = with_defaults(spec);
     check(&spec)?;
     let mut cluster = cluster.clone();

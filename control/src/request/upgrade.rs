@@ -1,5 +1,5 @@
 //! Starts, resumes and cancels an upgrade of the agents, and stores its progress. The upgrade is a
-//! hidden secret, which managers of every version can replicate.
+//! record, which managers of every version can replicate.
 
 use super::*;
 use std::ops::RangeInclusive;
@@ -24,7 +24,7 @@ pub enum UpgradeRequest {
     Advance { version: u64, nodes: UpgradeNodes },
 }
 
-pub(super) fn evaluate(context: &mut Context<'_>, request: UpgradeRequest) -> Outcome {
+pub(super) fn evaluate(context: &mut Context<'_>, request: UpgradeRequest) -> Outcome<AnyReply> {
     let stored = context.state.upgrade();
     let existing = || ApiError::conflict("this swarm has no upgrade: start one with an archive");
     let upgrade = match request {
@@ -44,11 +44,10 @@ pub(super) fn evaluate(context: &mut Context<'_>, request: UpgradeRequest) -> Ou
             Upgrade { nodes, ..stored }
         }
     };
-    let data = serde_json::to_vec(&upgrade).map_err(|e| ApiError::internal(e.to_string()))?;
-    let change = registry_auth::store(context.state, StoredFile::upgrade(data))?;
+    let change = context.state.put_record("", &upgrade)?;
     Ok(Accepted {
         changes: change.into_iter().collect(),
-        reply: RequestReply::Done,
+        reply: AnyReply::Stored(upgrade.id),
     })
 }
 

@@ -4,7 +4,7 @@ use super::ApiError;
 use crate::calendar::CronSchedule;
 use crate::catalog;
 use crate::catalog::reload::{RELOAD_LABEL, Reload};
-use crate::format::units;
+use crate::labels::{self, Scope};
 use crate::limits::PORTS_MAX;
 use crate::model::constraint::Constraint;
 use crate::model::*;
@@ -124,67 +124,11 @@ fn label_modes(spec: &ServiceSpec) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The known service labels. `KNOWN_PREFIXES` lists the known label prefixes.
-const KNOWN_LABELS: [&str; 13] = [
-    DEPENDS_LABEL,
-    DEVICES_LABEL,
-    FENCE_LABEL,
-    IPC_LABEL,
-    PID_LABEL,
-    PREFETCH_LABEL,
-    PRIVILEGED_LABEL,
-    RELOAD_LABEL,
-    RESCHEDULE_LABEL,
-    START_TIMEOUT_LABEL,
-    STICKY_LABEL,
-    "skep.balance",
-    "skep.rebalance",
-];
-const KNOWN_PREFIXES: [&str; 3] = [AUTOSCALE_PREFIX, PUBLISH_LABEL, "skep.schedule"];
-
-/// Returns warnings for unknown `skep.` labels, which are stored but would silently have no effect.
-pub(super) fn unknown_label_warnings(labels: &Labels) -> impl Iterator<Item = String> {
-    let catalogued = catalog::used_labels(labels);
-    let unknown = labels.keys().filter(move |label| {
-        label.starts_with("skep.")
-            && !catalogued.contains_key(*label)
-            && !KNOWN_LABELS.contains(&label.as_str())
-            && !KNOWN_PREFIXES
-                .iter()
-                .any(|prefix| label.starts_with(prefix))
-    });
-    unknown.map(|label| {
-        format!("label {label} has no effect: `skep service create --help` lists the known labels")
-    })
-}
-
 /// Validates the values of skep's own labels.
 fn label_values(labels: &Labels) -> Result<(), ApiError> {
-    let invalid = |label: &str, reason: &str| ApiError::invalid(format!("label {label}: {reason}"));
-    DeviceMapping::of_service(labels).map_err(|reason| invalid(DEVICES_LABEL, &reason))?;
-    for label in [START_TIMEOUT_LABEL, RESCHEDULE_LABEL] {
-        let limit = labels.get(label).map(|text| units::parse_duration(text));
-        let nanos = limit
-            .transpose()
-            .map_err(|reason| invalid(label, &reason))?;
-        if nanos.is_some_and(|nanos| nanos <= 0) {
-            return Err(invalid(label, "must be more than 0s"));
-        }
-    }
-    for label in [PID_LABEL, IPC_LABEL] {
-        if labels.get(label).is_some_and(|value| value != "host") {
-            return Err(invalid(label, "must be host, or be left out"));
-        }
-    }
-    for label in [PRIVILEGED_LABEL, STICKY_LABEL] {
-        if labels
-            .get(label)
-            .is_some_and(|value| !["true", "false"].contains(&value.as_str()))
-        {
-            return Err(invalid(label, "must be true or false"));
-        }
-    }
-    Ok(())
+    let invalid = |reason| ApiError::invalid(format!("label {DEVICES_LABEL}: {reason}"));
+    DeviceMapping::of_service(labels).map_err(invalid)?;
+    labels::check(Scope::Service, labels).map_err(ApiError::invalid)
 }
 
 fn mode(mode: &ServiceMode) -> Result<(), ApiError> {
@@ -414,37 +358,6 @@ mod tests {
     }
 
     #[test]
-    fn documented_labels_are_known() {
-        let page = include_str!("../../../docs/services.md");
-        let rows = page.lines().filter(|line| line.starts_with("| `skep."));
-        let cells = rows.filter_map(|row| row.split('|').nth(1));
-        let words = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
-        let names = words.filter_map(|word| word.split('=').next());
-        let names = names.filter(|name| name.starts_with("skep."));
-        let labels: Labels = names.map(|name| (name.into(), "".into())).collect();
-        assert!(labels.len() > 12, "{labels:?}");
-        assert_eq!(unknown_label_warnings(&labels).collect::<Vec<_>>(), [""; 0]);
-    }
-
-    #[test]
-    fn misspelt_labels_produce_a_warning() {
-        let labels = [
-            "skep.stiky",
-            "skep.sticky",
-            "skep.rebalance",
-            "skep.publish.8080",
-            "skep.schedule.zone",
-            "sticky",
-        ];
-        let labels = Labels::from(labels.map(|label| (String::from(label), String::from("true"))));
-        let warnings: Vec<String> = unknown_label_warnings(&labels).collect();
-        assert_eq!(
-            warnings,
-            ["label skep.stiky has no effect: `skep service create --help` lists the known labels"]
-        );
-    }
-
-    #[test]
     fn accepts_a_minimal_spec() {
         assert_eq!(service(&spec(), None), Ok(()));
     }
@@ -459,7 +372,7 @@ mod tests {
             ),
             (
                 PRIVILEGED_LABEL,
-                "yes",
+                "maybe",
                 "label skep.privileged: must be true or false",
             ),
             (

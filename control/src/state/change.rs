@@ -4,7 +4,8 @@ use super::*;
 use crate::limits::estimated_size;
 use serde::{Deserialize, Serialize};
 
-/// One state change. Add variants only at the end, because newer versions must read existing logs.
+/// One state change. It is released and gains no variant: a new kind of object is a record (see
+/// [`super::records`]).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     PutCluster(Box<Cluster>),
@@ -57,7 +58,23 @@ impl Change {
             Self::Next(version) => *version,
             Self::PutService(service) => super::version::for_service(service),
             Self::PutRevision(revision) => super::version::for_task(&revision.task),
-            _ => super::FIRST_VERSION,
+            Self::PutCluster(_)
+            | Self::PutNode(_)
+            | Self::RemoveNode(_)
+            | Self::RemoveService(_)
+            | Self::SetUpdateStatus { .. }
+            | Self::PutAssignment(_)
+            | Self::Bind { .. }
+            | Self::SetDesired { .. }
+            | Self::RemoveAssignment(_)
+            | Self::PutNetwork(_)
+            | Self::RemoveNetwork(_)
+            | Self::SetUnlockKey(_)
+            | Self::ReleaseAddresses(_)
+            | Self::PutAttachment(_)
+            | Self::RemoveAttachment(..)
+            | Self::PutFile(_)
+            | Self::RemoveFile(_) => super::FIRST_VERSION,
         }
     }
 }
@@ -134,7 +151,11 @@ impl State {
             }
             #[cfg(any(test, feature = "next"))]
             Change::Next(_) => {}
-            change => self.apply_to_assignment(index, at, change),
+            Change::PutAssignment(_)
+            | Change::Bind { .. }
+            | Change::SetDesired { .. }
+            | Change::RemoveAssignment(_)
+            | Change::ReleaseAddresses(_) => self.apply_to_assignment(index, at, change),
         }
     }
 

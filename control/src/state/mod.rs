@@ -9,6 +9,8 @@ mod allocated;
 mod backup;
 mod change;
 mod lookup;
+#[doc(hidden)]
+pub mod records;
 mod revise;
 mod snapshot;
 mod totals;
@@ -134,23 +136,18 @@ impl State {
     pub fn file(&self, id: &FileId) -> Option<&StoredFile> {
         self.files.get(id).map(Arc::as_ref)
     }
-    /// Returns the total size of all secrets, configs and registry logins, in bytes.
-    pub(crate) fn file_bytes(&self) -> usize {
-        self.files.values().map(|file| file.spec.data.len()).sum()
-    }
-    /// Returns the user-created files of one kind, excluding registry logins.
+    /// Returns the user-created files of one kind, excluding registry logins and records.
     pub fn files(&self, kind: FileKind) -> impl Iterator<Item = &StoredFile> {
         let all = self.files.values().map(Arc::as_ref);
         all.filter(move |file| file.kind == kind && !file.is_login())
     }
     /// Returns the latest upgrade of the agents, if there is one that this version can read.
     pub fn upgrade(&self) -> Option<Upgrade> {
-        serde_json::from_slice(&self.file(&UPGRADE_FILE.into())?.spec.data).ok()
+        self.record("")
     }
     /// Returns a number that changes whenever [`Self::upgrade`] does, or 0 if there is none.
     pub fn upgrade_version(&self) -> u64 {
-        let file = self.file(&UPGRADE_FILE.into());
-        file.map_or(0, |file| file.meta.version.index)
+        self.record_version::<Upgrade>("")
     }
     pub fn revision(&self, service: &ServiceId, number: u64) -> Option<&Arc<Revision>> {
         self.revisions.get(&(service.clone(), number))

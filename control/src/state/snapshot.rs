@@ -62,7 +62,8 @@ impl State {
             files: self.files.values().cloned().collect(),
         };
         // In-memory serialization cannot fail for types without maps of unknown length.
-        let bytes = postcard::to_allocvec(&(base, locking, networking, stored)).unwrap_or_default();
+        let bytes = postcard::to_allocvec(&(base, locking, networking, stored));
+        let bytes = bytes.expect("the state encodes");
         add_marker(self.required_version(), bytes)
     }
 

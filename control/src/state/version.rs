@@ -9,13 +9,9 @@
 use super::Change;
 use crate::model::{Service, TaskSpec};
 
-/// The newest format version that this build reads and writes. Increment it for each new [`Change`]
-/// variant and any other addition to the state.
-pub const VERSION: u16 = if cfg!(feature = "next") {
-    3
-} else {
-    PRIVILEGES_VERSION
-};
+/// The newest format version that this build reads and writes. A new kind of record needs no new
+/// version; a new field in a postcard type does. The feature `next` imitates the version after it.
+pub const VERSION: u16 = PRIVILEGES_VERSION + cfg!(feature = "next") as u16;
 
 /// The version of data without a marker.
 pub const FIRST_VERSION: u16 = 1;

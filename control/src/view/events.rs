@@ -3,6 +3,7 @@
 
 use crate::model::dirty_nodes::DirtyNodes;
 use crate::model::*;
+use crate::state::records::RecordAction;
 use crate::state::{Change, State};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +17,19 @@ const ISOLATION_MS: u64 = 2_000;
 
 /// Returns the event for a change, if it has one.
 pub(crate) fn event_for_change(before: &State, change: &Change, time: WallTime) -> Option<Event> {
+    if let Some(record) = before.record_change(change) {
+        return record.kind.has_events.then(|| Event {
+            kind: record.kind.name,
+            action: match record.action {
+                RecordAction::Create => "create",
+                RecordAction::Update => "update",
+                RecordAction::Remove => "remove",
+            },
+            id: record.id.to_owned(),
+            attributes: name_attribute(record.id),
+            time,
+        });
+    }
     let (kind, action, id, attributes) = match change {
         Change::PutService(after) => {
             let old = before.service(&after.id);

@@ -15,7 +15,7 @@ use crate::model::constraint::{Constraint, Eligibility};
 use crate::model::*;
 use crate::request::{self, JoinAllowance, LeaderTime};
 use crate::state::{LogPosition, State};
-use crate::wire::{ClusterInfo, Contact};
+use crate::wire::{ClusterInfo, Contact, NodeRecords};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -98,6 +98,7 @@ pub struct View<'a> {
     pub(crate) node: Option<&'a NodeId>,
     /// The last cluster info that this node received.
     pub(crate) cluster_info: Option<&'a ClusterInfo>,
+    pub(crate) node_records: &'a NodeRecords,
     pub(crate) leader_wait_ms: u64,
     /// Decoded from that cluster info.
     pub(crate) access: WorkerAccess,
@@ -117,6 +118,13 @@ pub struct View<'a> {
 }
 
 impl<'a> View<'a> {
+    /// Returns a record of a kind that the leader sends to every node. A node has none between its
+    /// start and the leader's first message.
+    #[doc(hidden)]
+    pub fn node_record<T: crate::state::records::Record>(&self, id: &str) -> Option<T> {
+        T::from_bytes(self.node_records.get(&T::KIND.key(id))?)
+    }
+
     /// Returns this node's id, or `None` if it is not in a cluster.
     pub fn node_id(&self) -> Option<&'a NodeId> {
         self.node

@@ -4,18 +4,22 @@
 //! A stream begins with a [`Hello`]. Each frame is a length-prefixed [`Message`] in postcard.
 //!
 //! Versions are mixed during a rolling upgrade, so the handshake selects the newest that both nodes
-//! support (ALPN `skep/N`). Add variants only at the end, with their version in [`Message::since`].
-//! They are not sent to older peers, which would skip them. Add fields only at the very end of a
-//! message, where older peers ignore them. Any other change needs a new variant.
+//! support (ALPN `skep/N`). New messages and streams are variants of [`AnyMessage`] and
+//! [`AnyStream`]. Add fields only at the very end of a message, where older peers ignore them. Any
+//! other change needs a new variant.
 //!
 //! Invariant: the sender is authenticated by its certificate (see [`Peer`]), never by the content
 //! of a message.
 
+mod any;
 pub mod overlay_frames;
 
 #[doc(hidden)]
 pub use crate::deprecated::wire::*;
 use crate::model::*;
+pub use any::{AnyMessage, AnyStream, NodeRecords};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::SocketAddr;
@@ -109,14 +113,7 @@ pub enum StreamKind {
 impl StreamKind {
     /// Returns true if a peer with this role may open the stream. `None` means unauthenticated.
     pub fn may_open(self, role: Option<NodeRole>) -> bool {
-        match self {
-            Self::Join => true,
-            Self::Messages(Channel::Consensus) => role == Some(NodeRole::Manager),
-            Self::Exchange(channel) => channel.has_answers() && role.is_some(),
-            Self::Messages(_) | Self::Api | Self::File | Self::Frames | Self::Image => {
-                role.is_some()
-            }
-        }
+        AnyStream::from(self).may_open(role)
     }
 }
 
@@ -235,9 +232,14 @@ impl Message {
     /// The message kind is unknown, in which case the caller should skip it, or the payload is
     /// malformed.
     pub fn read(bytes: &[u8]) -> Result<Self, DecodeError> {
+        Self::take(bytes).map(|(message, _)| message)
+    }
+
+    /// Like `read`, but also returns the trailing bytes.
+    fn take(bytes: &[u8]) -> Result<(Self, &[u8]), DecodeError> {
         match postcard::take_from_bytes::<u32>(bytes) {
             Ok((kind, _)) if kind >= MESSAGE_KINDS => Err(DecodeError::Unknown(kind)),
-            _ => postcard::from_bytes(bytes).map_err(|_| DecodeError::Garbage),
+            _ => postcard::take_from_bytes(bytes).map_err(|_| DecodeError::Garbage),
         }
     }
 
@@ -312,7 +314,37 @@ pub struct ClusterInfo {
     pub measured: Arc<Vec<ServiceId>>,
 }
 
+/// Marks the entry of [`ClusterInfo::measured`] that holds the workers' restrictions, in base64. No
+/// service ID begins with it. 0.2.0 reads them there, and 0.1.0 stores and ignores the entry.
+const RESTRICTIONS_PREFIX: &str = "restrictions:";
+
 impl ClusterInfo {
+    /// Sets the autoscaled services and the encoded restrictions of workers, which share a field.
+    pub(crate) fn with_measured(
+        self,
+        services: impl Iterator<Item = ServiceId>,
+        restrictions: Option<Vec<u8>>,
+    ) -> Self {
+        let entry = |bytes| ServiceId(format!("{RESTRICTIONS_PREFIX}{}", STANDARD.encode(bytes)));
+        let measured = Arc::new(services.chain(restrictions.map(entry)).collect());
+        Self { measured, ..self }
+    }
+
+    /// Returns the autoscaled services, for which nodes report task usage.
+    pub(crate) fn measured_services(&self) -> &[ServiceId] {
+        match self.measured.split_last() {
+            Some((last, rest)) if last.as_str().starts_with(RESTRICTIONS_PREFIX) => rest,
+            _ => &self.measured,
+        }
+    }
+
+    /// Returns the encoded restrictions of workers, which are empty if their entry is invalid.
+    pub(crate) fn restrictions(&self) -> Option<Vec<u8>> {
+        let last = self.measured.last()?.as_str();
+        let text = last.strip_prefix(RESTRICTIONS_PREFIX)?;
+        Some(STANDARD.decode(text).unwrap_or_default())
+    }
+
     /// Returns true if `other` differs at most in its term and version.
     pub fn says_the_same(&self, other: &Self) -> bool {
         let Self {

@@ -59,7 +59,7 @@ use operators::Operators;
 use params::Params;
 use rollouts::Capacity;
 use safety::Checks;
-use skep_control::engine::Input;
+use skep_control::engine::{AnyInput, Input};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Number of recent trace lines kept for failure reports.
@@ -231,8 +231,8 @@ impl Cluster {
     }
 
     /// Feeds `input` to a node's engine and starts the resulting effects.
-    fn input(&mut self, n: usize, input: Input) {
-        let Some(effects) = self.nodes[n].step(self.now, input) else {
+    fn input(&mut self, n: usize, input: impl Into<AnyInput>) {
+        let Some(effects) = self.nodes[n].step(self.now, input.into()) else {
             return;
         };
         self.check_after_step(n);

@@ -7,7 +7,7 @@
 
 use super::node::id;
 use super::{Cluster, Event, version_skew};
-use skep_control::engine::{Input, Message, TransportEvent, Trust};
+use skep_control::engine::{AnyInput, AnyMessage, Input, TransportEvent, Trust};
 use skep_control::model::NodeId;
 use skep_control::wire::Channel;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -191,12 +191,12 @@ impl Cluster {
             && !self.network.is_cut(other, one)
     }
 
-    pub(crate) fn send(&mut self, from: usize, to: &NodeId, message: &Message) {
+    pub(crate) fn send(&mut self, from: usize, to: &NodeId, message: &AnyMessage) {
         let Some(to) = (0..self.nodes.len()).find(|n| id(*n) == *to) else {
             panic!("{from} sends a message to unknown node {to}: {message:?}");
         };
         self.checks.on_message(from, message);
-        let channel = message.lane();
+        let channel = message.channel();
         if self.params.is_newer[from] {
             if let Some((channel, bytes)) = version_skew::extra_message(&mut self.rng) {
                 self.transmit(from, to, Packet::Message(channel, bytes));
@@ -352,11 +352,8 @@ impl Cluster {
         let Some(peer) = self.nodes[from].peer() else {
             return;
         };
-        match Message::read(&bytes) {
-            Ok(message) => {
-                let from = peer;
-                self.input(to, Input::Heard(TransportEvent::Received { from, message }));
-            }
+        match AnyMessage::read(&bytes) {
+            Ok(message) => self.input(to, AnyInput::Received(peer, message)),
             Err(error) => {
                 assert!(
                     self.params.is_newer[from],

@@ -11,7 +11,8 @@ use crate::executor::{ContainerEvent, Executor};
 use crate::rng::Rng;
 use skep_control::discovery::Routes;
 use skep_control::engine::{
-    Config, Effects, Engine, Input, KeySource, Keys, NodeMembership, Peer, Recovered, Step, Trust,
+    AnyEffects, AnyInput, AnyReply, Config, Engine, Input, KeySource, Keys, NodeMembership, Peer,
+    Recovered, Step, Trust,
 };
 use skep_control::model::*;
 use skep_control::worker::Observation;
@@ -181,9 +182,9 @@ impl Node {
         self.trust.removed.contains(&id(other))
     }
 
-    pub(crate) fn step(&mut self, now: u64, input: Input) -> Option<Effects> {
+    pub(crate) fn step(&mut self, now: u64, input: AnyInput) -> Option<AnyEffects> {
         let at = self.clock(now);
-        let effects = self.engine.as_mut()?.step(at, WallTime(self.wall), input);
+        let effects = self.engine.as_mut()?.handle(at, WallTime(self.wall), input);
         Some(effects)
     }
 
@@ -320,7 +321,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn apply_effects(&mut self, n: usize, mut effects: Effects) {
+    pub(crate) fn apply_effects(&mut self, n: usize, mut effects: AnyEffects) {
         self.queue_key_changes(n, &mut effects);
         let now = self.now;
         let incarnation = self.nodes[n].incarnation;
@@ -364,10 +365,10 @@ impl Cluster {
             .wake_at
             .map(|at| node.to_sim_time(at).max(now) + late);
         for (ticket, response) in effects.answers {
-            self.on_response(n, ticket, response);
+            self.on_response(n, ticket, response.map(AnyReply::into_released));
         }
-        for send in effects.sends {
-            self.send(n, &send.to.node, &send.message);
+        for (to, message) in effects.sends {
+            self.send(n, &to.node, &message);
         }
         for datagram in effects.datagrams {
             self.send_datagram(n, &datagram.to.node, datagram.bytes);

@@ -11,7 +11,7 @@
 use super::Cluster;
 use super::node::id;
 use crate::executor::Container;
-use skep_control::engine::{Message, Step, View};
+use skep_control::engine::{AnyMessage, Message, Step, View};
 use skep_control::model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
@@ -55,10 +55,12 @@ pub(crate) struct Checks {
 }
 
 impl Checks {
-    pub(crate) fn on_message(&mut self, n: usize, message: &Message) {
+    pub(crate) fn on_message(&mut self, n: usize, message: &AnyMessage) {
         let term = match message {
-            Message::Assign(assign) => assign.term,
-            Message::Bulletin(info) => info.term,
+            AnyMessage::Released(Message::Assign(assign)) => assign.term,
+            AnyMessage::Released(Message::Bulletin(info)) | AnyMessage::ClusterInfo(info, _) => {
+                info.term
+            }
             _ => return,
         };
         self.record_leader(n, term);

@@ -14,6 +14,7 @@ use crate::proxy;
 use hyper::Method;
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
+use skep_control::labels::BUNDLE_KEYS_LABEL;
 use skep_control::model::Labels;
 use skep_images::bundle::{FetchLayer, PublicKey, Step};
 use skep_images::registry::Transfer;
@@ -22,8 +23,6 @@ use skep_types::swarm::Swarm;
 use smol::channel::bounded;
 use std::time::Duration;
 
-/// Swarm label that lists the trusted minisign public keys, separated by spaces.
-const KEYS_LABEL: &str = "skep.bundle.keys";
 /// Maximum blobs per query, which is also the maximum in a bundle.
 const BLOBS_MAX: usize = 16 << 10;
 /// How long a bundle's images are protected from garbage collection. No service references them
@@ -180,9 +179,9 @@ pub(crate) async fn trusted_keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>>
             labels.await.unwrap_or_default()
         }
     };
-    let text = labels.get(KEYS_LABEL).map_or("", String::as_str);
+    let text = labels.get(BUNDLE_KEYS_LABEL).map_or("", String::as_str);
     let keys = text.split_whitespace().map(str::parse);
     let keys: skep_images::Result<Vec<PublicKey>> = keys.collect();
     // Fail closed: an invalid key must not disable the signature check.
-    keys.map_err(|e| Error::from(e).context(format_args!("the swarm's label {KEYS_LABEL}")))
+    keys.map_err(|e| Error::from(e).context(format_args!("the swarm's label {BUNDLE_KEYS_LABEL}")))
 }

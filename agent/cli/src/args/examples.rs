@@ -1,6 +1,7 @@
-//! The examples and the list of service labels at the end of a command's help and man page.
+//! The examples and the list of labels at the end of a command's help and man page.
 
 use super::command::Command;
+use skep_control::labels::{self, Label, Scope};
 
 /// One command line each. A test parses them with the commands' own flag tables.
 const EXAMPLES: &str = "\
@@ -55,76 +56,16 @@ skep completion zsh > /usr/local/share/zsh/site-functions/_skep
 skep completion fish > ~/.config/fish/completions/skep.fish
 skep man /usr/local/share/man/man1";
 
-/// Each label as `LABEL=EXAMPLE`, with its description.
-const LABELS: [(&str, &str); 19] = [
-    (
-        "skep.devices=/dev/ttyUSB0",
-        "Give devices to the tasks, and place them on nodes that have these",
-    ),
-    ("skep.privileged=true", "As run --privileged"),
-    ("skep.pid=host", "As run --pid host"),
-    ("skep.ipc=host", "As run --ipc host"),
-    (
-        "skep.sticky=true",
-        "Keep each task on the node that has its volumes",
-    ),
-    (
-        "skep.reschedule-after=10m",
-        "Wait this long for a lost node before replacing its tasks",
-    ),
-    (
-        "skep.start-timeout=90s",
-        "Fail a task that takes longer to become ready",
-    ),
-    (
-        "skep.fence=true",
-        "Never run a slot's task twice: stop it when its node is cut off",
-    ),
-    (
-        "skep.balance=local",
-        "Prefer tasks on the caller's own node",
-    ),
-    (
-        "skep.publish.8080=eth0",
-        "Publish a port at one interface or address only",
-    ),
-    (
-        "skep.rebalance=true",
-        "Move running tasks to nodes that join",
-    ),
-    (
-        "skep.autoscale.max=6",
-        "Scale by load, with .min, and .cpu (percent) or .rps (connections a second)",
-    ),
-    (
-        "skep.schedule=@daily",
-        "Run a job by a cron schedule, with .zone, .overlap and .catch-up",
-    ),
-    (
-        "skep.depends-on=db:healthy",
-        "Delay the first start until others are started, healthy or completed",
-    ),
-    (
-        "skep.prefetch=true",
-        "Download the image to all nodes before a stack or bundle is deployed",
-    ),
-    (
-        "skep.reload=HUP",
-        "Send this signal when a catalog config changes, or with restart replace the task",
-    ),
-    (
-        "skep.route=shop.lan/api:8080",
-        "Tell catalog configs which requests to send here",
-    ),
-    (
-        "skep.port=8080",
-        "The port in catalog configs, which also read skep.tags and skep.meta.KEY",
-    ),
-    (
-        "skep.rotate=true",
-        "On a secret or config: new content under its name updates its services",
-    ),
-];
+/// Returns the labels that a command sets.
+fn labels_of(command: &Command) -> impl Iterator<Item = &'static Label> {
+    let scope = match command.names[0] {
+        "service create" | "service update" => Some(Scope::Service),
+        "secret create" | "config create" => Some(Scope::File),
+        "node update" => Some(Scope::Node),
+        _ => None,
+    };
+    scope.into_iter().flat_map(labels::of)
+}
 
 /// Returns the titles and texts of the sections that a command has.
 pub(crate) fn sections(command: &Command) -> Vec<(&'static str, String)> {
@@ -133,21 +74,22 @@ pub(crate) fn sections(command: &Command) -> Vec<(&'static str, String)> {
         names.any(|name| format!("{line} ").starts_with(&format!("skep {name} ")))
     };
     let examples: Vec<&str> = EXAMPLES.lines().filter(is_for_command).collect();
-    let has_labels = ["service create", "service update"].contains(&command.names[0]);
-    let labels = LABELS.iter().filter(|_| has_labels);
-    let labels = labels
-        .map(|(label, about)| format!("{label:28}{about}\n"))
+    let labels = labels_of(command)
+        .map(|label| format!("{:32}{}\n", label.example(), label.help))
         .collect();
     let mut sections = vec![("Labels", labels), ("Examples", examples.join("\n"))];
     sections.retain(|(_, text)| !text.is_empty());
     sections
 }
 
-/// Returns each label's name, including the equals sign, and its description.
-pub(crate) fn label_names() -> impl Iterator<Item = (&'static str, &'static str)> {
-    LABELS
-        .iter()
-        .filter_map(|(label, about)| Some((label.split_inclusive('=').next()?, *about)))
+/// Returns the name of each label that a command sets, up to the equals sign, and its description.
+pub(crate) fn label_names(command: &Command) -> Vec<(String, String)> {
+    let name = |label: &Label| match label.name.ends_with('.') {
+        true => label.name.to_owned(),
+        false => format!("{}=", label.name),
+    };
+    let labels = labels_of(command);
+    labels.map(|it| (name(it), it.help.to_owned())).collect()
 }
 
 #[cfg(test)]

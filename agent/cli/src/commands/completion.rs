@@ -140,9 +140,7 @@ fn candidates(before: &[String], current: &str) -> Vec<Candidate> {
         Err(_) => match words.last().map_or("", String::as_str) {
             "--network" | "--network-add" | "--network-rm" => "NETWORK",
             "--image" => "IMAGE",
-            "--label" | "-l" | "--label-add" if command.names[0].starts_with("service ") => {
-                return examples::label_names().map(to_owned).collect();
-            }
+            "--label" | "-l" | "--label-add" => return examples::label_names(command),
             _ => "",
         },
     };

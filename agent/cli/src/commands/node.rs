@@ -14,6 +14,7 @@ use crate::output::time::Timestamp;
 use crate::output::units::{self, natural_key};
 use crate::term::prompt;
 use hyper::Method;
+use skep_control::labels::Scope;
 use skep_control::model::{Labels, WallTime};
 use skep_types::node::{Description, GossipStatus, Node, Plugin, PruneResponse};
 use skep_types::system::{Info, SwarmInfo};
@@ -438,6 +439,7 @@ fn update(inv: &Invocation) -> CliResult {
             )));
         }
     }
+    exit::warn_of_labels(Scope::Node, &labels);
     spec.set("Labels", document::to_raw(&labels)?);
     submit_spec(inv, &node.typed, spec)?;
     exit::print_line(name)

@@ -13,6 +13,7 @@ use crate::output::time::Timestamp;
 use crate::output::units::{self, natural_key};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use skep_control::labels::Scope;
 use skep_control::model::{Driver, WallTime};
 use skep_types::secret::{CreateResponse, Secret, Spec};
 
@@ -157,6 +158,7 @@ fn create(inv: &Invocation, kind: &str) -> CliResult {
         (None, None) => return Err(Exit::failure("secret file is required")),
         (None, Some(path)) => spec.data = Some(STANDARD.encode(read_content(kind, path)?)),
     }
+    exit::warn_of_labels(Scope::File, &spec.labels);
     let created: CreateResponse = inv.client.post_as(&format!("/{kind}s/create"), &spec)?;
     exit::print_line(&created.id)
 }

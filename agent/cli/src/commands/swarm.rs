@@ -10,6 +10,7 @@ use crate::output::exit::{self, CliResult, Exit};
 use crate::term::prompt;
 use hyper::Method;
 use serde::de::IgnoredAny;
+use skep_control::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL};
 use skep_control::model::{NodeRole, WORKER_ACCESS_LABEL, WorkerAccess};
 use skep_control::request::SwarmInit;
 use skep_types::node::{ManagerStatus, Node, role_name};
@@ -34,10 +35,6 @@ const NODE_FLAGS: &str = "\
 . listen-addr node-addr Address to listen on (default 0.0.0.0:2377)";
 
 const DEFAULT_LISTEN_ADDR: &str = "0.0.0.0:2377";
-/// Swarm label for the number of live managers to maintain.
-const AUTOPILOT_LABEL: &str = "skep.autopilot";
-/// Swarm label that lists the minisign public keys trusted to sign bundles.
-pub(crate) const BUNDLE_KEYS_LABEL: &str = "skep.bundle.keys";
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(

@@ -4,6 +4,8 @@
 //! executed, 127 if it is not found, and otherwise the container's own code. Other failures exit
 //! with 1.
 
+use skep_control::labels;
+use skep_control::model::Labels;
 use std::process::ExitCode;
 
 /// A command that did not succeed.
@@ -103,4 +105,9 @@ pub(super) fn eprint(text: &str) {
 /// Writes a line to standard error, ignoring write errors.
 pub(crate) fn warn(text: &str) {
     let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("{text}\n").as_bytes());
+}
+
+/// Warns of `skep.*` labels without effect, on an object for which the API returns no warnings.
+pub(crate) fn warn_of_labels(scope: labels::Scope, labels: &Labels) {
+    labels::warnings(scope, labels).for_each(|warning| warn(&warning));
 }

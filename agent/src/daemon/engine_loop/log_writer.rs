@@ -90,7 +90,7 @@ fn run(
             set_error(None);
             log::info!("the swarm state is being saved again");
         }
-        engine.send_blocking(Message::Input(Input::Stored(stored)));
+        engine.send_blocking(Message::input(Input::Stored(stored)));
     }
 }
 

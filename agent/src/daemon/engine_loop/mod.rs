@@ -19,8 +19,7 @@ use log_writer::LogWriter;
 use skep_backend::{Event, EventKind, EventLog};
 use skep_base::error::{Error, Result};
 use skep_control::discovery::Routes;
-use skep_control::engine::{Effects, Engine, Input, KeySource, LogKeys, Ticket};
-use skep_control::model::WallTime;
+use skep_control::engine::{AnyEffects, AnyInput, Engine, Input, KeySource, LogKeys, Ticket};
 use skep_control::model::{Event as ModelEvent, Millis, Network};
 use skep_control::worker::{Observation, Step};
 use skep_executor::Executor;
@@ -140,23 +139,18 @@ impl EngineLoop {
             let message = async { messages.recv().await.map_or(Message::Stop, |boxed| *boxed) };
             let observed = async {
                 match observations.recv().await {
-                    Ok(boxed) => Message::Input(Input::Observed(*boxed)),
+                    Ok(boxed) => Message::Input(self.observed(*boxed)),
                     Err(_) => std::future::pending().await,
                 }
             };
             let next = block_until(message.or(observed), self.next_wake());
-            match next.unwrap_or(Message::Input(Input::Wake)) {
+            match next.unwrap_or(Message::input(Input::Wake)) {
                 Message::Input(input) => self.step(input),
                 Message::Request(request, reply_tx) => {
                     self.last_ticket += 1;
                     let ticket = Ticket(self.last_ticket);
                     self.pending.insert(ticket, reply_tx);
-                    self.advance(|engine, now, wall| engine.submit(now, wall, ticket, request));
-                }
-                Message::Rendered(task, status) => {
-                    self.advance(|engine, now, wall| {
-                        engine.report_render(now, wall, &task, status)
-                    });
+                    self.step(AnyInput::Operation(ticket, request));
                 }
                 Message::View(read) => read(self.engine.view()),
                 Message::Watch(watcher) => self.watchers.push(watcher),
@@ -193,22 +187,24 @@ impl EngineLoop {
         Instant::now().checked_add(Duration::from_millis(left))
     }
 
-    fn step(&mut self, input: Input) {
-        // The released observation has no field for them.
-        if let Input::Observed(Observation::Prepared { task, .. }) = &input {
-            let ports = self.executor.exposed_ports(task);
-            self.engine.set_exposed_ports(task, ports);
+    /// Returns the engine's input for an observation of the executor.
+    fn observed(&self, observation: Observation) -> AnyInput {
+        match &observation {
+            Observation::Prepared { task, .. } => {
+                let ports = self.executor.exposed_ports(task);
+                AnyInput::Prepared(observation, ports)
+            }
+            _ => Input::Observed(observation).into(),
         }
-        self.advance(|engine, now, wall| engine.step(now, wall, input));
     }
 
     /// Runs one step of the engine at the current time, and applies its effects.
-    fn advance(&mut self, step: impl FnOnce(&mut Engine, Millis, WallTime) -> Effects) {
-        let started = Instant::now();
-        let effects = step(&mut self.engine, monotonic(), skep_executor::now());
+    fn step(&mut self, input: impl Into<AnyInput>) {
+        let (started, wall) = (Instant::now(), skep_executor::now());
+        let effects = self.engine.handle(monotonic(), wall, input.into());
         self.metrics.record_step(started.elapsed());
         self.sync_lease();
-        let Effects {
+        let AnyEffects {
             routes,
             steps,
             writes,
@@ -221,6 +217,7 @@ impl EngineLoop {
             lock,
             rekeyed,
             wake_at,
+            ..
         } = effects;
         self.wake_at = wake_at;
         let underlay = self.changed_underlay();
@@ -244,7 +241,7 @@ impl EngineLoop {
         if !writes.is_empty() {
             self.log_writer.submit(writes, stored);
         }
-        self.swarm.apply_effects(&sends, datagrams, trust);
+        self.swarm.apply_effects(sends, datagrams, trust);
         self.swarm.queue_key_changes(lock, rekeyed);
         for (ticket, reply) in answers {
             if let Some(reply_tx) = self.pending.remove(&ticket) {
@@ -367,7 +364,8 @@ fn to_api_event(event: ModelEvent) -> Event {
             "network" => EventKind::Network,
             "secret" => EventKind::Secret,
             "config" => EventKind::Config,
-            _ => EventKind::Service,
+            "service" => EventKind::Service,
+            kind => EventKind::Record(kind),
         },
         action: event.action.to_owned(),
         id: event.id,

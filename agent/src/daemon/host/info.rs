@@ -4,6 +4,7 @@ use crate::daemon::Flags;
 use skep_backend::{Controllers, NodeInfo};
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
+use skep_control::labels::{self, Scope};
 use skep_control::model::{
     DiscreteResource, EngineDescription, GenericResource, Labels, NamedResource, NodeDescription,
     Platform, PluginDescription, Resources,
@@ -29,6 +30,9 @@ pub(crate) fn read(flags: &Flags) -> Result<NodeInfo> {
     let cgroups = skep_shim::cgroup::detect_features();
     let controllers = controllers(&cgroups);
     let filesystem = filesystem_type(&flags.data_dir);
+    let labels = parse_labels(&flags.labels)?;
+    let mut warnings = setup_warnings(controllers, &filesystem);
+    warnings.extend(labels::warnings(Scope::Engine, &labels).map(|it| format!("WARNING: {it}")));
     Ok(NodeInfo {
         id: load_or_create_id(&flags.data_dir.join("node"))?,
         hostname: (flags.node_name.clone()).unwrap_or_else(|| text(kernel.nodename())),
@@ -41,14 +45,14 @@ pub(crate) fn read(flags: &Flags) -> Result<NodeInfo> {
         cpus: std::thread::available_parallelism()
             .map_or(1, |n| u32::try_from(n.get()).unwrap_or(1)),
         memory: total_memory(),
-        labels: parse_labels(&flags.labels)?,
+        labels,
         generic_resources: parse_generic_resources(&flags.generic_resources)?,
         cgroup_version: if cgroups.cgroup_v2 { 2 } else { 1 },
         controllers,
         available_cpus: skep_shim::cgroup::available_cpuset("cpuset.cpus"),
         available_mems: skep_shim::cgroup::available_cpuset("cpuset.mems"),
         ipv4_forwarding: is_forwarding_enabled(),
-        warnings: setup_warnings(controllers, &filesystem),
+        warnings,
         backing_filesystem: filesystem,
         ..NodeInfo::default()
     })

@@ -16,7 +16,7 @@ use skep_control::distribution::authorization::{
 };
 use skep_control::engine::{Contact, View};
 use skep_control::model::{Millis, NodeId};
-use skep_control::wire::{Peer, StreamKind};
+use skep_control::wire::{AnyStream, Peer};
 use skep_images::{Digest, Reference, named_in};
 use skep_transport::Stream;
 use smol::io::AsyncReadExt as _;
@@ -225,7 +225,7 @@ impl ImageSharing {
         else {
             return Ok(None);
         };
-        let stream = transport.open_stream(&leader, StreamKind::Image).await;
+        let stream = transport.open_stream(&leader, AnyStream::Image).await;
         let mut stream = stream.map_err(io::Error::other)?;
         with_timeout(
             RESPONSE_TIMEOUT,

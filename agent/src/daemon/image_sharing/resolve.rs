@@ -9,7 +9,7 @@ use skep_base::error::{Error, Result};
 use skep_control::distribution::scheduler::designated_holder;
 use skep_control::engine::{Contact, View};
 use skep_control::model::{NodeId, WorkerAccess};
-use skep_control::wire::StreamKind;
+use skep_control::wire::AnyStream;
 use skep_images::{Digest, Distribution, Reference, unpacked};
 use smol::channel::bounded;
 use std::collections::BTreeMap;
@@ -188,7 +188,7 @@ impl ImageSharing {
             .endpoint
             .transport()
             .ok_or(io::ErrorKind::NotConnected)?;
-        let stream = transport.open_stream(node, StreamKind::Image).await;
+        let stream = transport.open_stream(node, AnyStream::Image).await;
         let mut stream = stream.map_err(io::Error::other)?;
         with_timeout(RESPONSE_TIMEOUT, write_message(&mut stream, request)).await?;
         with_timeout(timeout, read_message(&mut stream, max)).await

@@ -3,6 +3,7 @@
 
 use super::hostname::Pattern;
 use skep_base::provision::{MANAGERS, MANAGERS_DEFAULT, check_token_lifetime};
+use skep_control::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL};
 use skep_control::model::Labels;
 use skep_images::bundle::PublicKey;
 use std::net::{IpAddr, SocketAddr};
@@ -16,8 +17,6 @@ const ADDRESSES_MAX: usize = 16;
 /// Maximum number of labels and agent flags. The command line is parsed again for each.
 const FLAGS_MAX: usize = 256;
 
-const AUTOPILOT_LABEL: &str = "skep.autopilot";
-const BUNDLE_KEYS_LABEL: &str = "skep.bundle.keys";
 const TOKEN_EXPIRES_LABEL: &str = "skep.join.worker.expires-after";
 const TOKEN_USES_LABEL: &str = "skep.join.worker.uses";
 

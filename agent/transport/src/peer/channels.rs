@@ -11,10 +11,10 @@ use super::bidi_stream::StreamGuard;
 use super::connection::{Link, handle_stream_error};
 use super::{PeerEntry, superseded};
 use crate::channel::codec::{self, FrameError};
-use crate::{Shared, limits, lock};
+use crate::{Event, Shared, limits, lock};
 use quinn::{RecvStream, SendStream};
 use skep_control::model::NodeRole;
-use skep_control::wire::{Channel, DecodeError, FRAME_MAX, Message, StreamKind, TransportEvent};
+use skep_control::wire::{AnyMessage, AnyStream, Channel, DecodeError, FRAME_MAX};
 use smol::Timer;
 use smol::future::or;
 use std::sync::Arc;
@@ -116,7 +116,7 @@ fn priority(channel: Channel) -> i32 {
 pub(crate) async fn open_uni(link: &Link, channel: Channel) -> Result<SendStream, FrameError> {
     let opened = link.connection.open_uni().await;
     let mut stream = opened.map_err(|e| FrameError::Closed(e.to_string()))?;
-    codec::write_hello(&mut stream, link.version, channel.one_way()).await?;
+    codec::write_hello(&mut stream, link.version, channel.one_way().into()).await?;
     Ok(stream)
 }
 
@@ -130,7 +130,7 @@ async fn open_bi(shared: &Arc<Shared>, link: &Arc<Link>, channel: Channel) -> Op
     let accepted = async {
         let (mut send, mut receive) = opened.await?;
         send_hello(link, channel, &mut send).await?;
-        match codec::read_hello(&mut receive).await? == StreamKind::Exchange(channel) {
+        match codec::read_hello(&mut receive).await? == AnyStream::Exchange(channel) {
             true => Ok((send, receive)),
             false => Err(FrameError::Malformed("hello")),
         }
@@ -175,7 +175,7 @@ async fn send_hello(
     send: &mut SendStream,
 ) -> Result<(), FrameError> {
     let _ = send.set_priority(priority(channel));
-    codec::write_hello(send, link.version, StreamKind::Exchange(channel)).await
+    codec::write_hello(send, link.version, AnyStream::Exchange(channel)).await
 }
 
 /// Sends a large message on its own stream if the channel does not need ordering. Returns the
@@ -230,7 +230,7 @@ async fn read_messages(shared: &Shared, link: &Link, channel: Channel, mut strea
     loop {
         match read_message(link, channel, &mut stream).await {
             Ok(None) => return,
-            Ok(Some(message)) if !channel.carries(&message) => {
+            Ok(Some(message)) if !message.belongs_on(channel) => {
                 return link.close_for_violation(&format!(
                     "received a message for another channel on {channel:?}"
                 ));
@@ -243,9 +243,7 @@ async fn read_messages(shared: &Shared, link: &Link, channel: Channel, mut strea
             }
             Ok(Some(message)) => {
                 let from = link.peer();
-                shared
-                    .notify_engine(TransportEvent::Received { from, message })
-                    .await;
+                shared.emit(Event::Received { from, message }).await;
             }
             // Skip message kinds from newer versions.
             Err(error @ FrameError::UnknownMessage(_)) => {
@@ -260,7 +258,7 @@ async fn read_message(
     link: &Link,
     channel: Channel,
     stream: &mut RecvStream,
-) -> Result<Option<Message>, FrameError> {
+) -> Result<Option<AnyMessage>, FrameError> {
     let Some(length) = codec::read_length(stream).await? else {
         return Ok(None);
     };
@@ -273,7 +271,7 @@ async fn read_message(
         false => None,
     };
     let bytes = codec::read_body(stream, length).await?;
-    match Message::read(&bytes) {
+    match AnyMessage::read(&bytes) {
         Ok(message) => Ok(Some(message)),
         Err(DecodeError::Unknown(kind)) => Err(FrameError::UnknownMessage(kind)),
         Err(DecodeError::Garbage) => Err(FrameError::Malformed("message")),

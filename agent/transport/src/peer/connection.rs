@@ -12,7 +12,7 @@ use crate::{Event, Shared, join, limits, overlay_datagrams, tls};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, TransportErrorCode, VarInt};
 use rustls::pki_types::CertificateDer;
 use skep_control::model::{NodeId, NodeRole};
-use skep_control::wire::{Channel, Peer, StreamKind, TransportEvent};
+use skep_control::wire::{AnyStream, Channel, Peer, TransportEvent};
 use smol::Timer;
 use smol::future::{or, zip};
 use smol::lock::{OnceCell, Semaphore};
@@ -241,7 +241,7 @@ impl Link {
     }
 
     /// Closes the connection because the peer's role may not open this kind of stream.
-    fn reject_kind(&self, kind: StreamKind) {
+    fn reject_kind(&self, kind: AnyStream) {
         self.close_for_violation(&format!("a {:?} may not open {kind:?}", self.role));
     }
 
@@ -310,7 +310,7 @@ async fn accept_uni_streams(shared: &Arc<Shared>, link: &Arc<Link>) {
         skep_base::threads::spawn(async move {
             match codec::read_hello(&mut stream).await {
                 Ok(kind) if !kind.may_open(Some(link.role)) => link.reject_kind(kind),
-                Ok(StreamKind::Messages(channel)) => {
+                Ok(AnyStream::Messages(channel)) => {
                     channels::spawn_reader(&shared, &link, channel, stream)
                 }
                 Ok(kind) => {
@@ -346,33 +346,33 @@ async fn serve(
     let guard = StreamGuard::new(link.clone());
     match codec::read_hello(&mut receive).await {
         Ok(kind) if !kind.may_open(Some(link.role)) => link.reject_kind(kind),
-        Ok(StreamKind::Exchange(channel)) => {
+        Ok(AnyStream::Exchange(channel)) => {
             channels::accept_bi(shared, &link, channel, (send, receive)).await;
         }
-        Ok(StreamKind::Api) => {
+        Ok(AnyStream::Api) => {
             let stream = Stream::new(send, receive, guard);
             let from = link.peer();
             shared.emit(Event::Api { from, stream }).await;
         }
-        Ok(StreamKind::File) => {
+        Ok(AnyStream::File) => {
             let stream = Stream::new(send, receive, guard);
             let from = link.peer();
             shared.emit(Event::File { from, stream }).await;
         }
-        Ok(StreamKind::Image) => {
+        Ok(AnyStream::Image) => {
             // Control traffic has priority over image transfers.
             let _ = send.set_priority(limits::IMAGE_PRIORITY);
             let stream = Stream::new(send, receive, guard);
             let from = link.peer();
             shared.emit(Event::Image { from, stream }).await;
         }
-        Ok(StreamKind::Join) => {
+        Ok(AnyStream::Join) => {
             let from = link.remote();
             if let Err(error) = join::serve(shared, from, &mut send, &mut receive).await {
                 handle_stream_error(&link, Some(&mut send), &mut receive, error);
             }
         }
-        Ok(StreamKind::Frames) => overlay_datagrams::dial_back(shared, &link).await,
+        Ok(AnyStream::Frames) => overlay_datagrams::dial_back(shared, &link).await,
         Ok(kind) => link.close_for_violation(&format!("{kind:?} requires a unidirectional stream")),
         Err(error) => handle_stream_error(&link, Some(&mut send), &mut receive, error),
     }

@@ -9,7 +9,7 @@ use crate::{Event, Shared, limits, random_byte, tls};
 use quinn::{Connection, ConnectionError};
 use rustls::pki_types::CertificateDer;
 use skep_base::error::{Error, Result};
-use skep_control::wire::{Contact, StreamKind};
+use skep_control::wire::{AnyStream, Contact};
 use smol::Timer;
 use smol::future::or;
 use std::net::SocketAddr;
@@ -180,7 +180,7 @@ fn handshake_error(shared: &Shared, name: &str, error: &ConnectionError) -> Erro
 }
 
 /// Opens a bidirectional stream to a node, connecting first if necessary.
-pub(crate) async fn open(shared: &Arc<Shared>, to: &Contact, kind: StreamKind) -> Result<Stream> {
+pub(crate) async fn open(shared: &Arc<Shared>, to: &Contact, kind: AnyStream) -> Result<Stream> {
     let unreachable = |reason: &str| {
         Error::unavailable(format!(
             "node {} at {} cannot be reached: {reason}",

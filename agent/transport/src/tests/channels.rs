@@ -19,7 +19,7 @@ async fn raw_pair() -> (Node, Node, Connection) {
     (manager, worker, connection)
 }
 
-async fn read_kind(stream: &mut RecvStream) -> StreamKind {
+async fn read_kind(stream: &mut RecvStream) -> AnyStream {
     with_timeout(crate::channel::codec::read_hello(stream))
         .await
         .expect("a hello")
@@ -45,7 +45,7 @@ fn reports_and_digests_are_answered_on_the_same_stream() {
         let (manager, worker, connection) = raw_pair().await;
         for (channel, reply, message) in bi_samples() {
             let (mut send, mut receive) = connection.open_bi().await.expect("opens");
-            let kind = StreamKind::Exchange(channel);
+            let kind = AnyStream::Exchange(channel);
             crate::channel::codec::write_hello(&mut send, 1, kind)
                 .await
                 .expect("writes");
@@ -53,7 +53,7 @@ fn reports_and_digests_are_answered_on_the_same_stream() {
             let bytes = crate::channel::codec::encode(&message).expect("encodes");
             send.write_all(&bytes).await.expect("writes");
             assert_eq!(manager.received().await.1, message);
-            manager.transport.send(&worker.contact(), &reply);
+            manager.transport.send(&worker.contact(), reply.clone());
             assert_eq!(next_message(&mut receive).await, reply);
         }
     });
@@ -65,10 +65,10 @@ fn the_first_sender_opens_a_bidirectional_stream_and_reads_replies() {
         let (manager, worker, connection) = raw_pair().await;
         connection.set_max_concurrent_bi_streams(crate::limits::BI_CHANNELS.into());
         for (channel, message, reply) in bi_samples() {
-            manager.transport.send(&worker.contact(), &message);
+            manager.transport.send(&worker.contact(), message.clone());
             let (mut send, mut receive) =
                 with_timeout(connection.accept_bi()).await.expect("opens");
-            let kind = StreamKind::Exchange(channel);
+            let kind = AnyStream::Exchange(channel);
             assert_eq!(read_kind(&mut receive).await, kind);
             crate::channel::codec::write_hello(&mut send, 1, kind)
                 .await
@@ -89,13 +89,13 @@ fn gossip_updates_and_consensus_use_unidirectional_streams() {
             (Channel::Gossip, Message::Gossip(UPDATE.into())),
             (Channel::Consensus, Message::Consensus(vec![1])),
         ] {
-            manager.transport.send(&worker.contact(), &message);
+            manager.transport.send(&worker.contact(), message.clone());
             let mut receive = with_timeout(connection.accept_uni()).await.expect("opens");
-            assert_eq!(read_kind(&mut receive).await, StreamKind::Messages(channel));
+            assert_eq!(read_kind(&mut receive).await, AnyStream::Messages(channel));
             assert_eq!(next_message(&mut receive).await, message);
         }
         let (mut send, _receive) = connection.open_bi().await.expect("opens");
-        let kind = StreamKind::Exchange(Channel::Consensus);
+        let kind = AnyStream::Exchange(Channel::Consensus);
         crate::channel::codec::write_hello(&mut send, 1, kind)
             .await
             .expect("writes");
@@ -112,17 +112,14 @@ fn lanes_fall_back_to_unidirectional_streams_for_an_older_peer() {
             .into_iter()
             .zip([Channel::Control, Channel::Gossip])
         {
-            manager.transport.send(&worker.contact(), &message);
+            manager.transport.send(&worker.contact(), message.clone());
             let (mut send, mut receive) =
                 with_timeout(connection.accept_bi()).await.expect("opens");
             let code = (StreamCode::UnknownKind as u32).into();
             receive.stop(code).expect("stops");
             send.reset(code).expect("resets");
             let mut receive = with_timeout(connection.accept_uni()).await.expect("opens");
-            assert_eq!(
-                read_kind(&mut receive).await,
-                StreamKind::Messages(fallback)
-            );
+            assert_eq!(read_kind(&mut receive).await, AnyStream::Messages(fallback));
             assert_eq!(next_message(&mut receive).await, message);
         }
     });
@@ -141,11 +138,11 @@ fn assignments_are_sent_when_terminals_use_all_bidirectional_streams() {
                     .expect("opens"),
             );
         }
-        manager.transport.send(&worker.contact(), &reported(1));
+        manager.transport.send(&worker.contact(), reported(1));
         let mut receive = with_timeout(connection.accept_uni()).await.expect("opens");
         assert_eq!(
             read_kind(&mut receive).await,
-            StreamKind::Messages(Channel::Control)
+            AnyStream::Messages(Channel::Control)
         );
         assert_eq!(next_message(&mut receive).await, reported(1));
     });

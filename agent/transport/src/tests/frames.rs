@@ -86,7 +86,7 @@ fn frames_follow_a_node_to_its_new_address() {
         next_frame(&mover).await;
         let any = "127.0.0.1:0".parse().expect("an address");
         crate::quic::socket::rebind(&mover.transport.0.endpoint, any).expect("rebinds");
-        mover.transport.send(&peer.contact(), &report(2));
+        mover.transport.send(&peer.contact(), report(2));
         wait_until(|| connection_count(&peer, &mover) == 0).await;
         peer.send_frame(&mover.contact(), 1, &frame(11));
         assert_eq!(next_frame(&mover).await, (peer.node.clone(), 1, frame(11)));

@@ -23,32 +23,28 @@ async fn close_reason_for(role: NodeRole, bytes: &[u8], end: bool) -> String {
     reason
 }
 
-fn hello(kind: StreamKind) -> Vec<u8> {
-    let hello = skep_control::wire::Hello {
-        version: skep_control::wire::VERSION,
-        kind,
-    };
-    crate::channel::codec::encode(&hello).expect("encodes")
+fn hello(kind: AnyStream) -> Vec<u8> {
+    crate::channel::codec::encode(&(skep_control::wire::VERSION, kind)).unwrap()
 }
 
-fn hello_then(kind: StreamKind, bytes: &[u8]) -> Vec<u8> {
+fn hello_then(kind: AnyStream, bytes: &[u8]) -> Vec<u8> {
     [&hello(kind), bytes].concat()
 }
 
 #[test]
 fn messages_not_allowed_for_the_role_or_lane_close_the_connection() {
     smol::future::block_on(async {
-        let kind = StreamKind::Messages(Channel::Consensus);
+        let kind = AnyStream::Messages(Channel::Consensus);
         let reason = close_reason_for(NodeRole::Worker, &hello(kind), false).await;
         assert!(reason.contains("Worker may not open"), "{reason}");
-        let control = StreamKind::Messages(Channel::Control);
+        let control = AnyStream::Messages(Channel::Control);
         let forged = crate::channel::codec::encode(&reported(1)).expect("encodes");
         let reason = close_reason_for(NodeRole::Worker, &hello_then(control, &forged), false).await;
         assert!(
             reason.contains("Worker may not send that message"),
             "{reason}"
         );
-        let gossip = StreamKind::Messages(Channel::Gossip);
+        let gossip = AnyStream::Messages(Channel::Gossip);
         let reason = close_reason_for(NodeRole::Manager, &hello_then(gossip, &forged), false).await;
         assert!(reason.contains("another channel"), "{reason}");
     });
@@ -57,7 +53,7 @@ fn messages_not_allowed_for_the_role_or_lane_close_the_connection() {
 #[test]
 fn malformed_frames_close_the_connection() {
     smol::future::block_on(async {
-        let control = StreamKind::Messages(Channel::Control);
+        let control = AnyStream::Messages(Channel::Control);
         let reason =
             close_reason_for(NodeRole::Manager, &hello_then(control, &[255; 4]), false).await;
         assert!(reason.contains("a frame of 4294967295 bytes"), "{reason}");
@@ -84,10 +80,7 @@ fn unknown_message_kinds_are_skipped() {
         let new = Node::new(&ca, NodeRole::Manager);
         let connection = new.connect_raw(&old).await;
         let mut stream = connection.open_uni().await.expect("opens");
-        let unknown = hello_then(
-            StreamKind::Messages(Channel::Control),
-            &[2, 0, 0, 0, 77, 77],
-        );
+        let unknown = hello_then(AnyStream::Messages(Channel::Control), &[2, 0, 0, 0, 77, 77]);
         let known = crate::channel::codec::encode(&reported(7)).expect("encodes");
         let bytes = [unknown, known].concat();
         stream.write_all(&bytes).await.expect("writes");
@@ -175,7 +168,7 @@ fn floods_are_bounded_by_the_stream_limits() {
         assert_eq!(bi_streams.len(), crate::limits::BI_STREAMS_MAX as usize);
         // The node still serves other peers.
         let other = Node::new(&ca, NodeRole::Worker);
-        other.transport.send(&honest.contact(), &report(5));
+        other.transport.send(&honest.contact(), report(5));
         assert_eq!(sequence_number(&honest.received().await.1), 5);
         connection.close(VarInt::from_u32(0), b"");
     });
@@ -217,7 +210,7 @@ fn a_foreign_cluster_or_a_wrong_node_id_is_rejected() {
             with_timeout(
                 stranger
                     .transport
-                    .open_stream(&one.contact(), StreamKind::Api)
+                    .open_stream(&one.contact(), AnyStream::Api)
             )
             .await
             .is_err()
@@ -229,7 +222,7 @@ fn a_foreign_cluster_or_a_wrong_node_id_is_rejected() {
             addr: other.addr(),
         };
         assert!(
-            with_timeout(one.transport.open_stream(&moved, StreamKind::Api))
+            with_timeout(one.transport.open_stream(&moved, AnyStream::Api))
                 .await
                 .is_err()
         );
@@ -251,7 +244,7 @@ fn a_foreign_cluster_or_a_wrong_node_id_is_rejected() {
             with_timeout(
                 foreign
                     .transport
-                    .open_stream(&one.contact(), StreamKind::Api)
+                    .open_stream(&one.contact(), AnyStream::Api)
             )
             .await
             .is_err()

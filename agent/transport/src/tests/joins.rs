@@ -86,7 +86,7 @@ fn a_joining_node_trusts_only_the_pinned_ca() {
         let opened = with_timeout(
             joiner
                 .transport
-                .open_stream(&manager.contact(), StreamKind::Api),
+                .open_stream(&manager.contact(), AnyStream::Api),
         )
         .await;
         assert!(opened.is_ok());
@@ -117,7 +117,7 @@ fn a_peer_without_a_certificate_may_only_join() {
         );
         let connection = connecting.await.expect("connects");
         let (mut send, _receive) = connection.open_bi().await.expect("opens");
-        crate::channel::codec::write_hello(&mut send, 1, StreamKind::Api)
+        crate::channel::codec::write_hello(&mut send, 1, AnyStream::Api)
             .await
             .expect("writes");
         let reason = with_timeout(connection.closed()).await.to_string();
@@ -173,7 +173,7 @@ fn an_expired_certificate_is_rejected_but_can_be_renewed() {
         let opened = with_timeout(
             worker
                 .transport
-                .open_stream(&manager.contact(), StreamKind::Api),
+                .open_stream(&manager.contact(), AnyStream::Api),
         )
         .await;
         assert!(opened.is_err());
@@ -189,7 +189,7 @@ fn an_expired_certificate_is_rejected_but_can_be_renewed() {
         let opened = with_timeout(
             worker
                 .transport
-                .open_stream(&manager.contact(), StreamKind::Api),
+                .open_stream(&manager.contact(), AnyStream::Api),
         )
         .await;
         assert!(opened.is_ok());
@@ -220,7 +220,7 @@ fn a_clock_at_1970_is_advanced_by_peer_certificates() {
         let stale = start(&key, || 0, Some(&stale));
         assert!(stale.clock.now() < NOW - CERT_LIFETIME.as_secs());
         let newer = Node::new(&ca, NodeRole::Worker);
-        newer.transport.send(&stale.contact(), &report(1));
+        newer.transport.send(&stale.contact(), report(1));
         stale.received().await;
         assert_eq!(stale.clock.now(), NOW);
     });

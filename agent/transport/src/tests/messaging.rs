@@ -9,7 +9,7 @@ fn both_sides_learn_the_peers_id_and_role() {
         let ca = new_ca();
         let manager = Node::new(&ca, NodeRole::Manager);
         let worker = Node::new(&ca, NodeRole::Worker);
-        manager.transport.send(&worker.contact(), &reported(7));
+        manager.transport.send(&worker.contact(), reported(7));
         let peer = worker.connected().await;
         assert_eq!((&peer.node, peer.role), (&manager.node, NodeRole::Manager));
         assert_eq!(peer.addr, manager.addr());
@@ -20,7 +20,7 @@ fn both_sides_learn_the_peers_id_and_role() {
         assert_eq!((&peer.node, peer.role), (&worker.node, NodeRole::Worker));
         // Replies use the same connection.
         for n in 0..10 {
-            worker.transport.send(&manager.contact(), &report(n));
+            worker.transport.send(&manager.contact(), report(n));
         }
         for n in 0..10 {
             let (from, message) = manager.received().await;
@@ -82,7 +82,7 @@ fn a_stream_carries_a_request_and_its_response() {
                 }
             }
         });
-        let opened = with_timeout(client.open_stream(&manager.contact(), StreamKind::Api)).await;
+        let opened = with_timeout(client.open_stream(&manager.contact(), AnyStream::Api)).await;
         let mut stream = opened.expect("opens");
         stream.write_all(b"hello").await.expect("writes");
         stream.close().await.expect("closes");
@@ -97,7 +97,7 @@ fn a_stream_carries_a_request_and_its_response() {
             node: node_id(key().public()),
             addr: "127.0.0.1:9".parse().expect("an address"),
         };
-        let error = with_timeout(client.open_stream(&unknown, StreamKind::Api))
+        let error = with_timeout(client.open_stream(&unknown, AnyStream::Api))
             .await
             .err();
         assert!(
@@ -115,9 +115,9 @@ fn a_large_message_does_not_delay_small_ones() {
     smol::future::block_on(async {
         let (_, one, two) = connected_pair([NodeRole::Manager; 2]).await;
         let (from, to) = (one.transport.clone(), two.contact());
-        from.send(&to, &Message::Consensus(vec![7; LARGE]));
+        from.send(&to, Message::Consensus(vec![7; LARGE]));
         for _ in 0..20 {
-            from.send(&to, &Message::Consensus(vec![2]));
+            from.send(&to, Message::Consensus(vec![2]));
         }
         let mut before = 0;
         loop {
@@ -139,8 +139,8 @@ fn a_simultaneous_dial_leaves_one_connection_and_loses_nothing() {
             let one = Node::new(&ca, NodeRole::Manager);
             let two = Node::new(&ca, NodeRole::Manager);
             for n in 0..50 {
-                one.transport.send(&two.contact(), &reported(n));
-                two.transport.send(&one.contact(), &reported(n));
+                one.transport.send(&two.contact(), reported(n));
+                two.transport.send(&one.contact(), reported(n));
             }
             for n in 0..50 {
                 assert_eq!(sequence_number(&one.received().await.1), n);
@@ -176,7 +176,7 @@ fn a_full_control_lane_closes_the_connection() {
                 .link_to(&two)
                 .is_some_and(|link| link.connection.close_reason().is_none())
             {
-                one.transport.send(&two.contact(), &large);
+                one.transport.send(&two.contact(), large.clone());
                 Timer::after(Duration::from_millis(1)).await;
             }
         })

@@ -13,7 +13,7 @@ use crate::*;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use skep_control::model::NodeRole;
-use skep_control::wire::{Channel, Report, ReportAck};
+use skep_control::wire::{Channel, Message, Report, ReportAck};
 use smol::Timer;
 use smol::channel::Receiver;
 use smol::future::or;
@@ -114,7 +114,7 @@ async fn connected_pair(roles: [NodeRole; 2]) -> (RootCa, Node, Node) {
 
 /// Connects `one` to `two` with a message, and consumes the resulting events.
 async fn connect_pair(one: &Node, two: &Node) {
-    one.transport.send(&two.contact(), &report(1));
+    one.transport.send(&two.contact(), report(1));
     two.received().await;
     one.connected().await;
 }
@@ -165,10 +165,8 @@ impl Node {
     /// Returns the next message, skipping all other events.
     async fn received(&self) -> (Peer, Message) {
         loop {
-            if let Event::Engine(TransportEvent::Received { from, message }) =
-                self.next_event().await
-            {
-                return (from, message);
+            if let Event::Received { from, message } = self.next_event().await {
+                return (from, message.into_released().unwrap());
             }
         }
     }
@@ -252,6 +250,7 @@ async fn wait_until(condition: impl Fn() -> bool) {
 fn describe(event: &Event) -> String {
     match event {
         Event::Engine(input) => format!("{input:?}"),
+        Event::Received { message, .. } => format!("{message:?}"),
         Event::Api { .. } => "Api".into(),
         Event::File { .. } => "File".into(),
         Event::Image { .. } => "Image".into(),

@@ -26,12 +26,12 @@ fn a_removed_node_is_disconnected_and_cannot_reconnect() {
         assert_eq!(one.disconnected().await, two.node);
         // Neither side can connect to the other.
         assert!(
-            with_timeout(two.transport.open_stream(&one.contact(), StreamKind::Api))
+            with_timeout(two.transport.open_stream(&one.contact(), AnyStream::Api))
                 .await
                 .is_err()
         );
         assert!(
-            with_timeout(one.transport.open_stream(&two.contact(), StreamKind::Api))
+            with_timeout(one.transport.open_stream(&two.contact(), AnyStream::Api))
                 .await
                 .is_err()
         );
@@ -40,7 +40,7 @@ fn a_removed_node_is_disconnected_and_cannot_reconnect() {
         assert!(two.events.is_empty());
         // It can connect again once it is no longer listed as removed.
         one.transport.set_trust(&trust(&[], &[])).expect("trusts");
-        let opened = with_timeout(two.transport.open_stream(&one.contact(), StreamKind::Api)).await;
+        let opened = with_timeout(two.transport.open_stream(&one.contact(), AnyStream::Api)).await;
         assert!(opened.is_ok());
     });
 }
@@ -49,7 +49,7 @@ fn a_removed_node_is_disconnected_and_cannot_reconnect() {
 fn removal_also_closes_a_replaced_connection_with_an_open_stream() {
     smol::future::block_on(async {
         let (_, two, one) = connected_pair([NodeRole::Manager; 2]).await;
-        let _ours = with_timeout(two.transport.open_stream(&one.contact(), StreamKind::Api)).await;
+        let _ours = with_timeout(two.transport.open_stream(&one.contact(), AnyStream::Api)).await;
         let _theirs = one.next_event().await;
         let peer = one.transport.0.peer(&two.contact()).expect("it is known");
         let older = peer.link().expect("they are connected");
@@ -75,12 +75,12 @@ fn a_peer_that_restarts_at_a_new_address_is_the_same_peer() {
         Timer::after(crate::limits::SIMULTANEOUS_DIAL).await;
         let after = Node::with_key(&ca, NodeRole::Worker, &higher);
         assert_ne!(after.addr(), before.addr());
-        after.transport.send(&stable.contact(), &report(2));
+        after.transport.send(&stable.contact(), report(2));
         let peer = stable.connected().await;
         assert_eq!((peer.node, peer.addr), (after.node.clone(), after.addr()));
         assert_eq!(sequence_number(&stable.received().await.1), 2);
         // Messages go to the new address, even if the caller gives the old one.
-        stable.transport.send(&before.contact(), &reported(3));
+        stable.transport.send(&before.contact(), reported(3));
         assert_eq!(sequence_number(&after.received().await.1), 3);
     });
 }
@@ -95,7 +95,7 @@ fn a_stream_read_fails_when_the_peer_restarts() {
         let opened = with_timeout(
             stable
                 .transport
-                .open_stream(&before.contact(), StreamKind::Api),
+                .open_stream(&before.contact(), AnyStream::Api),
         )
         .await;
         let mut stream = opened.expect("opens");
@@ -103,7 +103,7 @@ fn a_stream_read_fails_when_the_peer_restarts() {
         Timer::after(crate::limits::SIMULTANEOUS_DIAL).await;
         before.blackhole();
         let after = Node::with_key(&ca, NodeRole::Worker, &higher);
-        after.transport.send(&stable.contact(), &report(1));
+        after.transport.send(&stable.contact(), report(1));
         stable.connected().await;
         let read = with_timeout(stream.read(&mut [0; 1])).await;
         assert!(read.is_err(), "it does not wait for ever");
@@ -119,7 +119,7 @@ fn ca_rotation_under_traffic_loses_no_message() {
         let (sender, to) = (one.transport.clone(), two.contact());
         let sending = skep_base::threads::spawn(async move {
             for n in 0..1000 {
-                sender.send(&to, &reported(n));
+                sender.send(&to, reported(n));
                 Timer::after(Duration::from_millis(5)).await;
             }
         });
@@ -148,7 +148,8 @@ fn ca_rotation_under_traffic_loses_no_message() {
                 let mut next = 0;
                 while next < 1000 {
                     match events.recv().await {
-                        Ok(Event::Engine(TransportEvent::Received { message, .. })) => {
+                        Ok(Event::Received { message, .. }) => {
+                            let message = message.into_released().unwrap();
                             assert_eq!(sequence_number(&message), next);
                             next += 1;
                         }
@@ -168,8 +169,7 @@ fn ca_rotation_under_traffic_loses_no_message() {
         with_timeout(counting).await;
         // A node that missed the rotation is no longer trusted.
         let late = Node::new(&old, NodeRole::Worker);
-        let opened =
-            with_timeout(late.transport.open_stream(&one.contact(), StreamKind::Api)).await;
+        let opened = with_timeout(late.transport.open_stream(&one.contact(), AnyStream::Api)).await;
         assert!(opened.is_err());
     });
 }
@@ -180,7 +180,7 @@ fn a_promotion_takes_effect_without_a_restart() {
         let ca = new_ca();
         let manager = Node::new(&ca, NodeRole::Manager);
         let worker = Node::new(&ca, NodeRole::Worker);
-        worker.transport.send(&manager.contact(), &report(1));
+        worker.transport.send(&manager.contact(), report(1));
         assert_eq!(manager.connected().await.role, NodeRole::Worker);
         manager.received().await;
         let promoted = membership(&ca, &worker.key, NodeRole::Manager, NOW);
@@ -191,7 +191,7 @@ fn a_promotion_takes_effect_without_a_restart() {
         // This message waits for the connection with the manager certificate.
         worker
             .transport
-            .send(&manager.contact(), &Message::Consensus(vec![1]));
+            .send(&manager.contact(), Message::Consensus(vec![1]));
         assert_eq!(manager.connected().await.role, NodeRole::Manager);
         assert_eq!(manager.received().await.1, Message::Consensus(vec![1]));
     });
@@ -204,11 +204,11 @@ fn a_node_that_leaves_can_neither_connect_nor_be_reached() {
         two.transport.set_membership(None).expect("leaves");
         assert_eq!(one.disconnected().await, two.node);
         assert!(
-            with_timeout(one.transport.open_stream(&two.contact(), StreamKind::Api))
+            with_timeout(one.transport.open_stream(&two.contact(), AnyStream::Api))
                 .await
                 .is_err()
         );
-        let error = with_timeout(two.transport.open_stream(&one.contact(), StreamKind::Api))
+        let error = with_timeout(two.transport.open_stream(&one.contact(), AnyStream::Api))
             .await
             .err();
         assert!(error.is_some());
@@ -221,11 +221,11 @@ fn connections_survive_a_rebind() {
         let (_, mover, stable) = connected_pair([NodeRole::Worker, NodeRole::Manager]).await;
         let any = "127.0.0.1:0".parse().expect("an address");
         crate::quic::socket::rebind(&mover.transport.0.endpoint, any).expect("rebinds");
-        mover.transport.send(&stable.contact(), &report(2));
+        mover.transport.send(&stable.contact(), report(2));
         let (from, message) = stable.received().await;
         assert_eq!(sequence_number(&message), 2);
         assert_eq!(from.addr, mover.addr());
-        stable.transport.send(&mover.contact(), &reported(3));
+        stable.transport.send(&mover.contact(), reported(3));
         assert_eq!(sequence_number(&mover.received().await.1), 3);
     });
 }
@@ -241,17 +241,19 @@ fn a_duplicate_node_key_is_rejected_and_the_original_stays() {
         Timer::after(crate::limits::SIMULTANEOUS_DIAL).await;
         let copy = Node::with_key(&ca, NodeRole::Worker, &higher);
         assert_eq!(copy.node, first.node);
-        copy.transport.send(&manager.contact(), &report(2));
+        copy.transport.send(&manager.contact(), report(2));
         copy.connected().await;
         let link = copy.link_to(&manager).expect("is connected");
         let reason = with_timeout(link.connection.closed()).await.to_string();
         assert!(reason.contains("already, with the same key"), "{reason}");
         let copied = describe(&manager.next_event().await);
         assert!(copied.starts_with("Copied"), "{copied}");
-        first.transport.send(&manager.contact(), &report(3));
+        first.transport.send(&manager.contact(), report(3));
         let (from, message) = loop {
             match manager.next_event().await {
-                Event::Engine(TransportEvent::Received { from, message }) => break (from, message),
+                Event::Received { from, message } => {
+                    break (from, message.into_released().unwrap());
+                }
                 // The duplicate keeps retrying.
                 other => assert!(describe(&other).starts_with("Copied")),
             }
@@ -308,7 +310,7 @@ fn an_idle_connection_is_probed_before_and_while_a_stream_uses_it() {
         let opened = with_timeout(
             stable
                 .transport
-                .open_stream(&after.contact(), StreamKind::Api),
+                .open_stream(&after.contact(), AnyStream::Api),
         )
         .await;
         let _ours = opened.expect("opens");
@@ -328,7 +330,7 @@ fn a_restart_at_the_same_address_is_detected_by_the_first_packet() {
         let start = std::time::Instant::now();
         stable.transport.send_datagram(&to, b"probe".to_vec());
         assert_eq!(stable.disconnected().await, to.node);
-        stable.transport.send(&to, &reported(2));
+        stable.transport.send(&to, reported(2));
         assert_eq!(sequence_number(&after.received().await.1), 2);
         assert!(start.elapsed() < crate::limits::DEAD_PEER_TIMEOUT / 2);
     });
@@ -352,7 +354,7 @@ fn an_unreachable_member_is_found_by_mdns() {
             node: two.node.clone(),
             addr: "127.0.0.1:9".parse().expect("an address"),
         };
-        one.transport.send(&unreachable, &reported(1));
+        one.transport.send(&unreachable, reported(1));
         for node in [&one, &two] {
             let (trigger, triggers) = smol::channel::bounded(1);
             let shared = &node.transport.0;
@@ -372,7 +374,7 @@ fn an_unreachable_member_is_found_by_mdns() {
         }
         with_timeout(async {
             while one.link_to(&two).is_none() {
-                one.transport.send(&unreachable, &reported(1));
+                one.transport.send(&unreachable, reported(1));
                 Timer::after(Duration::from_millis(100)).await;
             }
         })

@@ -527,7 +527,8 @@ fn reports_are_rate_limited_per_second() {
             }));
         }
         let sends = std::mem::take(&mut leader.sends).into_iter();
-        let acks = sends.filter(|send| matches!(send.message, Message::Reported(_)));
+        let acks =
+            sends.filter(|(_, sent)| matches!(sent, AnyMessage::Released(Message::Reported(_))));
         acks.count()
     };
     let first = acks(&mut net);

@@ -11,6 +11,7 @@ mod memory;
 mod multi_node;
 mod net;
 mod networks;
+mod records;
 mod reports;
 mod requests;
 mod restore;
@@ -36,7 +37,7 @@ struct TestNode {
     responses: Vec<(Ticket, Result<RequestReply, ApiError>)>,
     wake_at: Option<Millis>,
     last_ticket: u64,
-    sends: Vec<OutgoingMessage>,
+    sends: Vec<(Contact, AnyMessage)>,
     datagrams: Vec<Datagram>,
     trust: Option<Trust>,
     lock: Option<Lock>,
@@ -113,24 +114,26 @@ impl TestNode {
         Self::start(2, recovered, self.now)
     }
 
-    fn input(&mut self, input: Input) {
-        let effects = self.engine.step(self.now, WallTime(1), input);
+    fn input(&mut self, input: impl Into<AnyInput>) {
+        let effects = self.engine.handle(self.now, WallTime(1), input.into());
         self.apply_effects(effects);
     }
 
     fn submit_operation(&mut self, ticket: Ticket, operation: Operation) {
-        let effects = self.engine.submit(self.now, WallTime(1), ticket, operation);
-        self.apply_effects(effects);
+        self.input(AnyInput::Operation(ticket, operation));
     }
 
-    fn apply_effects(&mut self, effects: Effects) {
+    fn apply_effects(&mut self, effects: AnyEffects) {
         let mut next = Some(effects);
         while let Some(effects) = next.take() {
             if let Some(routes) = effects.routes {
                 self.routes = routes;
             }
             self.steps.extend(effects.steps);
-            self.responses.extend(effects.answers);
+            for (ticket, reply) in effects.answers {
+                let reply = reply.map(AnyReply::into_released);
+                self.responses.push((ticket, reply));
+            }
             self.events.extend(effects.events);
             self.wake_at = effects.wake_at;
             self.sends.extend(effects.sends);
@@ -149,7 +152,7 @@ impl TestNode {
             for write in effects.writes {
                 self.apply_write(write);
             }
-            next = stored.map(|input| self.engine.step(self.now, WallTime(1), input));
+            next = stored.map(|input| self.engine.handle(self.now, WallTime(1), input.into()));
         }
     }
 

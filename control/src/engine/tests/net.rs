@@ -46,7 +46,7 @@ impl Keys for TestKeys {
 }
 
 enum Packet {
-    Message(Message),
+    Message(AnyMessage),
     Datagram(Vec<u8>),
 }
 
@@ -355,7 +355,7 @@ impl SimNetwork {
     fn host(&mut self, number: usize) -> &mut Host {
         self.hosts.get_mut(&id(number)).expect("the host exists")
     }
-    fn powered_on(&self) -> Vec<usize> {
+    pub(super) fn powered_on(&self) -> Vec<usize> {
         let on = self.hosts.iter().filter(|(_, host)| host.node.is_some());
         on.map(|(id, _)| number(id)).collect()
     }
@@ -502,16 +502,18 @@ impl SimNetwork {
             }
             let node = self.hosts.get_mut(&to).unwrap().node.as_mut().unwrap();
             let from = peer;
-            node.input(Input::Heard(match packet {
-                Packet::Message(message) => TransportEvent::Received { from, message },
-                Packet::Datagram(bytes) => TransportEvent::Datagram { from, bytes },
-            }));
+            match packet {
+                Packet::Message(message) => node.input(AnyInput::Received(from, message)),
+                Packet::Datagram(bytes) => {
+                    node.input(Input::Heard(TransportEvent::Datagram { from, bytes }));
+                }
+            }
         }
         for number in self.powered_on() {
             let from = id(number);
             let node = self.node(number);
             let sends = std::mem::take(&mut node.sends).into_iter();
-            let sends = sends.map(|send| (send.to, Packet::Message(send.message)));
+            let sends = sends.map(|(to, message)| (to, Packet::Message(message)));
             let datagrams = std::mem::take(&mut node.datagrams).into_iter();
             let datagrams = datagrams.map(|it| (it.to, Packet::Datagram(it.bytes)));
             let all: Vec<_> = sends.chain(datagrams).collect();

@@ -43,7 +43,7 @@ fn an_out_of_order_report_is_ignored() {
         leader.sends.clear();
         leader.input(Input::Heard(TransportEvent::Received { from, message }));
         let mut sends = leader.sends.iter();
-        sends.any(|send| matches!(send.message, Message::Reported(_)))
+        sends.any(|(_, sent)| matches!(sent, AnyMessage::Released(Message::Reported(_))))
     };
     assert!(is_acked(7, 5) && !is_acked(7, 4) && is_acked(7, 6));
     assert!(is_acked(3, 1), "its agent restarted");

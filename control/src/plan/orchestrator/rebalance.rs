@@ -5,13 +5,11 @@
 //! task moves only while all tasks of its service are running, so no move costs a healthy replica.
 
 use super::{SlotKey, Slots};
+use crate::labels::REBALANCE_LABEL;
 use crate::plan::scheduler::filter::Requirement;
 use crate::plan::scheduler::node_usage::NodeLoads;
 use crate::plan::scheduler::rank::Ranking;
 use crate::plan::*;
-
-/// `true` enables rebalancing. On a service, `false` overrides the cluster's setting.
-const LABEL: &str = "skep.rebalance";
 
 /// Rebalancing pauses while this many replacements are in flight in the cluster, for any reason.
 const MOVES_MAX: usize = 4;
@@ -72,13 +70,8 @@ pub(super) fn candidate<'a>(
 }
 
 pub(crate) fn is_enabled(state: &State, service: &Service) -> bool {
-    let service_label = service.spec.labels.get(LABEL);
-    let cluster_label = state
-        .cluster()
-        .and_then(|cluster| cluster.spec.labels.get(LABEL));
-    service_label
-        .or(cluster_label)
-        .is_some_and(|value| value == "true")
+    let of_swarm = || label_bool(&state.cluster()?.spec.labels, REBALANCE_LABEL);
+    label_bool(&service.spec.labels, REBALANCE_LABEL).or_else(of_swarm) == Some(true)
 }
 
 pub(crate) fn plan(pass: &mut PlanPass<'_>) {

@@ -54,8 +54,9 @@ pub(super) fn difference(state: &State, service: &Service, revision: u64) -> Dif
     let (mut old, new) = (normalized(old), &normalized(new));
     old.number = new.number;
     let host_access = |rev: &Revision| {
-        let labels = [DEVICES_LABEL, PRIVILEGED_LABEL, PID_LABEL, IPC_LABEL];
-        labels.map(|label| rev.service_labels.get(label).cloned())
+        let labels = [DEVICES_LABEL, PID_LABEL, IPC_LABEL];
+        let values = labels.map(|label| rev.service_labels.get(label).cloned());
+        (values, is_privileged(&rev.service_labels))
     };
     let is_fenced = |rev: &Revision| is_fenced(&rev.service_labels);
     if host_access(&old) != host_access(new) || is_fenced(&old) != is_fenced(new) {

@@ -27,7 +27,7 @@ use crate::output::exit::{self, CliResult, Exit};
 pub(super) use list::{FLAGS as LIST_FLAGS, print};
 pub(super) use logs::parse_details;
 pub(super) use progress::{Interrupt, is_terminal, wait};
-use skep_control::model::SCALED_PREFIX;
+use skep_control::model::UpdateMessage;
 use skep_types::service::Service;
 use skep_types::system::Info;
 pub(super) use spec::pin_image;
@@ -201,16 +201,12 @@ fn status_notes(service: &Service) -> Vec<String> {
     let Some(status) = &service.update_status else {
         return Vec::new();
     };
-    let (name, message) = (&service.spec.name, &status.message);
-    let at = message.find(SCALED_PREFIX).unwrap_or(message.len());
-    let (update, scaled) = message.split_at(at);
+    let (name, message) = (&service.spec.name, UpdateMessage::parse(&status.message));
     let mut notes = Vec::new();
     if !matches!(status.state.as_str(), "" | "completed") {
-        notes.push(format!("{name}: {}", update.trim_end_matches("; ")));
+        notes.push(format!("{name}: {}", message.update));
     }
-    if !scaled.is_empty() {
-        notes.push(format!("{name} was {scaled}"));
-    }
+    notes.extend(message.scaled.map(|scaled| format!("{name} was {scaled}")));
     notes
 }
 

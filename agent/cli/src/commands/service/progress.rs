@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use skep_control::labels::SCHEDULE_LABEL;
 use skep_types::node::Node;
 use skep_types::service::{Service, UpdateStatus};
 use skep_types::task::Task;
@@ -227,7 +228,7 @@ fn is_idle(service: &Service) -> bool {
     let has_run = service
         .job_status
         .is_some_and(|job| job.last_execution.seconds() > 0);
-    !has_run && service.spec.labels.contains_key("skep.schedule")
+    !has_run && service.spec.labels.contains_key(SCHEDULE_LABEL)
 }
 
 impl Progress {

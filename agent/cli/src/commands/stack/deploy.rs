@@ -15,6 +15,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::IgnoredAny;
 use skep_control::compose::{IMAGE_LABEL, NewFile, Specs};
+use skep_control::labels::Scope;
 use skep_control::model::{FileKind, NetworkSpec, ServiceSpec, is_prefetched};
 use skep_types::network::Network;
 use skep_types::secret::{self, Secret};
@@ -183,6 +184,7 @@ fn create_networks(inv: &Invocation, stack: &str, specs: &Specs) -> CliResult {
 /// Creates a secret or config, or updates an existing one's labels.
 fn upsert_file(inv: &Invocation, file: &NewFile, content: &[u8]) -> CliResult {
     let (noun, name) = (file.kind.noun(), &file.spec.name);
+    exit::warn_of_labels(Scope::File, &file.spec.labels);
     let body = secret::Spec {
         data: Some(STANDARD.encode(content)),
         driver: None,

@@ -6,7 +6,7 @@
 use crate::daemon::swarm::{Swarm, lock};
 use skep_backend::PeerStream;
 use skep_base::error::Result;
-use skep_control::engine::{Datagram, Input, OutgoingMessage, Trust};
+use skep_control::engine::{AnyInput, AnyMessage, Contact, Datagram, Input, Trust};
 use skep_control::model::{NodeRole, WorkerAccess};
 use skep_transport::identity::Membership;
 use skep_transport::{Event, Settings, Transport};
@@ -25,7 +25,7 @@ impl Swarm {
     /// Sends the engine's messages and applies its trust changes. Never blocks.
     pub(crate) fn apply_effects(
         &self,
-        sends: &[OutgoingMessage],
+        sends: Vec<(Contact, AnyMessage)>,
         datagrams: Vec<Datagram>,
         trust: Option<Trust>,
     ) {
@@ -48,8 +48,8 @@ impl Swarm {
         let Some(transport) = transport else {
             return;
         };
-        for OutgoingMessage { to, message } in sends {
-            transport.send(to, message);
+        for (to, message) in sends {
+            transport.send(&to, message);
         }
         for Datagram { to, bytes } in datagrams {
             transport.send_datagram(&to, bytes);
@@ -156,6 +156,9 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
     while let Ok(event) = events.recv().await {
         match event {
             Event::Engine(received) => swarm.send_input(Input::Heard(received)).await,
+            Event::Received { from, message } => {
+                swarm.send_input(AnyInput::Received(from, message)).await;
+            }
             Event::Api { from, stream } => {
                 let access = match swarm.role_of(&from).await {
                     NodeRole::Manager => WorkerAccess::Full,

@@ -4,6 +4,7 @@
 //! agent is down and covers what the agent cannot report. No other command does that, and `doctor`
 //! does it only when the client connects through a Unix socket.
 
+mod labels;
 mod machine;
 
 use std::io::ErrorKind;
@@ -198,6 +199,7 @@ fn check_members(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo) {
             check_nodes(findings, &nodes);
             check_node_clocks(findings, &nodes);
             check_worker_access(findings, swarm, &nodes);
+            labels::check(findings, inv, swarm, &nodes);
         }
         Err(error) => {
             findings.add(Severity::Problem, "swarm", &error.to_string());

@@ -1,0 +1,103 @@
+//! The engine's input and output in their extensible forms, and the released entry points that wrap
+//! [`Engine::handle`]. The released [`Input`] and [`Effects`] cannot grow, because programs may
+//! match on all their variants and fields.
+
+use super::*;
+use crate::catalog::reload::RenderStatus;
+
+/// Any input of the engine.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum AnyInput {
+    Released(Input),
+    /// A client's request. Its reply carries the same ticket.
+    Operation(Ticket, Operation),
+    /// A message from another node.
+    Received(Peer, AnyMessage),
+    /// A task's container was prepared, and its image exposes these ports.
+    Prepared(Observation, Vec<u16>),
+    /// The state of a task's catalogue configs has changed.
+    Rendered(TaskId, RenderStatus),
+}
+
+impl From<Input> for AnyInput {
+    fn from(input: Input) -> Self {
+        Self::Released(input)
+    }
+}
+
+/// Any work for the caller. [`Effects`] describes the fields and the order in which to perform
+/// them.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct AnyEffects {
+    pub routes: Option<Routes>,
+    pub steps: Vec<Step>,
+    pub writes: Vec<Write>,
+    pub stored: u64,
+    pub answers: Vec<(Ticket, Result<AnyReply, ApiError>)>,
+    pub events: Vec<Event>,
+    pub sends: Vec<(Contact, AnyMessage)>,
+    pub datagrams: Vec<Datagram>,
+    pub trust: Option<Trust>,
+    pub lock: Option<Lock>,
+    pub rekeyed: Option<LogKey>,
+    pub wake_at: Option<Millis>,
+}
+
+impl AnyEffects {
+    /// Returns the effects that have a released form.
+    fn into_released(self) -> Effects {
+        let answers = self.answers.into_iter();
+        let answers = answers.map(|(ticket, reply)| (ticket, reply.map(AnyReply::into_released)));
+        let sends = self.sends.into_iter().filter_map(|(to, message)| {
+            let message = message.into_released()?;
+            Some(OutgoingMessage { to, message })
+        });
+        Effects {
+            routes: self.routes,
+            steps: self.steps,
+            writes: self.writes,
+            stored: self.stored,
+            answers: answers.collect(),
+            events: self.events,
+            sends: sends.collect(),
+            datagrams: self.datagrams,
+            trust: self.trust,
+            lock: self.lock,
+            rekeyed: self.rekeyed,
+            wake_at: self.wake_at,
+        }
+    }
+}
+
+impl Engine {
+    /// Like [`Self::handle`], for the released inputs and effects.
+    pub fn step(&mut self, now: Millis, wall: WallTime, input: Input) -> Effects {
+        self.handle(now, wall, input.into()).into_released()
+    }
+
+    /// Like [`Self::step`], for [`AnyInput::Operation`].
+    pub fn submit(
+        &mut self,
+        now: Millis,
+        wall: WallTime,
+        ticket: Ticket,
+        operation: Operation,
+    ) -> Effects {
+        let input = AnyInput::Operation(ticket, operation);
+        self.handle(now, wall, input).into_released()
+    }
+
+    /// Like [`Self::step`], for [`AnyInput::Rendered`].
+    pub fn report_render(
+        &mut self,
+        now: Millis,
+        wall: WallTime,
+        task: &TaskId,
+        status: RenderStatus,
+    ) -> Effects {
+        let input = AnyInput::Rendered(task.clone(), status);
+        self.handle(now, wall, input).into_released()
+    }
+}

@@ -1,0 +1,194 @@
+//! Checks `skep.*` labels against one table, from which the client's help and the manual are
+//! also made.
+//!
+//! Invariant: a `skep.*` label that would have no effect is refused or warned of, by name.
+
+mod table;
+
+use crate::format::units;
+use crate::model::{Labels, parse_bool};
+pub use table::*;
+
+const PREFIX: &str = "skep.";
+
+/// What a label is set on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    Service,
+    /// A service's containers, or a standalone one. No `skep.*` label is read there.
+    Container,
+    /// A secret or a config.
+    File,
+    /// A node's spec: `node update --label-add`.
+    Node,
+    /// A node's description: `agent --label`.
+    Engine,
+    Swarm,
+}
+
+impl Scope {
+    /// Returns the object, and how to set a label on it.
+    fn describe(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Service => ("a service", "--label, or deploy.labels in a stack file"),
+            Self::Container => ("a container", "--container-label"),
+            Self::File => ("a secret or config", "--label"),
+            Self::Node => ("a node", "node update --label-add"),
+            Self::Engine => ("an agent", "agent --label"),
+            Self::Swarm => ("the swarm", "swarm update"),
+        }
+    }
+}
+
+/// The values that a label takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Value {
+    /// See [`parse_bool`].
+    Boolean,
+    /// One of these words, in any case.
+    Word(&'static [&'static str]),
+    /// Only `host`, which the runtime reads as it is.
+    Host,
+    Count,
+    Size,
+    /// A duration above zero.
+    Duration,
+    /// Any text, or a syntax that the label's own parser checks.
+    Text,
+}
+
+impl Value {
+    /// Returns what to write instead of `text`, if that is not such a value.
+    fn expected(self, text: &str) -> Option<String> {
+        let unless = |is_valid: bool, expected: &str| (!is_valid).then(|| expected.to_owned());
+        match self {
+            Self::Boolean => unless(parse_bool(text).is_some(), "true or false"),
+            Self::Word(words) => {
+                let is_valid = words.iter().any(|word| word.eq_ignore_ascii_case(text));
+                unless(is_valid, &format!("{}, or be left out", words.join(" or ")))
+            }
+            Self::Host => unless(text == "host", "host, or be left out"),
+            Self::Count => unless(text.parse::<usize>().is_ok(), "a whole number"),
+            Self::Size => {
+                let is_valid = units::ram_in_bytes(text).is_ok_and(|bytes| bytes > 0);
+                unless(is_valid, "a size, such as 4g")
+            }
+            Self::Duration => match units::parse_duration(text) {
+                Ok(nanos) => unless(nanos > 0, "more than 0s"),
+                Err(_) => unless(false, "a duration, such as 90s"),
+            },
+            Self::Text => None,
+        }
+    }
+}
+
+/// One row of [`TABLE`].
+#[derive(Clone, Copy, Debug)]
+pub struct Label {
+    pub scope: Scope,
+    /// A name that ends with a dot stands for all names that begin with it.
+    pub name: &'static str,
+    /// The rest of an example, after the name: `=true`, or `8080=eth0` after a prefix.
+    example: &'static str,
+    value: Value,
+    /// An invalid value is an error. Otherwise it is a warning, because a released version accepted
+    /// it and programs may still send it.
+    is_strict: bool,
+    /// One line for the help. Empty for a label that only skep sets.
+    pub help: &'static str,
+    /// What the manual adds to `help`, in Markdown.
+    pub details: &'static str,
+}
+
+impl Label {
+    /// Returns the label as `NAME=VALUE`.
+    pub fn example(&self) -> String {
+        format!("{}{}", self.name, self.example)
+    }
+
+    fn matches(&self, name: &str) -> bool {
+        match self.name.ends_with('.') {
+            true => name.starts_with(self.name),
+            false => name == self.name,
+        }
+    }
+}
+
+/// Returns the labels that a user may set in `scope`.
+pub fn of(scope: Scope) -> impl Iterator<Item = &'static Label> {
+    let labels = TABLE.iter();
+    labels.filter(move |label| label.scope == scope && !label.help.is_empty())
+}
+
+fn find(scope: Scope, name: &str) -> Option<&'static Label> {
+    let mut labels = TABLE.iter();
+    labels.find(|label| label.scope == scope && label.matches(name))
+}
+
+/// Checks the values of the labels that refuse an invalid one.
+///
+/// # Errors
+/// Names the label and the values that it takes.
+pub(crate) fn check(scope: Scope, labels: &Labels) -> Result<(), String> {
+    for (name, text) in labels {
+        let label = find(scope, name).filter(|label| label.is_strict);
+        if let Some(expected) = label.and_then(|label| label.value.expected(text)) {
+            return Err(format!("label {name}: must be {expected}"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns a warning for each `skep.*` label that has no effect in `scope`.
+pub fn warnings(scope: Scope, labels: &Labels) -> impl Iterator<Item = String> {
+    let is_ours = |name: &str| {
+        let start = name.trim_start().get(..PREFIX.len());
+        start.is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
+    };
+    let ours = labels.iter().filter(move |(name, _)| is_ours(name));
+    ours.filter_map(move |(name, text)| {
+        let shown = name.escape_debug();
+        if let Some(label) = find(scope, name) {
+            let expected = label.value.expected(text)?;
+            return Some(format!(
+                "label {shown} has no effect with the value {text:?}: it must be {expected}"
+            ));
+        }
+        Some(match TABLE.iter().find(|label| label.matches(name)) {
+            Some(label) => {
+                let ((here, _), (there, how)) = (scope.describe(), label.scope.describe());
+                format!("label {shown} has no effect on {here}: set it on {there}, with {how}")
+            }
+            None => format!("label {shown} has no effect: {}", known_labels(scope)),
+        })
+    })
+}
+
+/// Tells the user where to find the labels of `scope`.
+fn known_labels(scope: Scope) -> String {
+    match scope {
+        Scope::Service | Scope::Container => {
+            "`skep service create --help` lists the known labels".to_owned()
+        }
+        _ => {
+            let names: Vec<&str> = of(scope).map(|label| label.name).collect();
+            format!("{} has {}", scope.describe().0, names.join(", "))
+        }
+    }
+}
+
+/// Returns a service's labels with each boolean as `true` or `false`, the only spellings that
+/// released nodes read.
+pub(crate) fn for_nodes(labels: &Labels) -> Labels {
+    let mut labels = labels.clone();
+    for (name, text) in &mut labels {
+        let is_boolean = find(Scope::Service, name).is_some_and(|it| it.value == Value::Boolean);
+        if let Some(value) = parse_bool(text).filter(|_| is_boolean) {
+            *text = value.to_string();
+        }
+    }
+    labels
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,122 @@
+//! Every `skep.*` label. A test compares the tables in `docs/services.md` with this one.
+
+use super::Scope::{self, Engine, File, Node, Service, Swarm};
+use super::{Label, Value};
+use crate::limits::MEMORY_LABEL;
+use crate::model::*;
+
+pub const AUTOPILOT_LABEL: &str = "skep.autopilot";
+pub const BALANCE_LABEL: &str = "skep.balance";
+pub const BUNDLE_KEYS_LABEL: &str = "skep.bundle.keys";
+pub const CATCH_UP_LABEL: &str = "skep.schedule.catch-up";
+pub const JOIN_PREFIX: &str = "skep.join.";
+pub const META_PREFIX: &str = "skep.meta.";
+pub const OVERLAP_LABEL: &str = "skep.schedule.overlap";
+pub const PORT_LABEL: &str = "skep.port";
+pub const REBALANCE_LABEL: &str = "skep.rebalance";
+/// The service label that names a signal, or `restart`.
+pub const RELOAD_LABEL: &str = "skep.reload";
+pub const ROUTE_LABEL: &str = "skep.route";
+pub const SCHEDULE_LABEL: &str = "skep.schedule";
+pub const TAGS_LABEL: &str = "skep.tags";
+pub const ZONE_LABEL: &str = "skep.schedule.zone";
+
+const fn label(
+    scope: Scope,
+    name: &'static str,
+    example: &'static str,
+    help: &'static str,
+) -> Label {
+    Label {
+        scope,
+        name,
+        example,
+        value: Value::Text,
+        is_strict: false,
+        help,
+        details: "",
+    }
+}
+
+impl Label {
+    /// Sets the values that the label takes. Any other is warned of.
+    const fn takes(self, value: Value) -> Self {
+        Self { value, ..self }
+    }
+
+    /// Sets the values that the label takes. Any other is refused.
+    const fn requires(self, value: Value) -> Self {
+        Self {
+            value,
+            is_strict: true,
+            ..self
+        }
+    }
+
+    const fn details(self, details: &'static str) -> Self {
+        Self { details, ..self }
+    }
+}
+
+#[rustfmt::skip]
+pub const TABLE: &[Label] = &[
+    label(Service, DEVICES_LABEL, "=/dev/ttyUSB0", "Give devices to the tasks, and place them on nodes that have these")
+        .details("A list in the syntax of `run --device`, with commas. Tasks move when the devices move. Also `service create --device`, and `devices:` in stack files"),
+    label(Service, PRIVILEGED_LABEL, "=true", "As run --privileged").requires(Value::Boolean)
+        .details("Also `service create --privileged`, and `privileged:`"),
+    label(Service, PID_LABEL, "=host", "As run --pid host").requires(Value::Host),
+    label(Service, IPC_LABEL, "=host", "As run --ipc host").requires(Value::Host),
+    label(Service, STICKY_LABEL, "=true", "Keep each task on the node that has its volumes").requires(Value::Boolean)
+        .details("A replacement waits for that node"),
+    label(Service, RESCHEDULE_LABEL, "=10m", "Wait this long for a lost node before replacing its tasks").requires(Value::Duration)
+        .details("A reboot then moves nothing"),
+    label(Service, START_TIMEOUT_LABEL, "=90s", "Fail a task that takes longer to become ready").requires(Value::Duration)
+        .details("A hung update then takes its failure action"),
+    label(Service, FENCE_LABEL, "=true", "Never run a slot's task twice: stop it when its node is cut off").takes(Value::Boolean)
+        .details("It is stopped when no leader, or no agent, has answered for six seconds. `SKEP_FENCE` holds its fencing token"),
+    label(Service, BALANCE_LABEL, "=local", "Prefer tasks on the caller's own node").takes(Value::Word(&["local"])),
+    label(Service, PUBLISH_LABEL, "8080=eth0", "Publish a port at one interface or address only"),
+    label(Service, REBALANCE_LABEL, "=true", "Move running tasks to nodes that join").takes(Value::Boolean)
+        .details("`false` overrides the swarm's label"),
+    label(Service, AUTOSCALE_PREFIX, "max=6", "Scale by load, with .min, and .cpu (percent) or .rps (connections a second)")
+        .details("See [autoscaling](#autoscaling)"),
+    label(Service, SCHEDULE_LABEL, "=@daily", "Run a job by a cron schedule")
+        .details("See [scheduled jobs](#scheduled-jobs)"),
+    label(Service, ZONE_LABEL, "=Asia/Tokyo", "The schedule's time zone, instead of UTC"),
+    label(Service, OVERLAP_LABEL, "=replace", "Stop a run that is still going when the next is due, or with wait let it finish"),
+    label(Service, CATCH_UP_LABEL, "=12h", "How late a scheduled run may start, instead of one minute"),
+    label(Service, DEPENDS_LABEL, "=db:healthy", "Delay the first start until others are started, healthy or completed")
+        .details("A list with commas. Later starts do not wait"),
+    label(Service, PREFETCH_LABEL, "=true", "Download the image to all nodes before a stack or bundle is deployed").takes(Value::Boolean)
+        .details("No service changes until every node that may run this one has the image"),
+    label(Service, RELOAD_LABEL, "=HUP", "Send this signal when a catalog config changes, or with restart replace the task")
+        .details("See [the service catalogue](catalog.md), also for the next four"),
+    label(Service, ROUTE_LABEL, "=shop.lan/api:8080", "Tell catalog configs which requests to send here"),
+    label(Service, PORT_LABEL, "=8080", "The port in catalog configs"),
+    label(Service, TAGS_LABEL, "=http,v2", "The tags in catalog configs"),
+    label(Service, META_PREFIX, "KEY=VALUE", "Metadata for catalog configs"),
+
+    label(File, ROTATE_LABEL, "=true", "New content under this name updates the services that use it").takes(Value::Boolean)
+        .details("See [secrets and configs](#secrets-and-configs)"),
+    label(File, VERSION_LABEL, "=NAME", ""),
+
+    label(Node, PREFETCH_LABEL, "=true", "Let this worker fetch images that none of its tasks use").takes(Value::Boolean),
+    label(Node, AUTOPILOT_LABEL, "=false", "Never promote or demote this node automatically").takes(Value::Boolean),
+    label(Node, TAGS_LABEL, "=edge", "Add these tags to the node's tasks in catalog configs"),
+
+    label(Engine, MEMORY_LABEL, "=4g", "Derive the limits from this much memory").takes(Value::Size)
+        .details("See [limits](limits.md)"),
+    label(Engine, CLOCK_LABEL, "=set", "Trust a clock that was only restored from disk").takes(Value::Word(&["set", CLOCK_UNSET]))
+        .details("See [boot](failures.md#boot)"),
+    label(Engine, DEVICES_LABEL, "=NAMES", ""),
+
+    label(Swarm, AUTOPILOT_LABEL, "=3", "Keep this many managers").takes(Value::Count)
+        .details("`swarm update --autopilot` sets it"),
+    label(Swarm, REBALANCE_LABEL, "=true", "Rebalance every service").takes(Value::Boolean),
+    label(Swarm, WORKER_ACCESS_LABEL, "=read", "What workers may do to the swarm")
+        .details("See [workers](security.md#workers)"),
+    label(Swarm, BUNDLE_KEYS_LABEL, "=KEY", "Deploy only bundles that one of these keys signed")
+        .details("`swarm update --bundle-key` sets it"),
+    label(Swarm, JOIN_PREFIX, "worker.uses=10", "Limit a join token")
+        .details("See [security](security.md)"),
+];

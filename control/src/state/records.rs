@@ -1,0 +1,298 @@
+//! The record store: typed objects in the replicated state that need no new [`Change`] variant.
+//!
+//! A record has a kind, an ID within that kind, a version and a body. It is stored as a hidden
+//! secret with the ID `KIND.ID`, which managers of every version replicate, back up and keep from
+//! their clients. No other module knows that encoding.
+//!
+//! Invariants:
+//! - Records of a kind that this version does not know are kept unchanged.
+//! - Each kind has its own quota, and none uses the users' space for secrets and configs.
+
+use super::*;
+use crate::error::ApiError;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// A kind of record, and which subsystems its changes reach.
+#[derive(Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecordKind {
+    /// Stored with each record, so it never changes. It has no dot.
+    pub name: &'static str,
+    /// Maximum size of all records of this kind, in bytes. Every manager holds them in memory, and
+    /// a snapshot is sent in one frame.
+    pub bytes_max: usize,
+    /// After a change, the planner examines every service again.
+    pub affects_plans: bool,
+    /// The leader sends these records to every node, workers included.
+    pub is_sent_to_nodes: bool,
+    /// A change is an event, with the kind's name as its type.
+    pub has_events: bool,
+}
+
+/// The swarm's latest upgrade, under the empty ID. Its quota allows 2 kB for each of 1,000 nodes.
+pub(crate) const UPGRADE: RecordKind = RecordKind::for_managers("upgrade", 2 << 20);
+
+/// What each join token has used of its limits, under the name of its role.
+pub(crate) const JOIN_LEDGER: RecordKind = RecordKind::for_managers("join-token", 4 << 10);
+
+/// Every kind that this version knows.
+const KINDS: &[&RecordKind] = &[
+    &UPGRADE,
+    &JOIN_LEDGER,
+    #[cfg(test)]
+    &tests::NOTE,
+];
+
+impl RecordKind {
+    /// Returns a kind that managers store, and to whose changes no subsystem reacts.
+    const fn for_managers(name: &'static str, bytes_max: usize) -> Self {
+        Self {
+            name,
+            bytes_max,
+            affects_plans: false,
+            is_sent_to_nodes: false,
+            has_events: false,
+        }
+    }
+
+    /// Returns the ID of the hidden secret that holds the record `id`.
+    pub(crate) fn key(&self, id: &str) -> FileId {
+        match *self == UPGRADE {
+            // 0.2.0 stores it without the dot.
+            true => self.name.into(),
+            false => format!("{}.{id}", self.name).into(),
+        }
+    }
+}
+
+/// Splits a hidden secret's ID into a record's kind and ID. Returns `None` for registry
+/// credentials, whose ID is a service's and has no dot.
+fn split_key(key: &FileId) -> Option<(&str, &str)> {
+    let key = key.as_str();
+    key.split_once('.')
+        .or((key == UPGRADE.name).then_some((key, "")))
+}
+
+/// The body of a record. It is JSON unless the type says otherwise. Two versions read it at once
+/// during an upgrade, so a new field needs a default.
+pub trait Record: Serialize + DeserializeOwned {
+    const KIND: &'static RecordKind;
+
+    fn to_bytes(&self) -> Option<Vec<u8>> {
+        serde_json::to_vec(self).ok()
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        serde_json::from_slice(bytes).ok()
+    }
+}
+
+impl Record for Upgrade {
+    const KIND: &'static RecordKind = &UPGRADE;
+}
+
+/// What a [`Change`] does to a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RecordChange<'a> {
+    pub(crate) kind: &'static RecordKind,
+    pub(crate) id: &'a str,
+    pub(crate) action: RecordAction,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RecordAction {
+    Create,
+    Update,
+    Remove,
+}
+
+impl State {
+    /// Returns a record, if there is one that this version can read.
+    pub fn record<T: Record>(&self, id: &str) -> Option<T> {
+        T::from_bytes(&self.file(&T::KIND.key(id))?.spec.data)
+    }
+
+    /// Returns the log index of a record's last change, or 0 if there is no such record.
+    pub fn record_version<T: Record>(&self, id: &str) -> u64 {
+        let file = self.file(&T::KIND.key(id));
+        file.map_or(0, |file| file.meta.version.index)
+    }
+
+    /// Returns the records of one kind that this version can read, in the order of their IDs.
+    pub fn records<T: Record>(&self) -> impl Iterator<Item = (&str, T)> {
+        let files = self.record_files(T::KIND);
+        files.filter_map(|(id, file)| Some((id, T::from_bytes(&file.spec.data)?)))
+    }
+
+    fn record_files(&self, kind: &RecordKind) -> impl Iterator<Item = (&str, &StoredFile)> {
+        let name = kind.name;
+        let files = self.files.range(kind.key("")..);
+        files.map_while(move |(key, file)| {
+            let (_, id) = split_key(key).filter(|(kind, _)| *kind == name)?;
+            Some((id, file.as_ref()))
+        })
+    }
+
+    /// Returns the change that stores a record, or `None` if it is stored already.
+    ///
+    /// # Errors
+    /// The record would grow beyond its kind's quota.
+    pub(crate) fn put_record<T: Record>(
+        &self,
+        id: &str,
+        record: &T,
+    ) -> Result<Option<Change>, ApiError> {
+        let (name, bytes_max) = (T::KIND.name, T::KIND.bytes_max);
+        let unencodable = || ApiError::internal(format!("cannot encode the {name} record {id:?}"));
+        let bytes = record.to_bytes().ok_or_else(unencodable)?;
+        let key = T::KIND.key(id);
+        let before = self.file(&key).map(|file| &file.spec.data);
+        if before == Some(&bytes) {
+            return Ok(None);
+        }
+        let size = |id: &str, bytes: &[u8]| id.len() + bytes.len();
+        let added = size(id, &bytes).saturating_sub(before.map_or(0, |old| size(id, old)));
+        let files = self.record_files(T::KIND);
+        let used: usize = files.map(|(id, file)| size(id, &file.spec.data)).sum();
+        if added > 0 && used + added > bytes_max {
+            return Err(ApiError::invalid(format!(
+                "the limit \"{name} records in a swarm\" is {bytes_max} bytes, and {used} are \
+                 taken: remove some, or make this one smaller"
+            )));
+        }
+        let file = StoredFile::hidden(key, bytes);
+        Ok(Some(Change::PutFile(Box::new(file))))
+    }
+
+    /// Returns the change that removes a record, or `None` if there is no such record.
+    pub(crate) fn remove_record<T: Record>(&self, id: &str) -> Option<Change> {
+        let key = T::KIND.key(id);
+        self.file(&key).map(|_| Change::RemoveFile(key))
+    }
+
+    /// Returns what `change`, which is about to be applied, does to a record of a known kind.
+    pub(crate) fn record_change<'a>(&self, change: &'a Change) -> Option<RecordChange<'a>> {
+        let (key, action) = match change {
+            Change::PutFile(file) => match self.file(&file.id) {
+                Some(_) => (&file.id, RecordAction::Update),
+                None => (&file.id, RecordAction::Create),
+            },
+            Change::RemoveFile(key) if self.file(key).is_some() => (key, RecordAction::Remove),
+            _ => return None,
+        };
+        let (name, id) = split_key(key)?;
+        let kind = KINDS.iter().find(|kind| kind.name == name)?;
+        Some(RecordChange { kind, id, action })
+    }
+
+    /// Returns the key and body of each record that the leader sends to nodes. Returns `None` if
+    /// this version has no such kind.
+    pub(crate) fn records_for_nodes(&self) -> Option<BTreeMap<FileId, Vec<u8>>> {
+        let mut kinds = KINDS.iter().filter(|it| it.is_sent_to_nodes).peekable();
+        kinds.peek()?;
+        let files = kinds.flat_map(|kind| self.record_files(kind));
+        let entries = files.map(|(_, file)| (file.id.clone(), file.spec.data.clone()));
+        Some(entries.collect())
+    }
+
+    /// Returns the total size of all secrets, configs and registry logins, in bytes.
+    pub(crate) fn file_bytes(&self) -> usize {
+        let files = self.files.values();
+        let files = files.filter(|file| split_key(&file.id).is_none());
+        files.map(|file| file.spec.data.len()).sum()
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use serde::Deserialize;
+
+    /// A kind whose changes reach every subsystem.
+    pub(super) const NOTE: RecordKind = RecordKind {
+        name: "note",
+        bytes_max: 100,
+        affects_plans: true,
+        is_sent_to_nodes: true,
+        has_events: true,
+    };
+
+    #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+    pub(crate) struct Note(pub(crate) String);
+
+    impl Record for Note {
+        const KIND: &'static RecordKind = &NOTE;
+    }
+
+    fn apply(state: &mut State, change: Option<Change>) {
+        state.apply(state.version() + 1, WallTime(1), vec![change.unwrap()]);
+    }
+
+    fn put(state: &mut State, id: &str, text: &str) {
+        let change = state.put_record(id, &Note(text.into()));
+        apply(state, change.unwrap());
+    }
+
+    fn put_hidden(state: &mut State, key: &str, bytes: &[u8]) {
+        let file = StoredFile::hidden(key.into(), bytes.to_vec());
+        apply(state, Some(Change::PutFile(Box::new(file))));
+    }
+
+    #[test]
+    fn kinds_have_distinct_names_without_dots() {
+        let names: BTreeSet<&str> = KINDS.iter().map(|kind| kind.name).collect();
+        assert_eq!(names.len(), KINDS.len());
+        assert!(names.iter().all(|name| !name.contains('.')));
+    }
+
+    #[test]
+    fn records_are_versioned_listed_by_kind_and_hidden_from_users() {
+        let mut state = State::default();
+        for key in ["note", "note-book.a", "notes.a", "note0"] {
+            put_hidden(&mut state, key, b"\"other\"");
+        }
+        put(&mut state, "b.c", "two");
+        put(&mut state, "a", "one");
+        let all: Vec<(&str, Note)> = state.records().collect();
+        assert_eq!(
+            all,
+            [("a", Note("one".into())), ("b.c", Note("two".into()))]
+        );
+        assert_eq!(state.record_version::<Note>("a"), state.version());
+        assert_eq!(state.put_record("a", &Note("one".into())), Ok(None));
+        assert_eq!(state.files(FileKind::Secret).count(), 0);
+        assert!(state.find_file(FileKind::Secret, "note.a").is_err());
+        assert_eq!(state.required_version(), FIRST_VERSION);
+        assert_eq!(
+            State::from_snapshot(&state.to_snapshot()),
+            Ok(state.clone())
+        );
+
+        let removal = state.remove_record::<Note>("a");
+        apply(&mut state, removal);
+        assert_eq!(state.record::<Note>("a"), None);
+        assert_eq!(state.remove_record::<Note>("a"), None);
+    }
+
+    #[test]
+    fn each_kind_has_a_quota_apart_from_secrets_and_other_kinds() {
+        let mut state = State::default();
+        put_hidden(&mut state, "service", &[0; 500]);
+        put_hidden(&mut state, "future.x", &[0; 500]);
+        put(&mut state, "a", &"x".repeat(90));
+        assert_eq!(state.file_bytes(), 500);
+        let error = state.put_record("b", &Note("x".repeat(9))).unwrap_err();
+        assert!(error.message.contains("\"note records"), "{error}");
+        assert!(state.put_record("", &Upgrade::default()).is_ok());
+        // A newer version may have stored more. A record can still shrink.
+        put_hidden(&mut state, "note.big", &[0; 500]);
+        put(&mut state, "a", "x");
+    }
+
+    #[test]
+    fn the_released_kinds_keep_their_keys() {
+        assert_eq!(UPGRADE.key("").as_str(), "upgrade");
+        assert_eq!(JOIN_LEDGER.key("worker").as_str(), "join-token.worker");
+    }
+}
