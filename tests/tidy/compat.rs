@@ -1,4 +1,5 @@
-//! Checks that the product still refers to every released label and option.
+//! Checks that the product still refers to every released label and option, and
+//! that the released units and script arguments remain.
 //!
 //! The behaviour of each label has its own tests, but those mostly use the
 //! product's constant and would still pass after a rename.
@@ -7,7 +8,7 @@ use crate::source;
 
 const PREFIXES: [&str; 3] = ["skep.", "x-skep-", "com.docker."];
 /// Literals with such a prefix that are not released labels.
-const OTHER: [&str; 3] = ["skep.", "skep.next", "skep.sock"];
+const OTHER: [&str; 4] = ["skep.", "skep.next", "skep.sock", "skep.toml"];
 
 #[test]
 fn released_labels_remain() {
@@ -25,6 +26,43 @@ fn released_labels_remain() {
         labels.extend(literals.filter(|text| is_label(text)).map(str::to_owned));
     }
     skep_compat::names("labels", labels);
+}
+
+/// Operators name the units in `systemctl` commands and drop-ins, and set their variables.
+#[test]
+fn released_units_remain() {
+    let mut names = Vec::new();
+    for file in source::files() {
+        let is_unit = file.path.ends_with(".service") || file.path.ends_with(".rules");
+        let Some(unit) = file.path.strip_prefix("cross/").filter(|_| is_unit) else {
+            continue;
+        };
+        let settings = file.text.lines().filter(|it| it.starts_with("Environment"));
+        names.extend(settings.map(|line| format!("{unit} {line}")));
+        names.push(unit.to_owned());
+    }
+    skep_compat::names("units", names);
+}
+
+/// Running the scripts would build or install something, so this looks for each argument among the
+/// words of their code. The list is not recorded: add a release's arguments to it.
+#[test]
+fn released_script_arguments_remain() {
+    let is_word = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
+    let mut names = Vec::new();
+    for file in source::files() {
+        let script = match file.path.as_str() {
+            // `tests/bench` passes its arguments on to this program.
+            "tests/benches/main.rs" => "tests/bench",
+            path if file.text.starts_with("#!") => path,
+            _ => continue,
+        };
+        let lines = file.text.lines().map(str::trim_start);
+        let code = lines.filter(|line| !line.starts_with('#') && !line.starts_with("//"));
+        let words = code.flat_map(|line| line.split(|c| !is_word(c)));
+        names.extend(words.map(|word| format!("{script} {word}")));
+    }
+    skep_compat::names("scripts", names);
 }
 
 fn is_label(text: &str) -> bool {
