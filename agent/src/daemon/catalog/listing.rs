@@ -130,3 +130,11 @@ async fn ask_managers(node: &Node) -> Result<Stamped> {
     }
     Err(last_error)
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<super::Stamped>("catalog-listing");
+    }
+}

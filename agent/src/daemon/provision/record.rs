@@ -85,3 +85,11 @@ impl Progress {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_version_1() {
+        skep_compat::json::<super::Record>("provision-record");
+    }
+}

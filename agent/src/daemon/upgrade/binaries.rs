@@ -181,3 +181,11 @@ pub(super) fn remove_except(dir: &Path, kept: &[Digest]) {
         }
     }
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_version_1() {
+        skep_compat::json::<super::Record>("upgrade-record");
+    }
+}

@@ -241,3 +241,11 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<super::Settings>("stick-settings");
+    }
+}
