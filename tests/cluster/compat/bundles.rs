@@ -4,13 +4,14 @@ use super::{BUSYBOX, data, import_image, pack, skep, unpack, wait_for_file};
 use serde_json::json;
 use skep_tests::Node;
 use std::fs;
+use std::path::PathBuf;
 
 const FIXTURE: &str = "format1/bundles.tar.xz";
 
 /// A minisign key pair that was generated for tests.
-const SECRET_KEY: &str = "untrusted comment: minisign encrypted secret key\n\
+pub(super) const SECRET_KEY: &str = "untrusted comment: minisign encrypted secret key\n\
     RWQAAEIyAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA1f43sQniOKIBCALWAtk55q+cDpjjBLcy38eoZcloywS+4LYSs+/PxTyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTrAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n";
-const PUBLIC_KEY: &str = "RWTV/jexCeI4ojyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTr";
+pub(super) const PUBLIC_KEY: &str = "RWTV/jexCeI4ojyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTr";
 
 fn stack(version: u32, secrets: &str) -> String {
     format!(
@@ -31,10 +32,10 @@ secrets: {{{}}}
     )
 }
 
-fn record() {
-    let node = Node::start("builder");
-    import_image(&node, 1);
-    import_image(&node, 2);
+/// Writes the three bundles and their `passphrase` into a directory, and returns it.
+pub(super) fn create(node: &Node) -> PathBuf {
+    import_image(node, 1);
+    import_image(node, 2);
     let (input, output) = (node.dir(), node.dir().join("bundles"));
     fs::create_dir(&output).unwrap();
     fs::write(input.join("key"), SECRET_KEY).unwrap();
@@ -50,16 +51,16 @@ fn record() {
     ] {
         fs::write(input.join("stack.yml"), stack).unwrap();
         let create = format!("bundle create {from}/stack.yml -o {to}/{name}.skep {flags}");
-        skep(&node, &create).ok();
+        skep(node, &create).ok();
     }
-    pack(&output, FIXTURE);
+    output
 }
 
 #[test]
 #[cfg_attr(not(target_arch = "x86_64"), ignore = "the fixture images are amd64")]
 fn released_bundles_deploy() {
     if skep_compat::should_record(FIXTURE) {
-        record();
+        pack(&create(&Node::start("builder")), FIXTURE);
     }
     let node = Node::start("bundles");
     skep(&node, "swarm init").ok();

@@ -1,11 +1,16 @@
-//! The current binary against whole files that the released binary wrote.
+//! The current binary against whole files that a released binary wrote.
 //!
-//! To record a missing fixture, run these tests with `SKEP_BIN` set to the
-//! released binary and `SKEP_RECORD_FIXTURES=1`.
+//! To record a missing fixture, run these tests with `SKEP_BIN` set to that
+//! release's binary and `SKEP_RECORD_FIXTURES=1`.
 
 mod backup;
 mod bundles;
+mod embedded;
+pub(crate) mod fleet;
+mod leader;
 mod node;
+mod release;
+mod swarm;
 
 use skep_tests::{CmdOutput, Node, run, until};
 use std::fs;
@@ -55,6 +60,17 @@ fn wait_for_file(node: &Node, service: &str, path: &str, expected: &str) {
         let cat = skep(node, &format!("exec {id} {BUSYBOX} cat {path}"));
         (cat.code == 0 && cat.out.trim() == expected.trim()).then_some(())
     });
+}
+
+/// Replaces the IDs in a path with `ID`.
+fn without_ids(path: &str) -> String {
+    let parts = path.split('/');
+    let parts = parts.map(|part| if part.len() >= 25 { "ID" } else { part });
+    parts.collect::<Vec<_>>().join("/")
+}
+
+fn copy(from: &Path, to: &Path) {
+    run(Command::new("cp").arg("-aT").arg(from).arg(to)).ok();
 }
 
 fn pack(directory: &Path, fixture: &str) {

@@ -1,11 +1,10 @@
 //! Starts the agent on data directories of format 1, and checks the names of
 //! the files and metrics that it produces.
 
-use super::{BUSYBOX, data, import_image, pack, skep, unpack, wait_for_file};
+use super::{BUSYBOX, copy, data, import_image, pack, skep, unpack, wait_for_file, without_ids};
 use serde_json::{Map, Value, json};
 use skep_tests::{Lan, Node, run, until};
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
@@ -121,10 +120,6 @@ fn state(node: &Node) -> Value {
     Value::Object(state)
 }
 
-fn copy(from: &Path, to: &Path) {
-    run(Command::new("cp").arg("-aT").arg(from).arg(to)).ok();
-}
-
 fn record() {
     let mut node = new_node();
     populate(&mut node);
@@ -198,6 +193,8 @@ fn released_data_directories_open_with_all_their_state() {
 #[test]
 fn released_run_files_and_metrics_remain() {
     let mut node = new_node();
+    // The agent notes that it turned forwarding on. The namespace may have inherited either value.
+    node.run(&["sysctl", "net.ipv4.ip_forward=0"]).ok();
     populate(&mut node);
 
     let mut find = Command::new("find");
@@ -206,11 +203,6 @@ fn released_run_files_and_metrics_remain() {
     // The first has a hash of the path in its name; the others are libcontainer's.
     find.args(["-not", "-name", ".api-*", "-not", "-path", "*/state/*"]);
     let files = run(find.args(["-printf", "%P\\n"]));
-    let without_ids = |path: &str| {
-        let parts = path.split('/');
-        let parts = parts.map(|part| if part.len() >= 25 { "ID" } else { part });
-        parts.collect::<Vec<_>>().join("/")
-    };
     skep_compat::names("run-files", files.ok().lines().map(without_ids));
 
     let page = node.run(&["curl", "-sS", &format!("http://{METRICS}/metrics")]);

@@ -16,7 +16,7 @@ fn wait(what: &str, mut is_so: impl FnMut() -> bool) {
 }
 
 /// Waits until the manager lists exactly `count` nodes, all ready. Returns their sorted names.
-fn wait_for_nodes(manager: &Node, count: usize) -> Vec<String> {
+pub(crate) fn wait_for_nodes(manager: &Node, count: usize) -> Vec<String> {
     within(TIMEOUT, &format!("{count} nodes are ready"), || {
         let listed = manager.skep(&["node", "ls", "--format", "{{.Hostname}} {{.Status}}"]);
         let names = listed.out.lines().map(|line| line.strip_suffix(" Ready"));

@@ -6,6 +6,6 @@ mod join_leave;
 mod join_limits;
 mod limits;
 mod removal;
-mod self_upgrade;
+pub(crate) mod self_upgrade;
 mod upgrade;
 mod version_skew;

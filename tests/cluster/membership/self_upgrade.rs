@@ -15,17 +15,17 @@ const TIMEOUT: Duration = Duration::from_secs(400);
 const SECRET_KEY: &str = "RWQAAEIyAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA1f43sQniOKIBCALWAtk55q+cDpjjBLcy38eoZcloywS+4LYSs+/PxTyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTrAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
 
 /// Returns the binary under test with `mark` appended, which makes it another release.
-fn marked(mark: &str) -> Vec<u8> {
+pub(super) fn marked(mark: &str) -> Vec<u8> {
     [fs::read(skep()).unwrap(), mark.into()].concat()
 }
 
 /// Returns the head of an ELF file for an architecture other than this machine's.
-fn foreign() -> Vec<u8> {
+pub(crate) fn foreign() -> Vec<u8> {
     [&b"\x7fELF\x01\x01"[..], &[0; 12], &[40, 0], &[4; 20]].concat()
 }
 
 /// Compiles a C program with this body.
-fn program(node: &Node, body: &str) -> Vec<u8> {
+pub(super) fn program(node: &Node, body: &str) -> Vec<u8> {
     let (source, binary) = (node.dir().join("main.c"), node.dir().join("main"));
     let text = format!("#include <stdlib.h>\n#include <unistd.h>\nint main(void) {{ {body} }}\n");
     fs::write(&source, text).unwrap();
@@ -34,7 +34,7 @@ fn program(node: &Node, body: &str) -> Vec<u8> {
 }
 
 /// Packs `binary` as a release archive in a directory of its own, and returns the archive's path.
-fn release(node: &Node, name: &str, binary: &[u8]) -> String {
+pub(crate) fn release(node: &Node, name: &str, binary: &[u8]) -> String {
     let dir = node.dir().join(name);
     fs::create_dir_all(dir.join("skep/bin")).unwrap();
     fs::write(dir.join("skep/bin/skep"), binary).unwrap();
@@ -45,7 +45,7 @@ fn release(node: &Node, name: &str, binary: &[u8]) -> String {
 }
 
 /// Runs `swarm upgrade` with short trials.
-fn upgrade(node: &Node, arguments: &[&str]) -> CmdOutput {
+pub(super) fn upgrade(node: &Node, arguments: &[&str]) -> CmdOutput {
     let mut command = node.client_command(Client::Skep);
     command.args(["swarm", "upgrade"]).args(arguments);
     if arguments.iter().any(|it| it.ends_with(".tar.gz")) && !arguments.contains(&"--monitor") {
@@ -55,7 +55,7 @@ fn upgrade(node: &Node, arguments: &[&str]) -> CmdOutput {
 }
 
 /// Returns whether a process runs a binary that ends with `mark`.
-fn runs(pid: u32, mark: &str) -> bool {
+pub(super) fn runs(pid: u32, mark: &str) -> bool {
     let mut tail = Vec::new();
     let read = fs::File::open(format!("/proc/{pid}/exe")).and_then(|mut file| {
         file.seek(SeekFrom::End(-64))?;
@@ -64,7 +64,7 @@ fn runs(pid: u32, mark: &str) -> bool {
     read.is_ok() && tail.ends_with(mark.as_bytes())
 }
 
-fn agent_binary(node: &Node) -> PathBuf {
+pub(super) fn agent_binary(node: &Node) -> PathBuf {
     fs::read_link(format!("/proc/{}/exe", node.agent_pid())).unwrap()
 }
 
@@ -77,7 +77,7 @@ fn container_pids(node: &Node) -> Vec<u32> {
     ids.ok().lines().map(|id| node.pid_of(id)).collect()
 }
 
-fn assert_has(text: &str, expected: &str) {
+pub(super) fn assert_has(text: &str, expected: &str) {
     assert!(text.contains(expected), "no {expected:?} in:\n{text}");
 }
 

@@ -154,7 +154,8 @@ fn parse(text: &str) -> Value {
     serde_json::from_str(text).expect("the fixture is valid JSON")
 }
 
-fn from_base64(text: &str) -> Vec<u8> {
+/// Decodes standard base64.
+pub fn from_base64(text: &str) -> Vec<u8> {
     BASE64_STANDARD.decode(text).expect("the fixture is base64")
 }
 
