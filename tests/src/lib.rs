@@ -62,7 +62,7 @@ pub use node::{Client, Node, Reply};
 pub use packages::Packages;
 pub use paths::{
     count_modified_since, dist, docker, quick_build, root, sample, sample_for, skep, skep_next,
-    skep_released, target,
+    skep_released, skep_released_0_2, target,
 };
 pub use program::{CmdOutput, dir_contains, run, run_with_input, run_with_timeout};
 pub use runtime::check_runtime;

@@ -65,13 +65,22 @@ pub fn skep_next() -> PathBuf {
     path.expect("SKEP_NEXT_BIN names no binary: tests/run makes one, or cargo build -p skep --features next")
 }
 
-/// The binary built from the released commit: `SKEP_RELEASED_BIN`.
+/// The binary of the release 0.1.0: `SKEP_RELEASED_BIN`.
 ///
 /// # Panics
 /// When the variable is not set.
 pub fn skep_released() -> PathBuf {
     let path = env::var_os("SKEP_RELEASED_BIN").map(PathBuf::from);
     path.expect("SKEP_RELEASED_BIN is not set: run this test with `tests/run upgrade`")
+}
+
+/// The binary of the release 0.2.0: `SKEP_RELEASED_0_2_BIN`.
+///
+/// # Panics
+/// When the variable is not set.
+pub fn skep_released_0_2() -> PathBuf {
+    let path = env::var_os("SKEP_RELEASED_0_2_BIN").map(PathBuf::from);
+    path.expect("SKEP_RELEASED_0_2_BIN is not set: run this test with `tests/run upgrade`")
 }
 
 /// The real docker client, the first in PATH.
