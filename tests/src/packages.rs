@@ -32,7 +32,8 @@ impl Packages {
     /// If `cross/package` fails.
     pub fn of(binary: &Path, dir: &Path) -> Self {
         let mut package = Command::new(root().join("cross/package"));
-        package.env("SKEP_BIN", binary).env("CARGO_TARGET_DIR", dir);
+        package.env("SKEP_BIN", binary);
+        package.env("SKEP_DIST", dir.join("dist"));
         let output = run_with_timeout(TIMEOUT, &mut package);
         let find = |suffix: &str| {
             let path = output.ok().lines().find(|line| line.ends_with(suffix));

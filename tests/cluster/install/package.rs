@@ -126,7 +126,7 @@ fn packages_for_another_architecture_are_complete_signed_and_reproducible() {
         shell
             .args(["-ec", script])
             .arg(root().join("cross/package"));
-        shell.env("SKEP_BIN", "armv7").env("CARGO_TARGET_DIR", &dir);
+        shell.env("SKEP_BIN", "armv7").env("SKEP_DIST", &dist);
         run_with_timeout(TIMEOUT, shell.current_dir(&dir))
     };
     sh("minisign -G -W -p key.pub -s key; $0 --sign key armv7").ok();
@@ -148,6 +148,7 @@ fn packages_for_another_architecture_are_complete_signed_and_reproducible() {
         "share/zsh/site-functions/_skep",
         "share/fish/vendor_completions.d/skep.fish",
         "share/doc/skep/CHANGELOG.md",
+        "share/doc/skep/THIRD-PARTY-NOTICES",
     ] {
         let entry = format!("{name}/{entry}");
         assert!(archive.lines().contains(&&*entry), "{entry}: {archive}");
