@@ -10,6 +10,7 @@ const TOP_LEVEL: &[&str] = &[
     ".cargo",
     ".ci",
     ".git",
+    ".github",
     ".gitignore",
     "Cargo.lock",
     "Cargo.toml",
