@@ -1,9 +1,10 @@
 //! Integration tests that run the real binary with one network namespace per node.
 //!
-//! Each module covers one topic. The tests need root. See `skep_tests` for `Board`, the simulated
+//! Each module covers one topic. The tests need root. See `skep_tests` for `Node`, the simulated
 //! node.
 
 mod apps;
+mod boards;
 mod catalog;
 mod compat;
 mod failover;

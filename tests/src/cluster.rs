@@ -51,7 +51,7 @@ impl Cluster {
         std::thread::scope(|scope| {
             for node in &mut nodes {
                 node.use_binary(binary);
-                scope.spawn(|| node.start_agent());
+                scope.spawn(|| node.boot());
             }
         });
         Self { nodes }
@@ -112,10 +112,7 @@ impl Cluster {
     /// # Panics
     /// If the command fails.
     pub fn init(&self) {
-        let address = self[0].address().to_string();
-        self[0]
-            .docker(&["swarm", "init", "--advertise-addr", &address])
-            .ok();
+        self[0].docker(&["swarm", "init"]).ok();
     }
 
     /// Joins node `number` as `manager` or `worker`, through the first other running node.

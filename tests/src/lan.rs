@@ -16,9 +16,14 @@ use std::sync::atomic::{AtomicU8, Ordering};
 /// Nodes get addresses from 10.77.0.2 (or fd77::2) upward. The first address belongs to the LAN's
 /// own namespace.
 const FIRST_HOST: u8 = 2;
-const NET: u8 = 77;
-/// Second octet of a LAN behind a NAT router.
-const NAT_NET: u8 = 78;
+const NET: [u8; 3] = [10, 77, 0];
+/// The subnet of a LAN behind a NAT router.
+const NAT_NET: [u8; 3] = [10, 78, 0];
+
+/// The interface that every node has.
+pub(crate) const ETH0: &str = "eth0";
+/// The metric that NetworkManager gives to the routes of an Ethernet interface.
+const ETHERNET_METRIC: u32 = 100;
 
 /// nftables rules of the NAT router.
 const NAT_RULES: &str = "add table ip router; \
@@ -33,15 +38,57 @@ pub struct Lan {
     name: ResourceName,
     next: AtomicU8,
     is_v6: bool,
-    /// Second octet of the LAN's IPv4 addresses.
-    net: u8,
+    /// The first three octets of the LAN's IPv4 addresses.
+    net: [u8; 3],
 }
 
 /// A node's attachment to the bridge.
 pub(crate) struct BridgePort {
     pub(crate) netns: String,
     pub(crate) address: IpAddr,
+    /// The name of the node's end of the veth pair.
+    pub(crate) interface: String,
+    /// The metric of the interface's routes.
+    pub(crate) metric: u32,
     number: u8,
+}
+
+impl BridgePort {
+    /// Sets the node's end of the link up or down.
+    pub(crate) fn set_up(&self, is_up: bool) {
+        let state = if is_up { "up" } else { "down" };
+        self.ip(&["link", "set", &self.interface, state]);
+    }
+
+    /// Adds the address, and with it the route to its subnet.
+    pub(crate) fn add_address(&self) {
+        add_address(&self.netns, self.address, &self.interface, self.metric);
+    }
+
+    /// Adds the address, and a default route through the first address of its subnet.
+    pub(crate) fn lease(&self) {
+        self.add_address();
+        let router: IpAddr = match self.address {
+            IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() & !0xff | 1).into(),
+            IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & !0xffff | 1).into(),
+        };
+        let (router, metric) = (router.to_string(), self.metric.to_string());
+        let route = ["route", "append", "default", "via", &router];
+        self.ip(&[&route[..], &["dev", &self.interface, "metric", &metric]].concat());
+    }
+
+    /// Removes the addresses and routes, except link-local ones, which DHCP does not manage.
+    pub(crate) fn drop_lease(&self) {
+        self.ip(&["addr", "flush", "dev", &self.interface, "scope", "global"]);
+        // An IPv6 route outlives the address that it was added with.
+        if self.address.is_ipv6() {
+            self.ip(&["-6", "route", "flush", "default", "dev", &self.interface]);
+        }
+    }
+
+    fn ip(&self, args: &[&str]) {
+        ip(&[&["-n", &self.netns][..], args].concat());
+    }
 }
 
 impl Default for Lan {
@@ -54,6 +101,11 @@ impl Lan {
     /// Creates the namespace and the bridge.
     pub fn new() -> Self {
         Self::create(false, NET)
+    }
+
+    /// Creates a LAN on the /24 that starts with these octets.
+    pub fn with_subnet(net: [u8; 3]) -> Self {
+        Self::create(false, net)
     }
 
     /// Creates an IPv6-only LAN.
@@ -80,7 +132,7 @@ impl Lan {
         }
     }
 
-    fn create(is_v6: bool, net: u8) -> Self {
+    fn create(is_v6: bool, net: [u8; 3]) -> Self {
         let name = cleanup::claim("lan");
         let netns = name.netns();
         ip(&["netns", "add", &netns]);
@@ -98,9 +150,10 @@ impl Lan {
     }
 
     fn host(&self, number: u8) -> IpAddr {
+        let [a, b, c] = self.net;
         match self.is_v6 {
             true => Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, number.into()).into(),
-            false => Ipv4Addr::new(10, self.net, 0, number).into(),
+            false => Ipv4Addr::new(a, b, c, number).into(),
         }
     }
 
@@ -143,29 +196,20 @@ impl Lan {
         endpoint
     }
 
-    fn allocate_port(&self, netns: &str) -> BridgePort {
+    pub(crate) fn allocate_port(&self, netns: &str) -> BridgePort {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         BridgePort {
             netns: netns.to_owned(),
             address: self.host(number),
+            interface: ETH0.to_owned(),
+            metric: ETHERNET_METRIC,
             number,
         }
     }
 
     /// Adds another subnet to the LAN, with `gateway` as its router.
     pub fn add_subnet(&self, gateway: impl Into<IpAddr>) {
-        add_address(&self.name.netns(), gateway.into(), "br0");
-    }
-
-    /// Changes a node's address, as a new DHCP lease would. The subnet's first address becomes its
-    /// gateway.
-    pub(crate) fn readdress(&self, endpoint: &mut BridgePort, address: IpAddr) {
-        endpoint.address = address;
-        let netns = &endpoint.netns;
-        let flush = ["-n", netns, "addr", "flush", "dev", "eth0"];
-        // Keep link-local addresses, which DHCP does not manage.
-        ip(&[&flush[..], &["scope", "global"]].concat());
-        configure_address(endpoint);
+        add_address(&self.name.netns(), gateway.into(), "br0", 0);
     }
 
     /// Sets a node's bridge port up or down.
@@ -189,14 +233,19 @@ impl Lan {
     /// Recreates a node's network namespace, as a reboot does.
     pub(crate) fn recreate_netns(&self, endpoint: &BridgePort) {
         cleanup::remove_netns(&endpoint.netns);
-        // The veth peer is deleted with the namespace, but asynchronously.
+        self.wait_for_removal(endpoint);
+        self.create_netns(endpoint);
+    }
+
+    /// Waits until the kernel has deleted the veth pair of a deleted namespace, which it does
+    /// asynchronously.
+    pub(crate) fn wait_for_removal(&self, endpoint: &BridgePort) {
         let port = format!("p{}", endpoint.number);
         crate::until("the old veth is gone", || {
             let lan_netns = self.name.netns();
             let show = run(Command::new("ip").args(["-n", &lan_netns, "link", "show", &port]));
             (show.code != 0).then_some(())
         });
-        self.create_netns(endpoint);
     }
 
     fn create_netns(&self, endpoint: &BridgePort) {
@@ -205,20 +254,25 @@ impl Lan {
         self.connect_veth(endpoint);
     }
 
-    /// Connects an existing namespace to the bridge with a veth pair.
+    /// Connects an existing namespace to the bridge, and gives it its lease.
     fn connect_veth(&self, endpoint: &BridgePort) {
+        self.add_veth(endpoint);
+        endpoint.set_up(true);
+        endpoint.lease();
+    }
+
+    /// Adds a veth pair between an existing namespace and the bridge. The node's end is down.
+    pub(crate) fn add_veth(&self, endpoint: &BridgePort) {
         let lan_netns = self.name.netns();
         let port = format!("p{}", endpoint.number);
-        let netns = &endpoint.netns;
+        let (netns, name) = (&endpoint.netns, &endpoint.interface);
         ip(&[
-            "-n", &lan_netns, "link", "add", &port, "type", "veth", "peer", "name", "eth0",
-            "netns", netns,
+            "-n", &lan_netns, "link", "add", &port, "type", "veth", "peer", "name", name, "netns",
+            netns,
         ]);
         ip(&[
             "-n", &lan_netns, "link", "set", &port, "master", "br0", "up",
         ]);
-        ip(&["-n", netns, "link", "set", "eth0", "up"]);
-        configure_address(endpoint);
     }
 }
 
@@ -239,22 +293,7 @@ pub(crate) fn netns_command(netns: &str, args: &[&str]) -> Command {
     command
 }
 
-fn configure_address(endpoint: &BridgePort) {
-    let netns = &endpoint.netns;
-    add_address(netns, endpoint.address, "eth0");
-    let router: IpAddr = match endpoint.address {
-        IpAddr::V4(ip) => {
-            let [a, b, c, _] = ip.octets();
-            Ipv4Addr::new(a, b, c, 1).into()
-        }
-        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & !0xffff | 1).into(),
-    };
-    let router = router.to_string();
-    // Use `replace`, because an IPv6 route outlives the address that it was added with.
-    ip(&["-n", netns, "route", "replace", "default", "via", &router]);
-}
-
-fn add_address(netns: &str, address: IpAddr, interface: &str) {
+fn add_address(netns: &str, address: IpAddr, interface: &str, metric: u32) {
     let (length, options): (u8, &[&str]) = match address {
         IpAddr::V4(_) => (24, &[]),
         // Duplicate address detection would make the address unusable for a second.
@@ -262,7 +301,7 @@ fn add_address(netns: &str, address: IpAddr, interface: &str) {
     };
     let address = format!("{address}/{length}");
     let add = ["-n", netns, "addr", "add", &address, "dev", interface];
-    ip(&[&add[..], options].concat());
+    ip(&[&add[..], &["metric", &metric.to_string()], options].concat());
 }
 
 fn netns_path(netns: &str) -> PathBuf {

@@ -28,6 +28,7 @@ mod fake_cluster;
 mod fleet;
 pub mod generated;
 mod guest;
+mod interfaces;
 mod lan;
 mod node;
 mod packages;

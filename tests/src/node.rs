@@ -5,6 +5,7 @@
 
 use crate::background::Background;
 use crate::cleanup::{self, ResourceName};
+use crate::interfaces::Interface;
 use crate::lan::{BridgePort, Lan, netns_command};
 use crate::program::{CmdOutput, run, run_with_input, run_with_timeout};
 use crate::wait::until;
@@ -65,6 +66,8 @@ pub struct Node {
     hostname: String,
     lan: Arc<Lan>,
     pub(crate) port: BridgePort,
+    /// The interfaces other than `eth0`.
+    pub(crate) interfaces: Vec<Interface>,
     binary: PathBuf,
     flags: Vec<String>,
     mounts: String,
@@ -72,7 +75,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates a node on a new LAN and starts its agent.
+    /// Creates a node on a new LAN and boots it. See `boot`.
     ///
     /// # Panics
     /// If the agent does not respond.
@@ -80,17 +83,17 @@ impl Node {
         Self::start_in(&Arc::new(Lan::new()), hostname)
     }
 
-    /// Creates a node on `lan` and starts its agent.
+    /// Creates a node on `lan` and boots it. See `boot`.
     ///
     /// # Panics
     /// If the agent does not respond.
     pub fn start_in(lan: &Arc<Lan>, hostname: &str) -> Self {
         let mut node = Self::prepare(lan, hostname);
-        node.start_agent();
+        node.boot();
         node
     }
 
-    /// Creates a node without starting its agent.
+    /// Creates a node that has its link and its lease, without starting its agent.
     pub fn prepare(lan: &Arc<Lan>, hostname: &str) -> Self {
         let name = cleanup::claim("b");
         let port = lan.join(&name.netns());
@@ -98,6 +101,7 @@ impl Node {
             hostname: hostname.to_owned(),
             lan: Arc::clone(lan),
             port,
+            interfaces: Vec::new(),
             binary: separation::own_copy(&skep(), &name.dir().join("bin")),
             flags: Vec::new(),
             mounts: String::new(),
@@ -226,7 +230,7 @@ impl Node {
     /// Simulates a power cut and a boot, but does not start the agent. See `power_off`.
     pub fn power_cycle(&mut self) {
         self.power_off();
-        self.lan.recreate_netns(&self.port);
+        self.recreate_netns();
     }
 
     /// Simulates a power cut. Disconnects the node, kills all its processes, and removes its
@@ -243,13 +247,13 @@ impl Node {
         fs::create_dir_all(self.run_dir()).expect("create the run directory");
     }
 
-    /// Recreates the node's network namespace and starts the agent.
+    /// Recreates the node's network namespace and boots it. See `boot`.
     ///
     /// # Panics
     /// If the agent does not respond.
     pub fn power_on(&mut self) {
-        self.lan.recreate_netns(&self.port);
-        self.start_agent();
+        self.recreate_netns();
+        self.boot();
     }
 
     /// Disconnects the node from the LAN. Its processes keep running.
@@ -260,11 +264,6 @@ impl Node {
     /// Reconnects the node to the LAN.
     pub fn reconnect(&self) {
         self.lan.set_link(&self.port, true);
-    }
-
-    /// Changes the node's address, as a new DHCP lease would.
-    pub fn set_address(&mut self, address: impl Into<IpAddr>) {
-        self.lan.readdress(&mut self.port, address.into());
     }
 
     /// Starts a client in the background.
@@ -281,13 +280,13 @@ impl Node {
         self.docker(&["info", "--format", format]).ok().to_owned()
     }
 
-    /// Calls `power_cycle` and starts the agent.
+    /// Calls `power_cycle` and `boot`.
     ///
     /// # Panics
     /// If the agent does not respond.
     pub fn reboot(&mut self) {
         self.power_cycle();
-        self.start_agent();
+        self.boot();
     }
 
     /// Runs the docker client.

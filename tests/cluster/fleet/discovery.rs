@@ -62,8 +62,8 @@ fn two_fleets_on_one_lan_stay_apart_despite_false_responses() {
     let [mut founder, mut member] = ["founder", "member"].map(|it| ours.flash(&lan, it));
     let mut others = ["founder", "member"].map(|it| theirs.flash(&lan, it));
     edit_settings(&member, |text| text + "log-level = \"debug\"\n");
-    member.start_agent();
-    others.iter_mut().for_each(Node::start_agent);
+    member.boot();
+    others.iter_mut().for_each(Node::boot);
     let their_names = wait_for_nodes(&others[0], 2);
 
     // A mock claims that our managers are at the other fleet's port, and at one that stays silent.
@@ -87,7 +87,7 @@ fn two_fleets_on_one_lan_stay_apart_despite_false_responses() {
     );
     assert_eq!(swarm_state(&member), "inactive");
 
-    founder.start_agent();
+    founder.boot();
     wait("the member has joined", || {
         respond();
         swarm_state(&member) == "active"
@@ -104,9 +104,9 @@ fn a_late_second_founder_joins_as_a_member_and_says_so() {
     let fleet = bare_fleet();
     let lan = Arc::new(Lan::new());
     let [mut first, mut second] = ["founder"; 2].map(|it| fleet.flash(&lan, it));
-    first.start_agent();
+    first.boot();
     wait_for_nodes(&first, 1);
-    second.start_agent();
+    second.boot();
     wait_for_report(&second, SECOND_COPY);
     wait_for_nodes(&first, 2);
     assert_eq!(info(&second, "{{.Swarm.ControlAvailable}}"), "false");
@@ -121,7 +121,7 @@ fn founders_that_boot_together_both_report_the_other() {
     // Otherwise the one that is a little later may hear the other in time, and join it.
     founders[0].drop_packets_from(&founders[1]);
     founders[1].drop_packets_from(&founders[0]);
-    founders.iter_mut().for_each(Node::start_agent);
+    founders.iter_mut().for_each(Node::boot);
     founders.iter().for_each(|it| drop(wait_for_nodes(it, 1)));
     founders.iter().for_each(Node::accept_all_packets);
     for (node, other) in founders.iter().zip(founders.iter().rev()) {
@@ -139,15 +139,15 @@ fn a_member_beyond_mdns_uses_its_manager_addresses_and_reports_a_stale_token() {
     edit_settings(&member, |text| {
         format!("manager-addresses = [\"{}\"]\n{text}", founder.address())
     });
-    founder.start_agent();
+    founder.boot();
     wait_for_nodes(&founder, 1);
     let rotated = founder.skep(&["swarm", "join-token", "--rotate", "-q", "worker"]);
-    member.start_agent();
+    member.boot();
     wait_for_report(&member, "wrong or was rotated");
 
     member.power_cycle();
     fs::write(member.card().join("join-token"), rotated.ok()).unwrap();
-    member.start_agent();
+    member.boot();
     wait_for_nodes(&founder, 2);
     wait("the report is gone", || {
         card_files(&member) == ["skep.toml"]

@@ -52,7 +52,7 @@ fn five_nodes_form_a_fleet_and_serve_its_bundle() {
     let mut nodes =
         ["member", "member", "member", "member", "founder"].map(|it| fleet.flash(&lan, it));
     assert_eq!(card_files(&nodes[0]), ["join-token", "skep.toml"]);
-    nodes.iter_mut().for_each(Node::start_agent);
+    nodes.iter_mut().for_each(Node::boot);
 
     let founder = &nodes[4];
     let mut names = wait_for_nodes(founder, 5);
@@ -174,12 +174,12 @@ fn the_first_boot_resumes_after_power_cuts() {
     boot_and_cut(&mut founder, "it deploys", |it| {
         it.log().contains("deploying the bundle")
     });
-    founder.start_agent();
+    founder.boot();
     boot_and_cut(&mut member, "it is admitted", |_| {
         founder.log().contains("issued a certificate")
     });
     boot_and_cut(&mut member, "it has a certificate", has("node/member"));
-    member.start_agent();
+    member.boot();
 
     let names = wait_for_nodes(&founder, 2);
     assert!(names.contains(&info(&member, "{{.Name}}")), "{names:?}");
@@ -211,11 +211,11 @@ fn nothing_happens_twice_even_if_the_keys_cannot_be_erased() {
         });
     };
     let [founder, member, undecided] = &mut nodes;
-    undecided.start_agent();
+    undecided.boot();
     wait_for_boot(undecided);
     undecided.skep(&["swarm", "leave"]).ok();
-    founder.start_agent();
-    member.start_agent();
+    founder.boot();
+    member.boot();
     wait_for_page(member);
     wait("the founder has finished", || is_done(founder));
     wait_for_nodes(founder, 2);

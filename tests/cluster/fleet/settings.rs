@@ -34,7 +34,7 @@ fn a_mistake_is_reported_with_its_line_and_stops_no_container() {
             .position(|line| line.starts_with(text))
             .unwrap()
     };
-    node.start_agent();
+    node.boot();
     let line = line_of(&node, "image-rate");
     wait_for_report(
         &node,

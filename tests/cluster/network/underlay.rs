@@ -52,7 +52,8 @@ fn ports_published_on_an_interface_follow_its_addresses() {
         });
     }
     run("ip addr del 10.77.0.200/24 dev eth0");
-    run("ip addr add 10.77.0.200/24 dev side");
+    // The route to the LAN stays with eth0, which has the lower metric.
+    run("ip addr add 10.77.0.200/24 dev side metric 200");
     for port in [8000, 8001] {
         until("it is gone with the address", || {
             (!responds("10.77.0.200", port)).then_some(())

@@ -49,9 +49,7 @@ fn managers_start_locked_and_are_unlocked() {
 /// Creates a swarm with autolock and returns the unlock key.
 fn init_with_autolock(cluster: &Cluster) -> String {
     let one = &cluster[0];
-    let address = one.address().to_string();
-    let args = ["swarm", "init", "--autolock", "--advertise-addr", &address];
-    let output = one.docker(&args).ok().to_owned();
+    let output = one.docker(&["swarm", "init", "--autolock"]).ok().to_owned();
     let key = one.docker(&["swarm", "unlock-key", "-q"]).ok().to_owned();
     assert!(key.starts_with("SWMKEY-1-") && key.len() == 52, "{key}");
     let instructions = format!(

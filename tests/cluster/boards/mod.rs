@@ -1,0 +1,3 @@
+//! Checks that the harness gives a node the conditions of a board, and that the agent sees them.
+
+mod interfaces;
