@@ -3,6 +3,7 @@
 //! A node's directory, network namespace and cgroup all contain its name. The name includes the PID
 //! of the test run, which distinguishes a dead run's leftovers from a concurrent run's resources.
 
+use crate::loop_device::LoopDevice;
 use crate::program::run;
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, Signal, kill_process};
@@ -41,6 +42,7 @@ impl ResourceName {
     /// Kills all of the node's processes and removes its mounts and cgroups.
     pub(crate) fn tear_down(&self) {
         self.thaw();
+        self.unthrottle();
         let deadline = Instant::now() + KILL_TIMEOUT;
         loop {
             let pids = self.processes();
@@ -66,8 +68,19 @@ impl ResourceName {
         }
     }
 
-    /// Removes the directory, which also frees the name.
+    /// Removes the limit of the node's disk, because a process that waits for a write does not act
+    /// on SIGKILL.
+    pub(crate) fn unthrottle(&self) {
+        if let Some(device) = LoopDevice::find(self) {
+            device.unthrottle();
+        }
+    }
+
+    /// Removes the disk and the directory, which also frees the name.
     pub(crate) fn release(&self) {
+        if let Some(device) = LoopDevice::find(self) {
+            device.detach();
+        }
         drop(fs::remove_dir_all(self.dir()));
     }
 

@@ -22,6 +22,7 @@
 mod background;
 mod cleanup;
 mod cluster;
+mod disk;
 mod docker_swarm;
 mod dockerd;
 mod fake_cluster;
@@ -30,6 +31,7 @@ pub mod generated;
 mod guest;
 mod interfaces;
 mod lan;
+mod loop_device;
 mod node;
 mod packages;
 mod paths;

@@ -5,6 +5,7 @@
 
 use crate::background::Background;
 use crate::cleanup::{self, ResourceName};
+use crate::disk::Disk;
 use crate::interfaces::Interface;
 use crate::lan::{BridgePort, Lan, netns_command};
 use crate::program::{CmdOutput, run, run_with_input, run_with_timeout};
@@ -62,12 +63,13 @@ impl Reply {
 
 /// A node under test.
 pub struct Node {
-    name: ResourceName,
+    pub(crate) name: ResourceName,
     hostname: String,
     lan: Arc<Lan>,
     pub(crate) port: BridgePort,
     /// The interfaces other than `eth0`.
     pub(crate) interfaces: Vec<Interface>,
+    pub(crate) disk: Option<Disk>,
     binary: PathBuf,
     flags: Vec<String>,
     mounts: String,
@@ -102,6 +104,7 @@ impl Node {
             lan: Arc::clone(lan),
             port,
             interfaces: Vec::new(),
+            disk: None,
             binary: separation::own_copy(&skep(), &name.dir().join("bin")),
             flags: Vec::new(),
             mounts: String::new(),
@@ -188,8 +191,9 @@ impl Node {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);
-        let agent = command.spawn().expect("the agent can be started");
-        self.agent = Some(agent);
+        let agent = command.spawn();
+        self.agent = Some(agent.expect("the agent can be started"));
+        self.apply_disk_throttle();
     }
 
     /// Sends SIGKILL to the agent only.
@@ -238,13 +242,20 @@ impl Node {
     /// directory is kept.
     pub fn power_off(&mut self) {
         self.disconnect();
+        self.tear_down();
+        self.recover_disk();
+        drop(fs::remove_dir_all(self.run_dir()));
+        fs::create_dir_all(self.run_dir()).expect("create the run directory");
+    }
+
+    /// Kills the node's processes, the agent first, and removes its mounts and cgroups.
+    fn tear_down(&mut self) {
         if let Some(mut agent) = self.agent.take() {
             drop(agent.kill());
+            self.name.unthrottle();
             drop(agent.wait());
         }
         self.name.tear_down();
-        drop(fs::remove_dir_all(self.run_dir()));
-        fs::create_dir_all(self.run_dir()).expect("create the run directory");
     }
 
     /// Recreates the node's network namespace and boots it. See `boot`.
@@ -558,11 +569,7 @@ impl Drop for Node {
             );
             save_log(&self.hostname, &self.log_path());
         }
-        if let Some(mut agent) = self.agent.take() {
-            drop(agent.kill());
-            drop(agent.wait());
-        }
-        self.name.tear_down();
+        self.tear_down();
         cleanup::remove_netns(&self.port.netns);
         self.name.release();
     }

@@ -1,3 +1,4 @@
 //! Checks that the harness gives a node the conditions of a board, and that the agent sees them.
 
+mod disk;
 mod interfaces;

@@ -13,25 +13,19 @@ fn shell(script: &str) -> String {
         .to_owned()
 }
 
-/// Starts a manager whose data directory is a small ext4 disk. Returns the name of
-/// the loop device too.
-fn manager_on_small_disk() -> (Node, String) {
+/// Starts a manager whose data directory is on a small disk.
+fn manager_on_small_disk() -> Node {
     let mut node = Node::prepare(&Arc::new(Lan::new()), "one");
-    let (disk, data) = (node.dir().join("card"), node.data_dir());
-    let (disk, data) = (disk.display(), data.display());
-    let device = shell(&format!(
-        "truncate -s 64M {disk}; mkfs.ext4 -q -m 0 -N 4000 {disk}; \
-         mount -o loop,errors=remount-ro {disk} {data}; basename $(findmnt -no SOURCE {data})"
-    ));
-    node.start_agent();
+    node.use_disk(64);
+    node.boot();
     node.skep(&["swarm", "init"]).ok();
     node.load("busybox");
-    (node, device)
+    node
 }
 
 #[test]
 fn agent_starts_and_frees_space_with_no_free_blocks_or_inodes() {
-    let (mut node, _) = manager_on_small_disk();
+    let mut node = manager_on_small_disk();
     node.load("web1");
     node.skep(&["run", "-d", "--name", "stays", "busybox", "sleep", "1d"])
         .ok();
@@ -49,19 +43,17 @@ fn agent_starts_and_frees_space_with_no_free_blocks_or_inodes() {
     .ok();
     node.kill_agent();
     // Refill the disk each time, to use up whatever the agent frees at startup.
-    let fill = format!(
-        "cd {}; mkdir -p filler; cd filler; for size in 64k 1k; do \
-         dd if=/dev/zero of=blocks oflag=append conv=notrunc bs=$size 2>/dev/null || true; done; \
-         n=0; while touch $$-$n 2>/dev/null; do n=$((n + 1)); done",
-        node.data_dir().display()
-    );
+    let fill = |node: &Node| {
+        node.fill_disk();
+        node.fill_inodes();
+    };
     for _ in 0..2 {
-        shell(&fill);
+        fill(&node);
         node.start_agent();
         assert_eq!(node.skep(&["ps", "--format", "{{.Names}}"]).ok(), "stays");
         node.kill_agent();
     }
-    shell(&fill);
+    fill(&node);
     node.start_agent();
     node.skep(&["rm", "old"]).ok();
     node.skep(&["rmi", "web:1"]).ok();
@@ -73,9 +65,9 @@ fn agent_starts_and_frees_space_with_no_free_blocks_or_inodes() {
 
 #[test]
 fn info_and_doctor_report_a_disk_that_became_read_only() {
-    let (mut node, device) = manager_on_small_disk();
+    let mut node = manager_on_small_disk();
     assert!(!node.skep(&["doctor"]).out.contains("read-only"));
-    fs::write(format!("/sys/fs/ext4/{device}/trigger_fs_error"), "test").unwrap();
+    node.fail_disk();
     for _ in 0..2 {
         assert!(node.info("{{.Warnings}}").contains("is read-only"));
         let doctor = node.skep(&["doctor"]);

@@ -2,10 +2,9 @@
 //! state.
 
 use serde_json::json;
-use skep_tests::{Client, Lan, Node, run, sample_for, until, within};
+use skep_tests::{Client, Lan, Node, sample_for, until, within};
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -401,15 +400,8 @@ fn image_for_another_platform_is_reported() {
 #[test]
 fn full_disk_fails_writes_but_not_stop_and_kill() {
     let mut node = Node::prepare(&std::sync::Arc::new(skep_tests::Lan::new()), "one");
-    let disk = node.dir().join("card");
-    run(Command::new("truncate").args(["-s", "24M"]).arg(&disk)).ok();
-    run(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&disk)).ok();
-    run(Command::new("mount")
-        .args(["-o", "loop"])
-        .arg(&disk)
-        .arg(node.data_dir()))
-    .ok();
-    node.start_agent();
+    node.use_disk(24);
+    node.boot();
     node.docker(&["swarm", "init"]).ok();
     node.load("busybox");
     for name in ["stopped", "killed"] {
@@ -417,13 +409,7 @@ fn full_disk_fails_writes_but_not_stop_and_kill() {
         let command = ["busybox", "sleep", "1d"];
         node.docker(&[&run[..], &command].concat()).ok();
     }
-    let filler = node.data_dir().join("filler");
-    // Fill the disk to the last block, with large writes and then small ones.
-    for block_size in ["bs=64k", "bs=1k"] {
-        let of = format!("of={}", filler.display());
-        let args = ["if=/dev/zero", "oflag=append", "conv=notrunc", block_size];
-        run(Command::new("dd").args(args).arg(of)).fails();
-    }
+    node.fill_disk();
 
     let archive = skep_tests::sample("web1");
     node.docker(&["load", "-i", &archive.to_string_lossy()])
@@ -445,7 +431,7 @@ fn full_disk_fails_writes_but_not_stop_and_kill() {
     node.docker(&["kill", "killed"]).ok();
     assert_eq!(node.docker(&["ps", "-q"]).ok(), "");
 
-    std::fs::remove_file(&filler).expect("the filler goes");
+    node.free_disk();
     node.docker(&["rm", "stopped", "killed"]).ok();
     node.load("web1");
     assert_eq!(

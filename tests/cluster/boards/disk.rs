@@ -1,0 +1,145 @@
+//! A node's small disk: slow, full or read-only, and its removal.
+
+use skep_tests::{Background, Client, Lan, Node, run, sample, until};
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+/// A rate in bytes per second at which no image arrives within a test's timeouts.
+const CRAWL: u64 = 1000;
+/// Set for the run of the tests that is killed.
+const VICTIM_VARIABLE: &str = "SKEP_TEST_VICTIM";
+
+fn node_with_disk() -> Node {
+    let mut node = Node::prepare(&Arc::new(Lan::new()), "one");
+    node.use_disk(32);
+    node
+}
+
+fn write_error(node: &Node) -> Option<ErrorKind> {
+    let probe = node.data_dir().join("probe");
+    let written = fs::write(&probe, [0; 8192]).and_then(|()| fs::remove_file(&probe));
+    written.err().map(|error| error.kind())
+}
+
+/// Returns whether a thread of the agent is in uninterruptible sleep.
+fn waits_for_disk(node: &Node) -> bool {
+    let threads = fs::read_dir(format!("/proc/{}/task", node.agent_pid())).unwrap();
+    threads.flatten().any(|thread| {
+        fs::read_to_string(thread.path().join("stat")).is_ok_and(|stat| stat.contains(") D "))
+    })
+}
+
+fn is_attached_below(dir: &Path) -> bool {
+    let files = run(Command::new("losetup").args(["--list", "--output", "BACK-FILE"]));
+    files.ok().contains(dir.to_str().unwrap())
+}
+
+/// Returns whether a device has the limit `rate`, in cgroup v1's root or in a node's cgroup v2.
+fn has_limit(cgroup: &str, rate: u64) -> bool {
+    let v1 = fs::read_to_string("/sys/fs/cgroup/blkio/blkio.throttle.write_bps_device");
+    let limits = v1.or_else(|_| fs::read_to_string(format!("/sys/fs/cgroup/{cgroup}/io.max")));
+    let limits = limits.unwrap_or_default();
+    let mut words = limits.split([' ', '=', '\n']);
+    words.any(|word| word == rate.to_string())
+}
+
+#[test]
+fn a_slow_disk_holds_back_a_load_while_the_api_answers() {
+    let archive = sample("web1");
+    let mut node = node_with_disk();
+    node.boot();
+    node.throttle_disk(Some(CRAWL));
+    let before = node.disk_written_bytes();
+    let args = ["load", "-i", archive.to_str().unwrap()];
+    let mut load = node.spawn_client(Client::Skep, &args);
+    for _ in 0..20 {
+        until("the agent waits", || waits_for_disk(&node).then_some(()));
+        node.skep(&["ps"]).ok();
+    }
+    assert!(!load.has_exited(), "{}", load.output());
+    let held_back = node.disk_written_bytes() - before;
+
+    node.throttle_disk(None);
+    until("the image is loaded", || {
+        load.output().contains("Loaded image").then_some(())
+    });
+    assert!(node.disk_written_bytes() - before > 10 * held_back);
+}
+
+#[test]
+fn a_full_disk_takes_writes_again_when_it_is_freed() {
+    let node = node_with_disk();
+    for fill in [Node::fill_inodes, Node::fill_disk] {
+        fill(&node);
+        assert_eq!(write_error(&node), Some(ErrorKind::StorageFull));
+        node.free_disk();
+        assert_eq!(write_error(&node), None);
+    }
+}
+
+#[test]
+fn a_read_only_disk_recovers_at_the_next_boot_with_its_files() {
+    let mut node = node_with_disk();
+    node.boot();
+    node.load("busybox");
+    // Its mount namespace has a copy of the first node's mounts.
+    let mut neighbour = Node::prepare(node.lan(), "two");
+    neighbour.set_private_mounts("true");
+    neighbour.boot();
+    node.fail_disk();
+    assert_eq!(write_error(&node), Some(ErrorKind::ReadOnlyFilesystem));
+    node.skep(&["volume", "create", "v1"]).fails();
+
+    node.reboot();
+    let echo = node.skep(&["run", "--rm", "-v", "v1:/v", "busybox", "echo", "fine"]);
+    assert_eq!(echo.ok(), "fine");
+}
+
+#[test]
+fn a_limit_survives_a_reboot_and_goes_with_its_node() {
+    // No other test or run has this rate.
+    let rate = 50_000_000 + u64::from(std::process::id());
+    let mut node = node_with_disk();
+    node.throttle_disk(Some(rate));
+    node.reboot();
+    let (dir, cgroup) = (node.dir(), node.cgroup());
+    assert!(has_limit(&cgroup, rate) && is_attached_below(&dir));
+    drop(node);
+    assert!(!has_limit(&cgroup, rate));
+    until("it is detached", || {
+        (!is_attached_below(&dir)).then_some(())
+    });
+}
+
+#[test]
+fn the_next_run_removes_the_limit_and_the_disk_of_a_killed_run() {
+    if let Ok(rate) = std::env::var(VICTIM_VARIABLE) {
+        let mut node = node_with_disk();
+        node.throttle_disk(rate.parse().ok());
+        println!("<{} {}>", node.dir().display(), node.cgroup());
+        return until("this run is killed", || None);
+    }
+    let tests = |name: &str| {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--nocapture", "--exact", name]);
+        command
+    };
+    let rate = 60_000_000 + u64::from(std::process::id());
+    let mut this_test = tests(std::thread::current().name().unwrap());
+    let victim = Background::start(this_test.env(VICTIM_VARIABLE, rate.to_string()));
+    let names = until("the other run has a slow disk", || {
+        let output = victim.output();
+        Some(output.split_once('<')?.1.split_once('>')?.0.to_owned())
+    });
+    let (dir, cgroup) = names.split_once(' ').unwrap();
+    assert!(has_limit(cgroup, rate) && is_attached_below(dir.as_ref()));
+    drop(victim);
+    run(&mut tests("harness::dropping_a_lan_removes_its_namespace")).ok();
+    assert!(!has_limit(cgroup, rate));
+    until("it is detached", || {
+        (!is_attached_below(dir.as_ref())).then_some(())
+    });
+}

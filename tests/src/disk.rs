@@ -1,0 +1,155 @@
+//! A small ext4 disk for a node's data directory, which can be slow, full or read-only.
+//!
+//! Invariant: the disk keeps its files and its speed across a power cut. It is checked and mounted
+//! again at once, so that a test can edit the files of a node that is off.
+
+use crate::loop_device::LoopDevice;
+use crate::node::Node;
+use crate::program::run;
+use crate::wait::until;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+use std::process::Command;
+
+/// No reserved blocks, the inode ratio of a large disk, and no writes in the background.
+const MKFS_OPTIONS: &str = "-q -m 0 -i 16384 -E lazy_itable_init=0,lazy_journal_init=0";
+/// Sizes of the writes that fill a disk, in bytes. The last is ext4's smallest block.
+const FILL_SIZES: [usize; 2] = [64 << 10, 1 << 10];
+/// e2fsck's highest exit code for a file system that it has repaired.
+const FSCK_REPAIRED: i32 = 1;
+
+/// A node's disk.
+pub(crate) struct Disk {
+    device: LoopDevice,
+    bytes_per_second: Option<u64>,
+}
+
+impl Node {
+    /// Puts the data directory on a new disk of `megabytes` MiB.
+    ///
+    /// # Panics
+    /// If the agent is running, or the node already has a disk.
+    pub fn use_disk(&mut self, megabytes: u64) {
+        assert!(!self.has_agent(), "a running agent cannot change disks");
+        let device = LoopDevice::attach(&self.name, megabytes);
+        let options = MKFS_OPTIONS.split(' ');
+        run(Command::new("mkfs.ext4").args(options).arg(device.path())).ok();
+        self.disk = Some(Disk {
+            device,
+            bytes_per_second: None,
+        });
+        self.mount_disk();
+    }
+
+    /// Limits the rate at which the disk takes writes. `None` removes the limit.
+    ///
+    /// # Panics
+    /// If the node has no disk, or the rate is 0.
+    pub fn throttle_disk(&mut self, bytes_per_second: Option<u64>) {
+        assert_ne!(bytes_per_second, Some(0), "to the kernel, 0 is no limit");
+        let disk = self.disk.as_mut().expect("use_disk comes first");
+        disk.bytes_per_second = bytes_per_second;
+        match bytes_per_second {
+            Some(_) => self.apply_disk_throttle(),
+            None => disk.device.unthrottle(),
+        }
+    }
+
+    /// Uses up the disk's free blocks.
+    ///
+    /// # Panics
+    /// If the node has no disk, or a write fails for another reason.
+    pub fn fill_disk(&self) {
+        let path = self.filler().join("blocks");
+        let file = OpenOptions::new().create(true).append(true).open(path);
+        let mut file = file.expect("the filler can be opened");
+        for size in FILL_SIZES {
+            let zeros = vec![0; size];
+            repeat_until_full(|_| file.write_all(&zeros));
+        }
+    }
+
+    /// Uses up the disk's free inodes.
+    ///
+    /// # Panics
+    /// If the node has no disk, or a file cannot be created for another reason.
+    pub fn fill_inodes(&self) {
+        let filler = self.filler();
+        repeat_until_full(|number| File::create(filler.join(number.to_string())).map(drop));
+    }
+
+    /// Undoes `fill_disk` and `fill_inodes`.
+    ///
+    /// # Panics
+    /// If the node has no disk, or it is read-only.
+    pub fn free_disk(&self) {
+        fs::remove_dir_all(self.filler()).expect("the filler can be removed");
+    }
+
+    /// Raises an ext4 error, which makes the disk read-only. As on a board, the file system check
+    /// of the next boot makes it writable again.
+    ///
+    /// # Panics
+    /// If the node has no disk.
+    pub fn fail_disk(&self) {
+        let trigger = format!("/sys/fs/ext4/{}/trigger_fs_error", self.device().name);
+        fs::write(trigger, "test").expect("ext4 takes the error");
+    }
+
+    /// Returns a counter of the bytes that have reached the disk. It does not start at 0.
+    ///
+    /// # Panics
+    /// If the node has no disk.
+    pub fn disk_written_bytes(&self) -> u64 {
+        self.device().written_bytes()
+    }
+
+    /// Sets the disk's limit, if it has one. A power cut removes it, and a new agent may escape it.
+    pub(crate) fn apply_disk_throttle(&self) {
+        if let Some(rate) = self.disk.as_ref().and_then(|disk| disk.bytes_per_second) {
+            let agent = self.has_agent().then(|| self.agent_pid());
+            self.device().throttle(rate, agent);
+        }
+    }
+
+    /// Checks and mounts the disk, if there is one, after a power cut has unmounted it.
+    pub(crate) fn recover_disk(&self) {
+        let Some(disk) = &self.disk else { return };
+        // Mount namespaces of other nodes hold copies of the mount, until its directory is removed.
+        fs::remove_dir(self.data_dir()).expect("remove the mount point");
+        fs::create_dir(self.data_dir()).expect("create the mount point");
+        let device = disk.device.path();
+        until("the disk is no longer in use", || {
+            let mut exclusive = OpenOptions::new();
+            exclusive.read(true).custom_flags(libc::O_EXCL);
+            exclusive.open(&device).ok().map(drop)
+        });
+        let check = run(Command::new("e2fsck").args(["-y", &device]));
+        assert!(check.code <= FSCK_REPAIRED, "{check}");
+        self.mount_disk();
+    }
+
+    fn mount_disk(&self) {
+        let args = ["-o", "errors=remount-ro", &self.device().path()];
+        run(Command::new("mount").args(args).arg(self.data_dir())).ok();
+    }
+
+    /// Returns the directory of the files that fill the disk.
+    fn filler(&self) -> PathBuf {
+        assert!(self.disk.is_some(), "this would fill the machine's disk");
+        let filler = self.data_dir().join("filler");
+        fs::create_dir_all(&filler).expect("create the filler's directory");
+        filler
+    }
+
+    fn device(&self) -> &LoopDevice {
+        &self.disk.as_ref().expect("use_disk comes first").device
+    }
+}
+
+fn repeat_until_full(write: impl FnMut(u64) -> io::Result<()>) {
+    let error = (0..u64::MAX).try_for_each(write).expect_err("a disk ends");
+    assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
+}
