@@ -21,6 +21,7 @@
 
 mod background;
 mod cleanup;
+mod clock;
 mod cluster;
 mod disk;
 mod docker_swarm;
@@ -38,6 +39,7 @@ mod paths;
 mod program;
 mod records;
 mod runtime;
+mod seccomp;
 mod separation;
 mod task;
 mod wait;

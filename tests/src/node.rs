@@ -5,6 +5,7 @@
 
 use crate::background::Background;
 use crate::cleanup::{self, ResourceName};
+use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::interfaces::Interface;
 use crate::lan::{BridgePort, Lan, netns_command};
@@ -69,6 +70,7 @@ pub struct Node {
     pub(crate) port: BridgePort,
     /// The interfaces other than `eth0`.
     pub(crate) interfaces: Vec<Interface>,
+    pub(crate) clock: Option<Clock>,
     pub(crate) disk: Option<Disk>,
     binary: PathBuf,
     flags: Vec<String>,
@@ -104,6 +106,7 @@ impl Node {
             lan: Arc::clone(lan),
             port,
             interfaces: Vec::new(),
+            clock: None,
             disk: None,
             binary: separation::own_copy(&skep(), &name.dir().join("bin")),
             flags: Vec::new(),
@@ -191,7 +194,10 @@ impl Node {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);
-        let agent = command.spawn();
+        let agent = match &self.clock {
+            Some(clock) => clock.spawn(&mut command, &self.binary),
+            None => command.spawn(),
+        };
         self.agent = Some(agent.expect("the agent can be started"));
         self.apply_disk_throttle();
     }

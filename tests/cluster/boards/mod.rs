@@ -1,4 +1,5 @@
 //! Checks that the harness gives a node the conditions of a board, and that the agent sees them.
 
+mod clock;
 mod disk;
 mod interfaces;
