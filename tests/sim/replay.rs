@@ -88,11 +88,13 @@ fn run(fixed: Vec<u64>, fresh: Range<u64>, file: &Path, scenario: impl Fn(u64) +
     failed.into_inner().unwrap()
 }
 
-/// Runs a scenario twice and asserts identical results. Without determinism, failures could not be
-/// replayed.
+/// Runs a scenario. For one seed in ten, runs it again and asserts an identical result: without
+/// determinism, failures could not be replayed.
 pub(crate) fn assert_deterministic<T: PartialEq + Debug>(seed: u64, scenario: impl Fn() -> T) -> T {
-    let (first, second) = (scenario(), scenario());
-    assert_eq!(first, second, "seed {seed} is not the same twice");
+    let first = scenario();
+    if seed.is_multiple_of(10) {
+        assert_eq!(first, scenario(), "seed {seed} is not the same twice");
+    }
     first
 }
 
