@@ -176,9 +176,10 @@ fn a_change_sends_one_signal_and_an_error_keeps_the_file() {
     };
     set(&cluster, "skep.meta.n=many");
     until("service ps shows the error", || {
-        error(&cluster)
-            .contains("expanding config one failed")
-            .then_some(())
+        // The first config is named, and Docker's client sends them in any order.
+        let error = error(&cluster);
+        let names = |name: &str| error.contains(&format!("expanding config {name} failed"));
+        (names("one") || names("two")).then_some(())
     });
     wait_for(&cluster, "22 1");
     set(&cluster, "skep.meta.n=02");
